@@ -12,6 +12,7 @@
 
 mod bench;
 mod consul_cut;
+mod deny;
 mod faults;
 mod fuzz;
 mod process;
@@ -41,10 +42,12 @@ struct Line {
 enum Command {
     /// Get what the tests need: etcd (Debian's and a current one), Python's etcd3.
     Setup(setup::Options),
-    /// Everything CI runs: fmt, clippy, tidy, doc, setup, build, test.
+    /// Everything CI runs: fmt, clippy, tidy, deny, doc, setup, build, test.
     Test(test::Options),
     /// Check the edges between rooms and the layout rules.
     Tidy,
+    /// Check dependencies for security advisories, licences and sources.
+    Deny,
     /// Run one benchmark against its peers.
     Bench(bench::Options),
     /// Run the simulated world of the link with one seed after another.
@@ -78,6 +81,7 @@ fn run(line: Line) -> Result<()> {
     match line.command {
         Command::Setup(options) => setup::run(&workspace, &options),
         Command::Test(options) => test::run(&workspace, &options),
+        Command::Deny => deny::run(&workspace, deny::Offline::Fail),
         Command::Tidy => tidy::run(&workspace),
         Command::Bench(options) => bench::run(&workspace, &options),
         Command::Sim(options) => sim::run(&workspace, &options),

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, Result};
 use tempfile::TempDir;
 
-use crate::{process, setup, tidy, workspace::Workspace};
+use crate::{deny, process, setup, tidy, workspace::Workspace};
 
 /// Integration binaries that take minutes; `--quick` leaves them out.
 const LONG: [&str; 9] = [
@@ -50,16 +50,18 @@ enum Stage {
     Format,
     Clippy,
     Tidy,
+    Deny,
     Doc,
     Setup,
     Build,
     Test,
 }
 
-const STAGES: [Stage; 7] = [
+const STAGES: [Stage; 8] = [
     Stage::Format,
     Stage::Clippy,
     Stage::Tidy,
+    Stage::Deny,
     Stage::Doc,
     Stage::Setup,
     Stage::Build,
@@ -102,6 +104,7 @@ impl Stage {
             Self::Format => "fmt",
             Self::Clippy => "clippy",
             Self::Tidy => "tidy",
+            Self::Deny => "deny",
             Self::Doc => "doc",
             Self::Setup => "setup",
             Self::Build => "build",
@@ -118,6 +121,7 @@ impl Stage {
                 process::run(workspace.cargo(arguments).args(["--", "-D", "warnings"]))
             }
             Self::Tidy => tidy::run(workspace),
+            Self::Deny => deny::run(workspace, deny::Offline::SkipAdvisories),
             Self::Doc => {
                 let mut doc = workspace.cargo(["doc", "--workspace", "--no-deps", "--locked"]);
                 process::run(doc.env("RUSTDOCFLAGS", "-D warnings"))
@@ -140,7 +144,7 @@ pub(crate) fn build(workspace: &Workspace) -> Result<()> {
 }
 
 fn test(workspace: &Workspace, options: Options) -> Result<()> {
-    let mut command = workspace.cargo(["test", "--workspace", "--locked"]);
+    let mut command = workspace.cargo(["test", "--workspace", "--locked", "--no-fail-fast"]);
     let scratch = scratch(Path::new(MEMORY), MEMORY_BYTES)?;
     if let Some(scratch) = &scratch {
         command.env("TMPDIR", scratch.path());
