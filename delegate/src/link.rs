@@ -11,6 +11,7 @@ mod frame;
 mod identity;
 mod kind;
 mod metrics;
+mod quota;
 mod room;
 mod stream;
 mod tls;
@@ -23,8 +24,10 @@ use std::path::PathBuf;
 pub use connection::{Closed, Link, Rtt, Traffic};
 pub use endpoint::{Endpoint, LinkError, OpenError};
 pub use frame::{FrameError, Frames, Parts};
+pub use identity::{NodeIdentity, prefix_uri};
 pub use kind::Kind;
 pub use metrics::describe as describe_metrics;
+pub use quota::QuotaExceeded;
 pub(crate) use room::Room;
 pub use stream::{Recv, Send, StreamError};
 pub use transport::WINDOW_BYTES;
@@ -34,6 +37,8 @@ pub use transport::WINDOW_BYTES;
 pub struct LinkConfig {
     /// PEM: the authorities whose certificates are accepted.
     pub ca: PathBuf,
+    /// PEM: certificate revocation lists. Reloaded when the file changes.
+    pub crl: Option<PathBuf>,
     /// PEM: this node's certificate, then its issuers.
     pub cert: PathBuf,
     /// PEM: its private key.

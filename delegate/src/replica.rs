@@ -125,10 +125,24 @@ pub(crate) async fn count(
     keyspace: &Arc<SharedKeyspace>,
     revision: Option<Revision>,
 ) -> Result<Counted, ReadError> {
+    let (keys, scan) = count_span(keyspace, revision, KeySpan::ALL).await?;
+    Ok(Counted {
+        revision: scan.revision(),
+        keys,
+        _pin: scan,
+    })
+}
+
+/// Counts the keys in `span`. The returned scan keeps the revision readable.
+pub(crate) async fn count_span<'k>(
+    keyspace: &Arc<SharedKeyspace>,
+    revision: Option<Revision>,
+    span: KeySpan<'k>,
+) -> Result<(u64, Scan<'k>), ReadError> {
     let mut scan = keyspace.scan(RangeQuery {
         revision,
         count_only: true,
-        ..RangeQuery::of(KeySpan::ALL)
+        ..RangeQuery::of(span)
     })?;
     let answer = loop {
         match scan.step(&mut |_| {}) {
@@ -136,11 +150,7 @@ pub(crate) async fn count(
             Step::More => tokio::task::yield_now().await,
         }
     };
-    Ok(Counted {
-        revision: scan.revision(),
-        keys: answer.count as u64,
-        _pin: scan,
-    })
+    Ok((answer.count as u64, scan))
 }
 
 /// The live records at `revision` behind `after`, all of them for none, in key order, chunk by

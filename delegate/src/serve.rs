@@ -8,6 +8,7 @@
 mod chase;
 mod history;
 mod log;
+mod redact;
 mod snapshot;
 
 use std::{

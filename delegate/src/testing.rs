@@ -101,6 +101,7 @@ impl Authority {
             path
         };
         LinkConfig {
+            crl: None,
             ca: write("ca.crt", self.pem()),
             cert: write("crt", certificate.pem()),
             key: write("key", key.serialize_pem()),

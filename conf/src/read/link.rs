@@ -41,12 +41,14 @@ pub(super) fn read(link: &mut Section<'_>, folder: &Path, at_hub: bool) -> Optio
         "give this node's certificate; `meridian pki issue` makes one",
     );
     let key = file("key", "give the key that cert belongs to");
+    let crl = link.optional("crl", |raw| values::file(raw, folder));
     let congestion = link.required("congestion", NO_DEFAULT, values::congestion);
     let window = link.required_section("window", "the log kept for readers", read_window);
     Some(LinkRead {
         uplink: uplink?,
         link: Link {
             ca: ca?,
+            crl: crl?,
             identity: FilePair {
                 cert: cert?,
                 key: key?,

@@ -23,6 +23,9 @@ pub struct Hub {
 pub struct Link {
     /// PEM file of the authorities of all nodes; no default.
     pub ca: PathBuf,
+    /// PEM file of certificate revocation lists; optional.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub crl: Option<PathBuf>,
     /// This node's certificate, which names its region and itself, and its key; no default.
     #[serde(flatten)]
     pub identity: FilePair,

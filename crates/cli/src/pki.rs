@@ -52,6 +52,11 @@ Examples:
   meridian pki issue --region eu --name gateway-2
   meridian pki issue --region us --name hub-1 --hub --force      renews it; nodes read it again")]
     Issue(Issue),
+    /// Add a node certificate to the revocation list
+    #[command(after_help = "\
+Examples:
+  meridian pki revoke .meridian/pki/eu/gateway-2.crt")]
+    Revoke(Revoke),
 }
 
 #[derive(Args)]
@@ -59,10 +64,10 @@ struct Init {
     /// Where the files go
     #[arg(long, value_name = "DIR", default_value = FOLDER)]
     dir: PathBuf,
-    /// A node that is no hub; can be given again
+    /// Non-hub node to issue a certificate for (repeatable)
     #[arg(long = "node", value_name = "REGION/NAME", value_parser = node_name)]
     nodes: Vec<NodeName>,
-    /// A node that may be a hub; can be given again
+    /// Hub to issue a certificate for (repeatable)
     #[arg(long = "hub", value_name = "REGION/NAME", value_parser = node_name)]
     hubs: Vec<NodeName>,
     /// Overwrite what is there: what the old authority has signed is worth nothing then
@@ -81,16 +86,29 @@ struct Issue {
     /// The node's name, as in its configuration
     #[arg(long, value_parser = part)]
     name: String,
-    /// It may be a hub
+    /// Allow the node to be a hub
     #[arg(long)]
     hub: bool,
-    /// For how long it is good
+    /// Restrict the node to keys with this prefix (repeatable)
+    #[arg(long = "prefix", value_name = "PREFIX", conflicts_with = "hub",
+          value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    prefixes: Vec<String>,
+    /// Validity period
     #[arg(long, value_name = "DAYS", default_value_t = NODE_DAYS,
           value_parser = clap::value_parser!(u32).range(1..=i64::from(NODE_DAYS_MAX)))]
     days: u32,
     /// Overwrite the node's certificate and key
     #[arg(long)]
     force: bool,
+}
+
+#[derive(Args)]
+struct Revoke {
+    /// Directory of the certificate authority
+    #[arg(long, value_name = "DIR", default_value = FOLDER)]
+    dir: PathBuf,
+    /// PEM file of the certificate to revoke
+    certificate: PathBuf,
 }
 
 fn part(text: &str) -> Result<String, String> {
@@ -111,6 +129,7 @@ pub(crate) fn execute(options: Options) -> Result<Outcome> {
     let page = match options.command {
         Command::Init(options) => init(options)?,
         Command::Issue(options) => issue(options)?,
+        Command::Revoke(options) => revoke(&options)?,
     };
     show(page.trim_end());
     Ok(Outcome::Well)
@@ -184,12 +203,17 @@ fn issue(options: Issue) -> Result<String> {
         region,
         name,
         hub,
+        prefixes,
         days,
         force,
     } = options;
     let subject = Subject {
         node: NodeName { region, name },
-        right: if hub { Right::Hub } else { Right::Node },
+        right: match (hub, prefixes.is_empty()) {
+            (true, _) => Right::Hub,
+            (false, true) => Right::Node,
+            (false, false) => Right::Restricted(prefixes),
+        },
         days,
     };
     let dir = absolute(&dir).context("find --dir")?;
@@ -197,10 +221,21 @@ fn issue(options: Issue) -> Result<String> {
     Ok(written(&subject, &files) + &lines_to_paste(&subject, &files))
 }
 
+fn revoke(Revoke { dir, certificate }: &Revoke) -> Result<String> {
+    let folder = Folder::open(dir)?;
+    folder.revoke(certificate)?;
+    Ok(format!(
+        "revoked {}\nCopy {} to the path in `link.crl` on every node. Nodes reload it within 3 seconds.",
+        shown(certificate),
+        shown(&folder.crl())
+    ))
+}
+
 fn written(subject: &Subject, files: &NodeFiles) -> String {
     let Subject { node, right, days } = subject;
     let right = match right {
         Right::Node => "",
+        Right::Restricted(prefixes) => &format!(", restricted to {}", prefixes.join(" and ")),
         Right::Hub => ", may be a hub",
     };
     format!(
@@ -212,13 +247,20 @@ fn written(subject: &Subject, files: &NodeFiles) -> String {
 
 fn lines_to_paste(subject: &Subject, files: &NodeFiles) -> String {
     let hubs = match subject.right {
-        Right::Node => "hubs = [\"127.0.0.1:7379\"]   # HOST:PORT of your hubs\n",
+        Right::Node | Right::Restricted(_) => {
+            "hubs = [\"127.0.0.1:7379\"]   # HOST:PORT of your hubs\n"
+        }
         Right::Hub => "",
     };
     let NodeFiles { ca, cert, key } = files;
     let quoted = |path: &Path| format!("{:?}", path.display().to_string());
+    let crl = ca.with_extension("crl");
+    let crl = match crl.exists() {
+        true => format!("crl = {}\n", quoted(&crl)),
+        false => String::new(),
+    };
     format!(
-        "\nFor the configuration of {}:\n\n[link]\n{hubs}ca = {}\ncert = {}\nkey = {}\n",
+        "\nFor the configuration of {}:\n\n[link]\n{hubs}ca = {}\ncert = {}\nkey = {}\n{crl}",
         subject.node,
         quoted(ca),
         quoted(cert),

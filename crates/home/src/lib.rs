@@ -12,6 +12,7 @@ pub mod keepalive;
 mod presented;
 mod reach;
 pub mod remote;
+pub mod scoped;
 mod stride;
 
 use async_trait::async_trait;

@@ -170,7 +170,10 @@ impl Coordinator {
                     Event::Complained { node, term } => {
                         tracing::info!(%node, %term, "a member gets no log from its delegate");
                     }
-                    Event::Joined { .. } | Event::Head { .. } | Event::Tick => {}
+                    Event::Joined { .. }
+                    | Event::Preferred { .. }
+                    | Event::Head { .. }
+                    | Event::Tick => {}
                 }
                 self.handle(event);
             }

@@ -13,7 +13,7 @@ use std::{
 
 use dashmap::DashMap;
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use meridian_home::Home;
+use meridian_home::{Home, scoped};
 use meridian_keyspace::Revision;
 use meridian_revlog::Epoch;
 use meridian_runtime::TaskGroup;
@@ -134,6 +134,7 @@ async fn serve_stream(
     recv: Recv,
 ) {
     let peer = link.peer().clone();
+    let scope = &link.peer_identity().scope;
     let distance = Distance::between(&nodes.me, &peer).label();
     match kind {
         Kind::Control => {
@@ -151,16 +152,20 @@ async fn serve_stream(
             let _ = nodes.events.send(Said::Event(left)).await;
         }
         Kind::Log => {
-            if let Err(error) = serve::log(&nodes.station, send, recv, distance).await {
+            if let Err(error) = serve::log(&nodes.station, send, recv, distance, scope).await {
                 tracing::debug!(node = %peer, %error, "a subscription ended");
             }
         }
         Kind::Snapshot => {
             tracing::info!(node = %peer, "serving a snapshot");
-            match serve::snapshot(&nodes.station, send, recv).await {
+            match serve::snapshot(&nodes.station, send, recv, scope).await {
                 Ok(()) => tracing::info!(node = %peer, "a snapshot ended"),
                 Err(error) => tracing::info!(node = %peer, %error, "a snapshot was cut off"),
             }
+        }
+        // These can contain any key. Dropping the stream rejects it.
+        Kind::Status | Kind::StatusAll | Kind::Spool if scope.is_restricted() => {
+            tracing::debug!(node = %peer, ?kind, "request rejected: certificate is restricted to key prefixes");
         }
         Kind::Status => nodes.status.answer(send).await,
         Kind::StatusAll => {
@@ -185,7 +190,8 @@ async fn serve_stream(
         | Kind::FollowRange
         | Kind::Describe
         | Kind::AuthEnabled => {
-            calls::serve(kind, send, recv, Arc::clone(&nodes.home), &nodes.shared).await;
+            let home = scoped::restrict(Arc::clone(&nodes.home), scope);
+            calls::serve(kind, send, recv, home, &nodes.shared).await;
         }
     }
 }
@@ -229,6 +235,13 @@ async fn control(
     nodes.links.insert(link.peer().clone(), (id, link.clone()));
     let joined = joined(hello, link.peer(), id);
     let _ = nodes.events.send(Said::Joined(joined, tell)).await;
+    if link.peer_is_hub() {
+        let node = link.peer().clone();
+        let _ = nodes
+            .events
+            .send(Said::Event(Event::Preferred { node }))
+            .await;
+    }
     let relay = Arc::clone(&nodes.station.relay);
     let topologies_here = Arc::clone(&nodes.topologies);
     let mut beats = Beats::new(link.clone(), relay, topologies_here, Arc::default());

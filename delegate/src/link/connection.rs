@@ -6,7 +6,7 @@
 use std::{
     fmt,
     net::SocketAddr,
-    sync::Arc,
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
@@ -21,7 +21,9 @@ use quinn::{ConnectionError, VarInt};
 
 use super::{
     Kind,
+    identity::NodeIdentity,
     metrics::OpenLink,
+    quota::{QuotaExceeded, Quotas, Reservation},
     stream::{Recv, Send, UNKNOWN_KIND},
 };
 use crate::NodeName;
@@ -91,9 +93,20 @@ pub struct Link {
     inner: Arc<Inner>,
 }
 
+/// A handle that does not keep its link open.
+pub(super) struct WeakLink(Weak<Inner>);
+
+impl WeakLink {
+    pub(super) fn upgrade(&self) -> Option<Link> {
+        self.0.upgrade().map(|inner| Link { inner })
+    }
+}
+
 struct Inner {
     connection: quinn::Connection,
-    peer: NodeName,
+    peer: NodeIdentity,
+    quotas: Arc<Quotas>,
+    _slot: Option<Reservation>,
     unbegun: tokio::sync::Mutex<FuturesUnordered<BoxFuture<'static, Option<Accepted>>>>,
     jitter: Mutex<Jitter>,
     _open: OpenLink,
@@ -108,22 +121,45 @@ struct Jitter {
 }
 
 impl Link {
-    pub(super) fn new(connection: quinn::Connection, peer: NodeName) -> Self {
+    pub(super) fn new(
+        connection: quinn::Connection,
+        peer: NodeIdentity,
+        quotas: Arc<Quotas>,
+    ) -> Result<Self, QuotaExceeded> {
+        let is_incoming = connection.side().is_server();
         let inner = Inner {
+            _slot: is_incoming
+                .then(|| quotas.links.reserve_one())
+                .transpose()?,
+            quotas,
             connection,
             peer,
             unbegun: tokio::sync::Mutex::default(),
             jitter: Mutex::default(),
             _open: OpenLink::opened(),
         };
-        Self {
+        Ok(Self {
             inner: Arc::new(inner),
-        }
+        })
+    }
+
+    pub(super) fn downgrade(&self) -> WeakLink {
+        WeakLink(Arc::downgrade(&self.inner))
     }
 
     /// Who is at the other end, as its certificate says.
     pub fn peer(&self) -> &NodeName {
+        &self.inner.peer.name
+    }
+
+    /// What the peer's certificate states.
+    pub fn peer_identity(&self) -> &NodeIdentity {
         &self.inner.peer
+    }
+
+    /// Whether the peer's certificate has the hub right.
+    pub fn peer_is_hub(&self) -> bool {
+        self.inner.peer.is_hub
     }
 
     /// Where the other end is now.
@@ -162,7 +198,7 @@ impl Link {
                 }
                 stream = self.inner.connection.accept_bi(), if room => {
                     let (send, recv) = stream.ok()?;
-                    let mut begin = begin(send, recv).boxed();
+                    let mut begin = begin(send, recv, Arc::clone(&self.inner.quotas)).boxed();
                     match (&mut begin).now_or_never() {
                         Some(Some(accepted)) => return Some(accepted),
                         Some(None) => {}
@@ -258,18 +294,21 @@ impl Jitter {
 }
 
 /// Reads the kind's byte; none if the stream comes to nothing.
-async fn begin(mut send: quinn::SendStream, mut recv: quinn::RecvStream) -> Option<Accepted> {
+async fn begin(
+    mut send: quinn::SendStream,
+    mut recv: quinn::RecvStream,
+    quotas: Arc<Quotas>,
+) -> Option<Accepted> {
     let mut chunk = recv.read_chunk(usize::MAX, true).await.ok()??.bytes;
     if chunk.is_empty() {
         return None;
     }
     let byte = chunk.split_to(1)[0];
     match Kind::from_byte(byte) {
-        Some(kind) => Some((
-            kind,
-            Send::accepted(send, kind),
-            Recv::new(recv, kind, chunk),
-        )),
+        Some(kind) => {
+            let send = Send::accepted(send, kind, &quotas);
+            Some((kind, send, Recv::accepted(recv, kind, chunk, &quotas).ok()?))
+        }
         None => {
             tracing::debug!(byte, "a stream of a kind that this release does not know");
             let _ = send.reset(UNKNOWN_KIND);
@@ -281,7 +320,7 @@ async fn begin(mut send: quinn::SendStream, mut recv: quinn::RecvStream) -> Opti
 
 impl fmt::Debug for Link {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Link({})", self.inner.peer)
+        write!(f, "Link({})", self.peer())
     }
 }
 

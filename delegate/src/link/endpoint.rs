@@ -5,6 +5,7 @@
 //! bounded in number and time.
 
 mod incoming;
+mod peers;
 
 use std::{
     fmt,
@@ -17,18 +18,18 @@ use meridian_runtime::{
     TaskGroup,
     tls::{Reloading, TlsError},
 };
-use quinn::{EndpointConfig, TokioRuntime, VarInt};
-use rustls_pki_types::CertificateDer;
+use quinn::{EndpointConfig, TokioRuntime};
 use socket2::SockRef;
 use tokio::{
     sync::{Mutex, mpsc},
     time::timeout_at,
 };
 
+use self::peers::Peers;
 use super::{
     LinkConfig,
     connection::{Closed, Link},
-    identity::node_name,
+    identity::{HUB_NAME, NodeIdentity},
     metrics,
     tls::{self, Security},
 };
@@ -48,8 +49,7 @@ const ACCEPTED_MAX: usize = 64;
 /// does not run us for 30 ms. The system grants at most `net.core.rmem_max` and `wmem_max`.
 const SOCKET_BYTES: usize = 4 << 20;
 
-/// The server name that a node demands of a hub, and of any node.
-const HUB_NAME: &str = "hub.meridian.internal";
+/// The TLS server name of every node.
 const NODE_NAME: &str = "node.meridian.internal";
 
 /// Why an endpoint cannot be opened.
@@ -114,6 +114,7 @@ pub struct Endpoint {
     /// cannot be reached, loopback for one.
     dialler: quinn::Endpoint,
     security: Arc<Reloading<Security>>,
+    peers: Arc<Peers>,
     accepted: Mutex<mpsc::Receiver<Link>>,
 }
 
@@ -148,9 +149,13 @@ impl Endpoint {
         };
         let (sender, receiver) = mpsc::channel(ACCEPTED_MAX);
         let token = tasks.token();
+        let peers = Arc::<Peers>::default();
+        let revocations = Arc::clone(&peers).enforce_revocations(security.clone());
+        tasks.spawn_permanent("revocations", crate::until(tasks.token(), revocations));
         let run = incoming::run(
             endpoint.clone(),
             security.clone(),
+            peers.clone(),
             sender,
             tasks.clone(),
             token,
@@ -162,8 +167,14 @@ impl Endpoint {
             endpoint,
             dialler,
             security,
+            peers,
             accepted: Mutex::new(receiver),
         })
+    }
+
+    /// What this node's own certificate states.
+    pub fn identity(&self) -> NodeIdentity {
+        self.security.current().identity.clone()
     }
 
     /// The port's address.
@@ -251,32 +262,13 @@ impl Endpoint {
         let connection = connecting
             .await
             .map_err(|error| Closed::from(error).to_string())?;
-        named(connection)
+        self.peers.admit(connection)
     }
 }
 
 impl fmt::Debug for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Endpoint({:?})", self.endpoint.local_addr())
-    }
-}
-
-/// The link of a connection whose handshake is done.
-fn named(connection: quinn::Connection) -> Result<Link, String> {
-    let identity = connection.peer_identity();
-    let chain = identity.and_then(|identity| identity.downcast::<Vec<CertificateDer<'_>>>().ok());
-    let Some(certificate) = chain.as_deref().and_then(|chain| chain.first()) else {
-        connection.close(VarInt::from_u32(1), b"no certificate");
-        return Err("the other end showed no certificate".to_owned());
-    };
-    match node_name(certificate) {
-        Ok(name) => Ok(Link::new(connection, name)),
-        Err(nameless) => {
-            connection.close(VarInt::from_u32(1), b"the certificate names no node");
-            Err(format!(
-                "the other end's certificate names no node: {nameless}"
-            ))
-        }
     }
 }
 

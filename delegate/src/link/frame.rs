@@ -92,6 +92,11 @@ impl Frames {
         (!rest.is_empty()).then_some(rest)
     }
 
+    /// Bytes received of the incomplete frame.
+    pub fn buffered(&self) -> usize {
+        self.partial.len()
+    }
+
     /// The stream has ended.
     ///
     /// # Errors

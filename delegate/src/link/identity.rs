@@ -3,6 +3,8 @@
 //! A node's certificate has one URI `meridian://REGION/NAME` among its subject alternative names.
 //! Invariant: the name of a link's other end comes from here and from nowhere else.
 
+use meridian_keyspace::KeyScope;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use rustls_pki_types::CertificateDer;
 use webpki::EndEntityCert;
 
@@ -11,8 +13,70 @@ use crate::NodeName;
 /// What a node's URI begins with.
 const SCHEME: &str = "meridian://";
 
+/// A URI with this scheme restricts the node to the percent-encoded key prefix that follows.
+const PREFIX_SCHEME: &str = "meridian-keys:";
+
+/// The DNS name that grants the hub right.
+pub(super) const HUB_NAME: &str = "hub.meridian.internal";
+
 /// The longest region or name: that of a DNS label.
 const WORD_BYTES_MAX: usize = 63;
+
+/// The name and the rights that a node certificate states.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeIdentity {
+    /// The node's region and name.
+    pub name: NodeName,
+    /// Whether the node may be a hub.
+    pub is_hub: bool,
+    /// The keys that the node may access.
+    pub scope: KeyScope,
+}
+
+impl NodeIdentity {
+    pub(super) fn of(certificate: &CertificateDer<'_>) -> Result<Self, Nameless> {
+        let parsed = EndEntityCert::try_from(certificate).map_err(|_| Nameless::Unreadable)?;
+        let prefixes: Vec<Vec<u8>> = parsed
+            .valid_uri_names()
+            .filter_map(|uri| uri.strip_prefix(PREFIX_SCHEME))
+            .map(|prefix| percent_decode_str(prefix).collect())
+            .collect();
+        let is_hub = is_hub(certificate);
+        let scope = match (prefixes.is_empty(), is_hub) {
+            (true, _) => KeyScope::default(),
+            (false, false) => KeyScope::of_prefixes(prefixes),
+            (false, true) => return Err(Nameless::RestrictedHub),
+        };
+        Ok(Self {
+            name: node_name(certificate)?,
+            is_hub,
+            scope,
+        })
+    }
+
+    /// Whether this node may read the log from `delegate`. A delegate can omit or forge what it
+    /// relays, so it must have at least this node's rights.
+    pub(crate) fn may_follow(&self, delegate: &Self) -> bool {
+        delegate.scope.includes(&self.scope) && (delegate.is_hub || !self.is_hub)
+    }
+}
+
+/// Returns the subject alternative name that restricts a certificate to `prefix`.
+pub fn prefix_uri(prefix: &[u8]) -> String {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'/')
+        .remove(b'-')
+        .remove(b'_')
+        .remove(b'.');
+    format!("{PREFIX_SCHEME}{}", percent_encode(prefix, ESCAPED))
+}
+
+/// Whether a certificate has the hub right. Does not verify the certificate.
+pub(super) fn is_hub(certificate: &CertificateDer<'_>) -> bool {
+    let name = HUB_NAME.try_into().expect("the hub name is a DNS name");
+    EndEntityCert::try_from(certificate)
+        .is_ok_and(|parsed| parsed.verify_is_valid_for_subject_name(&name).is_ok())
+}
 
 /// Why a certificate names no node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -23,6 +87,8 @@ pub(super) enum Nameless {
     Missing,
     #[error("it has more than one URI meridian://REGION/NAME")]
     Ambiguous,
+    #[error("a hub certificate cannot be restricted to key prefixes")]
+    RestrictedHub,
 }
 
 /// The node that a certificate names.

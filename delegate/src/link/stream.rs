@@ -17,10 +17,19 @@ use super::{
     Kind,
     connection::Closed,
     frame::{FrameError, Frames, Parts},
+    quota::{QuotaExceeded, Quotas, Reservation},
 };
 
 /// Bytes taken from the transport at once.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
+
+/// The largest frame on a stream that the peer opened. etcd accepts requests of 1.5 MiB by default
+/// and warns about limits above 10 MiB.
+const REQUEST_BYTES_MAX: usize = 64 << 20;
+
+/// Smaller frames do not count towards the peer's quota, so heartbeats and ordinary calls still pass
+/// when it is used up. The number of streams bounds them.
+const UNMETERED_BYTES: usize = 4 << 10;
 
 /// The other side has lost interest.
 pub(super) const CANCELLED: VarInt = VarInt::from_u32(1);
@@ -49,6 +58,9 @@ pub enum StreamError {
     /// What came is no such message.
     #[error("not the message that was expected: {0}")]
     Message(#[from] prost::DecodeError),
+    /// The peer holds too much memory on this node.
+    #[error(transparent)]
+    Quota(#[from] QuotaExceeded),
     /// Nothing came in time.
     #[error("no message within {0:?}")]
     TooLate(Duration),
@@ -60,22 +72,31 @@ pub struct Send {
     /// Goes out before anything else.
     opening: Option<Kind>,
     finished: bool,
+    /// The response being written, if the peer opened the stream.
+    unsent: Option<Reservation>,
 }
 
 impl Send {
     pub(super) fn opened(stream: quinn::SendStream, kind: Kind) -> Self {
-        let mut send = Self::accepted(stream, kind);
+        let mut send = Self::new(stream, kind, None);
         send.opening = Some(kind);
         send
     }
 
-    pub(super) fn accepted(stream: quinn::SendStream, kind: Kind) -> Self {
+    pub(super) fn accepted(stream: quinn::SendStream, kind: Kind, quotas: &Quotas) -> Self {
+        // The log and snapshots are written in small steps and have quotas of their own.
+        let is_metered = !matches!(kind, Kind::Log | Kind::Snapshot);
+        Self::new(stream, kind, is_metered.then(|| quotas.bytes.reservation()))
+    }
+
+    fn new(stream: quinn::SendStream, kind: Kind, unsent: Option<Reservation>) -> Self {
         // An error says that the stream is over already, which the first write will tell.
         let _ = stream.set_priority(kind.priority());
         Self {
             stream,
             opening: None,
             finished: false,
+            unsent,
         }
     }
 
@@ -171,7 +192,15 @@ impl Send {
     }
 
     async fn write(&mut self, chunks: &mut [Bytes]) -> Result<(), StreamError> {
-        Ok(self.stream.write_all_chunks(chunks).await?)
+        let bytes = chunks.iter().map(Bytes::len).sum();
+        if let Some(unsent) = &mut self.unsent
+            && bytes > UNMETERED_BYTES
+        {
+            unsent.grow(bytes)?;
+        }
+        let written = self.stream.write_all_chunks(chunks).await;
+        self.unsent.iter_mut().for_each(Reservation::release);
+        Ok(written?)
     }
 }
 
@@ -204,6 +233,9 @@ pub struct Recv {
     stream: quinn::RecvStream,
     kind: Kind,
     frames: Frames,
+    /// The incomplete request, if the peer opened the stream.
+    incomplete: Option<Reservation>,
+    _slot: Option<Reservation>,
 }
 
 impl Recv {
@@ -214,7 +246,27 @@ impl Recv {
             stream,
             kind,
             frames,
+            incomplete: None,
+            _slot: None,
         }
+    }
+
+    pub(super) fn accepted(
+        stream: quinn::RecvStream,
+        kind: Kind,
+        arrived: Bytes,
+        quotas: &Quotas,
+    ) -> Result<Self, QuotaExceeded> {
+        let slot = match kind {
+            Kind::Log => Some(quotas.subscriptions.reserve_one()?),
+            Kind::Snapshot | Kind::Spool => Some(quotas.snapshots.reserve_one()?),
+            _ => None,
+        };
+        Ok(Self {
+            incomplete: Some(quotas.bytes.reservation()),
+            _slot: slot,
+            ..Self::new(stream, kind, arrived)
+        })
     }
 
     /// What the stream is for.
@@ -281,12 +333,24 @@ impl Recv {
     }
 
     async fn next(&mut self, bytes_max: usize) -> Result<Option<Bytes>, StreamError> {
+        let bytes_max = match self.incomplete {
+            Some(_) => bytes_max.min(REQUEST_BYTES_MAX),
+            None => bytes_max,
+        };
         loop {
             if let Some(frame) = self.frames.next(bytes_max)? {
+                self.incomplete.iter_mut().for_each(Reservation::release);
                 return Ok(Some(frame));
             }
             match self.read().await? {
-                Some(chunk) => self.frames.push(chunk),
+                Some(chunk) => {
+                    if let Some(incomplete) = &mut self.incomplete
+                        && self.frames.buffered() > UNMETERED_BYTES
+                    {
+                        incomplete.grow(chunk.len())?;
+                    }
+                    self.frames.push(chunk);
+                }
                 None => return Ok(self.frames.end().map(|()| None)?),
             }
         }

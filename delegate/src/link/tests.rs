@@ -359,6 +359,76 @@ async fn a_log_that_is_not_read_is_bounded_and_holds_up_nobody() {
     drop(log);
 }
 
+#[tokio::test]
+async fn one_certificate_cannot_take_all_links_subscriptions_or_snapshots() {
+    let pair = Pair::new().await;
+    for (kind, limit) in [
+        (Kind::Log, quota::SUBSCRIPTIONS_MAX),
+        (Kind::Snapshot, quota::SNAPSHOTS_MAX),
+    ] {
+        let mut open = Vec::new();
+        for _ in 0..limit {
+            let (mut send, recv) = pair.link.open(kind).await.unwrap();
+            send.chunks(&mut []).await.unwrap();
+            open.push((send, recv, pair.accepted.accept().await.unwrap()));
+        }
+        let (mut send, mut recv) = pair.link.open(kind).await.unwrap();
+        send.chunks(&mut []).await.unwrap();
+        tokio::select! {
+            _ = pair.accepted.accept() => panic!("{kind:?}: accepted more than {limit}"),
+            reply = timeout(SOON, recv.chunk()) => assert!(reply.unwrap().is_err()),
+        }
+    }
+    let connect = async |port: &Port| port.endpoint.connect_hub(&pair.hub.address).await.unwrap();
+    let mut links = Vec::new();
+    for _ in 1..quota::LINKS_MAX {
+        links.push((connect(&pair.node).await, pair.hub.accept().await));
+    }
+    let excess = connect(&pair.node).await;
+    timeout(SOON, excess.closed()).await.unwrap();
+    let name = node("eu", "gw-2");
+    let other = Port::open(&pair.authority.issue(&name, Office::Member), &name);
+    let _link = connect(&other).await;
+    assert_eq!(*pair.hub.accept().await.peer(), name);
+}
+
+#[tokio::test]
+async fn no_stream_accepts_a_request_of_a_gigabyte() {
+    let pair = Pair::new().await;
+    for kind in Kind::ALL {
+        let (mut send, _recv) = pair.link.open(kind).await.unwrap();
+        let length = Bytes::from_static(&[0x80, 0x80, 0x80, 0x80, 0x04]);
+        send.chunks(&mut [length]).await.unwrap();
+        let (_, _back, mut recv) = pair.accepted.accept().await.unwrap();
+        let error = timeout(SOON, recv.frame()).await.unwrap().unwrap_err();
+        assert!(
+            matches!(error, StreamError::Frame(FrameError::TooLarge { .. })),
+            "{kind:?}: {error}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn unread_responses_and_incomplete_requests_share_a_quota() {
+    let pair = Pair::with_window(256 << 10).await;
+    let call = async |bytes: usize| {
+        let (mut send, recv) = pair.link.open(Kind::UnaryCall).await.unwrap();
+        send.frame(vec![0; bytes].into()).await.unwrap();
+        let (_, response, mut request) = pair.accepted.accept().await.unwrap();
+        (request.frame().await, response, recv)
+    };
+    let (_, mut response, _unread) = call(1).await;
+    let huge = response.frame(vec![0; 100 << 20].into());
+    assert!(futures_util::FutureExt::now_or_never(huge).is_none());
+    assert!(matches!(
+        call(200 << 10).await.0,
+        Err(StreamError::Quota(_))
+    ));
+    assert!(call(100).await.0.is_ok(), "small calls still pass");
+    drop(response);
+    assert!(call(200 << 10).await.0.is_ok());
+}
+
 #[test]
 fn kinds_keep_their_numbers() {
     let numbers: Vec<u8> = Kind::ALL.iter().map(|kind| kind.byte()).collect();

@@ -7,7 +7,10 @@
 //! subscription in a node's name before that node has proven that it is there. What it would save is one
 //! round trip of a reconnect (0.22 s of the 2 s that a fault may take).
 
-use std::{path::Path, sync::Arc};
+use std::{
+    path::Path,
+    sync::{Arc, OnceLock},
+};
 
 use meridian_runtime::tls::{Reloading, TlsError, authorities, pem, provider};
 use quinn::{
@@ -19,7 +22,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::{
     LinkConfig,
-    identity::node_name,
+    identity::NodeIdentity,
     transport,
     verify::{VerifyClient, VerifyServer, verifiers},
 };
@@ -38,6 +41,8 @@ const INCOMING_BYTES_TOTAL: u64 = 4 << 20;
 pub(super) struct Security {
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: ClientConfig,
+    pub(super) verifier: Arc<VerifyClient>,
+    pub(super) identity: NodeIdentity,
 }
 
 /// Reads the files, now and whenever they change.
@@ -45,34 +50,56 @@ pub(super) fn reloading(
     config: &LinkConfig,
     me: &NodeName,
 ) -> Result<Reloading<Security>, TlsError> {
-    let LinkConfig {
-        ca,
-        cert,
-        key,
-        window_bytes,
-        congestion,
-    } = config.clone();
-    let transport = transport::config(window_bytes, congestion);
-    let files = vec![ca.clone(), cert.clone(), key.clone()];
-    let me = me.clone();
-    Reloading::new(files, move || read(&ca, &cert, &key, &me, &transport))
+    let transport = transport::config(config.window_bytes, config.congestion);
+    let mut files = vec![config.ca.clone(), config.cert.clone(), config.key.clone()];
+    files.extend(config.crl.clone());
+    let (config, me) = (config.clone(), me.clone());
+    // The replica holds the keys of the first certificate, so the scope cannot change.
+    let first_scope = OnceLock::new();
+    Reloading::new(files, move || {
+        let security = read(&config, &me, &transport)?;
+        let scope = &security.identity.scope;
+        if first_scope.get_or_init(|| scope.clone()) != scope {
+            let problem = "allows different key prefixes than the certificate in use";
+            return Err(TlsError::new(&config.cert, problem, "restart this node"));
+        }
+        Ok(security)
+    })
+}
+
+impl LinkConfig {
+    /// Checks the files and returns what the certificate states.
+    ///
+    /// # Errors
+    /// [`TlsError`] if a file cannot be used or the certificate does not name `me`.
+    pub fn identity(&self, me: &NodeName) -> Result<NodeIdentity, TlsError> {
+        Ok(read(self, me, &Arc::default())?.identity)
+    }
 }
 
 fn read(
-    ca: &Path,
-    cert: &Path,
-    key: &Path,
+    config: &LinkConfig,
     me: &NodeName,
     transport: &Arc<TransportConfig>,
 ) -> Result<Security, TlsError> {
+    let LinkConfig {
+        ca, crl, cert, key, ..
+    } = config;
     let chain = pem::certificates(cert)?;
-    check_name(cert, &chain, me)?;
+    let identity = check_name(cert, &chain, me)?;
     let private = pem::private_key(key)?;
-    let (dialled, dialling) = verifiers(authorities(ca)?)
-        .map_err(|error| TlsError::new(ca, error, "give a PEM file of CA certificates"))?;
+    let crls = crl.as_deref().map(pem::revocation_lists).transpose()?;
+    let (dialled, dialling) =
+        verifiers(authorities(ca)?, crls.unwrap_or_default()).map_err(|error| {
+            TlsError::new(
+                crl.as_ref().unwrap_or(ca),
+                error,
+                "use a version 2 revocation list",
+            )
+        })?;
     let mismatch = |error: rustls::Error| mismatch(key, cert, error);
     let client = client(dialled, chain.clone(), private.clone_key()).map_err(mismatch)?;
-    let server = server(dialling, chain, private).map_err(mismatch)?;
+    let server = server(dialling.clone(), chain, private).map_err(mismatch)?;
     let mut client = ClientConfig::new(Arc::new(client));
     client.transport_config(transport.clone());
     let mut server = ServerConfig::with_crypto(Arc::new(server));
@@ -84,6 +111,8 @@ fn read(
     Ok(Security {
         server: Arc::new(server),
         client,
+        verifier: dialling,
+        identity,
     })
 }
 
@@ -91,17 +120,17 @@ fn check_name(
     path: &Path,
     chain: &[CertificateDer<'static>],
     me: &NodeName,
-) -> Result<(), TlsError> {
+) -> Result<NodeIdentity, TlsError> {
     const REMEDY: &str =
-        "give this node's own certificate, as `meridian pki issue` makes it, or mend `node`";
-    match node_name(&chain[0]) {
-        Ok(name) if name == *me => Ok(()),
-        Ok(name) => {
+        "issue a certificate for this node with `meridian pki issue`, or correct [node]";
+    match NodeIdentity::of(&chain[0]) {
+        Ok(identity) if identity.name == *me => Ok(identity),
+        Ok(NodeIdentity { name, .. }) => {
             let problem = format!("is the certificate of {name}, and this node is {me}");
             Err(TlsError::new(path, problem, REMEDY))
         }
         Err(nameless) => {
-            let problem = format!("is no certificate of a node: {nameless}");
+            let problem = format!("is not a node certificate: {nameless}");
             Err(TlsError::new(path, problem, REMEDY))
         }
     }

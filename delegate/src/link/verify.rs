@@ -17,7 +17,7 @@ use rustls::{
         danger::{ClientCertVerified, ClientCertVerifier},
     },
 };
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 
 use super::{
     identity::{node_name, subject},
@@ -32,15 +32,34 @@ pub(super) struct VerifyServer(Arc<WebPkiServerVerifier>);
 #[derive(Debug)]
 pub(super) struct VerifyClient(Arc<dyn ClientCertVerifier>);
 
-/// Both, for these authorities.
+impl VerifyClient {
+    /// Whether a revocation list names a certificate of `chain`, which was valid at `time`.
+    pub(super) fn is_revoked(&self, chain: &[CertificateDer<'_>], time: UnixTime) -> bool {
+        chain.split_first().is_some_and(|(certificate, issuers)| {
+            let verdict = self.0.verify_client_cert(certificate, issuers, time);
+            matches!(
+                verdict,
+                Err(Error::InvalidCertificate(CertificateError::Revoked))
+            )
+        })
+    }
+}
+
+/// Builds both verifiers. An authority without a revocation list has revoked nothing.
 pub(super) fn verifiers(
     roots: RootCertStore,
+    crls: Vec<CertificateRevocationListDer<'static>>,
 ) -> Result<(Arc<VerifyServer>, Arc<VerifyClient>), VerifierBuilderError> {
     let roots = Arc::new(roots);
     let provider = meridian_runtime::tls::provider();
-    let server =
-        WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
-    let client = WebPkiClientVerifier::builder_with_provider(roots, provider).build()?;
+    let server = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
+        .with_crls(crls.clone())
+        .allow_unknown_revocation_status()
+        .build()?;
+    let client = WebPkiClientVerifier::builder_with_provider(roots, provider)
+        .with_crls(crls)
+        .allow_unknown_revocation_status()
+        .build()?;
     Ok((
         Arc::new(VerifyServer(server)),
         Arc::new(VerifyClient(client)),
@@ -82,6 +101,7 @@ fn reason(error: &Error) -> String {
             "it is not valid before {}; are both clocks right?",
             date(*not_before)
         ),
+        CertificateError::Revoked => "it is revoked (`link.crl`)".to_owned(),
         CertificateError::UnknownIssuer => {
             "it was issued by an unknown authority, none of those in `link.ca`".to_owned()
         }

@@ -89,6 +89,9 @@ impl Assigner {
                 };
                 self.joined(now, node, hello)
             }
+            Event::Preferred { node } => {
+                self.in_region(now, &node, |region, _| region.prefer(&node))
+            }
             Event::Left { node, link } => self.in_region(now, &node, |region, now| {
                 region.left(now, &node, link);
             }),

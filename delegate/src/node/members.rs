@@ -90,6 +90,7 @@ pub(super) async fn serve_link(members: Arc<Members>, link: Link) {
 
 async fn serve_stream(members: Arc<Members>, link: Link, kind: Kind, send: Send, recv: Recv) {
     let peer = link.peer();
+    let scope = &link.peer_identity().scope;
     let distance = Distance::between(&members.me, peer).label();
     match kind {
         Kind::Control => {
@@ -98,13 +99,13 @@ async fn serve_stream(members: Arc<Members>, link: Link, kind: Kind, send: Send,
             }
         }
         Kind::Log => {
-            if let Err(error) = serve::log(&members.station, send, recv, distance).await {
+            if let Err(error) = serve::log(&members.station, send, recv, distance, scope).await {
                 tracing::debug!(member = %peer, %error, "a member's subscription ended");
             }
         }
         Kind::Snapshot => {
             tracing::info!(member = %peer, "serving a snapshot");
-            if let Err(error) = serve::snapshot(&members.station, send, recv).await {
+            if let Err(error) = serve::snapshot(&members.station, send, recv, scope).await {
                 tracing::info!(member = %peer, %error, "a snapshot was cut off");
             }
         }
@@ -118,7 +119,7 @@ async fn serve_stream(members: Arc<Members>, link: Link, kind: Kind, send: Send,
             )
             .await;
         }
-        Kind::Status => members.status.answer(send).await,
+        Kind::Status if !scope.is_restricted() => members.status.answer(send).await,
         // The home is reached through hubs alone. Dropping both halves refuses the stream.
         Kind::UnaryCall
         | Kind::StreamingCall
@@ -126,6 +127,7 @@ async fn serve_stream(members: Arc<Members>, link: Link, kind: Kind, send: Send,
         | Kind::FollowRange
         | Kind::Describe
         | Kind::AuthEnabled
+        | Kind::Status
         | Kind::StatusAll
         | Kind::Spool => {
             tracing::debug!(member = %peer, ?kind, "a member asks for what only a hub serves");

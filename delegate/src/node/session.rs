@@ -118,6 +118,8 @@ enum Ended {
     NoWelcome,
     #[error("it does not lead")]
     NotHome,
+    #[error("the delegate's certificate has fewer rights than this node's")]
+    UntrustedDelegate,
     #[error("it speaks link protocol {0}, this node {PROTOCOL}; run releases that meet")]
     Protocol(u32),
 }
@@ -228,6 +230,9 @@ async fn speak_with_delegate(
     report: &Reporter<DelegateSays>,
 ) -> Result<Infallible, Ended> {
     let link = endpoint.connect_node(address, name).await?;
+    if !endpoint.identity().may_follow(link.peer_identity()) {
+        return Err(Ended::UntrustedDelegate);
+    }
     let Opened {
         mut send, mut recv, ..
     } = hello(config, &link).await?;

@@ -3,12 +3,13 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use meridian_keyspace::{Revision, SharedKeyspace};
-use meridian_revlog::{Epoch, FeedError, GroupId, Position, SeekError};
+use meridian_keyspace::{KeyScope, Revision, SharedKeyspace};
+use meridian_revlog::{BatchError, Epoch, FeedError, GroupId, Position, SeekError};
 use tokio::{sync::watch, time::timeout};
 
 use super::{
     BEHIND_PATIENCE, Gate, REQUEST_DEADLINE, Station, Subscription, chase::Chase, history::History,
+    redact::Redactor,
 };
 use crate::{
     link::{
@@ -46,6 +47,9 @@ pub(crate) enum Ended {
     /// What it needs next is not of the log that it was accepted for.
     #[error("the log here has begun anew")]
     Anew,
+    /// A batch could not be decoded for a restricted subscriber.
+    #[error(transparent)]
+    Corrupt(#[from] BatchError),
 }
 
 /// What is asked for.
@@ -57,14 +61,19 @@ struct Wanted {
     filling: Filling,
 }
 
-/// Serves one subscription until either side ends it.
+/// Serves one subscription until either side ends it. Only keys in `scope` are sent.
 pub(crate) async fn log(
     station: &Station,
     mut send: Send,
     mut recv: Recv,
     distance: &'static str,
+    scope: &KeyScope,
 ) -> Result<(), Ended> {
-    let subscribe: Subscribe = recv.message_within(REQUEST_DEADLINE).await?;
+    let mut subscribe: Subscribe = recv.message_within(REQUEST_DEADLINE).await?;
+    if scope.is_restricted() {
+        // The redactor has to decode from the start of a compression group.
+        subscribe.have = None;
+    }
     let judged = tokio::select! {
         judged = judge(station, &subscribe) => judged,
         stopped = send.stopped() => return Err(Ended::Stream(stopped)),
@@ -85,7 +94,7 @@ pub(crate) async fn log(
     let mut gate = station.gate.clone();
     let stopped = send.stopped();
     let ended = tokio::select! {
-        ended = deliver(station, &mut send, &wanted) => ended,
+        ended = deliver(station, &mut send, &wanted, scope) => ended,
         stopped = stopped => Err(Ended::Stream(stopped)),
         () = shut(&mut gate, wanted.term) => Err(Ended::GateClosed),
     };
@@ -194,12 +203,19 @@ enum Tier<'s> {
 }
 
 /// Sends the log from what is wanted on; ends only with an error.
-async fn deliver(station: &Station, send: &mut Send, wanted: &Wanted) -> Result<(), Ended> {
+async fn deliver(
+    station: &Station,
+    send: &mut Send,
+    wanted: &Wanted,
+    scope: &KeyScope,
+) -> Result<(), Ended> {
     let relay = &station.relay;
     let mut changes = relay.changes();
     let mut due = wanted.from;
     let mut tier = place(station, wanted, due, wanted.have)?;
     let mut batches = Vec::new();
+    let mut redactor =
+        (scope.is_restricted()).then(|| Redactor::new(scope.clone(), due, station.encoder()));
     loop {
         changes.mark_unchanged();
         match &mut tier {
@@ -239,6 +255,12 @@ async fn deliver(station: &Station, send: &mut Send, wanted: &Wanted) -> Result<
         }
         if let Some(last) = batches.last() {
             due = due.max(last.last().next());
+        }
+        if let Some(redactor) = &mut redactor {
+            let redacted = batches
+                .iter()
+                .filter_map(|batch| redactor.redact(batch).transpose());
+            batches = redacted.collect::<Result<_, _>>()?;
         }
         let mut chunks: Vec<Bytes> = batches
             .drain(..)

@@ -6,11 +6,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use meridian_keyspace::{ReadError, Revision, SharedKeyspace};
+use meridian_keyspace::{KeyScope, KeySpan, ReadError, Revision, SharedKeyspace};
 use meridian_revlog::{CHUNK_RAW_BYTES, ChunkEncoder, chunk_records};
 use tokio::time::timeout;
 
-use super::{BEHIND_PATIENCE, Gate, REQUEST_DEADLINE, Station};
+use super::{BEHIND_PATIENCE, Gate, REQUEST_DEADLINE, Station, redact::is_visible};
 use crate::{
     link::{
         Recv, Send, StreamError,
@@ -32,11 +32,12 @@ const CHUNK_DEADLINE: Duration = Duration::from_secs(20);
 /// Between two looks at a replica that is behind.
 const REPLICA_PAUSE: Duration = Duration::from_millis(20);
 
-/// Serves one snapshot, or the rest of one.
+/// Serves one snapshot, or the rest of one. Only keys in `scope` are sent.
 pub(crate) async fn snapshot(
     station: &Station,
     mut send: Send,
     mut recv: Recv,
+    scope: &KeyScope,
 ) -> Result<(), StreamError> {
     let request: SnapshotRequest = recv.message_within(REQUEST_DEADLINE).await?;
     let _place = match timeout(TURN_PATIENCE, station.snapshots.acquire()).await {
@@ -47,12 +48,15 @@ pub(crate) async fn snapshot(
         Ok(judged) => judged,
         Err(why) => return refuse(send, why).await,
     };
+    let Ok(keys_total) = visible_keys(&replica, &counted, scope).await else {
+        return refuse(send, Why::Compacted).await;
+    };
     let _open = metrics::SnapshotServed::opened();
     let head = SnapshotHead {
         lineage: station.relay.lineage().0,
         epoch: station.relay.epoch().get(),
         revision: counted.revision.get(),
-        keys_total: counted.keys,
+        keys_total,
     };
     send.message(&SnapshotReply::head(head)).await?;
     let after = request.resume.unwrap_or_default().after_key;
@@ -62,7 +66,8 @@ pub(crate) async fn snapshot(
         return Ok(());
     };
     let mut encoder = ChunkEncoder::new();
-    while let Some(records) = chunks.next().await {
+    while let Some(mut records) = chunks.next().await {
+        records.retain(|record| is_visible(scope, record));
         let mut rest = records.as_slice();
         while !rest.is_empty() {
             let (next, behind) = rest.split_at(chunk_records(rest));
@@ -74,6 +79,27 @@ pub(crate) async fn snapshot(
     }
     send.finish();
     Ok(())
+}
+
+async fn visible_keys(
+    replica: &Arc<SharedKeyspace>,
+    all: &Counted,
+    scope: &KeyScope,
+) -> Result<u64, ReadError> {
+    if !scope.is_restricted() {
+        return Ok(all.keys);
+    }
+    let mut spans: Vec<_> = scope.spans().collect();
+    if !scope.contains(meridian_topology::KEY) {
+        spans.push(KeySpan::single(meridian_topology::KEY));
+    }
+    let mut keys = 0;
+    for span in spans {
+        keys += replica::count_span(replica, Some(all.revision), span)
+            .await?
+            .0;
+    }
+    Ok(keys)
 }
 
 async fn refuse(mut send: Send, why: Why) -> Result<(), StreamError> {

@@ -55,8 +55,12 @@ impl World {
                 let station = Arc::clone(&serving);
                 tasks.spawn("stream", async move {
                     match kind {
-                        Kind::Log => drop(log(&station, send, recv, "lan").await),
-                        Kind::Snapshot => drop(snapshot(&station, send, recv).await),
+                        Kind::Log => {
+                            drop(log(&station, send, recv, "lan", &Default::default()).await)
+                        }
+                        Kind::Snapshot => {
+                            drop(snapshot(&station, send, recv, &Default::default()).await)
+                        }
                         other => panic!("{other:?}"),
                     }
                 });

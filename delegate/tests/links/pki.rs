@@ -40,6 +40,7 @@ impl Pki {
             path
         };
         LinkConfig {
+            crl: None,
             ca: self.dir.path().join("ca.crt"),
             cert: write("crt", certificate.pem()),
             key: write("key", key.serialize_pem()),

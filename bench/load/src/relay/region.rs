@@ -67,6 +67,7 @@ impl Ground {
             ..NodeCertificate::of(&name.region, &name.name)
         })?;
         Ok(LinkConfig {
+            crl: None,
             ca: self.authority.file(),
             cert,
             key,

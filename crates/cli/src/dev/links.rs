@@ -95,6 +95,7 @@ impl Links {
         };
         let NodeFiles { ca, cert, key } = self.folder.issue(&subject, Existing::Replace)?;
         let link = LinkConfig {
+            crl: None,
             ca,
             cert,
             key,

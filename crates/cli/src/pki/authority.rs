@@ -6,14 +6,15 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
-use meridian_delegate::NodeName;
+use meridian_delegate::{NodeName, link::prefix_uri};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
+    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
+    PKCS_ECDSA_P256_SHA256, RevokedCertParams, SanType, SerialNumber,
 };
 use rustls::{
     RootCertStore,
-    pki_types::{CertificateDer, TrustAnchor, pem::PemObject},
+    pki_types::{CertificateDer, CertificateRevocationListDer, TrustAnchor, pem::PemObject},
 };
 
 /// Ten years: longer than anybody keeps a development set-up.
@@ -34,10 +35,12 @@ const NODE_SERVER_NAME: &str = "node.meridian.internal";
 const HUB_SERVER_NAME: &str = "hub.meridian.internal";
 
 /// What a node may be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Right {
     /// A gateway, a delegate.
     Node,
+    /// A gateway that may access only keys with these prefixes.
+    Restricted(Vec<String>),
     /// A hub, too.
     Hub,
 }
@@ -99,6 +102,55 @@ impl Authority {
         Ok(Self { issuer })
     }
 
+    /// Signs a revocation list with the entries of `previous` and with `certificate`. All are PEM.
+    pub(super) fn revocation_list(
+        &self,
+        previous: Option<&str>,
+        certificate: Option<&str>,
+    ) -> Result<String> {
+        let validity = authority_params()?;
+        let entry = |serial: &[u8], revocation_time| RevokedCertParams {
+            serial_number: SerialNumber::from_slice(serial),
+            revocation_time,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let mut revoked_certs = Vec::new();
+        if let Some(previous) = previous {
+            let der = CertificateRevocationListDer::from_pem_slice(previous.as_bytes())
+                .context("parse ca.crl")?;
+            let (_, list) = x509_parser::parse_x509_crl(&der).context("parse ca.crl")?;
+            let entries = list.iter_revoked_certificates();
+            revoked_certs.extend(
+                entries.map(|old| entry(old.raw_serial(), old.revocation_date.to_datetime())),
+            );
+        }
+        if let Some(certificate) = certificate {
+            let der = CertificateDer::from_pem_slice(certificate.as_bytes())
+                .context("parse the certificate")?;
+            let (_, parsed) =
+                x509_parser::parse_x509_certificate(&der).context("parse the certificate")?;
+            let new = entry(parsed.raw_serial(), validity.not_before + CLOCK_SLACK);
+            if revoked_certs
+                .iter()
+                .all(|old| old.serial_number != new.serial_number)
+            {
+                revoked_certs.push(new);
+            }
+        }
+        let list = CertificateRevocationListParams {
+            this_update: validity.not_before,
+            next_update: validity.not_after,
+            // Entries are never removed, so their number identifies the version.
+            crl_number: (revoked_certs.len() as u64 + 1).into(),
+            issuing_distribution_point: None,
+            revoked_certs,
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        let signed = list.signed_by(&self.issuer).and_then(|list| list.pem());
+        signed.context("sign the revocation list")
+    }
+
     /// A certificate for a node, with a new key.
     pub(super) fn issue(&self, subject: &Subject) -> Result<Issued> {
         let Subject { node, right, days } = subject;
@@ -111,6 +163,14 @@ impl Authority {
         ];
         match right {
             Right::Node => {}
+            Right::Restricted(prefixes) => {
+                for prefix in prefixes {
+                    let uri = prefix_uri(prefix.as_bytes())
+                        .try_into()
+                        .context("encode --prefix")?;
+                    params.subject_alt_names.push(SanType::URI(uri));
+                }
+            }
             Right::Hub => params.subject_alt_names.push(SanType::DnsName(
                 HUB_SERVER_NAME.try_into().context("name the hub")?,
             )),

@@ -1,4 +1,4 @@
-//! The folder of an authority: `ca.crt`, `ca.key`, and `REGION/NAME.crt` and `.key` of each node.
+//! The folder of an authority: `ca.crt`, `ca.key`, `ca.crl`, and `REGION/NAME.crt` and `.key` of each node.
 //!
 //! Invariants: key files are readable by their owner only, from their first byte; a file is whole
 //! or not there, so that a node that reads it again never sees half of it; what is there stays,
@@ -21,8 +21,8 @@ const KEY_MODE: u32 = 0o600;
 /// Certificates are for everybody.
 const CERT_MODE: u32 = 0o644;
 
-/// A PEM file of ours is below a kilobyte.
-const FILE_BYTES_MAX: u64 = 64 << 10;
+/// Enough for a revocation list with 70,000 entries.
+const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// What becomes of a file that is there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +70,8 @@ impl Folder {
         refuse_existing([ca(dir), ca_key(dir)], existing)?;
         let (authority, files) = Authority::found()?;
         write_pair(&ca(dir), &ca_key(dir), &files, existing)?;
+        let empty = authority.revocation_list(None, None)?;
+        write(&crl(dir), &empty, CERT_MODE, Existing::Replace)?;
         let dir = dir.to_owned();
         Ok(Self { dir, authority })
     }
@@ -111,6 +113,20 @@ impl Folder {
         Ok(files)
     }
 
+    /// Adds the certificate in the file `certificate` to the revocation list.
+    pub(super) fn revoke(&self, certificate: &Path) -> Result<()> {
+        let path = self.crl();
+        let previous = path.exists().then(|| read(&path)).transpose()?;
+        let list =
+            (self.authority).revocation_list(previous.as_deref(), Some(&read(certificate)?))?;
+        write(&path, &list, CERT_MODE, Existing::Replace)
+    }
+
+    /// The authority's revocation list.
+    pub(super) fn crl(&self) -> PathBuf {
+        crl(&self.dir)
+    }
+
     /// The authority's certificate.
     pub(super) fn ca(&self) -> PathBuf {
         ca(&self.dir)
@@ -124,6 +140,10 @@ impl Folder {
 
 fn ca(dir: &Path) -> PathBuf {
     dir.join("ca.crt")
+}
+
+fn crl(dir: &Path) -> PathBuf {
+    dir.join("ca.crl")
 }
 
 fn ca_key(dir: &Path) -> PathBuf {

@@ -239,12 +239,14 @@ fn remote(home: &Cluster, tasks: &TaskGroup) -> Result<Arc<dyn Home>> {
 pub(super) fn link_config(link: &Link) -> LinkConfig {
     let Link {
         ca,
+        crl,
         identity: FilePair { cert, key },
         congestion,
         window: _,
     } = link;
     LinkConfig {
         ca: ca.clone(),
+        crl: crl.clone(),
         cert: cert.clone(),
         key: key.clone(),
         window_bytes: meridian_delegate::link::WINDOW_BYTES,

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use rustls_pki_types::{
-    CertificateDer, PrivateKeyDer,
+    CertificateDer, CertificateRevocationListDer, PrivateKeyDer,
     pem::{self, PemObject},
 };
 
@@ -25,6 +25,23 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
         return Err(TlsError::new(path, "has no certificate in it", REMEDY));
     }
     Ok(chain)
+}
+
+/// Reads all certificate revocation lists in a PEM file.
+///
+/// # Errors
+/// [`TlsError`] if the file cannot be read or contains no list.
+pub fn revocation_lists(
+    path: &Path,
+) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+    const REMEDY: &str = "use a PEM file with -----BEGIN X509 CRL----- blocks";
+    let text = contents(path)?;
+    let parsed: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&text).collect();
+    let lists = parsed.map_err(|e| TlsError::new(path, broken(&e), REMEDY))?;
+    if lists.is_empty() {
+        return Err(TlsError::new(path, "contains no revocation list", REMEDY));
+    }
+    Ok(lists)
 }
 
 /// The first private key in the file.

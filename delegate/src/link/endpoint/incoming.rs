@@ -10,7 +10,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{HANDSHAKE_DEADLINE, named};
+use super::{HANDSHAKE_DEADLINE, peers::Peers};
 use crate::link::{
     connection::{Closed, Link},
     metrics,
@@ -31,6 +31,7 @@ const HANDSHAKES_UNPROVEN_MAX: usize = 64;
 pub(super) async fn run(
     endpoint: quinn::Endpoint,
     security: Arc<Reloading<Security>>,
+    peers: Arc<Peers>,
     accepted: mpsc::Sender<Link>,
     tasks: TaskGroup,
     token: CancellationToken,
@@ -53,10 +54,10 @@ pub(super) async fn run(
             incoming.refuse();
             continue;
         };
-        let (security, accepted) = (security.clone(), accepted.clone());
+        let (security, peers, accepted) = (security.clone(), peers.clone(), accepted.clone());
         let handshake = async move {
             let remote = incoming.remote_address();
-            match shake(incoming, &security).await {
+            match shake(incoming, &security, &peers).await {
                 // A closed receiver says that we are stopping.
                 Ok(link) => drop(accepted.send(link).await),
                 Err(reason) => failed(remote, &reason),
@@ -81,11 +82,15 @@ async fn close(endpoint: quinn::Endpoint) {
     let _late = timeout(GOODBYE, endpoint.wait_idle()).await;
 }
 
-async fn shake(incoming: Incoming, security: &Reloading<Security>) -> Result<Link, String> {
+async fn shake(
+    incoming: Incoming,
+    security: &Reloading<Security>,
+    peers: &Peers,
+) -> Result<Link, String> {
     let server = security.current().server.clone();
     let connecting = incoming.accept_with(server).map_err(|e| e.to_string())?;
     match timeout(HANDSHAKE_DEADLINE, connecting).await {
-        Ok(Ok(connection)) => named(connection),
+        Ok(Ok(connection)) => peers.admit(connection),
         Ok(Err(error)) => Err(Closed::from(error).to_string()),
         Err(_) => Err(format!("no handshake within {HANDSHAKE_DEADLINE:?}")),
     }

@@ -16,6 +16,12 @@ pub struct LinkId(pub u64);
 /// What happened at the hub.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
+    /// A node with a hub certificate has joined. It does not accept the log from a gateway, so it
+    /// becomes the delegate; otherwise the log would cross the WAN twice.
+    Preferred {
+        /// The node.
+        node: NodeName,
+    },
     /// A node said hello.
     Joined {
         /// Who.

@@ -96,6 +96,12 @@ impl Region {
         self.nodes.insert(name, Node::new(now, hello));
     }
 
+    pub(super) fn prefer(&mut self, name: &NodeName) {
+        if self.can_serve(name) {
+            self.seat = Seat::Taken(name.clone());
+        }
+    }
+
     pub(super) fn left(&mut self, now: Duration, name: &NodeName, link: LinkId) {
         let Entry::Occupied(entry) = self.nodes.entry(name.clone()) else {
             return;

@@ -1,0 +1,189 @@
+//! Confines calls to the keys that a restricted node certificate allows.
+
+use std::{future::ready, sync::Arc};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use meridian_etcd_api::{
+    etcdserverpb::{self as pb, request_op::Request, watch_request::RequestUnion},
+    method::Effect,
+    v3electionpb as election, v3lockpb as lock,
+};
+use meridian_keyspace::{KeyRange, KeyScope, KeySpan, Revision};
+use prost::Message;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    Call, CallError, Commits, Description, EtcdError, Facts, Fate, FollowError, Home, Method,
+    RangeChanges, Replies, Reply, Snapshot, StreamCall,
+};
+
+/// Returns a home that rejects every call outside `scope` with etcd's "permission denied".
+pub fn restrict(home: Arc<dyn Home>, scope: &KeyScope) -> Arc<dyn Home> {
+    if !scope.is_restricted() {
+        return home;
+    }
+    let scope = scope.clone();
+    Arc::new(Scoped { home, scope })
+}
+
+/// Returns the request to send to etcd, or `None` if it reaches outside a restricted `scope`.
+///
+/// Requests with keys are encoded again, so that etcd cannot interpret an ambiguous encoding
+/// differently from this check. Cluster and user administration is never permitted: adding a member
+/// or taking a snapshot gives access to all keys.
+pub fn confine(scope: &KeyScope, method: Method, message: Bytes) -> Option<Bytes> {
+    let covers = |key: &[u8], end: &[u8]| scope.covers(KeySpan::from_wire(key, end));
+    // Locks and elections create their keys under `NAME/`.
+    let named = |name: &[u8]| scope.contains(&[name, b"/"].concat());
+    let leads = |leader: &Option<election::LeaderKey>| {
+        (leader.iter()).all(|leader| named(&leader.name) && scope.contains(&leader.key))
+    };
+    match method {
+        Method::KvRange | Method::KvRangeStream => {
+            checked(message, |r: &pb::RangeRequest| covers(&r.key, &r.range_end))
+        }
+        Method::KvPut => checked(message, |r: &pb::PutRequest| scope.contains(&r.key)),
+        Method::KvDeleteRange => checked(message, |r: &pb::DeleteRangeRequest| {
+            covers(&r.key, &r.range_end)
+        }),
+        Method::KvTxn => checked(message, |txn| covers_txn(scope, txn)),
+        Method::Watch => checked(message, |r: &pb::WatchRequest| match &r.request_union {
+            Some(RequestUnion::CreateRequest(r)) => covers(&r.key, &r.range_end),
+            Some(RequestUnion::CancelRequest(_) | RequestUnion::ProgressRequest(_)) | None => true,
+        }),
+        Method::LockLock => checked(message, |r: &lock::LockRequest| named(&r.name)),
+        Method::LockUnlock => checked(message, |r: &lock::UnlockRequest| scope.contains(&r.key)),
+        Method::ElectionCampaign => {
+            checked(message, |r: &election::CampaignRequest| named(&r.name))
+        }
+        Method::ElectionLeader | Method::ElectionObserve => {
+            checked(message, |r: &election::LeaderRequest| named(&r.name))
+        }
+        Method::ElectionProclaim => {
+            checked(message, |r: &election::ProclaimRequest| leads(&r.leader))
+        }
+        Method::ElectionResign => checked(message, |r: &election::ResignRequest| leads(&r.leader)),
+        // `etcdctl endpoint health` lists alarms.
+        Method::MaintenanceAlarm => checked(message, |r: &pb::AlarmRequest| {
+            r.action == pb::alarm_request::AlarmAction::Get as i32
+        }),
+        Method::MaintenanceSnapshot | Method::MaintenanceHash | Method::MaintenanceHashKv => None,
+        Method::KvCompact
+        | Method::LeaseGrant
+        | Method::LeaseRevoke
+        | Method::LeaseKeepAlive
+        | Method::AuthAuthenticate => Some(message),
+        other => matches!(other.effect(), Effect::Read).then_some(message),
+    }
+}
+
+fn checked<M: Message + Default>(message: Bytes, permits: impl Fn(&M) -> bool) -> Option<Bytes> {
+    let request = M::decode(message).ok().filter(permits)?;
+    Some(request.encode_to_vec().into())
+}
+
+/// The decoder's nesting limit bounds this recursion.
+fn covers_txn(scope: &KeyScope, txn: &pb::TxnRequest) -> bool {
+    let covers = |key: &[u8], end: &[u8]| scope.covers(KeySpan::from_wire(key, end));
+    let mut operations = txn.success.iter().chain(&txn.failure);
+    txn.compare.iter().all(|c| covers(&c.key, &c.range_end))
+        && operations.all(|operation| match &operation.request {
+            Some(Request::RequestRange(r)) => covers(&r.key, &r.range_end),
+            Some(Request::RequestPut(r)) => scope.contains(&r.key),
+            Some(Request::RequestDeleteRange(r)) => covers(&r.key, &r.range_end),
+            Some(Request::RequestTxn(nested)) => covers_txn(scope, nested),
+            None => true,
+        })
+}
+
+fn denied() -> CallError {
+    let error = EtcdError::PERMISSION_DENIED;
+    CallError::new(error.code(), error.message(), Fate::Refused)
+}
+
+struct Scoped {
+    home: Arc<dyn Home>,
+    scope: KeyScope,
+}
+
+#[async_trait]
+impl Home for Scoped {
+    fn describe(&self) -> Description {
+        self.home.describe()
+    }
+
+    async fn unary(&self, mut call: Call) -> Result<Reply, CallError> {
+        let method = call.method;
+        call.message = confine(&self.scope, method, call.message).ok_or_else(denied)?;
+        let mut reply = self.home.unary(call).await?;
+        if method == Method::LeaseTimeToLive {
+            let mut lease =
+                pb::LeaseTimeToLiveResponse::decode(reply.message).map_err(|_| denied())?;
+            lease.keys.retain(|key| self.scope.contains(key));
+            reply.message = lease.encode_to_vec().into();
+        }
+        Ok(reply)
+    }
+
+    async fn stream(&self, mut call: StreamCall) -> Result<Replies, CallError> {
+        let (method, scope) = (call.method, self.scope.clone());
+        // A unary method sent as a stream would bypass the response filter above.
+        if !matches!(
+            method,
+            Method::Watch
+                | Method::LeaseKeepAlive
+                | Method::KvRangeStream
+                | Method::ElectionObserve
+        ) {
+            return Err(denied());
+        }
+        let violated = CancellationToken::new();
+        let report = violated.clone();
+        let confined = call.requests.filter_map(move |request| {
+            let request = confine(&scope, method, request);
+            if request.is_none() {
+                report.cancel();
+            }
+            ready(request)
+        });
+        call.requests = confined.boxed();
+        let mut replies = tokio::select! {
+            biased;
+            () = violated.cancelled() => return Err(denied()),
+            replies = self.home.stream(call) => replies?,
+        };
+        let permitted = (replies.messages).take_until(violated.clone().cancelled_owned());
+        let error = stream::iter([Err(denied())]).filter(move |_| ready(violated.is_cancelled()));
+        replies.messages = permitted.chain(error).boxed();
+        Ok(replies)
+    }
+
+    async fn read_index(&self) -> Result<Facts, CallError> {
+        self.home.read_index().await
+    }
+
+    async fn snapshot(&self) -> Result<Snapshot, CallError> {
+        Err(denied())
+    }
+
+    async fn follow(&self, _: Revision) -> Result<Commits, FollowError> {
+        Err(denied().into())
+    }
+
+    async fn follow_range(
+        &self,
+        range: KeyRange,
+        from: Revision,
+    ) -> Result<RangeChanges, FollowError> {
+        if !self.scope.covers(range.span()) {
+            return Err(denied().into());
+        }
+        self.home.follow_range(range, from).await
+    }
+
+    async fn auth_enabled(&self) -> Result<bool, CallError> {
+        self.home.auth_enabled().await
+    }
+}

@@ -1,0 +1,109 @@
+//! Tracks an endpoint's open links, to share quotas per peer and to close links on revocation.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use meridian_runtime::tls::Reloading;
+use parking_lot::Mutex;
+use quinn::VarInt;
+use rustls_pki_types::{CertificateDer, UnixTime};
+
+use crate::{
+    NodeName,
+    link::{
+        connection::{Link, WeakLink},
+        identity::NodeIdentity,
+        metrics,
+        quota::Quotas,
+        tls::Security,
+    },
+};
+
+/// How often open links are checked against a changed revocation list.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct Peers {
+    quotas: Mutex<HashMap<NodeName, Weak<Quotas>>>,
+    links: Mutex<Vec<OpenLink>>,
+}
+
+struct OpenLink {
+    link: WeakLink,
+    chain: Vec<CertificateDer<'static>>,
+    /// The chain is checked as of this time. Otherwise its expiry would hide its revocation.
+    opened: UnixTime,
+    checked_with: Weak<Security>,
+}
+
+impl Peers {
+    /// Turns a connection that has completed its handshake into a link, or closes it.
+    pub(super) fn admit(&self, connection: quinn::Connection) -> Result<Link, String> {
+        self.register(connection.clone())
+            .inspect_err(|reason| connection.close(VarInt::from_u32(1), reason.as_bytes()))
+    }
+
+    fn register(&self, connection: quinn::Connection) -> Result<Link, String> {
+        let chain = connection
+            .peer_identity()
+            .and_then(|any| any.downcast().ok());
+        let chain: Vec<CertificateDer<'static>> = *chain.unwrap_or_default();
+        let certificate = chain.first().ok_or("the peer presented no certificate")?;
+        let peer = NodeIdentity::of(certificate).map_err(|problem| {
+            format!("the peer's certificate is not a node certificate: {problem}")
+        })?;
+        let quotas = self.quotas_of(&peer.name);
+        let link = Link::new(connection, peer, quotas).map_err(
+            |_| "too many links use this node name. Give each node its own certificate.",
+        )?;
+        self.links.lock().push(OpenLink {
+            link: link.downgrade(),
+            chain,
+            opened: UnixTime::now(),
+            checked_with: Weak::new(),
+        });
+        Ok(link)
+    }
+
+    fn quotas_of(&self, peer: &NodeName) -> Arc<Quotas> {
+        let mut all = self.quotas.lock();
+        all.get(peer).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let quotas = Arc::default();
+            all.insert(peer.clone(), Arc::downgrade(&quotas));
+            quotas
+        })
+    }
+
+    /// Closes the links of revoked certificates and removes ended links, until dropped.
+    pub(super) async fn enforce_revocations(self: Arc<Self>, security: Arc<Reloading<Security>>) {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let security = security.current();
+            self.links.lock().retain_mut(|open| open.check(&security));
+            self.quotas
+                .lock()
+                .retain(|_, quotas| quotas.strong_count() > 0);
+        }
+    }
+}
+
+impl OpenLink {
+    /// Returns whether the link is still open.
+    fn check(&mut self, security: &Arc<Security>) -> bool {
+        let Some(link) = self.link.upgrade() else {
+            return false;
+        };
+        let previous = std::mem::replace(&mut self.checked_with, Arc::downgrade(security));
+        if !previous.ptr_eq(&self.checked_with)
+            && security.verifier.is_revoked(&self.chain, self.opened)
+        {
+            metrics::refused("certificate");
+            tracing::warn!(node = %link.peer(), address = %link.remote_address(), "link closed: certificate revoked");
+            link.close("this node's certificate is revoked. Issue a new one.");
+        }
+        !link.is_closed()
+    }
+}

@@ -1,0 +1,102 @@
+//! Limits what one peer can occupy on this node, summed over all links with its certificate name.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
+};
+
+/// Links per peer. A node needs two or three; those of a crashed process linger for ten seconds.
+pub(super) const LINKS_MAX: usize = 16;
+
+/// Log subscriptions per peer. Each can hold a compression context of several MiB.
+pub(super) const SUBSCRIPTIONS_MAX: usize = 32;
+
+/// Snapshots per peer: a quarter of those that a node serves at once.
+pub(super) const SNAPSHOTS_MAX: usize = 4;
+
+/// Bytes of incomplete requests and unread responses per peer.
+const BYTES_MAX: usize = if cfg!(test) { 96 << 20 } else { 512 << 20 };
+
+/// One peer's quotas.
+pub(super) struct Quotas {
+    pub(super) links: Quota,
+    pub(super) subscriptions: Quota,
+    pub(super) snapshots: Quota,
+    pub(super) bytes: Quota,
+}
+
+impl Default for Quotas {
+    fn default() -> Self {
+        let quota = |limit| Quota {
+            used: Arc::default(),
+            limit,
+        };
+        Self {
+            links: quota(LINKS_MAX),
+            subscriptions: quota(SUBSCRIPTIONS_MAX),
+            snapshots: quota(SNAPSHOTS_MAX),
+            bytes: quota(BYTES_MAX),
+        }
+    }
+}
+
+/// A shared counter with a limit.
+#[derive(Clone)]
+pub(super) struct Quota {
+    used: Arc<AtomicUsize>,
+    limit: usize,
+}
+
+/// The peer has used up a quota.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("the peer exceeded its quota of links, streams or buffered bytes")]
+pub struct QuotaExceeded;
+
+impl Quota {
+    /// Returns an empty reservation.
+    pub(super) fn reservation(&self) -> Reservation {
+        Reservation {
+            quota: self.clone(),
+            amount: 0,
+        }
+    }
+
+    /// Reserves one unit.
+    pub(super) fn reserve_one(&self) -> Result<Reservation, QuotaExceeded> {
+        let mut reservation = self.reservation();
+        reservation.grow(1)?;
+        Ok(reservation)
+    }
+}
+
+/// A share of a quota, released on drop.
+pub(super) struct Reservation {
+    quota: Quota,
+    amount: usize,
+}
+
+impl Reservation {
+    /// Fails if the quota was already used up. The last addition may exceed the limit, so that a
+    /// single very large response still passes.
+    pub(super) fn grow(&mut self, amount: usize) -> Result<(), QuotaExceeded> {
+        self.amount += amount;
+        if self.quota.used.fetch_add(amount, Ordering::Relaxed) >= self.quota.limit {
+            super::metrics::refused("quota");
+            return Err(QuotaExceeded);
+        }
+        Ok(())
+    }
+
+    pub(super) fn release(&mut self) {
+        if self.amount > 0 {
+            let amount = std::mem::take(&mut self.amount);
+            self.quota.used.fetch_sub(amount, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.release();
+    }
+}

@@ -1,0 +1,58 @@
+//! Removes from the log the keys that a subscriber's certificate does not allow.
+
+use meridian_keyspace::{KeyScope, Record, Revision};
+use meridian_revlog::{Batch, BatchError, Decoder, Encoder, EncoderConfig, GroupId};
+
+/// Revisions are contiguous and never empty, so a revision with no visible change is sent as a
+/// deletion of this key, which does not exist.
+const PLACEHOLDER: &[u8] = b"meridian/v1/redacted";
+
+/// Whether a node restricted to `scope` receives `record`. Every node needs the topology record.
+pub(super) fn is_visible(scope: &KeyScope, record: &Record) -> bool {
+    scope.contains(record.key()) || record.key() == meridian_topology::KEY
+}
+
+/// Decodes batches, filters them and encodes them again for one subscriber.
+pub(super) struct Redactor {
+    scope: KeyScope,
+    decoder: Decoder,
+    encoder: Encoder,
+    next: Revision,
+}
+
+impl Redactor {
+    pub(super) fn new(scope: KeyScope, from: Revision, config: EncoderConfig) -> Self {
+        Self {
+            scope,
+            decoder: Decoder::new(),
+            encoder: Encoder::new(config, GroupId::new(fastrand::u64(..))),
+            next: from,
+        }
+    }
+
+    /// Returns the filtered batch, or `None` if the subscriber already has all its revisions.
+    pub(super) fn redact(&mut self, batch: &Batch) -> Result<Option<Batch>, BatchError> {
+        let mut commits = self.decoder.decode(batch)?;
+        commits.retain(|commit| commit.revision >= self.next);
+        if commits.is_empty() {
+            return Ok(None);
+        }
+        self.next = batch.last().next();
+        for commit in &mut commits {
+            commit
+                .records
+                .retain(|record| is_visible(&self.scope, record));
+            if commit.records.is_empty() {
+                commit
+                    .records
+                    .push(Record::tombstone(PLACEHOLDER, commit.revision));
+            }
+        }
+        let mut config = *self.encoder.config();
+        if config.epoch != batch.epoch() {
+            config.epoch = batch.epoch();
+            self.encoder = Encoder::new(config, GroupId::new(fastrand::u64(..)));
+        }
+        Ok(Some(self.encoder.encode(&commits)))
+    }
+}
