@@ -5,6 +5,7 @@
 //! the number of regions. It does not know what a call means, nor what a batch holds.
 
 mod coordinator;
+mod drain;
 mod front;
 mod nodes;
 mod standing;
@@ -12,7 +13,7 @@ mod upstream;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use meridian_home::{Home, Presented};
+use meridian_home::{DirectWrite, Home, Presented};
 use meridian_keyspace::Revision;
 use meridian_revlog::{EncoderConfig, Epoch, Feed};
 use meridian_runtime::TaskGroup;
@@ -33,7 +34,7 @@ use crate::{
     Node, NodeName,
     calls::Shared,
     feed::RelayFeed,
-    link::{Endpoint, LinkConfig, OpenError},
+    link::{Endpoint, Kind, LinkConfig, OpenError},
     machine::Term,
     mirrored::Mirrors,
     pump::Pump,
@@ -66,6 +67,7 @@ pub struct Hub {
     replaced: Arc<Notify>,
     mirrors: Arc<Mirrors>,
     presented: Arc<Presented>,
+    endpoint: Arc<Endpoint>,
     local_addr: SocketAddr,
 }
 
@@ -120,6 +122,7 @@ impl Hub {
             topologies: Topologies::new(Arc::clone(&relay)),
             shared: Shared::of_home(Arc::clone(&front), &tasks),
             spool: Spool::new(Arc::clone(&home), tasks.clone()),
+            open_calls: drain::OpenCalls::default(),
             home: front,
             ledger: Arc::default(),
             events,
@@ -146,7 +149,10 @@ impl Hub {
         );
         tasks.spawn_permanent(
             "accept",
-            crate::until(tasks.token(), nodes::accept(Arc::clone(&nodes), endpoint)),
+            crate::until(
+                tasks.token(),
+                nodes::accept(Arc::clone(&nodes), Arc::clone(&endpoint)),
+            ),
         );
         tasks.spawn_permanent(
             "samples",
@@ -162,6 +168,7 @@ impl Hub {
             replaced,
             mirrors,
             presented,
+            endpoint,
             local_addr,
         })
     }
@@ -194,6 +201,27 @@ impl Hub {
             self.presented.set_epoch(record.epoch);
         }
         self.nodes.standing.set(posture);
+    }
+
+    /// Returns recent revisions that no call through this hub created ([`Presented::direct_writes`]).
+    pub async fn direct_writes(&self) -> Vec<DirectWrite> {
+        self.presented.direct_writes().await
+    }
+
+    /// The random number that identifies this hub process.
+    pub fn instance(&self) -> u64 {
+        self.nodes.instance
+    }
+
+    /// Returns the name and [`Hub::instance`] of the hub at `address`, if one of this region responds there.
+    /// The caller sets the timeout.
+    pub async fn identify(&self, address: &str) -> Option<(NodeName, u64)> {
+        let link = self.endpoint.connect_hub(address).await.ok()?;
+        let (mut send, mut recv) = link.open(Kind::Instance).await.ok()?;
+        send.open_and_finish().await.ok()?;
+        let instance = recv.message().await.ok()?;
+        link.close("hub identified");
+        (link.peer().region == self.nodes.me.region).then(|| (link.peer().clone(), instance))
     }
 
     /// Holds new writes until what is returned is dropped.

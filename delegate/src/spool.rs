@@ -45,9 +45,6 @@ const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a reader may take to take a mebibyte: at 10 kB/s.
 const BLOCK_DEADLINE: Duration = Duration::from_secs(100);
 
-/// Who asks for a new one gets the one that is kept if it is younger: it was asked for again at once.
-const YOUNG: Duration = Duration::from_secs(60);
-
 /// etcd appends the SHA-256 of the database.
 const HASH_BYTES: u64 = 32;
 
@@ -142,7 +139,7 @@ impl Spool {
         let mut current = self.kept.lock().await;
         if let Some(kept) = &*current
             && !kept.has_failed()
-            && (kept.id == request.id || kept.is_shared(YOUNG))
+            && (kept.id == request.id || kept.is_shared())
         {
             return Ok((Arc::clone(kept), kept.reading()));
         }

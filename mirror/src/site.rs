@@ -15,6 +15,7 @@ mod journal;
 mod lockout;
 mod lost;
 mod own;
+mod promotion_cost;
 mod rehearsal;
 mod role;
 mod state;
@@ -28,16 +29,16 @@ use std::{
 };
 
 use async_trait::async_trait;
+use meridian_home::DirectWrite;
 use meridian_keyspace::Revision;
 use meridian_runtime::TaskGroup;
 use meridian_topology::{Posture, Topology};
 use tokio::sync::{mpsc, watch};
 
 use crate::{Source, Standby, status::Board};
-use begin::Begin;
 use driver::Input;
 
-pub use begin::SiteError;
+pub use begin::{MoveRequest, SiteError};
 pub use checks::Loss;
 pub use fit::{Fitness, MemberFit};
 pub use journal::{MoveKind, MoveSeen, MoveStep, Progress, StepSeen};
@@ -119,6 +120,9 @@ pub trait SiteHub: Send + Sync + 'static {
     /// What the site of a region tells of its own cluster; none if it tells nothing.
     async fn fitness(&self, region: &str) -> Option<Fitness>;
 
+    /// Recent revisions of this site's cluster that no call through the hub created, oldest first.
+    async fn direct_writes(&self) -> Vec<DirectWrite>;
+
     /// The log, and the calls, of the home wherever else it is.
     fn source(&self) -> Source;
 
@@ -174,6 +178,8 @@ impl SiteHandle {
             members: self.parts.members.seen(),
             verified: self.parts.proof.last(),
             auth: self.parts.members.auth(),
+            per_lease: self.parts.members.per_lease(),
+            disk_problem: self.parts.members.disk_problem(),
         }
     }
 
@@ -198,14 +204,26 @@ impl SiteHandle {
         dry_run: bool,
         max_pause: Option<Duration>,
     ) -> mpsc::Receiver<Progress> {
-        let max_pause = max_pause.unwrap_or(self.parts.config.max_pause);
         let to = to.to_owned();
-        self.begin(Begin::Switchover { to, max_pause }, dry_run)
+        self.begin(
+            MoveRequest::Switchover {
+                to,
+                max_pause,
+                allow_direct_writes: false,
+            },
+            dry_run,
+        )
     }
 
     /// Takes the home to here, from a home that is lost, if no more is lost with it than is accepted.
     pub fn failover(&self, accept_loss: Option<Loss>, dry_run: bool) -> mpsc::Receiver<Progress> {
-        self.begin(Begin::Failover { accept_loss }, dry_run)
+        self.begin(
+            MoveRequest::Failover {
+                accept_loss,
+                force: false,
+            },
+            dry_run,
+        )
     }
 
     /// What this cluster has and the home, which is another since, has not: in pages.
@@ -216,7 +234,8 @@ impl SiteHandle {
         lost::open(&self.parts, &self.tasks).await
     }
 
-    fn begin(&self, begin: Begin, dry_run: bool) -> mpsc::Receiver<Progress> {
+    /// Checks a move and, unless `dry_run` is set, starts it. The last line reports the outcome.
+    pub fn begin(&self, begin: MoveRequest, dry_run: bool) -> mpsc::Receiver<Progress> {
         begin::begin(self, begin, dry_run)
     }
 }

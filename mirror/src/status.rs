@@ -158,6 +158,8 @@ struct Seen {
     status: MirrorStatus,
     /// It needs a bootstrap only because the home has compacted what it lacks.
     is_outrun: bool,
+    /// The id of the standby cluster that the last verification applies to.
+    standby_id: Option<u64>,
     position: watch::Sender<Revision>,
     /// What the home was at when it was asked, and when that was.
     asked: std::collections::VecDeque<(i64, Instant)>,
@@ -200,6 +202,7 @@ impl Board {
         Self(Arc::new(Mutex::new(Seen {
             status,
             is_outrun: false,
+            standby_id: None,
             position: watch::Sender::new(Revision::ZERO),
             asked: [].into(),
             heard: None,
@@ -305,6 +308,8 @@ impl Board {
         seen.status.reason = reason;
         if matches!(state, State::Diverged | State::NeedsBootstrap) {
             seen.position.send_replace(Revision::ZERO);
+            drop(seen);
+            self.drop_proof();
         }
     }
 
@@ -367,6 +372,27 @@ impl Board {
             result: format!("DIFFERENT at revision {at}; nothing was proven since: {why}"),
             ..last
         });
+    }
+
+    /// Records the standby's cluster id. A rebuilt cluster has a new one, and has not been verified.
+    pub(crate) fn set_standby_id(&self, id: u64) {
+        let mut seen = self.0.lock();
+        if seen.standby_id.replace(id).is_some_and(|old| old != id) {
+            seen.status.last_verify = None;
+        }
+    }
+
+    pub(crate) fn standby_id(&self) -> Option<u64> {
+        self.0.lock().standby_id
+    }
+
+    /// Discards the last verification, unless it found differences.
+    pub(crate) fn drop_proof(&self) {
+        self.0
+            .lock()
+            .status
+            .last_verify
+            .take_if(|last| !last.is_different());
     }
 
     /// Notes how a verification ended that another process has made.

@@ -13,6 +13,7 @@ mod campaign;
 mod failover;
 mod held;
 mod load;
+mod safety;
 mod switchover;
 mod users;
 

@@ -137,6 +137,24 @@ impl CallError {
         matches!(self.code, Code::Unavailable | Code::DeadlineExceeded)
     }
 
+    /// Whether the call is over at the home, so that it cannot take effect later. It may have taken
+    /// effect already: etcd applies the write that exceeds its quota and then returns an error.
+    pub const fn is_final(&self) -> bool {
+        match self.fate {
+            Fate::NotSent => true,
+            // A proposal can still be committed after etcd has stopped waiting for it.
+            Fate::Refused => !matches!(
+                self.code,
+                Code::Unavailable
+                    | Code::DeadlineExceeded
+                    | Code::Cancelled
+                    | Code::Unknown
+                    | Code::Internal
+            ),
+            Fate::Unknown => false,
+        }
+    }
+
     /// Whether the home refused because authentication is enabled and the call carried no (valid)
     /// credentials: then nothing may be served locally.
     pub fn means_auth_required(&self) -> bool {

@@ -22,7 +22,7 @@ use serde::Serialize;
 
 pub use call::{Call, CallError, Fate, Replies, Reply, StreamCall};
 pub use meridian_etcd_api::{EtcdError, Method};
-pub use presented::{EPOCH, Presented};
+pub use presented::{DIRECT_WRITE_WINDOW, DirectWrite, EPOCH, Presented};
 pub use reach::Reach;
 
 /// The cluster that accepts writes.

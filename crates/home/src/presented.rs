@@ -21,7 +21,11 @@ use crate::{
     Snapshot, StreamCall,
 };
 
+mod audit;
 mod patch;
+
+use audit::WriteAudit;
+pub use audit::{DIRECT_WRITE_WINDOW, DirectWrite};
 
 /// No id is set: clusters go by their own.
 const OWN: u64 = 0;
@@ -34,6 +38,7 @@ pub struct Presented {
     home: Arc<dyn Home>,
     id: Arc<AtomicU64>,
     epoch: AtomicU64,
+    audit: Arc<WriteAudit>,
 }
 
 /// How deep in an answer its header lies.
@@ -52,6 +57,7 @@ impl Presented {
             home,
             id: Arc::new(AtomicU64::new(OWN)),
             epoch: AtomicU64::new(0),
+            audit: Arc::new(WriteAudit::new()),
         }
     }
 
@@ -65,6 +71,12 @@ impl Presented {
     /// cluster's own.
     pub fn set_cluster_id(&self, id: u64) {
         self.id.store(id, Ordering::Relaxed);
+    }
+
+    /// Returns a sample of the recent revisions that no call through this wrapper created, oldest first.
+    /// Waits up to a second for responses that are in flight.
+    pub async fn direct_writes(&self) -> Vec<DirectWrite> {
+        self.audit.report().await
     }
 
     fn facts(&self, facts: Facts) -> Facts {
@@ -101,7 +113,12 @@ impl Home for Presented {
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
         let at = header_at(call.method);
-        let mut reply = self.home.unary(call).await?;
+        let write = self.audit.begin(call.method);
+        let outcome = self.home.unary(call).await;
+        if let Some(write) = write {
+            write.finish(&outcome);
+        }
+        let mut reply = outcome?;
         reply.message = present(reply.message, &self.id, at);
         let epoch = self.epoch.load(Ordering::Acquire);
         if epoch > 0 {
@@ -132,7 +149,13 @@ impl Home for Presented {
     }
 
     async fn own_read_index(&self) -> Result<Facts, CallError> {
-        Ok(self.facts(self.home.own_read_index().await?))
+        let audited = self.audit.position();
+        let facts = self.home.own_read_index().await?;
+        // The first call, or the cluster was restored to an earlier revision.
+        if facts.revision < audited {
+            self.audit.restart(facts.revision);
+        }
+        Ok(self.facts(facts))
     }
 
     async fn snapshot(&self) -> Result<Snapshot, CallError> {
@@ -144,7 +167,14 @@ impl Home for Presented {
     }
 
     async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
-        self.home.follow(from).await
+        let audit = Arc::clone(&self.audit);
+        let commits = self.home.follow(from).await?;
+        let audited = commits.inspect(move |batch| {
+            if let Ok(batch) = batch {
+                audit.observe(batch);
+            }
+        });
+        Ok(audited.boxed())
     }
 
     async fn follow_range(

@@ -32,6 +32,8 @@ pub enum Wrote {
     Taken(Revision),
     /// What it compares was not so.
     Refused,
+    /// The cluster rejected it, or it was never sent. It was not applied and never will be.
+    Rejected,
     /// Nobody knows; it may be taken yet.
     Unknown,
 }
@@ -133,7 +135,6 @@ struct Move {
     id: String,
     drained: Option<Revision>,
     mirrored: Revision,
-    is_over: bool,
 }
 
 /// A site.
@@ -249,7 +250,7 @@ impl Site {
             Event::Mirrored(at) => {
                 self.draining(|moving| moving.mirrored = moving.mirrored.max(at))
             }
-            Event::PauseOver => self.draining(|moving| moving.is_over = true),
+            Event::PauseOver => self.end_pause(),
             Event::MirrorStopped => {
                 self.is_stopped = true;
                 self.again(Stage::Taking, |_| vec![Command::Read])
@@ -418,10 +419,14 @@ impl Site {
             return Vec::new();
         }
         let written = self.writing.take();
-        let (Wrote::Taken(at), Some(record)) = (outcome, written) else {
+        let (Wrote::Taken(at), Some(record)) = (outcome, written.clone()) else {
+            // A hand-over that may have been applied is the point of no return.
+            let harmless =
+                written.filter(|record| outcome == Wrote::Rejected || !self.has_handed(record));
+            let resume = harmless.and_then(|record| self.resume_writes(&record));
             self.moving = None;
             self.stage = Stage::Reading;
-            return vec![Command::Read];
+            return resume.into_iter().chain([Command::Read]).collect();
         };
         let is_fence = matches!(record.phase, Phase::Fenced { .. }) && record.epoch >= self.seen;
         self.own = Some((record, at));
@@ -576,12 +581,36 @@ impl Site {
             id,
             drained: None,
             mirrored: Revision::ZERO,
-            is_over: false,
         });
         let fenced = record.at(phase);
         let mut commands = vec![Command::Stand(Posture::Holding(fenced.clone()))];
         commands.extend(self.write(fenced, at, false));
         commands
+    }
+
+    /// Rolls the switchover back, unless the hand-over has been sent.
+    fn end_pause(&mut self) -> Vec<Command> {
+        match (self.stage, self.own.clone(), self.writing.clone()) {
+            (Stage::Draining, Some((fenced, at)), _) => {
+                let resume = self.resume_writes(&fenced);
+                resume
+                    .into_iter()
+                    .chain(self.write(fenced.at(Phase::Open), at, false))
+                    .collect()
+            }
+            (Stage::Writing, _, Some(record)) if !self.has_handed(&record) => {
+                self.resume_writes(&record).into_iter().collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Abandons this process's switchover and accepts writes at once, because a full or slow cluster may
+    /// not store the rollback for a long time. That is safe: no site takes over from a fence alone.
+    fn resume_writes(&mut self, fenced: &Topology) -> Option<Command> {
+        self.moving.take().filter(|_| fenced.epoch >= self.seen)?;
+        self.has_served = true;
+        Some(Command::Stand(Posture::Leading(fenced.at(Phase::Open))))
     }
 
     fn draining(&mut self, note: impl FnOnce(&mut Move)) -> Vec<Command> {
@@ -591,9 +620,6 @@ impl Site {
             return Vec::new();
         };
         note(moving);
-        if moving.is_over {
-            return self.write(record.at(Phase::Open), at, false);
-        }
         let has_all = |drained| moving.mirrored >= drained;
         if !moving.drained.is_some_and(has_all) {
             return Vec::new();

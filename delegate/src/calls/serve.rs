@@ -44,6 +44,7 @@ pub async fn serve(kind: Kind, send: Send, recv: Recv, home: Arc<dyn Home>, shar
         | Kind::Snapshot
         | Kind::Status
         | Kind::StatusAll
+        | Kind::Instance
         | Kind::Spool => {
             tracing::debug!(?kind, "no call is made by a stream of this kind");
             Ok(())

@@ -22,7 +22,7 @@ use tokio::{
     time::{MissedTickBehavior, interval, timeout},
 };
 
-use super::{RegionSeen, coordinator::Said, standing::Standing};
+use super::{RegionSeen, coordinator::Said, drain::OpenCalls, standing::Standing};
 use crate::{
     NodeName,
     calls::{self, Shared},
@@ -69,6 +69,7 @@ pub(super) struct Nodes {
     pub(super) topologies: Arc<Topologies>,
     pub(super) shared: Arc<Shared>,
     pub(super) spool: Spool,
+    pub(super) open_calls: OpenCalls,
     /// The home as calls find it.
     pub(super) home: Arc<dyn Home>,
     pub(super) ledger: Arc<Ledger>,
@@ -167,6 +168,12 @@ async fn serve_stream(
         Kind::Status | Kind::StatusAll | Kind::Spool if scope.is_restricted() => {
             tracing::debug!(node = %peer, ?kind, "request rejected: certificate is restricted to key prefixes");
         }
+        Kind::Instance => {
+            let mut send = send;
+            if send.message(&nodes.instance).await.is_ok() {
+                send.finish();
+            }
+        }
         Kind::Status => nodes.status.answer(send).await,
         Kind::StatusAll => {
             let all = status_all(&nodes).await;
@@ -191,6 +198,7 @@ async fn serve_stream(
         | Kind::Describe
         | Kind::AuthEnabled => {
             let home = scoped::restrict(Arc::clone(&nodes.home), scope);
+            let _open = (kind == Kind::UnaryCall).then(|| nodes.open_calls.track());
             calls::serve(kind, send, recv, home, &nodes.shared).await;
         }
     }
@@ -211,6 +219,10 @@ async fn control(
     if let Some(why) = unwelcome(&hello, link.peer()) {
         tracing::warn!(node = %link.peer(), address = %link.remote_address(), why, "a node is refused");
         link.close(&why);
+        return Ok(());
+    }
+    if nodes.standing.is_stopping() {
+        link.close("this hub is shutting down");
         return Ok(());
     }
     nodes.hear(&hello.topology);
@@ -263,6 +275,14 @@ async fn control(
                 Some(Body::Told(Told { topology })) => nodes.hear(&topology),
                 _ => {}
             },
+            // The node sends no more calls here, keeps the link for its open ones, and looks for a hub.
+            () = nodes.standing.stopping() => {
+                send.message(&nodes.moved()).await?;
+                send.finish();
+                // Dropping the receiving half now could end the node's session before it reads the notice.
+                let _ = timeout(REFUSED_LINGER, recv.message::<Control>()).await;
+                return Ok(());
+            }
             () = nodes.standing.ceases(), if leads => {
                 leads = false;
                 passes_on = nodes.standing.passes_on();

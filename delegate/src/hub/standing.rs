@@ -53,6 +53,10 @@ const LINK_PATIENCE: Duration = Duration::from_secs(5);
 /// commit, here with room for a slow disk.
 const GIVEN_UP_PAUSE: Duration = Duration::from_millis(100);
 
+/// A stopping hub delays each rejection, so that the node first receives the notice to leave and then
+/// sends the call to the next hub.
+const REJECTION_DELAY: Duration = Duration::from_millis(250);
+
 /// How the hub stands.
 pub(super) struct Standing {
     state: watch::Sender<State>,
@@ -102,6 +106,8 @@ struct State {
     given_up: bool,
     /// Its own home has said who leads.
     is_told: bool,
+    /// The process is shutting down: open calls finish, new ones are rejected.
+    is_stopping: bool,
     /// How long a call waits whose client names no end.
     patience: Duration,
 }
@@ -141,7 +147,7 @@ impl State {
     }
 
     fn way(&self, reach: Reach) -> Way {
-        if self.is_outranked() {
+        if self.is_outranked() || self.is_stopping {
             return Way::Waits;
         }
         let all = match self.posture {
@@ -163,7 +169,7 @@ impl State {
     }
 
     fn holds_writes(&self) -> bool {
-        self.holds > 0 || self.posture != Place::Leading
+        self.is_stopping || self.holds > 0 || self.posture != Place::Leading
     }
 
     fn gate(&self) -> Gate {
@@ -201,6 +207,7 @@ impl Standing {
             writes: 0,
             given_up: false,
             is_told: false,
+            is_stopping: false,
             patience: WAITING_PATIENCE,
         };
         Arc::new(Self {
@@ -261,6 +268,20 @@ impl Standing {
     /// A move is about to begin that may hold writes for so long: those that wait for it outlast it.
     pub(super) fn may_pause(&self, pause: Duration) {
         self.change(|state| state.patience = WAITING_PATIENCE.max(pause + BEYOND_PAUSE));
+    }
+
+    /// Rejects new calls from now on.
+    pub(super) fn stop(&self) {
+        self.change(|state| state.is_stopping = true);
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.state.borrow().is_stopping
+    }
+
+    /// Waits until [`Standing::stop`] has been called.
+    pub(super) async fn stopping(&self) {
+        self.until(|state| state.is_stopping).await;
     }
 
     /// Somebody has told of this epoch.
@@ -370,6 +391,10 @@ impl Standing {
                 changes.mark_unchanged();
                 if let Some(entered) = self.try_enter(reach) {
                     return Ok(entered);
+                }
+                if self.is_stopping() {
+                    sleep(REJECTION_DELAY).await;
+                    return Err(CallError::no_connection());
                 }
                 let (is_outranked, way) = {
                     let state = changes.borrow();

@@ -31,11 +31,13 @@ pub enum Kind {
     StatusAll,
     /// The home's database file, for a standby that begins.
     Spool,
+    /// The random number that identifies a hub process.
+    Instance,
 }
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Control,
         Self::Log,
         Self::Snapshot,
@@ -49,6 +51,7 @@ impl Kind {
         Self::Status,
         Self::StatusAll,
         Self::Spool,
+        Self::Instance,
     ];
 
     /// The stream's first byte.
@@ -67,6 +70,7 @@ impl Kind {
             Self::Status => 11,
             Self::StatusAll => 12,
             Self::Spool => 13,
+            Self::Instance => 14,
         }
     }
 
@@ -85,6 +89,7 @@ impl Kind {
             Self::UnaryCall
             | Self::StreamingCall
             | Self::Describe
+            | Self::Instance
             | Self::AuthEnabled
             | Self::Status
             | Self::StatusAll => 2,
@@ -105,6 +110,7 @@ impl Kind {
             | Self::ReadIndex
             | Self::RegionReadIndex
             | Self::Describe
+            | Self::Instance
             | Self::AuthEnabled
             | Self::Status
             | Self::StatusAll
@@ -127,6 +133,7 @@ impl Kind {
             | Self::ReadIndex
             | Self::RegionReadIndex
             | Self::Describe
+            | Self::Instance
             | Self::AuthEnabled
             | Self::Spool => 256 << 10,
         }

@@ -439,6 +439,6 @@ fn kinds_keep_their_numbers() {
             .all(|kind| Kind::from_byte(kind.byte()) == Some(*kind))
     );
     assert_eq!(Kind::from_byte(0), None);
-    assert_eq!(Kind::from_byte(14), None);
+    assert_eq!(Kind::from_byte(15), None);
     assert_eq!(Why::NotHeld.as_str_name(), "not_held");
 }

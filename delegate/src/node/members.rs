@@ -129,6 +129,7 @@ async fn serve_stream(members: Arc<Members>, link: Link, kind: Kind, send: Send,
         | Kind::AuthEnabled
         | Kind::Status
         | Kind::StatusAll
+        | Kind::Instance
         | Kind::Spool => {
             tracing::debug!(member = %peer, ?kind, "a member asks for what only a hub serves");
         }

@@ -36,7 +36,6 @@ pub(super) struct Kept {
     pub(super) size: u64,
     file: Arc<File>,
     filled: watch::Receiver<Filled>,
-    began: Instant,
     readers: Arc<Mutex<Readers>>,
 }
 
@@ -67,7 +66,6 @@ impl Kept {
             size,
             file: Arc::clone(&file),
             filled,
-            began: now,
             readers: Arc::new(Mutex::new(Readers { now: 0, last: now })),
         };
         let filling = Filling {
@@ -92,10 +90,10 @@ impl Kept {
         }
     }
 
-    /// Whether one who asks for a new one is given this: it still comes, is being read, or is young.
-    pub(super) fn is_shared(&self, young: Duration) -> bool {
+    /// Whether a request for a new snapshot gets this one: only while it is being written or read.
+    pub(super) fn is_shared(&self) -> bool {
         let comes = *self.filled.borrow() != Filled::To(self.size);
-        comes || self.readers.lock().now > 0 || self.began.elapsed() < young
+        comes || self.readers.lock().now > 0
     }
 
     pub(super) fn is_idle(&self) -> bool {

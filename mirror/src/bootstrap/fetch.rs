@@ -129,7 +129,10 @@ async fn download(
                 if download.offset == 0 {
                     // One that was cut before its first byte is no other.
                     anew += u32::from(download.id.is_none() || download.id != state.id);
-                    state = State::new(download.id, download.size, state.cluster_id);
+                    state = State {
+                        epoch: state.epoch,
+                        ..State::new(download.id, download.size, state.cluster_id)
+                    };
                     room_for(files, state.size)?;
                     files.save(&state)?;
                 }

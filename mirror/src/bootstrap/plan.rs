@@ -37,7 +37,7 @@ pub struct Wanted {
     pub members: Vec<Member>,
     /// Those on this machine; none: commands are told for all.
     pub here: Option<Here>,
-    /// The standby's `--initial-cluster-token`: another than the home's.
+    /// The start of the standby's `--initial-cluster-token`; the snapshot's checksum is appended.
     pub token: String,
     /// The client URLs that the mirror is configured with; used for the members in their order if
     /// there are as many.
@@ -51,7 +51,7 @@ pub struct Wanted {
 /// Whether a snapshot is fetched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fetch {
-    /// Unless an earlier run has left one that can be used.
+    /// Unless an interrupted run has left one that can be used.
     Needed,
     /// In any case.
     Fresh,
@@ -65,6 +65,7 @@ pub struct Plan {
     files: Files,
     /// Of an earlier run: gone on with, or removed.
     left: Option<State>,
+    epoch: Option<u64>,
     /// The home, as it is now.
     pub home: MemberStatus,
     /// What restores; none when nothing is restored here.
@@ -117,6 +118,11 @@ impl Wanted {
         self.layout().check()?;
         let files = Files::take(&self.file).await?;
         let status = home.status().await?;
+        let (_, record) = home.get(meridian_topology::KEY).await?;
+        let epoch = record.and_then(|record| {
+            serde_json::from_slice::<serde_json::Value>(record.fields().value).ok()?["epoch"]
+                .as_u64()
+        });
         let mut goes_on = None;
         let mut state = files.load()?;
         let is_ready = state.as_ref().is_some_and(|s| s.phase == Phase::Ready);
@@ -130,7 +136,11 @@ impl Wanted {
         }
         let usable = match (&state, self.fetch) {
             (None, _) | (_, Fetch::Fresh) => false,
-            (Some(state), Fetch::Needed) => usable(&files, state, home, &status).await?,
+            (Some(state), Fetch::Needed) => {
+                state.epoch == epoch
+                    && self.continues(state)
+                    && usable(&files, state, home, &status).await?
+            }
             (Some(_), Fetch::Copied) => self.is_behind(&files, &status)?,
         };
         if !usable && self.layout().is_part() {
@@ -151,6 +161,7 @@ impl Wanted {
         room_for(&missing, status.db_size)?;
         Ok(Plan {
             left: state,
+            epoch,
             goes_on,
             data_dirs: [missing, replaced.clone()].concat(),
             replaced,
@@ -159,6 +170,21 @@ impl Wanted {
             files,
             wanted: self,
         })
+    }
+
+    /// Whether this run belongs to the earlier one: that was interrupted, or this restores further members
+    /// of a cluster that has not started yet.
+    fn continues(&self, earlier: &State) -> bool {
+        let mut restored = earlier.restored.iter();
+        !earlier.is_complete
+            || self.layout().is_part()
+                && restored.all(|(dir, known)| known.is_as_left(dir).unwrap_or(false))
+    }
+
+    /// The cluster token for a snapshot. etcd derives the cluster id from it, so a rebuilt cluster differs
+    /// from its predecessor, and members restored from different snapshots reject each other.
+    fn token_for(&self, sha256: &str) -> String {
+        format!("{}-{sha256:.8}", self.token)
     }
 
     /// Refuses a copied file that cannot be of this home. Whether the home still has the history from
@@ -187,8 +213,12 @@ impl Wanted {
         left: Option<&State>,
         is_usable: bool,
     ) -> Result<(Vec<PathBuf>, Vec<PathBuf>), BootstrapError> {
-        let layout = self.layout();
         let sha256 = left.and_then(|left| left.sha256.as_deref().filter(|_| is_usable));
+        let token = &self.token_for(sha256.unwrap_or_default());
+        let layout = Layout {
+            token,
+            ..self.layout()
+        };
         let (mut missing, mut replaced) = (Vec::new(), Vec::new());
         for (_, dir) in layout.local() {
             if !dir.exists() {
@@ -281,7 +311,11 @@ impl Plan {
             || default_tool(&self.home.version),
             |tool| tool.path.clone(),
         );
-        let layout = self.wanted.layout();
+        let token = &self.wanted.token_for("CHECKSUM");
+        let layout = Layout {
+            token,
+            ..self.wanted.layout()
+        };
         // Those that are not made are made already.
         let restored: Vec<PathBuf> = layout.local().map(|(_, dir)| dir).collect();
         layout.commands(&tool, file, &restored, quota(&self.home))
@@ -300,6 +334,7 @@ impl Plan {
             wanted,
             files,
             left,
+            epoch,
             home,
             tool,
             goes_on,
@@ -317,6 +352,7 @@ impl Plan {
                 None => files.forget()?,
             }
         }
+        state.epoch = epoch;
         if wanted.fetch == Fetch::Copied && wanted.file.is_file() {
             files.forget_part()?;
         }
@@ -327,10 +363,16 @@ impl Plan {
         let hold = Hold::of(wanted.hold);
         let fetched = fetch::fetch(&files, state, snapshots, hold, progress).await;
         let (mut state, ready) = fetched?;
-        let layout = wanted.layout();
+        let token = &wanted.token_for(&ready.sha256);
+        let layout = Layout {
+            token,
+            ..wanted.layout()
+        };
         if let Some(tool) = &tool {
             layout.make(&files, &mut state, tool, progress).await?;
         }
+        state.is_complete = true;
+        files.save(&state)?;
         let path = tool.map_or_else(|| default_tool(&home.version), |tool| tool.path);
         let restored: Vec<PathBuf> = state.restored.into_keys().collect();
         let commands = layout.commands(&path, files.ready(), &restored, quota(&home));

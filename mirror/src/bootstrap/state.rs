@@ -35,7 +35,7 @@ pub(super) enum Phase {
 /// The note.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct State {
-    format: u32,
+    pub(super) format: u32,
     pub(super) phase: Phase,
     /// By which the hub knows it; none for one straight from etcd.
     pub(super) id: Option<u64>,
@@ -45,6 +45,12 @@ pub(super) struct State {
     pub(super) sha256: Option<String>,
     /// The cluster that it is of.
     pub(super) cluster_id: u64,
+    /// The home's epoch when the snapshot was taken. The cluster id does not change when the home moves.
+    #[serde(default)]
+    pub(super) epoch: Option<u64>,
+    /// Whether the run that fetched the snapshot completed.
+    #[serde(default)]
+    pub(super) is_complete: bool,
     /// When it was begun, seconds since 1970.
     pub(super) begun_unix: u64,
     /// Half restored directories, which are removed.
@@ -62,6 +68,8 @@ impl State {
             size,
             sha256: None,
             cluster_id,
+            epoch: None,
+            is_complete: false,
             begun_unix: now_unix(),
             restoring: Vec::new(),
             restored: BTreeMap::new(),

@@ -147,6 +147,7 @@ async fn session(parts: &Parts, tasks: &TaskGroup, has_passed: &mut bool) -> Sto
         return promoted();
     }
     *has_passed = true;
+    parts.board.set_standby_id(begun.cluster_id);
     parts.leases.admit();
     let board = parts.board.clone();
     board.standby_at(begun.revision, begun.revision);

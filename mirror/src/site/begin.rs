@@ -18,7 +18,7 @@ use super::{
     fit::{self, Members, Proof},
     journal::{Lines, Progress},
     lockout::Lockout,
-    own,
+    own, promotion_cost,
     role::{Role, Running, Worker},
     state::{StateError, StateFile},
     status::Seen,
@@ -96,6 +96,12 @@ pub(super) fn start(
     );
     spawn(&tasks, "watch", watch_record(parts.clone(), reads.clone()));
     spawn(&tasks, "fit", fit::keep(parts.clone()));
+    spawn(&tasks, "members", fit::monitor(parts.clone()));
+    spawn(
+        &tasks,
+        "promotion-cost",
+        promotion_cost::monitor(parts.clone()),
+    );
     spawn(&tasks, "heard", hear(parts.clone(), inputs.clone()));
     let of_role = parts.clone();
     spawn(&tasks, "lockout", async move {
@@ -108,6 +114,7 @@ pub(super) fn start(
         tasks: tasks.clone(),
         mirror: None,
         admitted: None,
+        saved_tail: None,
     };
     spawn(&tasks, "role", worker.run());
     let facts = SiteFacts {
@@ -199,18 +206,32 @@ async fn hear(parts: Arc<Parts>, inputs: mpsc::Sender<Input>) {
     }
 }
 
-/// What an operator asks for.
-pub(super) enum Begin {
+/// A move that an operator requests.
+#[derive(Clone, Debug)]
+pub enum MoveRequest {
+    /// Move the home from this site to another.
     Switchover {
+        /// The target region.
         to: String,
-        max_pause: std::time::Duration,
+        /// Overrides [`SiteConfig::max_pause`].
+        max_pause: Option<std::time::Duration>,
+        /// Proceed although clients have recently bypassed the hub.
+        allow_direct_writes: bool,
     },
+    /// Make this site the home.
     Failover {
+        /// How much may be lost.
         accept_loss: Option<Loss>,
+        /// Proceed although the home responds.
+        force: bool,
     },
 }
 
-pub(super) fn begin(site: &SiteHandle, begin: Begin, dry_run: bool) -> mpsc::Receiver<Progress> {
+pub(super) fn begin(
+    site: &SiteHandle,
+    begin: MoveRequest,
+    dry_run: bool,
+) -> mpsc::Receiver<Progress> {
     let (lines, read) = Lines::new();
     let (parts, seen) = (site.parts.clone(), site.seen.clone());
     let inputs = site.inputs.clone();
@@ -218,34 +239,45 @@ pub(super) fn begin(site: &SiteHandle, begin: Begin, dry_run: bool) -> mpsc::Rec
     let token = tasks.token();
     tasks.spawn("move", async move {
         let work = async {
-            let checked = match &begin {
-                Begin::Switchover { to, max_pause } => {
-                    checks::switchover(&parts, &seen, (to, *max_pause), &lines).await
+            let id = format!("{:016x}", fastrand::u64(..));
+            let checked = match begin {
+                MoveRequest::Switchover {
+                    to,
+                    max_pause,
+                    allow_direct_writes,
+                } => {
+                    let max_pause = max_pause.unwrap_or(parts.config.max_pause);
+                    checks::switchover(&parts, &seen, (&to, max_pause), allow_direct_writes, &lines)
+                        .await
+                        .map(|cost| Asked::Switchover {
+                            to,
+                            id,
+                            max_pause,
+                            cost,
+                        })
                 }
-                Begin::Failover { accept_loss } => {
-                    checks::failover(&parts, &seen, (*accept_loss, dry_run), &lines).await
+                MoveRequest::Failover { accept_loss, force } => {
+                    checks::failover(&parts, &seen, (accept_loss, dry_run), force, &lines)
+                        .await
+                        .map(|()| Asked::Failover { id })
                 }
             };
-            if let Err(refused) = checked {
-                lines.failed(refused.why, refused.what_to_do);
-            } else if dry_run {
-                lines.done("it could be made now; nothing was done", None, None);
-            } else {
-                if let Begin::Switchover { max_pause, .. } = &begin {
-                    parts.hub.may_pause(*max_pause);
+            match checked {
+                Err(refused) => {
+                    lines.failed(refused.why, refused.what_to_do);
                 }
-                let _ = inputs.send(Input::Begin(asked(begin), lines)).await;
+                Ok(_) if dry_run => {
+                    lines.done("it could be made now; nothing was done", None, None);
+                }
+                Ok(asked) => {
+                    if let Asked::Switchover { max_pause, .. } = &asked {
+                        parts.hub.may_pause(*max_pause);
+                    }
+                    let _ = inputs.send(Input::Begin(asked, lines)).await;
+                }
             }
         };
         token.run_until_cancelled(work).await;
     });
     read
-}
-
-fn asked(begin: Begin) -> Asked {
-    let id = format!("{:016x}", fastrand::u64(..));
-    match begin {
-        Begin::Switchover { to, max_pause } => Asked::Switchover { to, id, max_pause },
-        Begin::Failover { accept_loss: _ } => Asked::Failover { id },
-    }
 }

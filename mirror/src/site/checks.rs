@@ -2,6 +2,7 @@
 //!
 //! Invariant: nothing is changed here. What is refused says what to do instead.
 
+mod direct;
 mod loss;
 
 use std::time::{Duration, SystemTime};
@@ -11,10 +12,11 @@ use meridian_topology::{Phase, Posture, Stage, Topology};
 use tokio::{sync::watch, time::timeout};
 
 use super::{
-    Parts, drain,
+    Parts,
     fit::{self, Candidate},
     journal::{Lines, MoveStep},
     own,
+    promotion_cost::{self, PromotionCost},
     status::Seen,
 };
 use loss::Lacking;
@@ -23,6 +25,15 @@ pub use loss::Loss;
 
 /// How long the own cluster may take to tell its revision.
 const ANSWERED: Duration = Duration::from_secs(5);
+
+/// How long a failover waits for the home to confirm that it has a quorum.
+const HOME_PROBE: Duration = Duration::from_millis(1500);
+
+/// The mirror polls the home every second. After this long without a response no probe is needed.
+const HOME_SILENT: Duration = Duration::from_secs(10);
+
+/// How long counting the leased keys may take.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Revisions that a mirror is sure to bring over in a second of the pause: a third of what one
 /// transaction at a time has been measured to do.
@@ -46,8 +57,9 @@ pub(super) async fn switchover(
     parts: &Parts,
     seen: &watch::Receiver<Seen>,
     (to, max_pause): (&str, Duration),
+    allow_direct_writes: bool,
     lines: &Lines,
-) -> Result<(), Refused> {
+) -> Result<PromotionCost, Refused> {
     let seen = seen.borrow().clone();
     let region = &parts.config.region;
     let check = |text: String| {
@@ -79,7 +91,13 @@ pub(super) async fn switchover(
         ));
     }
     check(format!("{to} is a site"));
-    fits(parts, to, &check).await?;
+    fit::refresh(parts).await;
+    is_writable(parts)?;
+    check(format!(
+        "{region}'s etcd has no alarm and is within its quota"
+    ));
+    check(direct::check(parts, allow_direct_writes).await?);
+    let per_lease = fits(parts, to, &check).await?;
     let there = *parts.hub.mirrored(to).borrow();
     let Some(there) = there.filter(|there| there.get() > 0) else {
         return Err(refused(
@@ -106,23 +124,65 @@ pub(super) async fn switchover(
             "wait until it has caught up, or allow a longer pause",
         ));
     }
-    let leases = timeout(ANSWERED, parts.own.cluster.leases()).await;
-    let leases = match leases {
-        Ok(Ok((_, leases))) => leases.len(),
-        Ok(Err(error)) => return Err(own_silent(error.to_string())),
-        Err(_) => return Err(own_silent("no answer in time".to_owned())),
+    let counting = async {
+        let (_, leases) = parts.own.cluster.leases().await?;
+        let count = leases.len();
+        promotion_cost::count_keys(&parts.own.cluster, leases)
+            .await
+            .map(|keys| (count, keys))
     };
-    let fits = drain::fits(leases, max_pause);
-    check(fits.map_err(|why| refused(why, "allow a longer pause, or make it with fewer leases"))?);
+    let (leases, keys) = timeout(COUNT_TIMEOUT, counting)
+        .await
+        .map_err(|_| own_silent("listing its leases timed out".to_owned()))?
+        .map_err(|error| own_silent(error.to_string()))?;
+    let cost = PromotionCost { per_lease, keys };
+    let needed = cost.total(leases);
+    let estimate = format!(
+        "{to} needs up to {} ms of the pause to restore {leases} leases with {keys} keys ({})",
+        needed.as_millis(),
+        per_lease.map_or("speed not measured".to_owned(), |each| format!(
+            "measured: {each:.1?} per lease"
+        )),
+    );
+    if needed >= max_pause {
+        let seconds = needed.as_secs().saturating_add(3);
+        return Err(refused(
+            estimate,
+            format!("retry with --max-pause {seconds}s, or with fewer leases"),
+        ));
+    }
+    check(estimate);
     check(format!(
         "writes will wait for {} ms at most, or it is undone",
         max_pause.as_millis()
     ));
-    Ok(())
+    Ok(cost)
 }
 
-/// Whether the other site's etcd can be the home, as its site tells.
-async fn fits(parts: &Parts, to: &str, check: &impl Fn(String)) -> Result<(), Refused> {
+fn is_writable(parts: &Parts) -> Result<(), Refused> {
+    let (members, disk) = (parts.members.seen(), parts.members.disk_problem());
+    fit::unwritable(&parts.config.region, &members, disk.as_deref()).map_or(Ok(()), Err)
+}
+
+/// Whether the home completes a linearizable read now.
+async fn home_responds(parts: &Parts) -> bool {
+    if parts.mirror.unheard_for() > Some(HOME_SILENT) {
+        return false;
+    }
+    let response = timeout(HOME_PROBE, parts.hub.source().home.read_index()).await;
+    response.is_ok_and(|response| {
+        response
+            .err()
+            .is_none_or(|error| error.means_auth_required())
+    })
+}
+
+/// Checks that the target's etcd can be the home. Returns its measured time per lease.
+async fn fits(
+    parts: &Parts,
+    to: &str,
+    check: &impl Fn(String),
+) -> Result<Option<Duration>, Refused> {
     let (told, home_auth) = tokio::join!(parts.hub.fitness(to), fit::auth(parts));
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let (lines, unfit) = fit::candidate(&Candidate {
@@ -133,7 +193,7 @@ async fn fits(parts: &Parts, to: &str, check: &impl Fn(String)) -> Result<(), Re
         now: since.map_or(0, |since| since.as_secs()),
     });
     lines.into_iter().for_each(check);
-    unfit.map_or(Ok(()), Err)
+    unfit.map_or(Ok(told.and_then(|told| told.per_lease)), Err)
 }
 
 fn own_silent(why: String) -> Refused {
@@ -175,6 +235,7 @@ pub(super) async fn failover(
     parts: &Parts,
     seen: &watch::Receiver<Seen>,
     (accept_loss, dry_run): (Option<Loss>, bool),
+    force: bool,
     lines: &Lines,
 ) -> Result<(), Refused> {
     let seen = seen.borrow().clone();
@@ -189,7 +250,19 @@ pub(super) async fn failover(
         "{region} stands by; {} is home, with epoch {}",
         newest.home, newest.epoch
     ));
-    let is_reachable = parts.mirror.lag().is_some();
+    is_writable(parts)?;
+    let is_reachable = home_responds(parts).await;
+    if !is_reachable {
+        let age = parts
+            .mirror
+            .unheard_for()
+            .map(|age| format!("; last response {age:.1?} ago"));
+        check(format!(
+            "{} does not respond{}",
+            newest.home,
+            age.unwrap_or_default()
+        ));
+    }
     // It waits for whoever is silent, the home among them; a real failover has no time for that.
     if dry_run {
         let told = fit::look(parts, is_reachable).await;
@@ -225,10 +298,17 @@ pub(super) async fn failover(
                 "wait until it has ended or is undone; it takes seconds",
             ));
         }
-        check(format!(
-            "{} answers: a switchover, asked for there, would lose nothing",
-            newest.home
-        ));
+        let why = format!("the home, {}, responds and has a quorum", newest.home);
+        if !force {
+            return Err(refused(
+                why,
+                format!(
+                    "run `meridian move switchover --to {region}` against its hub, which loses no write. If \
+                     that is impossible, repeat this command with --force"
+                ),
+            ));
+        }
+        check(format!("{why}; continuing because of --force"));
     }
     loss(parts, accept_loss, &check)
 }

@@ -4,49 +4,19 @@
 //! Invariant: it ends, by its deadline at the latest. It decides nothing: what it finds it tells the
 //! driver, until that has no more use for it.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Instant};
 
 use meridian_keyspace::Revision;
 use tokio::{sync::mpsc, time::timeout_at};
 
-use super::{Holding, Parts, driver::Input, own};
+use super::{Holding, Parts, driver::Input, own, promotion_cost::PromotionCost};
 use crate::leases;
 
-/// Leases that a site gives their own time in a second before it leads: 1.9 ms each were measured of a
-/// build without optimization on a busy machine of two cores.
-const LEASES_PER_SECOND: usize = 500;
-
-/// What the site that takes the home needs for its leases.
-fn promotion(leases: usize) -> Duration {
-    Duration::from_millis((leases * 1000 / LEASES_PER_SECOND) as u64)
-}
-
-/// What is left of the pause until the home must be handed over, so that its leases are done within it.
-fn handed_by(leases: usize, deadline: Instant) -> Result<Instant, String> {
-    let by = deadline.checked_sub(promotion(leases));
-    by.filter(|by| Instant::now() < *by).ok_or_else(|| {
-        format!(
-            "too little of the pause was left for {leases} leases, which get their own time before the other \
-             site leads"
-        )
-    })
-}
-
-/// Whether the site that takes the home has done with its leases within the pause, in a sentence: writes
-/// wait until then, and it cannot be undone any more.
-pub(super) fn fits(leases: usize, max_pause: Duration) -> Result<String, String> {
-    let needed = promotion(leases);
-    let told = format!(
-        "{leases} leases are given their own time before the other site leads: some {} ms",
-        needed.as_millis()
-    );
-    match needed < max_pause {
-        true => Ok(told),
-        false => Err(format!("{told}, and writes wait meanwhile")),
-    }
+/// The latest time for the hand-over that lets the target restore its leases before `deadline`.
+fn handed_by(leases: usize, cost: PromotionCost, deadline: Instant) -> Result<Instant, String> {
+    let by = deadline.checked_sub(cost.total(leases));
+    by.filter(|by| Instant::now() < *by)
+        .ok_or_else(|| format!("the rest of the pause is too short to restore {leases} leases"))
 }
 
 /// What a drain tells.
@@ -71,11 +41,11 @@ pub(super) struct Drain {
 
 impl Drain {
     /// For a switchover to `to`.
-    pub(super) async fn until(self, deadline: Instant, to: String) {
+    pub(super) async fn until(self, deadline: Instant, to: String, cost: PromotionCost) {
         let told = match self.drained(deadline).await {
             Ok((at, leases)) => {
                 self.tell(Told::Drained { at, leases }).await;
-                match handed_by(leases, deadline) {
+                match handed_by(leases, cost, deadline) {
                     Ok(by) => self.mirrored(by, (&to, at)).await,
                     Err(why) => why,
                 }

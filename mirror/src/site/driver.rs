@@ -21,11 +21,12 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Holding, Parts,
+    Holding, Parts, TAKEN,
     drain::{self, Drain},
     journal::{Journal, Lines, MoveKind},
     lockout,
     own::{self, NoRecord, Own},
+    promotion_cost::PromotionCost,
     role::Role,
     status::Seen,
 };
@@ -60,6 +61,7 @@ pub(super) enum Asked {
         to: String,
         id: String,
         max_pause: Duration,
+        cost: PromotionCost,
     },
     /// To here.
     Failover { id: String },
@@ -83,12 +85,18 @@ pub(super) struct Work {
     /// The guard as last read.
     guard: Option<Guard>,
     posture: Posture,
+    /// Whether clients wait for the write of a fence.
+    is_fencing: bool,
     holding: Option<Arc<dyn Holding>>,
     draining: CancellationToken,
     drains: u64,
     roles: u64,
     /// When the pause of the move under way is over.
     pause_ends: Instant,
+    /// How long the target of that move needs after the hand-over.
+    cost: PromotionCost,
+    /// Why the last write of the record failed.
+    write_error: Option<String>,
     /// The revision that the other site's mirror must come to, once it is known.
     due: Option<Revision>,
     /// Between writes of the record whose outcome is not known.
@@ -96,7 +104,7 @@ pub(super) struct Work {
     journal: Option<Journal>,
     /// Why the machine is about to undo a move.
     why: Option<String>,
-    /// When a home that was handed over must have been taken.
+    /// When the command of the move under way stops waiting for it.
     taken_by: Option<Instant>,
     problem: Option<String>,
 }
@@ -106,11 +114,14 @@ impl Work {
         Self {
             guard: None,
             posture: Posture::Unknown,
+            is_fencing: false,
             holding: None,
             draining: CancellationToken::new(),
             drains: 0,
             roles: 0,
             pause_ends: Instant::now(),
+            cost: PromotionCost::default(),
+            write_error: None,
             due: None,
             pauses: Backoff::new(PAUSE.0, PAUSE.1),
             journal: None,
@@ -138,6 +149,12 @@ impl Driver {
                 }
             };
             tokio::select! {
+                // The drain has the same deadline, but does not run while the fence is being written.
+                () = sleep_until(self.work.pause_ends.into()), if self.work.is_fencing => {
+                    self.work.why = Some("this site's etcd did not store the fence within the pause".to_owned());
+                    self.work.is_fencing = false;
+                    self.apply(Event::PauseOver);
+                }
                 input = self.inputs.recv() => match input {
                     Some(input) => self.take(input),
                     None => return,
@@ -169,6 +186,9 @@ impl Driver {
         for command in self.site.apply(event) {
             self.perform(command);
         }
+        if matches!(self.site.stage(), Stage::Leading | Stage::Following) {
+            self.work.write_error = None;
+        }
         self.tell(&before);
     }
 
@@ -177,6 +197,7 @@ impl Driver {
             Ok(own) => {
                 self.work.problem = None;
                 self.site.is_of(own.cluster_id);
+                self.parts.proof.board().set_standby_id(own.cluster_id);
                 self.work.guard = Some(own.guard);
                 self.apply(Event::Read(own.record, own.revision));
                 // Two sites that ask each other get an answer, though neither knows yet how it stands.
@@ -201,13 +222,20 @@ impl Driver {
     }
 
     fn wrote(&mut self, outcome: Wrote, told: Option<String>) {
+        self.work.is_fencing = false;
+        let last_error = self.work.write_error.take();
         match outcome {
             Wrote::Taken(_) => self.work.pauses.reset(),
             Wrote::Refused => self.work.why = Some("the record is not what it was".to_owned()),
-            Wrote::Unknown => {
-                let told = told.unwrap_or_default();
-                tracing::warn!(%told, "it is not known whether the record was written; it is read again");
-                self.work.why = Some(format!("the site's own cluster: {told}"));
+            Wrote::Rejected | Wrote::Unknown => {
+                let error = told.unwrap_or_default();
+                let error =
+                    format!("cannot write the topology record to this site's etcd: {error}");
+                if last_error.as_ref() != Some(&error) {
+                    tracing::warn!(?outcome, "{error}");
+                }
+                self.work.why = Some(error.clone());
+                self.work.write_error = Some(error);
             }
         }
         self.apply(Event::Wrote(outcome));
@@ -242,13 +270,22 @@ impl Driver {
         }
         self.work.why = None;
         let event = match asked {
-            Asked::Switchover { to, id, max_pause } => {
+            Asked::Switchover {
+                to,
+                id,
+                max_pause,
+                cost,
+            } => {
                 self.work.pause_ends = Instant::now() + max_pause;
+                self.work.taken_by = Some(self.work.pause_ends + TAKEN);
+                self.work.is_fencing = true;
+                self.work.cost = cost;
                 self.work.due = None;
                 self.work.journal = Some(Journal::new(MoveKind::Switchover, &to, &id, lines));
                 Event::Switchover { to, id }
             }
             Asked::Failover { id } => {
+                self.work.taken_by = Some(Instant::now() + TAKEN);
                 let here = &self.parts.config.region;
                 self.work.journal = Some(Journal::new(MoveKind::Failover, here, &id, lines));
                 Event::Failover
@@ -310,7 +347,8 @@ impl Driver {
         }
         self.tasks.spawn("write", async move {
             let (outcome, error) = own::write(&cluster, &record, expect, guard.as_ref()).await;
-            if outcome == Wrote::Unknown {
+            // Only an open record is retried. Clients wait for the outcome of the others.
+            if error.is_some() && record.phase == Phase::Open {
                 sleep(pause).await;
             }
             if reopens && matches!(outcome, Wrote::Taken(_)) {
@@ -369,11 +407,11 @@ impl Driver {
             Stage::Reading | Stage::Asking | Stage::Writing | Stage::Leading => None,
             Stage::Taking | Stage::Promoting | Stage::Leaving | Stage::Following => None,
         };
-        let deadline = self.work.pause_ends;
+        let (deadline, cost) = (self.work.pause_ends, self.work.cost);
         self.tasks.spawn("drain", async move {
             let work = async {
                 match to {
-                    Some(to) => drain.until(deadline, to).await,
+                    Some(to) => drain.until(deadline, to, cost).await,
                     None => drain.run_out().await,
                 }
             };
@@ -388,7 +426,11 @@ impl Driver {
             record: self.site.record().cloned(),
             posture: self.work.posture.clone(),
             moving: self.work.journal.as_ref().map(|j| j.seen().clone()),
-            problem: self.work.problem.clone(),
+            problem: self
+                .work
+                .problem
+                .clone()
+                .or_else(|| self.work.write_error.clone()),
         });
     }
 }

@@ -7,7 +7,7 @@
 mod judge;
 mod proof;
 
-use std::{sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use meridian_home::cluster::{Cluster, MemberStatus};
@@ -18,18 +18,24 @@ use tokio::time::{sleep, timeout};
 use super::Parts;
 use crate::status::VerifySeen;
 
-pub(super) use judge::{Candidate, candidate};
+pub(super) use judge::{Candidate, candidate, unwritable};
 pub(super) use proof::Proof;
 
 /// How long a member, and the home, may take to tell.
 const ANSWERED: Duration = Duration::from_secs(3);
 
-/// Between two looks at the own members, and until the first answer of the home.
+/// Between two checks of the members and the state directory.
+const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Free space that the state file needs, with a wide margin.
+const STATE_BYTES: u64 = 1 << 20;
+
+/// Between two checks of authentication, and until the first answer of the home.
 const LOOKED_AT: Duration = Duration::from_secs(10);
 const SOON: Duration = Duration::from_millis(500);
 
 /// What a site tells of its own cluster to whoever would make it the home.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fitness {
     /// Each member, or why it did not answer.
     pub members: Vec<Result<MemberFit, String>>,
@@ -38,6 +44,12 @@ pub struct Fitness {
     /// Whether it has authentication on; none where that is not known.
     #[serde(default)]
     pub auth: Option<bool>,
+    /// How long the cluster needs to restore one lease, if that was measured.
+    #[serde(default)]
+    pub per_lease: Option<Duration>,
+    /// Why the site cannot write its state file.
+    #[serde(default)]
+    pub disk_problem: Option<String>,
 }
 
 /// One member, as it told itself.
@@ -89,9 +101,23 @@ struct Looked {
     auth: Option<bool>,
     /// Whether the home had authentication on when it last said so.
     home_auth: Option<bool>,
+    per_lease: Option<Duration>,
+    disk_problem: Option<String>,
 }
 
 impl Members {
+    pub(super) fn per_lease(&self) -> Option<Duration> {
+        self.0.lock().per_lease
+    }
+
+    pub(super) fn set_per_lease(&self, measured: Option<Duration>) {
+        self.0.lock().per_lease = measured;
+    }
+
+    pub(super) fn disk_problem(&self) -> Option<String> {
+        self.0.lock().disk_problem.clone()
+    }
+
     pub(super) fn seen(&self) -> Vec<Result<MemberFit, String>> {
         self.0.lock().members.clone()
     }
@@ -102,20 +128,52 @@ impl Members {
     }
 }
 
-/// Looks at the own members, and keeps the last proof, until it is dropped.
-pub(super) async fn keep(parts: Arc<Parts>) {
+/// Refreshes the members' status and saves the last verification, until dropped.
+pub(super) async fn monitor(parts: Arc<Parts>) {
     loop {
-        let (members, auth, home_auth) = tokio::join!(own(&parts), auth(&parts), home_auth(&parts));
-        {
-            let mut looked = parts.members.0.lock();
-            let home_auth = home_auth.or(looked.home_auth);
-            *looked = Looked {
-                members,
-                auth,
-                home_auth,
-            };
+        refresh(&parts).await;
+        if parts.mirror.parted().is_some() || parts.no_copy().is_some() {
+            parts.proof.board().drop_proof();
         }
         parts.proof.keep().await;
+        sleep(MONITOR_INTERVAL).await;
+    }
+}
+
+/// Reads the status of the members and the state directory now.
+pub(super) async fn refresh(parts: &Parts) {
+    let dir = parts.config.state_dir.clone();
+    let disk = tokio::task::spawn_blocking(move || {
+        let error = check_disk(&dir).err()?;
+        Some(format!("{} (move.state_dir): {error}", dir.display()))
+    });
+    let (members, disk) = tokio::join!(own(parts), timeout(ANSWERED, disk));
+    let mut looked = parts.members.0.lock();
+    looked.members = members;
+    looked.disk_problem = match disk {
+        Ok(Ok(problem)) => problem,
+        Ok(Err(_)) | Err(_) => Some("move.state_dir: the disk does not respond".to_owned()),
+    };
+}
+
+fn check_disk(dir: &Path) -> std::io::Result<()> {
+    rustix::fs::access(dir, rustix::fs::Access::WRITE_OK)?;
+    let disk = rustix::fs::statvfs(dir)?;
+    if disk.f_bavail.saturating_mul(disk.f_frsize) < STATE_BYTES {
+        return Err(std::io::ErrorKind::StorageFull.into());
+    }
+    Ok(())
+}
+
+/// Tracks whether this cluster and the home have authentication enabled, until dropped.
+pub(super) async fn keep(parts: Arc<Parts>) {
+    loop {
+        let (auth, home_auth) = tokio::join!(auth(&parts), home_auth(&parts));
+        {
+            let mut looked = parts.members.0.lock();
+            looked.auth = auth;
+            looked.home_auth = home_auth.or(looked.home_auth);
+        }
         // The home is asked as soon as it can be: it may be gone when its users matter.
         let asked = async {
             while parts.members.0.lock().home_auth.is_some() || parts.mirror.lag().is_none() {

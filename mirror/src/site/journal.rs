@@ -235,6 +235,10 @@ impl Journal {
         self.paused = Some(Instant::now());
     }
 
+    pub(super) fn is_paused(&self) -> bool {
+        self.paused.is_some()
+    }
+
     /// Writes go on, here or elsewhere.
     pub(super) fn resumed(&mut self) {
         self.pause = self.paused.take().map(|since| since.elapsed());

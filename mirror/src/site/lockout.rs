@@ -256,7 +256,7 @@ async fn open(cluster: &Cluster, in_doubt: &mut Option<Instant>) -> Result<(), S
         return Ok(());
     }
     let given = within(cluster.role_grant(DIRECT, &everything)).await;
-    if given.as_ref().is_err_and(|error| !is_final(error)) {
+    if given.as_ref().is_err_and(|error| !error.is_final()) {
         *in_doubt = Some(Instant::now() + IN_DOUBT);
     }
     given.map_err(told)
@@ -310,16 +310,6 @@ fn told(error: CallError) -> String {
         _ => error.to_string(),
     };
     format!("the role {DIRECT} of this site's own cluster: {error}")
-}
-
-/// Whether a change that failed cannot be made later.
-fn is_final(error: &CallError) -> bool {
-    match error.fate {
-        Fate::NotSent => true,
-        // etcd's own time-outs say nothing of what becomes of a proposal.
-        Fate::Refused => !matches!(error.code, Code::Unavailable | Code::DeadlineExceeded),
-        Fate::Unknown => false,
-    }
 }
 
 async fn within<T>(call: impl Future<Output = Result<T, CallError>>) -> Result<T, CallError> {

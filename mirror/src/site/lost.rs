@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::mpsc, time::timeout};
 
 use super::{Parts, own, status::Parted};
-use crate::status::State;
 use history::History;
+pub(super) use kept::Cursor;
 use kept::Kept;
 
 /// Pages that wait to be read.
@@ -96,14 +96,22 @@ pub enum LostTailError {
         /// What is wrong.
         why: String,
     },
-    /// The file that it is kept in was cut, as it grew too long, and the cluster has forgotten the rest.
-    #[error("the lost tail was kept up to revision {cut_after} of {last} only")]
-    Cut {
-        /// The last that is there.
-        cut_after: i64,
-        /// The last that is lost.
-        last: i64,
+    /// The file has reached its size limit.
+    #[error("{0} has reached its size limit; further lost writes are not saved")]
+    TooLarge(PathBuf),
+    /// etcd compacted some lost revisions before they were saved.
+    #[error(
+        "{total} revisions are lost, but etcd compacted {missing} of them before they were saved"
+    )]
+    Incomplete {
+        /// How many are lost.
+        total: i64,
+        /// How many of them cannot be listed.
+        missing: i64,
     },
+    /// The site has no topology record to compare its cluster with.
+    #[error("this site has not determined yet which region is the home")]
+    NoTopology,
 }
 
 impl LostTailError {
@@ -115,11 +123,15 @@ impl LostTailError {
                 "what they wrote is here alone: read it with etcdctl if it is wanted, before the cluster is \
                  begun anew"
             }
-            Self::Compacted { .. } | Self::Cut { .. } => {
+            Self::Compacted { .. } | Self::Incomplete { .. } => {
                 "its keys as they are now are still there: read them with etcdctl, or take a snapshot, \
                  before `meridian move rebuild`; a backup of this cluster may have the rest"
             }
-            Self::Own(_) => "see that this site's etcd answers, then ask again",
+            Self::TooLarge(_) => {
+                "run `meridian move lost-tail --export` before etcd compacts its history"
+            }
+            Self::NoTopology => "check the links to the other sites, then retry",
+            Self::Own(_) => "start this site's etcd with its old data directory, then retry",
             Self::Disk { .. } => {
                 "make room in move.state_dir, or let this node read and write there; it is tried again \
                  by itself"
@@ -160,73 +172,118 @@ pub(super) async fn open(parts: &Arc<Parts>, tasks: &TaskGroup) -> Result<LostTa
     Ok(LostTail { parted, pages })
 }
 
-/// Writes the tail of a cluster that has parted into the site's folder, if it is not there: etcd forgets
-/// it when it compacts its history.
-pub(super) async fn keep(parts: &Parts, parted: &Parted) -> Result<(), LostTailError> {
-    let (base, last) = (Revision::new(parted.base), Revision::new(parted.last));
-    let path = kept::path(&parts.config.state_dir, base);
-    if path.exists() {
-        return Ok(());
-    }
-    let mut history = History::open(&parts.own.cluster, (base, last)).await?;
-    kept::write(&path, &mut history, last).await
+/// Appends the lost revisions that are not saved yet to the file. `end` caches the end of the file.
+pub(super) async fn keep(
+    parts: &Parts,
+    parted: &Parted,
+    end: &mut Option<Cursor>,
+) -> Result<(), LostTailError> {
+    let start = Cursor::start(&parts.config.state_dir, Revision::new(parted.base));
+    let cursor = match end.take() {
+        Some(cached) if cached.path == start.path && cached.path.exists() => cached,
+        Some(_) | None => start.seek_end().await?,
+    };
+    let last = Revision::new(parted.last);
+    end.insert(cursor)
+        .append(&parts.own.cluster, last, kept::BYTES_MAX)
+        .await
 }
 
-/// Where a tail is read from.
-enum Tail {
-    History(History),
-    Kept(Kept),
+/// Reads a lost tail from etcd's history, and from the file as far as etcd cannot provide it. It ends
+/// without an error only if it has returned every revision up to the cluster's current one.
+struct Tail {
+    cluster: Cluster,
+    kept: Option<Kept>,
+    history: Option<History>,
+    /// The cluster's revision, or why it cannot be read.
+    last: Result<Revision, String>,
+    base: Revision,
+    listed: i64,
 }
 
 impl Tail {
-    /// The cluster's own history, which has all; what is kept where that tells nothing any more.
     async fn open(parts: &Parts) -> Result<(Parted, Self), LostTailError> {
         let cluster = &parts.own.cluster;
         let known = parts.hub.heard().borrow().clone();
-        let newest = known.ok_or(LostTailError::None)?;
+        let newest = known.ok_or(LostTailError::NoTopology)?;
         let own = own::read(cluster).await;
-        let (parted, opened) = match own {
+        let (parted, last) = match own {
             Ok(own) => {
                 let record = own.record.as_ref().map(|(record, _)| record);
                 let parted = Parted::of(record, own.revision, &newest);
-                let parted = parted.ok_or_else(|| not_parted(parts))?;
-                let bounds = (Revision::new(parted.base), own.revision);
-                (parted, History::open(cluster, bounds).await)
+                (
+                    parted.ok_or_else(|| not_parted(parts, &own))?,
+                    Ok(own.revision),
+                )
             }
-            // It may have been stopped, to be begun anew.
-            Err(error) => {
-                let why = LostTailError::Own(error.to_string());
-                match parts.mirror.parted() {
-                    Some(parted) => (parted, Err(why)),
-                    None => return Err(why),
-                }
-            }
+            // It may have been stopped for a rebuild.
+            Err(error) => match parts.mirror.parted() {
+                Some(parted) => (parted, Err(error.to_string())),
+                None => return Err(LostTailError::Own(error.to_string())),
+            },
         };
-        match opened {
-            Ok(history) => Ok((parted, Self::History(history))),
-            Err(why) => {
-                let path = kept::path(&parts.config.state_dir, Revision::new(parted.base));
-                let kept = Kept::open(path).await.ok_or(why)?;
-                Ok((parted, Self::Kept(kept)))
-            }
-        }
+        let base = Revision::new(parted.base);
+        let history = match last {
+            Ok(last) => History::open(cluster, (base, last)).await.ok(),
+            Err(_) => None,
+        };
+        let kept = match history {
+            Some(_) => None,
+            None => Kept::open(Cursor::start(&parts.config.state_dir, base)).await?,
+        };
+        Ok((
+            parted,
+            Self {
+                cluster: cluster.clone(),
+                kept,
+                history,
+                last,
+                base,
+                listed: 0,
+            },
+        ))
     }
 
     async fn next(&mut self) -> Result<Option<Vec<LostRevision>>, LostTailError> {
-        match self {
-            Self::History(history) => history.next().await,
-            Self::Kept(kept) => kept.next().await,
+        if let Some(kept) = &mut self.kept
+            && let Some(page) = kept.next().await?
+        {
+            self.listed += page.len() as i64;
+            return Ok(Some(page));
+        }
+        let last = self.last.clone().map_err(LostTailError::Own)?;
+        let history = match &mut self.history {
+            Some(history) => history,
+            None => {
+                let from = self.kept.take().map_or(self.base, |kept| kept.cursor.next);
+                self.history
+                    .insert(History::open_remaining(&self.cluster, (from, last)).await?)
+            }
+        };
+        if let Some(page) = history.next().await? {
+            self.listed += page.len() as i64;
+            return Ok(Some(page));
+        }
+        let total = last.get() - self.base.get() + 1;
+        match total - self.listed {
+            ..=0 => Ok(None),
+            missing => Err(LostTailError::Incomplete { total, missing }),
         }
     }
 }
 
-/// Why there is no tail in a cluster that has not parted.
-fn not_parted(parts: &Parts) -> LostTailError {
-    let mirror = parts.mirror.status();
-    match mirror.filter(|mirror| mirror.state == State::Diverged) {
-        Some(mirror) => LostTailError::Foreign(mirror.reason),
-        None => LostTailError::None,
-    }
+/// Distinguishes a cluster without lost writes from a standby that a client has written to.
+fn not_parted(parts: &Parts, own: &own::Own) -> LostTailError {
+    let unnoticed = own.foreign_since().map(|mirrored| {
+        format!(
+            "revisions {} to {} were written directly",
+            mirrored.next(),
+            own.revision
+        )
+    });
+    unnoticed
+        .or_else(|| parts.no_copy())
+        .map_or(LostTailError::None, LostTailError::Foreign)
 }
 
 struct Reading {

@@ -124,9 +124,21 @@ pub(super) async fn write(
     match within(own.step(&[&step])).await {
         Ok(stepped) if stepped.taken.is_some() => (Wrote::Taken(stepped.facts.revision), None),
         Ok(_) => (Wrote::Refused, None),
+        Err(error) if is_rejection(own, &error, expect).await => (Wrote::Rejected, Some(error)),
         // Whatever the cluster says of it, what is there is read before anything else.
         Err(error) => (Wrote::Unknown, Some(error)),
     }
+}
+
+/// Whether a failed write of the record was not applied and never will be.
+async fn is_rejection(own: &Cluster, error: &CallError, expect: Revision) -> bool {
+    if error.fate == meridian_home::Fate::NotSent {
+        return true;
+    }
+    error.is_final()
+        && within(own.get(KEY)).await.is_ok_and(|(_, record)| {
+            record.map_or(Revision::ZERO, |record| record.mod_revision()) == expect
+        })
 }
 
 /// Calls `changed` after each change of the record, and after each doubt whether there was one; from

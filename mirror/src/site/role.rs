@@ -46,7 +46,7 @@ const KEPT_BESIDE: u32 = 3;
 const TOLD: Duration = Duration::from_millis(2);
 
 /// How often a cluster that has parted is looked at again.
-const LOOKED_AT: Duration = Duration::from_secs(5);
+const LOOKED_AT: Duration = Duration::from_secs(1);
 
 /// What the cluster is to be.
 #[derive(Clone, Debug, PartialEq)]
@@ -146,7 +146,7 @@ impl Running {
         let mut view = self.0.lock();
         if let Some(now) = parted
             .as_ref()
-            .filter(|now| view.parted.as_ref() != Some(now))
+            .filter(|now| view.parted.as_ref().is_none_or(|old| old.base != now.base))
         {
             tracing::error!("{}", told::parted(now));
             view.board = None;
@@ -164,6 +164,8 @@ pub(super) struct Worker {
     pub(super) mirror: Option<(Mirror, CancellationToken)>,
     /// The newest record for which it was found not to have parted.
     pub(super) admitted: Option<Option<Box<Topology>>>,
+    /// The end of the lost tail file.
+    pub(super) saved_tail: Option<lost::Cursor>,
 }
 
 impl Worker {
@@ -264,7 +266,7 @@ impl Worker {
                 }
                 Ok(Some(parted)) => {
                     self.parts.mirror.has_parted(Some(parted.clone()));
-                    let kept = lost::keep(&self.parts, &parted).await;
+                    let kept = lost::keep(&self.parts, &parted, &mut self.saved_tail).await;
                     let problem = kept.map_err(|error| format!("{error}; {}", error.what_to_do()));
                     self.parts.mirror.is_problem(problem.err());
                     return;

@@ -32,12 +32,11 @@ async fn what_is_not_ours_is_refused_by_name_and_left_alone() {
     // The same once more: it is done, and tells what is left to do.
     let done = bootstrap(wanted(), &calls.cluster).await.unwrap();
     assert_eq!(done.commands[0].restore, None);
-    // The standby is to begin again, from the same snapshot: the home still has what follows.
+    // A completed run is not resumed, although the home still has the history after its snapshot.
     std::fs::remove_dir_all(&standby).unwrap();
     home.ctl(&["put", "later", "1"]);
     let done = bootstrap(wanted(), &calls.cluster).await.unwrap();
-    assert_eq!(done.ready.revision, Revision::new(1));
-    // Now it has not.
+    assert_eq!(done.ready.revision, Revision::new(2));
     std::fs::remove_dir_all(&standby).unwrap();
     home.ctl(&["put", "later", "2"]);
     home.ctl(&["compact", "3"]);

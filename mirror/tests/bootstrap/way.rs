@@ -46,7 +46,7 @@ impl Snapshots for Cutting {
 struct World {
     dir: tempfile::TempDir,
     release: Release,
-    _home: Running,
+    home: Running,
     calls: Calls,
     whole: Bytes,
 }
@@ -64,7 +64,7 @@ impl World {
         Some(Self {
             dir,
             release,
-            _home: home,
+            home,
             calls,
             whole: whole.into(),
         })
@@ -178,5 +178,31 @@ async fn a_long_download_goes_on_if_it_was_not_left_alone_for_long() {
         sent() >= 3 * 1_000_001 + world.whole.len() as u64,
         "it begins anew"
     );
+    world.calls.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_download_is_not_resumed_after_the_home_has_moved() {
+    let Some(world) = World::new().await else {
+        return;
+    };
+    let plan = async || {
+        let wanted = wanted(world.dir.path(), &world.release, &members(1));
+        wanted.plan(&world.calls.cluster).await.unwrap()
+    };
+    let snapshots = cutting(&world.whole, 1_000_001, usize::MAX);
+    world
+        .home
+        .ctl(&["put", "meridian/v1/topology", r#"{"epoch":1}"#]);
+    plan()
+        .await
+        .run(&Ending(&snapshots, 1), &Told)
+        .await
+        .unwrap_err();
+    assert!(plan().await.goes_on.is_some());
+    world
+        .home
+        .ctl(&["put", "meridian/v1/topology", r#"{"epoch":2}"#]);
+    assert!(plan().await.goes_on.is_none());
     world.calls.stop().await;
 }

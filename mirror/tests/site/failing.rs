@@ -5,7 +5,7 @@ use std::time::Duration;
 use meridian_home::cluster::FoldOp;
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_mirror::{
-    site::{Loss, LostKey, LostRevision, LostTailError, Progress},
+    site::{Loss, LostKey, LostRevision, LostTailError, MoveRequest, Progress},
     status::State,
 };
 use meridian_topology::{Posture, Stage};
@@ -152,7 +152,8 @@ async fn a_failover_tells_its_lost_tail_and_the_old_home_stands_down() {
     // Its etcd forgets it, and the site does not.
     let kept = format!("lost-tail-{first}.jsonl");
     let kept = world.sides[US].state.path().join(kept);
-    world.eventually("the tail is kept", || kept.exists()).await;
+    let is_saved = || std::fs::read_to_string(&kept).is_ok_and(|text| text.lines().count() == 3);
+    world.eventually("the tail is saved", is_saved).await;
     world.sides[US].cluster.compact(at, true).await.unwrap();
     assert_eq!(tail(&world, US).await, expected(true));
     assert!(matches!(
@@ -321,7 +322,11 @@ async fn a_site_that_the_home_has_only_outrun_can_take_it() {
         })
         .await;
     let all = Some(Loss::Any);
-    let (_, could) = last(world.site(EU).failover(all, true)).await;
+    let forced = MoveRequest::Failover {
+        accept_loss: all,
+        force: true,
+    };
+    let (_, could) = last(world.site(EU).begin(forced, true)).await;
     assert!(matches!(&could, Progress::Done { .. }), "{could:?}");
     // Nor is it kept for a restart without a home.
     world.kill(US).await;

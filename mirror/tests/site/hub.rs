@@ -337,6 +337,10 @@ impl SiteHub for Given {
         site.filter(|_| is_up).map(|site| site.fitness())
     }
 
+    async fn direct_writes(&self) -> Vec<meridian_home::DirectWrite> {
+        Vec::new()
+    }
+
     fn source(&self) -> Source {
         let peer = self.0.peer();
         let link = |is_open: &watch::Sender<bool>| {

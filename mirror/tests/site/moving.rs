@@ -173,7 +173,7 @@ async fn what_cannot_be_moved_is_refused_and_a_dry_run_changes_nothing() {
     assert!(steps.len() >= 4, "{steps:?}");
     let (_, ended) = last(world.site(EU).failover(None, true)).await;
     assert!(
-        matches!(&ended, Progress::Failed { why, .. } if why.contains("accepted")),
+        matches!(&ended, Progress::Failed { why, .. } if why.contains("has a quorum")),
         "{ended:?}"
     );
     world.kill(EU).await;

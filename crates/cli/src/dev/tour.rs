@@ -127,6 +127,7 @@ async fn switchover(world: &mut World, writer: &mut Writer) -> Result<()> {
     let asked = AskedMove::Switchover {
         to: REGIONS[EU].to_owned(),
         max_pause: None,
+        allow_direct_writes: false,
         dry_run: false,
     };
     ask(world, US, &asked).await?;
@@ -161,6 +162,7 @@ async fn cut_and_fail_over(world: &mut World, writer: &mut Writer) -> Result<u64
     let asked = AskedMove::Failover {
         to: REGIONS[AP].to_owned(),
         accept_loss: Some(crate::moving::loss::parse("1h").map_err(anyhow::Error::msg)?),
+        force: false,
         dry_run: false,
     };
     let began = Instant::now();

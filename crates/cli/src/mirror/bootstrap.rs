@@ -20,7 +20,7 @@ use crate::{
 /// Options of `mirror bootstrap`.
 #[derive(Args)]
 #[command(after_help = "\
-Run it again if it was interrupted: it goes on. A data directory that an etcd has used is never touched.
+An interrupted run is resumed; after a completed run a new snapshot is fetched. A data directory that an etcd has used is never touched.
 
 Examples:
   meridian mirror bootstrap --config standby.toml --dry-run --member s1=http://10.1.0.1:2380
@@ -49,7 +49,7 @@ pub(crate) struct Options {
         requires = "data_dir"
     )]
     only: Vec<String>,
-    /// The standby's token: another than the home's; made of its region and the mirror's name unless given
+    /// Start of the standby's cluster token; the snapshot's checksum is appended [default: from the region]
     #[arg(long, value_name = "TOKEN")]
     initial_cluster_token: Option<String>,
     /// etcdutl (or etcdctl of 3.4), if not in the search path
@@ -61,7 +61,7 @@ pub(crate) struct Options {
     /// The file that an earlier run fetched, copied here from the machine of that run: nothing is fetched
     #[arg(long, value_name = "FILE", conflicts_with_all = ["to", "fresh"])]
     snapshot: Option<PathBuf>,
-    /// Takes a new snapshot even if one of an earlier run can be used
+    /// Fetch a new snapshot instead of resuming an interrupted run
     #[arg(long)]
     fresh: bool,
     /// Says what would be done, and does nothing

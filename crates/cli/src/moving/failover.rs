@@ -31,7 +31,10 @@ pub(crate) struct Options {
     /// (1000revs,30s), or any, known or not
     #[arg(long, value_name = "LOSS", value_parser = loss::parse)]
     accept_loss: Option<Loss>,
-    /// Check, and do nothing
+    /// Proceed although the home responds. Writes that it acknowledges during the failover are lost too
+    #[arg(long)]
+    force: bool,
+    /// Run the checks only; change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -42,12 +45,14 @@ pub(crate) fn execute(options: Options) -> Result<Outcome> {
     let Options {
         to,
         accept_loss,
+        force,
         dry_run,
         at,
     } = options;
     at.shown(&Asked::Failover {
         to,
         accept_loss,
+        force,
         dry_run,
     })
 }

@@ -166,7 +166,7 @@ pub(crate) async fn tail_lines(site: &SiteHandle, say: &mpsc::Sender<String>) {
             keys: end.1,
         },
         Err(error) => Line::Failed {
-            why: format!("this is not all: {error}"),
+            why: format!("the list is incomplete: {error}"),
             what_to_do: error.what_to_do().to_owned(),
         },
     };

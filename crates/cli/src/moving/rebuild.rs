@@ -17,10 +17,9 @@ use crate::{
 #[derive(Args)]
 #[group(skip)]
 #[command(after_help = "\
-First it shows what would be discarded, as the site's hub tells; nothing is done without --discard. Then it
-fetches a snapshot of the home and restores it, or tells the commands that do. The site's etcd must be
-stopped and its old data directory out of the way: a data directory that exists is never touched, so what is
-discarded can still be looked at.
+Counts the writes that exist only in this site's etcd. Stop direct clients first and leave etcd running, so that
+the count is exact. With --discard, it then fetches a new snapshot of the home and restores it, or prints the
+commands to do so. Restart etcd on the new data directory afterwards. The old directory is never changed.
 
 Examples:
   meridian move rebuild --config hub-us.toml --member default=http://10.0.0.1:2380
@@ -55,7 +54,7 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
     let told = at.each(&Asked::LostTail, &mut |line| {
         match line {
             Line::Lost(_) => revisions += 1,
-            Line::Failed { why, .. } => failed = Some(why),
+            Line::Failed { why, what_to_do } => failed = Some(format!("{why}; {what_to_do}")),
             Line::Step { .. } | Line::Done { .. } | Line::End { .. } => {}
         }
         Ok(())
@@ -66,6 +65,9 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
         }
         (Ok(_), None) => format!(
             "{revisions} revisions that only this cluster has would be discarded: `meridian move lost-tail --export FILE` keeps them"
+        ),
+        (Ok(_), Some(why)) if revisions > 0 => format!(
+            "at least {revisions} revisions would be discarded, and the rest is not known: {why}"
         ),
         (Ok(_), Some(why)) => format!("what would be discarded is not known: {why}"),
         (Err(error), _) => format!("what would be discarded is not known: {error:#}"),

@@ -25,7 +25,11 @@ pub(crate) struct Options {
     /// How long writes may wait before it is undone [default: move.max_pause of the hub]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     max_pause: Option<Duration>,
-    /// Check, and do nothing
+    /// Proceed although clients wrote to the home's etcd directly in the last 5 minutes. Whatever they
+    /// write there after the switchover is lost
+    #[arg(long)]
+    allow_direct_writes: bool,
+    /// Run the checks only; change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -36,12 +40,14 @@ pub(crate) fn execute(options: Options) -> Result<Outcome> {
     let Options {
         to,
         max_pause,
+        allow_direct_writes,
         dry_run,
         at,
     } = options;
     at.shown(&Asked::Switchover {
         to,
         max_pause,
+        allow_direct_writes,
         dry_run,
     })
 }

@@ -171,6 +171,8 @@ impl Gateway {
             }
         };
         let (etcd, consul) = tokio::join!(etcd, consul);
+        // After the frontends, whose calls also go through the hub.
+        view.way.drain(drain).await;
         let engine = all_ended("engine", &core.stop(ROOM_STOP).await);
         etcd && consul && engine
     }

@@ -6,6 +6,7 @@
 
 mod feed;
 mod moves;
+mod sole_hub;
 
 use std::{
     collections::BTreeSet,
@@ -19,7 +20,7 @@ use async_trait::async_trait;
 use meridian_conf::{Cluster as ClusterConf, Conf, Hub as HubConf, Link, Move};
 use meridian_delegate::{Held, Hub, HubConfig, LinkStatus, Node, NodeConfig, NodeName};
 use meridian_home::{
-    Home,
+    DirectWrite, Home,
     cluster::{Cluster, Credentials},
 };
 use meridian_keyspace::Revision;
@@ -31,9 +32,9 @@ use meridian_revlog::Feed;
 use meridian_runtime::TaskGroup;
 use meridian_topology::{Posture, Topology};
 use serde::Deserialize;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::timeout};
 
-use super::{bytes_bound, login, standby, way};
+use super::{bytes_bound, follow, login, standby, way};
 use feed::{Place, SiteFeed};
 pub(crate) use moves::{Asked, MoveView, NO_HASHKV, describe_metrics};
 
@@ -58,7 +59,7 @@ pub(super) struct SitePlan<'a> {
 
 impl Site {
     /// Opens hub and node; nobody is served before the driver says so.
-    pub(super) fn open(plan: SitePlan<'_>, tasks: &TaskGroup) -> Result<Arc<Self>> {
+    pub(super) async fn open(plan: SitePlan<'_>, tasks: &TaskGroup) -> Result<Arc<Self>> {
         let SitePlan {
             me,
             home: (conf, home),
@@ -74,6 +75,7 @@ impl Site {
             window_bytes,
         };
         let hubs = hubs_elsewhere(moving, &me.region);
+        let region = me.region.clone();
         let node_config = NodeConfig {
             me,
             hubs: hubs.clone(),
@@ -82,13 +84,18 @@ impl Site {
             link: way::link_config(link),
             window_bytes,
         };
-        let hub = Hub::start(hub_config, home, tasks).context("open [hub]")?;
+        let cluster = Cluster::new(Arc::clone(&home), login::optional(conf.login.as_ref())?);
+        let record = timeout(sole_hub::PROBE_TIMEOUT, follow::record_at(&cluster)).await;
+        let record = record.ok().and_then(Result::ok).flatten();
+        let hub = Arc::new(Hub::start(hub_config, home, tasks).context("open [hub]")?);
         hub.set_posture(&Posture::Unknown);
+        let addresses = hubs_of(moving).remove(&region).unwrap_or_default();
+        sole_hub::enforce(Arc::clone(&hub), region, addresses, record, tasks).await?;
         let node = Node::start(node_config, tasks).context("open [move]")?;
         hub.set_uplink(&node);
         tracing::info!(listen = %hub.local_addr(), ?hubs, "a site of the home");
         let site = Arc::new(Self {
-            hub: Arc::new(hub),
+            hub,
             node: Arc::new(node),
             at_home: login::optional(conf.login.as_ref())?,
             place: watch::Sender::new(Place::Unknown),
@@ -273,6 +280,10 @@ impl SiteHub for Site {
             document.fitness
         });
         told.next()
+    }
+
+    async fn direct_writes(&self) -> Vec<DirectWrite> {
+        self.hub.direct_writes().await
     }
 
     fn source(&self) -> Source {

@@ -3,7 +3,7 @@
 //! Owns the three ways and what each gives the engine. Invariant: whichever it is, the engine gets
 //! one home and one feed, and links get the engine's replica to serve joiners from.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use meridian_conf::{Cluster, Conf, Congestion as CongestionConf, FilePair, Link, Roles};
@@ -63,7 +63,7 @@ impl Way {
                     link,
                     moving,
                 };
-                Ok(Self::Site(Site::open(plan, tasks)?))
+                Ok(Self::Site(Site::open(plan, tasks).await?))
             }
             Roles::Hub {
                 home,
@@ -120,6 +120,15 @@ impl Way {
         let node = Node::start(config, tasks)?;
         tracing::info!(?hubs, listen = %node.local_addr(), "looking for a hub");
         Ok(Self::Linked(Arc::new(node)))
+    }
+
+    /// Lets the calls that other nodes have open at this process's hub finish, for up to `limit`.
+    pub(crate) async fn drain(&self, limit: Duration) {
+        match self {
+            Self::Straight(_) | Self::Linked(_) => {}
+            Self::Hub(hub) => hub.drain(limit).await,
+            Self::Site(site) => site.hub.drain(limit).await,
+        }
     }
 
     /// The home, for calls.

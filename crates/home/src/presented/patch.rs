@@ -95,7 +95,7 @@ fn within(message: &[u8], part: &Range<usize>, tag: u64) -> Option<Range<usize>>
 }
 
 /// Where the value of the first field with this tag lies, without tag and length.
-fn field(message: &[u8], wanted: u64) -> Option<Range<usize>> {
+pub(super) fn field(message: &[u8], wanted: u64) -> Option<Range<usize>> {
     let mut rest = message;
     while !rest.is_empty() {
         let tag = decode_varint(&mut rest).ok()?;

@@ -181,6 +181,9 @@ impl World {
                 expect,
                 takes,
             } => {
+                if !self.calm && self.random.u8(..10) == 0 {
+                    return self.event(at, Event::Wrote(Wrote::Rejected));
+                }
                 let undoes = record.phase == Phase::Open && !takes && expect > Revision::ZERO;
                 let is_again = !takes && expect == Revision::ZERO && record.turn > 0;
                 if undoes && bug == Bug::NoUndo || is_again && bug == Bug::NotAgain {

@@ -1,23 +1,18 @@
 //! What fits into a pause.
 
+use std::time::Duration;
+
 use super::*;
 
 #[test]
-fn a_pause_that_the_leases_alone_would_pass_is_refused() {
-    let pause = Duration::from_secs(5);
-    assert!(fits(0, pause).is_ok());
-    assert!(fits(2499, pause).is_ok());
-    let refused = fits(2500, pause).unwrap_err();
-    assert!(refused.contains("2500 leases"), "{refused}");
-    assert!(fits(2500, 2 * pause).is_ok());
-}
-
-#[test]
-fn the_home_is_handed_over_early_enough_for_its_leases() {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    assert_eq!(handed_by(0, deadline), Ok(deadline));
-    let by = deadline - Duration::from_secs(4);
-    assert_eq!(handed_by(2000, deadline), Ok(by));
-    let late = handed_by(30_000, deadline).unwrap_err();
-    assert!(late.contains("30000 leases"), "{late}");
+fn the_hand_over_leaves_time_for_leases_at_the_measured_speed_and_for_their_keys() {
+    let deadline = Instant::now() + Duration::from_secs(5);
+    let by = |leases, millis, keys| {
+        let per_lease = Some(Duration::from_millis(millis));
+        handed_by(leases, PromotionCost { per_lease, keys }, deadline)
+    };
+    assert_eq!(by(0, 8, 0), Ok(deadline));
+    assert_eq!(by(500, 1, 0), Ok(deadline - Duration::from_secs(1)));
+    assert!(by(1500, 8, 0).unwrap_err().contains("1500 leases"));
+    assert!(by(1, 1, 1_000_000).is_err());
 }

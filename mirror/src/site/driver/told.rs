@@ -2,9 +2,9 @@
 //!
 //! Invariant: each move that has begun is told its end, once. It changes nothing of the move.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use meridian_topology::{Phase, Stage, Topology};
+use meridian_topology::{Phase, Posture, Stage, Topology};
 
 use super::{Driver, drain, of};
 use crate::{
@@ -14,6 +14,9 @@ use crate::{
         journal::{Journal, MoveKind, MoveStep},
     },
 };
+
+/// How long a command waits for the rollback to be stored after writes have resumed.
+const ROLLBACK_WAIT: Duration = Duration::from_secs(5);
 
 /// Stage and record before an event.
 pub(super) type Before = (Stage, Option<Topology>);
@@ -82,11 +85,14 @@ impl Driver {
                 self.work.taken_by = Some(Instant::now() + TAKEN);
             }
         }
-        if *was == Stage::Draining
-            && stage == Stage::Writing
-            && let Some(why) = &why
-        {
-            journal.step(MoveStep::Undo, format!("it is undone: {why}"));
+        if journal.is_paused() && matches!(self.work.posture, Posture::Leading(_)) {
+            journal.resumed();
+            let why = why.as_deref().unwrap_or("the pause ended");
+            journal.step(
+                MoveStep::Undo,
+                format!("rolled back, writes resumed: {why}"),
+            );
+            self.work.taken_by = Some(Instant::now() + ROLLBACK_WAIT);
         }
         let taken = newest.filter(|newest| now.as_ref().is_none_or(|now| newest.epoch > now.epoch));
         match (stage, taken) {
@@ -181,13 +187,31 @@ impl Driver {
         }
     }
 
-    /// A home that was handed over has not been taken for long.
+    /// Ends the command of a move that is overdue. The site itself keeps trying.
     pub(super) fn not_taken(&mut self) {
         self.work.taken_by = None;
         let Some(journal) = self.work.journal.as_mut().filter(|j| j.is_under_way()) else {
             return;
         };
         let to = journal.seen().to.clone();
+        let is_handed = self
+            .site
+            .record()
+            .is_some_and(|record| matches!(record.phase, Phase::Handed { .. }));
+        if !is_handed || journal.seen().kind == MoveKind::Failover {
+            let why = (self.work.problem.clone())
+                .or_else(|| self.work.write_error.clone())
+                .or_else(|| self.parts.mirror.problem())
+                .unwrap_or_else(|| "this site's etcd is slow or does not respond".to_owned());
+            let state = match self.work.posture {
+                Posture::Leading(_) => "the switchover was rolled back and nothing was lost",
+                _ => "the move has not finished and continues in the background",
+            };
+            return journal.failed(
+                why,
+                format!("{state}. Repair this site's etcd and check `meridian status`"),
+            );
+        }
         journal.failed(
             format!("the home was handed over, and {to} has not said yet that it took it"),
             format!(

@@ -44,6 +44,7 @@ pub(in crate::site) fn candidate(one: &Candidate<'_>) -> (Vec<String>, Option<Re
             let (line, refused) = proof(region, told, one.now);
             lines.push(line);
             why = unfit(region, &told.members, home)
+                .or_else(|| unwritable(region, &told.members, told.disk_problem.as_deref()))
                 .or(refused)
                 .or_else(|| open(region, told.auth, one.home_auth));
         }
@@ -119,6 +120,41 @@ fn unfit(
              --quota-backend-bytes; then `etcdctl alarm disarm` there, and ask again"
         ),
     ))
+}
+
+/// Why a site cannot store what a move writes: an alarm, an exhausted quota, or its state directory.
+pub(in crate::site) fn unwritable(
+    region: &str,
+    members: &[Result<MemberFit, String>],
+    disk_problem: Option<&str>,
+) -> Option<Refused> {
+    if let Some(problem) = disk_problem {
+        let why = format!("the hub of {region} cannot write to {problem}");
+        return Some(refused(
+            why,
+            "free space there or fix the permissions, then retry",
+        ));
+    }
+    let members = || members.iter().flatten();
+    let has_alarm = |name| {
+        members()
+            .flat_map(|member| &member.errors)
+            .any(|error| error.contains(name))
+    };
+    if has_alarm("CORRUPT") {
+        let why = format!("{region}'s etcd has a CORRUPT alarm");
+        return Some(refused(
+            why,
+            "replace the corrupt member, run `etcdctl alarm disarm`, then retry",
+        ));
+    }
+    let is_full = has_alarm("NOSPACE") || members().any(|member| filled(member) >= Some(100));
+    is_full.then(|| {
+        refused(
+            format!("{region}'s etcd is out of space (NOSPACE)"),
+            "compact and defragment it or raise --quota-backend-bytes, run `etcdctl alarm disarm`, then retry",
+        )
+    })
 }
 
 fn is_older(member: &MemberFit, home: Option<&MemberFit>) -> bool {

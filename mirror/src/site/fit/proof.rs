@@ -6,12 +6,21 @@
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::fs;
 
 use crate::status::{Board, Mode, VerifySeen};
 
 /// Its name in the site's folder.
 const FILE: &str = "verified.json";
+
+/// The contents of the file.
+#[derive(Serialize, Deserialize)]
+struct Saved {
+    cluster_id: Option<u64>,
+    #[serde(flatten)]
+    verification: Option<VerifySeen>,
+}
 
 /// The proof.
 pub(in crate::site) struct Proof {
@@ -26,8 +35,12 @@ impl Proof {
     pub(in crate::site) fn open(dir: &Path) -> Self {
         let path = dir.join(FILE);
         let read = std::fs::read(&path).ok();
-        let kept: Option<VerifySeen> = read.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let saved: Option<Saved> = read.and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let board = Board::new("proof", Mode::Parity);
+        if let Some(id) = saved.as_ref().and_then(|saved| saved.cluster_id) {
+            board.set_standby_id(id);
+        }
+        let kept = saved.and_then(|saved| saved.verification);
         kept.iter()
             .cloned()
             .for_each(|kept| board.was_verified(kept));
@@ -51,10 +64,14 @@ impl Proof {
     /// Keeps the newest, if it is not kept.
     pub(super) async fn keep(&self) {
         let last = self.last();
-        if last.is_none() || last == *self.kept.lock() {
+        if last == *self.kept.lock() {
             return;
         }
-        let bytes = serde_json::to_vec(&last).expect("numbers and texts have a JSON form");
+        let saved = Saved {
+            cluster_id: self.board.standby_id(),
+            verification: last.clone(),
+        };
+        let bytes = serde_json::to_vec(&saved).expect("numbers and texts have a JSON form");
         let new = self.path.with_extension("new");
         let written = async {
             fs::write(&new, bytes).await?;

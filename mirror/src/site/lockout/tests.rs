@@ -76,8 +76,20 @@ fn only_an_own_open_record_that_takes_nothing_reopens() {
 #[test]
 fn a_change_without_an_answer_or_with_a_time_out_may_be_made_yet() {
     let error = |code, fate| CallError::new(code, "told", fate);
-    assert!(is_final(&error(Code::Unavailable, Fate::NotSent)));
-    assert!(is_final(&error(Code::PermissionDenied, Fate::Refused)));
-    assert!(!is_final(&error(Code::Unavailable, Fate::Refused)));
-    assert!(!is_final(&error(Code::Unavailable, Fate::Unknown)));
+    assert!(CallError::is_final(&error(
+        Code::Unavailable,
+        Fate::NotSent
+    )));
+    assert!(CallError::is_final(&error(
+        Code::PermissionDenied,
+        Fate::Refused
+    )));
+    assert!(!CallError::is_final(&error(
+        Code::Unavailable,
+        Fate::Refused
+    )));
+    assert!(!CallError::is_final(&error(
+        Code::Unavailable,
+        Fate::Unknown
+    )));
 }

@@ -36,12 +36,25 @@ impl History {
         let mut history = Self {
             changes,
             read: VecDeque::new(),
-            complete_to: Revision::ZERO,
+            complete_to: base.previous(),
             base,
             last,
         };
         history.read().await?;
         Ok(history)
+    }
+
+    /// Like [`History::open`], but skips revisions that have been compacted.
+    pub(super) async fn open_remaining(
+        cluster: &Cluster,
+        (base, last): (Revision, Revision),
+    ) -> Result<Self, LostTailError> {
+        match Self::open(cluster, (base, last)).await {
+            Err(LostTailError::Compacted { compacted, .. }) => {
+                Self::open(cluster, (compacted.next(), last)).await
+            }
+            opened => opened,
+        }
     }
 
     /// The next page; none after the last. Whether the home has written the keys since is not told.

@@ -1,146 +1,147 @@
-//! The lost tail in a file of the site's folder, since etcd forgets it with its next compaction.
+//! Saves the lost tail in the state directory, because etcd drops it at its next compaction.
 //!
-//! One file for each time that the cluster has parted from the home, named by the first revision that is
-//! lost: a revision a line, as `meridian move lost-tail --export` writes them. Invariants: the file is
-//! there only when it is whole, or says where it was cut; it has a bound; no more than a page is held.
+//! There is one file per divergence, named after the first lost revision, with one revision per line. It is
+//! appended to for as long as clients write to the former home. It can be incomplete; readers count.
 
 use std::{
     io,
     path::{Path, PathBuf},
 };
 
+use meridian_home::cluster::Cluster;
 use meridian_keyspace::Revision;
-use serde::{Deserialize, Serialize};
 use tokio::{
-    fs::{self, File},
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader, BufWriter, Lines},
+    fs::File,
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader, BufWriter},
 };
 
 use super::{LostRevision, LostTailError, PAGE_REVISIONS, history::History};
 
 /// A million lost revisions of a kilobyte each.
-const BYTES_MAX: u64 = 1 << 30;
+pub(super) const BYTES_MAX: u64 = 1 << 30;
 
-/// A line of the file.
-#[derive(Serialize, Deserialize)]
-#[serde(untagged)]
-enum Line {
-    Lost(LostRevision),
-    /// The last line of one that would have been too long: it goes up to a revision, of so many.
-    Cut {
-        cut_after: i64,
-        last: i64,
-    },
+/// A position in the file.
+#[derive(Clone, Debug)]
+pub(in crate::site) struct Cursor {
+    pub(super) path: PathBuf,
+    bytes: u64,
+    /// The revision after the last one before this position.
+    pub(super) next: Revision,
 }
 
-/// Where the tail from `base` on is kept.
-pub(super) fn path(dir: &Path, base: Revision) -> PathBuf {
-    dir.join(format!("lost-tail-{base}.jsonl"))
-}
-
-/// Writes it, from the cluster's history.
-pub(super) async fn write(
-    path: &Path,
-    history: &mut History,
-    last: Revision,
-) -> Result<(), LostTailError> {
-    write_bounded(path, history, (last, BYTES_MAX)).await
-}
-
-async fn write_bounded(
-    path: &Path,
-    history: &mut History,
-    (last, bytes_max): (Revision, u64),
-) -> Result<(), LostTailError> {
-    let failed = |error: io::Error| LostTailError::Disk {
-        path: path.to_owned(),
-        why: error.to_string(),
-    };
-    let part = path.with_extension("part");
-    let mut file = BufWriter::new(File::create(&part).await.map_err(failed)?);
-    let (mut bytes, mut revisions) = (0, 0_u64);
-    'tail: while let Some(page) = history.next().await? {
-        for lost in page {
-            let at = lost.revision;
-            let line = line(&Line::Lost(lost));
-            file.write_all(&line).await.map_err(failed)?;
-            bytes += line.len() as u64;
-            revisions += 1;
-            if bytes >= bytes_max && at < last.get() {
-                let cut = Line::Cut {
-                    cut_after: at,
-                    last: last.get(),
-                };
-                file.write_all(&self::line(&cut)).await.map_err(failed)?;
-                tracing::error!(
-                    path = %path.display(),
-                    "the lost tail is longer than the {bytes_max} bytes that are kept of it: it is cut after \
-                     revision {at} of {last}; `meridian move lost-tail --export` has all of it until this \
-                     site's etcd compacts its history"
-                );
-                break 'tail;
-            }
-        }
-    }
-    file.flush().await.map_err(failed)?;
-    file.get_ref().sync_all().await.map_err(failed)?;
-    fs::rename(&part, path).await.map_err(failed)?;
-    tracing::info!(path = %path.display(), revisions, "the lost tail is kept");
-    Ok(())
-}
-
-fn line(line: &Line) -> Vec<u8> {
-    let mut text = serde_json::to_vec(line).expect("numbers and texts have a JSON form");
-    text.push(b'\n');
-    text
-}
-
-/// The file, being read.
-pub(super) struct Kept {
-    path: PathBuf,
-    lines: Lines<BufReader<File>>,
-    /// After which revision it was cut, and which is the last.
-    cut: Option<(i64, i64)>,
-}
-
-impl Kept {
-    /// Opens it; none if there is none.
-    pub(super) async fn open(path: PathBuf) -> Option<Self> {
-        let file = File::open(&path).await.ok()?;
-        Some(Self {
-            path,
-            lines: BufReader::new(file).lines(),
-            cut: None,
-        })
-    }
-
-    /// The next page; none after the last.
-    pub(super) async fn next(&mut self) -> Result<Option<Vec<LostRevision>>, LostTailError> {
-        let mut page = Vec::new();
-        while page.len() < PAGE_REVISIONS {
-            let line = self.lines.next_line().await;
-            let Some(line) = line.map_err(|error| self.failed(&error))? else {
-                break;
-            };
-            match serde_json::from_str(&line).map_err(|error| self.failed(&error))? {
-                Line::Lost(lost) => page.push(lost),
-                Line::Cut { cut_after, last } => self.cut = Some((cut_after, last)),
-            }
-        }
-        match self.cut {
-            // What is before it is told first.
-            Some((cut_after, last)) if page.is_empty() => {
-                Err(LostTailError::Cut { cut_after, last })
-            }
-            Some(_) | None => Ok((!page.is_empty()).then_some(page)),
+impl Cursor {
+    /// The start of the file for the tail from `base` on.
+    pub(super) fn start(dir: &Path, base: Revision) -> Self {
+        Self {
+            path: dir.join(format!("lost-tail-{base}.jsonl")),
+            bytes: 0,
+            next: base,
         }
     }
 
-    fn failed(&self, error: &dyn std::error::Error) -> LostTailError {
+    /// Moves from the start of the file to the end of its last complete line.
+    pub(super) async fn seek_end(self) -> Result<Self, LostTailError> {
+        let Some(mut kept) = Kept::open(self.clone()).await? else {
+            return Ok(self);
+        };
+        while kept.next().await?.is_some() {}
+        Ok(kept.cursor)
+    }
+
+    /// Appends the revisions up to `last`. The cursor moves only once they are on disk.
+    pub(super) async fn append(
+        &mut self,
+        cluster: &Cluster,
+        last: Revision,
+        bytes_max: u64,
+    ) -> Result<(), LostTailError> {
+        if self.next > last {
+            return Ok(());
+        }
+        if self.bytes >= bytes_max {
+            return Err(LostTailError::TooLarge(self.path.clone()));
+        }
+        let mut history = History::open_remaining(cluster, (self.next, last)).await?;
+        let failed = |error| self.failed(&error);
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(&self.path)
+            .await
+            .map_err(failed)?;
+        // Removes what an interrupted append has left.
+        file.set_len(self.bytes).await.map_err(failed)?;
+        let (mut file, mut end) = (BufWriter::new(file), self.clone());
+        'pages: while let Some(page) = history.next().await? {
+            for lost in page {
+                let mut line =
+                    serde_json::to_vec(&lost).expect("numbers and texts have a JSON form");
+                line.push(b'\n');
+                file.write_all(&line).await.map_err(failed)?;
+                end.advance(&line, &lost);
+                if end.bytes >= bytes_max {
+                    break 'pages;
+                }
+            }
+        }
+        file.flush().await.map_err(failed)?;
+        file.get_ref().sync_all().await.map_err(failed)?;
+        *self = end;
+        Ok(())
+    }
+
+    fn advance(&mut self, line: &[u8], lost: &LostRevision) {
+        self.bytes += line.len() as u64;
+        self.next = Revision::new(lost.revision).next();
+    }
+
+    fn failed(&self, error: &io::Error) -> LostTailError {
         LostTailError::Disk {
             path: self.path.clone(),
             why: error.to_string(),
         }
+    }
+}
+
+/// Reads the file.
+pub(super) struct Kept {
+    pub(super) cursor: Cursor,
+    file: BufReader<File>,
+}
+
+impl Kept {
+    /// Opens the file at whose start `cursor` is; none if it does not exist.
+    pub(super) async fn open(cursor: Cursor) -> Result<Option<Self>, LostTailError> {
+        match File::open(&cursor.path).await {
+            Ok(file) => Ok(Some(Self {
+                cursor,
+                file: BufReader::new(file),
+            })),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(cursor.failed(&error)),
+        }
+    }
+
+    /// Returns the next page, or none at the end. Damaged lines are skipped.
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<LostRevision>>, LostTailError> {
+        let mut page = Vec::new();
+        while page.len() < PAGE_REVISIONS {
+            let mut line = Vec::new();
+            let read = self.file.read_until(b'\n', &mut line).await;
+            read.map_err(|error| self.cursor.failed(&error))?;
+            if !line.ends_with(b"\n") {
+                break;
+            }
+            match serde_json::from_slice(&line) {
+                Ok(lost) => {
+                    self.cursor.advance(&line, &lost);
+                    page.push(lost);
+                }
+                Err(_) => self.cursor.bytes += line.len() as u64,
+            }
+        }
+        Ok((!page.is_empty()).then_some(page))
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use meridian_mirror::{
-    site::{Fitness, Loss, SiteHandle, SiteStatus},
+    site::{Fitness, Loss, MoveRequest, SiteHandle, SiteStatus},
     status::{Board, MirrorStatus, Mode, State, metrics as mirror_metrics},
 };
 use meridian_runtime::{
@@ -47,16 +47,18 @@ pub(crate) struct MoveView {
 /// What is asked for, as a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Asked {
-    /// `switchover&to=REGION[&max_pause=TIME][&dry_run]`.
+    /// `switchover&to=REGION[&max_pause=TIME][&allow_direct_writes][&dry_run]`.
     Switchover {
         to: String,
         max_pause: Option<Duration>,
+        allow_direct_writes: bool,
         dry_run: bool,
     },
-    /// `failover&to=REGION[&accept_loss=LOSS][&dry_run]`.
+    /// `failover&to=REGION[&accept_loss=LOSS][&force][&dry_run]`.
     Failover {
         to: String,
         accept_loss: Option<Loss>,
+        force: bool,
         dry_run: bool,
     },
     /// `lost-tail`.
@@ -86,6 +88,7 @@ impl FromStr for Asked {
         let mut words = query.split('&').filter(|word| !word.is_empty());
         let what = words.next().unwrap_or_default();
         let (mut to, mut max_pause, mut accept_loss, mut dry_run) = (None, None, None, false);
+        let (mut allow_direct_writes, mut force) = (false, false);
         for word in words {
             match word.split_once('=') {
                 Some(("to", region)) => to = Some(region.to_owned()),
@@ -94,6 +97,8 @@ impl FromStr for Asked {
                     max_pause = Some(pause.map_err(|error| format!("max_pause {error}"))?);
                 }
                 Some(("accept_loss", word)) => accept_loss = Some(loss::parse(word)?),
+                None if word == "allow_direct_writes" => allow_direct_writes = true,
+                None if word == "force" => force = true,
                 None if word == "dry_run" => dry_run = true,
                 Some(_) | None => return Err(format!("{word:?} is no option of a move")),
             }
@@ -103,11 +108,13 @@ impl FromStr for Asked {
             "switchover" => Ok(Self::Switchover {
                 to: to?,
                 max_pause,
+                allow_direct_writes,
                 dry_run,
             }),
             "failover" => Ok(Self::Failover {
                 to: to?,
                 accept_loss,
+                force,
                 dry_run,
             }),
             "lost-tail" => Ok(Self::LostTail),
@@ -139,20 +146,28 @@ impl Asked {
             Self::Switchover {
                 to,
                 max_pause,
+                allow_direct_writes,
                 dry_run,
             } => {
                 let pause = max_pause.map(|pause| format!("&max_pause={}ms", pause.as_millis()));
                 let pause = pause.unwrap_or_default();
-                format!("switchover&to={to}{pause}{}", dry(*dry_run))
+                let allow = if *allow_direct_writes {
+                    "&allow_direct_writes"
+                } else {
+                    ""
+                };
+                format!("switchover&to={to}{pause}{allow}{}", dry(*dry_run))
             }
             Self::Failover {
                 to,
                 accept_loss,
+                force,
                 dry_run,
             } => {
                 let loss = accept_loss.map(|loss| format!("&accept_loss={}", loss::text(loss)));
                 let loss = loss.unwrap_or_default();
-                format!("failover&to={to}{loss}{}", dry(*dry_run))
+                let force = if *force { "&force" } else { "" };
+                format!("failover&to={to}{loss}{force}{}", dry(*dry_run))
             }
             Self::LostTail => "lost-tail".to_owned(),
         }
@@ -251,11 +266,20 @@ impl MoveView {
             Asked::Switchover {
                 to,
                 max_pause,
+                allow_direct_writes,
                 dry_run,
-            } => self.site.switchover(&to, dry_run, max_pause),
+            } => self.site.begin(
+                MoveRequest::Switchover {
+                    to,
+                    max_pause,
+                    allow_direct_writes,
+                },
+                dry_run,
+            ),
             Asked::Failover {
                 to,
                 accept_loss,
+                force,
                 dry_run,
             } => {
                 let here = self.site.status().region;
@@ -264,7 +288,8 @@ impl MoveView {
                         "this is the site of {here}: a failover to {to} is asked of a hub of {to} (--admin)"
                     ));
                 }
-                self.site.failover(accept_loss, dry_run)
+                self.site
+                    .begin(MoveRequest::Failover { accept_loss, force }, dry_run)
             }
             Asked::LostTail => return Ok(self.lost_tail()),
         };

@@ -220,3 +220,31 @@ fn a_site_that_follows_begins_its_mirror_by_the_record_of_a_higher_epoch() {
         [stands, Command::Persist(next), Command::StartMirror]
     );
 }
+
+#[test]
+fn every_failure_before_the_hand_over_resumes_writes_without_waiting_for_the_cluster() {
+    let resumes = |site: &Site| {
+        let failures = [
+            Event::PauseOver,
+            Event::Wrote(Wrote::Unknown),
+            Event::Wrote(Wrote::Rejected),
+        ];
+        failures.map(|event| {
+            let commands = site.clone().apply(event);
+            matches!(commands.first(), Some(Command::Stand(Posture::Leading(_))))
+        })
+    };
+    let (mut site, _) = leading();
+    let (to, id) = ("b".to_owned(), "m".to_owned());
+    site.apply(Event::Switchover { to, id });
+    assert_eq!(resumes(&site), [true; 3], "while the fence is written");
+    site.apply(Event::Wrote(Wrote::Taken(at(6))));
+    assert!(resumes(&site)[0], "while draining");
+    site.apply(Event::Drained(at(6)));
+    site.apply(Event::Mirrored(at(6)));
+    assert_eq!(
+        resumes(&site),
+        [false, false, true],
+        "while the hand-over is written"
+    );
+}

@@ -78,6 +78,7 @@ fn of(member: MemberFit, verified: Option<VerifySeen>) -> (Vec<String>, Option<S
         members: vec![Ok(member)],
         verified,
         auth: None,
+        ..Fitness::default()
     };
     let home = [
         Ok(self::member("3.6.1", (GIB, GIB), None)),
@@ -155,6 +156,7 @@ fn a_home_with_authentication_moves_to_no_site_without() {
             members: vec![Ok(member("3.6.0", (GIB, GIB), None))],
             verified: None,
             auth: there,
+            ..Fitness::default()
         };
         let candidate = candidate(&Candidate {
             region: "eu",

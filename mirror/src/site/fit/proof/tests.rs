@@ -55,3 +55,20 @@ async fn a_verification_that_fails_forgets_no_difference_not_even_one_from_befor
     again.board().verified(Revision::new(10), 0, equal, "equal");
     assert_eq!(again.last().unwrap().verdict, equal);
 }
+
+#[tokio::test]
+async fn a_verification_does_not_apply_to_a_rebuilt_cluster() {
+    for verdict in [VerifyVerdict::Equal, VerifyVerdict::Different] {
+        let dir = TempDir::new().unwrap();
+        let proof = Proof::open(dir.path());
+        proof.board().set_standby_id(u64::MAX);
+        proof.board().verified(Revision::new(7), 0, verdict, "");
+        proof.keep().await;
+        for (id, applies) in [(u64::MAX, true), (2, false), (2, false)] {
+            let restarted = Proof::open(dir.path());
+            restarted.board().set_standby_id(id);
+            assert_eq!(restarted.last().is_some(), applies);
+            restarted.keep().await;
+        }
+    }
+}

@@ -1,4 +1,4 @@
-//! What is kept is read again, whole or up to where it was cut; on an embedded home.
+//! Tests the lost tail file against an embedded home.
 
 use std::sync::Arc;
 
@@ -37,44 +37,38 @@ async fn cluster(dir: &Path, tasks: &TaskGroup) -> (Cluster, Revision, Revision)
     (cluster, revisions[0], revisions[WRITES - 1])
 }
 
-async fn read(path: PathBuf) -> (Vec<LostRevision>, Option<LostTailError>) {
-    let mut kept = Kept::open(path).await.unwrap();
+async fn read(start: &Cursor) -> Vec<LostRevision> {
+    let mut kept = Kept::open(start.clone()).await.unwrap().unwrap();
     let mut all = Vec::new();
-    loop {
-        match kept.next().await {
-            Ok(Some(page)) => all.extend(page),
-            Ok(None) => return (all, None),
-            Err(error) => return (all, Some(error)),
-        }
+    while let Some(page) = kept.next().await.unwrap() {
+        all.extend(page);
     }
+    all
 }
 
 #[tokio::test]
-async fn a_tail_is_kept_whole_or_says_where_it_was_cut() {
+async fn the_file_is_bounded_and_is_continued_after_a_torn_write() {
     let dir = TempDir::new().unwrap();
     let tasks = TaskGroup::root("kept");
     let (cluster, base, last) = cluster(dir.path(), &tasks).await;
-    let path = path(dir.path(), base);
-    assert!(Kept::open(path.clone()).await.is_none());
-    let mut history = History::open(&cluster, (base, last)).await.unwrap();
-    write(&path, &mut history, last).await.unwrap();
-    let (all, error) = read(path.clone()).await;
-    assert!(error.is_none(), "{error:?}");
+    let start = Cursor::start(dir.path(), base);
+    let mut end = start.clone().seek_end().await.unwrap();
+    end.append(&cluster, last, 1).await.unwrap();
+    let full = end.append(&cluster, last, 1).await;
+    assert!(matches!(full, Err(LostTailError::TooLarge(_))), "{full:?}");
+    let torn = std::fs::read_to_string(&start.path).unwrap() + "{\"revis";
+    std::fs::write(&start.path, torn).unwrap();
+    assert_eq!(read(&start).await.len(), 1);
+
+    let mut end = start.clone().seek_end().await.unwrap();
+    end.append(&cluster, last, BYTES_MAX).await.unwrap();
+    let all = read(&start).await;
     assert_eq!(all.len(), WRITES);
     assert_eq!(all[WRITES - 1].revision, last.get());
     let second = &all[1].keys[0];
     assert_eq!(second.key, b"key\xff");
     assert_eq!(second.old_value.as_deref(), Some(b"0".as_slice()));
     assert_eq!(second.new_value.as_deref(), Some(b"1".as_slice()));
-
-    let mut history = History::open(&cluster, (base, last)).await.unwrap();
-    write_bounded(&path, &mut history, (last, 1)).await.unwrap();
-    let (all, error) = read(path).await;
-    assert_eq!(all.len(), 1);
-    assert!(
-        matches!(error, Some(LostTailError::Cut { .. })),
-        "{error:?}"
-    );
     drop(cluster);
     tasks.stop(std::time::Duration::from_secs(10)).await;
 }

@@ -14,12 +14,14 @@ fn a_query_says_what_was_asked_for() {
     round(&Asked::Switchover {
         to: "eu".to_owned(),
         max_pause: Some(Duration::from_millis(2_500)),
+        allow_direct_writes: true,
         dry_run: true,
     });
     for word in ["1000revs", "30s", "1000revs,30s", "30s,1rev", "any"] {
         round(&Asked::Failover {
             to: "ap".to_owned(),
             accept_loss: Some(loss::parse(word).unwrap()),
+            force: word == "any",
             dry_run: false,
         });
     }

@@ -1,0 +1,101 @@
+//! Estimates how long a new home needs to restore its leases. Clients wait for that, and it cannot be
+//! rolled back.
+//!
+//! Each lease is revoked and granted again, and etcd syncs its database for every revocation. The time
+//! therefore depends on the standby's disks, and the standby measures it.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use meridian_home::{CallError, cluster::Cluster};
+use meridian_keyspace::{LeaseId, Revision};
+use tokio::time::sleep;
+
+use super::Parts;
+use crate::leases::{Hold, standby_ttl};
+
+/// Leases in one measurement. A standby that has fewer is not measured.
+const SAMPLE: u32 = 32;
+/// As in a promotion.
+const CONCURRENCY: usize = 16;
+const MEASURE_INTERVAL: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Assumed without a measurement: a slow network disk.
+const DEFAULT_PER_LEASE: Duration = Duration::from_millis(10);
+/// Detaching and attaching one key, in transactions of thousands.
+const PER_KEY: Duration = Duration::from_micros(100);
+const SAFETY_FACTOR: u32 = 2;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PromotionCost {
+    /// As measured by the target.
+    pub(super) per_lease: Option<Duration>,
+    /// Keys attached to leases.
+    pub(super) keys: usize,
+}
+
+impl PromotionCost {
+    /// The part of the pause to reserve.
+    pub(super) fn total(self, leases: usize) -> Duration {
+        let times =
+            |each: Duration, count| each.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+        times(self.per_lease.unwrap_or(DEFAULT_PER_LEASE), leases)
+            .saturating_add(times(PER_KEY, self.keys))
+            .saturating_mul(SAFETY_FACTOR)
+    }
+}
+
+/// Counts the keys attached to `leases`.
+pub(super) async fn count_keys(
+    cluster: &Cluster,
+    leases: Vec<LeaseId>,
+) -> Result<usize, CallError> {
+    stream::iter(leases)
+        .map(|id| cluster.lease_time_to_live(id, true))
+        .buffer_unordered(CONCURRENCY)
+        .try_fold(0, async |sum, lease| {
+            Ok(sum + lease.map_or(0, |lease| lease.keys.len()))
+        })
+        .await
+}
+
+/// Measures the site's cluster periodically while it is a standby.
+pub(super) async fn monitor(parts: Arc<Parts>) {
+    let cluster = &parts.own.cluster;
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if parts.mirror.position() == Revision::ZERO
+            || !cluster
+                .leases()
+                .await
+                .is_ok_and(|(_, ids)| ids.len() > SAMPLE as usize)
+        {
+            continue;
+        }
+        let measured = measure(cluster, Hold::of(parts.config.lease_hold)).await;
+        parts.members.set_per_lease(measured.ok());
+        sleep(MEASURE_INTERVAL).await;
+    }
+}
+
+/// Makes the calls of a promotion on leases without keys, which creates no revision. The mirror removes
+/// any that are left behind.
+async fn measure(cluster: &Cluster, hold: Hold) -> Result<Duration, CallError> {
+    let start = Instant::now();
+    let cycle = |_| async move {
+        let id = LeaseId::new(fastrand::i64(1..));
+        cluster.lease_time_to_live(id, true).await?;
+        cluster.lease_grant(id, standby_ttl(1, hold)).await?;
+        cluster.lease_time_to_live(id, true).await?;
+        cluster.lease_revoke(id).await.map(drop)
+    };
+    stream::iter(0..SAMPLE)
+        .map(Ok)
+        .try_for_each_concurrent(CONCURRENCY, cycle)
+        .await?;
+    Ok(start.elapsed() / SAMPLE)
+}
