@@ -18,6 +18,7 @@ pub use endpoint::{Endpoint, Scheme};
 pub use host_port::{HostPort, HostPortError};
 pub use layers::{LoadError, Surroundings, load, parse};
 pub use problem::{Problem, Problems};
+pub use schema::consul::{ClientNode, ConsulChecks};
 pub use schema::{
     Admin, Advertise, ClientTls, Cluster, Conf, Congestion, Consul, ConsulQuery, ConsulZone, Duty,
     Etcd, FilePair, Gateway, Hub, Link, LinkWindow, Log, LogFormat, LogicalMirror, Login, Mirror,

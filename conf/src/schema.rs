@@ -4,7 +4,7 @@
 //! `layers/defaults*.toml`. Serialising gives the schema back, so that `effective` can be read
 //! again.
 
-mod consul;
+pub(crate) mod consul;
 mod link;
 mod mirror;
 mod moving;

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::{target::Target, world::World};
 
-/// Two gateways tell each other every 400 ms, and a check runs once a second.
+/// Long enough for a dead gateway's lease to expire and for its checks to run again.
 const KNOWN: Duration = Duration::from_secs(40);
 
 async fn register(consul: Consul, id: &str, target: &Target) -> Result<()> {

@@ -208,3 +208,42 @@ async fn other_domains_are_asked_of_the_resolvers() -> Result<()> {
     let first = over_tcp.first().context("no answer")?;
     expect::same("over tcp", shown(first), vec!["10.0.0.1".to_owned()])
 }
+
+#[tokio::test]
+async fn names_with_names_below_them_are_empty_not_missing() -> Result<()> {
+    let (_cluster, gateway) = single().await?;
+    gateway.consul.get("/v1/catalog/nodes").await?;
+    let parents = [
+        "service",
+        "node",
+        "query",
+        "addr",
+        "connect",
+        "_tcp.service",
+        "service.dc1",
+        "service.dc1.dc",
+        "dc1",
+        "dc1.dc",
+        "dc",
+    ];
+    let missing = ["none.service", "service.nowhere", "nowhere"];
+    for (names, code) in [
+        (&parents[..], ResponseCode::NoError),
+        (&missing[..], ResponseCode::NXDomain),
+    ] {
+        for name in names {
+            let packet = question(&format!("{name}.consul."), RecordType::A, false)?;
+            let reply = over_udp(gateway.dns, &packet).await?;
+            expect::same(
+                name,
+                (
+                    reply.response_code,
+                    reply.answers.len(),
+                    reply.authorities.len(),
+                ),
+                (code, 0, 1),
+            )?;
+        }
+    }
+    Ok(())
+}

@@ -10,6 +10,9 @@ use meridian_tests::{
     wan::Wan,
 };
 
+/// Both gateways of `us` run on one machine, which is also that of the test's client.
+const SAME_MACHINE: &str = "agent = \"machine-us\"\ntrusted_proxies = [\"127.0.0.1\"]";
+
 /// A home and two regions: `us` with two gateways, `eu` with one.
 pub(crate) struct World {
     pub(crate) us: Vec<ConsulGateway>,
@@ -26,7 +29,7 @@ impl World {
         let wan = Wan::start(cluster.address(0)).await?;
         let mut us = Vec::new();
         for n in 1..=2 {
-            us.push(ConsulGateway::start(&plan(&wan.endpoint(), "us", n), "").await?);
+            us.push(ConsulGateway::start(&plan(&wan.endpoint(), "us", n), SAME_MACHINE).await?);
         }
         let eu = ConsulGateway::start(&plan(&cluster.endpoint(0), "eu", 1), "").await?;
         for gateway in us.iter().chain([&eu]) {

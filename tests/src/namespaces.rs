@@ -142,6 +142,14 @@ impl Namespace {
             .context("the thread in the namespace has ended")?
     }
 
+    /// Takes its end of the cable down.
+    ///
+    /// # Errors
+    /// When `ip` fails.
+    pub fn unplug(&self) -> Result<()> {
+        self.ip(&["link", "set", &self.interface, "down"]).map(drop)
+    }
+
     fn ip(&self, words: &[&str]) -> Result<String> {
         ip(&[["-n", &self.name].as_slice(), words].concat())
     }

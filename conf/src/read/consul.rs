@@ -2,10 +2,13 @@
 
 mod answers;
 
-use std::{path::Path, time::Duration};
+use std::{net::IpAddr, path::Path, time::Duration};
+
+use ipnet::IpNet;
 
 use super::{NO_DEFAULT, cluster};
 use crate::{
+    ClientNode, ConsulChecks,
     schema::{Consul, NodeMeta, Secret},
     section::{Raw, Section, Wrong},
     values,
@@ -15,7 +18,7 @@ use crate::{
 const MAX_STALE: (Duration, Duration) = (Duration::ZERO, Duration::from_secs(86_400));
 
 /// What is kept under here is ours, but KV may be put below.
-const RESERVED: &str = "meridian/v1/";
+const RESERVED: &str = "meridian/";
 
 pub(super) fn read(consul: &mut Section<'_>, folder: &Path) -> Option<Consul> {
     let http = consul.required("http", NO_DEFAULT, values::address);
@@ -32,6 +35,9 @@ pub(super) fn read(consul: &mut Section<'_>, folder: &Path) -> Option<Consul> {
     let address = consul.optional("address", address);
     let node_id = consul.optional("node_id", node_id);
     let node_meta = consul.list("node_meta", node_meta);
+    let client_nodes = consul.list("client_nodes", client_node);
+    let trusted_proxies = consul.list("trusted_proxies", network);
+    let checks = consul.section("checks", health_checks);
     let advertise = consul.optional("advertise", values::address);
     let login = cluster::read_login(consul, folder);
     let query = consul.required_section("query", "for prepared queries", answers::query);
@@ -49,6 +55,9 @@ pub(super) fn read(consul: &mut Section<'_>, folder: &Path) -> Option<Consul> {
         address: address?,
         node_id: node_id?,
         node_meta: node_meta?.unwrap_or_default(),
+        client_nodes: client_nodes?.unwrap_or_default(),
+        trusted_proxies: trusted_proxies?.unwrap_or_default(),
+        checks: checks?.unwrap_or_default(),
         advertise: advertise?,
         login: login?,
         query: query?,
@@ -83,7 +92,7 @@ fn check(consul: &Section<'_>, read: &Consul) -> bool {
             "is missing, and {} is no address that others reach",
             read.http
         );
-        let mend = "give the address by which this region's gateways reach it";
+        let mend = "give the address by which other machines reach it";
         consul.report("advertise", false, Wrong::new(wrong, mend));
         right = false;
     }
@@ -182,4 +191,49 @@ fn address(raw: &Raw) -> Result<String, Wrong> {
         text if !text.is_empty() && !text.contains(['/', ' ']) => Ok(text.to_owned()),
         text => Err(Wrong::new(format!("{text:?} is no address"), RIGHT)),
     }
+}
+
+fn health_checks(checks: &mut Section<'_>) -> Option<ConsulChecks> {
+    let allow_networks = checks.list("allow_networks", network);
+    let deny_networks = checks.list("deny_networks", network);
+    let allow_methods = checks.list("allow_methods", http_name);
+    let allow_headers = checks.list("allow_headers", http_name);
+    let default = ConsulChecks::default();
+    Some(ConsulChecks {
+        allow_networks: allow_networks?.unwrap_or(default.allow_networks),
+        deny_networks: deny_networks?.unwrap_or(default.deny_networks),
+        allow_methods: allow_methods?.unwrap_or(default.allow_methods),
+        allow_headers: allow_headers?.unwrap_or(default.allow_headers),
+    })
+}
+
+fn network(raw: &Raw) -> Result<IpNet, Wrong> {
+    const RIGHT: &str = "give an IP address or a network, as in \"10.1.0.0/16\"";
+    let text = values::text(raw, RIGHT)?;
+    text.parse()
+        .or_else(|_| text.parse::<IpAddr>().map(IpNet::from))
+        .map_err(|_| Wrong::new(format!("{text:?} is not a network"), RIGHT))
+}
+
+fn http_name(raw: &Raw) -> Result<String, Wrong> {
+    const RIGHT: &str = "give the name of an HTTP method or header, or \"*\" for all";
+    let text = values::text(raw, RIGHT)?;
+    let valid = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    if text == "*" || (!text.is_empty() && text.chars().all(valid)) {
+        return Ok(text.to_owned());
+    }
+    Err(Wrong::new(format!("{text:?} is not a valid name"), RIGHT))
+}
+
+fn client_node(raw: &Raw) -> Result<ClientNode, Wrong> {
+    const RIGHT: &str = "give a node name and an IP address, as in \"web-1=10.0.0.5\"";
+    let text = values::text(raw, RIGHT)?;
+    let parsed = text.split_once('=').and_then(|(name, address)| {
+        values::check_name(name).ok()?;
+        Some(ClientNode {
+            name: name.to_owned(),
+            address: address.parse().ok()?,
+        })
+    });
+    parsed.ok_or_else(|| Wrong::new(format!("{text:?} is not NAME=ADDRESS"), RIGHT))
 }

@@ -2,8 +2,13 @@
 
 mod answers;
 
-use std::{fmt, net::SocketAddr, time::Duration};
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
+use ipnet::IpNet;
 use serde::{Serialize, Serializer};
 
 use super::{duration, mirror::Login};
@@ -35,22 +40,26 @@ pub struct Consul {
     pub tokens: Vec<Secret>,
     /// Whether it may listen on other than loopback addresses without tokens; default false.
     pub allow_open: bool,
-    /// The name of the region's agent in the catalog; default meridian-REGION. The same in all
-    /// gateways of a region.
+    /// The catalog node of this gateway's machine; default: `node.name`. Only gateways on the same
+    /// machine may share it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent: Option<String>,
     /// The agent's address in the catalog; default: where HTTP listens, or 127.0.0.1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// The id of the agent's node, a UUID; default: one that follows from region and name. The same in
-    /// all gateways of a region.
+    /// The id of the agent's node, a UUID; default: one that follows from region and name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_id: Option<String>,
     /// What else the catalog has of the agent's node, for filters and prepared queries; default: nothing.
-    /// The same in all gateways of a region.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub node_meta: Vec<NodeMeta>,
-    /// Where the region's other gateways reach its HTTP port; default: where it listens.
+    /// Node names of client machines; default: `ip-` and the address.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub client_nodes: Vec<ClientNode>,
+    /// Load balancers whose `X-Forwarded-For` header identifies the client machine; default: none.
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "networks")]
+    pub trusted_proxies: Vec<IpNet>,
+    /// Where other machines reach the HTTP port; default: where it listens.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<SocketAddr>,
     /// Who the door itself is at a home that has authentication enabled: a user with the role root;
@@ -58,10 +67,73 @@ pub struct Consul {
     /// only one of `tokens`.
     #[serde(flatten)]
     pub login: Option<Login>,
+    /// What health checks may do.
+    pub checks: ConsulChecks,
     /// How prepared queries are answered.
     pub query: ConsulQuery,
     /// How DNS answers.
     pub zone: ConsulZone,
+}
+
+/// The targets, methods and headers that health checks may use.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ConsulChecks {
+    /// Networks that checks may connect to; default: loopback and private networks.
+    #[serde(serialize_with = "networks")]
+    pub allow_networks: Vec<IpNet>,
+    /// Exceptions from `allow_networks`.
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "networks")]
+    pub deny_networks: Vec<IpNet>,
+    /// HTTP methods; `*` allows all.
+    pub allow_methods: Vec<String>,
+    /// HTTP header names; `*` allows all.
+    pub allow_headers: Vec<String>,
+}
+
+impl Default for ConsulChecks {
+    fn default() -> Self {
+        let networks = [
+            "127.0.0.0/8",
+            "10.0.0.0/8",
+            "172.16.0.0/12",
+            "192.168.0.0/16",
+            "100.64.0.0/10",
+            "::1/128",
+            "fc00::/7",
+        ];
+        let headers = [
+            "Accept",
+            "Authorization",
+            "Content-Type",
+            "Host",
+            "User-Agent",
+        ];
+        Self {
+            allow_networks: networks.into_iter().flat_map(str::parse).collect(),
+            deny_networks: Vec::new(),
+            allow_methods: ["GET", "HEAD", "OPTIONS"].map(String::from).into(),
+            allow_headers: headers.map(String::from).into(),
+        }
+    }
+}
+
+fn networks<S: Serializer>(networks: &[IpNet], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(networks.iter().map(IpNet::to_string))
+}
+
+/// The node name of a client machine, written `NAME=ADDRESS`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientNode {
+    /// The name in the catalog.
+    pub name: String,
+    /// The address that the machine connects from.
+    pub address: IpAddr,
+}
+
+impl Serialize for ClientNode {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&format_args!("{}={}", self.name, self.address))
+    }
 }
 
 /// One piece of a node's metadata, written `NAME:VALUE`.

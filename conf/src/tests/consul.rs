@@ -40,7 +40,7 @@ fn everybody_may_ask_only_where_that_is_said() {
     check(
         "http = \"0.0.0.0:8500\"\nallow_open = true",
         "gateway.consul.advertise: is missing, and 0.0.0.0:8500 is no address that others reach; \
-         give the address by which this region's gateways reach it",
+         give the address by which other machines reach it",
     );
 }
 
@@ -82,7 +82,13 @@ fn tokens_are_shown_nowhere_and_what_is_shown_is_no_token() {
 
 #[test]
 fn kv_lies_where_nothing_of_ours_does() {
-    for ours in ["meridian/v1/mirror/", "meridian/v1/consul/", "meridian/"] {
+    for ours in [
+        "meridian/v1/mirror/",
+        "meridian/v1/consul/",
+        "meridian/",
+        "meridian/v2/",
+        "mer",
+    ] {
         check(
             &format!("kv_prefix = {ours:?}"),
             &format!(

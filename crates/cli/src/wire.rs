@@ -206,7 +206,8 @@ pub(crate) async fn start_node(
         },
         door,
         consul: conf.roles.gateway().and_then(|gateway| {
-            ConsulPlan::of(gateway.consul.as_deref()?, &conf.node.region, consul?)
+            ConsulPlan::of(gateway.consul.as_deref()?, &conf.node.name, consul?)
+                .map(|plan| plan.protecting(&conf.roles))
         }),
         mirror: mirror.transpose()?,
         moving,

@@ -66,6 +66,13 @@ impl BindError {
     }
 }
 
+static BOUND: parking_lot::Mutex<Vec<SocketAddr>> = parking_lot::Mutex::new(Vec::new());
+
+/// Every address that this process has opened with [`bind`]. Health checks must not connect to them.
+pub fn bound_addresses() -> Vec<SocketAddr> {
+    BOUND.lock().clone()
+}
+
 /// Opens a listening port. Needs a tokio runtime.
 ///
 /// # Errors
@@ -79,6 +86,7 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
         // Lets a restart take the port while old connections are in TIME_WAIT.
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
+        BOUND.lock().push(socket.local_addr()?);
         socket.listen(BACKLOG)
     };
     open().map_err(|error| BindError::new(address, error))

@@ -1,15 +1,17 @@
-//! Checks as this gateway runs them: those of the region's agent that are its own by hash.
+//! Runs health checks and times TTL checks.
 //!
-//! Invariants: a check is run by one of the region's live gateways; what one sees counts in the
-//! region at once ([`crate::catalog::Overlay`]) and goes home when it can, each check's writes bounded
-//! in their rate; at most twice [`RUNS_AT_ONCE`] runs are under way, and those of targets that do not
-//! answer keep no others waiting. When and what, the machines in
-//! [`run`] and [`pending`] say; this drives them.
+//! A check's record names its runner: the gateway that took its registration or its last heartbeat,
+//! or that took it over from a dead gateway. The runner writes each new status to the home, and all
+//! gateways, including the runner, read it from the log. So they all report the same index.
+//!
+//! Only a result that cannot be written is shown locally first ([`crate::catalog::Overlay`]). A gateway
+//! that is cut off from the home also runs the other gateways' checks, for its own answers.
 
 mod act;
 mod carry;
 mod client;
 mod pending;
+mod policy;
 mod probe;
 mod run;
 
@@ -19,6 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use meridian_engine::Level;
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
@@ -26,16 +29,20 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use crate::{
     catalog::{NodeEntry, Seen, Topic},
     door::Door,
+    http::admitted,
     keys::Folded,
     metrics,
-    model::{Check, Origin, Status},
-    peers::News,
+    model::{Check, CheckRecord, Origin, Status},
+    nodes::SERF_HEALTH,
+    peers::Gateways,
 };
 
-use pending::Pending;
+use pending::{OUTPUT_DELAY, Pending, Update};
+use policy::Policy;
 use run::{Act, Run};
 
 pub(crate) use carry::carry;
+pub use policy::CheckRules;
 
 /// Runs under way at one time, of checks whose last run was quick and of the others: each is a
 /// socket and some KiB.
@@ -54,14 +61,19 @@ const SYNC_EVERY: Duration = Duration::from_millis(500);
 /// Check states that go home in one Txn.
 const WRITES_AT_ONCE: usize = 48;
 
-/// How long a client that tells a new state waits for the home to have it.
-const CARRIED_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a new status may take to reach the home before this gateway shows it locally.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How often the addresses of etcd are looked up, and how soon after a failure.
+const REFRESH_EVERY: Duration = Duration::from_secs(30);
+const REFRESH_RETRY: Duration = Duration::from_secs(3);
 
 /// A check's node and id, as registered.
 pub(crate) type CheckKey = (String, String);
 
 /// The checks of this gateway.
 pub(crate) struct Checks {
+    pub(crate) policy: Policy,
     board: Mutex<Board>,
     wake: Notify,
     /// Something is to go home.
@@ -76,17 +88,16 @@ pub(crate) struct Checks {
 struct Board {
     runs: HashMap<CheckKey, Run>,
     pending: Pending,
-    turn: u64,
-    /// When what is due was looked at last, and who lived then.
+    /// When the checks were last polled.
     looked: Option<Instant>,
-    live: Vec<String>,
     /// When, as of then, the first client has been silent for too long.
     next_expiry: Option<Instant>,
 }
 
-impl Default for Checks {
-    fn default() -> Self {
+impl Checks {
+    pub(crate) fn new(rules: CheckRules) -> Self {
         Self {
+            policy: Policy::new(rules),
             board: Mutex::default(),
             wake: Notify::new(),
             owed: Notify::new(),
@@ -95,9 +106,7 @@ impl Default for Checks {
             slow: Arc::new(Semaphore::new(RUNS_AT_ONCE)),
         }
     }
-}
 
-impl Checks {
     /// Has what is due looked at soon.
     pub(crate) fn wake(&self) {
         self.wake.notify_one();
@@ -108,208 +117,169 @@ impl Checks {
         self.board.lock().runs.len()
     }
 
-    /// A client has told the state of its TTL check. Its time does not run until it is answered:
-    /// [`Checks::carried`].
-    pub(crate) fn told(&self, door: &Door, check: &Check, status: Status, output: &str) {
-        let key = key_of(check);
-        self.begun(door, check, Instant::now() + CARRIED_PATIENCE);
-        if let Some(run) = self.board.lock().runs.get_mut(&key) {
-            run.told(Instant::now() + CARRIED_PATIENCE);
+    /// Handles the heartbeat of a TTL check. On return, this gateway's answers show the status.
+    pub(crate) async fn heartbeat(&self, door: &Door, check: &Check, status: Status, output: &str) {
+        let (key, now) = (key_of(check), Instant::now());
+        let deadline = now + WRITE_TIMEOUT;
+        let is_shared = {
+            let mut board = self.board.lock();
+            let run = board
+                .runs
+                .entry(key.clone())
+                .or_insert_with(|| Run::new(check, now));
+            // The TTL does not run while the client waits for the answer.
+            run.heartbeat(deadline);
+            run.is_shared()
+        };
+        let connected = !door.peers.is_cut_off(door);
+        if connected && is_shared {
+            // Another gateway may have just written a different status.
+            let _ =
+                tokio::time::timeout(WRITE_TIMEOUT / 2, admitted(door, Level::Linearizable)).await;
         }
-        self.seen(door, &key, status, output);
+        self.report(door, &key, status, output, true);
+        if connected {
+            let is_due = || {
+                self.board
+                    .lock()
+                    .pending
+                    .get(&key)
+                    .is_some_and(|update| update.due <= Instant::now())
+            };
+            let mut carried = self.carried.subscribe();
+            let _ = tokio::time::timeout_at(deadline.into(), carried.wait_for(|_| !is_due())).await;
+        }
+        if let Some(update) = self.board.lock().pending.get(&key) {
+            show(door, &key, update);
+        }
+        self.with_run(&key, |run| run.renewed(Instant::now()));
     }
 
-    /// A check was registered, for the first time or again: its client's time begins.
-    pub(crate) fn registered(&self, door: &Door, id: &str) {
-        let found = door.catalog.read(|index| {
-            let of = index.region(door.here())?;
-            of.node(&door.config.agent)?.check(id).cloned()
-        });
-        let Some(check) = found else { return };
+    /// Starts a check that was just registered, or restarts its TTL.
+    pub(crate) fn registered(&self, door: &Door, record: &CheckRecord) {
+        let key = (record.node.clone(), record.check_id.clone());
+        let Some(check) = stored(door, &key) else {
+            return;
+        };
         let now = Instant::now();
-        let key = key_of(&check);
         let mut board = self.board.lock();
-        if check.indexes.create == check.indexes.modify {
-            // What is to go home of one of this name that was there before is not of this one.
-            board.pending.forget(&key);
-        }
-        if let Some(run) = board.runs.get_mut(&key) {
-            run.is_now(&check, now);
-        }
-        drop(board);
-        self.begun(door, &check, now);
+        let run = board
+            .runs
+            .entry(key)
+            .or_insert_with(|| Run::new(&check, now));
+        run.is_now(&check, now);
+        run.renewed(now);
     }
 
-    /// A client's time runs from `from` on, here and at the region's other gateways.
-    fn begun(&self, door: &Door, check: &Check, from: Instant) {
-        let key = key_of(check);
-        let mut board = self.board.lock();
-        let run = board.runs.entry(key.clone());
-        run.or_insert_with(|| Run::new(check, from)).renewed(from);
-        drop(board);
-        if check.record.definition.ttl > 0 {
-            door.peers.tell(News {
-                node: key.0,
-                check: key.1,
-                seen: None,
-            });
-        }
-    }
-
-    /// Checks with what each said last, where the home is told of that later.
+    /// The checks with their latest output, which is written to the home with a delay.
     pub(crate) fn newest(&self, mut checks: Vec<Arc<Check>>) -> Vec<Arc<Check>> {
         let board = self.board.lock();
         for check in &mut checks {
-            let said = board.pending.output(&key_of(check), check.record.status);
-            if let Some(said) = said.filter(|said| *said != check.record.output) {
-                Arc::make_mut(check).record.output = said.to_owned();
+            if let Some(update) = board.pending.get(&key_of(check))
+                && let Some((status, output)) = &update.result
+                && (update.created, *status) == (check.indexes.create, check.record.status)
+            {
+                Arc::make_mut(check).record.output.clone_from(output);
             }
         }
         checks
     }
 
-    /// Waits until a check's state has gone home, for a short while, unless that has been put off:
-    /// then whoever reads at the home finds what its client has told here. Its time runs from then on.
-    pub(crate) async fn carried(&self, door: &Door, check: &Check) {
-        let key = key_of(check);
-        if door.engine.has_leader() {
-            let mut carried = self.carried.subscribe();
-            let gone =
-                carried.wait_for(|_| !self.board.lock().pending.is_due(&key, Instant::now()));
-            // Without it the answer is no less true here.
-            let _ = tokio::time::timeout(CARRIED_PATIENCE, gone).await;
-        }
-        if let Some(run) = self.board.lock().runs.get_mut(&key) {
-            run.renewed(Instant::now());
-        }
-    }
-
-    /// Another gateway of the region has news of a check.
-    pub(crate) fn heard(&self, door: &Door, news: News) {
-        let News { node, check, seen } = news;
-        let key = (node, check);
-        {
-            let mut board = self.board.lock();
-            if let Some(run) = board.runs.get_mut(&key) {
-                run.renewed(Instant::now());
-            }
-            if let Some(seen) = &seen {
-                board.turn = board.turn.max(seen.turn);
-            }
-        }
-        let Some(seen) = seen else { return };
-        let counts = door
-            .catalog
-            .overlay(|index| index.seen(door.here(), &key.0, &key.1, seen.clone()));
-        if counts {
-            // Should the one who saw it die before the home knows, this one tells it.
-            self.board.lock().pending.heard(key, &seen, Instant::now());
-        }
-    }
-
-    /// A state was seen: it counts here at once, and is to go home.
-    fn seen(&self, door: &Door, key: &CheckKey, status: Status, output: &str) {
-        let output = &*probe::captured(output);
-        let shown = door.catalog.read(|index| {
-            index
-                .region(door.here())?
-                .node(&key.0)?
-                .check(&key.1)
-                .cloned()
-        });
-        let Some(shown) = shown else { return };
-        let now = Instant::now();
-        // The first output of a check that does not pass is news: it says why.
-        let is_first =
-            status != Status::Passing && shown.record.output.is_empty() && !output.is_empty();
-        if shown.record.status == status && !is_first {
-            let mut board = self.board.lock();
-            let before = board.pending.output(key, status);
-            if before.unwrap_or(&shown.record.output) != output {
-                board
-                    .pending
-                    .output_changed(key.clone(), status, output, now);
-            }
+    /// Queues a result for the home, unless it changes nothing.
+    fn report(&self, door: &Door, key: &CheckKey, status: Status, output: &str, heartbeat: bool) {
+        let output = probe::captured(output).into_owned();
+        // Locked first: an update leaves the queue only after the catalog has it.
+        let mut board = self.board.lock();
+        let Some(check) = stored(door, key) else {
+            return;
+        };
+        let (record, me, now) = (&check.record, door.peers.me(), Instant::now());
+        let is_runner = record.runner == me;
+        // The first output of a failing check explains the failure.
+        let is_first = status != Status::Passing && record.output.is_empty() && !output.is_empty();
+        let urgent = record.status != status || is_first || (heartbeat && !is_runner);
+        let queued = board.pending.get(key);
+        if !urgent && queued.is_none() && record.output == output {
             return;
         }
-        metrics::check_changed();
+        let last = queued.and_then(|update| update.result.as_ref());
+        if last.map_or(record.status, |(status, _)| *status) != status {
+            metrics::check_changed();
+        }
+        let due = if urgent { now } else { now + OUTPUT_DELAY };
+        let due = queued.map_or(due, |update| update.due.min(due));
+        let update = Update {
+            created: check.indexes.create,
+            // A delayed output must not take the check back from a later heartbeat's gateway.
+            if_runner: (!heartbeat || due > now).then(|| me.to_owned()),
+            result: Some((status, output)),
+            due,
+            write: is_runner || heartbeat,
+        };
+        board.pending.insert(key.clone(), update);
+        if urgent {
+            self.owed.notify_one();
+        }
+    }
+
+    /// Queues the write that makes this gateway the runner in place of another.
+    fn take_over(&self, door: &Door, key: CheckKey, runner: String) {
+        let Some(check) = stored(door, &key) else {
+            return;
+        };
+        let now = Instant::now();
         let mut board = self.board.lock();
-        board.turn += 1;
-        let seen = Seen {
-            status,
-            output: output.to_owned(),
-            on: shown.indexes.modify,
-            turn: board.turn,
-        };
-        if board.pending.changed(key.clone(), status, output, now) {
-            metrics::check_deferred();
+        if board
+            .pending
+            .get(&key)
+            .is_none_or(|update| update.due > now)
+        {
+            let update = Update {
+                created: check.indexes.create,
+                if_runner: Some(runner),
+                result: None,
+                due: now,
+                write: true,
+            };
+            board.pending.insert(key, update);
+            self.owed.notify_one();
         }
-        drop(board);
-        self.owed.notify_one();
-        door.catalog
-            .overlay(|index| index.seen(door.here(), &key.0, &key.1, seen.clone()));
-        let news = News {
-            node: key.0.clone(),
-            check: key.1.clone(),
-            seen: Some(seen),
-        };
-        door.peers.tell(news);
-    }
-}
-
-/// Runs checks until the door's tasks are stopped.
-pub(crate) async fn run(door: Arc<Door>, tasks: TaskGroup) {
-    let topic = Topic::Checks(Folded::new(door.here()));
-    let waiter = door.catalog.waiter(topic);
-    let mut synced: Option<Instant> = None;
-    let mut changed = true;
-    let mut live = Vec::new();
-    loop {
-        let due = synced.is_none_or(|at| at.elapsed() >= SYNC_EVERY);
-        if changed && due {
-            sync(&door);
-            (synced, changed) = (Some(Instant::now()), false);
-        }
-        let now_live = door.peers.live();
-        if now_live != live {
-            tracing::info!(gateways = ?now_live, "the region's live gateways");
-            live = now_live;
-        }
-        for (key, act) in door.checks.due(&live, door.peers.me()) {
-            act::on(&door, &tasks, key, act);
-        }
-        let tick = door.checks.next_expiry().clamp(TICK_MIN, TICK);
-        tokio::select! {
-            () = door.draining.cancelled() => return,
-            () = waiter.changed() => changed = true,
-            () = door.checks.wake.notified() => changed = true,
-            () = tokio::time::sleep(tick) => continue,
-        }
-        // Many changes at once are one look.
-        tokio::time::sleep(TICK / 4).await;
-    }
-}
-
-impl Checks {
-    /// What is due now of what is this gateway's.
-    fn due(&self, live: &[String], me: &str) -> Vec<(CheckKey, Act)> {
-        self.board.lock().due(live, me, Instant::now())
     }
 
-    /// The client of a TTL check is silent. Where a gateway cannot be asked, it may have told that
-    /// one: then this one judges those alone that it was told of itself, and the others once that
-    /// one is gone from the catalog.
-    fn is_silent(&self, door: &Door, key: &CheckKey) -> bool {
-        let has_stranger = door.peers.has_stranger();
+    /// Removes updates from the queue and the overlay, except those that newer ones have replaced.
+    fn discard(&self, door: &Door, updates: &[(CheckKey, Update)]) {
         let mut board = self.board.lock();
-        let Some(run) = board.runs.get_mut(key) else {
-            return false;
-        };
-        if has_stranger && !run.was_told() {
-            run.renewed(Instant::now());
-            return false;
+        for (key, update) in updates {
+            match board.pending.get_mut(key) {
+                Some(newer) if newer != update => newer.due = newer.due.max(Instant::now()),
+                _ => {
+                    board.pending.remove(key);
+                    door.catalog
+                        .overlay(|index| index.seen(door.here(), &key.0, &key.1, None));
+                }
+            }
         }
-        true
+    }
+
+    /// Shows the results that cannot be written, and drops local results once the home is back.
+    fn update_overlay(&self, door: &Door, gateways: &Gateways) {
+        let mut obsolete = Vec::new();
+        let now = Instant::now();
+        for (key, update) in &self.board.lock().pending {
+            let overdue = update.write && now >= update.due + WRITE_TIMEOUT;
+            if !update.write && gateways.settled {
+                obsolete.push((key.clone(), update.clone()));
+            } else if overdue
+                || (!gateways.settled && update.due <= now && (gateways.cut_off || !update.write))
+            {
+                show(door, key, update);
+            }
+        }
+        self.discard(door, &obsolete);
+    }
+
+    fn with_run<R>(&self, key: &CheckKey, f: impl FnOnce(&mut Run) -> R) -> Option<R> {
+        self.board.lock().runs.get_mut(key).map(f)
     }
 
     /// A place to run a check in; none while too many runs are under way.
@@ -339,14 +309,9 @@ impl Checks {
 
 impl Board {
     /// What is due now of what is this gateway's, first what has waited longest.
-    fn due(&mut self, live: &[String], me: &str, now: Instant) -> Vec<(CheckKey, Act)> {
+    fn due(&mut self, gateways: &Gateways, now: Instant) -> Vec<(CheckKey, Act)> {
         let looked = self.looked.replace(now).unwrap_or(now);
         let away = now.duration_since(looked);
-        let same = self.live == live;
-        if !same {
-            self.live = live.to_vec();
-        }
-        let grace = run::grace(live);
         let mut due = Vec::new();
         let mut next = None;
         for (key, run) in &mut self.runs {
@@ -354,21 +319,90 @@ impl Board {
                 run.missed(away);
             }
             let since = run.due_at();
-            let mine = match run.was_mine() {
-                Some(mine) if same => mine,
-                Some(_) | None => run.is_mine(live, me, now),
-            };
-            if !mine {
-                continue;
-            }
-            if let Some(act) = run.due(now, grace) {
+            if let Some(act) = run.poll(gateways, now) {
                 due.push((since, key.clone(), act));
             }
-            next = [next, run.expires(grace)].into_iter().flatten().min();
+            next = [next, run.expires()].into_iter().flatten().min();
         }
         self.next_expiry = next;
         due.sort_by_key(|(since, _, _)| *since);
         due.into_iter().map(|(_, key, act)| (key, act)).collect()
+    }
+}
+
+/// Runs checks until shutdown.
+pub(crate) async fn run(door: Arc<Door>, tasks: TaskGroup) {
+    let work = async {
+        door.active().await;
+        let policy = &door.checks.policy;
+        let mut refreshed = policy.refresh(&door.cluster).await;
+        let refresh = async {
+            loop {
+                tokio::time::sleep(if refreshed {
+                    REFRESH_EVERY
+                } else {
+                    REFRESH_RETRY
+                })
+                .await;
+                refreshed = policy.refresh(&door.cluster).await;
+            }
+        };
+        tokio::select! {
+            () = refresh => {}
+            () = schedule(&door, &tasks) => {}
+        }
+    };
+    door.draining.run_until_cancelled(work).await;
+}
+
+async fn schedule(door: &Arc<Door>, tasks: &TaskGroup) {
+    let waiter = door.catalog.waiter(Topic::Checks(Folded::new(door.here())));
+    let mut synced: Option<Instant> = None;
+    let mut changed = true;
+    loop {
+        if changed && synced.is_none_or(|at| at.elapsed() >= SYNC_EVERY) {
+            sync(door);
+            (synced, changed) = (Some(Instant::now()), false);
+        }
+        let gateways = door.peers.view(door);
+        let due = door.checks.board.lock().due(&gateways, Instant::now());
+        for (key, act) in due {
+            act::on(door, tasks, key, act);
+        }
+        door.checks.update_overlay(door, &gateways);
+        let tick = door.checks.next_expiry().clamp(TICK_MIN, TICK);
+        tokio::select! {
+            () = waiter.changed() => changed = true,
+            () = door.checks.wake.notified() => changed = true,
+            () = tokio::time::sleep(tick) => continue,
+        }
+        // Handle a burst of changes in one pass.
+        tokio::time::sleep(TICK / 4).await;
+    }
+}
+
+/// A check as the log has it.
+fn stored(door: &Door, (node, id): &CheckKey) -> Option<Arc<Check>> {
+    door.catalog
+        .read(|index| index.region(door.here())?.node(node)?.logged(id).cloned())
+}
+
+/// Makes an unwritten status visible on this gateway.
+fn show(door: &Door, (node, id): &CheckKey, update: &Update) {
+    let shown = door
+        .catalog
+        .read(|index| index.region(door.here())?.node(node)?.check(id).cloned());
+    if let (Some(shown), Some((status, output))) = (shown, &update.result)
+        && shown.indexes.create == update.created
+        && shown.record.status != *status
+    {
+        let seen = Seen {
+            status: *status,
+            output: output.clone(),
+            on: shown.indexes.modify,
+        };
+        door.catalog
+            .overlay(|index| index.seen(door.here(), node, id, Some(seen)));
     }
 }
 
@@ -386,6 +420,9 @@ fn sync(door: &Door) {
             .flat_map(|of| of.nodes());
         let checks = nodes.flat_map(NodeEntry::checks);
         let ours = checks.filter(|check| check.record.origin == Origin::Agent);
+        // The health of a gateway's machine follows its lease.
+        let ours = ours
+            .filter(|check| check.record.check_id != SERF_HEALTH || check.record.machine.is_some());
         ours.map(|check| {
             let record = &check.record;
             (
@@ -405,8 +442,7 @@ fn sync(door: &Door) {
     let gone: Vec<_> = gone.map(|(key, _)| key.clone()).collect();
     for key in gone {
         board.runs.remove(&key);
-        board.pending.forget(&key);
-        door.peers.forget(&key.0, &key.1);
+        board.pending.remove(&key);
     }
     for (key, check) in found {
         match board.runs.get_mut(&key) {

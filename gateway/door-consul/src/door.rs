@@ -39,7 +39,7 @@ pub struct Settings {
     pub discovery_max_stale: Duration,
     /// The tokens that are accepted; none for no check.
     pub tokens: Vec<String>,
-    /// The name of the region's agent in the catalog.
+    /// The catalog node of this gateway's machine.
     pub agent: String,
     /// The address that agent has in the catalog: where services without an address are.
     pub address: String,
@@ -47,8 +47,14 @@ pub struct Settings {
     pub node_id: Option<String>,
     /// What else the catalog has of that node.
     pub node_meta: BTreeMap<String, String>,
-    /// Where the region's other gateways reach this door.
+    /// Where other machines reach the HTTP port.
     pub advertise: String,
+    /// Configured node names of client machines.
+    pub client_nodes: BTreeMap<std::net::IpAddr, String>,
+    /// Load balancers whose `X-Forwarded-For` header identifies the client machine.
+    pub trusted_proxies: Vec<ipnet::IpNet>,
+    /// What health checks may do.
+    pub checks: checks::CheckRules,
 }
 
 /// What a door is made from.
@@ -130,6 +136,7 @@ pub fn serve(
         cluster: engine.cluster().clone(),
         engine,
         catalog,
+        checks: Checks::new(settings.checks.clone()),
         config: settings,
         regions,
         draining: CancellationToken::new(),
@@ -138,12 +145,11 @@ pub fn serve(
         listen: listener.local_addr()?,
         here: region,
         peers: Peers::new(&node),
-        checks: Checks::default(),
     });
     tasks.spawn("regions", rtt::follow(Arc::clone(&door)));
     tasks.spawn("distances", rtt::tell(Arc::clone(&door), ranging));
     tasks.spawn("announce", peers::announce(Arc::clone(&door)));
-    tasks.spawn("peers", peers::run(Arc::clone(&door)));
+    tasks.spawn("nodes", crate::nodes::monitor(Arc::clone(&door)));
     tasks.spawn(
         "checks",
         checks::run(Arc::clone(&door), tasks.child("probes")),
@@ -248,6 +254,14 @@ impl Door {
                 _ = asked.changed() => {}
                 () = tokio::time::sleep(USE_LOOKED_FOR) => {}
             }
+        }
+    }
+
+    /// Waits until Consul is in use and the replica is complete.
+    pub(crate) async fn active(&self) {
+        self.used().await;
+        while !self.engine.shows(Reader::OfDoor) {
+            tokio::time::sleep(USE_LOOKED_FOR / 5).await;
         }
     }
 

@@ -105,9 +105,7 @@ async fn answer(
     let (answer, pretty) = match ask {
         Err(refusal) => (refusal.answer(), false),
         Ok(ask) => {
-            if ask.path != crate::peers::PATH {
-                door.note_client();
-            }
+            door.note_client();
             let pretty = ask.has("pretty");
             (route::answer(&door, ask).await, pretty)
         }

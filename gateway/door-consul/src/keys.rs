@@ -18,7 +18,7 @@
 //! | `heard/REGION` | the gateway that measures for its region, on a lease: gone when the region is not heard of |
 //! | `region/REGION` | how far the other regions are from a region, and where it can be measured |
 //! | `coordinate/REGION/NODE` | a node's network coordinate |
-//! | `gateway/REGION/NAME` | where a gateway's door is, on a lease |
+//! | `gateway/REGION/NAME` | a live gateway and its node, on a lease |
 //! | `event/REGION/ID` | a user event, on a lease |
 
 use std::fmt;
@@ -122,7 +122,13 @@ impl Place {
             let key = parts.next()?.to_owned();
             return parts.next().is_none().then_some(Self::Delay { key });
         }
-        let mut next = || parts.next().and_then(unescape);
+        // A second spelling of a name would be a record that no API call can update or delete.
+        let mut next = || {
+            let segment = parts.next()?;
+            let (name, mut canonical) = (unescape(segment)?, String::new());
+            escape(&name.to_lowercase(), &mut canonical);
+            (canonical == segment).then_some(name)
+        };
         let place = match kind {
             "node" => Self::Node {
                 region: next()?,
@@ -172,6 +178,14 @@ impl Place {
 pub fn kind(key: &[u8]) -> &[u8] {
     let rest = key.strip_prefix(PREFIX.as_bytes()).unwrap_or_default();
     rest.split(|byte| *byte == b'/').next().unwrap_or_default()
+}
+
+/// The most bytes that a record's key and value may have together. KV entries have their own limit.
+pub(crate) fn record_bytes_max(key: &[u8]) -> usize {
+    match kind(key) {
+        b"query" | b"region" | b"gateway" | b"heard" | b"coordinate" => 32 << 10,
+        _ => 256 << 10,
+    }
 }
 
 /// The key of a node.

@@ -19,6 +19,8 @@ pub mod keys;
 pub mod kv;
 mod metrics;
 pub mod model;
+mod nodes;
+mod pattern;
 mod peers;
 pub mod query;
 pub mod rtt;
@@ -27,5 +29,6 @@ mod sessions;
 mod testing;
 mod write;
 
+pub use checks::CheckRules;
 pub use door::{DoorConfig, DoorHandle, DoorReader, DoorStatus, Settings, serve};
 pub use metrics::describe_metrics;

@@ -14,7 +14,7 @@ pub mod wire;
 use std::collections::BTreeMap;
 
 pub use check::{Check, CheckDefinition, CheckRecord, Origin, Status};
-pub use node::{Node, NodeRecord};
+pub use node::{GatewayRecord, Node, NodeRecord};
 pub use service::{Service, ServiceAddress, ServiceRecord, Weights};
 pub use session::{Behavior, Session, SessionRecord};
 

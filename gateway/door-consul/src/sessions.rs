@@ -7,7 +7,7 @@
 //! some seconds later. The home's leases are the only clock.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -16,7 +16,10 @@ use futures_util::{StreamExt, stream};
 use meridian_keyspace::LeaseId;
 
 use crate::{
-    api::{catalog::encoded, session::granted},
+    api::{
+        catalog::encoded,
+        session::{LOCK_DELAY_MAX, granted},
+    },
     catalog::{Index, Topic},
     door::Door,
     http::Refusal,
@@ -110,12 +113,15 @@ pub(crate) async fn end(door: &Door, id: &str, why: Why) -> Result<(), Refusal> 
         // A lease of a second or two would be many times what was asked for.
         ..LOCK_DELAY_MIN => LeaseId::NONE,
         nanos if door.catalog.read(|index| index.held(id).next().is_some()) => {
-            granted(door, nanos).await?
+            granted(door, nanos.min(LOCK_DELAY_MAX)).await?
         }
         _ => LeaseId::NONE,
     };
+    let holds_lease = door
+        .catalog
+        .read(|index| index.holds_lease(&session.record));
     while !end_some(door, &session, delay).await? {}
-    if session.record.lease != 0 {
+    if holds_lease {
         let _ = door
             .cluster
             .lease_revoke(LeaseId::new(session.record.lease))
@@ -206,14 +212,16 @@ pub(crate) async fn reap(door: Arc<Door>) {
     loop {
         let waiters = topics.clone().map(|topic| door.catalog.waiter(topic));
         let found = door.catalog.read(|index| over(index, door.here()));
-        due.retain(|id, _| found.iter().any(|over| over.id == *id));
+        let ids: HashSet<_> = found.iter().map(|over| over.id.clone()).collect();
+        due.retain(|id, _| ids.contains(id));
+        let gateways = door.peers.view(&door);
         let mut left = false;
         let mut ending = Vec::new();
         for Over { id, why, here } in found {
             let since = *due.entry(id.clone()).or_insert_with(Instant::now);
             let turn = match here {
                 // Who has begun may be at it still.
-                true if why != Why::Interrupted && door.peers.is_mine(&id) => Duration::ZERO,
+                true if why != Why::Interrupted && gateways.is_preferred(&id) => Duration::ZERO,
                 true => TURN,
                 false => TURN_OF_OTHERS,
             };
@@ -282,7 +290,7 @@ fn why(index: &Index, session: &Session) -> Option<Why> {
     if record.ending {
         return Some(Why::Interrupted);
     }
-    if record.lease != 0 && !index.is_alive(&record.id) {
+    if record.lease != 0 && !index.holds_lease(record) {
         return Some(Why::Expired);
     }
     let node = index
@@ -292,7 +300,7 @@ fn why(index: &Index, session: &Session) -> Option<Why> {
         return Some(Why::Invalidated);
     };
     let mut checks = record.node_checks.iter().chain(&record.service_checks);
-    let bad = |id: &String| match node.check(id) {
+    let bad = |id: &String| match node.logged(id) {
         Some(check) => check.record.status == Status::Critical,
         None => true,
     };

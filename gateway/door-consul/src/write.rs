@@ -82,6 +82,11 @@ impl Draft {
         }
     }
 
+    /// Like [`Self::get`], for a JSON record. An invalid record counts as missing.
+    pub(crate) fn decoded<T: serde::de::DeserializeOwned>(&mut self, key: &[u8]) -> Option<T> {
+        serde_json::from_slice(&self.get(key)?.value).ok()
+    }
+
     fn logged(&mut self, key: &[u8]) -> Option<Found> {
         let mut found = None;
         self.keyspace.get_into(key, |record| {
@@ -178,6 +183,20 @@ impl Draft {
         self.cleared.clear();
     }
 
+    /// Refuses records that the index would ignore because of their size.
+    fn check_sizes(&self, kv_prefix: &[u8]) -> Result<(), Refusal> {
+        for (key, staged) in &self.staged {
+            let limit = keys::record_bytes_max(key);
+            if let Some((value, _)) = staged
+                && !key.starts_with(kv_prefix)
+                && key.len() + value.len() > limit
+            {
+                return Err(Refusal::too_large(limit));
+            }
+        }
+        Ok(())
+    }
+
     fn ops(&self) -> Vec<FoldOp> {
         let op = |(key, staged): (&Vec<u8>, &Option<(Bytes, LeaseId)>)| {
             let key = Bytes::copy_from_slice(key);
@@ -265,6 +284,7 @@ pub(crate) async fn write<T>(
             }
             Err(refusal) => return Err(refusal),
         };
+        draft.check_sizes(&door.config.kv_prefix)?;
         let (guards, ops) = (draft.guards(), draft.ops());
         too_many(guards.len().max(ops.len()))?;
         let made = tokio::time::timeout_at(until.into(), door.cluster.transact(&guards, &ops));

@@ -275,6 +275,11 @@ impl Engine {
         self.leadership.present(self.config.no_leader_after)
     }
 
+    /// How often an idle replica confirms that it is current.
+    pub fn probe_interval(&self) -> Duration {
+        self.config.probe_interval
+    }
+
     /// Waits until the home counts as having no leader.
     pub async fn leader_lost(&self) {
         self.leadership.lost(self.config.no_leader_after).await;

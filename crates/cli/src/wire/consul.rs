@@ -10,9 +10,9 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow};
-use meridian_conf::{Consul, ConsulQuery, ConsulZone, Secret, StaleRegions};
+use meridian_conf::{Consul, ConsulChecks, ConsulQuery, ConsulZone, Roles, Secret, StaleRegions};
 use meridian_door_consul::{
-    DoorConfig, DoorHandle, Settings,
+    CheckRules, DoorConfig, DoorHandle, Settings,
     catalog::Catalog,
     dns::{DnsServer, Ports as DnsPorts, Resolvers, Times, Zone, ZoneConfig},
     query::Policy,
@@ -61,7 +61,7 @@ pub(crate) struct ConsulPlan {
 
 impl ConsulPlan {
     /// As configured; none if its port is closed again.
-    pub(crate) fn of(consul: &Consul, region: &str, ports: ConsulPorts) -> Option<Self> {
+    pub(crate) fn of(consul: &Consul, node: &str, ports: ConsulPorts) -> Option<Self> {
         let Consul {
             http: _,
             dns: _,
@@ -75,6 +75,9 @@ impl ConsulPlan {
             address,
             node_id,
             node_meta,
+            client_nodes,
+            trusted_proxies,
+            checks,
             advertise,
             login: _,
             query,
@@ -95,9 +98,7 @@ impl ConsulPlan {
                 .map(Secret::reveal)
                 .map(str::to_owned)
                 .collect(),
-            agent: agent
-                .clone()
-                .unwrap_or_else(|| format!("meridian-{region}")),
+            agent: agent.clone().unwrap_or_else(|| node.to_owned()),
             address: address
                 .clone()
                 .unwrap_or_else(|| advertise.ip().to_string()),
@@ -107,6 +108,18 @@ impl ConsulPlan {
                 .map(|meta| (meta.name.clone(), meta.value.clone()))
                 .collect(),
             advertise: advertise.to_string(),
+            client_nodes: client_nodes
+                .iter()
+                .map(|node| (node.address.to_canonical(), node.name.clone()))
+                .collect(),
+            trusted_proxies: trusted_proxies.clone(),
+            checks: CheckRules {
+                allow_networks: checks.allow_networks.clone(),
+                deny_networks: checks.deny_networks.clone(),
+                allow_methods: checks.allow_methods.clone(),
+                allow_headers: checks.allow_headers.clone(),
+                protected: Vec::new(),
+            },
         };
         Some(Self {
             ports,
@@ -115,6 +128,26 @@ impl ConsulPlan {
             query: query.clone(),
             zone: zone.clone(),
         })
+    }
+
+    /// Keeps health checks away from the etcd clusters and link ports that the node is configured with.
+    pub(crate) fn protecting(mut self, roles: &Roles) -> Self {
+        let protected = &mut self.settings.checks.protected;
+        let standby = roles.mirror().map(|mirror| &mirror.standby.cluster);
+        for cluster in roles.home().into_iter().chain(standby) {
+            let peers = cluster.peers.iter().flat_map(|peers| &peers.endpoints);
+            protected.extend(
+                cluster
+                    .endpoints
+                    .iter()
+                    .chain(peers)
+                    .map(ToString::to_string),
+            );
+        }
+        protected.extend(roles.hub().map(|hub| hub.listen.to_string()));
+        protected.extend(roles.uplink().map(|uplink| uplink.listen.to_string()));
+        protected.extend(roles.moving().map(|moving| moving.listen.to_string()));
+        self
     }
 
     /// The defaults, for `meridian dev`.
@@ -135,12 +168,15 @@ impl ConsulPlan {
             address: None,
             node_id: None,
             node_meta: Vec::new(),
+            client_nodes: Vec::new(),
+            trusted_proxies: Vec::new(),
+            checks: ConsulChecks::default(),
             advertise: None,
             login: None,
             query: ConsulQuery::default(),
             zone: ConsulZone::default(),
         };
-        Self::of(&consul, region, ports)
+        Self::of(&consul, &format!("meridian-{region}"), ports)
     }
 
     /// The index that the engine is to keep.
@@ -174,7 +210,7 @@ impl ConsulDoor {
     ) -> Result<Self> {
         let ConsulPlan {
             ports,
-            settings,
+            mut settings,
             recursors,
             query,
             zone,
@@ -209,6 +245,10 @@ impl ConsulDoor {
             .transpose()
             .context("start DNS")?
             .map(|server| server.address());
+        settings
+            .checks
+            .protected
+            .extend(dns.map(|dns| dns.to_string()));
         let config = DoorConfig {
             listener: http,
             settings,

@@ -1,11 +1,9 @@
-//! `/v1/agent/*`: the region's one agent, which all its gateways are.
+//! `/v1/agent/*`: the services and checks of the client's machine.
 //!
-//! Invariants: any gateway of the region takes any call for any of the agent's services and checks;
-//! what is registered is in the catalog under the agent's node before the client is answered.
+//! A registration is in the catalog, under that machine's node, before the client is answered.
 
 mod definition;
 mod health;
-mod node;
 mod own;
 mod register;
 
@@ -23,9 +21,9 @@ use crate::{
     http::{Answer, Ask, Mode, Refusal, admitted},
     keys::Folded,
     model::{Service, Status, wire::CheckAnswer},
+    nodes::{self, Agent, SERF_HEALTH},
 };
 
-pub(crate) use node::{SERF_HEALTH, agent_id, ensure_node, introduce, server};
 pub(crate) use register::delete_own;
 
 /// The checks by which maintenance is told.
@@ -33,8 +31,12 @@ const NODE_MAINTENANCE: &str = "_node_maintenance";
 const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
 
 pub(crate) async fn answer(door: &Door, ask: &Ask, rest: &str) -> Result<Answer, Refusal> {
+    // The catalog decides which node the client belongs to.
+    if ask.method == http::Method::PUT {
+        admitted(door, Level::Serializable).await?;
+    }
     match rest {
-        "self" => own::told(door).await,
+        "self" => own::told(door, ask).await,
         "members" => own::members(door, ask).await,
         "services" => services(door, ask).await,
         "checks" => checks(door, ask).await,
@@ -50,7 +52,7 @@ pub(crate) async fn answer(door: &Door, ask: &Ask, rest: &str) -> Result<Answer,
         "maintenance" => register::node_maintenance(door, ask).await,
         "reload" => Ok(Answer::nothing()),
         "leave" => {
-            let text = "the agent is all gateways of the region; stop a gateway to take it away";
+            let text = "agent/leave is not supported: stop the gateway, or remove the node with /v1/catalog/deregister";
             Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, text))
         }
         rest => named(door, ask, rest).await,
@@ -60,14 +62,15 @@ pub(crate) async fn answer(door: &Door, ask: &Ask, rest: &str) -> Result<Answer,
 async fn named(door: &Door, ask: &Ask, rest: &str) -> Result<Answer, Refusal> {
     let after = |prefix: &str| rest.strip_prefix(prefix);
     if let Some(id) = after("service/deregister/") {
-        register::deregister_service(door, id).await
+        register::deregister_service(door, ask, id).await
     } else if let Some(id) = after("service/maintenance/") {
         register::service_maintenance(door, ask, id).await
     } else if let Some(id) = after("check/deregister/") {
-        register::deregister_check(door, id).await
+        register::deregister_check(door, ask, id).await
     } else if let Some(id) = after("check/pass/") {
         register::update(
             door,
+            ask,
             id,
             Status::Passing,
             ask.param("note").unwrap_or_default(),
@@ -76,6 +79,7 @@ async fn named(door: &Door, ask: &Ask, rest: &str) -> Result<Answer, Refusal> {
     } else if let Some(id) = after("check/warn/") {
         register::update(
             door,
+            ask,
             id,
             Status::Warning,
             ask.param("note").unwrap_or_default(),
@@ -84,6 +88,7 @@ async fn named(door: &Door, ask: &Ask, rest: &str) -> Result<Answer, Refusal> {
     } else if let Some(id) = after("check/fail/") {
         register::update(
             door,
+            ask,
             id,
             Status::Critical,
             ask.param("note").unwrap_or_default(),
@@ -110,11 +115,13 @@ async fn named(door: &Door, ask: &Ask, rest: &str) -> Result<Answer, Refusal> {
 /// What is registered on the agent's node.
 async fn on_agent<T>(
     door: &Door,
+    ask: &Ask,
     take: impl FnOnce(&NodeEntry) -> T,
 ) -> Result<Option<T>, Refusal> {
     admitted(door, Level::Serializable).await?;
+    let agent = Agent::of(door, ask);
     Ok(door.catalog.read(|index| {
-        let entry = index.region(door.here())?.node(&door.config.agent)?;
+        let entry = index.region(door.here())?.node(&agent.name)?;
         Some(take(entry))
     }))
 }
@@ -155,8 +162,8 @@ fn shown(door: &Door, service: &Service) -> Value {
 
 async fn services(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
     let keep = Keep::of(ask, &filter::NODE_SERVICE)?;
-    let all = on_agent(door, |entry| {
-        node::services(entry).cloned().collect::<Vec<_>>()
+    let all = on_agent(door, ask, |entry| {
+        nodes::services(entry).cloned().collect::<Vec<_>>()
     })
     .await?;
     let all = all.unwrap_or_default();
@@ -171,7 +178,10 @@ async fn services(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
 
 async fn checks(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
     let keep = Keep::of(ask, &filter::CHECK)?;
-    let all = on_agent(door, |entry| entry.checks().cloned().collect::<Vec<_>>()).await?;
+    let all = on_agent(door, ask, |entry| {
+        entry.checks().cloned().collect::<Vec<_>>()
+    })
+    .await?;
     let all = door.checks.newest(all.unwrap_or_default());
     let own = all
         .iter()
@@ -187,10 +197,13 @@ async fn checks(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
 async fn service(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
     let known = ask.filled("hash").unwrap_or_default();
     let until = Instant::now() + Mode::of(door, ask)?.wait;
-    let topic = Topic::Node(Folded::new(door.here()), Folded::new(&door.config.agent));
+    let topic = Topic::Node(
+        Folded::new(door.here()),
+        Folded::new(&Agent::of(door, ask).name),
+    );
     loop {
         let waiter = door.catalog.waiter(topic.clone());
-        let found = on_agent(door, |entry| entry.service(id).cloned()).await?;
+        let found = on_agent(door, ask, |entry| entry.service(id).cloned()).await?;
         let service = found
             .flatten()
             .ok_or_else(|| Refusal::not_found(format!("unknown service ID: {id}")))?;

@@ -141,7 +141,7 @@ fn taken(door: &Door, prefix: &str, index: &Index, view: &View) -> Shown<Vec<(Ve
         while scan.step(&mut sink) == Step::More {}
     }
     let at = match prefix {
-        "" => index.kv_index(),
+        _ if prefix.is_empty() || all.is_empty() => index.kv_index(),
         prefix => newest.max(index.newest_grave(prefix.as_bytes())),
     };
     Shown {

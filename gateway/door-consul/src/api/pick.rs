@@ -118,10 +118,11 @@ pub(super) fn instances(
     picked
 }
 
-/// What `near` names; `_agent` is the region's own, so it is near to nothing of another.
+/// The node that `near` names. `_agent` is the client's node, which exists only in this region.
 pub(super) fn near(door: &Door, ask: &Ask, region: &str) -> Option<Near> {
     match ask.filled("near")? {
-        "_agent" => (region == door.here()).then(|| Near::new(region, &door.config.agent)),
+        "_agent" => (region == door.here())
+            .then(|| Near::new(region, &crate::nodes::Agent::of(door, ask).name)),
         node => Some(Near::new(region, node)),
     }
 }

@@ -11,7 +11,6 @@ use meridian_engine::View;
 use meridian_keyspace::LeaseId;
 use serde::{Deserialize, Serialize};
 
-use super::agent;
 use crate::{
     catalog::{Index, Topic},
     decode::{Names, Nanos, Unknown},
@@ -19,12 +18,13 @@ use crate::{
     http::{Answer, Ask, Refusal, Shown, admitted, read},
     keys::{self, Folded},
     model::{Behavior, Session, SessionRecord, Status, duration},
+    nodes::{Agent, SERF_HEALTH},
     sessions,
     write::{Draft, home_failed, write},
 };
 
 const LOCK_DELAY_DEFAULT: i64 = 15_000_000_000;
-const LOCK_DELAY_MAX: i64 = 60_000_000_000;
+pub(crate) const LOCK_DELAY_MAX: i64 = 60_000_000_000;
 const TTL_MIN: i64 = 10_000_000_000;
 const TTL_MAX: i64 = 86_400_000_000_000;
 
@@ -112,7 +112,8 @@ async fn create(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
         // As Consul: a field that it does not know is passed over here.
         ask.decoded_as(Unknown::Ignored, Names::AnyCase)?
     };
-    let record = record_of(door, wanted)?;
+    let agent = Agent::of(door, ask);
+    let record = record_of(&agent, wanted)?;
     let lease = match ttl(&record)? {
         0 => LeaseId::NONE,
         ttl => granted(door, ttl * LEASE_TTLS).await?,
@@ -121,7 +122,7 @@ async fn create(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
         lease: lease.get(),
         ..record
     };
-    let made = write(door, |draft| plan(door, draft, &region, &record)).await;
+    let made = write(door, |draft| plan(door, &agent, draft, &region, &record)).await;
     if made.is_err() && !lease.is_none() {
         // Nobody knows of it; if the way home is gone too, it ends by itself.
         let _ = door.cluster.lease_revoke(lease).await;
@@ -135,7 +136,7 @@ async fn create(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
     Ok(Answer::json(&Created { id: &record.id }))
 }
 
-fn record_of(door: &Door, wanted: Wanted) -> Result<SessionRecord, Refusal> {
+fn record_of(agent: &Agent, wanted: Wanted) -> Result<SessionRecord, Refusal> {
     // A number below a thousand was meant as seconds.
     let delay = match wanted.lock_delay {
         None => LOCK_DELAY_DEFAULT,
@@ -153,7 +154,7 @@ fn record_of(door: &Door, wanted: Wanted) -> Result<SessionRecord, Refusal> {
     };
     let checks = wanted.node_checks.or(wanted.checks);
     let node = match wanted.node {
-        node if node.is_empty() => door.config.agent.clone(),
+        node if node.is_empty() => agent.name.clone(),
         node => node,
     };
     Ok(SessionRecord {
@@ -163,7 +164,7 @@ fn record_of(door: &Door, wanted: Wanted) -> Result<SessionRecord, Refusal> {
         lock_delay: delay.clamp(0, LOCK_DELAY_MAX),
         behavior,
         ttl: wanted.ttl,
-        node_checks: checks.unwrap_or_else(|| vec![agent::SERF_HEALTH.to_owned()]),
+        node_checks: checks.unwrap_or_else(|| vec![SERF_HEALTH.to_owned()]),
         service_checks: wanted
             .service_checks
             .into_iter()
@@ -205,13 +206,14 @@ pub(crate) async fn granted(door: &Door, nanos: i64) -> Result<LeaseId, Refusal>
 
 fn plan(
     door: &Door,
+    agent: &Agent,
     draft: &mut Draft,
     region: &str,
     record: &SessionRecord,
 ) -> Result<(), Refusal> {
     let node = &record.node;
-    if node.eq_ignore_ascii_case(&door.config.agent) && region == door.here() {
-        agent::ensure_node(door, draft);
+    if node.eq_ignore_ascii_case(&agent.name) && region == door.here() {
+        agent.ensure_node(door, draft);
     }
     if draft.get(&keys::node(region, node)).is_none() {
         return Err(Refusal::internal("Missing node registration"));
@@ -271,6 +273,12 @@ async fn renew(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
     let unknown = || Refusal::not_found(format!("Session id '{id}' not found"));
     let session = session.ok_or_else(unknown)?;
     if session.record.lease != 0 {
+        if !door
+            .catalog
+            .read(|index| index.holds_lease(&session.record))
+        {
+            return Err(unknown());
+        }
         let lease = LeaseId::new(session.record.lease);
         let renewed = door.engine.renew_own(lease).await.map_err(home_failed)?;
         if renewed.ttl <= 0 {

@@ -5,10 +5,10 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use meridian_engine::Level;
 use serde_json::json;
 
-use super::agent::{agent_id, server};
 use crate::{
     door::Door,
     http::{Answer, Ask, Refusal, admitted},
+    nodes::{Agent, server},
 };
 
 pub(crate) async fn answer(door: &Door, ask: &Ask, rest: &str) -> Result<Answer, Refusal> {
@@ -29,8 +29,13 @@ pub(crate) async fn answer(door: &Door, ask: &Ask, rest: &str) -> Result<Answer,
 
 /// The region's gateways, this one among them, each machine once.
 fn peers(door: &Door) -> BTreeSet<String> {
-    let others = door.peers.addresses();
-    let others = others.iter().filter_map(|http| http.parse().ok());
+    let others: Vec<SocketAddr> = door.catalog.read(|index| {
+        index
+            .gateways(door.here())
+            .flat_map(|(_, gateway)| gateway.http.parse())
+            .collect()
+    });
+    let others = others.into_iter();
     let others = others.map(|http: SocketAddr| server(&http.ip().to_string()));
     others.chain([server(&door.config.address)]).collect()
 }
@@ -42,7 +47,7 @@ pub(crate) async fn servers(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
     let own = server(&door.config.address);
     let shown = peers(door).into_iter().map(|address| {
         let (leads, id) = match address == own {
-            true => (door.engine.has_leader(), agent_id(door)),
+            true => (door.engine.has_leader(), Agent::own(door).id(door)),
             false => (false, address.clone()),
         };
         json!({

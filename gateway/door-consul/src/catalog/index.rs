@@ -15,7 +15,7 @@ use meridian_keyspace::Record;
 use super::{Overlay, Tick, Topic};
 use crate::{
     keys::{self, Folded, Place},
-    model::Session,
+    model::{GatewayRecord, Session, SessionRecord},
     query::QuerySet,
 };
 use std::sync::Arc;
@@ -34,8 +34,8 @@ pub struct Index {
     at: u64,
     /// The newest revision that changed anything here.
     revision: u64,
-    /// The revision of the snapshot this was built from: what was deleted before is not known, so
-    /// no index is below it.
+    built_at: u64,
+    /// No index is lower: the newest snapshot revision of any gateway.
     floor: u64,
     regions: BTreeMap<Folded, RegionIndex>,
     /// Of this gateway's region.
@@ -43,7 +43,8 @@ pub struct Index {
     queries: QuerySet,
     queries_tick: Tick,
     sessions: HashMap<Folded, Arc<Session>>,
-    alive: BTreeSet<Folded>,
+    /// The lease of each session's `alive` key.
+    alive: HashMap<Folded, i64>,
     delays: BTreeMap<String, u64>,
     /// KV keys (without the prefix) by the session that holds them.
     held: HashMap<Folded, BTreeSet<Vec<u8>>>,
@@ -51,7 +52,7 @@ pub struct Index {
     kv_tick: Tick,
     graves: VecDeque<(u64, Vec<u8>)>,
     graves_floor: u64,
-    gateways: BTreeMap<(Folded, Folded), Vec<u8>>,
+    gateways: BTreeMap<(Folded, Folded), GatewayRecord>,
     /// What each region has measured of the others.
     measured: BTreeMap<Folded, Bytes>,
     /// Who measures for a region that is heard of.
@@ -121,9 +122,11 @@ impl Index {
         self.sessions.values()
     }
 
-    /// Whether a session's TTL runs.
-    pub fn is_alive(&self, id: &str) -> bool {
-        self.alive.contains(id.to_lowercase().as_str())
+    /// Whether the lease that a session names is alive and is its own. A forged session must not make
+    /// the gateway renew or revoke someone else's lease.
+    pub fn holds_lease(&self, session: &SessionRecord) -> bool {
+        session.lease != 0
+            && self.alive.get(session.id.to_lowercase().as_str()) == Some(&session.lease)
     }
 
     /// The KV keys that a session holds.
@@ -156,13 +159,13 @@ impl Index {
     }
 
     /// Where the gateways of a region are: name and record.
-    pub fn gateways(&self, region: &str) -> impl Iterator<Item = (&str, &[u8])> {
+    pub fn gateways(&self, region: &str) -> impl Iterator<Item = (&str, &GatewayRecord)> {
         let region = Folded::new(region);
         let all = self
             .gateways
             .iter()
             .filter(move |((of, _), _)| *of == region);
-        all.map(|((_, name), record)| (name.as_str(), record.as_slice()))
+        all.map(|((_, name), record)| (name.as_str(), record))
     }
 
     /// What each region has measured of the others, as it is stored.
@@ -200,9 +203,54 @@ impl Index {
             let kv = kv.to_vec();
             return self.apply_kv(kv, record);
         }
-        if let Some(place) = Place::parse(key) {
-            self.apply_place(place, record);
+        let Some(place) = Place::parse(key) else {
+            if !record.is_tombstone() && !matches!(keys::kind(key), b"locks" | b"kv") {
+                self.reject(record, "the key is not part of the Consul layout");
+            }
+            return;
+        };
+        let fields = record.fields();
+        let needs_lease = matches!(place, Place::Gateway { .. } | Place::Heard { .. });
+        let problem = if record.is_tombstone() {
+            None
+        } else if key.len() + fields.value.len() > keys::record_bytes_max(key) {
+            Some("the record is too large")
+        } else {
+            (needs_lease && fields.lease.is_none()).then_some("the key has no lease")
+        };
+        match problem {
+            None => self.apply_place(place, record),
+            Some(problem) => {
+                self.reject(record, problem);
+                self.apply_place(place, &Record::tombstone(key, fields.mod_revision));
+            }
         }
+    }
+
+    /// Reports an invalid record. After the first few, only the counters show each one.
+    fn reject(&mut self, record: &Record, problem: &str) {
+        self.undecodable += 1;
+        crate::metrics::invalid_record();
+        if self.undecodable <= 16 || self.undecodable.is_power_of_two() {
+            let key = record.key();
+            let key = key[..key.len().min(256)].escape_ascii();
+            tracing::warn!(%key, problem, total = self.undecodable, "ignored an invalid Consul record; delete the key in etcd");
+        }
+    }
+
+    /// Raises all indexes to at least this revision. No data changes, so no query is woken.
+    fn raise_floor(&mut self, floor: u64) {
+        if floor > self.floor {
+            self.floor = floor;
+            self.regions
+                .values_mut()
+                .for_each(|region| region.raise(floor));
+        }
+    }
+
+    /// The revision of the snapshot that this index was built from.
+    pub fn built_at(&self) -> u64 {
+        self.built_at
     }
 
     /// Ends a revision.
@@ -220,8 +268,7 @@ impl Index {
 
     /// Ends a rebuild at `revision`; what was seen here stays.
     pub(super) fn rebuilt(&mut self, revision: u64, before: &mut Index) {
-        let told = before.regions.values().map(RegionIndex::highest).max();
-        self.floor = revision.max(told.unwrap_or_default());
+        (self.built_at, self.floor) = (revision, revision);
         self.revision = revision;
         self.overlay = std::mem::take(&mut before.overlay);
         self.settle();
@@ -237,6 +284,7 @@ impl Index {
                 overlay.seen.keys().map(|key| (region.clone(), key.clone()))
             })
             .collect();
+        self.at = revision;
         for (region, (node, check)) in seen {
             self.refresh_check(&region, &node, &check);
         }

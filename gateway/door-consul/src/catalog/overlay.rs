@@ -1,20 +1,16 @@
-//! What the region's own gateways have seen of its checks and the home may not know yet.
+//! Check results that this gateway could not write to the home.
 //!
-//! Invariant: a status seen here counts here until the log brings the same check at a revision
-//! above the one it was seen on, which is either this status written home or a newer registration.
+//! Such a result replaces the stored status on this gateway until the log has a newer record.
 
 use std::collections::HashMap;
-
-use serde::{Deserialize, Serialize};
 
 use crate::{keys::Folded, model::Status};
 
 /// A check of this region: its node and its id, folded.
 pub type OverlayKey = (Folded, Folded);
 
-/// A check's state as a gateway of the region has seen it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+/// A check result that is not in the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
     /// The status.
     pub status: Status,
@@ -22,8 +18,6 @@ pub struct Seen {
     pub output: String,
     /// The check's revision when it was seen.
     pub on: u64,
-    /// Rises with each change by whoever sees: the newer of two counts.
-    pub turn: u64,
 }
 
 /// All states seen and not yet in the log.

@@ -112,14 +112,13 @@ fn a_check_of_the_node_counts_for_all_its_instances() {
 }
 
 #[test]
-fn what_one_machine_tells_the_agent_of_itself_is_nothing_to_the_others() {
+fn handing_a_check_to_another_gateway_moves_no_index() {
     let world = World::new();
-    world.write(&web());
-    let before = world.index("web");
-    let disk = json!({"Node":"n1","CheckID":"disk","Status":"critical","Origin":"agent"});
-    world.write(&[(keys::check("us", "n1", "disk"), Some(disk))]);
-    assert_eq!(world.worst("web"), [Status::Passing]);
-    assert_eq!(world.index("web"), before, "and wakes nobody");
+    let before = world.write(&web());
+    let check =
+        json!({"Node":"n1","CheckID":"c1","ServiceID":"web-1","Status":"passing","Runner":"b"});
+    world.write(&[(keys::check("us", "n1", "c1"), Some(check))]);
+    assert_eq!(world.index("web"), before);
 }
 
 #[test]
@@ -166,26 +165,16 @@ fn what_is_seen_here_counts_until_the_log_is_newer() {
         status: Status::Critical,
         output: "refused".into(),
         on: at,
-        turn: 1,
     };
-    assert!(
-        world
-            .catalog
-            .overlay(|index| index.seen("us", "n1", "c1", seen.clone()))
-    );
+    world
+        .catalog
+        .overlay(|index| index.seen("us", "n1", "c1", Some(seen)));
     assert_eq!(world.worst("web"), [Status::Critical]);
     let index = world.index("web");
     assert!(
         index > at,
         "{index} is above {at}, so that who waits is woken"
     );
-    assert!(
-        !world
-            .catalog
-            .overlay(|index| index.seen("us", "n1", "c1", seen)),
-        "known"
-    );
-
     let check = json!({"Node":"n1","CheckID":"c1","ServiceID":"web-1","Status":"warning"});
     world.write(&[(keys::check("us", "n1", "c1"), Some(check))]);
     assert_eq!(world.worst("web"), [Status::Warning]);
@@ -203,12 +192,10 @@ fn what_was_seen_before_the_log_changed_counts_no_more() {
         status: Status::Critical,
         output: "refused".into(),
         on: at,
-        turn: 1,
     };
-    let counts = world
+    world
         .catalog
-        .overlay(|index| index.seen("us", "n1", "c1", old));
-    assert!(!counts, "so that nobody writes it home");
+        .overlay(|index| index.seen("us", "n1", "c1", Some(old)));
     assert_eq!(world.worst("web"), [Status::Passing]);
 }
 
@@ -220,11 +207,10 @@ fn a_rebuild_keeps_what_was_seen_and_no_index_goes_back() {
         status: Status::Critical,
         output: String::new(),
         on: at,
-        turn: 1,
     };
     world
         .catalog
-        .overlay(|index| index.seen("us", "n1", "c1", seen));
+        .overlay(|index| index.seen("us", "n1", "c1", Some(seen)));
     world.write(&[(b"kv/a".to_vec(), Some(json!(1)))]);
     world.catalog.rebuild(&world.keyspace);
     assert_eq!(world.worst("web"), [Status::Critical]);
@@ -235,16 +221,15 @@ fn a_rebuild_keeps_what_was_seen_and_no_index_goes_back() {
 fn the_index_of_a_node_that_goes_does_not_go_back() {
     let world = World::new();
     let at = world.write(&web());
-    for (turn, status) in [(1, Status::Critical), (2, Status::Warning)] {
+    for status in [Status::Critical, Status::Warning] {
         let seen = Seen {
             status,
             output: String::new(),
             on: at,
-            turn,
         };
         world
             .catalog
-            .overlay(|index| index.seen("us", "n1", "c1", seen));
+            .overlay(|index| index.seen("us", "n1", "c1", Some(seen)));
     }
     let told = |index: &Index| {
         let us = index.region("us").expect("us");

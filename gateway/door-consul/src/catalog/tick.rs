@@ -46,13 +46,18 @@ impl Tick {
         self.ahead = true;
     }
 
-    /// At least this, which was told.
-    pub fn at_least(&mut self, told: u64) {
-        if told > self.index {
-            *self = Self {
-                index: told,
-                ahead: true,
-            };
+    /// Raises the index to another one, if that is higher.
+    pub fn at_least(&mut self, other: Self) {
+        if other.index > self.index {
+            *self = other;
+        }
+    }
+
+    /// The index of a revision.
+    pub fn at(index: u64) -> Self {
+        Self {
+            index,
+            ahead: false,
         }
     }
 }

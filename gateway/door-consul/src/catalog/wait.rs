@@ -110,6 +110,15 @@ fn wake(wakers: &Wakers) {
 
 /// Wakes who waits for a prefix of `key`: one look-up for each length of it.
 fn wake_prefixes(topics: &HashMap<Topic, Wakers>, key: &[u8]) {
+    // The look-ups take quadratic time, so a long key is compared with each topic instead.
+    if key.len() > 256 {
+        for (topic, wakers) in topics {
+            if matches!(topic, Topic::Prefix(prefix) if key.starts_with(prefix)) {
+                wake(wakers);
+            }
+        }
+        return;
+    }
     for end in 0..=key.len() {
         if let Some(wakers) = topics.get(&Topic::Prefix(key[..end].to_vec())) {
             wake(wakers);

@@ -10,11 +10,14 @@ use std::{
 
 use http::StatusCode;
 
-use super::{TICK, WRITES_AT_ONCE, pending::Due};
+use super::{CheckKey, TICK, WRITES_AT_ONCE, pending::Update, show};
 use crate::{
     api::catalog::encoded, door::Door, http::Refusal, keys, metrics, model::CheckRecord,
     write::write,
 };
+
+/// How long an update waits after the home refused it as too large.
+const REFUSED_DELAY: Duration = Duration::from_secs(60);
 
 /// How many states go at once: half as many after a Txn that was too large for the home, until it is
 /// known which one it does not take.
@@ -45,20 +48,27 @@ pub(crate) async fn carry(door: Arc<Door>) {
         }
         pause = TICK;
         let now = Instant::now();
-        let due = door.checks.board.lock().pending.due(now, batch.0);
-        if due.is_empty() {
+        let due: Vec<_> = {
+            let board = door.checks.board.lock();
+            let mut due: Vec<_> = board
+                .pending
+                .iter()
+                .filter(|(_, update)| update.write && update.due <= now)
+                .collect();
+            due.sort_unstable_by_key(|(_, update)| update.due);
+            due.into_iter()
+                .take(batch.0)
+                .map(|(key, update)| (key.clone(), update.clone()))
+                .collect()
+        };
+        if due.is_empty() || door.peers.is_cut_off(&door) {
             continue;
         }
         let Err(refusal) = carried(&door, &due).await else {
             batch.written();
-            door.checks
-                .board
-                .lock()
-                .pending
-                .written(&due, Instant::now());
-            for ((node, check), state) in &due {
-                door.peers.logged(node, check, state.status, &state.output);
-            }
+            door.checks.discard(&door, &due);
+            // More may be due.
+            door.checks.owed.notify_one();
             door.checks.carried.send_modify(|times| *times += 1);
             metrics::check_written("written");
             continue;
@@ -70,7 +80,10 @@ pub(crate) async fn carry(door: Arc<Door>) {
         } else if batch.refused(due.len()) {
             let (key, _) = &due[0];
             let mut board = door.checks.board.lock();
-            board.pending.refused(key, Instant::now());
+            if let Some(update) = board.pending.get_mut(key) {
+                show(&door, key, update);
+                update.due = Instant::now() + REFUSED_DELAY;
+            }
             drop(board);
             tracing::warn!(
                 node = key.0,
@@ -83,9 +96,9 @@ pub(crate) async fn carry(door: Arc<Door>) {
 }
 
 /// Writes these states over the records of their checks.
-async fn carried(door: &Door, due: &Due) -> Result<(), Refusal> {
+async fn carried(door: &Door, due: &[(CheckKey, Update)]) -> Result<(), Refusal> {
     let written = write(door, |draft| {
-        for (key, state) in due {
+        for (key, update) in due {
             let at = keys::check(door.here(), &key.0, &key.1);
             let Some(found) = draft.get(&at) else {
                 continue;
@@ -93,12 +106,9 @@ async fn carried(door: &Door, due: &Due) -> Result<(), Refusal> {
             let Ok(mut record) = serde_json::from_slice::<CheckRecord>(&found.value) else {
                 continue;
             };
-            if !state.is_news_to(found.modify) {
-                continue;
+            if update.apply(&mut record, found.create, door.peers.me()) {
+                draft.put(at, encoded(&record));
             }
-            record.status = state.status;
-            record.output.clone_from(&state.output);
-            draft.put(at, encoded(&record));
         }
         Ok(())
     });

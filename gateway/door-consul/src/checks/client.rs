@@ -15,6 +15,8 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
+use super::policy::Access;
+
 /// Trusts the system's authorities, whose file has some hundred certificates: read once, and again
 /// when it changes.
 static TRUSTING: OnceLock<tls::ReloadableClient> = OnceLock::new();
@@ -35,9 +37,14 @@ pub(super) struct Tls<'a> {
     pub(super) spoken: Option<&'static str>,
 }
 
-/// Connects; every address of the name is tried in turn.
-pub(super) async fn connect(target: &str, tls: Option<Tls<'_>>) -> Result<Box<dyn Io>, String> {
-    let stream = TcpStream::connect(target).await;
+/// Connects; every permitted address of the name is tried in turn.
+pub(super) async fn connect(
+    access: Access<'_>,
+    target: &str,
+    tls: Option<Tls<'_>>,
+) -> Result<Box<dyn Io>, String> {
+    let addresses = access.resolve(target).await?;
+    let stream = TcpStream::connect(&addresses[..]).await;
     let stream = stream.map_err(|error| format!("dial tcp {target}: {error}"))?;
     let Some(wanted) = tls else {
         return Ok(Box::new(stream));

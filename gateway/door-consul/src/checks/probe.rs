@@ -7,13 +7,25 @@ mod http;
 
 use std::{borrow::Cow, time::Duration};
 
-use tokio::net::UdpSocket;
+use tokio::net::{TcpStream, UdpSocket};
 
-use super::client::{Tls, connect};
+use super::{
+    client::{Tls, connect},
+    policy::Access,
+};
 use crate::model::{CheckRecord, Status};
 
 /// What a run may take when its definition does not say.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+
+/// The longest that a run may hold its slot.
+const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// How long a machine may take to accept or refuse a connection.
+const REACH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Bytes of a target's response headers.
+const HEADER_BYTES_MAX: usize = 64 << 10;
 
 /// Bytes of output that are kept.
 const OUTPUT_BYTES_MAX: usize = 4096;
@@ -29,7 +41,7 @@ pub(super) struct Found {
 }
 
 impl Found {
-    fn new(status: Status, output: impl Into<String>) -> Self {
+    pub(super) fn new(status: Status, output: impl Into<String>) -> Self {
         Self {
             status,
             output: output.into(),
@@ -53,20 +65,35 @@ pub(super) fn kind(record: &CheckRecord) -> &'static str {
     }
 }
 
+/// Whether a machine answers a connection attempt. A refusal is an answer.
+pub(super) async fn is_reachable(access: Access<'_>, machine: std::net::IpAddr) -> bool {
+    let Ok(target) = access.permit((machine, crate::nodes::GOSSIP_PORT).into()) else {
+        return false;
+    };
+    match tokio::time::timeout(REACH_TIMEOUT, TcpStream::connect(target)).await {
+        Ok(Ok(_)) => true,
+        Ok(Err(error)) => error.kind() == std::io::ErrorKind::ConnectionRefused,
+        Err(_) => false,
+    }
+}
+
 /// Runs a check once.
-pub(super) async fn probe(record: &CheckRecord) -> Found {
+pub(super) async fn probe(access: Access<'_>, record: &CheckRecord) -> Found {
     let definition = &record.definition;
     let timeout = match definition.timeout {
         0 => TIMEOUT_DEFAULT,
-        nanos => Duration::from_nanos(nanos.max(0) as u64),
+        nanos => Duration::from_nanos(nanos.max(0) as u64).min(TIMEOUT_MAX),
     };
     let run = async {
+        if let Err(problem) = access.validate(record) {
+            return Found::critical(problem);
+        }
         match record.kind.as_str() {
-            "http" => http::run(definition).await,
-            "tcp" => tcp(definition).await,
-            "udp" => return udp(&definition.udp, timeout).await,
-            "grpc" => grpc::check(definition).await,
-            "h2ping" => grpc::ping(definition).await,
+            "http" => http::run(access, definition).await,
+            "tcp" => tcp(access, definition).await,
+            "udp" => return udp(access, &definition.udp, timeout).await,
+            "grpc" => grpc::check(access, definition).await,
+            "h2ping" => grpc::ping(access, definition).await,
             other => Err(format!("{other:?} checks are not run here")),
         }
         .unwrap_or_else(Found::critical)
@@ -103,14 +130,17 @@ fn cut(text: &mut String, bytes: usize) {
     }
 }
 
-async fn tcp(definition: &crate::model::CheckDefinition) -> Result<Found, String> {
+async fn tcp(
+    access: Access<'_>,
+    definition: &crate::model::CheckDefinition,
+) -> Result<Found, String> {
     let target = &definition.tcp;
     let tls = definition.tcp_use_tls.then(|| Tls {
         name: server_name(target, &definition.tls_server_name),
         skip_verify: definition.tls_skip_verify,
         spoken: None,
     });
-    connect(target, tls).await?;
+    connect(access, target, tls).await?;
     Ok(Found::new(
         Status::Passing,
         format!("TCP connect {target}: Success"),
@@ -126,15 +156,11 @@ fn server_name<'a>(target: &'a str, given: &'a str) -> &'a str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-async fn udp(target: &str, timeout: Duration) -> Found {
+async fn udp(access: Access<'_>, target: &str, timeout: Duration) -> Found {
     let failed = |error: std::io::Error| Found::critical(format!("UDP {target}: {error}"));
-    let address = match tokio::net::lookup_host(target)
-        .await
-        .map(|mut found| found.next())
-    {
-        Ok(Some(address)) => address,
-        Ok(None) => return Found::critical(format!("UDP {target}: no such host")),
-        Err(error) => return failed(error),
+    let address = match access.resolve(target).await {
+        Ok(addresses) => addresses[0],
+        Err(problem) => return Found::critical(problem),
     };
     let local = if address.is_ipv4() {
         "0.0.0.0:0"

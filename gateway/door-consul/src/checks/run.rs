@@ -10,7 +10,8 @@ use std::{
 
 use crate::{
     model::{Check, CheckDefinition, CheckRecord, Status},
-    peers::owner,
+    nodes::SERF_HEALTH,
+    peers::Gateways,
 };
 
 /// The least time a service stays critical before it is deregistered, as in Consul.
@@ -22,19 +23,23 @@ const DEREGISTER_AGAIN: Duration = Duration::from_secs(10);
 /// How often an alias is looked at.
 const ALIAS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long after its client told a TTL check another gateway may learn of it.
-const NEWS_GRACE: Duration = Duration::from_millis(900);
+/// The time that a heartbeat sent to another gateway may take to reach the home.
+const HEARTBEAT_GRACE: Duration = Duration::from_secs(1);
+
+/// How long a check without a runner is left to the preferred gateway.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
+
+/// The shortest interval, whatever the stored record says.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// In a region that is cut off, about this many gateways probe a target per interval.
+const PROBERS: usize = 4;
+
+/// The most that the number of gateways stretches an interval or a TTL.
+const STRETCH_MAX: usize = 16;
 
 /// A run that takes longer has a target that does not answer, as a rule.
 const SLOW: Duration = Duration::from_secs(1);
-
-/// How long past its time a TTL check is let live among these gateways; one alone is told everything itself.
-pub(super) fn grace(live: &[String]) -> Duration {
-    match live {
-        [] | [_] => Duration::ZERO,
-        _ => NEWS_GRACE,
-    }
-}
 
 /// What is to be done for a check.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,6 +48,8 @@ pub(super) enum Act {
     Probe(Arc<CheckRecord>),
     /// Look at what it stands for.
     Alias(Arc<CheckRecord>),
+    /// Become its runner, in place of the named gateway.
+    TakeOver(String),
     /// Its client has been silent for too long.
     Expire,
     /// This service of its node has been critical for too long.
@@ -57,12 +64,23 @@ pub(super) struct Run {
     busy: bool,
     renewed: Instant,
     expired: bool,
-    told: bool,
+    /// Whether this gateway received a heartbeat that the record does not reflect yet.
+    heartbeat: bool,
+    /// Since when its runner has been gone.
+    orphaned: Option<Instant>,
+    /// How many gateways its client can use, as of the last time the home was reachable.
+    gateways: usize,
+    /// Multiplies the interval while many gateways run the check.
+    stretch: u32,
+    /// How long past its TTL the check stays alive.
+    grace: Duration,
+    /// For `serfHealth`: whether the machine has ever answered this gateway.
+    pub(super) reached: bool,
     critical_since: Option<Instant>,
     deregister_after: Option<Instant>,
     streak: Streak,
-    /// Whether it is this gateway's; none before that was asked.
-    mine: Option<bool>,
+    /// Whether this gateway is running it.
+    mine: bool,
     /// When this gateway learnt of it.
     known: Instant,
     /// When its last run began, and whether that took long.
@@ -126,7 +144,7 @@ fn nanos(duration: i64) -> Duration {
 
 impl Run {
     pub(super) fn new(check: &Check, now: Instant) -> Self {
-        let record = Arc::new(check.record.clone());
+        let record = Arc::new(effective(check));
         let critical = record.status == Status::Critical;
         Self {
             due: now + staggered(&record.definition),
@@ -134,11 +152,16 @@ impl Run {
             busy: false,
             renewed: now,
             expired: false,
-            told: false,
+            heartbeat: false,
+            orphaned: None,
+            gateways: 1,
+            stretch: 1,
+            grace: Duration::ZERO,
+            reached: false,
             critical_since: critical.then_some(now),
             deregister_after: None,
             streak: Streak::new(),
-            mine: None,
+            mine: false,
             known: now,
             began: now,
             slow: false,
@@ -147,36 +170,34 @@ impl Run {
 
     /// The check as the catalog has it now.
     pub(super) fn is_now(&mut self, check: &Check, now: Instant) {
-        if self.record.definition != check.record.definition {
-            *self = Self {
-                mine: self.mine,
-                ..Self::new(check, now)
-            };
+        let record = effective(check);
+        if self.record.definition != record.definition {
+            *self = Self::new(check, now);
             return;
         }
         if check.record.status == Status::Critical {
             self.critical_since.get_or_insert(now);
         } else {
             self.critical_since = None;
-            if self.expired {
-                // Its client has told it to a gateway of which this one does not hear.
+        }
+        if *self.record != record {
+            // Someone else has revived it, so its TTL starts again.
+            if self.expired && record.status != Status::Critical {
                 self.renewed(now);
             }
-        }
-        if *self.record != check.record {
-            self.record = Arc::new(check.record.clone());
+            self.record = Arc::new(record);
         }
     }
 
-    /// The client of a TTL check has told this gateway of it; its time runs from `from` on.
-    pub(super) fn told(&mut self, from: Instant) {
-        self.told = true;
+    /// Records a heartbeat. The TTL starts at `from`.
+    pub(super) fn heartbeat(&mut self, from: Instant) {
+        self.heartbeat = true;
         self.renewed(from);
     }
 
-    /// Whether it ever did.
-    pub(super) fn was_told(&self) -> bool {
-        self.told
+    /// Whether more than one gateway may receive its heartbeats.
+    pub(super) fn is_shared(&self) -> bool {
+        self.gateways > 1
     }
 
     /// The client of a TTL check has told a gateway of it; its time runs from `from` on.
@@ -196,7 +217,7 @@ impl Run {
 
     /// The gateway was frozen for so long: what clients told meanwhile, it is yet to hear.
     pub(super) fn missed(&mut self, away: Duration) {
-        self.renewed += away + NEWS_GRACE;
+        self.renewed += away + HEARTBEAT_GRACE;
         self.critical_since = self.critical_since.map(|since| since + away);
     }
 
@@ -210,39 +231,92 @@ impl Run {
         self.slow
     }
 
-    /// Whether it is this gateway's; one that has just become so is due soon.
-    pub(super) fn is_mine(&mut self, live: &[String], me: &str, now: Instant) -> bool {
-        let thing = [self.record.node.as_str(), "/", &self.record.check_id].concat();
-        let mine = owner(live, &thing) == Some(me);
-        if mine && self.mine != Some(true) {
-            let interval = nanos(self.record.definition.interval);
-            let has_run =
-                !self.record.output.is_empty() || now.duration_since(self.known) > interval;
-            self.streak = match has_run {
-                true => Streak::after(self.record.status, &self.record.definition),
-                false => Streak::new(),
+    /// Decides whether this gateway runs the check, and returns what is due.
+    pub(super) fn poll(&mut self, gateways: &Gateways, now: Instant) -> Option<Act> {
+        let record = &self.record;
+        let is_runner = record.runner == gateways.me;
+        let ttl = nanos(record.definition.ttl);
+        let mine = is_runner
+            || match ttl.is_zero() {
+                true => gateways.cut_off || (self.mine && !gateways.settled),
+                false => self.heartbeat && !gateways.settled,
             };
-            self.due = self
-                .due
-                .min(now + staggered(&self.record.definition).min(Duration::from_millis(300)));
+        if !ttl.is_zero() && gateways.settled {
+            self.heartbeat &= now < self.renewed + ttl;
+            self.gateways = match record.machine {
+                Some(_) => gateways.live.len(),
+                None => gateways.on_node(&record.node),
+            };
         }
-        self.mine = Some(mine);
-        mine
+        self.grace = match self.gateways {
+            0 | 1 => Duration::ZERO,
+            _ if gateways.settled => HEARTBEAT_GRACE + gateways.staleness,
+            // Behind a load balancer, this gateway now sees only its share of the heartbeats.
+            count => HEARTBEAT_GRACE + ttl * count.min(STRETCH_MAX) as u32,
+        };
+        self.stretch = match is_runner {
+            true => 1,
+            false => gateways.live.len().div_ceil(PROBERS).clamp(1, STRETCH_MAX) as u32,
+        };
+        if mine && !self.mine {
+            self.start(now);
+        }
+        self.mine = mine;
+        if !mine {
+            return self.take_over(gateways, now);
+        }
+        self.orphaned = None;
+        // Deleting a service needs the current state of the log.
+        if !gateways.settled {
+            self.deregister_after = Some(now + DEREGISTER_AGAIN);
+        }
+        self.due(now)
     }
 
-    /// What [`Run::is_mine`] said last, which holds while the same gateways live.
-    pub(super) fn was_mine(&self) -> Option<bool> {
-        self.mine
+    /// Starts to run the check, continuing from its stored status.
+    fn start(&mut self, now: Instant) {
+        let definition = &self.record.definition;
+        let has_run = !self.record.output.is_empty()
+            || now.duration_since(self.known) > nanos(definition.interval);
+        self.streak = match has_run {
+            true => Streak::after(self.record.status, definition),
+            false => Streak::new(),
+        };
+        self.due = self
+            .due
+            .min(now + staggered(definition).min(Duration::from_millis(300)));
+        self.renewed(self.renewed.max(now));
     }
 
-    /// When its client has been silent for too long; none for one that has been found so, or has no TTL.
-    pub(super) fn expires(&self, grace: Duration) -> Option<Instant> {
+    /// Asks for the check if its runner is gone. The checks of a gateway's machine stay on that machine.
+    fn take_over(&mut self, gateways: &Gateways, now: Instant) -> Option<Act> {
+        let record = &self.record;
+        let is_local = record.node.eq_ignore_ascii_case(&gateways.node);
+        if !gateways.settled
+            || gateways.live.contains(&record.runner)
+            || (record.machine.is_none() && !is_local)
+        {
+            self.orphaned = None;
+            return None;
+        }
+        let due = match self.orphaned {
+            None => is_local || gateways.is_preferred(&record.node),
+            Some(since) => now >= since + TAKEOVER_DELAY,
+        };
+        if due || self.orphaned.is_none() {
+            self.orphaned = Some(now);
+        }
+        due.then(|| Act::TakeOver(record.runner.clone()))
+    }
+
+    /// When the TTL ends; none if it has ended, or this gateway does not time it.
+    pub(super) fn expires(&self) -> Option<Instant> {
         let ttl = self.record.definition.ttl;
-        (ttl > 0 && !self.expired).then(|| self.renewed + nanos(ttl) + grace)
+        (self.mine && ttl > 0 && !self.expired).then(|| self.renewed + nanos(ttl) + self.grace)
     }
 
     /// What is to be done now; what is run must be told as [`Run::finished`].
-    pub(super) fn due(&mut self, now: Instant, grace: Duration) -> Option<Act> {
+    fn due(&mut self, now: Instant) -> Option<Act> {
         let definition = &self.record.definition;
         let after = definition.deregister_critical_service_after;
         if let (Some(since), 1..) = (self.critical_since, after) {
@@ -254,7 +328,7 @@ impl Run {
             }
         }
         if definition.ttl > 0 {
-            let silent = self.expires(grace).is_some_and(|at| now >= at);
+            let silent = self.expires().is_some_and(|at| now >= at);
             self.expired |= silent;
             return silent.then_some(Act::Expire);
         }
@@ -269,14 +343,33 @@ impl Run {
         (definition.interval > 0).then(|| Act::Probe(Arc::clone(&self.record)))
     }
 
+    /// Ends a run without a result. The next one is due after the interval.
+    pub(super) fn skip(&mut self, now: Instant) {
+        self.busy = false;
+        self.slow = now.duration_since(self.began) > SLOW;
+        self.due = now + nanos(self.record.definition.interval).max(INTERVAL_MIN) * self.stretch;
+    }
+
     /// A run has ended, with a result or without; what the status is to be.
     pub(super) fn finished(&mut self, result: Option<Status>, now: Instant) -> Option<Status> {
         self.busy = false;
         let result = result?;
-        self.slow = now.duration_since(self.began) > SLOW;
-        self.due = now + nanos(self.record.definition.interval);
+        self.skip(now);
         self.streak.result(result, &self.record.definition)
     }
+}
+
+/// The record to run. `serfHealth` has no stored definition.
+fn effective(check: &Check) -> CheckRecord {
+    let mut record = check.record.clone();
+    if record.check_id == SERF_HEALTH {
+        record.definition = CheckDefinition {
+            interval: 3_000_000_000,
+            failures_before_critical: 3,
+            ..CheckDefinition::default()
+        };
+    }
+    record
 }
 
 /// The first run is somewhere within the interval, so that not all checks run at once.

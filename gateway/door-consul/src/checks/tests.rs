@@ -5,12 +5,21 @@ use crate::model::{CheckDefinition, CheckRecord, Indexes};
 
 const SECOND: Duration = Duration::from_secs(1);
 
+fn gateway(me: &str) -> Gateways {
+    Gateways {
+        me: me.into(),
+        settled: true,
+        ..Gateways::default()
+    }
+}
+
 fn board(checks: &[(&str, CheckDefinition)], now: Instant) -> Board {
     let runs = checks.iter().map(|(id, definition)| {
         let record = CheckRecord {
             node: "n".into(),
             check_id: (*id).into(),
             status: Status::Passing,
+            runner: "me".into(),
             definition: definition.clone(),
             ..CheckRecord::default()
         };
@@ -35,14 +44,14 @@ fn a_gateway_that_was_frozen_takes_nobody_for_silent_at_once() {
         ..CheckDefinition::default()
     };
     let mut board = board(&[("c", ttl)], start);
-    let me = ["me".to_owned()];
-    let mut due = |seconds: u32| board.due(&me, "me", start + seconds * SECOND);
+    let me = gateway("me");
+    let mut due = |seconds: u32| board.due(&me, start + seconds * SECOND);
     assert!(due(0).is_empty());
     assert!(due(60).is_empty(), "it slept for a minute");
     let mut expired = Vec::new();
     for tenth in 600..800 {
         let now = start + Duration::from_millis(100) * tenth;
-        expired.extend(board.due(&me, "me", now));
+        expired.extend(board.due(&me, now));
     }
     assert!(matches!(expired[..], [(_, Act::Expire)]), "{expired:?}");
 }
@@ -63,11 +72,11 @@ fn what_has_waited_longest_is_run_first() {
         .collect();
     order.sort();
     // Longer than any of them has to wait, in steps that are no absence.
-    let other = ["other".to_owned()];
+    let other = gateway("other");
     for half in 0..240 {
-        board.due(&other, "me", start + SECOND / 2 * half);
+        board.due(&other, start + SECOND / 2 * half);
     }
-    let due = board.due(&["me".to_owned()], "me", start + 120 * SECOND);
+    let due = board.due(&gateway("me"), start + 120 * SECOND);
     let keys: Vec<_> = due.into_iter().map(|(key, _)| key).collect();
     let wanted: Vec<_> = order.into_iter().map(|(_, key)| key).collect();
     assert_eq!(keys, wanted);

@@ -22,6 +22,8 @@ pub enum What<'a> {
     Domain,
     /// Whoever answers for it.
     NameServer,
+    /// A name such as `service.consul`, which has no records but has names below it (RFC 8020).
+    Parent,
     /// Instances of a service.
     Service {
         /// Its name.
@@ -54,9 +56,21 @@ pub fn asked<'a>(labels: &[&'a str], service_type: bool) -> Option<Asked<'a>> {
             region: None,
         });
     }
-    let (at, kind) = kind(labels, service_type)?;
+    let Some((at, kind)) = kind(labels, service_type) else {
+        let region = match labels {
+            ["dc" | "_tcp"] => None,
+            [region] | [region, "dc"] => Some(*region),
+            _ => return None,
+        };
+        return Some(Asked {
+            what: What::Parent,
+            region,
+        });
+    };
     let (parts, rest) = (&labels[..at.parts], &labels[at.rest..]);
     let what = match kind {
+        _ if parts.is_empty() => What::Parent,
+        Kind::Service | Kind::Query if parts == ["_tcp"] => What::Parent,
         Kind::Service => service(parts)?,
         Kind::Connect => What::Service {
             name: parts.last()?,

@@ -11,6 +11,9 @@ use super::{
 /// Parentheses and `not` within each other.
 const DEPTH_MAX: usize = 100;
 
+/// Regular expressions in one filter.
+const PATTERNS_MAX: usize = 16;
+
 /// An expression.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Expression {
@@ -45,6 +48,7 @@ struct Parser {
     at: usize,
     end: usize,
     depth: usize,
+    patterns: usize,
 }
 
 /// Parses a whole expression.
@@ -54,6 +58,7 @@ pub(super) fn expression(text: &str) -> Result<Expression, FilterError> {
         at: 0,
         end: text.chars().count() + 1,
         depth: 0,
+        patterns: 0,
     };
     let expression = parser.or()?;
     match parser.tokens.get(parser.at) {
@@ -128,6 +133,11 @@ impl Parser {
         }
         let (path, column) = self.selector()?;
         let (operator, negated) = self.operator()?;
+        self.patterns += usize::from(operator == Operator::Matches);
+        if self.patterns > PATTERNS_MAX {
+            let problem = format!("more than {PATTERNS_MAX} regular expressions");
+            return Err(FilterError::Syntax { column, problem });
+        }
         let value = match operator {
             Operator::Empty => None,
             Operator::Equal | Operator::Contains | Operator::Matches => Some(self.value()?),

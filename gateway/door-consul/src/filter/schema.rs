@@ -2,7 +2,7 @@
 //!
 //! Invariant: what [`bind`] returns has each value in its field's type and each pattern compiled.
 
-use regex::Regex;
+use regex_lite::Regex;
 
 use super::{
     FilterError,
@@ -285,9 +285,13 @@ fn test(schema: &Schema, operator: Operator, value: &str) -> Result<Test, Unfit>
         (Operator::Contains, List(Number)) => number(value).map(Test::ContainsNumber),
         (Operator::Contains, Text | List(Text) | Map(_)) => Ok(Test::Contains(value.to_owned())),
         (Operator::Empty, Text | List(_) | Map(_)) => Ok(Test::Empty),
-        (Operator::Matches, Text) => Regex::new(value).map(Test::Matches).map_err(|error| {
-            Unfit::Value(format!("Failed to compile regular expression: {error}"))
-        }),
+        (Operator::Matches, Text) => {
+            crate::pattern::compile(value)
+                .map(Test::Matches)
+                .map_err(|error| {
+                    Unfit::Value(format!("Failed to compile regular expression: {error}"))
+                })
+        }
         (Operator::Equal, List(_) | Map(_) | Fields(_))
         | (Operator::Contains, Number | Truth | Fields(_) | List(_))
         | (Operator::Empty, Number | Truth | Fields(_))

@@ -22,6 +22,7 @@ pub(crate) struct Ask {
     pub(crate) body: Bytes,
     /// Who asks: the first of `X-Forwarded-For`, or else the connection's other end.
     pub(crate) source: IpAddr,
+    peer: IpAddr,
 }
 
 impl Ask {
@@ -53,7 +54,27 @@ impl Ask {
             headers: parts.headers.clone(),
             body,
             source: source.unwrap_or(peer),
+            peer,
         })
+    }
+
+    /// The address of the client's machine. Unlike `source`, it follows `X-Forwarded-For` only through
+    /// trusted proxies, so a client cannot choose it.
+    pub(crate) fn machine(&self, proxies: &[ipnet::IpNet]) -> IpAddr {
+        let lines = self.headers.get_all("x-forwarded-for").iter();
+        let mut hops = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+        let mut machine = self.peer.to_canonical();
+        while proxies.iter().any(|proxy| proxy.contains(&machine)) {
+            let hop = hops
+                .next_back()
+                .and_then(|hop| std::str::from_utf8(hop).ok()?.trim().parse::<IpAddr>().ok());
+            match hop.map(|hop| hop.to_canonical()) {
+                // A remote proxy's loopback client is on the proxy's machine.
+                Some(hop) if !hop.is_loopback() || machine.is_loopback() => machine = hop,
+                _ => break,
+            }
+        }
+        machine
     }
 
     /// A parameter's value; empty for one that is there without.

@@ -59,16 +59,21 @@ struct Blocked {
     known: u64,
     /// Whether the look before this one found nothing.
     missing: bool,
+    /// The index of the previous evaluation.
+    previous: Option<u64>,
 }
 
 impl Blocked {
-    /// Whether a look is news to its client. That a thing has gone is; that it is still not there is not.
+    /// Whether to answer now. A deletion counts; a record that is still missing does not. A change
+    /// during the wait counts even if the client's index is higher: that index may come from before
+    /// a failover, or from a gateway that was cut off.
     fn is_news(&mut self, index: u64, found: bool) -> bool {
-        if !found && self.missing {
-            self.known = self.known.max(index);
-        }
-        self.missing = !found;
-        index > self.known
+        let changed = self
+            .previous
+            .replace(index)
+            .is_some_and(|previous| previous != index);
+        let still_missing = std::mem::replace(&mut self.missing, !found) && !found;
+        !still_missing && (changed || index > self.known)
     }
 }
 
@@ -96,28 +101,40 @@ impl<T> Shown<T> {
 pub(crate) async fn read<T>(
     door: &Door,
     ask: &Ask,
-    topic: Topic,
+    mut topic: Topic,
     look: impl Fn(&Index, &View) -> Result<Shown<T>, Refusal>,
     render: impl FnOnce(T) -> Result<Answer, Refusal>,
 ) -> Result<Answer, Refusal> {
     let mode = Mode::of(door, ask)?;
-    let view = admitted(door, mode.level).await?;
+    let mut view = admitted(door, mode.level).await?;
     let until = Instant::now() + mode.wait;
     let mut blocked = Blocked {
         known: mode.index,
         missing: false,
+        previous: None,
     };
     let shown = loop {
         let waiter = door.catalog.waiter(topic.clone());
         let shown = door.catalog.read(|index| look(index, &view))?;
-        if mode.index == 0 || blocked.is_news(shown.index, shown.found) || Instant::now() >= until {
+        // An empty KV listing has the index of the whole store, so every KV write changes it.
+        let empty_listing = !shown.found && matches!(topic, Topic::Prefix(_));
+        if mode.index == 0
+            || blocked.is_news(shown.index, shown.found || empty_listing)
+            || Instant::now() >= until
+        {
             break shown;
+        }
+        if empty_listing && topic != Topic::Prefix(Vec::new()) {
+            topic = Topic::Prefix(Vec::new());
+            continue;
         }
         tokio::select! {
             () = waiter.changed() => {}
             () = tokio::time::sleep_until(until.into()) => {}
             () = door.draining.cancelled() => break shown,
         }
+        // The replica may have been replaced during the wait.
+        view = admitted(door, Level::Serializable).await?;
     };
     let index = shown.index.max(1).to_string();
     let answer = render(shown.what)?;

@@ -50,7 +50,6 @@ fn family(path: &str) -> (&'static str, Option<&'static [&'static str]>) {
     let Some(rest) = path.strip_prefix("/v1/") else {
         return match path {
             "/" => ("none", Some(GET)),
-            path if path.starts_with(crate::peers::PATH) => ("peers", Some(&["POST"])),
             _ => ("none", None),
         };
     };
@@ -165,10 +164,7 @@ fn query(rest: &str) -> &'static [&'static str] {
 
 async fn handle(door: &Arc<Door>, ask: &Ask) -> Result<Answer, Refusal> {
     let Some(path) = ask.path.strip_prefix("/v1/") else {
-        return match ask.path.as_str() {
-            "/" => Ok(Answer::text(StatusCode::OK, WELCOME)),
-            _ => crate::peers::answer(door, ask).await,
-        };
+        return Ok(Answer::text(StatusCode::OK, WELCOME));
     };
     let (first, rest) = path.split_once('/').unwrap_or((path, ""));
     match first {

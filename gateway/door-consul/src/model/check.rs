@@ -90,6 +90,12 @@ pub struct CheckRecord {
     pub definition: CheckDefinition,
     /// Who registered it.
     pub origin: Origin,
+    /// The gateway that runs the check, or times its TTL.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub runner: String,
+    /// The client machine that `localhost` means in the definition; none for a gateway's machine.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine: Option<std::net::IpAddr>,
 }
 
 /// How a check is run. Durations are nanoseconds.
@@ -192,16 +198,8 @@ impl Check {
         self.record.service_id.is_empty()
     }
 
-    /// Whether it is of the node and so counts for every instance on it. One that was registered with
-    /// the agent does not: the agent's node stands for all machines that register with the region's
-    /// gateways, and what one says of itself is nothing to the others' services.
-    pub fn is_of_all(&self) -> bool {
-        self.is_of_node() && self.record.origin == Origin::Catalog
-    }
-
     /// Whether it counts for this service instance of its node.
     pub fn counts_for(&self, service_id: &str) -> bool {
-        let own = !self.is_of_node() && self.record.service_id.eq_ignore_ascii_case(service_id);
-        own || self.is_of_all()
+        self.is_of_node() || self.record.service_id.eq_ignore_ascii_case(service_id)
     }
 }

@@ -31,3 +31,17 @@ pub struct Node {
     /// Its revisions.
     pub indexes: Indexes,
 }
+
+/// What a live gateway stores about itself. Nothing connects to an address from this record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct GatewayRecord {
+    /// Its HTTP address, shown by `/v1/status/peers`.
+    #[serde(rename = "HTTP")]
+    pub http: String,
+    /// The node of its machine, in lower case.
+    pub node: String,
+    /// The revision of its snapshot. It cannot know of earlier deletions, so none of its indexes is
+    /// lower. The other gateways raise their indexes to match.
+    pub index_floor: u64,
+}

@@ -15,6 +15,9 @@ use super::{
 };
 use crate::model::Indexes;
 
+/// Longest name that a template is rendered for. A template can repeat the name many times.
+const TEMPLATE_NAME_BYTES_MAX: usize = 512;
+
 /// A definition with what was compiled of it.
 #[derive(Debug)]
 pub struct Prepared {
@@ -201,6 +204,9 @@ impl QuerySet {
             .filter(|found| !found.definition.name.is_empty());
         let found = found.or_else(|| self.longest_prefix(&lower));
         let prepared = Arc::clone(found.ok_or(ResolveError::NotFound)?);
+        if prepared.template.is_template() && id_or_name.len() > TEMPLATE_NAME_BYTES_MAX {
+            return Err(ResolveError::NotFound);
+        }
         let names = Names {
             full: id_or_name,
             prefix: &prepared.definition.name,

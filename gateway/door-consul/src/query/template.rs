@@ -6,9 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use regex::Regex;
-
 use super::definition::{Definition, ServiceQuery, Target};
+use crate::pattern;
 
 /// The one type of template there is.
 const NAME_PREFIX_MATCH: &str = "name_prefix_match";
@@ -58,7 +57,8 @@ pub struct Template {
 
 #[derive(Clone, Debug)]
 struct Compiled {
-    regexp: Option<Regex>,
+    /// Compiled for each use, so that a stored query takes no more memory than its text.
+    regexp: Option<String>,
     remove_empty_tags: bool,
     service: Text,
     near: Text,
@@ -102,7 +102,10 @@ impl Template {
         }
         let regexp = match rule.regexp.as_str() {
             "" => None,
-            text => Some(Regex::new(text).map_err(|e| TemplateError::Regexp(e.to_string()))?),
+            text => {
+                pattern::compile(text).map_err(TemplateError::Regexp)?;
+                Some(text.to_owned())
+            }
         };
         let service = &definition.service;
         let list = |list: &Option<Vec<String>>, path| -> Result<Option<Vec<Text>>, TemplateError> {
@@ -177,7 +180,7 @@ impl Template {
         let groups = compiled
             .regexp
             .as_ref()
-            .and_then(|regexp| regexp.captures(names.full));
+            .and_then(|regexp| pattern::compile(regexp).ok()?.captures(names.full));
         let one = |text: &Text| text.render(names, groups.as_ref());
         let list = |list: &Option<Vec<Text>>| {
             let texts = list.as_ref()?;
@@ -221,7 +224,7 @@ impl Text {
             })
     }
 
-    fn render(&self, names: Names<'_>, groups: Option<&regex::Captures<'_>>) -> String {
+    fn render(&self, names: Names<'_>, groups: Option<&regex_lite::Captures<'_>>) -> String {
         let mut rendered = String::new();
         for part in &self.0 {
             rendered.push_str(match part {

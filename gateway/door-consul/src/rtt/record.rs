@@ -25,6 +25,9 @@ pub(crate) struct RegionRecord {
 /// A round trip is told anew when it differs by more than a tenth and by more than this.
 const TOLD_MS: f64 = 1.0;
 
+/// Stored round trips are capped, so that arithmetic on them cannot overflow.
+const RTT_MS_MAX: f64 = 3_600_000.0;
+
 impl RegionRecord {
     /// Whether another record tells enough that is new to be written.
     pub(crate) fn is_news(&self, other: &Self) -> bool {
@@ -45,6 +48,6 @@ impl RegionRecord {
     /// A measured round trip.
     pub(crate) fn rtt(&self, region: &str) -> Option<Duration> {
         let ms = self.rtt_ms.get(region)?;
-        Duration::try_from_secs_f64(ms / 1e3).ok()
+        Duration::try_from_secs_f64(ms.min(RTT_MS_MAX) / 1e3).ok()
     }
 }

@@ -29,6 +29,9 @@ const LEASE: Duration = Duration::from_secs(10);
 /// A round of measurements; three make the order another one, so a change is followed in some seconds.
 const ROUND: Duration = Duration::from_secs(2);
 
+/// Ordering regions takes quadratic time and memory, and any key in etcd can name a new region.
+const REGIONS_MAX: usize = 256;
+
 /// Learns whatever changes, until the door's tasks are stopped.
 pub(crate) async fn follow(door: Arc<Door>) {
     let mut dark = BTreeMap::new();
@@ -52,8 +55,7 @@ fn learn(
     dark: &mut BTreeMap<Arc<str>, Option<Instant>>,
 ) {
     let (known, records, heard) = catalog.read(|index| {
-        let mut known: BTreeSet<Arc<str>> = index.regions().map(Arc::from).collect();
-        known.extend(index.gateway_regions().map(Arc::from));
+        let mut known = known_regions(index);
         known.insert(here.into());
         let heard: BTreeSet<Arc<str>> = index.heard().map(|(region, _)| region.into()).collect();
         (known, records(index), heard)
@@ -78,11 +80,25 @@ fn learn(
     regions.learn(&known, &records, silent.collect());
 }
 
+/// The regions to put in order, those with a live gateway first.
+fn known_regions(index: &Index) -> BTreeSet<Arc<str>> {
+    let mut known = BTreeSet::new();
+    for region in index.gateway_regions().chain(index.regions()) {
+        if known.len() < REGIONS_MAX {
+            known.insert(Arc::from(region));
+        }
+    }
+    known
+}
+
 fn records(index: &Index) -> BTreeMap<Arc<str>, RegionRecord> {
-    let decoded = index.measured().filter_map(|(region, value)| {
-        let record = serde_json::from_slice(value).ok()?;
-        Some((Arc::from(region), record))
-    });
+    let decoded = index
+        .measured()
+        .take(REGIONS_MAX)
+        .filter_map(|(region, value)| {
+            let record = serde_json::from_slice(value).ok()?;
+            Some((Arc::from(region), record))
+        });
     decoded.collect()
 }
 
@@ -122,8 +138,7 @@ impl Teller {
         let me = door.engine.node().to_owned();
         let (records, holder, known) = door.catalog.read(|index| {
             let holder = index.heard().find(|(region, _)| *region == door.here());
-            let mut known: BTreeSet<Arc<str>> = index.regions().map(Arc::from).collect();
-            known.extend(index.gateway_regions().map(Arc::from));
+            let known = known_regions(index);
             (records(index), holder.map(|(_, name)| name.to_vec()), known)
         });
         ranging.aim(&stations(door.here(), &records));
@@ -159,9 +174,14 @@ impl Teller {
         let lease = granted(door, LEASE.as_nanos() as i64).await?;
         let key = keys::heard(door.here());
         let taken = write(door, |draft| {
-            let held = draft
-                .get(&key)
-                .is_some_and(|found| found.value != me.as_bytes());
+            let held = draft.get(&key).is_some_and(|found| {
+                // A key that the index has rejected is overwritten.
+                let valid = |index: &Index| {
+                    index.applied() < found.modify
+                        || index.heard().any(|(region, _)| region == door.here())
+                };
+                found.value != me.as_bytes() && door.catalog.read(valid)
+            });
             if !held {
                 draft.put_leased(key.clone(), me.as_bytes().to_vec(), lease);
             }

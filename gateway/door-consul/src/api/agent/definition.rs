@@ -44,6 +44,14 @@ pub(super) struct ServiceForm {
 }
 
 impl ServiceForm {
+    /// Whether the registration asks for a sidecar proxy.
+    pub(super) fn has_sidecar(&self) -> bool {
+        let mut fields = self.connect.iter().filter_map(Value::as_object).flatten();
+        fields.any(|(name, value)| {
+            name.replace('_', "").eq_ignore_ascii_case("SidecarService") && !value.is_null()
+        })
+    }
+
     /// As it is stored.
     pub(super) fn record(&self, node: &str) -> ServiceRecord {
         let id = if self.id.is_empty() {
@@ -226,6 +234,8 @@ impl CheckForm {
             kind: kind.to_owned(),
             definition: self.definition(interval),
             origin: Origin::Agent,
+            runner: String::new(),
+            machine: None,
         })
     }
 

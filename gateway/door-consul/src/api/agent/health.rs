@@ -5,7 +5,7 @@ use std::sync::Arc;
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use super::{NODE_MAINTENANCE, SERF_HEALTH, SERVICE_MAINTENANCE, node, on_agent, shown};
+use super::{NODE_MAINTENANCE, SERF_HEALTH, SERVICE_MAINTENANCE, nodes, on_agent, shown};
 use crate::{
     catalog::NodeEntry,
     door::Door,
@@ -103,7 +103,10 @@ fn unknown(ask: &Ask, shown: &Value, text: String) -> Answer {
 }
 
 pub(super) async fn by_id(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
-    let found = on_agent(door, |entry| Some(Found::of(entry, entry.service(id)?))).await?;
+    let found = on_agent(door, ask, |entry| {
+        Some(Found::of(entry, entry.service(id)?))
+    })
+    .await?;
     let Some(found) = found.flatten() else {
         let nothing = json!({"AggregatedStatus": "critical", "Service": null, "Checks": null});
         return Ok(unknown(ask, &nothing, format!("ServiceId {id} not found")));
@@ -113,8 +116,8 @@ pub(super) async fn by_id(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Re
 }
 
 pub(super) async fn by_name(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> {
-    let found = on_agent(door, |entry| {
-        let named = node::services(entry)
+    let found = on_agent(door, ask, |entry| {
+        let named = nodes::services(entry)
             .filter(|service| service.record.service.eq_ignore_ascii_case(name));
         named
             .map(|service| Found::of(entry, service))

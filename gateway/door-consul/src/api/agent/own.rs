@@ -8,15 +8,16 @@ use std::{
 use meridian_engine::Level;
 use serde_json::{Value, json};
 
-use super::node::{self, VERSION, place};
 use crate::{
     door::Door,
     filter::{self, Filter},
     http::{Answer, Ask, Refusal, admitted},
+    model::Status,
+    nodes::{self, Agent, GOSSIP_PORT, VERSION, place},
 };
 
-/// Where Consul's agents gossip. Nobody listens there: clients show it, and join it.
-const GOSSIP_PORT: u16 = 8301;
+/// Serf's member status of a dead machine.
+const FAILED: u8 = 4;
 
 fn member(name: &str, address: &str, region: &str, id: &str) -> Value {
     json!({
@@ -30,36 +31,62 @@ fn member(name: &str, address: &str, region: &str, id: &str) -> Value {
     })
 }
 
-fn own(door: &Door) -> Value {
-    let (agent, address) = (&door.config.agent, &door.config.address);
-    member(agent, address, door.here(), &node::agent_id(door))
+fn own(door: &Door, agent: &Agent) -> Value {
+    member(&agent.name, &agent.address, door.here(), &agent.id(door))
+}
+
+/// The machines of this region, always including the client's.
+fn machines(door: &Door, agent: &Agent) -> Vec<Value> {
+    let mut members = BTreeMap::from([(agent.name.clone(), own(door, agent))]);
+    let found: Vec<_> = door.catalog.read(|index| {
+        let entries = index
+            .region(door.here())
+            .into_iter()
+            .flat_map(|of| of.nodes());
+        entries
+            .filter_map(|entry| entry.node().cloned().zip(nodes::health(entry).cloned()))
+            .collect()
+    });
+    for (node, health) in found {
+        let record = &node.record;
+        let mut shown = member(&record.node, &record.address, door.here(), &record.id);
+        if health.record.machine.is_some() {
+            shown["Tags"]["role"] = json!("node");
+        }
+        if health.record.status == Status::Critical {
+            shown["Status"] = json!(FAILED);
+        }
+        members.insert(record.node.clone(), shown);
+    }
+    members.into_values().collect()
 }
 
 /// `/v1/agent/self`
-pub(super) async fn told(door: &Door) -> Result<Answer, Refusal> {
+pub(super) async fn told(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
     admitted(door, Level::Serializable).await?;
     let known = door.engine.has_leader();
-    let (agent, address) = (&door.config.agent, &door.config.address);
+    let client = Agent::of(door, ask);
+    let (agent, address) = (&client.name, &client.address);
     Ok(Answer::json(&json!({
         "Config": {
             "Datacenter": door.here(), "PrimaryDatacenter": door.here(),
-            "NodeName": agent, "NodeID": node::agent_id(door),
+            "NodeName": agent, "NodeID": client.id(door),
             "Revision": env!("CARGO_PKG_VERSION"), "Server": true, "Version": VERSION,
         },
         "DebugConfig": {
-            "Datacenter": door.here(), "NodeName": agent, "NodeID": node::agent_id(door),
+            "Datacenter": door.here(), "NodeName": agent, "NodeID": client.id(door),
             "ClientAddrs": [door.listen.ip().to_string()],
             "SerfAdvertiseAddrLAN": format!("tcp://{}", place(address, GOSSIP_PORT)),
             "ACLsEnabled": !door.config.tokens.is_empty(),
             "ConnectEnabled": false, "GRPCPort": -1,
         },
         "Coord": {"Vec": [0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0], "Error": 1.5, "Adjustment": 0.0, "Height": 1e-5},
-        "Member": own(door),
+        "Member": own(door, &client),
         "Stats": {
             "agent": {"checks": door.checks.running().to_string()},
             "consul": {
                 "server": "true", "known_datacenters": door.known().len().to_string(),
-                "leader": known.to_string(), "leader_addr": node::server(address),
+                "leader": known.to_string(), "leader_addr": nodes::server(&door.config.address),
             },
             "runtime": {"arch": std::env::consts::ARCH, "os": std::env::consts::OS},
         },
@@ -69,7 +96,7 @@ pub(super) async fn told(door: &Door) -> Result<Answer, Refusal> {
     })))
 }
 
-/// `/v1/agent/members`: the region's one agent, or that of every region for `wan`.
+/// `/v1/agent/members`: the region's machines, or the gateways of all regions for `wan`.
 pub(super) async fn members(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
     let filter = ask.filled("filter").map(|text| {
         Filter::new(text, &filter::MEMBER).map_err(|error| {
@@ -80,7 +107,7 @@ pub(super) async fn members(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
     let filter = filter.transpose()?;
     admitted(door, Level::Serializable).await?;
     let members = match ask.filled("wan") {
-        None => vec![own(door)],
+        None => machines(door, &Agent::of(door, ask)),
         Some(_) => everywhere(door),
     };
     let wanted = |member: &Value| filter.as_ref().is_none_or(|filter| filter.matches(member));
@@ -95,10 +122,10 @@ fn everywhere(door: &Door) -> Vec<Value> {
         &here,
         &door.config.address,
         door.here(),
-        &node::agent_id(door),
+        &Agent::own(door).id(door),
     );
     let mut members = BTreeMap::from([(here, own)]);
-    for agent in door.catalog.read(node::agents) {
+    for agent in door.catalog.read(nodes::agents) {
         let (record, region) = (&agent.record, &agent.region);
         let name = named(&record.node, region);
         let shown = member(&name, &record.address, region, &record.id);

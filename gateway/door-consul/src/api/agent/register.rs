@@ -7,7 +7,6 @@ use serde::Deserialize;
 use super::{
     NODE_MAINTENANCE, SERVICE_MAINTENANCE,
     definition::{CheckForm, ServiceForm},
-    ensure_node,
 };
 use crate::{
     api::catalog::{is_everywhere, put_check, put_service},
@@ -17,6 +16,7 @@ use crate::{
     http::{Answer, Ask, Refusal, admitted},
     keys,
     model::{CheckRecord, Origin, ServiceAddress, ServiceRecord, Status},
+    nodes::{Agent, SERF_HEALTH},
     write::{Draft, write},
 };
 
@@ -28,21 +28,25 @@ pub(super) async fn service(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
     if is_everywhere(&form.address) {
         return Err(Refusal::bad("Invalid service address"));
     }
-    let agent = &door.config.agent;
-    let mut record = form.record(agent);
-    if record.address.is_empty() && !ask.source.is_loopback() {
-        // Consul's agent is on the service's machine and its address is the service's; a gateway is
-        // elsewhere, and the client's address is that machine's.
-        record.address = ask.source.to_string();
+    if form.has_sidecar() {
+        return Err(Refusal::bad(
+            "Connect.SidecarService is not supported: Meridian has no service mesh. Remove the field, or register the proxy as its own service with Kind \"connect-proxy\".",
+        ));
     }
+    let client = Agent::of(door, ask);
+    let agent = &client.name;
+    let mut record = form.record(agent);
     tag_addresses(&mut record);
-    let checks = checks_of(&form, agent, &record.id)?;
+    let mut checks = checks_of(&form, agent, &record.id)?;
+    for check in &mut checks {
+        assign(door, &client, check)?;
+    }
     let replace = matches!(ask.param("replace-existing-checks"), Some("" | "true"));
     write(door, |draft| {
-        ensure_node(door, draft);
+        client.ensure_node(door, draft);
         put_service(draft, door.here(), agent, record.clone())?;
         if replace {
-            forget_checks(door, draft, &record.id, &checks);
+            forget_checks(door, draft, &record, &checks);
         }
         for check in &checks {
             put_keeping(door, draft, check.clone())?;
@@ -51,7 +55,7 @@ pub(super) async fn service(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
     })
     .await?;
     for check in &checks {
-        door.checks.registered(door, &check.check_id);
+        door.checks.registered(door, check);
     }
     door.checks.wake();
     Ok(Answer::nothing())
@@ -97,21 +101,39 @@ fn checks_of(form: &ServiceForm, agent: &str, id: &str) -> Result<Vec<CheckRecor
     records.collect()
 }
 
-/// Plans a check; one that was there with the same definition keeps its status.
+/// Binds a new check to the client's machine and to this gateway, if the check policy allows it.
+fn assign(door: &Door, client: &Agent, check: &mut CheckRecord) -> Result<(), Refusal> {
+    if check.check_id.eq_ignore_ascii_case(SERF_HEALTH) {
+        return Err(Refusal::bad(
+            "Invalid check: the ID serfHealth is reserved; choose another",
+        ));
+    }
+    check.machine = client.machine;
+    if !client.is_other_gateway() {
+        check.runner = door.peers.me().to_owned();
+    }
+    let access = door
+        .checks
+        .policy
+        .access(client.machine, client.machine.is_none());
+    access
+        .validate(check)
+        .map_err(|problem| Refusal::bad(format!("Invalid check: {problem}")))
+}
+
+/// Plans a check. One that exists keeps its status until it has a new result.
 fn put_keeping(door: &Door, draft: &mut Draft, mut check: CheckRecord) -> Result<(), Refusal> {
-    let (region, agent) = (door.here(), &door.config.agent);
-    if let Some(found) = draft.get(&keys::check(region, agent, &check.check_id))
-        && let Ok(before) = serde_json::from_slice::<CheckRecord>(&found.value)
-        && before.definition == check.definition
+    let (region, node) = (door.here(), check.node.clone());
+    if let Some(before) = draft.decoded::<CheckRecord>(&keys::check(region, &node, &check.check_id))
     {
         check.status = before.status;
         check.output = before.output;
     }
-    put_check(draft, region, agent, check)
+    put_check(draft, region, &node, check)
 }
 
-/// The checks that a service of a node has, and their keys. No others are read, and so guarded: all
-/// services of a region are on its agent's node, and their registrations must not exclude each other.
+/// The checks of one service, and their keys. Other checks are not read, so that registrations of
+/// different services on one node do not conflict.
 fn checks_there(
     catalog: &Catalog,
     (region, node): (&str, &str),
@@ -133,9 +155,9 @@ fn checks_there(
 }
 
 /// Plans the end of a service's checks that are not among these.
-fn forget_checks(door: &Door, draft: &mut Draft, service: &str, kept: &[CheckRecord]) {
-    let agent = (door.here(), door.config.agent.as_str());
-    for (key, check) in checks_there(&door.catalog, agent, draft, service) {
+fn forget_checks(door: &Door, draft: &mut Draft, service: &ServiceRecord, kept: &[CheckRecord]) {
+    let agent = (door.here(), service.node.as_str());
+    for (key, check) in checks_there(&door.catalog, agent, draft, &service.id) {
         let is_kept = kept
             .iter()
             .any(|one| one.check_id.eq_ignore_ascii_case(&check.check_id));
@@ -147,7 +169,7 @@ fn forget_checks(door: &Door, draft: &mut Draft, service: &str, kept: &[CheckRec
 
 /// Plans the service's name and tags into checks that were there before.
 fn retag(door: &Door, draft: &mut Draft, service: &ServiceRecord) -> Result<(), Refusal> {
-    let agent = (door.here(), door.config.agent.as_str());
+    let agent = (door.here(), service.node.as_str());
     for (_, check) in checks_there(&door.catalog, agent, draft, &service.id) {
         put_check(draft, agent.0, agent.1, check)?;
     }
@@ -155,8 +177,8 @@ fn retag(door: &Door, draft: &mut Draft, service: &ServiceRecord) -> Result<(), 
 }
 
 /// Plans the end of a service of the agent and of its checks; whether it was there.
-pub(crate) fn delete_own(door: &Door, draft: &mut Draft, service: &str) -> bool {
-    let (region, agent) = (door.here(), &door.config.agent);
+pub(crate) fn delete_own(door: &Door, draft: &mut Draft, agent: &str, service: &str) -> bool {
+    let region = door.here();
     // A check that is registered at this moment has such an id, as a rule: it must not be left over.
     draft.list(&keys::check(region, agent, &format!("service:{service}")));
     for (key, _) in checks_there(&door.catalog, (region, agent), draft, service) {
@@ -174,11 +196,13 @@ pub(super) async fn check(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
         .into_iter()
         .find(|id| !id.is_empty());
     let id = given.unwrap_or(&form.name).clone();
-    let record = form.record(&door.config.agent, id, form.name.clone())?;
+    let client = Agent::of(door, ask);
+    let mut record = form.record(&client.name, id, form.name.clone())?;
+    assign(door, &client, &mut record)?;
     write(door, |draft| {
-        ensure_node(door, draft);
+        client.ensure_node(door, draft);
         let service = &record.service_id;
-        let key = keys::service(door.here(), &door.config.agent, service);
+        let key = keys::service(door.here(), &client.name, service);
         if !service.is_empty() && draft.get(&key).is_none() {
             return Err(Refusal::not_found(format!(
                 "ServiceID {service:?} does not exist"
@@ -187,16 +211,21 @@ pub(super) async fn check(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
         put_keeping(door, draft, record.clone())
     })
     .await?;
-    door.checks.registered(door, &record.check_id);
+    door.checks.registered(door, &record);
     door.checks.wake();
     Ok(Answer::nothing())
 }
 
-pub(super) async fn deregister_service(door: &Door, id: &str) -> Result<Answer, Refusal> {
+pub(super) async fn deregister_service(
+    door: &Door,
+    ask: &Ask,
+    id: &str,
+) -> Result<Answer, Refusal> {
     if id.is_empty() {
         return Err(Refusal::bad("Missing service ID"));
     }
-    write(door, |draft| match delete_own(door, draft, id) {
+    let client = Agent::of(door, ask);
+    write(door, |draft| match delete_own(door, draft, &client.name, id) {
         true => Ok(()),
         false => Err(Refusal::not_found(format!(
             "Unknown service ID {id:?}. Ensure that the service ID is passed, not the service name."
@@ -212,13 +241,13 @@ fn unknown_check(id: &str) -> Refusal {
     ))
 }
 
-pub(super) async fn deregister_check(door: &Door, id: &str) -> Result<Answer, Refusal> {
+pub(super) async fn deregister_check(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
     if id.is_empty() {
         return Err(Refusal::bad("Missing check ID"));
     }
-    let key = keys::check(door.here(), &door.config.agent, id);
+    let key = keys::check(door.here(), &Agent::of(door, ask).name, id);
     write(door, |draft| {
-        if draft.delete(&key) {
+        if !id.eq_ignore_ascii_case(SERF_HEALTH) && draft.delete(&key) {
             Ok(())
         } else {
             Err(unknown_check(id))
@@ -241,12 +270,13 @@ pub(super) async fn update_body(door: &Door, ask: &Ask, id: &str) -> Result<Answ
     let status = Status::parse(&update.status);
     let status =
         status.ok_or_else(|| Refusal::bad(format!("Invalid check status: '{}'", update.status)))?;
-    self::update(door, id, status, &update.output).await
+    self::update(door, ask, id, status, &update.output).await
 }
 
-/// A client tells how its TTL check is. It counts here at once; the home is told when it can be.
+/// Handles the heartbeat of a TTL check.
 pub(super) async fn update(
     door: &Door,
+    ask: &Ask,
     id: &str,
     status: Status,
     output: &str,
@@ -254,12 +284,7 @@ pub(super) async fn update(
     if id.is_empty() {
         return Err(Refusal::bad("Missing check ID"));
     }
-    if !door.engine.shows(meridian_engine::Reader::OfDoor) {
-        return Err(Refusal::unavailable(
-            "meridian: this gateway's replica is not complete; retry",
-        ));
-    }
-    let agent = &door.config.agent;
+    let agent = &Agent::of(door, ask).name;
     let look = || {
         door.catalog
             .read(|index| index.region(door.here())?.node(agent)?.logged(id).cloned())
@@ -277,8 +302,7 @@ pub(super) async fn update(
             "CheckID {id:?} does not have associated TTL"
         )));
     }
-    door.checks.told(door, &check, status, output);
-    door.checks.carried(door, &check).await;
+    door.checks.heartbeat(door, &check, status, output).await;
     Ok(Answer::nothing())
 }
 
@@ -315,7 +339,7 @@ pub(super) async fn service_maintenance(
     let check_id = format!("{SERVICE_MAINTENANCE}{id}");
     let default = "Maintenance mode is enabled for this service, but no reason was provided. This is a default message.";
     let check = maintenance(ask, &check_id, "Service Maintenance Mode", default, id);
-    let (region, agent) = (door.here(), &door.config.agent);
+    let (region, agent) = (door.here(), &Agent::of(door, ask).name);
     write(door, |draft| {
         if draft.get(&keys::service(region, agent, id)).is_none() {
             let text = format!(
@@ -334,53 +358,22 @@ pub(super) async fn service_maintenance(
     Ok(Answer::nothing())
 }
 
-/// Maintenance of the client's machine. The agent's node stands for all machines that register with this
-/// region's gateways, so the check that tells of it counts for no service: those of the client's machine
-/// get one each.
+/// Puts the client's machine, and with it all its services, into maintenance.
 pub(super) async fn node_maintenance(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
     let enable = wanted(ask)?;
     let default = "Maintenance mode is enabled for this node, but no reason was provided. This is a default message.";
-    let (region, agent) = (door.here(), &door.config.agent);
-    let mut checks = vec![maintenance(
-        ask,
-        NODE_MAINTENANCE,
-        "Node Maintenance Mode",
-        default,
-        "",
-    )];
-    for id in services_of(door, ask.source) {
-        let check_id = format!("{SERVICE_MAINTENANCE}{id}");
-        let name = "Service Maintenance Mode";
-        checks.push(maintenance(ask, &check_id, name, default, &id));
-    }
+    let client = Agent::of(door, ask);
+    let check = maintenance(ask, NODE_MAINTENANCE, "Node Maintenance Mode", default, "");
     write(door, |draft| {
-        ensure_node(door, draft);
-        for check in &checks {
-            if enable {
-                put_check(draft, region, agent, check.clone())?;
-            } else {
-                draft.delete(&keys::check(region, agent, &check.check_id));
-            }
+        client.ensure_node(door, draft);
+        if enable {
+            return put_check(draft, door.here(), &client.name, check.clone());
         }
+        draft.delete(&keys::check(door.here(), &client.name, NODE_MAINTENANCE));
         Ok(())
     })
     .await?;
     Ok(Answer::nothing())
-}
-
-/// The agent's services that are on this client's machine, by their addresses.
-fn services_of(door: &Door, client: IpAddr) -> Vec<String> {
-    let is_there = |address: &str| match address.parse::<IpAddr>() {
-        Ok(address) => address == client || (address.is_loopback() && client.is_loopback()),
-        Err(_) => address.is_empty() && client.is_loopback(),
-    };
-    door.catalog.read(|index| {
-        let node = index.region(door.here());
-        let node = node.and_then(|of| of.node(&door.config.agent));
-        let services = node.into_iter().flat_map(NodeEntry::services);
-        let there = services.filter(|service| is_there(&service.record.address));
-        there.map(|service| service.record.id.clone()).collect()
-    })
 }
 
 #[cfg(test)]

@@ -95,10 +95,12 @@ impl<'a> Wanted<'a> {
     }
 
     fn run(&self, door: &Door, ask: &Ask, resolved: &Resolved) -> Executed {
+        let by_distance = self.near.is_some() || !resolved.service().near.is_empty();
+        let agent = by_distance.then(|| crate::nodes::Agent::of(door, ask).name);
         let ask = query::Ask {
             region: &self.region,
             here: door.here(),
-            agent: &door.config.agent,
+            agent: agent.as_deref().unwrap_or_default(),
             near: self.near,
             source: Some(ask.source.to_canonical()),
             limit: self.limit,
@@ -151,6 +153,7 @@ pub(super) async fn execute(door: &Door, ask: &Ask, name: &str) -> Result<Answer
     let view = admitted(door, mode.level).await?;
     await_unknown(door, ask, name).await;
     let until = Instant::now() + mode.wait;
+    let mut first = None;
     let (resolved, executed, index) = loop {
         let resolved = resolve(door, name)?;
         // Entered before the look, so that nothing between the two is missed.
@@ -165,7 +168,8 @@ pub(super) async fn execute(door: &Door, ask: &Ask, name: &str) -> Result<Answer
             .collect();
         let executed = wanted.run(door, ask, &resolved);
         let index = if watched { executed.index } else { 1 };
-        if waiters.is_empty() || index > mode.index || Instant::now() >= until {
+        let changed = *first.get_or_insert(index) != index;
+        if waiters.is_empty() || changed || index > mode.index || Instant::now() >= until {
             break (resolved, executed, index);
         }
         let changes = waiters.iter().map(|waiter| {

@@ -8,10 +8,16 @@ use serde::de::DeserializeOwned;
 
 use super::{GRAVES_MAX, Index, RegionIndex};
 use crate::{
-    catalog::{Overlay, Seen, Topic},
-    keys::{Folded, Place},
-    model::{Check, Indexes, Node, Service, Session},
+    catalog::{Seen, Topic},
+    keys::{self, Folded, Place},
+    model::{
+        Check, CheckRecord, GatewayRecord, Indexes, Node, NodeRecord, Service, ServiceRecord,
+        Session, SessionRecord,
+    },
 };
+
+/// Deleting a longer KV key raises the index of all prefixes; the key is not remembered.
+const GRAVE_BYTES_MAX: usize = 1024;
 
 fn indexes(record: &Record) -> Indexes {
     let fields = record.fields();
@@ -54,24 +60,33 @@ impl Index {
             Place::Coordinate { region, node } => self.apply_coordinate(&region, &node, record),
             Place::Gateway { region, name } => {
                 let place = (Folded::new(&region), Folded::new(&name));
-                if record.is_tombstone() {
-                    self.gateways.remove(&place);
-                } else {
-                    self.gateways.insert(place, record.fields().value.to_vec());
-                }
+                match self.decoded(record, |_: &GatewayRecord| true) {
+                    Some(gateway) => {
+                        self.raise_floor(gateway.index_floor.min(self.at));
+                        self.gateways.insert(place, gateway)
+                    }
+                    None => self.gateways.remove(&place),
+                };
                 self.touched.push(Topic::Regions);
             }
         }
     }
 
-    /// The record's value; none for a tombstone, and for one that cannot be read.
-    fn decoded<T: DeserializeOwned>(&mut self, record: &Record) -> Option<T> {
+    /// The record's value; none for a tombstone and for an invalid record.
+    fn decoded<T: DeserializeOwned>(
+        &mut self,
+        record: &Record,
+        matches_key: impl FnOnce(&T) -> bool,
+    ) -> Option<T> {
         if record.is_tombstone() {
             return None;
         }
-        let decoded = serde_json::from_slice(record.fields().value);
-        self.undecodable += u64::from(decoded.is_err());
-        decoded.ok()
+        match serde_json::from_slice(record.fields().value) {
+            Ok(value) if matches_key(&value) => return Some(value),
+            Ok(_) => self.reject(record, "the names in the value differ from the key"),
+            Err(_) => self.reject(record, "the value is not the expected JSON"),
+        }
+        None
     }
 
     fn region_mut(&mut self, region: &str) -> &mut RegionIndex {
@@ -84,7 +99,8 @@ impl Index {
     }
 
     fn apply_node(&mut self, region: &str, name: Folded, record: &Record) {
-        let decoded = self.decoded(record).map(|stored| {
+        let matches_key = |r: &NodeRecord| keys::node(region, &r.node) == record.key();
+        let decoded = self.decoded(record, matches_key).map(|stored| {
             Arc::new(Node {
                 region: region.to_owned(),
                 record: stored,
@@ -104,7 +120,8 @@ impl Index {
     }
 
     fn apply_service(&mut self, region: &str, node: Folded, id: Folded, record: &Record) {
-        let decoded = self.decoded(record).map(|stored| {
+        let matches_key = |r: &ServiceRecord| keys::service(region, &r.node, &r.id) == record.key();
+        let decoded = self.decoded(record, matches_key).map(|stored| {
             Arc::new(Service {
                 region: region.to_owned(),
                 record: stored,
@@ -137,7 +154,9 @@ impl Index {
     }
 
     fn apply_check(&mut self, region: &str, node: Folded, id: Folded, record: &Record) {
-        let decoded = self.decoded(record).map(|stored| {
+        let matches_key =
+            |r: &CheckRecord| keys::check(region, &r.node, &r.check_id) == record.key();
+        let decoded = self.decoded(record, matches_key).map(|stored| {
             Arc::new(Check {
                 region: region.to_owned(),
                 record: stored,
@@ -147,16 +166,30 @@ impl Index {
         let at = self.at;
         let folded = Folded::new(region);
         let of = self.region_mut(region);
-        of.checks_tick.changed_at(at);
         let entry = of.nodes.entry(node.clone()).or_default();
-        entry.logged.remove(&id);
+        let overlaid = entry.logged.remove(&id).is_some();
         let before = match decoded {
             Some(check) => entry.checks.insert(id.clone(), check),
             None => entry.checks.remove(&id),
         };
         let after = entry.checks.get(&id).cloned();
-        for check in before.into_iter().chain(after) {
-            touch(of, &node, &check);
+        // Clients do not see which gateway runs a check, so that alone moves no index.
+        let handed_over = before
+            .as_ref()
+            .zip(after.as_ref())
+            .is_some_and(|(before, after)| {
+                let runner = after.record.runner.clone();
+                after.record
+                    == CheckRecord {
+                        runner,
+                        ..before.record.clone()
+                    }
+            });
+        if overlaid || !handed_over {
+            of.checks_tick.changed_at(at);
+            for check in before.into_iter().chain(after) {
+                touch(of, &node, &check);
+            }
         }
         self.touched.push(Topic::Checks(folded.clone()));
         self.refresh_check(&folded, &node, &id);
@@ -187,18 +220,19 @@ impl Index {
             overlay.seen.remove(&key);
             return;
         };
-        let Some(seen) = overlay.of(&key, logged.indexes.modify) else {
-            overlay.seen.remove(&key);
-            return;
-        };
         let mut shown = Check::clone(&logged);
-        shown.record.status = seen.status;
-        shown.record.output.clone_from(&seen.output);
+        if let Some(seen) = overlay.of(&key, logged.indexes.modify) {
+            shown.record.status = seen.status;
+            shown.record.output.clone_from(&seen.output);
+            entry.logged.insert(id.clone(), logged);
+        } else {
+            overlay.seen.remove(&key);
+            entry.logged.remove(id);
+        }
         let same = entry
             .checks
             .get(id)
             .is_some_and(|before| before.record == shown.record);
-        entry.logged.insert(id.clone(), logged);
         if same {
             return;
         }
@@ -210,34 +244,22 @@ impl Index {
         self.touched.push(Topic::Checks(region.clone()));
     }
 
-    /// A gateway of the region has seen a check's state; whether it is new and counts here, which it
-    /// does not where the log has brought something newer.
-    pub fn seen(&mut self, region: &str, node: &str, check: &str, seen: Seen) -> bool {
+    /// Shows a result that is not in the log, or with `None` the stored status again.
+    pub fn seen(&mut self, region: &str, node: &str, check: &str, seen: Option<Seen>) {
         let (region, key) = (Folded::new(region), (Folded::new(node), Folded::new(check)));
-        let overlay: &mut Overlay = self.overlay.entry(region.clone()).or_default();
-        if overlay
-            .seen
-            .get(&key)
-            .is_some_and(|known| known.turn >= seen.turn)
-        {
-            return false;
-        }
-        overlay.seen.insert(key.clone(), seen);
+        let overlay = self.overlay.entry(region.clone()).or_default();
+        match seen {
+            Some(seen) => overlay.seen.insert(key.clone(), seen),
+            None => overlay.seen.remove(&key),
+        };
         self.at = self.revision();
         self.refresh_check(&region, &key.0, &key.1);
         self.settle();
-        self.overlay
-            .get(&region)
-            .is_some_and(|overlay| overlay.seen.contains_key(&key))
-    }
-
-    /// What was seen in a region and is not in the log yet.
-    pub fn overlay_of(&self, region: &str) -> Option<&Overlay> {
-        self.overlay.get(region.to_lowercase().as_str())
     }
 
     fn apply_session(&mut self, region: &str, id: Folded, record: &Record) {
-        let decoded = self.decoded(record).map(|stored| {
+        let matches_key = |r: &SessionRecord| keys::session(region, &r.id) == record.key();
+        let decoded = self.decoded(record, matches_key).map(|stored| {
             Arc::new(Session {
                 region: region.to_owned(),
                 record: stored,
@@ -259,7 +281,8 @@ impl Index {
         if record.is_tombstone() {
             self.alive.remove(id);
         } else {
-            self.alive.insert(Folded::new(id));
+            self.alive
+                .insert(Folded::new(id), record.fields().lease.get());
         }
     }
 
@@ -274,8 +297,8 @@ impl Index {
     fn apply_query(&mut self, id: &str, record: &Record) {
         if record.is_tombstone() {
             self.queries.remove(id);
-        } else {
-            self.queries.put(id, record.fields().value, indexes(record));
+        } else if !self.queries.put(id, record.fields().value, indexes(record)) {
+            self.reject(record, "the value is not a valid prepared query");
         }
         self.queries_tick.changed_at(self.at);
         self.touched.push(Topic::Queries);
@@ -283,7 +306,10 @@ impl Index {
 
     fn apply_region(&mut self, region: &str, record: &Record) {
         let region = Folded::new(region);
-        if record.is_tombstone() {
+        if self
+            .decoded(record, |_: &serde::de::IgnoredAny| true)
+            .is_none()
+        {
             self.measured.remove(&region);
         } else {
             let value = Bytes::copy_from_slice(record.fields().value);
@@ -293,7 +319,7 @@ impl Index {
     }
 
     fn apply_coordinate(&mut self, region: &str, node: &str, record: &Record) {
-        let decoded = self.decoded(record);
+        let decoded = self.decoded(record, |_| true);
         let at = self.at;
         let of = self.region_mut(region);
         of.coordinates_tick.changed_at(at);
@@ -328,6 +354,10 @@ impl Index {
     }
 
     fn bury(&mut self, key: Vec<u8>) {
+        if key.len() > GRAVE_BYTES_MAX {
+            self.graves_floor = self.at;
+            return;
+        }
         self.graves.push_back((self.at, key));
         if self.graves.len() > GRAVES_MAX
             && let Some((revision, _)) = self.graves.pop_front()
@@ -339,10 +369,8 @@ impl Index {
 
 /// Marks what shows this check.
 fn touch(of: &mut RegionIndex, node: &Folded, check: &Check) {
-    if check.is_of_all() {
+    if check.is_of_node() {
         of.touch_node(node);
-    } else if check.is_of_node() {
-        of.touch_node_alone(node);
     } else {
         of.touch_service(node, &Folded::new(&check.record.service_id));
     }

@@ -68,7 +68,7 @@ impl NodeEntry {
 
     /// The checks that count for an instance: the node's own, then the instance's.
     fn checks_of(&self, service: &Service) -> Vec<Arc<Check>> {
-        let of_node = self.checks.values().filter(|check| check.is_of_all());
+        let of_node = self.checks.values().filter(|check| check.is_of_node());
         let id = &service.record.id;
         let own = self.checks.values().filter(|check| {
             !check.is_of_node() && check.record.service_id.eq_ignore_ascii_case(id)
@@ -149,6 +149,12 @@ impl RegionIndex {
     pub fn node_at(&self, address: &str) -> Option<&Arc<Node>> {
         let (id, node) = self.at(address).next()?;
         self.nodes.get(node)?.node().filter(|_| id.is_none())
+    }
+
+    /// All nodes that have this address.
+    pub fn nodes_at(&self, address: &str) -> impl Iterator<Item = &NodeEntry> {
+        let nodes = self.at(address).take_while(|(id, _)| id.is_none());
+        nodes.filter_map(|(_, node)| self.nodes.get(node))
     }
 
     /// The first service instance that has this address as its own.
@@ -246,11 +252,6 @@ impl RegionIndex {
         self.dirty.entry(node.clone()).or_default().whole = true;
     }
 
-    /// Something of the node changed that concerns none of its instances.
-    pub(super) fn touch_node_alone(&mut self, node: &Folded) {
-        self.dirty.entry(node.clone()).or_default();
-    }
-
     /// One service instance of a node changed.
     pub(super) fn touch_service(&mut self, node: &Folded, id: &Folded) {
         self.dirty
@@ -287,23 +288,7 @@ impl RegionIndex {
             .into_iter()
             .chain(nodes)
             .chain(services)
-            .for_each(|tick| tick.at_least(floor));
-    }
-
-    /// The highest index told.
-    pub(super) fn highest(&self) -> u64 {
-        let tables = [
-            self.nodes_tick,
-            self.services_tick,
-            self.checks_tick,
-            self.sessions_tick,
-            self.coordinates_tick,
-            self.extinct,
-        ];
-        let nodes = self.nodes.values().map(|node| node.tick);
-        let services = self.services.values().map(|service| service.tick);
-        let all = tables.into_iter().chain(nodes).chain(services);
-        all.map(Tick::get).max().unwrap_or_default()
+            .for_each(|tick| tick.at_least(Tick::at(floor)));
     }
 
     /// Makes anew what is due.
@@ -330,7 +315,7 @@ impl RegionIndex {
             }
             if let Some(gone) = self.nodes.get(&node).filter(|entry| entry.is_empty()) {
                 // Who waits on it is told the table's index from now on, which may not be lower.
-                self.nodes_tick.at_least(gone.tick.get());
+                self.nodes_tick.at_least(gone.tick);
                 self.nodes.remove(&node);
             }
         }

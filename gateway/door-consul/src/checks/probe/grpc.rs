@@ -3,9 +3,12 @@
 use bytes::Bytes;
 use http::Request;
 
-use super::{Found, server_name};
+use super::{Found, HEADER_BYTES_MAX, server_name};
 use crate::{
-    checks::client::{Tls, connect},
+    checks::{
+        client::{Tls, connect},
+        policy::Access,
+    },
     model::{CheckDefinition, Status},
 };
 
@@ -18,6 +21,14 @@ const ANSWER_BYTES_MAX: usize = 4096;
 /// `SERVING` of `HealthCheckResponse.ServingStatus`.
 const SERVING: u8 = 1;
 
+fn client() -> h2::client::Builder {
+    let mut client = h2::client::Builder::new();
+    client
+        .max_header_list_size(HEADER_BYTES_MAX as u32)
+        .enable_push(false);
+    client
+}
+
 fn tls<'a>(on: bool, target: &'a str, definition: &'a CheckDefinition) -> Option<Tls<'a>> {
     on.then(|| Tls {
         name: server_name(target, &definition.tls_server_name),
@@ -27,15 +38,19 @@ fn tls<'a>(on: bool, target: &'a str, definition: &'a CheckDefinition) -> Option
 }
 
 /// Asks a server's health service.
-pub(super) async fn check(definition: &CheckDefinition) -> Result<Found, String> {
+pub(super) async fn check(
+    access: Access<'_>,
+    definition: &CheckDefinition,
+) -> Result<Found, String> {
     let (target, service) = match definition.grpc.split_once('/') {
         Some((target, service)) => (target, service),
         None => (definition.grpc.as_str(), ""),
     };
     let tls = tls(definition.grpc_use_tls, target, definition);
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let stream = connect(target, tls).await?;
-    let (sender, connection) = h2::client::handshake(stream)
+    let stream = connect(access, target, tls).await?;
+    let (sender, connection) = client()
+        .handshake::<_, Bytes>(stream)
         .await
         .map_err(|e| e.to_string())?;
     let exchange = async {
@@ -115,15 +130,18 @@ pub(super) fn serving(framed: &[u8]) -> bool {
 }
 
 /// Sends an HTTP/2 ping.
-pub(super) async fn ping(definition: &CheckDefinition) -> Result<Found, String> {
+pub(super) async fn ping(
+    access: Access<'_>,
+    definition: &CheckDefinition,
+) -> Result<Found, String> {
     let target = &definition.h2ping;
     let tls = tls(
         definition.h2ping_use_tls.unwrap_or(true),
         target,
         definition,
     );
-    let stream = connect(target, tls).await?;
-    let handshake = h2::client::handshake(stream).await;
+    let stream = connect(access, target, tls).await?;
+    let handshake = client().handshake::<_, Bytes>(stream).await;
     let (_sender, mut connection) = handshake.map_err(|e| e.to_string())?;
     let mut pings = connection.ping_pong().ok_or("pings are taken")?;
     tokio::select! {

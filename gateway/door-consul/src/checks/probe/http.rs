@@ -6,9 +6,12 @@ use http::{Method, Request, Uri, header};
 use http_body_util::{BodyExt, Full};
 use hyper_util::rt::TokioIo;
 
-use super::{Found, OUTPUT_BYTES_MAX, server_name};
+use super::{Found, HEADER_BYTES_MAX, OUTPUT_BYTES_MAX, server_name};
 use crate::{
-    checks::client::{Tls, connect},
+    checks::{
+        client::{Tls, connect},
+        policy::Access,
+    },
     keys::unescape,
     model::{CheckDefinition, Status},
 };
@@ -16,7 +19,7 @@ use crate::{
 /// Redirections that are followed, as Go's client does.
 const REDIRECTS_MAX: usize = 10;
 
-pub(super) async fn run(definition: &CheckDefinition) -> Result<Found, String> {
+pub(super) async fn run(access: Access<'_>, definition: &CheckDefinition) -> Result<Found, String> {
     let mut uri: Uri = definition
         .http
         .parse()
@@ -29,7 +32,7 @@ pub(super) async fn run(definition: &CheckDefinition) -> Result<Found, String> {
             .map_err(|_| format!("method {name:?} is none"))?,
     };
     for _ in 0..=REDIRECTS_MAX {
-        let (status, location, body) = once(definition, &method, &uri).await?;
+        let (status, location, body) = once(access, definition, &method, &uri).await?;
         match location {
             Some(location) if status.is_redirection() && !definition.disable_redirects => {
                 uri = moved(&uri, &location)?;
@@ -79,6 +82,7 @@ pub(super) fn moved(from: &Uri, location: &str) -> Result<Uri, String> {
 type Answered = (http::StatusCode, Option<String>, String);
 
 async fn once(
+    access: Access<'_>,
     definition: &CheckDefinition,
     method: &Method,
     uri: &Uri,
@@ -92,8 +96,10 @@ async fn once(
         skip_verify: definition.tls_skip_verify,
         spoken: Some("http/1.1"),
     });
-    let stream = connect(&target, tls).await?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+    let stream = connect(access, &target, tls).await?;
+    let (mut sender, connection) = hyper::client::conn::http1::Builder::new()
+        .max_buf_size(HEADER_BYTES_MAX)
+        .handshake(TokioIo::new(stream))
         .await
         .map_err(|e| e.to_string())?;
     let request = request(definition, method, uri)?;
@@ -124,7 +130,11 @@ pub(super) fn request(
     uri: &Uri,
 ) -> Result<Request<Full<Bytes>>, String> {
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let mut request = Request::builder().method(method).uri(path);
+    // The HTTP ports of all Meridian nodes refuse requests with this header.
+    let mut request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header("x-meridian-health-check", "1");
     let names = |name: &str| {
         definition
             .header

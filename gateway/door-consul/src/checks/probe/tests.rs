@@ -6,7 +6,34 @@ use tokio::{
 };
 
 use super::*;
-use crate::model::CheckDefinition;
+use crate::{
+    checks::policy::{CheckRules, Policy},
+    model::CheckDefinition,
+};
+
+async fn probe(record: &CheckRecord) -> Found {
+    let policy = Policy::new(CheckRules {
+        allow_networks: vec!["127.0.0.1/32".parse().unwrap()],
+        allow_methods: vec!["GET".into()],
+        ..CheckRules::default()
+    });
+    super::probe(policy.access(None, true), record).await
+}
+
+#[tokio::test]
+async fn a_redirect_cannot_leave_the_allowed_networks() {
+    let moved = "HTTP/1.1 302 Found\r\nLocation: http://127.0.0.2:1/\r\nContent-Length: 0\r\n\r\n";
+    let http = format!("http://{}/", server(vec![moved]).await);
+    let found = probe(&record(
+        "http",
+        CheckDefinition {
+            http,
+            ..Default::default()
+        },
+    ))
+    .await;
+    assert!(found.output.contains("not allowed"), "{found:?}");
+}
 
 fn record(kind: &str, definition: CheckDefinition) -> CheckRecord {
     CheckRecord {

@@ -9,6 +9,8 @@ fn check(definition: CheckDefinition) -> Check {
         check_id: "c".into(),
         service_id: "web".into(),
         definition,
+        runner: "me".into(),
+        machine: "10.0.0.5".parse().ok(),
         ..CheckRecord::default()
     };
     Check {
@@ -20,8 +22,21 @@ fn check(definition: CheckDefinition) -> Check {
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The grace of a gateway that is its region's only one.
-const ALONE: Duration = Duration::ZERO;
+fn among(live: &[&str]) -> Gateways {
+    Gateways {
+        me: "me".into(),
+        live: live.iter().map(ToString::to_string).collect(),
+        settled: true,
+        ..Gateways::default()
+    }
+}
+
+fn running(check: &Check, now: Instant) -> Run {
+    Run {
+        mine: true,
+        ..Run::new(check, now)
+    }
+}
 
 #[test]
 fn the_first_result_counts_at_once_then_thresholds_do() {
@@ -51,17 +66,17 @@ fn a_silent_client_expires_once_until_it_tells_again() {
         ttl: 10_000_000_000,
         ..CheckDefinition::default()
     };
-    let mut run = Run::new(&check(ttl), now);
-    assert_eq!(run.due(now + 9 * SECOND, ALONE), None);
-    assert_eq!(run.expires(ALONE), Some(now + 10 * SECOND));
-    assert_eq!(run.due(now + 10 * SECOND, ALONE), Some(Act::Expire));
-    assert_eq!(run.due(now + 12 * SECOND, ALONE), None);
-    assert_eq!(run.expires(ALONE), None);
+    let mut run = running(&check(ttl), now);
+    assert_eq!(run.due(now + 9 * SECOND), None);
+    assert_eq!(run.expires(), Some(now + 10 * SECOND));
+    assert_eq!(run.due(now + 10 * SECOND), Some(Act::Expire));
+    assert_eq!(run.due(now + 12 * SECOND), None);
+    assert_eq!(run.expires(), None);
     assert!(run.is_expired());
     run.renewed(now + 13 * SECOND);
     assert!(!run.is_expired());
-    assert_eq!(run.due(now + 22 * SECOND, ALONE), None);
-    assert_eq!(run.due(now + 23 * SECOND, ALONE), Some(Act::Expire));
+    assert_eq!(run.due(now + 22 * SECOND), None);
+    assert_eq!(run.due(now + 23 * SECOND), Some(Act::Expire));
 }
 
 #[test]
@@ -71,11 +86,15 @@ fn a_client_that_told_another_gateway_is_given_the_time_its_news_take() {
         ttl: 10_000_000_000,
         ..CheckDefinition::default()
     };
-    let mut run = Run::new(&check(ttl), now);
-    let live = ["one".to_owned(), "other".to_owned()];
-    assert_eq!(grace(&live[..1]), ALONE);
-    assert_eq!(run.due(now + 10 * SECOND, grace(&live)), None);
-    assert_eq!(run.due(now + 11 * SECOND, grace(&live)), Some(Act::Expire));
+    let mut run = running(&check(ttl), now);
+    let mut gateways = among(&["me", "other"]);
+    assert_eq!(run.poll(&gateways, now + 10 * SECOND), None);
+    assert_eq!(run.poll(&gateways, now + 11 * SECOND), Some(Act::Expire));
+    // Cut off, this gateway gets only every second heartbeat.
+    (gateways.cut_off, gateways.settled) = (true, false);
+    run.heartbeat(now + 20 * SECOND);
+    assert_eq!(run.poll(&gateways, now + 40 * SECOND), None);
+    assert_eq!(run.poll(&gateways, now + 51 * SECOND), Some(Act::Expire));
 }
 
 #[test]
@@ -86,17 +105,13 @@ fn a_service_is_deregistered_after_its_time_and_a_minute_at_least() {
         deregister_critical_service_after: 10_000_000_000,
         ..CheckDefinition::default()
     };
-    let mut run = Run::new(&check(definition), now);
-    assert_eq!(run.due(now + 59 * SECOND, ALONE), None);
+    let mut run = running(&check(definition), now);
+    assert_eq!(run.due(now + 59 * SECOND), None);
     assert_eq!(
-        run.due(now + 61 * SECOND, ALONE),
+        run.due(now + 61 * SECOND),
         Some(Act::Deregister("web".into()))
     );
-    assert_eq!(
-        run.due(now + 62 * SECOND, ALONE),
-        None,
-        "it is tried again later"
-    );
+    assert_eq!(run.due(now + 62 * SECOND), None, "it is tried again later");
 }
 
 #[test]
@@ -106,16 +121,13 @@ fn one_run_at_a_time_each_an_interval_after_the_last() {
         interval: 5_000_000_000,
         ..CheckDefinition::default()
     };
-    let mut run = Run::new(&check(definition), now);
+    let mut run = running(&check(definition), now);
     let due = now + 5 * SECOND;
-    assert!(matches!(run.due(due, ALONE), Some(Act::Probe(_))));
-    assert_eq!(run.due(due + 9 * SECOND, ALONE), None);
+    assert!(matches!(run.due(due), Some(Act::Probe(_))));
+    assert_eq!(run.due(due + 9 * SECOND), None);
     run.finished(Some(Status::Passing), due + 10 * SECOND);
-    assert_eq!(run.due(due + 14 * SECOND, ALONE), None);
-    assert!(matches!(
-        run.due(due + 15 * SECOND, ALONE),
-        Some(Act::Probe(_))
-    ));
+    assert_eq!(run.due(due + 14 * SECOND), None);
+    assert!(matches!(run.due(due + 15 * SECOND), Some(Act::Probe(_))));
 }
 
 #[test]
@@ -125,10 +137,25 @@ fn what_another_left_behind_is_run_soon() {
         interval: 600_000_000_000,
         ..CheckDefinition::default()
     };
-    let mut run = Run::new(&check(definition), now);
-    assert!(!run.is_mine(&["other".to_owned()], "me", now));
-    assert!(run.is_mine(&["me".to_owned()], "me", now));
-    assert!(matches!(run.due(now + SECOND, ALONE), Some(Act::Probe(_))));
+    let mut check = check(definition);
+    check.record.runner = "other".into();
+    let mut run = Run::new(&check, now);
+    assert_eq!(run.poll(&among(&["me", "other"]), now), None);
+    // Made-up gateways only delay the takeover.
+    let mut gateways = among(&["me"]);
+    gateways.live.extend((0..100).map(|n| n.to_string()));
+    assert_eq!(run.poll(&gateways, now), None);
+    let now = now + TAKEOVER_DELAY;
+    assert_eq!(
+        run.poll(&gateways, now),
+        Some(Act::TakeOver("other".into()))
+    );
+    check.record.runner = "me".into();
+    run.is_now(&check, now);
+    let act = run
+        .poll(&gateways, now)
+        .or_else(|| run.poll(&gateways, now + SECOND));
+    assert!(matches!(act, Some(Act::Probe(_))));
 }
 
 #[test]
@@ -144,8 +171,8 @@ fn thresholds_go_on_where_another_gateway_left_them() {
         let mut check = check(definition.clone());
         check.record.status = status;
         output.clone_into(&mut check.record.output);
-        let mut run = Run::new(&check, now);
-        assert!(run.is_mine(&["me".to_owned()], "me", now));
+        let mut run = running(&check, now);
+        run.start(now);
         run
     };
     use Status::{Critical, Passing};
@@ -167,12 +194,12 @@ fn a_client_that_another_gateway_heard_can_fall_silent_again() {
         ..CheckDefinition::default()
     };
     let mut told = check(ttl);
-    let mut run = Run::new(&told, now);
-    assert_eq!(run.due(now + 11 * SECOND, ALONE), Some(Act::Expire));
+    let mut run = running(&told, now);
+    assert_eq!(run.due(now + 11 * SECOND), Some(Act::Expire));
     told.record.status = Status::Passing;
     run.is_now(&told, now + 12 * SECOND);
-    assert_eq!(run.due(now + 20 * SECOND, ALONE), None);
-    assert_eq!(run.due(now + 23 * SECOND, ALONE), Some(Act::Expire));
+    assert_eq!(run.due(now + 20 * SECOND), None);
+    assert_eq!(run.due(now + 23 * SECOND), Some(Act::Expire));
 }
 
 #[test]
@@ -182,11 +209,11 @@ fn a_run_that_took_long_is_slow_until_one_is_quick() {
         interval: 5_000_000_000,
         ..CheckDefinition::default()
     };
-    let mut run = Run::new(&check(definition), now);
-    assert!(run.due(now + 5 * SECOND, ALONE).is_some());
+    let mut run = running(&check(definition), now);
+    assert!(run.due(now + 5 * SECOND).is_some());
     run.finished(Some(Status::Critical), now + 15 * SECOND);
     assert!(run.is_slow());
-    assert!(run.due(now + 20 * SECOND, ALONE).is_some());
+    assert!(run.due(now + 20 * SECOND).is_some());
     run.finished(Some(Status::Passing), now + 20 * SECOND);
     assert!(!run.is_slow());
 }

@@ -51,7 +51,6 @@ fn every_form_of_a_service_is_read() {
     assert_eq!(read("_web._tcp", false), None);
     assert_eq!(read("web.service.eu.peer", false), None);
     assert_eq!(read("web.service.a.b.c", false), None);
-    assert_eq!(read("service", false), None);
     // The last kind counts: this is a service of that name.
     assert_eq!(read("node.service", false), service("node", None, None));
 }

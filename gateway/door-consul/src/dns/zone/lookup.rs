@@ -41,6 +41,8 @@ impl Search<'_> {
     pub(super) fn find(&self, what: What<'_>) -> (&'static str, Reply) {
         match what {
             What::Domain => ("domain", self.domain()),
+            What::Parent if self.region_exists() => ("domain", self.found(Vec::new())),
+            What::Parent => ("domain", self.missing()),
             What::NameServer => ("domain", self.name_server()),
             What::Service { name, tag, connect } => {
                 ("service", self.service(name, tag.as_deref(), connect))
@@ -49,6 +51,14 @@ impl Search<'_> {
             What::Query(name) => ("query", self.query(&name)),
             What::Address(address) => ("address", self.address(address)),
         }
+    }
+
+    fn region_exists(&self) -> bool {
+        self.zone.regions.is_known(self.region)
+            || self
+                .zone
+                .catalog
+                .read(|index| index.region(self.region).is_some())
     }
 
     fn asked(&self) -> RecordType {
@@ -226,11 +236,7 @@ impl Search<'_> {
             Err(ResolveError::NotFound | ResolveError::Nameless) => return self.missing(),
             Err(ResolveError::TemplateById) => return Reply::of(ResponseCode::ServFail),
         };
-        let known = zone.regions.is_known(self.region)
-            || zone
-                .catalog
-                .read(|index| index.region(self.region).is_some());
-        if !known {
+        if !self.region_exists() {
             return self.missing();
         }
         let ask = Ask {

@@ -13,6 +13,7 @@ fn blocked(known: u64) -> Blocked {
     Blocked {
         known,
         missing: false,
+        previous: None,
     }
 }
 
@@ -34,4 +35,11 @@ fn what_stays_missing_is_no_news_until_it_comes() {
 #[test]
 fn what_has_gone_since_the_client_looked_is_told_at_once() {
     assert!(blocked(7).is_news(9, false));
+}
+
+#[test]
+fn a_change_wakes_a_client_whose_index_is_ahead_of_the_home() {
+    let mut one = blocked(20);
+    assert!(!one.is_news(7, true));
+    assert!(one.is_news(8, true));
 }

@@ -1,0 +1,270 @@
+//! Decides what a health check may connect to and send.
+//!
+//! A definition is validated at registration and again before every run, because it may have been
+//! written directly to etcd. Every connection uses addresses from [`Access::resolve`], so host names
+//! and redirects are judged by where they lead.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    time::Duration,
+};
+
+use http::Uri;
+use ipnet::IpNet;
+use meridian_home::cluster::Cluster;
+use meridian_runtime::accept;
+use parking_lot::RwLock;
+use tokio::{net::lookup_host, time::timeout};
+
+use crate::{
+    model::{CheckDefinition, CheckRecord},
+    nodes::is_localhost,
+};
+
+/// Cloud metadata services outside the link-local networks: Alibaba, Azure, Oracle, AWS, Google.
+const METADATA: [IpAddr; 5] = [
+    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
+    IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
+    IpAddr::V4(Ipv4Addr::new(192, 0, 0, 192)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
+    IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
+];
+
+/// Headers that would let a body pass as a second request.
+const FRAMING_HEADERS: [&str; 3] = ["content-length", "transfer-encoding", "upgrade"];
+
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The configured limits of health checks.
+#[derive(Clone, Debug, Default)]
+pub struct CheckRules {
+    /// Networks that checks may connect to.
+    pub allow_networks: Vec<IpNet>,
+    /// Exceptions from `allow_networks`.
+    pub deny_networks: Vec<IpNet>,
+    /// HTTP methods; `*` allows all.
+    pub allow_methods: Vec<String>,
+    /// HTTP header names; `*` allows all.
+    pub allow_headers: Vec<String>,
+    /// URLs or `host:port` of etcd and Meridian. The process's TCP listeners and the home's members
+    /// are protected without being listed.
+    pub protected: Vec<String>,
+}
+
+/// The rules, with the protected endpoints resolved.
+pub(crate) struct Policy {
+    rules: CheckRules,
+    protected: RwLock<BTreeSet<SocketAddr>>,
+}
+
+/// The policy as it applies to the checks of one machine.
+#[derive(Clone, Copy)]
+pub(crate) struct Access<'a> {
+    policy: &'a Policy,
+    machine: Option<IpAddr>,
+    is_local: bool,
+}
+
+impl Policy {
+    pub(crate) fn new(rules: CheckRules) -> Self {
+        let literal = rules
+            .protected
+            .iter()
+            .filter_map(|url| authority(url)?.parse().ok());
+        Self {
+            protected: RwLock::new(literal.collect()),
+            rules,
+        }
+    }
+
+    /// `machine` replaces `localhost` in targets. `is_local` permits this machine's loopback addresses.
+    pub(crate) fn access(&self, machine: Option<IpAddr>, is_local: bool) -> Access<'_> {
+        Access {
+            policy: self,
+            machine,
+            is_local,
+        }
+    }
+
+    /// Resolves the protected endpoints and the home's members again. Returns whether the home answered.
+    pub(crate) async fn refresh(&self, home: &Cluster) -> bool {
+        let members = timeout(LOOKUP_TIMEOUT, home.members_as_known()).await;
+        let members = members.ok().and_then(Result::ok);
+        let mut urls = self.rules.protected.clone();
+        for member in members.iter().flatten() {
+            urls.extend_from_slice(&member.client_urls);
+            urls.extend_from_slice(&member.peer_urls);
+        }
+        let (mut found, mut complete) = (BTreeSet::new(), members.is_some());
+        for url in urls {
+            let Some(target) = authority(&url) else {
+                continue;
+            };
+            match timeout(LOOKUP_TIMEOUT, lookup_host(target)).await {
+                Ok(Ok(addresses)) => found.extend(addresses),
+                _ => complete = false,
+            }
+        }
+        let mut protected = self.protected.write();
+        if complete {
+            protected.clear();
+        }
+        protected.extend(found);
+        members.is_some()
+    }
+
+    fn is_protected(&self, target: SocketAddr) -> bool {
+        // A server on this machine may listen on all of its addresses.
+        let is_local = |ip: IpAddr| ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok();
+        let covers = |protected: &SocketAddr| {
+            let ip = protected.ip().to_canonical();
+            protected.port() == target.port()
+                && (ip == target.ip() || (is_local(ip) && is_local(target.ip())))
+        };
+        accept::bound_addresses().iter().any(covers) || self.protected.read().iter().any(covers)
+    }
+}
+
+impl Access<'_> {
+    /// Validates all of a check that needs no DNS look-up.
+    pub(crate) fn validate(self, check: &CheckRecord) -> Result<(), String> {
+        let definition = &check.definition;
+        let target = match check.kind.as_str() {
+            "http" => {
+                self.validate_request(definition)?;
+                &definition.http
+            }
+            "tcp" => &definition.tcp,
+            "udp" => &definition.udp,
+            "grpc" => definition.grpc.split('/').next().unwrap_or_default(),
+            "h2ping" => &definition.h2ping,
+            _ => return Ok(()),
+        };
+        let target = authority(target).unwrap_or_default().to_lowercase();
+        match target.replace("localhost:", "127.0.0.1:").parse() {
+            Ok(address) => self.permit(address).map(drop),
+            Err(_) => Ok(()),
+        }
+    }
+
+    fn validate_request(self, definition: &CheckDefinition) -> Result<(), String> {
+        let rules = &self.policy.rules;
+        let listed = |list: &[String], name: &str| {
+            list.iter()
+                .any(|entry| entry == "*" || entry.eq_ignore_ascii_case(name))
+        };
+        let method = match definition.method.as_str() {
+            "" => "GET",
+            method => method,
+        };
+        if !listed(&rules.allow_methods, method) {
+            return Err(format!(
+                "method {method:?} is not allowed; add it to gateway.consul.checks.allow_methods"
+            ));
+        }
+        let read_only = ["GET", "HEAD", "OPTIONS"].contains(&method.to_uppercase().as_str());
+        if read_only && !definition.body.is_empty() {
+            return Err(format!(
+                "a body is not allowed with method {method:?}; remove it"
+            ));
+        }
+        for name in definition.header.keys() {
+            let lower = name.to_lowercase();
+            if lower.starts_with("x-meridian-") || FRAMING_HEADERS.contains(&lower.as_str()) {
+                return Err(format!("header {name:?} is not allowed; remove it"));
+            }
+            if !listed(&rules.allow_headers, name) {
+                return Err(format!(
+                    "header {name:?} is not allowed; add it to gateway.consul.checks.allow_headers"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// The permitted addresses of `host:port`: at least one.
+    pub(super) async fn resolve(self, target: &str) -> Result<Vec<SocketAddr>, String> {
+        let found = lookup_host(target)
+            .await
+            .map_err(|error| format!("lookup {target}: {error}"))?;
+        let (mut permitted, mut problem) = (Vec::new(), format!("lookup {target}: no such host"));
+        for address in found {
+            match self.permit(address) {
+                Ok(address) => permitted.push(address),
+                Err(refused) => problem = refused,
+            }
+        }
+        if permitted.is_empty() {
+            Err(problem)
+        } else {
+            Ok(permitted)
+        }
+    }
+
+    /// The address to connect to for a target, or the reason for refusing it.
+    pub(super) fn permit(self, target: SocketAddr) -> Result<SocketAddr, String> {
+        let ip = match target.ip().to_canonical() {
+            ip if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+            ip => ip,
+        };
+        let machine = self.machine.map(|machine| machine.to_canonical());
+        let ip = match machine {
+            Some(machine) if is_localhost(ip) || (ip.is_loopback() && !machine.is_loopback()) => {
+                machine
+            }
+            _ => ip,
+        };
+        let target = SocketAddr::new(ip, target.port());
+        let rules = &self.policy.rules;
+        let within = |networks: &[IpNet]| networks.iter().any(|network| network.contains(&ip));
+        let problem = if is_special(ip) {
+            "it is a link-local, multicast or cloud metadata address"
+        } else if self.policy.is_protected(target) {
+            "it is a port of Meridian or of its etcd"
+        } else if ip.is_loopback() && !self.is_local && !machine.is_some_and(|ip| ip.is_loopback())
+        {
+            "the check belongs to another machine"
+        } else if within(&rules.deny_networks) {
+            "it is in gateway.consul.checks.deny_networks"
+        } else if !within(&rules.allow_networks) {
+            "add its network to gateway.consul.checks.allow_networks"
+        } else {
+            return Ok(target);
+        };
+        Err(format!("target {target} is not allowed: {problem}"))
+    }
+}
+
+/// Whether no configuration can allow an address.
+fn is_special(ip: IpAddr) -> bool {
+    METADATA.contains(&ip)
+        || ip.is_multicast()
+        || ip.is_unspecified()
+        || match ip {
+            IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
+            // NAT64 carries an IPv4 address in the last 32 bits.
+            IpAddr::V6(ip) if ip.segments()[..2] == [0x64, 0xff9b] => {
+                is_special(Ipv4Addr::from(ip.to_bits() as u32).into())
+            }
+            IpAddr::V6(ip) => ip.is_unicast_link_local(),
+        }
+}
+
+/// The `host:port` of a URL, which may lack the scheme.
+fn authority(url: &str) -> Option<String> {
+    let uri: Uri = url.parse().ok()?;
+    let default = if uri.scheme_str() == Some("https") {
+        443
+    } else {
+        80
+    };
+    Some(format!(
+        "{}:{}",
+        uri.host()?,
+        uri.port_u16().unwrap_or(default)
+    ))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,218 @@
+//! Hostile Consul clients, and hostile records written directly to etcd.
+
+use anyhow::{Context, Result, ensure};
+use http::{Method, StatusCode};
+use meridian_tests::{
+    ask,
+    consul::ConsulGateway,
+    expect, plain_http,
+    wait::{SOON, eventually},
+};
+use serde_json::json;
+
+use crate::{
+    machines::REGISTER,
+    target::Target,
+    world::{plan, single},
+};
+
+const PREFIX: &str = "meridian/v1/consul";
+
+#[tokio::test]
+async fn forbidden_checks_are_neither_registered_nor_run() -> Result<()> {
+    let (cluster, gateway) = single().await?;
+    let (consul, etcd) = (gateway.consul, cluster.connect(0)?);
+    let target = Target::start().await?;
+    let url = format!("http://{}/", target.address);
+    let mut checks = vec![
+        ("HTTP", json!({"HTTP": url, "Method": "post"})),
+        ("HTTP", json!({"HTTP": url, "Body": "x"})),
+        (
+            "HTTP",
+            json!({"HTTP": url, "Header": {"Metadata-Flavor": ["Google"]}}),
+        ),
+    ];
+    let own = [
+        gateway.gateway.admin,
+        gateway.gateway.client,
+        consul.address,
+        gateway.dns,
+        cluster.address(0),
+    ];
+    let (_, peer_url) = &cluster.members()[0];
+    let peer_port = peer_url.rsplit(':').next().context("a port")?.parse()?;
+    for port in own.iter().map(|address| address.port()).chain([peer_port]) {
+        for host in ["localhost", "0.0.0.0", "[::ffff:127.0.0.1]"] {
+            checks.push(("HTTP", json!({"HTTP": format!("http://{host}:{port}/")})));
+            checks.extend(
+                ["TCP", "UDP", "GRPC", "H2PING"]
+                    .map(|kind| (kind, json!({kind: format!("{host}:{port}")}))),
+            );
+        }
+    }
+    for (n, (kind, check)) in checks.iter_mut().enumerate() {
+        check["Interval"] = json!("1s");
+        let record = json!({"Node": "gw-1", "CheckID": n.to_string(), "Origin": "agent", "Type": kind.to_lowercase(), "Definition": check});
+        etcd.put(ask::put(
+            format!("{PREFIX}/check/dc1/gw-1/{n}"),
+            record.to_string(),
+        ))
+        .await?;
+    }
+    eventually(SOON, "every stored check is refused", || async {
+        let all = consul.get("/v1/agent/checks").await?;
+        for (n, (_, check)) in checks.iter().enumerate() {
+            let output = all[n.to_string()]["Output"].to_string();
+            ensure!(output.contains("not allowed"), "{check}: {output}");
+        }
+        Ok(())
+    })
+    .await?;
+    for (_, check) in &checks {
+        let service = json!({"Name": "x", "Check": check}).to_string();
+        let answer = consul.ask(Method::PUT, REGISTER, &service).await?;
+        expect::same(&service, answer.status, StatusCode::BAD_REQUEST)?;
+    }
+    expect::same("requests", target.asked(), 0)?;
+
+    let lines = "[gateway.consul.checks]\nallow_methods = [\"POST\"]\nallow_headers = [\"*\"]";
+    let lenient = ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 2), lines).await?;
+    let check = json!({"HTTP": url, "Method": "POST", "Body": "x", "Header": {"X-Key": ["1"]}, "Interval": "1s"});
+    lenient
+        .consul
+        .put(REGISTER, &json!({"Name": "x", "Check": check}).to_string())
+        .await?;
+    eventually(SOON, "an allowed POST passes", || {
+        consul.all_are("x", "passing")
+    })
+    .await
+}
+
+#[tokio::test]
+async fn forged_records_are_reported_and_stop_nothing() -> Result<()> {
+    let (cluster, gateway) = single().await?;
+    let (consul, etcd) = (gateway.consul, cluster.connect(0)?);
+    let (stranger, target) = (Target::start().await?, Target::start().await?);
+    let lease = etcd.lease_grant(ask::lease(600)).await?.id;
+    for n in 0..8 {
+        let record =
+            json!({"HTTP": stranger.address.to_string(), "Node": "gw-1", "IndexFloor": u64::MAX});
+        let mut put = ask::put(format!("{PREFIX}/gateway/dc1/fake-{n}"), record.to_string());
+        put.lease = lease;
+        etcd.put(put).await?;
+    }
+    let template = json!({"Name": "t", "Service": {"Service": "x"}, "Template": {"Type": "name_prefix_match", "Regexp": "(a{200}){200}"}}).to_string();
+    let kinds = [
+        "node/dc1/x",
+        "service/dc1/x/x",
+        "check/dc1/x/x",
+        "session/dc1/x",
+        "query/x",
+        "region/x",
+        "heard/dc1",
+        "gateway/dc1/x",
+        "coordinate/dc1/x",
+        "other",
+    ];
+    let mut invalid = Vec::from(kinds.map(|key| (key, "{".to_owned())));
+    invalid.extend([
+        ("query/t", template.clone()),
+        ("node/dc1/UPPER", json!({"Node": "UPPER"}).to_string()),
+        ("session/dc1/one", json!({"ID": "another"}).to_string()),
+        (
+            "node/dc1/big",
+            json!({"Node": "big", "Address": "x".repeat(300_000)}).to_string(),
+        ),
+    ]);
+    for (key, value) in &invalid {
+        etcd.put(ask::put(format!("{PREFIX}/{key}"), value.clone()))
+            .await?;
+    }
+    etcd.put(ask::put(format!("{PREFIX}/kv/{}", "k".repeat(1 << 20)), ""))
+        .await?;
+    let thief = json!({"ID": "thief", "Lease": lease}).to_string();
+    etcd.put(ask::put(format!("{PREFIX}/session/dc1/thief"), thief))
+        .await?;
+    consul.put("/v1/session/destroy/thief", "").await?;
+    let leased = etcd
+        .range(ask::get(format!("{PREFIX}/gateway/dc1/fake-0")))
+        .await?;
+    expect::same("keys on the lease that the session named", leased.count, 1)?;
+
+    let checks = vec![json!({"TCP": target.address.to_string(), "Interval": "1s"}); 8];
+    consul
+        .put(
+            REGISTER,
+            &json!({"Name": "web", "Checks": checks}).to_string(),
+        )
+        .await?;
+    eventually(SOON, "all checks run", || consul.all_are("web", "passing")).await?;
+    expect::same("connections to the made-up gateways", stranger.asked(), 0)?;
+    ensure!(consul.index("/v1/health/service/web").await? < 1000);
+    let metrics = plain_http::get(gateway.gateway.admin, "/metrics").await?;
+    let metrics = String::from_utf8_lossy(&metrics.body);
+    let counter = metrics
+        .lines()
+        .find(|line| line.starts_with("meridian_consul_invalid_records_total"));
+    ensure!(
+        counter.is_some_and(|line| line.ends_with(&format!(" {}", invalid.len()))),
+        "{counter:?}"
+    );
+
+    let many = ["Node+matches+a"; 17].join("+or+");
+    for (method, path, body, problem) in [
+        (Method::POST, "/v1/query", &*template, "size limit"),
+        (
+            Method::GET,
+            "/v1/catalog/nodes?filter=Node+matches+%22(a%7B200%7D)%7B200%7D%22",
+            "",
+            "size limit",
+        ),
+        (
+            Method::GET,
+            &format!("/v1/catalog/nodes?filter={many}"),
+            "",
+            "regular expressions",
+        ),
+        (Method::POST, "/meridian/v1/consul/peer", "{}", "404"),
+    ] {
+        let answer = consul.ask(method, path, body).await?;
+        let text = format!("{} {:?}", answer.status, answer.body);
+        ensure!(text.contains(problem), "{path}: {text}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_name_leads_out_of_the_consul_keys() -> Result<()> {
+    let (cluster, gateway) = single().await?;
+    let (consul, etcd) = (gateway.consul, cluster.connect(0)?);
+    etcd.put(ask::put("meridian/v1/secret", "kept")).await?;
+    for name in [
+        "../../secret",
+        "%2e%2e%2f%2e%2e%2fsecret",
+        "/meridian/v1/secret",
+    ] {
+        let path = format!("/v1/kv/{name}");
+        expect::same(
+            name,
+            consul.ask(Method::GET, &path, "").await?.status,
+            StatusCode::NOT_FOUND,
+        )?;
+        consul.put(&path, "x").await?;
+        let node = json!({"Node": name, "Address": "x", "Service": {"Service": name}});
+        consul
+            .put("/v1/catalog/register", &node.to_string())
+            .await?;
+    }
+    consul
+        .put("/v1/txn", r#"[{"KV": {"Verb": "delete-tree", "Key": ""}}]"#)
+        .await?;
+    consul.ask(Method::DELETE, "/v1/kv/?recurse", "").await?;
+    let kept = etcd.range(ask::get("meridian/v1/secret")).await?;
+    ensure!(
+        kept.kvs.first().is_some_and(|found| found.version == 1),
+        "{kept:?}"
+    );
+    Ok(())
+}
