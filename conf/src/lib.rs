@@ -21,9 +21,9 @@ pub use problem::{Problem, Problems};
 pub use schema::consul::{ClientNode, ConsulChecks};
 pub use schema::{
     Admin, Advertise, ClientTls, Cluster, Conf, Congestion, Consul, ConsulQuery, ConsulZone, Duty,
-    Etcd, FilePair, Gateway, Hub, Link, LinkWindow, Log, LogFormat, LogicalMirror, Login, Mirror,
-    MirrorMode, MirrorRule, Move, Node, NodeMeta, Replica, Roles, Secret, ServerTls, ServiceTtl,
-    StaleRegions, Standby, Uplink,
+    Etcd, FilePair, Gateway, GatewayAuth, Hub, Link, LinkWindow, Log, LogFormat, LogicalMirror,
+    Login, Mirror, MirrorMode, MirrorRule, Move, Node, NodeMeta, Replica, Roles, Secret, ServerTls,
+    ServiceTtl, StaleRegions, Standby, Uplink,
 };
 pub use values::check_name;
 

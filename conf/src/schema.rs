@@ -110,6 +110,18 @@ pub struct Gateway {
     pub consul: Option<Box<Consul>>,
     /// The local copy of the keyspace.
     pub replica: Replica,
+    /// Local authorization, for a home with authentication enabled.
+    pub auth: GatewayAuth,
+}
+
+/// Local authorization of etcd clients.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct GatewayAuth {
+    /// How long after the home last confirmed them permissions may be used; default 10s.
+    #[serde(serialize_with = "duration")]
+    pub max_age: Duration,
+    /// Whether the common name of a client certificate names an etcd user; default false.
+    pub client_cert_auth: bool,
 }
 
 /// The etcd door.

@@ -16,6 +16,7 @@ mod duplex;
 mod flow;
 mod home;
 pub mod index;
+mod policy;
 mod range;
 mod serve;
 mod streaming;

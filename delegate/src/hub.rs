@@ -120,6 +120,7 @@ impl Hub {
             station,
             standing,
             topologies: Topologies::new(Arc::clone(&relay)),
+            shared_with_login: Shared::with_login(Arc::clone(&front), &tasks),
             shared: Shared::of_home(Arc::clone(&front), &tasks),
             spool: Spool::new(Arc::clone(&home), tasks.clone()),
             open_calls: drain::OpenCalls::default(),

@@ -32,7 +32,7 @@ fn with_home(home: &Cluster, lines: &str) -> GatewayPlan {
 async fn forwards(admin: SocketAddr) -> Result<()> {
     eventually(SOON, "authentication is known of", || async {
         let status = plain_http::get(admin, "/status.json").await?.json()?;
-        ensure!(status["mode"] == "forwarding", "{}", status["mode"]);
+        ensure!(status["mode"] == "authorizing", "{}", status["mode"]);
         anyhow::Ok(())
     })
     .await
@@ -78,13 +78,23 @@ async fn a_door_with_a_user_serves_its_clients_while_the_home_wants_users() -> R
     let home = Cluster::single(Release::newest()?).await?;
     let folder = tempfile::tempdir().context("make a folder")?;
     let lines = users::lines(folder.path(), "password", PASSWORD)?;
-    let open = "allow_open = true";
-    let of_home = ConsulGateway::start(&with_home(&home, &lines), open).await?;
+    for same_user in ["", &lines] {
+        let open = format!("allow_open = true\n{same_user}");
+        let lent = ConsulGateway::start(&with_home(&home, &lines), &open).await;
+        let error = format!(
+            "{:#}",
+            lent.err().context("anonymous clients act as the node")?
+        );
+        ensure!(error.contains("would act as this node"), "{error}");
+    }
+    users::add(&home.connect(0)?, "consul", "root").await?;
+    let open = format!("allow_open = true\n{}", lines.replacen("root", "consul", 1));
+    let of_home = ConsulGateway::start(&with_home(&home, &lines), &open).await?;
     works(of_home.consul).await.context("before")?;
     let root = enable(&home).await?;
     forwards(of_home.gateway.admin).await?;
     answers(of_home.consul, "/v1/catalog/nodes").await?;
-    works(of_home.consul).await.context("a user of [home]")?;
+    works(of_home.consul).await.context("a user of its own")?;
     let written = ask::get("meridian/v1/consul/kv/lock");
     let found = root.range(written).await?;
     expect::same("at the home", found.kvs.len(), 1)?;
@@ -111,7 +121,7 @@ async fn a_door_without_a_user_a_right_password_or_a_token_shows_nothing() -> Re
     let right = users::lines(folder.path(), "right", PASSWORD)?;
     let wrong = users::lines(folder.path(), "wrong", "not that one")?;
     let nobody = ConsulGateway::start(&with_home(&home, ""), "").await?;
-    let wrong = format!("{wrong}\nallow_open = true");
+    let wrong = format!("{}\nallow_open = true", wrong.replacen("root", "consul", 1));
     let mistaken = ConsulGateway::start(&with_home(&home, &right), &wrong).await?;
     // It has a user, and would let anybody be that.
     let anybodys = ConsulGateway::start(&with_home(&home, &right), "").await?;

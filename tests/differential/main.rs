@@ -4,6 +4,7 @@
 //! early. Each run prints seed and steps.
 #![allow(clippy::print_stdout, reason = "a test tells what it saw")]
 
+mod auth;
 mod compared;
 
 use std::time::Instant;

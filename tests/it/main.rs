@@ -1,6 +1,7 @@
 //! The gateway as a whole, as a process before a real etcd and over a bad network.
 #![allow(clippy::print_stdout, reason = "a test tells what it saw")]
 
+mod auth;
 mod bootstrap;
 mod bounds;
 mod configuration;

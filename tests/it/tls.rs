@@ -102,6 +102,41 @@ async fn with_the_right_certificates_all_is_as_without() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_home_certificate_with_a_common_name_is_refused_at_start_and_on_reload() -> Result<()> {
+    const REASON: &str = "it has a common name";
+    let mut world = World::start().await?;
+    meridian_tests::users::enable_through(&world.cluster.connect(0)?).await?;
+    let (root, own) = (world.home.issue_user("root")?, world.home.issue("gateway")?);
+    let mut refused = Gateway::launch(&world.plan(&world.home.file(), &root)?)?;
+    ensure!(!refused.process().ends(SOON).await?.success());
+    ensure!(refused.process().log().contains(REASON));
+
+    let mut plan = world.plan(&world.home.file(), &own)?;
+    let password = meridian_tests::users::PASSWORD;
+    plan.home_lines = meridian_tests::users::lines(world.dir.path(), "password", password)?;
+    let mut gateway = Gateway::start(&plan).await?;
+    std::fs::copy(&root.key, &own.key)?;
+    std::fs::copy(&root.cert, &own.cert)?;
+    // Without gateway.auth.client_cert_auth, the client's own common name counts for nothing either.
+    let named = world.door.issue_user("root")?;
+    let client = Client::connect_tls(&url(&gateway), &world.door.file(), Some(&named))?;
+    let mut tries = 0;
+    while !gateway.process().log().contains(REASON) {
+        // The files are read for a new connection, at most every two seconds.
+        tries += 1;
+        ensure!(tries < 20, "the certificate was not reloaded");
+        let _ = meridian_tests::wait::answered(|| client.range(ask::get("k"))).await;
+        world.cluster.kill(0);
+        world.cluster.restart(0)?;
+    }
+    for request in [ask::get("k"), local("k")] {
+        let answer = meridian_tests::wait::answered(|| client.range(request.clone())).await;
+        expect::refused_with(answer, Code::PermissionDenied, |_| true)?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn clients_without_the_right_certificate_get_nothing() -> Result<()> {
     let world = World::start().await?;
     let plan = world.plan(&world.home.file(), &world.home.issue("gateway")?)?;

@@ -15,7 +15,7 @@ use meridian_tests::{
     regions::{Follower, compare, truth},
     release::Release,
     sites::{Access, PATIENCE, REGIONS, Sites, SitesPlan},
-    users::PASSWORD,
+    users::{self, PASSWORD},
     wait::within,
     watching::{self, Watching},
 };
@@ -52,6 +52,12 @@ async fn go_on(sites: &Sites) -> Result<()> {
         .map(|node| Writer::start(&node.region, &node.endpoint()))
         .collect();
     let (mut old, _) = Watching::start(&sites.nodes[2].connect()?, quiet()).await?;
+    for region in REGIONS {
+        users::add_reader(&sites.site(region).cluster.connect(0)?, "ann", &["a"]).await?;
+    }
+    let gateway = Client::connect(&format!("http://{}", sites.nodes[2].client))?;
+    let ann = users::login(&gateway, "ann").await?;
+    let (mut limited, _) = Watching::start(&ann, watching::of_key("a")).await?;
     for (home, to) in MOVES {
         let moved = sites.site(home).moves(&["switchover", "--to", to]).await?;
         println!("{}", moved.well().with_context(|| sites.log_tails())?);
@@ -77,6 +83,16 @@ async fn go_on(sites: &Sites) -> Result<()> {
         seen?;
         compare(&name, &all, &truth)?;
     }
+    // The new home's permissions apply, also to a watch whose token it has never seen.
+    users::reads_locally(&users::login(&gateway, "ann").await?, "a").await?;
+    home.put(ask::put("a", "1")).await?;
+    limited.events(1).await?;
+    users::revoke(&home, "ann", "a", "").await?;
+    let revoked = limited.next().await?;
+    ensure!(
+        revoked.cancel_reason.ends_with("permission denied"),
+        "{revoked:?}"
+    );
     // A further watch is asked for with a token that no longer is one: the stream ends in the way after which
     // clients log in, and open their watches again.
     old.create(quiet());

@@ -269,6 +269,18 @@ calls! {
     user_get: "/etcdserverpb.Auth/UserGet", pb::AuthUserGetRequest => pb::AuthUserGetResponse;
     user_list: "/etcdserverpb.Auth/UserList", pb::AuthUserListRequest => pb::AuthUserListResponse;
     user_grant_role: "/etcdserverpb.Auth/UserGrantRole", pb::AuthUserGrantRoleRequest => pb::AuthUserGrantRoleResponse;
+    user_delete: "/etcdserverpb.Auth/UserDelete",
+        pb::AuthUserDeleteRequest => pb::AuthUserDeleteResponse;
+    user_change_password: "/etcdserverpb.Auth/UserChangePassword",
+        pb::AuthUserChangePasswordRequest => pb::AuthUserChangePasswordResponse;
+    user_revoke_role: "/etcdserverpb.Auth/UserRevokeRole",
+        pb::AuthUserRevokeRoleRequest => pb::AuthUserRevokeRoleResponse;
+    role_get: "/etcdserverpb.Auth/RoleGet",
+        pb::AuthRoleGetRequest => pb::AuthRoleGetResponse;
+    role_delete: "/etcdserverpb.Auth/RoleDelete",
+        pb::AuthRoleDeleteRequest => pb::AuthRoleDeleteResponse;
+    role_revoke_permission: "/etcdserverpb.Auth/RoleRevokePermission",
+        pb::AuthRoleRevokePermissionRequest => pb::AuthRoleRevokePermissionResponse;
     role_add: "/etcdserverpb.Auth/RoleAdd", pb::AuthRoleAddRequest => pb::AuthRoleAddResponse;
     role_grant_permission: "/etcdserverpb.Auth/RoleGrantPermission",
         pb::AuthRoleGrantPermissionRequest => pb::AuthRoleGrantPermissionResponse;

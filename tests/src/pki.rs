@@ -158,6 +158,18 @@ impl Authority {
         self.sign(name, params)
     }
 
+    /// A client certificate whose common name is an etcd user.
+    ///
+    /// # Errors
+    /// When a file cannot be written.
+    pub fn issue_user(&self, user: &str) -> Result<Identity> {
+        let mut params = CertificateParams::new(Vec::new())?;
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, user);
+        self.sign(user, params)
+    }
+
     /// A certificate for a node of a link.
     ///
     /// # Errors

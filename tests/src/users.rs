@@ -2,12 +2,19 @@
 
 use std::{fs, path::Path};
 
-use anyhow::{Context, Result};
-use meridian_etcd_api::etcdserverpb as pb;
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use meridian_etcd_api::{authpb::Permission, etcdserverpb as pb};
+use tonic::Response;
 
-use crate::{client::Client, cluster::Cluster};
+use crate::{
+    ask,
+    client::Client,
+    cluster::Cluster,
+    wait::{SOON, eventually},
+};
 
-/// Root's.
+/// The password of every user.
 pub const PASSWORD: &str = "long and secret";
 
 /// Enables authentication; a client that is root.
@@ -15,21 +22,120 @@ pub const PASSWORD: &str = "long and secret";
 /// # Errors
 /// When the cluster refuses.
 pub async fn enable(cluster: &Cluster) -> Result<Client> {
-    let client = cluster.connect(0)?;
-    let root = || "root".to_owned();
-    let user = pb::AuthUserAddRequest {
-        name: root(),
+    enable_through(&cluster.connect(0)?).await?;
+    Client::connect(&as_root(&cluster.endpoint(0)))
+}
+
+/// Adds root and enables authentication.
+pub async fn enable_through(client: &Client) -> Result<()> {
+    add(client, "root", "root").await?;
+    client.auth_enable(pb::AuthEnableRequest {}).await?;
+    Ok(())
+}
+
+/// Adds a user with one role.
+pub async fn add(admin: &Client, user: &str, role: &str) -> Result<()> {
+    let request = pb::AuthUserAddRequest {
+        name: user.to_owned(),
         password: PASSWORD.to_owned(),
         ..Default::default()
     };
-    client.user_add(user).await?;
-    let grant = pb::AuthUserGrantRoleRequest {
-        user: root(),
-        role: root(),
+    admin.user_add(request).await?;
+    grant_role(admin, user, role).await
+}
+
+/// Adds a user, and a role of the same name that may read `keys`.
+pub async fn add_reader(admin: &Client, name: &str, keys: &[&'static str]) -> Result<()> {
+    admin
+        .role_add(pb::AuthRoleAddRequest { name: name.into() })
+        .await?;
+    for key in keys {
+        let perm = Some(Permission {
+            key: (*key).into(),
+            ..Default::default()
+        });
+        let name = name.to_owned();
+        admin
+            .role_grant_permission(pb::AuthRoleGrantPermissionRequest { name, perm })
+            .await?;
+    }
+    add(admin, name, name).await
+}
+
+/// Grants a role to a user.
+pub async fn grant_role(admin: &Client, user: &str, role: &str) -> Result<()> {
+    let (user, role) = (user.to_owned(), role.to_owned());
+    admin
+        .user_grant_role(pb::AuthUserGrantRoleRequest { user, role })
+        .await?;
+    Ok(())
+}
+
+/// Revokes a role's permission for a range.
+pub async fn revoke<K: Into<Bytes>>(
+    admin: &Client,
+    role: &str,
+    key: K,
+    range_end: K,
+) -> Result<()> {
+    let request = pb::AuthRoleRevokePermissionRequest {
+        role: role.to_owned(),
+        key: key.into(),
+        range_end: range_end.into(),
     };
-    client.user_grant_role(grant).await?;
-    client.auth_enable(pb::AuthEnableRequest {}).await?;
-    Client::connect(&as_root(&cluster.endpoint(0)))
+    admin.role_revoke_permission(request).await?;
+    Ok(())
+}
+
+/// Sets the same password again, which invalidates the user's tokens.
+pub async fn reset_password(admin: &Client, user: &str) -> Result<()> {
+    let request = pb::AuthUserChangePasswordRequest {
+        name: user.to_owned(),
+        password: PASSWORD.to_owned(),
+        ..Default::default()
+    };
+    admin.user_change_password(request).await?;
+    Ok(())
+}
+
+/// Logs in and returns the token.
+pub async fn token(client: &Client, user: &str) -> Result<String> {
+    let (name, password) = (user.to_owned(), PASSWORD.to_owned());
+    let request = pb::AuthenticateRequest { name, password };
+    Ok(client.authenticate(request).await?.token)
+}
+
+/// The same connection with one token of `user`, which is never renewed.
+pub async fn login(client: &Client, user: &str) -> Result<Client> {
+    client.with("token", &token(client, user).await?)
+}
+
+/// etcd's flag for JWTs that live for `ttl`. The key is written into `folder`.
+pub fn jwt_flag(folder: &Path, ttl: &str) -> Result<String> {
+    let key = folder.join("jwt.key");
+    fs::write(&key, PASSWORD)?;
+    let key = key.display();
+    Ok(format!(
+        "--auth-token=jwt,sign-method=HS256,priv-key={key},ttl={ttl}"
+    ))
+}
+
+/// Whether a gateway answered from its replica.
+pub fn is_local<T>(response: &Response<T>) -> bool {
+    let served_by = response.metadata().get("meridian-served-by");
+    served_by.is_some_and(|by| by == "local")
+}
+
+/// Waits until a gateway serves this client's linearizable reads of `key` from its replica.
+pub async fn reads_locally(client: &Client, key: &'static str) -> Result<()> {
+    eventually(SOON, "the read is local", || async {
+        let response: Response<()> = client
+            .unary("/etcdserverpb.KV/Range", ask::get(key))
+            .await?;
+        ensure!(is_local(&response), "the home served it");
+        Ok(())
+    })
+    .await
 }
 
 /// The URL of an endpoint for who calls it as root.

@@ -23,14 +23,19 @@ const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// A connection may hold eight of those.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
-/// `host:port` of a server that speaks etcd's API without TLS.
+/// `host:port` of a server that speaks etcd's API without TLS, and the token for its calls.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Endpoint(String);
+pub struct Endpoint(String, Option<HeaderValue>);
 
 impl Endpoint {
     /// An endpoint on loopback.
     pub fn loopback(port: u16) -> Self {
-        Self(format!("127.0.0.1:{port}"))
+        Self(format!("127.0.0.1:{port}"), None)
+    }
+
+    /// The same endpoint; every call carries this etcd token.
+    pub fn with_token(self, token: HeaderValue) -> Self {
+        Self(self.0, Some(token))
     }
 }
 
@@ -55,7 +60,7 @@ impl FromStr for Endpoint {
             .trim_end_matches('/');
         match bare.rsplit_once(':') {
             Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
-                Ok(Self(bare.to_owned()))
+                Ok(Self(bare.to_owned(), None))
             }
             _ => Err(format!(
                 "`{text}` is not host:port; for example 127.0.0.1:2379"
@@ -163,6 +168,7 @@ impl Connection {
         let uri = format!("http://{}/{method}", self.endpoint).parse();
         Caller {
             sender: self.sender.clone(),
+            token: self.endpoint.1.clone(),
             uri: uri.expect("endpoint and method are made of URI characters"),
         }
     }
@@ -186,6 +192,7 @@ impl Connection {
 pub struct Caller {
     sender: SendRequest<Bytes>,
     uri: Uri,
+    token: Option<HeaderValue>,
 }
 
 impl Caller {
@@ -242,6 +249,9 @@ impl Caller {
             HeaderValue::from_static("application/grpc"),
         );
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
+        if let Some(token) = &self.token {
+            headers.insert("token", token.clone());
+        }
         request
     }
 }

@@ -3,6 +3,7 @@
 //! Targets take turns inside every round, so that a neighbour's noise falls on all of them; the verdict compares best
 //! round with best round, and the details keep every round. A section that fails is told and the others still run.
 
+mod auth;
 mod fan_out;
 mod puts;
 mod reads;
@@ -69,6 +70,8 @@ pub enum Section {
     Wan,
     /// Puts through against direct.
     Puts,
+    /// Point gets with authentication enabled, against anonymous ones.
+    Auth,
     /// Memory and bootstrap of a big replica.
     Replica,
 }
@@ -95,7 +98,7 @@ pub struct Options {
         long,
         value_enum,
         value_delimiter = ',',
-        default_value = "reads,watch,wan,puts,replica"
+        default_value = "reads,watch,wan,puts,auth,replica"
     )]
     pub sections: Vec<Section>,
     /// etcd's binary; the newest known if not given.
@@ -157,6 +160,7 @@ pub async fn run(options: &Options, start: Instant) -> anyhow::Result<Finished> 
             Section::Watch => fan_out::measure(&mut stage, &mut report).await,
             Section::Wan => wan::measure(&mut stage, &mut report).await,
             Section::Puts => puts::measure(&mut stage, &mut report).await,
+            Section::Auth => auth::measure(&mut stage, &mut report).await,
             Section::Replica => replica::measure(&mut stage, &mut report).await,
         };
         if let Err(error) = measured {

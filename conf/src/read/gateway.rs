@@ -4,7 +4,7 @@ use std::{path::Path, time::Duration};
 
 use super::{NO_DEFAULT, consul, wait};
 use crate::{
-    schema::{Advertise, Etcd, FilePair, Gateway, Replica, ServerTls},
+    schema::{Advertise, Etcd, FilePair, Gateway, GatewayAuth, Replica, ServerTls},
     section::{Section, Wrong},
     values,
 };
@@ -26,7 +26,9 @@ pub(super) fn read(gateway: &mut Section<'_>, folder: &Path) -> Option<Gateway> 
     });
     let consul = gateway.section("consul", |s| consul::read(s, folder));
     let replica = gateway.required_section("replica", "the local copy", read_replica);
+    let auth = gateway.required_section("auth", "local authorization", read_auth);
     Some(Gateway {
+        auth: auth?,
         etcd: etcd?,
         consul: consul?.map(Box::new),
         replica: replica?,
@@ -72,6 +74,17 @@ fn read_server_tls(tls: &mut Section<'_>, folder: &Path) -> Option<ServerTls> {
             key: key?,
         },
         client_ca: client_ca?,
+    })
+}
+
+fn read_auth(auth: &mut Section<'_>) -> Option<GatewayAuth> {
+    let max_age = auth.required("max_age", NO_DEFAULT, |raw| {
+        values::duration(raw, Duration::from_secs(1), Duration::from_secs(86_400))
+    });
+    let client_cert_auth = auth.required("client_cert_auth", NO_DEFAULT, values::truth);
+    Some(GatewayAuth {
+        max_age: max_age?,
+        client_cert_auth: client_cert_auth?,
     })
 }
 

@@ -63,7 +63,7 @@ pub struct Consul {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<SocketAddr>,
     /// Who the door itself is at a home that has authentication enabled: a user with the role root;
-    /// default: the user of `[home]`, if there are tokens or allow_open. Its clients need no user there,
+    /// default: the user of `[home]`, if there are tokens. Its clients need no user there,
     /// only one of `tokens`.
     #[serde(flatten)]
     pub login: Option<Login>,

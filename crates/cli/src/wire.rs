@@ -22,7 +22,7 @@ use anyhow::{Context, Result, bail};
 use meridian_conf::{
     ClientTls, Cluster, Conf, FilePair, Gateway as GatewayConf, Link, Replica, Scheme,
 };
-use meridian_engine::EngineConfig;
+use meridian_engine::{EngineConfig, auth::AuthConfig};
 use meridian_home::remote::{RemoteConfig, RemoteTls};
 use meridian_keyspace::WindowLimits;
 use meridian_runtime::{
@@ -128,7 +128,9 @@ pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
         .gateway()
         .and_then(|gateway| gateway.consul.as_ref())
         .and_then(|consul| login::problem("gateway.consul", consul.login.as_ref()));
+    let home = home.or_else(|| login::lent_certificate(conf));
     let home = home.into_iter().chain(login).chain(of_consul);
+    let home = home.chain(login::lent_to_consul(conf));
     let files = server.into_iter().chain(home).chain(link).chain(standby);
     let mirror = roles.mirror().map(standby::problems).unwrap_or_default();
     files.chain(mirror).collect()
@@ -321,6 +323,10 @@ fn engine_config(conf: &Conf) -> EngineConfig {
             revisions: bytes_bound(history_revisions),
         },
         probe_interval,
+        auth: AuthConfig {
+            max_age: gateway.auth.max_age,
+            client_cert_auth: gateway.auth.client_cert_auth,
+        },
         progress_interval: gateway.etcd.progress_notify_interval,
         ..config
     }

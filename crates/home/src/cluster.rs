@@ -11,8 +11,10 @@ mod lease;
 mod login;
 mod maintenance;
 mod pass_on;
+mod policy;
 mod read;
 mod role;
+mod token;
 mod transact;
 mod txn;
 
@@ -33,7 +35,10 @@ pub use login::Credentials;
 pub(crate) use login::{Login, is_stale};
 pub use maintenance::*;
 pub use pass_on::{PassOn, PassOnError};
+pub(crate) use policy::PolicyCache;
+pub use policy::{AuthPolicy, PolicyRequest, PolicyRole, PolicyUser, ReadRange};
 pub use read::*;
+pub use token::TokenCheck;
 pub use transact::*;
 pub use txn::*;
 
@@ -53,6 +58,14 @@ impl Cluster {
             home,
             login,
             peer_port: None,
+        }
+    }
+
+    /// Calls over `home` with a login that others use too.
+    pub(crate) fn with_login(home: Arc<dyn Home>, login: Arc<Login>) -> Self {
+        Self {
+            login: Some(login),
+            ..Self::new(home, None)
         }
     }
 

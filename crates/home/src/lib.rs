@@ -20,6 +20,8 @@ use futures_core::stream::BoxStream;
 use meridian_keyspace::{Change, Commit, KeyRange, Record, Revision};
 use serde::Serialize;
 
+use cluster::{AuthPolicy, PolicyRequest};
+
 pub use call::{Call, CallError, Fate, Replies, Reply, StreamCall};
 pub use meridian_etcd_api::{EtcdError, Method};
 pub use presented::{DIRECT_WRITE_WINDOW, DirectWrite, EPOCH, Presented};
@@ -96,6 +98,15 @@ pub trait Home: Send + Sync + 'static {
         range: KeyRange,
         from: Revision,
     ) -> Result<RangeChanges, FollowError>;
+
+    /// The home's users and their read permissions, read with the login of this node or of its hub.
+    ///
+    /// # Errors
+    /// Authentication is off, the login lacks the role `root`, or the home cannot be reached.
+    async fn auth_policy(&self, _request: PolicyRequest) -> Result<AuthPolicy, CallError> {
+        let status = tonic::Status::unimplemented("this home has no users");
+        Err(CallError::refused(status))
+    }
 
     /// Whether the home has authentication enabled, asked now.
     ///

@@ -19,6 +19,7 @@ use meridian_keyspace::{KeyRange, Revision};
 use crate::{
     Call, CallError, Commits, Description, Facts, FollowError, Home, RangeChanges, Replies, Reply,
     Snapshot, StreamCall,
+    cluster::{AuthPolicy, PolicyRequest},
 };
 
 mod audit;
@@ -183,6 +184,10 @@ impl Home for Presented {
         from: Revision,
     ) -> Result<RangeChanges, FollowError> {
         self.home.follow_range(range, from).await
+    }
+
+    async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
+        self.home.auth_policy(request).await
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {

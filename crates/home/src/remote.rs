@@ -28,7 +28,11 @@ pub mod version;
 mod watch;
 mod wire;
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    path::PathBuf,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use meridian_keyspace::{KeyRange, Revision};
@@ -42,7 +46,7 @@ pub use peer_port::{PeerPort, PeerPortError};
 pub use url::{EndpointUrl, Scheme, UrlError};
 pub use version::Version;
 
-use crate::cluster::Credentials;
+use crate::cluster::{AuthPolicy, Cluster, Credentials, PolicyCache, PolicyRequest};
 use crate::{
     Call, CallError, Commits, Description, Facts, FollowError, Home, RangeChanges, Replies, Reply,
     Snapshot, StreamCall,
@@ -52,7 +56,6 @@ use endpoint::Endpoint;
 use keeper::Keeper;
 use own::Own;
 use pool::Pool;
-pub(crate) use probe::with_leader;
 
 /// Connections per endpoint by default: two, so that a large answer on one leaves the other free.
 pub const CONNECTIONS: usize = 2;
@@ -73,6 +76,9 @@ pub struct RemoteConfig {
     /// Who Meridian is where the home has authentication enabled: goes with the log and with
     /// snapshots, never with a client's call.
     pub credentials: Option<Credentials>,
+    /// Whether clients' calls use these connections. Then a certificate with a common name is
+    /// refused, because etcd would run every call without a token as that user.
+    pub forwards_clients: bool,
 }
 
 impl RemoteConfig {
@@ -87,6 +93,7 @@ impl RemoteConfig {
             call_timeout: bounds::CALL_TIMEOUT,
             connections: CONNECTIONS,
             credentials: None,
+            forwards_clients: false,
         }
     }
 }
@@ -125,6 +132,8 @@ pub enum RemoteConfigError {
 pub struct RemoteHome {
     pool: Arc<Pool>,
     own: Own,
+    policy: PolicyCache,
+    this: Weak<Self>,
     tasks: TaskGroup,
     call_timeout: Duration,
 }
@@ -145,8 +154,9 @@ impl RemoteHome {
             call_timeout,
             connections,
             credentials,
+            forwards_clients,
         } = config;
-        let dialers = dialers(&endpoints, tls)?;
+        let dialers = dialers(&endpoints, tls, forwards_clients)?;
         metrics::describe();
         let endpoints = dialers
             .iter()
@@ -165,7 +175,9 @@ impl RemoteHome {
                 tasks.spawn_permanent("connection", keeper.run(tasks.token()));
             }
         }
-        Ok(Arc::new(Self {
+        Ok(Arc::new_cyclic(|this| Self {
+            policy: PolicyCache::default(),
+            this: this.clone(),
             own: Own::new(pool.clone(), call_timeout, credentials),
             pool,
             tasks,
@@ -178,13 +190,14 @@ impl RemoteHome {
 fn dialers(
     endpoints: &[String],
     tls: Option<RemoteTls>,
+    forwards_clients: bool,
 ) -> Result<Vec<(EndpointUrl, Dialer)>, RemoteConfigError> {
     if endpoints.is_empty() {
         return Err(RemoteConfigError::NoEndpoints);
     }
     let urls = endpoints.iter().map(|text| text.parse());
     let urls = urls.collect::<Result<Vec<EndpointUrl>, UrlError>>()?;
-    let tls = client_tls(&urls, tls)?;
+    let tls = client_tls(&urls, tls, forwards_clients)?;
     let dialer = |url: EndpointUrl| match Dialer::new(url.clone(), tls.clone()) {
         Ok(dialer) => Ok((url, dialer)),
         Err(_) => Err(RemoteConfigError::ServerName { url }),
@@ -196,12 +209,17 @@ fn dialers(
 fn client_tls(
     urls: &[EndpointUrl],
     tls: Option<RemoteTls>,
+    forwards_clients: bool,
 ) -> Result<Option<Arc<ReloadableClient>>, TlsError> {
     if urls.iter().all(|url| url.scheme() == Scheme::Http) {
         return Ok(None);
     }
     let RemoteTls { ca, identity } = tls.unwrap_or_default();
-    Ok(Some(Arc::new(tls::client_config(ca.as_deref(), identity)?)))
+    let config = match forwards_clients {
+        true => tls::anonymous_client_config(ca.as_deref(), identity)?,
+        false => tls::client_config(ca.as_deref(), identity)?,
+    };
+    Ok(Some(Arc::new(config)))
 }
 
 #[async_trait]
@@ -250,6 +268,16 @@ impl Home for RemoteHome {
         from: Revision,
     ) -> Result<RangeChanges, FollowError> {
         follow::follow_range(&self.own, range, from).await
+    }
+
+    async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
+        let (Some(home), Some(login)) = (self.this.upgrade(), self.own.login.clone()) else {
+            let status = tonic::Status::permission_denied("home.user is not set");
+            return Err(CallError::refused(status));
+        };
+        self.policy
+            .get(&Cluster::with_login(home, login), request)
+            .await
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {

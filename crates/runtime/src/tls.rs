@@ -106,6 +106,43 @@ pub fn client_config(
     ca: Option<&Path>,
     identity: Option<Identity>,
 ) -> Result<ReloadableClient, TlsError> {
+    reloading_client(ca, identity, read_client)
+}
+
+/// Like [`client_config`], but refuses a certificate with a common name, also when it is reloaded.
+///
+/// # Errors
+/// [`TlsError`] for the first file that cannot be used.
+pub fn anonymous_client_config(
+    ca: Option<&Path>,
+    identity: Option<Identity>,
+) -> Result<ReloadableClient, TlsError> {
+    reloading_client(ca, identity, |ca, identity| {
+        let config = read_client(ca, identity)?;
+        // Checks the loaded certificate, because the file may have changed again.
+        let loaded = config.client_auth_cert_resolver.resolve(&[], &[]);
+        let is_anonymous = loaded.and_then(|loaded| {
+            let (_, parsed) = x509_parser::parse_x509_certificate(loaded.cert.first()?).ok()?;
+            let mut names = parsed.subject().iter_common_name();
+            Some(names.all(|name| name.as_slice().is_empty()))
+        });
+        match identity {
+            Some(identity) if is_anonymous != Some(true) => Err(TlsError::new(
+                &identity.cert,
+                "certificate refused: it has a common name, and etcd would run every forwarded call \
+                 without a token as that user",
+                "use a certificate without a common name, and set home.user for this node's own calls",
+            )),
+            _ => Ok(config),
+        }
+    })
+}
+
+fn reloading_client(
+    ca: Option<&Path>,
+    identity: Option<Identity>,
+    read: fn(&Path, Option<&Identity>) -> Result<ClientConfig, TlsError>,
+) -> Result<ReloadableClient, TlsError> {
     let ca = ca.map_or_else(system_authorities, |ca| Ok(ca.to_owned()))?;
     let mut files = vec![ca.clone()];
     files.extend(
@@ -113,7 +150,7 @@ pub fn client_config(
             .iter()
             .flat_map(|id| [id.cert.clone(), id.key.clone()]),
     );
-    Reloading::new(files, move || read_client(&ca, identity.as_ref()))
+    Reloading::new(files, move || read(&ca, identity.as_ref()))
 }
 
 /// The one provider, for configurations that are made elsewhere.

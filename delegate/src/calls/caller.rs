@@ -90,6 +90,11 @@ impl Caller {
         self.facts_of(self.ask(Kind::ReadIndex, deadline).await?)
     }
 
+    pub(super) async fn own_read_index(&self) -> Result<Facts, CallError> {
+        let deadline = Instant::now() + READ_INDEX_DEADLINE;
+        self.facts_of(self.ask(Kind::OwnReadIndex, deadline).await?)
+    }
+
     /// Asks the hub what needs no words; the answer is never a failure.
     pub(super) async fn ask(
         &self,

@@ -10,6 +10,7 @@ use futures_util::StreamExt;
 use meridian_home::{
     Call, CallError, Commits, Description, EtcdError, Facts, Fate, FollowError, Home, RangeChanges,
     Replies, Reply, Snapshot, StreamCall,
+    cluster::{AuthPolicy, PolicyRequest},
 };
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_revlog::{Feed, FeedError};
@@ -18,7 +19,8 @@ use parking_lot::Mutex;
 use tonic::Code;
 
 use super::{
-    Links, REGION_PACE, Shared, caller::Caller, describe::Described, range, streaming, unary,
+    Links, REGION_PACE, Shared, caller::Caller, describe::Described, policy, range, streaming,
+    unary,
 };
 use crate::link::{Kind, wire::answer};
 
@@ -119,6 +121,14 @@ impl Home for LinkHome {
         from: Revision,
     ) -> Result<RangeChanges, FollowError> {
         range::open(&self.caller, &range, from, &self.tasks).await
+    }
+
+    async fn own_read_index(&self) -> Result<Facts, CallError> {
+        self.caller.own_read_index().await
+    }
+
+    async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
+        policy::fetch(&self.caller, request).await
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {

@@ -47,6 +47,16 @@ impl Probe for OfHome {
     }
 }
 
+/// Probes with the hub's own login.
+struct WithLogin(Arc<dyn Home>);
+
+#[async_trait]
+impl Probe for WithLogin {
+    async fn probe(&self) -> Result<Facts, CallError> {
+        self.0.own_read_index().await
+    }
+}
+
 /// Shares probes among requests; one for a home, kept in an `Arc`.
 pub struct Shared {
     probe: Arc<dyn Probe>,
@@ -72,6 +82,12 @@ impl Shared {
     /// At a hub: probes leave at once, as long as few are under way.
     pub fn of_home(home: Arc<dyn Home>, tasks: &TaskGroup) -> Arc<Self> {
         let probe = Arc::new(OfHome(home));
+        Self::new(probe, Duration::ZERO, UNDER_WAY_MAX, tasks)
+    }
+
+    /// Like [`Shared::of_home`], for a home with authentication enabled.
+    pub fn with_login(home: Arc<dyn Home>, tasks: &TaskGroup) -> Arc<Self> {
+        let probe = Arc::new(WithLogin(home));
         Self::new(probe, Duration::ZERO, UNDER_WAY_MAX, tasks)
     }
 

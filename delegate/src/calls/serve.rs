@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use meridian_home::{CallError, Home};
 
-use super::{Shared, convert, range, streaming, unary};
+use super::{Shared, convert, policy, range, streaming, unary};
 use crate::link::{
     Kind, Recv, Send, StreamError,
     wire::{CallAnswer, YesNo, answer},
@@ -18,7 +18,8 @@ pub async fn serve(kind: Kind, send: Send, recv: Recv, home: Arc<dyn Home>, shar
         Kind::UnaryCall => unary::serve(home, send, recv).await,
         Kind::StreamingCall => streaming::serve(home, send, recv).await,
         Kind::FollowRange => range::serve(home, send, recv).await,
-        Kind::ReadIndex | Kind::RegionReadIndex => {
+        Kind::AuthPolicy => policy::serve(home, send, recv).await,
+        Kind::ReadIndex | Kind::RegionReadIndex | Kind::OwnReadIndex => {
             let told = async {
                 let facts = shared.read_index().await?;
                 Ok(answer::Body::Facts(convert::home_facts(facts)))

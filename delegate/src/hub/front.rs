@@ -18,6 +18,7 @@ use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
 use meridian_home::{
     Call, CallError, Commits, Description, EtcdError, Facts, Fate, FollowError, Home, Method,
     RangeChanges, Reach, Replies, Reply, Snapshot, StreamCall,
+    cluster::{AuthPolicy, PolicyRequest},
 };
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::TaskGroup;
@@ -178,6 +179,21 @@ impl Home for Front {
                 Ok(ending(permit, changes, || Err(moved().into())).boxed())
             }
             Entered::Up(home) => home.follow_range(range, from).await,
+        }
+    }
+
+    async fn own_read_index(&self) -> Result<Facts, CallError> {
+        let ask = |home: Arc<dyn Home>| async move { home.own_read_index().await }.boxed();
+        self.question(ask).await
+    }
+
+    async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
+        let ask = move |home: Arc<dyn Home>| async move { home.auth_policy(request).await }.boxed();
+        let policy = self.question(ask).await?;
+        // `move.lockout` revokes permissions during the pause. That must not cancel any watch.
+        match self.standing.pauses_reads() {
+            true => Err(moved()),
+            false => Ok(policy),
         }
     }
 

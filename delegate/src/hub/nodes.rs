@@ -68,6 +68,7 @@ pub(super) struct Nodes {
     pub(super) standing: Arc<Standing>,
     pub(super) topologies: Arc<Topologies>,
     pub(super) shared: Arc<Shared>,
+    pub(super) shared_with_login: Arc<Shared>,
     pub(super) spool: Spool,
     pub(super) open_calls: OpenCalls,
     /// The home as calls find it.
@@ -190,12 +191,17 @@ async fn serve_stream(
                 Err(error) => tracing::info!(node = %peer, %error, "the database was cut off"),
             }
         }
+        Kind::OwnReadIndex => {
+            let home = Arc::clone(&nodes.home);
+            calls::serve(kind, send, recv, home, &nodes.shared_with_login).await;
+        }
         Kind::UnaryCall
         | Kind::StreamingCall
         | Kind::ReadIndex
         | Kind::RegionReadIndex
         | Kind::FollowRange
         | Kind::Describe
+        | Kind::AuthPolicy
         | Kind::AuthEnabled => {
             let home = scoped::restrict(Arc::clone(&nodes.home), scope);
             let _open = (kind == Kind::UnaryCall).then(|| nodes.open_calls.track());

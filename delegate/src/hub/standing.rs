@@ -312,6 +312,11 @@ impl Standing {
         self.state.borrow().serves()
     }
 
+    /// Whether reads wait, as they do in the last phase of a switchover.
+    pub(super) fn pauses_reads(&self) -> bool {
+        self.state.borrow().way(Reach::Reads) == Way::Waits
+    }
+
     /// The epoch that this hub goes by.
     pub(super) fn epoch(&self) -> Epoch {
         self.state.borrow().epoch

@@ -33,11 +33,15 @@ pub enum Kind {
     Spool,
     /// The random number that identifies a hub process.
     Instance,
+    /// One read index, requested with the hub's login.
+    OwnReadIndex,
+    /// The home's users and their read permissions.
+    AuthPolicy,
 }
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 16] = [
         Self::Control,
         Self::Log,
         Self::Snapshot,
@@ -52,6 +56,8 @@ impl Kind {
         Self::StatusAll,
         Self::Spool,
         Self::Instance,
+        Self::OwnReadIndex,
+        Self::AuthPolicy,
     ];
 
     /// The stream's first byte.
@@ -71,6 +77,8 @@ impl Kind {
             Self::StatusAll => 12,
             Self::Spool => 13,
             Self::Instance => 14,
+            Self::OwnReadIndex => 20,
+            Self::AuthPolicy => 21,
         }
     }
 
@@ -85,13 +93,14 @@ impl Kind {
     /// has time.
     pub(super) const fn priority(self) -> i32 {
         match self {
-            Self::Control | Self::ReadIndex | Self::RegionReadIndex => 3,
+            Self::Control | Self::ReadIndex | Self::OwnReadIndex | Self::RegionReadIndex => 3,
             Self::UnaryCall
             | Self::StreamingCall
             | Self::Describe
             | Self::Instance
             | Self::AuthEnabled
             | Self::Status
+            | Self::AuthPolicy
             | Self::StatusAll => 2,
             Self::Log | Self::FollowRange | Self::Snapshot => 1,
             Self::Spool => 0,
@@ -113,6 +122,8 @@ impl Kind {
             | Self::Instance
             | Self::AuthEnabled
             | Self::Status
+            | Self::OwnReadIndex
+            | Self::AuthPolicy
             | Self::StatusAll
             | Self::Spool => 256 << 10,
         }
@@ -125,7 +136,7 @@ impl Kind {
     pub(super) const fn frame_bytes_max(self) -> usize {
         match self {
             Self::UnaryCall | Self::StreamingCall | Self::FollowRange => i32::MAX as usize,
-            Self::StatusAll => 16 << 20,
+            Self::AuthPolicy | Self::StatusAll => 16 << 20,
             Self::Status => 1 << 20,
             Self::Snapshot => 4 << 20,
             Self::Control
@@ -134,6 +145,7 @@ impl Kind {
             | Self::RegionReadIndex
             | Self::Describe
             | Self::Instance
+            | Self::OwnReadIndex
             | Self::AuthEnabled
             | Self::Spool => 256 << 10,
         }

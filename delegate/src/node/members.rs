@@ -128,6 +128,8 @@ async fn serve_stream(members: Arc<Members>, link: Link, kind: Kind, send: Send,
         | Kind::Describe
         | Kind::AuthEnabled
         | Kind::Status
+        | Kind::AuthPolicy
+        | Kind::OwnReadIndex
         | Kind::StatusAll
         | Kind::Instance
         | Kind::Spool => {

@@ -60,6 +60,8 @@ impl Door {
 /// One client connection.
 pub(crate) struct Connection {
     pub(crate) door: Arc<Door>,
+    /// The common name of the verified client certificate.
+    pub(crate) common_name: Option<String>,
     floor: AtomicI64,
     /// The newest epoch in which the floor is known to be good.
     epoch: AtomicU64,
@@ -78,6 +80,7 @@ impl Connection {
     pub(crate) fn new(door: Arc<Door>) -> Self {
         door.meters.connection_opened();
         Self {
+            common_name: None,
             floor: AtomicI64::new(0),
             epoch: AtomicU64::new(door.engine.epoch().get()),
             door,

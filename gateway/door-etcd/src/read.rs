@@ -14,6 +14,7 @@ use prost::Message;
 use tonic::Code;
 
 use crate::{
+    auth::{self, ReadRequest},
     call::{Answered, Call, Served},
     failure::{Failure, Unread},
     forward,
@@ -43,7 +44,7 @@ pub(crate) fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answere
     if !terms.is_plain() {
         return None;
     }
-    let view = call.engine().admit_now(&terms.level, terms.floor)?;
+    let view = auth::admit_now(call, &request, &terms.level, terms.floor)?;
     point(call, &view, &request.key).map(Ok)
 }
 
@@ -54,10 +55,10 @@ pub(crate) fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answere
 pub(crate) async fn range(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
     let request = decode(&message)?;
     let terms = call.read_terms(request.serializable);
-    let now = call.engine().admit_now(&terms.level, terms.floor);
+    let now = auth::admit_now(call, &request, &terms.level, terms.floor);
     let view = match now.filter(|_| terms.is_plain()) {
         Some(view) => view,
-        None => match admit(call, terms).await? {
+        None => match admit(call, terms, &request).await? {
             Admitted::Local(view) => view,
             Admitted::Forward => return Box::pin(forward::unary(call, message)).await,
         },
@@ -88,7 +89,11 @@ pub(crate) fn decode(message: &Bytes) -> Result<RangeRequest, Failure> {
 ///
 /// # Errors
 /// Why the level cannot be kept.
-pub(crate) async fn admit(call: &Call<'_>, terms: ReadTerms) -> Result<Admitted, Failure> {
+pub(crate) async fn admit(
+    call: &Call<'_>,
+    terms: ReadTerms,
+    request: &impl ReadRequest,
+) -> Result<Admitted, Failure> {
     let ReadTerms {
         level,
         floor,
@@ -112,6 +117,13 @@ pub(crate) async fn admit(call: &Call<'_>, terms: ReadTerms) -> Result<Admitted,
     if let Some(held) = held {
         let holds = engine.holds(held, call.terms.deadline).await;
         holds.map_err(told)?;
+    }
+    if let Some(credential) = auth::credential(call) {
+        let admitted = Box::pin(auth::admit(call, credential, request, level, floor)).await;
+        return admitted.map_err(|failure| match call.is_late() {
+            true => Failure::deadline(),
+            false => failure,
+        });
     }
     let admitted = engine.admit(level, floor, call.terms.deadline).await;
     admitted.map_err(told)

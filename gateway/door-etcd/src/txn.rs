@@ -38,7 +38,7 @@ pub(crate) async fn answer(call: &Call<'_>, message: Bytes) -> Result<Answered, 
         return forward::unary(call, message).await;
     }
     let terms = call.read_terms(request::is_serializable(&request));
-    match read::admit(call, terms).await? {
+    match read::admit(call, terms, &request).await? {
         Admitted::Forward => forward::unary(call, message).await,
         Admitted::Local(view) => match evaluate(&view, &txn, &request) {
             Ok((frame, revision)) => {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use meridian_etcd_api::Method;
 
 use crate::{
+    auth,
     call::{Answered, Call, Served},
     cluster,
     failure::Failure,
@@ -22,6 +23,10 @@ enum Handling {
     Members,
     /// The home, and the engine learns of it.
     Noted,
+    /// The home; the gateway records the token.
+    Login,
+    /// The home; the gateway then reloads the permissions.
+    AuthChange,
     /// The home.
     Home,
 }
@@ -63,7 +68,12 @@ fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answered, Failure>
     match handling(call.method) {
         Handling::Range => read::at_once(call, message),
         Handling::Members if !cluster::asks_home(call) => Some(Ok(cluster::members(call))),
-        Handling::Members | Handling::Txn | Handling::Noted | Handling::Home => None,
+        Handling::Members
+        | Handling::Txn
+        | Handling::Noted
+        | Handling::Login
+        | Handling::AuthChange
+        | Handling::Home => None,
     }
 }
 
@@ -73,6 +83,8 @@ async fn handle(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
         Handling::Txn => Box::pin(txn::answer(call, message)).await,
         Handling::Members => Box::pin(cluster::members_if_allowed(call, message)).await,
         Handling::Noted => Box::pin(forward::noted(call, message)).await,
+        Handling::Login => Box::pin(auth::authenticate(call, message)).await,
+        Handling::AuthChange => Box::pin(auth::change(call, message)).await,
         Handling::Home => Box::pin(forward::unary(call, message)).await,
     }
 }
@@ -82,7 +94,19 @@ const fn handling(method: Method) -> Handling {
         Method::KvRange => Handling::Range,
         Method::KvTxn => Handling::Txn,
         Method::ClusterMemberList => Handling::Members,
-        Method::KvCompact | Method::AuthEnable | Method::AuthDisable => Handling::Noted,
+        Method::KvCompact => Handling::Noted,
+        Method::AuthAuthenticate => Handling::Login,
+        Method::AuthEnable
+        | Method::AuthDisable
+        | Method::AuthUserAdd
+        | Method::AuthUserDelete
+        | Method::AuthUserChangePassword
+        | Method::AuthUserGrantRole
+        | Method::AuthUserRevokeRole
+        | Method::AuthRoleAdd
+        | Method::AuthRoleDelete
+        | Method::AuthRoleGrantPermission
+        | Method::AuthRoleRevokePermission => Handling::AuthChange,
         // The streams are not unary, and never come here.
         Method::KvRangeStream
         | Method::Watch
@@ -107,20 +131,10 @@ const fn handling(method: Method) -> Handling {
         | Method::MaintenanceMoveLeader
         | Method::MaintenanceDowngrade
         | Method::AuthStatus
-        | Method::AuthAuthenticate
-        | Method::AuthUserAdd
         | Method::AuthUserGet
         | Method::AuthUserList
-        | Method::AuthUserDelete
-        | Method::AuthUserChangePassword
-        | Method::AuthUserGrantRole
-        | Method::AuthUserRevokeRole
-        | Method::AuthRoleAdd
         | Method::AuthRoleGet
         | Method::AuthRoleList
-        | Method::AuthRoleDelete
-        | Method::AuthRoleGrantPermission
-        | Method::AuthRoleRevokePermission
         | Method::LockLock
         | Method::LockUnlock
         | Method::ElectionCampaign

@@ -7,15 +7,20 @@
 mod admission;
 mod deliver;
 mod request;
+mod revocation;
 
 use std::{sync::Arc, time::Duration};
 
-use meridian_engine::{Engine, Mode, Supply};
-use tokio::time::{Instant, timeout_at};
+use meridian_engine::{
+    Engine, Mode, Reader,
+    auth::{Access, Credential, Identity},
+};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 
-use self::admission::Judged;
+use self::{admission::Judged, revocation::PermissionGuard};
 use crate::{
+    auth,
     call::{Call, Served},
     failure::Failure,
     stream::{self as streams, Ending, Opened, Requests},
@@ -26,45 +31,68 @@ use crate::{
 /// connection could not have.
 const REPLICA_PATIENCE: Duration = Duration::from_secs(3);
 
+/// How often a new stream looks whether the replica is ready for authenticated clients.
+const REPLICA_POLL: Duration = Duration::from_millis(20);
+
 /// Opens the stream.
 ///
 /// # Errors
 /// When it is carried home and the home refuses.
 pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<Opened, Failure> {
-    let Some(audience) = audience(call.engine()).await else {
+    let Some(audience) = audience(call).await? else {
         return streams::tunnel(call, requests).await;
     };
-    let requests = match audience {
+    let requests = match &audience {
         Audience::Anybody => admission::free(requests),
-        Audience::Users => admission::asked(call, requests),
+        Audience::User(identity) => admission::authorized(call, identity.clone(), requests),
     };
     Ok(serve(call, requests, audience))
 }
 
-/// Who may be served here.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Whom a local stream serves.
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Audience {
-    /// Whoever comes: the home has no users.
+    /// Any client: authentication is off.
     Anybody,
-    /// Those of the home's users whom it admits.
-    Users,
+    /// One user, within that user's permissions.
+    User(Identity),
 }
 
-/// Who may be served here now; none if only the home can serve a watch.
-async fn audience(engine: &Engine) -> Option<Audience> {
-    let by = Instant::now() + REPLICA_PATIENCE;
-    let mode = match engine.mode() {
-        Mode::Starting => timeout_at(by, engine.mode_left(Mode::Starting)).await,
-        mode @ (Mode::Local | Mode::Forwarding) => Ok(mode),
+/// Determines whom the stream serves; none if only the home can serve it.
+async fn audience(call: &Call<'_>) -> Result<Option<Audience>, Failure> {
+    let engine = call.engine();
+    let is_local = async {
+        engine.mode_left(Mode::Starting).await;
+        if matches!(engine.access(&Identity::Unknown).await, Access::HomeOnly) {
+            return false;
+        }
+        while !engine.shows(Reader::Authorized) {
+            sleep(REPLICA_POLL).await;
+        }
+        true
     };
-    match mode {
-        Ok(Mode::Local) => Some(Audience::Anybody),
-        Ok(Mode::Forwarding) => match engine.supply(by - Instant::now()).await {
-            Supply::Comes => Some(Audience::Users),
-            Supply::Awaited | Supply::Withheld => None,
-        },
-        Ok(Mode::Starting) | Err(_) => None,
+    let is_local = timeout_at(Instant::now() + REPLICA_PATIENCE, is_local).await;
+    let credential = auth::credential(call);
+    match (is_local, credential) {
+        (Ok(true), _) => {}
+        // The home is unreachable. The stream stays here and waits for it.
+        (Err(_), _) if engine.policy_age().is_some() && engine.shows(Reader::Authorized) => {}
+        (Err(_), Some(Credential::CommonName(_))) => return Err(revocation::reopen()),
+        (Ok(false) | Err(_), _) => return Ok(None),
     }
+    let identity = match credential {
+        None if engine.mode() == Mode::Local => return Ok(Some(Audience::Anybody)),
+        None => Identity::Unknown,
+        Some(Credential::CommonName(name)) => Identity::User(name.into()),
+        Some(Credential::Token(token)) => match engine.identify(token).await {
+            Ok(Identity::Unknown) => return Ok(None),
+            Ok(identity) => identity,
+            Err(error) if error.will_pass() => return Err(revocation::reopen()),
+            // etcd opens the stream, and refuses each watch on it.
+            Err(_) => Identity::Unknown,
+        },
+    };
+    Ok(Some(Audience::User(identity)))
 }
 
 fn serve(call: &Call<'_>, requests: Judged, audience: Audience) -> Opened {
@@ -72,36 +100,40 @@ fn serve(call: &Call<'_>, requests: Judged, audience: Audience) -> Opened {
     let connection = Arc::clone(call.connection);
     let wishes = request::Wishes::default();
     let reading = request::read(requests, control, wishes.clone(), Arc::clone(&connection));
-    let ending = ending_here(call, audience);
+    let ending = ending_here(call, audience == Audience::Anybody);
+    let guard = match audience {
+        Audience::Anybody => None,
+        Audience::User(identity) => Some(PermissionGuard::new(call.engine(), identity)),
+    };
     let staleness = call.engine().staleness();
     Opened {
-        frames: deliver::frames(connection, deliveries, wishes, Box::pin(reading), ending),
+        frames: deliver::frames(
+            connection,
+            deliveries,
+            wishes,
+            Box::pin(reading),
+            ending,
+            guard,
+        ),
         served: Served::Local { staleness },
     }
 }
 
-/// What ends a stream served here: as any, and that the replica may no longer be shown, or has fallen silent.
-fn ending_here(call: &Call<'_>, audience: Audience) -> Ending {
+/// Ends a local stream like any other, and an anonymous one also when authentication is enabled.
+fn ending_here(call: &Call<'_>, is_anonymous: bool) -> Ending {
     let as_any = streams::ending(call.connection, call.terms.leader);
     let engine = Arc::clone(call.engine());
     Box::pin(async move {
-        let shut = async {
-            match audience {
-                Audience::Anybody => {
-                    forwarding(&engine).await;
-                    "meridian: authentication was enabled on the home; open the watch again"
-                }
-                Audience::Users => {
-                    engine.supply_ended().await;
-                    "meridian: the home's log does not come to this gateway any more; open the watch again"
-                }
-            }
-        };
         tokio::select! {
             failure = as_any => failure,
-            text = shut => Failure::new(Code::Unavailable, text),
+            () = forwarding(&engine), if is_anonymous => auth_enabled(),
         }
     })
+}
+
+fn auth_enabled() -> Failure {
+    let text = "meridian: authentication was enabled on the home; open the watch again";
+    Failure::new(Code::Unavailable, text)
 }
 
 async fn forwarding(engine: &Engine) {

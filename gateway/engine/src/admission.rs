@@ -1,18 +1,17 @@
 //! Admission: where a read is answered, and the wait until it may be.
 //!
-//! Invariant: a view is handed out only when its replica is complete, authentication is off as far
-//! as the home has said (or the reader's permissions are not the home's, and the home knows this
-//! node itself), and the level's promise holds.
+//! A read gets a view only if the replica is complete, its [`Reader`] may see the replica, and the
+//! guarantee of its level holds.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
 use meridian_home::{CallError, Fate};
 use meridian_keyspace::Revision;
 
-use crate::{AdmitError, Admitted, Engine, Level, Mode, View};
+use crate::{AdmitError, Admitted, Engine, Level, Mode, View, auth::Permissions};
 
 /// How long a read waits in all, when its client sets no deadline: etcd's own request time-out
 /// with default flags (5 s + 2 election time-outs of 1 s).
@@ -33,6 +32,8 @@ pub enum Reader {
     OfHome,
     /// The door's own: it has asked for a token, and shows what this node may read.
     OfDoor,
+    /// None: the caller has checked the client's [`Permissions`].
+    Authorized,
 }
 
 impl Engine {
@@ -88,6 +89,7 @@ impl Engine {
         match self.mode() {
             Mode::Local => {}
             Mode::Forwarding if reader == Reader::OfDoor && self.own.is_open() => {}
+            Mode::Forwarding if reader == Reader::Authorized && self.shows(reader) => {}
             Mode::Forwarding => return Ok(Admitted::Forward),
             Mode::Starting if level == Level::Serializable => return Err(AdmitError::Incomplete),
             Mode::Starting => return Ok(Admitted::Forward),
@@ -100,6 +102,35 @@ impl Engine {
             }
             Level::Bounded(age) => self.bounded(reader, age, (floor, began), limit).await,
             Level::Linearizable => self.linearizable(reader, floor, limit).await,
+        }
+    }
+
+    /// Admits a read that `user` permits. For a linearizable read, etcd confirms the permissions.
+    ///
+    /// # Errors
+    /// As [`Engine::admit`].
+    pub async fn admit_with_token(
+        self: &Arc<Self>,
+        user: &Permissions,
+        token: &[u8],
+        level: Level,
+        floor: Revision,
+        deadline: Option<Instant>,
+    ) -> Result<Admitted, AdmitError> {
+        let reader = Reader::Authorized;
+        if level != Level::Linearizable || !self.shows(reader) {
+            return self.admit_for(reader, level, floor, deadline).await;
+        }
+        let limit = Instant::now() + WAIT_MAX;
+        let limit = deadline.map_or(limit, |deadline| deadline.min(limit));
+        match tokio::time::timeout_at(limit.into(), self.join_user_probe(user, token)).await {
+            Ok(Ok(probe)) => {
+                self.caught_up(reader, probe.facts.revision.max(floor), limit)
+                    .await
+            }
+            // The refusal may be about another token or another range of this user.
+            Ok(Err(_)) => Ok(Admitted::Forward),
+            Err(_) => Err(out_of_time().into()),
         }
     }
 
@@ -153,7 +184,8 @@ impl Engine {
     ) -> Result<Admitted, AdmitError> {
         let probes = match reader {
             Reader::OfDoor if !self.serves_locally() => self.own.probes(),
-            Reader::OfDoor | Reader::OfHome => &self.probes,
+            Reader::Authorized if self.requires_auth() => &self.auth.probes,
+            Reader::OfDoor | Reader::OfHome | Reader::Authorized => &self.probes,
         };
         let probe = match tokio::time::timeout_at(limit.into(), probes.join()).await {
             Ok(Ok(probe)) => probe,
@@ -161,7 +193,17 @@ impl Engine {
             Ok(Err(error)) => return Err(error.into()),
             Err(_) => return Err(out_of_time().into()),
         };
-        let wanted = probe.facts.revision.max(floor);
+        self.caught_up(reader, probe.facts.revision.max(floor), limit)
+            .await
+    }
+
+    /// Waits for the replica to reach a revision that the home has confirmed.
+    async fn caught_up(
+        &self,
+        reader: Reader,
+        wanted: Revision,
+        limit: Instant,
+    ) -> Result<Admitted, AdmitError> {
         let until = limit.min(Instant::now() + LAG_PATIENCE);
         match self.reached.load_full().reached(wanted.get(), until).await {
             Ok(_) => self.admitted(reader, wanted),
@@ -180,8 +222,16 @@ impl Engine {
     /// Whether such a reader may be shown the replica, if there is one.
     #[inline]
     pub fn shows(&self, reader: Reader) -> bool {
-        let own = || reader == Reader::OfDoor && self.own.is_open();
-        self.serves_locally() || (own() && self.replica.load().is_some())
+        if self.serves_locally() {
+            return true;
+        }
+        let may_read = match reader {
+            Reader::OfHome => false,
+            Reader::OfDoor => self.own.is_open(),
+            // Response headers need the cluster id, which the first probe provides.
+            Reader::Authorized => self.requires_auth() && self.facts().cluster_id != 0,
+        };
+        may_read && !self.rewinding.load(Ordering::SeqCst) && self.replica.load().is_some()
     }
 
     /// The replica as it may be shown now.

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 
 use crate::{
+    auth::{self, Auth, AuthConfig},
     derived::Derived,
     epoch::Succession,
     freshness::Freshness,
@@ -30,7 +31,6 @@ use crate::{
     probe::{Asked, Probe, Probes},
     replica,
     status::Leadership,
-    supply::{self, Supply},
     watch::WatchHub,
 };
 
@@ -57,6 +57,8 @@ pub struct EngineConfig {
     /// Who this node is at a home with authentication enabled, for doors that have permissions of
     /// their own; none where no door has.
     pub own: Option<Credentials>,
+    /// Settings of local authorization.
+    pub auth: AuthConfig,
 }
 
 impl EngineConfig {
@@ -74,6 +76,7 @@ impl EngineConfig {
             no_leader_after: Duration::from_secs(3),
             progress_interval: Duration::from_secs(600),
             own: None,
+            auth: AuthConfig::default(),
         }
     }
 }
@@ -85,8 +88,8 @@ pub enum Mode {
     Starting,
     /// The replica serves.
     Local,
-    /// Authentication is enabled on the home: every call goes there, and so does the question whether a
-    /// client may have a watch.
+    /// Authentication is enabled on the home: calls go there, except the reads and watches that
+    /// [`auth`] permits locally.
     Forwarding,
 }
 
@@ -101,7 +104,7 @@ pub struct Engine {
     /// The replica's revision, for waiting; another level when the home is another.
     pub(crate) reached: ArcSwap<ReachedLevel>,
     pub(crate) mode: watch::Sender<Mode>,
-    pub(crate) supply: watch::Sender<Supply>,
+    pub(crate) auth: Auth,
     pub(crate) probes: Probes,
     pub(crate) own: Own,
     pub(crate) freshness: Mutex<Freshness>,
@@ -125,6 +128,10 @@ pub struct Engine {
     regress: Mutex<Regress>,
     /// `mode` as a number, for the hot path: whether it is [`Mode::Local`].
     local: AtomicBool,
+    /// Whether `mode` is [`Mode::Forwarding`].
+    forwarding: AtomicBool,
+    /// Set while lost revisions are removed from the replica.
+    pub(crate) rewinding: AtomicBool,
     /// The homes that were, and the newest epoch known: for the hot path, and to wait for.
     pub(crate) succession: Succession,
     pub(crate) epoch: AtomicU64,
@@ -169,7 +176,7 @@ impl Engine {
             replica: ArcSwapOption::empty(),
             reached: ArcSwap::from_pointee(ReachedLevel::new(0)),
             mode: watch::Sender::new(Mode::Starting),
-            supply: watch::Sender::new(Supply::Awaited),
+            auth: Auth::new(),
             probes: Probes::new(),
             freshness: Mutex::new(Freshness::default()),
             fresh_as_of: AtomicU64::new(0),
@@ -182,6 +189,8 @@ impl Engine {
             home_replaced: watch::Sender::new(0),
             regress: Mutex::default(),
             local: AtomicBool::new(false),
+            forwarding: AtomicBool::new(false),
+            rewinding: AtomicBool::new(false),
             succession: Succession::default(),
             epoch: AtomicU64::new(0),
             moves: watch::Sender::new(Epoch::ZERO),
@@ -192,7 +201,7 @@ impl Engine {
         });
         tasks.spawn_permanent("replica", replica::run(Arc::clone(&engine)));
         tasks.spawn_permanent("probes", run_probes(Arc::clone(&engine)));
-        tasks.spawn_permanent("supply", supply::run(Arc::clone(&engine)));
+        tasks.spawn_permanent("auth", auth::run(Arc::clone(&engine)));
         if engine.own.has_user() {
             tasks.spawn_permanent("own-probes", own::run(Arc::clone(&engine)));
         }
@@ -310,7 +319,7 @@ impl Engine {
         }
     }
 
-    /// A client enabled or disabled authentication on the home through this gateway.
+    /// A client enabled authentication on the home through this gateway.
     pub fn note_auth_changed(&self) {
         // Until the home says otherwise, nothing is shown from the replica.
         self.forward_all();
@@ -362,15 +371,6 @@ impl Engine {
         let mut freshness = self.freshness.lock();
         freshness.answered(probe.sent, probe.facts.revision);
         self.publish_freshness(&freshness);
-    }
-
-    /// Some member of the home has told who it is and how far; others may be further.
-    pub(crate) fn told(&self, facts: &Facts) {
-        let known = self.note_home(facts);
-        if is_replaced(known, facts) {
-            self.forget_replica(known, facts);
-        }
-        self.freshness.lock().told(facts.revision);
     }
 
     /// Publishes what the freshness machine knows.
@@ -435,12 +435,20 @@ impl Engine {
             if changed {
                 tracing::info!(from = ?*now, to = ?mode, "gateway mode changed");
                 *now = mode;
+                self.forwarding
+                    .store(mode == Mode::Forwarding, Ordering::SeqCst);
                 self.local.store(mode == Mode::Local, Ordering::SeqCst);
                 // Until the home has taken this node's own login.
                 self.own.set_open(false);
             }
             changed
         });
+    }
+
+    /// Whether the home has authentication enabled, as far as this gateway has detected.
+    #[inline]
+    pub fn requires_auth(&self) -> bool {
+        self.forwarding.load(Ordering::SeqCst)
     }
 
     /// Whether the mode is [`Mode::Local`].

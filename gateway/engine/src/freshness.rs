@@ -18,8 +18,6 @@ pub(crate) struct Freshness {
     applied: Revision,
     as_of: Option<Instant>,
     waiting: VecDeque<(Revision, Instant)>,
-    /// What a member of the home had when it was last asked.
-    told: Revision,
 }
 
 impl Freshness {
@@ -30,12 +28,6 @@ impl Freshness {
         } else if self.waiting.len() < WAITING_MAX {
             self.waiting.push_back((revision, sent));
         }
-    }
-
-    /// A member of the home has `revision`. Others may have more, so nothing is fresh by that; the newest
-    /// answer counts, since a home that has moved may have less.
-    pub(crate) fn told(&mut self, revision: Revision) {
-        self.told = revision;
     }
 
     /// Everything up to `revision` has been applied.
@@ -62,9 +54,7 @@ impl Freshness {
     /// The lowest revision that the home is known to have and the replica is not; none if it has
     /// everything.
     pub(crate) fn owed(&self) -> Option<Revision> {
-        let told = Some(self.told).filter(|told| *told > self.applied);
-        let waiting = self.waiting.iter().map(|(wanted, _)| *wanted);
-        waiting.chain(told).min()
+        self.waiting.iter().map(|(wanted, _)| *wanted).min()
     }
 
     fn raise(&mut self, sent: Instant) {

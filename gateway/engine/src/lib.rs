@@ -8,6 +8,7 @@
 //! [`Home`](meridian_home::Home).
 
 mod admission;
+pub mod auth;
 mod derived;
 mod engine;
 mod epoch;
@@ -22,7 +23,6 @@ mod replica;
 #[cfg(test)]
 mod scripted;
 mod status;
-mod supply;
 #[cfg(test)]
 mod tests;
 pub mod watch;
@@ -37,4 +37,3 @@ pub use level::{AdmitError, Admitted, Level, View};
 pub use meridian_revlog::{Epoch, Position};
 pub use metrics::describe as describe_metrics;
 pub use status::EngineStatus;
-pub use supply::Supply;

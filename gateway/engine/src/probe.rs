@@ -19,6 +19,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::pacer::Pacer;
+use crate::auth::UserProbeRequest;
 
 /// A probe that has no answer by then counts as failed: above the home's own bound on a read
 /// index (3 s), so that its error is seen rather than ours.
@@ -49,6 +50,10 @@ pub(crate) enum Asked<'a> {
     Anybody(&'a dyn Home),
     /// The home, as the user that this node has there.
     AsUser(&'a Cluster),
+    /// The home, with the login that reads the log: this node's, or its hub's.
+    AsNode(&'a dyn Home),
+    /// The home, with a client's token.
+    AsClient(&'a dyn Home, &'a UserProbeRequest),
 }
 
 impl Asked<'_> {
@@ -58,6 +63,8 @@ impl Asked<'_> {
             (Self::Anybody(home), Urgency::Idle) => home.shared_read_index().await,
             (Self::AsUser(cluster), Urgency::Awaited) => cluster.read_index().await,
             (Self::AsUser(cluster), Urgency::Idle) => cluster.shared_read_index().await,
+            (Self::AsNode(home), _) => home.own_read_index().await,
+            (Self::AsClient(home, request), _) => request.send(home).await,
         }
     }
 }

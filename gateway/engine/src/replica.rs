@@ -16,7 +16,7 @@ use meridian_revlog::{Continuity, FeedError, Verdict};
 use meridian_runtime::Backoff;
 use tokio::time::timeout;
 
-use crate::{Engine, Era, Mode, Supply, metrics, status::BootstrapProgress};
+use crate::{Engine, Era, Mode, metrics, status::BootstrapProgress};
 
 /// Backoff between attempts to reach the source of the log.
 const RETRY_FIRST: Duration = Duration::from_millis(25);
@@ -188,7 +188,6 @@ fn install(
         engine.watches.begin_anew(revision);
     }
     applied(engine, keyspace, revision);
-    engine.supply_is(Supply::Comes);
     engine.replica_installed.notify_one();
     true
 }
@@ -275,7 +274,6 @@ async fn follow_once(
         let Ok(batch) = timeout(SILENCE_HALF, batches.next()).await else {
             match owed.replace(engine.freshness.lock().owed()) {
                 Some(Some(revision)) => {
-                    engine.log_is_silent();
                     let text = format!("the log is silent short of revision {revision}");
                     return FeedError::Unavailable(text);
                 }
@@ -287,7 +285,6 @@ async fn follow_once(
         match batch {
             Ok(commits) => {
                 backoff.reset();
-                engine.supply_is(Supply::Comes);
                 if let Err(gap) = apply(engine, keyspace, continuity, commits, held).await {
                     metrics::gap();
                     return FeedError::Unavailable(gap);
@@ -333,7 +330,6 @@ async fn apply(
 
 fn denied(engine: &Engine, error: &FeedError) {
     if matches!(error, FeedError::Denied(_)) {
-        engine.supply_is(Supply::Withheld);
         engine.forward_all();
     }
 }
@@ -363,7 +359,9 @@ async fn watch_auth(engine: &Arc<Engine>) {
 /// is not, so the replica is opened only after a linearizable call without credentials was
 /// accepted too; by then it is also known which cluster the home is.
 async fn ask_auth(engine: &Engine) -> Option<bool> {
-    if engine.home.auth_enabled().await.ok()? {
+    // A refused probe is proof enough, and saves etcd a raft proposal.
+    let is_refused = engine.requires_auth() && engine.leadership.refused_for_auth();
+    if is_refused || engine.home.auth_enabled().await.ok()? {
         return Some(true);
     }
     if engine.mode() == Mode::Local {

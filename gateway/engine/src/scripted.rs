@@ -37,9 +37,6 @@ pub(crate) struct ScriptedHome {
     pub(crate) auth_asked: AtomicU64,
     /// There is no leader: a member answers only what needs none.
     pub(crate) leaderless: AtomicBool,
-    /// How often a revision was told to somebody without a user, and how far behind that member is.
-    pub(crate) told: AtomicU64,
-    pub(crate) told_behind: AtomicU64,
     /// This node's own login is none (any more).
     pub(crate) login_refused: AtomicBool,
     pub(crate) cluster_id: AtomicU64,
@@ -73,8 +70,6 @@ impl ScriptedHome {
             auth_hidden: AtomicBool::new(false),
             auth_asked: AtomicU64::new(0),
             leaderless: AtomicBool::new(false),
-            told: AtomicU64::new(0),
-            told_behind: AtomicU64::new(0),
             login_refused: AtomicBool::new(false),
             cluster_id: AtomicU64::new(7),
             probes: AtomicU64::new(0),
@@ -202,9 +197,9 @@ impl ScriptedHome {
 }
 
 /// An answer's header (field 1) with the cluster's id and a revision, both below 128.
-fn header(facts: Facts, behind: u8) -> Vec<u8> {
+fn header(facts: Facts) -> Vec<u8> {
     let (id, revision) = (facts.cluster_id as u8, facts.revision.get() as u8);
-    vec![0x0a, 4, 0x08, id, 0x18, revision - behind]
+    vec![0x0a, 4, 0x08, id, 0x18, revision]
 }
 
 fn down() -> CallError {
@@ -245,16 +240,7 @@ impl Home for Handle {
                 return Err(refused(Code::Unauthenticated, text));
             }
             Method::KvRange | Method::KvTxn if call.metadata.contains_key("token") => {
-                header(self.0.facts(), 0)
-            }
-            // Who asks for nothing needs no token, and no leader unless that is said.
-            Method::KvTxn if call.message.is_empty() => {
-                if call.metadata.contains_key("hasleader") {
-                    self.0.check_leader()?;
-                }
-                self.0.told.fetch_add(1, Ordering::SeqCst);
-                let behind = self.0.told_behind.load(Ordering::SeqCst);
-                header(self.0.facts(), behind as u8)
+                header(self.0.facts())
             }
             _ => return Err(down()),
         };

@@ -9,7 +9,7 @@ use meridian_home::{CallError, Description};
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use crate::{Engine, Mode};
+use crate::{Engine, Mode, Reader};
 
 /// How often it is logged that the home does not answer: probes go on ten times a second.
 const TOLD_AGAIN: Duration = Duration::from_secs(10);
@@ -21,8 +21,11 @@ pub struct EngineStatus {
     pub node: String,
     /// Its region.
     pub region: String,
-    /// `"starting"`, `"local"` or `"forwarding"`.
+    /// `"starting"`, `"local"`, or with authentication enabled `"authorizing"` (permitted reads are
+    /// local) or `"forwarding"` (no read is).
     pub mode: &'static str,
+    /// How long ago the home confirmed the permissions; none if this node has no copy of them.
+    pub permissions_age_ms: Option<u64>,
     /// The epoch of the home as far as is known; 0 where homes do not move.
     pub epoch: u64,
     /// The replica's revision.
@@ -80,7 +83,13 @@ impl Engine {
         EngineStatus {
             node: self.config.node.clone(),
             region: self.config.region.clone(),
-            mode: mode_name(self.mode()),
+            mode: match self.policy_age() {
+                Some(age) if age <= self.config.auth.max_age && self.shows(Reader::Authorized) => {
+                    "authorizing"
+                }
+                _ => mode_name(self.mode()),
+            },
+            permissions_age_ms: self.policy_age().map(|age| age.as_millis() as u64),
             epoch: self.epoch().get(),
             revision: self.revision().get(),
             staleness_ms: self.staleness().map(|age| age.as_millis() as u64),
@@ -99,7 +108,7 @@ impl Engine {
     }
 
     /// Why the gateway is not ready, none if it is: its replica must be complete and at most
-    /// `staleness_max` old. While the home wants authentication it is ready if the home answers.
+    /// `staleness_max` old. A gateway that forwards all reads is ready if the home answers.
     pub fn not_ready(&self, staleness_max: Duration) -> Option<String> {
         match self.mode() {
             Mode::Starting => Some(match self.leadership.bootstrap() {
@@ -112,9 +121,14 @@ impl Engine {
                     None => "the replica is not complete: waiting for the home".to_owned(),
                 },
             }),
-            Mode::Forwarding if self.has_leader() || self.leadership.refused_for_auth() => None,
-            Mode::Forwarding => Some("the home does not answer".to_owned()),
-            Mode::Local => match self.staleness() {
+            Mode::Forwarding if self.policy_age().is_none() => {
+                let answers = self.has_leader() || self.leadership.refused_for_auth();
+                (!answers).then(|| "the home does not answer".to_owned())
+            }
+            Mode::Forwarding if self.policy_age() > Some(self.config.auth.max_age) => {
+                Some("the permissions are older than gateway.auth.max_age".to_owned())
+            }
+            Mode::Local | Mode::Forwarding => match self.staleness() {
                 Some(age) if age <= staleness_max => None,
                 Some(age) => Some(format!(
                     "the replica is {} ms stale, over {} ms",

@@ -86,9 +86,21 @@ pub async fn gateway(
     folder: &Path,
     deadline: Duration,
 ) -> anyhow::Result<Front> {
+    gateway_with(bin, home, "", folder, deadline).await
+}
+
+/// Like [`gateway`], with `home_lines` added to `[home]`.
+pub async fn gateway_with(
+    bin: &Binaries,
+    home: SocketAddr,
+    home_lines: &str,
+    folder: &Path,
+    deadline: Duration,
+) -> anyhow::Result<Front> {
     let [port, admin] = free_ports()?;
     let config = folder.join(format!("gateway-{port}.toml"));
-    fs::write(&config, config_text(home, port, admin)).context("write the gateway's config")?;
+    fs::write(&config, config_text(home, home_lines, port, admin))
+        .context("write the gateway's config")?;
     let mut command = Command::new(&bin.meridian);
     command.args(["run", "--config"]).arg(&config);
     let mut server = Server::start(&format!("gateway-{port}"), folder, &mut command)
@@ -104,10 +116,10 @@ pub async fn gateway(
     })
 }
 
-fn config_text(home: SocketAddr, port: u16, admin: u16) -> String {
+fn config_text(home: SocketAddr, home_lines: &str, port: u16, admin: u16) -> String {
     format!(
         "[node]\nname = \"bench\"\nregion = \"bench\"\n\n\
-         [home]\nendpoints = [\"http://{home}\"]\n\n\
+         [home]\nendpoints = [\"http://{home}\"]\n{home_lines}\n\n\
          [gateway.etcd]\nlisten = \"127.0.0.1:{port}\"\n\n\
          [admin]\nlisten = \"127.0.0.1:{admin}\"\n\n\
          [log]\nlevel = \"info\"\n"

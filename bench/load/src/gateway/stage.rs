@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// For a gateway to copy the small data set, a round trip of 80 ms included.
-const GATEWAY_READY: Duration = Duration::from_secs(60);
+pub(super) const GATEWAY_READY: Duration = Duration::from_secs(60);
 
 /// What stands before the small cluster.
 #[derive(Debug)]

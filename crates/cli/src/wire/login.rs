@@ -5,8 +5,9 @@
 use std::fs;
 
 use anyhow::{Context, Result, bail};
-use meridian_conf::{Conf, Login};
+use meridian_conf::{Conf, Login, Roles, Scheme};
 use meridian_home::cluster::Credentials;
+use meridian_runtime::tls;
 
 /// A password is a line; more is the wrong file.
 const PASSWORD_BYTES_MAX: u64 = 4096;
@@ -19,20 +20,43 @@ pub(crate) fn at_home(conf: &Conf) -> Result<Option<Credentials>> {
     optional(of_mirror.or_else(of_node)).context("log in at the home")
 }
 
-/// Who the Consul door of `conf` is at the home, if it has one: `[gateway.consul]` says, and `[home]`
-/// where it does not. A door that asks for no token, and was not told to do so, is nobody: whoever
-/// reaches its port would be that user.
+/// The etcd user of the Consul frontend: its own, or that of `[home]` if its clients need a token.
 pub(super) fn of_consul(conf: &Conf) -> Result<Option<Credentials>> {
-    let consul = conf
-        .roles
-        .gateway()
-        .and_then(|gateway| gateway.consul.as_ref());
-    let Some(consul) = consul.filter(|consul| !consul.tokens.is_empty() || consul.allow_open)
-    else {
+    let Some(consul) = conf.roles.gateway().and_then(|g| g.consul.as_ref()) else {
         return Ok(None);
     };
-    let of_node = || conf.roles.home().and_then(|home| home.login.as_ref());
-    optional(consul.login.as_ref().or_else(of_node)).context("log the Consul door in at the home")
+    let of_node = conf.roles.home().and_then(|home| home.login.as_ref());
+    let of_node = of_node.filter(|_| !consul.tokens.is_empty());
+    optional(consul.login.as_ref().or(of_node)).context("read the Consul frontend's login")
+}
+
+/// Reports a configuration in which Consul clients without a token would act as the node's user.
+pub(super) fn lent_to_consul(conf: &Conf) -> Option<String> {
+    let consul = conf.roles.gateway()?.consul.as_ref()?;
+    let user = &conf.roles.home()?.login.as_ref()?.user;
+    let is_open = consul.allow_open && consul.tokens.is_empty();
+    let is_same_user = consul.login.as_ref().is_none_or(|own| own.user == *user);
+    (is_open && is_same_user).then(|| {
+        format!(
+            "gateway.consul.allow_open: refused, because Consul clients without a token would act \
+             as this node's etcd user {user:?}; set gateway.consul.tokens, or set \
+             gateway.consul.user to a separate user"
+        )
+    })
+}
+
+/// Whether clients' calls use this node's connections to `[home]`.
+pub(super) fn forwards_clients(conf: &Conf) -> bool {
+    conf.roles.gateway().is_some() || matches!(conf.roles, Roles::Hub { .. })
+}
+
+/// Reports a certificate with which etcd clients without a token would act as the node's user.
+pub(super) fn lent_certificate(conf: &Conf) -> Option<String> {
+    let home = conf.roles.home().filter(|_| forwards_clients(conf))?;
+    let uses_tls = home.endpoints.iter().any(|e| e.scheme() == Scheme::Https);
+    let files = super::remote_tls(home.tls.as_ref().filter(|_| uses_tls)?);
+    let error = tls::anonymous_client_config(files.ca.as_deref(), files.identity).err()?;
+    Some(format!("home.tls: {error}"))
 }
 
 /// The credentials of a login, if there is one.

@@ -48,7 +48,7 @@ impl Way {
             name: conf.node.name.clone(),
         };
         match &conf.roles {
-            Roles::Straight { home, duty: _ } => Ok(Self::Straight(remote(home, tasks)?)),
+            Roles::Straight { home, duty: _ } => Ok(Self::Straight(remote(conf, home, tasks)?)),
             Roles::Hub {
                 home,
                 hub,
@@ -58,7 +58,7 @@ impl Way {
             } => {
                 let plan = SitePlan {
                     me,
-                    home: (home, remote(home, tasks)?),
+                    home: (home, remote(conf, home, tasks)?),
                     hub,
                     link,
                     moving,
@@ -73,7 +73,7 @@ impl Way {
                 moving: None,
             } => {
                 let credentials = login::optional(home.login.as_ref())?;
-                let home = remote(home, tasks)?;
+                let home = remote(conf, home, tasks)?;
                 let asked = HomeCluster::new(Arc::clone(&home), credentials);
                 let first = follow::record_at(&asked).await;
                 let region = me.region.clone();
@@ -240,8 +240,11 @@ impl ReplicaSource for EngineReplica {
     }
 }
 
-fn remote(home: &Cluster, tasks: &TaskGroup) -> Result<Arc<dyn Home>> {
-    let config: RemoteConfig = remote_config(home).context("use [home]")?;
+fn remote(conf: &Conf, home: &Cluster, tasks: &TaskGroup) -> Result<Arc<dyn Home>> {
+    let config = RemoteConfig {
+        forwards_clients: login::forwards_clients(conf),
+        ..remote_config(home).context("use [home]")?
+    };
     Ok(RemoteHome::connect(config, tasks).context("use [home]")?)
 }
 

@@ -8,6 +8,7 @@ use std::{
     fmt,
 };
 
+use futures_util::future::try_join_all;
 use meridian_etcd_api::{
     EtcdError, Method,
     authpb::{self, permission::Type},
@@ -20,6 +21,9 @@ use tonic::Code;
 
 use super::Cluster;
 use crate::{CallError, Fate};
+
+/// Users or roles that are read concurrently.
+const CALLS_AT_ONCE: usize = 64;
 
 /// Users and roles of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -90,16 +94,18 @@ impl Cluster {
             enabled,
             ..AuthInventory::default()
         };
-        for name in users.users {
-            if let Some(roles) = self.user_roles(&name).await? {
-                inventory.users.insert(name, roles);
+        for names in users.users.chunks(CALLS_AT_ONCE) {
+            let calls: Vec<_> = names.iter().map(|name| self.user_roles(name)).collect();
+            for (name, roles) in names.iter().zip(try_join_all(calls).await?) {
+                inventory.users.extend(Some(name.clone()).zip(roles));
             }
         }
         let request = AuthRoleListRequest {};
         let roles: AuthRoleListResponse = self.call(Method::AuthRoleList, &request).await?;
-        for role in roles.roles {
-            if let Some(permissions) = self.role_permissions(&role).await? {
-                inventory.roles.insert(role, permissions);
+        for names in roles.roles.chunks(CALLS_AT_ONCE) {
+            let calls: Vec<_> = names.iter().map(|n| self.role_permissions(n)).collect();
+            for (name, permissions) in names.iter().zip(try_join_all(calls).await?) {
+                inventory.roles.extend(Some(name.clone()).zip(permissions));
             }
         }
         Ok(inventory)

@@ -7,15 +7,14 @@ mod scan;
 
 use meridian_etcd_api::{
     EtcdError, Method,
-    etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse},
+    etcdserverpb::{RangeRequest, RangeResponse},
     mvccpb::KeyValue,
 };
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, record::Fields};
-use prost::Message;
 use tonic::Code;
 
-use super::{Cluster, decode, facts};
-use crate::{Call, CallError, Facts, Fate, remote::with_leader};
+use super::{Cluster, facts};
+use crate::{CallError, Facts, Fate};
 
 pub use scan::KeyScan;
 
@@ -90,22 +89,6 @@ impl Cluster {
             .range(RangeRead::of(KeyRange::from_wire(key, &[])))
             .await?;
         Ok((page.facts, page.records.into_iter().next()))
-    }
-
-    /// The revision of the member that is asked, as etcd tells it to anybody, authentication enabled or not: a
-    /// transaction of nothing needs no permission. It is not linearizable: the member answers as far as it is, and
-    /// asks no other; one that knows of no leader refuses.
-    ///
-    /// # Errors
-    /// As for [`Cluster::range`].
-    pub async fn revision_told(&self) -> Result<Facts, CallError> {
-        let nothing = TxnRequest::default().encode_to_vec();
-        let call = Call {
-            metadata: with_leader(),
-            ..Call::new(Method::KvTxn, nothing.into())
-        };
-        let answer: TxnResponse = decode(self.home.unary(call).await?.message)?;
-        Ok(facts(answer.header.as_ref()))
     }
 
     /// The keys that were written after `revision` and are there, without their values, `limit` of

@@ -178,7 +178,8 @@ pub(super) async fn follow_range(
         };
         let watch = HomeWatch::open(own, create, Progress::NotAsked).await?;
         let position = Position {
-            due: from,
+            // Revision 1 is the empty keyspace and has no events.
+            due: from.max(Revision::new(2)),
             gaps: Gaps::Forbidden,
         };
         RangeFollower {

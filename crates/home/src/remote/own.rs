@@ -30,7 +30,7 @@ use crate::{
 pub(super) struct Own {
     pub(super) pool: Arc<Pool>,
     pub(super) call_timeout: Duration,
-    login: Option<Arc<Login>>,
+    pub(super) login: Option<Arc<Login>>,
 }
 
 impl Own {

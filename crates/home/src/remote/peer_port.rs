@@ -86,7 +86,7 @@ impl PeerPort {
         tls: Option<RemoteTls>,
         tasks: &TaskGroup,
     ) -> Result<Arc<Self>, RemoteConfigError> {
-        let (url, dialer) = dialers(&[url.to_owned()], tls)?.remove(0);
+        let (url, dialer) = dialers(&[url.to_owned()], tls, false)?.remove(0);
         Ok(Arc::new(Self {
             url,
             dialer,

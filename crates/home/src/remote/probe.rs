@@ -32,7 +32,7 @@ use crate::{Call, CallError, Facts, Fate};
 pub(super) const LOWEST_KEY: &[u8] = &[0];
 
 /// The metadata of a call that wants a member with a leader.
-pub(crate) fn with_leader() -> MetadataMap {
+pub(super) fn with_leader() -> MetadataMap {
     let mut metadata = MetadataMap::with_capacity(1);
     metadata.insert("hasleader", MetadataValue::from_static("true"));
     metadata

@@ -15,6 +15,7 @@ use super::{
     respond,
 };
 use crate::{
+    auth,
     body::{DoorBody, Frames, Pieces},
     call::{Answered, Call, Connection, Served},
     failure::Failure,
@@ -160,7 +161,11 @@ fn metadata_of(headers: &HeaderMap) -> HeaderMap {
         };
         Some((metadata, value.clone()))
     });
-    named.collect()
+    let marker = (
+        HeaderName::from_static(auth::VIA_JSON),
+        HeaderValue::from_static("true"),
+    );
+    named.chain([marker]).collect()
 }
 
 fn terms_of(headers: &HeaderMap, metadata: &HeaderMap) -> Result<Terms, Failure> {

@@ -38,7 +38,7 @@ pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<Opened, 
         return Err(Failure::new(Code::Unimplemented, text));
     }
     let terms = call.read_terms(request.serializable);
-    let view = match admit(call, terms).await? {
+    let view = match admit(call, terms, &request).await? {
         Admitted::Local(view) => view,
         Admitted::Forward => return streams::tunnel(call, streams::once(message)).await,
     };

@@ -16,6 +16,9 @@ async fn watched() -> (World, Stream) {
     world.way.enable_auth();
     world.engine.note_auth_changed();
     world.reaches(Mode::Forwarding).await;
+    world
+        .engine
+        .note_login("root", b"secret.1", std::time::Instant::now());
     let mut stream = Stream::open(&world).await;
     stream.create(on("foo")).await;
     assert!(stream.next().await.created);

@@ -42,6 +42,9 @@ impl Stream {
     async fn open_on(channel: Channel, hasleader: bool) -> Result<Self, Status> {
         let (requests, sent) = mpsc::channel(64);
         let mut request = tonic::Request::new(ReceiverStream::new(sent));
+        // Ignored unless a test enables authentication.
+        let token = MetadataValue::from_static("secret.1");
+        request.metadata_mut().insert("token", token);
         if hasleader {
             request
                 .metadata_mut()

@@ -15,6 +15,7 @@ use meridian_etcd_api::etcdserverpb::{PutRequest, PutResponse, RangeRequest, kv_
 use meridian_home::{
     Call, CallError, Commits, Description, EtcdError, Facts, Fate, FollowError, Home, Method,
     RangeChanges, Replies, Reply, Snapshot, StreamCall,
+    cluster::{AuthPolicy, PolicyRequest, PolicyUser},
     embedded::{EmbeddedConfig, EmbeddedHome},
 };
 use meridian_keyspace::{KeyRange, Revision};
@@ -277,6 +278,20 @@ impl Home for Way {
     ) -> Result<RangeChanges, FollowError> {
         self.check()?;
         self.home.follow_range(range, from).await
+    }
+
+    async fn auth_policy(&self, _: PolicyRequest) -> Result<AuthPolicy, CallError> {
+        self.check()?;
+        let root = PolicyUser {
+            name: "root".to_owned(),
+            roles: vec!["root".to_owned()],
+        };
+        // With a token TTL of zero, the home is asked about every watch.
+        Ok(AuthPolicy {
+            version: 1,
+            users: vec![root],
+            ..Default::default()
+        })
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {

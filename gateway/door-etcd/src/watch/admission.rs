@@ -1,8 +1,7 @@
-//! Whether a client may have a watch, while the home has authentication enabled: the home says so.
+//! Decides whether a client may create a watch while the home has authentication enabled.
 //!
-//! Invariants: no watch is served here that the home has not admitted with the client's own token; it looks at
-//! that once, when the watch is created, as etcd does, so what is admitted goes on wherever the home
-//! moves. The question changes nothing and is asked until it is answered; requests keep their order.
+//! A watch that the local permissions allow is created at once. For any other, the home is asked
+//! with the client's token until it answers. Requests keep their order.
 
 use std::{
     sync::Arc,
@@ -12,7 +11,10 @@ use std::{
 use bytes::Bytes;
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
-use meridian_engine::{Engine, Epoch, Position};
+use meridian_engine::{
+    Engine, Epoch, Position,
+    auth::{Access, Credential, Identity},
+};
 use meridian_etcd_api::{
     EtcdError, Method,
     etcdserverpb::{
@@ -25,9 +27,9 @@ use meridian_runtime::Backoff;
 use prost::Message;
 use tonic::{Code, metadata::MetadataMap};
 
-use super::request::first_key;
+use super::{request::first_key, revocation::DENIED};
 use crate::{
-    call::Call, failure::Failure, forward::header_revision, keepalive::unmarshal, metadata,
+    auth, call::Call, failure::Failure, forward::header_revision, keepalive::unmarshal, metadata,
     stream::Requests,
 };
 
@@ -65,19 +67,24 @@ pub(super) fn free(requests: Requests) -> Judged {
     judged.boxed()
 }
 
-/// The requests of a stream whose watches the home admits.
-pub(super) fn asked(call: &Call<'_>, requests: Requests) -> Judged {
+/// The requests of a stream at a home with authentication enabled.
+pub(super) fn authorized(call: &Call<'_>, identity: Identity, requests: Requests) -> Judged {
     let asker = Arc::new(Asker {
         engine: Arc::clone(call.engine()),
         metadata: metadata::to_home(call.headers),
         epoch: call.engine().epoch(),
+        identity,
+        token: match auth::credential(call) {
+            Some(Credential::Token(token)) => Some(token.into()),
+            Some(Credential::CommonName(_)) | None => None,
+        },
     });
     let judged = requests.map(move |message| {
         let asker = Arc::clone(&asker);
         async move {
             let request = decode(message)?;
             let verdict = match &request.request_union {
-                Some(RequestUnion::CreateRequest(create)) => asker.ask(create).await?,
+                Some(RequestUnion::CreateRequest(create)) => asker.decide(create).await?,
                 Some(RequestUnion::CancelRequest(_) | RequestUnion::ProgressRequest(_)) | None => {
                     Verdict::Free
                 }
@@ -99,9 +106,39 @@ struct Asker {
     metadata: MetadataMap,
     /// The home's when the stream was opened.
     epoch: Epoch,
+    identity: Identity,
+    token: Option<Box<[u8]>>,
 }
 
 impl Asker {
+    async fn decide(&self, create: &WatchCreateRequest) -> Result<Verdict, Failure> {
+        let (engine, key) = (&self.engine, first_key(&create.key));
+        let permits = |access: Access| match access {
+            Access::Open => true,
+            Access::Limited(user) => user.can_read(key, &create.range_end),
+            Access::HomeOnly => false,
+        };
+        if let Some(token) = &self.token {
+            let user = engine.permissions(Credential::Token(token));
+            if user.map(Access::Limited).is_some_and(permits) {
+                return Ok(Verdict::Free);
+            }
+        } else if self.identity != Identity::Unknown {
+            // A client certificate, which the home cannot check.
+            return Ok(match permits(engine.access(&self.identity).await) {
+                true => Verdict::Free,
+                false => Verdict::Refused(DENIED.to_owned()),
+            });
+        }
+        let verdict = self.ask(create).await?;
+        let is_admitted = matches!(verdict, Verdict::Admitted(_));
+        if is_admitted && !engine.access_now(&self.identity).is_some_and(permits) {
+            // The grant is newer than the local policy, which would cancel the watch.
+            engine.refresh_policy().await;
+        }
+        Ok(verdict)
+    }
+
     async fn ask(&self, create: &WatchCreateRequest) -> Result<Verdict, Failure> {
         let message = Bytes::from(question(create).encode_to_vec());
         let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);

@@ -7,13 +7,16 @@
 use std::{collections::HashMap, future::Future, pin::Pin, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
-use futures_util::{FutureExt, StreamExt, stream, stream::FuturesUnordered};
+use futures_util::{FutureExt, StreamExt, future::OptionFuture, stream, stream::FuturesUnordered};
 use meridian_engine::watch::{Cancellation, Delivery, Rejection, WatchDeliveries, WatchId};
 use meridian_etcd_api::EtcdError;
 use meridian_home::Facts;
 use meridian_keyspace::Revision;
 
-use super::request::{Large, Look, Wishes};
+use super::{
+    request::{Large, Look, Wishes},
+    revocation::PermissionGuard,
+};
 use crate::{
     body::Frames,
     call::Connection,
@@ -55,6 +58,7 @@ pub(super) fn frames(
     wishes: Wishes,
     reading: Pin<Box<dyn Future<Output = Result<(), Failure>> + Send>>,
     ending: Ending,
+    guard: Option<PermissionGuard>,
 ) -> Frames {
     let asides = Asides::new();
     asides.push(Box::pin(ending.map(Aside::Ended)));
@@ -65,6 +69,7 @@ pub(super) fn frames(
         deliveries,
         wishes,
         asides,
+        guard,
         looks: HashMap::new(),
         queue: Vec::new().into_iter(),
         turns: 0,
@@ -84,6 +89,8 @@ struct Session {
     deliveries: WatchDeliveries,
     wishes: Wishes,
     asides: Asides,
+    /// None for a stream that was opened while authentication was off.
+    guard: Option<PermissionGuard>,
     /// The watchers whose events do not look plain.
     looks: HashMap<WatchId, Look>,
     queue: std::vec::IntoIter<Delivery>,
@@ -115,11 +122,28 @@ impl Session {
                 note(aside)?;
             }
             let mut ready = Vec::new();
+            let policy_changed = self.guard.as_mut().map(PermissionGuard::policy_changed);
             tokio::select! {
                 biased;
-                () = self.deliveries.next(&mut ready) => self.queue = ready.into_iter(),
+                () = self.deliveries.next(&mut ready) => {}
                 Some(aside) = self.asides.next() => note(aside)?,
+                Some(()) = OptionFuture::from(policy_changed) => {}
             }
+            match &mut self.guard {
+                Some(guard) => loop {
+                    tokio::select! {
+                        biased;
+                        enforced = guard.enforce(&self.deliveries, &mut ready) => break enforced?,
+                        Some(aside) = self.asides.next() => note(aside)?,
+                    }
+                },
+                // A busy stream polls its ending late, and must send nothing until then.
+                None if self.connection.engine().requires_auth() => {
+                    return Err(super::auth_enabled());
+                }
+                None => {}
+            }
+            self.queue = ready.into_iter();
         }
     }
 

@@ -41,15 +41,3 @@ fn waiting_probes_are_bounded() {
     }
     assert_eq!(freshness.waiting.len(), WAITING_MAX);
 }
-
-#[test]
-fn what_a_member_tells_is_owed_and_makes_nothing_fresh() {
-    let mut freshness = Freshness::default();
-    freshness.applied(rev(5));
-    freshness.told(rev(7));
-    assert_eq!(freshness.owed(), Some(rev(7)));
-    freshness.told(rev(6));
-    assert_eq!(freshness.owed(), Some(rev(6)), "another home has less");
-    freshness.applied(rev(6));
-    assert_eq!((freshness.owed(), freshness.as_of()), (None, None));
-}

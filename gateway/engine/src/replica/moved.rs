@@ -109,6 +109,7 @@ pub(super) async fn go_back(
 ) -> bool {
     let from = keyspace.revision();
     let shown = engine.show_nothing();
+    engine.rewinding.store(true, Ordering::SeqCst);
     let tail = tail_of(keyspace, era);
     let rewound = rewind(keyspace, era).await;
     if let Err(error) = &rewound {
@@ -117,6 +118,7 @@ pub(super) async fn go_back(
     }
     lose(engine, era, from, &tail);
     let is_back = rewound.is_ok() && derived_anew(engine, keyspace).await;
+    engine.rewinding.store(false, Ordering::SeqCst);
     if is_back && shown {
         engine.show_again();
     }

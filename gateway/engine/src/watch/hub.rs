@@ -203,11 +203,10 @@ impl WatchHub {
         &self,
         stream: &Arc<StreamQueue>,
         id: WatchId,
-        pick: Pick,
+        pick: Arc<Pick>,
         start: Revision,
         floor: impl FnOnce() -> Revision,
     ) -> Place {
-        let pick = Arc::new(pick);
         let state = &mut *self.state.lock();
         let dispatched = state.dispatched;
         let slot = state.free.pop().unwrap_or_else(|| {

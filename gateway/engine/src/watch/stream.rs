@@ -301,6 +301,7 @@ struct Members {
 }
 
 struct Member {
+    pick: Arc<Pick>,
     place: Place,
     progress: Wanted,
     /// When it was last told something; kept only if it wants progress.
@@ -374,7 +375,8 @@ impl WatchControl {
                 // The home may have moved during the wait.
                 let floor = || engine.kept(floor);
                 let hub = shared.watches.hub();
-                let place = hub.add(&shared.queue, id, pick, spec.start, floor);
+                let pick = Arc::new(pick);
+                let place = hub.add(&shared.queue, id, Arc::clone(&pick), spec.start, floor);
                 let told = Instant::now();
                 if spec.progress == Wanted::Yes {
                     let due = told + shared.watches.hub().progress_interval;
@@ -383,6 +385,7 @@ impl WatchControl {
                 members.slots.insert(
                     id,
                     Member {
+                        pick,
                         place,
                         progress: spec.progress,
                         told,
@@ -544,6 +547,21 @@ impl Shared {
 }
 
 impl WatchDeliveries {
+    /// Cancels the watchers that `matches` selects. Returns whether there were any.
+    pub fn cancel_if(&self, matches: impl Fn(&Pick) -> bool, reason: &Cancellation) -> bool {
+        let shared = &self.shared;
+        let members = shared.members.lock();
+        let selected: Vec<_> = (members.slots.iter())
+            .filter(|(_, member)| matches(&member.pick))
+            .map(|(id, member)| (*id, member.place))
+            .collect();
+        drop(members);
+        for (id, place) in &selected {
+            shared.end(*id, Some(*place), reason.clone());
+        }
+        !selected.is_empty()
+    }
+
     /// Bytes of changes on their way to the client.
     pub fn queued_bytes(&self) -> usize {
         self.shared.queue.state.lock().bytes

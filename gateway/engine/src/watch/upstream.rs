@@ -76,6 +76,15 @@ async fn serve(watches: &Watches, queue: &Arc<StreamQueue>, place: Place, mut ar
                 queue.cancel(arrears.id, place, Cancellation::Compacted(compacted));
                 return;
             }
+            Err(FollowError::Call(error)) if error.means_auth_required() => {
+                let text = format!(
+                    "meridian: this gateway may not read older revisions from the home ({}); \
+                     set home.user to a user with the role root",
+                    error.message
+                );
+                queue.cancel(arrears.id, place, Cancellation::Home(text));
+                return;
+            }
             Err(FollowError::Call(error)) => {
                 tracing::debug!(error = %error, "an old watch waits for the home");
                 backoff.pause().await;

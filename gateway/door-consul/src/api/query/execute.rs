@@ -140,9 +140,12 @@ async fn await_unknown(door: &Door, ask: &Ask, name: &str) {
         return;
     }
     let until = Some(Instant::now() + UNKNOWN_PATIENCE);
-    let home = door
-        .engine
-        .admit(Level::Linearizable, Revision::ZERO, until);
+    let home = door.engine.admit_for(
+        meridian_engine::Reader::OfDoor,
+        Level::Linearizable,
+        Revision::ZERO,
+        until,
+    );
     // With the home away it is not found all the same.
     let _ = home.await;
 }

@@ -33,7 +33,7 @@ fn lagging() -> (WatchHub, Place, Arrears) {
         deletes: Wanted::Yes,
     };
     let queue = Arc::new(StreamQueue::new());
-    let place = hub.add(&queue, WatchId(0), pick, rev(3), || Revision::ZERO);
+    let place = hub.add(&queue, WatchId(0), pick.into(), rev(3), || Revision::ZERO);
     let arrears = hub.arrears(place).unwrap();
     assert_eq!(arrears.next, rev(3));
     (hub, place, arrears)
