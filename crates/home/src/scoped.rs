@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     Call, CallError, Commits, Description, EtcdError, Facts, Fate, FollowError, Home, Method,
     RangeChanges, Replies, Reply, Snapshot, StreamCall,
+    cluster::{AuthPolicy, PolicyRequest},
 };
 
 /// Returns a home that rejects every call outside `scope` with etcd's "permission denied".
@@ -48,7 +49,9 @@ pub fn confine(scope: &KeyScope, method: Method, message: Bytes) -> Option<Bytes
         Method::KvDeleteRange => checked(message, |r: &pb::DeleteRangeRequest| {
             covers(&r.key, &r.range_end)
         }),
-        Method::KvTxn => checked(message, |txn| covers_txn(scope, txn)),
+        Method::KvTxn => checked(message, |txn| {
+            is_permission_check(txn) || covers_txn(scope, txn)
+        }),
         Method::Watch => checked(message, |r: &pb::WatchRequest| match &r.request_union {
             Some(RequestUnion::CreateRequest(r)) => covers(&r.key, &r.range_end),
             Some(RequestUnion::CancelRequest(_) | RequestUnion::ProgressRequest(_)) | None => true,
@@ -82,6 +85,12 @@ pub fn confine(scope: &KeyScope, method: Method, message: Bytes) -> Option<Bytes
 fn checked<M: Message + Default>(message: Bytes, permits: impl Fn(&M) -> bool) -> Option<Bytes> {
     let request = M::decode(message).ok().filter(permits)?;
     Some(request.encode_to_vec().into())
+}
+
+/// Whether etcd only checks permissions for `txn`: without compares, its reads are never executed.
+fn is_permission_check(txn: &pb::TxnRequest) -> bool {
+    let is_read = |op: &pb::RequestOp| matches!(op.request, Some(Request::RequestRange(_)));
+    txn.compare.is_empty() && txn.success.is_empty() && txn.failure.iter().all(is_read)
 }
 
 /// The decoder's nesting limit bounds this recursion.
@@ -181,6 +190,10 @@ impl Home for Scoped {
             return Err(denied().into());
         }
         self.home.follow_range(range, from).await
+    }
+
+    async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
+        self.home.auth_policy(request).await
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {
