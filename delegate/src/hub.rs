@@ -139,6 +139,8 @@ impl Hub {
             Arc::clone(&relay),
             encoder,
             Arc::clone(&replaced),
+            Arc::clone(&nodes.station.replica),
+            nodes.standing.gate(),
         );
         let mirrors = Arc::<Mirrors>::default();
         let coordinator =

@@ -14,11 +14,16 @@ use meridian_revlog::{
     Continuity, Encoder, EncoderConfig, Epoch, GroupId, Position, PushError, Verdict, batch_commits,
 };
 use meridian_runtime::Backoff;
-use tokio::{sync::Notify, time::timeout};
+use tokio::{
+    sync::{Notify, watch},
+    time::timeout,
+};
 
 use crate::{
     metrics,
     relay::{Lineage, READABLE_BYTES_MAX, Relay},
+    replica::ReplicaSlot,
+    serve::Gate,
 };
 
 /// Backoff between attempts to reach the home.
@@ -48,6 +53,9 @@ pub(crate) struct Pump {
     /// Told when the home turned out to be another one.
     replaced: Arc<Notify>,
     silence: Duration,
+    replica: Arc<ReplicaSlot>,
+    /// Open while the hub leads. Otherwise the replica follows another cluster than the pump.
+    gate: watch::Receiver<Gate>,
 }
 
 /// Why following ended.
@@ -64,6 +72,8 @@ impl Pump {
         relay: Arc<Relay>,
         config: EncoderConfig,
         replaced: Arc<Notify>,
+        replica: Arc<ReplicaSlot>,
+        gate: watch::Receiver<Gate>,
     ) -> Self {
         Self {
             home,
@@ -72,6 +82,8 @@ impl Pump {
             config,
             replaced,
             silence: SILENCE,
+            replica,
+            gate,
         }
     }
 
@@ -105,6 +117,9 @@ impl Pump {
             Ok(due) => due,
             Err(error) => return Ended::Again(error.to_string()),
         };
+        if let Err(ended) = self.check_history().await {
+            return ended;
+        }
         let opened = timeout(HOME_DEADLINE, self.home.follow(due)).await;
         let mut commits = match opened {
             Ok(Ok(commits)) => commits,
@@ -146,6 +161,26 @@ impl Pump {
             if let Some(failed) = failed {
                 return failed;
             }
+        }
+    }
+
+    /// Checks that the home was not restored from a backup while the watch was down.
+    async fn check_history(&self) -> Result<(), Ended> {
+        let leads = *self.gate.borrow() == Gate::Open;
+        let write = self.replica.last_write(self.relay.epoch());
+        let Some(write) = write.filter(|_| leads) else {
+            return Ok(());
+        };
+        match self.home.has_lost(&write).await {
+            Ok(false) => Ok(()),
+            Ok(true) => {
+                self.replica.discard();
+                Err(Ended::Anew(format!(
+                    "the home has lost revision {}",
+                    write.revision
+                )))
+            }
+            Err(error) => Err(Ended::Again(error.to_string())),
         }
     }
 

@@ -90,6 +90,8 @@ struct State {
     unclaimed: bool,
     /// The newest epoch that is known to have begun.
     newest: Epoch,
+    /// How often the log was discarded as part of another history.
+    discards: u64,
 }
 
 /// What a relay holds, for status.
@@ -119,6 +121,7 @@ impl Relay {
                 alias: Lineage::default(),
                 unclaimed: false,
                 newest: Epoch::ZERO,
+                discards: 0,
             }),
             changed: watch::Sender::new(0),
         })
@@ -223,6 +226,19 @@ impl Relay {
     /// Forgets everything: its readers are to begin anew.
     pub(crate) fn reset(&self) {
         self.refill(|state| state.window.unposition());
+    }
+
+    /// Like [`Relay::reset`], and no current reader may continue: its revisions belong to another history.
+    pub(crate) fn discard(&self) {
+        self.refill(|state| {
+            state.discards += 1;
+            state.window.unposition();
+        });
+    }
+
+    /// How often [`Relay::discard`] was called.
+    pub(crate) fn discards(&self) -> u64 {
+        self.state.lock().discards
     }
 
     fn refill(&self, change: impl FnOnce(&mut State)) {

@@ -8,7 +8,7 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use meridian_keyspace::{
-    Commit, KeySpan, RangeQuery, ReadError, Record, Revision, SharedKeyspace, SpanEnd,
+    Commit, Fingerprint, KeySpan, RangeQuery, ReadError, Record, Revision, SharedKeyspace, SpanEnd,
     shared::{Scan, Step},
 };
 use meridian_revlog::Epoch;
@@ -26,9 +26,13 @@ pub trait ReplicaSource: Send + Sync + 'static {
     fn replica(&self) -> Option<Arc<SharedKeyspace>>;
 
     /// Of which epoch's log the replica is; none if its keeper cannot tell.
-    fn epoch(&self) -> Option<Epoch> {
-        None
-    }
+    fn epoch(&self) -> Option<Epoch>;
+
+    /// The replica's latest write. A source of the log must have it, or it serves another history.
+    fn last_write(&self) -> Option<Fingerprint>;
+
+    /// Discards the replica because it belongs to another history than the home's.
+    fn discard(&self);
 }
 
 /// Where the replica will be found, once whoever keeps it has been started.
@@ -63,6 +67,24 @@ impl ReplicaSlot {
         let is_it = std::ptr::eq(disowned.replica.as_ptr(), Arc::as_ptr(&replica));
         let is_back = disowned.until.is_some() && epoch >= disowned.until;
         (!is_it || is_back).then_some(replica)
+    }
+
+    /// The replica's latest write, if the replica is valid and belongs to `epoch`.
+    pub(crate) fn last_write(&self, epoch: Epoch) -> Option<Fingerprint> {
+        self.of_epoch(epoch)?;
+        self.source.get()?.last_write()
+    }
+
+    /// The replica, if it is valid and belongs to `epoch`.
+    pub(crate) fn of_epoch(&self, epoch: Epoch) -> Option<Arc<SharedKeyspace>> {
+        (self.source.get()?.epoch()? == epoch).then(|| self.replica())?
+    }
+
+    /// See [`ReplicaSource::discard`].
+    pub(crate) fn discard(&self) {
+        if let Some(source) = self.source.get() {
+            source.discard();
+        }
     }
 
     /// The replica as it is now is of another home than the log from now on: who keeps it may not know

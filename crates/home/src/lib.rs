@@ -17,7 +17,7 @@ mod stride;
 
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
-use meridian_keyspace::{Change, Commit, KeyRange, Record, Revision};
+use meridian_keyspace::{Change, Commit, Fingerprint, KeyRange, Record, Revision};
 use serde::Serialize;
 
 use cluster::{AuthPolicy, PolicyRequest};
@@ -70,6 +70,15 @@ pub trait Home: Send + Sync + 'static {
     /// As for [`Home::read_index`].
     async fn own_read_index(&self) -> Result<Facts, CallError> {
         self.read_index().await
+    }
+
+    /// Whether the home no longer has a write that it once delivered, as after a restore from a backup.
+    /// False if that cannot be determined, for example because the revision is compacted.
+    ///
+    /// # Errors
+    /// As for [`Home::read_index`].
+    async fn has_lost(&self, _write: &Fingerprint) -> Result<bool, CallError> {
+        Ok(false)
     }
 
     /// The whole keyspace at one revision, in pages.

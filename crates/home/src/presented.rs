@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use meridian_etcd_api::Method;
-use meridian_keyspace::{KeyRange, Revision};
+use meridian_keyspace::{Fingerprint, KeyRange, Revision};
 
 use crate::{
     Call, CallError, Commits, Description, Facts, FollowError, Home, RangeChanges, Replies, Reply,
@@ -157,6 +157,10 @@ impl Home for Presented {
             self.audit.restart(facts.revision);
         }
         Ok(self.facts(facts))
+    }
+
+    async fn has_lost(&self, write: &Fingerprint) -> Result<bool, CallError> {
+        self.home.has_lost(write).await
     }
 
     async fn snapshot(&self) -> Result<Snapshot, CallError> {

@@ -35,7 +35,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use meridian_keyspace::{KeyRange, Revision};
+use meridian_keyspace::{Fingerprint, KeyRange, Revision};
 use meridian_runtime::{
     TaskGroup,
     tls::{self, Identity, ReloadableClient, TlsError},
@@ -252,6 +252,10 @@ impl Home for RemoteHome {
 
     async fn own_read_index(&self) -> Result<Facts, CallError> {
         self.own.read_index().await
+    }
+
+    async fn has_lost(&self, write: &Fingerprint) -> Result<bool, CallError> {
+        self.own.has_lost(write).await
     }
 
     async fn snapshot(&self) -> Result<Snapshot, CallError> {

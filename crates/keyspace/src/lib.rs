@@ -6,6 +6,7 @@
 //! bytes come out as the encoded `KeyValue` messages that the revision log delivered.
 
 pub mod change;
+mod fingerprint;
 pub mod lease;
 #[cfg(test)]
 mod model;
@@ -20,6 +21,7 @@ pub mod txn;
 pub mod watch;
 
 pub use change::{Change, Commit, Event};
+pub use fingerprint::Fingerprint;
 pub use query::{RangeAnswer, RangeQuery, ReadError, RevisionFilter, SortOrder, SortTarget};
 pub use record::{Record, RecordError};
 pub use revision::{LeaseId, Revision};

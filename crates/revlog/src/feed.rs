@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
-use meridian_keyspace::{Commit, Record, Revision};
+use meridian_keyspace::{Commit, Fingerprint, Record, Revision};
 
 use crate::Epoch;
 
@@ -37,6 +37,15 @@ pub trait Feed: Send + Sync + 'static {
     ) -> Result<BoxStream<'static, Result<Vec<Commit>, FeedError>>, FeedError> {
         let _ = epoch;
         self.follow(from).await
+    }
+
+    /// Whether the source no longer has a write that it once delivered. A reader calls this before it
+    /// resumes. The default suits a feed that makes this check itself whenever it reconnects.
+    ///
+    /// # Errors
+    /// As for [`Feed::snapshot`].
+    async fn has_lost(&self, _write: &Fingerprint) -> Result<bool, FeedError> {
+        Ok(false)
     }
 }
 

@@ -22,6 +22,8 @@ pub(super) struct Reader {
     due: Revision,
     /// The home whose log it reads.
     lineage: Lineage,
+    /// [`Relay::discards`] when this reader started.
+    discards: u64,
     /// Of which epoch the log is that it has, as far as it knows.
     epoch: Option<Epoch>,
     /// What was at hand ran out before the end: decodes all until it has caught up.
@@ -49,6 +51,7 @@ impl Reader {
         Self {
             changes: relay.changes(),
             lineage: relay.lineage(),
+            discards: relay.discards(),
             // Who names none is of the log that is here, if there is one.
             epoch: epoch.or_else(|| relay.at().map(|at| at.epoch)),
             relay,
@@ -93,7 +96,7 @@ impl Reader {
 
     async fn find_place(&mut self) -> Result<(), FeedError> {
         let lineage = self.relay.lineage();
-        if !self.relay.is_of(self.lineage) {
+        if !self.relay.is_of(self.lineage) || self.relay.discards() != self.discards {
             // The same numbers are other revisions now.
             return Err(FeedError::Compacted {
                 compacted: Revision::ZERO,

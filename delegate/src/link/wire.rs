@@ -12,8 +12,8 @@ mod steering;
 pub use call::{CallAnswer, CallHead, Entry, Failure, FollowHead, HomeFacts, Outcome, answer};
 pub use call::{HomeDescription, HomeEndpoint, YesNo};
 pub use log::{
-    Held, LogReply, Refused, Resume, SnapshotHead, SnapshotReply, SnapshotRequest, Subscribe,
-    Subscribed, Why, log_reply, snapshot_reply,
+    Held, LastWrite, LogReply, Refused, Resume, SnapshotHead, SnapshotReply, SnapshotRequest,
+    Subscribe, Subscribed, Why, log_reply, snapshot_reply,
 };
 pub use spool::{SpoolHead, SpoolRefused, SpoolReply, SpoolRequest, spool_reply};
 pub use steering::{

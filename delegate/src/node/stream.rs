@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use meridian_keyspace::Revision;
+use meridian_keyspace::{Fingerprint, Revision};
 use meridian_revlog::{Epoch, FrameReader};
 
 use crate::{
@@ -51,6 +51,7 @@ pub(super) async fn subscribe(
     from: Revision,
     term: Option<Term>,
     bypass: bool,
+    last_write: Option<Fingerprint>,
 ) -> Result<(Answered, LogStream), StreamError> {
     let (mut send, mut recv) = link.open(Kind::Log).await?;
     let have = relay.tail().filter(|_| {
@@ -67,6 +68,7 @@ pub(super) async fn subscribe(
         }),
         term: term.map_or(0, Term::get),
         bypass,
+        last_write: last_write.map(Into::into),
     };
     send.message(&subscribe).await?;
     let reply: LogReply = recv.message_within(ANSWER_DEADLINE).await?;

@@ -59,7 +59,9 @@ pub(super) async fn take_log(
         return;
     };
     let due = at.revision.next();
-    let ended = match stream::subscribe(&link, &relay, due, wish.term, wish.bypass).await {
+    let write = upstream.replica.last_write(at.epoch);
+    let is_compared = write.is_some();
+    let ended = match stream::subscribe(&link, &relay, due, wish.term, wish.bypass, write).await {
         Ok((Answered::Accepted(epoch), stream)) => {
             upstream.epoch_is(epoch);
             if !told_up {
@@ -74,6 +76,11 @@ pub(super) async fn take_log(
         Ok((Answered::OtherEpoch(epoch), _)) if epoch > relay.epoch() => {
             upstream.epoch_is(epoch);
             format!("the log goes on in epoch {epoch}")
+        }
+        Ok((Answered::Refused(Why::OtherLineage), _)) if is_compared => {
+            upstream.replica.discard();
+            upstream.lose_everything();
+            "the source has another history than this node".to_owned()
         }
         Ok((Answered::Refused(Why::OtherLineage) | Answered::OtherEpoch(_), _)) => {
             upstream.lose_everything();

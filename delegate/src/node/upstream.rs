@@ -64,7 +64,7 @@ pub struct SnapshotProgress {
 /// The node's side of everything that is not the tail.
 pub(crate) struct NodeUpstream {
     relay: Arc<Relay>,
-    replica: Arc<ReplicaSlot>,
+    pub(super) replica: Arc<ReplicaSlot>,
     /// The link that the log is taken from, or would be.
     source: watch::Receiver<Option<Link>>,
     /// The link to the hub, which alone can ask the home for what is here no more.
@@ -105,7 +105,7 @@ impl NodeUpstream {
     pub(super) fn lose_everything(&self) {
         self.lost.store(i64::MAX, Ordering::SeqCst);
         self.replica.disown();
-        self.relay.reset();
+        self.relay.discard();
     }
 
     /// The log that goes on is of `epoch`. What is here goes on with it, or parts from it: then the
@@ -173,7 +173,7 @@ impl NodeUpstream {
         from: Revision,
         bypass: bool,
     ) -> Result<Commits, FeedError> {
-        let opened = log_stream::subscribe(link, &self.relay, from, None, bypass).await;
+        let opened = log_stream::subscribe(link, &self.relay, from, None, bypass, None).await;
         let (answered, stream) = opened.map_err(unavailable)?;
         match answered {
             Answered::Accepted(_) => {}

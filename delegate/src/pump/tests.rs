@@ -32,7 +32,15 @@ impl World {
         let (replaced, tasks) = (Arc::new(Notify::new()), TaskGroup::root("test"));
         let config = EncoderConfig::new(Epoch::ZERO);
         let as_home = Arc::clone(&home) as Arc<dyn Home>;
-        let pump = Pump::new(as_home, Arc::clone(&relay), config, Arc::clone(&replaced));
+        let (_, gate) = tokio::sync::watch::channel(crate::serve::Gate::Open);
+        let pump = Pump::new(
+            as_home,
+            Arc::clone(&relay),
+            config,
+            Arc::clone(&replaced),
+            Arc::default(),
+            gate,
+        );
         tasks.spawn_permanent("pump", pump.run());
         Self {
             home,

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use meridian_keyspace::{KeyScope, Revision, SharedKeyspace};
+use meridian_keyspace::{Fingerprint, KeyScope, Revision, SharedKeyspace};
 use meridian_revlog::{BatchError, Epoch, FeedError, GroupId, Position, SeekError};
 use tokio::{sync::watch, time::timeout};
 
@@ -73,6 +73,8 @@ pub(crate) async fn log(
     if scope.is_restricted() {
         // The redactor has to decode from the start of a compression group.
         subscribe.have = None;
+        // The reply would confirm a guess about a key that the subscriber may not read.
+        subscribe.last_write.take_if(|write| !scope.contains(&write.key));
     }
     let judged = tokio::select! {
         judged = judge(station, &subscribe) => judged,
@@ -165,6 +167,10 @@ async fn judge(station: &Station, subscribe: &Subscribe) -> Result<Wanted, Refus
     if behind {
         return Err(Refused::new(Why::Behind));
     }
+    // A subscriber that continues a group coded here has this history.
+    if relay.resume(wanted.from, wanted.have).is_none() {
+        check_history(station, subscribe).await?;
+    }
     if let Err(SeekError::Before { first }) = relay.seek(wanted.from, wanted.have) {
         // Whether the history before the window reaches back so far is found out now, so that the
         // subscriber hears it as a refusal.
@@ -183,6 +189,32 @@ async fn judge(station: &Station, subscribe: &Subscribe) -> Result<Wanted, Refus
         }
     }
     Ok(wanted)
+}
+
+/// Refuses a subscriber whose latest write is not in this log, as after a restore of the home.
+async fn check_history(station: &Station, subscribe: &Subscribe) -> Result<(), Refused> {
+    let epoch = station.relay.epoch();
+    let write = subscribe.last_write.clone().map(Fingerprint::from);
+    // Logs of different epochs are compared by the topology record.
+    let Some(write) = write.filter(|_| subscribe.epoch == epoch.get()) else {
+        return Ok(());
+    };
+    let replica = station.replica.of_epoch(epoch);
+    let local = replica.and_then(|replica| replica.read(|keyspace| write.is_in(keyspace)));
+    let is_lost = match (local, &station.home) {
+        (Some(true), _) | (None, None) => false,
+        // Either side may be the outdated one. The subscriber turns to a hub, which can decide.
+        (Some(false), None) => return Err(Refused::new(Why::Behind)),
+        (Some(false), Some(_)) => true,
+        (None, Some(home)) => match timeout(HISTORY_PATIENCE, home.has_lost(&write)).await {
+            Ok(Ok(is_lost)) => is_lost,
+            Ok(Err(_)) | Err(_) => return Err(Refused::new(Why::Behind)),
+        },
+    };
+    match is_lost {
+        true => Err(Refused::new(Why::OtherLineage)),
+        false => Ok(()),
+    }
 }
 
 fn subscribed(station: &Station) -> Subscribed {

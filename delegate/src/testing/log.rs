@@ -88,6 +88,16 @@ impl Shown {
 }
 
 impl ReplicaSource for Shown {
+    fn epoch(&self) -> Option<meridian_revlog::Epoch> {
+        None
+    }
+
+    fn last_write(&self) -> Option<meridian_keyspace::Fingerprint> {
+        None
+    }
+
+    fn discard(&self) {}
+
     fn replica(&self) -> Option<Arc<SharedKeyspace>> {
         self.0.lock().clone()
     }

@@ -153,6 +153,16 @@ impl Replica {
 }
 
 impl ReplicaSource for Replica {
+    fn epoch(&self) -> Option<meridian_revlog::Epoch> {
+        None
+    }
+
+    fn last_write(&self) -> Option<meridian_keyspace::Fingerprint> {
+        None
+    }
+
+    fn discard(&self) {}
+
     fn replica(&self) -> Option<Arc<SharedKeyspace>> {
         self.current.lock().clone()
     }

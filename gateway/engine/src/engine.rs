@@ -13,7 +13,7 @@ use meridian_home::{
     Call, CallError, Facts, Home, Replies, Reply, StreamCall,
     cluster::{Cluster, Credentials},
 };
-use meridian_keyspace::{Revision, SharedKeyspace, WindowLimits};
+use meridian_keyspace::{Fingerprint, Revision, SharedKeyspace, WindowLimits};
 use meridian_revlog::{Epoch, Feed};
 use meridian_runtime::{Level as ReachedLevel, TaskGroup};
 use meridian_topology::Topology;
@@ -101,6 +101,8 @@ pub struct Engine {
     pub(crate) tasks: TaskGroup,
     /// The complete replica, and none before the first is.
     pub(crate) replica: ArcSwapOption<SharedKeyspace>,
+    /// The newest write in the snapshot that the replica was built from.
+    pub(crate) snapshot_write: Mutex<Option<Fingerprint>>,
     /// The replica's revision, for waiting; another level when the home is another.
     pub(crate) reached: ArcSwap<ReachedLevel>,
     pub(crate) mode: watch::Sender<Mode>,
@@ -174,6 +176,7 @@ impl Engine {
             home,
             feed,
             replica: ArcSwapOption::empty(),
+            snapshot_write: Mutex::new(None),
             reached: ArcSwap::from_pointee(ReachedLevel::new(0)),
             mode: watch::Sender::new(Mode::Starting),
             auth: Auth::new(),
@@ -488,6 +491,11 @@ impl Engine {
             cluster = format!("{:x}", facts.cluster_id), cluster_before = format!("{known:x}"),
             "the home is another cluster or went back in time; check what was restored there"
         );
+        self.invalidate_replica();
+    }
+
+    /// Stops serving from the replica and makes the replica task build a new one.
+    pub(crate) fn invalidate_replica(&self) {
         let mut regress = self.regress.lock();
         *regress = Regress::default();
         self.home_replaced.send_modify(|times| *times += 1);

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
 use meridian_home::{CallError, FollowError, Home};
-use meridian_keyspace::{Commit, Revision};
+use meridian_keyspace::{Commit, Fingerprint, Revision};
 use meridian_revlog::{Feed, FeedError, FeedSnapshot};
 
 /// A [`Feed`] over a [`Home`].
@@ -21,6 +21,10 @@ impl Feed for HomeFeed {
             keys_total: snapshot.keys_total,
             pages: snapshot.pages.map(|page| page.map_err(call_failed)).boxed(),
         })
+    }
+
+    async fn has_lost(&self, write: &Fingerprint) -> Result<bool, FeedError> {
+        self.0.has_lost(write).await.map_err(call_failed)
     }
 
     async fn follow(

@@ -3,6 +3,7 @@
 //! Invariant: a replica is installed only when every page of its snapshot has arrived, and applies
 //! whole revisions in order. The old one goes on serving while a new one is built.
 
+mod identity;
 mod moved;
 
 use std::{
@@ -136,6 +137,7 @@ async fn bootstrap(engine: &Arc<Engine>, origin: Origin) -> Result<Arc<SharedKey
         let text = format!("the snapshot at revision {revision} has {have} of {keys_total} keys");
         return Err(FeedError::Unavailable(text));
     }
+    *engine.snapshot_write.lock() = identity::newest_write(revision, &records);
     let limits = engine.config.history;
     let derived = engine.derived.clone();
     let built = tokio::task::spawn_blocking(move || {
@@ -261,6 +263,18 @@ async fn follow_once(
     backoff: &mut Backoff,
     held: &moved::Held,
 ) -> FeedError {
+    if let Some(write) = engine.last_write() {
+        match in_time(engine.feed.has_lost(&write)).await {
+            Ok(Ok(false)) => {}
+            Ok(Ok(true)) => {
+                engine.discard_replica();
+                return FeedError::Compacted {
+                    compacted: Revision::ZERO,
+                };
+            }
+            Ok(Err(error)) | Err(error) => return error,
+        }
+    }
     let opening = engine
         .feed
         .follow_since(continuity.expected(), held.epoch());

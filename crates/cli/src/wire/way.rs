@@ -17,8 +17,8 @@ use meridian_home::{
     cluster::Cluster as HomeCluster,
     remote::{RemoteConfig, RemoteHome},
 };
-use meridian_keyspace::{Revision, SharedKeyspace};
-use meridian_revlog::Feed;
+use meridian_keyspace::{Fingerprint, Revision, SharedKeyspace};
+use meridian_revlog::{Epoch, Feed};
 use meridian_runtime::TaskGroup;
 
 use super::{
@@ -237,6 +237,18 @@ struct EngineReplica(Arc<Engine>);
 impl ReplicaSource for EngineReplica {
     fn replica(&self) -> Option<Arc<SharedKeyspace>> {
         self.0.replica()
+    }
+
+    fn epoch(&self) -> Option<Epoch> {
+        Some(self.0.replica_epoch())
+    }
+
+    fn last_write(&self) -> Option<Fingerprint> {
+        self.0.last_write()
+    }
+
+    fn discard(&self) {
+        self.0.discard_replica();
     }
 }
 

@@ -9,7 +9,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_etcd_api::Method;
+use meridian_etcd_api::{Method, etcdserverpb::RangeRequest};
+use meridian_keyspace::Fingerprint;
 use prost::Message;
 use tonic::metadata::MetadataMap;
 
@@ -22,8 +23,12 @@ use super::{
 };
 use crate::{
     Call, CallError, Facts, FollowError,
-    cluster::{Credentials, Login, is_stale},
+    cluster::{Credentials, Login, is_compacted, is_future, is_stale},
 };
+
+/// How long a revision must stay missing before it counts as lost. A member that was paused may
+/// serve an old revision for up to an election timeout (etcd issue 20418).
+const MISSING_GRACE: Duration = Duration::from_secs(2);
 
 /// The endpoints, and who Meridian is there. Cloning shares the login.
 #[derive(Clone)]
@@ -81,6 +86,34 @@ impl Own {
         let call = Call { metadata, ..call };
         let reply = exchange::unary(&self.pool, call, self.call_timeout).await?;
         Ok(reply.message)
+    }
+
+    /// See [`Home::has_lost`](crate::Home::has_lost).
+    pub(super) async fn has_lost(&self, write: &Fingerprint) -> Result<bool, CallError> {
+        let request = RangeRequest {
+            key: write.key.clone().into(),
+            revision: write.revision.get(),
+            ..Default::default()
+        };
+        let read = || {
+            let mut call = Call::new(Method::KvRange, request.encode_to_vec().into());
+            call.deadline = Some(Instant::now() + READ_INDEX_TIMEOUT);
+            self.unary(call)
+        };
+        let mut response = read().await;
+        if response.as_ref().is_err_and(is_future) {
+            tokio::time::sleep(MISSING_GRACE).await;
+            response = read().await;
+        }
+        match response {
+            Ok(response) => {
+                let page = wire::range_page(&response).map_err(broken)?;
+                Ok(!write.matches(page.records.first()))
+            }
+            Err(error) if is_future(&error) => Ok(true),
+            Err(error) if is_compacted(&error) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     /// The home's linearizable revision, asked as Meridian's user where it has one.

@@ -1,7 +1,7 @@
 //! Messages that open the log and snapshots.
 
 use bytes::Bytes;
-use meridian_keyspace::Revision;
+use meridian_keyspace::{Fingerprint, Revision};
 use meridian_revlog::Epoch;
 
 /// What a resuming reader holds of a group.
@@ -36,6 +36,40 @@ pub struct Subscribe {
     /// A member that takes the log from the hub because its delegate does not serve it.
     #[prost(bool, tag = "6")]
     pub bypass: bool,
+    /// The reader's latest write. A source with another history refuses with [`Why::OtherLineage`].
+    #[prost(message, optional, tag = "7")]
+    pub last_write: Option<LastWrite>,
+}
+
+/// A [`Fingerprint`] on the wire.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct LastWrite {
+    #[prost(int64, tag = "1")]
+    revision: i64,
+    #[prost(bytes = "vec", tag = "2")]
+    pub(crate) key: Vec<u8>,
+    #[prost(fixed64, tag = "3")]
+    digest: u64,
+}
+
+impl From<Fingerprint> for LastWrite {
+    fn from(write: Fingerprint) -> Self {
+        Self {
+            revision: write.revision.get(),
+            key: write.key,
+            digest: write.digest,
+        }
+    }
+}
+
+impl From<LastWrite> for Fingerprint {
+    fn from(write: LastWrite) -> Self {
+        Self {
+            revision: Revision::new(write.revision),
+            key: write.key,
+            digest: write.digest,
+        }
+    }
 }
 
 /// The log begins.

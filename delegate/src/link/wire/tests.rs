@@ -179,6 +179,7 @@ fn mutated_messages_never_panic() {
         }),
         term: 6,
         bypass: true,
+        last_write: None,
     };
     let subscribed = Subscribed {
         lineage: 1,

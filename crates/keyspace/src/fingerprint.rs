@@ -1,0 +1,68 @@
+//! Distinguishes two histories that use the same revision numbers.
+//!
+//! A cluster restored from a backup keeps its cluster id and reuses revisions. A reader that resumes the
+//! log therefore checks that its source still has the last write that the reader applied.
+
+use crate::{KeySpan, Keyspace, RangeQuery, Record, Revision};
+
+/// The longest key that is used: a fingerprint must fit into a small message.
+const KEY_BYTES_MAX: usize = 1024;
+
+/// A digest of one key's record at one revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fingerprint {
+    /// The revision at which to read the key.
+    pub revision: Revision,
+    /// The key.
+    pub key: Vec<u8>,
+    /// FNV-1a of the record's revisions, version and value. It detects accidents, not attacks.
+    pub digest: u64,
+}
+
+impl Fingerprint {
+    /// Whether `record` is usable: not a deletion, and its key is not too long.
+    pub fn accepts(record: &Record) -> bool {
+        !record.is_tombstone() && record.key().len() <= KEY_BYTES_MAX
+    }
+
+    /// The fingerprint of a record that is live at `revision`.
+    pub fn new(revision: Revision, record: &Record) -> Self {
+        Self {
+            revision,
+            key: record.key().to_vec(),
+            digest: digest(record),
+        }
+    }
+
+    /// Whether `found`, the result of reading the key at the revision, is the same record.
+    pub fn matches(&self, found: Option<&Record>) -> bool {
+        found.is_some_and(|record| digest(record) == self.digest)
+    }
+
+    /// Whether `keyspace` has the same record; `None` if it cannot read the revision.
+    pub fn is_in(&self, keyspace: &Keyspace) -> Option<bool> {
+        let query = RangeQuery {
+            revision: Some(self.revision),
+            ..RangeQuery::of(KeySpan::from_wire(&self.key, &[]))
+        };
+        let mut matches = false;
+        let mut compare = |record: &Record| matches = self.matches(Some(record));
+        keyspace.range(&query, &mut compare).ok()?;
+        Some(matches)
+    }
+}
+
+fn digest(record: &Record) -> u64 {
+    let fields = record.fields();
+    let numbers = [
+        fields.create_revision.get(),
+        fields.mod_revision.get(),
+        fields.version,
+    ];
+    let bytes = numbers.into_iter().flat_map(i64::to_le_bytes);
+    bytes
+        .chain(fields.value.iter().copied())
+        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+            (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
+        })
+}
