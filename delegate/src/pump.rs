@@ -91,6 +91,7 @@ impl Pump {
     pub(crate) async fn run(mut self) {
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
         let replaced = Arc::clone(&self.replaced);
+        let mut logged = None;
         loop {
             let ended = tokio::select! {
                 ended = self.pump(&mut backoff) => ended,
@@ -100,7 +101,10 @@ impl Pump {
             self.encoder.restart();
             match ended {
                 Ended::Again(why) => {
-                    tracing::info!(%why, at = ?self.relay.at(), "the home's log broke off; resuming");
+                    let at = self.relay.at();
+                    if logged.replace(at) != Some(at) {
+                        tracing::info!(%why, ?at, "the watch on the home ended; resuming");
+                    }
                 }
                 Ended::Anew(why) => {
                     tracing::warn!(%why, at = ?self.relay.at(), "the log begins anew");

@@ -11,6 +11,7 @@ mod checks;
 mod drain;
 mod driver;
 mod fit;
+mod health;
 mod journal;
 mod lockout;
 mod lost;

@@ -126,11 +126,12 @@ pub struct MirrorStatus {
     pub lag_seconds: Option<f64>,
     /// Revisions a second over the last seconds.
     pub rate: f64,
-    /// Until the standby has everything, at this rate less the home's; none when it never will.
+    /// Until the standby has everything, at this rate less the home's. Zero while the mirror keeps up,
+    /// none when it falls behind.
     pub eta_seconds: Option<f64>,
     /// Leases kept alive on the standby.
     pub leases_held: u64,
-    /// Transactions that changed nothing because another had come first.
+    /// Pipelined transactions that arrived out of order and changed nothing. Normal under load.
     pub refused: u64,
     /// Revisions that went in rows, by the standby's peer ports.
     #[serde(default)]
@@ -149,7 +150,10 @@ const MARKS_MAX: usize = 512;
 const RATE_WINDOW_S: f64 = 5.0;
 
 /// For how long the home may be silent while the mirror still counts as following it.
-const SILENT: Duration = Duration::from_secs(5);
+const SILENT: Duration = Duration::from_secs(3);
+
+/// A mirror whose oldest pending revision is younger than this keeps up with the home.
+const IN_FLIGHT: Duration = Duration::from_secs(2);
 
 /// Questions to the home whose answers are not all mirrored; they are a second apart.
 const ASKED_MAX: usize = 64;
@@ -167,7 +171,7 @@ struct Seen {
     heard: Option<Instant>,
     /// When the standby last had all that the home had.
     complete: Option<Instant>,
-    /// Since when the home does not answer.
+    /// When the home last responded; until it has, when it first failed to.
     silent: Option<Instant>,
     marks: std::collections::VecDeque<(i64, Instant)>,
     rates: std::collections::VecDeque<(Instant, i64)>,
@@ -226,7 +230,7 @@ impl Board {
     pub fn home_answers(&self, answers: bool) {
         let mut seen = self.0.lock();
         seen.silent = match answers {
-            true => None,
+            true => Some(Instant::now()),
             false => seen.silent.or_else(|| Some(Instant::now())),
         };
     }
@@ -464,8 +468,12 @@ impl Seen {
         status.lag_revisions = (status.home_revision - status.mirrored_revision).max(0);
         status.lag_seconds = self.complete.map(|_| behind.as_secs_f64());
         status.rate = rate;
+        // Under a steady load some revisions are always in flight, and both rates are equal.
+        let keeps_up =
+            status.state == State::Following && self.complete.is_some() && behind < IN_FLIGHT;
         status.eta_seconds = match (status.lag_revisions, rate - growth) {
             (0, _) => Some(0.0),
+            (_, _) if keeps_up => Some(0.0),
             (lag, gain) if gain > 0.0 => Some(lag as f64 / gain),
             (_, _) => None,
         };

@@ -9,6 +9,7 @@ mod follow;
 mod gateway;
 mod login;
 mod mirror;
+mod problems;
 mod ranging;
 mod report;
 mod site;
@@ -275,6 +276,10 @@ pub(crate) fn describe_metrics() {
     meridian_mirror::status::metrics::describe();
     meridian_mirror::drill::describe_metrics();
     site::describe_metrics();
+    metrics::describe_gauge!(
+        problems::METRIC,
+        "Number of problems that `meridian status` lists for this node."
+    );
 }
 
 fn remote_config(cluster: &Cluster) -> Result<RemoteConfig> {

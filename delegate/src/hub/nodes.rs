@@ -106,19 +106,17 @@ pub(super) async fn accept(nodes: Arc<Nodes>, endpoint: Arc<Endpoint>) {
 async fn serve_link(nodes: Arc<Nodes>, link: Link, id: LinkId) {
     let distance = Distance::between(&nodes.me, link.peer());
     let _tracked = nodes.ledger.track(distance, &link);
-    tracing::info!(node = %link.peer(), address = %link.remote_address(), "a node has linked");
+    tracing::debug!(node = %link.peer(), address = %link.remote_address(), "link opened");
     let tasks = nodes.tasks.child(link.peer());
     while let Some((kind, send, recv)) = link.accept().await {
         let serving = serve_stream(Arc::clone(&nodes), link.clone(), id, kind, send, recv);
         tasks.spawn("stream", crate::until(tasks.token(), serving));
     }
     let why = link.closed().await;
-    tracing::info!(node = %link.peer(), %why, "a node's link ended");
+    tracing::debug!(node = %link.peer(), %why, "link closed");
     // Nothing is said in its name after it is said to have left.
     tasks.stop(STREAMS_DEADLINE).await;
-    nodes
-        .links
-        .remove_if(link.peer(), |_, (known, _)| *known == id);
+    nodes.remove(link.peer(), id);
     let left = Event::Left {
         node: link.peer().clone(),
         link: id,
@@ -146,7 +144,7 @@ async fn serve_stream(
             }
             // The link may live on: a node that has gone over to another hub lets the calls end that
             // it has here.
-            nodes.links.remove_if(&peer, |_, (known, _)| *known == id);
+            nodes.remove(&peer, id);
             let left = Event::Left {
                 node: peer,
                 link: id,
@@ -238,8 +236,17 @@ async fn control(
     }
     if !nodes.standing.serves() {
         send.message(&nodes.moved()).await?;
-        // Who understands it goes; who does not waits in vain for a welcome, and goes too.
-        let _ = timeout(REFUSED_LINGER, recv.message::<Control>()).await;
+        // A gateway disconnects. The home site keeps the link and repeats its hello, to detect a failover.
+        while let Ok(Ok(Control {
+            body: Some(Body::Hello(hello)),
+        })) = timeout(REFUSED_LINGER, recv.message()).await
+        {
+            nodes.hear(&hello.topology);
+            send.message(&nodes.moved()).await?;
+            if nodes.standing.serves() {
+                break;
+            }
+        }
         link.close("this hub does not lead: another region is home");
         return Ok(());
     }
@@ -251,6 +258,7 @@ async fn control(
     }
     let (tell, mut assignments) = watch::channel(None);
     nodes.links.insert(link.peer().clone(), (id, link.clone()));
+    tracing::info!(node = %link.peer(), address = %link.remote_address(), "node joined");
     let joined = joined(hello, link.peer(), id);
     let _ = nodes.events.send(Said::Joined(joined, tell)).await;
     if link.peer_is_hub() {
@@ -347,6 +355,17 @@ async fn control(
 }
 
 impl Nodes {
+    /// Removes a node, unless it has joined again on a newer link.
+    fn remove(&self, node: &NodeName, id: LinkId) {
+        if self
+            .links
+            .remove_if(node, |_, (known, _)| *known == id)
+            .is_some()
+        {
+            tracing::info!(%node, "node left");
+        }
+    }
+
     /// Takes in a record that a node tells of.
     pub(super) fn hear(&self, topology: &[u8]) {
         if let Some(heard) = self.topologies.hear_bytes(topology) {

@@ -286,13 +286,16 @@ impl Standing {
 
     /// Somebody has told of this epoch.
     pub(super) fn heard(&self, epoch: Epoch) {
-        let is_outranked = self.change(|state| {
-            let was = state.is_outranked();
+        let superseded = self.change(|state| {
+            let served = state.serves();
             state.heard = state.heard.max(epoch);
-            state.is_outranked() && !was
+            // After a hand-over the next epoch is expected.
+            (served && !state.serves()).then_some(state.posture != Place::Holding { all: true })
         });
-        if is_outranked {
-            tracing::warn!(%epoch, "a later epoch of the home has begun elsewhere: this hub serves nobody");
+        if let Some(is_unplanned) = superseded {
+            if is_unplanned {
+                tracing::warn!(%epoch, "this hub stopped leading: a newer epoch exists");
+            }
             metrics::hub_serves(false);
         }
     }

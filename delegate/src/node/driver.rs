@@ -72,6 +72,8 @@ struct Running {
     has_moved: bool,
     /// It has said that it passes calls on.
     passes_on: bool,
+    /// The session only polls a standby, which replaces dialling it again and again.
+    is_polling: bool,
 }
 
 struct StreamRunning {
@@ -205,6 +207,7 @@ impl Driver {
         let Some(record) = self.session.topologies.newest() else {
             return;
         };
+        self.state.sessions.retain(|_, session| !session.is_polling);
         let (home, next) = (&record.home, next_home(&record));
         let own = self.session.published.own_hub.get();
         let is_own = |region: &String| own.is_some_and(|own| own.region == *region);
@@ -319,6 +322,12 @@ impl Driver {
                     "the hub does not lead any more"
                 );
                 self.judge_hub();
+            }
+            HubSays::Standby => {
+                if let Some(session) = self.state.sessions.get_mut(&index) {
+                    session.is_polling = true;
+                }
+                self.hub(hubs::Event::NotHome(index));
             }
             HubSays::NotHome(why) => {
                 self.state.sessions.remove(&index);
@@ -456,6 +465,14 @@ impl Driver {
     }
 
     fn dial(&mut self, index: HubIndex) {
+        if self
+            .state
+            .sessions
+            .get(&index)
+            .is_some_and(|session| session.is_polling)
+        {
+            return self.hub(hubs::Event::NotHome(index));
+        }
         let (number, token) = self.next_task();
         let tell = self.tell.clone();
         let session = session::with_hub(
@@ -659,6 +676,7 @@ impl Running {
             knows: Epoch::ZERO,
             has_moved: false,
             passes_on: false,
+            is_polling: false,
         }
     }
 }

@@ -10,7 +10,7 @@ use meridian_keyspace::Revision;
 use meridian_revlog::Epoch;
 use tokio::{
     sync::{mpsc, watch},
-    time::{Instant, Interval, MissedTickBehavior, interval, sleep_until, timeout},
+    time::{Instant, Interval, MissedTickBehavior, interval, sleep, sleep_until, timeout},
 };
 
 use super::{driver::Happened, published::Published};
@@ -19,11 +19,14 @@ use crate::{
     control::{Beats, Opened},
     link::{
         Closed, Endpoint, Kind, Link, LinkError, Recv, Send, StreamError,
-        wire::{Assigned, Complaint, Control, Hello, PROTOCOL, Place, Told, control::Body},
+        wire::{Assigned, Complaint, Control, Hello, Moved, PROTOCOL, Place, Told, control::Body},
     },
-    machine::{Assignment, HEARTBEAT, Term},
+    machine::{
+        Assignment, HEARTBEAT, Term,
+        hubs::{DIAL_WITHIN, NOT_HOME_PAUSE},
+    },
     relay::{Lineage, Relay},
-    topologies::{Topologies, written},
+    topologies::{Topologies, next_home, written},
 };
 use meridian_topology::Topology;
 
@@ -70,6 +73,8 @@ pub(super) enum HubSays {
     },
     /// It does not lead, and has not welcomed us.
     NotHome(String),
+    /// It does not lead, and this process does: the session stays open and polls it.
+    Standby,
     Down(String),
 }
 
@@ -155,7 +160,17 @@ async fn speak_with_hub(
         mut send,
         mut recv,
         welcome,
-    } = hello(config, &link).await?;
+    } = match hello(config, &link).await? {
+        HelloReply::Welcome(opened) => opened,
+        HelloReply::NotHome(send, recv) => {
+            if config.is_home() {
+                report.tell(HubSays::Standby).await;
+                poll_standby(config, &link, send, recv).await?;
+            }
+            link.close("this node looks for the hub that leads");
+            return Err(Ended::NotHome);
+        }
+    };
     if Epoch::new(welcome.epoch) < config.topologies.epoch() {
         // It has not heard; our hello has told it.
         link.close("a later epoch of the home has begun");
@@ -233,9 +248,12 @@ async fn speak_with_delegate(
     if !endpoint.identity().may_follow(link.peer_identity()) {
         return Err(Ended::UntrustedDelegate);
     }
-    let Opened {
+    let HelloReply::Welcome(Opened {
         mut send, mut recv, ..
-    } = hello(config, &link).await?;
+    }) = hello(config, &link).await?
+    else {
+        return Err(Ended::NotHome);
+    };
     let mut beats = config.beats(&link);
     let mut seen = config.published.seen.subscribe();
     let mut told = config.term().get();
@@ -277,7 +295,34 @@ async fn speak_with_delegate(
     }
 }
 
-async fn hello(config: &SessionConfig, link: &Link) -> Result<Opened, Ended> {
+/// Exchanges topology records with a standby's hub while this process is the home. This is how a home
+/// that was cut off finds out about a failover.
+async fn poll_standby(
+    config: &SessionConfig,
+    link: &Link,
+    mut send: Send,
+    mut recv: Recv,
+) -> Result<(), Ended> {
+    while config.is_home() {
+        sleep(NOT_HOME_PAUSE).await;
+        send.message(&Control::from(Body::Hello(config.hello())))
+            .await?;
+        let reply: Control = recv.message_within(DIAL_WITHIN).await?;
+        let Some(Body::Moved(moved)) = reply.body else {
+            break;
+        };
+        config.note_refusal(link, &moved);
+    }
+    Ok(())
+}
+
+/// The peer's reply to a hello, with the control stream.
+enum HelloReply {
+    Welcome(Opened),
+    NotHome(Send, Recv),
+}
+
+async fn hello(config: &SessionConfig, link: &Link) -> Result<HelloReply, Ended> {
     let opening = async {
         let (mut send, mut recv): (Send, Recv) = link.open(Kind::Control).await?;
         send.message(&Control::from(Body::Hello(config.hello())))
@@ -290,33 +335,44 @@ async fn hello(config: &SessionConfig, link: &Link) -> Result<Opened, Ended> {
                     if told.is_some() && welcome.epoch > 0 {
                         config.published.has_answered(&link.peer().region);
                     }
-                    return Ok(Opened {
-                        send,
-                        recv,
-                        welcome,
-                    });
+                    return match welcome.protocol {
+                        PROTOCOL => Ok(HelloReply::Welcome(Opened {
+                            send,
+                            recv,
+                            welcome,
+                        })),
+                        theirs => Err(Ended::Protocol(theirs)),
+                    };
                 }
                 Some(Body::Moved(moved)) => {
-                    let told = config.topologies.hear_bytes(&moved.topology);
-                    if told.is_some() && moved.is_told {
-                        config.published.has_answered(&link.peer().region);
-                    }
-                    link.close("this node looks for the hub that leads");
-                    return Err(Ended::NotHome);
+                    config.note_refusal(link, &moved);
+                    return Ok(HelloReply::NotHome(send, recv));
                 }
                 _ => {}
             }
         }
     };
     let opened = timeout(HELLO_DEADLINE, opening).await;
-    let opened = opened.map_err(|_| Ended::NoWelcome)??;
-    match opened.welcome.protocol {
-        PROTOCOL => Ok(opened),
-        theirs => Err(Ended::Protocol(theirs)),
-    }
+    opened.map_err(|_| Ended::NoWelcome)?
 }
 
 impl SessionConfig {
+    /// Whether this process's own hub is the home, and is not handing it over.
+    fn is_home(&self) -> bool {
+        let known = self.published.own_hub.get().zip(self.topologies.newest());
+        known.is_some_and(|(own, record)| {
+            record.home == own.region && *next_home(&record) == own.region
+        })
+    }
+
+    /// Stores the topology record from a hub that does not lead.
+    fn note_refusal(&self, link: &Link, moved: &Moved) {
+        let record = self.topologies.hear_bytes(&moved.topology);
+        if record.is_some() && moved.is_told {
+            self.published.has_answered(&link.peer().region);
+        }
+    }
+
     fn hello(&self) -> Hello {
         let at = self.relay.at();
         let seen = self.published.seen.borrow();

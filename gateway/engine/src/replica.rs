@@ -17,7 +17,7 @@ use meridian_revlog::{Continuity, FeedError, Verdict};
 use meridian_runtime::Backoff;
 use tokio::time::timeout;
 
-use crate::{Engine, Era, Mode, metrics, status::BootstrapProgress};
+use crate::{Engine, Era, Mode, metrics, status::{BootstrapProgress, Outage}};
 
 /// Backoff between attempts to reach the source of the log.
 const RETRY_FIRST: Duration = Duration::from_millis(25);
@@ -75,11 +75,13 @@ pub(crate) async fn run(engine: Arc<Engine>) {
     let live = async {
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
         let mut origin = Origin::default();
+        let mut outage = Outage::default();
         loop {
             origin.replaced = *engine.home_replaced.borrow();
             match bootstrap(&engine, origin).await {
                 Ok(keyspace) => {
                     origin.last = origin.replaced;
+                    outage.end();
                     let installed = keyspace.revision();
                     let why = follow(&engine, &keyspace, origin.replaced).await;
                     tracing::warn!(%why, "rebuilding the replica from a snapshot");
@@ -89,7 +91,9 @@ pub(crate) async fn run(engine: Arc<Engine>) {
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(error = %error, "cannot bootstrap the replica; trying again");
+                    if outage.should_warn(Instant::now()) {
+                        tracing::warn!(error = %error, "cannot bootstrap the replica; trying again");
+                    }
                     engine.leadership.set_bootstrap(None);
                     denied(&engine, &error);
                 }
@@ -220,6 +224,7 @@ async fn follow(engine: &Arc<Engine>, keyspace: &Arc<SharedKeyspace>, replaced: 
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
     let held = moved::Held::of(engine, keyspace);
     let mut last = None;
+    let mut logged = None;
     loop {
         if let Some(era) = held.parted(engine, keyspace) {
             if !moved::go_back(engine, keyspace, era).await {
@@ -247,8 +252,10 @@ async fn follow(engine: &Arc<Engine>, keyspace: &Arc<SharedKeyspace>, replaced: 
                 }
             }
             error => {
-                tracing::info!(error = %error, from = %continuity.expected(),
-                    "the log broke off; resuming");
+                let from = continuity.expected();
+                if logged.replace(from) != Some(from) {
+                    tracing::info!(error = %error, %from, "the log stream ended; resuming");
+                }
                 denied(engine, &error);
                 tokio::time::sleep(backoff.next()).await;
             }

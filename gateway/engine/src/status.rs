@@ -11,8 +11,14 @@ use serde::Serialize;
 
 use crate::{Engine, Mode, Reader};
 
-/// How often it is logged that the home does not answer: probes go on ten times a second.
-const TOLD_AGAIN: Duration = Duration::from_secs(10);
+/// How long retries must fail before a warning is logged. Start-up and leader elections take less.
+const WARN_AFTER: Duration = Duration::from_secs(6);
+
+/// How often the warning is repeated.
+const WARN_AGAIN: Duration = Duration::from_secs(300);
+
+/// How late a probe's response may be before the status reports the home as unavailable.
+const PROBE_OVERDUE: Duration = Duration::from_secs(1);
 
 /// A gateway's state, for `/status.json`.
 #[derive(Clone, Debug, Serialize)]
@@ -34,7 +40,7 @@ pub struct EngineStatus {
     pub staleness_ms: Option<u64>,
     /// Whether the home has a leader, as far as is known here.
     pub home_has_leader: bool,
-    /// What the home said last when it did not answer a probe.
+    /// Why the home is unavailable, if it is.
     pub home_error: Option<String>,
     /// The home.
     pub home: Description,
@@ -80,6 +86,21 @@ impl Engine {
             })
         });
         let (watchers, watch_streams) = self.watches.counts();
+        let home_error = self
+            .leadership
+            .unavailable(self.config.probe_interval + PROBE_OVERDUE);
+        let mut home = self.home.describe();
+        if home_error.is_some() {
+            // The description is refreshed less often than the home is probed.
+            for endpoint in home
+                .endpoints
+                .iter_mut()
+                .filter(|endpoint| endpoint.healthy)
+            {
+                endpoint.healthy = false;
+                endpoint.last_error.clone_from(&home_error);
+            }
+        }
         EngineStatus {
             node: self.config.node.clone(),
             region: self.config.region.clone(),
@@ -93,9 +114,9 @@ impl Engine {
             epoch: self.epoch().get(),
             revision: self.revision().get(),
             staleness_ms: self.staleness().map(|age| age.as_millis() as u64),
-            home_has_leader: self.leadership.has_been_confirmed() && self.has_leader(),
-            home_error: self.leadership.last_error(),
-            home: self.home.describe(),
+            home_has_leader: home_error.is_none(),
+            home_error,
+            home,
             cluster_id: format!("{:x}", self.facts().cluster_id),
             keys,
             replica_bytes: bytes,
@@ -149,13 +170,36 @@ fn mode_name(mode: Mode) -> &'static str {
     }
 }
 
+/// Decides when a series of failed retries deserves a warning.
+#[derive(Default)]
+pub(crate) struct Outage {
+    next_warning: Option<Instant>,
+    has_warned: bool,
+}
+
+impl Outage {
+    /// Records a failure and returns whether to log it.
+    pub(crate) fn should_warn(&mut self, now: Instant) -> bool {
+        let is_due = now >= *self.next_warning.get_or_insert(now + WARN_AFTER);
+        if is_due {
+            self.next_warning = Some(now + WARN_AGAIN);
+            self.has_warned = true;
+        }
+        is_due
+    }
+
+    /// Records a success and returns whether a warning had been logged.
+    pub(crate) fn end(&mut self) -> bool {
+        std::mem::take(self).has_warned
+    }
+}
+
 /// What is known of the home's leader, and how far a bootstrap is.
 pub(crate) struct Leadership {
     confirmed: Mutex<Option<Instant>>,
     started: Instant,
     error: Mutex<Option<Arc<CallError>>>,
-    /// When a failure was last logged.
-    told: Mutex<Option<Instant>>,
+    outage: Mutex<Outage>,
     bootstrap: Mutex<Option<BootstrapProgress>>,
 }
 
@@ -165,14 +209,38 @@ impl Leadership {
             confirmed: Mutex::new(None),
             started: Instant::now(),
             error: Mutex::new(None),
-            told: Mutex::new(None),
+            outage: Mutex::default(),
             bootstrap: Mutex::new(None),
         }
     }
 
     pub(crate) fn confirmed(&self) {
         *self.confirmed.lock() = Some(Instant::now());
-        *self.error.lock() = None;
+        if self.error.lock().take().is_some() {
+            self.recovered();
+        }
+    }
+
+    fn recovered(&self) {
+        if self.outage.lock().end() {
+            tracing::info!("the home is available again");
+        }
+    }
+
+    /// Why the home is unavailable; `None` if it answered a probe within `limit`.
+    pub(crate) fn unavailable(&self, limit: Duration) -> Option<String> {
+        let silence = self.confirmed.lock().map(|at| at.elapsed());
+        let problem = match silence {
+            Some(silence) if silence <= limit => return None,
+            Some(silence) => format!("no response for {} s", silence.as_secs()),
+            None => "no response yet".to_owned(),
+        };
+        Some(
+            match self.last_error().filter(|_| !self.refused_for_auth()) {
+                Some(error) => format!("{problem} ({error})"),
+                None => problem,
+            },
+        )
     }
 
     /// A probe was not answered with a revision.
@@ -180,17 +248,11 @@ impl Leadership {
         if error.means_auth_required() {
             // etcd asks its leader for the read index before it looks at who asks.
             *self.confirmed.lock() = Some(Instant::now());
+            self.recovered();
+        } else if self.outage.lock().should_warn(Instant::now()) {
+            tracing::warn!(error = %error, "the home is unavailable");
         }
-        let mut last = self.error.lock();
-        let mut told = self.told.lock();
-        let is_first = last.is_none();
-        if told.is_none_or(|at| at.elapsed() >= TOLD_AGAIN) {
-            *told = Some(Instant::now());
-            tracing::warn!(error = %error, "the home did not answer a read-index probe");
-        } else if is_first {
-            tracing::debug!(error = %error, "the home did not answer a read-index probe");
-        }
-        *last = Some(Arc::new(error.clone()));
+        *self.error.lock() = Some(Arc::new(error.clone()));
     }
 
     pub(crate) fn last_error(&self) -> Option<String> {
@@ -220,11 +282,6 @@ impl Leadership {
             let until = self.confirmed.lock().unwrap_or(self.started) + patience;
             tokio::time::sleep_until(until.into()).await;
         }
-    }
-
-    /// Whether the home has ever answered, be it that it wants credentials.
-    pub(crate) fn has_been_confirmed(&self) -> bool {
-        self.confirmed.lock().is_some()
     }
 
     pub(crate) fn set_bootstrap(&self, progress: Option<BootstrapProgress>) {

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     Source, Standby,
-    leases::LeaseKeeper,
+    leases::{self, LeaseKeeper},
     status::{Board, State},
 };
 use ended::Ended;
@@ -90,7 +90,7 @@ pub(crate) async fn run(parts: Parts) {
         let tasks = parts.tasks.child("session");
         let mut has_passed = false;
         let stop = session(&parts, &tasks, &mut has_passed).await;
-        match stop {
+        match unless_promoted(&parts, stop).await {
             Stop::Quiet => return,
             // Only a standby that passes the checks again has been begun anew; one that is away,
             // however long, has not.
@@ -126,6 +126,21 @@ pub(crate) async fn run(parts: Parts) {
             }
         }
     }
+}
+
+/// A promotion writes to the standby, which looks like divergence. Reports it as a promotion.
+async fn unless_promoted(parts: &Parts, stop: Stop) -> Stop {
+    if matches!(
+        stop,
+        Stop::Operator(State::Diverged | State::NeedsBootstrap, _)
+    ) {
+        let check = leases::is_promoted(&parts.standby.cluster, None);
+        if let Some(Ok(true)) = parts.unless_quiet(check).await {
+            parts.leases.leave_to_others();
+            return promoted();
+        }
+    }
+    stop
 }
 
 impl Parts {

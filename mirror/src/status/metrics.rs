@@ -5,7 +5,7 @@
 
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 
-use super::{HoldSeen, MirrorStatus, State, VerifySeen, VerifyVerdict};
+use super::{Board, HoldSeen, MirrorStatus, Mode, State, VerifySeen, VerifyVerdict};
 
 const STATES: [(State, &str); 7] = [
     (State::Starting, "starting"),
@@ -64,7 +64,7 @@ pub fn describe() {
     );
     describe_counter!(
         "meridian_mirror_refused_total",
-        "Transactions that changed nothing because another had come first."
+        "Pipelined transactions that arrived out of order and changed nothing. Normal under load; do not alert on it."
     );
     describe_counter!(
         "meridian_mirror_in_rows_total",
@@ -137,6 +137,15 @@ pub fn publish(status: &MirrorStatus) {
     counter!("meridian_mirror_in_rows_total").absolute(*in_rows);
     publish_verify(last_verify.as_ref());
     publish_hold(hold);
+}
+
+/// Resets the gauges on a site that is the home, so that they do not keep their values from before the move.
+pub fn publish_inactive() {
+    publish(&MirrorStatus {
+        lag_seconds: Some(0.0),
+        ..Board::new("", Mode::Parity).status()
+    });
+    gauge!("meridian_mirror_state", "state" => "starting").set(0.0);
 }
 
 fn publish_verify(seen: Option<&VerifySeen>) {

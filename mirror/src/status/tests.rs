@@ -23,3 +23,18 @@ fn the_time_of_a_lag_is_not_known_before_the_standby_was_level_once() {
 
 /// Longer than this test takes.
 const STALE: Duration = Duration::from_secs(600);
+
+#[test]
+fn revisions_in_flight_are_not_a_backlog_until_they_are_old() {
+    let board = Board::new("m", Mode::Parity);
+    board.state(State::Following, "");
+    board.standby_at(revision(100), revision(100));
+    let now = Instant::now();
+    board.home_was_at(revision(100), now);
+    board.home_at(revision(105));
+    let mut seen = board.0.lock();
+    seen.refresh(now);
+    assert_eq!(seen.status.eta_seconds, Some(0.0));
+    seen.refresh(now + STALE);
+    assert_eq!(seen.status.eta_seconds, None);
+}

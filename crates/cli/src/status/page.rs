@@ -42,10 +42,11 @@ fn render(seen: &Seen) -> String {
 
 fn rows(seen: &Seen) -> Vec<(&'static str, String)> {
     let uptime = humantime::format_duration(std::time::Duration::from_secs(seen.uptime_seconds));
-    let ready = seen
-        .not_ready
-        .as_ref()
-        .map_or_else(|| "yes".to_owned(), |why| format!("no: {why}"));
+    let ready = match &seen.not_ready {
+        Some(why) => format!("no: {why}"),
+        None if seen.problems.is_empty() => "yes".to_owned(),
+        None => "DEGRADED".to_owned(),
+    };
     let role = match &seen.gateway {
         Some(gateway) => format!("{}, {}", seen.role, gateway.mode),
         None => seen.role.clone(),
@@ -59,6 +60,7 @@ fn rows(seen: &Seen) -> Vec<(&'static str, String)> {
         ("role", role),
         ("ready", ready),
     ];
+    rows.extend(seen.problems.iter().map(|text| ("PROBLEM", text.clone())));
     rows.extend(seen.gateway.iter().flat_map(of_gateway));
     rows.extend(seen.link.iter().flat_map(link::rows));
     rows

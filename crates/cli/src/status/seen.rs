@@ -20,6 +20,8 @@ pub(super) struct Seen {
     pub(super) uptime_seconds: u64,
     #[serde(default)]
     pub(super) not_ready: Option<String>,
+    #[serde(default)]
+    pub(super) problems: Vec<String>,
     #[serde(flatten)]
     pub(super) gateway: Option<SeenGateway>,
     #[serde(default)]

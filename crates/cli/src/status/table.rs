@@ -114,9 +114,10 @@ fn cells(name: String, seen: &Seen) -> Vec<String> {
             .map_or_else(nothing, |ratio| format!("{ratio:.1}")),
         seen.mirror()
             .map_or_else(nothing, |mirror| of_mirror(&mirror)),
-        match &seen.not_ready {
-            None => "yes".to_owned(),
-            Some(why) => format!("NO: {why}"),
+        match (&seen.not_ready, seen.problems.first()) {
+            (Some(why), _) => format!("NO: {why}"),
+            (None, Some(problem)) => format!("DEGRADED: {problem}"),
+            (None, None) => "yes".to_owned(),
         },
     ]
 }

@@ -13,10 +13,11 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use meridian_delegate::{LinkStatus, NodeDocument};
+use meridian_delegate::{LinkStatus, NodeDocument, Role};
 use meridian_door_consul::{DoorHandle as ConsulHandle, DoorReader as ConsulReader};
 use meridian_door_etcd::{DoorConfig, DoorHandle, DoorReader, DoorStatus};
 use meridian_engine::{Engine, EngineConfig};
+use meridian_mirror::status::MirrorStatus;
 use meridian_runtime::{
     TaskGroup,
     admin::{Readiness, Routes},
@@ -31,6 +32,7 @@ use super::{
     ConsulDoor, ConsulPlan, MirrorView, MoveView, ROOM_STOP, Way,
     consul::derived,
     follow::follow,
+    problems,
     report::{ConsulReport, NodeStatus, all_ended, with_links},
 };
 
@@ -234,7 +236,7 @@ impl GatewayView {
 
     /// What the admin port answers for it.
     pub(crate) fn routes(&self, metrics: Metrics) -> Routes {
-        let (ready, status) = (self.clone(), self.clone());
+        let (ready, status, health) = (self.clone(), self.clone(), self.clone());
         let (counted, moves) = (self.mirror.clone(), self.moving.clone());
         let (all, runtime) = (self.clone(), tokio::runtime::Handle::current());
         Routes {
@@ -245,6 +247,7 @@ impl GatewayView {
             metrics: Box::new(move || {
                 counted.iter().for_each(MirrorView::publish_metrics);
                 moves.iter().for_each(MoveView::publish_metrics);
+                metrics::gauge!(problems::METRIC).set(health.problems().len() as f64);
                 metrics.render()
             }),
             mirror: (self.mirror.as_ref().map(MirrorView::routes))
@@ -278,6 +281,26 @@ impl GatewayView {
         Ok(AllNodes { nodes }.to_json())
     }
 
+    /// The status of the `[mirror]`, or of the site's own mirror.
+    fn mirror_status(&self) -> Option<MirrorStatus> {
+        let configured = self.mirror.as_ref().map(MirrorView::status);
+        configured.or_else(|| self.moving.as_ref()?.standby_status())
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let link = self.way.status();
+        let lacks_hub = link.is_some_and(|link| link.role != Role::Hub && link.hub.is_none());
+        let mut all = problems::of_home(&self.engine.status(), lacks_hub);
+        all.extend(self.mirror_status().iter().flat_map(problems::of_mirror));
+        if let Way::Site(site) = &self.way
+            && !site.leads()
+        {
+            all.extend(problems::of_members("standby", &site.cluster.describe()));
+        }
+        all.extend(self.moving.iter().flat_map(MoveView::problems));
+        all
+    }
+
     fn status(&self) -> NodeStatus {
         let not_ready = self.not_ready();
         let door = self.door();
@@ -291,6 +314,7 @@ impl GatewayView {
             uptime_seconds: self.started.elapsed().as_secs(),
             ready: not_ready.is_none(),
             not_ready,
+            problems: self.problems(),
             listen: self.listen(),
             engine: self.engine.status(),
             connections: door.as_ref().map_or(0, |door| door.connections),
@@ -301,7 +325,7 @@ impl GatewayView {
                 door: consul.reader.status(),
             }),
             link: self.link(),
-            mirror: self.mirror.as_ref().map(MirrorView::status),
+            mirror: self.mirror_status(),
             fitness: self.moving.as_ref().map(MoveView::fitness),
         }
     }

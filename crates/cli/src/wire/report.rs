@@ -19,6 +19,8 @@ pub(super) struct NodeStatus {
     pub(super) ready: bool,
     /// Why it is not ready.
     pub(super) not_ready: Option<String>,
+    /// What needs an operator's attention, whether or not the node is ready.
+    pub(super) problems: Vec<String>,
     /// Where the etcd door listens, if there is one.
     pub(super) listen: Option<SocketAddr>,
     /// Client connections open.

@@ -42,6 +42,8 @@ pub(crate) use moves::{Asked, MoveView, NO_HASHKV, describe_metrics};
 pub(crate) struct Site {
     pub(crate) hub: Arc<Hub>,
     pub(crate) node: Arc<Node>,
+    /// The site's own etcd cluster.
+    pub(super) cluster: Arc<dyn Home>,
     at_home: Option<Credentials>,
     place: watch::Sender<Place>,
     heard: watch::Sender<Option<Topology>>,
@@ -97,6 +99,7 @@ impl Site {
         let site = Arc::new(Self {
             hub,
             node: Arc::new(node),
+            cluster: Arc::clone(cluster.home()),
             at_home: login::optional(conf.login.as_ref())?,
             place: watch::Sender::new(Place::Unknown),
             heard: watch::Sender::new(None),

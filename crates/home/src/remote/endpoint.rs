@@ -42,6 +42,8 @@ struct Seen {
     version: Option<(String, Option<Version>)>,
     warning: Option<String>,
     last_error: Option<String>,
+    /// The errors in its last status response, such as a NOSPACE alarm.
+    alarms: Option<String>,
 }
 
 impl Endpoint {
@@ -107,6 +109,11 @@ impl Endpoint {
         self.seen.lock().last_error = Some(what.into());
     }
 
+    /// Stores the errors from the member's status response.
+    pub(super) fn note_alarms(&self, errors: &[String]) {
+        self.seen.lock().alarms = (!errors.is_empty()).then(|| errors.join("; ").trim().to_owned());
+    }
+
     /// Whether its member said last that it leads.
     pub(super) fn is_leader(&self) -> bool {
         self.is_leader.load(Ordering::Relaxed)
@@ -153,13 +160,16 @@ impl Endpoint {
     /// For `status`.
     pub(super) fn status(&self) -> EndpointStatus {
         let connected = self.connections.iter().any(|c| c.lock().is_some());
-        let healthy = connected && self.aside_for().is_zero();
+        let usable = connected && self.aside_for().is_zero();
         let seen = self.seen.lock();
         EndpointStatus {
             url: self.url.to_string(),
             version: seen.version.as_ref().map(|(text, _)| text.clone()),
-            healthy,
-            last_error: seen.last_error.clone().filter(|_| !healthy),
+            healthy: usable && seen.alarms.is_none(),
+            last_error: match usable {
+                true => seen.alarms.clone(),
+                false => seen.last_error.clone(),
+            },
             warning: seen.warning.clone(),
         }
     }

@@ -134,6 +134,7 @@ impl Keeper {
         let status = StatusResponse::decode(message.clone())
             .map_err(|e| format!("its status is not etcd's: {e}"))?;
         self.endpoint.note_version(&status.version);
+        self.endpoint.note_alarms(&status.errors);
         let member = status.header.map_or(0, |header| header.member_id);
         self.endpoint
             .note_leader(status.leader != 0 && status.leader == member);

@@ -26,5 +26,5 @@ fn one_probe_that_fails_is_no_lost_leader_where_users_are_wanted() {
     let refused = EtcdError::USER_EMPTY;
     leadership.failed(&CallError::refused(refused.into()));
     leadership.failed(&CallError::no_connection());
-    assert!(leadership.has_been_confirmed());
+    assert_eq!(leadership.unavailable(std::time::Duration::MAX), None);
 }

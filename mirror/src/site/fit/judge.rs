@@ -49,8 +49,8 @@ pub(in crate::site) fn candidate(one: &Candidate<'_>) -> (Vec<String>, Option<Re
                 .or_else(|| open(region, told.auth, one.home_auth));
         }
         None => lines.push(format!(
-            "the site of {region} does not say which etcd it has, how much room, and when it was verified: \
-             it has just started, or is of an earlier release"
+            "site {region} has not reported its etcd version, free space and last verification: check that its hub \
+             is running and connected"
         )),
     }
     lines.push(format!(

@@ -26,7 +26,7 @@ pub(crate) fn rows(status: &MirrorStatus, now: u64) -> Vec<(&'static str, String
         rate: _,
         eta_seconds: _,
         leases_held,
-        refused,
+        refused: _,
         in_rows,
         last_verify,
         hold,
@@ -43,7 +43,6 @@ pub(crate) fn rows(status: &MirrorStatus, now: u64) -> Vec<(&'static str, String
         ("standby", standby),
         ("lag", lag(status)),
         ("leases", format!("{leases_held} held")),
-        ("refused", format!("{refused} transactions came second")),
         ("verified", verified(last_verify.as_ref(), now)),
         ("compacted", compacted(hold)),
     ];
@@ -83,7 +82,8 @@ pub(crate) fn name(state: State) -> &'static str {
     }
 }
 
-fn state_of(state: State, reason: &str) -> String {
+/// The state with its reason.
+pub(crate) fn state_of(state: State, reason: &str) -> String {
     let name = name(state);
     match reason {
         "" => name.to_owned(),
@@ -105,7 +105,9 @@ fn lag(status: &MirrorStatus) -> String {
         None => "since before the mirror's start".to_owned(),
     };
     match (lag_revisions, eta_seconds) {
+        (0, _) if status.state != State::Following => "unknown".to_owned(),
         (0, _) => format!("none, {rate}"),
+        (lag, Some(0.0)) => format!("{lag} revisions, {since}; {rate}, keeping up"),
         (lag, Some(eta)) => {
             let eta = whole_seconds(*eta);
             format!("{lag} revisions, {since}; {rate}, caught up in {eta}")

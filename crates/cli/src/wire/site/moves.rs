@@ -189,6 +189,16 @@ impl MoveView {
         self.site.status()
     }
 
+    /// The state of its cluster as a standby; `None` on the home.
+    pub(crate) fn standby_status(&self) -> Option<MirrorStatus> {
+        self.site.standby_status()
+    }
+
+    /// What is wrong with the site, apart from the state of its mirror.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        self.site.problems()
+    }
+
     /// Whether its own cluster could be the home.
     pub(crate) fn fitness(&self) -> Fitness {
         self.site.fitness()
@@ -199,7 +209,6 @@ impl MoveView {
         let SiteStatus {
             stage,
             epoch,
-            mirror,
             parted,
             ..
         } = self.site.status();
@@ -207,7 +216,10 @@ impl MoveView {
         gauge!("meridian_site_leads").set(one(stage == Stage::Leading));
         gauge!("meridian_site_epoch").set(epoch as f64);
         gauge!("meridian_site_parted").set(one(parted.is_some()));
-        mirror.iter().for_each(mirror_metrics::publish);
+        match self.standby_status() {
+            Some(status) => mirror_metrics::publish(&status),
+            None => mirror_metrics::publish_inactive(),
+        }
         mirror::publish_drill(&self.drill_record);
     }
 
@@ -217,8 +229,10 @@ impl MoveView {
         let runtime = tokio::runtime::Handle::current();
         MirrorRoutes {
             status: Box::new(move || {
-                let status = seen.status();
-                serde_json::to_string_pretty(&status.mirror.unwrap_or_else(|| idle(&status.region)))
+                let status = seen
+                    .standby_status()
+                    .unwrap_or_else(|| idle(&seen.status().region));
+                serde_json::to_string_pretty(&status)
                     .expect("a status has text keys and plain values only")
             }),
             verify: Box::new(move |query| {
@@ -322,9 +336,7 @@ impl MoveView {
 fn idle(region: &str) -> MirrorStatus {
     MirrorStatus {
         state: State::Waiting,
-        reason: "nothing is mirrored into this site's cluster: it is home, has parted from the home, or has \
-                 yet to learn how it stands; /move.json says which"
-            .to_owned(),
+        reason: "this site is the home, so nothing is mirrored into its cluster".to_owned(),
         ..Board::new(region, Mode::Parity).status()
     }
 }

@@ -146,7 +146,7 @@ fn a_proof_that_is_old_or_missing_is_only_said() {
         home_auth: Some(true),
         now: NOW,
     });
-    assert!(refused.is_none() && has(&told, "does not say which etcd"));
+    assert!(refused.is_none() && has(&told, "has not reported its etcd"));
 }
 
 #[test]

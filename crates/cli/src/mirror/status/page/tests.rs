@@ -38,7 +38,6 @@ home         revision 1200
 standby      revision 1200, has the home's 1200
 lag          none, 310 revisions/s
 leases       3 held
-refused      2 transactions came second
 verified     never since the start: meridian mirror verify
 compacted    home to revision 900, standby to 900";
     assert_eq!(render(&status(), 0), wanted);
