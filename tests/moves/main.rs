@@ -11,6 +11,7 @@
 
 mod campaign;
 mod failover;
+mod failures;
 mod held;
 mod load;
 mod safety;

@@ -1,4 +1,4 @@
-//! The automation: `cargo xtask setup|test|tidy|bench|sim|soak|faults|mirror-faults|moves|consul-cut|fuzz`, a file per
+//! The automation: `cargo xtask setup|test|tidy|bench|sim|soak|failures|faults|mirror-faults|moves|consul-cut|fuzz`, a file per
 //! subcommand.
 //!
 //! Owns what a person or CI types to check, test and measure this workspace. Everything it starts has
@@ -13,6 +13,7 @@
 mod bench;
 mod consul_cut;
 mod deny;
+mod failures;
 mod faults;
 mod fuzz;
 mod process;
@@ -58,6 +59,8 @@ enum Command {
     Fuzz(fuzz::Options),
     /// Kill, freeze, cut and restart hubs, delegates, members and the home for a time.
     Faults(faults::Options),
+    /// Run the scenarios of docs/failures.md and print what was observed.
+    Failures(failures::Options),
     /// Freeze the home of a Consul door for a time, while instances die and come back.
     ConsulCut(consul_cut::Options),
     /// Kill, freeze and cut a mirror, its home and its standby for a time, and compare both.
@@ -90,6 +93,7 @@ fn run(line: Line) -> Result<()> {
         Command::Faults(options) => faults::run(&workspace, &faults::FAULTS, &options),
         Command::MirrorFaults(options) => faults::run(&workspace, &faults::MIRROR_FAULTS, &options),
         Command::Moves(options) => faults::run(&workspace, &faults::MOVES, &options),
+        Command::Failures(options) => failures::run(&workspace, &options),
         Command::ConsulCut(options) => consul_cut::run(&workspace, &options),
     }
 }

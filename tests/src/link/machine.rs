@@ -29,6 +29,8 @@ pub struct Machine {
     pub name: String,
     /// Its admin port.
     pub admin: SocketAddr,
+    /// Environment variables for its next start.
+    pub env: Vec<(&'static str, String)>,
     file: PathBuf,
     log: PathBuf,
     process: Option<Process>,
@@ -59,6 +61,7 @@ impl Machine {
         let machine = Self {
             name: format!("{region}/{name}"),
             admin,
+            env: Vec::new(),
             file: dir.join(format!("{stem}.toml")),
             log: dir.join(format!("{stem}.log")),
             process: None,
@@ -82,7 +85,12 @@ impl Machine {
         if self.process.is_none() {
             let words = ["run", "--config"].map(str::to_owned);
             let words = words.into_iter().chain([self.file.display().to_string()]);
-            let process = Process::start(&self.name, &binary(), words, &[], &self.log)?;
+            let env: Vec<_> = self
+                .env
+                .iter()
+                .map(|(name, value)| (*name, value.as_str()))
+                .collect();
+            let process = Process::start(&self.name, &binary(), words, &env, &self.log)?;
             self.process = Some(process);
         }
         Ok(())

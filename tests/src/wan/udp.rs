@@ -45,7 +45,7 @@ struct Shared {
     queues: [Queue; 2],
     counters: [Counters; 2],
     sessions: Sessions,
-    severed: Severed,
+    severed: [Severed; 2],
     over: AtomicBool,
 }
 
@@ -65,7 +65,7 @@ impl UdpWan {
             queues: [Queue::new(seed), Queue::new(!seed)],
             counters: [Counters::udp(), Counters::udp()],
             sessions: Sessions::default(),
-            severed: Severed::default(),
+            severed: Default::default(),
             over: AtomicBool::new(false),
         });
         for way in [THERE, BACK] {
@@ -109,12 +109,18 @@ impl UdpWan {
 
     /// Carries nothing more for the client of this address, either way; others are not touched.
     pub fn sever(&self, client: SocketAddr) {
-        self.shared.severed.set(client, true);
+        self.sever_ways(client, true, true);
     }
 
     /// Carries for it again.
     pub fn rejoin(&self, client: SocketAddr) {
-        self.shared.severed.set(client, false);
+        self.sever_ways(client, false, false);
+    }
+
+    /// Sets, for each direction, whether this client's datagrams are dropped.
+    pub fn sever_ways(&self, client: SocketAddr, there: bool, back: bool) {
+        self.shared.severed[THERE].set(client, there);
+        self.shared.severed[BACK].set(client, back);
     }
 
     /// What went there so far.
@@ -165,7 +171,7 @@ impl Shared {
             let Some(arrived) = self.near.receive(&mut room) else {
                 continue;
             };
-            if self.severed.has(arrived.from) {
+            if self.severed[THERE].has(arrived.from) {
                 self.lose(THERE, &arrived);
                 continue;
             }
@@ -194,7 +200,7 @@ impl Shared {
             let Some(arrived) = far.receive(&mut room) else {
                 continue;
             };
-            if self.severed.has(client) {
+            if self.severed[BACK].has(client) {
                 self.lose(BACK, &arrived);
             } else if arrived.from == self.far {
                 self.sessions.touch(client);

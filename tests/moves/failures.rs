@@ -1,0 +1,98 @@
+//! The scenarios behind `docs/failures.md`; `cargo xtask failures` runs them all.
+//!
+//! Each scenario gets its own deployment and a light load. It fails if the status does not report what the
+//! scenario expects, if the deployment does not recover, if a gateway or the standby then differs from the home,
+//! or if a write or watch event is lost unexpectedly. Times are printed, never asserted.
+
+mod deployment;
+mod faults;
+mod observer;
+mod steps;
+mod table;
+
+use anyhow::{Result, ensure};
+use futures_util::{StreamExt, stream};
+use meridian_tests::{
+    campaign::number,
+    sites::Sites,
+    wait::{SOON, eventually},
+};
+
+use self::{
+    deployment::Deployment,
+    observer::{Journal, Observer},
+    table::Scenario,
+};
+
+/// The scenarios that CI runs.
+const IN_CI: &str = "home/restore-ahead,move/failover-with-loss,standby/no-quorum,mirror/promote";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scenarios_recover_and_are_reported() -> Result<()> {
+    let _alone = crate::alone().await;
+    let filter = std::env::var("MERIDIAN_SCENARIOS").unwrap_or_else(|_| IN_CI.to_owned());
+    let mut scenarios = table::all();
+    scenarios.retain(|scenario| filter.split(',').any(|word| scenario.name.contains(word)));
+    ensure!(!scenarios.is_empty(), "no scenario matches {filter:?}");
+    let runs = stream::iter(scenarios).map(async |scenario| {
+        let journal = Journal::new();
+        let result = run(&scenario, &journal).await;
+        println!("## {}\n{journal}", scenario.name);
+        let error = result.err()?;
+        println!("FAILED {}: {error:#}\n", scenario.name);
+        Some(scenario.name)
+    });
+    let runs = runs.buffer_unordered(number("MERIDIAN_JOBS").unwrap_or(5));
+    let failed: Vec<String> = runs.filter_map(std::future::ready).collect().await;
+    ensure!(failed.is_empty(), "failed scenarios: {failed:?}");
+    Ok(())
+}
+
+async fn run(scenario: &Scenario, journal: &Journal) -> Result<()> {
+    let mut deployment = Deployment::start(scenario).await?;
+    let observer = Observer::start(&deployment, journal).await?;
+    for step in &scenario.steps {
+        journal.note(format!("{step:?}"));
+        deployment.perform(*step, journal).await?;
+    }
+    deployment.wait_healthy().await?;
+    journal.note("no node reports a problem".to_owned());
+    observer.finish(&deployment, scenario.loses_writes).await?;
+    deployment.check_copies().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_start_logs_no_warning_and_idle_sites_log_nothing() -> Result<()> {
+    let _alone = crate::alone().await;
+    tokio::try_join!(crate::unhurt(is_quiet), crate::unhurt_with_users(is_quiet))?;
+    Ok(())
+}
+
+async fn is_quiet(world: &Sites) -> Result<()> {
+    let logs = || -> String {
+        let sites = world.sites.iter().map(|site| site.machine.log());
+        sites
+            .chain(world.nodes.iter().map(|node| node.machine.log()))
+            .collect()
+    };
+    let mut last_change = (0, std::time::Instant::now());
+    eventually(SOON, "no process logs for three seconds", || {
+        let length = logs().len();
+        if length != last_change.0 {
+            last_change = (length, std::time::Instant::now());
+        }
+        let is_quiet = last_change.1.elapsed().as_secs() >= 3;
+        std::future::ready(is_quiet.then_some(()).ok_or_else(|| world.log_tails()))
+    })
+    .await?;
+    let logs = logs();
+    // An etcd release with known defects deserves its warning.
+    let lines = logs
+        .lines()
+        .filter(|line| !line.contains("remote::endpoint"));
+    let warnings: Vec<_> = lines
+        .filter(|line| line.contains(" WARN ") || line.contains(" ERROR "))
+        .collect();
+    ensure!(warnings.is_empty(), "{warnings:#?}");
+    Ok(())
+}

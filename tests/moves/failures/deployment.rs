@@ -1,0 +1,218 @@
+//! The processes of one scenario: sites `us` (the home) and `eu`, and a region `ap` with two gateways.
+
+use std::{fs, net::SocketAddr, time::Duration};
+
+use anyhow::{Result, ensure};
+use meridian_tests::{
+    ask,
+    client::Client,
+    cluster::{Cluster, ClusterPlan},
+    gateway::{Gateway, GatewayPlan},
+    link::{Machine, Node, NodePlan, Place, Site, SitePlan},
+    pki::Authority,
+    plain_http,
+    release::Release,
+    standby,
+    wait::{SOON, eventually, within},
+    wan::{Conditions, UdpWan, Wan},
+};
+use tempfile::TempDir;
+
+use super::{
+    faults::{SmallDisk, Target},
+    steps::Step,
+    table::Scenario,
+};
+
+/// A running deployment.
+pub(super) struct Deployment {
+    /// `us` and `eu`.
+    pub(super) sites: Vec<Site>,
+    /// The delegate of `ap`, and the gateway that the clients use.
+    pub(super) nodes: Vec<Node>,
+    /// A gateway connected directly to the home cluster, in scenarios that restore it.
+    pub(super) direct: Option<Gateway>,
+    /// The member of `us` that led at the start.
+    pub(super) leader: usize,
+    /// Forwarders between a hub and the etcd members that are to be cut off.
+    pub(super) etcd_paths: Vec<Wan>,
+    pub(super) disk: Option<SmallDisk>,
+    authority: Authority,
+    pub(super) dir: TempDir,
+}
+
+/// The plan of every etcd cluster.
+pub(super) fn cluster_plan(members: usize) -> Result<ClusterPlan> {
+    // etcd's default timing, so that elections take as long as in production.
+    Ok(ClusterPlan::new(Release::newest()?, members)
+        .flag("--max-request-bytes=1577000")
+        .flag("--heartbeat-interval=100")
+        .flag("--election-timeout=1000"))
+}
+
+/// The problems in a node's status, and the reason if it is not ready.
+pub(super) async fn problems(admin: SocketAddr) -> Result<Vec<String>> {
+    let request = plain_http::get(admin, "/status.json");
+    let status = within(Duration::from_secs(3), "status", request)
+        .await??
+        .json()?;
+    let mut problems: Vec<String> = serde_json::from_value(status["problems"].clone())?;
+    problems.extend(
+        status["not_ready"]
+            .as_str()
+            .map(|why| format!("not ready: {why}")),
+    );
+    Ok(problems)
+}
+
+/// Like [`eventually`], but slowly enough for many scenarios to share a machine.
+pub(super) async fn poll(what: &str, check: impl AsyncFn() -> Result<()>) -> Result<()> {
+    eventually(SOON, what, || async {
+        let result = check().await;
+        if result.is_err() {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        result
+    })
+    .await
+}
+
+impl Deployment {
+    pub(super) async fn start(scenario: &Scenario) -> Result<Self> {
+        let plan = |targets: &[Target]| {
+            let needs_three = scenario
+                .faults()
+                .any(|(target, _)| targets.contains(&target));
+            cluster_plan(if needs_three { 3 } else { 1 })
+        };
+        let home = Cluster::start(&plan(&[Target::Member, Target::Leader])?).await?;
+        home.connect(0)?.put(ask::put("first", "")).await?;
+        let standby = standby::restored(&home, &plan(&[Target::StandbyQuorum])?).await?;
+        let leader = home.leader().await?;
+        let direct = match scenario.steps.contains(&Step::Restore(Target::Home)) {
+            true => Some(Gateway::start(&GatewayPlan::before(home.endpoints())).await?),
+            false => None,
+        };
+        let prefix = format!("meridian-{}-", scenario.name.replace('/', "-"));
+        let mut dir = tempfile::Builder::new().prefix(&prefix).tempdir()?;
+        dir.disable_cleanup(std::env::var_os("MERIDIAN_KEEP_LOGS").is_some());
+        let authority = Authority::new(dir.path(), "link-ca")?;
+        let between = Conditions::default();
+        let places = vec![
+            Place::of("us", home, between, 1)?,
+            Place::of("eu", standby, between, 2)?,
+        ];
+        let plan = SitePlan {
+            first: "us".to_owned(),
+            home: String::new(),
+            moving: String::new(),
+            between,
+        };
+        let mut this = Self {
+            sites: Site::launch(places, &plan, &authority, dir.path())?,
+            nodes: Vec::new(),
+            direct,
+            leader,
+            etcd_paths: Vec::new(),
+            disk: None,
+            authority,
+            dir,
+        };
+        this.add_node()?;
+        this.add_node()?;
+        this.wait_healthy().await?;
+        for (target, fault) in scenario.faults() {
+            this.prepare(target, fault).await?;
+        }
+        this.wait_healthy().await?;
+        if this.nodes[0].machine.link().await?.role()? != "delegate" {
+            this.nodes.swap(0, 1);
+        }
+        Ok(this)
+    }
+
+    /// Starts another gateway in `ap`.
+    pub(super) fn add_node(&mut self) -> Result<()> {
+        let hubs: Vec<_> = self.sites.iter().map(|site| site.wan.address()).collect();
+        let plan = NodePlan::of("ap", &format!("gw-{}", self.nodes.len()));
+        self.nodes.push(Node::launch(
+            &plan,
+            &hubs,
+            &self.authority,
+            self.dir.path(),
+        )?);
+        Ok(())
+    }
+
+    /// The Meridian process that is, or is next to, `target`.
+    pub(super) fn machine(&mut self, target: Target) -> &mut Machine {
+        match target {
+            Target::Delegate => &mut self.nodes[0].machine,
+            Target::Gateway => &mut self.nodes[1].machine,
+            _ => &mut self.sites[target.site()].machine,
+        }
+    }
+
+    pub(super) fn machines(&self) -> impl Iterator<Item = &Machine> {
+        let sites = self.sites.iter().map(|site| &site.machine);
+        sites.chain(self.nodes.iter().map(|node| &node.machine))
+    }
+
+    /// Every forwarder between Meridian processes.
+    pub(super) fn forwarders(&self) -> impl Iterator<Item = &UdpWan> {
+        let nodes = self
+            .nodes
+            .iter()
+            .flat_map(|node| node.wans.iter().chain([&node.lan]));
+        self.sites.iter().map(|site| &site.wan).chain(nodes)
+    }
+
+    /// Waits until every node is ready and reports no problem.
+    pub(super) async fn wait_healthy(&self) -> Result<()> {
+        poll("every node is healthy", async || {
+            for machine in self.machines() {
+                let problems = problems(machine.admin).await;
+                ensure!(
+                    problems.as_ref().is_ok_and(Vec::is_empty),
+                    "{problems:?}\n{}",
+                    machine.log_tail()
+                );
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// The current home and the current standby.
+    pub(super) async fn roles(&self) -> Result<(&Site, &Site)> {
+        let home = usize::from(self.sites[1].standing().await?["stage"] == "leading");
+        Ok((&self.sites[home], &self.sites[1 - home]))
+    }
+
+    /// Checks that every replica and the standby hold the same keys as the home.
+    pub(super) async fn check_copies(&self) -> Result<()> {
+        let (home, standby) = self.roles().await?;
+        let home = home.cluster.connect(0)?;
+        let mut urls = standby.cluster.endpoints();
+        urls.extend(self.sites.iter().map(Site::endpoint));
+        urls.extend(self.nodes.iter().map(Node::endpoint));
+        urls.extend(self.direct.iter().map(Gateway::endpoint));
+        for url in urls {
+            let copy = Client::connect(&url)?;
+            poll(&format!("{url} equals the home"), async || {
+                crate::equal(&home, &copy, 0).await
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Replaces text in the configuration of a process, for its next start.
+    pub(super) fn reconfigure(&mut self, target: Target, from: &str, to: &str) -> Result<()> {
+        let file = self.machine(target).file();
+        Ok(fs::write(
+            file,
+            fs::read_to_string(file)?.replace(from, to),
+        )?)
+    }
+}

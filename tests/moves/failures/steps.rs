@@ -1,0 +1,220 @@
+//! The steps that scenarios consist of.
+
+use std::{fs, path::PathBuf, time::Duration};
+
+use anyhow::{Result, ensure};
+use meridian_tests::{
+    ask,
+    gateway::binary,
+    mirror::{Mirror, MirrorPlan},
+    plain_http,
+    release::Release,
+    standby,
+    wait::{SOON, within},
+};
+use rustix::process::Signal;
+use tokio::process::Command;
+
+use super::{
+    deployment::{Deployment, cluster_plan, poll, problems},
+    faults::{Fault, Target},
+    observer::Journal,
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Inject(Target, Fault),
+    Repair(Target, Fault),
+    /// Lets a fault last this many seconds.
+    Hold(u64),
+    /// Waits until several more writes are acknowledged.
+    Writes,
+    /// Waits until a problem in the target's status contains the text.
+    Reports(Target, &'static str),
+    /// Checks that the target's metrics contain the line.
+    Metric(Target, &'static str),
+    /// Runs a command against the target's admin port. It must succeed and print the text.
+    Run(Target, &'static str, &'static str),
+    /// Like `Run`, but the command must fail.
+    Fails(Target, &'static str, &'static str),
+    /// Copies etcd's data directory, or a hub's state directory.
+    Backup(Target),
+    /// Restarts the target from that copy.
+    Restore(Target),
+    /// Writes 100 revisions to an etcd cluster, bypassing Meridian.
+    WriteDirectly(Target),
+    /// Runs `move rebuild` and restarts the cluster from the result.
+    Rebuild(Target),
+    /// Starts a gateway, which must get its snapshot from the delegate.
+    JoinRegion,
+    Survey,
+    Drill,
+    /// Creates a standby that is not a site, promotes it, and starts its mirror again by mistake.
+    BootstrapAndPromote,
+}
+
+impl Deployment {
+    pub(super) async fn perform(&mut self, step: Step, journal: &Journal) -> Result<()> {
+        match step {
+            Step::Inject(target, fault) => self.set_fault(target, fault, true).await?,
+            Step::Repair(target, fault) => self.set_fault(target, fault, false).await?,
+            Step::Hold(seconds) => tokio::time::sleep(Duration::from_secs(seconds)).await,
+            Step::Writes => journal.wait_for_writes().await?,
+            Step::Reports(target, text) => {
+                let admin = self.machine(target).admin;
+                poll(text, async || {
+                    let problems = problems(admin).await?;
+                    ensure!(
+                        problems.iter().any(|problem| problem.contains(text)),
+                        "{problems:?}"
+                    );
+                    Ok(())
+                })
+                .await?;
+            }
+            Step::Metric(target, line) => {
+                let metrics = plain_http::get(self.machine(target).admin, "/metrics").await?;
+                ensure!(
+                    String::from_utf8_lossy(&metrics.body).contains(line),
+                    "no metric {line}"
+                );
+            }
+            Step::Run(target, command, text) | Step::Fails(target, command, text) => {
+                let command = format!("{command} --admin http://{}", self.machine(target).admin);
+                let (succeeded, output) = meridian(&command, journal).await?;
+                ensure!(
+                    succeeded == matches!(step, Step::Run(..)) && output.contains(text),
+                    "unexpected result"
+                );
+            }
+            Step::Backup(target) => {
+                self.set_fault(target, Fault::Freeze, true).await?;
+                let data = self.data_dir(target);
+                let copied = Command::new("cp")
+                    .arg("-a")
+                    .arg(&data)
+                    .arg(data.with_extension("new"))
+                    .status()
+                    .await?;
+                ensure!(copied.success(), "cannot copy {}", data.display());
+                self.set_fault(target, Fault::Freeze, false).await?;
+            }
+            Step::Restore(target) => self.replace_data(target).await?,
+            Step::WriteDirectly(target) => self.write_directly(target).await?,
+            Step::Rebuild(target) => {
+                let site = &self.sites[target.site()];
+                let (name, peer) = &site.cluster.members()[0];
+                let (config, data) = (
+                    site.machine.file().display(),
+                    self.data_dir(target).with_extension("new"),
+                );
+                let command = format!(
+                    "move rebuild --discard --config {config} --member {name}={peer} --data-dir {}",
+                    data.display()
+                );
+                ensure!(meridian(&command, journal).await?.0, "the rebuild failed");
+                self.replace_data(target).await?;
+            }
+            Step::JoinRegion => {
+                self.add_node()?;
+                self.nodes[2].machine.ready().await?;
+            }
+            Step::Survey => {
+                let command = format!(
+                    "move survey --endpoints {}",
+                    self.sites[0].cluster.endpoints().join(",")
+                );
+                ensure!(
+                    meridian(&command, journal)
+                        .await?
+                        .1
+                        .contains("move failover"),
+                    "no advice"
+                );
+            }
+            Step::Drill => {
+                let command = format!(
+                    "move drill --config {}",
+                    self.sites[1].machine.file().display()
+                );
+                ensure!(meridian(&command, journal).await?.0, "the drill failed");
+            }
+            Step::BootstrapAndPromote => self.bootstrap_and_promote(journal).await?,
+        }
+        Ok(())
+    }
+
+    fn data_dir(&self, target: Target) -> PathBuf {
+        let site = &self.sites[target.site()];
+        match target {
+            Target::Hub | Target::StandbyHub => {
+                self.dir.path().join(format!("{}-state", site.region))
+            }
+            _ => site.cluster.dir().join("m0"),
+        }
+    }
+
+    async fn replace_data(&mut self, target: Target) -> Result<()> {
+        self.set_fault(target, Fault::Crash, true).await?;
+        let data = self.data_dir(target);
+        fs::remove_dir_all(&data)?;
+        fs::rename(data.with_extension("new"), data)?;
+        self.set_fault(target, Fault::Crash, false).await
+    }
+
+    async fn write_directly(&mut self, target: Target) -> Result<()> {
+        // The directly connected gateway must not see the home while its revision is lower.
+        let mut signal = |signal| {
+            self.direct
+                .iter_mut()
+                .try_for_each(|gateway| gateway.process().signal(signal))
+        };
+        signal(Signal::STOP)?;
+        let cluster = &mut self.sites[target.site()].cluster;
+        cluster.recovered(0).await?;
+        let client = cluster.connect(0)?;
+        for n in 0..100 {
+            client.put(ask::put(format!("direct/{n}"), "")).await?;
+        }
+        signal(Signal::CONT)
+    }
+
+    async fn bootstrap_and_promote(&self, journal: &Journal) -> Result<()> {
+        let home = &self.sites[0].cluster;
+        let standby = standby::restored(home, &cluster_plan(1)?).await?;
+        let mut mirror =
+            Mirror::prepare(&MirrorPlan::new("copy"), home, &standby, self.dir.path()).await?;
+        mirror.machine.launch()?;
+        mirror.comes_to("following", SOON).await?;
+        journal.wait_for_writes().await?;
+        let command = format!(
+            "mirror promote --config {}",
+            mirror.machine.file().display()
+        );
+        ensure!(
+            !meridian(&command, journal).await?.0,
+            "promoted while the mirror runs"
+        );
+        mirror.machine.kill();
+        ensure!(meridian(&command, journal).await?.0, "the promotion failed");
+        mirror.machine.launch()?;
+        let reason = mirror.comes_to("needs-bootstrap", SOON).await?["reason"].to_string();
+        ensure!(reason.contains("has been promoted"), "{reason}");
+        Ok(())
+    }
+}
+
+/// Runs the command line; returns whether it succeeded, and its output.
+async fn meridian(arguments: &str, journal: &Journal) -> Result<(bool, String)> {
+    let tools = Release::newest()?.etcd.with_file_name("");
+    let mut command = Command::new(binary());
+    command.args(arguments.split(' ')).kill_on_drop(true);
+    command.env(
+        "PATH",
+        format!("{}:{}", tools.display(), std::env::var("PATH")?),
+    );
+    let output = within(SOON, arguments, command.output()).await??;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    journal.note(format!("{}\n{}", output.status, text.trim_end()).replace('\n', "\n        | "));
+    Ok((output.status.success(), text))
+}
