@@ -57,7 +57,7 @@ pub(crate) async fn unhurt_with_users(test: impl AsyncFn(&Sites) -> Result<()>) 
 
 async fn unhurt_at(plan: SitesPlan, test: impl AsyncFn(&Sites) -> Result<()>) -> Result<()> {
     let plan = SitesPlan {
-        moving: "max_pause = \"15s\"".to_owned(),
+        moving: "max_pause = \"15s\"\nlease_hold = \"10m\"".to_owned(),
         ..plan
     };
     for _ in 1..RUNS {

@@ -72,8 +72,8 @@ struct Running {
     has_moved: bool,
     /// It has said that it passes calls on.
     passes_on: bool,
-    /// The session only polls a standby, which replaces dialling it again and again.
-    is_polling: bool,
+    /// See [`HubSays::Parked`]. The address is not dialled while the session lasts.
+    is_parked: bool,
 }
 
 struct StreamRunning {
@@ -207,7 +207,7 @@ impl Driver {
         let Some(record) = self.session.topologies.newest() else {
             return;
         };
-        self.state.sessions.retain(|_, session| !session.is_polling);
+        self.state.sessions.retain(|_, session| !session.is_parked);
         let (home, next) = (&record.home, next_home(&record));
         let own = self.session.published.own_hub.get();
         let is_own = |region: &String| own.is_some_and(|own| own.region == *region);
@@ -323,9 +323,9 @@ impl Driver {
                 );
                 self.judge_hub();
             }
-            HubSays::Standby => {
+            HubSays::Parked => {
                 if let Some(session) = self.state.sessions.get_mut(&index) {
-                    session.is_polling = true;
+                    session.is_parked = true;
                 }
                 self.hub(hubs::Event::NotHome(index));
             }
@@ -362,6 +362,7 @@ impl Driver {
     }
 
     fn stop_using(&mut self) {
+        self.state.sessions.retain(|_, session| !session.is_parked);
         self.state.using = None;
         self.session.published.hub.send_replace(None);
         self.session
@@ -469,7 +470,7 @@ impl Driver {
             .state
             .sessions
             .get(&index)
-            .is_some_and(|session| session.is_polling)
+            .is_some_and(|session| session.is_parked)
         {
             return self.hub(hubs::Event::NotHome(index));
         }
@@ -676,7 +677,7 @@ impl Running {
             knows: Epoch::ZERO,
             has_moved: false,
             passes_on: false,
-            is_polling: false,
+            is_parked: false,
         }
     }
 }

@@ -34,6 +34,8 @@ pub(crate) struct Seen {
 
 /// Where the driver publishes.
 pub(crate) struct Published {
+    /// The hubs that have a session with this node.
+    pub(super) connected_hubs: watch::Sender<BTreeSet<NodeName>>,
     pub(crate) hub: watch::Sender<Option<Link>>,
     pub(crate) delegate: watch::Sender<Option<Link>>,
     pub(crate) source: watch::Sender<Option<Link>>,
@@ -76,6 +78,7 @@ impl Published {
             mirrored: Arc::default(),
             mirror_moved: watch::Sender::new(()),
             answered: watch::Sender::default(),
+            connected_hubs: watch::Sender::default(),
             own_hub: OnceLock::new(),
         })
     }

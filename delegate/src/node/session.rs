@@ -73,8 +73,9 @@ pub(super) enum HubSays {
     },
     /// It does not lead, and has not welcomed us.
     NotHome(String),
-    /// It does not lead, and this process does: the session stays open and polls it.
-    Standby,
+    /// The session is of no use now, and ends when dialling again makes sense: it polls a standby, or
+    /// its hub is already connected under another address.
+    Parked,
     Down(String),
 }
 
@@ -125,6 +126,8 @@ enum Ended {
     NotHome,
     #[error("the delegate's certificate has fewer rights than this node's")]
     UntrustedDelegate,
+    #[error("it was already connected under another address")]
+    Duplicate,
     #[error("it speaks link protocol {0}, this node {PROTOCOL}; run releases that meet")]
     Protocol(u32),
 }
@@ -156,6 +159,19 @@ async fn speak_with_hub(
         link.close("this is the node beside the hub");
         return Err(Ended::NotHome);
     }
+    // The configuration and the topology record may name one hub differently. A second hello would make
+    // the hub drop the first session, with its open calls.
+    let (connected, hub) = (&config.published.connected_hubs, link.peer().clone());
+    if !connected.send_if_modified(|hubs| hubs.insert(hub.clone())) {
+        link.close("this node is already connected under another address");
+        report.tell(HubSays::Parked).await;
+        let _ = connected
+            .subscribe()
+            .wait_for(|hubs| !hubs.contains(&hub))
+            .await;
+        return Err(Ended::Duplicate);
+    }
+    let _connected = ConnectedHub(&config.published, hub);
     let Opened {
         mut send,
         mut recv,
@@ -164,7 +180,7 @@ async fn speak_with_hub(
         HelloReply::Welcome(opened) => opened,
         HelloReply::NotHome(send, recv) => {
             if config.is_home() {
-                report.tell(HubSays::Standby).await;
+                report.tell(HubSays::Parked).await;
                 poll_standby(config, &link, send, recv).await?;
             }
             link.close("this node looks for the hub that leads");
@@ -221,6 +237,17 @@ async fn speak_with_hub(
             Some(term) = complaints.recv() => send.message(&complaint(term)).await?,
             _ = ticks.tick() => beats.send(config.term()),
         }
+    }
+}
+
+/// Removes a hub from the connected ones when its session ends.
+struct ConnectedHub<'a>(&'a Published, NodeName);
+
+impl Drop for ConnectedHub<'_> {
+    fn drop(&mut self) {
+        self.0
+            .connected_hubs
+            .send_if_modified(|hubs| hubs.remove(&self.1));
     }
 }
 

@@ -105,7 +105,7 @@ impl Deployment {
         let plan = SitePlan {
             first: "us".to_owned(),
             home: String::new(),
-            moving: String::new(),
+            moving: "lease_hold = \"10m\"".to_owned(),
             between,
         };
         let mut this = Self {

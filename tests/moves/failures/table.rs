@@ -102,7 +102,7 @@ fn expected_report(target: Target, fault: Fault) -> Option<Step> {
         (Member | Leader, _) => Reports(Gateway, "is unhealthy"),
         (Home, _) => Reports(Hub, "meridian move survey"),
         (Hub | Link, _) => Reports(StandbyHub, "the home is unavailable"),
-        (Standby | StandbyQuorum, _) => Reports(StandbyHub, "standby member"),
+        (Standby | StandbyQuorum, _) => Reports(StandbyHub, "local etcd member"),
         (StandbyHub, _) => Reports(Hub, "standby site eu"),
     })
 }

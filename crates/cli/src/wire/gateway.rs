@@ -295,7 +295,7 @@ impl GatewayView {
         if let Way::Site(site) = &self.way
             && !site.leads()
         {
-            all.extend(problems::of_members("standby", &site.cluster.describe()));
+            all.extend(problems::of_members("local etcd", &site.cluster.describe()));
         }
         all.extend(self.moving.iter().flat_map(MoveView::problems));
         all
