@@ -53,6 +53,11 @@ impl Endpoint {
         self.scheme
     }
 
+    /// Returns the host and port.
+    pub fn address(&self) -> &HostPort {
+        &self.at
+    }
+
     /// Its host: a name or an address, IPv6 without brackets.
     pub fn host(&self) -> &str {
         self.at.host()

@@ -138,7 +138,9 @@ pub fn load(path: &Path) -> Result<Conf, LoadError> {
         return Err(unreadable(error));
     }
     let text = fs::read_to_string(path).map_err(unreadable)?;
-    let folder = path.parent().unwrap_or(Path::new("")).to_owned();
+    // Absolute, so that the effective configuration works from any directory.
+    let mut folder = std::path::absolute(path).map_err(unreadable)?;
+    folder.pop();
     parse(&text, path, &Surroundings::of_process(folder))
 }
 

@@ -19,6 +19,7 @@ pub use host_port::{HostPort, HostPortError};
 pub use layers::{LoadError, Surroundings, load, parse};
 pub use problem::{Problem, Problems};
 pub use schema::consul::{ClientNode, ConsulChecks};
+pub use schema::listener::{AdminAddress, Browsers, ClientAuth, DnsTls};
 pub use schema::{
     Admin, Advertise, ClientTls, Cluster, Conf, Congestion, Consul, ConsulQuery, ConsulZone, Duty,
     Etcd, FilePair, Gateway, GatewayAuth, Hub, Link, LinkWindow, Log, LogFormat, LogicalMirror,

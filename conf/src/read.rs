@@ -8,6 +8,7 @@ mod cluster;
 mod consul;
 mod gateway;
 mod link;
+mod listener;
 mod mirror;
 mod moving;
 mod ports;
@@ -19,7 +20,7 @@ use config::Value;
 
 use crate::{
     problem::Problems,
-    schema::{Admin, Conf, Log, Node},
+    schema::{Conf, Log, Node},
     section::Section,
     values,
 };
@@ -52,7 +53,9 @@ fn read_root(root: &mut Section<'_>, folder: &Path) -> Option<Conf> {
         mirror: root.section("mirror", |s| mirror::read(s, folder)),
         moving: root.section("move", |s| moving::read(s, folder)),
     };
-    let admin = root.required_section("admin", "to say where probes ask", read_admin);
+    let admin = root.required_section("admin", "to say where probes ask", |s| {
+        listener::admin(s, folder)
+    });
     let log = root.required_section("log", "to say what is logged", read_log);
     shape.check(root);
     if let (Some(node), Some(Some(moving))) = (&node, &parts.moving) {
@@ -78,11 +81,6 @@ fn read_node(node: &mut Section<'_>) -> Option<Node> {
         region: region?,
         drain_timeout: drain_timeout?,
     })
-}
-
-fn read_admin(admin: &mut Section<'_>) -> Option<Admin> {
-    let listen = admin.required("listen", NO_DEFAULT, values::address);
-    Some(Admin { listen: listen? })
 }
 
 fn read_log(log: &mut Section<'_>) -> Option<Log> {

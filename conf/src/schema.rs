@@ -6,6 +6,7 @@
 
 pub(crate) mod consul;
 mod link;
+pub(crate) mod listener;
 mod mirror;
 mod moving;
 mod roles;
@@ -15,6 +16,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use serde::{Serialize, Serializer};
 
 use crate::endpoint::Endpoint;
+use listener::{AdminAddress, Browsers, ClientAuth};
 
 pub use consul::{Consul, ConsulQuery, ConsulZone, NodeMeta, Secret, ServiceTtl, StaleRegions};
 pub use link::{Congestion, Hub, Link, LinkWindow, Uplink};
@@ -139,6 +141,11 @@ pub struct Etcd {
     /// TLS towards clients; default none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls: Option<ServerTls>,
+    /// Whether it may listen without TLS on a non-loopback address; default false.
+    pub allow_plaintext: bool,
+    /// The web pages and host names that it accepts.
+    #[serde(flatten)]
+    pub browsers: Browsers,
 }
 
 /// The client URLs a gateway tells.
@@ -176,6 +183,13 @@ pub struct ServerTls {
     /// none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_ca: Option<PathBuf>,
+    /// Whether clients need a certificate, given `client_ca`; default required, and optional on the
+    /// admin port.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_auth: Option<ClientAuth>,
+    /// PEM file of revocation lists for client certificates; default none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_crl: Option<PathBuf>,
 }
 
 /// The local copy of the keyspace.
@@ -197,9 +211,20 @@ pub struct Replica {
 /// The admin port.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Admin {
-    /// Where `/healthz`, `/readyz`, `/metrics`, `/status.json`, `/status-all.json` and, of a mirror,
-    /// `/mirror.json` are; default 127.0.0.1:19379; port 0 takes a free one. No TLS, no passwords: keep it off public networks.
-    pub listen: SocketAddr,
+    /// Its address; default 127.0.0.1:19379; port 0 takes a free one.
+    pub listen: AdminAddress,
+    /// File of the operators' bearer tokens, one per line; default none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token_file: Option<PathBuf>,
+    /// Common names of the operators' client certificates; default none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub operators: Vec<String>,
+    /// TLS; required unless it listens on loopback or a Unix socket.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls: Option<ServerTls>,
+    /// The web pages and host names that it accepts.
+    #[serde(flatten)]
+    pub browsers: Browsers,
 }
 
 /// What is logged.

@@ -215,7 +215,7 @@ pub(crate) fn password_file(raw: &Raw, folder: &Path) -> Result<PathBuf, Wrong> 
     readable(raw, folder, right)
 }
 
-fn readable(raw: &Raw, folder: &Path, right: &str) -> Result<PathBuf, Wrong> {
+pub(crate) fn readable(raw: &Raw, folder: &Path, right: &str) -> Result<PathBuf, Wrong> {
     let text = text(raw, right)?;
     if text.is_empty() {
         return Err(Wrong::new("is empty", right));

@@ -12,6 +12,7 @@ mod drill;
 mod flood;
 mod levels;
 mod neighbours;
+mod ports;
 mod region;
 mod restarted;
 mod status;

@@ -3,6 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    time::{Duration, SystemTime},
 };
 
 use anyhow::{Context, Result};
@@ -168,6 +169,45 @@ impl Authority {
             .distinguished_name
             .push(rcgen::DnType::CommonName, user);
         self.sign(user, params)
+    }
+
+    /// Issues a certificate for 127.0.0.1 whose common name and serial number are `name`.
+    ///
+    /// # Errors
+    /// When a file cannot be written.
+    pub fn issue_named(&self, name: &str, valid_days: u64) -> Result<Identity> {
+        let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()])?;
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, name);
+        params.serial_number = Some(name.as_bytes().to_vec().into());
+        params.not_after = (SystemTime::now() + Duration::from_hours(24 * valid_days)).into();
+        self.sign(name, params)
+    }
+
+    /// Appends a list that revokes certificates from [`Self::issue_named`] to the returned file.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub fn revoke_named(&self, names: &[&str]) -> Result<PathBuf> {
+        let path = self.file().with_extension("crl");
+        let earlier = fs::read_to_string(&path).unwrap_or_default();
+        let revoked = names.iter().map(|name| rcgen::RevokedCertParams {
+            serial_number: name.as_bytes().to_vec().into(),
+            revocation_time: date_time_ymd(2020, 1, 1),
+            reason_code: None,
+            invalidity_date: None,
+        });
+        let list = rcgen::CertificateRevocationListParams {
+            this_update: date_time_ymd(2020, 1, 1),
+            next_update: date_time_ymd(2100, 1, 1),
+            crl_number: (1 + earlier.len() as u64).into(),
+            issuing_distribution_point: None,
+            revoked_certs: revoked.collect(),
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        fs::write(&path, earlier + &list.signed_by(&self.issuer)?.pem()?)?;
+        Ok(path)
     }
 
     /// A certificate for a node of a link.

@@ -6,7 +6,7 @@ use std::{net::IpAddr, path::Path, time::Duration};
 
 use ipnet::IpNet;
 
-use super::{NO_DEFAULT, cluster};
+use super::{NO_DEFAULT, cluster, listener};
 use crate::{
     ClientNode, ConsulChecks,
     schema::{Consul, NodeMeta, Secret},
@@ -23,6 +23,10 @@ const RESERVED: &str = "meridian/";
 pub(super) fn read(consul: &mut Section<'_>, folder: &Path) -> Option<Consul> {
     let http = consul.required("http", NO_DEFAULT, values::address);
     let dns = consul.optional("dns", values::address);
+    let tls = consul.section("tls", |s| listener::tls(s, folder));
+    let dns_tls = consul.section("dns_tls", |s| listener::dns_tls(s, folder));
+    let allow_plaintext = consul.required("allow_plaintext", NO_DEFAULT, values::truth);
+    let browsers = listener::browsers(consul);
     let domain = consul.required("domain", NO_DEFAULT, domain);
     let recursors = consul.list("recursors", values::address);
     let kv_prefix = consul.required("kv_prefix", NO_DEFAULT, kv_prefix);
@@ -45,6 +49,10 @@ pub(super) fn read(consul: &mut Section<'_>, folder: &Path) -> Option<Consul> {
     let read = Consul {
         http: http?,
         dns: dns?,
+        tls: tls?,
+        dns_tls: dns_tls?,
+        allow_plaintext: allow_plaintext?,
+        browsers: browsers?,
         domain: domain?,
         recursors: recursors?.unwrap_or_default(),
         kv_prefix: kv_prefix?,
@@ -94,18 +102,6 @@ fn check(consul: &Section<'_>, read: &Consul) -> bool {
         );
         let mend = "give the address by which other machines reach it";
         consul.report("advertise", false, Wrong::new(wrong, mend));
-        right = false;
-    }
-    if read
-        .dns
-        .is_some_and(|dns| dns.port() != 0 && dns == read.http)
-    {
-        let wrong = format!("{} is taken by gateway.consul.http", read.http);
-        consul.report(
-            "dns",
-            false,
-            Wrong::new(wrong, "give one of the two another port"),
-        );
         right = false;
     }
     right

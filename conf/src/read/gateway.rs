@@ -2,9 +2,9 @@
 
 use std::{path::Path, time::Duration};
 
-use super::{NO_DEFAULT, consul, wait};
+use super::{NO_DEFAULT, consul, listener, wait};
 use crate::{
-    schema::{Advertise, Etcd, FilePair, Gateway, GatewayAuth, Replica, ServerTls},
+    schema::{Advertise, Etcd, Gateway, GatewayAuth, Replica},
     section::{Section, Wrong},
     values,
 };
@@ -42,7 +42,9 @@ fn read_etcd(etcd: &mut Section<'_>, folder: &Path) -> Option<Etcd> {
     let progress_notify_interval = etcd.required("progress_notify_interval", NO_DEFAULT, |raw| {
         values::duration(raw, least, most)
     });
-    let tls = etcd.section("tls", |s| read_server_tls(s, folder));
+    let tls = etcd.section("tls", |s| listener::tls(s, folder));
+    let allow_plaintext = etcd.required("allow_plaintext", NO_DEFAULT, values::truth);
+    let browsers = listener::browsers(etcd);
     let advertise = urls.map(|urls| urls.map_or(Advertise::Listener, Advertise::Urls));
     if let (Some(listen), Some(Advertise::Listener)) = (&listen, &advertise)
         && listen.ip().is_unspecified()
@@ -57,23 +59,8 @@ fn read_etcd(etcd: &mut Section<'_>, folder: &Path) -> Option<Etcd> {
         advertise: advertise?,
         progress_notify_interval: progress_notify_interval?,
         tls: tls?,
-    })
-}
-
-fn read_server_tls(tls: &mut Section<'_>, folder: &Path) -> Option<ServerTls> {
-    let cert = tls.required("cert", "give the server's certificate", |raw| {
-        values::file(raw, folder)
-    });
-    let key = tls.required("key", "give the key that cert belongs to", |raw| {
-        values::file(raw, folder)
-    });
-    let client_ca = tls.optional("client_ca", |raw| values::file(raw, folder));
-    Some(ServerTls {
-        identity: FilePair {
-            cert: cert?,
-            key: key?,
-        },
-        client_ca: client_ca?,
+        allow_plaintext: allow_plaintext?,
+        browsers: browsers?,
     })
 }
 

@@ -11,7 +11,11 @@ use std::{
 use ipnet::IpNet;
 use serde::{Serialize, Serializer};
 
-use super::{duration, mirror::Login};
+use super::{
+    ServerTls, duration,
+    listener::{Browsers, DnsTls},
+    mirror::Login,
+};
 
 pub use answers::{ConsulQuery, ConsulZone, ServiceTtl, StaleRegions};
 
@@ -23,6 +27,17 @@ pub struct Consul {
     /// Where it listens for DNS, UDP and TCP; default: nowhere.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dns: Option<SocketAddr>,
+    /// TLS on the HTTP port; default none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls: Option<ServerTls>,
+    /// DNS over TLS; default none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dns_tls: Option<DnsTls>,
+    /// Whether it may listen without TLS on a non-loopback address; default false.
+    pub allow_plaintext: bool,
+    /// The web pages and host names that it accepts.
+    #[serde(flatten)]
+    pub browsers: Browsers,
     /// The DNS domain it answers for; default consul.
     pub domain: String,
     /// DNS servers that are asked for names of other domains; default: none, they are refused.

@@ -35,7 +35,9 @@ fn everybody_may_ask_only_where_that_is_said() {
          asked for; give tokens, listen on 127.0.0.1, or set allow_open = true",
     );
     for more in ["tokens = \"a-long-secret\"", "allow_open = true"] {
-        good(&text(&format!("http = \"10.0.0.1:8500\"\n{more}")));
+        good(&text(&format!(
+            "http = \"10.0.0.1:8500\"\nallow_plaintext = true\n{more}"
+        )));
     }
     check(
         "http = \"0.0.0.0:8500\"\nallow_open = true",

@@ -189,7 +189,7 @@ fn listen_addresses_are_ip_and_port() {
     );
     let text = with(
         "[gateway.etcd]\n",
-        "[gateway.etcd]\nlisten = \"[::]:19379\"\nadvertise = \"http://a:1\"\n",
+        "[gateway.etcd]\nlisten = \"[::]:19379\"\nallow_plaintext = true\nadvertise = \"http://a:1\"\n",
     );
     check(
         &text,
@@ -199,6 +199,8 @@ fn listen_addresses_are_ip_and_port() {
         good(&set("admin", "listen", "\"127.0.0.1:0\""))
             .admin
             .listen
+            .tcp()
+            .unwrap()
             .port(),
         0
     );

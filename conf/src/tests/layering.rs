@@ -51,6 +51,7 @@ fn the_environment_wins_over_the_file() {
             ("MERIDIAN__NODE__REGION", "us"),
             ("MERIDIAN__HOME__ENDPOINTS", "http://a:1, http://b:2"),
             ("MERIDIAN__GATEWAY__ETCD__LISTEN", "0.0.0.0:5"),
+            ("MERIDIAN__GATEWAY__ETCD__ALLOW_PLAINTEXT", "true"),
             ("MERIDIAN__GATEWAY__ETCD__ADVERTISE", "http://gw:5"),
             ("MERIDIAN__GATEWAY__REPLICA__HISTORY_REVISIONS", "7"),
             ("MERIDIAN__GATEWAY__REPLICA__READY_STALENESS", "1m"),
@@ -120,6 +121,8 @@ fn advertised_urls_follow_the_listener_unless_given() {
     let tls = ServerTls {
         identity: pair,
         client_ca: None,
+        client_auth: None,
+        client_crl: None,
     };
     assert_eq!(
         Advertise::Listener.urls(bound, None),
@@ -176,6 +179,15 @@ fn the_effective_configuration_reads_back_as_itself() {
         cert = "cert"
         key = "key"
         client_ca = "ca"
+        client_crl = "ca"
+        [gateway.consul]
+        allowed_origins = ["https://UI.example.org:443"]
+        allowed_hosts = ["*.example.org"]
+        tls = { cert = "cert", key = "key", client_ca = "ca", client_auth = "optional" }
+        dns_tls = { listen = "0.0.0.0:853", cert = "cert", key = "key" }
+        [admin]
+        listen = "unix:admin.sock"
+        token_file = "key"
         [log]
         format = "json"
     "#;
@@ -296,8 +308,8 @@ fn the_pair_of_examples_fits_together_on_one_machine() {
     let tcp = [
         near,
         far.etcd.listen,
-        at_home.admin.listen,
-        in_region.admin.listen,
+        at_home.admin.listen.tcp().unwrap(),
+        in_region.admin.listen.tcp().unwrap(),
     ];
     let ports: std::collections::BTreeSet<u16> = tcp.iter().map(|at| at.port()).collect();
     assert_eq!(ports.len(), tcp.len(), "{tcp:?}");
@@ -327,7 +339,7 @@ fn the_standby_example_runs_beside_the_others_on_one_machine() {
     assert_eq!(standby.endpoints[0].to_string(), "http://127.0.0.1:32379");
     let admins: Vec<u16> = paths
         .iter()
-        .map(|path| example(path).admin.listen.port())
+        .map(|path| example(path).admin.listen.tcp().unwrap().port())
         .collect();
     assert!(!admins[..4].contains(&admins[6]), "{admins:?}");
 }

@@ -10,7 +10,6 @@ mod units;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use meridian_conf::Endpoint;
 
 use crate::{Outcome, show};
 
@@ -21,14 +20,8 @@ Examples:
   meridian status --admin http://10.0.0.7:19379 --json
   meridian status --all                          every node of every region, in a table")]
 pub(crate) struct Options {
-    /// The node's admin port
-    #[arg(
-        long,
-        value_name = "URL",
-        env = "MERIDIAN_ADMIN",
-        default_value = "http://127.0.0.1:19379"
-    )]
-    admin: Endpoint,
+    #[command(flatten)]
+    admin: fetch::AdminClient,
     /// Every node of every region: this one asks them through the hub
     #[arg(long)]
     all: bool,

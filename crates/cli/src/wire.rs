@@ -7,6 +7,7 @@
 mod consul;
 mod follow;
 mod gateway;
+mod listener;
 mod login;
 mod mirror;
 mod problems;
@@ -17,12 +18,11 @@ mod standby;
 mod visit;
 mod way;
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use meridian_conf::{
-    ClientTls, Cluster, Conf, FilePair, Gateway as GatewayConf, Link, Replica, Scheme,
-};
+use meridian_conf::{ClientTls, Cluster, Conf, FilePair, Replica, Scheme};
+use meridian_delegate::NodeName;
 use meridian_engine::{EngineConfig, auth::AuthConfig};
 use meridian_home::remote::{RemoteConfig, RemoteTls};
 use meridian_keyspace::WindowLimits;
@@ -31,7 +31,7 @@ use meridian_runtime::{
     accept::{self, BindError},
     admin::{self, AdminServer},
     telemetry::Metrics,
-    tls::{self, Identity, ReloadableServer, TlsError},
+    tls::{self, Identity, Protocol, TlsError},
 };
 use tokio::net::TcpListener;
 
@@ -56,7 +56,7 @@ pub(crate) struct Ports {
     /// None for a hub that has no door.
     etcd: Option<TcpListener>,
     consul: Option<ConsulPorts>,
-    admin: TcpListener,
+    admin: admin::Listener,
 }
 
 impl Ports {
@@ -67,7 +67,7 @@ impl Ports {
             .gateway()
             .map(|gateway| named("gateway.etcd.listen", accept::bind(gateway.etcd.listen)))
             .transpose();
-        let admin = named("admin.listen", accept::bind(conf.admin.listen));
+        let admin = listener::bind_admin(&conf.admin.listen);
         let consul = conf
             .roles
             .gateway()
@@ -77,7 +77,8 @@ impl Ports {
                 consul.http,
                 consul.dns,
                 ["gateway.consul.http", "gateway.consul.dns"],
-            )
+            )?
+            .with_tls(consul)
         });
         let consul = consul.transpose();
         match (etcd, consul, admin) {
@@ -106,12 +107,13 @@ pub(crate) fn named(
 /// What is wrong inside the files that the configuration names.
 pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
     let roles = &conf.roles;
-    let server = roles.gateway().and_then(|gateway| {
-        let error = server_tls(gateway).err()?;
-        Some(format!("gateway.etcd.tls: {error}"))
-    });
+    let server = listener::problems(conf);
     let link = roles.link().and_then(|link| {
-        let error = link_tls(link).err()?;
+        let me = NodeName {
+            region: conf.node.region.clone(),
+            name: conf.node.name.clone(),
+        };
+        let error = way::link_config(link).identity(&me).err()?;
         Some(format!("link: {error}"))
     });
     let home = roles.home().and_then(|home| {
@@ -167,7 +169,6 @@ pub(crate) async fn start_node(
     root: &TaskGroup,
 ) -> Result<Node> {
     describe_metrics();
-    metrics.start_upkeep(root);
     let Ports {
         etcd,
         consul,
@@ -181,7 +182,8 @@ pub(crate) async fn start_node(
             let tls = gateway.etcd.tls.as_ref();
             Some(DoorPlan {
                 listener,
-                tls: server_tls(gateway)?.map(Arc::new),
+                tls: listener::tls(tls, Protocol::Http)?,
+                browsers: listener::etcd_browsers(&gateway.etcd),
                 advertise: gateway.etcd.advertise.urls(listen, tls),
             })
         }
@@ -220,12 +222,17 @@ pub(crate) async fn start_node(
             .map_or(READY_STALENESS, |gateway| gateway.replica.ready_staleness),
     };
     let gateway = Gateway::start(plan, way, root)?;
-    let admin = admin::serve(admin, gateway.view().routes(metrics)).context("start admin port")?;
+    let access = listener::admin_access(&conf.admin)?;
+    // Last, so that its first check covers all certificates.
+    metrics.start_upkeep(root);
+    let admin =
+        admin::serve(admin, access, gateway.view().routes(metrics)).context("start admin port")?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         region = conf.node.region,
         etcd = ?gateway.view().listen(),
-        admin = %admin.address(),
+        admin = admin.address().map(tracing::field::display),
+        admin_socket = admin.socket().and_then(|path| path.to_str()),
         "node started"
     );
     Ok(Node {
@@ -295,20 +302,6 @@ fn remote_tls(tls: &ClientTls) -> RemoteTls {
     let ClientTls { ca, identity } = tls.clone();
     let identity = identity.map(|FilePair { cert, key }| Identity { cert, key });
     RemoteTls { ca, identity }
-}
-
-fn server_tls(gateway: &GatewayConf) -> Result<Option<ReloadableServer>, TlsError> {
-    let Some(files) = &gateway.etcd.tls else {
-        return Ok(None);
-    };
-    let FilePair { cert, key } = &files.identity;
-    tls::server_config(cert, key, files.client_ca.as_deref().map(Path::new)).map(Some)
-}
-
-/// Whether the files of a link can be used; what they say is looked at when it opens.
-fn link_tls(link: &Link) -> Result<ReloadableServer, TlsError> {
-    let FilePair { cert, key } = &link.identity;
-    tls::server_config(cert, key, Some(&link.ca))
 }
 
 fn engine_config(conf: &Conf) -> EngineConfig {

@@ -1,34 +1,41 @@
-//! The admin port: liveness, readiness, metrics and status over HTTP/1.1.
+//! The admin port: liveness, readiness, metrics, status and operator actions over HTTP/1.1.
 //!
-//! It has a thread and a runtime of its own, so that probes are answered while the doors are
-//! loaded, and until the very end of a stop. Invariants: at most `CONNECTIONS_MAX` connections,
-//! one request each, all of it within `CONNECTION_DEADLINE`, but for the lines of a verification and
-//! of a move, of each of which there is one at a time; only what was asked for with
-//! [`ACTION_HEADER`] changes anything. It does not know what is behind its routes.
+//! It has its own thread and runtime, so that probes are answered under load and during shutdown.
+//! A connection carries one request. Authorization happens before routing (`needs_operator`), so a
+//! new action is protected without any code of its own. GET routes must not change state.
 
+mod access;
+mod connections;
 mod lines;
+pub mod local;
 
 use std::{
-    convert::Infallible, future::Future, io, net::SocketAddr, pin::Pin, sync::Arc,
-    thread::JoinHandle, time::Duration,
+    convert::Infallible,
+    future::Future,
+    io,
+    net::{IpAddr, SocketAddr},
+    path::Path,
+    pin::Pin,
+    sync::Arc,
+    thread::JoinHandle,
+    time::Duration,
 };
 
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, header, request::Parts};
 use http_body_util::{Either, Full};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::{net::TcpListener, sync::Semaphore};
-
-use crate::{
-    TaskGroup,
-    accept::{self, Connection, Limits},
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpListener, UnixListener},
+    sync::Semaphore,
 };
+
+use crate::{TaskGroup, browser::Verdict, tls};
+pub use access::{Access, read_tokens};
 pub use lines::Lines;
 use lines::{LineBody, UnderWay};
-
-/// Probes, scrapes and people: a handful; more is a mistake that must not cost memory.
-const CONNECTIONS_MAX: usize = 128;
 
 /// From accept to the last byte of the answer; a scrape takes milliseconds.
 const CONNECTION_DEADLINE: Duration = Duration::from_secs(10);
@@ -55,9 +62,10 @@ const VERIFICATIONS_MAX: usize = 1;
 /// The home moves once at a time; looking at what was lost goes the same way.
 const MOVES_MAX: usize = 1;
 
-/// The header that a request must carry to begin something, with any value: a page in somebody's
-/// browser cannot send it here unasked.
-pub const ACTION_HEADER: &str = "x-meridian-action";
+/// The routes that anyone may read.
+const PUBLIC: [&str; 3] = ["/healthz", "/readyz", "/metrics"];
+
+const UNAUTHORIZED: &str = "this request needs an operator's token or client certificate\n";
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
@@ -120,6 +128,8 @@ pub type Verifying = Result<Lines, String>;
 /// The routes of a running server.
 struct Served {
     routes: Routes,
+    access: Access,
+    local_token: Option<String>,
     gatherings: Semaphore,
     verifications: Arc<Semaphore>,
     moves: Arc<Semaphore>,
@@ -127,10 +137,20 @@ struct Served {
 
 type Answer = Response<Either<Full<Bytes>, LineBody>>;
 
+/// Where an admin server listens.
+#[derive(Debug)]
+pub enum Listener {
+    /// A TCP port. The server adds a Unix socket for local operators.
+    Tcp(TcpListener),
+    /// A Unix socket only.
+    Unix(local::Socket),
+}
+
 /// A running admin server.
 #[derive(Debug)]
 pub struct AdminServer {
-    address: SocketAddr,
+    address: Option<SocketAddr>,
+    socket: Option<local::Socket>,
     tasks: TaskGroup,
     thread: JoinHandle<()>,
 }
@@ -138,19 +158,32 @@ pub struct AdminServer {
 /// Serves `routes` on `listener`, on a thread of its own.
 ///
 /// # Errors
-/// The system's, when it cannot start a thread or a runtime.
-pub fn serve(listener: TcpListener, routes: Routes) -> io::Result<AdminServer> {
-    let listener = listener.into_std()?;
-    let address = listener.local_addr()?;
+/// If a thread or a runtime cannot be started.
+pub fn serve(listener: Listener, access: Access, routes: Routes) -> io::Result<AdminServer> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let listener = {
-        let _entered = runtime.enter();
-        TcpListener::from_std(listener)?
+    let entered = runtime.enter();
+    let (tcp, socket) = match listener {
+        Listener::Unix(socket) => (None, Some(socket)),
+        Listener::Tcp(tcp) => {
+            let socket = local::Socket::for_tcp(tcp.local_addr()?).inspect_err(|error| {
+                tracing::warn!(%error, "cannot create the local admin socket: commands on this machine need \
+                    a token or certificate. Create /run/meridian and make it writable for this user");
+            });
+            (Some(TcpListener::from_std(tcp.into_std()?)?), socket.ok())
+        }
     };
+    let address = tcp.as_ref().map(TcpListener::local_addr).transpose()?;
+    let unix = socket
+        .as_ref()
+        .map(|socket| UnixListener::from_std(socket.listener.try_clone()?));
+    let unix = unix.transpose()?;
+    drop(entered);
     let served = Arc::new(Served {
         routes,
+        access,
+        local_token: socket.as_ref().map(|socket| socket.token.clone()),
         gatherings: Semaphore::new(GATHERINGS_MAX),
         verifications: Arc::new(Semaphore::new(VERIFICATIONS_MAX)),
         moves: Arc::new(Semaphore::new(MOVES_MAX)),
@@ -159,18 +192,24 @@ pub fn serve(listener: TcpListener, routes: Routes) -> io::Result<AdminServer> {
     let group = tasks.clone();
     let thread = std::thread::Builder::new()
         .name("admin".to_owned())
-        .spawn(move || runtime.block_on(run(listener, served, group)))?;
+        .spawn(move || runtime.block_on(run(tcp, unix, served, group)))?;
     Ok(AdminServer {
         address,
+        socket,
         tasks,
         thread,
     })
 }
 
 impl AdminServer {
-    /// Where it listens: the port taken, if 0 was asked for.
-    pub fn address(&self) -> SocketAddr {
+    /// Returns the bound TCP address.
+    pub fn address(&self) -> Option<SocketAddr> {
         self.address
+    }
+
+    /// Returns the path of the Unix socket.
+    pub fn socket(&self) -> Option<&Path> {
+        self.socket.as_ref().map(|socket| socket.path.as_path())
     }
 
     /// Stops it and waits for its thread, two seconds at most; blocks.
@@ -182,39 +221,77 @@ impl AdminServer {
     }
 }
 
-async fn run(listener: TcpListener, served: Arc<Served>, tasks: TaskGroup) {
-    let limits = Limits {
-        connections: CONNECTIONS_MAX,
+async fn run(
+    tcp: Option<TcpListener>,
+    unix: Option<UnixListener>,
+    served: Arc<Served>,
+    tasks: TaskGroup,
+) {
+    let tcp = async {
+        let Some(listener) = tcp else { return };
+        let accept = async || {
+            let (stream, peer) = listener.accept().await?;
+            // Fails only if the client has disconnected.
+            let _ = stream.set_nodelay(true);
+            Ok((stream, Some(peer.ip().to_canonical())))
+        };
+        connections::listen(accept, &served, &tasks).await;
     };
-    let acceptor = accept::serve("http", listener, limits, &tasks, move |connection| {
-        answer_one(connection, served.clone())
-    });
-    tasks.token().cancelled().await;
-    acceptor.drain(DRAIN).await;
+    let unix = async {
+        let Some(listener) = unix else { return };
+        let accept = async || Ok((listener.accept().await?.0, None));
+        connections::listen(accept, &served, &tasks).await;
+    };
+    tasks
+        .token()
+        .run_until_cancelled(async { tokio::join!(tcp, unix) })
+        .await;
+    tasks.stop(DRAIN).await;
 }
 
-async fn answer_one(connection: Connection, served: Arc<Served>) {
-    let Connection {
-        stream,
-        peer: _,
-        draining: _,
-    } = connection;
-    let under_way = UnderWay::default();
-    let answering = under_way.clone();
-    let service = service_fn(move |request: Request<Incoming>| {
-        let (served, under_way) = (served.clone(), answering.clone());
-        async move { Ok::<_, Infallible>(respond(&request, &served, under_way).await) }
+/// The other end of a connection.
+struct Client {
+    /// Whether it connected through loopback or the Unix socket.
+    is_local: bool,
+    common_name: Option<String>,
+}
+
+/// Answers one request. `peer` is `None` on the Unix socket.
+async fn serve_connection<S>(
+    stream: S,
+    peer: Option<IpAddr>,
+    served: Arc<Served>,
+    under_way: UnderWay,
+) where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let (served, under_way) = (&*served, &under_way);
+    let tls = peer.and(served.access.tls.as_deref());
+    let serving = tls::serve(tls, stream, |stream, common_name| async move {
+        let client = &Client {
+            is_local: peer.is_none_or(|peer| peer.is_loopback()),
+            common_name,
+        };
+        let service = service_fn(move |request: Request<Incoming>| async move {
+            let (request, _body) = request.into_parts();
+            Ok::<_, Infallible>(match served.access.browsers.check(&request) {
+                Verdict::Allow(cors) => {
+                    cors.apply(respond(&request, client, served, under_way.clone()).await)
+                }
+                Verdict::Respond(response) => response.map(Full::new).map(Either::Left),
+            })
+        });
+        http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(CONNECTION_DEADLINE)
+            .keep_alive(false)
+            .max_buf_size(HEAD_BYTES_MAX)
+            .serve_connection(TokioIo::new(stream), service)
+            .await
     });
-    let served = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(CONNECTION_DEADLINE)
-        .keep_alive(false)
-        .max_buf_size(HEAD_BYTES_MAX)
-        .serve_connection(TokioIo::new(stream), service);
-    // A peer that is slow, gone or wrong has ended only its own connection.
     tokio::select! {
-        _ = served => {}
-        () = overdue(&under_way) => {}
+        () = serving => {}
+        () = overdue(under_way) => {}
     }
 }
 
@@ -228,19 +305,39 @@ async fn overdue(under_way: &UnderWay) {
     }
 }
 
-async fn respond<B>(request: &Request<B>, served: &Served, under_way: UnderWay) -> Answer {
+/// Everything needs an operator, except reading the public routes and reading on this machine.
+fn needs_operator(request: &Parts, client: &Client) -> bool {
+    let is_read = matches!(request.method, Method::GET | Method::HEAD);
+    !(is_read && (client.is_local || PUBLIC.contains(&request.uri.path())))
+}
+
+async fn respond(request: &Parts, client: &Client, served: &Served, under_way: UnderWay) -> Answer {
+    let name = client.common_name.as_ref();
+    if needs_operator(request, client)
+        && !served
+            .access
+            .is_operator(&request.headers, name, served.local_token.as_ref())
+    {
+        let mut response = reply(StatusCode::UNAUTHORIZED, TEXT, UNAUTHORIZED.to_owned());
+        let challenge = header::HeaderValue::from_static("Bearer");
+        response
+            .headers_mut()
+            .insert(header::WWW_AUTHENTICATE, challenge);
+        return response.map(Either::Left);
+    }
+    if request.method == Method::POST {
+        tracing::info!(action = %request.uri, operator = name, local = client.is_local, "operator action requested");
+    }
     let Routes { mirror, moving, .. } = &served.routes;
-    let action = match (request.uri().path(), mirror, moving) {
+    let action = match (request.uri.path(), mirror, moving) {
         ("/mirror/verify", Some(mirror), _) => Action {
             begin: &*mirror.verify,
             places: &served.verifications,
-            name: "verify",
             busy: "a verification is under way; ask again when it has ended",
         },
         ("/move", _, Some(moving)) => Action {
             begin: &*moving.act,
             places: &served.moves,
-            name: "move",
             busy: "a move is under way; /move.json shows it, ask again when it has ended",
         },
         (_, _, _) => return look(request, served).await.map(Either::Left),
@@ -252,31 +349,18 @@ async fn respond<B>(request: &Request<B>, served: &Served, under_way: UnderWay) 
 struct Action<'a> {
     begin: &'a (dyn Fn(&str) -> Result<Lines, String> + Send + Sync),
     places: &'a Arc<Semaphore>,
-    /// What the header is usually given as.
-    name: &'static str,
     busy: &'static str,
 }
 
-fn act<B>(request: &Request<B>, action: &Action<'_>, under_way: UnderWay) -> Answer {
+fn act(request: &Parts, action: &Action<'_>, under_way: UnderWay) -> Answer {
     let refuse = |status, why: &str| reply(status, TEXT, format!("{why}\n")).map(Either::Left);
-    if *request.method() != Method::POST {
+    if request.method != Method::POST {
         return not_allowed("POST").map(Either::Left);
-    }
-    // Browsers name the page that asks, also one whose name was pointed at this address.
-    if request.headers().contains_key(header::ORIGIN) {
-        return refuse(
-            StatusCode::FORBIDDEN,
-            "pages of a browser may not begin one",
-        );
-    }
-    if !request.headers().contains_key(ACTION_HEADER) {
-        let why = format!("send the header {ACTION_HEADER}: {}", action.name);
-        return refuse(StatusCode::FORBIDDEN, &why);
     }
     let Ok(turn) = action.places.clone().try_acquire_owned() else {
         return refuse(StatusCode::CONFLICT, action.busy);
     };
-    match (action.begin)(request.uri().query().unwrap_or_default()) {
+    match (action.begin)(request.uri.query().unwrap_or_default()) {
         Ok(lines) => {
             let body = LineBody::new(lines, under_way, turn);
             let mut response = Response::new(Either::Right(body));
@@ -296,13 +380,13 @@ fn not_allowed(allowed: &'static str) -> Response<Full<Bytes>> {
     refused
 }
 
-async fn look<B>(request: &Request<B>, served: &Served) -> Response<Full<Bytes>> {
+async fn look(request: &Parts, served: &Served) -> Response<Full<Bytes>> {
     const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
-    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+    if !matches!(request.method, Method::GET | Method::HEAD) {
         return not_allowed("GET, HEAD");
     }
     let routes = &served.routes;
-    match request.uri().path() {
+    match request.uri.path() {
         "/healthz" => reply(StatusCode::OK, TEXT, "ok\n".into()),
         "/readyz" => match (routes.ready)() {
             Readiness::Ready(why) => reply(StatusCode::OK, TEXT, why + "\n"),

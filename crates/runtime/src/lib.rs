@@ -7,6 +7,7 @@
 pub mod accept;
 pub mod admin;
 pub mod backoff;
+pub mod browser;
 pub mod level;
 pub mod tasks;
 pub mod telemetry;

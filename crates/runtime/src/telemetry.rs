@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
-use crate::TaskGroup;
+use crate::{TaskGroup, tls::expiry};
 
 mod process;
 
@@ -46,17 +46,19 @@ impl Metrics {
         })
     }
 
-    /// Keeps the recorder's memory small, until the group stops.
+    /// Keeps the recorder's memory small and monitors certificate expiry, until the group stops.
     pub fn start_upkeep(&self, tasks: &TaskGroup) {
         let handle = self.handle.clone();
         let token = tasks.token();
         tasks.spawn_permanent("metrics upkeep", async move {
             let mut ticks = tokio::time::interval(UPKEEP_INTERVAL);
+            let mut certificates = expiry::Monitor::default();
             loop {
                 tokio::select! {
                     () = token.cancelled() => return,
                     _ = ticks.tick() => handle.run_upkeep(),
                 }
+                certificates.check();
             }
         });
     }

@@ -5,22 +5,21 @@
 //! error names the file, what is wrong with it and what would be right. It does not know who
 //! listens or connects.
 
+pub(crate) mod expiry;
 pub mod pem;
 mod reload;
+mod server;
 
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use rustls::{
-    ClientConfig, RootCertStore, ServerConfig, crypto::CryptoProvider, server::WebPkiClientVerifier,
-};
+use rustls::{ClientConfig, RootCertStore, crypto::CryptoProvider};
+use rustls_pki_types::CertificateDer;
 
 pub use reload::Reloading;
-
-/// What a server offers over TLS, preferred first.
-const SERVER_ALPN: [&[u8]; 2] = [b"h2", b"http/1.1"];
+pub use server::{ClientAuth, Protocol, ReloadableServer, Stream, serve};
 
 /// A client of ours speaks gRPC only, so it asks for nothing else.
 const CLIENT_ALPN: [&[u8]; 1] = [b"h2"];
@@ -32,9 +31,6 @@ const SYSTEM_AUTHORITIES: [&str; 4] = [
     "/etc/ssl/ca-bundle.pem",
     "/etc/ssl/cert.pem",
 ];
-
-/// A server's configuration; the files are read again when they change.
-pub type ReloadableServer = Reloading<ServerConfig>;
 
 /// A client's configuration; the files are read again when they change.
 pub type ReloadableClient = Reloading<ClientConfig>;
@@ -92,10 +88,20 @@ pub fn server_config(
         cert: cert.to_owned(),
         key: key.to_owned(),
     };
-    let client_ca = client_ca.map(Path::to_owned);
-    let mut files = vec![identity.cert.clone(), identity.key.clone()];
-    files.extend(client_ca.clone());
-    Reloading::new(files, move || read_server(&identity, client_ca.as_deref()))
+    let clients = client_ca.map(|ca| ClientAuth {
+        ca: ca.to_owned(),
+        crl: None,
+        required: true,
+    });
+    ReloadableServer::new(identity, clients, Protocol::Http)
+}
+
+/// Returns the subject's common name, unless it is missing or empty. Of several it returns the last,
+/// as etcd does.
+pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let name = parsed.subject().iter_common_name().last()?.as_str().ok()?;
+    (!name.is_empty()).then(|| name.to_owned())
 }
 
 /// A client that trusts `ca` (or, without one, the system's authorities) and shows `identity`.
@@ -156,30 +162,6 @@ fn reloading_client(
 /// The one provider, for configurations that are made elsewhere.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
-}
-
-fn read_server(identity: &Identity, client_ca: Option<&Path>) -> Result<ServerConfig, TlsError> {
-    let builder = ServerConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .expect("aws-lc-rs supports the default protocol versions");
-    let builder = match client_ca {
-        None => builder.with_no_client_auth(),
-        Some(ca) => {
-            let roots = Arc::new(authorities(ca)?);
-            let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
-                .build()
-                .map_err(|e| TlsError::new(ca, e, "give a PEM file of CA certificates"))?;
-            builder.with_client_cert_verifier(verifier)
-        }
-    };
-    let mut config = builder
-        .with_single_cert(
-            pem::certificates(&identity.cert)?,
-            pem::private_key(&identity.key)?,
-        )
-        .map_err(|e| mismatch(identity, e))?;
-    config.alpn_protocols = SERVER_ALPN.map(<[u8]>::to_vec).to_vec();
-    Ok(config)
 }
 
 fn read_client(ca: &Path, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {

@@ -15,5 +15,5 @@ mod zone;
 
 pub use forward::Resolvers;
 pub use metrics::describe as describe_metrics;
-pub use server::{DnsServer, Ports};
+pub use server::{DnsServer, Ports, TlsPort};
 pub use zone::{Outcome, Times, Zone, ZoneConfig};

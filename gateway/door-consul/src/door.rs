@@ -7,6 +7,8 @@ use meridian_home::cluster::Cluster;
 use meridian_runtime::{
     StopReport, TaskGroup,
     accept::{Acceptor, Counters},
+    browser::BrowserPolicy,
+    tls::ReloadableServer,
 };
 use serde::Serialize;
 use tokio::{net::TcpListener, sync::watch};
@@ -30,6 +32,10 @@ const INTRODUCED_PATIENCE: Duration = Duration::from_secs(1);
 /// What a door is told by configuration.
 #[derive(Clone, Debug)]
 pub struct Settings {
+    /// TLS on the HTTP port.
+    pub tls: Option<Arc<ReloadableServer>>,
+    /// The origins and host names that the HTTP port accepts.
+    pub browsers: BrowserPolicy,
     /// The DNS domain.
     pub domain: String,
     /// Where KV lies in the keyspace.

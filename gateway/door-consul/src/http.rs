@@ -18,6 +18,8 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use meridian_runtime::{
     TaskGroup,
     accept::{self, Acceptor, Limits},
+    browser::Verdict,
+    tls,
 };
 use tokio::net::TcpListener;
 
@@ -71,6 +73,7 @@ async fn connect(accepted: accept::Connection, door: Arc<Door>) {
     // The kernel sees who takes nothing, without a timer for each write.
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNREAD_DEADLINE));
+    let tls = door.config.tls.clone();
     let service = service_fn(move |request| answer(Arc::clone(&door), peer.ip(), request));
     let mut http = hyper::server::conn::http1::Builder::new();
     http.timer(TokioTimer::new())
@@ -78,17 +81,20 @@ async fn connect(accepted: accept::Connection, door: Arc<Door>) {
         // Some clients look for headers by the letter.
         .title_case_headers(true)
         .half_close(false);
-    let mut serving = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
-    let ended = tokio::select! {
-        ended = serving.as_mut() => ended,
-        () = draining.cancelled() => {
-            serving.as_mut().graceful_shutdown();
-            serving.await
+    tls::serve(tls.as_deref(), stream, |stream, _| async move {
+        let mut serving = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
+        let ended = tokio::select! {
+            ended = serving.as_mut() => ended,
+            () = draining.cancelled() => {
+                serving.as_mut().graceful_shutdown();
+                serving.await
+            }
+        };
+        if let Err(error) = ended {
+            tracing::trace!(%error, "connection ended");
         }
-    };
-    if let Err(error) = ended {
-        tracing::trace!(%error, "connection ended");
-    }
+    })
+    .await;
 }
 
 async fn answer(
@@ -97,6 +103,10 @@ async fn answer(
     request: Request<Incoming>,
 ) -> Result<Response<Full<bytes::Bytes>>, Infallible> {
     let (parts, body) = request.into_parts();
+    let cors = match door.config.browsers.check(&parts) {
+        Verdict::Allow(cors) => cors,
+        Verdict::Respond(response) => return Ok(response.map(Full::new)),
+    };
     let small = parts.method != Method::HEAD && gzip::is_taken(&parts.headers);
     let ask = match taken(body).await {
         Ok(body) => Ask::new(&parts, body, peer),
@@ -110,7 +120,7 @@ async fn answer(
             (route::answer(&door, ask).await, pretty)
         }
     };
-    let response = answer.response(&door, pretty);
+    let response = cors.apply(answer.response(&door, pretty));
     Ok(match small {
         true => gzip::packed(response).await,
         false => response,

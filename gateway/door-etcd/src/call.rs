@@ -18,7 +18,7 @@ use meridian_engine::{Engine, Epoch, LostPosition, Position};
 use meridian_etcd_api::{EtcdError, Method};
 use meridian_home::Facts;
 use meridian_keyspace::Revision;
-use meridian_runtime::TaskGroup;
+use meridian_runtime::{TaskGroup, browser::BrowserPolicy};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -33,6 +33,7 @@ const TIMED_CALLS: u32 = 64;
 /// What all connections of a door share.
 pub(crate) struct Door {
     pub(crate) engine: Arc<Engine>,
+    pub(crate) browsers: BrowserPolicy,
     /// The client URLs that member lists show.
     pub(crate) advertise: Vec<String>,
     pub(crate) meters: Meters,

@@ -14,13 +14,13 @@ use meridian_engine::Engine;
 use meridian_runtime::{
     StopReport, TaskGroup,
     accept::{self, Acceptor, Counters, Limits},
-    tls::ReloadableServer,
+    browser::BrowserPolicy,
+    tls::{self, ReloadableServer},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpListener,
 };
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -59,9 +59,6 @@ const RESETS_MAX: usize = STREAMS_MAX as usize;
 const PING_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a TLS handshake may take: three round trips around the world, ten times over.
-const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
-
 /// How long an HTTP/1.1 client may take for a request's headers.
 const HEADER_DEADLINE: Duration = Duration::from_secs(30);
 
@@ -71,6 +68,8 @@ pub struct DoorConfig {
     pub listener: TcpListener,
     /// The server's side of TLS; plain text without it.
     pub tls: Option<Arc<ReloadableServer>>,
+    /// The origins and host names that the JSON API accepts.
+    pub browsers: BrowserPolicy,
     /// The client URLs that `MemberList` answers.
     pub advertise: Vec<String>,
 }
@@ -88,11 +87,13 @@ pub fn serve(config: DoorConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> Door
     let DoorConfig {
         listener,
         tls,
+        browsers,
         advertise,
     } = config;
     let tasks = tasks.child("etcd-door");
     let door = Arc::new(Door {
         engine,
+        browsers,
         advertise,
         meters: Meters::new(),
         tasks: tasks.child("calls"),
@@ -104,7 +105,7 @@ pub fn serve(config: DoorConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> Door
     };
     let of_connections = Arc::clone(&door);
     let acceptor = accept::serve("connections", listener, limits, &tasks, move |accepted| {
-        let connection = Arc::new(Connection::new(Arc::clone(&of_connections)));
+        let connection = Connection::new(Arc::clone(&of_connections));
         connect(accepted, tls.clone(), Arc::clone(&http), connection)
     });
     let connections = Arc::clone(acceptor.counters());
@@ -190,22 +191,18 @@ async fn connect(
     accepted: accept::Connection,
     tls: Option<Arc<ReloadableServer>>,
     http: Arc<Http>,
-    connection: Arc<Connection>,
+    mut connection: Connection,
 ) {
     let accept::Connection {
         stream,
-        peer,
+        peer: _,
         draining,
     } = accepted;
-    let Some(tls) = tls else {
-        return speak(stream, http, connection, draining).await;
-    };
-    let handshake = TlsAcceptor::from(tls.current()).accept(stream);
-    match tokio::time::timeout(HANDSHAKE_DEADLINE, handshake).await {
-        Ok(Ok(stream)) => speak(stream, http, connection, draining).await,
-        Ok(Err(error)) => tracing::debug!(%peer, %error, "TLS handshake failed"),
-        Err(_) => tracing::debug!(%peer, "TLS handshake took too long"),
-    }
+    tls::serve(tls.as_deref(), stream, |stream, common_name| {
+        connection.common_name = common_name;
+        speak(stream, http, Arc::new(connection), draining)
+    })
+    .await;
 }
 
 /// Serves one connection until the client leaves or, once the door drains, its last call is done.

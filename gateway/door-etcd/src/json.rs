@@ -12,11 +12,10 @@ mod probe;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::{
-    HeaderMap, HeaderValue, Method as HttpMethod, Response, StatusCode, header, request::Parts,
-};
+use http::{HeaderValue, Method as HttpMethod, Response, StatusCode, header, request::Parts};
 use http_body::Body;
 use meridian_etcd_api::Method;
+use meridian_runtime::browser::Verdict;
 
 use crate::{body::DoorBody, call::Connection};
 use dialect::Dialect;
@@ -33,9 +32,10 @@ pub(crate) async fn answer<B>(
 where
     B: Body<Data = Bytes> + Send + Unpin + 'static,
 {
-    let mut response = route(connection, parts, body).await;
-    allow_origins(response.headers_mut());
-    response
+    match connection.door.browsers.check(&parts) {
+        Verdict::Allow(cors) => cors.apply(route(connection, parts, body).await),
+        Verdict::Respond(response) => response.map(DoorBody::Full),
+    }
 }
 
 async fn route<B>(connection: Arc<Connection>, parts: Parts, body: B) -> Response<DoorBody>
@@ -95,23 +95,6 @@ fn get_only() -> Response<DoorBody> {
         .headers_mut()
         .insert(header::ALLOW, HeaderValue::from_static("GET"));
     response
-}
-
-/// etcd's default `--cors=*`.
-fn allow_origins(headers: &mut HeaderMap) {
-    for (name, value) in [
-        (
-            header::ACCESS_CONTROL_ALLOW_METHODS,
-            "POST, GET, OPTIONS, PUT, DELETE",
-        ),
-        (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*"),
-        (
-            header::ACCESS_CONTROL_ALLOW_HEADERS,
-            "accept, content-type, authorization",
-        ),
-    ] {
-        headers.insert(name, HeaderValue::from_static(value));
-    }
 }
 
 #[cfg(test)]

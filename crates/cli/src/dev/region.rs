@@ -1,13 +1,16 @@
 //! One region of `meridian dev`: its ports and its gateway.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    net::{Ipv4Addr, SocketAddr},
+    time::Duration,
+};
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use meridian_engine::EngineConfig;
 use meridian_runtime::{
     TaskGroup, accept,
-    admin::{self, AdminServer},
+    admin::{self, Access, AdminServer, Listener},
     telemetry::Metrics,
 };
 use tokio::net::TcpListener;
@@ -61,6 +64,9 @@ pub(super) struct RegionPorts {
     /// ports if ap listens elsewhere]
     #[arg(long, value_name = "ADDRESS")]
     ap_consul: Option<SocketAddr>,
+    /// Allow etcd and Consul addresses other than loopback. They have no TLS and no authentication
+    #[arg(long)]
+    allow_plaintext: bool,
 }
 
 /// The open ports of one region.
@@ -83,6 +89,7 @@ impl RegionPorts {
             us_consul,
             eu_consul,
             ap_consul,
+            allow_plaintext,
         } = *self;
         let ap_listen = ap_listen.unwrap_or_else(|| self.usual_ap());
         let open = [
@@ -107,10 +114,16 @@ impl RegionPorts {
         ]
         .map(|(region, etcd, admin, (http, dns))| {
             let flag = format!("--{region}-consul");
+            let bind = |flag: &str, address, restriction| {
+                check_loopback(flag, address, restriction)?;
+                named(flag, accept::bind(address))
+            };
+            let clients = (!allow_plaintext).then_some("use 127.0.0.1 or pass --allow-plaintext");
             (
-                named(&format!("--{region}-listen"), accept::bind(etcd)),
-                named(&format!("--{region}-admin"), accept::bind(admin)),
-                ConsulPorts::open(http, Some(dns), [&flag, &flag]),
+                bind(&format!("--{region}-listen"), etcd, clients),
+                bind(&format!("--{region}-admin"), admin, Some("use 127.0.0.1")),
+                check_loopback(&flag, http, clients)
+                    .and_then(|()| ConsulPorts::open(http, Some(dns), [&flag, &flag])),
             )
         });
         let problems: Vec<&str> = open
@@ -159,6 +172,20 @@ impl Ports {
     }
 }
 
+/// Rejects a non-loopback address if there is a `restriction`, whose text suggests the fix.
+fn check_loopback(
+    flag: &str,
+    address: SocketAddr,
+    restriction: Option<&str>,
+) -> Result<(), String> {
+    match restriction {
+        Some(fix) if !address.ip().to_canonical().is_loopback() => Err(format!(
+            "{flag}: {address} is reachable from other machines and has no TLS; {fix}"
+        )),
+        Some(_) | None => Ok(()),
+    }
+}
+
 /// The admin address that goes with `listen`: the port below it if that is the `usual` one, so
 /// that it can be remembered; any free port otherwise, so that two of us get on.
 fn beside(listen: SocketAddr, usual: &str) -> SocketAddr {
@@ -167,7 +194,7 @@ fn beside(listen: SocketAddr, usual: &str) -> SocketAddr {
     } else {
         0
     };
-    SocketAddr::new(listen.ip(), port)
+    SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
 /// Consul's HTTP and DNS addresses of a region: as told, the usual ones if etcd is where it usually
@@ -232,6 +259,7 @@ impl Region {
             door: Some(DoorPlan {
                 listener: etcd,
                 tls: None,
+                browsers: Default::default(),
                 advertise: vec![client_url],
             }),
             consul: ConsulPlan::of_dev(name, consul),
@@ -241,7 +269,8 @@ impl Region {
         };
         let gateway = Gateway::start(plan, way, &root.child(name))?;
         let routes = gateway.view().routes(metrics.clone());
-        let admin = admin::serve(admin, routes).context("start an admin port")?;
+        let admin = admin::serve(Listener::Tcp(admin), Access::default(), routes)
+            .context("start an admin port")?;
         Ok(Self {
             name,
             listen,
@@ -266,7 +295,9 @@ impl Region {
 
     /// Where its admin port is.
     pub(super) fn admin(&self) -> SocketAddr {
-        self.admin.address()
+        self.admin
+            .address()
+            .expect("it was started on a TCP listener")
     }
 
     /// Stops its gateway; whether everything has ended. The admin port is left to the caller, to be

@@ -8,7 +8,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use meridian_mirror::promote::{self, Progress, PromoteOptions, Promoted, Step};
 use meridian_runtime::TaskGroup;
 
-use super::{proof::reachable, status::PATH};
+use super::status::PATH;
 use crate::{
     Outcome, config, runtime, show,
     status::fetch,
@@ -46,12 +46,12 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
         ..PromoteOptions::default()
     };
     let runtime = runtime().context("start the runtime")?;
-    let admin = reachable(conf.admin.listen);
+    let admin = fetch::AdminClient::default().or_configured(&conf.admin)?;
     let promoted = runtime.block_on(async {
         match fetch::get(&admin, PATH).await {
             Ok(_) => bail!("the node at {admin} runs this mirror; stop it, then run this again"),
-            Err(error) if error.is::<fetch::Silent>() => bail!(
-                "the node at {admin} may run this mirror, but does not answer; end it, then run this again"
+            Err(error) if fetch::is_inconclusive(&error) => bail!(
+                "the node at {admin} may run this mirror, but does not answer; end it, then run this again: {error:#}"
             ),
             Err(_) => {}
         }

@@ -3,14 +3,11 @@
 //!
 //! Invariant: it says equal only of a verification that ended so.
 
-use std::{
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    path::PathBuf,
-};
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use meridian_conf::{Conf, Endpoint};
+use meridian_conf::Conf;
 use meridian_mirror::status::{Board, Mode};
 use meridian_runtime::TaskGroup;
 
@@ -39,10 +36,8 @@ Examples:
   meridian mirror verify --config standby.toml     asks the node of that file, if it runs
   meridian mirror verify --config site-eu.toml     a site that stands by: its own cluster is compared")]
 pub(crate) struct Options {
-    /// The admin port of the node that runs the mirror [default: http://127.0.0.1:19379, or that of
-    /// --config]
-    #[arg(long, value_name = "URL", env = "MERIDIAN_ADMIN")]
-    admin: Option<Endpoint>,
+    #[command(flatten)]
+    admin: fetch::AdminClient,
     /// The configuration of that node; if it does not run, both clusters are read from here
     #[arg(long, value_name = "FILE", conflicts_with = "admin")]
     config: Option<PathBuf>,
@@ -73,10 +68,9 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
     let runtime = runtime().context("start the runtime")?;
     runtime.block_on(async {
         let verifying = async {
-            match (&options.admin, &conf) {
-                (Some(admin), _) => ask(admin, asked, &mut reader).await,
-                (None, Some(conf)) => ask_or_read(conf, asked, &mut reader).await,
-                (None, None) => ask(&usual_admin(), asked, &mut reader).await,
+            match &conf {
+                Some(conf) => ask_or_read(&options.admin, conf, asked, &mut reader).await,
+                None => ask(&options.admin, asked, &mut reader).await,
             }
         };
         tokio::select! {
@@ -87,26 +81,26 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
     reader.outcome()
 }
 
-fn usual_admin() -> Endpoint {
-    let usual = "http://127.0.0.1:19379".parse();
-    usual.expect("the constant is a URL")
-}
-
 /// Asks the node at `admin`.
-async fn ask(admin: &Endpoint, asked: Asked, reader: &mut Reader) -> Result<()> {
+async fn ask(admin: &fetch::AdminClient, asked: Asked, reader: &mut Reader) -> Result<()> {
     let path = format!("/mirror/verify?{}", asked.query());
     fetch::lines(admin, &path, &mut |line| reader.take(line)).await
 }
 
 /// Asks the node of `conf` if it runs, and reads both clusters otherwise.
-async fn ask_or_read(conf: &Conf, asked: Asked, reader: &mut Reader) -> Result<()> {
+async fn ask_or_read(
+    admin: &fetch::AdminClient,
+    conf: &Conf,
+    asked: Asked,
+    reader: &mut Reader,
+) -> Result<()> {
     if conf.roles.mirror().is_none() && conf.roles.moving().is_none() {
         bail!(
             "this configuration has no [mirror] and no [move]; give the file of the node that runs the mirror, \
              or of a site's hub"
         );
     }
-    let admin = reachable(conf.admin.listen);
+    let admin = admin.or_configured(&conf.admin)?;
     if fetch::get(&admin, PATH).await.is_ok() {
         return ask(&admin, asked, reader).await;
     }
@@ -134,17 +128,6 @@ fn verification(conf: &Conf, asked: Asked, tasks: &TaskGroup) -> Result<Verifica
     }
     let own = wire::of_site(conf, tasks)?.context("a site has [home]")?;
     Ok(Verification::between(&home, &own))
-}
-
-/// Where a listener of this machine is reached from it.
-pub(super) fn reachable(listen: SocketAddr) -> Endpoint {
-    let ip = match listen.ip() {
-        ip if !ip.is_unspecified() => ip,
-        IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
-    };
-    let url = format!("http://{}", SocketAddr::new(ip, listen.port()));
-    url.parse().expect("an address and a port make a URL")
 }
 
 /// Takes a verification's lines and shows them.

@@ -10,7 +10,6 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
-use meridian_conf::Endpoint;
 use meridian_mirror::status::MirrorStatus;
 
 use crate::{Outcome, show, status::fetch};
@@ -24,14 +23,8 @@ pub(super) const PATH: &str = "/mirror.json";
 /// Options of `mirror status`.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// The admin port of the node that runs the mirror
-    #[arg(
-        long,
-        value_name = "URL",
-        env = "MERIDIAN_ADMIN",
-        default_value = "http://127.0.0.1:19379"
-    )]
-    admin: Endpoint,
+    #[command(flatten)]
+    admin: fetch::AdminClient,
     /// Show it again every second, until Ctrl-C
     #[arg(long)]
     watch: bool,

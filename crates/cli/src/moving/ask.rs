@@ -2,7 +2,6 @@
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use meridian_conf::Endpoint;
 
 use super::lines::Line;
 use crate::{Outcome, complain, show, status::fetch, wire::AskedMove as Asked};
@@ -10,14 +9,8 @@ use crate::{Outcome, complain, show, status::fetch, wire::AskedMove as Asked};
 /// Which hub is asked.
 #[derive(Args)]
 pub(super) struct At {
-    /// The admin port of the hub that is asked
-    #[arg(
-        long,
-        value_name = "URL",
-        env = "MERIDIAN_ADMIN",
-        default_value = "http://127.0.0.1:19379"
-    )]
-    pub(super) admin: Endpoint,
+    #[command(flatten)]
+    pub(super) admin: fetch::AdminClient,
     /// Print the lines as JSON
     #[arg(long)]
     pub(super) json: bool,

@@ -2,7 +2,6 @@
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use meridian_conf::Endpoint;
 use meridian_runtime::TaskGroup;
 
 use super::{ask::At, lines::Line};
@@ -10,6 +9,7 @@ use crate::{
     Outcome, config,
     mirror::bootstrap::{self, Target},
     runtime, show,
+    status::fetch,
     wire::{AskedMove as Asked, ROOM_STOP},
 };
 
@@ -32,9 +32,8 @@ pub(crate) struct Options {
     /// Discard what only the former home has
     #[arg(long)]
     discard: bool,
-    /// The admin port of the site's hub, if it is not where its configuration says
-    #[arg(long, value_name = "URL")]
-    admin: Option<Endpoint>,
+    #[command(flatten)]
+    admin: fetch::AdminClient,
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Outcome> {
@@ -45,10 +44,7 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
     let (Some(_), Some(target)) = (conf.roles.moving(), Target::of(&conf)) else {
         bail!("{file} has no [move]; give the file of the site's hub");
     };
-    let admin = match &options.admin {
-        Some(admin) => admin.clone(),
-        None => format!("http://{}", conf.admin.listen).parse()?,
-    };
+    let admin = options.admin.or_configured(&conf.admin)?;
     let at = At { admin, json: false };
     let (mut revisions, mut failed) = (0_u64, None);
     let told = at.each(&Asked::LostTail, &mut |line| {

@@ -1,17 +1,18 @@
-//! What an admin port is asked over plain HTTP/1.1: one GET, with a deadline and a bound, or lines
-//! that go on.
+//! Requests to an admin port: reads a document, or starts an action and streams its output.
+
+mod client;
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
-use http::{Request, StatusCode};
+use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Empty, Limited};
-use hyper::client::conn::http1;
+use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
-use meridian_conf::{Endpoint, Scheme};
-use meridian_runtime::admin::ACTION_HEADER;
-use tokio::net::TcpStream;
+
+pub(crate) use client::AdminClient;
+use client::Channel;
 
 /// A node answers in milliseconds; one that hangs is not waited for.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -24,58 +25,53 @@ const ANSWER_BYTES_MAX: usize = 16 << 20;
 #[error("no answer within {} s", DEADLINE.as_secs())]
 pub(crate) struct Silent;
 
-/// The body at `path`, if the answer is 200.
-pub(crate) async fn get(at: &Endpoint, path: &str) -> Result<String> {
-    match at.scheme() {
-        Scheme::Http => {}
-        Scheme::Https => bail!("{at}: an admin port has no TLS; use http://"),
-    }
-    let answer = tokio::time::timeout(DEADLINE, exchange(at, path)).await;
+/// The node may be running, but the credentials or TLS settings are missing or wrong.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "access failed (run this on the node's machine as the node's user, or check --admin-ca and \
+     --admin-token-file or --admin-cert)"
+)]
+pub(crate) struct Denied;
+
+/// Returns the document at `path`.
+pub(crate) async fn get(at: &AdminClient, path: &str) -> Result<String> {
+    let request = async { exchange(at.connect().await?, Method::GET, path, text).await };
+    let answer = tokio::time::timeout(DEADLINE, request).await;
     answer
         .unwrap_or_else(|_| Err(Silent.into()))
-        .with_context(|| {
-            format!("cannot ask {at}; is the node running, and is this its [admin] listen?")
+        .map_err(|error| {
+            let hint = match error.is::<Denied>() {
+                true => "",
+                false => "; is the node running, and is this its [admin] listen?",
+            };
+            error.context(format!("cannot ask {at}{hint}"))
         })
 }
 
-/// Asks for what goes on: each line of the answer, as it comes, goes to `each`.
+/// Starts the action at `path` and passes each line of its output to `each`.
 pub(crate) async fn lines(
-    at: &Endpoint,
+    at: &AdminClient,
     path: &str,
     each: &mut (dyn FnMut(&str) -> Result<()> + Send),
 ) -> Result<()> {
-    let asking = || format!("ask {at}");
-    let connecting = tokio::time::timeout(DEADLINE, connect(at)).await;
-    let connecting = connecting.unwrap_or_else(|_| bail!("no connection in time"));
-    let (mut sender, connection) = connecting.with_context(asking)?;
-    let request = Request::post(path)
-        .header(http::header::HOST, at.host())
-        .header(ACTION_HEADER, "verify")
-        .body(Empty::<Bytes>::new())?;
-    let exchange = async {
-        let response = sender.send_request(request).await.context("ask")?;
-        let status = response.status();
-        let mut body = response.into_body();
-        if status != StatusCode::OK {
-            let told = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-            let told = told.map_err(|error| anyhow::anyhow!(error))?.to_bytes();
-            bail!("{}", String::from_utf8_lossy(&told).trim_end());
-        }
+    let context = || format!("ask {at}");
+    let channel = tokio::time::timeout(DEADLINE, at.connect()).await;
+    let channel = channel
+        .unwrap_or_else(|_| Err(Silent.into()))
+        .with_context(context)?;
+    let read = |mut body: Incoming| async move {
         let mut waiting = Vec::new();
         while let Some(frame) = body.frame().await {
-            let Ok(bytes) = frame.context("the node went away")?.into_data() else {
-                continue;
-            };
-            waiting.extend_from_slice(&bytes);
-            take_lines(&mut waiting, each)?;
+            if let Ok(bytes) = frame.context("the node closed the connection")?.into_data() {
+                waiting.extend_from_slice(&bytes);
+                take_lines(&mut waiting, each)?;
+            }
         }
         Ok(())
     };
-    let exchanged = tokio::select! {
-        exchanged = exchange => exchanged,
-        Err(error) = connection => Err(error).context("the connection broke"),
-    };
-    exchanged.with_context(asking)
+    exchange(channel, Method::POST, path, read)
+        .await
+        .with_context(context)
 }
 
 /// Hands over the lines that are whole.
@@ -93,41 +89,60 @@ fn take_lines(
     Ok(())
 }
 
-type Sender = http1::SendRequest<Empty<Bytes>>;
-type Connection = http1::Connection<TokioIo<TcpStream>, Empty<Bytes>>;
-
-async fn connect(at: &Endpoint) -> Result<(Sender, Connection)> {
-    let stream = TcpStream::connect((at.host(), at.port()))
-        .await
-        .context("connect")?;
-    http1::handshake(TokioIo::new(stream))
-        .await
-        .context("connect")
+/// Sends one request and passes the body of a successful response to `read`.
+async fn exchange<T, F: Future<Output = Result<T>>>(
+    channel: Channel,
+    method: Method,
+    path: &str,
+    read: impl FnOnce(Incoming) -> F,
+) -> Result<T> {
+    let Channel {
+        stream,
+        host,
+        token,
+    } = channel;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    let mut request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header(header::HOST, host);
+    if let Some(token) = token {
+        request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
+    }
+    let request = request.body(Empty::<Bytes>::new())?;
+    let exchange = async {
+        // In TLS 1.3 the rejection of a client certificate arrives here, after the handshake.
+        let response = sender.send_request(request).await.context(NoResponse)?;
+        let status = response.status();
+        if status == StatusCode::OK {
+            return read(response.into_body()).await;
+        }
+        let reason = text(response.into_body()).await?;
+        let error = anyhow!("{} ({status})", reason.trim_end());
+        Err(match status {
+            StatusCode::UNAUTHORIZED => error.context(Denied),
+            _ => error,
+        })
+    };
+    tokio::select! {
+        result = exchange => result,
+        Err(error) = connection => Err(error).context(NoResponse),
+    }
 }
 
-async fn exchange(at: &Endpoint, path: &str) -> Result<String> {
-    let (mut sender, connection) = connect(at).await?;
-    let request = Request::get(path)
-        .header(http::header::HOST, at.host())
-        .body(Empty::<Bytes>::new())?;
-    let exchange = async {
-        let response = sender.send_request(request).await.context("ask")?;
-        let status = response.status();
-        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX)
-            .collect()
-            .await;
-        let body = body
-            .map_err(|error| anyhow::anyhow!(error))
-            .context("read the answer")?;
-        Ok::<_, anyhow::Error>((status, body.to_bytes()))
-    };
-    let (status, body) = tokio::select! {
-        answered = exchange => answered?,
-        Err(error) = connection => return Err(error).context("the connection broke"),
-    };
-    let body = String::from_utf8(body.to_vec()).context("the answer is not text")?;
-    if status != StatusCode::OK {
-        bail!("it answered {status}: {}", body.trim_end());
-    }
-    Ok(body)
+async fn text(body: Incoming) -> Result<String> {
+    let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+    let body = body
+        .map_err(|error| anyhow!(error))
+        .context("read the response")?;
+    String::from_utf8(body.to_bytes().into()).context("the response is not text")
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the connection was closed")]
+struct NoResponse;
+
+/// Whether the node may be running although a request failed with `error`.
+pub(crate) fn is_inconclusive(error: &anyhow::Error) -> bool {
+    error.is::<Silent>() || error.is::<Denied>() || error.is::<NoResponse>()
 }

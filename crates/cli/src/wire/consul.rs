@@ -14,15 +14,18 @@ use meridian_conf::{Consul, ConsulChecks, ConsulQuery, ConsulZone, Roles, Secret
 use meridian_door_consul::{
     CheckRules, DoorConfig, DoorHandle, Settings,
     catalog::Catalog,
-    dns::{DnsServer, Ports as DnsPorts, Resolvers, Times, Zone, ZoneConfig},
+    dns::{DnsServer, Ports as DnsPorts, Resolvers, Times, TlsPort, Zone, ZoneConfig},
     query::Policy,
     rtt::{Ranging, Regions, RegionsConfig},
 };
 use meridian_engine::{Derived, Engine, Reader};
-use meridian_runtime::{TaskGroup, accept};
+use meridian_runtime::{
+    TaskGroup, accept,
+    tls::{Protocol, ReloadableServer},
+};
 use tokio::net::TcpListener;
 
-use super::{bytes_bound, named};
+use super::{bytes_bound, listener, named};
 
 /// How long another DNS server may take to answer for a name of another domain: Consul's default.
 const RECURSOR_PATIENCE: Duration = Duration::from_secs(2);
@@ -30,7 +33,9 @@ const RECURSOR_PATIENCE: Duration = Duration::from_secs(2);
 /// Its ports, open.
 pub(crate) struct ConsulPorts {
     http: TcpListener,
+    tls: Option<Arc<ReloadableServer>>,
     dns: Option<DnsPorts>,
+    dns_tls: Option<TlsPort>,
 }
 
 impl ConsulPorts {
@@ -45,8 +50,23 @@ impl ConsulPorts {
             .map(|dns| DnsPorts::open(dns).map_err(|error| format!("{}: {dns}: {error}", keys[1])));
         Ok(Self {
             http,
+            tls: None,
             dns: dns.transpose()?,
+            dns_tls: None,
         })
+    }
+
+    /// Loads the configured certificates and opens the port for DNS over TLS.
+    pub(super) fn with_tls(mut self, consul: &Consul) -> Result<Self, String> {
+        let load =
+            |files, protocol| listener::tls(files, protocol).map_err(|error| error.to_string());
+        self.tls = load(consul.tls.as_ref(), Protocol::Http1)?;
+        if let Some(dns) = &consul.dns_tls {
+            let listener = named("gateway.consul.dns_tls.listen", accept::bind(dns.listen))?;
+            self.dns_tls =
+                load(Some(&dns.tls), Protocol::Dns)?.map(|tls| TlsPort { listener, tls });
+        }
+        Ok(self)
     }
 }
 
@@ -65,6 +85,10 @@ impl ConsulPlan {
         let Consul {
             http: _,
             dns: _,
+            tls,
+            dns_tls: _,
+            allow_plaintext: _,
+            browsers,
             domain,
             recursors,
             kv_prefix,
@@ -89,7 +113,12 @@ impl ConsulPlan {
             ip => ip,
         };
         let advertise = advertise.unwrap_or(SocketAddr::new(usable, listen.port()));
+        let mut browsers = listener::browsers(browsers, tls.as_ref());
+        // The name under which Consul clients usually find the API.
+        browsers.hosts.push(format!("consul.service.{domain}"));
         let settings = Settings {
+            tls: ports.tls.clone(),
+            browsers,
             domain: domain.clone(),
             kv_prefix: kv_prefix.clone().into_bytes(),
             discovery_max_stale: *discovery_max_stale,
@@ -157,6 +186,10 @@ impl ConsulPlan {
         let consul = Consul {
             http,
             dns: None,
+            tls: None,
+            dns_tls: None,
+            allow_plaintext: true,
+            browsers: Default::default(),
             domain: "consul".to_owned(),
             recursors: Vec::new(),
             kv_prefix,
@@ -239,12 +272,11 @@ impl ConsulDoor {
         let zone = Zone::new(zone, Arc::clone(&catalog), Arc::clone(&regions), ready);
         let zone = zone.map_err(|error| anyhow!("gateway.consul.domain: {error}"))?;
         let resolvers = Resolvers::new(&recursors, RECURSOR_PATIENCE);
-        let ConsulPorts { http, dns } = ports;
-        let dns = dns.map(|ports| DnsServer::start(ports, zone, resolvers, tasks));
-        let dns = dns
-            .transpose()
-            .context("start DNS")?
-            .map(|server| server.address());
+        let ConsulPorts {
+            http, dns, dns_tls, ..
+        } = ports;
+        let dns = DnsServer::start(dns, dns_tls, zone, resolvers, tasks);
+        let dns = dns.context("start DNS")?.address();
         settings
             .checks
             .protected

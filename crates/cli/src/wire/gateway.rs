@@ -21,6 +21,7 @@ use meridian_mirror::status::MirrorStatus;
 use meridian_runtime::{
     TaskGroup,
     admin::{Readiness, Routes},
+    browser::BrowserPolicy,
     telemetry::Metrics,
     tls::ReloadableServer,
 };
@@ -59,6 +60,7 @@ pub(crate) struct GatewayPlan {
 pub(crate) struct DoorPlan {
     pub(crate) listener: TcpListener,
     pub(crate) tls: Option<Arc<ReloadableServer>>,
+    pub(crate) browsers: BrowserPolicy,
     /// The client URLs it tells.
     pub(crate) advertise: Vec<String>,
 }
@@ -339,12 +341,14 @@ fn open_door(
     let DoorPlan {
         listener,
         tls,
+        browsers,
         advertise,
     } = plan;
     let listen = listener.local_addr().context("look at the open port")?;
     let config = DoorConfig {
         listener,
         tls,
+        browsers,
         advertise,
     };
     let door = meridian_door_etcd::serve(config, Arc::clone(engine), tasks);

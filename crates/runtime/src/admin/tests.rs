@@ -8,6 +8,7 @@ use std::{
 };
 
 use super::*;
+use crate::accept;
 
 fn start(ready: Arc<AtomicBool>) -> AdminServer {
     let nodes = || Ok("{\"nodes\":[]}".to_owned());
@@ -43,15 +44,24 @@ fn start_whole(
         mirror,
         moving,
     };
-    serve(listener, routes).unwrap()
+    serve(Listener::Tcp(listener), Access::default(), routes).unwrap()
+}
+
+fn as_operator(admin: &AdminServer, request: &str) -> String {
+    let token = &admin.socket.as_ref().unwrap().token;
+    format!("{request} HTTP/1.1\r\nauthorization: Bearer {token}\r\n\r\n")
 }
 
 fn ask(admin: &AdminServer, request: &str) -> String {
-    let mut stream = TcpStream::connect(admin.address()).unwrap();
+    send(admin, &as_operator(admin, request))
+}
+
+fn send(admin: &AdminServer, request: &str) -> String {
+    let mut stream = TcpStream::connect(admin.address().unwrap()).unwrap();
     stream
         .set_read_timeout(Some(CONNECTION_DEADLINE * 2))
         .unwrap();
-    write!(stream, "{request} HTTP/1.1\r\nhost: admin\r\n\r\n").unwrap();
+    stream.write_all(request.as_bytes()).unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
     answer
@@ -93,7 +103,7 @@ fn anything_else_is_refused_with_what_there_is() {
 #[test]
 fn a_stop_closes_the_port() {
     let admin = start(Arc::default());
-    let address = admin.address();
+    let address = admin.address().unwrap();
     admin.stop();
     assert!(TcpStream::connect(address).is_err());
 }
@@ -159,7 +169,7 @@ fn start_mirror() -> (AdminServer, tokio::sync::mpsc::Sender<String>) {
     (admin, say)
 }
 
-const VERIFY: &str = "POST /mirror/verify HTTP/1.1\r\nx-meridian-action: verify\r\nhost: a\r\n\r\n";
+const VERIFY: &str = "POST /mirror/verify";
 
 #[test]
 fn a_mirror_is_shown_where_there_is_one() {
@@ -181,24 +191,19 @@ fn the_home_is_moved_where_there_is_a_site() {
     let (admin, _say) = start_mirror();
     check(&admin, "GET /move.json", 200, "{\"epoch\":1}");
     check(&admin, "GET /move", 405, "only POST\n");
-    let unasked = "send the header x-meridian-action: move\n";
-    check(&admin, "POST /move?to=ap", 403, unasked);
-    check(
-        &admin,
-        "POST /move?away HTTP/1.1\r\nx-meridian-action: move\r\nx-rest:",
-        400,
-        "\"away\" moves nothing\n",
-    );
+    check(&admin, "POST /move?away", 400, "\"away\" moves nothing\n");
     admin.stop();
 }
 
 #[test]
 fn a_verification_is_told_line_by_line_and_one_at_a_time() {
     let (admin, say) = start_mirror();
-    let mut stream = TcpStream::connect(admin.address()).unwrap();
+    let mut stream = TcpStream::connect(admin.address().unwrap()).unwrap();
     let patience = Some(CONNECTION_DEADLINE * 2);
     stream.set_read_timeout(patience).unwrap();
-    stream.write_all(VERIFY.as_bytes()).unwrap();
+    stream
+        .write_all(as_operator(&admin, VERIFY).as_bytes())
+        .unwrap();
     say.blocking_send("first\n".to_owned()).unwrap();
     let mut seen = Vec::new();
     while !seen.ends_with(b"first\n\r\n") {
@@ -206,13 +211,12 @@ fn a_verification_is_told_line_by_line_and_one_at_a_time() {
         stream.read_exact(&mut byte).unwrap();
         seen.extend(byte);
     }
-    let second = VERIFY.split(" HTTP").next().unwrap();
-    check(
-        &admin,
-        &format!("{second} HTTP/1.1\r\nx-meridian-action: verify\r\nx-rest:"),
-        409,
-        "has ended\n",
-    );
+    // Idle connections displace neither a probe nor the running action.
+    let _idle: Vec<_> = (0..3 * connections::CONNECTIONS_MAX)
+        .map(|_| TcpStream::connect(admin.address().unwrap()).unwrap())
+        .collect();
+    check(&admin, "GET /healthz", 200, "ok\n");
+    check(&admin, VERIFY, 409, "has ended\n");
     say.blocking_send("last\n".to_owned()).unwrap();
     drop(say);
     let mut rest = String::new();
@@ -225,24 +229,34 @@ fn a_verification_is_told_line_by_line_and_one_at_a_time() {
 }
 
 #[test]
-fn nothing_begins_by_accident() {
+fn every_request_except_a_read_needs_an_operator() {
     let (admin, _say) = start_mirror();
+    let token = &admin.socket.as_ref().unwrap().token;
+    for request in [
+        VERIFY,
+        "POST /move?to=ap",
+        "PUT /move",
+        "POST /future-action",
+        "DELETE /metrics",
+    ] {
+        for header in [
+            "x-meridian-action: move",
+            "authorization: Bearer ",
+            &format!("authorization: Bearer {}", &token[..32]),
+            &format!("authorization: Bearer {token}0"),
+            &format!("authorization: Basic {token}"),
+        ] {
+            let answer = send(&admin, &format!("{request} HTTP/1.1\r\n{header}\r\n\r\n"));
+            assert!(
+                answer.starts_with("HTTP/1.1 401"),
+                "{request} {header}: {answer}"
+            );
+        }
+    }
     check(&admin, "GET /mirror/verify", 405, "only POST\n");
     check(
         &admin,
-        "POST /mirror/verify",
-        403,
-        "send the header x-meridian-action: verify\n",
-    );
-    check(
-        &admin,
-        "POST /mirror/verify HTTP/1.1\r\nx-meridian-action: verify\r\norigin: http://a\r\nx-rest:",
-        403,
-        "pages of a browser may not begin one\n",
-    );
-    check(
-        &admin,
-        "POST /mirror/verify?all HTTP/1.1\r\nx-meridian-action: verify\r\nx-rest:",
+        "POST /mirror/verify?all",
         400,
         "no such option: all\n",
     );
@@ -252,8 +266,10 @@ fn nothing_begins_by_accident() {
 #[test]
 fn whoever_makes_lines_sees_that_nobody_reads_them() {
     let (admin, say) = start_mirror();
-    let mut stream = TcpStream::connect(admin.address()).unwrap();
-    stream.write_all(VERIFY.as_bytes()).unwrap();
+    let mut stream = TcpStream::connect(admin.address().unwrap()).unwrap();
+    stream
+        .write_all(as_operator(&admin, VERIFY).as_bytes())
+        .unwrap();
     say.blocking_send("first\n".to_owned()).unwrap();
     stream.read_exact(&mut [0; 64]).unwrap();
     drop(stream);
@@ -263,4 +279,27 @@ fn whoever_makes_lines_sees_that_nobody_reads_them() {
         assert!(std::time::Instant::now() < deadline, "still reading");
     }
     admin.stop();
+}
+
+#[test]
+fn other_machines_read_only_probes_and_metrics_without_a_credential() {
+    for (path, is_public) in [
+        ("/healthz", true),
+        ("/readyz", true),
+        ("/metrics", true),
+        ("/status.json", false),
+        ("/future.json", false),
+    ] {
+        let (request, ()) = Request::get(path).body(()).unwrap().into_parts();
+        let client = |is_local| Client {
+            is_local,
+            common_name: None,
+        };
+        assert_eq!(
+            needs_operator(&request, &client(false)),
+            !is_public,
+            "{path}"
+        );
+        assert!(!needs_operator(&request, &client(true)), "{path}");
+    }
 }

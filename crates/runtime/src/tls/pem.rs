@@ -27,7 +27,8 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
     Ok(chain)
 }
 
-/// Reads all certificate revocation lists in a PEM file.
+/// Reads all certificate revocation lists in a PEM file, newest first: rustls consults only the
+/// first list of each issuer.
 ///
 /// # Errors
 /// [`TlsError`] if the file cannot be read or contains no list.
@@ -37,10 +38,14 @@ pub fn revocation_lists(
     const REMEDY: &str = "use a PEM file with -----BEGIN X509 CRL----- blocks";
     let text = contents(path)?;
     let parsed: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&text).collect();
-    let lists = parsed.map_err(|e| TlsError::new(path, broken(&e), REMEDY))?;
+    let mut lists = parsed.map_err(|e| TlsError::new(path, broken(&e), REMEDY))?;
     if lists.is_empty() {
         return Err(TlsError::new(path, "contains no revocation list", REMEDY));
     }
+    lists.sort_by_cached_key(|der| {
+        let list = x509_parser::parse_x509_crl(der).ok();
+        std::cmp::Reverse(list.map(|(_, list)| (list.crl_number().cloned(), list.last_update())))
+    });
     Ok(lists)
 }
 

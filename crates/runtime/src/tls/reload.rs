@@ -1,8 +1,7 @@
 //! A value made from files, made again when one of them changes.
 //!
-//! Files are looked at when the value is asked for, at most once in [`LOOK_INTERVAL`]; so a
-//! rotation costs nothing when nobody connects. Invariant: the value is always one that was made
-//! whole.
+//! The files are checked when the value is requested, at most once per [`LOOK_INTERVAL`], and
+//! periodically by the expiry monitor. If they cannot be loaded, the previous value stays in use.
 
 use std::{
     fmt,
@@ -11,18 +10,23 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
-use super::TlsError;
+use super::{
+    TlsError,
+    expiry::{self, Expiries},
+};
 
 /// Files are looked at no more often than this: three `stat` calls in two seconds are nothing,
 /// and a rotation is taken up within two seconds of the next connection.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
 type Make<T> = Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>;
 
 /// A value kept up with its files; share it by `Arc`.
-pub struct Reloading<T> {
+pub struct Reloading<T>(Arc<Shared<T>>);
+
+struct Shared<T> {
     files: Vec<PathBuf>,
     make: Make<T>,
     state: Mutex<State<T>>,
@@ -30,6 +34,8 @@ pub struct Reloading<T> {
 
 struct State<T> {
     value: Arc<T>,
+    /// Of the certificates in `value`, which may be older than the files.
+    expiries: Expiries,
     /// What the files looked like when they were last read, well or not.
     seen: Stamps,
     looked_at: Instant,
@@ -38,7 +44,7 @@ struct State<T> {
 /// Per file: when it was modified and how long it is; nothing if it is not there.
 type Stamps = Vec<Option<(SystemTime, u64)>>;
 
-impl<T> Reloading<T> {
+impl<T: Send + Sync + 'static> Reloading<T> {
     /// What `make` makes of `files`, now and whenever they change.
     ///
     /// # Errors
@@ -50,14 +56,17 @@ impl<T> Reloading<T> {
         let seen = stamps(&files);
         let state = State {
             value: Arc::new(make()?),
+            expiries: expiry::read(&files),
             seen,
             looked_at: Instant::now(),
         };
-        Ok(Self {
+        let shared = Arc::new(Shared {
             files,
             make: Box::new(make),
             state: Mutex::new(state),
-        })
+        });
+        expiry::register(Arc::<Shared<T>>::downgrade(&shared));
+        Ok(Self(shared))
     }
 
     /// The value as the files are now, give or take two seconds.
@@ -67,12 +76,24 @@ impl<T> Reloading<T> {
 
     /// As [`Reloading::current`], at a time of the caller's (tests move it).
     pub fn current_at(&self, now: Instant) -> Arc<T> {
+        self.0.refresh(now).value.clone()
+    }
+}
+
+impl<T: Send + Sync> expiry::Source for Shared<T> {
+    fn expiries(&self) -> Expiries {
+        self.refresh(Instant::now()).expiries.clone()
+    }
+}
+
+impl<T> Shared<T> {
+    fn refresh(&self, now: Instant) -> MutexGuard<'_, State<T>> {
         let mut state = self.state.lock();
         if now.saturating_duration_since(state.looked_at) >= LOOK_INTERVAL {
             state.looked_at = now;
             self.look(&mut state);
         }
-        state.value.clone()
+        state
     }
 
     fn look(&self, state: &mut State<T>) {
@@ -85,10 +106,11 @@ impl<T> Reloading<T> {
         match (self.make)() {
             Ok(value) => {
                 state.value = Arc::new(value);
-                tracing::info!(files = ?self.files, "certificate files changed, now in use");
+                state.expiries = expiry::read(&self.files);
+                tracing::info!(files = ?self.files, "credential files reloaded");
             }
             Err(error) => {
-                tracing::warn!(%error, "certificate files changed but cannot be used; keeping the last good ones");
+                tracing::warn!(%error, "credential files changed but cannot be loaded; the previous ones stay in use");
             }
         }
     }
@@ -96,7 +118,7 @@ impl<T> Reloading<T> {
 
 impl<T> fmt::Debug for Reloading<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Reloading({:?})", self.files)
+        write!(f, "Reloading({:?})", self.0.files)
     }
 }
 

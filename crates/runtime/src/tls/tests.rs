@@ -7,6 +7,7 @@ use std::{
 };
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use rustls::ServerConfig;
 use tempfile::TempDir;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 

@@ -5,7 +5,10 @@
 
 use std::{io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
 
-use meridian_runtime::TaskGroup;
+use meridian_runtime::{
+    TaskGroup,
+    tls::{self, ReloadableServer},
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream, UdpSocket},
@@ -48,9 +51,17 @@ pub struct Ports {
     tcp: std::net::TcpListener,
 }
 
-/// A running DNS port.
+/// The port for DNS over TLS (RFC 7858).
+pub struct TlsPort {
+    /// The bound port.
+    pub listener: TcpListener,
+    /// Its certificates.
+    pub tls: Arc<ReloadableServer>,
+}
+
+/// A running DNS server.
 pub struct DnsServer {
-    address: SocketAddr,
+    address: Option<SocketAddr>,
 }
 
 impl Ports {
@@ -105,36 +116,43 @@ impl DnsServer {
     /// # Errors
     /// If the ports cannot be used.
     pub fn start(
-        ports: Ports,
+        ports: Option<Ports>,
+        tls_port: Option<TlsPort>,
         zone: Zone,
         resolvers: Option<Resolvers>,
         tasks: &TaskGroup,
     ) -> std::io::Result<Self> {
         let tasks = tasks.child("dns");
-        let address = ports.local_addr()?;
-        let Ports { udp, tcp } = ports;
+        let address = ports.as_ref().map(Ports::local_addr).transpose()?;
+        let (udp, tcp) = ports.map(|Ports { udp, tcp }| (udp, tcp)).unzip();
         let shared = Arc::new(Shared {
             zone,
             resolvers,
             tasks: tasks.clone(),
         });
-        for socket in udp {
+        for socket in udp.into_iter().flatten() {
             let socket = Arc::new(UdpSocket::from_std(socket)?);
             let (serving, stop) = (serve_udp(Arc::clone(&shared), socket), tasks.token());
             tasks.spawn_permanent("udp", async move {
                 stop.run_until_cancelled(serving).await.unwrap_or(())
             });
         }
-        let listener = TcpListener::from_std(tcp)?;
-        let (serving, stop) = (serve_tcp(shared, listener), tasks.token());
-        tasks.spawn_permanent("tcp", async move {
-            stop.run_until_cancelled(serving).await.unwrap_or(())
-        });
+        let plaintext = tcp
+            .map(TcpListener::from_std)
+            .transpose()?
+            .map(|listener| (listener, None));
+        let encrypted = tls_port.map(|port| (port.listener, Some(port.tls)));
+        for (listener, tls) in plaintext.into_iter().chain(encrypted) {
+            let (serving, stop) = (serve_tcp(Arc::clone(&shared), listener, tls), tasks.token());
+            tasks.spawn_permanent("tcp", async move {
+                stop.run_until_cancelled(serving).await.unwrap_or(())
+            });
+        }
         Ok(Self { address })
     }
 
-    /// Where it listens.
-    pub fn address(&self) -> SocketAddr {
+    /// Returns the address of the plaintext port.
+    pub fn address(&self) -> Option<SocketAddr> {
         self.address
     }
 }
@@ -206,7 +224,7 @@ fn send_later(
     });
 }
 
-async fn serve_tcp(shared: Arc<Shared>, listener: TcpListener) {
+async fn serve_tcp(shared: Arc<Shared>, listener: TcpListener, tls: Option<Arc<ReloadableServer>>) {
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let clients = Clients::new(CONNECTIONS_OF_ONE);
     loop {
@@ -222,7 +240,7 @@ async fn serve_tcp(shared: Arc<Shared>, listener: TcpListener) {
             continue;
         };
         let (serving, stop) = (
-            serve_stream(Arc::clone(&shared), stream, from),
+            serve_connection(Arc::clone(&shared), stream, from, tls.clone()),
             shared.tasks.token(),
         );
         shared.tasks.spawn("connection", async move {
@@ -233,11 +251,27 @@ async fn serve_tcp(shared: Arc<Shared>, listener: TcpListener) {
     }
 }
 
+async fn serve_connection(
+    shared: Arc<Shared>,
+    stream: TcpStream,
+    from: SocketAddr,
+    tls: Option<Arc<ReloadableServer>>,
+) {
+    let _ = stream.set_nodelay(true);
+    tls::serve(tls.as_deref(), stream, |stream, _| {
+        serve_stream(shared, stream, from)
+    })
+    .await;
+}
+
 /// Answers one question after the other; whatever is wrong ends the connection.
-async fn serve_stream(shared: Arc<Shared>, mut stream: TcpStream, from: SocketAddr) -> Option<()> {
+async fn serve_stream(
+    shared: Arc<Shared>,
+    mut stream: tls::Stream<TcpStream>,
+    from: SocketAddr,
+) -> Option<()> {
     let mut packet = vec![0; REQUEST_BYTES_MAX];
     let mut reply = Vec::new();
-    let _ = stream.set_nodelay(true);
     loop {
         let length = timeout(IDLE, stream.read_u16()).await.ok()?.ok()?;
         let packet = packet.get_mut(..usize::from(length))?;
@@ -261,7 +295,8 @@ async fn serve_stream(shared: Arc<Shared>, mut stream: TcpStream, from: SocketAd
         let writing = async {
             stream
                 .write_all(&[&length.to_be_bytes(), &reply[..]].concat())
-                .await
+                .await?;
+            stream.flush().await
         };
         timeout(WRITE_DEADLINE, writing).await.ok()?.ok()?;
     }

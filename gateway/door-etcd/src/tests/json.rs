@@ -61,7 +61,7 @@ async fn calls_and_their_errors_look_as_etcds() {
         head.contains("Grpc-Metadata-Content-Type: application/grpc"),
         "{head}"
     );
-    assert!(head.contains("Access-Control-Allow-Origin: *"), "{head}");
+    assert!(!head.contains("Access-Control"), "{head}");
     assert!(body.contains(r#""revision":"2""#), "{body}");
     for route in ["/v3/kv/range", "/v3beta/kv/range"] {
         let (_, body) = post(&world, route, r#"{"key":"Zm9v"}"#).await;

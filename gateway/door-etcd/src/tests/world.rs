@@ -79,6 +79,7 @@ impl World {
         let config = DoorConfig {
             listener,
             tls,
+            browsers: Default::default(),
             advertise: vec![ADVERTISED.to_owned()],
         };
         let door = serve(config, engine.clone(), &tasks);

@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use meridian_conf::{Conf, Endpoint, Surroundings};
+use meridian_conf::{Conf, Surroundings};
 use meridian_engine::EngineConfig;
 use meridian_home::{
     cluster::Cluster as Calls,
@@ -25,6 +25,7 @@ use meridian_runtime::{TaskGroup, accept, telemetry::Metrics};
 use crate::{
     dev::{open_home, path::Path},
     pki::{Existing, Folder, NODE_DAYS, NodeFiles, Right, Subject},
+    status::fetch::AdminClient,
     wire::{self, DoorPlan, Gateway, GatewayPlan, Node, Ports, ROOM_STOP, Way},
 };
 
@@ -59,7 +60,7 @@ pub(super) struct Site {
     gateway_at: SocketAddr,
     admin_at: SocketAddr,
     /// Where its hub is asked.
-    pub(super) admin: Endpoint,
+    pub(super) admin: AdminClient,
     cluster: Option<(Gateway, TaskGroup)>,
     hub: Option<(Node, TaskGroup)>,
     calls: TaskGroup,
@@ -167,7 +168,7 @@ impl Site {
             cluster_at,
             gateway_at,
             admin_at,
-            admin: format!("http://{admin_at}").parse()?,
+            admin: AdminClient::new(admin_at.to_string().parse()?),
             cluster: None,
             hub: None,
             calls: root.child("calls"),
@@ -216,6 +217,7 @@ impl Site {
             door: Some(DoorPlan {
                 listener: accept::bind(self.cluster_at)?,
                 tls: None,
+                browsers: Default::default(),
                 advertise: vec![url],
             }),
             consul: None,

@@ -39,6 +39,14 @@ fn a_listener_everywhere_is_asked_here() {
         ("[::]:1", "http://[::1]:1"),
         ("10.0.0.7:1", "http://10.0.0.7:1"),
     ] {
-        assert_eq!(reachable(listen.parse().unwrap()).to_string(), url);
+        let admin = meridian_conf::Admin {
+            listen: meridian_conf::AdminAddress::Tcp(listen.parse().unwrap()),
+            token_file: None,
+            operators: Vec::new(),
+            tls: None,
+            browsers: Default::default(),
+        };
+        let client = fetch::AdminClient::default().or_configured(&admin).unwrap();
+        assert_eq!(client.to_string(), url);
     }
 }

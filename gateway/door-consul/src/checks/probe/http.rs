@@ -134,7 +134,7 @@ pub(super) fn request(
     let mut request = Request::builder()
         .method(method)
         .uri(path)
-        .header("x-meridian-health-check", "1");
+        .header(meridian_runtime::browser::HEALTH_CHECK_HEADER, "1");
     let names = |name: &str| {
         definition
             .header
