@@ -7,6 +7,7 @@
 
 pub mod bootstrap;
 pub mod drill;
+mod hex_id;
 mod hold;
 pub mod leases;
 pub mod logical;

@@ -33,8 +33,10 @@ const KEYS_SHOWN: i64 = 20;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Seen {
     /// Which cluster it is of.
+    #[serde(with = "crate::hex_id")]
     pub cluster_id: u64,
     /// Its id there.
+    #[serde(with = "crate::hex_id")]
     pub member_id: u64,
     /// The etcd version it runs.
     pub version: String,
@@ -49,6 +51,7 @@ pub struct Seen {
     /// Whether it has answered a linearizable read, which takes a quorum.
     pub serves: bool,
     /// The leader that it remembers; none if it knows of none.
+    #[serde(serialize_with = "crate::hex_id::optional")]
     pub leader: Option<u64>,
     /// Whether it is a learner, which has no vote.
     pub is_learner: bool,

@@ -36,7 +36,10 @@ fn survey(endpoints: &[String], more: &[&str]) -> Result<(Value, Option<i32>)> {
         .output()?;
     let report = serde_json::from_slice(&stdout);
     let report = report.with_context(|| String::from_utf8_lossy(&stderr).into_owned())?;
-    Ok((report, status.code()))
+    Ok((
+        meridian_tests::expect::exact_numbers(report)?,
+        status.code(),
+    ))
 }
 
 /// The same, once `answered` of them have: one that is starved for a moment is late.

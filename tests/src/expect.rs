@@ -67,3 +67,21 @@ pub fn header(header: Option<&ResponseHeader>) -> Result<&ResponseHeader> {
 pub fn revision(of: Option<&ResponseHeader>) -> Result<i64> {
     Ok(header(of)?.revision)
 }
+
+/// Returns `document` unless it contains an integer that jq or JavaScript would round.
+///
+/// # Errors
+/// For the first such integer.
+pub fn exact_numbers(document: serde_json::Value) -> Result<serde_json::Value> {
+    let mut pending = vec![&document];
+    while let Some(value) = pending.pop() {
+        let magnitude = value.as_u64().or(value.as_i64().map(i64::unsigned_abs));
+        anyhow::ensure!(
+            magnitude < Some(1 << 53),
+            "{value} must be a string in {document}"
+        );
+        pending.extend(value.as_array().into_iter().flatten());
+        pending.extend(value.as_object().into_iter().flat_map(|map| map.values()));
+    }
+    Ok(document)
+}

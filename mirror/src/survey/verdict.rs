@@ -15,6 +15,7 @@ pub enum Verdict {
     /// A survivor answers linearizable reads: the cluster has a quorum.
     Serving {
         /// The leader's id, if that survivor tells.
+        #[serde(serialize_with = "crate::hex_id::optional")]
         leader: Option<u64>,
     },
     /// No survivor does.

@@ -125,8 +125,10 @@ pub enum Fault {
     /// The leases differ; zero is none.
     Lease {
         /// On the home.
+        #[serde(with = "crate::hex_id")]
         home: i64,
         /// On the standby.
+        #[serde(with = "crate::hex_id")]
         standby: i64,
     },
 }

@@ -172,6 +172,7 @@ impl Site {
         within(STATUS_PATIENCE, "a site's standing", answer)
             .await??
             .json()
+            .and_then(crate::expect::exact_numbers)
     }
 
     /// Waits until its stage is `stage`.

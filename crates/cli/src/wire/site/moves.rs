@@ -264,8 +264,14 @@ impl MoveView {
         let runtime = tokio::runtime::Handle::current();
         MoveRoutes {
             status: Box::new(move || {
-                serde_json::to_string_pretty(&seen.status())
-                    .expect("a status has text keys and plain values only")
+                let mut status = serde_json::json!(seen.status());
+                // Hexadecimal as in /status.json: jq rounds a 64-bit number.
+                if let Some(id) = status.pointer_mut("/record/cluster_id")
+                    && let Some(number) = id.as_u64()
+                {
+                    *id = format!("{number:x}").into();
+                }
+                format!("{status:#}")
             }),
             act: Box::new(move |query| {
                 // The admin port's own runtime only carries the lines.
