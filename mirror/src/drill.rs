@@ -191,7 +191,14 @@ async fn fetch(standby: &Cluster, path: &Path, watcher: &dyn Watcher) -> Result<
         source,
     };
     let mut parts: SnapshotBytes = standby.snapshot().await.map_err(DrillError::NoSnapshot)?;
-    let mut file = File::create(path).await.map_err(disk)?;
+    let mut file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(path)
+        .await
+        .map_err(disk)?;
     let mut here = 0;
     while let Some(part) = parts.next().await.map_err(DrillError::NoSnapshot)? {
         file.write_all(&part.bytes).await.map_err(disk)?;

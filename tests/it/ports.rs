@@ -468,3 +468,19 @@ async fn config_check_prints_absolute_paths_and_rejects_a_foreign_certificate() 
         effective,
     )
 }
+
+#[tokio::test]
+async fn exported_lost_writes_are_readable_by_their_owner_only() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    fs::write(dir.path().join("existing"), "")?;
+    for file in ["new", "existing"] {
+        meridian(
+            dir.path(),
+            &format!("move lost-tail --admin 127.0.0.1:1 --export {file}"),
+        )
+        .await?;
+        let mode = fs::metadata(dir.path().join(file))?.permissions().mode();
+        expect::same(file, mode & 0o777, 0o600)?;
+    }
+    Ok(())
+}

@@ -6,6 +6,7 @@
 use std::{
     fs::File,
     io::{Read, Seek, SeekFrom, Write},
+    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
 
@@ -102,6 +103,7 @@ impl Writer {
             .write(true)
             .create(true)
             .truncate(false)
+            .mode(0o600)
             .open(&path);
         let file = open.map_err(|error| BootstrapError::io(&path, error))?;
         let mut writer = Self {

@@ -1,9 +1,10 @@
 //! `meridian move lost-tail`: what a former home has alone.
 
 use std::{
-    fs::File,
+    fs::{File, Permissions},
     io::{BufWriter, Write},
-    path::PathBuf,
+    os::unix::fs::{OpenOptionsExt, PermissionsExt},
+    path::{Path, PathBuf},
 };
 
 use anyhow::{Context, Result};
@@ -29,12 +30,26 @@ pub(crate) struct Options {
     export: Option<PathBuf>,
 }
 
+/// Creates or truncates a file that only its owner can read: the export contains values.
+fn create_private(path: &Path) -> std::io::Result<File> {
+    let file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(path)?;
+    if file.metadata()?.is_file() {
+        file.set_permissions(Permissions::from_mode(0o600))?;
+    }
+    Ok(file)
+}
+
 pub(crate) fn execute(options: &Options) -> Result<Outcome> {
     let Options { at, export } = options;
     let mut file = export
         .as_ref()
         .map(|path| {
-            let file = File::create(path).with_context(|| format!("make {}", path.display()))?;
+            let file = create_private(path).with_context(|| format!("make {}", path.display()))?;
             anyhow::Ok(BufWriter::new(file))
         })
         .transpose()?;
