@@ -289,14 +289,7 @@ async fn control(
                 Some(Body::Told(Told { topology })) => nodes.hear(&topology),
                 _ => {}
             },
-            // The node sends no more calls here, keeps the link for its open ones, and looks for a hub.
-            () = nodes.standing.stopping() => {
-                send.message(&nodes.moved()).await?;
-                send.finish();
-                // Dropping the receiving half now could end the node's session before it reads the notice.
-                let _ = timeout(REFUSED_LINGER, recv.message::<Control>()).await;
-                return Ok(());
-            }
+            () = nodes.standing.stopping() => return dismiss(nodes, send, recv).await,
             () = nodes.standing.ceases(), if leads => {
                 leads = false;
                 passes_on = nodes.standing.passes_on();
@@ -338,8 +331,8 @@ async fn control(
             }
             changed = assignments.changed() => {
                 if changed.is_err() {
-                    // A newer link of this node is the one that is told.
-                    return Ok(());
+                    // The node has a newer link, perhaps to another address of this hub.
+                    return dismiss(nodes, send, recv).await;
                 }
                 let assigned = assignments.borrow_and_update().as_ref().map(|assignment| {
                     term = assignment.term;
@@ -352,6 +345,15 @@ async fn control(
             _ = ticks.tick() => beats.send(term),
         }
     }
+}
+
+/// Ends a session without aborting its calls: the node sends no more here, and keeps the link for the open ones.
+async fn dismiss(nodes: &Nodes, mut send: Send, mut recv: Recv) -> Result<(), StreamError> {
+    send.message(&nodes.moved()).await?;
+    send.finish();
+    // Dropping the receiving half now could end the node's session before it reads the notice.
+    let _ = timeout(REFUSED_LINGER, recv.message::<Control>()).await;
+    Ok(())
 }
 
 impl Nodes {
