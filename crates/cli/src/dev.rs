@@ -53,14 +53,16 @@ const PROGRESS_MAX: Duration = Duration::from_secs(86_400);
 #[command(after_help = "\
 Examples:
   meridian dev
-  meridian dev --tour                          the home moves, is lost, and comes back
   meridian dev --rtt 250ms --dir /tmp/three-regions
-  meridian dev --us-listen 127.0.0.1:32379     if an etcd holds 2379
+  # Demonstrate a switchover, a failover and a rebuild
+  meridian dev --tour
+  # Use another port if an etcd listens on 2379
+  meridian dev --us-listen 127.0.0.1:32379
 
 Then, in another terminal:
   etcdctl --endpoints=127.0.0.1:2379 put greeting hello
   etcdctl --endpoints=127.0.0.1:12379 get greeting
-  meridian mirror status --admin http://127.0.0.1:22378 --watch
+  meridian mirror status --admin 127.0.0.1:22378 --watch
 
 MERIDIAN_LOG sets the log level; only warnings are shown by default.")]
 pub(crate) struct Options {

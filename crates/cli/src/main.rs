@@ -58,15 +58,19 @@ struct Arguments {
 
 const EXAMPLES: &str = "\
 Examples:
-  meridian dev                                    three regions on this machine, to try it out
+  # Try three regions on this machine
+  meridian dev
+  # Check a configuration, then run it
+  meridian config check conf/examples/gateway.toml
   meridian run --config conf/examples/gateway.toml
-  meridian pki init                               certificates for conf/examples/{home,region}.toml
-  meridian config check gateway.toml              what is in effect, or all that is wrong
-  meridian status --admin http://127.0.0.1:19379
-  meridian mirror status --watch                  a standby that follows its home
+  # Create certificates for conf/examples/{home,region}.toml
+  meridian pki init
+  # Show the status of a node and of its mirror
+  meridian status --admin 127.0.0.1:19379
+  meridian mirror status --watch
 
-Exit codes: 0 well, 1 could not start or failed, 2 wrong configuration or arguments,
-130 stopped by a second signal.";
+Exit codes: 0 success, 1 failure, 2 invalid configuration or arguments, 130 stopped by a second \
+signal.";
 
 #[derive(Subcommand)]
 enum Command {

@@ -20,10 +20,13 @@ use crate::Outcome;
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
-  meridian mirror bootstrap --config standby.toml --member s1=http://127.0.0.1:2390 --dry-run
+  meridian mirror bootstrap --config standby.toml --dry-run \\
+      --member s1=http://127.0.0.1:2390
   meridian mirror status --watch
-  meridian mirror verify                          is the standby equal to the home?
-  meridian mirror promote --config standby.toml   the mirror is stopped: the standby takes over")]
+  # Compare the standby with the home
+  meridian mirror verify
+  # Let the standby take over, after stopping the mirror
+  meridian mirror promote --config standby.toml")]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,

@@ -19,12 +19,16 @@ use crate::Outcome;
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
-  meridian move switchover --to eu                 planned: nothing is lost
-  meridian move failover --to eu --accept-loss 30s the home is gone
-  meridian move lost-tail                          what the old home had alone, when it is back
+  # Move the home without losing writes
+  meridian move switchover --to eu
+  # Recover from losing the home
+  meridian move failover --to eu --accept-loss 30s
+  # List writes that exist only on the former home
+  meridian move lost-tail
+  # Inspect a cluster that has lost its quorum
   meridian move survey --endpoints http://10.0.0.1:2379,http://10.0.0.3:2379
-                                                  what is left of a cluster without quorum
-  meridian move drill --config standby.toml       could the standby take over, and how fast?")]
+  # Test whether the standby can take over, and how fast
+  meridian move drill --config standby.toml")]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,

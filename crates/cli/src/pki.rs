@@ -43,14 +43,16 @@ enum Command {
     /// Make an authority and certificates for nodes; by default those of conf/examples
     #[command(after_help = "\
 Examples:
-  meridian pki init                                 us/hub-1 (a hub) and eu/gateway-1
-  meridian pki init --dir /etc/meridian/pki --hub us/hub-1 --node eu/gw-1 --node eu/gw-2")]
+  # Create a CA and certificates for us/hub-1 (a hub) and eu/gateway-1
+  meridian pki init
+  meridian pki init --dir /etc/meridian/pki --hub us/hub-1 --node eu/gw-1")]
     Init(Init),
     /// Issue a certificate for one more node, or a new one for a known node
     #[command(after_help = "\
 Examples:
   meridian pki issue --region eu --name gateway-2
-  meridian pki issue --region us --name hub-1 --hub --force      renews it; nodes read it again")]
+  # Renew a certificate; the node reloads it without a restart
+  meridian pki issue --region us --name hub-1 --hub --force")]
     Issue(Issue),
     /// Add a node certificate to the revocation list
     #[command(after_help = "\

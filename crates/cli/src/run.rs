@@ -23,9 +23,11 @@ const LAST_THREADS: Duration = Duration::from_secs(1);
 
 /// Options of `run`.
 #[derive(Args)]
-#[command(after_help = "Every key can be overridden by the environment, as in
-MERIDIAN__GATEWAY__ETCD__LISTEN=0.0.0.0:2379. MERIDIAN_LOG overrides the log level.
-SIGTERM or SIGINT drains and stops; a second one stops at once.")]
+#[command(after_help = "\
+Environment variables override any key, as in MERIDIAN__GATEWAY__ETCD__LISTEN=127.0.0.1:2379. \
+MERIDIAN_LOG overrides the log level.
+
+SIGTERM or SIGINT drains and stops the node; a second signal stops it at once.")]
 pub(crate) struct Options {
     /// The configuration file
     #[arg(long, value_name = "FILE")]

@@ -17,8 +17,11 @@ use crate::{Outcome, show};
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
-  meridian status --admin http://10.0.0.7:19379 --json
-  meridian status --all                          every node of every region, in a table")]
+  # Show every node of every region
+  meridian status --all
+  # Query a node on another machine
+  meridian status --admin 10.0.0.7:19379 --json \\
+      --admin-ca ca.crt --admin-token-file token")]
 pub(crate) struct Options {
     #[command(flatten)]
     admin: fetch::AdminClient,

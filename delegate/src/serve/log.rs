@@ -74,7 +74,9 @@ pub(crate) async fn log(
         // The redactor has to decode from the start of a compression group.
         subscribe.have = None;
         // The reply would confirm a guess about a key that the subscriber may not read.
-        subscribe.last_write.take_if(|write| !scope.contains(&write.key));
+        subscribe
+            .last_write
+            .take_if(|write| !scope.contains(&write.key));
     }
     let judged = tokio::select! {
         judged = judge(station, &subscribe) => judged,

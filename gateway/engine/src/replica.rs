@@ -17,7 +17,10 @@ use meridian_revlog::{Continuity, FeedError, Verdict};
 use meridian_runtime::Backoff;
 use tokio::time::timeout;
 
-use crate::{Engine, Era, Mode, metrics, status::{BootstrapProgress, Outage}};
+use crate::{
+    Engine, Era, Mode, metrics,
+    status::{BootstrapProgress, Outage},
+};
 
 /// Backoff between attempts to reach the source of the log.
 const RETRY_FIRST: Duration = Duration::from_millis(25);

@@ -20,14 +20,15 @@ use crate::{
 /// Options of `mirror bootstrap`.
 #[derive(Args)]
 #[command(after_help = "\
-An interrupted run is resumed; after a completed run a new snapshot is fetched. A data directory that an etcd has used is never touched.
+An interrupted run is resumed; after a completed run a new snapshot is fetched. A data directory \
+that an etcd has used is never touched.
 
 Examples:
-  meridian mirror bootstrap --config standby.toml --dry-run --member s1=http://10.1.0.1:2380
-  meridian mirror bootstrap --config standby.toml \\
-      --member s1=http://10.1.0.1:2380,s2=http://10.1.0.2:2380,s3=http://10.1.0.3:2380
-          fetches the snapshot once and tells the commands for each member; or, with the file copied to
-          the machine of s1, the same there with
+  # Fetch the snapshot and print the restore commands for each member
+  members=s1=http://etcd-1:2380,s2=http://etcd-2:2380,s3=http://etcd-3:2380
+  meridian mirror bootstrap --config standby.toml --member $members
+  # Or copy the snapshot to the machine of s1 and restore it there
+  meridian mirror bootstrap --config standby.toml --member $members \\
       --snapshot meridian-NAME.snapshot.db --data-dir /var/lib/etcd --only s1")]
 pub(crate) struct Options {
     /// The configuration of the node that runs the mirror, or of the site whose cluster is to begin

@@ -18,9 +18,9 @@ use crate::{
 /// Options of `mirror promote`.
 #[derive(Args)]
 #[command(after_help = "\
-Stop the mirror first, for good: one that runs on takes the leases back. Keys keep their values; each
-key with a lease is written twice, so the standby's revision moves on. Cut off anywhere, it goes on
-when it is run again.")]
+Stop the mirror permanently first; a running mirror would extend the leases again. Keys keep their \
+values. Each key with a lease is written twice, so the standby's revision increases. Run the \
+command again to resume after an interruption.")]
 pub(crate) struct Options {
     /// The configuration of the node that ran the mirror
     #[arg(long, value_name = "FILE")]

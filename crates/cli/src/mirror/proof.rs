@@ -25,16 +25,18 @@ use crate::{
 /// Options of `mirror verify`.
 #[derive(Args)]
 #[command(after_help = "\
-It reads all keys of both clusters while writes go on, each side at one revision. Exit code 0 if they
-are equal, 1 if not or if nothing could be proven.
+Reads all keys of both clusters, each at one revision, while writes continue.
+
+Exit codes: 0 the clusters are equal, 1 they differ or could not be compared.
 
 Examples:
   meridian mirror verify
-  meridian mirror verify --continuous              again and again, a line for each run
-  meridian mirror verify --hashkv                  etcd's own hash, too: it writes some revisions on
-                                                   the home and COMPACTS BOTH CLUSTERS there
-  meridian mirror verify --config standby.toml     asks the node of that file, if it runs
-  meridian mirror verify --config site-eu.toml     a site that stands by: its own cluster is compared")]
+  # Repeat until Ctrl-C, printing one line per run
+  meridian mirror verify --continuous
+  # Also compare etcd's hashes. Writes to the home and COMPACTS BOTH CLUSTERS
+  meridian mirror verify --hashkv
+  # Verify the mirror or standby site that has this configuration
+  meridian mirror verify --config standby.toml")]
 pub(crate) struct Options {
     #[command(flatten)]
     admin: fetch::AdminClient,

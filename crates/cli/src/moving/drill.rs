@@ -22,16 +22,14 @@ use crate::{
 /// Options of `move drill`.
 #[derive(Args)]
 #[command(after_help = "\
-The standby is copied as it is, started as a scratch etcd on loopback, compared by etcd's own hash,
-promoted and written to; then all of it is removed. Neither the standby nor the home is touched. Run
-it on a machine with etcd and etcdutl (etcdctl for 3.4) of the standby's version, and room for its
-database twice.
+Copies the standby into a temporary etcd on loopback, compares etcd's hashes, promotes the copy, \
+writes to it and removes it. The standby and the home are not changed. The machine needs etcd and \
+etcdutl (etcdctl for 3.4) of the standby's version, and disk space for twice its database.
 
-With the file of a site's hub, the site's own etcd is rehearsed, which must stand by.
+Given the configuration of a site's hub, it tests that site's etcd, which must be a standby.
 
-What it came to is kept in the file that mirror.drill_record names, or in a site's move.state_dir, and shown as
-meridian_drill_age_seconds, meridian_drill_duration_seconds and meridian_drill_takeover_seconds by the
-node of that configuration.
+The result is stored in mirror.drill_record or move.state_dir. The node reports it as \
+meridian_drill_age_seconds, meridian_drill_duration_seconds and meridian_drill_takeover_seconds.
 
 Examples:
   meridian move drill --config standby.toml

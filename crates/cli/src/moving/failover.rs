@@ -10,19 +10,22 @@ use crate::{Outcome, wire::AskedMove as Asked};
 /// Options of `move failover`.
 #[derive(Args)]
 #[command(after_help = "\
-Asked of a hub of the region that is to be home. What the old home had acknowledged and this region's
-mirror had not yet got is lost: how much is known is shown, and it is refused if that is more than
---accept-loss, or is not known and nothing was accepted. Revisions can be counted only of a home that was
-heard until just now: some seconds later say a time, too. With two regions nobody can tell a home that is gone
-from one that cannot be heard: make sure that it is gone, or cut off from its clients.
+Run this against the hub of the region that becomes the home. Writes that have not reached this \
+region's standby are lost. The failover is refused if the loss exceeds --accept-loss, or if it is \
+unknown and no loss was accepted. Lost revisions can be counted only for a few seconds after the \
+last contact with the home; after that, also give a time.
 
-When the old home comes back, it stands by the new one: `meridian move lost-tail` at its hub lists what was
-lost, and `meridian move rebuild` makes it a standby.
+With two regions, a failed home looks the same as a network partition. Make sure that the home is \
+down or cut off from its clients.
+
+When the former home returns, `meridian move lost-tail` lists the lost writes and `meridian move \
+rebuild` makes it a standby.
 
 Examples:
   meridian move failover --to eu --dry-run
-  meridian move failover --to eu --accept-loss 1000revs,10m --admin http://hub-1.eu.example.org:9379
-  meridian move failover --to eu --accept-loss 30s")]
+  meridian move failover --to eu --accept-loss 30s
+  meridian move failover --to eu --accept-loss 1000revs,10m \\
+      --admin hub-1.eu.example.org:19379 --admin-token-file token")]
 pub(crate) struct Options {
     /// The region that is to be home
     #[arg(long, value_name = "REGION")]

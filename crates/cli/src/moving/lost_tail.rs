@@ -16,12 +16,13 @@ use crate::{Outcome, complain, show, wire::AskedMove as Asked};
 /// Options of `move lost-tail`.
 #[derive(Args)]
 #[command(after_help = "\
-Asked of the hub of a former home that is back: each revision that only its cluster has, with its keys, what
-they were, what they became, and whether the new home has written them since.
+Run this against the hub of the former home. It lists each revision that exists only there: the \
+keys, their old and new values, and whether the new home has written them since.
 
 Examples:
-  meridian move lost-tail --admin http://hub-1.us.example.org:9379
-  meridian move lost-tail --export lost.jsonl      a revision a line")]
+  meridian move lost-tail --admin 127.0.0.1:29379
+  # Also write them to a file, one revision per line
+  meridian move lost-tail --export lost.jsonl")]
 pub(crate) struct Options {
     #[command(flatten)]
     at: At,

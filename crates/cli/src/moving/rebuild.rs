@@ -17,14 +17,16 @@ use crate::{
 #[derive(Args)]
 #[group(skip)]
 #[command(after_help = "\
-Counts the writes that exist only in this site's etcd. Stop direct clients first and leave etcd running, so that
-the count is exact. With --discard, it then fetches a new snapshot of the home and restores it, or prints the
-commands to do so. Restart etcd on the new data directory afterwards. The old directory is never changed.
+Counts the writes that exist only in this site's etcd. Stop direct clients first and leave etcd \
+running, so that the count is exact. With --discard, it then fetches a new snapshot of the home \
+and restores it, or prints the commands to do so. Restart etcd on the new data directory \
+afterwards. The old directory is never changed.
 
 Examples:
-  meridian move rebuild --config hub-us.toml --member default=http://10.0.0.1:2380
-                                                   what would be discarded, and what would be done
-  meridian move rebuild --config hub-us.toml --member default=http://10.0.0.1:2380 \\
+  # Show what would be discarded
+  meridian move rebuild --config us.toml --member default=http://10.0.0.1:2380
+  # Discard it and rebuild
+  meridian move rebuild --config us.toml --member default=http://10.0.0.1:2380 \\
       --data-dir /var/lib/etcd-new --discard")]
 pub(crate) struct Options {
     #[command(flatten)]

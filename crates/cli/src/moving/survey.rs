@@ -27,13 +27,15 @@ use takeover::Elsewhere;
 /// Options of `move survey`.
 #[derive(Args)]
 #[command(after_help = "\
-It asks without a login, since without a quorum nobody can log in. What a member
-does not yet know as committed is not seen, though it may have been acknowledged an instant before.
-Exit code 0 if the cluster has a quorum, 1 if it has none.
+Queries the members without logging in, because a login needs a quorum. A write acknowledged just \
+before the failure is not counted if no surviving member has recorded its commit.
+
+Exit codes: 0 the cluster has a quorum, 1 it has none.
 
 Examples:
   meridian move survey --endpoints http://10.0.0.1:2379,http://10.0.0.3:2379
-  meridian move survey --endpoints http://10.0.0.1:2379 --standby http://10.9.0.1:2379 --json")]
+  meridian move survey --endpoints http://10.0.0.1:2379 \\
+      --standby http://10.9.0.1:2379 --json")]
 pub(crate) struct Options {
     /// The survivors' client URLs; each is asked by itself
     #[arg(long, value_name = "URL", value_delimiter = ',', required = true)]

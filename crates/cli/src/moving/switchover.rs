@@ -11,13 +11,16 @@ use crate::{Outcome, wire::AskedMove as Asked};
 /// Options of `move switchover`.
 #[derive(Args)]
 #[command(after_help = "\
-Asked of a hub of the region that is home. It checks first, makes writes wait, lets the other region's
-mirror come to the last revision, hands the home over, and follows it as its standby. Clients of gateways
-notice a pause in their writes. If the pause would be longer than --max-pause, it is undone.
+Run this against the hub of the home region. The hub runs its checks, pauses writes, waits for the \
+standby to catch up and hands over. The former home then becomes a standby. If the pause would \
+exceed --max-pause, the switchover is rolled back.
 
 Examples:
-  meridian move switchover --to eu --dry-run       what would be checked
-  meridian move switchover --to eu --admin http://hub-1.us.example.org:9379")]
+  # Run the checks only
+  meridian move switchover --to eu --dry-run
+  # Switch over from another machine
+  meridian move switchover --to eu \\
+      --admin hub-1.us.example.org:19379 --admin-token-file token")]
 pub(crate) struct Options {
     /// The region that is to be home
     #[arg(long, value_name = "REGION")]
