@@ -73,7 +73,7 @@ impl Elsewhere {
 
 fn fail_over(region: &str) -> String {
     format!(
-        "meridian move failover --to {region} --accept-loss LOSS --admin http://HUB-OF-{region}:19379"
+        "meridian move failover --to {region} --accept-loss LOSS --admin HUB-OF-{region}:19379"
     )
 }
 
