@@ -37,7 +37,8 @@ impl Described {
         let asking = async {
             loop {
                 self.ask(&caller).await;
-                tokio::time::sleep(INTERVAL).await;
+                let is_healthy = self.0.load().endpoints.iter().all(|member| member.healthy);
+                tokio::time::sleep(if is_healthy { INTERVAL } else { INTERVAL / 3 }).await;
             }
         };
         tokio::select! {
@@ -64,7 +65,7 @@ impl Described {
         let mut last = self.now();
         for endpoint in &mut last.endpoints {
             endpoint.healthy = false;
-            endpoint.last_error = Some(format!("not heard of: {problem}"));
+            endpoint.last_error = Some(format!("the hub did not report its state: {problem}"));
         }
         self.0.store(Arc::new(last));
     }

@@ -60,6 +60,9 @@ const STREAMS_DEADLINE: Duration = Duration::from_secs(1);
 /// wait for those that are being gathered, and then for his own: 2.5 s of the 2.8 that a node waits.
 const STATUS_DEADLINE: Duration = Duration::from_millis(1250);
 
+/// How long a mirror's position counts without a heartbeat. The link itself times out much later.
+const POSITION_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// What the hub's links share.
 pub(super) struct Nodes {
     pub(super) me: NodeName,
@@ -276,6 +279,7 @@ async fn control(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut term = Term::default();
     let mut mirrored = None;
+    let mut last_beat = Instant::now();
     loop {
         tokio::select! {
             message = recv.message::<Control>() => match message?.body {
@@ -312,6 +316,7 @@ async fn control(
             }
             beat = beats.hear() => {
                 let beat = beat?;
+                last_beat = Instant::now();
                 nodes.standing.heard(Epoch::new(beat.epoch));
                 let event = Event::Heard {
                     node: link.peer().clone(),
@@ -342,7 +347,12 @@ async fn control(
                     send.message(&assigned).await?;
                 }
             }
-            _ = ticks.tick() => beats.send(term),
+            _ = ticks.tick() => {
+                beats.send(term);
+                if last_beat.elapsed() > POSITION_TIMEOUT && mirrored.take().is_some() {
+                    let _ = nodes.events.send(Said::Mirrored(link.peer().clone(), id, None)).await;
+                }
+            }
         }
     }
 }

@@ -66,6 +66,8 @@ pub(crate) struct Connection {
     floor: AtomicI64,
     /// The newest epoch in which the floor is known to be good.
     epoch: AtomicU64,
+    /// [`Engine::replacements`] when the floor was set.
+    replacements: AtomicU64,
     calls: AtomicU32,
 }
 
@@ -83,6 +85,7 @@ impl Connection {
         Self {
             common_name: None,
             floor: AtomicI64::new(0),
+            replacements: AtomicU64::new(door.engine.replacements()),
             epoch: AtomicU64::new(door.engine.epoch().get()),
             door,
             calls: AtomicU32::new(0),
@@ -93,8 +96,19 @@ impl Connection {
         &self.door.engine
     }
 
+    /// A restored home may never reach the old floor, and reads would wait for it in vain.
+    fn reset_floor_after_restore(&self) {
+        let now = self.engine().replacements();
+        if self.replacements.load(Ordering::Relaxed) < now
+            && self.replacements.fetch_max(now, Ordering::Relaxed) < now
+        {
+            self.floor.store(0, Ordering::Relaxed);
+        }
+    }
+
     /// The highest revision shown on it, unless that was lost.
     pub(crate) fn floor(&self) -> Floor {
+        self.reset_floor_after_restore();
         let revision = Revision::new(self.floor.load(Ordering::Relaxed));
         let now = self.engine().epoch();
         let epoch = Epoch::new(self.epoch.load(Ordering::Acquire));
@@ -124,6 +138,7 @@ impl Connection {
 
     /// An answer shows `revision`.
     pub(crate) fn shown(&self, revision: Revision) {
+        self.reset_floor_after_restore();
         let known = self.epoch.load(Ordering::Acquire) == self.engine().epoch().get();
         if !known && matches!(self.floor(), Floor::Lost(_)) {
             // What it has seen stays what its client has yet to be told of.

@@ -127,6 +127,8 @@ pub struct Engine {
     pub(crate) replica_installed: Notify,
     /// How often the home turned out to be another cluster, or to have gone back in time.
     pub(crate) home_replaced: watch::Sender<u64>,
+    /// The same count, for the hot path.
+    pub(crate) replacements: AtomicU64,
     regress: Mutex<Regress>,
     /// `mode` as a number, for the hot path: whether it is [`Mode::Local`].
     local: AtomicBool,
@@ -190,6 +192,7 @@ impl Engine {
             auth_generation: AtomicU64::new(0),
             replica_installed: Notify::new(),
             home_replaced: watch::Sender::new(0),
+            replacements: AtomicU64::new(0),
             regress: Mutex::default(),
             local: AtomicBool::new(false),
             forwarding: AtomicBool::new(false),
@@ -500,6 +503,7 @@ impl Engine {
         *regress = Regress::default();
         self.home_replaced.send_modify(|times| *times += 1);
         self.replica.store(None);
+        self.replacements.fetch_add(1, Ordering::Release);
         self.set_mode(|now| (now == Mode::Local).then_some(Mode::Starting));
     }
 

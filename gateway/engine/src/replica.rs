@@ -332,6 +332,12 @@ async fn apply(
         match continuity.admit(commit.revision) {
             Ok(Verdict::Duplicate) => metrics::duplicate(),
             Err(gap) => return Err(gap.to_string()),
+            Ok(Verdict::Next) if held.is_lost(engine, &commit) => {
+                return Err(format!(
+                    "the source still offers revision {}, which was lost in a failover",
+                    commit.revision
+                ));
+            }
             Ok(Verdict::Next) => {
                 let revision = commit.revision;
                 let change = keyspace

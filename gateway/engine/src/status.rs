@@ -17,8 +17,9 @@ const WARN_AFTER: Duration = Duration::from_secs(6);
 /// How often the warning is repeated.
 const WARN_AGAIN: Duration = Duration::from_secs(300);
 
-/// How late a probe's response may be before the status reports the home as unavailable.
-const PROBE_OVERDUE: Duration = Duration::from_secs(1);
+/// How late a probe's response may be before the status reports the home as unavailable: longer than
+/// it takes to skip one frozen member (1 s).
+const PROBE_OVERDUE: Duration = Duration::from_millis(1500);
 
 /// A gateway's state, for `/status.json`.
 #[derive(Clone, Debug, Serialize)]

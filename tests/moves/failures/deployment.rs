@@ -191,6 +191,10 @@ impl Deployment {
 
     /// Checks that every replica and the standby hold the same keys as the home.
     pub(super) async fn check_copies(&self) -> Result<()> {
+        for machine in self.machines() {
+            let rewinds = machine.log().matches("watches_canceled=").count();
+            ensure!(rewinds <= 1, "{} applied a lost tail again", machine.name);
+        }
         let (home, standby) = self.roles().await?;
         let home = home.cluster.connect(0)?;
         let mut urls = standby.cluster.endpoints();

@@ -15,7 +15,7 @@ use meridian_tests::{
     client::Client,
     regions::{Follower, compare, truth},
     sites,
-    wait::SOON,
+    wait::{SOON, answered},
 };
 use tokio::{
     task::JoinSet,
@@ -107,6 +107,8 @@ pub(super) struct Observer {
     tasks: JoinSet<()>,
     watch: Follower,
     watch_start: i64,
+    /// The connection of the serializable reads.
+    reader: Client,
 }
 
 impl Observer {
@@ -115,13 +117,15 @@ impl Observer {
         let watch_start = sites::at(&deployment.sites[0].cluster).await? + 1;
         let watch = Follower::start("the watch", &url, PREFIX, watch_start);
         let mut tasks = JoinSet::new();
-        for request in [
-            Request::Write,
-            Request::LinearizableRead,
-            Request::SerializableRead,
-        ] {
+        for request in [Request::Write, Request::LinearizableRead] {
             tasks.spawn(send(request, Client::connect(&url)?, journal.clone()));
         }
+        let reader = Client::connect(&url)?;
+        tasks.spawn(send(
+            Request::SerializableRead,
+            reader.clone(),
+            journal.clone(),
+        ));
         journal.wait_for_writes().await?;
         for (name, machine) in ["us", "eu", "delegate", "gateway"]
             .into_iter()
@@ -134,6 +138,7 @@ impl Observer {
             tasks,
             watch,
             watch_start,
+            reader,
         })
     }
 
@@ -145,6 +150,12 @@ impl Observer {
     ) -> Result<()> {
         self.journal.wait_for_writes().await?;
         self.tasks.shutdown().await;
+        // An old connection must not wait for a revision that no longer exists.
+        let read = RangeRequest {
+            serializable: true,
+            ..ask::get("first")
+        };
+        answered(|| self.reader.range(read.clone())).await?;
         let home = deployment.roles().await?.0.cluster.connect(0)?;
         let stored = home.range(ask::list(&PREFIX.into())).await?.kvs;
         let mut lost = self.journal.lock().acknowledged.clone();

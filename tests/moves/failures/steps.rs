@@ -39,6 +39,8 @@ pub(super) enum Step {
     Fails(Target, &'static str, &'static str),
     /// Copies etcd's data directory, or a hub's state directory.
     Backup(Target),
+    /// Passes the home's backup through `etcdutl snapshot restore --bump-revision`.
+    BumpBackup,
     /// Restarts the target from that copy.
     Restore(Target),
     /// Writes 100 revisions to an etcd cluster, bypassing Meridian.
@@ -99,6 +101,7 @@ impl Deployment {
                 ensure!(copied.success(), "cannot copy {}", data.display());
                 self.set_fault(target, Fault::Freeze, false).await?;
             }
+            Step::BumpBackup => self.bump_backup().await?,
             Step::Restore(target) => self.replace_data(target).await?,
             Step::WriteDirectly(target) => self.write_directly(target).await?,
             Step::Rebuild(target) => {
@@ -152,6 +155,31 @@ impl Deployment {
             }
             _ => site.cluster.dir().join("m0"),
         }
+    }
+
+    async fn bump_backup(&self) -> Result<()> {
+        let cluster = &self.sites[0].cluster;
+        let (name, peer) = &cluster.members()[0];
+        let backup = self.data_dir(Target::Home).with_extension("new");
+        let snapshot = backup.with_extension("db");
+        fs::rename(backup.join("member/snap/db"), &snapshot)?;
+        fs::remove_dir_all(&backup)?;
+        // The same token and peer URL give the same cluster id.
+        let arguments = format!(
+            "snapshot restore {} --data-dir {} --skip-hash-check --bump-revision 1000000000 --mark-compacted \
+             --name {name} --initial-cluster {name}={peer} --initial-advertise-peer-urls {peer} \
+             --initial-cluster-token {}",
+            snapshot.display(),
+            backup.display(),
+            cluster.dir().display()
+        );
+        let tool = cluster.release().etcd.with_file_name("etcdutl");
+        let output = Command::new(tool)
+            .args(arguments.split(' '))
+            .output()
+            .await?;
+        ensure!(output.status.success(), "{output:?}");
+        Ok(())
     }
 
     async fn replace_data(&mut self, target: Target) -> Result<()> {

@@ -128,6 +128,30 @@ fn restores() -> Vec<Scenario> {
         ahead("home/restore-ahead", Freeze),
         ahead("home/restore-ahead-hub-restarted", Crash),
         Scenario::lossy(
+            "home/restore-bumped",
+            &[
+                Backup(Home),
+                BumpBackup,
+                Writes,
+                Restore(Home),
+                Reports(StandbyHub, "mirror NEEDS BOOTSTRAP"),
+                Rebuild(Standby),
+            ],
+        ),
+        Scenario::new(
+            "home/restore-before-a-move",
+            &[
+                Backup(Standby),
+                Run(Hub, "move switchover --to eu", ""),
+                Writes,
+                Restore(Standby),
+                Hold(20),
+                Run(StandbyHub, "status", ""),
+                Run(Hub, "status", ""),
+                Run(Hub, "move failover --to us --accept-loss any", ""),
+            ],
+        ),
+        Scenario::lossy(
             "home/restore-behind",
             &[
                 Backup(Home),
@@ -271,6 +295,14 @@ fn commands() -> Vec<Scenario> {
                 Survey,
                 Repair(Member, Crash),
                 Repair(Leader, Crash),
+            ],
+        ),
+        Scenario::new(
+            "move/switchover-direct-writes",
+            &[
+                WriteDirectly(Home),
+                Writes,
+                Fails(Hub, "move switchover --to eu", "--allow-direct-writes"),
             ],
         ),
         Scenario::new("move/drill", &[Drill]),

@@ -1,5 +1,7 @@
 //! Identifies the history that the replica belongs to, so that it never resumes on another one.
 
+use std::sync::atomic::Ordering;
+
 use meridian_keyspace::{Fingerprint, Record, Revision};
 use meridian_revlog::Epoch;
 use meridian_topology::Topology;
@@ -10,6 +12,12 @@ use crate::Engine;
 const SEARCHED_MAX: usize = 64;
 
 impl Engine {
+    /// How often the home was restored or replaced. Revisions from before and after are not comparable.
+    #[inline]
+    pub fn replacements(&self) -> u64 {
+        self.replacements.load(Ordering::Acquire)
+    }
+
     /// The epoch of the replica's own log. [`Engine::epoch`] may already be a later one.
     pub fn replica_epoch(&self) -> Epoch {
         self.records

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use meridian_keyspace::{CannotRewind, Change, Record, Revision, SharedKeyspace};
+use meridian_keyspace::{CannotRewind, Change, Commit, Record, Revision, SharedKeyspace};
 use meridian_revlog::{Epoch, Position};
 use meridian_topology::Topology;
 
@@ -70,6 +70,22 @@ impl Held {
                 self.goes_by(engine, record);
             }
         }
+    }
+
+    /// Whether `commit` belongs to a lost tail. A source that still has the former home's log offers these
+    /// commits again after the replica has rewound.
+    pub(super) fn is_lost(&self, engine: &Engine, commit: &Commit) -> bool {
+        if self.epoch() >= engine.epoch() {
+            return false;
+        }
+        // The first revision of an epoch carries its topology record.
+        let is_record = |put: &&Record| put.key() == record::KEY && !put.is_tombstone();
+        let found = commit.records.iter().find(is_record).and_then(record::read);
+        let position = Position {
+            epoch: found.map_or(self.epoch(), |record| record.epoch()),
+            revision: commit.revision,
+        };
+        engine.parted(position).is_some()
     }
 
     /// The epoch that began below what the replica has, if one is known.

@@ -98,6 +98,29 @@ async fn a_lost_tail_is_taken_back_and_only_who_saw_it_is_told() {
 }
 
 #[tokio::test]
+async fn a_lost_tail_is_not_applied_again_from_an_outdated_source() {
+    let (home, engine, _tasks) = followed(|_| {}).await;
+    let kept = home.commit(&[("a", "2")]);
+    let lost = home.commit(&[("a", "lost")]);
+    reached(&engine, lost).await;
+    let logs = home.logs.load(Ordering::SeqCst);
+    hear(&engine, 2, lost);
+    eventually("the source is retried", || {
+        home.logs.load(Ordering::SeqCst) > logs + 1
+    })
+    .await;
+    let mut watch = opened(&engine, on("a", 0)).await;
+    eventually("the source is retried again", || {
+        home.logs.load(Ordering::SeqCst) > logs + 4
+    })
+    .await;
+    assert_eq!(engine.revision(), kept);
+    home.fail_over(2, kept);
+    let next = home.commit(&[("a", "3")]);
+    assert_eq!(events(&mut watch, 1).await, [format!("a@{next}")]);
+}
+
+#[tokio::test]
 async fn a_switchover_disturbs_nobody() {
     let (home, engine, _tasks) = followed(|_| {}).await;
     let mut watch = opened(&engine, on("a", 0)).await;
