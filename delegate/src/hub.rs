@@ -45,7 +45,7 @@ use crate::{
     status::{LinkStatus, NodeDocument, Role, StatusSource},
     topologies::{Topologies, of_posture},
 };
-use meridian_topology::{Posture, Topology};
+use meridian_topology::{Posture, Topology, Trust};
 
 /// What a hub is told by configuration.
 #[derive(Clone, Debug)]
@@ -119,7 +119,7 @@ impl Hub {
             instance: fastrand::u64(..),
             station,
             standing,
-            topologies: Topologies::new(Arc::clone(&relay)),
+            topologies: Topologies::new(Arc::clone(&relay), link.trust()?),
             shared_with_login: Shared::with_login(Arc::clone(&front), &tasks),
             shared: Shared::of_home(Arc::clone(&front), &tasks),
             spool: Spool::new(Arc::clone(&home), tasks.clone()),
@@ -225,6 +225,17 @@ impl Hub {
         let instance = recv.message().await.ok()?;
         link.close("hub identified");
         (link.peer().region == self.nodes.me.region).then(|| (link.peer().clone(), instance))
+    }
+
+    /// The signer and verifier of topology records.
+    pub fn trust(&self) -> &Trust {
+        &self.nodes.topologies.trust
+    }
+
+    /// Whether `node` is connected with a certificate that has the hub right.
+    pub fn has_hub_right(&self, node: &NodeName) -> bool {
+        let entry = self.nodes.links.get(node);
+        entry.is_some_and(|entry| entry.1.peer_is_hub())
     }
 
     /// Holds new writes until what is returned is dropped.

@@ -13,6 +13,7 @@ mod kind;
 mod metrics;
 mod quota;
 mod room;
+mod signing;
 mod stream;
 mod tls;
 mod transport;

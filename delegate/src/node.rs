@@ -49,7 +49,7 @@ use crate::{
     status::{self, LinkStatus, NodeDocument, Role, StatusSource},
     topologies::Topologies,
 };
-use meridian_topology::Topology;
+use meridian_topology::{Topology, Trust};
 
 /// How long the hub may take to gather every node's status: above its own bound (2.5 s).
 const STATUS_ALL_DEADLINE: Duration = Duration::from_millis(2800);
@@ -91,6 +91,19 @@ impl Node {
     /// # Errors
     /// [`OpenError`], if certificates or the address cannot be used.
     pub fn start(config: NodeConfig, tasks: &TaskGroup) -> Result<Self, OpenError> {
+        let trust = config.link.trust()?;
+        Self::start_with(config, trust, tasks)
+    }
+
+    /// Like [`Node::start`], for a node that shares `trust` with the hub in its process.
+    ///
+    /// # Errors
+    /// As [`Node::start`].
+    pub fn start_with(
+        config: NodeConfig,
+        trust: Trust,
+        tasks: &TaskGroup,
+    ) -> Result<Self, OpenError> {
         let NodeConfig {
             me,
             hubs,
@@ -107,7 +120,7 @@ impl Node {
             source,
         })?;
         let relay = Relay::new(window_bytes);
-        let topologies = Topologies::new(Arc::clone(&relay));
+        let topologies = Topologies::new(Arc::clone(&relay), trust);
         let published = Published::new();
         let ledger = Arc::<Ledger>::default();
         let replica = Arc::<ReplicaSlot>::default();
@@ -184,6 +197,11 @@ impl Node {
             advertise,
             local_addr,
         })
+    }
+
+    /// The verifier of topology records.
+    pub fn trust(&self) -> &Trust {
+        &self.members.topologies.trust
     }
 
     /// Where members link to.

@@ -9,20 +9,22 @@ use bytes::Bytes;
 use meridian_revlog::{Begun, Epoch};
 use tokio::sync::watch;
 
-use crate::relay::Relay;
-use meridian_topology::{Phase, Posture, Topology};
+use crate::{NodeName, relay::Relay};
+use meridian_topology::{Phase, Posture, Topology, Trust};
 
 /// The newest record, and who waits for a newer one.
 pub(crate) struct Topologies {
     newest: watch::Sender<Option<Topology>>,
     relay: Arc<Relay>,
+    pub(crate) trust: Trust,
 }
 
 impl Topologies {
-    pub(crate) fn new(relay: Arc<Relay>) -> Arc<Self> {
+    pub(crate) fn new(relay: Arc<Relay>, trust: Trust) -> Arc<Self> {
         Arc::new(Self {
             newest: watch::Sender::new(None),
             relay,
+            trust,
         })
     }
 
@@ -40,21 +42,14 @@ impl Topologies {
         });
     }
 
-    /// Takes in a record as it came over a link; none, if it is none that this release can read.
-    pub(crate) fn hear_bytes(&self, bytes: &[u8]) -> Option<Topology> {
+    /// Verifies and applies a record that `peer` sent. Returns it if it is authentic.
+    pub(crate) fn hear_bytes(&self, bytes: &[u8], peer: &NodeName) -> Option<Topology> {
         if bytes.is_empty() {
             return None;
         }
-        match Topology::parse(bytes) {
-            Ok(heard) => {
-                self.hear(&heard);
-                Some(heard)
-            }
-            Err(error) => {
-                tracing::warn!(%error, "a peer tells of the home in words that are not understood");
-                None
-            }
-        }
+        let record = self.trust.read_message(bytes, peer)?;
+        self.hear(&record);
+        Some(record)
     }
 
     /// The record as it goes over a link; nothing if there is none.

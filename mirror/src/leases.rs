@@ -37,7 +37,9 @@ pub(crate) use all::{renew_all, renew_these};
 pub use marker::{
     COPY_MARKER, Hold, MARKER, hold_of_marker, marker_ttl, original_ttl, standby_ttl,
 };
-pub(crate) use marker::{hold_in_force, hold_of_copies, is_promoted};
+pub(crate) use marker::{
+    TTL_MAX_S, hold_in_force, hold_of_copies, is_promoted, revoke_forged_marker,
+};
 pub(crate) use original::{note_of, noted};
 
 /// Which of the standby's leases are the mirror's.

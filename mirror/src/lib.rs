@@ -24,6 +24,7 @@ use std::sync::Arc;
 
 use meridian_home::cluster::Cluster;
 use meridian_revlog::Feed;
+use meridian_topology::Trust;
 
 pub use run::{Mirror, MirrorConfig, MirrorMode};
 
@@ -34,6 +35,8 @@ pub struct Source {
     pub feed: Arc<dyn Feed>,
     /// Calls to the home.
     pub home: Cluster,
+    /// Verifies the topology records in the log.
+    pub trust: Trust,
 }
 
 /// The cluster that is written to.

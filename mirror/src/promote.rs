@@ -19,7 +19,7 @@ use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
 use futures_util::FutureExt;
 use meridian_home::{CallError, EtcdError, Fate, cluster::Cluster};
-use meridian_keyspace::{KeyRange, LeaseId};
+use meridian_keyspace::{KeyRange, LeaseId, Revision};
 use parking_lot::Mutex;
 use tonic::Code;
 
@@ -40,6 +40,8 @@ pub struct PromoteOptions {
     /// Nothing that the mirror has sent is taken any more: its site has taken the home by a record that sees to
     /// that.
     pub is_shut: bool,
+    /// A promotion key that was written before this revision is not resumed.
+    pub resume_from: Revision,
 }
 
 /// What a logical mirror copied into a cluster that others use, too.
@@ -113,14 +115,6 @@ pub enum PromoteError {
     /// A lease got keys after its own were taken off.
     #[error("lease {0} gets keys while it is promoted: stop its clients, then run this again")]
     Busy(LeaseId),
-    /// A record of an earlier run that this version cannot read.
-    #[error("the record of an earlier promotion under {key} cannot be read: {why}")]
-    Record {
-        /// Its key.
-        key: String,
-        /// What is wrong with it.
-        why: String,
-    },
     /// The standby's flags are below etcd's defaults, or a key is huge.
     #[error(
         "the standby: {0}; start its members with --max-txn-ops=128 and \

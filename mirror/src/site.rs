@@ -18,7 +18,9 @@ mod lost;
 mod own;
 mod promotion_cost;
 mod rehearsal;
+mod repair;
 mod role;
+mod signing;
 mod state;
 mod status;
 
@@ -33,7 +35,7 @@ use async_trait::async_trait;
 use meridian_home::DirectWrite;
 use meridian_keyspace::Revision;
 use meridian_runtime::TaskGroup;
-use meridian_topology::{Posture, Topology};
+use meridian_topology::{Posture, Topology, Trust};
 use tokio::sync::{mpsc, watch};
 
 use crate::{Source, Standby, status::Board};
@@ -46,6 +48,7 @@ pub use journal::{MoveKind, MoveSeen, MoveStep, Progress, StepSeen};
 pub use lockout::DIRECT;
 pub use lost::{LostKey, LostRevision, LostTail, LostTailError};
 pub use rehearsal::{NotRehearsed, rehearsal};
+pub use repair::{Repair, RepairError};
 pub use state::StateError;
 pub use status::{Parted, SiteStatus};
 
@@ -74,6 +77,8 @@ pub struct SiteConfig {
     pub lease_hold: Duration,
     /// Whether the role [`DIRECT`] of its own cluster may write only while it leads.
     pub lockout: bool,
+    /// Signs and verifies topology records.
+    pub trust: Trust,
 }
 
 /// Writes that wait at the hub, as long as this lives.

@@ -76,6 +76,7 @@ impl Progress for Told {
 
 fn source(home: &Cluster) -> Source {
     Source {
+        trust: meridian_topology::Trust::insecure(),
         feed: Arc::new(NoFeed),
         home: home.clone(),
     }

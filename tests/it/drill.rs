@@ -41,8 +41,7 @@ fn configuration(dir: &Path, standby: &str) -> Result<String> {
 }
 
 /// The file of the hub of ap, a site beside the cluster at `own`.
-fn site(dir: &Path, own: &str) -> Result<String> {
-    let authority = Authority::new(dir, "link-ca")?;
+fn site(dir: &Path, authority: &Authority, own: &str) -> Result<String> {
     let identity = authority.issue_node(&NodeCertificate::of_hub("ap", "hub-1"))?;
     let text = format!(
         "[node]\nname = \"hub-1\"\nregion = \"ap\"\n[home]\nendpoints = [\"{own}\"]\n\
@@ -193,20 +192,17 @@ async fn a_site_that_stands_by_is_rehearsed_and_the_home_is_not() -> Result<()> 
     let release = Release::newest()?;
     let (cluster, client) = standby(release).await?;
     let dir = tempfile::tempdir()?;
-    let config = site(dir.path(), &cluster.endpoint(0))?;
+    let authority = Authority::new(dir.path(), "link-ca")?;
+    let config = site(dir.path(), &authority, &cluster.endpoint(0))?;
     let scratch = dir.path().join("scratch");
-    client
-        .put(ask::put("meridian/v1/topology", record("us")))
-        .await?;
+    authority.put_topology(&client, &record("us")).await?;
     let (code, told) = drill(release, &config, &scratch)?;
     expect::same(&told, code, Some(0))?;
     let kept = fs::read(dir.path().join("state/drill.json"))?;
     let kept: Value = serde_json::from_slice(&kept)?;
     ensure!(kept["leases"] == 1 && kept["compared"] == true, "{kept}");
 
-    client
-        .put(ask::put("meridian/v1/topology", record("ap")))
-        .await?;
+    authority.put_topology(&client, &record("ap")).await?;
     let (code, told) = drill(release, &config, &scratch)?;
     expect::same("exit code", code, Some(1))?;
     ensure!(told.contains("run it at another site"), "{told}");

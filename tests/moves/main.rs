@@ -13,6 +13,7 @@ mod campaign;
 mod failover;
 mod failures;
 mod held;
+mod hostile;
 mod load;
 mod safety;
 mod switchover;

@@ -12,8 +12,6 @@ use serde_json::{Value, json};
 
 use crate::alone;
 
-const RECORD: &str = "meridian/v1/topology";
-
 /// The id of the first home's cluster, where that is not the one that runs.
 const FIRST_CLUSTER: u64 = 0x5eed_0dd5_ca1e;
 
@@ -71,7 +69,10 @@ async fn a_hub_that_starts_beside_a_home_that_moved_shows_it_under_the_first_one
     let mut regions = Regions::found(&plan).await?;
     regions.hubs[0].machine.kill();
     let moved = record("us", &[2, 3], FIRST_CLUSTER).to_string();
-    put(&regions.home()?, RECORD, &moved).await?;
+    regions
+        .authority
+        .put_topology(&regions.home()?, &moved)
+        .await?;
     regions.hubs[0].machine.launch()?;
     let node = regions.add("eu")?;
     let client = regions.nodes[node].connect()?;
@@ -103,12 +104,10 @@ async fn the_first_record_disturbs_nobody_and_a_later_one_shuts_the_hub_of_the_o
     assert_eq!(epoch, None, "nothing has moved");
     assert_eq!(posture(&regions).await?, None);
 
-    put(
-        &regions.home()?,
-        RECORD,
-        &record("us", &[base], own).to_string(),
-    )
-    .await?;
+    regions
+        .authority
+        .put_topology(&regions.home()?, &record("us", &[base], own).to_string())
+        .await?;
     eventually(SOON, "answers name the epoch", || async {
         let told = told(&client, true).await?;
         ensure!(told == (own, Some("1".to_owned())), "{told:?}");
@@ -120,7 +119,10 @@ async fn the_first_record_disturbs_nobody_and_a_later_one_shuts_the_hub_of_the_o
     let before = put(&client, "key", "again").await?;
 
     let moved = record("ap", &[base, before + 1], own).to_string();
-    put(&regions.home()?, RECORD, &moved).await?;
+    regions
+        .authority
+        .put_topology(&regions.home()?, &moved)
+        .await?;
     eventually(SOON, "the hub stands by", || async {
         let posture = posture(&regions).await?;
         ensure!(posture.as_deref() == Some("standing_by"), "{posture:?}");

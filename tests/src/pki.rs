@@ -7,10 +7,14 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use meridian_delegate::{Congestion, LinkConfig, link::WINDOW_BYTES};
+use meridian_topology::{KEY, KeyVersion, Topology};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName,
     ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType, date_time_ymd,
 };
+
+use crate::{ask, client::Client};
 
 /// A certificate and its key, as files.
 #[derive(Clone, Debug)]
@@ -217,6 +221,33 @@ impl Authority {
     pub fn issue_node(&self, node: &NodeCertificate) -> Result<Identity> {
         let file = format!("{}-{}", node.region, node.name);
         self.sign(&file, node.params()?)
+    }
+
+    /// Writes a topology record to `etcd`, signed by a hub of the home that it names.
+    ///
+    /// # Errors
+    /// If the record is malformed or etcd does not answer.
+    pub async fn put_topology(&self, etcd: &Client, record: &str) -> Result<()> {
+        let record = Topology::parse(record.as_bytes())?;
+        let Identity { cert, key } =
+            self.issue_node(&NodeCertificate::of_hub(&record.home, "signer"))?;
+        let link = LinkConfig {
+            ca: self.file(),
+            crl: None,
+            cert,
+            key,
+            window_bytes: WINDOW_BYTES,
+            congestion: Congestion::default(),
+        };
+        let found = etcd.range(ask::get(KEY)).await?;
+        let next = found.header.context("a header")?.revision + 1;
+        let key = KeyVersion {
+            create_revision: found.kvs.first().map_or(next, |kv| kv.create_revision),
+            version: found.kvs.first().map_or(1, |kv| kv.version + 1),
+        };
+        let signed = link.trust()?.sign(record, key)?;
+        etcd.put(ask::put(KEY, signed.to_bytes())).await?;
+        Ok(())
     }
 
     fn sign(&self, name: &str, params: CertificateParams) -> Result<Identity> {

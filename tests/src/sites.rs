@@ -38,7 +38,9 @@ pub struct Sites {
     pub sites: Vec<Site>,
     /// A gateway of each region, in the same order.
     pub nodes: Vec<Node>,
-    _dir: TempDir,
+    /// The authority of all links.
+    pub authority: Authority,
+    dir: TempDir,
 }
 
 /// Who may call the clusters.
@@ -140,13 +142,20 @@ impl Sites {
         let mut world = Self {
             sites,
             nodes,
-            _dir: dir,
+            authority,
+            dir,
         };
         world.settled("us").await?;
         for node in &mut world.nodes {
             node.machine.ready().await?;
         }
         Ok(world)
+    }
+
+    /// The directory with configurations, logs and state.
+    #[must_use]
+    pub fn dir(&self) -> &std::path::Path {
+        self.dir.path()
     }
 
     /// The site of `region`.

@@ -92,7 +92,13 @@ enum Command {
 
 fn main() -> Outcome {
     meridian_runtime::tls::install_provider();
-    let outcome = match Arguments::parse().command {
+    let command = Arguments::parse().command;
+    // Snapshots, exports and state files hold cluster data, and so do the files that child processes
+    // such as etcdutl create. `pki` sets its own modes, because certificates are public.
+    if !matches!(command, Command::Pki(_)) {
+        rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
+    }
+    let outcome = match command {
         Command::Run(options) => run::execute(&options),
         Command::Dev(options) => dev::execute(options),
         Command::Pki(options) => pki::execute(options),

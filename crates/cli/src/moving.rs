@@ -7,6 +7,7 @@ pub(crate) mod lines;
 pub(crate) mod loss;
 mod lost_tail;
 mod rebuild;
+mod repair;
 mod survey;
 mod switchover;
 
@@ -44,6 +45,8 @@ enum Command {
     LostTail(lost_tail::Options),
     /// Make a former home a standby again, from a snapshot of the home
     Rebuild(rebuild::Options),
+    /// Repair a site whose topology record or state file is unsigned or damaged
+    Repair(repair::Options),
     /// Look at what is left of a cluster that lost its quorum, and how to go on
     Survey(survey::Options),
     /// Rehearse the standby's takeover on a scratch copy of it
@@ -56,6 +59,7 @@ pub(crate) fn execute(options: Options) -> Result<Outcome> {
         Command::Failover(options) => failover::execute(options),
         Command::LostTail(options) => lost_tail::execute(&options),
         Command::Rebuild(options) => rebuild::execute(&options),
+        Command::Repair(options) => repair::execute(&options),
         Command::Survey(options) => survey::execute(&options),
         Command::Drill(options) => drill::execute(&options),
     }

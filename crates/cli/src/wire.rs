@@ -40,10 +40,10 @@ pub(crate) use gateway::{DoorPlan, Gateway, GatewayPlan, GatewayView};
 pub(crate) use login::at_home;
 pub(crate) use mirror::{Asked, MirrorPlan, MirrorView, Verification, mirror_config};
 pub(crate) use report::all_ended;
-pub(crate) use site::{Asked as AskedMove, MoveView, NO_HASHKV, drill_record};
+pub(crate) use site::{Asked as AskedMove, MoveView, NO_HASHKV, drill_record, site_config};
 pub(crate) use standby::{Ends, of_site, part, source, standby, standby_of};
 pub(crate) use visit::Visit;
-pub(crate) use way::Way;
+pub(crate) use way::{Way, trust};
 
 /// What engine and home get after the doors are drained: their tasks only look at their token.
 pub(crate) const ROOM_STOP: Duration = Duration::from_secs(3);
@@ -282,6 +282,7 @@ pub(crate) fn describe_metrics() {
     meridian_delegate::link::describe_metrics();
     meridian_mirror::status::metrics::describe();
     meridian_mirror::drill::describe_metrics();
+    meridian_topology::describe_metrics();
     site::describe_metrics();
     metrics::describe_gauge!(
         problems::METRIC,

@@ -6,8 +6,13 @@
 
 mod machine;
 mod record;
+mod trust;
 
 pub use machine::{Command, Event, Site, SiteFacts, Stage, Wrote};
 pub use record::{
     KEY, NoTopology, Phase, Posture, RECORD_BYTES_MAX, SUCCESSION_MAX, Succession, Topology,
+};
+pub use trust::{
+    EPOCH_MAX, KeyVersion, Keyring, RejectedRecords, Rejection, Signature, Trust, Validity,
+    describe_metrics,
 };

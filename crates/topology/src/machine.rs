@@ -49,6 +49,10 @@ pub enum Event {
     Read(Option<(Topology, Revision)>, Revision),
     /// The cluster could not be read, and is asked on.
     ReadFailed,
+    /// The record that is being written, with its signature. Precedes [`Event::Wrote`].
+    Signed(Topology),
+    /// The hub has a new certificate, so the home must sign its record again.
+    CertificateChanged,
     /// How the last write ended.
     Wrote(Wrote),
     /// The state file has this epoch.
@@ -231,6 +235,16 @@ impl Site {
             Event::ReadFailed => match std::mem::replace(&mut self.is_silent, true) {
                 true => Vec::new(),
                 false => self.go_by_word(),
+            },
+            Event::Signed(record) => {
+                self.writing = Some(record);
+                Vec::new()
+            }
+            Event::CertificateChanged => match self.own.clone() {
+                Some((record, at)) if self.stage == Stage::Leading => {
+                    self.write(record.at(Phase::Open), at, false)
+                }
+                Some(_) | None => Vec::new(),
             },
             Event::Wrote(outcome) => self.wrote(outcome),
             Event::Persisted(epoch) => {

@@ -10,6 +10,8 @@ use meridian_keyspace::Revision;
 use meridian_revlog::Epoch;
 use serde::{Deserialize, Serialize};
 
+use crate::Signature;
+
 /// The key it lies at, an ordinary one.
 pub const KEY: &[u8] = b"meridian/v1/topology";
 
@@ -90,6 +92,9 @@ pub struct Topology {
     /// nothing while that is the order of `sites`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub places: Vec<String>,
+    /// The signature of the home's hub. Records that are derived from this one do not inherit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signature: Option<Box<Signature>>,
 }
 
 /// How a hub is told to stand.
@@ -146,6 +151,7 @@ impl Topology {
             succession: Vec::new(),
             sites,
             places: Vec::new(),
+            signature: None,
         };
         first.succession.push(first.entry(false));
         first
@@ -171,7 +177,7 @@ impl Topology {
             base: base.get(),
             phase: Phase::Open,
             turn: 0,
-            ..self.clone()
+            ..self.unsigned()
         };
         next.succession.push(next.entry(lossy));
         let beyond = next.succession.len().saturating_sub(SUCCESSION_MAX);
@@ -207,7 +213,7 @@ impl Topology {
 
     /// The record with other sites. Who has a place keeps it, though it is no site any more: a record
     /// from before may be about.
-    pub(crate) fn with_sites(&self, sites: &BTreeMap<String, Vec<String>>) -> Self {
+    pub fn with_sites(&self, sites: &BTreeMap<String, Vec<String>>) -> Self {
         let mut places = self.all_places();
         let new = sites.keys().filter(|region| !places.contains(region));
         places.extend(new.cloned().collect::<Vec<_>>());
@@ -217,7 +223,7 @@ impl Topology {
         Self {
             sites: sites.clone(),
             places,
-            ..self.clone()
+            ..self.unsigned()
         }
     }
 
@@ -231,6 +237,14 @@ impl Topology {
         Self {
             phase,
             turn,
+            ..self.unsigned()
+        }
+    }
+
+    /// The same record without its signature.
+    pub fn unsigned(&self) -> Self {
+        Self {
+            signature: None,
             ..self.clone()
         }
     }
@@ -244,7 +258,7 @@ impl Topology {
         }
     }
 
-    /// Reads a record.
+    /// Parses a record without verifying it. Use [`Trust`](crate::Trust) before acting on one.
     ///
     /// # Errors
     /// [`NoTopology`].

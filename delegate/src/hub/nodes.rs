@@ -15,7 +15,6 @@ use dashmap::DashMap;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use meridian_home::{Home, scoped};
 use meridian_keyspace::Revision;
-use meridian_revlog::Epoch;
 use meridian_runtime::TaskGroup;
 use tokio::{
     sync::{mpsc, watch},
@@ -232,7 +231,7 @@ async fn control(
         link.close("this hub is shutting down");
         return Ok(());
     }
-    nodes.hear(&hello.topology);
+    nodes.hear(&hello.topology, link.peer());
     if nodes.is_next() {
         // Told when it leads: who is sent away comes again later than that.
         let _ = timeout(NEXT_PATIENCE, nodes.standing.serves_again()).await;
@@ -244,7 +243,7 @@ async fn control(
             body: Some(Body::Hello(hello)),
         })) = timeout(REFUSED_LINGER, recv.message()).await
         {
-            nodes.hear(&hello.topology);
+            nodes.hear(&hello.topology, link.peer());
             send.message(&nodes.moved()).await?;
             if nodes.standing.serves() {
                 break;
@@ -290,7 +289,7 @@ async fn control(
                     };
                     let _ = nodes.events.send(Said::Event(event)).await;
                 }
-                Some(Body::Told(Told { topology })) => nodes.hear(&topology),
+                Some(Body::Told(Told { topology })) => nodes.hear(&topology, link.peer()),
                 _ => {}
             },
             () = nodes.standing.stopping() => return dismiss(nodes, send, recv).await,
@@ -317,13 +316,13 @@ async fn control(
             beat = beats.hear() => {
                 let beat = beat?;
                 last_beat = Instant::now();
-                nodes.standing.heard(Epoch::new(beat.epoch));
                 let event = Event::Heard {
                     node: link.peer().clone(),
                     position: Revision::new(beat.at.unwrap_or_default().revision),
                 };
                 let _ = nodes.events.send(Said::Event(event)).await;
-                let into = match beat.is_of_site {
+                // A switchover relies on this position, so only a hub may report it.
+                let into = match beat.is_of_site && link.peer_is_hub() {
                     true => Target::Site,
                     false => Target::Any,
                 };
@@ -379,8 +378,8 @@ impl Nodes {
     }
 
     /// Takes in a record that a node tells of.
-    pub(super) fn hear(&self, topology: &[u8]) {
-        if let Some(heard) = self.topologies.hear_bytes(topology) {
+    pub(super) fn hear(&self, topology: &[u8], peer: &NodeName) {
+        if let Some(heard) = self.topologies.hear_bytes(topology, peer) {
             self.standing.heard(heard.epoch());
         }
     }

@@ -171,7 +171,7 @@ fn server(
     Ok(config.expect("aws-lc-rs has the cipher suite that QUIC begins with"))
 }
 
-fn mismatch(key: &Path, cert: &Path, error: rustls::Error) -> TlsError {
+pub(super) fn mismatch(key: &Path, cert: &Path, error: rustls::Error) -> TlsError {
     let problem = match error {
         rustls::Error::InconsistentKeys(_) => {
             format!("is not the key of the certificate in {}", cert.display())

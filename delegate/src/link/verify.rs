@@ -88,7 +88,7 @@ fn told<T>(
     Err(error)
 }
 
-fn reason(error: &Error) -> String {
+pub(super) fn reason(error: &Error) -> String {
     let Error::InvalidCertificate(error) = error else {
         return error.to_string();
     };

@@ -149,7 +149,7 @@ async fn control(
     let Some(Body::Hello(hello)) = first.body else {
         return Ok(());
     };
-    members.topologies.hear_bytes(&hello.topology);
+    members.topologies.hear_bytes(&hello.topology, link.peer());
     send.message(&welcome(members)).await?;
     let relay = Arc::clone(&members.station.relay);
     let received = Arc::clone(&members.published.received);
@@ -177,7 +177,7 @@ async fn control(
                     let _ = members.tell.send(Happened::Told(assigned.into())).await;
                 }
                 Some(Body::Told(told)) => {
-                    members.topologies.hear_bytes(&told.topology);
+                    members.topologies.hear_bytes(&told.topology, link.peer());
                 }
                 _ => {}
             },

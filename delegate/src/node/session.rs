@@ -187,6 +187,8 @@ async fn speak_with_hub(
             return Err(Ended::NotHome);
         }
     };
+    // Subscribed before the comparison, so that the hub receives every later epoch.
+    let mut news = News::new(config, link.peer().clone());
     if Epoch::new(welcome.epoch) < config.topologies.epoch() {
         // It has not heard; our hello has told it.
         link.close("a later epoch of the home has begun");
@@ -203,7 +205,6 @@ async fn speak_with_hub(
             complain,
         })
         .await;
-    let mut news = News::new(config);
     let mut prompt = Prompt::new(config);
     let mut ticks = ticks();
     loop {
@@ -284,8 +285,8 @@ async fn speak_with_delegate(
     let mut beats = config.beats(&link);
     let mut seen = config.published.seen.subscribe();
     let mut told = config.term().get();
+    let mut news = News::new(config, link.peer().clone());
     report.tell(DelegateSays::Up(link)).await;
-    let mut news = News::new(config);
     let mut ticks = ticks();
     loop {
         tokio::select! {
@@ -357,7 +358,7 @@ async fn hello(config: &SessionConfig, link: &Link) -> Result<HelloReply, Ended>
         loop {
             match recv.message::<Control>().await?.body {
                 Some(Body::Welcome(welcome)) => {
-                    let told = config.topologies.hear_bytes(&welcome.topology);
+                    let told = config.topologies.hear_bytes(&welcome.topology, link.peer());
                     // One of a home that has never moved goes by no record.
                     if told.is_some() && welcome.epoch > 0 {
                         config.published.has_answered(&link.peer().region);
@@ -394,7 +395,7 @@ impl SessionConfig {
 
     /// Stores the topology record from a hub that does not lead.
     fn note_refusal(&self, link: &Link, moved: &Moved) {
-        let record = self.topologies.hear_bytes(&moved.topology);
+        let record = self.topologies.hear_bytes(&moved.topology, link.peer());
         if record.is_some() && moved.is_told {
             self.published.has_answered(&link.peer().region);
         }
@@ -439,22 +440,24 @@ impl SessionConfig {
 struct News {
     newest: watch::Receiver<Option<Topology>>,
     heard: Bytes,
+    peer: NodeName,
 }
 
 impl News {
     /// The hello has told what is known so far.
-    fn new(config: &SessionConfig) -> Self {
+    fn new(config: &SessionConfig, peer: NodeName) -> Self {
         let mut newest = config.topologies.subscribe();
         newest.mark_unchanged();
         Self {
             newest,
             heard: Bytes::new(),
+            peer,
         }
     }
 
     /// The far end has told of this record: its epoch, if it is one.
     fn heard(&mut self, config: &SessionConfig, topology: Bytes) -> Option<Epoch> {
-        let heard = config.topologies.hear_bytes(&topology)?;
+        let heard = config.topologies.hear_bytes(&topology, &self.peer)?;
         self.heard = topology;
         Some(heard.epoch())
     }

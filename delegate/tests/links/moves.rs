@@ -443,3 +443,45 @@ async fn a_hub_that_repeats_what_it_has_heard_has_not_answered() {
     eventually("the hub has answered", answered).await;
     sites.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_gateway_certificate_cannot_stop_a_hub_or_report_a_sites_mirror() {
+    let sites = Sites::new();
+    let (us, ap, first) = two(&sites);
+    let forged = record(&[&us, &ap], &ap, Some(&first), FIRST + 1).unsigned();
+    let topology = bytes::Bytes::from(forged.to_bytes());
+    let (me, tasks) = (name("ap", "stolen"), TaskGroup::root("raw"));
+    let endpoint = Endpoint::open(None, &sites.pki.issue(&me, false), &me, &tasks).unwrap();
+    let link = endpoint.connect_hub(&us.address()).await.unwrap();
+    let (mut send, _recv) = link.open(Kind::Control).await.unwrap();
+    let hello = wire::Hello {
+        protocol: wire::PROTOCOL,
+        name: Some((&me).into()),
+        topology: topology.clone(),
+        ..Default::default()
+    };
+    for body in [Body::Hello(hello), Body::Told(wire::Told { topology })] {
+        send.message(&wire::Control::from(body)).await.unwrap();
+    }
+    let beat = wire::Heartbeat {
+        sequence: 1,
+        epoch: u64::MAX,
+        mirrored: Some(1000),
+        is_of_site: true,
+        ..Default::default()
+    };
+    eventually("the hub has received everything", || {
+        link.send_datagram(prost::Message::encode_to_vec(&beat).into());
+        let regions = us.hub.status().regions.unwrap();
+        let mut nodes = regions.iter().flat_map(|region| &region.nodes);
+        let rejected = us.hub.trust().rejected().unwrap_or_default();
+        nodes.any(|node| node.mirrored.is_some()) && rejected.count == 2
+    })
+    .await;
+    assert_eq!(*us.hub.mirrored("ap").borrow(), None);
+    assert!(!us.hub.has_hub_right(&me));
+    assert_eq!(us.hub.status().posture, Some("leading"));
+    put(&*us.hub.home(), "after", SOON).await.unwrap();
+    tasks.stop(SOON).await;
+    sites.stop().await;
+}

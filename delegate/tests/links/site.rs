@@ -276,7 +276,7 @@ impl Sites {
             &tasks,
         );
         hub.set_replica(Arc::clone(&replica) as Arc<dyn ReplicaSource>);
-        let node = self.start_node(&name(region, "node"), hubs, &tasks);
+        let node = self.start_node(&name(region, "node"), true, hubs, &tasks);
         hub.set_uplink(&node);
         Site {
             region: region.to_owned(),
@@ -288,12 +288,12 @@ impl Sites {
         }
     }
 
-    fn start_node(&self, me: &NodeName, hubs: &[String], tasks: &TaskGroup) -> Node {
+    fn start_node(&self, me: &NodeName, is_hub: bool, hubs: &[String], tasks: &TaskGroup) -> Node {
         let config = NodeConfig {
             hubs: hubs.to_vec(),
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
             advertise: None,
-            link: self.pki.issue(me, false),
+            link: self.pki.issue(me, is_hub),
             window_bytes: super::LARGE,
             me: me.clone(),
         };
@@ -308,7 +308,7 @@ impl Sites {
     /// The same by its name.
     pub(crate) async fn remote_named(&self, me: &NodeName, hubs: &[String]) -> Remote {
         let tasks = self.tasks.child(me);
-        let node = self.start_node(me, hubs, &tasks);
+        let node = self.start_node(me, false, hubs, &tasks);
         let limits = meridian_keyspace::WindowLimits::UNLIMITED;
         let replica = Replica::start(node.feed(), limits, &tasks);
         node.set_replica(Arc::clone(&replica) as Arc<dyn ReplicaSource>);
@@ -324,6 +324,11 @@ impl Sites {
 }
 
 impl Site {
+    fn sign(&self, record: Topology) -> Topology {
+        let key = meridian_topology::KeyVersion::default();
+        self.hub.trust().sign(record, key).unwrap()
+    }
+
     pub(crate) fn address(&self) -> String {
         self.hub.local_addr().to_string()
     }
@@ -359,7 +364,7 @@ pub(crate) fn record(
         home: home.region.clone(),
         lossy: false,
     });
-    Topology {
+    home.sign(Topology {
         v: 1,
         epoch,
         home: home.region.clone(),
@@ -373,7 +378,8 @@ pub(crate) fn record(
             .map(|site| (site.region.clone(), vec![site.address()]))
             .collect(),
         places: Vec::new(),
-    }
+        signature: None,
+    })
 }
 
 /// Moves the home as the protocol of switchover does; the new record.
@@ -387,7 +393,7 @@ pub(crate) async fn switch(sites: &[&Site], from: &Site, to: &Site, now: &Topolo
     };
     from.cluster.write(b"fenced");
     let held = from.hub.hold();
-    from.hub.set_posture(&Posture::Holding(fenced));
+    from.hub.set_posture(&Posture::Holding(from.sign(fenced)));
     assert!(held.drained(Instant::now() + SOON).await);
     let handed = Topology {
         phase: Phase::Handed {
@@ -396,7 +402,7 @@ pub(crate) async fn switch(sites: &[&Site], from: &Site, to: &Site, now: &Topolo
         },
         ..now.clone()
     };
-    from.hub.set_posture(&Posture::Holding(handed));
+    from.hub.set_posture(&Posture::Holding(from.sign(handed)));
     let base = from.cluster.write(b"handed") + 1;
     from.cluster.is_home.send_replace(false);
     to.mirrors(from).await;

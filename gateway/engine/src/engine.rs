@@ -16,7 +16,7 @@ use meridian_home::{
 use meridian_keyspace::{Fingerprint, Revision, SharedKeyspace, WindowLimits};
 use meridian_revlog::{Epoch, Feed};
 use meridian_runtime::{Level as ReachedLevel, TaskGroup};
-use meridian_topology::Topology;
+use meridian_topology::{Topology, Trust};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 
@@ -59,6 +59,8 @@ pub struct EngineConfig {
     pub own: Option<Credentials>,
     /// Settings of local authorization.
     pub auth: AuthConfig,
+    /// Verifies the topology records in the log and in snapshots.
+    pub trust: Trust,
 }
 
 impl EngineConfig {
@@ -77,6 +79,7 @@ impl EngineConfig {
             progress_interval: Duration::from_secs(600),
             own: None,
             auth: AuthConfig::default(),
+            trust: Trust::without_ca(),
         }
     }
 }
@@ -222,6 +225,11 @@ impl Engine {
     /// The region the node stands in.
     pub fn region(&self) -> &str {
         &self.config.region
+    }
+
+    /// The verifier of topology records.
+    pub fn trust(&self) -> &Trust {
+        &self.config.trust
     }
 
     /// The home that calls go to.

@@ -383,6 +383,7 @@ pub(crate) fn start_over(
     change: impl FnOnce(&mut EngineConfig),
 ) -> (Arc<Engine>, TaskGroup) {
     let mut config = EngineConfig::new("node", "region");
+    config.trust = crate::Trust::insecure();
     change(&mut config);
     start_deriving(home, config, Vec::new())
 }

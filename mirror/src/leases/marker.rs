@@ -26,7 +26,7 @@ pub const COPY_MARKER: LeaseId = LeaseId::new(0x6d69_7272_6f72_6564);
 const MARKER_BASE_S: i64 = 1_000_000_000;
 
 /// etcd's own limit (its MaxLeaseTTL).
-const TTL_MAX_S: i64 = 9_000_000_000;
+pub(crate) const TTL_MAX_S: i64 = 9_000_000_000;
 
 /// A day more than the longest that anyone leaves a mirror down: beyond, a bootstrap is quicker.
 const HOLD_MAX_S: i64 = 366 * 86_400;
@@ -102,6 +102,16 @@ pub(crate) async fn hold_of_copies(cluster: &Cluster) -> Result<Option<Hold>, Ca
     }
 }
 
+/// Revokes a marker that someone granted at the home. It would set the hold, or expire and stop the
+/// mirror, once that cluster is a standby.
+pub(crate) async fn revoke_forged_marker(home: &Cluster) -> Result<(), CallError> {
+    if hold_in_force(home).await?.is_some() {
+        crate::reserved::report_ignored(b"marker lease", "it was granted at the home");
+        home.lease_revoke(MARKER).await?;
+    }
+    Ok(())
+}
+
 async fn hold_by(cluster: &Cluster, marker: LeaseId) -> Result<Option<Hold>, CallError> {
     let marker = cluster.lease_time_to_live(marker, false).await?;
     Ok(marker.map(|marker| hold_of_marker(marker.granted_ttl)))
@@ -125,12 +135,16 @@ impl LeaseKeeper {
 /// The hold in force for a mirror that begins: the marker's, or the wanted one with a new marker.
 pub(super) async fn settle(keeper: &LeaseKeeper) -> Result<Hold, CallError> {
     let standby = &keeper.standby;
-    not_promoted(keeper, None).await?;
+    let marked = hold_by(standby, keeper.marker()).await?;
     let logical = keeper.logical_name();
+    // A promotion starts by revoking the marker. While it exists, a promotion key came from the home.
+    if marked.is_none() || logical.is_some() {
+        not_promoted(keeper, None).await?;
+    }
     if logical.is_some() {
         not_promoted(keeper, logical).await?;
     }
-    let found = match hold_by(standby, keeper.marker()).await? {
+    let found = match marked {
         Some(found) => found,
         None => mark(keeper).await?,
     };
@@ -195,8 +209,7 @@ fn unclear(error: PromoteError) -> CallError {
         | PromoteError::Already
         | PromoteError::Removed
         | PromoteError::Contested(_)
-        | PromoteError::Busy(_)
-        | PromoteError::Record { .. } => {
+        | PromoteError::Busy(_) => {
             CallError::new(Code::FailedPrecondition, error.to_string(), Fate::Refused)
         }
     }

@@ -90,6 +90,15 @@ impl Checkpoint {
         serde_json::from_slice(value).map_err(unreadable)
     }
 
+    /// Reports a value that no release wrote. The mirror treats it like a deleted checkpoint.
+    pub(super) fn is_malformed(record: &Record) -> bool {
+        let is_malformed = matches!(Self::read(record), Err(CheckpointError::Unreadable(_)));
+        if is_malformed {
+            crate::reserved::report_ignored(record.key(), "it is not a checkpoint");
+        }
+        is_malformed
+    }
+
     /// As it is kept.
     pub fn value(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("numbers and texts are JSON")

@@ -16,6 +16,7 @@ use futures_util::StreamExt;
 use meridian_home::{Facts, cluster::FoldOp};
 use meridian_keyspace::Record;
 use meridian_revlog::FeedSnapshot;
+use meridian_topology::Trust;
 
 use super::{
     Checkpoint, Context, Limits, Phase, Stop, compare::Planned, history, walk::walk, writer::Seat,
@@ -40,7 +41,7 @@ pub(super) async fn run(context: &Arc<Context>, seat: &mut Seat, home: &Facts) -
         ..seat.checkpoint.clone()
     };
     let keys_total = snapshot.keys_total;
-    let (snapshot, epoch) = with_epoch(snapshot);
+    let (snapshot, epoch) = with_epoch(snapshot, context.source.trust.clone());
     let mut steps = walk(context.ground.clone(), snapshot);
     let mut batch = Batch::new(context.limits());
     let mut is_over = false;
@@ -68,11 +69,14 @@ pub(super) async fn run(context: &Arc<Context>, seat: &mut Seat, home: &Facts) -
 
 /// The snapshot, and the epoch that it is of once all its pages were read: the record of it is a key in
 /// it.
-fn with_epoch(mut snapshot: FeedSnapshot) -> (FeedSnapshot, Arc<AtomicU64>) {
+fn with_epoch(mut snapshot: FeedSnapshot, trust: Trust) -> (FeedSnapshot, Arc<AtomicU64>) {
     let epoch = Arc::new(AtomicU64::default());
     let seen = epoch.clone();
     let look = move |page: &Result<Vec<Record>, _>| {
-        let told = page.as_ref().ok().and_then(|page| history::epoch_in(page));
+        let told = page
+            .as_ref()
+            .ok()
+            .and_then(|page| history::epoch_in(page, &trust));
         told.into_iter()
             .for_each(|epoch| seen.store(epoch, Ordering::Relaxed));
     };

@@ -93,7 +93,7 @@ async fn place(ground: &Ground) -> Result<Option<i64>, Stop> {
     let home = start::home(ground).await?;
     let found = start::look(ground, Some(&home)).await?;
     start::beside_others(ground).await?;
-    let Some(found) = found else {
+    let Some(found) = found.filter(|record| !Checkpoint::is_malformed(record)) else {
         return Ok(None);
     };
     let checkpoint: Checkpoint = start::readable(ground, &found)?;

@@ -39,7 +39,12 @@ pub(super) async fn run(
     context.board.standby_at(place.revision, seat.at);
     context.board.state(State::Following, "");
     let mut follower = Follower {
-        gather: Gather::new(context.config.rules.clone(), context.limits(), place),
+        gather: Gather::new(
+            context.config.rules.clone(),
+            context.limits(),
+            place,
+            context.source.trust.clone(),
+        ),
         context,
         seat,
         stale_after,

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use meridian_home::cluster::{FOLD_OPS_MAX, FoldOp};
 use meridian_keyspace::{Commit, Record};
 use meridian_revlog::{Continuity, Gap, Verdict};
+use meridian_topology::Trust;
 
 use super::{Place, Rules, history};
 
@@ -109,6 +110,7 @@ pub struct Gather {
     /// The place's revision, once it was taken from the log.
     last: Option<Commit>,
     epoch: Option<u64>,
+    trust: Trust,
 }
 
 /// What of a revision is mirrored.
@@ -120,7 +122,7 @@ struct Mapped {
 
 impl Gather {
     /// Begins after `place`.
-    pub fn new(rules: Arc<Rules>, limits: Limits, place: Place) -> Self {
+    pub fn new(rules: Arc<Rules>, limits: Limits, place: Place, trust: Trust) -> Self {
         Self {
             rules,
             limits,
@@ -134,6 +136,7 @@ impl Gather {
             keys: 0,
             last: None,
             epoch: None,
+            trust,
         }
     }
 
@@ -236,7 +239,7 @@ impl Gather {
             revision: commit.revision,
             part: 0,
         };
-        self.epoch = history::epoch_in(&commit.records).or(self.epoch);
+        self.epoch = history::epoch_in(&commit.records, &self.trust).or(self.epoch);
         self.last = Some(commit);
     }
 

@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use meridian_home::Facts;
 use meridian_keyspace::{Commit, Record, Revision};
 use meridian_revlog::{Epoch, FeedError};
-use meridian_topology::{KEY, Topology};
+use meridian_topology::{KEY, Trust};
 use tokio::time::timeout;
 
 use super::{Checkpoint, Ground, Phase, Stop};
@@ -127,12 +127,9 @@ pub(super) fn digest(commit: &Commit) -> String {
 }
 
 /// The epoch that begins with these records, if one does.
-pub(super) fn epoch_in(records: &[Record]) -> Option<u64> {
+pub(super) fn epoch_in(records: &[Record], trust: &Trust) -> Option<u64> {
     let puts = |record: &&Record| record.key() == KEY && !record.is_tombstone();
-    let told = records.iter().find(puts)?;
-    Topology::parse(told.fields().value)
-        .ok()
-        .map(|told| told.epoch)
+    Some(trust.read_key(records.iter().find(puts)?)?.epoch)
 }
 
 /// Whether a later epoch of the home began at or below the checkpoint's revision. The first one begins in the log
@@ -145,7 +142,7 @@ async fn has_moved(ground: &Ground, checkpoint: &Checkpoint) -> Result<bool, Sto
         (None, Phase::Following) => return Ok(false),
     };
     let (_, found) = ground.source.home.get(KEY).await.map_err(silent)?;
-    let record = found.and_then(|found| Topology::parse(found.fields().value).ok());
+    let record = found.and_then(|found| ground.source.trust.read_key(&found));
     let before = Epoch::new(epoch).max(Epoch::FIRST);
     let is_below = |base: Revision| base.get() <= checkpoint.home_revision;
     Ok(record.is_some_and(|record| {

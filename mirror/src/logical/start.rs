@@ -36,7 +36,7 @@ pub(super) async fn claim(context: &Arc<Context>) -> Result<Seat, Stop> {
         // Asked after the checkpoint was read: another mirror may have moved both meanwhile.
         let home = self::home(context).await?;
         let after = own.as_ref().map_or(Revision::ZERO, Record::mod_revision);
-        let mut next = match own {
+        let mut next = match own.filter(|record| !Checkpoint::is_malformed(record)) {
             Some(record) => go_on(context, &home, &record).await?,
             None => context.first(),
         };

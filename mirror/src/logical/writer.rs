@@ -181,7 +181,7 @@ fn judge(context: &Context, next: &Checkpoint, found: Option<Record>) -> Outcome
 }
 
 fn lost(context: &Context, found: Option<Record>) -> Stop {
-    let Some(record) = found else {
+    let Some(record) = found.filter(|record| !Checkpoint::is_malformed(record)) else {
         return Stop::Gone;
     };
     let name = context.config.name.clone();

@@ -24,8 +24,10 @@ pub(crate) struct Guard {
     pub(crate) mod_revision: Revision,
     /// Its version; zero when it is not there.
     pub(crate) version: i64,
-    /// The mark's mod_revision, where the mark stands in for a guard that is not there.
-    pub(crate) mark: Option<Revision>,
+    /// Whether it came with a restore, so that its version does not count the standby's revisions.
+    pub(crate) is_inherited: bool,
+    /// The mark's mod_revision; zero when there is none.
+    pub(crate) mark: Revision,
     /// The mod_revision of the record of where the home is; zero when there is none.
     pub(crate) record: Revision,
     /// Its value.
@@ -33,29 +35,29 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    /// As read from the standby at revision `at`: the guard, the mark and the record. A mark that an
-    /// earlier revision left says nothing.
+    /// As read from the standby at revision `at`: the guard, the mark and the record.
     pub(crate) fn read(
         guard: Option<&Record>,
         (mark, record): (Option<&Record>, Option<&Record>),
         at: Revision,
     ) -> Self {
-        let mark = mark.map(Record::mod_revision).filter(|mark| *mark == at);
         Self {
             mod_revision: guard.map_or(Revision::ZERO, Record::mod_revision),
             version: guard.map_or(0, |guard| guard.fields().version),
-            mark: mark.filter(|_| guard.is_none()),
+            is_inherited: guard
+                .is_some_and(|guard| guard.mod_revision() != at || miscounted(guard).is_some()),
+            mark: mark.map_or(Revision::ZERO, Record::mod_revision),
             record: record.map_or(Revision::ZERO, Record::mod_revision),
             told: record.map(value).unwrap_or_default(),
         }
     }
 
     /// The same of the record, and no guard.
-    fn absent(self, mark: Option<Revision>) -> Self {
+    fn absent(self) -> Self {
         Self {
             mod_revision: Revision::ZERO,
             version: 0,
-            mark,
+            is_inherited: false,
             ..self
         }
     }
@@ -83,7 +85,7 @@ impl Guard {
                 value: is_there.then(|| self.told.clone()),
                 ..expect(RECORD, self.record, None)
             });
-            expects.extend(self.mark.map(|mark| expect(MARK, mark, None)));
+            expects.push(expect(MARK, self.mark, None));
         }
         expects
     }
@@ -91,28 +93,31 @@ impl Guard {
     /// What it is after `commit` was mirrored.
     pub(crate) fn after(&self, commit: &Commit) -> Self {
         let at = commit.revision;
-        let mut records = commit.records.iter().rev();
-        // A key that is written more than once is at the end what it became last.
-        let (record, told) = match records.find(|record| record.key() == RECORD) {
+        let (record, told) = match last_write(commit, RECORD) {
             Some(gone) if gone.is_tombstone() => (Revision::ZERO, Bytes::new()),
             Some(put) => (at, value(put)),
             None => (self.record, self.told.clone()),
         };
+        // A delete without an upper bound removes the guard too, and it is created again.
+        let is_recreated = again::emptied_from(&commit.records).is_some_and(|from| from <= GUARD);
         let next = Self {
             mod_revision: at,
-            version: match again::emptied_from(&commit.records) {
-                // It was deleted with the keys behind that one, and begins anew.
-                Some(from) if from <= GUARD => 1,
-                Some(_) | None => self.version + 1,
+            version: if is_recreated { 1 } else { self.version + 1 },
+            is_inherited: self.is_inherited && !is_recreated,
+            mark: match last_write(commit, MARK) {
+                Some(gone) if gone.is_tombstone() => Revision::ZERO,
+                Some(_) => at,
+                None => self.mark,
             },
-            mark: None,
             record,
             told,
         };
-        match of_the_home(commit) {
-            _ if moves_home(commit) => next.absent(None),
-            Some(guard) if guard.is_tombstone() => next.absent(puts(commit, MARK).then_some(at)),
-            Some(_) | None => next,
+        // The standby may only be without a guard in a state that it has never had before: with a
+        // new record, with a new mark, or for the first time. Otherwise an earlier step would match.
+        let is_deleted = last_write(commit, GUARD).is_some_and(Record::is_tombstone);
+        match next.record == at || (is_deleted && (next.mark == at || self.is_inherited)) {
+            true => next.absent(),
+            false => next,
         }
     }
 }
@@ -122,15 +127,9 @@ fn value(record: &Record) -> Bytes {
     Bytes::copy_from_slice(record.fields().value)
 }
 
-/// Whether a commit puts a key.
-fn puts(commit: &Commit, key: &[u8]) -> bool {
-    let mut records = commit.records.iter();
-    records.any(|record| record.key() == key && !record.is_tombstone())
-}
-
-/// Whether it says where the home is: then the guard goes.
-pub(super) fn moves_home(commit: &Commit) -> bool {
-    puts(commit, RECORD)
+/// The last write of `key` in a commit.
+fn last_write<'a>(commit: &'a Commit, key: &[u8]) -> Option<&'a Record> {
+    commit.records.iter().rfind(|record| record.key() == key)
 }
 
 /// Since when a guard is there, if not each revision since then has put it: someone else wrote, or
@@ -139,11 +138,6 @@ pub(crate) fn miscounted(guard: &Record) -> Option<Revision> {
     let fields = guard.fields();
     let since = fields.create_revision;
     (guard.mod_revision().get() - since.get() + 1 != fields.version).then_some(since)
-}
-
-/// What a commit of the home does to the guard itself.
-pub(crate) fn of_the_home(commit: &Commit) -> Option<&Record> {
-    commit.records.iter().find(|record| record.key() == GUARD)
 }
 
 #[cfg(test)]

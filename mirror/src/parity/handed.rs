@@ -2,20 +2,15 @@
 //! lease that runs out) is of no epoch; the log goes on where the other site begins the next one.
 //!
 //! Invariant: after a revision that hands the home over only one that begins a later epoch is the
-//! next. A record that cannot be read hands nothing over. Pure.
+//! next. A record that is not authentic has no effect.
 
 use meridian_keyspace::{Commit, Record};
-use meridian_topology::{KEY, Phase, Topology};
+use meridian_topology::{KEY, Phase, Topology, Trust};
 
 /// What a commit says of where the home is.
-pub(super) fn told(commit: &Commit) -> Option<Topology> {
+pub(super) fn told(commit: &Commit, trust: &Trust) -> Option<Topology> {
     let puts = |record: &&Record| record.key() == KEY && !record.is_tombstone();
-    commit.records.iter().find(puts).and_then(read)
-}
-
-/// What a record says of it.
-pub(super) fn read(record: &Record) -> Option<Topology> {
-    Topology::parse(record.fields().value).ok()
+    trust.read_key(commit.records.iter().find(puts)?)
 }
 
 /// To which region the home is handed over by this, if it is.

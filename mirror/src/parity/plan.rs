@@ -7,13 +7,8 @@
 use bytes::Bytes;
 use meridian_home::cluster::{FoldOp, Step};
 use meridian_keyspace::{Commit, LeaseId, Record, Revision};
-use meridian_topology::Topology;
 
-use super::{
-    again,
-    guard::{self, Guard},
-    handed,
-};
+use super::{again, guard::Guard};
 use crate::reserved::GUARD;
 
 /// Operations, and bytes, up to which a step may stand as an alternative in another's transaction:
@@ -38,8 +33,6 @@ pub(crate) struct Planned {
     pub(crate) leases: Vec<LeaseId>,
     /// It writes a key more than once.
     writes_again: bool,
-    /// What it says of where the home is, if it does.
-    pub(crate) told: Option<Topology>,
 }
 
 impl Planned {
@@ -56,17 +49,8 @@ impl Planned {
             .collect();
         leases.sort_unstable();
         leases.dedup();
-        let key = Bytes::from_static(GUARD);
-        if guard::moves_home(commit) {
-            ops.retain(|op| *op.key() != key);
-            ops.push(FoldOp::Delete { key });
-        } else if guard::of_the_home(commit).is_none() {
-            ops.push(FoldOp::Put {
-                key,
-                value: Bytes::new(),
-                lease: LeaseId::NONE,
-            });
-        }
+        let after = before.after(commit);
+        write_guard(&mut ops, after.mod_revision != Revision::ZERO);
         Self {
             revision: commit.revision,
             bytes: ops.iter().map(FoldOp::bytes).sum(),
@@ -74,10 +58,9 @@ impl Planned {
                 expect: before.expects(),
                 ops,
             },
-            after: before.after(commit),
+            after,
             leases,
             writes_again,
-            told: handed::told(commit),
         }
     }
 
@@ -91,6 +74,36 @@ impl Planned {
     pub(crate) fn is_small(&self) -> bool {
         !self.writes_again && self.step.ops.len() <= SMALL_OPS && self.bytes <= SMALL_BYTES
     }
+}
+
+/// Makes `ops` put the guard, or delete it, exactly once. If the home did the same, its operation
+/// keeps its place, so that `verify --hashkv` finds equal histories.
+fn write_guard(ops: &mut Vec<FoldOp>, puts: bool) {
+    // A range delete can remove the guard after the home's put.
+    let may_keep = !ops
+        .iter()
+        .any(|op| matches!(op, FoldOp::DeleteRange { .. }));
+    let mut is_written = false;
+    ops.retain(|op| match op {
+        FoldOp::Put { key, .. } | FoldOp::Delete { key } if key == GUARD => {
+            may_keep
+                && matches!(op, FoldOp::Put { .. }) == puts
+                && !std::mem::replace(&mut is_written, true)
+        }
+        FoldOp::Put { .. } | FoldOp::Delete { .. } | FoldOp::DeleteRange { .. } => true,
+    });
+    if is_written {
+        return;
+    }
+    let key = Bytes::from_static(GUARD);
+    ops.push(match puts {
+        true => FoldOp::Put {
+            key,
+            value: Bytes::new(),
+            lease: LeaseId::NONE,
+        },
+        false => FoldOp::Delete { key },
+    });
 }
 
 pub(super) fn op(record: &Record) -> FoldOp {

@@ -180,7 +180,9 @@ async fn session(parts: &Parts, tasks: &TaskGroup, has_passed: &mut bool) -> Sto
         at: begun.revision,
         guard: begun.guard.clone(),
         last: begun.guard,
-        told: begun.told,
+        told: begun
+            .told
+            .and_then(|stored| parts.source.trust.read_key(&stored)),
         queue: VecDeque::new(),
         queued: 0,
         alone: false,
@@ -324,11 +326,12 @@ impl Replay<'_> {
     fn enqueue(&mut self, commits: &[Commit]) {
         for commit in commits {
             let planned = Planned::new(commit, &self.last);
-            if !handed::may_follow(self.told.as_ref(), planned.told.as_ref()) {
+            let topology = handed::told(commit, &self.parts.source.trust);
+            if !handed::may_follow(self.told.as_ref(), topology.as_ref()) {
                 self.ended = self.handed_over().map(Stop::Again);
                 return;
             }
-            self.told.clone_from(&planned.told);
+            self.told = topology;
             self.last.clone_from(&planned.after);
             self.queued += planned.bytes;
             self.queue.push_back(planned);

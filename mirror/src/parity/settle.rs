@@ -7,12 +7,9 @@ use meridian_home::{
     cluster::{Cluster, RangeRead},
 };
 use meridian_keyspace::{KeyRange, Record, Revision};
-use meridian_topology::{KEY as RECORD, Topology};
+use meridian_topology::KEY as RECORD;
 
-use super::{
-    guard::{self, Guard},
-    handed,
-};
+use super::guard::{self, Guard};
 use crate::reserved::{GUARD, MARK};
 
 /// What was read.
@@ -24,14 +21,14 @@ pub(crate) struct Settled {
     pub(crate) cluster_id: u64,
     /// The guard as it is there.
     pub(crate) guard: Guard,
-    /// Where the home is, if the standby's last revision says so.
-    pub(super) told: Option<Topology>,
+    /// The unverified topology key, if the standby's last revision wrote it.
+    pub(super) told: Option<Record>,
     /// Since when the guard is there, where not all revisions since then are a mirror's.
     pub(super) miscounted: Option<Revision>,
 }
 
-/// Reads the guard and the mark, between whose keys lie checkpoints alone; and the record of where the
-/// home is, as it is at the same revision.
+/// Reads the guard, the mark and the topology key at one revision. Each is read by itself, because
+/// anyone can fill the range between them.
 pub(super) async fn read(standby: &Cluster) -> Result<Settled, CallError> {
     Ok(read_with_record(standby).await?.0)
 }
@@ -40,27 +37,25 @@ pub(super) async fn read(standby: &Cluster) -> Result<Settled, CallError> {
 pub(crate) async fn read_with_record(
     standby: &Cluster,
 ) -> Result<(Settled, Option<Record>), CallError> {
-    let both = KeyRange::from_wire(GUARD, &[MARK, &[0]].concat());
-    let page = standby.range(RangeRead::of(both)).await?;
-    let at = page.facts.revision;
-    let record = record(standby, at).await?;
-    let of = |key: &[u8]| page.records.iter().find(|record| record.key() == key);
-    let guard = of(GUARD);
+    let (header, guard) = standby.get(GUARD).await?;
+    let (at, guard) = (header.revision, guard.as_ref());
+    let (mark, record) =
+        tokio::try_join!(read_at(standby, MARK, at), read_at(standby, RECORD, at))?;
     let last = record.as_ref().filter(|record| record.mod_revision() == at);
     let settled = Settled {
         revision: at,
-        cluster_id: page.facts.cluster_id,
-        guard: Guard::read(guard, (of(MARK), record.as_ref()), at),
-        told: last.and_then(handed::read),
+        cluster_id: header.cluster_id,
+        guard: Guard::read(guard, (mark.as_ref(), record.as_ref()), at),
+        told: last.filter(|_| guard.is_none()).cloned(),
         miscounted: guard.and_then(guard::miscounted),
     };
     Ok((settled, record))
 }
 
-async fn record(cluster: &Cluster, at: Revision) -> Result<Option<Record>, CallError> {
+async fn read_at(cluster: &Cluster, key: &[u8], at: Revision) -> Result<Option<Record>, CallError> {
     let read = RangeRead {
         at: Some(at),
-        ..RangeRead::of(KeyRange::from_wire(RECORD, &[]))
+        ..RangeRead::of(KeyRange::from_wire(key, &[]))
     };
     Ok(cluster.range(read).await?.records.into_iter().next())
 }

@@ -15,7 +15,7 @@ use meridian_topology::Phase;
 use tokio::time::timeout;
 
 use super::{
-    foreign, handed,
+    foreign,
     session::Stop,
     settle::{self, Settled},
 };
@@ -40,7 +40,9 @@ const HELD: Duration = Duration::from_secs(2);
 pub(super) async fn begin(source: &Source, standby: &Standby) -> Result<Settled, Stop> {
     let read = settle::read_with_record(&standby.cluster).await;
     let (seen, record) = read.map_err(Stop::standby)?;
-    if record.as_ref().is_some_and(is_fenced) && is_mirrors(&seen) {
+    let record = record.and_then(|stored| source.trust.read_key(&stored));
+    let is_fenced = record.is_some_and(|record| matches!(record.phase, Phase::Fenced { .. }));
+    if is_fenced && is_mirrors(&seen) {
         return within_a_move(source, standby, seen).await;
     }
     // Without a guard no mirror has written it, or the home itself has deleted the guard.
@@ -107,11 +109,6 @@ async fn within_a_move(source: &Source, standby: &Standby, seen: Settled) -> Res
             seen.revision
         ))),
     }
-}
-
-fn is_fenced(record: &Record) -> bool {
-    let told = handed::read(record);
-    told.is_some_and(|told| matches!(told.phase, Phase::Fenced { .. }))
 }
 
 /// Whether a mirror made the last revision, and all since its guard began to count.

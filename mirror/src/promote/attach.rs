@@ -53,7 +53,11 @@ pub(super) async fn run(
             return Ok(());
         };
         let fields = found.fields();
-        let record: Record = record::decode(fields.key, fields.value)?;
+        // An empty record only deletes its key.
+        let record = record::decode(fields.value).unwrap_or_else(|| {
+            crate::reserved::report_ignored(fields.key, "it is not a promotion record");
+            Record::default()
+        });
         let taken_off = (fields.key.to_vec(), fields.mod_revision);
         attach((standby, kept), intent, (&record, taken_off), promoted).await?;
     }

@@ -113,10 +113,11 @@ async fn next_number(standby: &Cluster, intent: &Intent) -> Result<u32, PromoteE
         ..RangeRead::of(record::all(intent.key()))
     };
     let page = settled(|| standby.range(read.clone())).await?;
-    match page.records.last() {
-        Some(last) => Ok(record::number(intent.key(), last.key())? + 1),
-        None => Ok(0),
-    }
+    let numbers = page
+        .records
+        .iter()
+        .filter_map(|found| record::number(intent.key(), found.key()));
+    Ok(numbers.max().map_or(0, |last| last + 1))
 }
 
 /// Detaches the keys of a record, written down under `number` or the first free number after it;

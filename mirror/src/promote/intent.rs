@@ -5,14 +5,14 @@
 //! goes on at its stage. It names its cluster, for it may come to others by a snapshot or a mirror:
 //! there it means nothing.
 
-use meridian_home::cluster::{Cluster, LeaseMove, Note, RangeRead};
+use meridian_home::cluster::{Cluster, FoldOp, LeaseMove, Note, RangeRead, is_lease_missing};
 use meridian_keyspace::{KeyRange, LeaseId, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::{PromoteError, PromoteOptions, record, retry::settled};
 use crate::{
     leases::{self, COPY_MARKER, Hold, MARKER},
-    reserved::{self, PROMOTION},
+    reserved::{self, MARKER_CHECK, PROMOTION},
 };
 
 /// How far a promotion is.
@@ -38,7 +38,7 @@ struct Told {
 enum Found {
     /// Nothing.
     Nothing,
-    /// What another cluster wrote, at this revision here.
+    /// Another cluster's promotion or a malformed value, written at this revision.
     Foreign(Revision),
     /// This cluster's promotion.
     Own(Intent),
@@ -62,7 +62,14 @@ impl Intent {
     ) -> Result<Self, PromoteError> {
         let name = options.part.as_ref().map(|part| part.mirror.as_bytes());
         let key = name.map_or(PROMOTION.to_vec(), reserved::promotion_of);
+        if name.is_none() {
+            discard_mirrored(standby).await?;
+        }
         let intent = match find(standby, &key).await? {
+            Found::Own(Self { written, .. }) if written < options.resume_from => {
+                reserved::report_ignored(&key, "this site did not start that promotion");
+                write_first(standby, options, (key, Some(written))).await?
+            }
             Found::Own(intent) => intent,
             Found::Nothing => write_first(standby, options, (key, None)).await?,
             Found::Foreign(written) => write_first(standby, options, (key, Some(written))).await?,
@@ -85,7 +92,13 @@ impl Intent {
     /// Writes the next stage down.
     pub(super) async fn go_on(self, standby: &Cluster, stage: Stage) -> Result<Self, PromoteError> {
         let told = Told { stage, ..self.told };
-        write(standby, told, (self.key, Some(self.written))).await
+        // The key is written again if someone has changed it: keys are off their leases by now.
+        let over = match find(standby, &self.key).await? {
+            Found::Own(_) => Some(self.written),
+            Found::Foreign(written) => Some(written),
+            Found::Nothing => None,
+        };
+        write(standby, told, (self.key, over)).await
     }
 
     pub(super) fn key(&self) -> &[u8] {
@@ -112,6 +125,53 @@ impl Intent {
     }
 }
 
+/// Replaces promotion keys that came from the home with the start of a new promotion.
+///
+/// A promotion revokes the marker lease before it changes anything. So while that lease exists,
+/// there is nothing to resume, whatever the keys contain.
+async fn discard_mirrored(standby: &Cluster) -> Result<(), PromoteError> {
+    let (first, end) = ([PROMOTION, b"/"].concat(), [PROMOTION, b"0"].concat());
+    let read = RangeRead {
+        keys_only: true,
+        limit: 1,
+        ..RangeRead::of(KeyRange::from_wire(PROMOTION, &end))
+    };
+    let page = settled(|| standby.range(read.clone())).await?;
+    if page.records.is_empty() {
+        return Ok(());
+    }
+    let Some(hold) = settled(|| leases::hold_in_force(standby)).await? else {
+        return Ok(());
+    };
+    // The key of a home that was itself promoted is expected here.
+    if matches!(find(standby, PROMOTION).await?, Found::Own(_)) || page.count > 1 {
+        reserved::report_ignored(PROMOTION, "no promotion has started on this standby");
+    }
+    let start = Told {
+        cluster_id: page.facts.cluster_id,
+        hold_s: hold.seconds(),
+        stage: Stage::Detaching,
+    };
+    let put = |key: &'static [u8], value: Vec<u8>, lease| FoldOp::Put {
+        key: key.into(),
+        value: value.into(),
+        lease,
+    };
+    let ops = [
+        FoldOp::DeleteRange {
+            key: first.into(),
+            end: end.into(),
+        },
+        put(PROMOTION, record::encode(&start), LeaseId::NONE),
+        // Fails the transaction if the marker is gone by now: reading a lease is not linearizable.
+        put(MARKER_CHECK, Vec::new(), MARKER),
+    ];
+    match settled(|| standby.transact(&[], &ops)).await {
+        Err(error) if !is_lease_missing(&error) => Err(error.into()),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
 /// Whether this cluster is promoted, or being promoted; or the leases of its logical mirror of this name.
 pub(crate) async fn is_promoted(
     cluster: &Cluster,
@@ -121,6 +181,11 @@ pub(crate) async fn is_promoted(
         reserved::promotion_of(name.as_bytes())
     });
     match find(cluster, &key).await? {
+        // A site that hands over the home writes the topology key last, and is a standby after it.
+        Found::Own(intent) if mirror.is_none() => {
+            let (_, topology) = settled(|| cluster.get(meridian_topology::KEY)).await?;
+            Ok(topology.is_none_or(|topology| topology.mod_revision() < intent.written))
+        }
         Found::Own(_) => Ok(true),
         Found::Nothing | Found::Foreign(_) => Ok(false),
     }
@@ -175,7 +240,10 @@ async fn find(cluster: &Cluster, key: &[u8]) -> Result<Found, PromoteError> {
         return Ok(Found::Nothing);
     };
     let fields = found.fields();
-    let told: Told = record::decode(key, fields.value)?;
+    let Ok(told) = serde_json::from_slice::<Told>(fields.value) else {
+        reserved::report_ignored(key, "it is malformed");
+        return Ok(Found::Foreign(fields.mod_revision));
+    };
     let (key, written) = (key.to_vec(), fields.mod_revision);
     Ok(if told.cluster_id == facts.cluster_id {
         Found::Own(Intent { key, told, written })

@@ -4,12 +4,14 @@
 //! and removed in the one that attaches them again. Invariant: a record and its transaction stay
 //! within etcd's default limits whatever the keys, unless a single key is near those limits itself.
 
+use std::collections::HashSet;
+
 use base64::{Engine, engine::general_purpose::STANDARD};
 use meridian_home::cluster::MOVE_KEYS_MAX;
 use meridian_keyspace::{KeyRange, LeaseId};
 use serde::{Deserialize, Serialize};
 
-use super::PromoteError;
+use crate::leases::TTL_MAX_S;
 
 /// etcd takes requests of 1.5 MiB; a third is left for what is not counted.
 const RECORD_BYTES_MAX: usize = 1 << 20;
@@ -113,11 +115,13 @@ pub(super) fn all(of: &[u8]) -> KeyRange {
 }
 
 /// The number in a record's key.
-pub(super) fn number(of: &[u8], key: &[u8]) -> Result<u32, PromoteError> {
-    let number = key.strip_prefix(of);
-    let number = number.and_then(|rest| rest.strip_prefix(b"/"));
-    let number = number.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-    number.ok_or_else(|| unreadable(key, "it has no number"))
+pub(super) fn number(of: &[u8], key: &[u8]) -> Option<u32> {
+    let digits = key.strip_prefix(of)?.strip_prefix(b"/")?;
+    str::from_utf8(digits)
+        .ok()
+        .filter(|digits| digits.len() == 8)?
+        .parse()
+        .ok()
 }
 
 /// Writes a record, or the intent.
@@ -125,19 +129,19 @@ pub(super) fn encode(told: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(told).expect("plain fields and lists have no keys that JSON lacks")
 }
 
-/// Reads what is under `key`.
-pub(super) fn decode<'a, T: Deserialize<'a>>(
-    key: &[u8],
-    value: &'a [u8],
-) -> Result<T, PromoteError> {
-    serde_json::from_slice(value).map_err(|error| unreadable(key, error))
-}
-
-fn unreadable(key: &[u8], why: impl ToString) -> PromoteError {
-    PromoteError::Record {
-        key: key.escape_ascii().to_string(),
-        why: why.to_string(),
-    }
+/// Parses a record. Returns `None` if it is malformed, or if etcd would refuse to apply it.
+pub(super) fn decode(value: &[u8]) -> Option<Record> {
+    let record: Record = serde_json::from_slice(value).ok()?;
+    let mut keys = HashSet::new();
+    let is_valid = record.leases.iter().all(|lease| {
+        !lease.id.is_none()
+            && (1..=TTL_MAX_S).contains(&lease.ttl)
+            && lease
+                .keys
+                .iter()
+                .all(|key| !key.is_empty() && keys.insert(key))
+    });
+    (is_valid && keys.len() <= RECORD_KEYS_MAX).then_some(record)
 }
 
 /// Ids as etcdctl prints them.

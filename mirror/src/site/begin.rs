@@ -23,7 +23,7 @@ use super::{
     state::{StateError, StateFile},
     status::Seen,
 };
-use crate::Standby;
+use crate::{Standby, leases};
 
 /// Inputs that wait for the driver, which waits for nothing itself: one for each task of its own, and
 /// positions of a mirror, which wait for room.
@@ -62,6 +62,7 @@ pub(super) fn start(
         return Err(SiteError::NoHome(config.first_home));
     }
     let state = StateFile::open(&config.state_dir)?;
+    state.verify(&config.trust);
     // A hub that is told nothing leads.
     hub.stand(&Posture::Unknown);
     let tasks = tasks.child("site");
@@ -157,7 +158,7 @@ async fn read(parts: Arc<Parts>, wanted: Arc<Notify>, inputs: mpsc::Sender<Input
         wanted.notified().await;
         let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
         loop {
-            let read = own::read(&parts.own.cluster).await;
+            let read = parts.read_own().await;
             let is_read = read.is_ok();
             if inputs.send(Input::Read(read)).await.is_err() {
                 return;
@@ -271,6 +272,8 @@ pub(super) fn begin(
                 }
                 Ok(asked) => {
                     if let Asked::Switchover { max_pause, .. } = &asked {
+                        // If the cluster does not answer, the fence fails and reports it.
+                        let _ = own::within(leases::revoke_forged_marker(&parts.own.cluster)).await;
                         parts.hub.may_pause(*max_pause);
                     }
                     let _ = inputs.send(Input::Begin(asked, lines)).await;

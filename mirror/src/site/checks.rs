@@ -367,7 +367,7 @@ async fn is_copy(parts: &Parts) -> Result<(), Refused> {
         return Ok(());
     }
     // The mirror has not compared them since this process began, and may have nobody to compare with.
-    let own = timeout(ANSWERED, own::read(&parts.own.cluster)).await;
+    let own = timeout(ANSWERED, parts.read_own()).await;
     let own = own
         .map_err(|_| own_silent("no answer in time".to_owned()))?
         .map_err(|error| own_silent(error.to_string()))?;

@@ -13,10 +13,10 @@ use std::{
 
 use meridian_keyspace::Revision;
 use meridian_runtime::{Backoff, TaskGroup};
-use meridian_topology::{Command, Event, Phase, Posture, Site, Stage, Topology, Wrote};
+use meridian_topology::{Command, Event, KeyVersion, Phase, Posture, Site, Stage, Topology, Wrote};
 use tokio::{
     sync::{Notify, mpsc, watch},
-    time::{sleep, sleep_until},
+    time::{interval, sleep, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -28,6 +28,7 @@ use super::{
     own::{self, NoRecord, Own},
     promotion_cost::PromotionCost,
     role::Role,
+    signing,
     status::Seen,
 };
 use crate::{parity::guard::Guard, promote::Promoted};
@@ -35,6 +36,12 @@ use crate::{parity::guard::Guard, promote::Promoted};
 /// Between tries to read the record, and to keep the epoch; also after a write whose outcome is
 /// unknown, so that what is begun again and again is not begun faster.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+
+/// How often the site checks for a new certificate.
+const SIGNATURE_CHECK: Duration = Duration::from_secs(2);
+
+const NO_RECORD: &str = "this site has no authentic topology record and waits for one from the home. If this \
+                         site is the home, stop its hub and run `meridian move repair`";
 
 /// What the driver is told.
 pub(super) enum Input {
@@ -140,6 +147,7 @@ impl Driver {
         known.iter().for_each(|known| self.parts.hub.hear(known));
         self.apply(Event::Started(epoch, known));
         self.publish();
+        let mut signature_checks = interval(SIGNATURE_CHECK);
         loop {
             let by = self.work.taken_by;
             let late = async {
@@ -159,9 +167,30 @@ impl Driver {
                     Some(input) => self.take(input),
                     None => return,
                 },
+                _ = signature_checks.tick() => self.refresh_signature(),
                 () = late => self.not_taken(),
             }
             self.publish();
+        }
+    }
+
+    /// After a certificate rotation, the home signs its record again and every site stores it.
+    fn refresh_signature(&mut self) {
+        let Some(record) = of(&self.work.posture).cloned() else {
+            return;
+        };
+        if self.site.stage() == Stage::Leading && self.parts.config.trust.has_other_signer(&record)
+        {
+            self.apply(Event::CertificateChanged);
+        } else if record.epoch == self.parts.state.epoch()
+            && self.parts.state.is_older_than(&record)
+        {
+            let state = self.parts.state.clone();
+            self.tasks.spawn("persist", async move {
+                if let Err(error) = state.keep_seen(record).await {
+                    tracing::warn!(%error, "cannot update the state file");
+                }
+            });
         }
     }
 
@@ -172,6 +201,7 @@ impl Driver {
             Input::Wrote(outcome, told) => self.wrote(outcome, told),
             Input::Promoted(promoted) => {
                 self.tell_promoted(promoted);
+                self.store_promoted();
                 self.apply(Event::Promoted);
             }
             Input::NotKept(why) => self.work.problem = Some(why),
@@ -210,10 +240,7 @@ impl Driver {
             Err(error) => {
                 let told = error.to_string();
                 if self.work.problem.as_ref() != Some(&told) {
-                    match error {
-                        NoRecord::Call(_) => tracing::warn!("{told}"),
-                        NoRecord::Unreadable { .. } => tracing::error!("{told}"),
-                    }
+                    tracing::warn!("{told}");
                 }
                 self.work.problem = Some(told);
                 self.apply(Event::ReadFailed);
@@ -268,6 +295,20 @@ impl Driver {
             lines.failed(why, "look at its status, and ask again");
             return;
         }
+        if let Some(record) = of(&self.work.posture) {
+            let home = self.parts.config.region.clone();
+            let trial = Topology {
+                home,
+                ..record.clone()
+            };
+            if let Err(why) = self.parts.config.trust.sign(trial, KeyVersion::default()) {
+                lines.failed(
+                    signing::cannot_sign(&why),
+                    "install a valid hub certificate",
+                );
+                return;
+            }
+        }
         self.work.why = None;
         let event = match asked {
             Asked::Switchover {
@@ -321,9 +362,38 @@ impl Driver {
             Command::Promote => {
                 self.parts.lockout.may_open();
                 self.work.roles += 1;
-                self.play(Role::Home(self.work.roles));
+                self.play(Role::Home(self.work.roles, self.promotion_start()));
             }
         }
+    }
+
+    /// The first revision at which this site can have written a promotion that is still unfinished.
+    fn promotion_start(&self) -> Revision {
+        let record = self
+            .site
+            .record()
+            .filter(|record| record.epoch != self.parts.state.promoted());
+        Revision::new(record.map_or(i64::MAX, |record| match &record.signature {
+            // The first epoch has base 1, whenever it started.
+            Some(signature) if record.epoch == 1 => signature.key.create_revision,
+            Some(_) | None => record.base,
+        }))
+    }
+
+    fn store_promoted(&self) {
+        let Some(record) = self
+            .site
+            .record()
+            .filter(|_| self.site.stage() == Stage::Promoting)
+        else {
+            return;
+        };
+        let (state, epoch) = (self.parts.state.clone(), record.epoch);
+        self.tasks.spawn("persist", async move {
+            if let Err(error) = state.keep_promoted(epoch).await {
+                tracing::warn!(%error, "cannot update the state file");
+            }
+        });
     }
 
     fn play(&self, role: Role) {
@@ -346,9 +416,17 @@ impl Driver {
             parts.lockout.may_open();
         }
         self.tasks.spawn("write", async move {
-            let (outcome, error) = own::write(&cluster, &record, expect, guard.as_ref()).await;
+            let is_open = record.phase == Phase::Open;
+            let (outcome, error) = match signing::prepare(&parts, record, expect, takes).await {
+                Ok(Some((record, expect))) => {
+                    let _ = send.send(Input::Event(Event::Signed(record.clone()))).await;
+                    own::write(&cluster, &record, expect, guard.as_ref()).await
+                }
+                Ok(None) => (Wrote::Refused, None),
+                Err(error) => (Wrote::Rejected, Some(error)),
+            };
             // Only an open record is retried. Clients wait for the outcome of the others.
-            if error.is_some() && record.phase == Phase::Open {
+            if error.is_some() && is_open {
                 sleep(pause).await;
             }
             if reopens && matches!(outcome, Wrote::Taken(_)) {
@@ -372,7 +450,18 @@ impl Driver {
         });
     }
 
-    fn stand(&mut self, posture: Posture) {
+    fn stand(&mut self, mut posture: Posture) {
+        // Nodes receive a fence, and its rollback, before it is written to etcd.
+        if let Posture::Holding(record) | Posture::Leading(record) = &mut posture
+            && record.signature.is_none()
+            && let Ok(signed) = self
+                .parts
+                .config
+                .trust
+                .sign(record.clone(), KeyVersion::default())
+        {
+            *record = signed;
+        }
         self.parts.hub.stand(&posture);
         self.parts.lockout.stands(&posture);
         if let Some(record) = of(&posture) {
@@ -420,6 +509,13 @@ impl Driver {
     }
 
     fn publish(&self) {
+        let lacks_record = self.site.stage() == Stage::Following
+            && self.site.seen() > 0
+            && self.work.posture == Posture::Unknown;
+        let no_record = lacks_record.then(|| NO_RECORD.to_owned());
+        if lacks_record && self.work.problem.is_none() && self.seen.borrow().problem != no_record {
+            tracing::warn!("{NO_RECORD}");
+        }
         self.seen.send_replace(Seen {
             stage: self.site.stage(),
             epoch: self.site.seen(),
@@ -430,7 +526,8 @@ impl Driver {
                 .work
                 .problem
                 .clone()
-                .or_else(|| self.work.write_error.clone()),
+                .or_else(|| self.work.write_error.clone())
+                .or(no_record),
         });
     }
 }

@@ -15,7 +15,7 @@ use meridian_home::{
 };
 use meridian_keyspace::{KeyRange, LeaseId, Revision};
 use meridian_runtime::Backoff;
-use meridian_topology::{KEY, NoTopology, Topology, Wrote};
+use meridian_topology::{KEY, Topology, Trust, Wrote};
 use tokio::time::timeout;
 
 use crate::{
@@ -52,39 +52,27 @@ impl Own {
 
 /// Why the record is not known.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NoRecord {
-    /// The cluster did not answer.
-    #[error("the site's own cluster: {0}")]
-    Call(#[from] CallError),
-    /// There is something else.
-    #[error(
-        "the record of where the home is, in the key {key} of the site's own cluster: {why}. If a later \
-         release wrote it, run that one; if somebody else did, put back what it was before, or begin this \
-         cluster anew with `meridian mirror bootstrap`",
-        key = KEY.escape_ascii()
-    )]
-    Unreadable {
-        /// What.
-        why: NoTopology,
-    },
-}
+#[error("the site's own cluster: {0}")]
+pub(super) struct NoRecord(#[from] CallError);
 
-/// Reads it.
-pub(super) async fn read(own: &Cluster) -> Result<Own, NoRecord> {
+/// Reads the cluster of the site in `region`. A record that is not authentic counts as absent.
+pub(super) async fn read(own: &Cluster, trust: &Trust, region: &str) -> Result<Own, NoRecord> {
     let (settled, record) = within(settle::read_with_record(own)).await?;
-    let read = record.map(|record| {
-        let topology = Topology::parse(record.fields().value);
-        topology.map(|topology| (topology, record.mod_revision()))
-    });
-    let record = read
-        .transpose()
-        .map_err(|why| NoRecord::Unreadable { why })?;
+    let record = record
+        .and_then(|stored| Some((trust.read_own_key(&stored, region)?, stored.mod_revision())));
     Ok(Own {
         record,
         revision: settled.revision,
         cluster_id: settled.cluster_id,
         guard: settled.guard,
     })
+}
+
+impl super::Parts {
+    /// Reads this site's cluster.
+    pub(super) async fn read_own(&self) -> Result<Own, NoRecord> {
+        read(&self.own.cluster, &self.config.trust, &self.config.region).await
+    }
 }
 
 /// The cluster's revision, linearizable.
@@ -176,7 +164,9 @@ async fn watch_from(
     Ok(())
 }
 
-async fn within<T>(call: impl Future<Output = Result<T, CallError>>) -> Result<T, CallError> {
+pub(super) async fn within<T>(
+    call: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, CallError> {
     timeout(ANSWERED, call)
         .await
         .unwrap_or_else(|_| Err(silent()))

@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use meridian_home::cluster::Cluster;
+use meridian_topology::Trust;
 
 use super::{
     own::{self, NoRecord},
@@ -44,10 +45,14 @@ impl From<NoRecord> for NotRehearsed {
 /// [`NotRehearsed`]
 pub async fn rehearsal(
     own: &Cluster,
+    trust: &Trust,
     region: &str,
     state_dir: &Path,
 ) -> Result<PromoteOptions, NotRehearsed> {
-    let (record, _) = own::read(own).await?.record.ok_or(NotRehearsed::NoCopy)?;
+    let (record, _) = own::read(own, trust, region)
+        .await?
+        .record
+        .ok_or(NotRehearsed::NoCopy)?;
     if record.home == region {
         return Err(NotRehearsed::Home(record.home));
     }

@@ -21,7 +21,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Parts, driver::Input, lost, own, status::Parted};
+use super::{Parts, driver::Input, lost, status::Parted};
 use crate::{
     Mirror, MirrorConfig, MirrorMode,
     leases::{self, Hold},
@@ -57,8 +57,8 @@ pub(super) enum Role {
     Copy(Option<Box<Topology>>),
     /// Left alone; the number tells one time from another. The home may have been handed over to it.
     Stopped { turn: u64, is_heir: bool },
-    /// A home; the number tells one time from another.
-    Home(u64),
+    /// A home. The number distinguishes attempts; the revision is [`PromoteOptions::resume_from`].
+    Home(u64, Revision),
 }
 
 impl Parts {
@@ -204,7 +204,7 @@ impl Worker {
                 let admitted = self.admitted.as_ref().map(Option::as_deref);
                 !has_parted && !admitted.is_some_and(|since| has_lost(since, newest.as_deref()))
             }
-            Role::Stopped { .. } | Role::Home(_) => false,
+            Role::Stopped { .. } | Role::Home(..) => false,
         };
         if may_run {
             return;
@@ -224,8 +224,8 @@ impl Worker {
             Role::Nothing => {}
             Role::Copy(newest) => self.copy(newest).await,
             Role::Stopped { .. } => self.tell(Event::MirrorStopped).await,
-            Role::Home(_) => {
-                let promoted = self.promote().await;
+            Role::Home(_, resume_from) => {
+                let promoted = self.promote(resume_from).await;
                 let _ = self.inputs.send(Input::Promoted(promoted)).await;
             }
         }
@@ -278,7 +278,7 @@ impl Worker {
     }
 
     async fn has_parted(&self, newest: Option<&Topology>) -> Result<Option<Parted>, String> {
-        let own = own::read(&self.parts.own.cluster).await;
+        let own = self.parts.read_own().await;
         let own = own.map_err(|error| error.to_string())?;
         let record = own.record.as_ref().map(|(record, _)| record);
         Ok(newest.and_then(|newest| Parted::of(record, own.revision, newest)))
@@ -337,10 +337,10 @@ impl Worker {
     }
 
     /// Until the leases have their own time, all of it.
-    async fn promote(&self) -> Promoted {
+    async fn promote(&self, resume_from: Revision) -> Promoted {
         // A full database, say, may fail every try for longer than a lease has.
         let cluster = &self.parts.own.cluster;
-        let promoted = promote::renewing(cluster, self.promote_leases()).await;
+        let promoted = promote::renewing(cluster, self.promote_leases(resume_from)).await;
         self.parts.lockout.open().await;
         let mut view = self.parts.mirror.0.lock();
         *view = View::default();
@@ -348,13 +348,14 @@ impl Worker {
     }
 
     /// A promotion that is given up is gone on with when it is begun again. What it did, of all its runs.
-    async fn promote_leases(&self) -> Promoted {
+    async fn promote_leases(&self, resume_from: Revision) -> Promoted {
         let mut all = Promoted::default();
         let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
         let cluster = &self.parts.own.cluster;
         let options = PromoteOptions {
             unheld: self.parts.state.unheld(),
             is_shut: true,
+            resume_from,
             ..PromoteOptions::default()
         };
         loop {

@@ -14,7 +14,7 @@ use std::{
 };
 
 use meridian_keyspace::LeaseId;
-use meridian_topology::Topology;
+use meridian_topology::{EPOCH_MAX, Phase, Topology, Trust};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +23,9 @@ const FILE: &str = "site.json";
 
 /// Written, and renamed when it is whole.
 const NEW: &str = "site.json.new";
+
+/// The previous file, kept by a repair.
+const BACKUP: &str = "site.json.bak";
 
 /// The version that this release writes and reads.
 const VERSION: u32 = 1;
@@ -43,6 +46,21 @@ struct Kept {
     /// Leases with neither hold nor a TTL short enough to see it, and their TTL in seconds.
     #[serde(default)]
     unheld: BTreeMap<i64, i64>,
+    /// The last epoch in which this site finished a promotion.
+    #[serde(default)]
+    promoted: u64,
+}
+
+impl Kept {
+    /// Within an epoch, a later open record replaces this one: it may have a newer certificate.
+    fn is_older_than(&self, record: &Topology) -> bool {
+        let is_later = self
+            .record
+            .as_ref()
+            .is_none_or(|kept| record.supersedes(kept));
+        record.epoch > self.epoch
+            || (record.epoch == self.epoch && record.phase == Phase::Open && is_later)
+    }
 }
 
 /// Why the state cannot be used.
@@ -58,9 +76,7 @@ pub enum StateError {
     },
     /// It is not what a site writes.
     #[error(
-        "the site's state in {path} cannot be read ({why}), so the highest epoch that this site has \
-         seen is not known: bring back the file. Only if no other site has been home since this one \
-         was stopped, remove it"
+        "the state file {path} cannot be read: {why}. Restore it, or run `meridian move repair`"
     )]
     Unreadable {
         /// The file.
@@ -100,6 +116,54 @@ impl StateFile {
         })
     }
 
+    /// Like [`StateFile::open`], but treats an unparsable file as empty.
+    pub(super) fn open_for_repair(dir: &Path) -> Result<Self, StateError> {
+        match Self::open(dir) {
+            Err(StateError::Unreadable { .. }) => Ok(Self {
+                dir: dir.to_owned(),
+                kept: Arc::default(),
+            }),
+            opened => opened,
+        }
+    }
+
+    /// Replaces the epoch and the record, after making a backup. The epoch is at least 1, so that
+    /// the site does not start a new installation.
+    pub(super) async fn reset(&self, record: Option<Topology>) -> Result<(), StateError> {
+        if let Ok(bytes) = tokio::fs::read(self.dir.join(FILE)).await {
+            let path = self.dir.join(BACKUP);
+            let written = tokio::fs::write(&path, bytes).await;
+            written.map_err(|source| StateError::Io { path, source })?;
+        }
+        self.change(move |kept| {
+            kept.v = VERSION;
+            kept.promoted = 0;
+            kept.epoch = record.as_ref().map_or(1, |record| record.epoch);
+            kept.record = record;
+        })
+        .await
+    }
+
+    /// Drops a record that is not authentic. A plausible epoch stays as a lower bound: it cannot
+    /// make the site lead, and without it a former home could lead again.
+    pub(super) fn verify(&self, trust: &Trust) {
+        let mut kept = self.kept.lock();
+        kept.record = kept
+            .record
+            .take()
+            .and_then(|record| trust.read_state(record));
+        match &kept.record {
+            Some(record) => kept.epoch = record.epoch,
+            None if kept.epoch > EPOCH_MAX => kept.epoch = 1,
+            None => {}
+        }
+    }
+
+    /// Whether [`StateFile::keep_seen`] would store `record`.
+    pub(super) fn is_older_than(&self, record: &Topology) -> bool {
+        self.kept.lock().is_older_than(record)
+    }
+
     /// The highest epoch.
     pub(super) fn epoch(&self) -> u64 {
         self.kept.lock().epoch
@@ -127,7 +191,7 @@ impl StateFile {
     /// on the disk.
     pub(super) async fn keep_seen(&self, record: Topology) -> Result<(), StateError> {
         self.change(move |kept| {
-            if record.epoch > kept.epoch {
+            if kept.is_older_than(&record) {
                 kept.epoch = record.epoch;
                 kept.record = Some(record);
             }
@@ -138,6 +202,16 @@ impl StateFile {
     /// Keeps whether the cluster is a copy: when there is no home to compare with, nobody can tell anew.
     pub(super) async fn keep_no_copy(&self, why: Option<String>) -> Result<(), StateError> {
         self.change(move |kept| kept.no_copy = why).await
+    }
+
+    /// The last epoch in which this site finished a promotion.
+    pub(super) fn promoted(&self) -> u64 {
+        self.kept.lock().promoted
+    }
+
+    /// Stores that the promotion of `epoch` is finished.
+    pub(super) async fn keep_promoted(&self, epoch: u64) -> Result<(), StateError> {
+        self.change(move |kept| kept.promoted = epoch).await
     }
 
     /// Keeps which leases have no hold.

@@ -19,6 +19,10 @@ const STATES: [(State, &str); 7] = [
 
 /// Describes the metrics to the recorder that is installed.
 pub fn describe() {
+    metrics::describe_counter!(
+        crate::reserved::IGNORED,
+        "Times that a forged or malformed key under meridian/v1/mirror/ was ignored"
+    );
     describe_gauge!(
         "meridian_mirror_state",
         "1 for the state that the mirror is in, 0 for the others."

@@ -204,3 +204,28 @@ async fn a_home_that_was_begun_anew_takes_nothing_from_the_standby() {
     unused.stop().await;
     world.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn malformed_reserved_keys_on_the_target_do_not_stop_the_mirror() {
+    for binary in binaries().into_iter().take(1) {
+        let world = World::start(&binary, 1).await;
+        let damage = async || {
+            for key in ["logical/one", "logical/two", "promoted/one", "promotion"] {
+                world
+                    .standby
+                    .put(&format!("meridian/v1/mirror/{key}"), "{")
+                    .await;
+            }
+        };
+        let rules = rules(&[("a/", "x/")], &[]);
+        damage().await;
+        world.home.put("a/1", "v").await;
+        let mirror = world.mirror("one", rules.clone());
+        world.equal(&mirror, &rules, &[]).await;
+        damage().await;
+        world.home.put("a/2", "v").await;
+        world.equal(&mirror, &rules, &[]).await;
+        mirror.kill().await;
+        world.stop().await;
+    }
+}

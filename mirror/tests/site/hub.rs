@@ -350,6 +350,7 @@ impl SiteHub for Given {
             })
         };
         Source {
+            trust: meridian_topology::Trust::insecure(),
             home: Cluster::new(link(&peer.answers), self.0.at_home.clone()),
             feed: Arc::new(Straight {
                 link: link(&peer.serves),

@@ -117,6 +117,7 @@ impl World {
         SiteConfig {
             name: "site".to_owned(),
             region: NAMES[at].to_owned(),
+            trust: meridian_topology::Trust::insecure(),
             first_home: NAMES[US].to_owned(),
             sites: self.sites.lock().iter().copied().map(hubs).collect(),
             state_dir: self.sides[at].state.path().to_owned(),

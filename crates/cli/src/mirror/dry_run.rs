@@ -32,6 +32,7 @@ pub(crate) async fn show_start(conf: &Conf) -> Result<Outcome> {
     let source = Source {
         feed: Arc::new(Pages(home.clone())),
         home,
+        trust: wire::trust(conf)?,
     };
     let standby = wire::standby(&mirror.standby, &tasks).context("use [mirror.standby]")?;
     let seen = match wire::mirror_config(mirror)?.mode {

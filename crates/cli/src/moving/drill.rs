@@ -136,7 +136,13 @@ impl Rehearsed {
                 options.config.display()
             );
         };
-        let of_site = site::rehearsal(&standby.cluster, &conf.node.region, &moving.state_dir);
+        let trust = wire::trust(conf)?;
+        let of_site = site::rehearsal(
+            &standby.cluster,
+            &trust,
+            &conf.node.region,
+            &moving.state_dir,
+        );
         let is_here = moving.state_dir.is_dir();
         let record = is_here.then(|| wire::drill_record(moving));
         Ok(Self {

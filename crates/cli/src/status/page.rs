@@ -61,6 +61,13 @@ fn rows(seen: &Seen) -> Vec<(&'static str, String)> {
         ("ready", ready),
     ];
     rows.extend(seen.problems.iter().map(|text| ("PROBLEM", text.clone())));
+    rows.extend(seen.rejected_topology_records.iter().map(|rejected| {
+        let (count, last) = (rejected.count, &rejected.last);
+        (
+            "topology",
+            format!("WARNING: {count} records ignored, the last {last}"),
+        )
+    }));
     rows.extend(seen.gateway.iter().flat_map(of_gateway));
     rows.extend(seen.link.iter().flat_map(link::rows));
     rows

@@ -4,6 +4,7 @@
 //! is must be there.
 
 use meridian_mirror::status::MirrorStatus;
+use meridian_topology::RejectedRecords;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -30,6 +31,8 @@ pub(super) struct Seen {
     pub(super) home_has_leader: bool,
     #[serde(default)]
     pub(super) home_error: Option<String>,
+    #[serde(default)]
+    pub(super) rejected_topology_records: Option<RejectedRecords>,
     #[serde(default)]
     pub(super) link: Option<LinkStatus>,
     /// As it is: a mirror of another version may tell something else.

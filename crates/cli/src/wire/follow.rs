@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 use meridian_delegate::Hub;
 use meridian_engine::Engine;
 use meridian_home::cluster::Cluster;
+use meridian_keyspace::Record;
 use meridian_mirror::site::SiteHub as _;
 use meridian_runtime::{Backoff, TaskGroup};
 use meridian_topology::{KEY, Phase, Posture, Topology};
@@ -120,11 +121,12 @@ pub(super) struct Silent;
 /// silent writes wait: it may come back as one that has moved away.
 pub(super) fn begin(
     (hub, region): (&Arc<Hub>, &str),
-    (home, first): (Cluster, Result<Option<Topology>, Silent>),
+    (home, first): (Cluster, Result<Option<Record>, Silent>),
     tasks: &TaskGroup,
 ) {
     let (hub, region) = (Arc::clone(hub), region.to_owned());
-    let tell = move |hub: &Hub, record: Option<Topology>| {
+    let tell = move |hub: &Hub, stored: Option<Record>| {
+        let record = stored.and_then(|stored| hub.trust().read_key(&stored));
         let newest = hub.topologies().borrow().clone();
         let is_old = |record: &Topology| newest.is_some_and(|newest| newest.supersedes(record));
         if let Some(record) = record.filter(|record| !is_old(record)) {
@@ -150,11 +152,11 @@ pub(super) fn begin(
     });
 }
 
-/// The record that the home has now, if it has one.
+/// Reads the unverified topology key from the home.
 ///
 /// # Errors
 /// It does not answer in time. One that answers that it does not tell has said all that it will.
-pub(super) async fn record_at(home: &Cluster) -> Result<Option<Topology>, Silent> {
+pub(super) async fn record_at(home: &Cluster) -> Result<Option<Record>, Silent> {
     let asked = timeout(RECORD_DEADLINE, home.get(KEY)).await;
     let found = match asked {
         Ok(Ok((_, found))) => found,
@@ -167,11 +169,7 @@ pub(super) async fn record_at(home: &Cluster) -> Result<Option<Topology>, Silent
             return Err(Silent);
         }
     };
-    let read = found.map(|found| Topology::parse(found.fields().value));
-    Ok(read.transpose().unwrap_or_else(|error| {
-        tracing::error!(%error, "the home's record of moves cannot be read");
-        None
-    }))
+    Ok(found)
 }
 
 #[cfg(test)]

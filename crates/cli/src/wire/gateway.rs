@@ -109,6 +109,10 @@ impl Gateway {
         let core = tasks.child("gateway");
         let catalog = consul.as_ref().map(ConsulPlan::catalog);
         let derived = derived(catalog.as_ref());
+        let engine = EngineConfig {
+            trust: way.trust(),
+            ..engine
+        };
         let engine = Engine::start_deriving(engine, way.home(), way.feed(), derived, &core);
         way.serve_from(&engine, &core);
         follow(&way, &engine, &core);
@@ -326,6 +330,7 @@ impl GatewayView {
                 dns: consul.dns,
                 door: consul.reader.status(),
             }),
+            rejected_topology_records: self.engine.trust().rejected(),
             link: self.link(),
             mirror: self.mirror_status(),
             fitness: self.moving.as_ref().map(MoveView::fitness),

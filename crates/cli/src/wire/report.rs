@@ -8,6 +8,7 @@ use meridian_door_etcd::DoorStatus;
 use meridian_engine::EngineStatus;
 use meridian_mirror::{site::Fitness, status::MirrorStatus};
 use meridian_runtime::StopReport;
+use meridian_topology::RejectedRecords;
 use serde::Serialize;
 
 /// `/status.json`.
@@ -33,6 +34,9 @@ pub(super) struct NodeStatus {
     /// The Consul door, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) consul: Option<ConsulReport>,
+    /// Topology records that this node has ignored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) rejected_topology_records: Option<RejectedRecords>,
     /// What goes over links, if there are any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) link: Option<LinkStatus>,

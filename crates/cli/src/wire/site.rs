@@ -30,7 +30,7 @@ use meridian_mirror::{
 };
 use meridian_revlog::Feed;
 use meridian_runtime::TaskGroup;
-use meridian_topology::{Posture, Topology};
+use meridian_topology::{Posture, Topology, Trust};
 use serde::Deserialize;
 use tokio::{sync::watch, time::timeout};
 
@@ -91,9 +91,11 @@ impl Site {
         let record = record.ok().and_then(Result::ok).flatten();
         let hub = Arc::new(Hub::start(hub_config, home, tasks).context("open [hub]")?);
         hub.set_posture(&Posture::Unknown);
+        let record = record.and_then(|stored| hub.trust().read_key(&stored));
         let addresses = hubs_of(moving).remove(&region).unwrap_or_default();
         sole_hub::enforce(Arc::clone(&hub), region, addresses, record, tasks).await?;
-        let node = Node::start(node_config, tasks).context("open [move]")?;
+        let node =
+            Node::start_with(node_config, hub.trust().clone(), tasks).context("open [move]")?;
         hub.set_uplink(&node);
         tracing::info!(listen = %hub.local_addr(), ?hubs, "a site of the home");
         let site = Arc::new(Self {
@@ -118,17 +120,7 @@ impl Site {
         let (Some(home), Some(moving)) = (home, moving) else {
             anyhow::bail!("a site has [home] and [move]");
         };
-        let config = SiteConfig {
-            name: conf.node.name.clone(),
-            region: conf.node.region.clone(),
-            first_home: moving.first.clone(),
-            sites: hubs_of(moving),
-            state_dir: moving.state_dir.clone(),
-            max_pause: moving.max_pause,
-            peer_wait: moving.peer_wait,
-            lease_hold: moving.lease_hold,
-            lockout: moving.lockout,
-        };
+        let config = site_config(conf, moving, self.hub.trust().clone());
         let own: Standby = standby::of_cluster(home, tasks).context("use [home]")?;
         let hub = Arc::clone(self) as Arc<dyn SiteHub>;
         let driver = SiteHandle::start(config, hub, own, tasks).context("begin [move]")?;
@@ -193,6 +185,22 @@ impl Site {
                 else => return,
             }
         }
+    }
+}
+
+/// The configuration of the site's driver.
+pub(crate) fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfig {
+    SiteConfig {
+        name: conf.node.name.clone(),
+        region: conf.node.region.clone(),
+        first_home: moving.first.clone(),
+        sites: hubs_of(moving),
+        state_dir: moving.state_dir.clone(),
+        max_pause: moving.max_pause,
+        peer_wait: moving.peer_wait,
+        lease_hold: moving.lease_hold,
+        lockout: moving.lockout,
+        trust,
     }
 }
 
@@ -277,7 +285,9 @@ impl SiteHub for Site {
 
     async fn fitness(&self, region: &str) -> Option<Fitness> {
         let all = self.hub.status_all().await;
-        let there = all.into_iter().filter(|one| one.node.region == region);
+        let there = all
+            .into_iter()
+            .filter(|one| one.node.region == region && self.hub.has_hub_right(&one.node));
         let mut told = there.filter_map(|one| {
             let document: OfSite = serde_json::from_str(&one.answer.ok()?).ok()?;
             document.fitness
@@ -293,6 +303,7 @@ impl SiteHub for Site {
         Source {
             feed: self.node.feed(),
             home: Cluster::new(self.node.home(), self.at_home.clone()),
+            trust: self.hub.trust().clone(),
         }
     }
 

@@ -53,6 +53,7 @@ pub(crate) fn source(way: &Way, at_home: Option<Credentials>) -> Source {
     Source {
         feed: way.feed(),
         home: Cluster::new(way.home(), at_home),
+        trust: way.trust(),
     }
 }
 

@@ -20,6 +20,7 @@ use meridian_home::{
 use meridian_keyspace::{Fingerprint, Revision, SharedKeyspace};
 use meridian_revlog::{Epoch, Feed};
 use meridian_runtime::TaskGroup;
+use meridian_topology::Trust;
 
 use super::{
     bytes_bound, follow, login, remote_config,
@@ -141,6 +142,16 @@ impl Way {
         }
     }
 
+    /// The verifier of topology records.
+    pub(crate) fn trust(&self) -> Trust {
+        match self {
+            Self::Straight(_) => Trust::without_ca(),
+            Self::Hub(hub) => hub.trust().clone(),
+            Self::Linked(node) => node.trust().clone(),
+            Self::Site(site) => site.hub.trust().clone(),
+        }
+    }
+
     /// The log.
     pub(crate) fn feed(&self) -> Arc<dyn Feed> {
         match self {
@@ -249,6 +260,14 @@ impl ReplicaSource for EngineReplica {
 
     fn discard(&self) {
         self.0.discard_replica();
+    }
+}
+
+/// The signer and verifier of topology records, for a command that starts no node.
+pub(crate) fn trust(conf: &Conf) -> Result<Trust> {
+    match conf.roles.link() {
+        Some(link) => link_config(link).trust().context("use [link]"),
+        None => Ok(Trust::without_ca()),
     }
 }
 

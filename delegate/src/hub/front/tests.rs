@@ -141,6 +141,7 @@ fn record(epoch: u64) -> Topology {
         succession: Vec::new(),
         sites: std::collections::BTreeMap::new(),
         places: Vec::new(),
+        signature: None,
     }
 }
 

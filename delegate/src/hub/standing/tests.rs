@@ -17,6 +17,7 @@ fn record(epoch: u64, phase: Phase) -> Topology {
         succession: Vec::new(),
         sites: BTreeMap::new(),
         places: Vec::new(),
+        signature: None,
     }
 }
 

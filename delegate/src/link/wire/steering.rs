@@ -127,7 +127,7 @@ pub struct Heartbeat {
     /// mirror.
     #[prost(int64, optional, tag = "6")]
     pub mirrored: Option<i64>,
-    /// The newest epoch of the home that the sender has heard of.
+    /// The sender's newest epoch. It is not signed, so only earlier releases act on it.
     #[prost(uint64, tag = "7")]
     pub epoch: u64,
     /// That mirror is the one of the region's site: its standby can be the home.

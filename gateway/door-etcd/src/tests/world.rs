@@ -70,6 +70,7 @@ impl World {
         });
         let home: Arc<dyn Home> = way.clone();
         let mut config = EngineConfig::new(NODE, "test");
+        config.trust = meridian_engine::Trust::insecure();
         config.no_leader_after = Duration::from_millis(300);
         config.probe_interval = Duration::from_millis(50);
         let feed = Arc::new(HomeFeed(home.clone()));

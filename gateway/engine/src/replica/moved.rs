@@ -30,7 +30,7 @@ pub(super) struct Held(AtomicU64);
 impl Held {
     /// By the record in it.
     pub(super) fn of(engine: &Engine, keyspace: &SharedKeyspace) -> Self {
-        let found = found_in(keyspace);
+        let found = found_in(engine, keyspace);
         found.iter().for_each(|record| engine.hear(record));
         let last = found.or_else(|| engine.records.borrow().clone());
         let epoch = last.as_ref().map_or(Epoch::ZERO, Topology::epoch);
@@ -39,7 +39,7 @@ impl Held {
 
     /// The replica is the one that is followed: what its record says counts.
     pub(super) fn read_again(&self, engine: &Engine, keyspace: &SharedKeyspace) {
-        if let Some(record) = found_in(keyspace) {
+        if let Some(record) = found_in(engine, keyspace) {
             self.goes_by(engine, record);
         }
     }
@@ -63,7 +63,9 @@ impl Held {
         let records = change.events.iter().map(|event| &event.record);
         let puts = |record: &&Record| record.key() == record::KEY && !record.is_tombstone();
         for found in records.filter(puts) {
-            if let Some(record) = record::read(found) {
+            // Epochs never decrease within one log.
+            let record = engine.trust().read_key(found);
+            if let Some(record) = record.filter(|record| record.epoch() >= self.epoch()) {
                 if record.base == change.revision.get() {
                     engine.watches.epoch_begins(change.revision);
                 }
@@ -80,7 +82,8 @@ impl Held {
         }
         // The first revision of an epoch carries its topology record.
         let is_record = |put: &&Record| put.key() == record::KEY && !put.is_tombstone();
-        let found = commit.records.iter().find(is_record).and_then(record::read);
+        let found = commit.records.iter().find(is_record);
+        let found = found.and_then(|stored| engine.trust().read_key(stored));
         let position = Position {
             epoch: found.map_or(self.epoch(), |record| record.epoch()),
             revision: commit.revision,
@@ -108,12 +111,12 @@ impl Held {
     }
 }
 
-fn found_in(keyspace: &SharedKeyspace) -> Option<Topology> {
+fn found_in(engine: &Engine, keyspace: &SharedKeyspace) -> Option<Topology> {
     let mut record = None;
     keyspace.get_into(record::KEY, |found| {
-        record = found.and_then(record::read);
+        record = found.cloned();
     });
-    record
+    engine.trust().read_key(&record?)
 }
 
 /// Takes back what is lost: from the replica, or the replica as a whole (then false); and from the

@@ -124,7 +124,7 @@ proptest! {
         // A mirror that is killed after some folds, each time, and goes on from its checkpoint.
         while place.revision.get() < commits.len() as i64 + 1 {
             let from = (place.revision.get() - 1) as usize;
-            let mut gather = Gather::new(rules(), limits(ops, bytes), place);
+            let mut gather = Gather::new(rules(), limits(ops, bytes), place, Trust::without_ca());
             let mut batches = commits[from..].chunks(batch);
             for _ in 0..restart_each {
                 while gather.has_room() {
@@ -176,7 +176,7 @@ fn at(revision: i64, part: u64) -> Place {
 
 #[test]
 fn a_revision_is_not_cut_while_one_request_holds_it() {
-    let mut gather = Gather::new(rules(), limits(100, 1000), at(1, 0));
+    let mut gather = Gather::new(rules(), limits(100, 1000), at(1, 0), Trust::without_ca());
     gather
         .take(vec![commit(2, 1, b""), commit(3, 13, &[7; 50])])
         .unwrap();
@@ -187,12 +187,12 @@ fn a_revision_is_not_cut_while_one_request_holds_it() {
 
 #[test]
 fn a_larger_one_is_cut_and_gone_on_with() {
-    let mut gather = Gather::new(rules(), limits(100, 1000), at(1, 0));
+    let mut gather = Gather::new(rules(), limits(100, 1000), at(1, 0), Trust::without_ca());
     gather.take(vec![commit(2, 40, &[7; 50])]).unwrap();
     let first = gather.seal();
     assert_eq!(first.place, at(1, first.ops.len() as u64));
     assert!(first.ops.len() > 5);
-    let mut again = Gather::new(rules(), limits(100, 1000), first.place);
+    let mut again = Gather::new(rules(), limits(100, 1000), first.place, Trust::without_ca());
     again
         .take(vec![commit(2, 40, &[7; 50]), commit(3, 1, b"")])
         .unwrap();
@@ -203,7 +203,7 @@ fn a_larger_one_is_cut_and_gone_on_with() {
 
 #[test]
 fn an_operation_beyond_every_limit_goes_alone() {
-    let mut gather = Gather::new(rules(), limits(100, 100), at(1, 0));
+    let mut gather = Gather::new(rules(), limits(100, 100), at(1, 0), Trust::without_ca());
     gather.take(vec![commit(2, 2, &[7; 500])]).unwrap();
     let sealed: Vec<(usize, Place)> = (0..2)
         .map(|_| gather.seal())
@@ -214,7 +214,7 @@ fn an_operation_beyond_every_limit_goes_alone() {
 
 #[test]
 fn revisions_without_mirrored_keys_move_the_place() {
-    let mut gather = Gather::new(rules(), limits(100, 100), at(1, 0));
+    let mut gather = Gather::new(rules(), limits(100, 100), at(1, 0), Trust::without_ca());
     let other = |revision| Commit {
         revision: Revision::new(revision),
         records: vec![put_record("b/1", b"", revision)],
@@ -226,7 +226,7 @@ fn revisions_without_mirrored_keys_move_the_place() {
 
 #[test]
 fn a_gap_is_refused_and_a_repetition_dropped() {
-    let mut gather = Gather::new(rules(), limits(100, 100), at(5, 0));
+    let mut gather = Gather::new(rules(), limits(100, 100), at(5, 0), Trust::without_ca());
     gather
         .take(vec![commit(4, 1, b""), commit(5, 1, b"")])
         .unwrap();

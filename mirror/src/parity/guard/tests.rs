@@ -26,7 +26,8 @@ fn at(revision: i64, version: i64) -> Guard {
     Guard {
         mod_revision: Revision::new(revision),
         version,
-        mark: None,
+        is_inherited: false,
+        mark: Revision::ZERO,
         record: Revision::ZERO,
         told: Bytes::new(),
     }
@@ -71,14 +72,20 @@ fn a_standby_without_guard_begins_with_none() {
 fn where_the_home_deletes_the_guard_its_mark_stands_in() {
     let deleted = Record::tombstone(GUARD, Revision::new(11));
     let after = at(10, 4).after(&commit(11, vec![deleted, put(MARK, 11)]));
-    assert_eq!(after.mark, Some(Revision::new(11)));
+    assert_eq!(after.mark, Revision::new(11));
     let expects = after.expects();
     assert_eq!(expects.len(), 3);
     assert_eq!(expects[0].mod_revision, Revision::ZERO);
     assert_eq!(expects[1].key.as_ref(), RECORD);
     assert_eq!(expects[2].key.as_ref(), MARK);
     // The home puts it again: then both sides hold the same one.
-    assert_eq!(after.after(&commit(12, vec![put(GUARD, 12)])), at(12, 1));
+    assert_eq!(
+        after.after(&commit(12, vec![put(GUARD, 12)])),
+        Guard {
+            mark: after.mark,
+            ..at(12, 1)
+        }
+    );
 }
 
 #[test]
@@ -99,23 +106,43 @@ fn what_is_read_back_is_what_was_predicted() {
 }
 
 #[test]
-fn a_mark_stands_in_only_where_it_was_put_with_the_deletion() {
-    let deleted = || Record::tombstone(GUARD, Revision::new(11));
-    let unmarked = at(10, 4).after(&commit(11, vec![deleted()]));
-    let old = put(MARK, 8);
-    assert_eq!(
-        Guard::read(None, (Some(&old), None), Revision::new(11)),
-        unmarked
-    );
-    let both = vec![deleted(), Record::tombstone(MARK, Revision::new(11))];
-    let cleaned = at(10, 4).after(&commit(11, both));
-    assert_eq!(Guard::read(None, (None, None), Revision::new(11)), cleaned);
-    let marked = at(10, 4).after(&commit(11, vec![deleted(), put(MARK, 11)]));
-    let mark = put(MARK, 11);
-    assert_eq!(
-        Guard::read(None, (Some(&mark), None), Revision::new(11)),
-        marked
-    );
+fn no_step_matches_twice_whatever_the_home_does_to_reserved_keys() {
+    // Each of three revisions puts, deletes or skips each of three keys.
+    for mut choices in 0..3_u32.pow(9) {
+        let mut states = vec![at(0, 0)];
+        for revision in 2..5 {
+            let records = [GUARD, MARK, RECORD].into_iter().filter_map(|key| {
+                let choice = choices % 3;
+                choices /= 3;
+                match choice {
+                    0 => Some(put(key, revision)),
+                    1 => Some(Record::tombstone(key, Revision::new(revision))),
+                    _ => None,
+                }
+            });
+            let next = states
+                .last()
+                .unwrap()
+                .after(&commit(revision, records.collect()));
+            let holds = next.expects();
+            for earlier in &states {
+                let matches = earlier
+                    .expects()
+                    .iter()
+                    .all(|expect| holds.contains(expect));
+                assert!(!matches, "{states:?} {next:?}");
+            }
+            states.push(next);
+        }
+    }
+}
+
+#[test]
+fn a_guard_that_came_with_a_restore_is_deleted_with_the_homes() {
+    let restored = Guard::read(Some(&put(GUARD, 5)), (None, None), Revision::new(10));
+    let deleted = commit(11, vec![Record::tombstone(GUARD, Revision::new(11))]);
+    assert_eq!(restored.after(&deleted), at(0, 0));
+    assert_eq!(at(10, 4).after(&deleted), at(11, 5));
 }
 
 #[test]
@@ -140,14 +167,10 @@ fn where_the_home_is_told_the_record_stands_in_and_the_count_begins_anew() {
     let after = at(10, 4).after(&commit(11, vec![put(RECORD, 11)]));
     assert_eq!(after, told_at(11));
     let record = put(RECORD, 11);
-    let read = Guard::read(
-        None,
-        (Some(&put(MARK, 8)), Some(&record)),
-        Revision::new(11),
-    );
+    let read = Guard::read(None, (None, Some(&record)), Revision::new(11));
     assert_eq!(read, after);
     let expects = after.expects();
-    assert_eq!(expects.len(), 2);
+    assert_eq!(expects.len(), 3);
     assert_eq!(expects[1].key.as_ref(), RECORD);
     assert_eq!(expects[1].mod_revision, Revision::new(11));
     let next = after.after(&commit(12, vec![put(b"a", 12)]));

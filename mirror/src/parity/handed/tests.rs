@@ -47,6 +47,7 @@ fn a_commit_tells_what_its_record_says() {
         revision: Revision::new(3),
         records,
     };
+    let told = |commit: &Commit| told(commit, &Trust::insecure());
     let both = commit(vec![put(b"a", b"b"), put(KEY, &open.to_bytes())]);
     assert_eq!(told(&both), Some(open));
     assert_eq!(told(&commit(vec![put(KEY, b"no record")])), None);

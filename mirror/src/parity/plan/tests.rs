@@ -8,7 +8,8 @@ use crate::reserved::MARK;
 const START: Guard = Guard {
     mod_revision: Revision::new(9),
     version: 3,
-    mark: None,
+    is_inherited: false,
+    mark: Revision::ZERO,
     record: Revision::ZERO,
     told: Bytes::new(),
 };

@@ -52,7 +52,7 @@ fn long_keys_fill_a_record_by_their_bytes() {
 fn a_record_is_read_as_it_was_written() {
     let records = filled(vec![(i64::MAX, keys(2, 9)), (-1, vec![])]);
     let bytes = encode(&records[0]);
-    let read: Record = decode(&key(PROMOTION, 7), &bytes).unwrap();
+    let read: Record = decode(&bytes).unwrap();
     assert_eq!(read, records[0]);
     let text = String::from_utf8(bytes).unwrap();
     assert!(text.contains("\"id\":\"7fffffffffffffff\""), "{text}");
@@ -64,11 +64,23 @@ fn numbers_are_in_the_order_of_their_keys() {
     assert_eq!(number(PROMOTION, &key(12)).unwrap(), 12);
     assert!(key(99) < key(100));
     assert!(all(PROMOTION).contains(&key(0)) && !all(PROMOTION).contains(PROMOTION));
-    let error = number(PROMOTION, b"meridian/v1/mirror/promotion/x").unwrap_err();
-    assert!(error.to_string().contains("promotion/x"), "{error}");
+    assert_eq!(number(PROMOTION, b"meridian/v1/mirror/promotion/x"), None);
 }
 
 #[test]
 fn nothing_to_write_down_is_no_record() {
     assert_eq!(filled(vec![]), []);
+}
+
+#[test]
+fn records_that_etcd_would_refuse_are_rejected() {
+    for lease in [
+        r#"{"id":"0","ttl":5,"keys":[]}"#,
+        r#"{"id":"1","ttl":9000000001,"keys":[]}"#,
+        r#"{"id":"1","ttl":5,"keys":[""]}"#,
+        r#"{"id":"1","ttl":5,"keys":["YQ==","YQ=="]}"#,
+    ] {
+        let record = format!(r#"{{"leases":[{lease}]}}"#);
+        assert_eq!(decode(record.as_bytes()), None, "{record}");
+    }
 }

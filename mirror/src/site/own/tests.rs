@@ -54,6 +54,10 @@ impl Here {
     }
 }
 
+async fn read(own: &Cluster) -> Result<Own, NoRecord> {
+    super::read(own, &Trust::insecure(), "us").await
+}
+
 fn first() -> Topology {
     Topology::first("us", Revision::new(1), 7, BTreeMap::new())
 }
@@ -136,11 +140,10 @@ fn commit(revision: Revision, (key, value): (&[u8], &[u8])) -> Commit {
 }
 
 #[tokio::test]
-async fn a_record_that_is_none_is_said_to_be_none() {
+async fn a_malformed_record_counts_as_absent() {
     let here = Here::new();
     here.put(KEY, b"{}").await;
-    let told = read(&here.cluster).await.unwrap_err().to_string();
-    assert!(told.contains("meridian/v1/topology"), "{told}");
+    assert_eq!(read(&here.cluster).await.unwrap().record, None);
     here.stop().await;
 }
 

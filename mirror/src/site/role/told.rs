@@ -36,10 +36,6 @@ pub(super) fn unpromoted(error: &PromoteError) -> String {
             "someone removed the key meridian/v1/mirror/promotion meanwhile: see that nobody does"
                 .to_owned()
         }
-        PromoteError::Record { key, why } => format!(
-            "the record of an earlier promotion under {key} cannot be read ({why}): run the release that \
-             wrote it"
-        ),
         PromoteError::NoMarker | PromoteError::Already => error.to_string(),
     };
     format!(

@@ -38,8 +38,11 @@ impl Elsewhere {
             return Self::Standby;
         };
         match Topology::parse(record.fields().value) {
-            Ok(record) => Self::beside(&record),
-            Err(_) => Self::Unknown,
+            // The record is not verified, and its regions end up in suggested shell commands.
+            Ok(record) if record.sites.keys().all(|region| is_plain(region)) => {
+                Self::beside(&record)
+            }
+            Ok(_) | Err(_) => Self::Unknown,
         }
     }
 
@@ -71,10 +74,14 @@ impl Elsewhere {
     }
 }
 
+fn is_plain(region: &str) -> bool {
+    region
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
 fn fail_over(region: &str) -> String {
-    format!(
-        "meridian move failover --to {region} --accept-loss LOSS --admin HUB-OF-{region}:19379"
-    )
+    format!("meridian move failover --to {region} --accept-loss LOSS --admin HUB-OF-{region}:19379")
 }
 
 fn promote() -> [String; 3] {

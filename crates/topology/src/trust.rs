@@ -1,0 +1,391 @@
+//! Decides which topology records a process accepts, and reports the others.
+//!
+//! A record is authentic if a hub of the home region that it names has signed it. The signature
+//! also covers the etcd key's create revision and version, so a copy that someone writes back later
+//! is rejected. The cryptography is behind [`Keyring`].
+
+use std::{fmt, sync::Arc};
+
+use meridian_keyspace::{Record, Revision};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::{NoTopology, Topology};
+
+/// The highest epoch or turn. Neither counter can overflow from here.
+pub const EPOCH_MAX: u64 = 1 << 48;
+
+/// How far an epoch may be ahead of the last accepted one: 100 failovers.
+const EPOCH_STEP_MAX: u64 = 1_000_000;
+
+/// Separates these signatures from the TLS handshakes that use the same key.
+const CONTEXT: &[u8] = b"meridian topology record 1\0";
+
+/// After this many rejections, only those whose number is a power of two are logged.
+const LOGGED_IN_FULL: u64 = 16;
+
+/// Reasons quote hostile input, so they are cut to this length.
+const REASON_CHARS_MAX: usize = 300;
+
+const REJECTED: &str = "meridian_topology_rejected_total";
+
+/// Registers the descriptions of this crate's metrics.
+pub fn describe_metrics() {
+    metrics::describe_counter!(
+        REJECTED,
+        "Topology records that were ignored, by source and reason"
+    );
+}
+
+/// Identifies one write of an etcd key. The default matches no write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct KeyVersion {
+    /// The key's `create_revision`.
+    pub create_revision: i64,
+    /// The key's `version`.
+    pub version: i64,
+}
+
+impl KeyVersion {
+    /// The write that stored `record`.
+    pub fn of(record: &Record) -> Self {
+        let fields = record.fields();
+        Self {
+            create_revision: fields.create_revision.get(),
+            version: fields.version,
+        }
+    }
+
+    /// The write that creates a key at `revision`.
+    pub const fn created_at(revision: Revision) -> Self {
+        Self {
+            create_revision: revision.get(),
+            version: 1,
+        }
+    }
+
+    /// The next write of the same key.
+    pub const fn next(self) -> Self {
+        Self {
+            version: self.version + 1,
+            ..self
+        }
+    }
+}
+
+/// A hub's signature of a topology record.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Signature {
+    /// The only write of the etcd key for which the record is valid.
+    pub key: KeyVersion,
+    /// The signing time in seconds since 1970. Only used for [`Validity::WhenSigned`].
+    pub time: u64,
+    /// The signer's certificate and its issuers: DER in base64.
+    pub certificates: Vec<String>,
+    /// The TLS signature scheme.
+    pub scheme: u16,
+    /// The signature in base64.
+    pub value: String,
+}
+
+/// When the signer's certificate must be valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Validity {
+    /// It is neither expired nor revoked.
+    Now,
+    /// It may have expired or been revoked since.
+    WhenSigned,
+}
+
+/// A node's private key and the certificate authorities that it trusts.
+pub trait Keyring: Send + Sync {
+    /// Signs `message`, which covers `key`.
+    ///
+    /// # Errors
+    /// Why the private key cannot sign.
+    fn sign(&self, message: &[u8], key: KeyVersion) -> Result<Signature, String>;
+
+    /// Checks that a hub signed `message`, and returns the hub's region.
+    ///
+    /// # Errors
+    /// What is wrong with the certificate or the signature.
+    fn verify(
+        &self,
+        message: &[u8],
+        signature: &Signature,
+        validity: Validity,
+    ) -> Result<String, String>;
+
+    /// Whether `signature` carries this node's current certificate.
+    fn is_own(&self, signature: &Signature) -> bool;
+}
+
+/// Why a record is not accepted.
+#[derive(Debug, thiserror::Error)]
+pub enum Rejection {
+    /// The bytes are not a record.
+    #[error("it is malformed: {0}")]
+    Malformed(#[from] NoTopology),
+    /// It has no signature.
+    #[error("it is not signed")]
+    Unsigned,
+    /// The signature or its certificate is invalid.
+    #[error("{0}")]
+    Signature(String),
+    /// Another installation uses the same authority.
+    #[error("it belongs to another installation (cluster id {0:x})")]
+    Foreign(u64),
+    /// It is authentic, but was signed for another write of the key.
+    #[error("it is a copy of an earlier record")]
+    Replayed,
+    /// Its counters are implausible.
+    #[error("its epoch {0} or its turn is far beyond the last accepted one")]
+    Absurd(u64),
+}
+
+impl Rejection {
+    const fn label(&self) -> &'static str {
+        match self {
+            Self::Malformed(_) => "malformed",
+            Self::Unsigned => "unsigned",
+            Self::Signature(_) => "signature",
+            Self::Foreign(_) => "foreign",
+            Self::Replayed => "replayed",
+            Self::Absurd(_) => "absurd",
+        }
+    }
+}
+
+/// The records that a process has ignored since it started.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RejectedRecords {
+    /// How many.
+    pub count: u64,
+    /// The source of the last one and the reason.
+    pub last: String,
+}
+
+/// Signs and verifies topology records for one process. Clones share their state.
+#[derive(Clone)]
+pub struct Trust {
+    policy: Policy,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Clone)]
+enum Policy {
+    Verify(Arc<dyn Keyring>),
+    IgnoreAll,
+    AcceptAll,
+}
+
+#[derive(Default)]
+struct State {
+    newest: Option<Topology>,
+    rejected: Option<RejectedRecords>,
+    /// Several components read the same write of the key. It is reported once.
+    reported: KeyVersion,
+}
+
+impl Trust {
+    /// Accepts records that `keyring` verifies.
+    pub fn new(keyring: Arc<dyn Keyring>) -> Self {
+        Self::with(Policy::Verify(keyring))
+    }
+
+    /// Ignores every record: for a node without a certificate authority.
+    pub fn without_ca() -> Self {
+        Self::with(Policy::IgnoreAll)
+    }
+
+    /// Accepts every well-formed record and signs nothing. For tests only.
+    pub fn insecure() -> Self {
+        Self::with(Policy::AcceptAll)
+    }
+
+    fn with(policy: Policy) -> Self {
+        let state = Arc::default();
+        Self { policy, state }
+    }
+
+    /// Whether [`Trust::sign`] adds a signature.
+    pub const fn signs(&self) -> bool {
+        matches!(self.policy, Policy::Verify(_))
+    }
+
+    /// Signs `record` for the write `key`.
+    ///
+    /// # Errors
+    /// Why nodes would reject the result, for example an expired certificate.
+    pub fn sign(&self, mut record: Topology, key: KeyVersion) -> Result<Topology, Rejection> {
+        if let Policy::Verify(keyring) = &self.policy {
+            let signature = keyring.sign(&message(&record, key), key);
+            record.signature = Some(Box::new(signature.map_err(Rejection::Signature)?));
+            self.check(&record, Validity::Now)?;
+        }
+        Ok(record)
+    }
+
+    /// Whether `record` was signed with another certificate than this node's current one.
+    pub fn has_other_signer(&self, record: &Topology) -> bool {
+        match (&self.policy, &record.signature) {
+            (Policy::Verify(keyring), Some(signature)) => !keyring.is_own(signature),
+            _ => false,
+        }
+    }
+
+    /// Checks a record without accepting or reporting it.
+    ///
+    /// # Errors
+    /// Why it is not authentic.
+    pub fn check(&self, record: &Topology, validity: Validity) -> Result<(), Rejection> {
+        let (keyring, signature) = match (&self.policy, &record.signature) {
+            (Policy::AcceptAll, _) => return Ok(()),
+            (Policy::IgnoreAll, _) | (_, None) => return Err(Rejection::Unsigned),
+            (Policy::Verify(keyring), Some(signature)) => (keyring, signature),
+        };
+        let region = keyring.verify(&message(record, signature.key), signature, validity);
+        let region = region.map_err(Rejection::Signature)?;
+        if region != record.home {
+            let why = format!("it is signed by a hub of {region}, not of the home that it names");
+            return Err(Rejection::Signature(why));
+        }
+        match &self.state.lock().newest {
+            _ if record.epoch.max(record.turn) > EPOCH_MAX => Err(Rejection::Absurd(record.epoch)),
+            Some(newest) if record.cluster_id != newest.cluster_id => {
+                Err(Rejection::Foreign(record.cluster_id))
+            }
+            Some(newest) if record.epoch > newest.epoch + EPOCH_STEP_MAX => {
+                Err(Rejection::Absurd(record.epoch))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Accepts or reports a record that `peer` sent over a link.
+    pub fn read_message(&self, bytes: &[u8], peer: &dyn fmt::Display) -> Option<Topology> {
+        let parsed = Topology::parse(bytes).map_err(Rejection::from);
+        let accepted = parsed.and_then(|record| self.accept(record, Validity::Now));
+        accepted.map_err(|why| self.report("link", peer, &why)).ok()
+    }
+
+    /// Accepts or reports the record in a site's state file. The site checked the certificate
+    /// before it stored the record, and must be able to fail over after the signer is revoked.
+    pub fn read_state(&self, record: Topology) -> Option<Topology> {
+        self.accept(record, Validity::WhenSigned)
+            .map_err(|why| self.report("state_file", &"the state file", &why))
+            .ok()
+    }
+
+    /// Accepts or reports the value of the topology key, from etcd, the log or a snapshot.
+    /// Callers treat a rejected value like a deleted key.
+    pub fn read_key(&self, stored: &Record) -> Option<Topology> {
+        self.read_stored(stored, None)
+    }
+
+    /// Like [`Trust::read_key`], for the cluster of this process's own site in `region`.
+    pub fn read_own_key(&self, stored: &Record, region: &str) -> Option<Topology> {
+        self.read_stored(stored, Some(region))
+    }
+
+    /// The records that were ignored, if any.
+    pub fn rejected(&self) -> Option<RejectedRecords> {
+        self.state.lock().rejected.clone()
+    }
+
+    fn read_stored(&self, stored: &Record, site: Option<&str>) -> Option<Topology> {
+        let (value, key) = (stored.fields().value, KeyVersion::of(stored));
+        // A site creates the key with an empty value, to learn its create revision.
+        if stored.is_tombstone() || (value.is_empty() && key.version == 1) {
+            return None;
+        }
+        let accepted = match (Topology::parse(value), &self.policy) {
+            (Ok(record), Policy::AcceptAll) => return Some(record),
+            (Ok(record), Policy::IgnoreAll) if record.signature.is_some() => return None,
+            (Ok(record), _) => self
+                .check_write(&record, stored, site)
+                .and_then(|validity| self.accept(record, validity)),
+            (Err(error), _) => Err(error.into()),
+        };
+        let report = |why| {
+            let previous = std::mem::replace(&mut self.state.lock().reported, key);
+            if previous != key {
+                let origin = format!("etcd revision {}", stored.mod_revision());
+                self.report("etcd", &origin, &why);
+            }
+        };
+        accepted.map_err(report).ok()
+    }
+
+    /// Rejects replays, and returns how strictly the certificate is to be checked.
+    fn check_write(
+        &self,
+        record: &Topology,
+        stored: &Record,
+        site: Option<&str>,
+    ) -> Result<Validity, Rejection> {
+        if record.signature.as_ref().ok_or(Rejection::Unsigned)?.key != KeyVersion::of(stored) {
+            return Err(Rejection::Replayed);
+        }
+        let state = self.state.lock();
+        // A reader that is behind needs the first record of each epoch, and the newest confirms it.
+        let start = (record.epoch(), stored.mod_revision());
+        if state
+            .newest
+            .iter()
+            .flat_map(Topology::bases)
+            .any(|known| known == start)
+        {
+            return Ok(Validity::WhenSigned);
+        }
+        let newer = state.newest.as_ref().filter(|of| of.epoch > record.epoch);
+        match newer.zip(site) {
+            // After a failover the new home reuses the key versions of lost revisions.
+            Some((newer, site))
+                if newer.home == site && stored.mod_revision().get() >= newer.base =>
+            {
+                Err(Rejection::Replayed)
+            }
+            // A former home needs its last record to find its lost writes.
+            Some((_, site)) if record.home == site => Ok(Validity::WhenSigned),
+            Some(_) | None => Ok(Validity::Now),
+        }
+    }
+
+    fn accept(&self, record: Topology, validity: Validity) -> Result<Topology, Rejection> {
+        self.check(&record, validity)?;
+        let newest = &mut self.state.lock().newest;
+        if newest.as_ref().is_none_or(|of| record.epoch > of.epoch) {
+            *newest = Some(record.clone());
+        }
+        Ok(record)
+    }
+
+    fn report(&self, source: &'static str, origin: &dyn fmt::Display, why: &Rejection) {
+        metrics::counter!(REJECTED, "source" => source, "reason" => why.label()).increment(1);
+        let reason: String = why.to_string().chars().take(REASON_CHARS_MAX).collect();
+        let count = {
+            let mut state = self.state.lock();
+            let rejected = state.rejected.get_or_insert_default();
+            rejected.count += 1;
+            rejected.last = format!("from {origin}: {reason}");
+            rejected.count
+        };
+        if count <= LOGGED_IN_FULL || count.is_power_of_two() {
+            tracing::warn!(from = %origin, reason, count, "topology record ignored");
+        }
+    }
+}
+
+impl fmt::Debug for Trust {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Trust").finish_non_exhaustive()
+    }
+}
+
+/// The bytes that are signed. The verifier encodes the record again, so a release that adds a field
+/// must also raise the record's version.
+fn message(record: &Topology, key: KeyVersion) -> Vec<u8> {
+    let (created, version) = (key.create_revision.to_be_bytes(), key.version.to_be_bytes());
+    [CONTEXT, &created, &version, &record.unsigned().to_bytes()].concat()
+}

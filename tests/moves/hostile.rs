@@ -1,0 +1,284 @@
+//! Direct writes to Meridian's own keys, damaged state files and replaced hub certificates.
+
+use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use meridian_etcd_api::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest};
+use meridian_tests::{
+    ask,
+    client::Client,
+    gateway::binary,
+    pki::NodeCertificate,
+    plain_http,
+    sites::{PATIENCE, REGIONS, Sites, SitesPlan},
+    wait::eventually,
+};
+use serde_json::{Value, json};
+
+use crate::{alone, equal};
+
+const TOPOLOGY: &str = "meridian/v1/topology";
+const GUARD: &str = "meridian/v1/mirror/guard";
+const PROMOTION: &str = "meridian/v1/mirror/promotion";
+const PROMOTION_RECORD: &str = "meridian/v1/mirror/promotion/00000000";
+const KEYS: [&str; 10] = [
+    GUARD,
+    TOPOLOGY,
+    PROMOTION,
+    PROMOTION_RECORD,
+    "meridian/v1/mirror/promotion/4294967295",
+    "meridian/v1/mirror/promotion/x",
+    "meridian/v1/mirror/promoted/hub-0",
+    "meridian/v1/mirror/logical/hub-0",
+    "meridian/v1/mirror/mark",
+    "meridian/v1/mirror/drill",
+];
+const MARKER_LEASES: [i64; 2] = [0x6d65_7269_6469_616e, 0x6d69_7272_6f72_6564];
+
+async fn start() -> Result<Sites> {
+    let moving = "max_pause = \"30s\"".to_owned();
+    Sites::start(&SitesPlan {
+        moving,
+        ..SitesPlan::new(1)
+    })
+    .await
+}
+
+fn etcd(world: &Sites, region: &str) -> Result<Client> {
+    world.site(region).cluster.connect(0)
+}
+
+fn state_file(world: &Sites, region: &str) -> PathBuf {
+    world.dir().join(format!("{region}-state/site.json"))
+}
+
+fn forged(epoch: u64, phase: &Value) -> Value {
+    json!({
+        "v": 1, "epoch": epoch, "home": "nowhere", "base": 5, "cluster_id": 1, "phase": phase,
+        "succession": [], "sites": {"nowhere": ["127.0.0.1:9"]},
+    })
+}
+
+/// Waits until the topology key has a record that was signed for its current version.
+async fn signed_record(etcd: &Client) -> Result<Value> {
+    eventually(PATIENCE, "a signed record", || async {
+        let found = etcd.range(ask::get(TOPOLOGY)).await?;
+        let stored = found.kvs.first().context("no key")?;
+        let record: Value = serde_json::from_slice(&stored.value)?;
+        let key = json!({"create_revision": stored.create_revision, "version": stored.version});
+        ensure!(record["signature"]["key"] == key, "{record}");
+        anyhow::Ok(record)
+    })
+    .await
+}
+
+/// Every gateway accepts writes, every standby equals the home, and the lease has its own TTL.
+async fn assert_healthy(world: &Sites, home: &str, epoch: u64) -> Result<()> {
+    let home_etcd = etcd(world, home)?;
+    let record = signed_record(&home_etcd)
+        .await
+        .with_context(|| world.log_tails())?;
+    ensure!(
+        record["epoch"] == epoch && record["home"] == home,
+        "{record}"
+    );
+    for region in REGIONS {
+        let revision = world
+            .mark(region)
+            .await
+            .with_context(|| world.log_tails())?;
+        world.all_have(&REGIONS, revision).await?;
+        equal(&home_etcd, &etcd(world, region)?, revision).await?;
+    }
+    world.settled(home).await?;
+    let id = home_etcd.range(ask::get("old/leased")).await?.kvs[0].lease;
+    let lease = home_etcd.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false });
+    assert_eq!(lease.await?.granted_ttl, 3600);
+    Ok(())
+}
+
+async fn switch(world: &Sites, from: &str, to: &str) -> Result<()> {
+    // A checkpoint looks like a logical mirror into the home, which is a direct writer.
+    let words = ["switchover", "--to", to, "--allow-direct-writes"];
+    let moved = world.site(from).moves(&words).await?.well();
+    moved.map(drop).with_context(|| world.log_tails())
+}
+
+/// Writes a promotion of `region`'s cluster that could never finish.
+async fn forge_promotion(world: &Sites, home: &Client, region: &str) -> Result<()> {
+    let leased = etcd(world, region)?.range(ask::get("old/leased")).await?;
+    let cluster_id = leased.header.context("a header")?.cluster_id;
+    let intent = json!({"cluster_id": cluster_id, "hold_s": 1, "stage": "granting"});
+    let id = format!("{:x}", leased.kvs[0].lease);
+    let record = json!({"leases": [{"id": id, "ttl": 5, "here": 3600, "keys": []}]});
+    home.put(ask::put(PROMOTION, intent.to_string())).await?;
+    home.put(ask::put(PROMOTION_RECORD, record.to_string()))
+        .await?;
+    Ok(())
+}
+
+fn restart(world: &mut Sites, region: &str) -> Result<()> {
+    let hub = &mut world.site_mut(region).machine;
+    hub.kill();
+    hub.launch()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<()> {
+    let _machine = alone().await;
+    let mut world = start().await?;
+    let (us, eu) = (etcd(&world, "us")?, etcd(&world, "eu")?);
+    let handed = json!({"handed": {"to": "eu", "id": "x"}});
+    let values = [
+        Bytes::new(),
+        vec![b'['; 100_000].into(),
+        forged(u64::MAX, &json!("open")).to_string().into(),
+        forged(1, &handed).to_string().into(),
+        signed_record(&us).await?.to_string().into(),
+        Bytes::from_static(b"\xff not JSON"),
+    ];
+    for value in values {
+        for key in KEYS {
+            us.delete(ask::delete(key)).await?;
+        }
+        for key in KEYS {
+            us.put(ask::put(key, value.clone())).await?;
+        }
+        // The standby drops its guard with this write, and the home keeps its own.
+        let both = [GUARD, TOPOLOGY].map(|key| ask::op_put(key, value.clone()));
+        us.txn(ask::all_of(both.into())).await?;
+    }
+    for id in MARKER_LEASES {
+        us.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await?;
+    }
+    assert_healthy(&world, "us", 1).await?;
+    for machine in [&world.site("us").machine, &world.site("eu").machine] {
+        let status = machine.status().await?;
+        ensure!(
+            status["rejected_topology_records"]["count"].as_u64() > Some(0),
+            "{status}"
+        );
+        ensure!(machine.log().contains("topology record ignored"));
+        let metrics = plain_http::get(machine.admin, "/metrics").await?.body;
+        ensure!(str::from_utf8(&metrics)?.contains("meridian_topology_rejected_total{"));
+    }
+    switch(&world, "us", "eu").await?;
+    assert_healthy(&world, "eu", 2).await?;
+    ensure!(
+        world
+            .site("eu")
+            .machine
+            .log()
+            .contains("reserved key ignored")
+    );
+
+    // The authentic handover record, written again.
+    let mut before = ask::get(TOPOLOGY);
+    before.revision = signed_record(&eu).await?["base"]
+        .as_i64()
+        .context("a base")?
+        - 1;
+    let handover = eu.range(before).await?.kvs[0].value.clone();
+    eu.put(ask::put(TOPOLOGY, handover.clone())).await?;
+    assert_healthy(&world, "eu", 2).await?;
+
+    // The home's hub finds forged keys when it starts, and again when it becomes a standby.
+    world.site_mut("eu").machine.kill();
+    eu.put(ask::put(TOPOLOGY, handover)).await?;
+    forge_promotion(&world, &eu, "eu").await?;
+    world.site_mut("eu").machine.launch()?;
+    assert_healthy(&world, "eu", 2).await?;
+    switch(&world, "eu", "us").await?;
+    assert_healthy(&world, "us", 3).await?;
+
+    // A standby finds them when it starts, and again when it is promoted.
+    forge_promotion(&world, &us, "ap").await?;
+    assert_healthy(&world, "us", 3).await?;
+    restart(&mut world, "ap")?;
+    assert_healthy(&world, "us", 3).await?;
+    switch(&world, "us", "ap").await?;
+    assert_healthy(&world, "ap", 4).await
+}
+
+async fn repair(world: &Sites, region: &str, home: &str) -> Result<()> {
+    let output = tokio::process::Command::new(binary())
+        .args(["move", "repair", "--yes", "--home", home, "--config"])
+        .arg(world.site(region).machine.file())
+        .output()
+        .await?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> Result<()> {
+    let _machine = alone().await;
+    let mut world = start().await?;
+    switch(&world, "us", "eu").await?;
+    assert_healthy(&world, "eu", 2).await?;
+    let eu = etcd(&world, "eu")?;
+    let old = signed_record(&eu).await?["signature"]["certificates"].take();
+    world
+        .authority
+        .issue_node(&NodeCertificate::of_hub("eu", "hub-0"))?;
+    eventually(PATIENCE, "a standby stores the new signature", || async {
+        let state: Value = serde_json::from_slice(&fs::read(state_file(&world, "us"))?)?;
+        ensure!(state["epoch"] == 2 && state["record"]["signature"]["certificates"] != old);
+        anyhow::Ok(())
+    })
+    .await?;
+    let refused = repair(&world, "eu", "eu").await.unwrap_err().to_string();
+    ensure!(refused.contains("Stop the hub"), "{refused}");
+
+    // What an attack on an earlier release leaves: no signature, and a forged epoch everywhere.
+    let mut unsigned = signed_record(&eu).await?;
+    unsigned["signature"].take();
+    let absurd = forged(u64::MAX, &json!("open"));
+    world.nodes.iter_mut().for_each(|node| node.machine.kill());
+    for region in REGIONS {
+        world.site_mut(region).machine.kill();
+        let state = json!({"v": 1, "epoch": u64::MAX, "record": absurd});
+        fs::write(state_file(&world, region), state.to_string())?;
+    }
+    fs::write(state_file(&world, "ap"), "{")?;
+    eu.delete(ask::delete(TOPOLOGY)).await?;
+    for record in [unsigned, absurd] {
+        eu.put(ask::put(TOPOLOGY, record.to_string())).await?;
+    }
+    world.site_mut("eu").machine.launch()?;
+    eventually(PATIENCE, "the home asks for a repair", || async {
+        let status = world.site("eu").standing().await?.to_string();
+        ensure!(status.contains("meridian move repair"), "{status}");
+        anyhow::Ok(())
+    })
+    .await?;
+    world.site_mut("eu").machine.kill();
+    let refused = repair(&world, "us", "us").await.unwrap_err().to_string();
+    ensure!(refused.contains("makes eu the home"), "{refused}");
+    repair(&world, "eu", "eu").await?;
+    repair(&world, "ap", "eu").await?;
+    for (site, node) in world.sites.iter_mut().zip(&mut world.nodes) {
+        site.machine.launch()?;
+        node.machine.launch()?;
+    }
+    assert_healthy(&world, "eu", 2).await?;
+
+    let file = state_file(&world, "eu");
+    for path in [
+        file.with_file_name(""),
+        file.with_extension("json.bak"),
+        file,
+    ] {
+        assert_eq!(
+            fs::metadata(&path)?.permissions().mode() & 0o077,
+            0,
+            "{path:?}"
+        );
+    }
+    Ok(())
+}
