@@ -26,6 +26,7 @@ pub use schema::{
     Login, Mirror, MirrorMode, MirrorRule, Move, Node, NodeMeta, Replica, Roles, Secret, ServerTls,
     ServiceTtl, StaleRegions, Standby, Uplink,
 };
+pub use schema::{Limit, Limits};
 pub use values::check_name;
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 mod cluster;
 mod consul;
 mod gateway;
+mod limits;
 mod link;
 mod listener;
 mod mirror;

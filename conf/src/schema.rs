@@ -5,6 +5,7 @@
 //! again.
 
 pub(crate) mod consul;
+mod limits;
 mod link;
 pub(crate) mod listener;
 mod mirror;
@@ -19,6 +20,7 @@ use crate::endpoint::Endpoint;
 use listener::{AdminAddress, Browsers, ClientAuth};
 
 pub use consul::{Consul, ConsulQuery, ConsulZone, NodeMeta, Secret, ServiceTtl, StaleRegions};
+pub use limits::{Limit, Limits};
 pub use link::{Congestion, Hub, Link, LinkWindow, Uplink};
 pub use mirror::{LogicalMirror, Login, Mirror, MirrorMode, MirrorRule, Standby};
 pub use moving::Move;
@@ -112,6 +114,8 @@ pub struct Gateway {
     pub consul: Option<Box<Consul>>,
     /// The local copy of the keyspace.
     pub replica: Replica,
+    /// Limits on clients.
+    pub limits: Box<Limits>,
     /// Local authorization, for a home with authentication enabled.
     pub auth: GatewayAuth,
 }

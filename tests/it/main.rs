@@ -11,6 +11,7 @@ mod drain;
 mod drill;
 mod flood;
 mod levels;
+mod limits;
 mod neighbours;
 mod ports;
 mod region;

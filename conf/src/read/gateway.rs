@@ -27,11 +27,13 @@ pub(super) fn read(gateway: &mut Section<'_>, folder: &Path) -> Option<Gateway> 
     let consul = gateway.section("consul", |s| consul::read(s, folder));
     let replica = gateway.required_section("replica", "the local copy", read_replica);
     let auth = gateway.required_section("auth", "local authorization", read_auth);
+    let limits = gateway.required_section("limits", "limits on clients", super::limits::read);
     Some(Gateway {
         auth: auth?,
         etcd: etcd?,
         consul: consul?.map(Box::new),
         replica: replica?,
+        limits: Box::new(limits?),
     })
 }
 

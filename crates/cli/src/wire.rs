@@ -7,6 +7,7 @@
 mod consul;
 mod follow;
 mod gateway;
+mod limits;
 mod listener;
 mod login;
 mod mirror;
@@ -215,6 +216,7 @@ pub(crate) async fn start_node(
                 .map(|plan| plan.protecting(&conf.roles))
         }),
         mirror: mirror.transpose()?,
+        limits: limits::client_limits(conf),
         moving,
         ready_staleness: conf
             .roles
@@ -275,6 +277,7 @@ pub(crate) async fn stop_admin(servers: Vec<AdminServer>) {
 /// Tells the recorder what all rooms count.
 pub(crate) fn describe_metrics() {
     meridian_engine::describe_metrics();
+    meridian_runtime::limits::describe_metrics();
     meridian_door_etcd::describe_metrics();
     meridian_door_consul::describe_metrics();
     meridian_door_consul::dns::describe_metrics();

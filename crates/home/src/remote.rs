@@ -160,7 +160,7 @@ impl RemoteHome {
         metrics::describe();
         let endpoints = dialers
             .iter()
-            .map(|(url, _)| Endpoint::new(url.clone(), connections));
+            .map(|(url, dialer)| Endpoint::new(url.clone(), dialer.clone(), connections));
         let pool = Arc::new(Pool::new(endpoints.map(Arc::new).collect()));
         let tasks = tasks.child("home");
         for (endpoint, (_, dialer)) in pool.endpoints().iter().zip(&dialers) {

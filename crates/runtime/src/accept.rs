@@ -20,7 +20,13 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{Backoff, StopReport, TaskGroup};
+use crate::{
+    Backoff, StopReport, TaskGroup,
+    limits::{Account, Limiter},
+};
+
+/// How long a connection over the limit stays open so that its client can read the error.
+const REJECTION_GRACE: Duration = Duration::from_secs(2);
 
 /// Connections the kernel may hold for us between two accepts; its own cap is usually 4096.
 const BACKLOG: u32 = 1024;
@@ -161,8 +167,78 @@ where
     H: Fn(Connection) -> F + Send + Sync + 'static,
     F: Future<Output = ()> + Send + 'static,
 {
-    let group = tasks.child(name);
+    start(
+        name,
+        listener,
+        limits,
+        tasks,
+        Arc::default(),
+        move |connection| Some(handler(connection)),
+    )
+}
+
+/// Like [`serve`], for a client port: `limiter` decides how many connections each client may have.
+///
+/// The handler also gets some of the connections over the limit, for a short time, to answer "too
+/// many requests" (see [`Account::is_rejected`]).
+pub fn serve_clients<H, F>(
+    name: &'static str,
+    listener: TcpListener,
+    limiter: &Arc<Limiter>,
+    tasks: &TaskGroup,
+    handler: H,
+) -> Acceptor
+where
+    H: Fn(Connection, Arc<Account>) -> F + Send + Sync + 'static,
+    F: Future<Output = ()> + Send + 'static,
+{
+    let limiter = Arc::clone(limiter);
     let counters = Arc::new(Counters::default());
+    let limits = Limits {
+        connections: usize::MAX,
+    };
+    start(
+        name,
+        listener,
+        limits,
+        tasks,
+        counters.clone(),
+        move |connection| {
+            let charge = limiter.connect(connection.peer.ip());
+            if charge
+                .as_ref()
+                .is_none_or(|charge| charge.account.is_rejected())
+            {
+                counters.refused.fetch_add(1, Ordering::Relaxed);
+            }
+            let charge = charge?;
+            let serving = Box::pin(handler(connection, Arc::clone(&charge.account)));
+            Some(async move {
+                tokio::select! {
+                    () = serving => {}
+                    () = charge.account.evicted.notified() => {}
+                    () = tokio::time::sleep(REJECTION_GRACE), if charge.account.is_rejected() => {}
+                }
+                drop(charge);
+            })
+        },
+    )
+}
+
+/// Starts the loop. A connection is closed at once if `handler` returns `None`.
+fn start<H, F>(
+    name: &'static str,
+    listener: TcpListener,
+    limits: Limits,
+    tasks: &TaskGroup,
+    counters: Arc<Counters>,
+    handler: H,
+) -> Acceptor
+where
+    H: Fn(Connection) -> Option<F> + Send + Sync + 'static,
+    F: Future<Output = ()> + Send + 'static,
+{
+    let group = tasks.child(name);
     let accepting = Accepting {
         group: group.clone(),
         counters: counters.clone(),
@@ -197,7 +273,7 @@ struct Accepting<H> {
 
 impl<H, F> Accepting<H>
 where
-    H: Fn(Connection) -> F + Send + Sync + 'static,
+    H: Fn(Connection) -> Option<F> + Send + Sync + 'static,
     F: Future<Output = ()> + Send + 'static,
 {
     async fn run(self, listener: TcpListener) {
@@ -235,13 +311,14 @@ where
             // The peer is gone already.
             return;
         }
-        let open = Open::new(self.counters.clone(), place);
         let draining = self.group.token();
         let handled = (self.handler)(Connection {
             stream,
             peer,
             draining,
         });
+        let Some(handled) = handled else { return };
+        let open = Open::new(self.counters.clone(), place);
         self.group.spawn("connection", async move {
             let _open = open;
             handled.await;

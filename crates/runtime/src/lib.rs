@@ -9,6 +9,7 @@ pub mod admin;
 pub mod backoff;
 pub mod browser;
 pub mod level;
+pub mod limits;
 pub mod tasks;
 pub mod telemetry;
 pub mod tls;

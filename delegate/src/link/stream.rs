@@ -358,7 +358,9 @@ impl Recv {
 
     async fn read(&mut self) -> Result<Option<Bytes>, StreamError> {
         let chunk = self.stream.read_chunk(CHUNK_BYTES_MAX, true).await?;
-        Ok(chunk.map(|chunk| chunk.bytes))
+        let bytes = chunk.map(|chunk| chunk.bytes);
+        meridian_runtime::limits::note_upstream_bytes(bytes.as_ref().map_or(0, Bytes::len));
+        Ok(bytes)
     }
 }
 

@@ -118,6 +118,9 @@ const PASSED: [&str; 22] = [
     "WriteRequest",
 ];
 
+/// Length at which the field path in an error message is cut off.
+const PATH_BYTES_MAX: usize = 128;
+
 struct Go {
     value: Value,
     /// Where in the document, for errors.
@@ -128,8 +131,12 @@ struct Go {
 
 impl Go {
     fn inner(&self, value: Value, name: &str) -> Self {
+        // The path is copied for every nested value, so its length must be bounded.
+        let name = &name[..name.floor_char_boundary(PATH_BYTES_MAX)];
         let field = if self.field.is_empty() {
             name.to_owned()
+        } else if self.field.len() >= PATH_BYTES_MAX {
+            self.field.clone()
         } else {
             format!("{}.{name}", self.field)
         };

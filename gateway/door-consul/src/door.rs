@@ -8,6 +8,7 @@ use meridian_runtime::{
     StopReport, TaskGroup,
     accept::{Acceptor, Counters},
     browser::BrowserPolicy,
+    limits::Limiter,
     tls::ReloadableServer,
 };
 use serde::Serialize;
@@ -65,6 +66,8 @@ pub struct Settings {
 
 /// What a door is made from.
 pub struct DoorConfig {
+    /// The limits on clients, shared with the other frontends.
+    pub limiter: Arc<Limiter>,
     /// The HTTP port, bound already.
     pub listener: TcpListener,
     /// The rest.
@@ -131,6 +134,7 @@ pub fn serve(
     tasks: &TaskGroup,
 ) -> std::io::Result<DoorHandle> {
     let DoorConfig {
+        limiter,
         listener,
         settings,
         ranging,
@@ -162,7 +166,7 @@ pub fn serve(
     );
     tasks.spawn("carry", checks::carry(Arc::clone(&door)));
     tasks.spawn("sessions", sessions::reap(Arc::clone(&door)));
-    let acceptor = http::serve(listener, &door, &tasks);
+    let acceptor = http::serve(listener, &limiter, &door, &tasks);
     let connections = Arc::clone(acceptor.counters());
     Ok(DoorHandle {
         door,

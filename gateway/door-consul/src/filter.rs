@@ -20,6 +20,15 @@ use schema::{Bound, bind};
 /// Longest expression: a request line of that length is refused by most servers already.
 const EXPRESSION_BYTES_MAX: usize = 64 << 10;
 
+/// Memory of one compiled `matches` pattern with its caches.
+const PATTERN_BYTES: usize = 256 << 10;
+
+/// An upper estimate of the memory that a filter takes once it is compiled.
+pub(crate) fn memory_estimate(expression: &str) -> usize {
+    let patterns = expression.to_ascii_lowercase().matches("matches").count();
+    32 * expression.len() + patterns * PATTERN_BYTES
+}
+
 /// A filter that fits the objects of an endpoint.
 #[derive(Debug)]
 pub struct Filter {

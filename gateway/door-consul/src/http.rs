@@ -10,31 +10,28 @@ mod gzip;
 mod read;
 mod route;
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use http_body_util::{BodyExt, Full};
 use hyper::{Method, Request, Response, body::Incoming, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use meridian_runtime::{
     TaskGroup,
-    accept::{self, Acceptor, Limits},
+    accept::{self, Acceptor},
     browser::Verdict,
+    limits::{self, Account, LimitExceeded, Limiter, Resource, ResponseKind},
     tls,
 };
 use tokio::net::TcpListener;
 
-use crate::{clients::Clients, door::Door};
+use crate::door::Door;
 
 pub(crate) use answer::{Answer, Refusal};
 pub(crate) use ask::Ask;
 pub(crate) use read::{Effective, Mode, Shown, admitted, headed, read};
 
-/// Client connections at one time: each at rest is a task and a socket, some 20 KiB, 320 MiB in
-/// all. A blocking query keeps one.
-const CONNECTIONS_MAX: usize = 16_384;
-
-/// Of these one client's: there is room for the others, and for the region's gateways.
-const CONNECTIONS_OF_ONE: usize = CONNECTIONS_MAX / 4;
+/// Bytes of a request line and its headers.
+const HEAD_BYTES_MAX: usize = 128 << 10;
 
 /// Bytes of a request's body, above which nothing of Consul's API goes: a value of 512 KiB in a
 /// transaction is base64, and there is room for JSON around it.
@@ -48,23 +45,23 @@ const BODY_DEADLINE: Duration = Duration::from_secs(30);
 const UNREAD_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Opens the port.
-pub(crate) fn serve(listener: TcpListener, door: &Arc<Door>, tasks: &TaskGroup) -> Acceptor {
-    let limits = Limits {
-        connections: CONNECTIONS_MAX,
-    };
+pub(crate) fn serve(
+    listener: TcpListener,
+    limiter: &Arc<Limiter>,
+    door: &Arc<Door>,
+    tasks: &TaskGroup,
+) -> Acceptor {
     let door = Arc::clone(door);
-    let clients = Clients::new(CONNECTIONS_OF_ONE);
-    accept::serve("http", listener, limits, tasks, move |accepted| {
-        let (seat, door) = (clients.enter(accepted.peer.ip()), Arc::clone(&door));
-        async move {
-            if seat.is_some() {
-                connect(accepted, door).await;
-            }
-        }
-    })
+    accept::serve_clients(
+        "http",
+        listener,
+        limiter,
+        tasks,
+        move |accepted, account| connect(accepted, account, Arc::clone(&door)),
+    )
 }
 
-async fn connect(accepted: accept::Connection, door: Arc<Door>) {
+async fn connect(accepted: accept::Connection, account: Arc<Account>, door: Arc<Door>) {
     let accept::Connection {
         stream,
         peer,
@@ -74,12 +71,20 @@ async fn connect(accepted: accept::Connection, door: Arc<Door>) {
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNREAD_DEADLINE));
     let tls = door.config.tls.clone();
-    let service = service_fn(move |request| answer(Arc::clone(&door), peer.ip(), request));
+    let service = service_fn(move |request| {
+        let door = Arc::clone(&door);
+        limits::serve(&account, request, rejection, move |request| {
+            answer(door, peer.ip(), request)
+        })
+    });
     let mut http = hyper::server::conn::http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(HEADER_DEADLINE)
         // Some clients look for headers by the letter.
         .title_case_headers(true)
+        .max_buf_size(HEAD_BYTES_MAX)
+        // Queue response buffers with their charges instead of copying them.
+        .writev(true)
         .half_close(false);
     tls::serve(tls.as_deref(), stream, |stream, _| async move {
         let mut serving = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
@@ -101,11 +106,11 @@ async fn answer(
     door: Arc<Door>,
     peer: std::net::IpAddr,
     request: Request<Incoming>,
-) -> Result<Response<Full<bytes::Bytes>>, Infallible> {
+) -> Response<Full<bytes::Bytes>> {
     let (parts, body) = request.into_parts();
     let cors = match door.config.browsers.check(&parts) {
         Verdict::Allow(cors) => cors,
-        Verdict::Respond(response) => return Ok(response.map(Full::new)),
+        Verdict::Respond(response) => return response.map(Full::new),
     };
     let small = parts.method != Method::HEAD && gzip::is_taken(&parts.headers);
     let ask = match taken(body).await {
@@ -117,22 +122,79 @@ async fn answer(
         Ok(ask) => {
             door.note_client();
             let pretty = ask.has("pretty");
-            (route::answer(&door, ask).await, pretty)
+            let answer = answer_within_limits(&door, ask).await;
+            (
+                answer.unwrap_or_else(|exceeded| Refusal::from(exceeded).answer()),
+                pretty,
+            )
         }
     };
     let response = cors.apply(answer.response(&door, pretty));
-    Ok(match small {
+    match small {
         true => gzip::packed(response).await,
         false => response,
-    })
+    }
 }
 
-async fn taken(body: Incoming) -> Result<bytes::Bytes, Refusal> {
-    let limited = Limited::new(body, BODY_BYTES_MAX).collect();
-    match tokio::time::timeout(BODY_DEADLINE, limited).await {
-        Ok(Ok(body)) => Ok(body.to_bytes()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(Refusal::too_large(BODY_BYTES_MAX)),
-        Ok(Err(_)) => Err(Refusal::bad("the request's body ended early")),
-        Err(_) => Err(Refusal::bad("the request's body did not arrive in time")),
+async fn answer_within_limits(door: &Arc<Door>, ask: Ask) -> Result<Answer, LimitExceeded> {
+    let blocking =
+        ask.filled("hash").is_some() || ask.filled("index").is_some_and(|index| index != "0");
+    let _watch = match blocking {
+        true => limits::charge_current(Resource::Watches)?,
+        false => None,
+    };
+    if !ask.path.starts_with("/v1/kv/") {
+        limits::add_json_tree(&ask.body)?;
     }
+    if let Some(expression) = ask.filled("filter") {
+        limits::add_request_bytes(crate::filter::memory_estimate(expression))?;
+    }
+    // 429 would make the client of a write believe that nothing happened.
+    let read_only = ask.method.is_safe();
+    let answer = route::answer(door, ask).await;
+    if read_only {
+        limits::reserve_response(answer.body.len(), ResponseKind::Complete)?;
+    }
+    Ok(answer)
+}
+
+impl From<LimitExceeded> for Refusal {
+    fn from(exceeded: LimitExceeded) -> Self {
+        let text =
+            format!("Too many requests: {exceeded}. Retry later or raise it in [gateway.limits].");
+        Self::new(hyper::StatusCode::TOO_MANY_REQUESTS, text)
+    }
+}
+
+/// The response to a request that is not started.
+fn rejection(_: &Request<Incoming>, exceeded: LimitExceeded) -> Response<Full<bytes::Bytes>> {
+    let Refusal { status, text } = exceeded.into();
+    let mut response = Response::new(Full::from(text));
+    *response.status_mut() = status;
+    let close = hyper::header::HeaderValue::from_static("close");
+    response
+        .headers_mut()
+        .insert(hyper::header::CONNECTION, close);
+    response
+}
+
+async fn taken(mut body: Incoming) -> Result<bytes::Bytes, Refusal> {
+    let read = async {
+        // Copied, because each small chunk would keep a whole read buffer alive.
+        let mut whole = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|_| Refusal::bad("the request's body ended early"))?;
+            let chunk = frame.into_data().unwrap_or_default();
+            if whole.len() + chunk.len() > BODY_BYTES_MAX {
+                return Err(Refusal::too_large(BODY_BYTES_MAX));
+            }
+            limits::add_request_bytes(chunk.len())?;
+            whole.extend_from_slice(&chunk);
+        }
+        Ok(whole.into())
+    };
+    let late = |_| Refusal::bad("the request's body did not arrive in time");
+    tokio::time::timeout(BODY_DEADLINE, read)
+        .await
+        .map_err(late)?
 }

@@ -8,7 +8,6 @@
 mod api;
 pub mod catalog;
 mod checks;
-mod clients;
 pub mod decode;
 mod demo;
 pub mod dns;

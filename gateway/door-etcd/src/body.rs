@@ -84,6 +84,16 @@ impl Body for DoorBody {
     }
 }
 
+impl meridian_runtime::limits::ResponseBody for DoorBody {
+    fn buffered_bytes(&self) -> Option<usize> {
+        match self {
+            Self::Empty | Self::StatusOk => Some(0),
+            Self::Full(bytes) | Self::Message(bytes) => Some(bytes.len()),
+            Self::Stream(_) | Self::Pieces(_) => None,
+        }
+    }
+}
+
 impl DoorBody {
     fn poll_stream(
         mut self: Pin<&mut Self>,

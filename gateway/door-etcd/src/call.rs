@@ -18,7 +18,7 @@ use meridian_engine::{Engine, Epoch, LostPosition, Position};
 use meridian_etcd_api::{EtcdError, Method};
 use meridian_home::Facts;
 use meridian_keyspace::Revision;
-use meridian_runtime::{TaskGroup, browser::BrowserPolicy};
+use meridian_runtime::{TaskGroup, browser::BrowserPolicy, limits::Account};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -63,6 +63,7 @@ pub(crate) struct Connection {
     pub(crate) door: Arc<Door>,
     /// The common name of the verified client certificate.
     pub(crate) common_name: Option<String>,
+    pub(crate) account: Arc<Account>,
     floor: AtomicI64,
     /// The newest epoch in which the floor is known to be good.
     epoch: AtomicU64,
@@ -80,7 +81,7 @@ pub(crate) enum Floor {
 }
 
 impl Connection {
-    pub(crate) fn new(door: Arc<Door>) -> Self {
+    pub(crate) fn new(door: Arc<Door>, account: Arc<Account>) -> Self {
         door.meters.connection_opened();
         Self {
             common_name: None,
@@ -88,6 +89,7 @@ impl Connection {
             replacements: AtomicU64::new(door.engine.replacements()),
             epoch: AtomicU64::new(door.engine.epoch().get()),
             door,
+            account,
             calls: AtomicU32::new(0),
         }
     }

@@ -3,7 +3,7 @@
 //! Owns the listening port and its connections. HTTP/1.1 and HTTP/2 share the port: the first bytes
 //! of a connection tell which it is, over TLS and without.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use hyper::{Request, Response, body::Incoming, service::service_fn};
 use hyper_util::{
@@ -13,8 +13,9 @@ use hyper_util::{
 use meridian_engine::Engine;
 use meridian_runtime::{
     StopReport, TaskGroup,
-    accept::{self, Acceptor, Counters, Limits},
+    accept::{self, Acceptor, Counters},
     browser::BrowserPolicy,
+    limits::{self, Limiter},
     tls::{self, ReloadableServer},
 };
 use tokio::{
@@ -30,10 +31,6 @@ use crate::{
     grpc, json,
     metrics::{DoorStatus, Meters},
 };
-
-/// Client connections at one time, in one gateway: 16,384 file descriptors, and at rest some 40 KiB
-/// each, 640 MiB in all.
-const CONNECTIONS_MAX: usize = 16_384;
 
 /// Calls at one time on one connection. A clientv3 puts all its watches on one connection: etcd's
 /// own limit is none, Kubernetes has some hundred. At rest a stream is a task of about 2 KiB.
@@ -64,6 +61,8 @@ const HEADER_DEADLINE: Duration = Duration::from_secs(30);
 
 /// What a door is told.
 pub struct DoorConfig {
+    /// The limits on clients, shared with the other frontends.
+    pub limiter: Arc<Limiter>,
     /// The port, bound already.
     pub listener: TcpListener,
     /// The server's side of TLS; plain text without it.
@@ -85,6 +84,7 @@ pub struct DoorHandle {
 /// Opens the door.
 pub fn serve(config: DoorConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> DoorHandle {
     let DoorConfig {
+        limiter,
         listener,
         tls,
         browsers,
@@ -100,14 +100,17 @@ pub fn serve(config: DoorConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> Door
         draining: CancellationToken::new(),
     });
     let http = Arc::new(http());
-    let limits = Limits {
-        connections: CONNECTIONS_MAX,
-    };
     let of_connections = Arc::clone(&door);
-    let acceptor = accept::serve("connections", listener, limits, &tasks, move |accepted| {
-        let connection = Connection::new(Arc::clone(&of_connections));
-        connect(accepted, tls.clone(), Arc::clone(&http), connection)
-    });
+    let acceptor = accept::serve_clients(
+        "connections",
+        listener,
+        &limiter,
+        &tasks,
+        move |accepted, account| {
+            let connection = Connection::new(Arc::clone(&of_connections), account);
+            connect(accepted, tls.clone(), Arc::clone(&http), connection)
+        },
+    );
     let connections = Arc::clone(acceptor.counters());
     DoorHandle {
         door,
@@ -171,6 +174,9 @@ fn http() -> Http {
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_DEADLINE)
         .half_close(true)
+        .max_buf_size(HEADER_BYTES_MAX as usize)
+        // Queue response buffers with their charges instead of copying them.
+        .writev(true)
         .title_case_headers(true);
     builder
         .http2()
@@ -214,7 +220,16 @@ async fn speak<S>(
 ) where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let service = service_fn(move |request| answer(Arc::clone(&connection), request));
+    let service = service_fn(move |request| {
+        let shared = Arc::clone(&connection);
+        let handle = move |request| answer(shared, request);
+        limits::serve(
+            &connection.account,
+            request,
+            crate::limits::rejection,
+            handle,
+        )
+    });
     let socket = TokioIo::new(authority::Socket::new(stream));
     let mut serving = std::pin::pin!(http.serve_connection(socket, service));
     let ended = tokio::select! {
@@ -235,13 +250,13 @@ async fn speak<S>(
 fn answer(
     connection: Arc<Connection>,
     request: Request<Incoming>,
-) -> impl Future<Output = Result<Response<DoorBody>, Infallible>> {
+) -> impl Future<Output = Response<DoorBody>> {
     let (parts, body) = request.into_parts();
     async move {
-        Ok(if grpc::is_grpc(parts.version, &parts.headers) {
+        if grpc::is_grpc(parts.version, &parts.headers) {
             grpc::answer(&connection, &parts, body).await
         } else {
             Box::pin(json::answer(connection, parts, body)).await
-        })
+        }
     }
 }

@@ -6,6 +6,7 @@ use bytes::{Buf, Bytes};
 use meridian_etcd_api::{EtcdError, Method};
 use meridian_home::{Call as HomeCall, CallError, Replies, Reply, StreamCall};
 use meridian_keyspace::Revision;
+use meridian_runtime::limits::{self, Resource, ResponseKind};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -21,11 +22,26 @@ use crate::{
 /// # Errors
 /// The home's, or a fault on the way.
 pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
-    let sent = call.engine().forward(home_call(call, message));
-    let reply = call
-        .in_time(async { sent.await.map_err(Failure::from) })
-        .await?;
+    let reply = call.in_time(send_within_limits(call, message)).await?;
     Ok(answered(call, reply))
+}
+
+async fn send_within_limits(call: &Call<'_>, message: Bytes) -> Result<Reply, Failure> {
+    let _waiting = match call.method {
+        Method::LockLock | Method::ElectionCampaign => {
+            limits::charge_current(Resource::HomeStreams)?
+        }
+        _ => None,
+    };
+    let kind = match call.method {
+        Method::KvTxn => ResponseKind::Other,
+        _ => ResponseKind::Range,
+    };
+    let sent = std::pin::pin!(call.engine().forward(home_call(call, message)));
+    match limits::meter_upstream(kind, sent).await {
+        Ok(outcome) => Ok(outcome?),
+        Err(exceeded) => Err(crate::limits::response_dropped(call.method, exceeded)),
+    }
 }
 
 /// Sends a call home whose success the engine must learn of even if the client leaves before.
@@ -37,7 +53,14 @@ pub(crate) async fn noted(call: &Call<'_>, message: Bytes) -> Result<Answered, F
     let engine = call.engine().clone();
     let sent = home_call(call, message.clone());
     let method = call.method;
+    // The task can outlive the request, so it has charges of its own.
+    let account = &call.connection.account;
+    let charges = (
+        account.charge(Resource::HomeStreams, 1)?,
+        account.charge(Resource::RequestBytes, message.len())?,
+    );
     call.connection.door.tasks.spawn("noted call", async move {
+        let _charges = charges;
         let outcome = engine.forward(sent).await;
         match &outcome {
             Ok(_) => note(&engine, method, &message),

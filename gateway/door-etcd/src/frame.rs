@@ -96,7 +96,12 @@ where
             return Ok(None);
         }
         self.arrived.advance(PREFIX_BYTES);
-        Ok(Some(self.arrived.split_to(len)))
+        let message = self.arrived.split_to(len);
+        if self.arrived.len() < len {
+            // A short remainder must not keep the buffer of a large message alive.
+            self.arrived = Bytes::copy_from_slice(&self.arrived);
+        }
+        Ok(Some(message))
     }
 
     /// Adds the next piece of the body to what has arrived.
@@ -105,6 +110,7 @@ where
             self.state = Reading::Ended;
             return Ok(());
         };
+        meridian_runtime::limits::add_request_bytes(piece.len())?;
         if self.arrived.is_empty() {
             self.arrived = piece;
             return Ok(());
@@ -113,9 +119,6 @@ where
         let mut joined = before
             .try_into_mut()
             .unwrap_or_else(|shared| BytesMut::from(&shared[..]));
-        if let Some(len) = wanted_bytes(&joined) {
-            joined.reserve(len.saturating_sub(joined.len()).max(piece.len()));
-        }
         joined.extend_from_slice(&piece);
         self.arrived = joined.freeze();
         Ok(())
@@ -162,12 +165,6 @@ where
         self.arrived = Bytes::new();
         failure
     }
-}
-
-/// Bytes of the frame that `arrived` begins with.
-fn wanted_bytes(arrived: &[u8]) -> Option<usize> {
-    let [_, len @ ..] = arrived.first_chunk::<PREFIX_BYTES>()?;
-    Some(PREFIX_BYTES + (u32::from_be_bytes(*len) as usize).min(MESSAGE_BYTES_MAX))
 }
 
 fn check_flag(flag: u8, encoding: Encoding) -> Result<(), Failure> {

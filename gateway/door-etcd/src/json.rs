@@ -49,6 +49,8 @@ where
     let dialect = Dialect::of(version.as_deref());
     let path = parts.uri.path();
     if let Some(probe) = probe::Probe::of(path, dialect) {
+        // A probe can wait, and an unread body would be buffered meanwhile.
+        drop(body);
         let query = parts.uri.query().unwrap_or_default();
         return match parts.method {
             HttpMethod::GET => probe::answer(&connection, probe, query, dialect).await,

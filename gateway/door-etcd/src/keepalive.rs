@@ -11,6 +11,7 @@ use meridian_etcd_api::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, ResponseHeader,
 };
 use meridian_keyspace::{LeaseId, Revision};
+use meridian_runtime::limits::{Charge, LimitExceeded, Resource};
 use prost::Message;
 use tonic::Code;
 
@@ -26,6 +27,9 @@ use crate::{
 /// one is answered. A client with 10,000 leases renews them within its TTL/3 at any round trip.
 const UNDER_WAY_MAX: usize = 256;
 
+/// Memory of a renewal that waits for the home.
+const RENEWAL_BYTES: usize = 1024;
+
 /// Opens the stream.
 ///
 /// # Errors
@@ -36,8 +40,12 @@ pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<Opened, 
     }
     let engine = Arc::clone(call.engine());
     let connection = Arc::clone(call.connection);
+    let account = Arc::clone(&connection.account);
     let answers = requests
-        .map(move |request| renew(Arc::clone(&engine), request))
+        .map(move |request| {
+            let charge = account.charge(Resource::RequestBytes, RENEWAL_BYTES);
+            renew(Arc::clone(&engine), request, charge)
+        })
         .buffered(UNDER_WAY_MAX)
         .map(move |answer| {
             let (revision, frame) = answer?;
@@ -61,7 +69,9 @@ pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<Opened, 
 async fn renew(
     engine: Arc<Engine>,
     request: Result<Bytes, Failure>,
+    charge: Result<Charge, LimitExceeded>,
 ) -> Result<(Revision, Bytes), Failure> {
+    let _charge = charge?;
     let request = LeaseKeepAliveRequest::decode(request?).map_err(|error| unmarshal(&error))?;
     let renewal = engine.keepalives().renew(LeaseId::new(request.id)).await?;
     let header = ResponseHeader {

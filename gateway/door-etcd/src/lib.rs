@@ -23,6 +23,7 @@ mod grpc;
 mod health;
 mod json;
 mod keepalive;
+mod limits;
 mod metadata;
 mod metrics;
 mod read;

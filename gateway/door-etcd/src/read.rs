@@ -10,6 +10,7 @@ use bytes::Bytes;
 use meridian_engine::{AdmitError, Admitted, Level, View};
 use meridian_etcd_api::etcdserverpb::RangeRequest;
 use meridian_keyspace::{Revision, shared::Step};
+use meridian_runtime::limits::{self, LimitExceeded, ResponseKind};
 use prost::Message;
 use tonic::Code;
 
@@ -26,10 +27,13 @@ pub(crate) use query::{filter_of, limit_of, order_of, part_of, query_of, refusal
 pub(crate) use stream::open;
 
 /// What a message may come to: the limit that etcd's server sends with (`math.MaxInt32`).
-const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
+pub(crate) const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
 
 /// First guess at the size of a range's answer; it grows by doubling.
 const RANGE_BYTES: usize = 16 << 10;
+
+/// Memory that one step of a sorted scan can add: handles of 512 records.
+const SORT_STEP_BYTES: usize = 8 << 10;
 
 /// Answers a `Range` of one key that may be read now.
 pub(crate) fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answered, Failure>> {
@@ -155,10 +159,15 @@ async fn scan(
     request: RangeRequest,
     message: Bytes,
 ) -> Result<Answered, Failure> {
-    match call
-        .in_time(async { Ok(frame(view, &request).await) })
-        .await?
-    {
+    // Ranges that do not fit the client's limit are served one at a time.
+    let read = async {
+        let mut read = frame(view, &request).await;
+        if matches!(read, Ok(Err(_))) && limits::wait_for_oversize_slot().await {
+            read = frame(view, &request).await;
+        }
+        Ok(read.and_then(|fitted| fitted.map_err(|exceeded| Unread::Failed(exceeded.into()))))
+    };
+    match call.in_time(read).await? {
         Ok((frame, revision)) => {
             call.connection.shown(revision);
             Ok(Answered {
@@ -172,10 +181,15 @@ async fn scan(
 }
 
 /// The whole answer, read chunk by chunk, and its header's revision.
-async fn frame(view: &View, request: &RangeRequest) -> Result<(Bytes, Revision), Unread> {
+async fn frame(
+    view: &View,
+    request: &RangeRequest,
+) -> Result<Result<(Bytes, Revision), LimitExceeded>, Unread> {
     let part = part_of(request);
     let mut scan = view.keyspace.scan(query_of(request))?;
     let mut answer = wire::Answer::with_capacity(RANGE_BYTES);
+    let sorted = request.sort_order != 0 || request.sort_target != 0;
+    let mut sort_bytes = 0;
     let found = loop {
         let body = answer.body();
         match scan.step(&mut |record| wire::range::put_record(body, record, part)) {
@@ -185,20 +199,28 @@ async fn frame(view: &View, request: &RangeRequest) -> Result<(Bytes, Revision),
         if answer.body_bytes() > ANSWER_BYTES_MAX {
             return Err(Unread::Failed(too_large(answer.body_bytes())));
         }
+        if sorted {
+            sort_bytes += SORT_STEP_BYTES;
+        }
+        if let Err(exceeded) =
+            limits::reserve_response(answer.body_bytes() + sort_bytes, ResponseKind::Range)
+        {
+            return Ok(Err(exceeded));
+        }
         tokio::task::yield_now().await;
     };
     if found.current < view.facts.revision {
         // The home has moved since the view was given.
         return Err(Unread::AskHome);
     }
-    Ok((
+    Ok(Ok((
         wire::range::finish(answer, &view.facts, &found),
         found.current,
-    ))
+    )))
 }
 
 /// grpc-go's words; ours names the size at which we stopped, not the whole.
-fn too_large(bytes: usize) -> Failure {
+pub(crate) fn too_large(bytes: usize) -> Failure {
     let text =
         format!("grpc: trying to send message larger than max ({bytes} vs. {ANSWER_BYTES_MAX})");
     Failure::new(Code::ResourceExhausted, text)

@@ -16,6 +16,7 @@ use futures_core::{Stream, stream::BoxStream};
 use futures_util::{StreamExt, stream};
 use http_body::Body;
 use meridian_etcd_api::{EtcdError, Method};
+use meridian_runtime::limits::Resource;
 use tonic::Code;
 
 use crate::{
@@ -24,7 +25,7 @@ use crate::{
     failure::Failure,
     forward,
     frame::Messages,
-    keepalive, metadata,
+    keepalive, limits, metadata,
     metadata::LeaderWanted,
     read, watch, wire,
 };
@@ -60,6 +61,7 @@ pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<Opened, 
 }
 
 async fn route(call: &Call<'_>, requests: Requests) -> Result<Opened, Failure> {
+    let requests = limits::read_ahead(call.connection, Resource::RequestBytes, requests);
     if call.method == Method::Watch {
         watch::open(call, requests).await
     } else if call.method == Method::LeaseKeepAlive {
@@ -76,19 +78,35 @@ async fn route(call: &Call<'_>, requests: Requests) -> Result<Opened, Failure> {
 /// # Errors
 /// The home's, or a fault on the way.
 pub(crate) async fn tunnel(call: &Call<'_>, requests: Requests) -> Result<Opened, Failure> {
+    // A download can be larger than memory, so its client sets the pace.
+    let download = matches!(
+        call.method,
+        Method::MaintenanceSnapshot | Method::KvRangeStream
+    );
+    let resource = if download {
+        Resource::Downloads
+    } else {
+        Resource::HomeStreams
+    };
+    let charge = call.connection.account.charge(resource, 1)?;
     let replies = forward::stream(call, requests).await?;
     let connection = Arc::clone(call.connection);
     let frames = replies.messages.map(move |message| {
+        let _held_until_the_stream_ends = &charge;
         let message = message.map_err(Failure::from)?;
         if let Some(revision) = forward::header_revision(&message) {
             connection.shown(revision);
         }
         Ok(wire::framed_bytes(&message))
     });
+    let frames = match download {
+        true => frames.boxed(),
+        false => limits::read_ahead(call.connection, Resource::EventBytes, frames.boxed()),
+    };
     let ending = ending(call.connection, call.terms.leader);
     Ok(Opened {
         frames: Box::pin(Until {
-            frames: Some(Box::pin(frames)),
+            frames: Some(frames),
             ending,
         }),
         served: Served::Home {

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use meridian_engine::{Admitted, View};
 use meridian_etcd_api::{EtcdError, etcdserverpb::TxnRequest};
 use meridian_keyspace::txn::{self, Txn, TxnError, TxnRefused};
+use meridian_runtime::limits::{self, ResponseKind};
 use prost::Message;
 
 use crate::{
@@ -21,6 +22,9 @@ use crate::{
 
 /// etcd's default `--max-txn-ops`.
 const OPS_MAX: usize = 128;
+
+/// Operations and comparisons evaluated under the replica's lock. Nesting multiplies etcd's own limit.
+const LOCAL_ITEMS_MAX: usize = 1024;
 
 /// Answers a `Txn`.
 ///
@@ -34,7 +38,7 @@ pub(crate) async fn answer(call: &Call<'_>, message: Bytes) -> Result<Answered, 
         return write(call, &txn, message).await;
     }
     txn::check(&txn, OPS_MAX).map_err(refused)?;
-    if !request::is_light(&request) {
+    if !request::is_light(&request) || crate::limits::txn_items(&message) > LOCAL_ITEMS_MAX {
         return forward::unary(call, message).await;
     }
     let terms = call.read_terms(request::is_serializable(&request));
@@ -82,6 +86,13 @@ fn evaluate(
         // The home has moved since the view was given.
         return Err(Unread::AskHome);
     }
+    let bytes = answer::record_bytes(&evaluated);
+    if bytes > read::ANSWER_BYTES_MAX {
+        return Err(Unread::Failed(read::too_large(bytes)));
+    }
+    // The records are copied twice: into the message, and into its encoding.
+    limits::reserve_response(2 * bytes, ResponseKind::Other)
+        .map_err(|exceeded| Unread::Failed(exceeded.into()))?;
     let mut facts = view.facts;
     facts.revision = revision;
     Ok((

@@ -41,6 +41,10 @@ pub(crate) async fn answer(call: &Call<'_>, message: Bytes) -> Result<Answered, 
         Some(outcome) => outcome,
         None => Box::pin(handle(call, message)).await,
     };
+    let outcome = outcome.and_then(|answered| {
+        crate::limits::reserve_response(call.method, answered.frame.len())?;
+        Ok(answered)
+    });
     let meters = &call.connection.door.meters;
     match &outcome {
         Ok(answered) => meters.answered(call.method, &answered.served),
@@ -68,8 +72,8 @@ fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answered, Failure>
     match handling(call.method) {
         Handling::Range => read::at_once(call, message),
         Handling::Members if !cluster::asks_home(call) => Some(Ok(cluster::members(call))),
+        Handling::Txn => crate::limits::charge_txn(message).err().map(Err),
         Handling::Members
-        | Handling::Txn
         | Handling::Noted
         | Handling::Login
         | Handling::AuthChange

@@ -97,6 +97,7 @@ async fn audience(call: &Call<'_>) -> Result<Option<Audience>, Failure> {
 
 fn serve(call: &Call<'_>, requests: Judged, audience: Audience) -> Opened {
     let (control, deliveries) = call.engine().watches().open();
+    control.charge_to(&call.connection.account);
     let connection = Arc::clone(call.connection);
     let wishes = request::Wishes::default();
     let reading = request::read(requests, control, wishes.clone(), Arc::clone(&connection));

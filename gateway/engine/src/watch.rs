@@ -178,6 +178,8 @@ pub enum Rejection {
     EmptyRange,
     /// The stream has as many watchers as it may have.
     TooManyWatchers,
+    /// The client, or all clients together, have reached the limit of watches.
+    ClientLimit,
     /// The start revision is negative.
     NegativeStart,
     /// The home does not admit it, in these words.

@@ -252,6 +252,7 @@ impl Region {
         } = ports;
         let listen = etcd.local_addr().context("look at the open port")?;
         let plan = GatewayPlan {
+            limits: Default::default(),
             engine: EngineConfig {
                 progress_interval,
                 ..EngineConfig::new(format!("dev-{name}"), name)

@@ -21,6 +21,7 @@ use meridian_door_consul::{
 use meridian_engine::{Derived, Engine, Reader};
 use meridian_runtime::{
     TaskGroup, accept,
+    limits::Limiter,
     tls::{Protocol, ReloadableServer},
 };
 use tokio::net::TcpListener;
@@ -238,6 +239,7 @@ impl ConsulDoor {
         plan: ConsulPlan,
         catalog: Arc<Catalog>,
         engine: &Arc<Engine>,
+        limiter: &Arc<Limiter>,
         ranging: Arc<dyn Ranging>,
         tasks: &TaskGroup,
     ) -> Result<Self> {
@@ -275,13 +277,14 @@ impl ConsulDoor {
         let ConsulPorts {
             http, dns, dns_tls, ..
         } = ports;
-        let dns = DnsServer::start(dns, dns_tls, zone, resolvers, tasks);
+        let dns = DnsServer::start(dns, dns_tls, zone, resolvers, limiter, tasks);
         let dns = dns.context("start DNS")?.address();
         settings
             .checks
             .protected
             .extend(dns.map(|dns| dns.to_string()));
         let config = DoorConfig {
+            limiter: Arc::clone(limiter),
             listener: http,
             settings,
             ranging,

@@ -22,6 +22,7 @@ use meridian_runtime::{
     TaskGroup,
     admin::{Readiness, Routes},
     browser::BrowserPolicy,
+    limits::{ClientLimits, Limiter},
     telemetry::Metrics,
     tls::ReloadableServer,
 };
@@ -44,6 +45,7 @@ const DEMO_PAUSE: Duration = Duration::from_millis(500);
 /// What a gateway is made from.
 pub(crate) struct GatewayPlan {
     pub(crate) engine: EngineConfig,
+    pub(crate) limits: ClientLimits,
     /// None for a hub that has no door: its replica serves joiners alone.
     pub(crate) door: Option<DoorPlan>,
     /// Its Consul door, if it has one.
@@ -77,6 +79,7 @@ pub(crate) struct Gateway {
 #[derive(Clone)]
 pub(crate) struct GatewayView {
     engine: Arc<Engine>,
+    limiter: Arc<Limiter>,
     way: Way,
     door: Option<(DoorReader, SocketAddr)>,
     consul: Option<ConsulView>,
@@ -99,6 +102,7 @@ impl Gateway {
     /// Starts the engine, at the end of `way`, and the door before it.
     pub(crate) fn start(plan: GatewayPlan, way: Way, tasks: &TaskGroup) -> Result<Self> {
         let GatewayPlan {
+            limits,
             engine,
             door,
             consul,
@@ -116,14 +120,16 @@ impl Gateway {
         let engine = Engine::start_deriving(engine, way.home(), way.feed(), derived, &core);
         way.serve_from(&engine, &core);
         follow(&way, &engine, &core);
+        let limiter = Limiter::new(limits.fit_to_process());
         let door = door
-            .map(|plan| open_door(plan, &engine, tasks))
+            .map(|plan| open_door(plan, &engine, &limiter, tasks))
             .transpose()?;
-        let consul = consul
-            .zip(catalog)
-            .map(|(plan, catalog)| ConsulDoor::open(plan, catalog, &engine, way.ranging(), tasks));
+        let consul = consul.zip(catalog).map(|(plan, catalog)| {
+            ConsulDoor::open(plan, catalog, &engine, &limiter, way.ranging(), tasks)
+        });
         let consul = consul.transpose()?;
         let view = GatewayView {
+            limiter,
             engine,
             way,
             door: door.as_ref().map(|(door, listen)| (door.reader(), *listen)),
@@ -245,6 +251,7 @@ impl GatewayView {
         let (ready, status, health) = (self.clone(), self.clone(), self.clone());
         let (counted, moves) = (self.mirror.clone(), self.moving.clone());
         let (all, runtime) = (self.clone(), tokio::runtime::Handle::current());
+        let limiter = Arc::clone(&self.limiter);
         Routes {
             ready: Box::new(move || match ready.not_ready() {
                 None => Readiness::Ready("ready".to_owned()),
@@ -254,6 +261,7 @@ impl GatewayView {
                 counted.iter().for_each(MirrorView::publish_metrics);
                 moves.iter().for_each(MoveView::publish_metrics);
                 metrics::gauge!(problems::METRIC).set(health.problems().len() as f64);
+                limiter.publish_metrics();
                 metrics.render()
             }),
             mirror: (self.mirror.as_ref().map(MirrorView::routes))
@@ -341,6 +349,7 @@ impl GatewayView {
 fn open_door(
     plan: DoorPlan,
     engine: &Arc<Engine>,
+    limiter: &Arc<Limiter>,
     tasks: &TaskGroup,
 ) -> Result<(DoorHandle, SocketAddr)> {
     let DoorPlan {
@@ -351,6 +360,7 @@ fn open_door(
     } = plan;
     let listen = listener.local_addr().context("look at the open port")?;
     let config = DoorConfig {
+        limiter: Arc::clone(limiter),
         listener,
         tls,
         browsers,

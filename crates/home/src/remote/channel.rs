@@ -99,6 +99,9 @@ impl Body for ReplyBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
         let frame = ready!(Pin::new(&mut self.0).poll_frame(context));
+        if let Some(Ok(frame)) = &frame {
+            meridian_runtime::limits::note_upstream_bytes(frame.data_ref().map_or(0, Bytes::len));
+        }
         // Part of the answer has arrived, so whatever fails now, the call was processed.
         Poll::Ready(frame.map(|frame| frame.map_err(|e| Fault::Lost(e.to_string()))))
     }

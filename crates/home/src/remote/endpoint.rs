@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use super::{
     channel::{Channel, Client},
+    dial::Dialer,
     url::EndpointUrl,
     version::{self, Version},
 };
@@ -20,6 +21,7 @@ use crate::EndpointStatus;
 /// One endpoint of the home.
 pub(super) struct Endpoint {
     url: EndpointUrl,
+    pub(super) dialer: Dialer,
     connections: Box<[Mutex<Option<Connection>>]>,
     next: AtomicUsize,
     born: Instant,
@@ -48,9 +50,10 @@ struct Seen {
 
 impl Endpoint {
     /// An endpoint that nothing is known of, with room for so many connections.
-    pub(super) fn new(url: EndpointUrl, connections: usize) -> Self {
+    pub(super) fn new(url: EndpointUrl, dialer: Dialer, connections: usize) -> Self {
         Self {
             url,
+            dialer,
             connections: (0..connections.max(1)).map(|_| Mutex::new(None)).collect(),
             next: AtomicUsize::new(0),
             born: Instant::now(),

@@ -22,6 +22,7 @@ use super::{
     own::Own,
     pool::Pool,
     probe::LOWEST_KEY,
+    streams::Pace,
     version,
     watch::{HomeWatch, Progress, is_too_large},
     wire::WatchBatch,
@@ -145,7 +146,7 @@ impl Follower {
 
     async fn watch(&self) -> Result<HomeWatch, FollowError> {
         let create = everything(self.position.due);
-        HomeWatch::open(&self.own, create, Progress::NotAsked).await
+        HomeWatch::open(&self.own, create, Progress::NotAsked, Pace::Node).await
     }
 }
 
@@ -162,7 +163,7 @@ pub(super) async fn follow_range(
 ) -> Result<RangeChanges, FollowError> {
     let follower = if progress_is_trusted(&own.pool) {
         let ask = Progress::Every(PROGRESS_PAUSE);
-        let watch = HomeWatch::open(own, one_range(&range, from), ask).await?;
+        let watch = HomeWatch::open(own, one_range(&range, from), ask, Pace::Client).await?;
         RangeFollower {
             watch,
             position: Position {
@@ -176,7 +177,7 @@ pub(super) async fn follow_range(
             prev_kv: true,
             ..everything(from)
         };
-        let watch = HomeWatch::open(own, create, Progress::NotAsked).await?;
+        let watch = HomeWatch::open(own, create, Progress::NotAsked, Pace::Client).await?;
         let position = Position {
             // Revision 1 is the empty keyspace and has no events.
             due: from.max(Revision::new(2)),

@@ -17,18 +17,30 @@ use std::{
 use bytes::Bytes;
 use futures_core::{Stream, stream::BoxStream};
 use futures_util::StreamExt;
+use meridian_etcd_api::Method;
 use meridian_runtime::Backoff;
 use parking_lot::Mutex;
 
 use super::{
     attempt,
     bounds::RESEND_PAUSE,
+    dial::Driver,
     endpoint::Endpoint,
     exchange::blame,
     fault, headers, metrics,
     pool::{Pool, Route},
 };
 use crate::{CallError, Fate, Replies, StreamCall};
+
+/// Who sets the pace at which a stream is read.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Pace {
+    /// This node reads everything promptly, so the stream shares a connection.
+    Node,
+    /// A client does, so the stream gets its own connection. On a shared one, a client that stops
+    /// reading would fill the receive window and block all other calls.
+    Client,
+}
 
 /// Opens `call`; a connection must be there within `call_timeout`. The answer's begin is waited
 /// for as long as the connection lives, because etcd sends it with its first message.
@@ -37,7 +49,11 @@ pub(super) async fn open(
     call: StreamCall,
     call_timeout: Duration,
 ) -> Result<Replies, CallError> {
-    open_within(pool, call, call_timeout, usize::MAX).await
+    let pace = match call.method {
+        Method::MaintenanceSnapshot | Method::KvRangeStream => Pace::Client,
+        _ => Pace::Node,
+    };
+    open_within(pool, call, call_timeout, usize::MAX, pace).await
 }
 
 /// The same; a message of more bytes ends it with `OUT_OF_RANGE`, unread.
@@ -46,9 +62,10 @@ pub(super) async fn open_within(
     call: StreamCall,
     call_timeout: Duration,
     message_bytes_max: usize,
+    pace: Pace,
 ) -> Result<Replies, CallError> {
     let method = call.method;
-    let result = try_open(pool, call, call_timeout, message_bytes_max).await;
+    let result = try_open(pool, call, call_timeout, message_bytes_max, pace).await;
     metrics::call_ended(method, &result);
     result
 }
@@ -58,6 +75,7 @@ async fn try_open(
     call: StreamCall,
     call_timeout: Duration,
     message_bytes_max: usize,
+    pace: Pace,
 ) -> Result<Replies, CallError> {
     let StreamCall {
         method,
@@ -74,9 +92,26 @@ async fn try_open(
             .choose(Route::Steady, failed_at.as_ref(), connect_by)
             .await;
         let chosen = chosen.ok_or_else(fault::no_connection)?;
-        let client = chosen.connection.client.clone();
+        let (client, driver): (_, Driver) = match pace {
+            Pace::Client => {
+                let dialed = chosen.endpoint.dialer.dial().await;
+                let dialed = dialed.map_err(|_| fault::no_connection())?;
+                (dialed.client, dialed.driver)
+            }
+            Pace::Node => (chosen.connection.client, Box::pin(std::future::pending())),
+        };
         let client = client.max_decoding_message_size(message_bytes_max);
-        let opened = attempt::streaming(&client, method, metadata.clone(), requests.clone()).await;
+        let mut opening = std::pin::pin!(attempt::streaming(
+            &client,
+            method,
+            metadata.clone(),
+            requests.clone()
+        ));
+        // The driver only dispatches the call; the connection then stays open until the call ends.
+        let opened = tokio::select! {
+            opened = &mut opening => opened,
+            _ = driver => opening.await,
+        };
         let (error, fault) = match opened {
             Ok((metadata, replies)) => {
                 return Ok(Replies {

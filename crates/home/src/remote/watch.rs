@@ -22,7 +22,7 @@ use super::{
     fault,
     own::Own,
     probe::broken,
-    streams,
+    streams::{self, Pace},
     wire::{self, WatchBatch},
 };
 use crate::{CallError, Fate, FollowError, Replies, StreamCall};
@@ -50,8 +50,9 @@ impl HomeWatch {
         own: &Own,
         create: WatchCreateRequest,
         progress: Progress,
+        pace: Pace,
     ) -> Result<Self, FollowError> {
-        Self::open_as(own, create, (progress, usize::MAX)).await
+        Self::open_as(own, create, (progress, usize::MAX, pace)).await
     }
 
     /// One that ends at an answer of more bytes than this, and does not read it ([`is_too_large`]).
@@ -60,13 +61,18 @@ impl HomeWatch {
         create: WatchCreateRequest,
         answer_bytes_max: usize,
     ) -> Result<Self, FollowError> {
-        Self::open_as(own, create, (Progress::NotAsked, answer_bytes_max)).await
+        Self::open_as(
+            own,
+            create,
+            (Progress::NotAsked, answer_bytes_max, Pace::Node),
+        )
+        .await
     }
 
     async fn open_as(
         own: &Own,
         create: WatchCreateRequest,
-        how: (Progress, usize),
+        how: (Progress, usize, Pace),
     ) -> Result<Self, FollowError> {
         match Self::open_once(own, create.clone(), how).await {
             Err(error) if own.may_follow_again(&error) => Self::open_once(own, create, how).await,
@@ -77,7 +83,7 @@ impl HomeWatch {
     async fn open_once(
         own: &Own,
         create: WatchCreateRequest,
-        (progress, answer_bytes_max): (Progress, usize),
+        (progress, answer_bytes_max, pace): (Progress, usize, Pace),
     ) -> Result<Self, FollowError> {
         let create = stream::once(std::future::ready(request(RequestUnion::CreateRequest(
             create,
@@ -92,7 +98,8 @@ impl HomeWatch {
                 metadata: own.metadata().await?,
                 requests,
             };
-            let opened = streams::open_within(&own.pool, call, own.call_timeout, answer_bytes_max);
+            let opened =
+                streams::open_within(&own.pool, call, own.call_timeout, answer_bytes_max, pace);
             let replies = opened.await?;
             let mut watch = Self {
                 replies,

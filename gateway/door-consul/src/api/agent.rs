@@ -214,6 +214,7 @@ async fn service(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
             shown["ContentHash"] = json!(hash);
             return Ok(Answer::json(&shown).with("X-Consul-ContentHash", hash));
         }
+        drop(shown);
         tokio::select! {
             () = waiter.changed() => {}
             () = tokio::time::sleep_until(until.into()) => {}

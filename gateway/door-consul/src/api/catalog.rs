@@ -121,10 +121,11 @@ async fn services(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
         };
         let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for (name, instances) in &all {
+            let mut seen = std::collections::HashSet::new();
             for one in instances.iter().filter(wanted) {
                 let tags = names.entry(name).or_default();
                 for tag in one.service().record.tags.iter().flatten() {
-                    if !tags.contains(&tag.as_str()) {
+                    if seen.insert(tag) {
                         tags.push(tag);
                     }
                 }

@@ -124,6 +124,7 @@ async fn list(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
         if mode.index == 0 || is_news || over {
             return Ok(Answer::json(&events).with("X-Consul-Index", index.max(1).to_string()));
         }
+        drop(events);
         tokio::select! {
             () = waiter.changed() => {}
             () = tokio::time::sleep_until(until.into()) => {}

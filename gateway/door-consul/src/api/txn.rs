@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use http::StatusCode;
 use meridian_engine::View;
+use meridian_runtime::limits::{self, ResponseKind};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -96,6 +97,19 @@ enum Ran {
     Check(Box<CheckRecord>, Found),
 }
 
+impl Ran {
+    /// Memory of the result itself, its JSON tree and its text.
+    fn memory_estimate(&self) -> usize {
+        let bytes = match self {
+            Self::Pair(key, found, _) => key.len() + found.value.len(),
+            Self::Node(_, found) | Self::Service(_, found) | Self::Check(_, found) => {
+                found.value.len()
+            }
+        };
+        2048 + 4 * bytes
+    }
+}
+
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Problem {
@@ -143,7 +157,7 @@ pub(crate) async fn answer(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
     // A failed operation may have been judged on an old replica: the guards of what was read
     // confirm it like a write.
     let written = write(door, |draft| {
-        let outcome = run(door, draft, &region, &ops);
+        let outcome = run(door, draft, &region, &ops)?;
         if matches!(outcome, Outcome::Failed(_)) {
             draft.forget_changes();
         }
@@ -171,7 +185,7 @@ async fn read_only(door: &Door, ask: &Ask, region: &str, ops: &[Op]) -> Result<A
     let look = |_: &_, view: &View| Ok(Shown::at(1, Arc::clone(&view.keyspace)));
     read(door, ask, Topic::Queries, look, |keyspace| {
         let mut draft = Draft::new(keyspace);
-        let (status, mut body) = match run(door, &mut draft, region, ops) {
+        let (status, mut body) = match run(door, &mut draft, region, ops)? {
             Outcome::Failed(problems) => (StatusCode::CONFLICT, failure(&problems)),
             Outcome::Done(results) => (StatusCode::OK, success(&results, 0, region)),
         };
@@ -187,7 +201,8 @@ async fn read_only(door: &Door, ask: &Ask, region: &str, ops: &[Op]) -> Result<A
     .await
 }
 
-fn run(door: &Door, draft: &mut Draft, region: &str, ops: &[Op]) -> Outcome {
+fn run(door: &Door, draft: &mut Draft, region: &str, ops: &[Op]) -> Result<Outcome, Refusal> {
+    let mut bytes = 0;
     let mut results = Vec::new();
     let mut problems = Vec::new();
     for (op_index, op) in ops.iter().enumerate() {
@@ -202,14 +217,21 @@ fn run(door: &Door, draft: &mut Draft, region: &str, ops: &[Op]) -> Outcome {
         } else {
             Err("unknown operation type".to_owned())
         };
+        // Each operation can return the whole store.
+        bytes += ran
+            .iter()
+            .flatten()
+            .map(Ran::memory_estimate)
+            .sum::<usize>();
+        limits::reserve_response(bytes, ResponseKind::Other)?;
         match ran {
             Ok(more) => results.extend(more),
             Err(what) => problems.push(Problem { op_index, what }),
         }
     }
     if problems.is_empty() {
-        Outcome::Done(results)
+        Ok(Outcome::Done(results))
     } else {
-        Outcome::Failed(problems)
+        Ok(Outcome::Failed(problems))
     }
 }

@@ -14,20 +14,17 @@ use hickory_proto::{
     op::{Message, Query, ResponseCode},
     rr::RData,
 };
+use meridian_runtime::limits::{Account, Resource};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpStream, UdpSocket},
-    sync::Semaphore,
     time::timeout,
 };
 
 use super::{
     metrics,
-    packet::{Cuts, Reply, Request, Transport},
+    packet::{Request, Transport, without_records},
 };
-
-/// Questions under way at once: each holds a socket for a time-out of two seconds at most.
-const QUESTIONS_MAX: usize = 512;
 
 /// The longest reply there can be.
 const REPLY_BYTES_MAX: usize = 65_535;
@@ -37,7 +34,6 @@ const REPLY_BYTES_MAX: usize = 65_535;
 pub struct Resolvers {
     addresses: Arc<[SocketAddr]>,
     patience: Duration,
-    room: Arc<Semaphore>,
 }
 
 impl Resolvers {
@@ -46,7 +42,6 @@ impl Resolvers {
         (!addresses.is_empty()).then(|| Self {
             addresses: addresses.into(),
             patience,
-            room: Arc::new(Semaphore::new(QUESTIONS_MAX)),
         })
     }
 
@@ -54,10 +49,11 @@ impl Resolvers {
     /// asks again.
     pub(super) fn ask(
         &self,
+        account: &Arc<Account>,
         packet: &[u8],
         transport: Transport,
     ) -> Option<impl Future<Output = Option<Vec<u8>>> + Send + use<>> {
-        let Ok(seat) = Arc::clone(&self.room).try_acquire_owned() else {
+        let Ok(charge) = account.charge(Resource::DnsForwards, 1) else {
             metrics::forwarded("refused");
             return None;
         };
@@ -78,13 +74,16 @@ impl Resolvers {
                         continue;
                     }
                     metrics::forwarded("answered");
-                    return Some(reply);
+                    return fit(reply, &packet, id, transport);
                 }
             }
-            drop(seat);
+            drop(charge);
             metrics::forwarded("failed");
             packet[..2].copy_from_slice(&id);
-            Some(refused.unwrap_or_else(|| failed(&packet, transport)))
+            match refused {
+                Some(reply) => fit(reply, &packet, id, transport),
+                None => without_records(&packet, ResponseCode::ServFail),
+            }
         })
     }
 
@@ -92,6 +91,7 @@ impl Resolvers {
     /// they are found and fit. None if there is nothing to ask, or too much is asked already.
     pub(super) fn complete(
         &self,
+        account: &Arc<Account>,
         packet: &[u8],
         reply: &[u8],
         transport: Transport,
@@ -105,7 +105,7 @@ impl Resolvers {
         let mut question = Message::query();
         question.metadata.recursion_desired = true;
         question.add_query(Query::query(alias.0.clone(), kind));
-        let asking = self.ask(&question.to_vec().ok()?, transport)?;
+        let asking = self.ask(account, &question.to_vec().ok()?, transport)?;
         let reply = reply.to_vec();
         Some(async move {
             let found = asking.await?;
@@ -129,21 +129,16 @@ fn has_failed(reply: &[u8]) -> bool {
     matches!(code, ResponseCode::ServFail | ResponseCode::Refused)
 }
 
-/// SERVFAIL with the question, without which some clients take no notice of it.
-fn failed(packet: &[u8], transport: Transport) -> Vec<u8> {
-    let mut failed = Vec::new();
-    let cuts = Cuts {
-        udp_answer_limit: 0,
-        a_record_limit: 0,
-        truncate: false,
-        recursion: true,
-    };
-    if let Ok(request) = Request::read(packet, transport) {
-        let mut reply = Reply::of(ResponseCode::ServFail);
-        reply.authoritative = false;
-        reply.write(&request, cuts, &mut failed);
+/// Replaces a recursor's response that is too large for UDP with a truncated one.
+fn fit(reply: Vec<u8>, packet: &[u8], id: [u8; 2], transport: Transport) -> Option<Vec<u8>> {
+    if transport == Transport::Tcp
+        || reply.len() <= Request::read(packet, transport).ok()?.bytes_max()
+    {
+        return Some(reply);
     }
-    failed
+    let mut truncated = without_records(packet, ResponseCode::NoError)?;
+    truncated[..2].copy_from_slice(&id);
+    Some(truncated)
 }
 
 async fn exchange(packet: &[u8], to: SocketAddr, transport: Transport) -> Option<Vec<u8>> {

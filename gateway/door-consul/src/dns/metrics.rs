@@ -5,12 +5,18 @@ use metrics::{Unit, counter, describe_counter};
 
 const ANSWERS: &str = "meridian_consul_dns_answers_total";
 const UNREAD: &str = "meridian_consul_dns_unread_total";
+const RATE_LIMITED: &str = "meridian_consul_dns_rate_limited_total";
 const FORWARDED: &str = "meridian_consul_dns_forwarded_total";
 const CONNECTIONS_OPENED: &str = "meridian_consul_dns_connections_opened_total";
 const CONNECTIONS_CLOSED: &str = "meridian_consul_dns_connections_closed_total";
 
 /// Tells the recorder what they are.
 pub fn describe() {
+    describe_counter!(
+        RATE_LIMITED,
+        Unit::Count,
+        "UDP responses truncated by the response rate limit"
+    );
     describe_counter!(
         ANSWERS,
         Unit::Count,
@@ -49,6 +55,10 @@ pub(super) fn answered(kind: &'static str, code: ResponseCode) {
         _ => "other",
     };
     counter!(ANSWERS, "kind" => kind, "code" => code).increment(1);
+}
+
+pub(super) fn rate_limited() {
+    counter!(RATE_LIMITED).increment(1);
 }
 
 pub(super) fn unread() {

@@ -25,8 +25,8 @@ const HEADER_BYTES: usize = 12;
 /// What a reader of UDP takes who says nothing.
 const UDP_PLAIN_BYTES: usize = 512;
 
-/// What a datagram over IPv4 can carry, less the room Consul leaves.
-const UDP_EDNS_BYTES_MAX: usize = 65_467;
+/// The largest response over UDP. It fits the minimum IPv6 MTU, so it is never fragmented.
+const UDP_EDNS_BYTES_MAX: usize = 1232;
 
 /// What a message over TCP can be, less the room Consul leaves.
 const TCP_BYTES_MAX: usize = 65_523;
@@ -294,8 +294,13 @@ impl Reply {
         metadata.authoritative = self.authoritative;
         metadata.recursion_available = cuts.recursion;
         metadata.response_code = self.code;
+        // A client that offered more room than we use gets the rest over TCP.
+        let offered = request.edns.as_ref().map_or(0, Edns::max_payload);
+        let capped = request.transport == Transport::Udp
+            && usize::from(offered) > UDP_EDNS_BYTES_MAX
+            && count != cuts.a_record_limit;
         // An answer of nothing would say that there is nothing.
-        metadata.truncation = cut && (cuts.truncate || count == 0);
+        metadata.truncation = cut && (cuts.truncate || count == 0 || capped);
         let answers = &self.answers[..count];
         let further = if cut { &[][..] } else { &self.extra[..] };
         let edns = self.edns(request);
@@ -328,7 +333,7 @@ impl Reply {
     fn edns(&self, request: &Request) -> Option<Edns> {
         let asked = request.edns.as_ref()?;
         let mut edns = Edns::new();
-        edns.set_max_payload(asked.max_payload());
+        edns.set_max_payload(asked.max_payload().min(UDP_EDNS_BYTES_MAX as u16));
         edns.set_dnssec_ok(asked.flags().dnssec_ok);
         if let Some(EdnsOption::Subnet(subnet)) = asked.option(EdnsCode::Subnet) {
             let mut subnet = *subnet;
@@ -383,6 +388,21 @@ impl<'a, I: Iterator<Item = &'a Record>> EmitAndCount for Section<'a, I> {
         }
         Ok(count)
     }
+}
+
+/// A response to `packet` with its question and no records. `NoError` sets the TC bit, which makes the
+/// client retry over TCP.
+pub(super) fn without_records(packet: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
+    let request = Request::read(packet, Transport::Udp).ok()?;
+    let mut message = Message::query();
+    message.metadata = Metadata::response_from_request(&request.metadata);
+    message.metadata.response_code = code;
+    message.metadata.truncation = code == ResponseCode::NoError;
+    // Stub resolvers take an empty response without this bit for a referral.
+    message.metadata.recursion_available = true;
+    message.edns = Reply::of(code).edns(&request);
+    message.add_query(request.query);
+    message.to_vec().ok()
 }
 
 /// Writes a reply that is nothing but a code.

@@ -3,26 +3,31 @@
 //! Owns UDP and TCP loops. Invariants: a packet is answered where it is read, so none waits in a queue of
 //! ours; connections and forwarded questions are bounded in number and time. It knows no record.
 
-use std::{io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    io::ErrorKind,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
+use hickory_proto::op::ResponseCode;
 use meridian_runtime::{
-    TaskGroup,
+    TaskGroup, accept,
+    limits::{Account, Limiter, RateLimit},
     tls::{self, ReloadableServer},
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream, UdpSocket},
-    sync::Semaphore,
     time::timeout,
 };
 
 use super::{
     forward::Resolvers,
-    metrics::OpenConnection,
-    packet::Transport,
+    metrics::{self, OpenConnection},
+    packet::{Transport, without_records},
     zone::{Outcome, Zone},
 };
-use crate::clients::Clients;
 
 /// Packets answered before others of the runtime get their turn: at 5 µs each, a fifth of a millisecond.
 const BURST: usize = 40;
@@ -30,11 +35,9 @@ const BURST: usize = 40;
 /// A request is a question and EDNS; what is longer is none.
 const REQUEST_BYTES_MAX: usize = 4096;
 
-/// TCP connections at once; each holds a buffer of some kilobytes.
-const CONNECTIONS_MAX: usize = 1024;
-
-/// Of these one client's.
-const CONNECTIONS_OF_ONE: usize = CONNECTIONS_MAX / 8;
+/// Responses up to this many times the size of their query are not rate limited. QUIC allows the same
+/// factor towards an unverified address (RFC 9000, section 8).
+const AMPLIFICATION_MAX: usize = 3;
 
 /// A connection on which nothing is asked for so long is closed.
 const IDLE: Duration = Duration::from_secs(10);
@@ -105,6 +108,8 @@ fn udp_socket(address: SocketAddr) -> std::io::Result<std::net::UdpSocket> {
 
 /// What all loops share.
 struct Shared {
+    limiter: Arc<Limiter>,
+    rate: RateLimit,
     zone: Zone,
     resolvers: Option<Resolvers>,
     tasks: TaskGroup,
@@ -120,12 +125,15 @@ impl DnsServer {
         tls_port: Option<TlsPort>,
         zone: Zone,
         resolvers: Option<Resolvers>,
+        limiter: &Arc<Limiter>,
         tasks: &TaskGroup,
     ) -> std::io::Result<Self> {
         let tasks = tasks.child("dns");
         let address = ports.as_ref().map(Ports::local_addr).transpose()?;
         let (udp, tcp) = ports.map(|Ports { udp, tcp }| (udp, tcp)).unzip();
         let shared = Arc::new(Shared {
+            limiter: Arc::clone(limiter),
+            rate: RateLimit::new(limiter.config().dns_responses_per_second),
             zone,
             resolvers,
             tasks: tasks.clone(),
@@ -143,10 +151,7 @@ impl DnsServer {
             .map(|listener| (listener, None));
         let encrypted = tls_port.map(|port| (port.listener, Some(port.tls)));
         for (listener, tls) in plaintext.into_iter().chain(encrypted) {
-            let (serving, stop) = (serve_tcp(Arc::clone(&shared), listener, tls), tasks.token());
-            tasks.spawn_permanent("tcp", async move {
-                stop.run_until_cancelled(serving).await.unwrap_or(())
-            });
+            serve_tcp(&shared, listener, tls);
         }
         Ok(Self { address })
     }
@@ -174,23 +179,27 @@ async fn serve_udp(shared: Arc<Shared>, socket: Arc<UdpSocket>) {
             };
             let packet = &packet[..length];
             let ip = from.ip().to_canonical();
+            let resolvers = shared.resolvers.as_ref();
+            let account = || shared.limiter.account(ip);
             match shared.zone.answer(packet, ip, Transport::Udp, &mut reply) {
-                Outcome::Reply => send(&socket, &reply, from).await,
+                Outcome::Reply => send(&shared, &socket, packet, &reply, from).await,
                 Outcome::Silence => {}
                 Outcome::Forward => {
-                    let resolvers = shared.resolvers.as_ref();
-                    let asking = resolvers.and_then(|asked| asked.ask(packet, Transport::Udp));
+                    let asking =
+                        resolvers.and_then(|asked| asked.ask(&account(), packet, Transport::Udp));
                     if let Some(asking) = asking {
-                        send_later(&shared, &socket, asking, from);
+                        send_later(&shared, &socket, packet, asking, from);
+                    } else if let Some(refused) = without_records(packet, ResponseCode::Refused) {
+                        send(&shared, &socket, packet, &refused, from).await;
                     }
                 }
                 Outcome::Alias => {
-                    let resolvers = shared.resolvers.as_ref();
-                    let asking =
-                        resolvers.and_then(|asked| asked.complete(packet, &reply, Transport::Udp));
+                    let asking = resolvers.and_then(|asked| {
+                        asked.complete(&account(), packet, &reply, Transport::Udp)
+                    });
                     match asking {
-                        Some(asking) => send_later(&shared, &socket, asking, from),
-                        None => send(&socket, &reply, from).await,
+                        Some(asking) => send_later(&shared, &socket, packet, asking, from),
+                        None => send(&shared, &socket, packet, &reply, from).await,
                     }
                 }
             }
@@ -199,8 +208,25 @@ async fn serve_udp(shared: Arc<Shared>, socket: Arc<UdpSocket>) {
     }
 }
 
-/// Sends, waiting for room at most once: whoever asks again gets an answer then.
-async fn send(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
+/// Sends a response over UDP. Above the rate limit it sends a truncated one instead: a real client
+/// retries over TCP, and the victim of a forged query receives no more than the attacker sent.
+async fn send(shared: &Shared, socket: &UdpSocket, query: &[u8], reply: &[u8], to: SocketAddr) {
+    let ip = to.ip().to_canonical();
+    let allowed = reply.len() <= AMPLIFICATION_MAX * query.len()
+        // A local caching resolver; these addresses cannot be forged from outside.
+        || ip == Ipv4Addr::LOCALHOST
+        || ip == Ipv6Addr::LOCALHOST
+        || shared.rate.allow(ip);
+    if allowed {
+        send_datagram(socket, reply, to).await;
+    } else if let Some(truncated) = without_records(query, ResponseCode::NoError) {
+        metrics::rate_limited();
+        send_datagram(socket, &truncated, to).await;
+    }
+}
+
+/// Sends a datagram, waiting for buffer space at most once.
+async fn send_datagram(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
     match socket.try_send_to(reply, to) {
         Err(error) if error.kind() == ErrorKind::WouldBlock => {
             let _ = timeout(WRITE_DEADLINE, socket.send_to(reply, to)).await;
@@ -213,60 +239,43 @@ async fn send(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
 fn send_later(
     shared: &Arc<Shared>,
     socket: &Arc<UdpSocket>,
+    query: &[u8],
     asking: impl Future<Output = Option<Vec<u8>>> + Send + 'static,
     from: SocketAddr,
 ) {
     let (socket, stop) = (Arc::clone(socket), shared.tasks.token());
+    let (server, query) = (Arc::clone(shared), query.to_vec());
     shared.tasks.spawn("forward", async move {
         if let Some(Some(reply)) = stop.run_until_cancelled(asking).await {
-            send(&socket, &reply, from).await;
+            send(&server, &socket, &query, &reply, from).await;
         }
     });
 }
 
-async fn serve_tcp(shared: Arc<Shared>, listener: TcpListener, tls: Option<Arc<ReloadableServer>>) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let clients = Clients::new(CONNECTIONS_OF_ONE);
-    loop {
-        let Ok(seat) = Arc::clone(&room).acquire_owned().await else {
-            return;
-        };
-        let Ok((stream, from)) = listener.accept().await else {
-            // Out of file descriptors, as a rule.
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            continue;
-        };
-        let Some(place) = clients.enter(from.ip()) else {
-            continue;
-        };
-        let (serving, stop) = (
-            serve_connection(Arc::clone(&shared), stream, from, tls.clone()),
-            shared.tasks.token(),
-        );
-        shared.tasks.spawn("connection", async move {
+fn serve_tcp(shared: &Arc<Shared>, listener: TcpListener, tls: Option<Arc<ReloadableServer>>) {
+    let server = Arc::clone(shared);
+    let handler = move |accepted: accept::Connection, account| {
+        let (server, tls) = (Arc::clone(&server), tls.clone());
+        let accept::Connection {
+            stream,
+            peer,
+            draining,
+        } = accepted;
+        async move {
+            let serving = tls::serve(tls.as_deref(), stream, |stream, _| {
+                serve_stream(server, account, stream, peer)
+            });
             let _open = OpenConnection::opened();
-            stop.run_until_cancelled(serving).await;
-            drop((seat, place));
-        });
-    }
-}
-
-async fn serve_connection(
-    shared: Arc<Shared>,
-    stream: TcpStream,
-    from: SocketAddr,
-    tls: Option<Arc<ReloadableServer>>,
-) {
-    let _ = stream.set_nodelay(true);
-    tls::serve(tls.as_deref(), stream, |stream, _| {
-        serve_stream(shared, stream, from)
-    })
-    .await;
+            draining.run_until_cancelled(serving).await;
+        }
+    };
+    accept::serve_clients("tcp", listener, &shared.limiter, &shared.tasks, handler);
 }
 
 /// Answers one question after the other; whatever is wrong ends the connection.
 async fn serve_stream(
     shared: Arc<Shared>,
+    account: Arc<Account>,
     mut stream: tls::Stream<TcpStream>,
     from: SocketAddr,
 ) -> Option<()> {
@@ -278,15 +287,22 @@ async fn serve_stream(
         timeout(IDLE, stream.read_exact(packet)).await.ok()?.ok()?;
         let ip = from.ip().to_canonical();
         match shared.zone.answer(packet, ip, Transport::Tcp, &mut reply) {
+            _ if account.is_rejected() => reply = without_records(packet, ResponseCode::Refused)?,
             Outcome::Reply => {}
             Outcome::Silence => return None,
             Outcome::Forward => {
-                let asking = shared.resolvers.as_ref()?.ask(packet, Transport::Tcp)?;
-                reply = asking.await?;
+                reply = match shared
+                    .resolvers
+                    .as_ref()?
+                    .ask(&account, packet, Transport::Tcp)
+                {
+                    Some(asking) => asking.await?,
+                    None => without_records(packet, ResponseCode::Refused)?,
+                };
             }
             Outcome::Alias => {
                 let resolvers = shared.resolvers.as_ref()?;
-                if let Some(asking) = resolvers.complete(packet, &reply, Transport::Tcp) {
+                if let Some(asking) = resolvers.complete(&account, packet, &reply, Transport::Tcp) {
                     reply = asking.await?;
                 }
             }

@@ -1,7 +1,7 @@
 //! Answers made smaller for clients that take gzip, as Consul's Go client does.
 //!
 //! Invariants: only a body that is long enough is touched, the other headers stay, and what is
-//! large is compressed beside the runtime's threads.
+//! large is compressed in steps, between which other tasks run.
 
 use std::{convert::Infallible, io::Write};
 
@@ -9,12 +9,16 @@ use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use http::{HeaderMap, HeaderValue, Response, header};
 use http_body_util::{BodyExt, Full};
+use meridian_runtime::limits::{self, ResponseKind};
 
 /// Shorter bodies are sent as they are: they go into one segment either way.
 const LEAST: usize = 1400;
 
 /// Above this a body takes a millisecond and more.
 const INLINE_MAX: usize = 64 << 10;
+
+/// Memory of a compressor.
+const ENCODER_BYTES: usize = 512 << 10;
 
 /// Whether a client takes gzip.
 pub(super) fn is_taken(headers: &HeaderMap) -> bool {
@@ -51,14 +55,7 @@ pub(super) async fn packed(response: Response<Full<Bytes>>) -> Response<Full<Byt
     if body.len() < LEAST {
         return Response::from_parts(parts, Full::new(body));
     }
-    let small = if body.len() <= INLINE_MAX {
-        compressed(&body)
-    } else {
-        let whole = body.clone();
-        let work = tokio::task::spawn_blocking(move || compressed(&whole));
-        work.await.ok().flatten()
-    };
-    match small {
+    match compressed(&body).await {
         Some(small) if small.len() < body.len() => {
             parts
                 .headers
@@ -69,10 +66,18 @@ pub(super) async fn packed(response: Response<Full<Bytes>>) -> Response<Full<Byt
     }
 }
 
-fn compressed(body: &[u8]) -> Option<Bytes> {
+async fn compressed(body: &[u8]) -> Option<Bytes> {
+    if body.len() > INLINE_MAX {
+        limits::reserve_response(2 * body.len() + ENCODER_BYTES, ResponseKind::Other).ok()?;
+    }
     let room = Vec::with_capacity(body.len() / 4);
     let mut encoder = GzEncoder::new(room, Compression::fast());
-    encoder.write_all(body).ok()?;
+    for (step, chunk) in body.chunks(INLINE_MAX).enumerate() {
+        if step > 0 {
+            tokio::task::yield_now().await;
+        }
+        encoder.write_all(chunk).ok()?;
+    }
     encoder.finish().ok().map(Bytes::from)
 }
 

@@ -121,6 +121,7 @@ pub(crate) async fn read<T>(
         if mode.index == 0
             || blocked.is_news(shown.index, shown.found || empty_listing)
             || Instant::now() >= until
+            || door.draining.is_cancelled()
         {
             break shown;
         }
@@ -128,10 +129,12 @@ pub(crate) async fn read<T>(
             topic = Topic::Prefix(Vec::new());
             continue;
         }
+        // A waiting query must not hold a copy of its result.
+        drop(shown);
         tokio::select! {
             () = waiter.changed() => {}
             () = tokio::time::sleep_until(until.into()) => {}
-            () = door.draining.cancelled() => break shown,
+            () = door.draining.cancelled() => {}
         }
         // The replica may have been replaced during the wait.
         view = admitted(door, Level::Serializable).await?;

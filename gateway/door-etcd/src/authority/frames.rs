@@ -8,6 +8,9 @@ pub(super) const FRAME_HEAD_BYTES: usize = 9;
 /// Bytes of a frame's priority: a stream and a weight.
 const PRIORITY_BYTES: usize = 5;
 
+/// Frames of one header block that are examined. The block is scanned again after each of them.
+const FRAMES_MAX: usize = 128;
+
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 
@@ -56,7 +59,7 @@ pub(super) fn first(bytes: &[u8]) -> First {
         match (at, head.kind) {
             (0, HEADERS) => {}
             (0, _) => return First::Other(end),
-            (_, CONTINUATION) => {}
+            (_, CONTINUATION) if pieces.len() < FRAMES_MAX => {}
             (_, _) => return First::Broken,
         }
         let Some(payload) = bytes.get(start..end) else {

@@ -8,6 +8,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use http_body::Body;
 use meridian_etcd_api::{Dialect, Method, request_from_json};
+use meridian_runtime::limits;
 use serde::de::IgnoredAny;
 use tonic::Code;
 
@@ -44,6 +45,7 @@ where
         body,
         text: BytesMut::new(),
         open: true,
+        boundary: Boundary::default(),
     };
     stream::unfold(Some(values), async |state| {
         let mut values = state?;
@@ -61,6 +63,40 @@ struct Values<B> {
     body: B,
     text: BytesMut,
     open: bool,
+    boundary: Boundary,
+}
+
+/// Finds where a JSON value ends, looking at each byte once. It does not validate the value.
+#[derive(Default)]
+struct Boundary {
+    scanned: usize,
+    depth: usize,
+    in_string: bool,
+    escaped: bool,
+}
+
+impl Boundary {
+    /// Scans the new bytes of `text`. Returns whether it is worth running the parser.
+    fn advance(&mut self, text: &[u8]) -> bool {
+        let before = self.scanned;
+        while let Some(&byte) = text.get(self.scanned) {
+            self.scanned += 1;
+            match (self.in_string, byte) {
+                (true, _) if self.escaped => self.escaped = false,
+                (true, b'\\') => self.escaped = true,
+                (_, b'"') => self.in_string = !self.in_string,
+                (false, b'{' | b'[') => self.depth += 1,
+                (false, b'}' | b']') => self.depth = self.depth.saturating_sub(1),
+                (true, _) | (false, b' ' | b'\t' | b'\r' | b'\n') => continue,
+                (false, _) => {}
+            }
+            if self.depth == 0 && !self.in_string {
+                return true;
+            }
+        }
+        // Attempts at doubling lengths report a syntax error early, at linear cost.
+        text.len().checked_ilog2() > before.checked_ilog2()
+    }
 }
 
 impl<B> Values<B>
@@ -85,12 +121,21 @@ where
 
     /// Cuts off the first value, if it is there to its end.
     fn cut(&mut self) -> Result<Option<BytesMut>, Failure> {
+        if self.open && !self.boundary.advance(&self.text) {
+            return Ok(None);
+        }
         let mut values = serde_json::Deserializer::from_slice(&self.text).into_iter::<IgnoredAny>();
         match values.next() {
             None => Ok(None),
             Some(Ok(IgnoredAny)) => {
                 let end = values.byte_offset();
-                Ok(Some(self.text.split_to(end)))
+                let value = self.text.split_to(end);
+                self.boundary = Boundary::default();
+                if self.text.len() < end {
+                    // A short remainder must not keep the buffer of a large value alive.
+                    self.text = BytesMut::from(&self.text[..]);
+                }
+                Ok(Some(value))
             }
             Some(Err(error)) if error.is_eof() && self.open => Ok(None),
             Some(Err(error)) => Err(Failure::new(Code::InvalidArgument, error.to_string())),
@@ -103,11 +148,13 @@ fn put(text: &mut BytesMut, piece: &[u8]) -> Result<(), Failure> {
         let text = format!("meridian: request body larger than {BODY_BYTES_MAX} bytes");
         return Err(Failure::new(Code::ResourceExhausted, text));
     }
+    limits::add_request_bytes(piece.len())?;
     text.extend_from_slice(piece);
     Ok(())
 }
 
 fn encode(method: Method, dialect: Dialect, text: &[u8]) -> Result<Bytes, Failure> {
+    limits::add_json_tree(text)?;
     let message = request_from_json(method, text, dialect)
         .map_err(|error| Failure::new(Code::InvalidArgument, error.to_string()))?;
     if message.len() > MESSAGE_BYTES_MAX {

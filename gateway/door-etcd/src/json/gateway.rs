@@ -88,6 +88,7 @@ where
     let Answered { mut frame, served } = unary::answer(call, message).await?;
     frame.advance(PREFIX_BYTES);
     let text = response_to_json(call.method, &frame).map_err(|error| unreadable(&error))?;
+    crate::limits::reserve_response(call.method, text.len())?;
     let mut response = respond(StatusCode::OK, JSON, text.into());
     put_metadata(response.headers_mut(), &served);
     Ok(response)
@@ -114,6 +115,7 @@ where
         }
         return Ok(response);
     };
+    meridian_runtime::limits::add_request_bytes(first.len())?;
     let mut response = Response::new(DoorBody::Pieces(lines(call.method, first, frames, dialect)));
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);
     put_metadata(response.headers_mut(), &served);

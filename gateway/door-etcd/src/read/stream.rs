@@ -3,12 +3,15 @@
 //! All pieces merged are the `RangeResponse` that `Range` would have given. Records go out in key
 //! order only: a custom sort or a filter would hold everything back, and is refused as by etcd.
 
+use std::time::Duration;
+
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
 use meridian_engine::{Admitted, View};
 use meridian_etcd_api::etcdserverpb::RangeRequest;
 use meridian_keyspace::{RangeAnswer, shared::Step};
-use tokio::sync::mpsc;
+use meridian_runtime::limits::{self, ResponseKind};
+use tokio::sync::mpsc::{self, error::SendTimeoutError};
 use tonic::Code;
 
 use super::{admit, decode, local, part_of, query_of};
@@ -22,6 +25,13 @@ use crate::{
 
 /// Pieces read ahead of the client; each is at most one chunk of a scan.
 const PIECES_AHEAD: usize = 2;
+
+/// Memory of those pieces and of the one being built, at 1 MiB per chunk.
+const AHEAD_BYTES: usize = (PIECES_AHEAD + 2) << 20;
+
+/// How long a client may take for the whole range. The replica keeps all history since the start of
+/// a scan, so a slow client must not keep one open forever.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// `RangeStreamResponse.range_response`.
 const TAG_RANGE_RESPONSE: u8 = 0x0a;
@@ -42,6 +52,7 @@ pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<Opened, 
         Admitted::Local(view) => view,
         Admitted::Forward => return streams::tunnel(call, streams::once(message)).await,
     };
+    limits::reserve_response(AHEAD_BYTES, ResponseKind::Other)?;
     let mut pieces = read_ahead(call, view.clone(), request);
     // The first piece tells whether the revision can be read at all.
     match pieces.recv().await {
@@ -87,6 +98,7 @@ fn read_ahead(call: &Call<'_>, view: View, request: RangeRequest) -> mpsc::Recei
                 return;
             }
         };
+        let started = tokio::time::Instant::now();
         let part = part_of(&request);
         loop {
             let mut answer = wire::Answer::with_capacity(super::RANGE_BYTES);
@@ -96,10 +108,15 @@ fn read_ahead(call: &Call<'_>, view: View, request: RangeRequest) -> mpsc::Recei
                 Step::More => (answer.into_body(), false),
                 Step::Done(found) => (last_message(answer, &view, &found), true),
             };
-            if send.send(Ok(piece(&message))).await.is_err() || last {
-                return;
+            let left = STREAM_TIMEOUT.saturating_sub(started.elapsed());
+            match send.send_timeout(Ok(piece(&message)), left).await {
+                Ok(()) if !last => {}
+                Ok(()) | Err(SendTimeoutError::Closed(_)) => return,
+                Err(SendTimeoutError::Timeout(_)) => break,
             }
         }
+        drop(scan);
+        let _ = send.send(Err(Unread::Failed(Failure::deadline()))).await;
     });
     receive
 }

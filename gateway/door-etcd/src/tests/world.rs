@@ -78,6 +78,7 @@ impl World {
         let listener = accept::bind("127.0.0.1:0".parse().expect("an address")).expect("a port");
         let address = listener.local_addr().expect("it is bound");
         let config = DoorConfig {
+            limiter: meridian_runtime::limits::Limiter::new(Default::default()),
             listener,
             tls,
             browsers: Default::default(),

@@ -28,6 +28,18 @@ pub(super) fn response(facts: &Facts, answer: &TxnAnswer, request: &TxnRequest) 
     body(header, answer, request)
 }
 
+/// The size of all records in an answer. A transaction can read the same record many times.
+pub(super) fn record_bytes(answer: &TxnAnswer) -> usize {
+    let bytes = |answer: &OpAnswer| match answer {
+        OpAnswer::Range { records, .. } => {
+            records.iter().map(|record| record.encoded().len()).sum()
+        }
+        OpAnswer::Txn(nested) => record_bytes(nested),
+        _ => 0,
+    };
+    answer.answers.iter().map(bytes).sum()
+}
+
 fn body(header: ResponseHeader, answer: &TxnAnswer, request: &TxnRequest) -> TxnResponse {
     let asked = if answer.succeeded {
         &request.success

@@ -337,6 +337,7 @@ fn rejection_text(reason: &Rejection) -> &str {
     match reason {
         Rejection::DuplicateId => "mvcc: duplicate watch ID provided on the WatchStream",
         Rejection::EmptyRange => "mvcc: watcher range is empty",
+        Rejection::ClientLimit => EtcdError::TOO_MANY_REQUESTS.message(),
         Rejection::NegativeStart => EtcdError::COMPACTED.message(),
         Rejection::TooManyWatchers => {
             "meridian: this stream has as many watchers as it may have; open another stream"

@@ -15,6 +15,7 @@ use std::{
 
 use meridian_keyspace::{Change, Revision, watch::WatchIndex};
 use parking_lot::Mutex;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{Cancellation, Delivery, Pick, Wanted, WatchId, stream::StreamQueue};
 use rewind::Cuts;
@@ -25,7 +26,7 @@ pub(crate) use rewind::{LogMark, Tail};
 type Slot = u32;
 
 /// A watcher's place in the hub; never another's, even after it is gone.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Place {
     slot: Slot,
     serial: u64,
@@ -69,6 +70,8 @@ struct Entry {
     told: Revision,
     /// It lags, and waits for the replica to be there.
     parked: bool,
+    /// Cancels the task that reads from the home for this watcher, when the watcher is removed.
+    upstream: Option<DropGuard>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -244,6 +247,7 @@ impl WatchHub {
             given: Revision::ZERO,
             told: Revision::ZERO,
             parked: false,
+            upstream: None,
         });
         if phase == Phase::Lagging {
             stream.lag(place);
@@ -321,16 +325,17 @@ impl WatchHub {
         }
     }
 
-    /// A lagging watcher is served by the home for now; whether it is still there.
-    pub(super) fn served_upstream(&self, place: Place) -> bool {
+    /// Marks a lagging watcher as served by the home. Returns a token that is cancelled when the watcher
+    /// is removed, or `None` if it no longer lags.
+    pub(super) fn served_upstream(&self, place: Place) -> Option<CancellationToken> {
         let state = &mut *self.state.lock();
-        match state.at(place) {
-            Some(entry) if entry.phase == Phase::Lagging => {
-                entry.phase = Phase::Upstream;
-                true
-            }
-            Some(_) | None => false,
-        }
+        let entry = state
+            .at(place)
+            .filter(|entry| entry.phase == Phase::Lagging)?;
+        let removed = CancellationToken::new();
+        entry.phase = Phase::Upstream;
+        entry.upstream = Some(removed.clone().drop_guard());
+        Some(removed)
     }
 
     /// Gives a change of the log at `read` to a watcher that the home serves.

@@ -1,13 +1,14 @@
 //! One client stream: its watchers and the bounded queue of what is on its way to the client.
 
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
+    collections::{BTreeMap, HashMap, HashSet, VecDeque},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 use meridian_keyspace::{Change, Revision};
 use meridian_revlog::Position;
+use meridian_runtime::limits::{Account, Charge, Resource};
 use parking_lot::Mutex;
 use smallvec::smallvec;
 use tokio::{sync::Notify, time::Instant};
@@ -18,9 +19,17 @@ use super::{
     hub::{Place, Synced},
 };
 
-/// Bytes of changes on their way to one stream. Beyond it the stream's watchers reread history:
-/// enough for 1,000 revisions of 4 KiB, while 10,000 stalled streams hold 40 GiB of *shared*
-/// changes at the very most, that is no more than the history window they are slices of.
+/// Queues are charged to their client in steps of this size, rounded down.
+const CHARGE_STEP_BYTES: usize = 16 << 10;
+
+/// A watch counts once more towards its client's limit for each this many bytes of its keys.
+const KEY_BYTES_PER_WATCH: usize = 256;
+
+/// Entries that a queue may keep allocated, besides two for each watcher.
+const SPARE_ENTRIES: usize = 128;
+
+/// Bytes of changes queued for one stream: 1,000 revisions of 4 KiB. Beyond this, or beyond the
+/// client's limit, the stream's watchers read from history instead.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 
 /// Changes queued, whatever their size: 64 bytes of queue each.
@@ -56,6 +65,8 @@ struct QueueState {
     items: VecDeque<Queued>,
     bytes: usize,
     answers: usize,
+    watchers: usize,
+    charge: Option<Charge>,
     /// Watchers that reread history, each once everything queued before it has been taken.
     lagging: VecDeque<(Place, u64)>,
     pushed: u64,
@@ -75,6 +86,18 @@ enum Queued {
 }
 
 impl QueueState {
+    /// Sets the client's charge for this queue; false if that exceeds its limit.
+    fn charge(&mut self, bytes: usize) -> bool {
+        let bytes = bytes.min(QUEUE_BYTES_MAX) / CHARGE_STEP_BYTES * CHARGE_STEP_BYTES;
+        self.charge
+            .as_mut()
+            .is_none_or(|charge| charge.resize(bytes).is_ok())
+    }
+
+    fn entries_allowed(&self) -> usize {
+        SPARE_ENTRIES + 2 * self.watchers
+    }
+
     /// Whether changes of more than one revision are queued: they are in order.
     fn spans_revisions(&self) -> bool {
         let mut changes = self.items.iter().filter_map(Queued::revision);
@@ -114,7 +137,8 @@ impl StreamQueue {
         let mut state = self.state.lock();
         let full = state.bytes + bytes > QUEUE_BYTES_MAX || state.items.len() >= QUEUE_CHANGES_MAX;
         // One change larger than the queue still has to pass.
-        if full && !state.items.is_empty() {
+        let queued = state.bytes + bytes;
+        if (full && !state.items.is_empty()) || !state.charge(queued) {
             return false;
         }
         let wake = state.items.is_empty();
@@ -151,6 +175,21 @@ impl StreamQueue {
         state.lagging.push_back((place, mark));
         drop(state);
         self.wake.notify_one();
+    }
+
+    /// Drops the entries of removed watchers once there are many. A client can create and cancel
+    /// watchers faster than their turns to read history come up.
+    fn note_removal(&self, members: &Members) {
+        let mut state = self.state.lock();
+        state.watchers = members.slots.len();
+        let allowed = state.entries_allowed();
+        if state.lagging.len() > allowed {
+            let live: HashSet<Place> = members.slots.values().map(|member| member.place).collect();
+            state.lagging.retain(|(place, _)| live.contains(place));
+        }
+        if state.lagging.capacity() > 2 * allowed {
+            state.lagging.shrink_to(allowed);
+        }
     }
 
     /// Ends a watcher from this side.
@@ -230,6 +269,12 @@ impl StreamQueue {
     fn take(&self, out: &mut Vec<Delivery>) {
         let mut taken = 0;
         let mut state = self.state.lock();
+        // This releases what the previous call took, which has been encoded by now.
+        let (queued, allowed) = (state.bytes, state.entries_allowed());
+        state.charge(queued);
+        if state.items.is_empty() {
+            state.items.shrink_to(allowed);
+        }
         let mut merge = state.spans_revisions().then(HashMap::new);
         while taken < TAKE_BYTES {
             let Some(item) = state.items.pop_front() else {
@@ -296,12 +341,14 @@ fn put_change(
 struct Members {
     slots: BTreeMap<WatchId, Member>,
     next_id: i64,
+    account: Option<Arc<Account>>,
     /// No watcher is due to be told progress before this; none if none wants it.
     progress_due: Option<Instant>,
 }
 
 struct Member {
     pick: Arc<Pick>,
+    _charge: Option<Charge>,
     place: Place,
     progress: Wanted,
     /// When it was last told something; kept only if it wants progress.
@@ -333,6 +380,7 @@ pub(super) fn open(watches: Watches) -> (WatchControl, WatchDeliveries) {
         members: Mutex::new(Members {
             slots: BTreeMap::new(),
             next_id: 0,
+            account: None,
             progress_due: None,
         }),
     });
@@ -345,6 +393,12 @@ pub(super) fn open(watches: Watches) -> (WatchControl, WatchDeliveries) {
 }
 
 impl WatchControl {
+    /// Counts this stream's watchers and queued events towards a client's limits.
+    pub fn charge_to(&self, account: &Arc<Account>) {
+        self.shared.members.lock().account = Some(Arc::clone(account));
+        self.shared.queue.state.lock().charge = Some(account.empty_charge(Resource::EventBytes));
+    }
+
     /// Creates a watcher; the answer, created or rejected, arrives among the deliveries. Waits
     /// while the client leaves answers unread, and for the replica to reach `floor`, the highest
     /// revision that the client has seen, or what the home has kept of it.
@@ -365,8 +419,10 @@ impl WatchControl {
         if shared.queue.closed.is_cancelled() {
             return Err(StreamClosed);
         }
-        match members.admit(&spec) {
-            Ok(id) => {
+        let charged = members.charge(&spec);
+        match charged.and_then(|charge| Ok((members.admit(&spec)?, charge))) {
+            Ok((id, charge)) => {
+                shared.queue.state.lock().watchers += 1;
                 let pick = Pick {
                     range: spec.range,
                     puts: spec.puts,
@@ -386,6 +442,7 @@ impl WatchControl {
                     id,
                     Member {
                         pick,
+                        _charge: charge,
                         place,
                         progress: spec.progress,
                         told,
@@ -427,6 +484,16 @@ impl WatchControl {
 }
 
 impl Members {
+    fn charge(&self, spec: &WatchSpec) -> Result<Option<Charge>, Rejection> {
+        let (key, end) = spec.range.to_wire();
+        let weight = 1 + (key.len() + end.len()) / KEY_BYTES_PER_WATCH;
+        let charge = self
+            .account
+            .as_ref()
+            .map(|account| account.charge(Resource::Watches, weight));
+        charge.transpose().map_err(|_| Rejection::ClientLimit)
+    }
+
     /// The id that a new watcher gets.
     fn admit(&mut self, spec: &WatchSpec) -> Result<WatchId, Rejection> {
         if spec.range.span().is_empty() {
@@ -476,6 +543,7 @@ impl Shared {
         {
             members.slots.remove(&id);
             let revision = self.watches.hub().remove(member);
+            self.queue.note_removal(&members);
             self.queue.push_control(Delivery::Canceled {
                 id,
                 reason,

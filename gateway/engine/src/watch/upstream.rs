@@ -40,16 +40,16 @@ pub(super) fn hand_over(
     place: Place,
     arrears: Arrears,
 ) {
-    if !watches.hub().served_upstream(place) {
+    let Some(removed) = watches.hub().served_upstream(place) else {
         return;
-    }
+    };
     let (watches, queue) = (watches.clone(), Arc::clone(queue));
     let tasks = watches.engine().tasks.clone();
     tasks.spawn("old-watch", async move {
-        let (stop, closed) = (watches.engine().tasks.token(), queue.closed.clone());
+        let stop = watches.engine().tasks.token();
         tokio::select! {
             () = stop.cancelled() => {}
-            () = closed.cancelled() => {}
+            () = removed.cancelled() => {}
             () = serve(&watches, &queue, place, arrears) => {}
         }
     });

@@ -172,16 +172,22 @@ pub(super) async fn execute(door: &Door, ask: &Ask, name: &str) -> Result<Answer
         let executed = wanted.run(door, ask, &resolved);
         let index = if watched { executed.index } else { 1 };
         let changed = *first.get_or_insert(index) != index;
-        if waiters.is_empty() || changed || index > mode.index || Instant::now() >= until {
+        if waiters.is_empty()
+            || changed
+            || index > mode.index
+            || Instant::now() >= until
+            || door.draining.is_cancelled()
+        {
             break (resolved, executed, index);
         }
+        drop((resolved, executed));
         let changes = waiters.iter().map(|waiter| {
             Box::pin(waiter.changed()) as Pin<Box<dyn Future<Output = ()> + Send + '_>>
         });
         tokio::select! {
             _ = select_all(changes) => {}
             () = tokio::time::sleep_until(until.into()) => {}
-            () = door.draining.cancelled() => break (resolved, executed, index),
+            () = door.draining.cancelled() => {}
         }
     };
     let body = body(&resolved, &executed, &Meta::of(door, mode.effective));

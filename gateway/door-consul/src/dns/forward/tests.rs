@@ -30,6 +30,10 @@ async fn resolver(code: ResponseCode) -> SocketAddr {
     address
 }
 
+fn account() -> Arc<Account> {
+    meridian_runtime::limits::Limiter::new(Default::default()).account(Ipv4Addr::LOCALHOST.into())
+}
+
 fn question(name: &str) -> Message {
     let mut question = Message::query();
     question.metadata.id = 4711;
@@ -41,7 +45,9 @@ fn question(name: &str) -> Message {
 async fn asked(resolvers: &[SocketAddr], patience: Duration) -> Message {
     let resolvers = Resolvers::new(resolvers, patience).expect("some");
     let packet = question("example.org.").to_vec().expect("it encodes");
-    let asking = resolvers.ask(&packet, Transport::Udp).expect("a seat");
+    let asking = resolvers
+        .ask(&account(), &packet, Transport::Udp)
+        .expect("a seat");
     let reply = Message::from_vec(&asking.await.expect("a reply")).expect("it decodes");
     assert_eq!(reply.metadata.id, 4711);
     assert_eq!(reply.queries.len(), 1, "clients look for their question");
@@ -82,7 +88,7 @@ async fn an_alias_into_another_domain_comes_with_its_address() {
         RData::CNAME(CNAME(alias.clone())),
     ));
     let ours = ours.to_vec().expect("it encodes");
-    let asking = resolvers.complete(&packet, &ours, Transport::Udp);
+    let asking = resolvers.complete(&account(), &packet, &ours, Transport::Udp);
     let reply = asking.expect("a seat").await.expect("a reply");
     let reply = Message::from_vec(&reply).expect("it decodes");
     let names: Vec<_> = reply.answers.iter().map(|record| &record.name).collect();

@@ -272,7 +272,7 @@ impl Search<'_> {
         match (self.request.transport, &self.request.edns) {
             (Transport::Tcp, _) => 4096 + 1,
             (Transport::Udp, None) => 8 + 1,
-            (Transport::Udp, Some(edns)) => usize::from(edns.max_payload()).max(512) / 16 + 1,
+            (Transport::Udp, Some(_)) => self.request.bytes_max() / 16 + 1,
         }
     }
 

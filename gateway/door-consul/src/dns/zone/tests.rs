@@ -446,7 +446,7 @@ fn replies_are_cut_to_what_their_reader_takes() {
             ..udp(name, RecordType::A)
         },
     );
-    assert_eq!((answers, length <= 4096), (200, true));
+    assert!(answers > 70 && length <= 1232, "{answers} in {length}");
     let (answers, length, _) = count(
         &zone,
         &Asking {
@@ -454,10 +454,7 @@ fn replies_are_cut_to_what_their_reader_takes() {
             ..udp(name, RecordType::SRV)
         },
     );
-    assert!(
-        answers > 20 && answers < 200 && length <= 4096,
-        "{answers} in {length}"
-    );
+    assert!(answers > 10 && length <= 1232, "{answers} in {length}");
     let (answers, ..) = count(
         &zone,
         &Asking {

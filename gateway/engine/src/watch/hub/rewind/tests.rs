@@ -75,12 +75,12 @@ fn history_that_had_lost_events_ends_the_watcher() {
 #[test]
 fn what_the_lost_home_still_sends_reaches_nobody() {
     let (hub, place, read) = lagging();
-    assert!(hub.served_upstream(place));
+    assert!(hub.served_upstream(place).is_some());
     rewind(&hub);
     let again = hub.arrears(place).expect("it reads by itself again");
     assert_eq!(again.next, rev(3));
     // Even if it is served by the home once more.
-    assert!(hub.served_upstream(place));
+    assert!(hub.served_upstream(place).is_some());
     let change = Arc::new(Change {
         revision: rev(5),
         events: Box::new([]),

@@ -1,0 +1,284 @@
+//! Accounting for one request.
+//!
+//! [`serve`] keeps the request's charges in a task-local variable, so code at any depth of a handler
+//! can declare the memory that it is about to use. Outside a request, such as in the node's own calls
+//! to the home, these functions do nothing and succeed.
+
+use std::{cell::RefCell, future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration};
+
+use bytes::Bytes;
+use http::{Request, Response, Version};
+
+use super::{
+    Account, Charge, LimitExceeded, MeteredBody, Resource, ResponseBody, response::Attached,
+};
+
+/// A request or response up to this size is covered by its stream. Small calls therefore touch no
+/// byte counter, and still work when the byte limits are reached.
+const INCLUDED_BYTES: usize = 4 << 10;
+
+/// Memory of a parsed header, query parameter or queued message, besides its text.
+const ITEM_BYTES: usize = 128;
+
+/// Memory of a parsed JSON object: one B-tree node, and the structure it is converted to.
+const JSON_OBJECT_BYTES: usize = 1024;
+
+/// How long a large read waits for its client to read earlier responses.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(10);
+
+tokio::task_local! {
+    static CURRENT: RefCell<Usage>;
+}
+
+/// What one request holds until its response is written.
+#[derive(Debug)]
+pub(super) struct Usage {
+    pub(super) stream: Charge,
+    request_bytes: usize,
+    upstream_bytes: usize,
+    request: Option<Box<Charge>>,
+    response: Option<Box<Charge>>,
+}
+
+/// Decides how much of its client's limit a response may take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResponseKind {
+    /// Already built: the whole limit, then the client's oversize slot.
+    Complete,
+    /// A range being read: half of the limit, then the oversize slot.
+    Range,
+    /// Anything else being built: half of the limit. A transaction can repeat the same data many
+    /// times, so it does not get the slot.
+    Other,
+}
+
+impl Usage {
+    fn new(stream: Charge) -> Self {
+        Self {
+            stream,
+            request_bytes: 0,
+            upstream_bytes: 0,
+            request: None,
+            response: None,
+        }
+    }
+
+    fn admit<B>(account: &Arc<Account>, request: &Request<B>) -> Result<Self, LimitExceeded> {
+        if let Some(exceeded) = account.rejected {
+            return Err(exceeded);
+        }
+        let mut usage = Self::new(account.charge(Resource::Streams, 1)?);
+        let uri = request.uri();
+        let mut bytes = uri.path().len() + uri.authority().map_or(0, |host| host.as_str().len());
+        for (name, value) in request.headers() {
+            bytes += name.as_str().len() + value.len() + ITEM_BYTES;
+        }
+        if let Some(query) = uri.query() {
+            bytes += query.len() + query.split('&').count() * ITEM_BYTES;
+        }
+        usage.add_request_bytes(bytes)?;
+        Ok(usage)
+    }
+
+    fn add_request_bytes(&mut self, bytes: usize) -> Result<(), LimitExceeded> {
+        self.request_bytes = self.request_bytes.saturating_add(bytes);
+        if self.request_bytes <= INCLUDED_BYTES {
+            return Ok(());
+        }
+        let account = &self.stream.account;
+        let new = || Box::new(account.empty_charge(Resource::RequestBytes));
+        let resized = self
+            .request
+            .get_or_insert_with(new)
+            .resize(self.request_bytes);
+        resized.map_err(|exceeded| account.client.report(exceeded))
+    }
+
+    fn reserve_response(&mut self, bytes: usize, kind: ResponseKind) -> Result<(), LimitExceeded> {
+        if bytes <= INCLUDED_BYTES {
+            return Ok(());
+        }
+        let account = &self.stream.account;
+        let new = || Box::new(account.empty_charge(Resource::ResponseBytes));
+        let charge = self.response.get_or_insert_with(new);
+        let bytes = bytes.max(charge.amount);
+        let quarters = if kind == ResponseKind::Complete { 4 } else { 2 };
+        let mut resized = charge.resize_within(bytes, quarters);
+        if resized.is_err()
+            && kind != ResponseKind::Other
+            && let Ok(slot) = Arc::clone(&account.client.oversize_slot).try_acquire_owned()
+        {
+            charge.move_to_slot(slot);
+            resized = charge.resize(bytes);
+        }
+        resized.map_err(|exceeded| {
+            self.response = None;
+            account.client.report(exceeded)
+        })
+    }
+}
+
+fn current<T>(apply: impl FnOnce(&mut Usage) -> T) -> Option<T> {
+    CURRENT
+        .try_with(|usage| apply(&mut usage.borrow_mut()))
+        .ok()
+}
+
+/// Runs `handle` for a request within its client's limits, or responds with `reject`.
+///
+/// The decision is made before the future is polled, so rejected requests do not pile up in the
+/// scheduler.
+///
+/// # Errors
+/// Not even the response fits the limits. The connection is closed then.
+pub fn serve<I, B, F, H>(
+    account: &Arc<Account>,
+    request: Request<I>,
+    reject: fn(&Request<I>, LimitExceeded) -> Response<B>,
+    handle: H,
+) -> impl Future<Output = Result<Response<MeteredBody<B>>, LimitExceeded>> + use<I, B, F, H>
+where
+    B: ResponseBody,
+    F: Future<Output = Response<B>>,
+    H: FnOnce(Request<I>) -> F,
+{
+    let version = request.version();
+    let admitted = match Usage::admit(account, &request) {
+        Ok(usage) => Ok((usage, request)),
+        Err(exceeded) => Err(Box::new(
+            account
+                .charge(Resource::RejectedStreams, 1)
+                .inspect_err(|_| account.evicted.notify_one())
+                .and_then(|charge| finish(reject(&request, exceeded), Usage::new(charge), version)),
+        )),
+    };
+    async move {
+        let mut handler = pin!(match admitted {
+            Ok((usage, request)) => CURRENT.scope(RefCell::new(usage), handle(request)),
+            Err(rejection) => return *rejection,
+        });
+        let response = handler.as_mut().await;
+        let usage = handler.take_value().expect("the value is taken once");
+        finish(response, usage.into_inner(), version)
+    }
+}
+
+fn finish<B: ResponseBody>(
+    response: Response<B>,
+    mut usage: Usage,
+    version: Version,
+) -> Result<Response<MeteredBody<B>>, LimitExceeded> {
+    let bytes = response.body().buffered_bytes().unwrap_or(0);
+    let reserved = usage.reserve_response(bytes, ResponseKind::Complete);
+    reserved.inspect_err(|_| usage.stream.account.evicted.notify_one())?;
+    Ok(MeteredBody::wrap(response, usage, version))
+}
+
+/// Reads one message of a stream, with the accounting of a request of its own. The message stays
+/// charged to `resource` until its last clone is dropped.
+///
+/// # Errors
+/// The error of `read`, or the limit that the message exceeds.
+pub async fn read_message<E: From<LimitExceeded>>(
+    account: &Arc<Account>,
+    resource: Resource,
+    read: impl Future<Output = Option<Result<Bytes, E>>>,
+) -> Option<Result<Bytes, E>> {
+    let usage = Usage::new(account.empty_charge(Resource::Streams));
+    let message = CURRENT.scope(RefCell::new(usage), read).await?;
+    Some(message.and_then(|message| {
+        let charge = account.charge(resource, message.len() + 2 * ITEM_BYTES)?;
+        Ok(Attached::copy(&message, charge))
+    }))
+}
+
+/// Adds memory that the current request holds until its response is written.
+///
+/// # Errors
+/// The limit that this would exceed.
+pub fn add_request_bytes(bytes: usize) -> Result<(), LimitExceeded> {
+    current(|usage| usage.add_request_bytes(bytes)).unwrap_or(Ok(()))
+}
+
+/// Adds the memory that parsing `text` as JSON can take: up to 100 times its length.
+///
+/// # Errors
+/// The limit that this would exceed.
+pub fn add_json_tree(text: &[u8]) -> Result<(), LimitExceeded> {
+    let cost = |byte: &u8| match byte {
+        b'{' => JSON_OBJECT_BYTES,
+        b'[' | b',' => ITEM_BYTES,
+        _ => 1,
+    };
+    add_request_bytes(text.iter().map(cost).sum())
+}
+
+/// Takes one unit of a resource for the client of the current request.
+///
+/// # Errors
+/// The limit that this would exceed.
+pub fn charge_current(resource: Resource) -> Result<Option<Charge>, LimitExceeded> {
+    current(|usage| usage.stream.account.charge(resource, 1)).transpose()
+}
+
+/// Declares that the current request's response takes at least `bytes`.
+///
+/// # Errors
+/// The limit that this would exceed. The reservation is released: drop what was built.
+pub fn reserve_response(bytes: usize, kind: ResponseKind) -> Result<(), LimitExceeded> {
+    if bytes <= INCLUDED_BYTES {
+        return Ok(());
+    }
+    current(|usage| usage.reserve_response(bytes, kind)).unwrap_or(Ok(()))
+}
+
+/// Queues for the client's oversize slot after [`reserve_response`] failed. Returns whether the
+/// request got the slot in time and can try again.
+pub async fn wait_for_oversize_slot() -> bool {
+    let Some(account) = current(|usage| Arc::clone(&usage.stream.account)) else {
+        return false;
+    };
+    let slot = Arc::clone(&account.client.oversize_slot).acquire_owned();
+    let Ok(Ok(slot)) = tokio::time::timeout(SLOT_TIMEOUT, slot).await else {
+        return false;
+    };
+    let mut charge = account.empty_charge(Resource::ResponseBytes);
+    charge.move_to_slot(slot);
+    current(|usage| usage.response = Some(Box::new(charge))).is_some()
+}
+
+/// Records that a transport buffers `bytes` more of the home's response to the current request.
+pub fn note_upstream_bytes(bytes: usize) {
+    current(|usage| usage.upstream_bytes = usage.upstream_bytes.saturating_add(bytes));
+}
+
+/// Awaits a call to the home and reserves its response while it arrives.
+///
+/// # Errors
+/// The response outgrew a limit. The call is cancelled, but the home has executed it.
+pub async fn meter_upstream<T>(
+    kind: ResponseKind,
+    call: impl Future<Output = T>,
+) -> Result<T, LimitExceeded> {
+    let mut call = pin!(call);
+    poll_fn(|cx| {
+        if let Poll::Ready(outcome) = call.as_mut().poll(cx) {
+            return Poll::Ready(Ok(outcome));
+        }
+        // Ordinary writes must not fail because large reads have taken their half of the limit.
+        let kind = |bytes| {
+            if bytes <= 4 << 20 {
+                ResponseKind::Complete
+            } else {
+                kind
+            }
+        };
+        match current(|usage| {
+            usage.reserve_response(usage.upstream_bytes, kind(usage.upstream_bytes))
+        }) {
+            Some(Err(exceeded)) => Poll::Ready(Err(exceeded)),
+            Some(Ok(())) | None => Poll::Pending,
+        }
+    })
+    .await
+}
