@@ -66,7 +66,7 @@ async fn what_an_agent_here_does_not_offer_it_says() -> Result<()> {
             "/v1/agent/metrics?format=prometheus",
             "admin port",
         ),
-        (Method::PUT, "/v1/agent/leave", "stop a gateway"),
+        (Method::PUT, "/v1/agent/leave", "stop the gateway"),
     ] {
         let answer = gateway.consul.ask(method, path, "").await?;
         let text = String::from_utf8_lossy(&answer.body).into_owned();

@@ -190,7 +190,7 @@ async fn no_name_leads_out_of_the_consul_keys() -> Result<()> {
     etcd.put(ask::put("meridian/v1/secret", "kept")).await?;
     for name in [
         "../../secret",
-        "%2e%2e%2f%2e%2e%2fsecret",
+        "a%2f..%2f..%2f..%2fsecret",
         "/meridian/v1/secret",
     ] {
         let path = format!("/v1/kv/{name}");

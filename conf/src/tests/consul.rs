@@ -150,3 +150,24 @@ fn a_door_may_be_a_user_of_its_own_at_the_home() {
     let read = gateway(&text(&both)).consul.expect("a door").login;
     assert_eq!(read.expect("a login").user, "root");
 }
+
+#[test]
+fn check_limits_and_client_nodes_are_validated_and_printed_as_given() {
+    let conf = good(&text(
+        "client_nodes = [\"db=10.0.0.5\"]\ntrusted_proxies = [\"10.0.9.1\"]\n\
+         [gateway.consul.checks]\ndeny_networks = [\"10.1.0.0/16\"]\nallow_headers = [\"*\"]",
+    ));
+    assert_eq!(good(&conf.effective()).roles, conf.roles);
+    for key in [
+        "client_nodes",
+        "trusted_proxies",
+        "checks.allow_networks",
+        "checks.allow_methods",
+    ] {
+        let problems = report(&text(&format!("{key} = [\"a b\"]")), &[]);
+        assert!(
+            problems[0].starts_with(&format!("gateway.consul.{key}[0]: ")),
+            "{problems:?}"
+        );
+    }
+}
