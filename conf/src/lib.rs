@@ -22,9 +22,9 @@ pub use schema::consul::{ClientNode, ConsulChecks};
 pub use schema::listener::{AdminAddress, Browsers, ClientAuth, DnsTls};
 pub use schema::{
     Admin, Advertise, ClientTls, Cluster, Conf, Congestion, Consul, ConsulQuery, ConsulZone, Duty,
-    Etcd, FilePair, Gateway, GatewayAuth, Hub, Link, LinkWindow, Log, LogFormat, LogicalMirror,
-    Login, Mirror, MirrorMode, MirrorRule, Move, Node, NodeMeta, Replica, Roles, Secret, ServerTls,
-    ServiceTtl, StaleRegions, Standby, Uplink,
+    Etcd, EtcdPeer, FilePair, Gateway, GatewayAuth, Hub, Link, LinkWindow, Log, LogFormat,
+    LogicalMirror, Login, Mirror, MirrorMode, MirrorRule, Move, Node, NodeMeta, Replica, Roles,
+    Secret, ServerTls, ServiceTtl, StaleRegions, Standby, Uplink,
 };
 pub use schema::{Limit, Limits};
 pub use values::check_name;

@@ -138,6 +138,11 @@ pub struct Etcd {
     /// The client URLs that `MemberList` answers; default: where it listens.
     #[serde(skip_serializing_if = "Advertise::is_listener")]
     pub advertise: Advertise,
+    /// More gateways for the member list, each as `NAME=URL`; default none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub peers: Vec<EtcdPeer>,
+    /// The largest request that is passed to the home, which applies its own limit; default 10 MiB.
+    pub max_request_bytes: u64,
     /// How often a quiet watch that asked for progress is told how far it has come; default 10m, as
     /// in etcd; 100ms at least.
     #[serde(serialize_with = "duration")]
@@ -150,6 +155,21 @@ pub struct Etcd {
     /// The web pages and host names that it accepts.
     #[serde(flatten)]
     pub browsers: Browsers,
+}
+
+/// Another gateway of the region.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EtcdPeer {
+    /// Its `node.name`.
+    pub name: String,
+    /// Its client URL.
+    pub url: Endpoint,
+}
+
+impl Serialize for EtcdPeer {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&format_args!("{}={}", self.name, self.url))
+    }
 }
 
 /// The client URLs a gateway tells.

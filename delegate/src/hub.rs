@@ -5,6 +5,7 @@
 //! the number of regions. It does not know what a call means, nor what a batch holds.
 
 mod coordinator;
+mod directory;
 mod drain;
 mod front;
 mod nodes;
@@ -34,7 +35,7 @@ use crate::{
     Node, NodeName,
     calls::Shared,
     feed::RelayFeed,
-    link::{Endpoint, Kind, LinkConfig, OpenError},
+    link::{Endpoint, Kind, LinkConfig, OpenError, wire::GatewayAddress},
     machine::Term,
     mirrored::Mirrors,
     pump::Pump,
@@ -128,6 +129,7 @@ impl Hub {
             ledger: Arc::default(),
             events,
             seen: seen.subscribe(),
+            directory: directory::Directory::default(),
             links: dashmap::DashMap::new(),
             status: StatusSource::default(),
             gathered: tokio::sync::Mutex::default(),
@@ -202,6 +204,9 @@ impl Hub {
             // Before anybody is let in to it.
             self.presented.set_cluster_id(record.cluster_id);
             self.presented.set_epoch(record.epoch);
+            if record.home == self.nodes.me.region {
+                self.presented.set_term_epoch(record.epoch);
+            }
         }
         self.nodes.standing.set(posture);
     }
@@ -236,6 +241,16 @@ impl Hub {
     pub fn has_hub_right(&self, node: &NodeName) -> bool {
         let entry = self.nodes.links.get(node);
         entry.is_some_and(|entry| entry.1.peer_is_hub())
+    }
+
+    /// Advertises this process's etcd client URLs to the gateways of its region.
+    pub fn advertise_gateway(&self, urls: &[String]) {
+        self.nodes.directory.insert(&self.nodes.me, None, urls);
+    }
+
+    /// The gateways of this hub's region that are linked to it, and its own.
+    pub fn region_gateways(&self) -> Vec<GatewayAddress> {
+        self.nodes.directory.of_region(&self.nodes.me.region)
     }
 
     /// Holds new writes until what is returned is dropped.

@@ -38,7 +38,7 @@ use crate::{
     calls::{self, LinkHome},
     feed::RelayFeed,
     ledger::Ledger,
-    link::{Endpoint, Kind, Link, LinkConfig, OpenError, StreamError},
+    link::{Endpoint, Kind, Link, LinkConfig, OpenError, StreamError, wire::GatewayAddress},
     machine::{Assignment, source::Source},
     metrics,
     mirrored::Target,
@@ -232,6 +232,19 @@ impl Node {
     /// The log.
     pub fn feed(&self) -> Arc<dyn Feed> {
         Arc::clone(&self.feed) as Arc<dyn Feed>
+    }
+
+    /// Advertises this process's etcd client URLs to the gateways of its region. The first call counts.
+    pub fn advertise_gateway(&self, urls: &[String]) {
+        let _ = self.published.advertised.set(GatewayAddress {
+            name: self.members.me.name.clone(),
+            urls: urls.to_vec(),
+        });
+    }
+
+    /// The gateways of this region, as the hub last listed them. The list is kept while no hub is reachable.
+    pub fn region_gateways(&self) -> Vec<GatewayAddress> {
+        self.published.gateways.borrow().clone()
     }
 
     /// Names who keeps the replica that joiners are served from.

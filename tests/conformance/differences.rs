@@ -4,10 +4,6 @@
 
 use meridian_tests::suite::Difference;
 
-/// Our choice: a client sees whose answer it holds, and no forwarded byte is touched.
-const MEMBER: &str = "the member id says who answered: the home's for what was forwarded untouched, the gateway's for \
-                      what it answered itself";
-
 pub(crate) const LISTED: &[Difference] = &[
     Difference {
         case: "range_refused::an_unknown_sort_order",
@@ -206,41 +202,5 @@ pub(crate) const LISTED: &[Difference] = &[
         target: "dev-*",
         shows: "alarms are not kept",
         reason: "the embedded home has no quota and so no alarm",
-    },
-    Difference {
-        case: "headers::the_member_is_one_per_connection",
-        target: "gateway-*",
-        shows: "members that answered: got 2, want 1",
-        reason: MEMBER,
-    },
-    Difference {
-        case: "keepalive::the_member_is_that_of_writes",
-        target: "gateway-*",
-        shows: "another member answers keepalives than writes",
-        reason: MEMBER,
-    },
-    Difference {
-        case: "headers::the_member_is_one_per_connection",
-        target: "region-*",
-        shows: "members that answered: got 2, want 1",
-        reason: MEMBER,
-    },
-    Difference {
-        case: "keepalive::the_member_is_that_of_writes",
-        target: "region-*",
-        shows: "another member answers keepalives than writes",
-        reason: MEMBER,
-    },
-    Difference {
-        case: "headers::the_member_is_one_per_connection",
-        target: "dev-*",
-        shows: "members that answered: got 2, want 1",
-        reason: MEMBER,
-    },
-    Difference {
-        case: "keepalive::the_member_is_that_of_writes",
-        target: "dev-*",
-        shows: "another member answers keepalives than writes",
-        reason: MEMBER,
     },
 ];

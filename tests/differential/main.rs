@@ -10,7 +10,9 @@ mod compared;
 use std::time::Instant;
 
 use anyhow::{Result, bail, ensure};
+use meridian_etcd_api::EtcdError;
 use meridian_tests::{
+    ask,
     campaign::{Campaign, number},
     client::Client,
     generate::Source,
@@ -44,6 +46,48 @@ async fn a_gateway_before_the_embedded_home_answers_as_etcd() -> Result<()> {
     let etcd = Kind::Etcd(Release::newest()?);
     compare(etcd, Kind::DevUs).await?;
     compare(etcd, Kind::DevEu).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_gateway_with_reserved_keys_answers_as_an_etcd_without_them() -> Result<()> {
+    let (release, wish) = (Release::newest()?, Wish::default());
+    let etcd = Target::start(Kind::Etcd(release), &wish).await?;
+    let gateway = Target::start(Kind::Gateway(release), &wish).await?;
+    let (plain, client, home) = (
+        etcd.connect()?,
+        gateway.connect()?,
+        gateway.connect_home().await?,
+    );
+    let mut puts = vec![ask::op_put("meridian.", "v"), ask::op_put("meridian0", "v")];
+    plain.txn(ask::all_of(puts.clone())).await?;
+    puts.extend((0..100).map(|n| ask::op_put(format!("meridian/test/{n}"), "secret")));
+    home.txn(ask::all_of(puts)).await?;
+    let reserved = ask::list(&"meridian/".into());
+    let before = home.range(reserved.clone()).await?.kvs;
+    client.range(ask::get("a")).await?;
+
+    let seed = Campaign::told().seed;
+    let mut source = Source::new(seed);
+    for n in 0..number("MERIDIAN_STEPS").unwrap_or(3 * STEPS) {
+        let step = source.step();
+        let got = compared::answer(&client, &step).await;
+        // The documented exception: a put into a range that the same transaction deletes without an end.
+        if matches!(&got, compared::Answer::Refused(_, text) if text == EtcdError::DUPLICATE_KEY.message())
+        {
+            continue;
+        }
+        let want = compared::answer(&plain, &step).await;
+        ensure!(
+            got == want,
+            "MERIDIAN_SEED={seed} step {n}: {step:?}\n  got:  {got:?}\n  want: {want:?}"
+        );
+        source.revision = want.revision().max(source.revision);
+    }
+    ensure!(
+        home.range(reserved).await?.kvs == before,
+        "reserved keys changed"
+    );
+    Ok(())
 }
 
 /// Proves the method: two etcds must not be told apart either.

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
+    ask,
     campaign::{Campaign, number},
     regions::{Follower, compare, truth},
     sites::{PATIENCE, REGIONS, Sites},
@@ -33,6 +34,7 @@ async fn go_round(world: &Sites, mut chances: fastrand::Rng) -> Result<()> {
         .map(|node| Writer::start(&node.region, &node.endpoint()));
     let writers: Vec<Writer> = writers.collect();
     let mut home = "us";
+    let mut terms = raft_terms(world).await?;
     for turn in 0..number("MERIDIAN_MOVES").unwrap_or(MOVES) {
         let others: Vec<&str> = REGIONS.into_iter().filter(|r| *r != home).collect();
         let to = others[chances.usize(..others.len())];
@@ -45,6 +47,11 @@ async fn go_round(world: &Sites, mut chances: fastrand::Rng) -> Result<()> {
         for region in REGIONS {
             world.mark(region).await?;
         }
+        let before = std::mem::replace(&mut terms, raft_terms(world).await?);
+        ensure!(
+            terms.iter().min() > before.iter().max(),
+            "raft terms went from {before:?} to {terms:?}"
+        );
     }
     let mut all: Vec<Told> = Vec::new();
     for writer in writers {
@@ -57,6 +64,18 @@ async fn go_round(world: &Sites, mut chances: fastrand::Rng) -> Result<()> {
     }
     judge(world, home, from, followers, &all).await?;
     proved(world, home).await
+}
+
+/// The raft term in a forwarded and in a local response of every gateway.
+async fn raft_terms(world: &Sites) -> Result<Vec<u64>> {
+    let mut terms = Vec::new();
+    for node in &world.nodes {
+        let client = node.connect()?;
+        terms.push(client.status(Default::default()).await?.raft_term);
+        let header = client.range(ask::get("term")).await?.header;
+        terms.push(header.unwrap_or_default().raft_term);
+    }
+    Ok(terms)
 }
 
 /// A site that stands by is verified at its own hub, and the home's hub knows of it before a move.

@@ -4,8 +4,8 @@ use std::{path::Path, time::Duration};
 
 use super::{NO_DEFAULT, consul, listener, wait};
 use crate::{
-    schema::{Advertise, Etcd, Gateway, GatewayAuth, Replica},
-    section::{Section, Wrong},
+    schema::{Advertise, Etcd, EtcdPeer, Gateway, GatewayAuth, Replica},
+    section::{Raw, Section, Wrong},
     values,
 };
 
@@ -19,6 +19,9 @@ const HISTORY_REVISIONS: (u64, u64) = (1, 1_000_000_000);
 /// The least is that of etcd's `--watch-progress-notify-interval`; after a day a client that relies
 /// on it has long been compacted away.
 const PROGRESS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(86_400));
+
+/// From etcd's default `--max-request-bytes` to half of the largest snapshot chunk that a link carries.
+const REQUEST_BYTES: (u64, u64) = (1536 << 10, 32 << 20);
 
 pub(super) fn read(gateway: &mut Section<'_>, folder: &Path) -> Option<Gateway> {
     let etcd = gateway.required_section("etcd", "the door for etcd clients", |s| {
@@ -37,9 +40,27 @@ pub(super) fn read(gateway: &mut Section<'_>, folder: &Path) -> Option<Gateway> 
     })
 }
 
+fn peer(raw: &Raw) -> Result<EtcdPeer, Wrong> {
+    const RIGHT: &str = "give NAME=URL, as in \"gateway-2=http://10.0.0.2:2379\"";
+    let parts = values::text(raw, RIGHT)?.split_once('=');
+    let (name, url) = parts.ok_or_else(|| Wrong::new("has no node name", RIGHT))?;
+    values::check_name(name).map_err(|wrong| Wrong::new(wrong, RIGHT))?;
+    let url = url
+        .parse()
+        .map_err(|error| Wrong::new(format!("the URL {error}"), RIGHT))?;
+    Ok(EtcdPeer {
+        name: name.to_owned(),
+        url,
+    })
+}
+
 fn read_etcd(etcd: &mut Section<'_>, folder: &Path) -> Option<Etcd> {
     let listen = etcd.required("listen", NO_DEFAULT, values::address);
     let urls = etcd.list("advertise", values::endpoint);
+    let peers = etcd.list("peers", peer);
+    let max_request_bytes = etcd.required("max_request_bytes", NO_DEFAULT, |raw| {
+        values::count(raw, REQUEST_BYTES.0, REQUEST_BYTES.1)
+    });
     let (least, most) = PROGRESS;
     let progress_notify_interval = etcd.required("progress_notify_interval", NO_DEFAULT, |raw| {
         values::duration(raw, least, most)
@@ -59,6 +80,8 @@ fn read_etcd(etcd: &mut Section<'_>, folder: &Path) -> Option<Etcd> {
     Some(Etcd {
         listen: listen?,
         advertise: advertise?,
+        peers: peers?.unwrap_or_default(),
+        max_request_bytes: max_request_bytes?,
         progress_notify_interval: progress_notify_interval?,
         tls: tls?,
         allow_plaintext: allow_plaintext?,

@@ -19,11 +19,12 @@ mod standby;
 mod visit;
 mod way;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use meridian_conf::{ClientTls, Cluster, Conf, FilePair, Replica, Scheme};
 use meridian_delegate::NodeName;
+use meridian_door_etcd::{ApiConfig, Peer};
 use meridian_engine::{EngineConfig, auth::AuthConfig};
 use meridian_home::remote::{RemoteConfig, RemoteTls};
 use meridian_keyspace::WindowLimits;
@@ -186,6 +187,7 @@ pub(crate) async fn start_node(
                 tls: listener::tls(tls, Protocol::Http)?,
                 browsers: listener::etcd_browsers(&gateway.etcd),
                 advertise: gateway.etcd.advertise.urls(listen, tls),
+                api: api_config(gateway, &metrics),
             })
         }
         (Some(_) | None, _) => None,
@@ -306,6 +308,20 @@ fn remote_tls(tls: &ClientTls) -> RemoteTls {
     let ClientTls { ca, identity } = tls.clone();
     let identity = identity.map(|FilePair { cert, key }| Identity { cert, key });
     RemoteTls { ca, identity }
+}
+
+fn api_config(gateway: &meridian_conf::Gateway, metrics: &Metrics) -> ApiConfig {
+    let peers = gateway.etcd.peers.iter().map(|peer| Peer {
+        name: peer.name.clone(),
+        urls: vec![peer.url.to_string()],
+    });
+    let peers: Vec<_> = peers.collect();
+    ApiConfig {
+        peers: Arc::new(move || peers.clone()),
+        max_request_bytes: bytes_bound(gateway.etcd.max_request_bytes),
+        metrics: Some(metrics.clone()),
+        expose_reserved_keys: false,
+    }
 }
 
 fn engine_config(conf: &Conf) -> EngineConfig {

@@ -1,9 +1,7 @@
-//! A home under the cluster id that clients know, whichever cluster answers, and its epoch.
+//! Presents successive home clusters to clients as one cluster.
 //!
-//! Owns the one change that is made to an answer's bytes: field 1 of its header; and the metadata
-//! [`EPOCH`] of its unary answers. Invariant: nothing else differs, an answer that has no header gets
-//! none, and one that carries the id already (or any, while no id is set) is passed on untouched. It
-//! does not know what a move is, nor whose the id was.
+//! Response headers carry the first home's cluster id and a raft term that grows across moves. Unary
+//! responses also carry the metadata [`EPOCH`]. Everything else is passed on unchanged.
 
 use std::sync::{
     Arc,
@@ -31,6 +29,10 @@ pub use audit::{DIRECT_WRITE_WINDOW, DirectWrite};
 /// No id is set: clusters go by their own.
 const OWN: u64 = 0;
 
+/// Each move adds this to the presented raft term. A cluster that holds an election every minute needs
+/// two years to use it up.
+const TERMS_PER_EPOCH: u64 = 1_000_000;
+
 /// The metadata that names the epoch of the home that answered.
 pub const EPOCH: &str = "meridian-epoch";
 
@@ -40,6 +42,7 @@ pub struct Presented {
     id: Arc<AtomicU64>,
     epoch: AtomicU64,
     audit: Arc<WriteAudit>,
+    term_offset: AtomicU64,
 }
 
 /// How deep in an answer its header lies.
@@ -59,6 +62,7 @@ impl Presented {
             id: Arc::new(AtomicU64::new(OWN)),
             epoch: AtomicU64::new(0),
             audit: Arc::new(WriteAudit::new()),
+            term_offset: AtomicU64::new(0),
         }
     }
 
@@ -80,7 +84,19 @@ impl Presented {
         self.audit.report().await
     }
 
-    fn facts(&self, facts: Facts) -> Facts {
+    /// Records that this cluster is the home in `epoch`, and raises its presented raft terms above
+    /// those of all earlier epochs.
+    pub fn set_term_epoch(&self, epoch: u64) {
+        let offset = epoch.saturating_sub(1).saturating_mul(TERMS_PER_EPOCH);
+        self.term_offset.store(offset, Ordering::Release);
+    }
+
+    fn term_offset(&self) -> u64 {
+        self.term_offset.load(Ordering::Acquire)
+    }
+
+    fn facts(&self, mut facts: Facts) -> Facts {
+        facts.raft_term = facts.raft_term.saturating_add(self.term_offset());
         match self.id.load(Ordering::Relaxed) {
             OWN => facts,
             cluster_id => Facts {
@@ -99,7 +115,11 @@ fn header_at(method: Method) -> HeaderAt {
     }
 }
 
-fn present(message: Bytes, id: &AtomicU64, at: HeaderAt) -> Bytes {
+fn present(message: Bytes, id: &AtomicU64, term_offset: u64, at: HeaderAt) -> Bytes {
+    let message = match term_offset {
+        0 => message,
+        offset => patch::with_term_offset(&message, offset, at).unwrap_or(message),
+    };
     match id.load(Ordering::Relaxed) {
         OWN => message,
         id => patch::with_cluster_id(&message, id, at).unwrap_or(message),
@@ -120,7 +140,7 @@ impl Home for Presented {
             write.finish(&outcome);
         }
         let mut reply = outcome?;
-        reply.message = present(reply.message, &self.id, at);
+        reply.message = present(reply.message, &self.id, self.term_offset(), at);
         let epoch = self.epoch.load(Ordering::Acquire);
         if epoch > 0 {
             reply.metadata.insert(EPOCH, epoch.into());
@@ -132,11 +152,13 @@ impl Home for Presented {
         let at = header_at(call.method);
         let replies = self.home.stream(call).await?;
         let id = Arc::clone(&self.id);
+        let term_offset = self.term_offset();
         let messages = replies.messages;
         Ok(Replies {
             metadata: replies.metadata,
             messages: Box::pin(
-                messages.map(move |message| message.map(|bytes| present(bytes, &id, at))),
+                messages
+                    .map(move |message| message.map(|bytes| present(bytes, &id, term_offset, at))),
             ),
         })
     }

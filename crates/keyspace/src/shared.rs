@@ -13,8 +13,8 @@ use std::sync::{
 use parking_lot::{RwLock, RwLockWriteGuard};
 
 use crate::{
-    ApplyError, CannotRewind, Change, Commit, Keyspace, RangeAnswer, RangeQuery, ReadError, Record,
-    Revision, Rewound,
+    ApplyError, CannotRewind, Change, Commit, KeySpan, Keyspace, RangeAnswer, RangeQuery,
+    ReadError, Record, Revision, Rewound,
     store::scan::{Budget, RangeScan},
 };
 
@@ -159,7 +159,15 @@ pub enum Step {
     Done(RangeAnswer),
 }
 
-impl Scan<'_> {
+impl<'q> Scan<'q> {
+    /// Reads a range as if the keys in `excluded` did not exist. Call it before the first step. It
+    /// has no effect on a read of a single key.
+    pub fn exclude(&mut self, excluded: Option<KeySpan<'q>>) {
+        if let Stage::Walking(scan) = &mut self.stage {
+            scan.excluded = excluded;
+        }
+    }
+
     /// The revision it reads at.
     pub fn revision(&self) -> Revision {
         self.pinned

@@ -21,7 +21,9 @@ use tokio::{
     time::{MissedTickBehavior, interval, timeout},
 };
 
-use super::{RegionSeen, coordinator::Said, drain::OpenCalls, standing::Standing};
+use super::{
+    RegionSeen, coordinator::Said, directory::Directory, drain::OpenCalls, standing::Standing,
+};
 use crate::{
     NodeName,
     calls::{self, Shared},
@@ -29,7 +31,7 @@ use crate::{
     ledger::{Distance, Ledger},
     link::{
         Endpoint, Kind, Link, Recv, Room, Send, StreamError,
-        wire::{Control, Hello, Moved, PROTOCOL, Place, Told, Welcome, control::Body},
+        wire::{Control, GatewayList, Hello, Moved, PROTOCOL, Place, Told, Welcome, control::Body},
     },
     machine::{
         HEARTBEAT, Term,
@@ -73,6 +75,7 @@ pub(super) struct Nodes {
     pub(super) shared_with_login: Arc<Shared>,
     pub(super) spool: Spool,
     pub(super) open_calls: OpenCalls,
+    pub(super) directory: Directory,
     /// The home as calls find it.
     pub(super) home: Arc<dyn Home>,
     pub(super) ledger: Arc<Ledger>,
@@ -119,6 +122,7 @@ async fn serve_link(nodes: Arc<Nodes>, link: Link, id: LinkId) {
     // Nothing is said in its name after it is said to have left.
     tasks.stop(STREAMS_DEADLINE).await;
     nodes.remove(link.peer(), id);
+    nodes.directory.remove(link.peer(), id);
     let left = Event::Left {
         node: link.peer().clone(),
         link: id,
@@ -279,9 +283,12 @@ async fn control(
     let mut term = Term::default();
     let mut mirrored = None;
     let mut last_beat = Instant::now();
+    let mut directory = nodes.directory.subscribe();
+    let mut listed = Vec::new();
     loop {
         tokio::select! {
             message = recv.message::<Control>() => match message?.body {
+                Some(Body::Advertise(own)) => nodes.directory.insert(link.peer(), Some(id), &own.urls),
                 Some(Body::Complaint(complaint)) => {
                     let event = Event::Complained {
                         node: link.peer().clone(),
@@ -350,6 +357,13 @@ async fn control(
                 beats.send(term);
                 if last_beat.elapsed() > POSITION_TIMEOUT && mirrored.take().is_some() {
                     let _ = nodes.events.send(Said::Mirrored(link.peer().clone(), id, None)).await;
+                }
+                if leads && directory.borrow_and_update().has_changed() {
+                    let gateways = nodes.directory.of_region(&link.peer().region);
+                    if gateways != listed {
+                        listed.clone_from(&gateways);
+                        send.message(&Control::from(Body::Gateways(GatewayList { gateways }))).await?;
+                    }
                 }
             }
         }

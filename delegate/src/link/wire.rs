@@ -17,7 +17,8 @@ pub use log::{
 };
 pub use spool::{SpoolHead, SpoolRefused, SpoolReply, SpoolRequest, spool_reply};
 pub use steering::{
-    Assigned, Complaint, Control, Heartbeat, Hello, Moved, Name, Place, Told, Welcome, control,
+    Assigned, Complaint, Control, GatewayAddress, GatewayList, Heartbeat, Hello, Moved, Name,
+    Place, Told, Welcome, control,
 };
 
 /// The protocol that this release speaks, as [`Hello`] says it. It grows when a peer of the release

@@ -17,7 +17,7 @@ use tokio::{sync::watch, time::timeout_at};
 use crate::{
     NodeName,
     calls::Links,
-    link::Link,
+    link::{Link, wire::GatewayAddress},
     machine::{Assignment, source::Source},
     mirrored::MirrorPosition,
     serve::Gate,
@@ -41,6 +41,10 @@ pub(crate) struct Published {
     pub(crate) source: watch::Sender<Option<Link>>,
     pub(crate) gate: watch::Sender<Gate>,
     pub(crate) seen: watch::Sender<Seen>,
+    /// This process's etcd client URLs, if it is a gateway.
+    pub(crate) advertised: OnceLock<GatewayAddress>,
+    /// The region's gateways, as the hub in use last listed them.
+    pub(crate) gateways: watch::Sender<Vec<GatewayAddress>>,
     /// Bytes of log and snapshots that have come in.
     pub(crate) received: Arc<AtomicU64>,
     /// How far this process's mirror is.
@@ -74,6 +78,8 @@ impl Published {
             source: watch::Sender::new(None),
             gate: watch::Sender::new(Gate::Closed),
             seen: watch::Sender::new(Seen::default()),
+            advertised: OnceLock::new(),
+            gateways: watch::Sender::default(),
             received: Arc::default(),
             mirrored: Arc::default(),
             mirror_moved: watch::Sender::new(()),

@@ -16,6 +16,7 @@ use tokio::{
 use super::{driver::Happened, published::Published};
 use crate::{
     NodeName,
+    calls::Links,
     control::{Beats, Opened},
     link::{
         Closed, Endpoint, Kind, Link, LinkError, Recv, Send, StreamError,
@@ -200,12 +201,13 @@ async fn speak_with_hub(
     let knows = Epoch::new(welcome.epoch);
     report
         .tell(HubSays::Up {
-            link,
+            link: link.clone(),
             knows,
             complain,
         })
         .await;
     let mut prompt = Prompt::new(config);
+    let (mut advertised, mut gateways) = (false, None);
     let mut ticks = ticks();
     loop {
         tokio::select! {
@@ -218,6 +220,7 @@ async fn speak_with_hub(
                         report.tell(HubSays::Knows(epoch)).await;
                     }
                 }
+                Some(Body::Gateways(list)) => gateways = Some(list.gateways),
                 Some(Body::Moved(moved)) => {
                     let passes_on = moved.passes_on;
                     if let Some(epoch) = news.heard(config, moved.topology) {
@@ -236,7 +239,17 @@ async fn speak_with_hub(
                 report.tell(HubSays::Heard { head }).await;
             }
             Some(term) = complaints.recv() => send.message(&complaint(term)).await?,
-            _ = ticks.tick() => beats.send(config.term()),
+            _ = ticks.tick() => {
+                beats.send(config.term());
+                let published = &config.published;
+                if !advertised && let Some(own) = published.advertised.get() {
+                    advertised = true;
+                    send.message(&Control::from(Body::Advertise(own.clone()))).await?;
+                }
+                if let Some(list) = gateways.take_if(|_| published.is_current(&link)) {
+                    published.gateways.send_replace(list);
+                }
+            }
         }
     }
 }

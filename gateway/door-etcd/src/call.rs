@@ -22,9 +22,11 @@ use meridian_runtime::{TaskGroup, browser::BrowserPolicy, limits::Account};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    ApiConfig, compaction,
     failure::Failure,
     metadata::{LeaderWanted, ReadTerms, Terms},
     metrics::Meters,
+    wire,
 };
 
 /// One call in so many is timed: a clock read and a histogram cost more than a cached get does.
@@ -36,6 +38,8 @@ pub(crate) struct Door {
     pub(crate) browsers: BrowserPolicy,
     /// The client URLs that member lists show.
     pub(crate) advertise: Vec<String>,
+    pub(crate) api: ApiConfig,
+    pub(crate) compaction: compaction::Checks,
     pub(crate) meters: Meters,
     pub(crate) tasks: TaskGroup,
     /// Cancelled when the door drains: streams end then.
@@ -175,6 +179,11 @@ pub(crate) struct Call<'a> {
 }
 
 impl Call<'_> {
+    /// Another request on behalf of the same client, with the same credentials and deadline.
+    pub(crate) fn with_method(&self, method: Method) -> Self {
+        Self { method, ..*self }
+    }
+
     pub(crate) fn engine(&self) -> &Arc<Engine> {
         self.connection.engine()
     }
@@ -182,7 +191,10 @@ impl Call<'_> {
     /// The terms of a read whose message says `serializable`.
     pub(crate) fn read_terms(&self, serializable: bool) -> ReadTerms {
         match self.connection.floor() {
-            Floor::At(floor) => self.terms.of_read(serializable, floor),
+            Floor::At(floor) => ReadTerms {
+                replica_is_late: self.engine().misses_acknowledged_write(),
+                ..self.terms.of_read(serializable, floor)
+            },
             Floor::Lost(lost) => ReadTerms {
                 lost: Some(lost),
                 ..self.terms.of_read(serializable, Revision::ZERO)
@@ -234,6 +246,21 @@ pub(crate) struct Answered {
     /// The message with its gRPC prefix.
     pub(crate) frame: Bytes,
     pub(crate) served: Served,
+}
+
+impl Answered {
+    /// Decodes the response.
+    pub(crate) fn decode<M: prost::Message + Default>(&self) -> Result<M, Failure> {
+        M::decode(self.frame.slice(wire::PREFIX_BYTES..)).map_err(|_| Failure::malformed_response())
+    }
+
+    /// Replaces the response.
+    pub(crate) fn with(self, message: &impl prost::Message) -> Self {
+        Self {
+            frame: wire::framed(message),
+            ..self
+        }
+    }
 }
 
 /// Who answered.

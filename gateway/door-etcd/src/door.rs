@@ -25,10 +25,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    authority,
+    ApiConfig, authority,
     body::DoorBody,
     call::{Connection, Door},
-    grpc, json,
+    compaction, grpc, json,
     metrics::{DoorStatus, Meters},
 };
 
@@ -71,6 +71,8 @@ pub struct DoorConfig {
     pub browsers: BrowserPolicy,
     /// The client URLs that `MemberList` answers.
     pub advertise: Vec<String>,
+    /// Settings of the API.
+    pub api: ApiConfig,
 }
 
 /// A door that is open.
@@ -89,16 +91,20 @@ pub fn serve(config: DoorConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> Door
         tls,
         browsers,
         advertise,
+        api,
     } = config;
     let tasks = tasks.child("etcd-door");
     let door = Arc::new(Door {
         engine,
         browsers,
         advertise,
+        api,
+        compaction: compaction::Checks::default(),
         meters: Meters::new(),
         tasks: tasks.child("calls"),
         draining: CancellationToken::new(),
     });
+    tasks.spawn("compactions", compaction::poll(Arc::clone(&door)));
     let http = Arc::new(http());
     let of_connections = Arc::clone(&door);
     let acceptor = accept::serve_clients(

@@ -38,6 +38,19 @@ impl Failure {
         Self::new(Code::DeadlineExceeded, "context deadline exceeded")
     }
 
+    /// The home's response cannot be decoded or does not match the request.
+    pub(crate) fn malformed_response() -> Self {
+        Self::new(
+            Code::Internal,
+            "meridian: the home cluster sent a malformed response",
+        )
+    }
+
+    /// Whether this is the given etcd error.
+    pub(crate) fn is(&self, error: EtcdError) -> bool {
+        self.message == error.message()
+    }
+
     /// A request message that is not what its method takes, as grpc-go tells it.
     pub(crate) fn unmarshal(error: &prost::DecodeError) -> Self {
         let text = error.to_string();

@@ -1,18 +1,19 @@
-//! Calls that go home, their bytes and metadata untouched.
+//! Forwards calls to the home. Responses get this gateway's member id and raft term.
 //!
 //! Invariant: a call is sent at most once, whatever its outcome.
 
 use bytes::{Buf, Bytes};
-use meridian_etcd_api::{EtcdError, Method};
-use meridian_home::{Call as HomeCall, CallError, Replies, Reply, StreamCall};
+use meridian_etcd_api::{EtcdError, Method, etcdserverpb::ResponseHeader};
+use meridian_home::{Call as HomeCall, CallError, Facts, Replies, Reply, StreamCall};
 use meridian_keyspace::Revision;
 use meridian_runtime::limits::{self, Resource, ResponseKind};
+use prost::Message;
 use tokio::sync::oneshot;
 
 use crate::{
-    call::{Answered, Call, Served},
+    call::{Answered, Call, Connection, Served},
     failure::Failure,
-    metadata,
+    metadata, read,
     stream::Requests,
     wire,
 };
@@ -23,7 +24,7 @@ use crate::{
 /// The home's, or a fault on the way.
 pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
     let reply = call.in_time(send_within_limits(call, message)).await?;
-    Ok(answered(call, reply))
+    Ok(answered(call, reply).await)
 }
 
 async fn send_within_limits(call: &Call<'_>, message: Bytes) -> Result<Reply, Failure> {
@@ -75,7 +76,7 @@ pub(crate) async fn noted(call: &Call<'_>, message: Bytes) -> Result<Answered, F
     });
     let outcome = call.in_time(async { Ok(told.await) }).await?;
     let reply = outcome.unwrap_or_else(|_| Err(stopped()))?;
-    Ok(answered(call, reply))
+    Ok(answered(call, reply).await)
 }
 
 fn note(engine: &meridian_engine::Engine, method: Method, message: &[u8]) {
@@ -122,16 +123,49 @@ fn home_call(call: &Call<'_>, message: Bytes) -> HomeCall {
     }
 }
 
-fn answered(call: &Call<'_>, reply: Reply) -> Answered {
-    if let Some(revision) = header_revision(&reply.message) {
-        call.connection.shown(revision);
+async fn answered(call: &Call<'_>, reply: Reply) -> Answered {
+    if call.method.is_write()
+        && let Some(revision) = header_revision(&reply.message)
+    {
+        call.engine()
+            .acknowledge(revision, call.terms.deadline)
+            .await;
     }
     Answered {
-        frame: wire::framed_bytes(&reply.message),
+        frame: present(call.connection, &reply.message),
         served: Served::Home {
             metadata: metadata::from_home(reply.metadata),
         },
     }
+}
+
+/// Frames a response of the home as this gateway's own. etcd encodes the header first.
+pub(crate) fn present(connection: &Connection, message: &[u8]) -> Bytes {
+    let mut body = message;
+    let header = match field(&mut body) {
+        Some((1, Value::Slice(header))) => ResponseHeader::decode(header).ok(),
+        Some(_) | None => None,
+    };
+    let Some(header) = header.filter(|header| header.member_id != 0) else {
+        return wire::framed_bytes(message);
+    };
+    let engine = connection.engine();
+    let facts = Facts {
+        cluster_id: header.cluster_id,
+        member_id: engine.facts().member_id,
+        raft_term: engine.observe_term(header.raft_term),
+        revision: Revision::new(header.revision),
+    };
+    connection.shown(facts.revision);
+    let mut answer = wire::Answer::with_capacity(body.len());
+    answer.body().extend_from_slice(body);
+    answer.finish(&facts)
+}
+
+/// As [`present`], for a piece of a `RangeStream`, which wraps a range response.
+pub(crate) fn present_piece(connection: &Connection, message: &[u8]) -> Bytes {
+    let inner = present(connection, slice_field(message, 1).unwrap_or_default());
+    read::piece(&inner[wire::PREFIX_BYTES..])
 }
 
 /// The revision in an answer's header: field 3 of field 1, in every answer of etcd's.

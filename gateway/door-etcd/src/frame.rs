@@ -1,12 +1,13 @@
 //! gRPC's request messages out of a request body: five bytes of prefix, then the message.
 //!
 //! The one reader of framing here. Invariants: a message is never larger than
-//! [`MESSAGE_BYTES_MAX`], and its bytes are a slice of the buffer they arrived in when they
+//! the limit, compressed or not, and its bytes are a slice of the buffer they arrived in when they
 //! arrived in one piece. Faults are told with grpc-go's codes and texts.
 
-use std::pin::Pin;
+use std::{io::Read, pin::Pin};
 
 use bytes::{Buf, Bytes, BytesMut};
+use flate2::bufread::MultiGzDecoder;
 use http_body::Body;
 use tonic::Code;
 
@@ -20,6 +21,7 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = (1536 << 10) + (512 << 10);
 pub(crate) struct Messages<B> {
     body: B,
     encoding: Encoding,
+    limit: usize,
     /// What has arrived and was not handed out.
     arrived: Bytes,
     state: Reading,
@@ -40,9 +42,15 @@ where
         Self {
             body,
             encoding,
+            limit: MESSAGE_BYTES_MAX,
             arrived: Bytes::new(),
             state: Reading::Open,
         }
+    }
+
+    /// Accepts messages of up to `limit` bytes instead of etcd's default.
+    pub(crate) fn set_limit(&mut self, limit: usize) {
+        self.limit = limit;
     }
 
     /// The one message of a unary call; what follows it is read and dropped, as by etcd.
@@ -87,9 +95,9 @@ where
         let [flag, len @ ..] = *prefix;
         let len = u32::from_be_bytes(len) as usize;
         check_flag(flag, self.encoding)?;
-        if len > MESSAGE_BYTES_MAX {
-            let text =
-                format!("grpc: received message larger than max ({len} vs. {MESSAGE_BYTES_MAX})");
+        let limit = self.limit;
+        if len > limit {
+            let text = format!("grpc: received message larger than max ({len} vs. {limit})");
             return Err(Failure::new(Code::ResourceExhausted, text));
         }
         if self.arrived.len() < PREFIX_BYTES + len {
@@ -101,7 +109,10 @@ where
             // A short remainder must not keep the buffer of a large message alive.
             self.arrived = Bytes::copy_from_slice(&self.arrived);
         }
-        Ok(Some(message))
+        match flag {
+            0 => Ok(Some(message)),
+            _ => decompress(&message, limit).map(Some),
+        }
     }
 
     /// Adds the next piece of the body to what has arrived.
@@ -167,14 +178,31 @@ where
     }
 }
 
+/// Decompresses a gzip message, and stops as soon as it exceeds `limit`.
+fn decompress(compressed: &[u8], limit: usize) -> Result<Bytes, Failure> {
+    let mut message = Vec::new();
+    let mut decoder = MultiGzDecoder::new(compressed).take(limit as u64 + 1);
+    let len = decoder.read_to_end(&mut message).map_err(|error| {
+        let text = format!("grpc: failed to decompress the received message: {error}");
+        Failure::new(Code::Internal, text)
+    })?;
+    if len > limit {
+        let text = format!(
+            "grpc: received message after decompression larger than max ({len} vs. {limit})"
+        );
+        return Err(Failure::new(Code::ResourceExhausted, text));
+    }
+    meridian_runtime::limits::add_request_bytes(len)?;
+    Ok(message.into_boxed_slice().into())
+}
+
 fn check_flag(flag: u8, encoding: Encoding) -> Result<(), Failure> {
     match (flag, encoding) {
-        (0, _) => Ok(()),
+        (0, _) | (1, Encoding::Gzip) => Ok(()),
         (1, Encoding::Identity) => {
             let text = "grpc: compressed flag set with identity or empty encoding";
             Err(Failure::new(Code::Internal, text))
         }
-        (1, Encoding::Gzip) => Err(no_decompressor("gzip")),
         (other, _) => {
             let text = format!("grpc: received unexpected payload format {other}");
             Err(Failure::new(Code::Internal, text))

@@ -102,6 +102,7 @@ where
     let mut messages = Messages::new(body, terms.encoding);
     match method.shape() {
         Shape::Unary => {
+            messages.set_limit(connection.door.api.max_message_bytes());
             let message = messages.only().await?;
             Ok(one_message(unary::answer(&call, message).await?))
         }

@@ -1,4 +1,4 @@
-//! The HTTP side of the port: etcd's JSON gateway, `/version` and the health endpoints.
+//! The HTTP side of the port: etcd's JSON gateway, `/version`, `/metrics` and the health endpoints.
 //!
 //! Owns routes, statuses and headers; everything a call means is the gRPC side's, through the same
 //! handlers. Shapes were taken from running etcds, 3.4.23 and 3.6.16: where they differ, the
@@ -21,6 +21,8 @@ use crate::{body::DoorBody, call::Connection};
 use dialect::Dialect;
 
 const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+const PROMETHEUS: HeaderValue =
+    HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// Answers one request.
@@ -56,6 +58,11 @@ where
             HttpMethod::GET => probe::answer(&connection, probe, query, dialect).await,
             _ => get_only(),
         };
+    }
+    if path == "/metrics"
+        && let Some(metrics) = &connection.door.api.metrics
+    {
+        return respond(StatusCode::OK, PROMETHEUS, metrics.render().into());
     }
     if path == "/v3" {
         return dialect.redirect();

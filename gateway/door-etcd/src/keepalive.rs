@@ -78,7 +78,7 @@ async fn renew(
         cluster_id: renewal.facts.cluster_id,
         member_id: engine.facts().member_id,
         revision: renewal.facts.revision.get(),
-        raft_term: renewal.facts.raft_term,
+        raft_term: engine.observe_term(renewal.facts.raft_term),
     };
     let answer = LeaseKeepAliveResponse {
         header: Some(header),

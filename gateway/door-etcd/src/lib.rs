@@ -1,8 +1,8 @@
 //! The etcd door: etcd's v3 gRPC services and its JSON gateway on one port.
 //!
 //! Owns the wire: HTTP, gRPC framing, etcd's messages, errors and texts. Invariants: a stock etcd
-//! client cannot tell this door from etcd but by the `meridian-` metadata; what is carried home is
-//! carried with its bytes untouched; a connection never shows a revision and then, at the
+//! client cannot tell this door from etcd but by the `meridian-` metadata; only operators reach the
+//! reserved keys; a connection never shows a revision and then, at the
 //! serializable level, an older one. It decides nothing about freshness: the engine admits reads
 //! and delivers watches.
 //!
@@ -15,6 +15,8 @@ mod authority;
 mod body;
 mod call;
 mod cluster;
+mod compaction;
+mod config;
 mod door;
 mod failure;
 mod forward;
@@ -27,12 +29,14 @@ mod limits;
 mod metadata;
 mod metrics;
 mod read;
+mod reserved;
 mod stream;
 mod txn;
 mod unary;
 mod watch;
 mod wire;
 
+pub use config::{ApiConfig, Peer};
 pub use door::{DoorConfig, DoorHandle, DoorReader, serve};
 pub use metrics::{DoorStatus, describe_metrics};
 

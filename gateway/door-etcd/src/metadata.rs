@@ -46,7 +46,7 @@ pub(crate) enum Encoding {
     /// Absent, or `identity`.
     #[default]
     Identity,
-    /// `gzip`: etcd takes it. Messages that are not compressed pass here, others are refused.
+    /// `gzip`: each message says whether it is compressed.
     Gzip,
 }
 
@@ -66,12 +66,14 @@ pub(crate) struct ReadTerms {
     pub(crate) held: Option<Position>,
     /// What the connection has seen was lost.
     pub(crate) lost: Option<LostPosition>,
+    /// The replica lacks a write that this gateway has acknowledged.
+    pub(crate) replica_is_late: bool,
 }
 
 impl ReadTerms {
     /// Whether level and floor are all there is to judge.
     pub(crate) fn is_plain(&self) -> bool {
-        self.held.is_none() && self.lost.is_none()
+        self.held.is_none() && self.lost.is_none() && !self.replica_is_late
     }
 }
 
@@ -119,6 +121,7 @@ impl Terms {
             floor,
             held,
             lost: None,
+            replica_is_late: false,
         }
     }
 }

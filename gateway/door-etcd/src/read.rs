@@ -6,10 +6,12 @@
 mod query;
 mod stream;
 
+use std::time::{Duration, Instant};
+
 use bytes::Bytes;
 use meridian_engine::{AdmitError, Admitted, Level, View};
 use meridian_etcd_api::etcdserverpb::RangeRequest;
-use meridian_keyspace::{Revision, shared::Step};
+use meridian_keyspace::{KeySpan, Revision, shared::Step};
 use meridian_runtime::limits::{self, LimitExceeded, ResponseKind};
 use prost::Message;
 use tonic::Code;
@@ -17,14 +19,15 @@ use tonic::Code;
 use crate::{
     auth::{self, ReadRequest},
     call::{Answered, Call, Served},
+    compaction,
     failure::{Failure, Unread},
-    forward,
+    frame::MESSAGE_BYTES_MAX,
     metadata::ReadTerms,
-    wire,
+    reserved, wire,
 };
 
 pub(crate) use query::{filter_of, limit_of, order_of, part_of, query_of, refusal, target_of};
-pub(crate) use stream::open;
+pub(crate) use stream::{open, piece};
 
 /// What a message may come to: the limit that etcd's server sends with (`math.MaxInt32`).
 pub(crate) const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
@@ -35,13 +38,19 @@ const RANGE_BYTES: usize = 16 << 10;
 /// Memory that one step of a sorted scan can add: handles of 512 records.
 const SORT_STEP_BYTES: usize = 8 << 10;
 
+/// How long a read tries to catch up with an acknowledged write before it accepts the replica as it is.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Answers a `Range` of one key that may be read now.
 pub(crate) fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answered, Failure>> {
     let request = match decode(message) {
         Ok(request) => request,
         Err(failure) => return Some(Err(failure)),
     };
-    if !query::is_point(&request) {
+    if !query::is_point(&request)
+        || reserved::contains(&request.key)
+        || message.len() > MESSAGE_BYTES_MAX
+    {
         return None;
     }
     let terms = call.read_terms(request.serializable);
@@ -58,22 +67,47 @@ pub(crate) fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answere
 /// As etcd, and that the level asked for cannot be kept.
 pub(crate) async fn range(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
     let request = decode(&message)?;
+    let hidden = reserved::check(call, &request.key, &request.range_end).await?;
+    if message.len() > MESSAGE_BYTES_MAX {
+        // Only the home knows whether it accepts a request of this size.
+        return Box::pin(reserved::forward_range(call, &request, hidden)).await;
+    }
+    let read = || serve(call, &request, hidden);
+    if request.revision > 0 {
+        return Box::pin(compaction::checked(
+            call,
+            &request.key,
+            request.serializable,
+            read,
+        ))
+        .await;
+    }
+    read().await
+}
+
+async fn serve(
+    call: &Call<'_>,
+    request: &RangeRequest,
+    hidden: Option<KeySpan<'static>>,
+) -> Result<Answered, Failure> {
     let terms = call.read_terms(request.serializable);
-    let now = auth::admit_now(call, &request, &terms.level, terms.floor);
+    let now = auth::admit_now(call, request, &terms.level, terms.floor);
     let view = match now.filter(|_| terms.is_plain()) {
         Some(view) => view,
-        None => match admit(call, terms, &request).await? {
+        None => match admit(call, terms, request).await? {
             Admitted::Local(view) => view,
-            Admitted::Forward => return Box::pin(forward::unary(call, message)).await,
+            Admitted::Forward => {
+                return Box::pin(reserved::forward_range(call, request, hidden)).await;
+            }
         },
     };
-    if query::is_point(&request) {
+    if query::is_point(request) {
         return match point(call, &view, &request.key) {
             Some(answered) => Ok(answered),
-            None => Box::pin(forward::unary(call, message)).await,
+            None => Box::pin(reserved::forward_range(call, request, hidden)).await,
         };
     }
-    Box::pin(scan(call, &view, request, message)).await
+    Box::pin(scan(call, &view, request, hidden)).await
 }
 
 /// Reads a request and refuses what etcd refuses before it reads.
@@ -103,6 +137,7 @@ pub(crate) async fn admit(
         floor,
         held,
         lost,
+        replica_is_late,
     } = terms;
     if let Some(lost) = lost
         && level != Level::Linearizable
@@ -121,6 +156,13 @@ pub(crate) async fn admit(
     if let Some(held) = held {
         let holds = engine.holds(held, call.terms.deadline).await;
         holds.map_err(told)?;
+    }
+    if replica_is_late && level != Level::Linearizable {
+        let until = Instant::now() + CATCH_UP_TIMEOUT;
+        let until = call.terms.deadline.map_or(until, |at| at.min(until));
+        if let Ok(admitted) = engine.admit(Level::Linearizable, floor, Some(until)).await {
+            return Ok(admitted);
+        }
     }
     if let Some(credential) = auth::credential(call) {
         let admitted = Box::pin(auth::admit(call, credential, request, level, floor)).await;
@@ -156,14 +198,14 @@ fn point(call: &Call<'_>, view: &View, key: &[u8]) -> Option<Answered> {
 async fn scan(
     call: &Call<'_>,
     view: &View,
-    request: RangeRequest,
-    message: Bytes,
+    request: &RangeRequest,
+    hidden: Option<KeySpan<'static>>,
 ) -> Result<Answered, Failure> {
     // Ranges that do not fit the client's limit are served one at a time.
     let read = async {
-        let mut read = frame(view, &request).await;
+        let mut read = frame(view, request, hidden).await;
         if matches!(read, Ok(Err(_))) && limits::wait_for_oversize_slot().await {
-            read = frame(view, &request).await;
+            read = frame(view, request, hidden).await;
         }
         Ok(read.and_then(|fitted| fitted.map_err(|exceeded| Unread::Failed(exceeded.into()))))
     };
@@ -175,7 +217,7 @@ async fn scan(
                 served: local(view),
             })
         }
-        Err(Unread::AskHome) => forward::unary(call, message).await,
+        Err(Unread::AskHome) => reserved::forward_range(call, request, hidden).await,
         Err(Unread::Failed(failure)) => Err(failure),
     }
 }
@@ -184,9 +226,11 @@ async fn scan(
 async fn frame(
     view: &View,
     request: &RangeRequest,
+    hidden: Option<KeySpan<'static>>,
 ) -> Result<Result<(Bytes, Revision), LimitExceeded>, Unread> {
     let part = part_of(request);
     let mut scan = view.keyspace.scan(query_of(request))?;
+    scan.exclude(hidden);
     let mut answer = wire::Answer::with_capacity(RANGE_BYTES);
     let sorted = request.sort_order != 0 || request.sort_target != 0;
     let mut sort_bytes = 0;
@@ -228,7 +272,7 @@ pub(crate) fn too_large(bytes: usize) -> Failure {
 
 /// Who answered, for an answer from `view`.
 pub(crate) fn local(view: &View) -> Served {
-    let known = view.staleness != std::time::Duration::MAX;
+    let known = view.staleness != Duration::MAX;
     Served::Local {
         staleness: known.then_some(view.staleness),
     }

@@ -27,7 +27,7 @@ use crate::{
     frame::Messages,
     keepalive, limits, metadata,
     metadata::LeaderWanted,
-    read, watch, wire,
+    read, reserved, watch,
 };
 
 /// A client's messages, without prefix; an error is the last item.
@@ -68,12 +68,15 @@ async fn route(call: &Call<'_>, requests: Requests) -> Result<Opened, Failure> {
         keepalive::open(call, requests).await
     } else if call.method == Method::KvRangeStream {
         read::open(call, requests).await
+    } else if call.method == Method::ElectionObserve {
+        let message = reserved::check_names(call, only(requests).await?).await?;
+        tunnel(call, once(message)).await
     } else {
         tunnel(call, requests).await
     }
 }
 
-/// Carries a stream home, bytes untouched both ways.
+/// Forwards a stream to the home.
 ///
 /// # Errors
 /// The home's, or a fault on the way.
@@ -91,13 +94,15 @@ pub(crate) async fn tunnel(call: &Call<'_>, requests: Requests) -> Result<Opened
     let charge = call.connection.account.charge(resource, 1)?;
     let replies = forward::stream(call, requests).await?;
     let connection = Arc::clone(call.connection);
+    let present = if call.method == Method::KvRangeStream {
+        forward::present_piece
+    } else {
+        forward::present
+    };
     let frames = replies.messages.map(move |message| {
         let _held_until_the_stream_ends = &charge;
         let message = message.map_err(Failure::from)?;
-        if let Some(revision) = forward::header_revision(&message) {
-            connection.shown(revision);
-        }
-        Ok(wire::framed_bytes(&message))
+        Ok(present(&connection, &message))
     });
     let frames = match download {
         true => frames.boxed(),

@@ -1,6 +1,6 @@
 //! `KV.Txn`: here if it only reads, at home if it may write.
 //!
-//! Invariants: a transaction with any write goes home whole, its bytes untouched; one that would kill
+//! Invariants: a transaction with any write goes home whole; one that would kill
 //! the home does not go at all.
 
 mod answer;
@@ -12,15 +12,17 @@ use meridian_engine::{Admitted, View};
 use meridian_etcd_api::{EtcdError, etcdserverpb::TxnRequest};
 use meridian_keyspace::txn::{self, Txn, TxnError, TxnRefused};
 use meridian_runtime::limits::{self, ResponseKind};
-use prost::Message;
 
 use crate::{
     call::{Answered, Call},
+    compaction,
     failure::{Failure, Unread},
-    forward, read, wire,
+    forward,
+    frame::MESSAGE_BYTES_MAX,
+    read, wire,
 };
 
-/// etcd's default `--max-txn-ops`.
+/// etcd's default `--max-txn-ops`. The home decides about larger transactions.
 const OPS_MAX: usize = 128;
 
 /// Operations and comparisons evaluated under the replica's lock. Nesting multiplies etcd's own limit.
@@ -30,21 +32,48 @@ const LOCAL_ITEMS_MAX: usize = 1024;
 ///
 /// # Errors
 /// As etcd's.
-pub(crate) async fn answer(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
-    let request =
-        TxnRequest::decode(message.clone()).map_err(|error| Failure::unmarshal(&error))?;
-    let txn = request::txn_of(&request);
+pub(crate) async fn answer(
+    call: &Call<'_>,
+    request: &TxnRequest,
+    message: Bytes,
+) -> Result<Answered, Failure> {
+    let Some(range) = request::historical_read(request) else {
+        return execute(call, request, message).await;
+    };
+    let read = || execute(call, request, message.clone());
+    Box::pin(compaction::checked(
+        call,
+        &range.key,
+        request::is_serializable(request),
+        read,
+    ))
+    .await
+}
+
+async fn execute(
+    call: &Call<'_>,
+    request: &TxnRequest,
+    message: Bytes,
+) -> Result<Answered, Failure> {
+    let txn = request::txn_of(request);
     if !txn.is_read_only() {
         return write(call, &txn, message).await;
     }
-    txn::check(&txn, OPS_MAX).map_err(refused)?;
-    if !request::is_light(&request) || crate::limits::txn_items(&message) > LOCAL_ITEMS_MAX {
+    match txn::check(&txn, OPS_MAX) {
+        // The home may have a higher `--max-txn-ops`.
+        Err(TxnRefused::TooManyOps) => return write(call, &txn, message).await,
+        checked => checked.map_err(refused)?,
+    }
+    if !request::is_light(request)
+        || message.len() > MESSAGE_BYTES_MAX
+        || crate::limits::txn_items(&message) > LOCAL_ITEMS_MAX
+    {
         return forward::unary(call, message).await;
     }
-    let terms = call.read_terms(request::is_serializable(&request));
-    match read::admit(call, terms, &request).await? {
+    let terms = call.read_terms(request::is_serializable(request));
+    match read::admit(call, terms, request).await? {
         Admitted::Forward => forward::unary(call, message).await,
-        Admitted::Local(view) => match evaluate(&view, &txn, &request) {
+        Admitted::Local(view) => match evaluate(&view, &txn, request) {
             Ok((frame, revision)) => {
                 call.connection.shown(revision);
                 Ok(Answered {

@@ -8,7 +8,7 @@ use crate::{
     call::{Answered, Call, Served},
     cluster,
     failure::Failure,
-    forward, read, txn,
+    forward, read, reserved,
 };
 
 /// Who answers a method.
@@ -18,7 +18,7 @@ enum Handling {
     Range,
     /// The replica if it only reads, else the home.
     Txn,
-    /// This gateway: it is the cluster's only member that its clients need. With authentication
+    /// This gateway, with the gateways of its region as members. With authentication
     /// enabled the home is asked first whether the client may.
     Members,
     /// The home, and the engine learns of it.
@@ -27,7 +27,11 @@ enum Handling {
     Login,
     /// The home; the gateway then reloads the permissions.
     AuthChange,
-    /// The home.
+    /// The home, with the region's gateways in place of its members.
+    Status,
+    /// This gateway if the target is a gateway, else the home.
+    MoveLeader,
+    /// The home, after the check for reserved keys.
     Home,
 }
 
@@ -74,6 +78,8 @@ fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answered, Failure>
         Handling::Members if !cluster::asks_home(call) => Some(Ok(cluster::members(call))),
         Handling::Txn => crate::limits::charge_txn(message).err().map(Err),
         Handling::Members
+        | Handling::Status
+        | Handling::MoveLeader
         | Handling::Noted
         | Handling::Login
         | Handling::AuthChange
@@ -84,12 +90,14 @@ fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answered, Failure>
 async fn handle(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
     match handling(call.method) {
         Handling::Range => read::range(call, message).await,
-        Handling::Txn => Box::pin(txn::answer(call, message)).await,
+        Handling::Txn => Box::pin(reserved::txn(call, message)).await,
         Handling::Members => Box::pin(cluster::members_if_allowed(call, message)).await,
         Handling::Noted => Box::pin(forward::noted(call, message)).await,
         Handling::Login => Box::pin(auth::authenticate(call, message)).await,
         Handling::AuthChange => Box::pin(auth::change(call, message)).await,
-        Handling::Home => Box::pin(forward::unary(call, message)).await,
+        Handling::Status => Box::pin(cluster::status(call, message)).await,
+        Handling::MoveLeader => Box::pin(cluster::move_leader(call, message)).await,
+        Handling::Home => Box::pin(reserved::forward(call, message)).await,
     }
 }
 
@@ -98,6 +106,8 @@ const fn handling(method: Method) -> Handling {
         Method::KvRange => Handling::Range,
         Method::KvTxn => Handling::Txn,
         Method::ClusterMemberList => Handling::Members,
+        Method::MaintenanceStatus => Handling::Status,
+        Method::MaintenanceMoveLeader => Handling::MoveLeader,
         Method::KvCompact => Handling::Noted,
         Method::AuthAuthenticate => Handling::Login,
         Method::AuthEnable
@@ -128,11 +138,9 @@ const fn handling(method: Method) -> Handling {
         | Method::ClusterMemberUpdate
         | Method::ClusterMemberPromote
         | Method::MaintenanceAlarm
-        | Method::MaintenanceStatus
         | Method::MaintenanceDefragment
         | Method::MaintenanceHash
         | Method::MaintenanceHashKv
-        | Method::MaintenanceMoveLeader
         | Method::MaintenanceDowngrade
         | Method::AuthStatus
         | Method::AuthUserGet

@@ -22,7 +22,9 @@ use self::{admission::Judged, revocation::PermissionGuard};
 use crate::{
     auth,
     call::{Call, Served},
+    compaction,
     failure::Failure,
+    reserved,
     stream::{self as streams, Ending, Opened, Requests},
 };
 
@@ -40,13 +42,15 @@ const REPLICA_POLL: Duration = Duration::from_millis(20);
 /// When it is carried home and the home refuses.
 pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<Opened, Failure> {
     let Some(audience) = audience(call).await? else {
-        return streams::tunnel(call, requests).await;
+        return reserved::watch::tunnel(call, requests).await;
     };
+    let requests = compaction::before_watches(call, requests);
+    let operator = reserved::is_operator(call).await.unwrap_or(false);
     let requests = match &audience {
         Audience::Anybody => admission::free(requests),
         Audience::User(identity) => admission::authorized(call, identity.clone(), requests),
     };
-    Ok(serve(call, requests, audience))
+    Ok(serve(call, requests, audience, operator))
 }
 
 /// Whom a local stream serves.
@@ -95,12 +99,18 @@ async fn audience(call: &Call<'_>) -> Result<Option<Audience>, Failure> {
     Ok(Some(Audience::User(identity)))
 }
 
-fn serve(call: &Call<'_>, requests: Judged, audience: Audience) -> Opened {
+fn serve(call: &Call<'_>, requests: Judged, audience: Audience, operator: bool) -> Opened {
     let (control, deliveries) = call.engine().watches().open();
     control.charge_to(&call.connection.account);
     let connection = Arc::clone(call.connection);
     let wishes = request::Wishes::default();
-    let reading = request::read(requests, control, wishes.clone(), Arc::clone(&connection));
+    let reading = request::read(
+        requests,
+        control,
+        wishes.clone(),
+        Arc::clone(&connection),
+        operator,
+    );
     let ending = ending_here(call, audience == Audience::Anybody);
     let guard = match audience {
         Audience::Anybody => None,

@@ -145,7 +145,9 @@ pub struct Engine {
     pub(crate) moves: watch::Sender<Epoch>,
     /// The record of the home that the replica's log carries.
     pub(crate) records: watch::Sender<Option<Topology>>,
-    /// The newest compaction that clients made through this gateway.
+    /// The highest revision of a write that this gateway has acknowledged to a client.
+    pub(crate) acknowledged: AtomicI64,
+    /// The newest known compaction of the home.
     pub(crate) compacted: AtomicI64,
     /// What doors derive from the replica.
     pub(crate) derived: Vec<Arc<dyn Derived>>,
@@ -204,6 +206,7 @@ impl Engine {
             epoch: AtomicU64::new(0),
             moves: watch::Sender::new(Epoch::ZERO),
             records: watch::Sender::new(None),
+            acknowledged: AtomicI64::new(0),
             compacted: AtomicI64::new(0),
             derived,
             tasks: tasks.clone(),
@@ -324,8 +327,16 @@ impl Engine {
         self.home.stream(call).await
     }
 
-    /// A client compacted the home up to `revision` through this gateway: older reads here now
-    /// answer as the home would.
+    /// Records a raft term from a response of the home. Returns the term to present to clients, which
+    /// never decreases, although the home's members can lag behind each other.
+    pub fn observe_term(&self, term: u64) -> u64 {
+        match self.raft_term.load(Ordering::Relaxed) {
+            known if known >= term => known,
+            _ => self.raft_term.fetch_max(term, Ordering::Relaxed).max(term),
+        }
+    }
+
+    /// Compacts the replica, because the home was compacted up to `revision`.
     pub fn note_compaction(&self, revision: Revision) {
         self.compacted.fetch_max(revision.get(), Ordering::SeqCst);
         if let Some(keyspace) = self.replica.load_full() {
@@ -401,6 +412,7 @@ impl Engine {
         *freshness = Freshness::default();
         self.fresh_as_of.store(0, Ordering::Release);
         self.reached.store(Arc::new(ReachedLevel::new(0)));
+        self.acknowledged.store(0, Ordering::SeqCst);
         self.compacted.store(0, Ordering::SeqCst);
     }
 
@@ -569,7 +581,7 @@ fn is_replaced(known: u64, facts: &Facts) -> bool {
 }
 
 /// The member id of a gateway: FNV-1a of its name, never zero.
-fn member_id_of(node: &str) -> u64 {
+pub fn member_id_of(node: &str) -> u64 {
     let hash = node.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
     });

@@ -110,6 +110,7 @@ impl Engine {
         }
         let before = self.epoch.fetch_max(newest.get(), Ordering::AcqRel);
         if before < newest.get() {
+            self.discard_lost_acknowledgements(Epoch::new(before));
             tracing::info!(epoch = %newest, before, "the home is of a later epoch");
             self.moves
                 .send_modify(|epoch| *epoch = (*epoch).max(newest));

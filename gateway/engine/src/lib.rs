@@ -7,6 +7,7 @@
 //! door, and nothing of QUIC: it takes a [`Feed`](meridian_revlog::Feed) and a
 //! [`Home`](meridian_home::Home).
 
+mod acknowledge;
 mod admission;
 pub mod auth;
 mod derived;
@@ -29,7 +30,7 @@ pub mod watch;
 
 pub use admission::Reader;
 pub use derived::Derived;
-pub use engine::{Engine, EngineConfig, Mode};
+pub use engine::{Engine, EngineConfig, Mode, member_id_of};
 pub use epoch::{Era, LostPosition};
 pub use feed::HomeFeed;
 pub use keepalive::{KeepAlives, Renewal};

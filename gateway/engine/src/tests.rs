@@ -25,6 +25,7 @@ fn prefix(start: i64) -> WatchSpec {
         id: None,
         range: KeyRange::from_wire(b"a", b"b"),
         start: rev(start),
+        excluded: None,
         puts: Wanted::Yes,
         deletes: Wanted::Yes,
         progress: Wanted::No,

@@ -12,7 +12,7 @@ mod upstream;
 
 use std::sync::Arc;
 
-use meridian_keyspace::{Change, KeyRange, Revision};
+use meridian_keyspace::{Change, KeyRange, KeySpan, Revision};
 use smallvec::SmallVec;
 use tokio::sync::SemaphorePermit;
 
@@ -73,6 +73,8 @@ pub struct WatchSpec {
     pub id: Option<WatchId>,
     /// The keys.
     pub range: KeyRange,
+    /// Keys inside `range` whose events are not delivered.
+    pub excluded: Option<KeySpan<'static>>,
     /// The first revision wanted; zero for the next one.
     pub start: Revision,
     /// Whether puts are wanted.
@@ -146,6 +148,8 @@ pub enum Delivery {
 pub struct Pick {
     /// The keys.
     pub range: KeyRange,
+    /// Keys inside `range` whose events are not delivered.
+    pub excluded: Option<KeySpan<'static>>,
     /// Whether puts are wanted.
     pub puts: Wanted,
     /// Whether deletes are wanted.
@@ -160,7 +164,10 @@ impl Pick {
         } else {
             self.puts
         };
-        kind == Wanted::Yes && self.range.contains(event.record.key())
+        let key = event.record.key();
+        kind == Wanted::Yes
+            && self.range.contains(key)
+            && !self.excluded.is_some_and(|span| span.contains(key))
     }
 
     /// Whether the watcher wants any event of this change.

@@ -7,6 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
+use meridian_door_etcd::ApiConfig;
 use meridian_engine::EngineConfig;
 use meridian_runtime::{
     TaskGroup, accept,
@@ -262,6 +263,10 @@ impl Region {
                 tls: None,
                 browsers: Default::default(),
                 advertise: vec![client_url],
+                api: ApiConfig {
+                    metrics: Some(metrics.clone()),
+                    ..ApiConfig::default()
+                },
             }),
             consul: ConsulPlan::of_dev(name, consul),
             mirror,

@@ -15,7 +15,7 @@ use std::{
 use anyhow::{Context, Result};
 use meridian_delegate::{LinkStatus, NodeDocument, Role};
 use meridian_door_consul::{DoorHandle as ConsulHandle, DoorReader as ConsulReader};
-use meridian_door_etcd::{DoorConfig, DoorHandle, DoorReader, DoorStatus};
+use meridian_door_etcd::{ApiConfig, DoorConfig, DoorHandle, DoorReader, DoorStatus};
 use meridian_engine::{Engine, EngineConfig};
 use meridian_mirror::status::MirrorStatus;
 use meridian_runtime::{
@@ -65,6 +65,8 @@ pub(crate) struct DoorPlan {
     pub(crate) browsers: BrowserPolicy,
     /// The client URLs it tells.
     pub(crate) advertise: Vec<String>,
+    /// The gateways that the links report are added to its `peers`.
+    pub(crate) api: ApiConfig,
 }
 
 /// A running gateway.
@@ -122,7 +124,7 @@ impl Gateway {
         follow(&way, &engine, &core);
         let limiter = Limiter::new(limits.fit_to_process());
         let door = door
-            .map(|plan| open_door(plan, &engine, &limiter, tasks))
+            .map(|plan| open_door(plan, &engine, &limiter, &way, tasks))
             .transpose()?;
         let consul = consul.zip(catalog).map(|(plan, catalog)| {
             ConsulDoor::open(plan, catalog, &engine, &limiter, way.ranging(), tasks)
@@ -350,6 +352,7 @@ fn open_door(
     plan: DoorPlan,
     engine: &Arc<Engine>,
     limiter: &Arc<Limiter>,
+    way: &Way,
     tasks: &TaskGroup,
 ) -> Result<(DoorHandle, SocketAddr)> {
     let DoorPlan {
@@ -357,7 +360,11 @@ fn open_door(
         tls,
         browsers,
         advertise,
+        mut api,
     } = plan;
+    way.advertise_gateway(&advertise);
+    let (configured, way) = (api.peers, way.clone());
+    api.peers = Arc::new(move || [configured(), way.region_gateways()].concat());
     let listen = listener.local_addr().context("look at the open port")?;
     let config = DoorConfig {
         limiter: Arc::clone(limiter),
@@ -365,6 +372,7 @@ fn open_door(
         tls,
         browsers,
         advertise,
+        api,
     };
     let door = meridian_door_etcd::serve(config, Arc::clone(engine), tasks);
     Ok((door, listen))

@@ -11,6 +11,7 @@ use meridian_delegate::{
     Congestion, Hub, HubConfig, LinkConfig, LinkStatus, Node, NodeConfig, NodeDocument, NodeName,
     ReplicaSource,
 };
+use meridian_door_etcd::Peer;
 use meridian_engine::{Engine, HomeFeed};
 use meridian_home::{
     Home,
@@ -216,6 +217,37 @@ impl Way {
             Self::Straight(_) | Self::Hub(..) | Self::Site(_) => {}
             Self::Linked(node) => node.set_mirror(position),
         }
+    }
+
+    /// Advertises this process's etcd client URLs to the gateways of its region.
+    pub(crate) fn advertise_gateway(&self, urls: &[String]) {
+        match self {
+            Self::Straight(_) => {}
+            Self::Hub(hub) => hub.advertise_gateway(urls),
+            Self::Linked(node) => node.advertise_gateway(urls),
+            Self::Site(site) => {
+                site.hub.advertise_gateway(urls);
+                site.node.advertise_gateway(urls);
+            }
+        }
+    }
+
+    /// The gateways of this region that are linked to the same hub.
+    pub(crate) fn region_gateways(&self) -> Vec<Peer> {
+        let gateways = match self {
+            Self::Straight(_) => Vec::new(),
+            Self::Hub(hub) => hub.region_gateways(),
+            Self::Linked(node) => node.region_gateways(),
+            Self::Site(site) if site.leads() => site.hub.region_gateways(),
+            Self::Site(site) => site.node.region_gateways(),
+        };
+        gateways
+            .into_iter()
+            .map(|gateway| Peer {
+                name: gateway.name,
+                urls: gateway.urls,
+            })
+            .collect()
     }
 
     /// How its links stand, if it has any.

@@ -1,4 +1,4 @@
-//! The cluster id in an answer's bytes: field 1 of the header, which is field 1 of the answer.
+//! Replaces the cluster id or the raft term in the header of an encoded response.
 //!
 //! Invariant: all other bytes stay as they are and where they are, unknown fields included; bytes that
 //! make no sense are left alone. It allocates only when there is something to change.
@@ -13,23 +13,42 @@ use super::HeaderAt;
 /// Field 1 of any message, length-delimited; and of a header, a varint.
 const TAG_MESSAGE: u64 = 0x0a;
 const TAG_CLUSTER_ID: u64 = 0x08;
+const TAG_RAFT_TERM: u64 = 0x20;
 
 /// Bytes of a length or an id at most.
 const VARINT_BYTES_MAX: usize = 10;
 
 /// The message with this cluster id; none if it has it already, or has no header.
 pub(super) fn with_cluster_id(message: &Bytes, id: u64, at: HeaderAt) -> Option<Bytes> {
+    with_number(message, at, TAG_CLUSTER_ID, |_| id)
+}
+
+/// Adds `offset` to the raft term; `None` if that changes nothing.
+pub(super) fn with_term_offset(message: &Bytes, offset: u64, at: HeaderAt) -> Option<Bytes> {
+    with_number(message, at, TAG_RAFT_TERM, |term| match term {
+        0 => 0,
+        term => term.saturating_add(offset),
+    })
+}
+
+fn with_number(
+    message: &Bytes,
+    at: HeaderAt,
+    tag: u64,
+    change: impl FnOnce(u64) -> u64,
+) -> Option<Bytes> {
     let outer = field(message, TAG_MESSAGE)?;
     let header = match at {
         HeaderAt::Top => outer.clone(),
         HeaderAt::Wrapped => within(message, &outer, TAG_MESSAGE)?,
     };
-    let known = within(message, &header, TAG_CLUSTER_ID);
+    let known = within(message, &header, tag);
     let stated = match &known {
         Some(place) => decode_varint(&mut message.get(place.clone())?).ok()?,
         None => 0,
     };
-    if stated == id {
+    let number = change(stated);
+    if stated == number {
         return None;
     }
     let mut out = BytesMut::with_capacity(message.len() + 4 * VARINT_BYTES_MAX);
@@ -41,9 +60,9 @@ pub(super) fn with_cluster_id(message: &Bytes, id: u64, at: HeaderAt) -> Option<
     };
     new_header.put_slice(&message[before.clone()]);
     if after.start == header.start {
-        encode_varint(TAG_CLUSTER_ID, &mut new_header);
+        encode_varint(tag, &mut new_header);
     }
-    encode_varint(id, &mut new_header);
+    encode_varint(number, &mut new_header);
     new_header.put_slice(&message[after]);
     match at {
         HeaderAt::Top => replace(&mut out, message, 0..message.len(), &outer, &new_header),

@@ -65,14 +65,14 @@ fn an_answer_that_is_right_or_has_no_header_is_left_alone() {
     assert_eq!(top(&bytes_of(&headless), VIRTUAL), None);
     assert_eq!(top(&Bytes::new(), VIRTUAL), None);
     let (id, message) = (AtomicU64::new(OWN), bytes_of(&range(1)));
-    let passed = present(message.clone(), &id, HeaderAt::Top);
+    let passed = present(message.clone(), &id, 0, HeaderAt::Top);
     assert_eq!(
         passed.as_ptr(),
         message.as_ptr(),
         "the same bytes, not a copy"
     );
     id.store(1, Ordering::Relaxed);
-    let passed = present(message.clone(), &id, HeaderAt::Top);
+    let passed = present(message.clone(), &id, 0, HeaderAt::Top);
     assert_eq!(
         passed.as_ptr(),
         message.as_ptr(),

@@ -27,13 +27,16 @@ use super::{
     watch::{HomeWatch, Progress, is_too_large},
     wire::WatchBatch,
 };
-use crate::{CallError, Commits, Fate, FollowError, RangeChanges, RangeProgress};
+use crate::{CallError, Commits, EtcdError, Fate, FollowError, RangeChanges, RangeProgress};
 use ahead::{Ahead, SEGMENT};
 use drained::Drained;
 
 /// How often the watch of a range asks how far it has come: its reader waits for that to hand
 /// itself over to a replica's history, so it is asked often, and not for long.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(200);
+
+/// How long history is read from a member without a leader before another member is tried.
+const LEADERLESS_WATCH: Duration = Duration::from_secs(5);
 
 /// So many revisions are read by one watch where some were too large for more.
 const PLAIN: i64 = 16 * SEGMENT;
@@ -157,6 +160,22 @@ fn after(commits: &[Commit]) -> Option<Revision> {
 
 /// The changes of `range` from `from` on, and how far they are complete.
 pub(super) async fn follow_range(
+    own: &Own,
+    range: KeyRange,
+    from: Revision,
+) -> Result<RangeChanges, FollowError> {
+    match watch_range(own, range.clone(), from).await {
+        // Committed history needs no leader. But the member may be partitioned and never catch up.
+        Err(FollowError::Call(error)) if error.message == EtcdError::NO_LEADER.message() => {
+            let changes = watch_range(&own.without_leader(), range, from).await?;
+            let changes = changes.take_until(tokio::time::sleep(LEADERLESS_WATCH));
+            Ok(changes.chain(stream::iter([Err(error.into())])).boxed())
+        }
+        opened => opened,
+    }
+}
+
+async fn watch_range(
     own: &Own,
     range: KeyRange,
     from: Revision,

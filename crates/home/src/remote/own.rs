@@ -36,6 +36,7 @@ pub(super) struct Own {
     pub(super) pool: Arc<Pool>,
     pub(super) call_timeout: Duration,
     pub(super) login: Option<Arc<Login>>,
+    requires_leader: bool,
 }
 
 impl Own {
@@ -49,12 +50,25 @@ impl Own {
             pool,
             call_timeout,
             login,
+            requires_leader: true,
+        }
+    }
+
+    /// A copy whose calls are also served by a member that has no leader.
+    pub(super) fn without_leader(&self) -> Self {
+        Self {
+            requires_leader: false,
+            ..self.clone()
         }
     }
 
     /// What goes with an own call.
     pub(super) async fn metadata(&self) -> Result<MetadataMap, CallError> {
-        let mut metadata = with_leader();
+        let mut metadata = if self.requires_leader {
+            with_leader()
+        } else {
+            MetadataMap::new()
+        };
         if let Some(login) = &self.login {
             let log_in = async |call| exchange::unary(&self.pool, call, self.call_timeout).await;
             login.add_to(&mut metadata, log_in).await?;

@@ -53,6 +53,30 @@ fn transact(shared: &SharedKeyspace, model: &mut Model, txn: &txn::Txn) {
 
 proptest! {
     #[test]
+    fn a_scan_that_excludes_keys_equals_a_scan_after_their_deletion(
+        before in prop::collection::vec(model::txn(9), 1..30),
+        read in model::range_op(30),
+        excluded in model::range_op(30),
+    ) {
+        let query = RangeQuery { revision: None, ..read.query() };
+        if query.span.end == crate::SpanEnd::Single || excluded.range.span().is_empty() {
+            return Ok(());
+        }
+        let shared = Arc::new(SharedKeyspace::new(Keyspace::new(WindowLimits::UNLIMITED)));
+        let mut model = Model::new();
+        before.iter().for_each(|txn| transact(&shared, &mut model, txn));
+        let mut scan = shared.scan(query).unwrap();
+        scan.exclude(Some(excluded.range.span()));
+        let delete = txn::Op::Delete(txn::DeleteOp { range: excluded.range.clone(), prev_kv: false });
+        let delete = txn::Txn { compare: vec![], success: vec![delete], failure: vec![] };
+        prop_assert!(model.transact(&delete, 0).is_ok());
+        let mut expected = model.range(&query);
+        expected.1.current = scan.revision();
+        let mut running = Running { scan, got: Vec::new(), expected };
+        while !running.step() {}
+    }
+
+    #[test]
     fn a_scan_is_unmoved_by_what_happens_between_its_chunks(
         before in prop::collection::vec(model::txn(9), 1..30),
         queries in prop::collection::vec(model::range_op(30), 1..4),

@@ -12,7 +12,7 @@ use super::{
     node::Leaf,
     order::{self, Collected},
 };
-use crate::{RangeAnswer, RangeQuery, ReadError, Record, Revision, SpanEnd};
+use crate::{KeySpan, RangeAnswer, RangeQuery, ReadError, Record, Revision, SpanEnd};
 
 /// What one step may do.
 #[derive(Clone, Copy, Debug)]
@@ -38,6 +38,8 @@ impl Budget {
 #[derive(Debug)]
 pub(crate) struct RangeScan<'q> {
     query: RangeQuery<'q>,
+    /// Keys that a scan of a range neither returns nor counts.
+    pub(crate) excluded: Option<KeySpan<'q>>,
     /// The revision it reads at.
     at: Revision,
     /// The keyspace's revision when it began.
@@ -62,6 +64,7 @@ impl<'q> RangeScan<'q> {
         let wanted = order::wanted(&query);
         Ok(Self {
             query,
+            excluded: None,
             at,
             current,
             after: None,
@@ -97,11 +100,19 @@ impl<'q> RangeScan<'q> {
         if self.query.span.is_empty() {
             return true;
         }
-        let start = match &self.after {
+        let mut start = match &self.after {
             Some(record) => index.seek_after(record.key()),
             None => index.seek(self.query.span.start),
         };
-        self.walk(index, start, index.seek_end(&self.query.span), budget, sink)
+        let end = index.seek_end(&self.query.span);
+        if let Some(excluded) = self.excluded {
+            let gap = index.seek(excluded.start).min(end);
+            if !self.walk(index, start, gap, budget, sink) || budget.is_spent() {
+                return false;
+            }
+            start = start.max(index.seek_end(&excluded));
+        }
+        self.walk(index, start, end, budget, sink)
     }
 
     /// The answer, once all keys are done, and the records if they had to be sorted.

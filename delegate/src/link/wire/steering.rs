@@ -209,11 +209,30 @@ pub struct Told {
     pub topology: Bytes,
 }
 
+/// Where etcd clients reach a gateway.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct GatewayAddress {
+    /// The node's name in its region. A hub replaces it with the name in the sender's certificate.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Its client URLs.
+    #[prost(string, repeated, tag = "2")]
+    pub urls: Vec<String>,
+}
+
+/// The gateways of one region.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct GatewayList {
+    /// Sorted by name.
+    #[prost(message, repeated, tag = "1")]
+    pub gateways: Vec<GatewayAddress>,
+}
+
 /// One message of the control stream, either way.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Control {
     /// What it says; none if this release does not know it: it is skipped.
-    #[prost(oneof = "control::Body", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "control::Body", tags = "1, 2, 3, 4, 5, 6, 7, 12, 13")]
     pub body: Option<control::Body>,
 }
 
@@ -243,6 +262,12 @@ pub mod control {
         /// A newer record of the home.
         #[prost(message, tag = "7")]
         Told(super::Told),
+        /// From a node to its hub: the node's client URLs.
+        #[prost(message, tag = "12")]
+        Advertise(super::GatewayAddress),
+        /// From a hub to a node: the gateways of the node's region.
+        #[prost(message, tag = "13")]
+        Gateways(super::GatewayList),
     }
 
     impl From<Body> for super::Control {

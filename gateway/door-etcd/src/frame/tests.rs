@@ -99,3 +99,24 @@ fn nothing_is_read_after_a_fault() {
     assert!(now(reader.next()).is_err());
     assert!(now(reader.next()).unwrap().is_none());
 }
+
+#[test]
+fn gzip_is_decompressed_up_to_the_limit() {
+    let read = |len: usize, cut: usize| {
+        let (plain, mut packed) = (vec![7; len], Vec::new());
+        let mut encoder = flate2::read::GzEncoder::new(&plain[..], flate2::Compression::fast());
+        encoder.read_to_end(&mut packed).unwrap();
+        packed.truncate(packed.len() - cut);
+        let mut bytes = framed(&[packed]);
+        bytes[0] = 1;
+        let mut reader = reader(&bytes, 7);
+        reader.encoding = Encoding::Gzip;
+        reader.set_limit(10_000);
+        now(reader.only())
+    };
+    assert_eq!(read(10_000, 0).unwrap(), vec![7; 10_000]);
+    let bomb = read(500_000, 0).unwrap_err();
+    assert_eq!(bomb.code, Code::ResourceExhausted);
+    assert!(bomb.message.ends_with("(10001 vs. 10000)"), "{bomb:?}");
+    assert_eq!(read(100, 3).unwrap_err().code, Code::Internal);
+}

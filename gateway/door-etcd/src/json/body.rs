@@ -1,6 +1,6 @@
 //! Request bodies: one JSON value, or one after another.
 //!
-//! Invariant: a body holds at most [`BODY_BYTES_MAX`] bytes that are not yet a whole value.
+//! The text of one value is limited to [`TEXT_FACTOR`] times the limit for a message.
 
 use std::pin::Pin;
 
@@ -16,22 +16,23 @@ use crate::{failure::Failure, frame::MESSAGE_BYTES_MAX, stream::Requests};
 
 /// A message of the largest size in base64 (4/3) with JSON around it, and as much again so that a
 /// larger one is told the limit of messages rather than of bodies.
-const BODY_BYTES_MAX: usize = MESSAGE_BYTES_MAX * 4;
+const TEXT_FACTOR: usize = 4;
 
 /// The request message that a whole body describes.
 pub(super) async fn message<B>(
     method: Method,
     dialect: Dialect,
     mut body: B,
+    limit: usize,
 ) -> Result<Bytes, Failure>
 where
     B: Body<Data = Bytes> + Unpin,
 {
     let mut text = BytesMut::new();
     while let Some(piece) = piece(&mut body).await? {
-        put(&mut text, &piece)?;
+        put(&mut text, &piece, limit)?;
     }
-    encode(method, dialect, &text)
+    encode(method, dialect, &text, limit)
 }
 
 /// The request messages that a body's values describe, each as soon as it has arrived.
@@ -50,7 +51,8 @@ where
     stream::unfold(Some(values), async |state| {
         let mut values = state?;
         let text = values.next().await.transpose()?;
-        let message = text.and_then(|text| encode(values.method, values.dialect, &text));
+        let message =
+            text.and_then(|text| encode(values.method, values.dialect, &text, MESSAGE_BYTES_MAX));
         let next = message.is_ok().then_some(values);
         Some((message, next))
     })
@@ -113,7 +115,7 @@ where
                 return Ok(None);
             }
             match piece(&mut self.body).await? {
-                Some(piece) => put(&mut self.text, &piece)?,
+                Some(piece) => put(&mut self.text, &piece, MESSAGE_BYTES_MAX)?,
                 None => self.open = false,
             }
         }
@@ -143,9 +145,10 @@ where
     }
 }
 
-fn put(text: &mut BytesMut, piece: &[u8]) -> Result<(), Failure> {
-    if text.len() + piece.len() > BODY_BYTES_MAX {
-        let text = format!("meridian: request body larger than {BODY_BYTES_MAX} bytes");
+fn put(text: &mut BytesMut, piece: &[u8], limit: usize) -> Result<(), Failure> {
+    let limit = limit.saturating_mul(TEXT_FACTOR);
+    if text.len() + piece.len() > limit {
+        let text = format!("meridian: request body larger than {limit} bytes");
         return Err(Failure::new(Code::ResourceExhausted, text));
     }
     limits::add_request_bytes(piece.len())?;
@@ -153,14 +156,13 @@ fn put(text: &mut BytesMut, piece: &[u8]) -> Result<(), Failure> {
     Ok(())
 }
 
-fn encode(method: Method, dialect: Dialect, text: &[u8]) -> Result<Bytes, Failure> {
+fn encode(method: Method, dialect: Dialect, text: &[u8], limit: usize) -> Result<Bytes, Failure> {
     limits::add_json_tree(text)?;
     let message = request_from_json(method, text, dialect)
         .map_err(|error| Failure::new(Code::InvalidArgument, error.to_string()))?;
-    if message.len() > MESSAGE_BYTES_MAX {
+    if message.len() > limit {
         let len = message.len();
-        let text =
-            format!("grpc: received message larger than max ({len} vs. {MESSAGE_BYTES_MAX})");
+        let text = format!("grpc: received message larger than max ({len} vs. {limit})");
         return Err(Failure::new(Code::ResourceExhausted, text));
     }
     Ok(message)

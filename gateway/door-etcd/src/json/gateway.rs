@@ -19,6 +19,7 @@ use crate::{
     body::{DoorBody, Frames, Pieces},
     call::{Answered, Call, Connection, Served},
     failure::Failure,
+    frame::MESSAGE_BYTES_MAX,
     grpc,
     metadata::Terms,
     stream as streams, unary,
@@ -84,7 +85,8 @@ async fn one<B>(call: &Call<'_>, body: B, dialect: Dialect) -> Result<Response<D
 where
     B: Body<Data = Bytes> + Unpin,
 {
-    let message = body::message(call.method, dialect.of_requests(), body).await?;
+    let limit = call.connection.door.api.max_message_bytes();
+    let message = body::message(call.method, dialect.of_requests(), body, limit).await?;
     let Answered { mut frame, served } = unary::answer(call, message).await?;
     frame.advance(PREFIX_BYTES);
     let text = response_to_json(call.method, &frame).map_err(|error| unreadable(&error))?;
@@ -102,7 +104,8 @@ where
 {
     let requests = match call.method.shape() {
         Shape::Unary | Shape::ServerStream => {
-            let message = body::message(call.method, dialect.of_requests(), body);
+            let message =
+                body::message(call.method, dialect.of_requests(), body, MESSAGE_BYTES_MAX);
             streams::once(call.connection.door.unless_draining(message).await?)
         }
         Shape::Bidi => body::messages(call.method, dialect.of_requests(), body),

@@ -8,9 +8,10 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
 use meridian_engine::{Admitted, View};
-use meridian_etcd_api::etcdserverpb::RangeRequest;
-use meridian_keyspace::{RangeAnswer, shared::Step};
+use meridian_etcd_api::etcdserverpb::{RangeRequest, RangeResponse};
+use meridian_keyspace::{KeySpan, RangeAnswer, shared::Step};
 use meridian_runtime::limits::{self, ResponseKind};
+use prost::Message;
 use tokio::sync::mpsc::{self, error::SendTimeoutError};
 use tonic::Code;
 
@@ -18,7 +19,9 @@ use super::{admit, decode, local, part_of, query_of};
 use crate::{
     body::Frames,
     call::Call,
+    compaction,
     failure::{Failure, Unread},
+    reserved,
     stream::{self as streams, Opened, Requests},
     wire,
 };
@@ -32,6 +35,9 @@ const AHEAD_BYTES: usize = (PIECES_AHEAD + 2) << 20;
 /// How long a client may take for the whole range. The replica keeps all history since the start of
 /// a scan, so a slow client must not keep one open forever.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Records in one piece of a range that was read from the home as a whole.
+const PIECE_RECORDS: usize = 64;
 
 /// `RangeStreamResponse.range_response`.
 const TAG_RANGE_RESPONSE: u8 = 0x0a;
@@ -47,16 +53,20 @@ pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<Opened, 
         let text = "etcdserver: range stream supports neither sorting nor revision filters";
         return Err(Failure::new(Code::Unimplemented, text));
     }
+    let hidden = reserved::check(call, &request.key, &request.range_end).await?;
+    if request.revision > 0 {
+        compaction::refresh(call, &request.key, request.serializable).await;
+    }
     let terms = call.read_terms(request.serializable);
     let view = match admit(call, terms, &request).await? {
         Admitted::Local(view) => view,
-        Admitted::Forward => return streams::tunnel(call, streams::once(message)).await,
+        Admitted::Forward => return forward(call, &request, hidden).await,
     };
     limits::reserve_response(AHEAD_BYTES, ResponseKind::Other)?;
-    let mut pieces = read_ahead(call, view.clone(), request);
+    let mut pieces = read_ahead(call, view.clone(), request.clone(), hidden);
     // The first piece tells whether the revision can be read at all.
     match pieces.recv().await {
-        Some(Err(Unread::AskHome)) => streams::tunnel(call, streams::once(message)).await,
+        Some(Err(Unread::AskHome)) => forward(call, &request, hidden).await,
         Some(Err(Unread::Failed(failure))) => Err(failure),
         Some(Ok(first)) => Ok(Opened {
             frames: frames(first, pieces),
@@ -64,6 +74,33 @@ pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<Opened, 
         }),
         None => Err(meridian_etcd_api::EtcdError::STOPPED.into()),
     }
+}
+
+async fn forward(
+    call: &Call<'_>,
+    request: &RangeRequest,
+    hidden: Option<KeySpan<'static>>,
+) -> Result<Opened, Failure> {
+    if hidden.is_none() {
+        return streams::tunnel(call, streams::once(request.encode_to_vec().into())).await;
+    }
+    let answered = reserved::forward_range(call, request, hidden).await?;
+    let mut last: RangeResponse = answered.decode()?;
+    let mut records = std::mem::take(&mut last.kvs).into_iter();
+    let pieces = std::iter::from_fn(move || {
+        let kvs: Vec<_> = records.by_ref().take(PIECE_RECORDS).collect();
+        (!kvs.is_empty()).then(|| RangeResponse {
+            kvs,
+            ..Default::default()
+        })
+    });
+    let frames = pieces
+        .chain([last])
+        .map(|response| Ok(piece(&response.encode_to_vec())));
+    Ok(Opened {
+        frames: Box::pin(stream::iter(frames)),
+        served: answered.served,
+    })
 }
 
 type Piece = Result<Bytes, Unread>;
@@ -86,7 +123,12 @@ fn frames(first: Bytes, rest: mpsc::Receiver<Piece>) -> Frames {
 
 /// Scans in a task of its own, a few pieces ahead of the client; the task ends when the client
 /// goes.
-fn read_ahead(call: &Call<'_>, view: View, request: RangeRequest) -> mpsc::Receiver<Piece> {
+fn read_ahead(
+    call: &Call<'_>,
+    view: View,
+    request: RangeRequest,
+    hidden: Option<KeySpan<'static>>,
+) -> mpsc::Receiver<Piece> {
     let (send, receive) = mpsc::channel(PIECES_AHEAD);
     let connection = call.connection.clone();
     connection.shown(view.facts.revision);
@@ -99,6 +141,7 @@ fn read_ahead(call: &Call<'_>, view: View, request: RangeRequest) -> mpsc::Recei
             }
         };
         let started = tokio::time::Instant::now();
+        scan.exclude(hidden);
         let part = part_of(&request);
         loop {
             let mut answer = wire::Answer::with_capacity(super::RANGE_BYTES);
@@ -126,7 +169,7 @@ fn last_message(answer: wire::Answer, view: &View, found: &RangeAnswer) -> Bytes
     frame.split_off(wire::PREFIX_BYTES)
 }
 
-fn piece(range_response: &[u8]) -> Bytes {
+pub(crate) fn piece(range_response: &[u8]) -> Bytes {
     let mut message = BytesMut::with_capacity(range_response.len() + 16);
     wire::put_slice(&mut message, TAG_RANGE_RESPONSE, range_response);
     wire::framed_bytes(&message)

@@ -83,6 +83,7 @@ impl World {
             tls,
             browsers: Default::default(),
             advertise: vec![ADVERTISED.to_owned()],
+            api: crate::ApiConfig::default(),
         };
         let door = serve(config, engine.clone(), &tasks);
         let world = Self {

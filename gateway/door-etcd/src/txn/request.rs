@@ -58,6 +58,16 @@ pub(super) fn is_light(request: &TxnRequest) -> bool {
             })
 }
 
+/// A read at an explicit revision anywhere in the transaction.
+pub(super) fn historical_read(request: &TxnRequest) -> Option<&RangeRequest> {
+    let mut ops = request.success.iter().chain(&request.failure);
+    ops.find_map(|op| match op.request.as_ref()? {
+        Request::RequestRange(range) => (range.revision > 0).then_some(range),
+        Request::RequestTxn(txn) => historical_read(txn),
+        Request::RequestPut(_) | Request::RequestDeleteRange(_) => None,
+    })
+}
+
 fn is_light_compare(wire: &WireCompare) -> bool {
     wire.range_end.is_empty()
         && WireTarget::try_from(wire.target).is_ok()

@@ -21,6 +21,7 @@ use super::admission::{Judged, Verdict};
 use crate::{
     call::{Connection, Floor},
     failure::Failure,
+    reserved::{self, Overlap},
     wire::watch::Previous,
 };
 
@@ -72,6 +73,7 @@ pub(super) async fn read(
     control: WatchControl,
     wishes: Wishes,
     connection: Arc<Connection>,
+    operator: bool,
 ) -> Result<(), Failure> {
     while let Some(judged) = requests.next().await {
         let (request, verdict) = judged?;
@@ -85,13 +87,22 @@ pub(super) async fn read(
                     Floor::At(floor) => floor,
                     Floor::Lost(lost) => lost.parted.base.previous(),
                 };
-                let spec = spec_of(&create);
+                let mut spec = spec_of(&create);
+                let overlap = if operator {
+                    Overlap::Outside
+                } else {
+                    Overlap::of(&create.key, &create.range_end)
+                };
+                spec.excluded = (overlap != Overlap::Outside).then_some(reserved::SPAN);
                 let after = |revision| control.create(spec, Position { epoch, revision });
                 match verdict {
+                    Verdict::Refused(words) => control.reject(words).await,
+                    _ if overlap == Overlap::Inside => {
+                        control.reject(reserved::watch::DENIED.to_owned()).await
+                    }
                     Verdict::Free => after(seen).await,
                     // It begins where the home was, as a watch there would.
                     Verdict::Admitted(at) => after(seen.max(engine.kept(at))).await,
-                    Verdict::Refused(words) => control.reject(words).await,
                 }
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
@@ -137,6 +148,7 @@ fn spec_of(create: &WatchCreateRequest) -> WatchSpec {
     WatchSpec {
         id: (create.watch_id != 0).then_some(WatchId(create.watch_id)),
         range: KeyRange::from_wire(first_key(&create.key), &create.range_end),
+        excluded: None,
         start: Revision::new(create.start_revision),
         puts: filtered(FilterType::Noput),
         deletes: filtered(FilterType::Nodelete),

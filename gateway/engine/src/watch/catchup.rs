@@ -18,6 +18,9 @@ const SCAN_REVISIONS: usize = 1000;
 /// Bytes of matching changes in one piece; a single larger revision still goes out whole.
 const PIECE_BYTES: usize = 512 << 10;
 
+/// A new cluster starts at revision 1, which has no events.
+const FIRST_WRITE: Revision = Revision::new(2);
+
 /// What history had.
 enum Piece {
     /// The next changes.
@@ -52,7 +55,7 @@ pub(super) fn step(
     };
     match replica.read(|keyspace| read_piece(keyspace, next)) {
         Piece::Read(read) => {
-            let (changes, next) = pick_piece(read, &pick, next);
+            let (changes, next) = pick_piece(read, &pick, next.max(FIRST_WRITE));
             let given = changes.last().map(|last| last.revision);
             if let Some(revision) = given {
                 out.push(Delivery::Events {
@@ -81,6 +84,7 @@ fn read_piece(keyspace: &Keyspace, from: Revision) -> Piece {
     if from < keyspace.compacted() {
         return Piece::Compacted(keyspace.compacted());
     }
+    let from = from.max(FIRST_WRITE);
     if from < keyspace.first_change() && from <= keyspace.revision() {
         return Piece::Older;
     }

@@ -415,7 +415,9 @@ impl Entry {
 
     /// The index has matched the range already; only filters are left to ask.
     fn wants(&self, change: &Change) -> bool {
-        (self.pick.puts == Wanted::Yes && self.pick.deletes == Wanted::Yes)
+        (self.pick.puts == Wanted::Yes
+            && self.pick.deletes == Wanted::Yes
+            && self.pick.excluded.is_none())
             || self.pick.wants_any(change)
     }
 }

@@ -425,6 +425,7 @@ impl WatchControl {
                 shared.queue.state.lock().watchers += 1;
                 let pick = Pick {
                     range: spec.range,
+                    excluded: spec.excluded,
                     puts: spec.puts,
                     deletes: spec.deletes,
                 };

@@ -15,6 +15,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use meridian_conf::{Conf, Surroundings};
+use meridian_door_etcd::ApiConfig;
 use meridian_engine::EngineConfig;
 use meridian_home::{
     cluster::Cluster as Calls,
@@ -220,6 +221,11 @@ impl Site {
                 tls: None,
                 browsers: Default::default(),
                 advertise: vec![url],
+                // This port stands in for the site's etcd cluster.
+                api: ApiConfig {
+                    expose_reserved_keys: true,
+                    ..ApiConfig::default()
+                },
             }),
             consul: None,
             mirror: None,

@@ -29,6 +29,7 @@ fn lagging() -> (WatchHub, Place, Arrears) {
     hub.restart(rev(7));
     let pick = Pick {
         range: KeyRange::from_wire(b"a", b""),
+        excluded: None,
         puts: Wanted::Yes,
         deletes: Wanted::Yes,
     };

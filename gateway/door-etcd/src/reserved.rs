@@ -1,0 +1,267 @@
+//! Keeps etcd clients away from Meridian's own keys, those under `meridian/`.
+//!
+//! A request inside the prefix is denied. A range that extends beyond the prefix behaves as if the
+//! reserved keys did not exist. Operators are exempt from both rules.
+
+mod split;
+pub(crate) mod watch;
+
+use bytes::Bytes;
+use meridian_etcd_api::{
+    EtcdError, Method,
+    etcdserverpb::{
+        DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+        LeaseTimeToLiveResponse, PutRequest, RangeRequest, RequestOp, TxnRequest,
+        request_op::Request, response_op::Response,
+    },
+    v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
+    v3lockpb::{LockRequest, UnlockRequest},
+};
+use meridian_keyspace::{KeySpan, RangeQuery, SpanEnd, shared::Step};
+use prost::Message;
+
+use crate::{
+    auth,
+    call::{Answered, Call},
+    failure::Failure,
+    forward, txn, wire,
+};
+
+const PREFIX: &[u8] = b"meridian/";
+const PREFIX_END: &[u8] = b"meridian0";
+
+/// The ids of the leases with which a mirror marks a standby.
+const LEASES: [i64; 2] = [
+    i64::from_be_bytes(*b"meridian"),
+    i64::from_be_bytes(*b"mirrored"),
+];
+
+/// The reserved keys.
+pub(crate) const SPAN: KeySpan<'static> = KeySpan {
+    start: PREFIX,
+    end: SpanEnd::Before(PREFIX_END),
+};
+
+/// Whether `key` is reserved.
+pub(crate) fn contains(key: &[u8]) -> bool {
+    key.starts_with(PREFIX)
+}
+
+/// How a key range relates to the reserved keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Overlap {
+    Outside,
+    /// It covers both reserved and ordinary keys.
+    Spanning,
+    Inside,
+}
+
+impl Overlap {
+    pub(crate) fn of(key: &[u8], range_end: &[u8]) -> Self {
+        let span = KeySpan::from_wire(key, range_end);
+        if contains(key) && !span.contains(PREFIX_END) {
+            Self::Inside
+        } else if contains(key) || span.contains(PREFIX) {
+            Self::Spanning
+        } else {
+            Self::Outside
+        }
+    }
+
+    /// The largest overlap in a transaction, in either branch and at any depth.
+    fn of_txn(txn: &TxnRequest) -> Self {
+        let compares = txn
+            .compare
+            .iter()
+            .map(|compare| Self::of(&compare.key, &compare.range_end));
+        let ops = txn
+            .success
+            .iter()
+            .chain(&txn.failure)
+            .map(|op| match &op.request {
+                Some(Request::RequestRange(range)) => Self::of(&range.key, &range.range_end),
+                Some(Request::RequestPut(put)) => Self::of(&put.key, &[]),
+                Some(Request::RequestDeleteRange(delete)) => {
+                    Self::of(&delete.key, &delete.range_end)
+                }
+                Some(Request::RequestTxn(nested)) => Self::of_txn(nested),
+                None => Self::Outside,
+            });
+        compares.chain(ops).max().unwrap_or(Self::Outside)
+    }
+
+    /// Denies the call, or returns the keys to hide from it.
+    async fn enforce(self, call: &Call<'_>) -> Result<Option<KeySpan<'static>>, Failure> {
+        match self {
+            Self::Outside => Ok(None),
+            _ if Box::pin(is_operator(call)).await? => Ok(None),
+            Self::Spanning => Ok(Some(SPAN)),
+            Self::Inside => Err(EtcdError::PERMISSION_DENIED.into()),
+        }
+    }
+}
+
+/// Whether the client may use the reserved keys.
+pub(crate) async fn is_operator(call: &Call<'_>) -> Result<bool, Failure> {
+    Ok(call.connection.door.api.expose_reserved_keys || auth::is_operator(call).await?)
+}
+
+/// Denies access to a key range, or returns the keys to hide from it.
+pub(crate) async fn check(
+    call: &Call<'_>,
+    key: &[u8],
+    range_end: &[u8],
+) -> Result<Option<KeySpan<'static>>, Failure> {
+    Overlap::of(key, range_end).enforce(call).await
+}
+
+/// Decodes a request, and makes sure that the home decodes the same from `message`.
+///
+/// Protobuf decoders disagree on fields that occur twice: prost merges a repeated `oneof` member, etcd
+/// keeps the last. Such a message is longer than its canonical form, which then replaces it.
+fn decode<M: Message + Default>(message: &mut Bytes) -> Result<M, Failure> {
+    let request = M::decode(message.clone()).map_err(|error| Failure::unmarshal(&error))?;
+    if request.encoded_len() != message.len() {
+        *message = request.encode_to_vec().into();
+    }
+    Ok(request)
+}
+
+/// Answers a `Txn`.
+pub(crate) async fn txn(call: &Call<'_>, mut message: Bytes) -> Result<Answered, Failure> {
+    let request = decode(&mut message)?;
+    if Overlap::of_txn(&request).enforce(call).await?.is_none() {
+        return txn::answer(call, &request, message).await;
+    }
+    let (answered, response) = Box::pin(split::run(call, &request)).await?;
+    Ok(answered.with(&response))
+}
+
+/// Forwards a `Range` that has passed [`check`].
+pub(crate) async fn forward_range(
+    call: &Call<'_>,
+    request: &RangeRequest,
+    hidden: Option<KeySpan<'static>>,
+) -> Result<Answered, Failure> {
+    let acknowledged = call.engine().acknowledged();
+    // In a transaction a negative revision would not mean "the newest".
+    let mut request = RangeRequest {
+        revision: request.revision.max(0),
+        ..request.clone()
+    };
+    loop {
+        let answered = match hidden {
+            None => forward::unary(call, request.encode_to_vec().into()).await?,
+            Some(_) => Box::pin(as_txn(call, Request::RequestRange(request.clone()))).await?,
+        };
+        let revision = forward::header_revision(&answered.frame[wire::PREFIX_BYTES..]);
+        if !request.serializable || revision >= Some(acknowledged) {
+            return Ok(answered);
+        }
+        // The member that answered lags behind the one that acknowledged a write.
+        request.serializable = false;
+    }
+}
+
+/// Forwards any unary call other than `Range` and `Txn`.
+pub(crate) async fn forward(call: &Call<'_>, mut message: Bytes) -> Result<Answered, Failure> {
+    match call.method {
+        Method::KvDeleteRange => {
+            let delete: DeleteRangeRequest = decode(&mut message)?;
+            if check(call, &delete.key, &delete.range_end).await?.is_some() {
+                return Box::pin(as_txn(call, Request::RequestDeleteRange(delete))).await;
+            }
+        }
+        Method::LeaseTimeToLive => return Box::pin(time_to_live(call, message)).await,
+        Method::LeaseRevoke => {
+            let LeaseRevokeRequest { id } = decode(&mut message)?;
+            if LEASES.contains(&id) || Box::pin(holds_reserved_keys(call, id)).await? {
+                Overlap::Inside.enforce(call).await?;
+            }
+        }
+        _ => message = check_names(call, message).await?,
+    }
+    forward::unary(call, message).await
+}
+
+/// Denies a request that names one reserved key, lease, lock or election. Returns the message to forward.
+pub(crate) async fn check_names(call: &Call<'_>, mut message: Bytes) -> Result<Bytes, Failure> {
+    // Locks and elections use the keys under `NAME/`.
+    let name = |name: Bytes| contains(&name) || PREFIX.strip_suffix(b"/") == Some(&name[..]);
+    let leader = |leader: Option<LeaderKey>| {
+        leader.is_some_and(|leader| contains(&leader.key) || name(leader.name))
+    };
+    let bytes = &mut message;
+    let reserved = match call.method {
+        Method::KvPut => contains(&decode::<PutRequest>(bytes)?.key),
+        Method::LeaseGrant => LEASES.contains(&decode::<LeaseGrantRequest>(bytes)?.id),
+        Method::LockLock => name(decode::<LockRequest>(bytes)?.name),
+        Method::LockUnlock => contains(&decode::<UnlockRequest>(bytes)?.key),
+        Method::ElectionCampaign => name(decode::<CampaignRequest>(bytes)?.name),
+        Method::ElectionLeader | Method::ElectionObserve => {
+            name(decode::<LeaderRequest>(bytes)?.name)
+        }
+        Method::ElectionProclaim => leader(decode::<ProclaimRequest>(bytes)?.leader),
+        Method::ElectionResign => leader(decode::<ResignRequest>(bytes)?.leader),
+        _ => false,
+    };
+    if reserved {
+        Overlap::Inside.enforce(call).await?;
+    }
+    Ok(message)
+}
+
+/// Runs a spanning read or delete as one transaction on the keys before and after the prefix.
+async fn as_txn(call: &Call<'_>, request: Request) -> Result<Answered, Failure> {
+    let txn = TxnRequest {
+        success: vec![RequestOp {
+            request: Some(request),
+        }],
+        ..Default::default()
+    };
+    let (answered, mut response) = split::run(&call.with_method(Method::KvTxn), &txn).await?;
+    match response.responses.pop().and_then(|op| op.response) {
+        Some(Response::ResponseRange(mut range)) => {
+            range.header = response.header;
+            Ok(answered.with(&range))
+        }
+        Some(Response::ResponseDeleteRange(mut delete)) => {
+            delete.header = response.header;
+            Ok(answered.with(&delete))
+        }
+        Some(_) | None => Err(Failure::malformed_response()),
+    }
+}
+
+async fn time_to_live(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
+    let answered = forward::unary(call, message).await?;
+    let mut lease: LeaseTimeToLiveResponse = answered.decode()?;
+    if !lease.keys.iter().any(|key| contains(key)) || is_operator(call).await? {
+        return Ok(answered);
+    }
+    lease.keys.retain(|key| !contains(key));
+    Ok(answered.with(&lease))
+}
+
+/// Whether revoking a lease would delete reserved keys. The home is asked, because the replica may lag.
+async fn holds_reserved_keys(call: &Call<'_>, id: i64) -> Result<bool, Failure> {
+    let request = LeaseTimeToLiveRequest { id, keys: true }.encode_to_vec();
+    let denied =
+        match forward::unary(&call.with_method(Method::LeaseTimeToLive), request.into()).await {
+            Err(failure) if failure.is(EtcdError::PERMISSION_DENIED) => failure,
+            outcome => {
+                let lease: LeaseTimeToLiveResponse = outcome?.decode()?;
+                return Ok(lease.keys.iter().any(|key| contains(key)));
+            }
+        };
+    // A user with write-only permissions may revoke a lease, but may not list its keys.
+    let replica = call.engine().replica();
+    let mut scan = replica
+        .and_then(|replica| replica.scan(RangeQuery::of(SPAN)).ok())
+        .ok_or(denied)?;
+    let mut found = false;
+    while scan.step(&mut |record| found |= record.fields().lease.get() == id) == Step::More {
+        tokio::task::yield_now().await;
+    }
+    Ok(found)
+}

@@ -1,0 +1,227 @@
+//! A gateway behaves like a member of the home cluster: its writes, limits, history and identity.
+
+use anyhow::{Result, ensure};
+use meridian_etcd_api::etcdserverpb as pb;
+use meridian_tests::{
+    ask,
+    cluster::{Cluster, ClusterPlan},
+    expect,
+    gateway::{Gateway, GatewayPlan},
+    plain_http,
+    regions::{Regions, RegionsPlan},
+    release::Release,
+    wait::{SOON, eventually},
+    watching::{self, Watching},
+};
+use tonic::Code;
+
+use crate::region::{Region, local};
+
+const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+
+fn watch_from(start_revision: i64) -> pb::WatchCreateRequest {
+    pb::WatchCreateRequest {
+        start_revision,
+        ..watching::of_key("k")
+    }
+}
+
+#[tokio::test]
+async fn an_acknowledged_write_is_visible_on_every_connection() -> Result<()> {
+    let region = Region::start("").await?;
+    let (writer, reader) = (region.gateway.connect()?, region.gateway.connect()?);
+    for n in 0..300 {
+        let written = match n % 3 {
+            0 => writer.put(ask::put("k", "v")).await?.header,
+            1 => {
+                writer
+                    .txn(ask::all_of(vec![ask::op_put("k", "w")]))
+                    .await?
+                    .header
+            }
+            _ => writer.delete(ask::delete("k")).await?.header,
+        };
+        expect::same("header", reader.range(local("k")).await?.header, written)?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_limits_of_the_home_apply_and_its_http_paths_exist() -> Result<()> {
+    let plan = ClusterPlan::new(Release::newest()?, 1)
+        .flag("--max-request-bytes=4000000")
+        .flag("--max-txn-ops=300");
+    let cluster = Cluster::start(&plan).await?;
+    let gateway = Gateway::start(&GatewayPlan::before(cluster.endpoints())).await?;
+    let client = gateway.connect()?;
+    client.put(ask::put("large", vec![0; 3_000_000])).await?;
+    let too_large = client.put(ask::put("large", vec![0; 4_100_000])).await;
+    expect::refused(
+        too_large,
+        Code::InvalidArgument,
+        "etcdserver: request is too large",
+    )?;
+    let reads = |n| client.txn(ask::all_of(vec![ask::op_range(local("k")); n]));
+    reads(300).await?;
+    expect::refused(
+        reads(301).await,
+        Code::InvalidArgument,
+        "etcdserver: too many operations in txn request",
+    )?;
+    for path in ["/metrics", "/health", "/version"] {
+        expect::same(
+            path,
+            plain_http::get(gateway.client, path).await?.status,
+            200,
+        )?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_compaction_at_the_home_is_followed() -> Result<()> {
+    let region = Region::start("").await?;
+    let (home, client) = (region.home()?, region.gateway.connect()?);
+    for _ in 0..5 {
+        client.put(ask::put("k", "v")).await?;
+    }
+    let compact = |revision| {
+        home.compact(pb::CompactionRequest {
+            revision,
+            physical: false,
+        })
+    };
+    let at = |revision, serializable| pb::RangeRequest {
+        revision,
+        serializable,
+        ..ask::get("k")
+    };
+    compact(3).await?;
+    expect::refused(
+        client.range(at(2, false)).await,
+        Code::OutOfRange,
+        COMPACTED,
+    )?;
+    compact(4).await?;
+    let txn = client
+        .txn(ask::all_of(vec![ask::op_range(at(3, false))]))
+        .await;
+    expect::refused(txn, Code::OutOfRange, COMPACTED)?;
+    compact(5).await?;
+    let refused =
+        || async { expect::refused(client.range(at(4, true)).await, Code::OutOfRange, COMPACTED) };
+    eventually(SOON, "the compaction is noticed", refused).await?;
+    client.range(at(5, true)).await?;
+    let (mut watch, _) = Watching::start(&client, watch_from(4)).await?;
+    expect::same("compacted", watch.next().await?.compact_revision, 5)
+}
+
+#[tokio::test]
+async fn history_is_watched_without_a_leader() -> Result<()> {
+    let mut cluster = Cluster::start(&ClusterPlan::new(Release::newest()?, 2)).await?;
+    let plan = GatewayPlan::before(vec![cluster.endpoint(0)]);
+    let early = Gateway::start(&plan).await?;
+    early.connect()?.put(ask::put("k", "v")).await?;
+    let late = Gateway::start(&plan).await?;
+    cluster.kill(1);
+    let client = late.connect()?;
+    let leaderless = || async {
+        expect::same(
+            "leader",
+            client.status(pb::StatusRequest {}).await?.leader,
+            0,
+        )
+    };
+    eventually(SOON, "the home has no leader", leaderless).await?;
+    // The late gateway needs the remaining member's history; the early one has its own.
+    Watching::start(&client, watch_from(1))
+        .await?
+        .0
+        .events(1)
+        .await?;
+    cluster.kill(0);
+    Watching::start(&early.connect()?, watch_from(1))
+        .await?
+        .0
+        .events(1)
+        .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_members_are_the_gateways_of_the_region() -> Result<()> {
+    let mut regions = Regions::start(&RegionsPlan::of(&[("eu", 2), ("ap", 1)])?).await?;
+    let eu = regions.of("eu");
+    let clients = [
+        regions.nodes[eu[0]].connect()?,
+        regions.nodes[eu[1]].connect()?,
+    ];
+    let mut expected = Vec::new();
+    for (client, n) in clients.iter().zip(&eu) {
+        let header = client
+            .status(pb::StatusRequest {})
+            .await?
+            .header
+            .unwrap_or_default();
+        expected.push((header.member_id, vec![regions.nodes[*n].endpoint()]));
+    }
+    let lists = async |n: usize, expected: &[(u64, Vec<String>)]| {
+        let members = clients[n].member_list(Default::default()).await?.members;
+        let listed: Vec<_> = members
+            .into_iter()
+            .map(|member| (member.id, member.client_ur_ls))
+            .collect();
+        ensure!(
+            listed.len() == expected.len() && expected.iter().all(|member| listed.contains(member)),
+            "{listed:?}"
+        );
+        Ok(())
+    };
+    for n in 0..2 {
+        eventually(SOON, "both are listed", || lists(n, &expected)).await?;
+    }
+    let header = regions.home()?.range(ask::get("k")).await?.header;
+    expect::same("revision", expect::revision(header.as_ref())?, 1)?;
+    for &(target_id, _) in &expected {
+        clients[0]
+            .move_leader(pb::MoveLeaderRequest { target_id })
+            .await?;
+        for client in &clients {
+            let moved = || async {
+                expect::same(
+                    "leader",
+                    client.status(pb::StatusRequest {}).await?.leader,
+                    target_id,
+                )
+            };
+            eventually(SOON, "the leader has moved", moved).await?;
+        }
+    }
+    regions.nodes[eu[1]].machine.kill();
+    eventually(3 * SOON, "the dead gateway is removed", || {
+        lists(0, &expected[..1])
+    })
+    .await
+}
+
+#[tokio::test]
+async fn configured_peers_are_members_unless_their_scheme_differs() -> Result<()> {
+    let peers = "gw-1=http://127.0.0.1:1,gw-2=http://127.0.0.1:2,gw-3=https://127.0.0.1:3";
+    let region = Region::start_with("", &[("MERIDIAN__GATEWAY__ETCD__PEERS", peers)]).await?;
+    let mut members = region
+        .gateway
+        .connect()?
+        .member_list(Default::default())
+        .await?
+        .members;
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+    let urls: Vec<_> = members
+        .into_iter()
+        .flat_map(|member| member.client_ur_ls)
+        .collect();
+    expect::same(
+        "URLs",
+        urls,
+        [region.gateway.endpoint().as_str(), "http://127.0.0.1:2"],
+    )
+}
