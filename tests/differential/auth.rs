@@ -171,6 +171,15 @@ impl Sequence<'_> {
             if caller.etcd.range(ask::get(PUBLIC)).await.is_ok() {
                 users::reads_locally(&caller.gateway, PUBLIC).await?;
             }
+            // Only etcd can decide about a range that ends before it starts, and that needs a token.
+            if let Some(last) = self.with_token.last().cloned() {
+                let mut inverted = self.get();
+                (inverted.key, inverted.range_end) = (self.pick(&KEYS[2..]).into(), "a".into());
+                let read = Read::Range(inverted);
+                let ours = read.send(&last.gateway, self.release).await?.0;
+                let theirs = read.send(&last.etcd, self.release).await?.0;
+                expect::same(&format!("{read:?} by {}", last.name), ours, theirs)?;
+            }
             for _ in 0..READS_PER_CHANGE {
                 self.compare(&caller).await?;
             }
@@ -182,11 +191,13 @@ impl Sequence<'_> {
         all[self.random.usize(..all.len())].clone()
     }
 
-    /// A single key, an open range, or a bounded one that may be inverted.
+    /// A single key, an open range, or a bounded one that may be empty.
     fn range(&mut self) -> (Bytes, Bytes) {
-        let key = self.pick(&KEYS);
-        let ends = ["", self.pick(&KEYS), self.pick(&KEYS)];
-        (key.into(), self.pick(&ends).into())
+        let (key, other) = (self.pick(&KEYS), self.pick(&KEYS));
+        let bounded = (key.min(other), key.max(other));
+        let (key, range_end) =
+            self.pick(&[(key, ""), (key, ""), (key, "\0"), bounded, bounded, bounded]);
+        (key.into(), range_end.into())
     }
 
     async fn replace_user(&self, user: &str) -> Result<()> {
@@ -211,10 +222,8 @@ impl Sequence<'_> {
     }
 
     async fn grant(&mut self, role: &str) -> Result<()> {
-        let (mut key, mut range_end) = self.range();
-        if range_end > "\0" && range_end < key {
-            std::mem::swap(&mut key, &mut range_end);
-        } else if range_end > "\0" && range_end == key {
+        let (key, mut range_end) = self.range();
+        if range_end > "\0" && range_end == key {
             range_end.clear();
         }
         let request = pb::AuthRoleGrantPermissionRequest {

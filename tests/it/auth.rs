@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result, ensure};
 use http::{Method, header::AUTHORIZATION};
-use meridian_etcd_api::etcdserverpb::WatchCreateRequest;
+use meridian_etcd_api::etcdserverpb::{AuthUserRevokeRoleRequest, WatchCreateRequest};
 use meridian_tests::{
     ask,
     client::Client,
@@ -73,6 +73,38 @@ async fn a_revocation_ends_exactly_the_watches_that_needed_the_permission() -> R
         is_revoked(&mut stream, 2).await?;
         root.put(ask::put("a", "1")).await?;
         expect::same("the remaining watch", stream.batch().await?.watch_id, 0)?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn losing_the_operator_or_root_role_ends_access_to_reserved_keys() -> Result<()> {
+    const KEY: &str = "meridian/test";
+    let (home, root) = home(Release::newest()?, &[]).await?;
+    users::add_reader(&root, "bob", &[KEY]).await?;
+    users::add_reader(&root, "meridian-operator", &[]).await?;
+    let gateway = gateway(&home, "").await?;
+    let admin = users::login(&gateway.connect()?, "root").await?;
+    for role in ["meridian-operator", "root"] {
+        users::grant_role(&admin, "bob", role).await?;
+        let token = users::token(&home.connect(0)?, "bob").await?;
+        let bob = gateway.connect()?.with("token", &token)?;
+        bob.range(local(KEY)).await.context("with a new token")?;
+        users::reads_locally(&bob, KEY).await?;
+        let (mut stream, _) = Watching::start(&bob, watching::of_key(KEY)).await?;
+        root.put(ask::put(KEY, "1")).await?;
+        stream.events(1).await?;
+        let revoke = AuthUserRevokeRoleRequest {
+            name: "bob".to_owned(),
+            role: role.to_owned(),
+        };
+        admin.user_revoke_role(revoke).await?;
+        expect::refused(bob.range(local(KEY)).await, Code::PermissionDenied, DENIED)?;
+        match role {
+            // The gateway cannot distinguish the tokens of two root users that logged in elsewhere.
+            "root" => expect::same("end", stream.ends(SOON).await?.0, Code::Unavailable)?,
+            _ => is_revoked(&mut stream, 0).await?,
+        }
     }
     Ok(())
 }

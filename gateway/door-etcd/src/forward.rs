@@ -45,7 +45,7 @@ async fn send_within_limits(call: &Call<'_>, message: Bytes) -> Result<Reply, Fa
     }
 }
 
-/// Sends a call home whose success the engine must learn of even if the client leaves before.
+/// Forwards a compaction and applies it to the replica, even if the client disconnects first.
 ///
 /// # Errors
 /// As [`unary`].
@@ -53,7 +53,6 @@ pub(crate) async fn noted(call: &Call<'_>, message: Bytes) -> Result<Answered, F
     let (tell, told) = oneshot::channel();
     let engine = call.engine().clone();
     let sent = home_call(call, message.clone());
-    let method = call.method;
     // The task can outlive the request, so it has charges of its own.
     let account = &call.connection.account;
     let charges = (
@@ -64,10 +63,10 @@ pub(crate) async fn noted(call: &Call<'_>, message: Bytes) -> Result<Answered, F
         let _charges = charges;
         let outcome = engine.forward(sent).await;
         match &outcome {
-            Ok(_) => note(&engine, method, &message),
+            Ok(_) => note(&engine, &message),
             // Somebody else has compacted it: the same news.
             Err(error) if error.message == EtcdError::COMPACTED.message() => {
-                note(&engine, method, &message);
+                note(&engine, &message);
             }
             Err(_) => {}
         }
@@ -79,14 +78,10 @@ pub(crate) async fn noted(call: &Call<'_>, message: Bytes) -> Result<Answered, F
     Ok(answered(call, reply).await)
 }
 
-fn note(engine: &meridian_engine::Engine, method: Method, message: &[u8]) {
-    if method == Method::KvCompact {
-        // `CompactionRequest.revision` is field 1, as a header's `cluster_id` is: a number.
-        if let Some(revision) = number_field(message, 1) {
-            engine.note_compaction(Revision::new(revision as i64));
-        }
-    } else {
-        engine.note_auth_changed();
+fn note(engine: &meridian_engine::Engine, compaction: &[u8]) {
+    // `CompactionRequest.revision` is field 1.
+    if let Some(revision) = number_field(compaction, 1) {
+        engine.note_compaction(Revision::new(revision as i64));
     }
 }
 

@@ -160,7 +160,18 @@ pub(crate) async fn admit(
     if replica_is_late && level != Level::Linearizable {
         let until = Instant::now() + CATCH_UP_TIMEOUT;
         let until = call.terms.deadline.map_or(until, |at| at.min(until));
-        if let Ok(admitted) = engine.admit(Level::Linearizable, floor, Some(until)).await {
+        let level = Level::Linearizable;
+        let admitted = match auth::credential(call) {
+            None => engine.admit(level, floor, Some(until)).await.ok(),
+            Some(credential) => {
+                let admitted = Box::pin(auth::admit(call, credential, request, level, floor));
+                tokio::time::timeout_at(until.into(), admitted)
+                    .await
+                    .ok()
+                    .and_then(Result::ok)
+            }
+        };
+        if let Some(admitted) = admitted {
             return Ok(admitted);
         }
     }

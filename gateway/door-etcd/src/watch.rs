@@ -114,7 +114,7 @@ fn serve(call: &Call<'_>, requests: Judged, audience: Audience, operator: bool) 
     let ending = ending_here(call, audience == Audience::Anybody);
     let guard = match audience {
         Audience::Anybody => None,
-        Audience::User(identity) => Some(PermissionGuard::new(call.engine(), identity)),
+        Audience::User(identity) => Some(PermissionGuard::new(&call.connection.door, identity)),
     };
     let staleness = call.engine().staleness();
     Opened {

@@ -6,7 +6,7 @@
 use std::{fmt::Write as _, time::Duration, time::Instant};
 
 use http::{Response, StatusCode};
-use meridian_engine::{Engine, Level, Mode};
+use meridian_engine::{Engine, Level, Mode, Reader};
 use meridian_etcd_api::{
     Method,
     etcdserverpb::{AlarmRequest, AlarmResponse, AlarmType},
@@ -238,8 +238,12 @@ fn serializable(engine: &Engine) -> Result<(), String> {
 /// Whether this gateway could answer a linearizable read.
 async fn linearizable(engine: &Engine) -> Result<(), String> {
     let deadline = Some(Instant::now() + CHECK_DEADLINE);
+    // With authentication enabled, only probes with the node's login get a revision.
+    let reader = engine
+        .policy_age()
+        .map_or(Reader::OfHome, |_| Reader::Authorized);
     let admitted = engine
-        .admit(Level::Linearizable, Revision::ZERO, deadline)
+        .admit_for(reader, Level::Linearizable, Revision::ZERO, deadline)
         .await;
     admitted.map(|_| ()).map_err(|error| error.to_string())
 }

@@ -27,10 +27,10 @@ use meridian_runtime::Backoff;
 use prost::Message;
 use tonic::{Code, metadata::MetadataMap};
 
-use super::{request::first_key, revocation::DENIED};
+use super::request::first_key;
 use crate::{
     auth, call::Call, failure::Failure, forward::header_revision, keepalive::unmarshal, metadata,
-    stream::Requests,
+    reserved::watch::DENIED, stream::Requests,
 };
 
 /// Questions of one stream that wait for the home at one time: a client with 1,000 watches has them in 16 round trips,

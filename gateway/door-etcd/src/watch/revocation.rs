@@ -13,16 +13,17 @@ use meridian_engine::{
 use tokio::sync::watch;
 use tonic::Code;
 
-use crate::failure::Failure;
-
-/// etcd's `cancel_reason` for a watch that is not permitted.
-pub(super) const DENIED: &str =
-    "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+use crate::{
+    call::Door,
+    failure::Failure,
+    reserved::{self, watch::DENIED},
+};
 
 /// Enforces the current permissions on one watch stream.
 pub(super) struct PermissionGuard {
     engine: Arc<Engine>,
     identity: Identity,
+    expose_reserved_keys: bool,
     policy_changes: watch::Receiver<()>,
     /// The permissions that all watchers were last checked against.
     checked: Option<Arc<Permissions>>,
@@ -31,11 +32,12 @@ pub(super) struct PermissionGuard {
 }
 
 impl PermissionGuard {
-    pub(super) fn new(engine: &Arc<Engine>, identity: Identity) -> Self {
+    pub(super) fn new(door: &Door, identity: Identity) -> Self {
         Self {
-            engine: Arc::clone(engine),
+            engine: Arc::clone(&door.engine),
+            expose_reserved_keys: door.api.expose_reserved_keys,
             identity,
-            policy_changes: engine.policy_changes(),
+            policy_changes: door.engine.policy_changes(),
             checked: None,
             revoked: HashSet::new(),
         }
@@ -63,7 +65,11 @@ impl PermissionGuard {
             Access::Open => None,
             Access::HomeOnly => return Err(reopen()),
         };
-        let is_denied = |pick: &Pick| user.as_ref().is_some_and(|user| !is_permitted(user, pick));
+        let exposed = self.expose_reserved_keys;
+        let is_denied = |pick: &Pick| {
+            user.as_ref()
+                .is_some_and(|user| !is_permitted(user, pick, exposed))
+        };
         let mut has_denied = false;
         ready.retain(|delivery| match delivery {
             Delivery::Events { id, pick, .. } if is_denied(pick) => {
@@ -93,9 +99,11 @@ impl PermissionGuard {
     }
 }
 
-fn is_permitted(user: &Permissions, pick: &Pick) -> bool {
+fn is_permitted(user: &Permissions, pick: &Pick, expose_reserved_keys: bool) -> bool {
     let (key, range_end) = pick.range.to_wire();
+    let sees_reserved_keys = pick.excluded.is_none() && pick.range.span().overlaps(&reserved::SPAN);
     user.can_read(key, range_end)
+        && (!sees_reserved_keys || expose_reserved_keys || user.is_operator())
 }
 
 /// Clients resume their watches on a new stream after this error.

@@ -94,9 +94,12 @@ impl Policy {
 }
 
 impl Permissions {
-    /// Whether the user may read a range, given in the form of etcd's requests. Like etcd, this
-    /// checks only the first key of a range that ends before it starts.
+    /// Whether the user may read a range, given in the form of etcd's requests.
     pub fn can_read(&self, key: &[u8], range_end: &[u8]) -> bool {
+        // For a range that ends before it starts, etcd's verdict depends on the shape of its search tree.
+        if range_end > UNBOUNDED && range_end < key {
+            return self.is_root;
+        }
         let after = self.ranges.partition_point(|range| *range.key <= *key);
         self.ranges[..after].last().is_some_and(|granted| {
             let end = granted.range_end.as_slice();
