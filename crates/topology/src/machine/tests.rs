@@ -583,6 +583,7 @@ impl World {
         assert_eq!(leading.len(), 1, "a move is half done: {}", self.told());
         let home = leading[0];
         let told = home.record().map(|(record, _)| record.sites);
+        assert!(told.is_some(), "half done: the home has no record");
         assert_eq!(told.as_ref(), Some(&home.site.facts.sites));
         let tail = |node: &Node| node.lost.map(|base| node.log[base - 1..].to_vec());
         let reported: Vec<Entry> = self.nodes.iter().filter_map(tail).flatten().collect();
