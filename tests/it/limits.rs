@@ -391,6 +391,20 @@ async fn large_reads_succeed_while_other_clients_stall_streams_from_the_home() -
     let mut watches = try_join_all((0..40).map(|_| start())).await?;
     fixture.fill(1).await?;
     try_join_all(watches.iter_mut().map(|(watch, _)| watch.events(1))).await?;
+    // And so is the history, which comes from the home in one message.
+    let history = WatchCreateRequest {
+        start_revision: 1,
+        range_end: list.range_end,
+        ..watching::of_key("big/")
+    };
+    let replay = || async {
+        Watching::start(&fixture.node.gateway.connect()?, history.clone())
+            .await?
+            .0
+            .events(25)
+            .await
+    };
+    tokio::try_join!(replay(), replay())?;
     fixture.serves_a_normal_client().await?;
     drop((snapshots, watches));
     fixture.releases_everything().await

@@ -26,7 +26,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 pub use rate::RateLimit;
 pub use request::{
     ResponseKind, add_json_tree, add_request_bytes, charge_current, meter_upstream,
-    note_upstream_bytes, read_message, reserve_response, serve, wait_for_oversize_slot,
+    note_upstream_bytes, read_message, reserve_response, run_history_read, serve,
+    wait_for_oversize_slot,
 };
 pub use response::{Chunk, MeteredBody, ResponseBody};
 
@@ -36,6 +37,9 @@ const LIGHT_FRACTION: usize = 64;
 
 /// File descriptors kept for the admin port, the home, health checks, DNS forwarding and files.
 const RESERVED_DESCRIPTORS: usize = 4096;
+
+/// Watches of one client that read history from the home at once: half of a gateway's.
+const HISTORY_READS_MAX: usize = 32;
 
 /// Minimum time between two warnings in the log.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -231,6 +235,7 @@ impl Limiter {
                 address,
                 used: Default::default(),
                 oversize_slot: Arc::new(Semaphore::new(1)),
+                history_reads: Semaphore::new(HISTORY_READS_MAX),
             });
             *entry = Arc::downgrade(&client);
             client
@@ -245,6 +250,7 @@ struct Client {
     used: [AtomicUsize; RESOURCES],
     /// Lets one response at a time count towards the total only.
     oversize_slot: Arc<Semaphore>,
+    history_reads: Semaphore,
 }
 
 impl Client {
@@ -357,6 +363,11 @@ pub struct Charge {
 }
 
 impl Charge {
+    /// The account that is charged.
+    pub fn account(&self) -> &Arc<Account> {
+        &self.account
+    }
+
     /// Changes the amount. Shrinking always succeeds. A failure is not counted as a rejection.
     ///
     /// # Errors

@@ -58,6 +58,7 @@ pub(super) enum DialError {
 pub(super) struct Dialer {
     url: EndpointUrl,
     origin: Uri,
+    stream_window: u32,
     tls: Option<(Arc<ReloadableClient>, ServerName<'static>)>,
 }
 
@@ -86,9 +87,15 @@ impl Dialer {
         };
         Ok(Self {
             origin: url.origin(),
+            stream_window: STREAM_WINDOW_BYTES,
             url,
             tls,
         })
+    }
+
+    /// Sets how many bytes of a reply may be in flight or unread.
+    pub(super) fn set_stream_window(&mut self, bytes: u32) {
+        self.stream_window = bytes;
     }
 
     /// Opens one connection.
@@ -130,7 +137,7 @@ impl Dialer {
         // either: etcd forbids them.
         let (sender, connection) = http2::Builder::new(OnRuntime)
             .timer(TokioTimer::new())
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_stream_window_size(self.stream_window)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES)
             .initial_max_send_streams(STREAMS_INITIAL)

@@ -32,6 +32,9 @@ use super::{
 };
 use crate::{CallError, Fate, Replies, StreamCall};
 
+/// Receive window of a client's watch of old history: 20 MB/s at a round trip of 100 ms.
+const CLIENT_WATCH_WINDOW_BYTES: u32 = 2 << 20;
+
 /// Who sets the pace at which a stream is read.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Pace {
@@ -94,7 +97,11 @@ async fn try_open(
         let chosen = chosen.ok_or_else(fault::no_connection)?;
         let (client, driver): (_, Driver) = match pace {
             Pace::Client => {
-                let dialed = chosen.endpoint.dialer.dial().await;
+                let mut dialer = chosen.endpoint.dialer.clone();
+                if method == Method::Watch {
+                    dialer.set_stream_window(CLIENT_WATCH_WINDOW_BYTES);
+                }
+                let dialed = dialer.dial().await;
                 let dialed = dialed.map_err(|_| fault::no_connection())?;
                 (dialed.client, dialed.driver)
             }

@@ -23,6 +23,10 @@ const ITEM_BYTES: usize = 128;
 /// Memory of a parsed JSON object: one B-tree node, and the structure it is converted to.
 const JSON_OBJECT_BYTES: usize = 1024;
 
+/// Responses from the home up to this size may use the client's whole limit, so that writes do not
+/// fail when large reads have taken their half.
+const ORDINARY_RESPONSE_BYTES: usize = 4 << 20;
+
 /// How long a large read waits for its client to read earlier responses.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -185,11 +189,28 @@ pub async fn read_message<E: From<LimitExceeded>>(
     read: impl Future<Output = Option<Result<Bytes, E>>>,
 ) -> Option<Result<Bytes, E>> {
     let usage = Usage::new(account.empty_charge(Resource::Streams));
-    let message = CURRENT.scope(RefCell::new(usage), read).await?;
+    let read = CURRENT.scope(
+        RefCell::new(usage),
+        meter_upstream(ResponseKind::Range, read),
+    );
+    let message = read
+        .await
+        .unwrap_or_else(|exceeded| Some(Err(exceeded.into())))?;
     Some(message.and_then(|message| {
         let charge = account.charge(resource, message.len() + 2 * ITEM_BYTES)?;
         Ok(Attached::copy(&message, charge))
     }))
+}
+
+/// Runs a read of watch history from the home, with the accounting of a request. It waits while the
+/// client has too many of them.
+pub async fn run_history_read(account: Option<Arc<Account>>, read: impl Future<Output = ()>) {
+    let Some(account) = account else {
+        return read.await;
+    };
+    let _permit = account.client.history_reads.acquire().await;
+    let usage = Usage::new(account.empty_charge(Resource::Streams));
+    CURRENT.scope(RefCell::new(usage), read).await;
 }
 
 /// Adds memory that the current request holds until its response is written.
@@ -261,23 +282,18 @@ pub async fn meter_upstream<T>(
     call: impl Future<Output = T>,
 ) -> Result<T, LimitExceeded> {
     let mut call = pin!(call);
+    current(|usage| usage.upstream_bytes = 0);
     poll_fn(|cx| {
-        if let Poll::Ready(outcome) = call.as_mut().poll(cx) {
-            return Poll::Ready(Ok(outcome));
-        }
-        // Ordinary writes must not fail because large reads have taken their half of the limit.
-        let kind = |bytes| {
-            if bytes <= 4 << 20 {
-                ResponseKind::Complete
-            } else {
-                kind
-            }
+        let polled = call.as_mut().poll(cx);
+        let bytes = current(|usage| usage.upstream_bytes).unwrap_or(0);
+        let kind = if bytes <= ORDINARY_RESPONSE_BYTES {
+            ResponseKind::Complete
+        } else {
+            kind
         };
-        match current(|usage| {
-            usage.reserve_response(usage.upstream_bytes, kind(usage.upstream_bytes))
-        }) {
-            Some(Err(exceeded)) => Poll::Ready(Err(exceeded)),
-            Some(Ok(())) | None => Poll::Pending,
+        match reserve_response(bytes, kind) {
+            Ok(()) => polled.map(Ok),
+            Err(exceeded) => Poll::Ready(Err(exceeded)),
         }
     })
     .await

@@ -126,6 +126,15 @@ impl StreamQueue {
         }
     }
 
+    /// The account of the stream's client.
+    pub(super) fn account(&self) -> Option<Arc<Account>> {
+        self.state
+            .lock()
+            .charge
+            .as_ref()
+            .map(|charge| Arc::clone(charge.account()))
+    }
+
     /// Queues a change; false when the queue is full.
     pub(super) fn push_change(
         &self,

@@ -8,7 +8,10 @@ use std::{sync::Arc, time::Duration};
 use futures_util::StreamExt;
 use meridian_home::{CallError, Fate, FollowError, RangeProgress};
 use meridian_keyspace::{Change, Revision};
-use meridian_runtime::Backoff;
+use meridian_runtime::{
+    Backoff,
+    limits::{self, ResponseKind},
+};
 use tonic::Code;
 
 use super::{
@@ -25,12 +28,17 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 /// again when it has read what is queued. Tests have less time.
 const ROOM_PATIENCE: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 5000 });
 
+/// Memory of a stream from the home before its first batch: its receive window and buffers.
+const STREAM_BYTES: usize = 4 << 20;
+
 /// Why an attempt ended without an error.
 enum Paused {
     /// Local history has what follows, or the client does not read.
     HandBack,
     /// The watcher is gone.
     Gone,
+    /// The history does not fit the client's limit now.
+    OverLimit,
 }
 
 /// Lets the home serve a watcher from `arrears.next` on, until local history can.
@@ -47,17 +55,19 @@ pub(super) fn hand_over(
     let tasks = watches.engine().tasks.clone();
     tasks.spawn("old-watch", async move {
         let stop = watches.engine().tasks.token();
+        // Boxed on first use: most of these tasks only wait for their turn.
+        let serving = async { Box::pin(serve(&watches, &queue, place, arrears)).await };
         tokio::select! {
             () = stop.cancelled() => {}
             () = removed.cancelled() => {}
-            () = serve(&watches, &queue, place, arrears) => {}
+            () = limits::run_history_read(queue.account(), serving) => {}
         }
     });
 }
 
 async fn serve(watches: &Watches, queue: &Arc<StreamQueue>, place: Place, mut arrears: Arrears) {
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
-    let _permit = watches.upstream_permit().await;
+    let mut permit = watches.upstream_permit().await;
     loop {
         let began_at = arrears.next;
         let outcome = attempt(watches, queue, place, &mut arrears).await;
@@ -72,6 +82,13 @@ async fn serve(watches: &Watches, queue: &Arc<StreamQueue>, place: Place, mut ar
                 return;
             }
             Ok(Paused::Gone) => return,
+            Ok(Paused::OverLimit) => {
+                // Other clients can use the permit meanwhile.
+                drop(permit);
+                backoff.pause().await;
+                limits::wait_for_oversize_slot().await;
+                permit = watches.upstream_permit().await;
+            }
             Err(FollowError::Compacted { compacted }) => {
                 queue.cancel(arrears.id, place, Cancellation::Compacted(compacted));
                 return;
@@ -100,15 +117,29 @@ async fn attempt(
     place: Place,
     arrears: &mut Arrears,
 ) -> Result<Paused, FollowError> {
+    let fits =
+        |bytes: usize| limits::reserve_response(STREAM_BYTES + bytes, ResponseKind::Range).is_ok();
+    if !fits(0) {
+        return Ok(Paused::OverLimit);
+    }
     let home = watches.engine().home();
     let mut steps = home
         .follow_range(arrears.pick.range.clone(), arrears.next)
         .await?;
-    while let Some(step) = steps.next().await {
+    loop {
+        // etcd sends up to 1,000 revisions in one message, whatever their size.
+        let step = match limits::meter_upstream(ResponseKind::Range, steps.next()).await {
+            Ok(Some(step)) => step,
+            Ok(None) => return Err(ended().into()),
+            Err(_) => return Ok(Paused::OverLimit),
+        };
         let RangeProgress {
             changes,
             complete_to,
         } = step?;
+        if !fits(changes.iter().map(|change| change.bytes()).sum()) {
+            return Ok(Paused::OverLimit);
+        }
         for change in changes
             .into_iter()
             .filter(|change| arrears.pick.wants_any(change))
@@ -130,7 +161,6 @@ async fn attempt(
             return Ok(Paused::HandBack);
         }
     }
-    Err(ended().into())
 }
 
 /// Queues a change as soon as there is room for it; false if the watcher is gone. Cancel-safe.
