@@ -13,6 +13,7 @@ mod joining;
 mod kernel_bytes;
 mod moved;
 mod recovery;
+mod rights;
 mod weather;
 
 use std::time::Duration;

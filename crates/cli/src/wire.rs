@@ -27,7 +27,7 @@ use meridian_delegate::NodeName;
 use meridian_door_etcd::{ApiConfig, Peer};
 use meridian_engine::{EngineConfig, auth::AuthConfig};
 use meridian_home::remote::{RemoteConfig, RemoteTls};
-use meridian_keyspace::WindowLimits;
+use meridian_keyspace::{KeyScope, WindowLimits};
 use meridian_runtime::{
     TaskGroup,
     accept::{self, BindError},
@@ -110,14 +110,7 @@ pub(crate) fn named(
 pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
     let roles = &conf.roles;
     let server = listener::problems(conf);
-    let link = roles.link().and_then(|link| {
-        let me = NodeName {
-            region: conf.node.region.clone(),
-            name: conf.node.name.clone(),
-        };
-        let error = way::link_config(link).identity(&me).err()?;
-        Some(format!("link: {error}"))
-    });
+    let link = key_scope(conf).err().map(|error| format!("link: {error}"));
     let home = roles.home().and_then(|home| {
         let error = client_problem(home)?;
         Some(format!("home.tls: {error}"))
@@ -210,6 +203,7 @@ pub(crate) async fn start_node(
     let plan = GatewayPlan {
         engine: EngineConfig {
             own: login::of_consul(conf)?,
+            scope: key_scope(conf)?,
             ..engine_config(conf)
         },
         door,
@@ -322,6 +316,37 @@ fn api_config(gateway: &meridian_conf::Gateway, metrics: &Metrics) -> ApiConfig 
         metrics: Some(metrics.clone()),
         expose_reserved_keys: false,
     }
+}
+
+/// Returns the keys that the node's certificate allows, if they suffice for its roles.
+fn key_scope(conf: &Conf) -> Result<KeyScope> {
+    let Some(link) = conf.roles.link() else {
+        return Ok(KeyScope::default());
+    };
+    let me = NodeName {
+        region: conf.node.region.clone(),
+        name: conf.node.name.clone(),
+    };
+    let scope = way::link_config(link).identity(&me)?.scope;
+    if scope.is_restricted() && (conf.roles.mirror().is_some() || conf.roles.hub().is_some()) {
+        bail!(
+            "the certificate is restricted to {scope}, but hubs and mirrors need all keys. Issue one without --prefix."
+        );
+    }
+    if let Some(consul) = conf
+        .roles
+        .gateway()
+        .and_then(|gateway| gateway.consul.as_ref())
+    {
+        for prefix in [meridian_door_consul::keys::PREFIX, &consul.kv_prefix] {
+            if !scope.contains(prefix.as_bytes()) {
+                bail!(
+                    "the certificate is restricted to {scope}, but [gateway.consul] needs more. Issue one that adds --prefix {prefix}"
+                );
+            }
+        }
+    }
+    Ok(scope)
 }
 
 fn engine_config(conf: &Conf) -> EngineConfig {

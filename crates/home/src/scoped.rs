@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     Call, CallError, Commits, Description, EtcdError, Facts, Fate, FollowError, Home, Method,
     RangeChanges, Replies, Reply, Snapshot, StreamCall,
+    cluster::decode,
     cluster::{AuthPolicy, PolicyRequest},
 };
 
@@ -117,6 +118,24 @@ struct Scoped {
     scope: KeyScope,
 }
 
+impl Scoped {
+    /// Revoking a lease deletes its keys, so they must all be in the scope.
+    async fn check_revoke(&self, call: &Call) -> Result<(), CallError> {
+        let pb::LeaseRevokeRequest { id } = decode(call.message.clone())?;
+        let message = pb::LeaseTimeToLiveRequest { id, keys: true }
+            .encode_to_vec()
+            .into();
+        let lookup = Call {
+            method: Method::LeaseTimeToLive,
+            message,
+            ..call.clone()
+        };
+        let lease: pb::LeaseTimeToLiveResponse = decode(self.home.unary(lookup).await?.message)?;
+        let permitted = lease.keys.iter().all(|key| self.scope.contains(key));
+        permitted.then_some(()).ok_or_else(denied)
+    }
+}
+
 #[async_trait]
 impl Home for Scoped {
     fn describe(&self) -> Description {
@@ -126,6 +145,9 @@ impl Home for Scoped {
     async fn unary(&self, mut call: Call) -> Result<Reply, CallError> {
         let method = call.method;
         call.message = confine(&self.scope, method, call.message).ok_or_else(denied)?;
+        if method == Method::LeaseRevoke {
+            self.check_revoke(&call).await?;
+        }
         let mut reply = self.home.unary(call).await?;
         if method == Method::LeaseTimeToLive {
             let mut lease =
@@ -200,3 +222,6 @@ impl Home for Scoped {
         self.home.auth_enabled().await
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -216,6 +216,18 @@ impl Call<'_> {
         }
     }
 
+    /// Denies a request for keys that this node's certificate does not allow. The hub enforces the
+    /// same rule; without this check the replica would report such keys as missing.
+    pub(crate) fn check_scope(&self, message: &Bytes) -> Result<(), Failure> {
+        let scope = self.engine().scope();
+        if scope.is_restricted()
+            && meridian_home::scoped::confine(scope, self.method, message.clone()).is_none()
+        {
+            return Err(EtcdError::PERMISSION_DENIED.into());
+        }
+        Ok(())
+    }
+
     /// Whether the client's deadline has passed.
     pub(crate) fn is_late(&self) -> bool {
         self.terms

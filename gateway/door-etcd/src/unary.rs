@@ -70,7 +70,7 @@ pub(crate) async fn answer(call: &Call<'_>, message: Bytes) -> Result<Answered, 
 /// The answer to a call that need not wait for anything: most calls, so their futures hold no more
 /// than they need.
 fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answered, Failure>> {
-    if let Err(failure) = call.check_terms() {
+    if let Err(failure) = call.check_terms().and_then(|()| call.check_scope(message)) {
         return Some(Err(failure));
     }
     match handling(call.method) {

@@ -13,7 +13,7 @@ use meridian_home::{
     Call, CallError, Facts, Home, Replies, Reply, StreamCall,
     cluster::{Cluster, Credentials},
 };
-use meridian_keyspace::{Fingerprint, Revision, SharedKeyspace, WindowLimits};
+use meridian_keyspace::{Fingerprint, KeyScope, Revision, SharedKeyspace, WindowLimits};
 use meridian_revlog::{Epoch, Feed};
 use meridian_runtime::{Level as ReachedLevel, TaskGroup};
 use meridian_topology::{Topology, Trust};
@@ -61,6 +61,8 @@ pub struct EngineConfig {
     pub auth: AuthConfig,
     /// Verifies the topology records in the log and in snapshots.
     pub trust: Trust,
+    /// The keys that this node's certificate allows. The replica holds no others.
+    pub scope: KeyScope,
 }
 
 impl EngineConfig {
@@ -80,6 +82,7 @@ impl EngineConfig {
             own: None,
             auth: AuthConfig::default(),
             trust: Trust::without_ca(),
+            scope: KeyScope::default(),
         }
     }
 }
@@ -228,6 +231,11 @@ impl Engine {
     /// The region the node stands in.
     pub fn region(&self) -> &str {
         &self.config.region
+    }
+
+    /// The keys that clients of this node may access.
+    pub fn scope(&self) -> &KeyScope {
+        &self.config.scope
     }
 
     /// The verifier of topology records.

@@ -48,6 +48,7 @@ const TAG_RANGE_RESPONSE: u8 = 0x0a;
 /// As `Range`.
 pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<Opened, Failure> {
     let message = streams::only(requests).await?;
+    call.check_scope(&message)?;
     let request = decode(&message)?;
     if !query_of(&request).is_natural() {
         let text = "etcdserver: range stream supports neither sorting nor revision filters";

@@ -94,12 +94,12 @@ pub(super) async fn read(
                     Overlap::of(&create.key, &create.range_end)
                 };
                 spec.excluded = (overlap != Overlap::Outside).then_some(reserved::SPAN);
+                let denied =
+                    overlap == Overlap::Inside || !engine.scope().covers(spec.range.span());
                 let after = |revision| control.create(spec, Position { epoch, revision });
                 match verdict {
                     Verdict::Refused(words) => control.reject(words).await,
-                    _ if overlap == Overlap::Inside => {
-                        control.reject(reserved::watch::DENIED.to_owned()).await
-                    }
+                    _ if denied => control.reject(reserved::watch::DENIED.to_owned()).await,
                     Verdict::Free => after(seen).await,
                     // It begins where the home was, as a watch there would.
                     Verdict::Admitted(at) => after(seen.max(engine.kept(at))).await,

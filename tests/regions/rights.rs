@@ -1,0 +1,228 @@
+//! Node certificates from `meridian pki`: revocation, and restriction to key prefixes.
+
+use std::{fs, path::Path, process::Command};
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use meridian_etcd_api::{etcdserverpb as pb, v3electionpb::LeaderRequest};
+use meridian_tests::{
+    ask::{self, all_of, get, list, op_put, op_range, op_txn, put},
+    expect::{refused, revision, same},
+    gateway::binary,
+    link::NodePlan,
+    pki::{Authority, Identity},
+    regions::{Regions, RegionsPlan},
+    wait::{SOON, eventually},
+    watching::{Watching, of_prefix},
+};
+use tonic::{Code, Status};
+
+use crate::{STUCK, alone};
+
+fn pki(dir: &Path, arguments: &str) -> Result<()> {
+    let mut command = Command::new(binary());
+    command
+        .current_dir(dir)
+        .arg("pki")
+        .args(arguments.split(' '));
+    let output = command.args(["--dir", "."]).output()?;
+    ensure!(output.status.success(), "{output:?}");
+    Ok(())
+}
+
+/// Starts a hub with a certificate authority and a revocation list from `meridian pki`.
+async fn start() -> Result<Regions> {
+    let mut regions = Regions::found(&RegionsPlan::of(&[])?).await?;
+    let dir = regions.dir().to_owned();
+    let hub = &mut regions.hubs[0].machine;
+    hub.kill();
+    pki(&dir, "init --hub us/hub-0")?;
+    let issued = Authority::issued(&dir, "link-ca");
+    let identity = issued.identity("us", "hub-0");
+    fs::copy(dir.join("ca.crt"), issued.ca)?;
+    fs::copy(dir.join("us/hub-0.crt"), identity.cert)?;
+    fs::copy(dir.join("us/hub-0.key"), identity.key)?;
+    let config = fs::read_to_string(hub.file())?;
+    fs::write(
+        hub.file(),
+        config.replace("[link]\n", "[link]\ncrl = \"ca.crl\"\n"),
+    )?;
+    hub.launch()?;
+    hub.ready().await?;
+    Ok(regions)
+}
+
+async fn add(regions: &mut Regions, flags: &str) -> Result<usize> {
+    let (plan, dir) = (regions.plan_of("eu"), regions.dir());
+    let name = &plan.name;
+    pki(
+        dir,
+        format!("issue --region eu --name {name} {flags}").trim(),
+    )?;
+    let identity = Some(Identity {
+        cert: dir.join(format!("eu/{name}.crt")),
+        key: dir.join(format!("eu/{name}.key")),
+    });
+    let node = regions.add_as(&NodePlan { identity, ..plan })?;
+    regions.nodes[node].machine.ready().await?;
+    Ok(node)
+}
+
+fn denied<T: std::fmt::Debug>(response: Result<T, Status>) -> Result<()> {
+    refused(
+        response,
+        Code::PermissionDenied,
+        "etcdserver: permission denied",
+    )
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revocation_closes_open_links_and_rejects_new_ones() -> Result<()> {
+    let _machine = alone().await;
+    let mut regions = start().await?;
+    let kept = add(&mut regions, "").await?;
+    add(&mut regions, "").await?;
+    pki(regions.dir(), "revoke eu/gw-1.crt")?;
+    // A later revocation keeps the earlier one.
+    pki(regions.dir(), "issue --region eu --name unused")?;
+    pki(regions.dir(), "revoke eu/unused.crt")?;
+    for event in ["link closed: certificate revoked", "it is revoked"] {
+        eventually(SOON, event, || async {
+            let log = regions.hubs[0].machine.log();
+            ensure!(
+                log.lines()
+                    .any(|line| line.contains(event) && line.contains("eu/gw-1")),
+                "{log}"
+            );
+            Ok(())
+        })
+        .await?;
+    }
+    regions.nodes[kept]
+        .connect()?
+        .put(put("key", "value"))
+        .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_a_hub_certificate_becomes_the_delegate() -> Result<()> {
+    let _machine = alone().await;
+    let mut regions = start().await?;
+    add(&mut regions, "").await?;
+    let trusted = add(&mut regions, "--hub").await?;
+    same("the delegate", regions.settled("eu").await?, trusted)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<()> {
+    let _machine = alone().await;
+    let mut regions = start().await?;
+    let home = regions.home()?;
+    let lease = home.lease_grant(ask::lease(600)).await?.id;
+    for key in ["eu/old", "us/old"] {
+        home.put(pb::PutRequest {
+            lease,
+            ..put(key, "1")
+        })
+        .await?;
+    }
+    let delegate = add(&mut regions, "--prefix eu/").await?;
+    let member = add(&mut regions, "--prefix eu/").await?;
+    home.txn(all_of(vec![op_put("eu/new", "2"), op_put("us/new", "2")]))
+        .await?;
+    let last = revision(home.put(put("us/last", "3")).await?.header.as_ref())?;
+
+    let (eu, us) = (Bytes::from("eu/"), Bytes::from("us/"));
+    for node in [delegate, member] {
+        regions.reaches(node, last, STUCK).await?;
+        let status = regions.nodes[node].machine.status().await?;
+        same("keys in the replica", &status["keys"], &2)?;
+        let client = regions.nodes[node].connect()?;
+        same(
+            "keys",
+            client.range(list(&eu)).await?.kvs,
+            home.range(list(&eu)).await?.kvs,
+        )?;
+        let mut watch = Watching::open(&client);
+        watch
+            .created(pb::WatchCreateRequest {
+                start_revision: 2,
+                ..of_prefix(&eu)
+            })
+            .await?;
+        watch.events(2).await?;
+        watch.create(of_prefix(&us));
+        ensure!(
+            watch
+                .next()
+                .await?
+                .cancel_reason
+                .contains("permission denied")
+        );
+
+        denied(client.range(get("us/old")).await)?;
+        denied(
+            client
+                .range(pb::RangeRequest {
+                    serializable: true,
+                    ..get("us/old")
+                })
+                .await,
+        )?;
+        denied(client.range(list(&"e".into())).await)?;
+        denied(client.put(put("us/old", "4")).await)?;
+        denied(client.delete(ask::delete_all(&us)).await)?;
+        let nested = op_txn(all_of(vec![op_range(get("us/old"))]));
+        denied(client.txn(all_of(vec![nested.clone()])).await)?;
+        denied(client.txn(all_of(vec![op_put("eu/x", ""), nested])).await)?;
+        denied(
+            client
+                .txn(ask::when(
+                    vec![ask::unchanged_since("us/old", 3)],
+                    vec![],
+                    vec![],
+                ))
+                .await,
+        )?;
+        denied(
+            client
+                .election_leader(LeaderRequest { name: "us".into() })
+                .await,
+        )?;
+        denied(
+            client
+                .role_add(pb::AuthRoleAddRequest {
+                    name: "role".into(),
+                })
+                .await,
+        )?;
+        denied(
+            client
+                .lease_revoke(pb::LeaseRevokeRequest { id: lease })
+                .await,
+        )?;
+        let attached = pb::LeaseTimeToLiveRequest {
+            id: lease,
+            keys: true,
+        };
+        same(
+            "keys of the lease",
+            client.lease_time_to_live(attached).await?.keys,
+            ["eu/old"],
+        )?;
+    }
+    regions.nodes[member]
+        .connect()?
+        .put(put("eu/own", "5"))
+        .await?;
+
+    // An unrestricted gateway must not copy the restricted delegate's partial replica.
+    let unrestricted = add(&mut regions, "").await?;
+    let client = regions.nodes[unrestricted].connect()?;
+    same(
+        "keys outside the prefix",
+        client.range(list(&us)).await?.count,
+        3,
+    )
+}
