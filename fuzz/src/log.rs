@@ -1,9 +1,6 @@
-//! What is done with hostile bytes, for each decoder: nothing but the public functions.
+//! The revision log's decoders. Whatever they accept must survive another encoding.
 //!
-//! Shared by the fuzz targets (nightly) and by the mutation test of revlog itself (stable). Invariant: a
-//! subject returns whatever the bytes are; it panics only on a finding. Where bytes are accepted, what
-//! came out of them has to survive coding again. A checksum keeps chance out, so each subject also
-//! takes the bytes as a body, and seals it.
+//! Random bytes never match a checksum, so each input is also wrapped in a valid frame.
 
 use bytes::Bytes;
 use meridian_keyspace::Record;
@@ -12,16 +9,12 @@ use meridian_revlog::{
     FrameReader, GroupId, decode_changes, encode_changes,
 };
 
-/// A subject's name, also the folder of its corpus, and what it does.
-pub type Subject = (&'static str, fn(&[u8]));
-
-/// All of them, a fuzz target each.
-pub const SUBJECTS: [Subject; 4] = [
-    ("batch", batch),
-    ("frames", frames),
-    ("chunk", chunk),
-    ("changes", changes),
-];
+pub(crate) fn all(data: &[u8]) {
+    batch(data);
+    frames(data);
+    chunk(data);
+    changes(data);
+}
 
 /// A frame of this kind around flags and a body, with a checksum that holds.
 fn sealed(magic: [u8; 2], data: &[u8]) -> Option<Bytes> {
@@ -40,7 +33,7 @@ fn sealed(magic: [u8; 2], data: &[u8]) -> Option<Bytes> {
 }
 
 /// Parses and decodes one batch.
-pub fn batch(data: &[u8]) {
+fn batch(data: &[u8]) {
     let frames = [Some(Bytes::copy_from_slice(data)), sealed(*b"mB", data)];
     for frame in frames.into_iter().flatten() {
         if let Ok(batch) = Batch::parse(frame) {
@@ -67,7 +60,7 @@ fn decode(decoder: &mut Decoder, batch: &Batch) {
 
 /// Cuts a stream, in pieces of a size that its first byte says, and decodes what comes: the bytes as
 /// they are, and as flags and bodies with two bytes of length before each, which are sealed.
-pub fn frames(data: &[u8]) {
+fn frames(data: &[u8]) {
     let Some((size, mut rest)) = data.split_first() else {
         return;
     };
@@ -93,7 +86,7 @@ fn stream(size: usize, stream: &[u8]) {
 }
 
 /// Cuts out and decodes one chunk.
-pub fn chunk(data: &[u8]) {
+fn chunk(data: &[u8]) {
     let frames = [Some(Bytes::copy_from_slice(data)), sealed(*b"mC", data)];
     for frame in frames.into_iter().flatten() {
         let mut reader = ChunkReader::new();
@@ -113,7 +106,7 @@ fn survives(records: &[Record]) {
 }
 
 /// Decodes one list of changes.
-pub fn changes(data: &[u8]) {
+fn changes(data: &[u8]) {
     let frames = [Some(Bytes::copy_from_slice(data)), sealed(*b"mH", data)];
     for frame in frames.into_iter().flatten() {
         if let Ok((changes, complete_to)) = decode_changes(&frame) {

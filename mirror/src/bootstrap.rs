@@ -39,3 +39,9 @@ pub trait Progress: Send + Sync {
     /// Bytes of the snapshot that are here, and of the whole.
     fn bytes(&self, here: u64, whole: u64);
 }
+
+/// Reads an etcd database file, for `fuzz/`.
+#[doc(hidden)]
+pub fn fuzz_database(file: std::fs::File) {
+    let _ = contents::look(file);
+}

@@ -224,3 +224,9 @@ pub(crate) fn refusal(mirror: Option<&str>) -> CallError {
     };
     CallError::new(Code::FailedPrecondition, told, Fate::Refused)
 }
+
+/// Decodes a promotion record, for `fuzz/`.
+#[doc(hidden)]
+pub fn fuzz_record(value: &[u8]) {
+    let _ = record::decode(value);
+}

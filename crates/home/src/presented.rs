@@ -221,5 +221,13 @@ impl Home for Presented {
     }
 }
 
+/// Rewrites the header of an arbitrary message, for `fuzz/`.
+pub(crate) fn fuzz_header(message: &Bytes) {
+    for at in [HeaderAt::Top, HeaderAt::Wrapped] {
+        let _ = patch::with_cluster_id(message, u64::MAX, at);
+        let _ = patch::with_term_offset(message, 1 << 40, at);
+    }
+}
+
 #[cfg(test)]
 mod tests;

@@ -289,5 +289,12 @@ impl Home for RemoteHome {
     }
 }
 
+/// Runs the hand-written response decoders on `message`, for `fuzz/`.
+#[doc(hidden)]
+pub fn fuzz_response(message: &[u8]) {
+    let _ = (wire::range_page(message), wire::watch_batch(message));
+    crate::presented::fuzz_header(&message.to_vec().into());
+}
+
 #[cfg(test)]
 mod tests;

@@ -55,7 +55,7 @@ enum Command {
     Sim(sim::Options),
     /// Run the seeded tests with one seed after another for a time.
     Soak(soak::Options),
-    /// Give hostile bytes to every decoder for a time.
+    /// Fuzz the decoders with libFuzzer.
     Fuzz(fuzz::Options),
     /// Kill, freeze, cut and restart hubs, delegates, members and the home for a time.
     Faults(faults::Options),

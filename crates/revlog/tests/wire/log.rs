@@ -1,9 +1,6 @@
 //! A short log that never changes: what the golden files hold, and what the corpus grew from.
 
 use meridian_keyspace::{Change, Commit, Event, LeaseId, Record, Revision, record::Fields};
-use meridian_revlog::{
-    ChunkEncoder, Codec, Encoder, EncoderConfig, Epoch, GroupId, encode_changes,
-};
 
 pub(crate) fn record(key: &str, value: &str, revision: i64) -> Record {
     Record::new(Fields {
@@ -58,46 +55,4 @@ pub(crate) fn changes() -> Vec<Change> {
         change(&commits[0], None),
         change(&commits[4], Some(previous)),
     ]
-}
-
-/// Files of the corpus: for each decoder whole frames, and flags with a body, which it seals itself.
-pub(crate) fn seeds() -> Vec<(&'static str, String, Vec<u8>)> {
-    let mut seeds = Vec::new();
-    for (codec, name) in [
-        (Codec::None, "none"),
-        (Codec::Zstd, "zstd"),
-        (Codec::Continuous, "continuous"),
-    ] {
-        let config = EncoderConfig {
-            codec,
-            ..EncoderConfig::new(Epoch::new(3))
-        };
-        let mut encoder = Encoder::new(config, GroupId::new(0x0123_4567_89ab_cdef));
-        let (mut stream, mut bodies) = (vec![17], vec![100]);
-        for (number, commits) in commits().chunks(2).enumerate() {
-            let frame = encoder.encode(commits).frame().to_vec();
-            let body = opened(&frame);
-            bodies.extend_from_slice(&(body.len() as u16).to_le_bytes());
-            bodies.extend_from_slice(&body);
-            seeds.push(("batch", format!("{name}-{number}-body"), body));
-            stream.extend_from_slice(&frame);
-            seeds.push(("batch", format!("{name}-{number}"), frame));
-        }
-        seeds.push(("frames", name.to_owned(), stream));
-        seeds.push(("frames", format!("{name}-bodies"), bodies));
-    }
-    let records: Vec<_> = commits().into_iter().flat_map(|c| c.records).collect();
-    let chunk = ChunkEncoder::new().encode(&records).to_vec();
-    let list = encode_changes(&changes(), Revision::new(1009)).to_vec();
-    for (subject, frame) in [("chunk", chunk), ("changes", list)] {
-        seeds.push((subject, "body".to_owned(), opened(&frame)));
-        seeds.push((subject, "frame".to_owned(), frame));
-    }
-    seeds
-}
-
-/// Flags and body of a frame: without magic and version, length (of one byte or two) and checksum.
-fn opened(frame: &[u8]) -> Vec<u8> {
-    let length = if frame[4] < 0x80 { 1 } else { 2 };
-    [&frame[3..4], &frame[4 + length..frame.len() - 4]].concat()
 }

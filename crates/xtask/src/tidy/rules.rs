@@ -104,6 +104,7 @@ pub(crate) const ROOMS: &[Room] = &[
     ),
     room("meridian-cli", Allowed::All, "the one assembler"),
     room("meridian-tests", Allowed::All, "tests see everything"),
+    room("meridian-fuzz", Allowed::All, "tests see everything"),
     room("meridian-load", Allowed::All, "benchmarks see everything"),
     room(
         "meridian-bench-micro",

@@ -185,6 +185,11 @@ impl Access<'_> {
 
     /// The permitted addresses of `host:port`: at least one.
     pub(super) async fn resolve(self, target: &str) -> Result<Vec<SocketAddr>, String> {
+        if self.policy.rules.allow_networks.is_empty() {
+            return Err(format!(
+                "target {target} is not allowed: gateway.consul.checks.allow_networks is empty"
+            ));
+        }
         let found = lookup_host(target)
             .await
             .map_err(|error| format!("lookup {target}: {error}"))?;

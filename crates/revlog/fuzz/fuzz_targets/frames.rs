@@ -1,4 +1,0 @@
-//! Hostile bytes for the decoder `frames`.
-#![no_main]
-
-libfuzzer_sys::fuzz_target!(|data: &[u8]| meridian_revlog_fuzz::frames(data));

@@ -1,0 +1,281 @@
+//! Targets that send their input to a complete gateway in this process, over loopback.
+//!
+//! This reaches each frontend's decoders and the handlers behind them.
+
+use std::{
+    cell::RefCell,
+    error::Error,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use meridian_door_consul::{
+    self as consul,
+    catalog::Catalog,
+    dns::{Zone, ZoneConfig, packet::Transport},
+    rtt::{NoRanging, Regions, RegionsConfig},
+};
+use meridian_door_etcd as etcd;
+use meridian_engine::{Engine, EngineConfig, HomeFeed, Mode};
+use meridian_etcd_api::{Method, etcdserverpb::PutRequest};
+use meridian_home::{
+    Call, Home,
+    embedded::{EmbeddedConfig, EmbeddedHome},
+};
+use meridian_runtime::{TaskGroup, limits::Limiter};
+use prost::Message;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    runtime::Runtime,
+    time::timeout,
+};
+
+use crate::first_line;
+
+/// Watches, locks and blocking queries never finish, so every input is abandoned after this time.
+const INPUT_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The gateway is replaced after this many inputs, which bounds the data that they leave in it.
+const INPUTS_PER_GATEWAY: u32 = 2_000;
+
+type Outcome<T = ()> = Result<T, Box<dyn Error>>;
+
+/// Raw bytes on the etcd port: HTTP/1.1, or HTTP/2 frames with HPACK.
+pub(crate) fn etcd_connection(data: &[u8]) {
+    run(async |gateway| {
+        let mut stream = connect(gateway.etcd).await?;
+        stream.write_all(data).await?;
+        stream.shutdown().await?;
+        stream.read_to_end(&mut Vec::new()).await?;
+        Ok(())
+    });
+}
+
+/// A JSON route or gRPC path, a newline, and the request message.
+pub(crate) fn etcd_request(data: &[u8]) {
+    let (path, message) = first_line(data);
+    run(async |gateway| {
+        if path.starts_with(b"/v3/") {
+            return http(gateway.etcd, &[b"POST ", path].concat(), message).await;
+        }
+        let request = http::Request::post([b"http://localhost", path].concat())
+            .header("content-type", "application/grpc")
+            .header("grpc-encoding", "gzip")
+            .body(())?;
+        let (mut client, connection) = h2::client::handshake(connect(gateway.etcd).await?).await?;
+        let (response, mut body) = client.send_request(request, false)?;
+        let compressed = [u8::from(message.starts_with(&[0x1f, 0x8b]))];
+        let frame = [
+            &compressed[..],
+            &(message.len() as u32).to_be_bytes(),
+            message,
+        ];
+        body.send_data(frame.concat().into(), true)?;
+        tokio::select! {
+            _ = async { response.await.ok()?.into_body().data().await } => {}
+            _ = connection => {}
+        }
+        Ok(())
+    });
+}
+
+/// A method and a URL, a newline, and the body.
+pub(crate) fn consul_http(data: &[u8]) {
+    let (line, body) = first_line(data);
+    run(async |gateway| http(gateway.consul, line, body).await);
+}
+
+/// A DNS packet.
+pub(crate) fn dns(data: &[u8]) {
+    run(async |gateway| {
+        gateway.resolve(data);
+        Ok(())
+    });
+}
+
+/// Writes a key to the home, then reads what the Consul frontend derives from such keys.
+pub(crate) fn write_directly(key: Vec<u8>, value: &[u8]) {
+    let put = PutRequest {
+        key: key.into(),
+        value: Bytes::copy_from_slice(value),
+        ..PutRequest::default()
+    };
+    run(async |gateway| {
+        gateway
+            .home
+            .unary(Call::new(Method::KvPut, put.encode_to_vec().into()))
+            .await?;
+        for path in [
+            "health/service/web?consistent&near=n1",
+            "query/web/execute",
+            "session/list",
+            "event/list",
+            "coordinate/datacenters",
+            "kv/k",
+        ] {
+            http(gateway.consul, format!("GET /v1/{path}").as_bytes(), b"").await?;
+        }
+        gateway.resolve(include_bytes!("../corpus/dns/service"));
+        Ok(())
+    });
+}
+
+fn run(input: impl AsyncFnOnce(&Gateway) -> Outcome) {
+    thread_local! {
+        // Leaked because a runtime cannot be dropped while the thread's locals are destroyed.
+        static STATE: &'static RefCell<Option<(Runtime, Gateway, u32)>> = Box::leak(Box::default());
+    }
+    let mut state = STATE.with(|state| state.borrow_mut());
+    let (runtime, gateway, inputs) = state.take().unwrap_or_else(|| {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        let runtime = runtime.expect("a runtime starts");
+        let gateway = runtime
+            .block_on(Gateway::start())
+            .expect("a gateway starts");
+        (runtime, gateway, 0)
+    });
+    // Errors and timeouts are valid reactions to hostile input.
+    let _ = runtime.block_on(async { timeout(INPUT_TIMEOUT, input(&gateway)).await });
+    if inputs < INPUTS_PER_GATEWAY {
+        *state = Some((runtime, gateway, inputs + 1));
+    } else {
+        runtime.block_on(gateway.tasks.stop(Duration::from_secs(5)));
+    }
+}
+
+async fn connect(address: SocketAddr) -> Outcome<TcpStream> {
+    let stream = TcpStream::connect(address)
+        .await
+        .expect("the gateway is still listening");
+    stream.set_nodelay(true)?;
+    // Otherwise closed connections use up the local ports.
+    socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
+    Ok(stream)
+}
+
+async fn http(address: SocketAddr, line: &[u8], body: &[u8]) -> Outcome {
+    let head = format!(
+        " HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    );
+    let mut stream = connect(address).await?;
+    stream
+        .write_all(&[line, head.as_bytes(), body].concat())
+        .await?;
+    stream.read_u8().await?;
+    Ok(())
+}
+
+struct Gateway {
+    home: Arc<dyn Home>,
+    etcd: SocketAddr,
+    consul: SocketAddr,
+    zone: Zone,
+    tasks: TaskGroup,
+    _frontends: (etcd::DoorHandle, consul::DoorHandle),
+    _dir: tempfile::TempDir,
+}
+
+impl Gateway {
+    async fn start() -> Outcome<Self> {
+        let (dir, tasks) = (tempfile::tempdir()?, TaskGroup::root("fuzz"));
+        let config = EmbeddedConfig {
+            dir: dir.path().to_owned(),
+            name: "home".to_owned(),
+            client_urls: Vec::new(),
+        };
+        let home: Arc<dyn Home> = EmbeddedHome::open(config, &tasks)?;
+        let catalog = Catalog::new(consul::keys::KV_PREFIX.as_bytes());
+        let feed = Arc::new(HomeFeed(home.clone()));
+        let config = EngineConfig::new("gateway", "us");
+        let engine =
+            Engine::start_deriving(config, home.clone(), feed, vec![catalog.clone()], &tasks);
+        engine.mode_left(Mode::Starting).await;
+
+        let limiter = Limiter::new(Default::default());
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let etcd = listener.local_addr()?;
+        let config = etcd::DoorConfig {
+            limiter: limiter.clone(),
+            listener,
+            tls: None,
+            browsers: Default::default(),
+            advertise: Vec::new(),
+            api: Default::default(),
+        };
+        let etcd_frontend = etcd::serve(config, engine.clone(), &tasks);
+
+        let config = RegionsConfig {
+            staleness_max: Duration::from_secs(30),
+            policy: consul::query::Policy::Last,
+        };
+        let regions = Regions::new(config, "us", || Some(Duration::ZERO));
+        let zone = Zone::new(
+            ZoneConfig::new("us", "gateway"),
+            catalog.clone(),
+            regions.clone(),
+            || true,
+        )?;
+        let config = consul::DoorConfig {
+            limiter,
+            listener: TcpListener::bind("127.0.0.1:0").await?,
+            settings: consul_settings(),
+            ranging: Arc::new(NoRanging),
+        };
+        let consul_frontend = consul::serve(config, engine, catalog.clone(), regions, &tasks)?;
+        let consul = consul_frontend.listen();
+        for seed in [
+            &include_bytes!("../corpus/consul-http/catalog-register")[..],
+            include_bytes!("../corpus/consul-http/query-create"),
+        ] {
+            let (line, body) = first_line(seed);
+            http(consul, line, body).await?;
+        }
+        catalog
+            .instances("us", "web")
+            .ok_or("the seed service was not registered")?;
+        Ok(Self {
+            home,
+            etcd,
+            consul,
+            zone,
+            tasks,
+            _frontends: (etcd_frontend, consul_frontend),
+            _dir: dir,
+        })
+    }
+
+    fn resolve(&self, packet: &[u8]) {
+        for (transport, limit) in [(Transport::Udp, 1_232), (Transport::Tcp, 65_535)] {
+            let mut response = Vec::new();
+            let _ =
+                (self.zone).answer(packet, Ipv4Addr::LOCALHOST.into(), transport, &mut response);
+            assert!(response.len() <= limit, "{} bytes", response.len());
+        }
+    }
+}
+
+fn consul_settings() -> consul::Settings {
+    consul::Settings {
+        tls: None,
+        browsers: Default::default(),
+        domain: "consul".to_owned(),
+        kv_prefix: consul::keys::KV_PREFIX.into(),
+        discovery_max_stale: Duration::from_secs(10),
+        tokens: Vec::new(),
+        agent: "gateway".to_owned(),
+        address: "127.0.0.1".to_owned(),
+        node_id: None,
+        node_meta: Default::default(),
+        advertise: "127.0.0.1:8500".to_owned(),
+        client_nodes: Default::default(),
+        trusted_proxies: Vec::new(),
+        // No network is allowed, so generated health checks send no traffic.
+        checks: Default::default(),
+    }
+}
