@@ -109,7 +109,6 @@ async fn forged_records_are_reported_and_stop_nothing() -> Result<()> {
         "session/dc1/x",
         "query/x",
         "region/x",
-        "heard/dc1",
         "gateway/dc1/x",
         "coordinate/dc1/x",
         "other",

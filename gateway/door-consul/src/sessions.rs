@@ -290,7 +290,7 @@ fn why(index: &Index, session: &Session) -> Option<Why> {
     if record.ending {
         return Some(Why::Interrupted);
     }
-    if record.lease != 0 && !index.holds_lease(record) {
+    if record.lease != 0 && !index.is_alive(&record.id) {
         return Some(Why::Expired);
     }
     let node = index
@@ -306,3 +306,6 @@ fn why(index: &Index, session: &Session) -> Option<Why> {
     };
     checks.any(bad).then_some(Why::Invalidated)
 }
+
+#[cfg(test)]
+mod tests;

@@ -273,12 +273,6 @@ async fn renew(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
     let unknown = || Refusal::not_found(format!("Session id '{id}' not found"));
     let session = session.ok_or_else(unknown)?;
     if session.record.lease != 0 {
-        if !door
-            .catalog
-            .read(|index| index.holds_lease(&session.record))
-        {
-            return Err(unknown());
-        }
         let lease = LeaseId::new(session.record.lease);
         let renewed = door.engine.renew_own(lease).await.map_err(home_failed)?;
         if renewed.ttl <= 0 {

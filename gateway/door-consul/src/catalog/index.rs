@@ -122,8 +122,13 @@ impl Index {
         self.sessions.values()
     }
 
+    /// Whether a session's TTL is still running. Its key has no lease for a moment during a promotion.
+    pub fn is_alive(&self, id: &str) -> bool {
+        self.alive.contains_key(id.to_lowercase().as_str())
+    }
+
     /// Whether the lease that a session names is alive and is its own. A forged session must not make
-    /// the gateway renew or revoke someone else's lease.
+    /// the gateway revoke someone else's lease.
     pub fn holds_lease(&self, session: &SessionRecord) -> bool {
         session.lease != 0
             && self.alive.get(session.id.to_lowercase().as_str()) == Some(&session.lease)
@@ -210,21 +215,11 @@ impl Index {
             return;
         };
         let fields = record.fields();
-        let needs_lease = matches!(place, Place::Gateway { .. } | Place::Heard { .. });
-        let problem = if record.is_tombstone() {
-            None
-        } else if key.len() + fields.value.len() > keys::record_bytes_max(key) {
-            Some("the record is too large")
-        } else {
-            (needs_lease && fields.lease.is_none()).then_some("the key has no lease")
-        };
-        match problem {
-            None => self.apply_place(place, record),
-            Some(problem) => {
-                self.reject(record, problem);
-                self.apply_place(place, &Record::tombstone(key, fields.mod_revision));
-            }
+        if !record.is_tombstone() && key.len() + fields.value.len() > keys::record_bytes_max(key) {
+            self.reject(record, "the record is too large");
+            return self.apply_place(place, &Record::tombstone(key, fields.mod_revision));
         }
+        self.apply_place(place, record);
     }
 
     /// Reports an invalid record. After the first few, only the counters show each one.

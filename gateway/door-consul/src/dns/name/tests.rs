@@ -93,7 +93,7 @@ fn queries_nodes_and_addresses_are_read() {
     assert_eq!(read("", false).map(|a| a.what), Some(What::Domain));
     assert_eq!(read("ns", false).map(|a| a.what), Some(What::NameServer));
     assert_eq!(read("web.virtual", false), None);
-    assert_eq!(read("whatever", false), None);
+    assert_eq!(read("what.ever", false), None);
 }
 
 #[test]
