@@ -306,7 +306,7 @@ impl Board {
         if state.needs_operator() {
             tracing::error!(mirror = %name, ?state, "{reason}");
         } else if was != state {
-            tracing::info!(mirror = %name, ?state, "{reason}");
+            tracing::info!(mirror = %name, ?state, reason, "mirror state changed");
         }
         seen.status.state = state;
         seen.status.reason = reason;

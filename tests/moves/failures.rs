@@ -50,7 +50,7 @@ async fn scenarios_recover_and_are_reported() -> Result<()> {
 
 async fn run(scenario: &Scenario, journal: &Journal) -> Result<()> {
     let mut deployment = Deployment::start(scenario).await?;
-    let observer = Observer::start(&deployment, journal).await?;
+    let observer = Observer::start(&deployment, journal, scenario.loses_writes).await?;
     for step in &scenario.steps {
         journal.note(format!("{step:?}"));
         deployment.perform(*step, journal).await?;

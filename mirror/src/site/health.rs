@@ -40,6 +40,14 @@ impl SiteHandle {
     pub fn problems(&self) -> Vec<String> {
         let site = self.status();
         let mut problems = Vec::from_iter(site.problem);
+        let is_outdated = site.record.is_none_or(|record| record.epoch < site.epoch);
+        if is_outdated && site.stage == Stage::Following && site.home.as_ref() == Some(&site.region)
+        {
+            problems.push(
+                "this site should be the home, but its etcd is older than its last move. Restore a newer backup, or \
+                 run `meridian move failover` at another site".to_owned(),
+            );
+        }
         if site.stage != Stage::Leading {
             return problems;
         }

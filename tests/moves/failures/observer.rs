@@ -112,10 +112,18 @@ pub(super) struct Observer {
 }
 
 impl Observer {
-    pub(super) async fn start(deployment: &Deployment, journal: &Journal) -> Result<Self> {
+    pub(super) async fn start(
+        deployment: &Deployment,
+        journal: &Journal,
+        loses_writes: bool,
+    ) -> Result<Self> {
         let url = deployment.nodes[1].endpoint();
         let watch_start = sites::at(&deployment.sites[0].cluster).await? + 1;
-        let watch = Follower::start("the watch", &url, PREFIX, watch_start);
+        let watch = match loses_writes {
+            // A gateway can only cancel a watch that is open.
+            true => Follower::on_one_stream("the watch", &url, PREFIX, watch_start),
+            false => Follower::start("the watch", &url, PREFIX, watch_start),
+        };
         let mut tasks = JoinSet::new();
         for request in [Request::Write, Request::LinearizableRead] {
             tasks.spawn(send(request, Client::connect(&url)?, journal.clone()));

@@ -31,8 +31,8 @@ pub(super) enum Step {
     Writes,
     /// Waits until a problem in the target's status contains the text.
     Reports(Target, &'static str),
-    /// Checks that the target's metrics contain the line.
-    Metric(Target, &'static str),
+    /// Checks the value of `meridian_mirror_state` for one state.
+    MirrorState(Target, &'static str, u8),
     /// Runs a command against the target's admin port. It must succeed and print the text.
     Run(Target, &'static str, &'static str),
     /// Like `Run`, but the command must fail.
@@ -74,10 +74,11 @@ impl Deployment {
                 })
                 .await?;
             }
-            Step::Metric(target, line) => {
+            Step::MirrorState(target, state, value) => {
+                let line = format!("state=\"{state}\"}} {value}");
                 let metrics = plain_http::get(self.machine(target).admin, "/metrics").await?;
                 ensure!(
-                    String::from_utf8_lossy(&metrics.body).contains(line),
+                    String::from_utf8_lossy(&metrics.body).contains(&line),
                     "no metric {line}"
                 );
             }

@@ -138,16 +138,19 @@ fn restores() -> Vec<Scenario> {
                 Rebuild(Standby),
             ],
         ),
-        Scenario::new(
+        Scenario::lossy(
             "home/restore-before-a-move",
             &[
                 Backup(Standby),
                 Run(Hub, "move switchover --to eu", ""),
+                Hold(5),
+                Inject(Link, Crash),
                 Writes,
+                Inject(StandbyHub, Crash),
                 Restore(Standby),
-                Hold(20),
-                Run(StandbyHub, "status", ""),
-                Run(Hub, "status", ""),
+                Repair(Link, Crash),
+                Repair(StandbyHub, Crash),
+                Reports(StandbyHub, "older than its last move"),
                 Run(Hub, "move failover --to us --accept-loss any", ""),
             ],
         ),
@@ -214,9 +217,10 @@ fn commands() -> Vec<Scenario> {
         Scenario::new(
             "move/switchover",
             &[
+                MirrorState(StandbyHub, "following", 1),
                 Run(Hub, "move switchover --to eu", ""),
                 Writes,
-                Metric(StandbyHub, "meridian_mirror_state{state=\"following\"} 0"),
+                MirrorState(StandbyHub, "following", 0),
             ],
         ),
         Scenario::new(
@@ -267,7 +271,7 @@ fn commands() -> Vec<Scenario> {
                 JoinRegion,
                 Repair(Hub, Crash),
                 Reports(Hub, "mirror DIVERGED"),
-                Metric(Hub, "meridian_mirror_needs_operator 1"),
+                MirrorState(Hub, "diverged", 1),
                 Run(Hub, "move lost-tail", "load/"),
                 Rebuild(Home),
             ],

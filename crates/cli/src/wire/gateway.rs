@@ -306,7 +306,7 @@ impl GatewayView {
     fn problems(&self) -> Vec<String> {
         let link = self.way.status();
         let lacks_hub = link.is_some_and(|link| link.role != Role::Hub && link.hub.is_none());
-        let mut all = problems::of_home(&self.engine.status(), lacks_hub);
+        let mut all = problems::of_home(&self.engine, lacks_hub);
         all.extend(self.mirror_status().iter().flat_map(problems::of_mirror));
         if let Way::Site(site) = &self.way
             && !site.leads()

@@ -3,9 +3,10 @@
 //! Readiness only says whether the node can serve clients. A ready node may still have lost its home or its
 //! standby, and an operator must see that.
 
-use meridian_engine::EngineStatus;
+use meridian_engine::Engine;
 use meridian_home::Description;
 use meridian_mirror::status::{MirrorStatus, State, VerifyVerdict};
+use meridian_topology::Phase;
 
 use crate::mirror::status::page::state_of;
 
@@ -13,12 +14,19 @@ use crate::mirror::status::page::state_of;
 pub(super) const METRIC: &str = "meridian_problems";
 
 /// Problems of the home, as seen from this node.
-pub(super) fn of_home(engine: &EngineStatus, lacks_hub: bool) -> Vec<String> {
-    let Some(error) = &engine.home_error else {
-        return of_members("home", &engine.home);
+pub(super) fn of_home(engine: &Engine, lacks_hub: bool) -> Vec<String> {
+    let status = engine.status();
+    let Some(error) = &status.home_error else {
+        return of_members("home", &status.home);
     };
+    let is_moving = engine
+        .records()
+        .borrow()
+        .as_ref()
+        .is_some_and(|record| record.phase != Phase::Open);
     let advice = match lacks_hub {
         true => "No hub is reachable: check the home's hub and the network path to it",
+        false if is_moving => "A switchover is in progress",
         false => "If its etcd has lost quorum for good, run `meridian move survey`",
     };
     vec![format!("the home is unavailable: {error}. {advice}")]
@@ -46,6 +54,9 @@ pub(super) fn of_mirror(mirror: &MirrorStatus) -> Vec<String> {
     {
         problems.push(format!("the last verification failed: {}", verified.result));
     }
-    problems.extend(mirror.hold.warning.clone());
+    // The warning is refreshed twice a minute; the mirror may have caught up since.
+    if mirror.eta_seconds != Some(0.0) {
+        problems.extend(mirror.hold.warning.clone());
+    }
     problems
 }

@@ -61,7 +61,11 @@ async fn what_is_derived_of_a_lost_tail_goes_with_it() {
     let home = ScriptedHome::new();
     home.commit_record(1);
     let counted = Arc::new(Counted::default());
-    let (engine, tasks) = start_deriving(&home, EngineConfig::new("n", "r"), vec![counted.clone()]);
+    let config = EngineConfig {
+        trust: crate::Trust::insecure(),
+        ..EngineConfig::new("n", "r")
+    };
+    let (engine, tasks) = start_deriving(&home, config, vec![counted.clone()]);
     let at = || counted.at.load(Ordering::SeqCst);
     eventually("the replica serves", || engine.mode() == Mode::Local).await;
     let rebuilds = counted.rebuilds.load(Ordering::SeqCst);
