@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use meridian_home::{CallError, Fate};
 use meridian_keyspace::Revision;
 use meridian_runtime::{Backoff, TaskGroup};
 use meridian_topology::{Command, Event, KeyVersion, Phase, Posture, Site, Stage, Topology, Wrote};
@@ -415,9 +416,16 @@ impl Driver {
         if reopens {
             parts.lockout.may_open();
         }
+        let pause_ends = self.work.pause_ends;
         self.tasks.spawn("write", async move {
             let is_open = record.phase == Phase::Open;
-            let (outcome, error) = match signing::prepare(&parts, record, expect, takes).await {
+            let prepared = tokio::select! {
+                biased;
+                // A fence or hand-over that has not been sent by the end of the pause is never sent.
+                () = sleep_until(pause_ends.into()), if !is_open => Err(CallError::deadline_passed(Fate::NotSent)),
+                prepared = signing::prepare(&parts, record, expect, takes) => prepared,
+            };
+            let (outcome, error) = match prepared {
                 Ok(Some((record, expect))) => {
                     let _ = send.send(Input::Event(Event::Signed(record.clone()))).await;
                     own::write(&cluster, &record, expect, guard.as_ref()).await
