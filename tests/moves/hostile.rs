@@ -198,7 +198,33 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
     restart(&mut world, "ap")?;
     assert_healthy(&world, "us", 3).await?;
     switch(&world, "us", "ap").await?;
-    assert_healthy(&world, "ap", 4).await
+    assert_healthy(&world, "ap", 4).await?;
+
+    // The home is lost, and a forged record is the last revision on both sides.
+    let ap = etcd(&world, "ap")?;
+    for region in REGIONS {
+        world.site_mut(region).machine.kill();
+    }
+    let forgery = [
+        ask::op_put(TOPOLOGY, "x"),
+        ask::op_delete(ask::delete(GUARD)),
+    ];
+    for etcd in [&ap, &eu] {
+        etcd.txn(ask::all_of(forgery.to_vec())).await?;
+    }
+    ap.put(ask::put("only-at-ap", "x")).await?;
+    world.site_mut("eu").machine.launch()?;
+    world.site("eu").comes_to("following", PATIENCE).await?;
+    let words = ["failover", "--to", "eu", "--accept-loss", "any"];
+    world.site("eu").moves(&words).await?.well()?;
+    world.mark("eu").await?;
+    world.site_mut("ap").machine.launch()?;
+    eventually(PATIENCE, "the lost write is listed", || async {
+        let listed = world.site("ap").moves(&["lost-tail"]).await?.well()?;
+        ensure!(listed.contains("only-at-ap"), "{listed}");
+        anyhow::Ok(())
+    })
+    .await
 }
 
 async fn repair(world: &Sites, region: &str, home: &str) -> Result<()> {

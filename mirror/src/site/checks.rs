@@ -243,7 +243,7 @@ pub(super) async fn failover(
     let check = |text: String| {
         lines.step(MoveStep::Check, text);
     };
-    let own = follows(parts, &seen)?;
+    let own = follows(parts, &seen).await?;
     is_copy(parts).await?;
     let newest = seen.newest().unwrap_or(&own).clone();
     check(format!(
@@ -313,7 +313,7 @@ pub(super) async fn failover(
     loss(parts, accept_loss, &check)
 }
 
-fn follows(parts: &Parts, seen: &Seen) -> Result<Topology, Refused> {
+async fn follows(parts: &Parts, seen: &Seen) -> Result<Topology, Refused> {
     let region = &parts.config.region;
     if let Some(parted) = parts.mirror.parted() {
         return Err(refused(
@@ -325,9 +325,16 @@ fn follows(parts: &Parts, seen: &Seen) -> Result<Topology, Refused> {
              move rebuild`",
         ));
     }
-    // A client may have deleted the record, and the home be lost before it wrote it again: what was
-    // mirrored here is a copy without it, too.
-    let is_copy = parts.mirror.position().get() > 0;
+    // The record may be deleted, forged, or signed with a certificate that is revoked by now. The
+    // cluster is still a copy if a mirror has brought it into the newest epoch.
+    let mut is_copy = parts.mirror.position().get() > 0;
+    if let (false, None, Some(newest)) = (is_copy, &seen.record, seen.newest()) {
+        let cluster = &parts.own.cluster;
+        let (revision, is_standby) =
+            tokio::try_join!(own::revision(cluster), own::is_standby(cluster))
+                .map_err(|error| own_silent(error.to_string()))?;
+        is_copy = is_standby && revision.get() >= newest.base;
+    }
     let known = seen.newest().filter(|_| is_copy);
     match (&seen.stage, seen.record.as_ref().or(known)) {
         (Stage::Following, Some(record)) => Ok(record.clone()),

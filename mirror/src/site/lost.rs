@@ -206,7 +206,7 @@ impl Tail {
         let cluster = &parts.own.cluster;
         let known = parts.hub.heard().borrow().clone();
         let newest = known.ok_or(LostTailError::NoTopology)?;
-        let own = parts.read_own().await;
+        let own = parts.read_for_lost_writes(Some(&newest)).await;
         let (parted, last) = match own {
             Ok(own) => {
                 let record = own.record.as_ref().map(|(record, _)| record);

@@ -68,7 +68,32 @@ pub(super) async fn read(own: &Cluster, trust: &Trust, region: &str) -> Result<O
     })
 }
 
+/// Whether a mirror or a bootstrap has left its marker lease on the cluster.
+pub(super) async fn is_standby(own: &Cluster) -> Result<bool, CallError> {
+    Ok(within(crate::leases::hold_in_force(own)).await?.is_some())
+}
+
 impl super::Parts {
+    /// Like `read_own`, for finding lost writes. If a former home's record is deleted or forged, it is
+    /// reconstructed from `newest`, so that its lost writes are not hidden.
+    pub(super) async fn read_for_lost_writes(
+        &self,
+        newest: Option<&Topology>,
+    ) -> Result<Own, NoRecord> {
+        let mut own = self.read_own().await?;
+        let led = self.state.promoted();
+        let successor = newest.filter(|newest| newest.succession.iter().any(|of| of.epoch == led));
+        if let (None, Some(successor)) = (&own.record, successor)
+            && !is_standby(&self.own.cluster).await?
+        {
+            // Only the succession is compared.
+            let mut record = successor.unsigned();
+            record.succession.retain(|of| of.epoch <= led);
+            own.record = Some((record, Revision::ZERO));
+        }
+        Ok(own)
+    }
+
     /// Reads this site's cluster.
     pub(super) async fn read_own(&self) -> Result<Own, NoRecord> {
         read(&self.own.cluster, &self.config.trust, &self.config.region).await

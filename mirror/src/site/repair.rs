@@ -11,11 +11,10 @@ use meridian_topology::{EPOCH_MAX, KEY, KeyVersion, Phase, Rejection, Topology, 
 
 use super::{
     SiteConfig,
-    own::within,
+    own::{is_standby, within},
     signing::cannot_sign,
     state::{StateError, StateFile},
 };
-use crate::leases;
 
 /// How many earlier values of the topology key are examined.
 const HISTORY_MAX: usize = 100;
@@ -91,7 +90,7 @@ impl Repair {
                         "an unverified record of epoch {epoch} makes {other:?} the home"
                     ));
                 }
-                if within(leases::hold_in_force(own)).await?.is_some() {
+                if is_standby(own).await? {
                     warnings.push("this site's cluster has a standby's marker lease".to_owned());
                 }
                 let record = match records.iter().find(|record| record.home == home) {

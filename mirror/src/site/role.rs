@@ -278,7 +278,7 @@ impl Worker {
     }
 
     async fn has_parted(&self, newest: Option<&Topology>) -> Result<Option<Parted>, String> {
-        let own = self.parts.read_own().await;
+        let own = self.parts.read_for_lost_writes(newest).await;
         let own = own.map_err(|error| error.to_string())?;
         let record = own.record.as_ref().map(|(record, _)| record);
         Ok(newest.and_then(|newest| Parted::of(record, own.revision, newest)))
