@@ -225,3 +225,21 @@ async fn configured_peers_are_members_unless_their_scheme_differs() -> Result<()
         [region.gateway.endpoint().as_str(), "http://127.0.0.1:2"],
     )
 }
+
+#[tokio::test]
+async fn defragmenting_a_gateway_defragments_every_member() -> Result<()> {
+    let cluster = Cluster::start(&ClusterPlan::new(Release::newest()?, 2)).await?;
+    let gateway = Gateway::start(&GatewayPlan::before(cluster.endpoints())).await?;
+    let client = gateway.connect()?;
+    let defragment = || async { anyhow::Ok(client.defragment(pb::DefragmentRequest {}).await?) };
+    eventually(SOON, "all members are connected", defragment).await?;
+    for n in 0..2 {
+        let metrics = plain_http::get(cluster.address(n), "/metrics").await?;
+        let once = "etcd_disk_backend_defrag_duration_seconds_count 1";
+        ensure!(
+            format!("{:?}", metrics.body).contains(once),
+            "member {n} was not defragmented"
+        );
+    }
+    Ok(())
+}

@@ -76,9 +76,45 @@ pub(super) async fn unary(
     call_timeout: Duration,
 ) -> Result<Reply, CallError> {
     let method = call.method;
-    let result = carry(pool, call, call_timeout).await;
+    let result = match method {
+        Method::MaintenanceDefragment => Box::pin(defragment(pool, call, call_timeout)).await,
+        _ => carry(pool, call, call_timeout).await,
+    };
     metrics::call_ended(method, &result);
     result
+}
+
+/// Defragments every member, one at a time, because a gateway's clients cannot address a single one.
+/// A member stops serving meanwhile, so this ends as soon as any member is unreachable.
+async fn defragment(pool: &Pool, call: Call, call_timeout: Duration) -> Result<Reply, CallError> {
+    let connected = |endpoint: &Arc<Endpoint>| {
+        endpoint.connection().ok_or_else(|| {
+            let text = format!(
+                "meridian: cannot defragment the home cluster: {} is unreachable. Restore it, or run the command against etcd directly",
+                endpoint.url()
+            );
+            CallError::new(Code::FailedPrecondition, text, Fate::Refused)
+        })
+    };
+    let metadata = headers::forwarded(&call.metadata);
+    let mut last = None;
+    for endpoint in pool.endpoints() {
+        for other in pool.endpoints() {
+            connected(other)?;
+        }
+        let chosen = Chosen {
+            endpoint: Arc::clone(endpoint),
+            connection: connected(endpoint)?,
+        };
+        let limits = Limits::of(&call, call_timeout);
+        let attempt = prepare(call.method, &metadata, &call.message, &limits)?;
+        last = Some(
+            send(&chosen, attempt, &limits)
+                .await
+                .map_err(|(error, _)| error)?,
+        );
+    }
+    last.ok_or_else(fault::no_connection)
 }
 
 async fn carry(pool: &Pool, call: Call, call_timeout: Duration) -> Result<Reply, CallError> {

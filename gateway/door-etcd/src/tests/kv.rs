@@ -435,3 +435,18 @@ async fn with_the_way_home_cut_serializable_reads_go_on() {
     world.way.mend();
     world.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stalled_replica_hides_an_acknowledged_write_only_while_the_home_is_unreachable() {
+    let world = World::start().await;
+    world.way.stall_log();
+    put(&mut world.kv().await, "k", "v").await;
+    let mut read = get("k");
+    read.serializable = true;
+    let found = world.kv().await.range(read.clone()).await.unwrap();
+    assert_eq!(found.get_ref().count, 1);
+    world.way.cut();
+    let found = world.kv().await.range(read).await.unwrap();
+    assert_eq!(found.get_ref().count, 0);
+    world.stop().await;
+}

@@ -64,6 +64,7 @@ impl World {
         let way = Arc::new(Way {
             home,
             cut: AtomicBool::new(false),
+            log_stalled: Arc::default(),
             lost: watch::Sender::new(None),
             auth: AtomicBool::new(false),
             refusal: parking_lot::Mutex::new(None),
@@ -167,6 +168,7 @@ pub(super) async fn soon<T>(future: impl Future<Output = T>) -> T {
 pub(super) struct Way {
     home: Arc<EmbeddedHome>,
     cut: AtomicBool,
+    log_stalled: Arc<AtomicBool>,
     /// Once calls get lost, how many were.
     lost: watch::Sender<Option<usize>>,
     /// Whether the home says that authentication is enabled.
@@ -196,6 +198,11 @@ impl Way {
     /// From now on no client may do what it asks for, for this reason.
     pub(super) fn refuse(&self, refusal: EtcdError) {
         *self.refusal.lock() = Some(refusal);
+    }
+
+    /// From now on the log delivers nothing, while calls still work.
+    pub(super) fn stall_log(&self) {
+        self.log_stalled.store(true, Ordering::SeqCst);
     }
 
     pub(super) fn cut(&self) {
@@ -272,7 +279,12 @@ impl Home for Way {
 
     async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
         self.check()?;
-        self.home.follow(from).await
+        let stalled = Arc::clone(&self.log_stalled);
+        let commits = self.home.follow(from).await?;
+        Ok(Box::pin(futures_util::StreamExt::filter(
+            commits,
+            move |_| std::future::ready(!stalled.load(Ordering::SeqCst)),
+        )))
     }
 
     async fn follow_range(
