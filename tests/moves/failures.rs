@@ -42,7 +42,7 @@ async fn scenarios_recover_and_are_reported() -> Result<()> {
         println!("FAILED {}: {error:#}\n", scenario.name);
         Some(scenario.name)
     });
-    let runs = runs.buffer_unordered(number("MERIDIAN_JOBS").unwrap_or(5));
+    let runs = runs.buffer_unordered(number("MERIDIAN_JOBS").unwrap_or(3));
     let failed: Vec<String> = runs.filter_map(std::future::ready).collect().await;
     ensure!(failed.is_empty(), "failed scenarios: {failed:?}");
     Ok(())

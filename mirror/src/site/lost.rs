@@ -112,6 +112,9 @@ pub enum LostTailError {
     /// The site has no topology record to compare its cluster with.
     #[error("this site has not determined yet which region is the home")]
     NoTopology,
+    /// The home no longer has the revision that this cluster is at.
+    #[error("the home has compacted this cluster's revision, so the two cannot be compared")]
+    NotComparable,
 }
 
 impl LostTailError {
@@ -129,6 +132,9 @@ impl LostTailError {
             }
             Self::TooLarge(_) => {
                 "run `meridian move lost-tail --export` before etcd compacts its history"
+            }
+            Self::NotComparable => {
+                "if the home was restored from a backup, this cluster may have newer writes: keep its data directory"
             }
             Self::NoTopology => "check the links to the other sites, then retry",
             Self::Own(_) => "start this site's etcd with its old data directory, then retry",
@@ -274,6 +280,10 @@ impl Tail {
 
 /// Distinguishes a cluster without lost writes from a standby that a client has written to.
 fn not_parted(parts: &Parts, own: &own::Own) -> LostTailError {
+    let state = parts.mirror.status().map(|mirror| mirror.state);
+    if state == Some(crate::status::State::NeedsBootstrap) && parts.no_copy().is_none() {
+        return LostTailError::NotComparable;
+    }
     let unnoticed = own.foreign_since().map(|mirrored| {
         format!(
             "revisions {} to {} were written directly",

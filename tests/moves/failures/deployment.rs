@@ -1,6 +1,6 @@
 //! The processes of one scenario: sites `us` (the home) and `eu`, and a region `ap` with two gateways.
 
-use std::{fs, net::SocketAddr, time::Duration};
+use std::{collections::BTreeMap, fs, net::SocketAddr, time::Duration};
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
@@ -75,6 +75,13 @@ pub(super) async fn poll(what: &str, check: impl AsyncFn() -> Result<()>) -> Res
         result
     })
     .await
+}
+
+/// All keys except the reserved ones, which gateways hide.
+async fn client_keys(client: &Client) -> Result<BTreeMap<Vec<u8>, crate::Fields>> {
+    let mut keys = crate::contents(client, 0).await?;
+    keys.retain(|key, _| !key.starts_with(b"meridian/"));
+    Ok(keys)
 }
 
 impl Deployment {
@@ -204,7 +211,14 @@ impl Deployment {
         for url in urls {
             let copy = Client::connect(&url)?;
             poll(&format!("{url} equals the home"), async || {
-                crate::equal(&home, &copy, 0).await
+                let (expected, actual) = (client_keys(&home).await?, client_keys(&copy).await?);
+                ensure!(
+                    expected == actual,
+                    "{} keys at the home, {} here",
+                    expected.len(),
+                    actual.len()
+                );
+                Ok(())
             })
             .await?;
         }

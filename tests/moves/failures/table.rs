@@ -135,6 +135,7 @@ fn restores() -> Vec<Scenario> {
                 Writes,
                 Restore(Home),
                 Reports(StandbyHub, "mirror NEEDS BOOTSTRAP"),
+                Fails(StandbyHub, "move lost-tail", "cannot be compared"),
                 Rebuild(Standby),
             ],
         ),
