@@ -229,8 +229,8 @@ pub(crate) async fn start_node(
         version = env!("CARGO_PKG_VERSION"),
         region = conf.node.region,
         etcd = ?gateway.view().listen(),
-        admin = admin.address().map(tracing::field::display),
         admin_socket = admin.socket().and_then(|path| path.to_str()),
+        admin = admin.address().map(tracing::field::display),
         "node started"
     );
     Ok(Node {

@@ -139,7 +139,7 @@ async fn text(body: Incoming) -> Result<String> {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the connection was closed")]
+#[error("the connection ended (if the port uses TLS, check --admin-ca and --admin-cert)")]
 struct NoResponse;
 
 /// Whether the node may be running although a request failed with `error`.
