@@ -270,8 +270,7 @@ async fn a_watch_below_a_compaction_is_refused_as_etcd_does() -> Result<()> {
         revision: last,
         physical: false,
     };
-    // Through the node: what others compact at the home it may go on to serve from memory.
-    regions.nodes[0].connect()?.compact(compact).await?;
+    regions.home()?.compact(compact).await?;
     let watch = || async {
         let mut request = of_prefix(&PREFIX.into());
         request.start_revision = first;
