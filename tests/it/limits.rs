@@ -16,6 +16,7 @@ use meridian_etcd_api::{
     etcdserverpb::{
         RangeRequest, RequestOp, WatchCreateRequest, WatchRequest, watch_request::RequestUnion,
     },
+    v3electionpb::LeaderRequest,
 };
 use meridian_tests::{
     ask,
@@ -29,6 +30,7 @@ use meridian_tests::{
     watching::{self, Watching},
 };
 use peer::{StalledClient, connect, framed, http, status};
+use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::UdpSocket,
@@ -195,7 +197,12 @@ async fn each_protocol_reports_too_many_requests_to_the_client_over_its_limit() 
 
     let mut observers = fixture.stalled(4).await?;
     observers
-        .send(3, Method::ElectionObserve, &Bytes::new(), false)
+        .send(
+            3,
+            Method::ElectionObserve,
+            &framed(&LeaderRequest { name: "e".into() }),
+            true,
+        )
         .await?;
     fixture
         .await_metric("rejections", "home_streams", |count| count == 1.0)
@@ -224,7 +231,32 @@ async fn each_protocol_reports_too_many_requests_to_the_client_over_its_limit() 
     fixture.releases_everything().await
 }
 
-/// Without limits these clients would take more than 5 GiB.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_defaults_admit_1000_connections_with_10000_watch_streams_from_one_address()
+-> Result<()> {
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = files.maximum;
+    setrlimit(Resource::Nofile, files)?;
+    let mut fixture = Fixture::start(&[], "").await?;
+    let mut clients = Vec::new();
+    for _ in 0..1000 {
+        let mut client = fixture.stalled(1).await?;
+        client
+            .send(10, Method::Watch, &create(watching::of_key("k")), false)
+            .await?;
+        ensure!(client.errors().await?.is_empty());
+        clients.push(client);
+    }
+    fixture
+        .await_metric("used", "watches", |used| used == 10_000.0)
+        .await?;
+    let bytes = resident(fixture.node.gateway.process().id())?;
+    println!("resident {} MiB", bytes / MIB);
+    ensure!(bytes <= 1000 * (256 << 10) + 10_000 * (66 << 10));
+    Ok(())
+}
+
+/// These clients request more than 5 GiB.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hostile_clients_stay_within_the_documented_memory_bound() -> Result<()> {
     let limits = [
@@ -410,7 +442,7 @@ async fn large_reads_succeed_while_other_clients_stall_streams_from_the_home() -
     fixture.releases_everything().await
 }
 
-/// Each input took minutes when its cost was quadratic, or would overflow an unbounded recursion.
+/// These inputs would take very long at quadratic cost, or overflow an unbounded recursion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pathological_requests_are_answered() -> Result<()> {
     let fixture = Fixture::start(&[], "").await?;
