@@ -17,8 +17,7 @@ pub(crate) struct Options {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Print the effective configuration, with defaults and environment applied; exit code 2 and
-    /// every problem if it is wrong
+    /// Validate a configuration and print it with defaults and environment overrides applied
     Check {
         /// The configuration file
         file: PathBuf,

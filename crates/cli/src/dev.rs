@@ -66,20 +66,19 @@ Then, in another terminal:
 
 MERIDIAN_LOG sets the log level; only warnings are shown by default.")]
 pub(crate) struct Options {
-    /// Where the embedded home keeps its data
+    /// Data directory of the embedded home
     #[arg(long, value_name = "DIR", default_value = ".meridian/dev")]
     dir: PathBuf,
-    /// The round trip between the home and each of eu and ap
+    /// Simulated round-trip time from eu and ap to the home
     #[arg(long, value_name = "TIME", default_value = "80ms", value_parser = round_trip)]
     rtt: Duration,
-    /// How often a quiet watch created with progress_notify is told how far it has come
+    /// Interval between progress notifications on idle watches that request them
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = progress_interval)]
     progress_notify_interval: Duration,
     /// Register a small demo catalog in each region, for Consul clients
     #[arg(long)]
     demo_services: bool,
-    /// Play the story of a home that moves, in under a minute, and end: three regions, a switchover, a
-    /// failover, what was lost, and the rebuild. Only --rtt goes with it
+    /// Demonstrate a switchover, a failover and a rebuild, then exit. Only --rtt applies
     #[arg(long, conflicts_with_all = ["dir", "demo_services", "progress_notify_interval"])]
     tour: bool,
     #[command(flatten)]

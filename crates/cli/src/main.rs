@@ -74,19 +74,19 @@ signal.";
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run this node's roles as a configuration file says
+    /// Run a node from a configuration file
     Run(run::Options),
     /// Run an embedded home and three regions in one process, to try things out
     Dev(dev::Options),
-    /// Make certificates for the links between nodes
+    /// Create and revoke certificates for the links between nodes
     Pki(pki::Options),
     /// Check configuration files
     Config(config::Options),
-    /// Show what a running node says of itself
+    /// Show the status of a running node
     Status(status::Options),
-    /// Look at a mirror, prove it, prepare or promote its standby
+    /// Create, monitor, verify or promote a standby cluster
     Mirror(mirror::Options),
-    /// Look at what can become of the home when it is gone
+    /// Move the home region, or recover from losing it
     Move(moving::Options),
 }
 

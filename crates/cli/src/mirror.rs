@@ -34,13 +34,13 @@ pub(crate) struct Options {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Begin a standby from a snapshot of the home: fetch, restore, or tell the commands
+    /// Create a standby from a snapshot of the home cluster
     Bootstrap(bootstrap::Options),
-    /// Show what a running mirror does, and how far it is
+    /// Show the state and lag of a running mirror
     Status(status::Options),
-    /// Prove that the standby equals the home, while writes go on
+    /// Compare the standby with the home while writes continue
     Verify(proof::Options),
-    /// Give the standby's leases their own time again, once its mirror has been stopped for good
+    /// Make a standby independent by restoring its leases' original TTLs. Stop the mirror first
     Promote(promote::Options),
 }
 

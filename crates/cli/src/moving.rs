@@ -39,17 +39,17 @@ pub(crate) struct Options {
 enum Command {
     /// Move the home to another region, without losing a write or a watch
     Switchover(switchover::Options),
-    /// Make another region the home, because the home is lost
+    /// Make another region the home after the home is lost
     Failover(failover::Options),
-    /// List what a former home has alone: writes that were lost in a failover
+    /// List writes that exist only on the former home after a failover
     LostTail(lost_tail::Options),
     /// Make a former home a standby again, from a snapshot of the home
     Rebuild(rebuild::Options),
     /// Repair a site whose topology record or state file is unsigned or damaged
     Repair(repair::Options),
-    /// Look at what is left of a cluster that lost its quorum, and how to go on
+    /// Inspect a cluster that has lost its quorum and show the recovery options
     Survey(survey::Options),
-    /// Rehearse the standby's takeover on a scratch copy of it
+    /// Test a takeover on a temporary copy of the standby
     Drill(drill::Options),
 }
 

@@ -40,14 +40,14 @@ pub(crate) struct Options {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Make an authority and certificates for nodes; by default those of conf/examples
+    /// Create a CA and node certificates, by default for the nodes in conf/examples
     #[command(after_help = "\
 Examples:
   # Create a CA and certificates for us/hub-1 (a hub) and eu/gateway-1
   meridian pki init
   meridian pki init --dir /etc/meridian/pki --hub us/hub-1 --node eu/gw-1")]
     Init(Init),
-    /// Issue a certificate for one more node, or a new one for a known node
+    /// Issue or renew a node certificate
     #[command(after_help = "\
 Examples:
   meridian pki issue --region eu --name gateway-2
@@ -63,7 +63,7 @@ Examples:
 
 #[derive(Args)]
 struct Init {
-    /// Where the files go
+    /// Output directory
     #[arg(long, value_name = "DIR", default_value = FOLDER)]
     dir: PathBuf,
     /// Non-hub node to issue a certificate for (repeatable)
@@ -72,14 +72,14 @@ struct Init {
     /// Hub to issue a certificate for (repeatable)
     #[arg(long = "hub", value_name = "REGION/NAME", value_parser = node_name)]
     hubs: Vec<NodeName>,
-    /// Overwrite what is there: what the old authority has signed is worth nothing then
+    /// Replace an existing CA. Every node then needs a new certificate
     #[arg(long)]
     force: bool,
 }
 
 #[derive(Args)]
 struct Issue {
-    /// Where the authority's files are, and the node's go
+    /// Directory of the certificate authority; the node's files are written below it
     #[arg(long, value_name = "DIR", default_value = FOLDER)]
     dir: PathBuf,
     /// The node's region, as in its configuration

@@ -32,7 +32,7 @@ pub(crate) struct Options {
     /// The configuration file
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Say what the mirror of this configuration would do when it starts, and do nothing
+    /// Show what the configured mirror would do at start; change nothing
     #[arg(long)]
     dry_run: bool,
 }

@@ -25,10 +25,10 @@ Examples:
 pub(crate) struct Options {
     #[command(flatten)]
     admin: fetch::AdminClient,
-    /// Every node of every region: this one asks them through the hub
+    /// Show every node of every region, queried through the hub
     #[arg(long)]
     all: bool,
-    /// Print the JSON as it is
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }

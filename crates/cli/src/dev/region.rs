@@ -34,14 +34,14 @@ const DNS_ABOVE: u16 = 100;
 /// Where the regions listen.
 #[derive(Args)]
 pub(super) struct RegionPorts {
-    /// Where the gateway of us listens for etcd clients
+    /// etcd client address of region us
     #[arg(long, value_name = "ADDRESS", default_value = US)]
     us_listen: SocketAddr,
-    /// Where the gateway of eu listens for etcd clients
+    /// etcd client address of region eu
     #[arg(long, value_name = "ADDRESS", default_value = EU)]
     eu_listen: SocketAddr,
-    /// Where the gateway of ap listens for etcd clients [default: 127.0.0.1:22379, or any free port
-    /// if --us-listen or --eu-listen is given]
+    /// etcd client address of region ap [default: 127.0.0.1:22379, or any free port if --us-listen or
+    /// --eu-listen is given]
     #[arg(long, value_name = "ADDRESS")]
     ap_listen: Option<SocketAddr>,
     /// Admin port of us [default: 127.0.0.1:2378, or any free one if --us-listen is given]
@@ -53,16 +53,16 @@ pub(super) struct RegionPorts {
     /// Admin port of ap [default: 127.0.0.1:22378, or any free one if ap listens elsewhere]
     #[arg(long, value_name = "ADDRESS")]
     ap_admin: Option<SocketAddr>,
-    /// Where the gateway of us listens for Consul clients; DNS is 100 ports above [default:
-    /// 127.0.0.1:8500, or any free ports if --us-listen is given]
+    /// Consul HTTP address of region us; DNS uses that port plus 100 [default: 127.0.0.1:8500, or any
+    /// free ports if --us-listen is given]
     #[arg(long, value_name = "ADDRESS")]
     us_consul: Option<SocketAddr>,
-    /// Where the gateway of eu listens for Consul clients [default: 127.0.0.1:18500, or any free
-    /// ports if --eu-listen is given]
+    /// Consul HTTP address of region eu [default: 127.0.0.1:18500, or any free ports if --eu-listen is
+    /// given]
     #[arg(long, value_name = "ADDRESS")]
     eu_consul: Option<SocketAddr>,
-    /// Where the gateway of ap listens for Consul clients [default: 127.0.0.1:28500, or any free
-    /// ports if ap listens elsewhere]
+    /// Consul HTTP address of region ap [default: 127.0.0.1:28500, or any free ports if ap listens
+    /// elsewhere]
     #[arg(long, value_name = "ADDRESS")]
     ap_consul: Option<SocketAddr>,
     /// Allow etcd and Consul addresses other than loopback. They have no TLS and no authentication

@@ -31,17 +31,17 @@ Examples:
   meridian mirror bootstrap --config standby.toml --member $members \\
       --snapshot meridian-NAME.snapshot.db --data-dir /var/lib/etcd --only s1")]
 pub(crate) struct Options {
-    /// The configuration of the node that runs the mirror, or of the site whose cluster is to begin
+    /// Configuration file of the mirror, or of the standby site's hub
     #[arg(long, value_name = "FILE")]
     pub(crate) config: PathBuf,
     /// The standby's members, each with its peer URL
     #[arg(long, value_name = "NAME=URL", value_delimiter = ',', required = true)]
     member: Vec<Member>,
-    /// Restores here: a lone member into this directory, several into directories of their names below
-    /// it. Without it, the commands are told
+    /// Restore into this directory, with one subdirectory per member if there are several. Without it,
+    /// the restore commands are printed
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Of the members, those to restore here; all, if none is named. All must begin from one file: see
+    /// Restore only these members [default: all]. All members must use the same snapshot file: see
     /// --snapshot
     #[arg(
         long,
@@ -53,19 +53,19 @@ pub(crate) struct Options {
     /// Start of the standby's cluster token; the snapshot's checksum is appended [default: from the region]
     #[arg(long, value_name = "TOKEN")]
     initial_cluster_token: Option<String>,
-    /// etcdutl (or etcdctl of 3.4), if not in the search path
+    /// Path to etcdutl (etcdctl for etcd 3.4), if it is not in PATH
     #[arg(long, value_name = "PATH")]
     tool: Option<PathBuf>,
-    /// Where the snapshot is kept; beside the data directory, or in this one, unless given
+    /// File to save the snapshot in [default: next to --data-dir, or in the current directory]
     #[arg(long, value_name = "FILE")]
     to: Option<PathBuf>,
-    /// The file that an earlier run fetched, copied here from the machine of that run: nothing is fetched
+    /// Use this snapshot from an earlier run instead of fetching one
     #[arg(long, value_name = "FILE", conflicts_with_all = ["to", "fresh"])]
     snapshot: Option<PathBuf>,
     /// Fetch a new snapshot instead of resuming an interrupted run
     #[arg(long)]
     fresh: bool,
-    /// Says what would be done, and does nothing
+    /// Show the plan; change nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
 }

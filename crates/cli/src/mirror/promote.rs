@@ -25,7 +25,7 @@ pub(crate) struct Options {
     /// The configuration of the node that ran the mirror
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// The hold that leases were granted with, for a standby that has lost the mark of it
+    /// The mirror's lease_hold; needed only if the standby has lost its marker lease
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     hold: Option<Duration>,
 }

@@ -40,16 +40,17 @@ Examples:
 pub(crate) struct Options {
     #[command(flatten)]
     admin: fetch::AdminClient,
-    /// The configuration of that node; if it does not run, both clusters are read from here
+    /// Configuration file of the node. If the node is not running, connect to both clusters directly
     #[arg(long, value_name = "FILE", conflicts_with = "admin")]
     config: Option<PathBuf>,
-    /// Verify again and again, until Ctrl-C
+    /// Repeat until Ctrl-C
     #[arg(long, conflicts_with = "hashkv")]
     continuous: bool,
-    /// Compare etcd's own hash as well; writes on the home, and compacts both clusters
+    /// Also compare etcd's HashKV. WARNING: writes to the home and compacts the history of both
+    /// clusters
     #[arg(long)]
     hashkv: bool,
-    /// Print the reports as JSON, a line each
+    /// Print each report as one line of JSON
     #[arg(long)]
     json: bool,
 }

@@ -25,10 +25,10 @@ pub(super) const PATH: &str = "/mirror.json";
 pub(crate) struct Options {
     #[command(flatten)]
     admin: fetch::AdminClient,
-    /// Show it again every second, until Ctrl-C
+    /// Refresh every second until Ctrl-C
     #[arg(long)]
     watch: bool,
-    /// Print the JSON as it is; with --watch, a line each second
+    /// Print JSON; with --watch, one line per second
     #[arg(long)]
     json: bool,
 }

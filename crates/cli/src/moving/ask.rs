@@ -11,7 +11,7 @@ use crate::{Outcome, complain, show, status::fetch, wire::AskedMove as Asked};
 pub(super) struct At {
     #[command(flatten)]
     pub(super) admin: fetch::AdminClient,
-    /// Print the lines as JSON
+    /// Print one JSON object per line
     #[arg(long)]
     pub(super) json: bool,
 }

@@ -38,20 +38,19 @@ pub(crate) struct Options {
     /// The configuration of the node that runs the mirror, or of a site's hub
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// An empty directory, or one to be made; it is removed [default: a new one among the system's
-    /// temporary files]
+    /// Empty or new working directory, removed afterwards [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
-    /// etcd, if not in the search path
+    /// Path to etcd, if it is not in PATH
     #[arg(long, value_name = "PATH", default_value = "etcd")]
     etcd: PathBuf,
-    /// etcdutl (or etcdctl of 3.4), if not in the search path
+    /// Path to etcdutl (etcdctl for etcd 3.4), if it is not in PATH
     #[arg(long, value_name = "PATH")]
     tool: Option<PathBuf>,
-    /// The hold that leases were granted with, for a standby that has lost the mark of it
+    /// The mirror's lease_hold; needed only if the standby has lost its marker lease
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     hold: Option<Duration>,
-    /// Print the record as JSON
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 }

@@ -27,11 +27,11 @@ Examples:
   meridian move failover --to eu --accept-loss 1000revs,10m \\
       --admin hub-1.eu.example.org:19379 --admin-token-file token")]
 pub(crate) struct Options {
-    /// The region that is to be home
+    /// Region that becomes the home
     #[arg(long, value_name = "REGION")]
     to: String,
-    /// What may be lost: so many revisions (1000revs), all of so long (30s), no more than either
-    /// (1000revs,30s), or any, known or not
+    /// Accept the loss of at most this many revisions (1000revs), this much time (30s), or set both
+    /// limits (1000revs,30s). "any" accepts every loss, even an unknown one
     #[arg(long, value_name = "LOSS", value_parser = loss::parse)]
     accept_loss: Option<Loss>,
     /// Proceed although the home responds. Writes that it acknowledges during the failover are lost too

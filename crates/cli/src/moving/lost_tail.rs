@@ -26,7 +26,7 @@ Examples:
 pub(crate) struct Options {
     #[command(flatten)]
     at: At,
-    /// Write it into this file too, a revision a line
+    /// Also write the list to this file, one revision per line
     #[arg(long, value_name = "FILE")]
     export: Option<PathBuf>,
 }

@@ -31,7 +31,7 @@ Examples:
 pub(crate) struct Options {
     #[command(flatten)]
     bootstrap: bootstrap::Options,
-    /// Discard what only the former home has
+    /// Discard the writes that exist only on the former home
     #[arg(long)]
     discard: bool,
     #[command(flatten)]

@@ -37,28 +37,28 @@ Examples:
   meridian move survey --endpoints http://10.0.0.1:2379 \\
       --standby http://10.9.0.1:2379 --json")]
 pub(crate) struct Options {
-    /// The survivors' client URLs; each is asked by itself
+    /// Client URLs of the surviving members; each is queried separately
     #[arg(long, value_name = "URL", value_delimiter = ',', required = true)]
     endpoints: Vec<Endpoint>,
     /// The standby's client URLs, to compare with
     #[arg(long, value_name = "URL", value_delimiter = ',')]
     standby: Vec<Endpoint>,
-    /// The standby's revision, where it cannot be asked
+    /// The standby's revision, if the standby is unreachable from here
     #[arg(long, value_name = "N", conflicts_with = "standby")]
     standby_revision: Option<i64>,
-    /// The survivors' data directory, for the commands
+    /// Data directory of the surviving members, used in the printed commands
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
-    /// For https: PEM file of the authorities to trust [default: the system's]
+    /// CA certificates (PEM) for https endpoints [default: the system's CAs]
     #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
-    /// For https: the client certificate to show
+    /// Client certificate for https endpoints
     #[arg(long, value_name = "FILE", requires = "key")]
     cert: Option<PathBuf>,
-    /// And its key
+    /// Private key of the client certificate
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
-    /// Print all of it as JSON
+    /// Print the report as JSON
     #[arg(long)]
     json: bool,
 }

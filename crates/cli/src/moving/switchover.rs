@@ -22,10 +22,10 @@ Examples:
   meridian move switchover --to eu \\
       --admin hub-1.us.example.org:19379 --admin-token-file token")]
 pub(crate) struct Options {
-    /// The region that is to be home
+    /// Region that becomes the home
     #[arg(long, value_name = "REGION")]
     to: String,
-    /// How long writes may wait before it is undone [default: move.max_pause of the hub]
+    /// Roll back if writes would be paused for longer than this [default: move.max_pause of the hub]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     max_pause: Option<Duration>,
     /// Proceed although clients wrote to the home's etcd directly in the last 5 minutes. Whatever they
