@@ -215,3 +215,60 @@ async fn no_name_leads_out_of_the_consul_keys() -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test]
+async fn flapping_checks_are_throttled_and_end_with_their_last_status() -> Result<()> {
+    let target = Target::start().await?;
+    let probed = json!({"HTTP": format!("http://{}/", target.address), "Interval": "1s"});
+    for (check, rounds) in [(probed, 4), (json!({"TTL": "1h"}), 100)] {
+        let (_cluster, gateway) = single().await?;
+        let consul = gateway.consul;
+        consul
+            .put(
+                REGISTER,
+                &json!({"Name": "web", "Check": check}).to_string(),
+            )
+            .await?;
+        for round in 0.. {
+            ensure!(round <= rounds, "{check} is never throttled");
+            for (code, verb, status) in [(500, "fail", "critical"), (200, "pass", "passing")] {
+                target.answers(code);
+                if check["TTL"].is_string() {
+                    consul
+                        .put(&format!("/v1/agent/check/{verb}/service:web"), "")
+                        .await?;
+                }
+                eventually(SOON * 2, status, || consul.all_are("web", status)).await?;
+            }
+            let metrics = plain_http::get(gateway.gateway.admin, "/metrics").await?;
+            if String::from_utf8_lossy(&metrics.body).contains("check_writes_deferred_total") {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_check_without_room_for_its_output_still_changes_status() -> Result<()> {
+    let (cluster, gateway) = single().await?;
+    let (consul, etcd) = (gateway.consul, cluster.connect(0)?);
+    let check =
+        json!({"Name": "big", "TTL": "1h", "Status": "passing", "Notes": "x".repeat(254 << 10)});
+    consul
+        .put("/v1/agent/check/register", &check.to_string())
+        .await?;
+    let update = json!({"Status": "warning", "Output": "x".repeat(4000)});
+    consul
+        .put("/v1/agent/check/update/big", &update.to_string())
+        .await?;
+    eventually(SOON, "the home has the status", || async {
+        let found = etcd
+            .range(ask::get(format!("{PREFIX}/check/dc1/gw-1/big")))
+            .await?;
+        let record = found.kvs.first().context("the check")?;
+        ensure!(String::from_utf8_lossy(&record.value).contains("warning"));
+        Ok(())
+    })
+    .await
+}

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use http::{Method, StatusCode};
 use meridian_tests::{
+    ask,
     cluster::Cluster,
     consul::{Consul, ConsulGateway},
     expect,
@@ -113,7 +114,14 @@ async fn agent_calls_affect_only_the_machine_that_sends_them() -> Result<()> {
         &json!("named"),
     )?;
     for (consul, node) in [(consul, "named"), (untrusting.consul, "gw-1")] {
-        let own = send(consul, "127.0.0.3", Method::GET, "/v1/agent/self", &none).await?;
+        let own = send(
+            consul,
+            "127.0.0.3:4711",
+            Method::GET,
+            "/v1/agent/self",
+            &none,
+        )
+        .await?;
         expect::same("node", &own["Config"]["NodeName"], &json!(node))?;
     }
     let sidecar = json!({"Name": "x", "Connect": {"SidecarService": {}}});
@@ -160,13 +168,24 @@ async fn localhost_is_the_clients_machine_whichever_gateway_runs_the_check() -> 
 
 #[tokio::test]
 async fn a_node_follows_its_gateway_and_its_configuration() -> Result<()> {
-    let (cluster, observer) = single().await?;
+    let cluster = Cluster::single(Release::newest()?).await?;
+    let observer = ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 1), PROXIED).await?;
     let plan = plan(&cluster.endpoint(0), "dc1", 2);
-    let mut gateway = ConsulGateway::start(&plan, "node_meta = [\"rack:1\"]").await?;
+    let mut gateway =
+        ConsulGateway::start(&plan, "node_meta = [\"rack:1\"]\naddress = \"127.0.0.6\"").await?;
     gateway.consul.put(REGISTER, r#"{"Name": "web"}"#).await?;
     passing_on(observer.consul, &["gw-2"]).await?;
     gateway.gateway.process().kill();
     passing_on(observer.consul, &[]).await?;
+    // A client at the dead gateway's address must not inherit its critical node.
+    send(
+        observer.consul,
+        "127.0.0.6",
+        Method::PUT,
+        "/v1/session/create",
+        &json!({}),
+    )
+    .await?;
     let _restarted =
         ConsulGateway::start(&plan, "node_meta = [\"rack:2\"]\naddress = \"127.0.0.7\"").await?;
     passing_on(observer.consul, &["gw-2"]).await?;
@@ -207,4 +226,39 @@ async fn a_dead_client_machine_is_noticed_without_any_check() -> Result<()> {
         passing_on(gateway.consul, &[]).await
     };
     cable.near.inside(test).await
+}
+
+#[tokio::test]
+async fn checks_of_an_earlier_release_still_run() -> Result<()> {
+    let (cluster, gateway) = single().await?;
+    let etcd = cluster.connect(0)?;
+    let service = TcpListener::bind("127.0.0.1:0").await?;
+    let tcp = json!({"TCP": service.local_addr()?.to_string(), "Interval": "1s"});
+    for (kind, definition) in [("tcp", tcp), ("ttl", json!({"TTL": "1s"}))] {
+        let record = json!({"Node": "old", "CheckID": kind, "Status": "passing", "Origin": "agent", "Type": kind, "Definition": definition});
+        etcd.put(ask::put(
+            format!("meridian/v1/consul/check/dc1/old/{kind}"),
+            record.to_string(),
+        ))
+        .await?;
+    }
+    let consul = gateway.consul;
+    consul
+        .put(
+            "/v1/catalog/register",
+            r#"{"Node": "old", "Address": "127.0.0.1"}"#,
+        )
+        .await?;
+    let critical = |count: usize| async move {
+        let found = consul.get("/v1/health/state/critical").await?;
+        ensure!(found.as_array().map(Vec::len) == Some(count), "{found}");
+        anyhow::Ok(())
+    };
+    eventually(NOTICED, "both checks are judged", || critical(2)).await?;
+    let _owner =
+        ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 2), "agent = \"old\"").await?;
+    eventually(NOTICED, "the node's gateway takes its probe back", || {
+        critical(1)
+    })
+    .await
 }

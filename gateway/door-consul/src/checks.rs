@@ -10,6 +10,7 @@
 mod act;
 mod carry;
 mod client;
+mod limits;
 mod pending;
 mod policy;
 mod probe;
@@ -24,29 +25,26 @@ use std::{
 use meridian_engine::Level;
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Notify, watch};
 
 use crate::{
-    catalog::{NodeEntry, Seen, Topic},
+    catalog::{Seen, Topic},
     door::Door,
     http::admitted,
     keys::Folded,
     metrics,
     model::{Check, CheckRecord, Origin, Status},
-    nodes::SERF_HEALTH,
+    nodes::{self, SERF_HEALTH},
     peers::Gateways,
 };
 
+use limits::{Slot, Slots};
 use pending::{OUTPUT_DELAY, Pending, Update};
 use policy::Policy;
 use run::{Act, Run};
 
 pub(crate) use carry::carry;
 pub use policy::CheckRules;
-
-/// Runs under way at one time, of checks whose last run was quick and of the others: each is a
-/// socket and some KiB.
-const RUNS_AT_ONCE: usize = 256;
 
 /// Who has not looked for so long was frozen, and has missed what clients told the others.
 const AWAY: Duration = Duration::from_secs(1);
@@ -80,8 +78,9 @@ pub(crate) struct Checks {
     owed: Notify,
     /// Counts what has gone home.
     carried: watch::Sender<u64>,
-    quick: Arc<Semaphore>,
-    slow: Arc<Semaphore>,
+    /// Probe slots for checks whose last run was quick, and for the others.
+    quick: Slots,
+    slow: Slots,
 }
 
 #[derive(Default)]
@@ -102,8 +101,8 @@ impl Checks {
             wake: Notify::new(),
             owed: Notify::new(),
             carried: watch::Sender::new(0),
-            quick: Arc::new(Semaphore::new(RUNS_AT_ONCE)),
-            slow: Arc::new(Semaphore::new(RUNS_AT_ONCE)),
+            quick: Slots::default(),
+            slow: Slots::default(),
         }
     }
 
@@ -120,7 +119,10 @@ impl Checks {
     /// Handles the heartbeat of a TTL check. On return, this gateway's answers show the status.
     pub(crate) async fn heartbeat(&self, door: &Door, check: &Check, status: Status, output: &str) {
         let (key, now) = (key_of(check), Instant::now());
-        let deadline = now + WRITE_TIMEOUT;
+        let delay = self
+            .with_run(&key, |run| run.write_delay(now))
+            .unwrap_or_default();
+        let deadline = now + delay + WRITE_TIMEOUT;
         let is_shared = {
             let mut board = self.board.lock();
             let run = board
@@ -131,6 +133,10 @@ impl Checks {
             run.heartbeat(deadline);
             run.is_shared()
         };
+        if !delay.is_zero() {
+            metrics::check_deferred();
+            tokio::time::sleep(delay).await;
+        }
         let connected = !door.peers.is_cut_off(door);
         if connected && is_shared {
             // Another gateway may have just written a different status.
@@ -194,6 +200,12 @@ impl Checks {
             return;
         };
         let (record, me, now) = (&check.record, door.peers.me(), Instant::now());
+        let is_flapping = |run: &Run| !run.write_delay(now).is_zero();
+        if !heartbeat && status < record.status && board.runs.get(key).is_some_and(is_flapping) {
+            // Only a recovery is held back, never a failure. A later run reports it again.
+            metrics::check_deferred();
+            return;
+        }
         let is_runner = record.runner == me;
         // The first output of a failing check explains the failure.
         let is_first = status != Status::Passing && record.output.is_empty() && !output.is_empty();
@@ -283,10 +295,10 @@ impl Checks {
     }
 
     /// A place to run a check in; none while too many runs are under way.
-    fn place(&self, key: &CheckKey) -> Option<OwnedSemaphorePermit> {
+    fn place(&self, key: &CheckKey) -> Option<Slot> {
         let is_slow = self.board.lock().runs.get(key).is_some_and(Run::is_slow);
         let places = if is_slow { &self.slow } else { &self.quick };
-        Arc::clone(places).try_acquire_owned().ok()
+        places.acquire(&key.0)
     }
 
     /// How long it is until the first client has been silent for too long; none of them is a long time.
@@ -413,24 +425,24 @@ fn key_of(check: &Check) -> CheckKey {
 /// Takes the list of checks from the index.
 fn sync(door: &Door) {
     let began = Instant::now();
-    let found: HashMap<CheckKey, Arc<Check>> = door.catalog.read(|index| {
-        let nodes = index
+    let mut found: HashMap<CheckKey, (Arc<Check>, bool)> = HashMap::new();
+    door.catalog.read(|index| {
+        for entry in index
             .region(door.here())
             .into_iter()
-            .flat_map(|of| of.nodes());
-        let checks = nodes.flat_map(NodeEntry::checks);
-        let ours = checks.filter(|check| check.record.origin == Origin::Agent);
-        // The health of a gateway's machine follows its lease.
-        let ours = ours
-            .filter(|check| check.record.check_id != SERF_HEALTH || check.record.machine.is_some());
-        ours.map(|check| {
-            let record = &check.record;
-            (
-                (record.node.clone(), record.check_id.clone()),
-                Arc::clone(check),
-            )
-        })
-        .collect()
+            .flat_map(|of| of.nodes())
+        {
+            let unowned = nodes::health(entry).is_none();
+            for check in entry.checks() {
+                let record = &check.record;
+                // The health of a gateway's machine follows its lease.
+                if record.origin == Origin::Agent
+                    && (record.check_id != SERF_HEALTH || record.machine.is_some())
+                {
+                    found.insert(key_of(check), (Arc::clone(check), unowned));
+                }
+            }
+        }
     });
     let now = Instant::now();
     let mut board = door.checks.board.lock();
@@ -444,13 +456,13 @@ fn sync(door: &Door) {
         board.runs.remove(&key);
         board.pending.remove(&key);
     }
-    for (key, check) in found {
-        match board.runs.get_mut(&key) {
-            Some(run) => run.is_now(&check, now),
-            None => {
-                board.runs.insert(key, Run::new(&check, now));
-            }
-        }
+    for (key, (check, unowned)) in found {
+        let run = board
+            .runs
+            .entry(key)
+            .or_insert_with(|| Run::new(&check, now));
+        run.is_now(&check, now);
+        run.unowned = unowned;
     }
 }
 

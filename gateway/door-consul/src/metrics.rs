@@ -11,6 +11,7 @@ const RETRIES: &str = "meridian_consul_write_retries_total";
 const CHECK_RUNS: &str = "meridian_consul_check_runs_total";
 const CHECK_CHANGES: &str = "meridian_consul_check_changes_total";
 const CHECK_WRITES: &str = "meridian_consul_check_writes_total";
+const CHECK_DEFERRED: &str = "meridian_consul_check_writes_deferred_total";
 const INVALID_RECORDS: &str = "meridian_consul_invalid_records_total";
 const SESSIONS_REAPED: &str = "meridian_consul_sessions_reaped_total";
 const DEREGISTERED: &str = "meridian_consul_services_deregistered_total";
@@ -36,6 +37,10 @@ pub fn describe_metrics() {
         "Changes of a check's status seen by this gateway."
     );
     describe_counter!(CHECK_WRITES, "Check states written home, by outcome.");
+    describe_counter!(
+        CHECK_DEFERRED,
+        "Check results that were delayed because the check changes too often."
+    );
     describe_counter!(
         INVALID_RECORDS,
         "Consul records in etcd that were ignored because they are invalid."
@@ -77,6 +82,10 @@ pub(crate) fn check_changed() {
 
 pub(crate) fn check_written(outcome: &'static str) {
     counter!(CHECK_WRITES, "outcome" => outcome).increment(1);
+}
+
+pub(crate) fn check_deferred() {
+    counter!(CHECK_DEFERRED).increment(1);
 }
 
 pub(crate) fn invalid_record() {

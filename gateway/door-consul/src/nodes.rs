@@ -130,7 +130,10 @@ impl Agent {
                 .region(door.here())?
                 .nodes_at(&address)
                 .filter_map(health);
-            let check = checks.find(|check| check.record.machine.is_none())?;
+            // The address of a dead gateway may now belong to an ordinary client.
+            let check = checks.find(|check| {
+                check.record.machine.is_none() && check.record.status != Status::Critical
+            })?;
             Some(check.record.node.clone())
         });
         let (name, machine) = match (configured, of_gateway) {
@@ -270,19 +273,31 @@ fn down(door: &Door) -> Vec<Arc<Check>> {
             .region(door.here())
             .into_iter()
             .flat_map(|of| of.nodes());
-        nodes.filter_map(health).filter(is_down).cloned().collect()
+        nodes
+            .filter_map(|entry| health(entry).or_else(|| abandoned(entry)))
+            .filter(is_down)
+            .cloned()
+            .collect()
     })
 }
 
+/// The `serfHealth` of an earlier release's region-wide node, once no check shows life on it.
+fn abandoned(entry: &NodeEntry) -> Option<&Arc<Check>> {
+    // A real Consul server that was copied into the catalog has more metadata.
+    entry
+        .service(CONSUL)
+        .filter(|service| is_consul(service) && service.record.meta.len() == 1)?;
+    let alive = entry.checks().any(|check| {
+        check.record.origin == Origin::Agent && check.record.status != Status::Critical
+    });
+    entry.logged(SERF_HEALTH).filter(|_| !alive)
+}
+
 async fn retire(door: &Door, check: &Check, down_for: Duration) -> Result<(), Refusal> {
-    let is_critical = check.record.status == Status::Critical;
-    if down_for
-        < if is_critical {
-            REAP_AFTER
-        } else {
-            RESTART_GRACE
-        }
-    {
+    // An earlier release's node gets the longer time, because sessions may still depend on it.
+    let remove = check.record.status == Status::Critical || check.record.origin != Origin::Agent;
+    let limit = if remove { REAP_AFTER } else { RESTART_GRACE };
+    if down_for < limit {
         return Ok(());
     }
     let node = &check.record.node;
@@ -294,7 +309,7 @@ async fn retire(door: &Door, check: &Check, down_for: Duration) -> Result<(), Re
         {
             return Ok(());
         }
-        if is_critical {
+        if remove {
             let whole = Deregistration {
                 node: node.clone(),
                 ..Deregistration::default()
@@ -311,6 +326,6 @@ async fn retire(door: &Door, check: &Check, down_for: Duration) -> Result<(), Re
         Ok(())
     })
     .await?;
-    tracing::info!(node, removed = is_critical, "Consul node is down");
+    tracing::info!(node, removed = remove, "Consul node is down");
     Ok(())
 }

@@ -23,6 +23,7 @@ use crate::{
 };
 
 /// The lease on a gateway's key. Other gateways take over its checks when it expires.
+/// A shorter lease would expire during a hub restart or a switchover, and move every check.
 const LEASE: Duration = Duration::from_secs(6);
 const RENEW_EVERY: Duration = Duration::from_millis(1500);
 const REVOKE_TIMEOUT: Duration = Duration::from_millis(700);
@@ -46,6 +47,8 @@ pub(crate) struct Gateways {
     /// The node of this gateway's machine.
     pub(crate) node: String,
     pub(crate) live: HashSet<String>,
+    /// The live gateways on this machine.
+    pub(crate) local: HashSet<String>,
     /// The number of live gateways on each node.
     pub(crate) nodes: HashMap<String, usize>,
     /// How far the replica may be behind the home.
@@ -110,9 +113,13 @@ impl Peers {
             cut_off: self.is_cut_off(door),
             ..Gateways::default()
         };
+        let node = view.node.to_lowercase();
         door.catalog.read(|index| {
             for (name, gateway) in index.gateways(door.here()) {
                 view.live.insert(name.to_owned());
+                if gateway.node == node {
+                    view.local.insert(name.to_owned());
+                }
                 *view.nodes.entry(gateway.node.clone()).or_default() += 1;
             }
         });

@@ -35,6 +35,8 @@ pub struct Index {
     /// The newest revision that changed anything here.
     revision: u64,
     built_at: u64,
+    /// The highest revision that this gateway served and a failover then discarded.
+    lost_up_to: u64,
     /// No index is lower: the newest snapshot revision of any gateway.
     floor: u64,
     regions: BTreeMap<Folded, RegionIndex>,
@@ -248,6 +250,11 @@ impl Index {
         self.built_at
     }
 
+    /// Whether a client's index is above the `current` one because a failover discarded its revision.
+    pub fn is_lost(&self, known: u64, current: u64) -> bool {
+        current < known && known <= self.lost_up_to
+    }
+
     /// Ends a revision.
     pub(super) fn settle(&mut self) {
         let (at, touched) = (self.at, &mut self.touched);
@@ -263,6 +270,10 @@ impl Index {
 
     /// Ends a rebuild at `revision`; what was seen here stays.
     pub(super) fn rebuilt(&mut self, revision: u64, before: &mut Index) {
+        self.lost_up_to = before.lost_up_to;
+        if revision < before.revision {
+            self.lost_up_to = self.lost_up_to.max(before.revision);
+        }
         (self.built_at, self.floor) = (revision, revision);
         self.revision = revision;
         self.overlay = std::mem::take(&mut before.overlay);

@@ -264,3 +264,15 @@ fn a_deleted_key_moves_the_index_of_its_prefixes() {
     let graves = |prefix: &[u8]| world.catalog.read(|index| index.newest_grave(prefix));
     assert_eq!((graves(b"a/"), graves(b"")), (gone, later));
 }
+
+#[test]
+fn an_index_that_a_failover_discarded_is_recognized() {
+    let (old, new) = (World::new(), World::new());
+    let base = new.write(&web());
+    old.write(&web());
+    let lost = old.write(&[(keys::check("us", "n1", "c1"), None)]);
+    let is_lost = |known| old.catalog.read(|index| index.is_lost(known, base));
+    assert!(!is_lost(lost));
+    old.catalog.rebuild(&new.keyspace);
+    assert_eq!([base, lost, lost + 1].map(is_lost), [false, true, false]);
+}

@@ -6,6 +6,7 @@ use meridian_runtime::TaskGroup;
 
 use super::{
     CheckKey,
+    limits::Slot,
     probe::{self, Found},
     run::Act,
 };
@@ -41,7 +42,7 @@ pub(super) fn on(door: &Arc<Door>, tasks: &TaskGroup, key: CheckKey, act: Act) {
             door.checks.report(door, &key, status, &output, false);
         }
         Act::Probe(record) => {
-            let Some(place) = door.checks.place(&key) else {
+            let Some(place) = door.checks.place(&key).map(Arc::new) else {
                 // Too many under way: it is due again at the next tick.
                 door.checks.finished(&key, None);
                 return;
@@ -49,7 +50,7 @@ pub(super) fn on(door: &Arc<Door>, tasks: &TaskGroup, key: CheckKey, act: Act) {
             let door = Arc::clone(door);
             tasks.spawn("probe", async move {
                 let found = tokio::select! {
-                    found = run(&door, &key, &record) => found,
+                    found = run(&door, &key, &record, &place) => found,
                     () = door.draining.cancelled() => return,
                 };
                 drop(place);
@@ -68,9 +69,13 @@ pub(super) fn on(door: &Arc<Door>, tasks: &TaskGroup, key: CheckKey, act: Act) {
 }
 
 /// Runs a check once; none if this gateway cannot judge it.
-async fn run(door: &Door, key: &CheckKey, record: &CheckRecord) -> Option<Found> {
+async fn run(door: &Door, key: &CheckKey, record: &CheckRecord, slot: &Arc<Slot>) -> Option<Found> {
     let is_local = record.node.eq_ignore_ascii_case(&door.config.agent);
-    let access = door.checks.policy.access(record.machine, is_local);
+    let access = door
+        .checks
+        .policy
+        .access(record.machine, is_local)
+        .holding(slot);
     if record.check_id == SERF_HEALTH {
         let answers = probe::is_reachable(access, record.machine?).await;
         return machine_health(door, key, answers);

@@ -6,7 +6,8 @@
 
 use std::{
     collections::BTreeSet,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket},
+    sync::Arc,
     time::Duration,
 };
 
@@ -17,6 +18,7 @@ use meridian_runtime::accept;
 use parking_lot::RwLock;
 use tokio::{net::lookup_host, time::timeout};
 
+use super::limits::Slot;
 use crate::{
     model::{CheckDefinition, CheckRecord},
     nodes::is_localhost,
@@ -64,6 +66,7 @@ pub(crate) struct Access<'a> {
     policy: &'a Policy,
     machine: Option<IpAddr>,
     is_local: bool,
+    slot: Option<&'a Arc<Slot>>,
 }
 
 impl Policy {
@@ -84,6 +87,7 @@ impl Policy {
             policy: self,
             machine,
             is_local,
+            slot: None,
         }
     }
 
@@ -126,7 +130,16 @@ impl Policy {
     }
 }
 
-impl Access<'_> {
+impl<'a> Access<'a> {
+    /// Makes DNS look-ups keep the probe's slot. A look-up cannot be cancelled, so checks with short
+    /// timeouts could otherwise occupy all blocking threads of the process.
+    pub(super) fn holding(self, slot: &'a Arc<Slot>) -> Self {
+        Self {
+            slot: Some(slot),
+            ..self
+        }
+    }
+
     /// Validates all of a check that needs no DNS look-up.
     pub(crate) fn validate(self, check: &CheckRecord) -> Result<(), String> {
         let definition = &check.definition;
@@ -190,8 +203,17 @@ impl Access<'_> {
                 "target {target} is not allowed: gateway.consul.checks.allow_networks is empty"
             ));
         }
-        let found = lookup_host(target)
+        if let Ok(address) = target.parse() {
+            return Ok(vec![self.permit(address)?]);
+        }
+        let (name, slot) = (target.to_owned(), self.slot.cloned());
+        let lookup = tokio::task::spawn_blocking(move || {
+            let _slot = slot;
+            name.to_socket_addrs()
+        });
+        let found = lookup
             .await
+            .unwrap_or_else(|error| Err(error.into()))
             .map_err(|error| format!("lookup {target}: {error}"))?;
         let (mut permitted, mut problem) = (Vec::new(), format!("lookup {target}: no such host"));
         for address in found {

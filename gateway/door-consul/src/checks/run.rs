@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use super::limits::WriteBudget;
 use crate::{
     model::{Check, CheckDefinition, CheckRecord, Status},
     nodes::SERF_HEALTH,
@@ -40,6 +41,11 @@ const STRETCH_MAX: usize = 16;
 
 /// A run that takes longer has a target that does not answer, as a rule.
 const SLOW: Duration = Duration::from_secs(1);
+
+/// The time between the writes of a check that changes too often. The client of a TTL check waits
+/// for each write, so its time is shorter.
+const PROBE_WRITE_COST: Duration = Duration::from_secs(10);
+const TTL_WRITE_COST: Duration = Duration::from_secs(1);
 
 /// What is to be done for a check.
 #[derive(Clone, Debug, PartialEq)]
@@ -76,6 +82,9 @@ pub(super) struct Run {
     grace: Duration,
     /// For `serfHealth`: whether the machine has ever answered this gateway.
     pub(super) reached: bool,
+    /// Whether its node belongs to no machine, like the region-wide node of earlier releases.
+    pub(super) unowned: bool,
+    writes: WriteBudget,
     critical_since: Option<Instant>,
     deregister_after: Option<Instant>,
     streak: Streak,
@@ -158,6 +167,8 @@ impl Run {
             stretch: 1,
             grace: Duration::ZERO,
             reached: false,
+            unowned: false,
+            writes: WriteBudget::default(),
             critical_since: critical.then_some(now),
             deregister_after: None,
             streak: Streak::new(),
@@ -193,6 +204,21 @@ impl Run {
     pub(super) fn heartbeat(&mut self, from: Instant) {
         self.heartbeat = true;
         self.renewed(from);
+    }
+
+    /// Counts a write of its record.
+    pub(super) fn written(&mut self, now: Instant) {
+        let cost = if self.record.definition.ttl > 0 {
+            TTL_WRITE_COST
+        } else {
+            PROBE_WRITE_COST
+        };
+        self.writes.charge(cost, now);
+    }
+
+    /// How long its next write must wait.
+    pub(super) fn write_delay(&self, now: Instant) -> Duration {
+        self.writes.delay(now)
     }
 
     /// Whether more than one gateway may receive its heartbeats.
@@ -292,10 +318,13 @@ impl Run {
     fn take_over(&mut self, gateways: &Gateways, now: Instant) -> Option<Act> {
         let record = &self.record;
         let is_local = record.node.eq_ignore_ascii_case(&gateways.node);
-        if !gateways.settled
-            || gateways.live.contains(&record.runner)
-            || (record.machine.is_none() && !is_local)
-        {
+        // A gateway takes back its machine's probes, because only it can reach `localhost` there.
+        let runners = match is_local && record.machine.is_none() && record.definition.ttl == 0 {
+            true => &gateways.local,
+            false => &gateways.live,
+        };
+        let may_run = is_local || record.machine.is_some() || self.unowned;
+        if !gateways.settled || runners.contains(&record.runner) || !may_run {
             self.orphaned = None;
             return None;
         }

@@ -81,3 +81,37 @@ fn what_has_waited_longest_is_run_first() {
     let wanted: Vec<_> = order.into_iter().map(|(_, key)| key).collect();
     assert_eq!(keys, wanted);
 }
+
+#[test]
+fn greedy_nodes_leave_probe_slots_for_others() {
+    let slots = Slots::default();
+    let take_all = |node| std::iter::from_fn(|| slots.acquire(node)).collect::<Vec<_>>();
+    let held = ["a", "b", "c"].map(take_all);
+    assert_eq!(held.each_ref().map(Vec::len), [128, 64, 32]);
+    drop(held);
+    assert_eq!(take_all("a").len(), 128);
+}
+
+#[test]
+fn one_nodes_results_neither_flood_the_home_nor_block_others() {
+    let now = Instant::now();
+    let update = |due| Update {
+        created: 1,
+        if_runner: Some("me".into()),
+        result: Some((Status::Critical, String::new())),
+        due,
+        write: true,
+    };
+    let mut pending: Pending = (0..5000)
+        .map(|n| (("noisy".into(), n.to_string()), update(now)))
+        .collect();
+    pending.insert(("quiet".into(), "c".into()), update(now + SECOND));
+    let mut budgets = HashMap::new();
+    assert_eq!(
+        carry::next_batch(&pending, &mut budgets, 5000, now).len(),
+        1001
+    );
+    let batch = carry::next_batch(&pending, &mut budgets, WRITES_AT_ONCE, now + SECOND);
+    assert_eq!(batch.len(), 26);
+    assert_eq!(batch[25].0.0, "quiet");
+}

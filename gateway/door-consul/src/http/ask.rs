@@ -65,9 +65,12 @@ impl Ask {
         let mut hops = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
         let mut machine = self.peer.to_canonical();
         while proxies.iter().any(|proxy| proxy.contains(&machine)) {
-            let hop = hops
-                .next_back()
-                .and_then(|hop| std::str::from_utf8(hop).ok()?.trim().parse::<IpAddr>().ok());
+            let hop = hops.next_back().and_then(|hop| {
+                // Some load balancers append the client's port.
+                let hop = std::str::from_utf8(hop).ok()?.trim();
+                let with_port = hop.parse::<std::net::SocketAddr>().map(|hop| hop.ip());
+                with_port.or_else(|_| hop.parse::<IpAddr>()).ok()
+            });
             match hop.map(|hop| hop.to_canonical()) {
                 // A remote proxy's loopback client is on the proxy's machine.
                 Some(hop) if !hop.is_loopback() || machine.is_loopback() => machine = hop,

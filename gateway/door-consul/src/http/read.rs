@@ -120,6 +120,9 @@ pub(crate) async fn read<T>(
         let empty_listing = !shown.found && matches!(topic, Topic::Prefix(_));
         if mode.index == 0
             || blocked.is_news(shown.index, shown.found || empty_listing)
+            || door
+                .catalog
+                .read(|index| index.is_lost(mode.index, shown.index.max(1)))
             || Instant::now() >= until
             || door.draining.is_cancelled()
         {

@@ -1,0 +1,83 @@
+//! Keeps one machine's checks from taking all probe slots or flooding the home with writes.
+
+use std::{
+    collections::HashMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+
+/// Concurrent probes in one pool. Each takes a socket and a few KiB.
+const SLOTS: usize = 256;
+
+/// The total cost of the writes that a [`WriteBudget`] allows without a delay.
+const BURST: Duration = Duration::from_secs(40);
+
+/// A pool of probe slots. A node gets a slot only while it holds fewer than are free, so some always
+/// remain for other nodes.
+#[derive(Default)]
+pub(super) struct Slots(Arc<Mutex<Held>>);
+
+#[derive(Default)]
+struct Held {
+    total: usize,
+    by_node: HashMap<String, usize>,
+}
+
+/// Returns to its pool when dropped.
+pub(super) struct Slot {
+    pool: Arc<Mutex<Held>>,
+    node: String,
+}
+
+impl Slots {
+    pub(super) fn acquire(&self, node: &str) -> Option<Slot> {
+        let mut held = self.0.lock();
+        if held.by_node.get(node).copied().unwrap_or(0) >= SLOTS - held.total {
+            return None;
+        }
+        held.total += 1;
+        *held.by_node.entry(node.to_owned()).or_default() += 1;
+        Some(Slot {
+            pool: Arc::clone(&self.0),
+            node: node.to_owned(),
+        })
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut held = self.pool.lock();
+        held.total -= 1;
+        if let Some((node, count @ 2..)) = held.by_node.remove_entry(&self.node) {
+            held.by_node.insert(node, count - 1);
+        }
+    }
+}
+
+/// A token bucket. A write's cost is the time between two writes once the burst is used up.
+#[derive(Debug, Default)]
+pub(super) struct WriteBudget {
+    full_at: Option<Instant>,
+}
+
+impl WriteBudget {
+    fn used(&self, now: Instant) -> Duration {
+        self.full_at
+            .map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
+    }
+
+    pub(super) fn is_full(&self, now: Instant) -> bool {
+        self.used(now).is_zero()
+    }
+
+    /// How long the next write must wait: at most the cost of the last one.
+    pub(super) fn delay(&self, now: Instant) -> Duration {
+        self.used(now).saturating_sub(BURST)
+    }
+
+    pub(super) fn charge(&mut self, cost: Duration, now: Instant) {
+        self.full_at = Some(now + self.used(now).min(BURST) + cost);
+    }
+}
