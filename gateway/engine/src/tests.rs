@@ -566,8 +566,9 @@ async fn an_old_watch_that_the_home_ends_is_taken_up_again_with_pauses() {
 #[tokio::test]
 async fn an_old_watch_that_was_canceled_says_nothing_more_even_under_a_reused_id() {
     let home = ScriptedHome::new();
-    for n in 0..300 {
-        home.commit(&[("a", &n.to_string())]);
+    // More than the queue holds, so the read is still in progress when it is canceled.
+    for _ in 0..300 {
+        home.commit(&[("a", &"v".repeat(32 << 10))]);
     }
     let (engine, _tasks) = engine_over(&home, |_| {}).await;
     let (control, mut deliveries) = engine.watches().open();
@@ -576,11 +577,23 @@ async fn an_old_watch_that_was_canceled_says_nothing_more_even_under_a_reused_id
     control.create(old, Position::default()).await.unwrap();
     // The created answer, and the hand-over to the home.
     next_delivery(&mut deliveries).await;
+    let opened = || home.old_watches.load(Ordering::SeqCst) == 1;
+    eventually("served by the home", opened).await;
     control.cancel(WatchId(5)).await.unwrap();
     let new = WatchSpec { id, ..prefix(0) };
     control.create(new, Position::default()).await.unwrap();
-    let opened = || home.old_watches.load(Ordering::SeqCst) == 1;
-    eventually("served by the home", opened).await;
+    // Events that were queued before the cancellation precede the new watcher's confirmation.
+    let mut seen = Vec::new();
+    while !seen
+        .iter()
+        .any(|delivery| matches!(delivery, Delivery::Created { .. }))
+    {
+        deliveries.next(&mut seen).await;
+    }
+    assert!(matches!(
+        seen[..],
+        [.., Delivery::Canceled { .. }, Delivery::Created { .. }]
+    ));
     home.commit(&[("a", "new")]);
     assert_eq!(events(&mut deliveries, 1).await, ["a@302"]);
 }
