@@ -29,6 +29,7 @@ pub use identity::{NodeIdentity, prefix_uri};
 pub use kind::Kind;
 pub use metrics::describe as describe_metrics;
 pub use quota::QuotaExceeded;
+pub(crate) use quota::{Quota, Reservation};
 pub(crate) use room::Room;
 pub use stream::{Recv, Send, StreamError};
 pub use transport::WINDOW_BYTES;

@@ -6,7 +6,10 @@ use meridian_home::{CallError, Description, EndpointStatus, Facts, Fate, FollowE
 use meridian_keyspace::Revision;
 use tonic::{Code, metadata::MetadataMap};
 
-use crate::link::wire::{Entry, Failure, HomeDescription, HomeEndpoint, HomeFacts};
+use crate::link::{
+    QuotaExceeded,
+    wire::{Entry, Failure, HomeDescription, HomeEndpoint, HomeFacts},
+};
 
 /// How a fate is written.
 const NOT_SENT: i32 = 1;
@@ -186,4 +189,10 @@ pub(super) fn description(told: HomeDescription) -> Description {
         version,
         endpoints: endpoints.into_iter().map(status).collect(),
     }
+}
+
+/// The failure of a stream that exceeds a quota. Clients retry after `Unavailable`.
+pub(super) fn over_quota(_: QuotaExceeded) -> Failure {
+    let text = "meridian: this gateway has too many or unread streams at its hub; retry later";
+    failure(&CallError::new(Code::Unavailable, text, Fate::Refused))
 }

@@ -59,7 +59,12 @@ pub(super) async fn serve(home: &dyn Home, send: Send, mut recv: Recv) -> Result
         from,
     } = recv.message().await?;
     let range = KeyRange::from_wire(&key, &range_end);
+    let slot = recv.quotas().history_watches.reserve_one();
+    let refusal = slot.as_ref().err().copied().map(convert::over_quota);
     let open = async |_requests| {
+        if let Some(refusal) = refusal {
+            return Err(refusal);
+        }
         let followed = home.follow_range(range, Revision::new(from)).await;
         let changes = followed.map_err(|error| convert::follow_failure(&error))?;
         let told = |progress: Result<RangeProgress, FollowError>| -> Result<Bytes, Failure> {

@@ -64,6 +64,10 @@ const STATUS_DEADLINE: Duration = Duration::from_millis(1250);
 /// How long a mirror's position counts without a heartbeat. The link itself times out much later.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The longest `host:port` of a delegate. The hub repeats it to the region, and an oversized message would
+/// end the session of every node there.
+const ADDRESS_BYTES_MAX: usize = 300;
+
 /// What the hub's links share.
 pub(super) struct Nodes {
     pub(super) me: NodeName,
@@ -423,6 +427,15 @@ impl Nodes {
 
 /// Why a node cannot be admitted, if so.
 fn unwelcome(hello: &Hello, peer: &NodeName) -> Option<String> {
+    if hello
+        .relay
+        .as_ref()
+        .is_some_and(|address| address.len() > ADDRESS_BYTES_MAX)
+    {
+        return Some(format!(
+            "its advertised address is longer than {ADDRESS_BYTES_MAX} bytes"
+        ));
+    }
     let claimed = hello.name.clone().map(NodeName::from);
     match claimed {
         Some(claimed) if claimed == *peer => None,

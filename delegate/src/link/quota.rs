@@ -14,14 +14,27 @@ pub(super) const SUBSCRIPTIONS_MAX: usize = 32;
 /// Snapshots per peer: a quarter of those that a node serves at once.
 pub(super) const SNAPSHOTS_MAX: usize = 4;
 
+/// Streams per peer that have their own connection to etcd: database snapshots and range streams. A
+/// gateway allows its clients 32.
+const DOWNLOADS_MAX: usize = 48;
+
+/// Watches of old history per peer. Each has its own connection to etcd.
+const HISTORY_WATCHES_MAX: usize = 128;
+
+/// Bytes per peer that etcd has sent on relayed streams and that the peer has not read.
+const BACKLOG_BYTES_MAX: usize = 256 << 20;
+
 /// Bytes of incomplete requests and unread responses per peer.
 const BYTES_MAX: usize = if cfg!(test) { 96 << 20 } else { 512 << 20 };
 
 /// One peer's quotas.
-pub(super) struct Quotas {
+pub(crate) struct Quotas {
     pub(super) links: Quota,
     pub(super) subscriptions: Quota,
     pub(super) snapshots: Quota,
+    pub(crate) downloads: Quota,
+    pub(crate) history_watches: Quota,
+    pub(crate) backlog: Quota,
     pub(super) bytes: Quota,
 }
 
@@ -35,6 +48,9 @@ impl Default for Quotas {
             links: quota(LINKS_MAX),
             subscriptions: quota(SUBSCRIPTIONS_MAX),
             snapshots: quota(SNAPSHOTS_MAX),
+            downloads: quota(DOWNLOADS_MAX),
+            history_watches: quota(HISTORY_WATCHES_MAX),
+            backlog: quota(BACKLOG_BYTES_MAX),
             bytes: quota(BYTES_MAX),
         }
     }
@@ -42,7 +58,7 @@ impl Default for Quotas {
 
 /// A shared counter with a limit.
 #[derive(Clone)]
-pub(super) struct Quota {
+pub(crate) struct Quota {
     used: Arc<AtomicUsize>,
     limit: usize,
 }
@@ -54,7 +70,7 @@ pub struct QuotaExceeded;
 
 impl Quota {
     /// Returns an empty reservation.
-    pub(super) fn reservation(&self) -> Reservation {
+    pub(crate) fn reservation(&self) -> Reservation {
         Reservation {
             quota: self.clone(),
             amount: 0,
@@ -62,7 +78,7 @@ impl Quota {
     }
 
     /// Reserves one unit.
-    pub(super) fn reserve_one(&self) -> Result<Reservation, QuotaExceeded> {
+    pub(crate) fn reserve_one(&self) -> Result<Reservation, QuotaExceeded> {
         let mut reservation = self.reservation();
         reservation.grow(1)?;
         Ok(reservation)
@@ -70,7 +86,7 @@ impl Quota {
 }
 
 /// A share of a quota, released on drop.
-pub(super) struct Reservation {
+pub(crate) struct Reservation {
     quota: Quota,
     amount: usize,
 }
@@ -78,7 +94,7 @@ pub(super) struct Reservation {
 impl Reservation {
     /// Fails if the quota was already used up. The last addition may exceed the limit, so that a
     /// single very large response still passes.
-    pub(super) fn grow(&mut self, amount: usize) -> Result<(), QuotaExceeded> {
+    pub(crate) fn grow(&mut self, amount: usize) -> Result<(), QuotaExceeded> {
         self.amount += amount;
         if self.quota.used.fetch_add(amount, Ordering::Relaxed) >= self.quota.limit {
             super::metrics::refused("quota");

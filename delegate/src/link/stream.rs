@@ -5,7 +5,7 @@
 //! for a finished one; what is read is bounded by the stream's kind. Bytes are handed on as they
 //! are, without a copy.
 
-use std::{fmt, future::Future, time::Duration};
+use std::{fmt, future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -236,6 +236,7 @@ pub struct Recv {
     /// The incomplete request, if the peer opened the stream.
     incomplete: Option<Reservation>,
     _slot: Option<Reservation>,
+    quotas: Option<Arc<Quotas>>,
 }
 
 impl Recv {
@@ -248,6 +249,7 @@ impl Recv {
             frames,
             incomplete: None,
             _slot: None,
+            quotas: None,
         }
     }
 
@@ -255,7 +257,7 @@ impl Recv {
         stream: quinn::RecvStream,
         kind: Kind,
         arrived: Bytes,
-        quotas: &Quotas,
+        quotas: &Arc<Quotas>,
     ) -> Result<Self, QuotaExceeded> {
         let slot = match kind {
             Kind::Log => Some(quotas.subscriptions.reserve_one()?),
@@ -265,8 +267,14 @@ impl Recv {
         Ok(Self {
             incomplete: Some(quotas.bytes.reservation()),
             _slot: slot,
+            quotas: Some(Arc::clone(quotas)),
             ..Self::new(stream, kind, arrived)
         })
+    }
+
+    /// The quotas of the peer that opened the stream. A stream that this node opened has its own.
+    pub(crate) fn quotas(&self) -> Arc<Quotas> {
+        self.quotas.clone().unwrap_or_default()
     }
 
     /// What the stream is for.

@@ -460,6 +460,17 @@ async fn a_gateway_certificate_cannot_stop_a_hub_or_report_a_sites_mirror() {
         topology: topology.clone(),
         ..Default::default()
     };
+    let oversized = wire::Hello {
+        relay: Some("x".repeat(1000)),
+        ..hello.clone()
+    };
+    let second = endpoint.connect_hub(&us.address()).await.unwrap();
+    let (mut request, mut reply) = second.open(Kind::Control).await.unwrap();
+    request
+        .message(&wire::Control::from(Body::Hello(oversized)))
+        .await
+        .unwrap();
+    assert!(reply.message::<wire::Control>().await.is_err());
     for body in [Body::Hello(hello), Body::Told(wire::Told { topology })] {
         send.message(&wire::Control::from(body)).await.unwrap();
     }

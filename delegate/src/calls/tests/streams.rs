@@ -118,7 +118,7 @@ async fn streams_that_are_not_read_are_bounded_and_hold_up_nobody() {
     for _ in 0..STREAMS {
         let opened = world
             .home
-            .stream(call(Method::LeaseKeepAlive, stream::pending()));
+            .stream(call(Method::KvRangeStream, stream::pending()));
         unread.push(timeout(SOON, opened).await.unwrap().unwrap());
     }
     let per_stream = (1 << 20) / FLOOD_BYTES + 2;
@@ -155,4 +155,61 @@ async fn compacted_history_of_a_range_is_told_with_its_revision() {
     let followed = world.home.follow_range(range, Revision::new(5)).await;
     let error = followed.map(drop).unwrap_err();
     assert!(matches!(error, FollowError::Compacted { compacted } if compacted.get() == 6));
+}
+
+#[tokio::test]
+async fn an_unread_stream_on_a_shared_connection_is_read_and_then_cancelled() {
+    let world = World::new().await;
+    let open = |method| {
+        world
+            .home
+            .stream(call(method, stream::iter([Bytes::from_static(b"x")])))
+    };
+    let _unread = open(Method::LeaseKeepAlive).await.unwrap();
+    eventually(|| world.scripted.dropped() == 1).await;
+    let mut other = open(Method::Watch).await.unwrap().messages;
+    assert_eq!(other.next().await.unwrap().unwrap(), "x");
+}
+
+#[tokio::test]
+async fn a_write_cannot_be_held_open_as_a_stream() {
+    let world = World::new().await;
+    for method in [Method::KvPut, Method::KvTxn, Method::LeaseGrant] {
+        let opened = world.home.stream(call(method, stream::pending())).await;
+        assert_eq!(opened.map(drop).unwrap_err().code, Code::Unimplemented);
+    }
+}
+
+#[tokio::test]
+async fn a_peer_gets_a_limited_number_of_connections_to_etcd() {
+    let world = World::new().await;
+    let download = || {
+        world
+            .home
+            .stream(call(Method::KvRangeStream, stream::pending()))
+    };
+    let mut open = Vec::new();
+    let error = loop {
+        match download().await {
+            Ok(replies) => open.push(replies),
+            Err(error) => break error,
+        }
+        assert!(open.len() <= 48);
+    };
+    assert!(error.message.contains("too many"), "{error}");
+    open.pop();
+    eventually(|| world.scripted.dropped() == 1).await;
+    download().await.unwrap();
+
+    let mut open = Vec::new();
+    let range = KeyRange::from_wire(b"a", b"b");
+    while let Ok(changes) = world
+        .home
+        .follow_range(range.clone(), Revision::new(100))
+        .await
+    {
+        open.push(changes);
+        assert!(open.len() <= 128);
+    }
+    assert_eq!(open.len(), 128);
 }

@@ -228,7 +228,7 @@ impl Home for Scripted {
                 })
                 .boxed(),
             // Sends as fast as it may, and reads no request.
-            Method::LeaseKeepAlive => {
+            Method::LeaseKeepAlive | Method::KvRangeStream => {
                 let flooded = self.flooded.clone();
                 let flood = Bytes::from(vec![7; FLOOD_BYTES]);
                 stream::repeat_with(move || {
@@ -280,6 +280,9 @@ impl Home for Scripted {
         _range: KeyRange,
         from: Revision,
     ) -> Result<RangeChanges, FollowError> {
+        if from.get() >= 100 {
+            return Ok(stream::pending().boxed());
+        }
         Err(FollowError::Compacted {
             compacted: from.next(),
         })
