@@ -197,8 +197,36 @@ async fn a_switchover_that_cannot_finish_in_time_is_refused_or_rolled_back() -> 
         fails(us, &short, "51 leases with 51 keys (measured")
     })
     .await?;
-    succeeds(us, "switchover --to eu --max-pause 30s").await?;
-    sites.settled("eu").await
+
+    // A client that waits for a lock without a lease does not block the move, and gets the lock later.
+    let lock = |lease| {
+        gateway.lock(LockRequest {
+            name: "lock".into(),
+            lease,
+        })
+    };
+    let key = lock(gateway.lease_grant(ask::lease(600)).await?.id)
+        .await?
+        .key;
+    // A direct write counts only in the epoch in which it was made.
+    us.cluster.connect(0)?.put(ask::put("direct", "x")).await?;
+    let held = at(&us.cluster).await?;
+    let switch = async {
+        sites.all_have(&REGIONS, held + 1).await?;
+        succeeds(
+            us,
+            "switchover --to eu --max-pause 30s --allow-direct-writes",
+        )
+        .await?;
+        sites.settled("eu").await?;
+        gateway.unlock(UnlockRequest { key }).await?;
+        anyhow::Ok(())
+    };
+    tokio::try_join!(switch, async { anyhow::Ok(lock(0).await?) })?;
+    succeeds(eu, "switchover --to us --max-pause 30s").await?;
+    sites.settled("us").await?;
+    succeeds(us, &format!("{DRY_RUN} --max-pause 30s")).await?;
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

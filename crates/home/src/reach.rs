@@ -7,7 +7,6 @@ use meridian_etcd_api::{
     Method,
     etcdserverpb::{RequestOp, TxnRequest, request_op::Request},
     method::Effect,
-    v3electionpb, v3lockpb,
 };
 use prost::Message;
 
@@ -26,9 +25,9 @@ pub enum Reach {
     Leases,
     /// It may write a revision, a lease or an authorization.
     Writes,
-    /// It waits for a lock or an election under a lease that it names, which may take for ever: its
-    /// key has the lease's name, so that to ask once more is to go on waiting, in the last place.
-    /// Given up, it deletes its key.
+    /// It waits for a lock or an election, possibly forever, so a switchover cancels and repeats it.
+    /// etcd deletes the key of a cancelled call. If a call without a lease had just succeeded, its
+    /// repetition waits until the lease that etcd granted for it expires, after 60 seconds.
     Waits,
     /// It acts on the cluster's machines, and on no key.
     Upkeep,
@@ -46,14 +45,7 @@ impl Reach {
                 // What the home may make of bytes that are none is not known.
                 Ok(_) | Err(_) => Self::Writes,
             },
-            Method::LockLock => {
-                let lease = v3lockpb::LockRequest::decode(message.clone());
-                waits(lease.map(|request| request.lease))
-            }
-            Method::ElectionCampaign => {
-                let lease = v3electionpb::CampaignRequest::decode(message.clone());
-                waits(lease.map(|request| request.lease))
-            }
+            Method::LockLock | Method::ElectionCampaign => Self::Waits,
             method => Self::of_method(*method),
         }
     }
@@ -76,14 +68,6 @@ impl Reach {
             (_, Effect::Read) => Self::Reads,
             (_, Effect::Write | Effect::Token) => Self::Writes,
         }
-    }
-}
-
-/// A session of the home's own has a lease that nobody knows: asked once more, there are two.
-fn waits(lease: Result<i64, prost::DecodeError>) -> Reach {
-    match lease {
-        Ok(lease) if lease != 0 => Reach::Waits,
-        Ok(_) | Err(_) => Reach::Writes,
     }
 }
 

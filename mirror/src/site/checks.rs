@@ -96,7 +96,8 @@ pub(super) async fn switchover(
     check(format!(
         "{region}'s etcd has no alarm and is within its quota"
     ));
-    check(direct::check(parts, allow_direct_writes).await?);
+    let base = seen.record.as_ref().map_or(0, |record| record.base);
+    check(direct::check(parts, base, allow_direct_writes).await?);
     let per_lease = fits(parts, to, &check).await?;
     let there = *parts.hub.mirrored(to).borrow();
     let Some(there) = there.filter(|there| there.get() > 0) else {

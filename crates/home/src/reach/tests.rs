@@ -1,7 +1,10 @@
 //! What counts as a write.
 
 use bytes::Bytes;
-use meridian_etcd_api::etcdserverpb::{PutRequest, RangeRequest};
+use meridian_etcd_api::{
+    etcdserverpb::{PutRequest, RangeRequest},
+    v3electionpb, v3lockpb,
+};
 
 use super::*;
 
@@ -52,13 +55,13 @@ fn a_transaction_reads_if_all_of_it_does() {
 }
 
 #[test]
-fn a_wait_names_its_lease() {
+fn locks_and_campaigns_wait_with_or_without_a_lease() {
     let lock = |lease| v3lockpb::LockRequest {
         name: Bytes::from_static(b"l"),
         lease,
     };
     assert_eq!(reach(Method::LockLock, &lock(7)), Reach::Waits);
-    assert_eq!(reach(Method::LockLock, &lock(0)), Reach::Writes);
+    assert_eq!(reach(Method::LockLock, &lock(0)), Reach::Waits);
     let campaign = v3electionpb::CampaignRequest {
         lease: 7,
         ..Default::default()

@@ -15,9 +15,12 @@ use crate::site::DIRECT;
 const KEYS_SHOWN: usize = 5;
 const CONCURRENCY: usize = 32;
 
-/// Returns the line to print, or the refusal.
-pub(super) async fn check(parts: &Parts, is_allowed: bool) -> Result<String, Refused> {
-    let writes: Vec<DirectWrite> = stream::iter(parts.hub.direct_writes().await)
+/// Returns the line to print, or the refusal. `base` is the first revision of the current epoch: earlier ones
+/// can have come with a rebuild, from another home.
+pub(super) async fn check(parts: &Parts, base: i64, is_allowed: bool) -> Result<String, Refused> {
+    let mut writes = parts.hub.direct_writes().await;
+    writes.retain(|write| write.revision.get() >= base);
+    let writes: Vec<DirectWrite> = stream::iter(writes)
         .map(|write| unless_lease_end(&parts.own.cluster, write))
         .buffered(CONCURRENCY)
         .filter_map(std::future::ready)
@@ -26,7 +29,7 @@ pub(super) async fn check(parts: &Parts, is_allowed: bool) -> Result<String, Ref
     let (region, minutes) = (&parts.config.region, DIRECT_WRITE_WINDOW.as_secs() / 60);
     let Some(last) = writes.last() else {
         return Ok(format!(
-            "all writes came through the hub (in the last {minutes} minutes, or since it started)"
+            "all writes came through the hub (in the last {minutes} minutes, or since it began to lead)"
         ));
     };
     let mut keys = Vec::new();
