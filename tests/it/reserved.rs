@@ -40,6 +40,7 @@ async fn anonymous_clients_cannot_reach_reserved_keys() -> Result<()> {
         let gateway = Gateway::start(&GatewayPlan::before(cluster.endpoints())).await?;
         let client = gateway.connect()?;
         is_denied(&client).await?;
+        crafted_encoding_reads_nothing(&client).await?;
         is_hidden(&client, &home, old).await?;
         for path in ["/v3/kv/range", "/v3/kv/put", "/v3/kv/deleterange"] {
             let answer =
@@ -229,6 +230,20 @@ async fn is_denied(client: &Client) -> Result<()> {
         created.canceled && created.cancel_reason.ends_with(DENIED),
         "{created:?}"
     );
+    Ok(())
+}
+
+/// etcd reads all keys from `m` on for these bytes, which are as long as their canonical form.
+async fn crafted_encoding_reads_nothing(client: &Client) -> Result<()> {
+    // A compare whose result is -1 in five bytes; a range with its key twice and an empty end.
+    let compare = b"\x0a\x09\x08\xff\xff\xff\xff\x0f\x1a\x01a".as_slice();
+    let range = b"\x12\x0a\x0a\x08\x0a\x01m\x0a\x01m\x12\x00".as_slice();
+    let message = [compare, range].concat();
+    let response = client
+        .unary_bytes(Method::KvTxn.path(), message.into())
+        .await?;
+    let response = format!("{:?}", pb::TxnResponse::decode(response)?);
+    ensure!(response.contains("kvs: []"), "{response}");
     Ok(())
 }
 

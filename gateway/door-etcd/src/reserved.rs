@@ -117,8 +117,8 @@ pub(crate) async fn check(
 
 /// Decodes a request, and makes sure that the home decodes the same from `message`.
 ///
-/// Protobuf decoders disagree on fields that occur twice: prost merges a repeated `oneof` member, etcd
-/// keeps the last. Such a message is longer than its canonical form, which then replaces it.
+/// A message with redundant fields is longer than its canonical form, which then replaces it. This
+/// holds only for messages without enums: a negative enum value can be shorter than its canonical form.
 fn decode<M: Message + Default>(message: &mut Bytes) -> Result<M, Failure> {
     let request = M::decode(message.clone()).map_err(|error| Failure::unmarshal(&error))?;
     if request.encoded_len() != message.len() {
@@ -128,10 +128,12 @@ fn decode<M: Message + Default>(message: &mut Bytes) -> Result<M, Failure> {
 }
 
 /// Answers a `Txn`.
-pub(crate) async fn txn(call: &Call<'_>, mut message: Bytes) -> Result<Answered, Failure> {
-    let request = decode(&mut message)?;
+pub(crate) async fn txn(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
+    let request = TxnRequest::decode(message).map_err(|error| Failure::unmarshal(&error))?;
     if Overlap::of_txn(&request).enforce(call).await?.is_none() {
-        return txn::answer(call, &request, message).await;
+        // Never the client's bytes. Unlike prost, etcd takes a `range_end` that is present but empty
+        // for "no end", and does not merge a `oneof` member that occurs twice.
+        return txn::answer(call, &request, request.encode_to_vec().into()).await;
     }
     let (answered, response) = Box::pin(split::run(call, &request)).await?;
     Ok(answered.with(&response))
