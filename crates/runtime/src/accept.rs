@@ -91,6 +91,8 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
         };
         // Lets a restart take the port while old connections are in TIME_WAIT.
         socket.set_reuseaddr(true)?;
+        // Accepted sockets inherit this. It frees the connections of machines that have disappeared.
+        socket.set_keepalive(true)?;
         socket.bind(address)?;
         BOUND.lock().push(socket.local_addr()?);
         socket.listen(BACKLOG)

@@ -179,7 +179,8 @@ fn http() -> Http {
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_DEADLINE)
-        .half_close(true)
+        // Otherwise a client that disconnects from a quiet watch or a lock would never be noticed.
+        .half_close(false)
         .max_buf_size(HEADER_BYTES_MAX as usize)
         // Queue response buffers with their charges instead of copying them.
         .writev(true)

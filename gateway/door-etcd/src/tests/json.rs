@@ -158,3 +158,17 @@ async fn version_and_health_are_the_homes_as_seen_from_here() {
     assert_eq!(body, "ok\n");
     world.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quiet_watch_ends_when_its_client_disconnects() {
+    let world = World::start().await;
+    let body = r#"{"create_request":{"key":"Zm9v"}}"#;
+    exchange(&world, "POST /v3/watch", body, "created").await;
+    soon(async {
+        while world.door.status().connections > 0 || world.door.status().watch_streams > 0 {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+    world.stop().await;
+}
