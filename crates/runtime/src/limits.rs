@@ -41,6 +41,9 @@ const RESERVED_DESCRIPTORS: usize = 4096;
 /// Watches of one client that read history from the home at once: half of a gateway's.
 const HISTORY_READS_MAX: usize = 32;
 
+/// Calls of one client at the home with tokens that it has not accepted yet: 1/16 of a link's streams.
+const UNVERIFIED_CALLS_MAX: usize = 512;
+
 /// Minimum time between two warnings in the log.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -236,6 +239,7 @@ impl Limiter {
                 used: Default::default(),
                 oversize_slot: Arc::new(Semaphore::new(1)),
                 history_reads: Semaphore::new(HISTORY_READS_MAX),
+                unverified_calls: Semaphore::new(UNVERIFIED_CALLS_MAX),
             });
             *entry = Arc::downgrade(&client);
             client
@@ -251,6 +255,7 @@ struct Client {
     /// Lets one response at a time count towards the total only.
     oversize_slot: Arc<Semaphore>,
     history_reads: Semaphore,
+    unverified_calls: Semaphore,
 }
 
 impl Client {
@@ -323,6 +328,11 @@ impl Account {
     /// Whether the connection is over the limit and must only be used to report that.
     pub fn is_rejected(&self) -> bool {
         self.rejected.is_some()
+    }
+
+    /// The client's slots for calls to the home with a token that may be forged.
+    pub fn unverified_calls(&self) -> &Semaphore {
+        &self.client.unverified_calls
     }
 
     /// Takes `amount` of a resource.

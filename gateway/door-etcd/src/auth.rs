@@ -20,6 +20,7 @@ use meridian_etcd_api::{
 use meridian_home::cluster::TokenCheck;
 use meridian_keyspace::Revision;
 use prost::Message;
+use tokio::sync::SemaphorePermit;
 use tonic::Code;
 
 use crate::{
@@ -80,6 +81,25 @@ pub(crate) fn credential<'a>(call: &Call<'a>) -> Option<Credential<'a>> {
     let is_json = headers.contains_key(VIA_JSON) || headers.contains_key("grpcgateway-accept");
     let is_user = call.engine().auth_config().client_cert_auth && !is_json;
     is_user.then_some(Credential::CommonName(name))
+}
+
+/// Waits for one of the client's slots if its token is unknown. Hold the result while calling the home.
+///
+/// etcd holds a call whose token names a future raft index until the call's deadline. Without this
+/// bound, an anonymous client could occupy every stream of the link to the home.
+pub(crate) async fn throttle<'a>(call: &Call<'a>) -> Option<SemaphorePermit<'a>> {
+    let Credential::Token(token) = credential(call)? else {
+        return None;
+    };
+    if call.engine().knows_token(token) {
+        return None;
+    }
+    let slots = call.connection.account.unverified_calls();
+    if slots.available_permits() == 0 {
+        // Starts a check, after which a valid token needs no slot.
+        call.engine().permissions(Credential::Token(token));
+    }
+    slots.acquire().await.ok()
 }
 
 /// Admits a read that is permitted and need not wait.
@@ -171,7 +191,11 @@ pub(crate) async fn is_operator(call: &Call<'_>) -> Result<bool, Failure> {
             }
             let home = call.engine().home().as_ref();
             let check = TokenCheck { home, token }.has_role_or_root(OPERATOR_ROLE);
-            call.in_time(async { Ok(check.await?) }).await
+            call.in_time(async {
+                let _slot = throttle(call).await;
+                Ok(check.await?)
+            })
+            .await
         }
     }
 }

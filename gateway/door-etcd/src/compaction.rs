@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::join};
-use meridian_engine::{Engine, Level};
+use meridian_engine::Level;
 use meridian_etcd_api::{
     EtcdError, Method,
     etcdserverpb::{RangeRequest, WatchRequest, watch_request::RequestUnion},
@@ -49,6 +49,8 @@ const LOWEST_KEY: Bytes = Bytes::from_static(&[0]);
 pub(crate) struct Checks {
     needs_credentials: AtomicBool,
     last_by_client: Mutex<Option<Instant>>,
+    /// Held while the compacted revision is looked up, which takes a new connection to etcd.
+    lookup: tokio::sync::Mutex<()>,
 }
 
 /// Whether the calling client has to run the periodic check now.
@@ -69,7 +71,7 @@ fn take_turn(door: &Door) -> bool {
 pub(crate) async fn poll(door: Arc<Door>) {
     let polling = async {
         loop {
-            let checked = check(&door.engine, &LOWEST_KEY, MetadataMap::new(), true).await;
+            let checked = check(&door, &LOWEST_KEY, MetadataMap::new(), true).await;
             let rejected = checked.is_err_and(|error| error.means_auth_required());
             door.compaction
                 .needs_credentials
@@ -113,13 +115,16 @@ pub(crate) async fn refresh(call: &Call<'_>, key: &Bytes, serializable: bool) ->
         return false;
     }
     let checking = check(
-        call.engine(),
+        &call.connection.door,
         key,
         metadata::to_home(call.headers),
         !linearizable,
     );
-    let checked = call.in_time(async { Ok(checking.await?) }).await;
-    checked.unwrap_or(false)
+    let checked = call.in_time(async {
+        let _slot = crate::auth::throttle(call).await;
+        Ok(checking.await?)
+    });
+    checked.await.unwrap_or(false)
 }
 
 /// Runs the periodic check, if it is this client's turn, before each watch that starts in the past.
@@ -139,7 +144,7 @@ pub(crate) fn before_watches(call: &Call<'_>, requests: Requests) -> Requests {
             {
                 let key = create.key.max(LOWEST_KEY);
                 // If the check fails, the watch still gets complete history.
-                let _ = Box::pin(check(&door.engine, &key, metadata.clone(), true)).await;
+                let _ = Box::pin(check(door, &key, metadata.clone(), true)).await;
             }
             Ok(message)
         }
@@ -149,17 +154,16 @@ pub(crate) fn before_watches(call: &Call<'_>, requests: Requests) -> Requests {
 
 /// Compacts the replica as far as the home is compacted. Returns whether that removed any history.
 async fn check(
-    engine: &Engine,
+    door: &Door,
     key: &Bytes,
     metadata: MetadataMap,
     serializable: bool,
 ) -> Result<bool, CallError> {
-    let Some(oldest) = engine
-        .replica()
-        .map(|replica| replica.read(|keyspace| keyspace.floor()))
-    else {
+    let engine = &door.engine;
+    let Some(replica) = engine.replica() else {
         return Ok(false);
     };
+    let oldest = replica.read(|keyspace| keyspace.floor());
     let home = || (engine.epoch(), *engine.home_replaced().borrow());
     let asked = home();
     let read = RangeRequest {
@@ -173,10 +177,16 @@ async fn check(
         metadata,
         ..HomeCall::new(Method::KvRange, read.encode_to_vec().into())
     };
+    let mut lookup = None;
     let asking = async {
         match engine.forward(read).await {
             Err(error) if error.message == EtcdError::COMPACTED.message() => {}
             outcome => return outcome.map(drop).map_err(FollowError::Call),
+        }
+        lookup = Some(door.compaction.lookup.lock().await);
+        let compacted = replica.read(|keyspace| keyspace.compacted());
+        if compacted > oldest {
+            return Err(FollowError::Compacted { compacted });
         }
         // etcd names the compacted revision only when it cancels a watch.
         let mut changes = engine
@@ -186,12 +196,14 @@ async fn check(
         while changes.try_next().await?.is_some() {}
         Ok(())
     };
-    match timeout(CHECK_TIMEOUT, asking).await {
+    let checked = match timeout(CHECK_TIMEOUT, asking).await {
         Ok(Err(FollowError::Compacted { compacted })) if home() == asked => {
             engine.note_compaction(compacted);
             Ok(true)
         }
         Ok(Err(FollowError::Call(error))) => Err(error),
         Ok(_) | Err(_) => Ok(false),
-    }
+    };
+    drop(lookup);
+    checked
 }

@@ -28,11 +28,11 @@ pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> Result<Answered, F
 }
 
 async fn send_within_limits(call: &Call<'_>, message: Bytes) -> Result<Reply, Failure> {
-    let _waiting = match call.method {
+    let _held = match call.method {
         Method::LockLock | Method::ElectionCampaign => {
-            limits::charge_current(Resource::HomeStreams)?
+            (limits::charge_current(Resource::HomeStreams)?, None)
         }
-        _ => None,
+        _ => (None, crate::auth::throttle(call).await),
     };
     let kind = match call.method {
         Method::KvTxn => ResponseKind::Other,

@@ -70,14 +70,20 @@ pub(crate) async fn answer(call: &Call<'_>, message: Bytes) -> Result<Answered, 
 /// The answer to a call that need not wait for anything: most calls, so their futures hold no more
 /// than they need.
 fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answered, Failure>> {
+    // Before the scope check, which decodes the message.
+    if call.method == Method::KvTxn
+        && let Err(failure) = crate::limits::charge_txn(message)
+    {
+        return Some(Err(failure));
+    }
     if let Err(failure) = call.check_terms().and_then(|()| call.check_scope(message)) {
         return Some(Err(failure));
     }
     match handling(call.method) {
         Handling::Range => read::at_once(call, message),
         Handling::Members if !cluster::asks_home(call) => Some(Ok(cluster::members(call))),
-        Handling::Txn => crate::limits::charge_txn(message).err().map(Err),
-        Handling::Members
+        Handling::Txn
+        | Handling::Members
         | Handling::Status
         | Handling::MoveLeader
         | Handling::Noted

@@ -18,6 +18,7 @@ use meridian_engine::{
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 
+pub(crate) use self::admission::decode;
 use self::{admission::Judged, revocation::PermissionGuard};
 use crate::{
     auth,
@@ -84,6 +85,7 @@ async fn audience(call: &Call<'_>) -> Result<Option<Audience>, Failure> {
         (Err(_), Some(Credential::CommonName(_))) => return Err(revocation::reopen()),
         (Ok(false) | Err(_), _) => return Ok(None),
     }
+    let _slot = auth::throttle(call).await;
     let identity = match credential {
         None if engine.mode() == Mode::Local => return Ok(Some(Audience::Anybody)),
         None => Identity::Unknown,

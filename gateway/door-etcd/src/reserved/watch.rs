@@ -4,7 +4,7 @@ use std::{collections::VecDeque, future::ready, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
-use meridian_etcd_api::etcdserverpb::{WatchRequest, WatchResponse, watch_request::RequestUnion};
+use meridian_etcd_api::etcdserverpb::{WatchResponse, watch_request::RequestUnion};
 use parking_lot::Mutex;
 use prost::Message;
 
@@ -12,7 +12,6 @@ use super::{Overlap, PREFIX, PREFIX_END, contains, is_operator};
 use crate::{
     call::Call,
     failure::Failure,
-    keepalive::unmarshal,
     stream::{self, Opened, Requests},
     wire,
 };
@@ -41,7 +40,7 @@ pub(crate) async fn tunnel(call: &Call<'_>, requests: Requests) -> Result<Opened
 }
 
 fn check_request(message: Bytes, pending: &Pending) -> Result<Bytes, Failure> {
-    let mut request = WatchRequest::decode(message).map_err(|error| unmarshal(&error))?;
+    let mut request = crate::watch::decode(Ok(message))?;
     if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
         let denied = Overlap::of(&create.key, &create.range_end) == Overlap::Inside;
         if denied {

@@ -2,12 +2,12 @@
 //! Method: the way to the home says who may, since the embedded one keeps no users.
 
 use meridian_engine::{Epoch, Era, Mode};
-use meridian_etcd_api::EtcdError;
+use meridian_etcd_api::{EtcdError, etcdserverpb::PutRequest};
 use tonic::Code;
 
 use super::{
     streams::{Stream, on},
-    world::{World, put},
+    world::{FUTURE_TOKEN, World, put, soon},
 };
 
 /// A gateway whose home has users, and a watch of `foo`.
@@ -89,5 +89,38 @@ async fn a_token_of_the_home_that_was_ends_the_stream_so_that_its_client_logs_in
     let status = stream.failed().await;
     assert_eq!(status.code(), Code::Unavailable);
     assert!(status.message().contains("log in"), "{status:?}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forged_tokens_hold_a_bounded_number_of_calls_at_the_home() {
+    let (world, stream) = watched().await;
+    world.way.refuse(EtcdError::INVALID_AUTH_TOKEN);
+    let kv = world.kv().await;
+    let put_with = async |token: &str| {
+        let mut request = tonic::Request::new(PutRequest {
+            key: "k".into(),
+            ..Default::default()
+        });
+        request
+            .metadata_mut()
+            .insert("token", token.parse().unwrap());
+        kv.clone().put(request).await
+    };
+    let forged = futures_util::future::join_all((0..600).map(|_| put_with(FUTURE_TOKEN)));
+    let valid = async {
+        let mut held = world.way.held.subscribe();
+        held.wait_for(|held| *held >= 512).await.unwrap();
+        world
+            .engine
+            .note_login("root", b"valid.2", std::time::Instant::now());
+        put_with("valid.2").await.unwrap();
+        assert_eq!(*held.borrow(), 512);
+    };
+    tokio::select! {
+        responses = forged => panic!("{:?}", responses[0]),
+        () = soon(valid) => {}
+    }
+    drop((kv, stream));
     world.stop().await;
 }

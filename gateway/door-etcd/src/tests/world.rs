@@ -35,6 +35,9 @@ pub(super) const NODE: &str = "gate-1";
 /// The client URL it advertises.
 pub(super) const ADVERTISED: &str = "http://gate.example:2379";
 
+/// A token with a future raft index. Like etcd, the home does not respond to a put that has it.
+pub(super) const FUTURE_TOKEN: &str = "forged.999999999";
+
 /// A running gateway. Dropping it without [`World::stop`] leaves its tasks to the test's runtime.
 pub(super) struct World {
     pub(super) address: SocketAddr,
@@ -66,6 +69,7 @@ impl World {
             cut: AtomicBool::new(false),
             log_stalled: Arc::default(),
             lost: watch::Sender::new(None),
+            held: watch::Sender::new(0),
             auth: AtomicBool::new(false),
             refusal: parking_lot::Mutex::new(None),
         });
@@ -171,6 +175,8 @@ pub(super) struct Way {
     log_stalled: Arc<AtomicBool>,
     /// Once calls get lost, how many were.
     lost: watch::Sender<Option<usize>>,
+    /// How many puts with [`FUTURE_TOKEN`] have arrived.
+    pub(super) held: watch::Sender<usize>,
     /// Whether the home says that authentication is enabled.
     auth: AtomicBool,
     /// What it says to transactions.
@@ -250,6 +256,15 @@ impl Home for Way {
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
         self.check()?;
+        if call.method == Method::KvPut
+            && call
+                .metadata
+                .get("token")
+                .is_some_and(|token| token == FUTURE_TOKEN)
+        {
+            self.held.send_modify(|held| *held += 1);
+            std::future::pending::<()>().await;
+        }
         let refusal = *self.refusal.lock();
         if let Some(refusal) = refusal.filter(|_| call.method == Method::KvTxn) {
             return Err(CallError::refused(refusal.into()));

@@ -19,7 +19,7 @@ use meridian_etcd_api::{
     EtcdError, Method,
     etcdserverpb::{
         RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, request_op::Request,
-        watch_request::RequestUnion,
+        watch_create_request::FilterType, watch_request::RequestUnion,
     },
 };
 use meridian_home::{Call as HomeCall, CallError, Fate};
@@ -95,8 +95,17 @@ pub(super) fn authorized(call: &Call<'_>, identity: Identity, requests: Requests
     judged.buffered(UNDER_WAY_MAX).boxed()
 }
 
-fn decode(message: Result<Bytes, Failure>) -> Result<WatchRequest, Failure> {
-    WatchRequest::decode(message?).map_err(|error| unmarshal(&error))
+/// Decodes a request and drops redundant filters, whose memory is not charged to the client.
+pub(crate) fn decode(message: Result<Bytes, Failure>) -> Result<WatchRequest, Failure> {
+    let mut request = WatchRequest::decode(message?).map_err(|error| unmarshal(&error))?;
+    if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
+        let known = [FilterType::Noput, FilterType::Nodelete].map(i32::from);
+        let sent = std::mem::take(&mut create.filters);
+        create
+            .filters
+            .extend(known.into_iter().filter(|filter| sent.contains(filter)));
+    }
+    Ok(request)
 }
 
 /// Asks for one client stream.

@@ -137,6 +137,11 @@ impl Engine {
         self.auth.tokens.insert(token, identity, sent);
     }
 
+    /// Whether the home is known to have issued `token`. It may have expired since.
+    pub fn knows_token(&self, token: &[u8]) -> bool {
+        self.auth.tokens.accepted.contains_key(token)
+    }
+
     /// Finds the user that a token was issued to. The token may have expired since.
     ///
     /// # Errors

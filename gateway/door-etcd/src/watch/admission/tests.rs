@@ -27,3 +27,20 @@ fn the_question_names_the_range_of_the_watch_and_never_reads_it() {
         assert_eq!(Reach::of(&call), Reach::Reads);
     }
 }
+
+#[test]
+fn a_decoded_request_keeps_no_redundant_filters() {
+    let create = WatchCreateRequest {
+        filters: [1, 7].repeat(1000),
+        ..Default::default()
+    };
+    let request = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    };
+    let decoded = decode(Ok(request.encode_to_vec().into())).unwrap();
+    let Some(RequestUnion::CreateRequest(create)) = decoded.request_union else {
+        panic!("not a create request");
+    };
+    assert_eq!(create.filters, [1]);
+    assert!(create.filters.capacity() < 16);
+}
