@@ -20,16 +20,17 @@ impl Engine {
     /// Waits until the replica has applied a committed write. It gives up after a short timeout, and
     /// well before the client's `deadline`; [`Engine::misses_acknowledged_write`] then reports the gap.
     pub async fn acknowledge(&self, revision: Revision, deadline: Option<Instant>) {
-        // A replica that is absent or already late must not slow down every write.
-        if self.replica.load().is_some() && self.acknowledged() <= self.revision() {
+        // A replica that is absent or already late must not slow down every write. Writes wait
+        // again once it has the overdue one: under load it would never have the newest.
+        let overdue = Revision::new(self.overdue.load(Ordering::Relaxed));
+        if self.replica.load().is_some() && overdue.min(self.acknowledged()) <= self.revision() {
             let now = Instant::now();
             let spare = deadline.map_or(APPLY_TIMEOUT, |at| at.saturating_duration_since(now) / 2);
             let until = now + spare.min(APPLY_TIMEOUT);
-            let _ = self
-                .reached
-                .load_full()
-                .reached(revision.get(), until)
-                .await;
+            let applied = self.reached.load_full();
+            if applied.reached(revision.get(), until).await.is_err() {
+                self.overdue.store(revision.get(), Ordering::Relaxed);
+            }
         }
         self.acknowledged
             .fetch_max(revision.get(), Ordering::SeqCst);

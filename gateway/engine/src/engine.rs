@@ -150,6 +150,8 @@ pub struct Engine {
     pub(crate) records: watch::Sender<Option<Topology>>,
     /// The highest revision of a write that this gateway has acknowledged to a client.
     pub(crate) acknowledged: AtomicI64,
+    /// The last write that gave up waiting for the replica.
+    pub(crate) overdue: AtomicI64,
     /// The newest known compaction of the home.
     pub(crate) compacted: AtomicI64,
     /// What doors derive from the replica.
@@ -210,6 +212,7 @@ impl Engine {
             moves: watch::Sender::new(Epoch::ZERO),
             records: watch::Sender::new(None),
             acknowledged: AtomicI64::new(0),
+            overdue: AtomicI64::new(0),
             compacted: AtomicI64::new(0),
             derived,
             tasks: tasks.clone(),

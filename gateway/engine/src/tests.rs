@@ -742,3 +742,17 @@ async fn a_renewal_is_answered_by_the_home_or_not_at_all() {
     home.set_up(true);
     assert_eq!(engine.keepalives().renew(lease).await.unwrap().ttl, 5);
 }
+
+#[tokio::test]
+async fn writes_wait_for_the_replica_again_once_it_has_the_overdue_write() {
+    use futures_util::FutureExt;
+    let home = ScriptedHome::new();
+    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let overdue = engine.revision().next();
+    let waits = |revision| engine.acknowledge(revision, None).now_or_never().is_none();
+    engine.acknowledge(overdue, Some(Instant::now())).await;
+    assert!(!waits(overdue.next()));
+    home.commit(&[("a", "1")]);
+    eventually("the write has arrived", || engine.revision() == overdue).await;
+    assert!(waits(overdue.next().next()));
+}
