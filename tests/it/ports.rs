@@ -302,7 +302,7 @@ async fn every_tls_port_verifies_revokes_and_reloads_certificates() -> Result<()
 }
 
 /// A gateway has no actions, so an authorized request ends with 405 instead of 401.
-const AUTHORIZED: &str = "405 Method Not Allowed";
+const AUTHORIZED: &str = "this node does not support the command";
 
 #[tokio::test]
 async fn actions_need_an_operators_token_or_certificate() -> Result<()> {

@@ -121,6 +121,10 @@ async fn exchange<T, F: Future<Output = Result<T>>>(
         let error = anyhow!("{} ({status})", reason.trim_end());
         Err(match status {
             StatusCode::UNAUTHORIZED => error.context(Denied),
+            StatusCode::METHOD_NOT_ALLOWED => error.context(
+                "this node does not support the command (point --admin at a site's hub, or for \
+                 `mirror verify` at the node that runs the mirror)",
+            ),
             _ => error,
         })
     };

@@ -42,15 +42,15 @@ impl Lacking {
     /// In words.
     pub(super) fn told(&self) -> String {
         let lacking = match self.revisions {
-            Some(lag) => format!("{lag} revisions that were heard of are lacking"),
-            None => "nothing has been heard of the home since this site started".to_owned(),
+            Some(lag) => format!("{lag} revisions are known to be missing"),
+            None => "the home has not responded since this site started".to_owned(),
         };
         match self.since {
             Some(since) => format!(
                 "{lacking}; what the home wrote in the last {:.1} s may be lost",
                 since.as_secs_f64()
             ),
-            None => format!("{lacking}; this site is not known ever to have had all"),
+            None => format!("{lacking}; it is unknown when this site was last up to date"),
         }
     }
 
@@ -58,14 +58,14 @@ impl Lacking {
     pub(super) fn judge(&self, accepted: Option<Loss>) -> Result<(), Refused> {
         let Some(accepted) = accepted else {
             return Err(self.too_much(
-                "say how much loss is accepted, in revisions or as a time, if the home is lost",
+                "state how much loss is accepted with --accept-loss, such as 30s or 1000revs",
             ));
         };
         let is_within = match (accepted, self.revisions, self.since) {
             (Loss::Any, _, _) => true,
             (_, _, None) => {
                 return Err(self.too_much(
-                    "fail over to a site that knows how much it lacks; if there is none, accept any loss",
+                    "fail over to a site where the loss is known, or pass --accept-loss any",
                 ));
             }
             (Loss::Age(most), _, Some(since)) => since <= most,
@@ -80,7 +80,7 @@ impl Lacking {
         match is_within {
             true => Ok(()),
             false => Err(self.too_much(
-                "accept more, fail over to a site that lacks less, or bring back the home",
+                "raise --accept-loss, fail over to a more up-to-date site, or bring back the home",
             )),
         }
     }
@@ -88,7 +88,7 @@ impl Lacking {
     fn too_much(&self, what_to_do: &str) -> Refused {
         let known = self.told();
         refused(
-            format!("that is more than is accepted: {known}"),
+            format!("the possible loss was not accepted: {known}"),
             what_to_do,
         )
     }
@@ -103,14 +103,10 @@ impl Lacking {
         let minutes = since.as_secs() / 60 + 2;
         Err(refused(
             format!(
-                "the home has not been heard for {} s: how many revisions it has written in them nobody \
-                 here knows, so {most} revisions bound nothing",
+                "the home has not responded for {} s, so more than {most} revisions may be lost",
                 unheard.as_secs()
             ),
-            format!(
-                "say for how long it may have written, too: --accept-loss {most}revs,{minutes}m; or only \
-                 that: {minutes}m; or accept any loss"
-            ),
+            format!("add a time limit: --accept-loss {most}revs,{minutes}m"),
         ))
     }
 }
