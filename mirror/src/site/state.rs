@@ -52,14 +52,17 @@ struct Kept {
 }
 
 impl Kept {
-    /// Within an epoch, a later open record replaces this one: it may have a newer certificate.
+    /// Within an epoch, a later open record replaces this one: it may have a newer certificate. So does
+    /// a hand-over: a former home must not lead again if the record in its cluster becomes unusable.
     fn is_older_than(&self, record: &Topology) -> bool {
         let is_later = self
             .record
             .as_ref()
             .is_none_or(|kept| record.supersedes(kept));
         record.epoch > self.epoch
-            || (record.epoch == self.epoch && record.phase == Phase::Open && is_later)
+            || (record.epoch == self.epoch
+                && !matches!(record.phase, Phase::Fenced { .. })
+                && is_later)
     }
 }
 

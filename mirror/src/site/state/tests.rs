@@ -58,3 +58,15 @@ fn a_file_that_cannot_be_read_is_no_empty_one() {
         Err(StateError::Io { .. })
     ));
 }
+
+#[tokio::test]
+async fn a_hand_over_survives_a_restart() {
+    let dir = TempDir::new().unwrap();
+    let state = StateFile::open(dir.path()).unwrap();
+    let (to, id) = ("eu".to_owned(), "1".to_owned());
+    let handed = record(1).at(Phase::Handed { to, id });
+    for seen in [record(1), handed.clone(), record(1)] {
+        state.keep_seen(seen).await.unwrap();
+    }
+    assert_eq!(StateFile::open(dir.path()).unwrap().record(), Some(handed));
+}
