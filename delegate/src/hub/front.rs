@@ -112,6 +112,16 @@ impl Home for Front {
                     is_checked = true;
                     continue;
                 }
+                Entered::Here(permit)
+                    if !is_checked
+                        && reach == Reach::Writes
+                        && self.tokens.may_block_first_move(&call.metadata) =>
+                {
+                    drop(permit);
+                    self.tokens.wait_for(&*self.home, &call).await?;
+                    is_checked = true;
+                    continue;
+                }
                 Entered::Here(permit) => {
                     let answer = unless_revoked(permit, self.home.unary(call.clone())).await;
                     match (answer, reach) {

@@ -362,3 +362,23 @@ async fn a_home_without_users_says_nothing_of_tokens() {
     let error = put_with_old_token(&world).await.unwrap_err();
     assert_eq!(error.code, Code::Unauthenticated);
 }
+
+#[tokio::test]
+async fn a_switchover_does_not_wait_for_a_write_with_a_made_up_token() {
+    for (epoch, token) in [(1, "x.900"), (1, ".900"), (2, ".900")] {
+        let world = World::new();
+        world.front.standing.set(&Posture::Leading(record(epoch)));
+        let put = |token: &str| {
+            let mut call = Call::new(Method::KvPut, Bytes::new());
+            call.metadata.insert("token", token.parse().unwrap());
+            world.front.unary(call)
+        };
+        put(OF_THIS_HOME).await.unwrap();
+        let before = world.here.called();
+        put(OF_THIS_HOME).await.unwrap();
+        assert_eq!(world.here.called(), before + 1, "a token is checked once");
+        let mut stuck = put(token);
+        assert!((&mut stuck).now_or_never().is_none());
+        assert_eq!(world.front.standing.hold().under_way(), 0, "{token}");
+    }
+}

@@ -65,6 +65,31 @@ impl Tokens {
             && index_of(metadata).is_some_and(|index| !self.has_reached(index))
     }
 
+    /// Whether the first home of several sites may have to wait for the token: a client can make one up.
+    pub(super) fn may_block_first_move(&self, metadata: &MetadataMap) -> bool {
+        index_of(metadata)
+            .is_some_and(|index| self.standing.epoch() == Epoch::new(1) && !self.has_reached(index))
+    }
+
+    /// Lets `home` wait for the token of a write in a read, which a switchover does not wait for.
+    ///
+    /// # Errors
+    /// The token is invalid, or the home did not respond. The write must not be sent.
+    pub(super) async fn wait_for(&self, home: &dyn Home, write: &Call) -> Result<(), CallError> {
+        let read = Call {
+            method: Method::KvTxn,
+            message: Bytes::new(),
+            ..write.clone()
+        };
+        let invalid = EtcdError::INVALID_AUTH_TOKEN.message();
+        match home.unary(read).await {
+            Ok(_) => self.reaches(Epoch::new(1), index_of(&write.metadata).unwrap_or_default()),
+            Err(error) if !error.is_final() || error.message == invalid => return Err(error),
+            Err(_) => {}
+        }
+        Ok(())
+    }
+
     fn has_reached(&self, index: u64) -> bool {
         let reached = *self.reached.lock();
         reached.epoch == self.standing.epoch() && index <= reached.index
@@ -131,6 +156,6 @@ fn token_of(metadata: &MetadataMap) -> Option<AsciiMetadataValue> {
 /// The raft index that a simple token names; other kinds name none.
 fn index_of(metadata: &MetadataMap) -> Option<u64> {
     let token = token_of(metadata)?;
-    let (prefix, index) = token.to_str().ok()?.split_once('.')?;
-    (!prefix.is_empty()).then(|| index.parse().ok())?
+    let token = String::from_utf8_lossy(token.as_bytes());
+    token.split_once('.')?.1.parse().ok()
 }
