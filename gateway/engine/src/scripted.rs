@@ -34,7 +34,6 @@ pub(crate) struct ScriptedHome {
     pub(crate) auth: AtomicBool,
     /// The member that is asked lags: it says that authentication is off.
     pub(crate) auth_hidden: AtomicBool,
-    pub(crate) auth_asked: AtomicU64,
     /// There is no leader: a member answers only what needs none.
     pub(crate) leaderless: AtomicBool,
     /// This node's own login is none (any more).
@@ -68,7 +67,6 @@ impl ScriptedHome {
             up: watch::Sender::new(true),
             auth: AtomicBool::new(false),
             auth_hidden: AtomicBool::new(false),
-            auth_asked: AtomicU64::new(0),
             leaderless: AtomicBool::new(false),
             login_refused: AtomicBool::new(false),
             cluster_id: AtomicU64::new(7),
@@ -361,7 +359,6 @@ impl Home for Handle {
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {
         self.0.check_up()?;
-        self.0.auth_asked.fetch_add(1, Ordering::SeqCst);
         let hidden = self.0.auth_hidden.load(Ordering::SeqCst);
         Ok(self.0.auth.load(Ordering::SeqCst) && !hidden)
     }

@@ -479,9 +479,10 @@ async fn a_member_that_does_not_know_of_authentication_yet_opens_nothing() {
     home.auth.store(true, Ordering::SeqCst);
     eventually("forwarding", || engine.mode() == Mode::Forwarding).await;
     let changes = engine.mode.subscribe();
-    let asked = home.auth_asked.load(Ordering::SeqCst);
-    eventually("asked again", || {
-        home.auth_asked.load(Ordering::SeqCst) >= asked + 3
+    // Long enough for the engine to reconsider its mode three times.
+    let probes = home.probes.load(Ordering::SeqCst);
+    eventually("more probes were refused", || {
+        home.probes.load(Ordering::SeqCst) >= probes + 16
     })
     .await;
     assert!(!changes.has_changed().unwrap());

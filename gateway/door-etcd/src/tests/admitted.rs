@@ -6,6 +6,7 @@ use meridian_etcd_api::{EtcdError, etcdserverpb::PutRequest};
 use tonic::Code;
 
 use super::{
+    moved::{RECORD, record},
     streams::{Stream, on},
     world::{FUTURE_TOKEN, World, put, soon},
 };
@@ -83,6 +84,7 @@ async fn a_token_of_the_home_that_was_ends_the_stream_so_that_its_client_logs_in
     let (world, mut stream) = watched().await;
     let (epoch, base) = (Epoch::new(2), world.engine.revision().next());
     world.engine.succession_is([Era { epoch, base }]);
+    world.way.put(RECORD, record(2, base.get())).await;
     goes_on(&world, &mut stream).await;
     world.way.refuse(EtcdError::INVALID_AUTH_TOKEN);
     stream.create(on("bar")).await;

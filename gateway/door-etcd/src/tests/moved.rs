@@ -12,9 +12,9 @@ use super::{
     world::{World, get, put, soon},
 };
 
-const RECORD: &str = "meridian/v1/topology";
+pub(super) const RECORD: &str = "meridian/v1/topology";
 
-fn record(epoch: u64, base: i64) -> String {
+pub(super) fn record(epoch: u64, base: i64) -> String {
     format!(
         r#"{{"v":1,"epoch":{epoch},"base":{base},"home":"ap","cluster_id":1,"phase":"open","succession":[],"sites":{{}}}}"#
     )

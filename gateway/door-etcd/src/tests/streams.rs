@@ -370,6 +370,9 @@ async fn when_the_replica_may_no_longer_be_shown_local_watches_end() {
     };
     let answer = kv.range(request).await.unwrap();
     assert_eq!(answer.metadata().get("meridian-served-by").unwrap(), "home");
+    world
+        .engine
+        .note_login("root", b"secret.1", std::time::Instant::now());
     let mut stream = Stream::open(&world).await;
     stream.create(on("foo")).await;
     assert!(stream.next().await.created);
