@@ -757,3 +757,30 @@ async fn writes_wait_for_the_replica_again_once_it_has_the_overdue_write() {
     eventually("the write has arrived", || engine.revision() == overdue).await;
     assert!(waits(overdue.next().next()));
 }
+
+#[tokio::test]
+async fn a_watch_whose_history_cannot_fit_the_limits_is_cancelled() {
+    use meridian_runtime::limits::{ClientLimits, Limit, Limiter, Resource};
+    let home = ScriptedHome::new();
+    let start = home.commit(&[("a", &"x".repeat(1 << 20))]);
+    home.commit(&[("a", "small")]);
+    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let limit = Limit {
+        per_client: 5 << 20,
+        total: 5 << 20,
+    };
+    let limiter = Limiter::new(ClientLimits::default().with(Resource::ResponseBytes, limit));
+    let (control, mut deliveries) = engine.watches().open();
+    control.charge_to(&limiter.account(std::net::Ipv4Addr::LOCALHOST.into()));
+    control
+        .create(prefix(start.get()), at(0, Revision::ZERO))
+        .await
+        .unwrap();
+    loop {
+        if let Some(Delivery::Canceled { reason, .. }) = next_delivery(&mut deliveries).await.pop()
+        {
+            assert!(matches!(reason, Cancellation::Home(text) if text.contains("response_bytes")));
+            return;
+        }
+    }
+}

@@ -31,14 +31,19 @@ const ROOM_PATIENCE: Duration = Duration::from_millis(if cfg!(test) { 50 } else 
 /// Memory of a stream from the home before its first batch: its receive window and buffers.
 const STREAM_BYTES: usize = 4 << 20;
 
+/// How often a batch that does not fit the oversize slot is fetched before the watch is cancelled.
+const OVERSIZE_ATTEMPTS_MAX: u32 = 3;
+
 /// Why an attempt ended without an error.
 enum Paused {
     /// Local history has what follows, or the client does not read.
     HandBack,
     /// The watcher is gone.
     Gone,
-    /// The history does not fit the client's limit now.
+    /// The client's limit has no room for another stream now.
     OverLimit,
+    /// The next batch of history does not fit the client's limit.
+    TooLarge,
 }
 
 /// Lets the home serve a watcher from `arrears.next` on, until local history can.
@@ -68,11 +73,13 @@ pub(super) fn hand_over(
 async fn serve(watches: &Watches, queue: &Arc<StreamQueue>, place: Place, mut arrears: Arrears) {
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
     let mut permit = watches.upstream_permit().await;
+    let mut oversize_attempts = 0;
     loop {
         let began_at = arrears.next;
         let outcome = attempt(watches, queue, place, &mut arrears).await;
         if arrears.next > began_at {
             backoff.reset();
+            oversize_attempts = 0;
         }
         match outcome {
             Ok(Paused::HandBack) => {
@@ -82,11 +89,19 @@ async fn serve(watches: &Watches, queue: &Arc<StreamQueue>, place: Place, mut ar
                 return;
             }
             Ok(Paused::Gone) => return,
-            Ok(Paused::OverLimit) => {
+            Ok(Paused::TooLarge) if oversize_attempts == OVERSIZE_ATTEMPTS_MAX => {
+                let text = "meridian: the history of this watch does not fit \
+                            gateway.limits.response_bytes; raise it or watch from a later revision";
+                queue.cancel(arrears.id, place, Cancellation::Home(text.to_owned()));
+                return;
+            }
+            Ok(paused @ (Paused::OverLimit | Paused::TooLarge)) => {
                 // Other clients can use the permit meanwhile.
                 drop(permit);
                 backoff.pause().await;
-                limits::wait_for_oversize_slot().await;
+                if limits::wait_for_oversize_slot().await && matches!(paused, Paused::TooLarge) {
+                    oversize_attempts += 1;
+                }
                 permit = watches.upstream_permit().await;
             }
             Err(FollowError::Compacted { compacted }) => {
@@ -131,14 +146,14 @@ async fn attempt(
         let step = match limits::meter_upstream(ResponseKind::Range, steps.next()).await {
             Ok(Some(step)) => step,
             Ok(None) => return Err(ended().into()),
-            Err(_) => return Ok(Paused::OverLimit),
+            Err(_) => return Ok(Paused::TooLarge),
         };
         let RangeProgress {
             changes,
             complete_to,
         } = step?;
         if !fits(changes.iter().map(|change| change.bytes()).sum()) {
-            return Ok(Paused::OverLimit);
+            return Ok(Paused::TooLarge);
         }
         for change in changes
             .into_iter()
