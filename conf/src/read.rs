@@ -54,7 +54,7 @@ fn read_root(root: &mut Section<'_>, folder: &Path) -> Option<Conf> {
         mirror: root.section("mirror", |s| mirror::read(s, folder)),
         moving: root.section("move", |s| moving::read(s, folder)),
     };
-    let admin = root.required_section("admin", "to say where probes ask", |s| {
+    let admin = root.required_section("admin", "for health probes and metrics", |s| {
         listener::admin(s, folder)
     });
     let log = root.required_section("log", "to say what is logged", read_log);

@@ -1,8 +1,8 @@
-//! The accept loop that every door runs.
+//! The accept loop of all protocol frontends.
 //!
-//! Invariants: at most [`Limits::connections`] connections are open; one more is closed at once
-//! and counted, so that its client tries another endpoint. Draining closes the port first, then
-//! gives the open connections until the deadline. It does not know what is spoken on them.
+//! [`serve`] closes connections beyond [`Limits::connections`] at once, so that the client tries
+//! another endpoint. [`serve_clients`] applies limits per client. Draining closes the port first, then
+//! gives the open connections until the deadline.
 
 use std::{
     future::Future,

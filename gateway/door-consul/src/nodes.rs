@@ -35,17 +35,17 @@ const RESTART_GRACE: Duration = Duration::from_secs(10);
 /// How long a dead node stays in the catalog, as in Consul.
 const REAP_AFTER: Duration = Duration::from_secs(72 * 3600);
 
-/// The service that Consul's servers are, in the catalog and not among the agent's.
+/// The service of Consul's servers. The catalog lists it; the agent API does not.
 const CONSUL: &str = "consul";
 
-/// The Consul whose API this is closest to.
+/// The Consul version whose API this is closest to.
 pub(crate) const VERSION: &str = "1.21.4";
 
-/// Where Consul's servers speak with one another. Nobody listens there: clients show it.
+/// Consul's server RPC port. Meridian reports it but does not listen on it.
 const SERVER_PORT: u16 = 8300;
 
-/// A port of the agent's address, or of another.
-pub(crate) fn place(address: &str, port: u16) -> String {
+/// Formats `host:port`, with brackets around an IPv6 address.
+pub(crate) fn host_port(address: &str, port: u16) -> String {
     if address.contains(':') {
         format!("[{address}]:{port}")
     } else {
@@ -53,9 +53,9 @@ pub(crate) fn place(address: &str, port: u16) -> String {
     }
 }
 
-/// What Consul calls the address of a server.
+/// The RPC address of a server.
 pub(crate) fn server(address: &str) -> String {
-    place(address, SERVER_PORT)
+    host_port(address, SERVER_PORT)
 }
 
 /// Whether a service is Consul itself, which no client has registered.
@@ -69,7 +69,7 @@ pub(crate) fn services(entry: &NodeEntry) -> impl Iterator<Item = &Arc<Service>>
     entry.services().filter(|service| !is_consul(service))
 }
 
-/// The agents of all regions that have one, as each is in the catalog.
+/// The catalog nodes of the gateway machines in all regions.
 pub(crate) fn agents(index: &Index) -> Vec<Arc<Node>> {
     let regions = index.regions().filter_map(|region| index.region(region));
     let instances = regions

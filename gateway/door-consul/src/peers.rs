@@ -34,7 +34,7 @@ const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 /// The time that other gateways get to restore their keys and write their results after an outage.
 const SETTLE: Duration = Duration::from_secs(5);
 
-/// This gateway's place among those of its region.
+/// This gateway's membership in its region.
 pub(crate) struct Peers {
     me: String,
     last_cut_off: Mutex<Option<Instant>>,

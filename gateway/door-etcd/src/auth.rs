@@ -91,7 +91,7 @@ pub(crate) async fn throttle<'a>(call: &Call<'a>) -> Option<SemaphorePermit<'a>>
     let Credential::Token(token) = credential(call)? else {
         return None;
     };
-    if call.engine().knows_token(token) {
+    if call.engine().is_issued_token(token) {
         return None;
     }
     let slots = call.connection.account.unverified_calls();

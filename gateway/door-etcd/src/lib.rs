@@ -1,10 +1,9 @@
 //! The etcd door: etcd's v3 gRPC services and its JSON gateway on one port.
 //!
-//! Owns the wire: HTTP, gRPC framing, etcd's messages, errors and texts. Invariants: a stock etcd
-//! client cannot tell this door from etcd but by the `meridian-` metadata; only operators reach the
-//! reserved keys; a connection never shows a revision and then, at the
-//! serializable level, an older one. It decides nothing about freshness: the engine admits reads
-//! and delivers watches.
+//! Implements HTTP, gRPC framing, and etcd's messages and errors. Unlike etcd, it adds `meridian-`
+//! metadata and restricts the reserved keys to operators. The engine admits reads and delivers
+//! watches. Serializable reads on one connection never go back to an older revision, unless the home
+//! has lost the newer one.
 //!
 //! Of the metadata that name a read level (architecture, section 6), `meridian-min-revision` and
 //! `meridian-max-staleness` replace both etcd's default and `serializable`; given both, a read

@@ -69,7 +69,7 @@ pub(crate) async fn range(call: &Call<'_>, message: Bytes) -> Result<Answered, F
     let request = decode(&message)?;
     let hidden = reserved::check(call, &request.key, &request.range_end).await?;
     if message.len() > MESSAGE_BYTES_MAX {
-        // Only the home knows whether it accepts a request of this size.
+        // The home decides whether it accepts a request of this size.
         return Box::pin(reserved::forward_range(call, &request, hidden)).await;
     }
     let read = || serve(call, &request, hidden);

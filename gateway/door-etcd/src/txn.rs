@@ -1,7 +1,6 @@
-//! `KV.Txn`: here if it only reads, at home if it may write.
+//! `KV.Txn`: answers read-only transactions locally and forwards the others to the home.
 //!
-//! Invariants: a transaction with any write goes home whole; one that would kill
-//! the home does not go at all.
+//! A transaction that would crash etcd is rejected.
 
 mod answer;
 mod deadly;

@@ -34,7 +34,7 @@ use crate::{
 /// connection could not have.
 const REPLICA_PATIENCE: Duration = Duration::from_secs(3);
 
-/// How often a new stream looks whether the replica is ready for authenticated clients.
+/// How often a new stream checks whether the replica is ready for authenticated clients.
 const REPLICA_POLL: Duration = Duration::from_millis(20);
 
 /// Opens the stream.

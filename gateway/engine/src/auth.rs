@@ -264,8 +264,8 @@ pub(crate) async fn run(engine: Arc<Engine>) {
                 () = poll_policy(&engine) => {}
                 () = probe(&engine) => return,
             }
-            let forget = |state: &mut PolicyState| (state.policy, state.is_refused) = (None, false);
-            engine.auth.update(forget);
+            let clear = |state: &mut PolicyState| (state.policy, state.is_refused) = (None, false);
+            engine.auth.update(clear);
         }
     };
     engine.tasks.token().run_until_cancelled(running).await;

@@ -268,7 +268,7 @@ pub(super) fn begin(
                     lines.failed(refused.why, refused.what_to_do);
                 }
                 Ok(_) if dry_run => {
-                    lines.done("it could be made now; nothing was done", None, None);
+                    lines.done("all checks passed; nothing was changed", None, None);
                 }
                 Ok(asked) => {
                     if let Asked::Switchover { max_pause, .. } = &asked {

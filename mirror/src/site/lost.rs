@@ -218,7 +218,7 @@ impl Tail {
                 let record = own.record.as_ref().map(|(record, _)| record);
                 let parted = Parted::of(record, own.revision, &newest);
                 (
-                    parted.ok_or_else(|| not_parted(parts, &own))?,
+                    parted.ok_or_else(|| no_lost_tail_error(parts, &own))?,
                     Ok(own.revision),
                 )
             }
@@ -279,7 +279,7 @@ impl Tail {
 }
 
 /// Distinguishes a cluster without lost writes from a standby that a client has written to.
-fn not_parted(parts: &Parts, own: &own::Own) -> LostTailError {
+fn no_lost_tail_error(parts: &Parts, own: &own::Own) -> LostTailError {
     let state = parts.mirror.status().map(|mirror| mirror.state);
     if state == Some(crate::status::State::NeedsBootstrap) && parts.no_copy().is_none() {
         return LostTailError::NotComparable;

@@ -17,17 +17,17 @@ const BURST: Duration = Duration::from_secs(40);
 /// A pool of probe slots. A node gets a slot only while it holds fewer than are free, so some always
 /// remain for other nodes.
 #[derive(Default)]
-pub(super) struct Slots(Arc<Mutex<Held>>);
+pub(super) struct Slots(Arc<Mutex<SlotCounts>>);
 
 #[derive(Default)]
-struct Held {
+struct SlotCounts {
     total: usize,
     by_node: HashMap<String, usize>,
 }
 
 /// Returns to its pool when dropped.
 pub(super) struct Slot {
-    pool: Arc<Mutex<Held>>,
+    pool: Arc<Mutex<SlotCounts>>,
     node: String,
 }
 

@@ -41,7 +41,7 @@ pub struct GatewayRecord {
     pub http: String,
     /// The node of its machine, in lower case.
     pub node: String,
-    /// The revision of its snapshot. It cannot know of earlier deletions, so none of its indexes is
+    /// The revision of its snapshot. It has no record of earlier deletions, so none of its indexes is
     /// lower. The other gateways raise their indexes to match.
     pub index_floor: u64,
 }

@@ -9,19 +9,22 @@ use crate::{
 };
 
 #[tokio::test]
-async fn a_member_without_leader_is_not_taken_for_one() {
+async fn leader_loss_is_detected_with_auth_enabled() {
     let home = ScriptedHome::new();
-    let patience = Duration::from_millis(300);
-    let (engine, _tasks) = engine_over(&home, |config| config.no_leader_after = patience).await;
+    let grace = Duration::from_millis(300);
+    let (engine, _tasks) = engine_over(&home, |config| config.no_leader_after = grace).await;
     home.auth.store(true, Ordering::SeqCst);
     eventually("forwarding", || engine.mode() == Mode::Forwarding).await;
     home.leaderless.store(true, Ordering::SeqCst);
     let lost = timeout(Duration::from_secs(10), engine.leader_lost());
-    assert!(lost.await.is_ok(), "nobody is told");
+    assert!(
+        lost.await.is_ok(),
+        "the loss of the leader was not reported"
+    );
 }
 
 #[test]
-fn one_probe_that_fails_is_no_lost_leader_where_users_are_wanted() {
+fn one_failed_probe_is_not_a_leader_loss_with_auth_enabled() {
     let leadership = Leadership::new();
     let refused = EtcdError::USER_EMPTY;
     leadership.failed(&CallError::refused(refused.into()));

@@ -138,7 +138,7 @@ impl Engine {
     }
 
     /// Whether the home is known to have issued `token`. It may have expired since.
-    pub fn knows_token(&self, token: &[u8]) -> bool {
+    pub fn is_issued_token(&self, token: &[u8]) -> bool {
         self.auth.tokens.accepted.contains_key(token)
     }
 

@@ -13,7 +13,7 @@ use crate::{
     filter::{self, Filter},
     http::{Answer, Ask, Refusal, admitted},
     model::Status,
-    nodes::{self, Agent, GOSSIP_PORT, VERSION, place},
+    nodes::{self, Agent, GOSSIP_PORT, VERSION, host_port},
 };
 
 /// Serf's member status of a dead machine.
@@ -76,7 +76,7 @@ pub(super) async fn told(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
         "DebugConfig": {
             "Datacenter": door.here(), "NodeName": agent, "NodeID": client.id(door),
             "ClientAddrs": [door.listen.ip().to_string()],
-            "SerfAdvertiseAddrLAN": format!("tcp://{}", place(address, GOSSIP_PORT)),
+            "SerfAdvertiseAddrLAN": format!("tcp://{}", host_port(address, GOSSIP_PORT)),
             "ACLsEnabled": !door.config.tokens.is_empty(),
             "ConnectEnabled": false, "GRPCPort": -1,
         },
