@@ -1,8 +1,7 @@
 //! The accept loop of all protocol frontends.
 //!
-//! [`serve`] closes connections beyond [`Limits::connections`] at once, so that the client tries
-//! another endpoint. [`serve_clients`] applies limits per client. Draining closes the port first, then
-//! gives the open connections until the deadline.
+//! A [`Limiter`] bounds the open connections. Draining closes the port first, then gives the open
+//! connections until the deadline.
 
 use std::{
     future::Future,
@@ -14,10 +13,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{
-    net::{TcpListener, TcpSocket, TcpStream},
-    sync::{OwnedSemaphorePermit, Semaphore},
-};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -100,13 +96,6 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
     open().map_err(|error| BindError::new(address, error))
 }
 
-/// What a door allows.
-#[derive(Clone, Copy, Debug)]
-pub struct Limits {
-    /// Connections open at one time.
-    pub connections: usize,
-}
-
 /// One accepted connection, as the door's handler gets it.
 #[derive(Debug)]
 pub struct Connection {
@@ -157,29 +146,8 @@ pub struct Acceptor {
     counters: Arc<Counters>,
 }
 
-/// Accepts on `listener` until drained; each connection is a task running `handler`.
-pub fn serve<H, F>(
-    name: &'static str,
-    listener: TcpListener,
-    limits: Limits,
-    tasks: &TaskGroup,
-    handler: H,
-) -> Acceptor
-where
-    H: Fn(Connection) -> F + Send + Sync + 'static,
-    F: Future<Output = ()> + Send + 'static,
-{
-    start(
-        name,
-        listener,
-        limits,
-        tasks,
-        Arc::default(),
-        move |connection| Some(handler(connection)),
-    )
-}
-
-/// Like [`serve`], for a client port: `limiter` decides how many connections each client may have.
+/// Accepts on `listener` until drained, and runs `handler` in a task for each connection. `limiter`
+/// decides how many connections each client may have.
 ///
 /// The handler also gets some of the connections over the limit, for a short time, to answer "too
 /// many requests" (see [`Account::is_rejected`]).
@@ -196,42 +164,31 @@ where
 {
     let limiter = Arc::clone(limiter);
     let counters = Arc::new(Counters::default());
-    let limits = Limits {
-        connections: usize::MAX,
-    };
-    start(
-        name,
-        listener,
-        limits,
-        tasks,
-        counters.clone(),
-        move |connection| {
-            let charge = limiter.connect(connection.peer.ip());
-            if charge
-                .as_ref()
-                .is_none_or(|charge| charge.account.is_rejected())
-            {
-                counters.refused.fetch_add(1, Ordering::Relaxed);
+    start(name, listener, tasks, counters.clone(), move |connection| {
+        let charge = limiter.connect(connection.peer.ip());
+        if charge
+            .as_ref()
+            .is_none_or(|charge| charge.account.is_rejected())
+        {
+            counters.refused.fetch_add(1, Ordering::Relaxed);
+        }
+        let charge = charge?;
+        let serving = Box::pin(handler(connection, Arc::clone(&charge.account)));
+        Some(async move {
+            tokio::select! {
+                () = serving => {}
+                () = charge.account.evicted.notified() => {}
+                () = tokio::time::sleep(REJECTION_GRACE), if charge.account.is_rejected() => {}
             }
-            let charge = charge?;
-            let serving = Box::pin(handler(connection, Arc::clone(&charge.account)));
-            Some(async move {
-                tokio::select! {
-                    () = serving => {}
-                    () = charge.account.evicted.notified() => {}
-                    () = tokio::time::sleep(REJECTION_GRACE), if charge.account.is_rejected() => {}
-                }
-                drop(charge);
-            })
-        },
-    )
+            drop(charge);
+        })
+    })
 }
 
 /// Starts the loop. A connection is closed at once if `handler` returns `None`.
 fn start<H, F>(
     name: &'static str,
     listener: TcpListener,
-    limits: Limits,
     tasks: &TaskGroup,
     counters: Arc<Counters>,
     handler: H,
@@ -244,9 +201,6 @@ where
     let accepting = Accepting {
         group: group.clone(),
         counters: counters.clone(),
-        places: Arc::new(Semaphore::new(
-            limits.connections.min(Semaphore::MAX_PERMITS),
-        )),
         handler,
     };
     group.spawn_permanent("accept", accepting.run(listener));
@@ -269,7 +223,6 @@ impl Acceptor {
 struct Accepting<H> {
     group: TaskGroup,
     counters: Arc<Counters>,
-    places: Arc<Semaphore>,
     handler: H,
 }
 
@@ -304,11 +257,6 @@ where
     }
 
     fn admit(&self, stream: TcpStream, peer: SocketAddr) {
-        let Ok(place) = self.places.clone().try_acquire_owned() else {
-            self.counters.refused.fetch_add(1, Ordering::Relaxed);
-            tracing::debug!(%peer, "connection limit reached, closing the new one");
-            return;
-        };
         if stream.set_nodelay(true).is_err() {
             // The peer is gone already.
             return;
@@ -320,7 +268,7 @@ where
             draining,
         });
         let Some(handled) = handled else { return };
-        let open = Open::new(self.counters.clone(), place);
+        let open = Open::new(self.counters.clone());
         self.group.spawn("connection", async move {
             let _open = open;
             handled.await;
@@ -331,16 +279,12 @@ where
 /// Counts a connection from its opening to its close, however it ends.
 struct Open {
     counters: Arc<Counters>,
-    _place: OwnedSemaphorePermit,
 }
 
 impl Open {
-    fn new(counters: Arc<Counters>, place: OwnedSemaphorePermit) -> Self {
+    fn new(counters: Arc<Counters>) -> Self {
         counters.opened.fetch_add(1, Ordering::Relaxed);
-        Self {
-            counters,
-            _place: place,
-        }
+        Self { counters }
     }
 }
 

@@ -7,11 +7,28 @@ use tokio::{
 };
 
 use super::*;
+use crate::limits::{ClientLimits, Limit, Resource};
 
 const SOON: Duration = Duration::from_secs(10);
 
 fn any_port() -> TcpListener {
     bind("127.0.0.1:0".parse().unwrap()).unwrap()
+}
+
+fn serve<F: Future<Output = ()> + Send + 'static>(
+    listener: TcpListener,
+    per_client: usize,
+    tasks: &TaskGroup,
+    handler: impl Fn(Connection) -> F + Send + Sync + 'static,
+) -> Acceptor {
+    let limit = Limit {
+        per_client,
+        total: 64,
+    };
+    let limiter = Limiter::new(ClientLimits::default().with(Resource::Connections, limit));
+    serve_clients("door", listener, &limiter, tasks, move |connection, _| {
+        handler(connection)
+    })
 }
 
 /// Echoes one byte; once drained, says goodbye and ends.
@@ -55,7 +72,7 @@ async fn connections_are_served_and_counted() {
     let root = TaskGroup::root("test");
     let listener = any_port();
     let address = listener.local_addr().unwrap();
-    let acceptor = serve("door", listener, Limits { connections: 8 }, &root, echo);
+    let acceptor = serve(listener, 8, &root, echo);
     let counters = acceptor.counters().clone();
 
     let mut client = TcpStream::connect(address).await.unwrap();
@@ -74,11 +91,11 @@ async fn connections_are_served_and_counted() {
 }
 
 #[tokio::test]
-async fn one_connection_too_many_is_closed_at_once() {
+async fn one_connection_too_many_is_closed() {
     let root = TaskGroup::root("test");
     let listener = any_port();
     let address = listener.local_addr().unwrap();
-    let acceptor = serve("door", listener, Limits { connections: 1 }, &root, echo);
+    let acceptor = serve(listener, 1, &root, echo);
     let counters = acceptor.counters().clone();
 
     let mut first = TcpStream::connect(address).await.unwrap();
@@ -101,7 +118,7 @@ async fn draining_closes_the_port_and_lets_connections_finish() {
     let root = TaskGroup::root("test");
     let listener = any_port();
     let address = listener.local_addr().unwrap();
-    let acceptor = serve("door", listener, Limits { connections: 8 }, &root, echo);
+    let acceptor = serve(listener, 8, &root, echo);
     let counters = acceptor.counters().clone();
     let mut client = TcpStream::connect(address).await.unwrap();
     eventually("it is open", || counters.open() == 1).await;
@@ -121,7 +138,7 @@ async fn a_connection_that_does_not_finish_is_aborted_at_the_deadline() {
         let _open = connection;
         std::future::pending::<()>().await;
     };
-    let acceptor = serve("door", listener, Limits { connections: 8 }, &root, deaf);
+    let acceptor = serve(listener, 8, &root, deaf);
     let counters = acceptor.counters().clone();
     let mut client = TcpStream::connect(address).await.unwrap();
     eventually("it is open", || counters.open() == 1).await;
