@@ -155,7 +155,7 @@ impl Go {
     fn start(node: &Node) -> Result<Self> {
         let mut command = Command::new(&Release::newest()?.etcdctl);
         command
-            .args(["watch", "-i", "--endpoints"])
+            .args(["watch", "-i", "--dial-timeout=30s", "--endpoints"])
             .arg(node.client.to_string())
             .env("ETCDCTL_USER", format!("root:{PASSWORD}"))
             .stdin(Stdio::piped())
