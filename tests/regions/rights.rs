@@ -137,7 +137,7 @@ async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<
     for node in [delegate, member] {
         regions.reaches(node, last, STUCK).await?;
         let status = regions.nodes[node].machine.status().await?;
-        same("keys in the replica", &status["keys"], &2)?;
+        same("keys in the replica", &status["keys"], 2)?;
         let client = regions.nodes[node].connect()?;
         same(
             "keys",

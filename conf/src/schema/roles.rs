@@ -43,6 +43,7 @@ pub enum Roles {
 
 /// What a node that is no hub does: one thing at least.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "one value per process")]
 pub enum Duty {
     /// It serves clients.
     Gateway(Gateway),
