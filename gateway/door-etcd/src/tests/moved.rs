@@ -1,10 +1,10 @@
 //! Goal: what clients see of a home that has moved: positions refused by name, watches told, the epoch in
-//! every answer. Method: the engine is told of the move, and the home has its record; that the lost
-//! revision is there again afterwards does not matter here.
+//! every answer. Method: the engine is told of the move, and the log then has the topology record in
+//! place of the lost revision.
 
 use meridian_engine::{Engine, Epoch, Era};
 use meridian_etcd_api::etcdserverpb::{RangeResponse, WatchCreateRequest, kv_client::KvClient};
-use meridian_keyspace::Revision;
+use meridian_keyspace::{Record, Revision, record::Fields};
 use tonic::{Code, Response, Status, transport::Channel};
 
 use super::{
@@ -38,8 +38,16 @@ async fn settled() -> World {
 async fn moves(world: &World, lost: i64) -> i64 {
     let base = Revision::new(lost);
     let epoch = Epoch::new(2);
+    *world.way.replacement.lock() = Some(Record::new(Fields {
+        key: RECORD.as_bytes(),
+        value: record(2, lost).as_bytes(),
+        create_revision: Revision::new(2),
+        mod_revision: base,
+        version: 2,
+        ..Fields::default()
+    }));
     world.engine.succession_is([Era { epoch, base }]);
-    let at = world.way.put(RECORD, record(2, lost)).await;
+    let at = world.way.put("after", "the move".to_owned()).await;
     let there = async {
         while world.engine.revision() < at || world.engine.mode() != meridian_engine::Mode::Local {
             tokio::task::yield_now().await;

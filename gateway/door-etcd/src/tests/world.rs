@@ -18,7 +18,7 @@ use meridian_home::{
     cluster::{AuthPolicy, PolicyRequest, PolicyUser},
     embedded::{EmbeddedConfig, EmbeddedHome},
 };
-use meridian_keyspace::{KeyRange, Revision};
+use meridian_keyspace::{KeyRange, Record, Revision};
 use meridian_runtime::{TaskGroup, accept, tls::ReloadableServer};
 use prost::Message;
 use tokio::sync::watch;
@@ -68,6 +68,7 @@ impl World {
             home,
             cut: AtomicBool::new(false),
             log_stalled: Arc::default(),
+            replacement: parking_lot::Mutex::new(None),
             lost: watch::Sender::new(None),
             held: watch::Sender::new(0),
             auth: AtomicBool::new(false),
@@ -173,6 +174,8 @@ pub(super) struct Way {
     home: Arc<EmbeddedHome>,
     cut: AtomicBool,
     log_stalled: Arc<AtomicBool>,
+    /// New log streams deliver this record in place of what its revision wrote, as after a failover.
+    pub(super) replacement: parking_lot::Mutex<Option<Record>>,
     /// Once calls get lost, how many were.
     lost: watch::Sender<Option<usize>>,
     /// How many puts with [`FUTURE_TOKEN`] have arrived.
@@ -296,6 +299,17 @@ impl Home for Way {
         self.check()?;
         let stalled = Arc::clone(&self.log_stalled);
         let commits = self.home.follow(from).await?;
+        let replacement = self.replacement.lock().clone();
+        let commits = futures_util::TryStreamExt::map_ok(commits, move |mut batch| {
+            for commit in &mut batch {
+                if let Some(record) = &replacement
+                    && record.mod_revision() == commit.revision
+                {
+                    commit.records = vec![record.clone()];
+                }
+            }
+            batch
+        });
         Ok(Box::pin(futures_util::StreamExt::filter(
             commits,
             move |_| std::future::ready(!stalled.load(Ordering::SeqCst)),
