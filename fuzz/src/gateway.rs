@@ -30,6 +30,7 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     runtime::Runtime,
+    signal::unix::{SignalKind, signal},
     time::timeout,
 };
 
@@ -183,6 +184,8 @@ struct Gateway {
 
 impl Gateway {
     async fn start() -> Outcome<Self> {
+        // libFuzzer replaces Rust's `main`, which would ignore SIGPIPE. The handler stays installed.
+        drop(signal(SignalKind::pipe())?);
         let (dir, tasks) = (tempfile::tempdir()?, TaskGroup::root("fuzz"));
         let config = EmbeddedConfig {
             dir: dir.path().to_owned(),
