@@ -308,3 +308,21 @@ async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> 
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hub_that_crashed_at_the_hand_over_does_not_lead_after_its_record_is_deleted()
+-> Result<()> {
+    let _machine = alone().await;
+    let mut world = start().await?;
+    let before = fs::read(state_file(&world, "us"))?;
+    switch(&world, "us", "eu").await?;
+    // No other node can report the new epoch.
+    world.nodes.iter_mut().for_each(|node| node.machine.kill());
+    for region in REGIONS {
+        world.site_mut(region).machine.kill();
+    }
+    fs::write(state_file(&world, "us"), before)?;
+    etcd(&world, "us")?.delete(ask::delete(TOPOLOGY)).await?;
+    world.site_mut("us").machine.launch()?;
+    world.site("us").comes_to("following", PATIENCE).await
+}

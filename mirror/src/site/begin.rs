@@ -159,6 +159,11 @@ async fn read(parts: Arc<Parts>, wanted: Arc<Notify>, inputs: mpsc::Sender<Input
         let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
         loop {
             let read = parts.read_own().await;
+            if let Ok(own) = &read
+                && let Some(handed) = parts.overwritten_hand_over(own).await
+            {
+                let _ = inputs.send(Input::Event(Event::Heard(handed))).await;
+            }
             let is_read = read.is_ok();
             if inputs.send(Input::Read(read)).await.is_err() {
                 return;

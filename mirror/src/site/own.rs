@@ -15,7 +15,7 @@ use meridian_home::{
 };
 use meridian_keyspace::{KeyRange, LeaseId, Revision};
 use meridian_runtime::Backoff;
-use meridian_topology::{KEY, Topology, Trust, Wrote};
+use meridian_topology::{KEY, KeyVersion, Topology, Trust, Validity, Wrote};
 use tokio::time::timeout;
 
 use crate::{
@@ -28,6 +28,9 @@ const ANSWERED: Duration = Duration::from_secs(8);
 
 /// Between tries to read, and to watch.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+
+/// How far back an overwritten hand-over is searched. Only direct writers add revisions after one.
+const SEARCHED_REVISIONS: i64 = 1_000;
 
 /// The site's own cluster as it was at one revision.
 #[derive(Clone, Debug)]
@@ -92,6 +95,46 @@ impl super::Parts {
             own.record = Some((record, Revision::ZERO));
         }
         Ok(own)
+    }
+
+    /// Searches etcd's history for a hand-over by this site that was deleted or overwritten before
+    /// the site stored it. The target has seen that hand-over, so this site must not lead again.
+    pub(super) async fn overwritten_hand_over(&self, own: &Own) -> Option<Topology> {
+        let (cluster, region) = (&self.own.cluster, &self.config.region);
+        let led =
+            (self.state.record()).filter(|stored| own.record.is_none() && stored.leads(region))?;
+        let hand_over = |event: &meridian_keyspace::Event| {
+            let record = Topology::parse(event.record.fields().value).ok()?;
+            let counts = record.epoch == led.epoch
+                && !record.leads(region)
+                && record.signature.as_ref()?.key == KeyVersion::of(&event.record)
+                && self
+                    .config
+                    .trust
+                    .check(&record, Validity::WhenSigned)
+                    .is_ok();
+            counts.then_some(record)
+        };
+        let search = async {
+            let oldest = cluster.compacted_revision().await.ok()?.next();
+            // Revision 1 is the empty cluster.
+            let from = oldest.max(Revision::new(
+                (own.revision.get() - SEARCHED_REVISIONS).max(2),
+            ));
+            let key = KeyRange::from_wire(KEY, &[]);
+            let mut history = cluster.home().follow_range(key, from).await.ok()?;
+            let mut searched = from.previous();
+            while searched < own.revision {
+                let progress = history.next().await?.ok()?;
+                let mut events = progress.changes.iter().flat_map(|change| &change.events);
+                if let Some(record) = events.find_map(hand_over) {
+                    return Some(record);
+                }
+                searched = progress.complete_to;
+            }
+            None
+        };
+        timeout(ANSWERED, search).await.ok()?
     }
 
     /// Reads this site's cluster.
