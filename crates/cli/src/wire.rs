@@ -228,7 +228,7 @@ pub(crate) async fn start_node(
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         region = conf.node.region,
-        etcd = ?gateway.view().listen(),
+        etcd = gateway.view().listen().map(tracing::field::display),
         admin_socket = admin.socket().and_then(|path| path.to_str()),
         admin = admin.address().map(tracing::field::display),
         "node started"

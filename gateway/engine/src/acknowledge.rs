@@ -46,6 +46,7 @@ impl Engine {
     #[inline]
     pub fn misses_acknowledged_write(&self) -> bool {
         self.acknowledged() > self.revision()
+            && self.replica.load().is_some()
             && self
                 .leadership
                 .present(self.config.probe_interval + PROBE_GRACE)
