@@ -432,7 +432,7 @@ async fn unread_responses_and_incomplete_requests_share_a_quota() {
 #[test]
 fn kinds_keep_their_numbers() {
     let numbers: Vec<u8> = Kind::ALL.iter().map(|kind| kind.byte()).collect();
-    assert_eq!(numbers, (1..=13).collect::<Vec<u8>>());
+    assert_eq!(numbers, (1..=14).chain([20, 21]).collect::<Vec<u8>>());
     assert!(
         Kind::ALL
             .iter()
