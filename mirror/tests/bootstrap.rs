@@ -14,6 +14,8 @@
 mod etcd;
 #[path = "bootstrap/large.rs"]
 mod large;
+#[path = "support/ports.rs"]
+mod ports;
 #[path = "bootstrap/standing.rs"]
 mod standing;
 #[path = "bootstrap/way.rs"]

@@ -10,6 +10,9 @@
     reason = "a test may stop at a broken expectation, and says what it skipped or measured"
 )]
 
+#[path = "support/ports.rs"]
+mod ports;
+
 mod leases {
     mod clusters;
     mod cut;

@@ -12,6 +12,9 @@
     reason = "a test may stop at a broken expectation, and says what it skipped or measured"
 )]
 
+#[path = "support/ports.rs"]
+mod ports;
+
 mod logical {
     mod copying;
     mod etcd;

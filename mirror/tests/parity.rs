@@ -12,6 +12,9 @@
     reason = "a test may stop at a broken expectation, and says what it skipped"
 )]
 
+#[path = "support/ports.rs"]
+mod ports;
+
 mod parity {
     mod again;
     mod etcd;

@@ -10,6 +10,9 @@
     reason = "a test may stop at a broken expectation, and says what it skipped"
 )]
 
+#[path = "support/ports.rs"]
+mod ports;
+
 mod site {
     mod etcd;
     mod failing;

@@ -11,6 +11,9 @@
     reason = "a test may stop at a broken expectation, and says what it skipped"
 )]
 
+#[path = "support/ports.rs"]
+mod ports;
+
 mod verify {
     mod auth;
     mod etcd;

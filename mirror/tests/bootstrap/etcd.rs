@@ -55,9 +55,7 @@ pub(super) fn releases() -> Vec<Release> {
 }
 
 pub(super) fn ports(n: usize) -> Vec<u16> {
-    let listeners: Vec<TcpListener> = (0..n)
-        .map(|_| TcpListener::bind(("127.0.0.1", 0)).unwrap())
-        .collect();
+    let listeners: Vec<TcpListener> = (0..n).map(|_| crate::ports::unused()).collect();
     let ports = listeners.iter().map(|l| l.local_addr().unwrap().port());
     ports.collect()
 }

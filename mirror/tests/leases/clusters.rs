@@ -1,7 +1,6 @@
 //! Starting etcd and embedded homes, and what tests ask of them.
 
 use std::{
-    net::TcpListener,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::Arc,
@@ -182,7 +181,7 @@ fn varint(mut value: u64) -> Vec<u8> {
 }
 
 fn urls() -> [String; 2] {
-    let listeners = [(); 2].map(|()| TcpListener::bind(("127.0.0.1", 0)).unwrap());
+    let listeners = [(); 2].map(|()| crate::ports::unused());
     listeners.map(|l| format!("http://127.0.0.1:{}", l.local_addr().unwrap().port()))
 }
 

@@ -63,9 +63,7 @@ impl Drop for Member {
 
 /// Starts a cluster of so many members.
 pub(super) fn start(binary: &Path, members: usize) -> Vec<Member> {
-    let listeners: Vec<TcpListener> = (0..2 * members)
-        .map(|_| TcpListener::bind(("127.0.0.1", 0)).unwrap())
-        .collect();
+    let listeners: Vec<TcpListener> = (0..2 * members).map(|_| crate::ports::unused()).collect();
     let url = |l: &TcpListener| format!("http://127.0.0.1:{}", l.local_addr().unwrap().port());
     let urls: Vec<String> = listeners.iter().map(url).collect();
     drop(listeners);

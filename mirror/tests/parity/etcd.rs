@@ -1,7 +1,6 @@
 //! An etcd of one member, empty; killed when dropped.
 
 use std::{
-    net::TcpListener,
     path::PathBuf,
     process::{Child, Command, Stdio},
 };
@@ -42,7 +41,7 @@ pub(super) struct Etcd {
 
 impl Etcd {
     pub(super) fn start(binary: &PathBuf) -> Self {
-        let listeners = [(); 2].map(|()| TcpListener::bind(("127.0.0.1", 0)).unwrap());
+        let listeners = [(); 2].map(|()| crate::ports::unused());
         let [url, peer] = listeners
             .each_ref()
             .map(|listener| format!("http://{}", listener.local_addr().unwrap()));

@@ -61,9 +61,8 @@ impl Drop for Etcd {
 impl Etcd {
     /// A new cluster, or one restored from a snapshot.
     pub(super) fn start(binary: &Path, members: usize, snapshot: Option<&Path>) -> Self {
-        let listeners: Vec<TcpListener> = (0..2 * members)
-            .map(|_| TcpListener::bind(("127.0.0.1", 0)).unwrap())
-            .collect();
+        let listeners: Vec<TcpListener> =
+            (0..2 * members).map(|_| crate::ports::unused()).collect();
         let url = |listener: &TcpListener| format!("http://{}", listener.local_addr().unwrap());
         let urls: Vec<String> = listeners[..members].iter().map(url).collect();
         let peers: Vec<String> = listeners[members..].iter().map(url).collect();
