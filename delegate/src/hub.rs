@@ -46,7 +46,7 @@ use crate::{
     status::{LinkStatus, NodeDocument, Role, StatusSource},
     topologies::{Topologies, of_posture},
 };
-use meridian_topology::{Posture, Topology, Trust};
+use meridian_revlog::topology::{Posture, Topology, Trust};
 
 /// What a hub is told by configuration.
 #[derive(Clone, Debug)]

@@ -37,7 +37,7 @@ pub use feed::RelayFeed;
 pub use hub::{Held, Hub, HubConfig, NodeSeen, RegionSeen};
 pub use ledger::PeerStatus;
 pub use link::{Closed, Congestion, Endpoint, Kind, Link, LinkConfig, LinkError, OpenError};
-pub use meridian_topology::{NoTopology, Phase, Posture, Succession, Topology};
+pub use meridian_revlog::topology::{NoTopology, Phase, Posture, Succession, Topology};
 pub use metrics::describe as describe_metrics;
 pub use name::NodeName;
 pub use node::{Node, NodeConfig, SnapshotProgress};

@@ -49,7 +49,7 @@ use crate::{
     status::{self, LinkStatus, NodeDocument, Role, StatusSource},
     topologies::Topologies,
 };
-use meridian_topology::{Topology, Trust};
+use meridian_revlog::topology::{Topology, Trust};
 
 /// How long the hub may take to gather every node's status: above its own bound (2.5 s).
 const STATUS_ALL_DEADLINE: Duration = Duration::from_millis(2800);

@@ -10,7 +10,7 @@ use meridian_revlog::{Begun, Epoch};
 use tokio::sync::watch;
 
 use crate::{NodeName, relay::Relay};
-use meridian_topology::{Phase, Posture, Topology, Trust};
+use meridian_revlog::topology::{Phase, Posture, Topology, Trust};
 
 /// The newest record, and who waits for a newer one.
 pub(crate) struct Topologies {

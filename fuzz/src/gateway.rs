@@ -11,15 +11,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_door_consul::{
+use meridian_engine::{Engine, EngineConfig, HomeFeed, Mode};
+use meridian_etcd_api::{Method, etcdserverpb::PutRequest};
+use meridian_gateway_consul::{
     self as consul,
     catalog::Catalog,
     dns::{Zone, ZoneConfig, packet::Transport},
     rtt::{NoRanging, Regions, RegionsConfig},
 };
-use meridian_door_etcd as etcd;
-use meridian_engine::{Engine, EngineConfig, HomeFeed, Mode};
-use meridian_etcd_api::{Method, etcdserverpb::PutRequest};
+use meridian_gateway_etcd as etcd;
 use meridian_home::{
     Call, Home,
     embedded::{EmbeddedConfig, EmbeddedHome},

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use meridian_delegate::link::{Frames, wire};
 use meridian_etcd_api::{Method, response_to_json};
 use meridian_keyspace::{Record, Revision, record::Fields};
-use meridian_topology::Topology;
+use meridian_revlog::topology::Topology;
 use prost::Message;
 
 /// The name of a target, which is also its directory in `fuzz/corpus`, and its function.

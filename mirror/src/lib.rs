@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use meridian_home::cluster::Cluster;
 use meridian_revlog::Feed;
-use meridian_topology::Trust;
+use meridian_revlog::topology::Trust;
 
 pub use run::{Mirror, MirrorConfig, MirrorMode};
 

@@ -10,7 +10,7 @@ pub const PREFIX: &[u8] = b"meridian/v1/mirror/";
 /// Whether a key tells something of the very cluster that it is on: no logical mirror copies it. By another's
 /// record of where the home is, hubs would serve nobody.
 pub(crate) fn is_of_its_cluster(key: &[u8]) -> bool {
-    key.starts_with(PREFIX) || key == meridian_topology::KEY
+    key.starts_with(PREFIX) || key == meridian_revlog::topology::KEY
 }
 
 /// Written on the standby in every mirrored revision, so that the next one can tell that it is the

@@ -1,6 +1,6 @@
 //! A site: a region that can be the home, with an etcd cluster of its own.
 //!
-//! Owns the driver of the pure machine [`meridian_topology::Site`]: it reads and writes the record in
+//! Owns the driver of the pure machine [`machine::Site`]: it reads and writes the record in
 //! the site's own cluster, mirrors into that cluster while another region is home, gives its leases
 //! their own time when it becomes home, and tells its hub how to stand. Invariants: the home moves
 //! only as the machine says; what it has told its hub is what the machine said last; a mirror never
@@ -15,6 +15,7 @@ mod health;
 mod journal;
 mod lockout;
 mod lost;
+pub mod machine;
 mod own;
 mod promotion_cost;
 mod rehearsal;
@@ -34,8 +35,8 @@ use std::{
 use async_trait::async_trait;
 use meridian_home::DirectWrite;
 use meridian_keyspace::Revision;
+use meridian_revlog::topology::{Posture, Topology, Trust};
 use meridian_runtime::TaskGroup;
-use meridian_topology::{Posture, Topology, Trust};
 use tokio::sync::{mpsc, watch};
 
 use crate::{Source, Standby, status::Board};

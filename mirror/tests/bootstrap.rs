@@ -78,7 +78,7 @@ impl Progress for Told {
 
 fn source(home: &Cluster) -> Source {
     Source {
-        trust: meridian_topology::Trust::insecure(),
+        trust: meridian_revlog::topology::Trust::insecure(),
         feed: Arc::new(NoFeed),
         home: home.clone(),
     }

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use meridian_delegate::{Congestion, LinkConfig, link::WINDOW_BYTES};
-use meridian_topology::{KEY, KeyVersion, Topology};
+use meridian_revlog::topology::{KEY, KeyVersion, Topology};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName,
     ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType, date_time_ymd,

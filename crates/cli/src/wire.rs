@@ -24,8 +24,8 @@ use std::{sync::Arc, time::Duration};
 use anyhow::{Context, Result, bail};
 use meridian_conf::{ClientTls, Cluster, Conf, FilePair, Replica, Scheme};
 use meridian_delegate::NodeName;
-use meridian_door_etcd::{ApiConfig, Peer};
 use meridian_engine::{EngineConfig, auth::AuthConfig};
+use meridian_gateway_etcd::{ApiConfig, Peer};
 use meridian_home::remote::{RemoteConfig, RemoteTls};
 use meridian_keyspace::{KeyScope, WindowLimits};
 use meridian_runtime::{
@@ -274,14 +274,14 @@ pub(crate) async fn stop_admin(servers: Vec<AdminServer>) {
 pub(crate) fn describe_metrics() {
     meridian_engine::describe_metrics();
     meridian_runtime::limits::describe_metrics();
-    meridian_door_etcd::describe_metrics();
-    meridian_door_consul::describe_metrics();
-    meridian_door_consul::dns::describe_metrics();
+    meridian_gateway_etcd::describe_metrics();
+    meridian_gateway_consul::describe_metrics();
+    meridian_gateway_consul::dns::describe_metrics();
     meridian_delegate::describe_metrics();
     meridian_delegate::link::describe_metrics();
     meridian_mirror::status::metrics::describe();
     meridian_mirror::drill::describe_metrics();
-    meridian_topology::describe_metrics();
+    meridian_revlog::topology::describe_metrics();
     site::describe_metrics();
     metrics::describe_gauge!(
         problems::METRIC,
@@ -338,7 +338,7 @@ fn key_scope(conf: &Conf) -> Result<KeyScope> {
         .gateway()
         .and_then(|gateway| gateway.consul.as_ref())
     {
-        for prefix in [meridian_door_consul::keys::PREFIX, &consul.kv_prefix] {
+        for prefix in [meridian_gateway_consul::keys::PREFIX, &consul.kv_prefix] {
             if !scope.contains(prefix.as_bytes()) {
                 bail!(
                     "the certificate is restricted to {scope}, but [gateway.consul] needs more. Issue one that adds --prefix {prefix}"

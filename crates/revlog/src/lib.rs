@@ -21,6 +21,7 @@ mod position;
 mod reader;
 #[cfg(test)]
 mod sample;
+pub mod topology;
 mod window;
 mod zstandard;
 

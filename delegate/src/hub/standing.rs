@@ -28,7 +28,7 @@ use crate::{
     serve::Gate,
     topologies::of_posture,
 };
-use meridian_topology::{Phase, Posture};
+use meridian_revlog::topology::{Phase, Posture};
 
 /// Calls that wait at once: ten seconds of a thousand writes each.
 const WAITING_MAX: usize = 10_000;

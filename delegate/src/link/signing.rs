@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use meridian_revlog::topology::{KeyVersion, Keyring, Signature, Trust, Validity};
 use meridian_runtime::tls::{Reloading, TlsError, authorities, pem, provider};
-use meridian_topology::{KeyVersion, Keyring, Signature, Trust, Validity};
 use rustls::{
     SignatureScheme,
     client::{WebPkiServerVerifier, danger::ServerCertVerifier},

@@ -12,8 +12,8 @@ use std::{
 
 use meridian_keyspace::Revision;
 use meridian_revlog::Epoch;
+use meridian_revlog::topology::Topology;
 use meridian_runtime::TaskGroup;
-use meridian_topology::Topology;
 use tokio::{
     sync::mpsc,
     time::{MissedTickBehavior, interval, timeout},

@@ -29,7 +29,7 @@ use crate::{
     relay::{Lineage, Relay},
     topologies::{Topologies, next_home, written},
 };
-use meridian_topology::Topology;
+use meridian_revlog::topology::Topology;
 
 /// How long the far end may take to answer a hello: a round trip and two retransmissions.
 const HELLO_DEADLINE: Duration = Duration::from_secs(2);

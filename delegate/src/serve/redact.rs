@@ -9,7 +9,7 @@ const PLACEHOLDER: &[u8] = b"meridian/v1/redacted";
 
 /// Whether a node restricted to `scope` receives `record`. Every node needs the topology record.
 pub(super) fn is_visible(scope: &KeyScope, record: &Record) -> bool {
-    scope.contains(record.key()) || record.key() == meridian_topology::KEY
+    scope.contains(record.key()) || record.key() == meridian_revlog::topology::KEY
 }
 
 /// Decodes batches, filters them and encodes them again for one subscriber.

@@ -90,8 +90,8 @@ async fn visible_keys(
         return Ok(all.keys);
     }
     let mut spans: Vec<_> = scope.spans().collect();
-    if !scope.contains(meridian_topology::KEY) {
-        spans.push(KeySpan::single(meridian_topology::KEY));
+    if !scope.contains(meridian_revlog::topology::KEY) {
+        spans.push(KeySpan::single(meridian_revlog::topology::KEY));
     }
     let mut keys = 0;
     for span in spans {

@@ -325,7 +325,7 @@ impl Sites {
 
 impl Site {
     fn sign(&self, record: Topology) -> Topology {
-        let key = meridian_topology::KeyVersion::default();
+        let key = meridian_revlog::topology::KeyVersion::default();
         self.hub.trust().sign(record, key).unwrap()
     }
 

@@ -14,9 +14,9 @@ use meridian_home::{
     cluster::{Cluster, Credentials},
 };
 use meridian_keyspace::{Fingerprint, KeyScope, Revision, SharedKeyspace, WindowLimits};
+use meridian_revlog::topology::{Topology, Trust};
 use meridian_revlog::{Epoch, Feed};
 use meridian_runtime::{Level as ReachedLevel, TaskGroup};
-use meridian_topology::{Topology, Trust};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 

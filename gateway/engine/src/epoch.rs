@@ -9,8 +9,8 @@ pub(crate) mod record;
 use std::{sync::atomic::Ordering, time::Instant};
 
 use meridian_keyspace::Revision;
+use meridian_revlog::topology::Topology;
 use meridian_revlog::{Begun, Epoch, Epochs, Position};
-use meridian_topology::Topology;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 

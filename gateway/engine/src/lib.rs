@@ -35,7 +35,7 @@ pub use epoch::{Era, LostPosition};
 pub use feed::HomeFeed;
 pub use keepalive::{KeepAlives, Renewal};
 pub use level::{AdmitError, Admitted, Level, View};
+pub use meridian_revlog::topology::Trust;
 pub use meridian_revlog::{Epoch, Position};
-pub use meridian_topology::Trust;
 pub use metrics::describe as describe_metrics;
 pub use status::EngineStatus;

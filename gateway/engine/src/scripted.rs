@@ -20,8 +20,8 @@ use meridian_keyspace::{
     Change, Commit, KeyRange, Keyspace, Record, Revision, SharedKeyspace, WindowLimits,
     record::Fields,
 };
+use meridian_revlog::topology::{KEY, Topology};
 use meridian_runtime::TaskGroup;
-use meridian_topology::{KEY, Topology};
 use tokio::sync::watch;
 use tonic::{Code, metadata::MetadataMap};
 

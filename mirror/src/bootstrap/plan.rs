@@ -118,7 +118,7 @@ impl Wanted {
         self.layout().check()?;
         let files = Files::take(&self.file).await?;
         let status = home.status().await?;
-        let (_, record) = home.get(meridian_topology::KEY).await?;
+        let (_, record) = home.get(meridian_revlog::topology::KEY).await?;
         let epoch = record.and_then(|record| {
             serde_json::from_slice::<serde_json::Value>(record.fields().value).ok()?["epoch"]
                 .as_u64()

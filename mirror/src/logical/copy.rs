@@ -16,7 +16,7 @@ use futures_util::StreamExt;
 use meridian_home::{Facts, cluster::FoldOp};
 use meridian_keyspace::Record;
 use meridian_revlog::FeedSnapshot;
-use meridian_topology::Trust;
+use meridian_revlog::topology::Trust;
 
 use super::{
     Checkpoint, Context, Limits, Phase, Stop, compare::Planned, history, walk::walk, writer::Seat,

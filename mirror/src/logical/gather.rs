@@ -12,8 +12,8 @@ use std::{
 use bytes::Bytes;
 use meridian_home::cluster::{FOLD_OPS_MAX, FoldOp};
 use meridian_keyspace::{Commit, Record};
+use meridian_revlog::topology::Trust;
 use meridian_revlog::{Continuity, Gap, Verdict};
-use meridian_topology::Trust;
 
 use super::{Place, Rules, history};
 

@@ -11,8 +11,8 @@ use aws_lc_rs::digest::{Context as Digest, SHA256};
 use futures_util::StreamExt;
 use meridian_home::Facts;
 use meridian_keyspace::{Commit, Record, Revision};
+use meridian_revlog::topology::{KEY, Trust};
 use meridian_revlog::{Epoch, FeedError};
-use meridian_topology::{KEY, Trust};
 use tokio::time::timeout;
 
 use super::{Checkpoint, Ground, Phase, Stop};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use meridian_keyspace::{Commit, Record, Revision};
-use meridian_topology::KEY as RECORD;
+use meridian_revlog::topology::KEY as RECORD;
 use tokio::time::timeout;
 
 use crate::{Standby, reserved::GUARD};

@@ -12,7 +12,7 @@
 use bytes::Bytes;
 use meridian_home::cluster::Expect;
 use meridian_keyspace::{Commit, Record, Revision};
-use meridian_topology::KEY as RECORD;
+use meridian_revlog::topology::KEY as RECORD;
 
 use super::again;
 use crate::reserved::{GUARD, MARK};

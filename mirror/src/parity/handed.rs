@@ -5,7 +5,7 @@
 //! next. A record that is not authentic has no effect.
 
 use meridian_keyspace::{Commit, Record};
-use meridian_topology::{KEY, Phase, Topology, Trust};
+use meridian_revlog::topology::{KEY, Phase, Topology, Trust};
 
 /// What a commit says of where the home is.
 pub(super) fn told(commit: &Commit, trust: &Trust) -> Option<Topology> {

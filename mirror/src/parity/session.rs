@@ -15,8 +15,8 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use meridian_home::cluster::{FOLD_OPS_MAX, FoldOp, Step};
 use meridian_keyspace::{Commit, Revision};
+use meridian_revlog::topology::Topology;
 use meridian_runtime::{Backoff, TaskGroup};
-use meridian_topology::Topology;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 

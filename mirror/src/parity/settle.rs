@@ -7,7 +7,7 @@ use meridian_home::{
     cluster::{Cluster, RangeRead},
 };
 use meridian_keyspace::{KeyRange, Record, Revision};
-use meridian_topology::KEY as RECORD;
+use meridian_revlog::topology::KEY as RECORD;
 
 use super::guard::{self, Guard};
 use crate::reserved::{GUARD, MARK};

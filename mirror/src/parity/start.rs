@@ -11,7 +11,7 @@ use meridian_home::{
     cluster::{Cluster, RangeRead, is_compacted, is_future},
 };
 use meridian_keyspace::{Commit, KeyRange, Record, Revision};
-use meridian_topology::Phase;
+use meridian_revlog::topology::Phase;
 use tokio::time::timeout;
 
 use super::{

@@ -183,7 +183,7 @@ pub(crate) async fn is_promoted(
     match find(cluster, &key).await? {
         // A site that hands over the home writes the topology key last, and is a standby after it.
         Found::Own(intent) if mirror.is_none() => {
-            let (_, topology) = settled(|| cluster.get(meridian_topology::KEY)).await?;
+            let (_, topology) = settled(|| cluster.get(meridian_revlog::topology::KEY)).await?;
             Ok(topology.is_none_or(|topology| topology.mod_revision() < intent.written))
         }
         Found::Own(_) => Ok(true),

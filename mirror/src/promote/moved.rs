@@ -3,7 +3,7 @@
 //! Invariant: it goes in a revision of its own, and only as it was read.
 
 use meridian_home::cluster::{Cluster, LeaseMove, Note};
-use meridian_topology::KEY;
+use meridian_revlog::topology::KEY;
 
 use super::{PromoteError, retry::settled};
 

@@ -4,8 +4,9 @@
 
 use std::sync::Arc;
 
+use crate::site::machine::{Event, Site, SiteFacts, Stage};
+use meridian_revlog::topology::Posture;
 use meridian_runtime::{Backoff, TaskGroup};
-use meridian_topology::{Event, Posture, Site, SiteFacts, Stage};
 use tokio::{
     sync::{Notify, mpsc, watch},
     time::sleep,

@@ -7,8 +7,9 @@ mod loss;
 
 use std::time::{Duration, SystemTime};
 
+use crate::site::machine::Stage;
 use meridian_keyspace::Revision;
-use meridian_topology::{Phase, Posture, Stage, Topology};
+use meridian_revlog::topology::{Phase, Posture, Topology};
 use tokio::{sync::watch, time::timeout};
 
 use super::{

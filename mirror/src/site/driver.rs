@@ -11,10 +11,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::site::machine::{Command, Event, Site, Stage, Wrote};
 use meridian_home::{CallError, Fate};
 use meridian_keyspace::Revision;
+use meridian_revlog::topology::{KeyVersion, Phase, Posture, Topology};
 use meridian_runtime::{Backoff, TaskGroup};
-use meridian_topology::{Command, Event, KeyVersion, Phase, Posture, Site, Stage, Topology, Wrote};
 use tokio::{
     sync::{Notify, mpsc, watch},
     time::{interval, sleep, sleep_until},

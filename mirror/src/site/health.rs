@@ -1,7 +1,7 @@
 //! A site's health, for `meridian status` and the metrics.
 
+use crate::site::machine::Stage;
 use meridian_keyspace::Revision;
-use meridian_topology::Stage;
 
 use super::SiteHandle;
 use crate::status::{Board, MirrorStatus, Mode, State};

@@ -16,8 +16,8 @@ use meridian_home::{
     CallError, Fate,
     cluster::{Access, Cluster, Permission},
 };
+use meridian_revlog::topology::{Phase, Posture, Topology};
 use meridian_runtime::Backoff;
-use meridian_topology::{Phase, Posture, Topology};
 use tokio::{
     sync::watch,
     time::{timeout, timeout_at},

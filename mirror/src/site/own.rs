@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use crate::site::machine::Wrote;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use meridian_home::{
@@ -14,8 +15,8 @@ use meridian_home::{
     cluster::{Cluster, Expect, FoldOp, Step},
 };
 use meridian_keyspace::{KeyRange, LeaseId, Revision};
+use meridian_revlog::topology::{KEY, KeyVersion, Topology, Trust, Validity};
 use meridian_runtime::Backoff;
-use meridian_topology::{KEY, KeyVersion, Topology, Trust, Validity, Wrote};
 use tokio::time::timeout;
 
 use crate::{

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use meridian_home::cluster::Cluster;
-use meridian_topology::Trust;
+use meridian_revlog::topology::Trust;
 
 use super::{
     own::{self, NoRecord},

@@ -7,7 +7,7 @@ use meridian_home::{
     cluster::{Cluster, RangeRead, is_compacted},
 };
 use meridian_keyspace::{KeyRange, Revision};
-use meridian_topology::{EPOCH_MAX, KEY, KeyVersion, Phase, Rejection, Topology, Validity};
+use meridian_revlog::topology::{EPOCH_MAX, KEY, KeyVersion, Phase, Rejection, Topology, Validity};
 
 use super::{
     SiteConfig,

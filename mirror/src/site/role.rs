@@ -9,11 +9,12 @@ mod told;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use crate::site::machine::Event;
 use futures_util::FutureExt;
 use meridian_home::cluster::Cluster;
 use meridian_keyspace::{LeaseId, Revision};
+use meridian_revlog::topology::Topology;
 use meridian_runtime::{Backoff, TaskGroup};
-use meridian_topology::{Event, Topology};
 use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, watch},

@@ -6,7 +6,7 @@ use meridian_home::{
     cluster::{Expect, FoldOp, Step},
 };
 use meridian_keyspace::{LeaseId, Revision};
-use meridian_topology::{KEY, KeyVersion, Rejection, Topology};
+use meridian_revlog::topology::{KEY, KeyVersion, Rejection, Topology};
 use tonic::Code;
 
 use super::{Parts, own::within};

@@ -14,7 +14,7 @@ use std::{
 };
 
 use meridian_keyspace::LeaseId;
-use meridian_topology::{EPOCH_MAX, Phase, Topology, Trust};
+use meridian_revlog::topology::{EPOCH_MAX, Phase, Topology, Trust};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

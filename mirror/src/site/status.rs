@@ -2,8 +2,9 @@
 //!
 //! Invariant: reading waits for nothing. It decides nothing.
 
+use crate::site::machine::Stage;
 use meridian_keyspace::Revision;
-use meridian_topology::{Posture, Stage, Topology};
+use meridian_revlog::topology::{Posture, Topology};
 use serde::{Deserialize, Serialize};
 
 use super::{Parts, journal::MoveSeen};

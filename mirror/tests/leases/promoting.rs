@@ -14,8 +14,8 @@ use meridian_mirror::{
     promote::{self, Part, Progress, PromoteError, PromoteOptions, Promoted, Step},
     reserved,
 };
+use meridian_revlog::topology::{KEY, Topology};
 use meridian_runtime::TaskGroup;
-use meridian_topology::{KEY, Topology};
 
 use super::{
     clusters::{LIMIT, Served, binaries, eventually},

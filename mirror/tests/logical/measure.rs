@@ -56,7 +56,7 @@ async fn revisions_per_second_by_size_of_the_fold() {
             let before = world.standby.revision().await.get();
             let start = Instant::now();
             let source = Source {
-                trust: meridian_topology::Trust::insecure(),
+                trust: meridian_revlog::topology::Trust::insecure(),
                 feed: Arc::new(Recorded(commits.clone())),
                 ..world.source()
             };

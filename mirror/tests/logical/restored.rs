@@ -8,7 +8,7 @@ use meridian_mirror::{
     logical::{self, LogicalError, Rules},
     reserved,
 };
-use meridian_topology::{KEY, Topology};
+use meridian_revlog::topology::{KEY, Topology};
 
 use super::world::{Side, World, eventually, put, rules};
 

@@ -279,7 +279,7 @@ impl World {
 
     pub(super) fn source(&self) -> Source {
         Source {
-            trust: meridian_topology::Trust::insecure(),
+            trust: meridian_revlog::topology::Trust::insecure(),
             feed: Arc::new(HomeFeed(self.home.cluster.home().clone())),
             home: self.home.cluster.clone(),
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use meridian_home::cluster::{Cluster, FoldOp};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_mirror::{reserved::GUARD, status::State};
-use meridian_topology::{KEY, Phase, Topology};
+use meridian_revlog::topology::{KEY, Phase, Topology};
 
 use super::{
     pair::{Pair, revision},

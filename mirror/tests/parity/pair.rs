@@ -160,7 +160,7 @@ impl Pair {
             lease_hold: Duration::from_secs(600),
         };
         let source = Source {
-            trust: meridian_topology::Trust::insecure(),
+            trust: meridian_revlog::topology::Trust::insecure(),
             feed,
             home: self.home.clone(),
         };

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use meridian_home::cluster::FoldOp;
 use meridian_keyspace::{LeaseId, Revision};
+use meridian_mirror::site::machine::Stage;
 use meridian_mirror::{
     site::{Loss, LostKey, LostRevision, LostTailError, MoveRequest, Progress},
     status::State,
 };
-use meridian_topology::{Posture, Stage};
+use meridian_revlog::topology::Posture;
 
 use super::world::{EU, LIMIT, US, World, is_at, last, put, record};
 

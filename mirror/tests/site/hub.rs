@@ -22,7 +22,7 @@ use meridian_mirror::{
     Source,
     site::{Fitness, Holding, SiteHandle, SiteHub},
 };
-use meridian_topology::{Phase, Posture, Topology};
+use meridian_revlog::topology::{Phase, Posture, Topology};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout_at};
 
@@ -350,7 +350,7 @@ impl SiteHub for Given {
             })
         };
         Source {
-            trust: meridian_topology::Trust::insecure(),
+            trust: meridian_revlog::topology::Trust::insecure(),
             home: Cluster::new(link(&peer.answers), self.0.at_home.clone()),
             feed: Arc::new(Straight {
                 link: link(&peer.serves),

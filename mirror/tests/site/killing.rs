@@ -3,7 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use meridian_mirror::site::Progress;
-use meridian_topology::{Phase, Posture, Stage};
+use meridian_mirror::site::machine::Stage;
+use meridian_revlog::topology::{Phase, Posture};
 
 use super::world::{EU, LIMIT, US, World, Writers, is_at, last};
 

@@ -10,8 +10,8 @@ use std::{
 
 use meridian_home::cluster::{Cluster, Credentials};
 use meridian_keyspace::{LeaseId, Revision};
+use meridian_mirror::site::machine::Stage;
 use meridian_mirror::site::{DIRECT, Progress};
-use meridian_topology::Stage;
 
 use super::{
     etcd::Etcd,

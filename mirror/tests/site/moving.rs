@@ -4,11 +4,12 @@ use std::{sync::Arc, time::Duration};
 
 use meridian_home::cluster::FoldOp;
 use meridian_keyspace::LeaseId;
+use meridian_mirror::site::machine::Stage;
 use meridian_mirror::{
     promote,
     site::{MoveStep, Progress},
 };
-use meridian_topology::{KEY, Phase, Posture, Stage};
+use meridian_revlog::topology::{KEY, Phase, Posture};
 
 use super::world::{EU, LIMIT, US, World, Writers, is_at, last, put, record};
 

@@ -7,8 +7,9 @@ use std::sync::{
 
 use meridian_home::{CallError, EtcdError, Fate, cluster::Cluster};
 use meridian_keyspace::LeaseId;
+use meridian_mirror::site::machine::Stage;
 use meridian_mirror::site::{Loss, Progress};
-use meridian_topology::{Posture, Stage};
+use meridian_revlog::topology::Posture;
 
 use super::{
     faulty::{Fault, Faulty},

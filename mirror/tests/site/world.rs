@@ -16,13 +16,14 @@ use meridian_home::{
     remote::{RemoteConfig, RemoteHome},
 };
 use meridian_keyspace::{Commit, KeyRange, LeaseId, Record, Revision};
+use meridian_mirror::site::machine::Stage;
 use meridian_mirror::{
     Standby,
     reserved::GUARD,
     site::{Progress, SiteConfig, SiteError, SiteHandle, SiteStatus},
 };
+use meridian_revlog::topology::{KEY, Topology};
 use meridian_runtime::TaskGroup;
-use meridian_topology::{KEY, Stage, Topology};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::{
@@ -117,7 +118,7 @@ impl World {
         SiteConfig {
             name: "site".to_owned(),
             region: NAMES[at].to_owned(),
-            trust: meridian_topology::Trust::insecure(),
+            trust: meridian_revlog::topology::Trust::insecure(),
             first_home: NAMES[US].to_owned(),
             sites: self.sites.lock().iter().copied().map(hubs).collect(),
             state_dir: self.sides[at].state.path().to_owned(),

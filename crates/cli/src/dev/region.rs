@@ -7,8 +7,8 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
-use meridian_door_etcd::ApiConfig;
 use meridian_engine::EngineConfig;
+use meridian_gateway_etcd::ApiConfig;
 use meridian_runtime::{
     TaskGroup, accept,
     admin::{self, Access, AdminServer, Listener},

@@ -4,7 +4,7 @@
 //! is must be there.
 
 use meridian_mirror::status::MirrorStatus;
-use meridian_topology::RejectedRecords;
+use meridian_revlog::topology::RejectedRecords;
 use serde::Deserialize;
 use serde_json::Value;
 

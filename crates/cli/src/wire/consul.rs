@@ -11,14 +11,14 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use meridian_conf::{Consul, ConsulChecks, ConsulQuery, ConsulZone, Roles, Secret, StaleRegions};
-use meridian_door_consul::{
+use meridian_engine::{Derived, Engine, Reader};
+use meridian_gateway_consul::{
     CheckRules, DoorConfig, DoorHandle, Settings,
     catalog::Catalog,
     dns::{DnsServer, Ports as DnsPorts, Resolvers, Times, TlsPort, Zone, ZoneConfig},
     query::Policy,
     rtt::{Ranging, Regions, RegionsConfig},
 };
-use meridian_engine::{Derived, Engine, Reader};
 use meridian_runtime::{
     TaskGroup, accept,
     limits::Limiter,
@@ -182,7 +182,7 @@ impl ConsulPlan {
 
     /// The defaults, for `meridian dev`.
     pub(crate) fn of_dev(region: &str, ports: ConsulPorts) -> Option<Self> {
-        let kv_prefix = meridian_door_consul::keys::KV_PREFIX.to_owned();
+        let kv_prefix = meridian_gateway_consul::keys::KV_PREFIX.to_owned();
         let http = ports.http.local_addr().ok()?;
         let consul = Consul {
             http,
@@ -289,7 +289,8 @@ impl ConsulDoor {
             settings,
             ranging,
         };
-        let http = meridian_door_consul::serve(config, Arc::clone(engine), catalog, regions, tasks);
+        let http =
+            meridian_gateway_consul::serve(config, Arc::clone(engine), catalog, regions, tasks);
         Ok(Self {
             http: http.context("look at the open port")?,
             dns,

@@ -11,8 +11,8 @@ use meridian_engine::Engine;
 use meridian_home::cluster::Cluster;
 use meridian_keyspace::Record;
 use meridian_mirror::site::SiteHub as _;
+use meridian_revlog::topology::{KEY, Phase, Posture, Topology};
 use meridian_runtime::{Backoff, TaskGroup};
-use meridian_topology::{KEY, Phase, Posture, Topology};
 use tokio::{sync::watch, time::timeout};
 
 use super::Way;

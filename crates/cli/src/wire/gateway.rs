@@ -14,9 +14,9 @@ use std::{
 
 use anyhow::{Context, Result};
 use meridian_delegate::{LinkStatus, NodeDocument, Role};
-use meridian_door_consul::{DoorHandle as ConsulHandle, DoorReader as ConsulReader};
-use meridian_door_etcd::{ApiConfig, DoorConfig, DoorHandle, DoorReader, DoorStatus};
 use meridian_engine::{Engine, EngineConfig};
+use meridian_gateway_consul::{DoorHandle as ConsulHandle, DoorReader as ConsulReader};
+use meridian_gateway_etcd::{ApiConfig, DoorConfig, DoorHandle, DoorReader, DoorStatus};
 use meridian_mirror::status::MirrorStatus;
 use meridian_runtime::{
     TaskGroup,
@@ -374,6 +374,6 @@ fn open_door(
         advertise,
         api,
     };
-    let door = meridian_door_etcd::serve(config, Arc::clone(engine), tasks);
+    let door = meridian_gateway_etcd::serve(config, Arc::clone(engine), tasks);
     Ok((door, listen))
 }

@@ -6,7 +6,7 @@
 use meridian_engine::Engine;
 use meridian_home::Description;
 use meridian_mirror::status::{MirrorStatus, State, VerifyVerdict};
-use meridian_topology::Phase;
+use meridian_revlog::topology::Phase;
 
 use crate::mirror::status::page::state_of;
 

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use meridian_delegate::{LinkStatus, Node, NodeName};
-use meridian_door_consul::rtt::{NoRanging, Ranging, Station};
+use meridian_gateway_consul::rtt::{NoRanging, Ranging, Station};
 
 use super::Way;
 

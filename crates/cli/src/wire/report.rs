@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use meridian_delegate::{LinkStatus, Role};
-use meridian_door_consul::DoorStatus as ConsulStatus;
-use meridian_door_etcd::DoorStatus;
 use meridian_engine::EngineStatus;
+use meridian_gateway_consul::DoorStatus as ConsulStatus;
+use meridian_gateway_etcd::DoorStatus;
 use meridian_mirror::{site::Fitness, status::MirrorStatus};
+use meridian_revlog::topology::RejectedRecords;
 use meridian_runtime::StopReport;
-use meridian_topology::RejectedRecords;
 use serde::Serialize;
 
 /// `/status.json`.

@@ -29,8 +29,8 @@ use meridian_mirror::{
     site::{Fitness, Holding, SiteConfig, SiteHandle, SiteHub},
 };
 use meridian_revlog::Feed;
+use meridian_revlog::topology::{Posture, Topology, Trust};
 use meridian_runtime::TaskGroup;
-use meridian_topology::{Posture, Topology, Trust};
 use serde::Deserialize;
 use tokio::{sync::watch, time::timeout};
 

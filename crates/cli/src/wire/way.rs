@@ -11,17 +11,17 @@ use meridian_delegate::{
     Congestion, Hub, HubConfig, LinkConfig, LinkStatus, Node, NodeConfig, NodeDocument, NodeName,
     ReplicaSource,
 };
-use meridian_door_etcd::Peer;
 use meridian_engine::{Engine, HomeFeed};
+use meridian_gateway_etcd::Peer;
 use meridian_home::{
     Home,
     cluster::Cluster as HomeCluster,
     remote::{RemoteConfig, RemoteHome},
 };
 use meridian_keyspace::{Fingerprint, Revision, SharedKeyspace};
+use meridian_revlog::topology::Trust;
 use meridian_revlog::{Epoch, Feed};
 use meridian_runtime::TaskGroup;
-use meridian_topology::Trust;
 
 use super::{
     bytes_bound, follow, login, remote_config,

@@ -37,9 +37,8 @@ const HOME: &str = "meridian-home";
 const KEYSPACE: &str = "meridian-keyspace";
 const REVLOG: &str = "meridian-revlog";
 const RUNTIME: &str = "meridian-runtime";
-const TOPOLOGY: &str = "meridian-topology";
 
-const CARRIER: Allowed = Allowed::Only(&[REVLOG, HOME, KEYSPACE, RUNTIME, TOPOLOGY]);
+const CARRIER: Allowed = Allowed::Only(&[REVLOG, HOME, KEYSPACE, RUNTIME]);
 const DOOR: Allowed = Allowed::Only(&[ENGINE, RUNTIME]);
 const NONE: Allowed = Allowed::Only(&[]);
 
@@ -63,32 +62,27 @@ pub(crate) const ROOMS: &[Room] = &[
         "the log carries revisions of the keyspace, nothing else",
     ),
     room(
-        TOPOLOGY,
-        Allowed::Only(&[KEYSPACE, REVLOG]),
-        "where the home is, and who may move it, is pure: revisions and epochs are all it needs",
-    ),
-    room(
         HOME,
         Allowed::Only(&[ETCD_API, KEYSPACE, RUNTIME]),
         "a home answers calls; who forwards them is not its concern",
     ),
     room(
         ENGINE,
-        Allowed::Only(&[KEYSPACE, REVLOG, HOME, RUNTIME, TOPOLOGY]),
+        Allowed::Only(&[KEYSPACE, REVLOG, HOME, RUNTIME]),
         "the engine knows no client protocol and no transport between regions",
     ),
     room(
-        "meridian-door-etcd",
+        "meridian-gateway-etcd",
         Allowed::Only(&[ENGINE, RUNTIME, ETCD_API, HOME, KEYSPACE]),
         "a door speaks with clients and the engine, never with another door; home and keyspace for their types",
     ),
     room(
-        "meridian-door-consul",
+        "meridian-gateway-consul",
         Allowed::Only(&[ENGINE, RUNTIME, HOME, KEYSPACE]),
         "a door speaks with clients and the engine, never with another door; home for its typed calls, keyspace for records",
     ),
     room(
-        "meridian-door-zookeeper",
+        "meridian-gateway-zookeeper",
         DOOR,
         "a door speaks with clients and the engine, never with another door",
     ),

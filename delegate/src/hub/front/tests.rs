@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::{hub::standing::Standing, relay::Relay};
-use meridian_topology::{Phase, Posture, Topology};
+use meridian_revlog::topology::{Phase, Posture, Topology};
 
 /// A token whose index this home has not come to, and one of its own.
 const OF_FORMER_HOME: &str = "former.900";

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use meridian_topology::Topology;
+use meridian_revlog::topology::Topology;
 
 fn record(epoch: u64, phase: Phase) -> Topology {
     Topology {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use meridian_keyspace::{LeaseId, Record, Revision, record::Fields};
-use meridian_topology::{KEY, Topology};
+use meridian_revlog::topology::{KEY, Topology};
 
 use super::*;
 use crate::testing::{Authority, Office, node};

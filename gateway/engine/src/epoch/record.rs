@@ -1,10 +1,10 @@
 //! The topology record as far as a replica needs it: which epochs began where.
 
-use meridian_topology::Topology;
+use meridian_revlog::topology::Topology;
 
 use super::Era;
 
-pub(crate) use meridian_topology::KEY;
+pub(crate) use meridian_revlog::topology::KEY;
 
 /// The epochs that a record names, its own last.
 pub(crate) fn eras(record: &Topology) -> impl Iterator<Item = Era> {

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use meridian_keyspace::{Fingerprint, Record, Revision};
 use meridian_revlog::Epoch;
-use meridian_topology::Topology;
+use meridian_revlog::topology::Topology;
 
 use crate::Engine;
 

@@ -14,8 +14,8 @@ use std::{
 };
 
 use meridian_keyspace::{CannotRewind, Change, Commit, Record, Revision, SharedKeyspace};
+use meridian_revlog::topology::Topology;
 use meridian_revlog::{Epoch, Position};
-use meridian_topology::Topology;
 
 use crate::{Engine, Era, epoch::record, metrics, watch::Tail};
 

@@ -44,7 +44,8 @@ fn what_a_mirror_adds_to_a_revision_does_not_make_it_another() {
 #[test]
 fn an_epoch_begins_with_its_record() {
     let epoch_in = |records: &[Record]| epoch_in(records, &Trust::insecure());
-    let record = meridian_topology::Topology::first("us", Revision::new(7), 1, BTreeMap::new());
+    let record =
+        meridian_revlog::topology::Topology::first("us", Revision::new(7), 1, BTreeMap::new());
     let later = record.succeeded("eu", Revision::new(9), true);
     assert_eq!(epoch_in(&[put(b"a", b"1")]), None);
     assert_eq!(

@@ -4,7 +4,8 @@
 
 use std::time::{Duration, Instant};
 
-use meridian_topology::{Phase, Posture, Stage, Topology};
+use crate::site::machine::Stage;
+use meridian_revlog::topology::{Phase, Posture, Topology};
 
 use super::{Driver, drain, of};
 use crate::{

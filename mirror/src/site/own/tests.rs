@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use meridian_home::embedded::{EmbeddedConfig, EmbeddedHome};
 use meridian_keyspace::{Commit, Record, record::Fields};
+use meridian_revlog::topology::Phase;
 use meridian_runtime::TaskGroup;
-use meridian_topology::Phase;
 use tempfile::TempDir;
 
 use super::*;

@@ -15,8 +15,8 @@ use std::{
 
 use anyhow::{Context, Result};
 use meridian_conf::{Conf, Surroundings};
-use meridian_door_etcd::ApiConfig;
 use meridian_engine::EngineConfig;
+use meridian_gateway_etcd::ApiConfig;
 use meridian_home::{
     cluster::Cluster as Calls,
     remote::{RemoteConfig, RemoteHome},

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use meridian_home::cluster::{Cluster, RangeRead};
 use meridian_keyspace::KeyRange;
-use meridian_topology::{KEY, Topology};
+use meridian_revlog::topology::{KEY, Topology};
 use tokio::time::timeout;
 
 /// How long the survivor may take; it answers from memory.

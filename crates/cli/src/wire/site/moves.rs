@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use meridian_mirror::site::machine::Stage;
 use meridian_mirror::{
     site::{Fitness, Loss, MoveRequest, SiteHandle, SiteStatus},
     status::{Board, MirrorStatus, Mode, State, metrics as mirror_metrics},
@@ -17,7 +18,6 @@ use meridian_runtime::{
     TaskGroup,
     admin::{Lines, MirrorRoutes, MoveRoutes},
 };
-use meridian_topology::Stage;
 use metrics::{describe_gauge, gauge};
 use tokio::sync::mpsc;
 

@@ -8,8 +8,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use anyhow::{Result, bail};
 use futures_util::future::join_all;
 use meridian_delegate::{Hub, NodeName};
+use meridian_revlog::topology::Topology;
 use meridian_runtime::TaskGroup;
-use meridian_topology::Topology;
 use tokio::time::{sleep, timeout};
 
 /// How long a hub or etcd member of the same site may take to respond.

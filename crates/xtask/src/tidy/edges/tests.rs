@@ -38,7 +38,7 @@ fn allowed_edges_pass() {
     assert_eq!(
         found(
             "meridian-cli",
-            &["meridian-door-etcd", "meridian-conf", "anyhow"]
+            &["meridian-gateway-etcd", "meridian-conf", "anyhow"]
         ),
         [""; 0]
     );
@@ -73,7 +73,7 @@ fn gateway_delegate_and_mirror_never_import_one_another() {
     assert_eq!(found("meridian-delegate", &["meridian-mirror"]).len(), 1);
     assert_eq!(found("meridian-mirror", &["meridian-engine"]).len(), 1);
     assert_eq!(
-        found("meridian-door-etcd", &["meridian-door-consul"]).len(),
+        found("meridian-gateway-etcd", &["meridian-gateway-consul"]).len(),
         1
     );
 }

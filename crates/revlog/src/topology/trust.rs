@@ -10,7 +10,7 @@ use meridian_keyspace::{Record, Revision};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::{NoTopology, Topology};
+use super::{NoTopology, Topology};
 
 /// The highest epoch or turn. Neither counter can overflow from here.
 pub const EPOCH_MAX: u64 = 1 << 48;

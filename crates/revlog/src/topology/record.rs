@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
+use crate::Epoch;
 use meridian_keyspace::Revision;
-use meridian_revlog::Epoch;
 use serde::{Deserialize, Serialize};
 
-use crate::Signature;
+use super::Signature;
 
 /// The key it lies at, an ordinary one.
 pub const KEY: &[u8] = b"meridian/v1/topology";
@@ -164,13 +164,7 @@ impl Topology {
     }
 
     /// The same, above an epoch of which nothing is here.
-    pub(crate) fn succeeded_above(
-        &self,
-        epoch: u64,
-        home: &str,
-        base: Revision,
-        lossy: bool,
-    ) -> Self {
+    pub fn succeeded_above(&self, epoch: u64, home: &str, base: Revision, lossy: bool) -> Self {
         let mut next = Self {
             epoch: self.epoch_above(epoch, home, lossy),
             home: home.to_owned(),
@@ -258,7 +252,7 @@ impl Topology {
         }
     }
 
-    /// Parses a record without verifying it. Use [`Trust`](crate::Trust) before acting on one.
+    /// Parses a record without verifying it. Use [`Trust`](super::Trust) before acting on one.
     ///
     /// # Errors
     /// [`NoTopology`].
@@ -354,7 +348,7 @@ impl Topology {
 }
 
 impl Phase {
-    pub(crate) const fn rank(&self) -> u8 {
+    pub const fn rank(&self) -> u8 {
         match self {
             Self::Open => 0,
             Self::Fenced { .. } => 1,

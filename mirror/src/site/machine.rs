@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use meridian_keyspace::Revision;
 use serde::{Deserialize, Serialize};
 
-use crate::{Phase, Posture, Topology};
+use meridian_revlog::topology::{Phase, Posture, Topology};
 
 /// What the machine is to know of its site.
 #[derive(Clone, Debug)]
