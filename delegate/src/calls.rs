@@ -28,32 +28,32 @@ use async_trait::async_trait;
 use meridian_home::CallError;
 use tonic::metadata::MetadataMap;
 
-use crate::link::{Link, wire::Entry};
+use crate::link::{Link, wire::MetadataEntry};
 
 pub use home::LinkHome;
-pub use index::{REGION_PACE, Shared};
+pub use index::{REGION_PROBE_INTERVAL, ReadIndexBatcher};
 pub use serve::serve;
 
 /// Metadata as it goes over a link.
-pub(crate) fn entries(metadata: &MetadataMap) -> Vec<Entry> {
+pub(crate) fn entries(metadata: &MetadataMap) -> Vec<MetadataEntry> {
     convert::entries(metadata)
 }
 
 /// Metadata as it came over a link; none if no header can hold it.
-pub(crate) fn metadata(entries: Vec<Entry>) -> Option<MetadataMap> {
+pub(crate) fn metadata(entries: Vec<MetadataEntry>) -> Option<MetadataMap> {
     convert::metadata(entries).ok()
 }
 
 /// The links that calls go over, as the node has them now.
 #[async_trait]
-pub trait Links: Send + Sync + 'static {
+pub trait LinkProvider: Send + Sync + 'static {
     /// The link to the hub, waited for until `deadline` if there is none.
     ///
     /// # Errors
     /// None came; [`CallError::no_connection`] says it as a home with no endpoint up does.
     async fn hub(&self, deadline: Instant) -> Result<Link, CallError>;
 
-    /// Whether [`Links::hub`] would give this link now.
+    /// Whether [`LinkProvider::hub`] would give this link now.
     fn is_current(&self, link: &Link) -> bool {
         !link.is_closed()
     }

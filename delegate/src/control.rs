@@ -9,39 +9,39 @@ use prost::Message;
 
 use crate::{
     link::{
-        Closed, Link, Recv, Send,
-        wire::{Heartbeat, Place, Welcome},
+        CloseReason, Link, RecvStream, SendStream,
+        wire::{Heartbeat, LogPosition, Welcome},
     },
     machine::Term,
     mirrored::{MirrorPosition, Target},
     relay::Relay,
-    topologies::Topologies,
+    topologies::TopologyStore,
 };
 
 /// A control stream behind its hello.
 pub(crate) struct Opened {
-    pub(crate) send: Send,
-    pub(crate) recv: Recv,
+    pub(crate) send: SendStream,
+    pub(crate) recv: RecvStream,
     pub(crate) welcome: Welcome,
 }
 
 /// The heartbeats of one end: datagrams, so that one that is lost holds up none that follow it, and
 /// bulk holds up none at all.
-pub(crate) struct Beats {
+pub(crate) struct Heartbeats {
     link: Link,
     relay: Arc<Relay>,
-    topologies: Arc<Topologies>,
+    topologies: Arc<TopologyStore>,
     received: Arc<AtomicU64>,
     mirror: Option<Arc<MirrorPosition>>,
     sequence: u64,
-    heard: u64,
+    last_received: u64,
 }
 
-impl Beats {
+impl Heartbeats {
     pub(crate) fn new(
         link: Link,
         relay: Arc<Relay>,
-        topologies: Arc<Topologies>,
+        topologies: Arc<TopologyStore>,
         received: Arc<AtomicU64>,
     ) -> Self {
         Self {
@@ -51,7 +51,7 @@ impl Beats {
             received,
             mirror: None,
             sequence: 0,
-            heard: 0,
+            last_received: 0,
         }
     }
 
@@ -64,14 +64,14 @@ impl Beats {
     }
 
     /// The next one of the other end that is newer than those before it. Cancel-safe.
-    pub(crate) async fn hear(&mut self) -> Result<Heartbeat, Closed> {
+    pub(crate) async fn recv(&mut self) -> Result<Heartbeat, CloseReason> {
         loop {
             // What is no heartbeat is of another release, and skipped.
             let Ok(beat) = Heartbeat::decode(self.link.datagram().await?) else {
                 continue;
             };
-            if beat.sequence > self.heard {
-                self.heard = beat.sequence;
+            if beat.sequence > self.last_received {
+                self.last_received = beat.sequence;
                 return Ok(beat);
             }
         }
@@ -82,16 +82,16 @@ impl Beats {
         self.sequence += 1;
         let mirror = self.mirror.as_ref().and_then(|mirror| mirror.now());
         let beat = Heartbeat {
-            at: self.relay.at().map(|at| Place {
+            at: self.relay.at().map(|at| LogPosition {
                 epoch: at.epoch.get(),
                 revision: at.revision.get(),
             }),
             term: term.get(),
             sequence: self.sequence,
-            heard: self.heard,
+            acknowledged: self.last_received,
             received: self.received.load(Ordering::Relaxed),
             mirrored: mirror.map(|(_, at)| at.get()),
-            is_of_site: mirror.is_some_and(|(into, _)| into == Target::Site),
+            is_site_mirror: mirror.is_some_and(|(into, _)| into == Target::Site),
             epoch: self.topologies.epoch().get(),
         };
         self.link.send_datagram(beat.encode_to_vec().into());

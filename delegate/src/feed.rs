@@ -12,68 +12,68 @@ use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, stream};
 use meridian_keyspace::{Commit, Revision};
-use meridian_revlog::{Epoch, Feed, FeedError, FeedSnapshot};
+use meridian_revlog::{Epoch, Log, LogError, LogSnapshot};
 
 use self::reader::Reader;
 use crate::relay::Relay;
 
 /// Commits in order, in batches that are never empty.
-pub(crate) type Commits = BoxStream<'static, Result<Vec<Commit>, FeedError>>;
+pub(crate) type Commits = BoxStream<'static, Result<Vec<Commit>, LogError>>;
 
 /// Where a window is filled from.
 #[async_trait]
-pub(crate) trait Upstream: Send + Sync + 'static {
+pub(crate) trait LogOrigin: Send + Sync + 'static {
     /// Commits from `from` on, from further back than the window reaches.
     ///
     /// # Errors
-    /// [`FeedError::Compacted`] if nobody has them any more.
-    async fn history(&self, from: Revision) -> Result<Commits, FeedError>;
+    /// [`LogError::Compacted`] if nobody has them any more.
+    async fn history(&self, from: Revision) -> Result<Commits, LogError>;
 
     /// The keyspace at one revision. The window is made to reach back to it before this returns.
     ///
     /// # Errors
-    /// As [`Feed::snapshot`].
-    async fn snapshot(&self) -> Result<FeedSnapshot, FeedError>;
+    /// As [`Log::snapshot`].
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError>;
 
     /// Somebody wants the log from `from` on, and the window stands nowhere yet; `epoch`, if it is
     /// known of which the log before it is.
     ///
     /// # Errors
-    /// [`FeedError::Compacted`] if that is known to be gone.
-    fn begin_at(&self, from: Revision, epoch: Option<Epoch>) -> Result<(), FeedError>;
+    /// [`LogError::Compacted`] if that is known to be gone.
+    fn start_at(&self, from: Revision, epoch: Option<Epoch>) -> Result<(), LogError>;
 }
 
-/// The [`Feed`] of a process with a relay.
-pub struct RelayFeed {
+/// The [`Log`] of a process with a relay.
+pub struct RelayLog {
     relay: Arc<Relay>,
-    upstream: Arc<dyn Upstream>,
+    origin: Arc<dyn LogOrigin>,
 }
 
-impl RelayFeed {
-    pub(crate) fn new(relay: Arc<Relay>, upstream: Arc<dyn Upstream>) -> Self {
-        Self { relay, upstream }
+impl RelayLog {
+    pub(crate) fn new(relay: Arc<Relay>, origin: Arc<dyn LogOrigin>) -> Self {
+        Self { relay, origin }
     }
 }
 
 #[async_trait]
-impl Feed for RelayFeed {
-    async fn snapshot(&self) -> Result<FeedSnapshot, FeedError> {
-        self.upstream.snapshot().await
+impl Log for RelayLog {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        self.origin.snapshot().await
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FeedError> {
+    async fn follow(&self, from: Revision) -> Result<Commits, LogError> {
         Ok(self.read(from, None))
     }
 
-    async fn follow_since(&self, from: Revision, epoch: Epoch) -> Result<Commits, FeedError> {
+    async fn follow_since(&self, from: Revision, epoch: Epoch) -> Result<Commits, LogError> {
         Ok(self.read(from, Some(epoch)))
     }
 }
 
-impl RelayFeed {
+impl RelayLog {
     fn read(&self, from: Revision, epoch: Option<Epoch>) -> Commits {
-        let (relay, upstream) = (Arc::clone(&self.relay), Arc::clone(&self.upstream));
-        let reader = Reader::new(relay, upstream, from, epoch);
+        let (relay, origin) = (Arc::clone(&self.relay), Arc::clone(&self.origin));
+        let reader = Reader::new(relay, origin, from, epoch);
         let commits = stream::unfold(Some(reader), |reader| async {
             let mut reader = reader?;
             match reader.next().await {

@@ -14,39 +14,39 @@ mod upstream;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use meridian_home::{DirectWrite, Home, Presented};
+use meridian_home::{DirectWrite, Home, VirtualCluster};
 use meridian_keyspace::Revision;
-use meridian_revlog::{EncoderConfig, Epoch, Feed};
+use meridian_revlog::{EncoderConfig, Epoch, Log};
 use meridian_runtime::TaskGroup;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 
 use self::{
     coordinator::{Coordinator, EVENTS_MAX},
-    front::Front,
+    front::RoutedHome,
     nodes::Nodes,
-    standing::Standing,
-    upstream::HubUpstream,
+    standing::Admission,
+    upstream::HubOrigin,
 };
 pub use self::{
-    coordinator::{NodeSeen, RegionSeen},
-    standing::Held,
+    coordinator::{MemberStatus, RegionStatus},
+    standing::WritePause,
 };
 use crate::{
     Node, NodeName,
-    calls::Shared,
-    feed::RelayFeed,
-    link::{Endpoint, Kind, LinkConfig, OpenError, wire::GatewayAddress},
+    calls::ReadIndexBatcher,
+    feed::RelayLog,
+    link::{Endpoint, StreamKind, LinkConfig, OpenError, wire::GatewayAddress},
     machine::Term,
     mirrored::Mirrors,
     pump::Pump,
     relay::Relay,
     replica::{ReplicaSlot, ReplicaSource},
-    serve::{SNAPSHOTS_MAX, Station},
+    serve::{SNAPSHOTS_MAX, LogServer},
     spool::Spool,
-    status::{LinkStatus, NodeDocument, Role, StatusSource},
-    topologies::{Topologies, of_posture},
+    status::{LinkStatus, NodeDocument, LinkRole, StatusSource},
+    topologies::{TopologyStore, record_of},
 };
-use meridian_revlog::topology::{Posture, Topology, Trust};
+use meridian_revlog::topology::{Role, Topology, Trust};
 
 /// What a hub is told by configuration.
 #[derive(Clone, Debug)]
@@ -64,10 +64,10 @@ pub struct HubConfig {
 /// A running hub.
 pub struct Hub {
     nodes: Arc<Nodes>,
-    feed: Arc<RelayFeed>,
+    log: Arc<RelayLog>,
     replaced: Arc<Notify>,
     mirrors: Arc<Mirrors>,
-    presented: Arc<Presented>,
+    presented: Arc<VirtualCluster>,
     endpoint: Arc<Endpoint>,
     local_addr: SocketAddr,
 }
@@ -95,20 +95,20 @@ impl Hub {
             address: listen,
             source,
         })?;
-        let presented = Arc::new(Presented::new(home));
+        let presented = Arc::new(VirtualCluster::new(home));
         let home: Arc<dyn Home> = Arc::clone(&presented) as Arc<dyn Home>;
         let relay = Relay::new(window_bytes);
         let replica = Arc::<ReplicaSlot>::default();
         let encoder = EncoderConfig::new(Epoch::ZERO);
-        let standing = Standing::new(Arc::clone(&relay));
-        let front = Front::new(Arc::clone(&home), Arc::clone(&standing), tasks.clone());
+        let admission = Admission::new(Arc::clone(&relay));
+        let front = RoutedHome::new(Arc::clone(&home), Arc::clone(&admission), tasks.clone());
         let front: Arc<dyn Home> = Arc::new(front);
-        let station = Station {
+        let server = LogServer {
             relay: Arc::clone(&relay),
             replica,
             home: Some(Arc::clone(&home)),
             // A hub that leads serves whoever has a certificate.
-            gate: standing.gate(),
+            gate: admission.gate(),
             encoder,
             served: Arc::default(),
             snapshots: Semaphore::new(SNAPSHOTS_MAX),
@@ -118,18 +118,18 @@ impl Hub {
         let nodes = Arc::new(Nodes {
             me,
             instance: fastrand::u64(..),
-            station,
-            standing,
-            topologies: Topologies::new(Arc::clone(&relay), link.trust()?),
-            shared_with_login: Shared::with_login(Arc::clone(&front), &tasks),
-            shared: Shared::of_home(Arc::clone(&front), &tasks),
+            server,
+            admission,
+            topologies: TopologyStore::new(Arc::clone(&relay), link.trust()?),
+            shared_with_login: ReadIndexBatcher::with_login(Arc::clone(&front), &tasks),
+            shared: ReadIndexBatcher::of_home(Arc::clone(&front), &tasks),
             spool: Spool::new(Arc::clone(&home), tasks.clone()),
             open_calls: drain::OpenCalls::default(),
             home: front,
-            ledger: Arc::default(),
+            tracker: Arc::default(),
             events,
             seen: seen.subscribe(),
-            directory: directory::Directory::default(),
+            directory: directory::GatewayDirectory::default(),
             links: dashmap::DashMap::new(),
             status: StatusSource::default(),
             gathered: tokio::sync::Mutex::default(),
@@ -141,8 +141,8 @@ impl Hub {
             Arc::clone(&relay),
             encoder,
             Arc::clone(&replaced),
-            Arc::clone(&nodes.station.replica),
-            nodes.standing.gate(),
+            Arc::clone(&nodes.server.replica),
+            nodes.admission.gate(),
         );
         let mirrors = Arc::<Mirrors>::default();
         let coordinator =
@@ -163,12 +163,12 @@ impl Hub {
             "samples",
             crate::until(
                 tasks.token(),
-                crate::status::sample(Arc::clone(&nodes.ledger)),
+                crate::status::sample(Arc::clone(&nodes.tracker)),
             ),
         );
-        let upstream = Arc::new(HubUpstream(home));
+        let upstream = Arc::new(HubOrigin(home));
         Ok(Self {
-            feed: Arc::new(RelayFeed::new(relay, upstream)),
+            log: Arc::new(RelayLog::new(relay, upstream)),
             nodes,
             replaced,
             mirrors,
@@ -184,8 +184,8 @@ impl Hub {
     }
 
     /// The log for this process's own replica: no second watch on the home.
-    pub fn feed(&self) -> Arc<dyn Feed> {
-        Arc::clone(&self.feed) as Arc<dyn Feed>
+    pub fn log(&self) -> Arc<dyn Log> {
+        Arc::clone(&self.log) as Arc<dyn Log>
     }
 
     /// The home as calls that come over links find it: what calls of this process's own go to. Its log and snapshots are this hub's own home's.
@@ -198,9 +198,9 @@ impl Hub {
     /// and all calls do once the record is handed over; standing by, calls go to the uplink, and nodes
     /// are told to go to the home of the record; unknown, all calls wait. Whatever the home answers from
     /// here on carries the record's cluster id and epoch.
-    pub fn set_posture(&self, posture: &Posture) {
-        if let Some(record) = of_posture(posture) {
-            self.nodes.topologies.hear(record);
+    pub fn set_role(&self, role: &Role) {
+        if let Some(record) = record_of(role) {
+            self.nodes.topologies.observe(record);
             // Before anybody is let in to it.
             self.presented.set_cluster_id(record.cluster_id);
             self.presented.set_epoch(record.epoch);
@@ -208,10 +208,10 @@ impl Hub {
                 self.presented.set_term_epoch(record.epoch);
             }
         }
-        self.nodes.standing.set(posture);
+        self.nodes.admission.set_role(role);
     }
 
-    /// Returns recent revisions that no call through this hub created ([`Presented::direct_writes`]).
+    /// Returns recent revisions that no call through this hub created ([`VirtualCluster::direct_writes`]).
     pub async fn direct_writes(&self) -> Vec<DirectWrite> {
         self.presented.direct_writes().await
     }
@@ -225,7 +225,7 @@ impl Hub {
     /// The caller sets the timeout.
     pub async fn identify(&self, address: &str) -> Option<(NodeName, u64)> {
         let link = self.endpoint.connect_hub(address).await.ok()?;
-        let (mut send, mut recv) = link.open(Kind::Instance).await.ok()?;
+        let (mut send, mut recv) = link.open(StreamKind::Instance).await.ok()?;
         send.open_and_finish().await.ok()?;
         let instance = recv.message().await.ok()?;
         link.close("hub identified");
@@ -254,13 +254,13 @@ impl Hub {
     }
 
     /// Holds new writes until what is returned is dropped.
-    pub fn hold(&self) -> Held {
-        self.nodes.standing.hold()
+    pub fn pause_writes(&self) -> WritePause {
+        self.nodes.admission.pause_writes()
     }
 
     /// Tells that a move is about to begin that may hold writes for so long: they wait until it has ended.
-    pub fn may_pause(&self, pause: Duration) {
-        self.nodes.standing.may_pause(pause);
+    pub fn expect_pause(&self, pause: Duration) {
+        self.nodes.admission.expect_pause(pause);
     }
 
     /// Names where calls go while this hub stands by: this process's node, which from now on never
@@ -268,22 +268,22 @@ impl Hub {
     pub fn set_uplink(&self, node: &Node) {
         node.is_beside(&self.nodes.me);
         self.nodes
-            .standing
+            .admission
             .set_uplink(node.home(), Some(node.hub_link()));
     }
 
     /// Tells of a record that was found elsewhere: in a peer's answer, or on disk. If its epoch is above
     /// the hub's own, the hub serves nobody until it is told how it stands.
-    pub fn hear(&self, record: &Topology) {
-        self.nodes.topologies.hear(record);
-        self.nodes.standing.heard(record.epoch());
+    pub fn observe_topology(&self, record: &Topology) {
+        self.nodes.topologies.observe(record);
+        self.nodes.admission.observe_epoch(record.epoch());
     }
 
     /// Tells of the record in this hub's own home, before it is known how the hub stands by it: hubs of
     /// other sites that ask get it for an answer.
-    pub fn tell(&self, record: &Topology) {
-        self.nodes.topologies.hear(record);
-        self.nodes.standing.told();
+    pub fn confirm_topology(&self, record: &Topology) {
+        self.nodes.topologies.observe(record);
+        self.nodes.admission.confirm();
     }
 
     /// The newest record that this hub was told or has heard of.
@@ -293,13 +293,13 @@ impl Hub {
 
     /// How far the mirror of a region's site is: the home's revision that its standby has; told within
     /// 10 ms of the time on the way. None while there is none ([`Node::set_site_mirror`]).
-    pub fn mirrored(&self, region: &str) -> watch::Receiver<Option<Revision>> {
+    pub fn site_mirror_position(&self, region: &str) -> watch::Receiver<Option<Revision>> {
         self.mirrors.of(region)
     }
 
     /// Names who keeps the replica that joiners are served from.
     pub fn set_replica(&self, replica: Arc<dyn ReplicaSource>) {
-        self.nodes.station.replica.fill(replica);
+        self.nodes.server.replica.set(replica);
     }
 
     /// Names the directory in which the home's database is kept for standbys that begin; one of the
@@ -326,15 +326,15 @@ impl Hub {
     /// How the link stands.
     pub fn status(&self) -> LinkStatus {
         let regions = self.nodes.seen.borrow().clone();
-        let held = self.nodes.station.relay.held();
+        let held = self.nodes.server.relay.stats();
         LinkStatus {
             regions: Some(regions),
-            posture: self.nodes.standing.word(),
+            posture: self.nodes.admission.label(),
             ..LinkStatus::of(
-                Role::Hub,
+                LinkRole::Hub,
                 &held,
-                &self.nodes.ledger,
-                &self.nodes.station.served,
+                &self.nodes.tracker,
+                &self.nodes.server.served,
             )
         }
     }

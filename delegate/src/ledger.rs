@@ -78,7 +78,7 @@ pub struct PeerStatus {
 
 /// All links of a process.
 #[derive(Default)]
-pub(crate) struct Ledger {
+pub(crate) struct LinkTracker {
     state: Mutex<State>,
 }
 
@@ -89,16 +89,16 @@ struct State {
 }
 
 /// A link is in the books while this lives.
-pub(crate) struct Tracked {
-    ledger: Arc<Ledger>,
+pub(crate) struct TrackedLink {
+    tracker: Arc<LinkTracker>,
     link: Link,
 }
 
-impl Ledger {
-    pub(crate) fn track(self: &Arc<Self>, distance: Distance, link: &Link) -> Tracked {
+impl LinkTracker {
+    pub(crate) fn track(self: &Arc<Self>, distance: Distance, link: &Link) -> TrackedLink {
         self.state.lock().live.push((distance, link.clone()));
-        Tracked {
-            ledger: Arc::clone(self),
+        TrackedLink {
+            tracker: Arc::clone(self),
             link: link.clone(),
         }
     }
@@ -145,9 +145,9 @@ impl Ledger {
     }
 }
 
-impl Drop for Tracked {
+impl Drop for TrackedLink {
     fn drop(&mut self) {
-        let mut state = self.ledger.state.lock();
+        let mut state = self.tracker.state.lock();
         if let Some(at) = state
             .live
             .iter()

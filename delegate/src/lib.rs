@@ -32,21 +32,21 @@ mod visitor;
 
 use tokio_util::sync::CancellationToken;
 
-pub use calls::{LinkHome, Links};
-pub use feed::RelayFeed;
-pub use hub::{Held, Hub, HubConfig, NodeSeen, RegionSeen};
+pub use calls::{LinkHome, LinkProvider};
+pub use feed::RelayLog;
+pub use hub::{WritePause, Hub, HubConfig, MemberStatus, RegionStatus};
 pub use ledger::PeerStatus;
-pub use link::{Closed, Congestion, Endpoint, Kind, Link, LinkConfig, LinkError, OpenError};
-pub use meridian_revlog::topology::{NoTopology, Phase, Posture, Succession, Topology};
+pub use link::{CloseReason, Congestion, Endpoint, StreamKind, Link, LinkConfig, LinkError, OpenError};
+pub use meridian_revlog::topology::{TopologyError, Phase, Role, Succession, Topology};
 pub use metrics::describe as describe_metrics;
 pub use name::NodeName;
 pub use node::{Node, NodeConfig, SnapshotProgress};
-pub use ranging::{RangeTarget, Ranging};
-pub use relay::{Lineage, Relay};
+pub use ranging::{RttTarget, RttMonitor};
+pub use relay::{ClusterId, Relay};
 pub use replica::ReplicaSource;
-pub use spool::{SPOOL_DIR, SpoolError, SpoolRest, Spooled};
-pub use status::{LinkStatus, NodeDocument, Role};
-pub use visitor::Visitor;
+pub use spool::{SPOOL_DIR, SpoolError, SpoolOffset, SpoolDownload};
+pub use status::{LinkStatus, NodeDocument, LinkRole};
+pub use visitor::PeerClient;
 
 /// Runs a task until it ends or `token` is cancelled. A stop is seen first: what a task would say of
 /// links that the same stop has closed is not said.

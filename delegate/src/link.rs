@@ -22,16 +22,16 @@ pub mod wire;
 
 use std::path::PathBuf;
 
-pub use connection::{Closed, Link, Rtt, Traffic};
+pub use connection::{CloseReason, Link, Rtt, Traffic};
 pub use endpoint::{Endpoint, LinkError, OpenError};
-pub use frame::{FrameError, Frames, Parts};
+pub use frame::{FrameError, FrameDecoder, FrameBuffer};
 pub use identity::{NodeIdentity, prefix_uri};
-pub use kind::Kind;
+pub use kind::StreamKind;
 pub use metrics::describe as describe_metrics;
 pub use quota::QuotaExceeded;
 pub(crate) use quota::{Quota, Reservation};
 pub(crate) use room::Room;
-pub use stream::{Recv, Send, StreamError};
+pub use stream::{RecvStream, SendStream, StreamError};
 pub use transport::WINDOW_BYTES;
 
 /// How a node's links are secured and sized.

@@ -31,7 +31,7 @@ pub const TICK: Duration = Duration::from_millis(50);
 
 /// How often each end of a control stream says that it lives and where it stands: hub to node, node to hub,
 /// delegate to member. Three fit into the shortest silence that anyone acts on.
-pub const HEARTBEAT: Duration = Duration::from_millis(200);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Which assignment of a hub is newer. Terms of one hub grow by each change and, since a hub begins
 /// at its unix time in milliseconds and changes less than once in one, over its restarts as well.

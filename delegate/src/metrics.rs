@@ -212,8 +212,8 @@ pub(crate) fn lag(revisions: i64) {
     gauge!("meridian_link_lag_revisions").set(revisions as f64);
 }
 
-pub(crate) fn subscription_refused(why: &'static str) {
-    counter!("meridian_log_subscriptions_refused_total", "reason" => why).increment(1);
+pub(crate) fn subscription_refused(reason: &'static str) {
+    counter!("meridian_log_subscriptions_refused_total", "reason" => reason).increment(1);
 }
 
 pub(crate) fn history_from(what: &'static str) {

@@ -21,7 +21,7 @@ use std::{
 
 use meridian_home::Home;
 use meridian_keyspace::Revision;
-use meridian_revlog::{EncoderConfig, Epoch, Feed};
+use meridian_revlog::{EncoderConfig, Epoch, Log};
 use meridian_runtime::TaskGroup;
 use tokio::sync::{Semaphore, mpsc, watch};
 
@@ -31,23 +31,23 @@ use self::{
     members::Members,
     published::Published,
     session::SessionConfig,
-    upstream::NodeUpstream,
+    upstream::NodeOrigin,
 };
 use crate::{
     NodeName,
     calls::{self, LinkHome},
-    feed::RelayFeed,
-    ledger::Ledger,
-    link::{Endpoint, Kind, Link, LinkConfig, OpenError, StreamError, wire::GatewayAddress},
+    feed::RelayLog,
+    ledger::LinkTracker,
+    link::{Endpoint, StreamKind, Link, LinkConfig, OpenError, StreamError, wire::GatewayAddress},
     machine::{Assignment, source::Source},
     metrics,
     mirrored::Target,
-    ranging::Ranging,
+    ranging::RttMonitor,
     relay::Relay,
     replica::{ReplicaSlot, ReplicaSource},
-    serve::{SNAPSHOTS_MAX, Station},
-    status::{self, LinkStatus, NodeDocument, Role, StatusSource},
-    topologies::Topologies,
+    serve::{SNAPSHOTS_MAX, LogServer},
+    status::{self, LinkStatus, NodeDocument, LinkRole, StatusSource},
+    topologies::TopologyStore,
 };
 use meridian_revlog::topology::{Topology, Trust};
 
@@ -75,12 +75,12 @@ pub struct NodeConfig {
 pub struct Node {
     members: Arc<Members>,
     published: Arc<Published>,
-    upstream: Arc<NodeUpstream>,
-    feed: Arc<RelayFeed>,
+    upstream: Arc<NodeOrigin>,
+    log: Arc<RelayLog>,
     home: Arc<LinkHome>,
-    ranging: Arc<Ranging>,
+    rtt_monitor: Arc<RttMonitor>,
     /// Where other regions measure the way to here.
-    measured_at: OnceLock<String>,
+    rtt_address: OnceLock<String>,
     advertise: String,
     local_addr: SocketAddr,
 }
@@ -120,24 +120,24 @@ impl Node {
             source,
         })?;
         let relay = Relay::new(window_bytes);
-        let topologies = Topologies::new(Arc::clone(&relay), trust);
+        let topologies = TopologyStore::new(Arc::clone(&relay), trust);
         let published = Published::new();
-        let ledger = Arc::<Ledger>::default();
+        let tracker = Arc::<LinkTracker>::default();
         let replica = Arc::<ReplicaSlot>::default();
-        let upstream = Arc::new(NodeUpstream::new(
+        let upstream = Arc::new(NodeOrigin::new(
             Arc::clone(&relay),
             Arc::clone(&replica),
             published.source.subscribe(),
             published.hub.subscribe(),
             Arc::clone(&published.received),
         ));
-        let feed = Arc::new(RelayFeed::new(
+        let log = Arc::new(RelayLog::new(
             Arc::clone(&relay),
             Arc::new(Arc::clone(&upstream)),
         ));
         let home = LinkHome::new(
-            Arc::clone(&published) as Arc<dyn calls::Links>,
-            Arc::clone(&feed) as Arc<dyn Feed>,
+            Arc::clone(&published) as Arc<dyn calls::LinkProvider>,
+            Arc::clone(&log) as Arc<dyn Log>,
             &tasks,
         );
         let (tell, happened) = mpsc::channel(EVENTS_MAX);
@@ -153,7 +153,7 @@ impl Node {
         let members = Arc::new(Members {
             me,
             instance: session.instance,
-            station: Station {
+            server: LogServer {
                 relay: Arc::clone(&relay),
                 replica,
                 home: None,
@@ -167,7 +167,7 @@ impl Node {
             published: Arc::clone(&published),
             topologies,
             tell: tell.clone(),
-            ledger: Arc::clone(&ledger),
+            tracker: Arc::clone(&tracker),
             status: StatusSource::default(),
             tasks: tasks.clone(),
         });
@@ -180,9 +180,9 @@ impl Node {
             tasks.clone(),
             tell,
         );
-        let ranging = Ranging::start(Arc::clone(&endpoint), &tasks);
+        let rtt_monitor = RttMonitor::start(Arc::clone(&endpoint), &tasks);
         let accept = members::accept(Arc::clone(&members), Arc::clone(&endpoint));
-        let sample = crate::status::sample(ledger);
+        let sample = crate::status::sample(tracker);
         tasks.spawn_permanent("driver", crate::until(tasks.token(), driver.run(happened)));
         tasks.spawn_permanent("accept", crate::until(tasks.token(), accept));
         tasks.spawn_permanent("samples", crate::until(tasks.token(), sample));
@@ -190,10 +190,10 @@ impl Node {
             members,
             published,
             upstream,
-            feed,
+            log,
             home,
-            ranging,
-            measured_at: OnceLock::new(),
+            rtt_monitor,
+            rtt_address: OnceLock::new(),
             advertise,
             local_addr,
         })
@@ -210,18 +210,18 @@ impl Node {
     }
 
     /// Where nodes of other regions measure the way to here (host:port).
-    pub fn measured_at(&self) -> &str {
-        self.measured_at.get().unwrap_or(&self.advertise)
+    pub fn rtt_address(&self) -> &str {
+        self.rtt_address.get().unwrap_or(&self.advertise)
     }
 
     /// Has them measure it elsewhere, on an emulated path, say; the first one counts.
-    pub fn measure_at(&self, address: String) {
-        let _ = self.measured_at.set(address);
+    pub fn set_rtt_address(&self, address: String) {
+        let _ = self.rtt_address.set(address);
     }
 
     /// Measures the way to nodes of other regions.
-    pub fn ranging(&self) -> &Arc<Ranging> {
-        &self.ranging
+    pub fn rtt_monitor(&self) -> &Arc<RttMonitor> {
+        &self.rtt_monitor
     }
 
     /// The home, as it is reached through the hub.
@@ -230,8 +230,8 @@ impl Node {
     }
 
     /// The log.
-    pub fn feed(&self) -> Arc<dyn Feed> {
-        Arc::clone(&self.feed) as Arc<dyn Feed>
+    pub fn log(&self) -> Arc<dyn Log> {
+        Arc::clone(&self.log) as Arc<dyn Log>
     }
 
     /// Advertises this process's etcd client URLs to the gateways of its region. The first call counts.
@@ -249,7 +249,7 @@ impl Node {
 
     /// Names who keeps the replica that joiners are served from.
     pub fn set_replica(&self, replica: Arc<dyn ReplicaSource>) {
-        self.members.station.replica.fill(replica);
+        self.members.server.replica.set(replica);
     }
 
     /// Says what this process answers when it is asked for its status: a JSON document.
@@ -271,7 +271,7 @@ impl Node {
 
     /// The regions of which a hub has said, since this node began, what its own home says of who leads.
     /// What it said is in [`Node::topologies`] before.
-    pub fn answered(&self) -> watch::Receiver<BTreeSet<String>> {
+    pub fn confirmed_regions(&self) -> watch::Receiver<BTreeSet<String>> {
         self.published.answered.subscribe()
     }
 
@@ -286,18 +286,18 @@ impl Node {
     }
 
     /// That position has changed: the hub is told within 10 ms, not with the next heartbeat.
-    pub fn mirror_moved(&self) {
+    pub fn mirror_advanced(&self) {
         self.published.mirror_moved.send_replace(());
     }
 
     /// Tells of a record of the home that was found elsewhere: in the log, or on disk. A newer one than
     /// is known leads this node to the hubs of its home, and goes on to every peer.
-    pub fn hear(&self, record: &Topology) {
-        self.members.topologies.hear(record);
+    pub fn observe_topology(&self, record: &Topology) {
+        self.members.topologies.observe(record);
     }
 
     /// The newest record of the home that this node has heard of, from any hub, from its region, or by
-    /// [`Node::hear`].
+    /// [`Node::observe_topology`].
     pub fn topologies(&self) -> watch::Receiver<Option<Topology>> {
         self.members.topologies.subscribe()
     }
@@ -305,7 +305,7 @@ impl Node {
     /// The home turned out to be another cluster, or to have gone back in time: what the window
     /// holds is not of this home.
     pub fn home_replaced(&self) {
-        self.upstream.lose_everything();
+        self.upstream.discard_log();
     }
 
     /// The status of every node, as the hub gathers it.
@@ -318,9 +318,9 @@ impl Node {
             "this node is linked to no hub just now: ask a node that is, or check link.hubs, and that their UDP ports can be reached from here",
         )?;
         let asking = async {
-            let (mut send, mut recv) = hub.open(Kind::StatusAll).await?;
+            let (mut send, mut recv) = hub.open(StreamKind::StatusAll).await?;
             send.open_and_finish().await?;
-            status::read_list(&mut recv).await
+            status::recv_documents(&mut recv).await
         };
         let asked = tokio::time::timeout(STATUS_ALL_DEADLINE, asking).await;
         let asked = asked.map_err(|_| {
@@ -337,16 +337,16 @@ impl Node {
         let seen = self.published.seen.borrow().clone();
         let Members {
             me,
-            station,
-            ledger,
+            server,
+            tracker,
             ..
         } = &*self.members;
-        let held = station.relay.held();
+        let held = server.relay.stats();
         let assignment = seen.assignment.as_ref();
         let delegate = assignment.and_then(Assignment::delegate_name);
         let role = match delegate {
-            Some(delegate) if delegate == me => Role::Delegate,
-            Some(_) | None => Role::Member,
+            Some(delegate) if delegate == me => LinkRole::Delegate,
+            Some(_) | None => LinkRole::Member,
         };
         let position = held.at.map_or(Revision::ZERO, |at| at.revision);
         let lag_revisions = seen.head.get().saturating_sub(position.get()).max(0);
@@ -364,7 +364,7 @@ impl Node {
             head: seen.head.get().max(position.get()),
             lag_revisions,
             snapshot: self.upstream.progress(),
-            ..LinkStatus::of(role, &held, ledger, &station.served)
+            ..LinkStatus::of(role, &held, tracker, &server.served)
         }
     }
 }

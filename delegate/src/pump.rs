@@ -8,7 +8,7 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, StreamExt};
-use meridian_home::{CallError, FollowError, Home};
+use meridian_home::{CallError, WatchError, Home};
 use meridian_keyspace::{Commit, Revision};
 use meridian_revlog::{
     Continuity, Encoder, EncoderConfig, Epoch, GroupId, Position, PushError, Verdict, batch_commits,
@@ -21,18 +21,18 @@ use tokio::{
 
 use crate::{
     metrics,
-    relay::{Lineage, READABLE_BYTES_MAX, Relay},
+    relay::{ClusterId, READABLE_BYTES_MAX, Relay},
     replica::ReplicaSlot,
     serve::Gate,
 };
 
 /// Backoff between attempts to reach the home.
-const RETRY_FIRST: Duration = Duration::from_millis(25);
-const RETRY_MAX: Duration = Duration::from_secs(1);
+const MIN_BACKOFF: Duration = Duration::from_millis(25);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// How long the home may take to answer a read index or to open the log: above its own bounds
 /// (3 s and 10 s), so that its error is seen rather than ours.
-const HOME_DEADLINE: Duration = Duration::from_secs(12);
+const HOME_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// How long the home's log may stay silent before the home is asked whether it is ahead; if it is, and
 /// the log stays silent for as long again, it is opened anew: a member that is cut off from its
@@ -59,11 +59,11 @@ pub(crate) struct Pump {
 }
 
 /// Why following ended.
-enum Ended {
+enum Interruption {
     /// Go on from where the relay stands.
-    Again(String),
+    Resume(String),
     /// What is due cannot be had any more.
-    Anew(String),
+    Reset(String),
 }
 
 impl Pump {
@@ -89,25 +89,25 @@ impl Pump {
 
     /// Runs until it is dropped.
     pub(crate) async fn run(mut self) {
-        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         let replaced = Arc::clone(&self.replaced);
         let mut logged = None;
         loop {
             let ended = tokio::select! {
                 ended = self.pump(&mut backoff) => ended,
-                () = replaced.notified() => Ended::Anew("the home was replaced".to_owned()),
+                () = replaced.notified() => Interruption::Reset("the home was replaced".to_owned()),
             };
             // The context of the last group ended with a batch that may never be pushed.
             self.encoder.restart();
             match ended {
-                Ended::Again(why) => {
+                Interruption::Resume(reason) => {
                     let at = self.relay.at();
                     if logged.replace(at) != Some(at) {
-                        tracing::info!(%why, ?at, "the watch on the home ended; resuming");
+                        tracing::info!(%reason, ?at, "the watch on the home ended; resuming");
                     }
                 }
-                Ended::Anew(why) => {
-                    tracing::warn!(%why, at = ?self.relay.at(), "the log begins anew");
+                Interruption::Reset(reason) => {
+                    tracing::warn!(%reason, at = ?self.relay.at(), "the log begins anew");
                     metrics::log_begun_anew();
                     self.relay.reset();
                 }
@@ -116,28 +116,28 @@ impl Pump {
         }
     }
 
-    async fn pump(&mut self, backoff: &mut Backoff) -> Ended {
-        let due = match self.begin().await {
-            Ok(due) => due,
-            Err(error) => return Ended::Again(error.to_string()),
+    async fn pump(&mut self, backoff: &mut Backoff) -> Interruption {
+        let from = match self.next_revision().await {
+            Ok(from) => from,
+            Err(error) => return Interruption::Resume(error.to_string()),
         };
         if let Err(ended) = self.check_history().await {
             return ended;
         }
-        let opened = timeout(HOME_DEADLINE, self.home.follow(due)).await;
+        let opened = timeout(HOME_TIMEOUT, self.home.follow(from)).await;
         let mut commits = match opened {
             Ok(Ok(commits)) => commits,
             Ok(Err(error)) => return ended(error),
-            Err(_) => return Ended::Again("the home does not open its log".to_owned()),
+            Err(_) => return Interruption::Resume("the home does not open its log".to_owned()),
         };
-        let mut continuity = Continuity::at(due.previous());
+        let mut continuity = Continuity::at(from.previous());
         loop {
             let next = match self.unless_silent(commits.next()).await {
                 Ok(next) => next,
                 Err(ended) => return ended,
             };
-            let mut arrived = match next {
-                Some(Ok(arrived)) => arrived,
+            let mut received = match next {
+                Some(Ok(received)) => received,
                 Some(Err(error)) => return ended(error),
                 None => return log_ended(),
             };
@@ -145,9 +145,9 @@ impl Pump {
             self.silence = SILENCE;
             // What else is here already goes along; what comes after it is seen in the next round.
             let mut failed = None;
-            while arrived.len() < BATCH_COMMITS_MAX {
+            while received.len() < BATCH_COMMITS_MAX {
                 match commits.next().now_or_never() {
-                    Some(Some(Ok(more))) => arrived.extend(more),
+                    Some(Some(Ok(more))) => received.extend(more),
                     Some(Some(Err(error))) => {
                         failed = Some(ended(error));
                         break;
@@ -159,7 +159,7 @@ impl Pump {
                     None => break,
                 }
             }
-            if let Err(ended) = self.push(&mut continuity, arrived) {
+            if let Err(ended) = self.push(&mut continuity, received) {
                 return ended;
             }
             if let Some(failed) = failed {
@@ -169,7 +169,7 @@ impl Pump {
     }
 
     /// Checks that the home was not restored from a backup while the watch was down.
-    async fn check_history(&self) -> Result<(), Ended> {
+    async fn check_history(&self) -> Result<(), Interruption> {
         let leads = *self.gate.borrow() == Gate::Open;
         let write = self.replica.last_write(self.relay.epoch());
         let Some(write) = write.filter(|_| leads) else {
@@ -179,17 +179,17 @@ impl Pump {
             Ok(false) => Ok(()),
             Ok(true) => {
                 self.replica.discard();
-                Err(Ended::Anew(format!(
+                Err(Interruption::Reset(format!(
                     "the home has lost revision {}",
                     write.revision
                 )))
             }
-            Err(error) => Err(Ended::Again(error.to_string())),
+            Err(error) => Err(Interruption::Resume(error.to_string())),
         }
     }
 
     /// What comes next, unless nothing comes though the home is ahead.
-    async fn unless_silent<T>(&mut self, next: impl Future<Output = T>) -> Result<T, Ended> {
+    async fn unless_silent<T>(&mut self, next: impl Future<Output = T>) -> Result<T, Interruption> {
         let mut next = pin!(next);
         let mut owed = None;
         loop {
@@ -198,45 +198,45 @@ impl Pump {
             }
             if let Some(revision) = owed {
                 self.silence = (self.silence * 2).min(SILENCE_MAX);
-                let why = format!("the home's log is silent short of revision {revision}");
-                return Err(Ended::Again(why));
+                let reason = format!("the home's log is silent short of revision {revision}");
+                return Err(Interruption::Resume(reason));
             }
             // No answer says nothing of the log.
-            if let Ok(Ok(facts)) = timeout(HOME_DEADLINE, self.home.own_read_index()).await {
+            if let Ok(Ok(header)) = timeout(HOME_TIMEOUT, self.home.own_read_index()).await {
                 let at = self.relay.at().map(|at| at.revision);
-                owed = Some(facts.revision).filter(|revision| Some(*revision) > at);
+                owed = Some(header.revision).filter(|revision| Some(*revision) > at);
             }
         }
     }
 
     /// The revision that is due; an empty relay is positioned at the home's current one.
-    async fn begin(&self) -> Result<Revision, CallError> {
+    async fn next_revision(&self) -> Result<Revision, CallError> {
         if let Some(position) = self.relay.at() {
             return Ok(position.revision.next());
         }
-        let facts = match timeout(HOME_DEADLINE, self.home.own_read_index()).await {
-            Ok(facts) => facts?,
+        let header = match timeout(HOME_TIMEOUT, self.home.own_read_index()).await {
+            Ok(header) => header?,
             Err(_) => return Err(no_answer()),
         };
-        let unmoved = (Lineage(facts.cluster_id), Epoch::ZERO);
-        let (lineage, epoch) = self.relay.led().unwrap_or(unmoved);
+        let unmoved = (ClusterId(header.cluster_id), Epoch::ZERO);
+        let (cluster_id, epoch) = self.relay.leading().unwrap_or(unmoved);
         let position = Position {
             epoch,
-            revision: facts.revision,
+            revision: header.revision,
         };
-        self.relay.position(lineage, position);
-        tracing::info!(revision = %facts.revision, cluster = format!("{:x}", lineage.0),
+        self.relay.position(cluster_id, position);
+        tracing::info!(revision = %header.revision, cluster = format!("{:x}", cluster_id.0),
             "the log begins here");
-        Ok(facts.revision.next())
+        Ok(header.revision.next())
     }
 
-    fn push(&mut self, continuity: &mut Continuity, arrived: Vec<Commit>) -> Result<(), Ended> {
-        let mut fresh = Vec::with_capacity(arrived.len());
-        for commit in arrived {
+    fn push(&mut self, continuity: &mut Continuity, received: Vec<Commit>) -> Result<(), Interruption> {
+        let mut fresh = Vec::with_capacity(received.len());
+        for commit in received {
             match continuity.admit(commit.revision) {
                 Ok(Verdict::Next) => fresh.push(commit),
                 Ok(Verdict::Duplicate) => {}
-                Err(gap) => return Err(Ended::Again(gap.to_string())),
+                Err(gap) => return Err(Interruption::Resume(gap.to_string())),
             }
         }
         if fresh.is_empty() {
@@ -249,13 +249,13 @@ impl Pump {
                 self.config.epoch = epoch;
                 self.encoder = encoder(self.config);
             }
-            if self.relay.take_join() {
+            if self.relay.take_group_request() {
                 self.encoder.restart();
             }
             let batch = self.encoder.encode(&fresh);
             if batch.raw_len() > READABLE_BYTES_MAX {
                 let bytes = batch.raw_len();
-                return Err(Ended::Anew(format!(
+                return Err(Interruption::Reset(format!(
                     "revision {} has {bytes} bytes, which nobody reads; nodes need a snapshot",
                     batch.first()
                 )));
@@ -266,8 +266,8 @@ impl Pump {
                 // This hub has begun to lead in this very moment.
                 Err(PushError::OlderEpoch { .. }) => fresh.extend(rest),
                 Err(error) => {
-                    let why = format!("the relay does not take its own batch: {error}");
-                    return Err(Ended::Again(why));
+                    let reason = format!("the relay does not take its own batch: {error}");
+                    return Err(Interruption::Resume(reason));
                 }
             }
         }
@@ -281,24 +281,24 @@ fn encoder(config: EncoderConfig) -> Encoder {
     Encoder::new(config, GroupId::new(fastrand::u64(..)))
 }
 
-fn ended(error: FollowError) -> Ended {
+fn ended(error: WatchError) -> Interruption {
     match error {
-        FollowError::Compacted { compacted } => Ended::Anew(format!(
+        WatchError::Compacted { compacted } => Interruption::Reset(format!(
             "the home has compacted its history up to revision {compacted}"
         )),
-        FollowError::Call(error) => Ended::Again(error.to_string()),
+        WatchError::Call(error) => Interruption::Resume(error.to_string()),
     }
 }
 
-fn log_ended() -> Ended {
-    Ended::Again("the log ended".to_owned())
+fn log_ended() -> Interruption {
+    Interruption::Resume("the log ended".to_owned())
 }
 
 fn no_answer() -> CallError {
     CallError::new(
         tonic::Code::Unavailable,
         "the home does not answer a read index",
-        meridian_home::Fate::Unknown,
+        meridian_home::Outcome::Unknown,
     )
 }
 

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     NodeName,
-    link::{Endpoint, Kind, Link, Room},
+    link::{Endpoint, StreamKind, Link, Room},
 };
 
 /// Nodes measured at once: one of each other region, in far more regions than anybody has.
@@ -35,34 +35,34 @@ const RETRY_FIRST: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// A node that is measured: its name and where it listens (host:port).
-pub type RangeTarget = (NodeName, String);
+pub type RttTarget = (NodeName, String);
 
 /// Measures the way to some nodes of other regions.
 #[derive(Debug)]
-pub struct Ranging {
-    targets: watch::Sender<Vec<RangeTarget>>,
+pub struct RttMonitor {
+    targets: watch::Sender<Vec<RttTarget>>,
     measured: Arc<Mutex<BTreeMap<NodeName, (Instant, Duration)>>>,
 }
 
-impl Ranging {
+impl RttMonitor {
     /// Begins, aimed at nobody.
     pub(crate) fn start(endpoint: Arc<Endpoint>, tasks: &TaskGroup) -> Arc<Self> {
-        let ranging = Arc::new(Self {
+        let rtt_monitor = Arc::new(Self {
             targets: watch::Sender::new(Vec::new()),
             measured: Arc::default(),
         });
         let run = run(
             endpoint,
-            ranging.targets.subscribe(),
-            Arc::clone(&ranging.measured),
+            rtt_monitor.targets.subscribe(),
+            Arc::clone(&rtt_monitor.measured),
             tasks.clone(),
         );
         tasks.spawn_permanent("ranging", crate::until(tasks.token(), run));
-        ranging
+        rtt_monitor
     }
 
     /// Measures these nodes from now on, and no others.
-    pub fn aim(&self, mut targets: Vec<RangeTarget>) {
+    pub fn set_targets(&self, mut targets: Vec<RttTarget>) {
         targets.sort();
         targets.dedup_by(|one, other| one.0 == other.0);
         targets.truncate(TARGETS_MAX);
@@ -86,11 +86,11 @@ impl Ranging {
 /// Keeps one task for each target.
 async fn run(
     endpoint: Arc<Endpoint>,
-    mut targets: watch::Receiver<Vec<RangeTarget>>,
+    mut targets: watch::Receiver<Vec<RttTarget>>,
     measured: Arc<Mutex<BTreeMap<NodeName, (Instant, Duration)>>>,
     tasks: TaskGroup,
 ) {
-    let mut running: BTreeMap<RangeTarget, CancellationToken> = BTreeMap::new();
+    let mut running: BTreeMap<RttTarget, CancellationToken> = BTreeMap::new();
     loop {
         let wanted = targets.borrow_and_update().clone();
         running.retain(|target, stop| {
@@ -119,7 +119,7 @@ async fn run(
 /// Measures the way to one node for as long as it is wanted.
 async fn range(
     endpoint: Arc<Endpoint>,
-    (node, address): RangeTarget,
+    (node, address): RttTarget,
     measured: Arc<Mutex<BTreeMap<NodeName, (Instant, Duration)>>>,
 ) {
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
@@ -150,7 +150,7 @@ pub(crate) async fn be_measured(link: Link, room: &Room, region: &str) {
     }
 }
 
-fn refuse(link: &Link, kind: Kind, region: &str) {
+fn refuse(link: &Link, kind: StreamKind, region: &str) {
     tracing::warn!(node = %link.peer(), address = %link.remote_address(), ?kind, region,
         "a node of another region wants the log of this one; refused");
     link.close("this node serves its own region; take the log from a hub");

@@ -12,13 +12,13 @@ use std::sync::Arc;
 
 use meridian_keyspace::{Commit, Revision};
 use meridian_revlog::{
-    Batch, Begun, Cursor, Epoch, GroupId, Position, PushError, Pushed, RAW_BYTES_MAX, SeekError,
+    Batch, EpochStart, Cursor, Epoch, GroupId, Position, PushError, Pushed, RAW_BYTES_MAX, SeekError,
     Window,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use self::hot::Hot;
+use self::hot::CommitCache;
 
 /// The longest batch, before coding, that readers take: a single gigantic revision can be longer,
 /// and has to reach them in a snapshot. Tests have less memory.
@@ -30,41 +30,41 @@ pub(crate) const READABLE_BYTES_MAX: u64 = if cfg!(test) {
 
 /// Which home a log is of: its cluster id, zero while that is not known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Lineage(pub u64);
+pub struct ClusterId(pub u64);
 
-impl Lineage {
+impl ClusterId {
     /// Whether the two may be of one home.
-    pub(crate) fn agrees(self, other: Self) -> bool {
+    pub(crate) fn matches(self, other: Self) -> bool {
         self.0 == 0 || other.0 == 0 || self == other
     }
 }
 
 /// A place in a relay's window.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct ReadCursor {
     /// Which filling of the window it is in.
-    filling: Filling,
+    generation: Generation,
     cursor: Cursor,
 }
 
-impl Place {
-    pub(crate) fn filling(&self) -> Filling {
-        self.filling
+impl ReadCursor {
+    pub(crate) fn generation(&self) -> Generation {
+        self.generation
     }
 }
 
 /// Counts how often a window was emptied: what was read of one filling need not go on in the next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Filling(u64);
+pub(crate) struct Generation(u64);
 
 /// Why a place is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Gone {
+pub(crate) enum CursorError {
     /// The window has moved on: what is due may still be had.
     Evicted,
     /// The window was filled anew, perhaps with the log of another home: what is due there is not
     /// what follows here.
-    Refilled,
+    Reset,
 }
 
 /// The window and its waiters.
@@ -75,28 +75,28 @@ pub struct Relay {
 
 struct State {
     window: Window,
-    lineage: Lineage,
-    filling: Filling,
-    hot: Hot,
+    cluster_id: ClusterId,
+    generation: Generation,
+    cache: CommitCache,
     raw_bytes: u64,
     coded_bytes: u64,
     /// A reader waits for a group to begin.
-    join_wanted: bool,
+    group_requested: bool,
     /// What this process leads: the log is of this home's line and epoch wherever it begins.
-    led: Option<(Lineage, Epoch)>,
+    leading: Option<(ClusterId, Epoch)>,
     /// What the log here was of before this process was told what it leads: the home beside it.
-    alias: Lineage,
+    former_cluster_id: ClusterId,
     /// The position was taken on a reader's word, which named no epoch; nothing has followed it.
-    unclaimed: bool,
+    epoch_is_assumed: bool,
     /// The newest epoch that is known to have begun.
-    newest: Epoch,
+    newest_epoch: Epoch,
     /// How often the log was discarded as part of another history.
     discards: u64,
 }
 
 /// What a relay holds, for status.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Held {
+pub(crate) struct RelayStats {
     pub(crate) at: Option<Position>,
     pub(crate) first: Option<Revision>,
     pub(crate) bytes: usize,
@@ -111,16 +111,16 @@ impl Relay {
         Arc::new(Self {
             state: Mutex::new(State {
                 window: Window::new(window_bytes),
-                lineage: Lineage::default(),
-                filling: Filling::default(),
-                hot: Hot::default(),
+                cluster_id: ClusterId::default(),
+                generation: Generation::default(),
+                cache: CommitCache::default(),
                 raw_bytes: 0,
                 coded_bytes: 0,
-                join_wanted: false,
-                led: None,
-                alias: Lineage::default(),
-                unclaimed: false,
-                newest: Epoch::ZERO,
+                group_requested: false,
+                leading: None,
+                former_cluster_id: ClusterId::default(),
+                epoch_is_assumed: false,
+                newest_epoch: Epoch::ZERO,
                 discards: 0,
             }),
             changed: watch::Sender::new(0),
@@ -128,43 +128,43 @@ impl Relay {
     }
 
     /// Begins at `position`, with nothing before it, in the log of `lineage`.
-    pub(crate) fn position(&self, lineage: Lineage, position: Position) {
+    pub(crate) fn position(&self, cluster_id: ClusterId, position: Position) {
         self.refill(|state| {
-            state.lineage = lineage;
+            state.cluster_id = cluster_id;
             state.window.position(position);
         });
     }
 
     /// An epoch has begun.
-    pub(crate) fn know(&self, begun: Begun) {
+    pub(crate) fn add_epoch(&self, begun: EpochStart) {
         let epoch = begun.epoch;
         let mut state = self.state.lock();
-        state.window.know(begun);
-        state.newest = state.newest.max(epoch);
-        if let Some(at) = state.window.at().filter(|_| state.unclaimed) {
+        state.window.add_epoch(begun);
+        state.newest_epoch = state.newest_epoch.max(epoch);
+        if let Some(at) = state.window.at().filter(|_| state.epoch_is_assumed) {
             let epoch = at.epoch.max(epoch);
             state.window.position(Position { epoch, ..at });
         }
     }
 
     /// Where the log of `epoch` parts from one that is held up to `held`; zero: nowhere that is known.
-    pub(crate) fn parted(&self, held: Position, epoch: Epoch) -> Option<Revision> {
-        self.state.lock().window.parted(held, epoch)
+    pub(crate) fn divergence(&self, position: Position, epoch: Epoch) -> Option<Revision> {
+        self.state.lock().window.divergence(position, epoch)
     }
 
     /// From now on this process codes the log of this epoch: what it holds is that log's.
-    pub(crate) fn lead(&self, lineage: Lineage, epoch: Epoch) {
+    pub(crate) fn lead(&self, cluster_id: ClusterId, epoch: Epoch) {
         let mut state = self.state.lock();
-        if state.led == Some((lineage, epoch)) {
+        if state.leading == Some((cluster_id, epoch)) {
             return;
         }
-        state.led = Some((lineage, epoch));
-        if state.lineage != lineage {
-            state.alias = std::mem::replace(&mut state.lineage, lineage);
+        state.leading = Some((cluster_id, epoch));
+        if state.cluster_id != cluster_id {
+            state.former_cluster_id = std::mem::replace(&mut state.cluster_id, cluster_id);
         }
-        state.newest = state.newest.max(epoch);
+        state.newest_epoch = state.newest_epoch.max(epoch);
         if let Some(at) = state.window.at().filter(|at| at.epoch != epoch) {
-            state.empty();
+            state.next_generation();
             state.window.position(Position { epoch, ..at });
         }
         drop(state);
@@ -172,14 +172,14 @@ impl Relay {
     }
 
     /// Whether what was read as the log of `lineage` is of the log here.
-    pub(crate) fn is_of(&self, lineage: Lineage) -> bool {
+    pub(crate) fn is_same_cluster(&self, cluster_id: ClusterId) -> bool {
         let state = self.state.lock();
-        state.lineage.agrees(lineage) || state.alias == lineage
+        state.cluster_id.matches(cluster_id) || state.former_cluster_id == cluster_id
     }
 
     /// What this process leads, if it was told.
-    pub(crate) fn led(&self) -> Option<(Lineage, Epoch)> {
-        self.state.lock().led
+    pub(crate) fn leading(&self) -> Option<(ClusterId, Epoch)> {
+        self.state.lock().leading
     }
 
     /// Goes on with what is here as the log of a later epoch, if it is that log's.
@@ -195,14 +195,14 @@ impl Relay {
     }
 
     /// Takes a reader's word for where it stands, if nothing is here; `epoch` if it names one.
-    pub(crate) fn position_on_word(&self, from: Revision, epoch: Option<Epoch>) {
+    pub(crate) fn position_for_reader(&self, from: Revision, epoch: Option<Epoch>) {
         let mut state = self.state.lock();
         if state.window.at().is_some() {
             return;
         }
-        state.empty();
-        state.unclaimed = epoch.is_none();
-        let epoch = epoch.unwrap_or(state.newest);
+        state.next_generation();
+        state.epoch_is_assumed = epoch.is_none();
+        let epoch = epoch.unwrap_or(state.newest_epoch);
         let revision = from.previous();
         state.window.position(Position { epoch, revision });
         drop(state);
@@ -210,13 +210,13 @@ impl Relay {
     }
 
     /// As [`Relay::position`], unless it stands somewhere already.
-    pub(crate) fn position_if_empty(&self, lineage: Lineage, position: Position) -> bool {
+    pub(crate) fn position_if_empty(&self, cluster_id: ClusterId, position: Position) -> bool {
         let mut state = self.state.lock();
         if state.window.at().is_some() {
             return false;
         }
-        state.empty();
-        state.lineage = lineage;
+        state.next_generation();
+        state.cluster_id = cluster_id;
         state.window.position(position);
         drop(state);
         self.wake();
@@ -243,7 +243,7 @@ impl Relay {
 
     fn refill(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
-        state.empty();
+        state.next_generation();
         change(&mut state);
         drop(state);
         self.wake();
@@ -262,13 +262,13 @@ impl Relay {
         let raw_bytes = batch.raw_len() as usize;
         let coded_bytes = batch.frame().len() as u64;
         let pushed = state.window.push(batch)?;
-        state.unclaimed = false;
+        state.epoch_is_assumed = false;
         if pushed == Pushed::Next {
             state.raw_bytes += raw_bytes as u64;
             state.coded_bytes += coded_bytes;
         }
         if let (Pushed::Next, Some(commits)) = (pushed, commits) {
-            state.hot.push(commits, raw_bytes);
+            state.cache.push(commits, raw_bytes);
         }
         drop(state);
         self.wake();
@@ -281,27 +281,27 @@ impl Relay {
     }
 
     /// Says which home the log will be of, while nothing is held of any.
-    pub(crate) fn name_lineage(&self, lineage: Lineage) {
+    pub(crate) fn set_cluster_id_if_empty(&self, cluster_id: ClusterId) {
         let mut state = self.state.lock();
         if state.window.at().is_none() {
-            state.lineage = lineage;
+            state.cluster_id = cluster_id;
         }
     }
 
     /// The home that its log is of.
-    pub(crate) fn lineage(&self) -> Lineage {
-        self.state.lock().lineage
+    pub(crate) fn cluster_id(&self) -> ClusterId {
+        self.state.lock().cluster_id
     }
 
     /// Which filling of the window this is.
-    pub(crate) fn filling(&self) -> Filling {
-        self.state.lock().filling
+    pub(crate) fn generation(&self) -> Generation {
+        self.state.lock().generation
     }
 
     /// The epoch of its log; the newest that is known while it is empty.
     pub(crate) fn epoch(&self) -> Epoch {
         let state = self.state.lock();
-        state.window.at().map_or(state.newest, |at| at.epoch)
+        state.window.at().map_or(state.newest_epoch, |at| at.epoch)
     }
 
     /// What a resume can name as held: the newest group and how many of its batches.
@@ -309,9 +309,9 @@ impl Relay {
         self.state.lock().window.tail()
     }
 
-    pub(crate) fn held(&self) -> Held {
+    pub(crate) fn stats(&self) -> RelayStats {
         let state = self.state.lock();
-        Held {
+        RelayStats {
             at: state.window.at(),
             first: state.window.first(),
             bytes: state.window.bytes(),
@@ -328,70 +328,70 @@ impl Relay {
         &self,
         from: Revision,
         have: Option<(GroupId, u32)>,
-    ) -> Result<Place, SeekError> {
+    ) -> Result<ReadCursor, SeekError> {
         let state = self.state.lock();
-        Ok(Place {
-            filling: state.filling,
+        Ok(ReadCursor {
+            generation: state.generation,
             cursor: state.window.seek(from, have)?,
         })
     }
 
     /// The place right behind what the reader has, if that is known here.
-    pub(crate) fn resume(&self, from: Revision, have: Option<(GroupId, u32)>) -> Option<Place> {
+    pub(crate) fn resume(&self, from: Revision, have: Option<(GroupId, u32)>) -> Option<ReadCursor> {
         let state = self.state.lock();
         let cursor = state.window.seek(from, Some(have?)).ok()?;
         let without = state.window.seek(from, None).ok()?;
-        (cursor != without).then_some(Place {
-            filling: state.filling,
+        (cursor != without).then_some(ReadCursor {
+            generation: state.generation,
             cursor,
         })
     }
 
     /// A place at the end, for a reader that has all there is but no context to go on decoding with,
     /// and the wish that the next batch begins a group; none if there is more than the reader has.
-    /// Whoever codes the log here looks for the wish with [`Relay::take_join`].
-    pub(crate) fn join(&self, due: Revision) -> Option<Place> {
+    /// Whoever codes the log here looks for the wish with [`Relay::take_group_request`].
+    pub(crate) fn join(&self, from: Revision) -> Option<ReadCursor> {
         let mut state = self.state.lock();
-        if state.window.at()?.revision.next() != due {
+        if state.window.at()?.revision.next() != from {
             return None;
         }
         // An empty window has no tail; its end is where it begins.
-        let cursor = state.window.seek(due, state.window.tail()).ok()?;
-        state.join_wanted = true;
-        Some(Place {
-            filling: state.filling,
+        let cursor = state.window.seek(from, state.window.tail()).ok()?;
+        state.group_requested = true;
+        Some(ReadCursor {
+            generation: state.generation,
             cursor,
         })
     }
 
     /// Whether somebody wishes that the next batch begins a group; the wish is fulfilled by that.
-    pub(crate) fn take_join(&self) -> bool {
-        std::mem::take(&mut self.state.lock().join_wanted)
+    pub(crate) fn take_group_request(&self) -> bool {
+        std::mem::take(&mut self.state.lock().group_requested)
     }
 
     /// Reads on from a place: about `bytes_max` of batches into `into`, one at least if there is any.
     ///
     /// # Errors
-    /// [`Gone`] if the place is not in the window any more.
+    /// [`CursorError`] if the place is not in the window any more.
     pub(crate) fn read(
         &self,
-        place: &mut Place,
+        cursor: &mut ReadCursor,
         bytes_max: usize,
         into: &mut Vec<Batch>,
-    ) -> Result<(), Gone> {
+    ) -> Result<(), CursorError> {
         let state = self.state.lock();
-        if place.filling != state.filling {
-            return Err(Gone::Refilled);
+        if cursor.generation != state.generation {
+            return Err(CursorError::Reset);
         }
-        let read = state.window.read(&mut place.cursor, bytes_max, into);
-        read.map_err(|_| Gone::Evicted)
+        let read = state.window.read(&mut cursor.cursor, bytes_max, into);
+        read.map_err(|_| CursorError::Evicted)
     }
 
     /// The commits of the batch of `filling` that begins at `first`, if they were at hand and still
     /// are.
-    pub(crate) fn hot(&self, filling: Filling, first: Revision) -> Option<Arc<[Commit]>> {
+    pub(crate) fn cached(&self, generation: Generation, first: Revision) -> Option<Arc<[Commit]>> {
         let state = self.state.lock();
-        (state.filling == filling).then(|| state.hot.get(first))?
+        (state.generation == generation).then(|| state.cache.get(first))?
     }
 
     /// Wakes with each change; what changed is to be looked up.
@@ -406,10 +406,10 @@ impl Relay {
 
 impl State {
     /// What was there is of no use to what comes.
-    fn empty(&mut self) {
-        self.filling.0 += 1;
-        self.unclaimed = false;
-        self.hot.clear();
+    fn next_generation(&mut self) {
+        self.generation.0 += 1;
+        self.epoch_is_assumed = false;
+        self.cache.clear();
     }
 }
 

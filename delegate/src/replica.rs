@@ -39,12 +39,12 @@ pub trait ReplicaSource: Send + Sync + 'static {
 #[derive(Default)]
 pub(crate) struct ReplicaSlot {
     source: OnceLock<Arc<dyn ReplicaSource>>,
-    disowned: Mutex<Disowned>,
+    invalidated: Mutex<Invalidated>,
 }
 
 /// A replica that is not of the log here.
 #[derive(Default)]
-struct Disowned {
+struct Invalidated {
     replica: Weak<SharedKeyspace>,
     /// It is of it again once its keeper says that it has gone back and is of this epoch.
     until: Option<Epoch>,
@@ -52,7 +52,7 @@ struct Disowned {
 
 impl ReplicaSlot {
     /// Names who keeps it; the first one counts.
-    pub(crate) fn fill(&self, source: Arc<dyn ReplicaSource>) {
+    pub(crate) fn set(&self, source: Arc<dyn ReplicaSource>) {
         // A process has one replica, so a second call names the same.
         let _ = self.source.set(source);
     }
@@ -63,10 +63,10 @@ impl ReplicaSlot {
         // Asked before the replica is: what it says then holds of what it shows.
         let epoch = source.epoch();
         let replica = source.replica()?;
-        let disowned = self.disowned.lock();
-        let is_it = std::ptr::eq(disowned.replica.as_ptr(), Arc::as_ptr(&replica));
-        let is_back = disowned.until.is_some() && epoch >= disowned.until;
-        (!is_it || is_back).then_some(replica)
+        let invalidated = self.invalidated.lock();
+        let is_invalid = std::ptr::eq(invalidated.replica.as_ptr(), Arc::as_ptr(&replica));
+        let is_rolled_back = invalidated.until.is_some() && epoch >= invalidated.until;
+        (!is_invalid || is_rolled_back).then_some(replica)
     }
 
     /// The replica's latest write, if the replica is valid and belongs to `epoch`.
@@ -89,19 +89,19 @@ impl ReplicaSlot {
 
     /// The replica as it is now is of another home than the log from now on: who keeps it may not know
     /// yet, and shows it until the next is complete.
-    pub(crate) fn disown(&self) {
-        self.disown_until(None);
+    pub(crate) fn invalidate(&self) {
+        self.set_invalid(None);
     }
 
     /// The same until its keeper says that it is of this epoch: it has what the epoch's log has not.
-    pub(crate) fn part(&self, epoch: Epoch) {
-        self.disown_until(Some(epoch));
+    pub(crate) fn invalidate_until(&self, epoch: Epoch) {
+        self.set_invalid(Some(epoch));
     }
 
-    fn disown_until(&self, until: Option<Epoch>) {
+    fn set_invalid(&self, until: Option<Epoch>) {
         if let Some(replica) = self.source.get().and_then(|source| source.replica()) {
             let replica = Arc::downgrade(&replica);
-            *self.disowned.lock() = Disowned { replica, until };
+            *self.invalidated.lock() = Invalidated { replica, until };
         }
     }
 }
@@ -136,7 +136,7 @@ pub(crate) fn history(keyspace: &SharedKeyspace, from: Revision) -> Option<Vec<C
 }
 
 /// How many keys there are at a revision, and which; that stays readable while this lives.
-pub(crate) struct Counted {
+pub(crate) struct KeyCount {
     pub(crate) revision: Revision,
     pub(crate) keys: u64,
     _pin: Scan<'static>,
@@ -146,9 +146,9 @@ pub(crate) struct Counted {
 pub(crate) async fn count(
     keyspace: &Arc<SharedKeyspace>,
     revision: Option<Revision>,
-) -> Result<Counted, ReadError> {
+) -> Result<KeyCount, ReadError> {
     let (keys, scan) = count_span(keyspace, revision, KeySpan::ALL).await?;
-    Ok(Counted {
+    Ok(KeyCount {
         revision: scan.revision(),
         keys,
         _pin: scan,
@@ -166,13 +166,13 @@ pub(crate) async fn count_span<'k>(
         count_only: true,
         ..RangeQuery::of(span)
     })?;
-    let answer = loop {
+    let result = loop {
         match scan.step(&mut |_| {}) {
-            Step::Done(answer) => break answer,
+            Step::Done(result) => break result,
             Step::More => tokio::task::yield_now().await,
         }
     };
-    Ok((answer.count as u64, scan))
+    Ok((result.count as u64, scan))
 }
 
 /// The live records at `revision` behind `after`, all of them for none, in key order, chunk by

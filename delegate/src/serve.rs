@@ -29,10 +29,10 @@ pub(crate) use self::{log::log, snapshot::snapshot};
 
 /// How long a subscriber that is ahead of this relay waits for it before it is sent elsewhere: the
 /// log of a hub that has just begun, or of a delegate that is a step behind, comes in less.
-const BEHIND_PATIENCE: Duration = Duration::from_millis(300);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How long a peer may take to say what it wants, once it has opened a stream for it.
-const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Snapshots served at once; more wait. Each is coded for its joiner alone, and what is on its way is
 /// up to a window (31 MB by default) of it: half a gigabyte if all are slow.
@@ -54,14 +54,14 @@ impl Gate {
     pub(crate) fn admits(self, term: Term) -> bool {
         match self {
             Self::Open => true,
-            Self::Term(held) => held >= term,
+            Self::Term(current) => current >= term,
             Self::Closed => false,
         }
     }
 }
 
 /// What is served from.
-pub(crate) struct Station {
+pub(crate) struct LogServer {
     pub(crate) relay: Arc<Relay>,
     pub(crate) replica: Arc<ReplicaSlot>,
     /// The home, whose own history reaches further back than ours: at a hub.
@@ -74,7 +74,7 @@ pub(crate) struct Station {
     pub(crate) snapshots: Semaphore,
 }
 
-impl Station {
+impl LogServer {
     /// How history is coded for one reader now.
     fn encoder(&self) -> EncoderConfig {
         EncoderConfig {

@@ -18,7 +18,7 @@ use std::{
 use bytes::Bytes;
 use meridian_home::{
     Call, Home, Method,
-    cluster::{Cluster, SnapshotBytes},
+    cluster::{Cluster, SnapshotDownload},
 };
 use meridian_runtime::TaskGroup;
 use parking_lot::RwLock;
@@ -26,13 +26,13 @@ use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
 
 pub(crate) use self::ask::ask;
-pub use self::ask::{SpoolError, SpoolRest, Spooled};
+pub use self::ask::{SpoolError, SpoolOffset, SpoolDownload};
 use self::keep::Kept;
 use crate::{
     calls,
     link::{
-        Recv, Send, StreamError,
-        wire::{SpoolHead, SpoolRefused, SpoolReply, SpoolRequest, spool_reply::Body},
+        RecvStream, SendStream, StreamError,
+        wire::{SpoolHead, SpoolRejection, SpoolReply, SpoolRequest, spool_reply::Body},
     },
 };
 
@@ -80,13 +80,13 @@ impl Spool {
     }
 
     /// Serves one reader.
-    pub(crate) async fn serve(&self, mut send: Send, mut recv: Recv) -> Result<(), StreamError> {
+    pub(crate) async fn serve(&self, mut send: SendStream, mut recv: RecvStream) -> Result<(), StreamError> {
         let request: SpoolRequest = recv.message_within(REQUEST_DEADLINE).await?;
         let (id, offset) = (request.id, request.offset);
         let (kept, _reading) = match self.find(request).await {
             Ok(found) => found,
             Err(refused) => {
-                tracing::warn!(why = refused.why, "the home's database is not served");
+                tracing::warn!(why = refused.reason, "the home's database is not served");
                 send.message(&reply(Body::Refused(refused))).await?;
                 send.finish();
                 return Ok(());
@@ -107,18 +107,18 @@ impl Spool {
             };
             at += block.len() as u64;
             let sent = timeout(BLOCK_DEADLINE, send.chunks(&mut [block])).await;
-            sent.unwrap_or(Err(StreamError::TooLate(BLOCK_DEADLINE)))?;
+            sent.unwrap_or(Err(StreamError::Timeout(BLOCK_DEADLINE)))?;
         }
         send.finish();
         Ok(())
     }
 
     /// Tells one reader that it is not to be had here.
-    pub(crate) async fn refuse(&self, mut send: Send, mut recv: Recv) {
+    pub(crate) async fn refuse(&self, mut send: SendStream, mut recv: RecvStream) {
         let refusing = async {
             let _: SpoolRequest = recv.message_within(REQUEST_DEADLINE).await?;
-            let why = "this hub does not lead: another region is home; name its hub";
-            send.message(&reply(Body::Refused(refused(why)))).await?;
+            let reason = "this hub does not lead: another region is home; name its hub";
+            send.message(&reply(Body::Refused(refused(reason)))).await?;
             send.finish();
             Ok::<_, StreamError>(())
         };
@@ -131,7 +131,7 @@ impl Spool {
     async fn find(
         &self,
         request: SpoolRequest,
-    ) -> Result<(Arc<Kept>, keep::Reading), SpoolRefused> {
+    ) -> Result<(Arc<Kept>, keep::Reading), SpoolRejection> {
         let metadata = calls::metadata(request.metadata)
             .ok_or_else(|| refused("the credentials are no metadata"))?;
         self.authorize(&metadata).await?;
@@ -152,7 +152,7 @@ impl Spool {
     }
 
     /// With authentication enabled, whoever may list users may have the database: both need `root`.
-    async fn authorize(&self, metadata: &MetadataMap) -> Result<(), SpoolRefused> {
+    async fn authorize(&self, metadata: &MetadataMap) -> Result<(), SpoolRejection> {
         if !self.home.auth_enabled().await.map_err(cut)? {
             return Ok(());
         }
@@ -169,12 +169,12 @@ impl Spool {
         }
     }
 
-    async fn begin(&self, metadata: MetadataMap) -> Result<Arc<Kept>, SpoolRefused> {
+    async fn begin(&self, metadata: MetadataMap) -> Result<Arc<Kept>, SpoolRejection> {
         let home = Cluster::new(Arc::clone(&self.home), None);
         let dir = self.dir.read().clone();
         let status = home.status_as(metadata.clone()).await.map_err(cut)?;
         room(&dir, status.db_size.unsigned_abs())?;
-        let mut parts: SnapshotBytes = home.snapshot_as(metadata).await.map_err(cut)?;
+        let mut parts: SnapshotDownload = home.snapshot_as(metadata).await.map_err(cut)?;
         let first = parts.next().await.map_err(cut)?;
         let first = first.ok_or_else(|| passing("the home's snapshot ended before it began"))?;
         let size = first.remaining + first.bytes.len() as u64 + HASH_BYTES;
@@ -184,12 +184,12 @@ impl Spool {
                 dir.display()
             ))
         })?;
-        let (kept, filling) = Kept::new(file, size);
+        let (kept, generation) = Kept::new(file, size);
         tracing::info!(id = kept.id, size, dir = %dir.display(), "keeping the home's database");
         let slot = Arc::clone(&self.kept);
         let id = kept.id;
         let life = async move {
-            filling.run(first.bytes, parts).await;
+            generation.run(first.bytes, parts).await;
             forget_when_idle(slot, id).await;
         };
         self.tasks
@@ -216,7 +216,7 @@ async fn forget_when_idle(slot: Slot, id: u64) {
 }
 
 /// Refused if the disk has too little room.
-fn room(dir: &Path, size: u64) -> Result<(), SpoolRefused> {
+fn room(dir: &Path, size: u64) -> Result<(), SpoolRejection> {
     let shown = dir.display();
     let told = rustix::fs::statvfs(dir)
         .map_err(|error| refused(format!("the hub cannot look at {shown}: {error}")))?;
@@ -234,25 +234,25 @@ fn reply(body: Body) -> SpoolReply {
     SpoolReply { body: Some(body) }
 }
 
-fn refused(why: impl Into<String>) -> SpoolRefused {
-    SpoolRefused {
-        why: why.into(),
-        passes: false,
+fn refused(reason: impl Into<String>) -> SpoolRejection {
+    SpoolRejection {
+        reason: reason.into(),
+        retryable: false,
     }
 }
 
-fn passing(why: impl Into<String>) -> SpoolRefused {
-    SpoolRefused {
-        why: why.into(),
-        passes: true,
+fn passing(reason: impl Into<String>) -> SpoolRejection {
+    SpoolRejection {
+        reason: reason.into(),
+        retryable: true,
     }
 }
 
-fn cut(error: meridian_home::CallError) -> SpoolRefused {
-    use meridian_home::Fate;
-    match error.fate {
-        Fate::Refused if error.code != tonic::Code::Unavailable => refused(error.message),
-        Fate::Refused | Fate::NotSent | Fate::Unknown => passing(error.message),
+fn cut(error: meridian_home::CallError) -> SpoolRejection {
+    use meridian_home::Outcome;
+    match error.outcome {
+        Outcome::Rejected if error.code != tonic::Code::Unavailable => refused(error.message),
+        Outcome::Rejected | Outcome::NotSent | Outcome::Unknown => passing(error.message),
     }
 }
 

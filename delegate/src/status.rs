@@ -11,19 +11,19 @@ use serde::Serialize;
 
 use crate::{
     NodeName,
-    hub::RegionSeen,
-    ledger::{Ledger, PeerStatus},
-    link::{Recv, Send, StreamError, wire::Name},
+    hub::RegionStatus,
+    ledger::{LinkTracker, PeerStatus},
+    link::{RecvStream, SendStream, StreamError, wire::Name},
     metrics,
     node::SnapshotProgress,
-    relay::Held,
+    relay::RelayStats,
     serve::Served,
 };
 
 /// What a process is to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
+pub enum LinkRole {
     /// It reads the log from the home and serves all regions.
     Hub,
     /// It takes the log from a hub for its region.
@@ -36,7 +36,7 @@ pub enum Role {
 #[derive(Clone, Debug, Serialize)]
 pub struct LinkStatus {
     /// What it is to the log.
-    pub role: Role,
+    pub role: LinkRole,
     /// Where it takes the log from: `hub`, `delegate`, `none`; of a hub itself, `home`.
     pub source: String,
     /// The hub it is linked to.
@@ -86,17 +86,17 @@ pub struct LinkStatus {
     pub posture: Option<&'static str>,
     /// What a hub sees of every region.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub regions: Option<Vec<RegionSeen>>,
+    pub regions: Option<Vec<RegionStatus>>,
 }
 
 impl LinkStatus {
     /// The links to other regions.
-    pub fn wide(&self) -> impl Iterator<Item = &PeerStatus> {
+    pub fn wan_peers(&self) -> impl Iterator<Item = &PeerStatus> {
         self.peers.iter().filter(|peer| peer.wan)
     }
 
-    pub(crate) fn of(role: Role, held: &Held, ledger: &Ledger, served: &Served) -> Self {
-        let totals = ledger.totals();
+    pub(crate) fn of(role: LinkRole, held: &RelayStats, tracker: &LinkTracker, served: &Served) -> Self {
+        let totals = tracker.totals();
         let position = held.at.map_or(0, |at| at.revision.get());
         Self {
             role,
@@ -122,7 +122,7 @@ impl LinkStatus {
             window_bytes: held.bytes as u64,
             window_first: held.first.map(meridian_keyspace::Revision::get),
             snapshot: None,
-            peers: ledger.peers(),
+            peers: tracker.peers(),
             posture: None,
             regions: None,
         }
@@ -144,7 +144,7 @@ impl StatusSource {
     }
 
     /// Tells a peer; an empty document if there is none yet.
-    pub(crate) async fn answer(&self, mut send: Send) {
+    pub(crate) async fn answer(&self, mut send: SendStream) {
         let document = Bytes::from(self.now().unwrap_or_default());
         if send.frame(document).await.is_ok() {
             send.finish();
@@ -158,7 +158,7 @@ pub struct NodeDocument {
     /// The node.
     pub node: NodeName,
     /// Its JSON document, or why it is missing.
-    pub answer: Result<String, String>,
+    pub document: Result<String, String>,
 }
 
 /// The same as it travels.
@@ -174,8 +174,8 @@ struct WireDocument {
 }
 
 /// Tells a peer many documents, each a frame: a hub's own document lists every link.
-pub(crate) async fn answer_list(mut send: Send, documents: Vec<NodeDocument>) {
-    for NodeDocument { node, answer } in documents {
+pub(crate) async fn send_documents(mut send: SendStream, documents: Vec<NodeDocument>) {
+    for NodeDocument { node, document: answer } in documents {
         let (document, missing) = match answer {
             Ok(document) => (document, String::new()),
             Err(missing) => (String::new(), missing),
@@ -192,8 +192,8 @@ pub(crate) async fn answer_list(mut send: Send, documents: Vec<NodeDocument>) {
     send.finish();
 }
 
-/// Reads what [`answer_list`] tells.
-pub(crate) async fn read_list(recv: &mut Recv) -> Result<Vec<NodeDocument>, StreamError> {
+/// Reads what [`send_documents`] tells.
+pub(crate) async fn recv_documents(recv: &mut RecvStream) -> Result<Vec<NodeDocument>, StreamError> {
     let mut documents = Vec::new();
     while let Some(frame) = recv.frame().await? {
         let WireDocument {
@@ -203,7 +203,7 @@ pub(crate) async fn read_list(recv: &mut Recv) -> Result<Vec<NodeDocument>, Stre
         } = WireDocument::decode(frame)?;
         documents.push(NodeDocument {
             node: node.unwrap_or_default().into(),
-            answer: match missing.is_empty() {
+            document: match missing.is_empty() {
                 true => Ok(document),
                 false => Err(missing),
             },
@@ -219,14 +219,14 @@ const MEASURE: Duration = Duration::from_millis(100);
 const TOLD_TICKS: u32 = 10;
 
 /// Measures the links, and tells the recorder, until it is dropped.
-pub(crate) async fn sample(ledger: Arc<Ledger>) {
+pub(crate) async fn sample(tracker: Arc<LinkTracker>) {
     let mut ticks = tokio::time::interval(MEASURE);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for tick in (0..TOLD_TICKS).cycle() {
         ticks.tick().await;
-        ledger.sample();
+        tracker.sample();
         if tick == 0 {
-            metrics::links(&ledger.totals(), &ledger.peers());
+            metrics::links(&tracker.totals(), &tracker.peers());
         }
     }
 }

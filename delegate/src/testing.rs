@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// How long a test waits for what must come.
-pub(crate) const SOON: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The node `name` of `region`.
 pub(crate) fn node(region: &str, name: &str) -> NodeName {
@@ -37,7 +37,7 @@ pub(crate) fn node(region: &str, name: &str) -> NodeName {
 
 /// What a certificate is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Office {
+pub(crate) enum CertKind {
     /// A node that may be a hub.
     Hub,
     /// Any other node.
@@ -66,13 +66,13 @@ impl Authority {
     }
 
     /// A certificate for `name`, valid now.
-    pub(crate) fn issue(&self, name: &NodeName, office: Office) -> LinkConfig {
-        self.issue_with(name, office, |_| {})
+    pub(crate) fn issue(&self, name: &NodeName, kind: CertKind) -> LinkConfig {
+        self.issue_with(name, kind, |_| {})
     }
 
     /// One that has expired in 2024.
-    pub(crate) fn issue_expired(&self, name: &NodeName, office: Office) -> LinkConfig {
-        self.issue_with(name, office, |params| {
+    pub(crate) fn issue_expired(&self, name: &NodeName, kind: CertKind) -> LinkConfig {
+        self.issue_with(name, kind, |params| {
             params.not_before = date_time_ymd(2023, 1, 1);
             params.not_after = date_time_ymd(2024, 1, 1);
         })
@@ -82,11 +82,11 @@ impl Authority {
     pub(crate) fn issue_with(
         &self,
         name: &NodeName,
-        office: Office,
+        kind: CertKind,
         change: impl FnOnce(&mut CertificateParams),
     ) -> LinkConfig {
         let mut names = vec!["node.meridian.internal".to_owned()];
-        names.extend((office == Office::Hub).then(|| "hub.meridian.internal".to_owned()));
+        names.extend((kind == CertKind::Hub).then(|| "hub.meridian.internal".to_owned()));
         let mut params = CertificateParams::new(names).unwrap();
         let uri = format!("meridian://{name}");
         let uri = SanType::URI(uri.as_str().try_into().unwrap());
@@ -95,8 +95,8 @@ impl Authority {
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         let stem = format!("{}-{}", name.region, name.name);
-        let write = |ending: &str, text: String| -> PathBuf {
-            let path = self.dir.path().join(format!("{stem}.{ending}"));
+        let write = |extension: &str, text: String| -> PathBuf {
+            let path = self.dir.path().join(format!("{stem}.{extension}"));
             fs::write(&path, text).unwrap();
             path
         };
@@ -112,13 +112,13 @@ impl Authority {
 }
 
 /// A node with an open port.
-pub(crate) struct Port {
+pub(crate) struct TestEndpoint {
     pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) address: String,
     pub(crate) tasks: TaskGroup,
 }
 
-impl Port {
+impl TestEndpoint {
     pub(crate) fn open(config: &LinkConfig, me: &NodeName) -> Self {
         let tasks = TaskGroup::root(me.name.clone());
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -132,23 +132,23 @@ impl Port {
     }
 
     pub(crate) async fn accept(&self) -> Link {
-        let accepted = tokio::time::timeout(SOON, self.endpoint.accept()).await;
+        let accepted = tokio::time::timeout(TIMEOUT, self.endpoint.accept()).await;
         accepted.expect("a link comes soon").unwrap()
     }
 }
 
 /// A hub and a node with a link between them.
-pub(crate) struct Pair {
+pub(crate) struct LinkPair {
     pub(crate) authority: Authority,
-    pub(crate) hub: Port,
-    pub(crate) node: Port,
+    pub(crate) hub: TestEndpoint,
+    pub(crate) node: TestEndpoint,
     /// The node's end.
     pub(crate) link: Link,
     /// The hub's end.
     pub(crate) accepted: Link,
 }
 
-impl Pair {
+impl LinkPair {
     pub(crate) async fn new() -> Self {
         Self::with_window(WINDOW_BYTES).await
     }
@@ -160,10 +160,10 @@ impl Pair {
             window_bytes,
             ..config
         };
-        let hub = config(authority.issue(&hub_name, Office::Hub));
-        let member = config(authority.issue(&node_name, Office::Member));
-        let hub = Port::open(&hub, &hub_name);
-        let member = Port::open(&member, &node_name);
+        let hub = config(authority.issue(&hub_name, CertKind::Hub));
+        let member = config(authority.issue(&node_name, CertKind::Member));
+        let hub = TestEndpoint::open(&hub, &hub_name);
+        let member = TestEndpoint::open(&member, &node_name);
         let link = member.endpoint.connect_hub(&hub.address).await.unwrap();
         let accepted = hub.accept().await;
         Self {
@@ -178,9 +178,9 @@ impl Pair {
 
 /// Lines that were logged on this thread at WARN or above, for as long as the guard lives.
 #[derive(Clone, Default)]
-pub(crate) struct Logged(Arc<Mutex<Vec<u8>>>);
+pub(crate) struct LogCapture(Arc<Mutex<Vec<u8>>>);
 
-impl Logged {
+impl LogCapture {
     pub(crate) fn begin() -> (Self, tracing::subscriber::DefaultGuard) {
         let logged = Self::default();
         let writer = logged.clone();
@@ -197,7 +197,7 @@ impl Logged {
     }
 }
 
-impl Write for Logged {
+impl Write for LogCapture {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0.lock().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -215,7 +215,7 @@ pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
 }
 
 /// Calls `try_it` on `rounds` mutations of `seeds`: bits flipped, cut, stretched and spliced.
-pub(crate) fn mutate(seeds: &[Vec<u8>], rounds: u64, mut try_it: impl FnMut(&[u8])) {
+pub(crate) fn mutate(seeds: &[Vec<u8>], rounds: u64, mut test: impl FnMut(&[u8])) {
     let mut random = fastrand::Rng::with_seed(3);
     for _ in 0..rounds {
         let mut bytes = seeds[random.usize(..seeds.len())].clone();
@@ -237,6 +237,6 @@ pub(crate) fn mutate(seeds: &[Vec<u8>], rounds: u64, mut try_it: impl FnMut(&[u8
                 _ => bytes.splice(at..at, [0xff; 9]).for_each(drop),
             }
         }
-        try_it(&bytes);
+        test(&bytes);
     }
 }

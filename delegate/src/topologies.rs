@@ -6,20 +6,20 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use meridian_revlog::{Begun, Epoch};
+use meridian_revlog::{EpochStart, Epoch};
 use tokio::sync::watch;
 
 use crate::{NodeName, relay::Relay};
-use meridian_revlog::topology::{Phase, Posture, Topology, Trust};
+use meridian_revlog::topology::{Phase, Role, Topology, Trust};
 
 /// The newest record, and who waits for a newer one.
-pub(crate) struct Topologies {
+pub(crate) struct TopologyStore {
     newest: watch::Sender<Option<Topology>>,
     relay: Arc<Relay>,
     pub(crate) trust: Trust,
 }
 
-impl Topologies {
+impl TopologyStore {
     pub(crate) fn new(relay: Arc<Relay>, trust: Trust) -> Arc<Self> {
         Arc::new(Self {
             newest: watch::Sender::new(None),
@@ -29,26 +29,26 @@ impl Topologies {
     }
 
     /// Takes in a record, unless one as new is here.
-    pub(crate) fn hear(&self, heard: &Topology) {
-        for begun in Begun::succession(heard.bases()) {
-            self.relay.know(begun);
+    pub(crate) fn observe(&self, record: &Topology) {
+        for begun in EpochStart::succession(record.bases()) {
+            self.relay.add_epoch(begun);
         }
         self.newest.send_if_modified(|newest| {
-            let is_newer = newest.as_ref().is_none_or(|now| heard.supersedes(now));
+            let is_newer = newest.as_ref().is_none_or(|now| record.supersedes(now));
             if is_newer {
-                *newest = Some(heard.clone());
+                *newest = Some(record.clone());
             }
             is_newer
         });
     }
 
     /// Verifies and applies a record that `peer` sent. Returns it if it is authentic.
-    pub(crate) fn hear_bytes(&self, bytes: &[u8], peer: &NodeName) -> Option<Topology> {
+    pub(crate) fn receive(&self, bytes: &[u8], peer: &NodeName) -> Option<Topology> {
         if bytes.is_empty() {
             return None;
         }
         let record = self.trust.read_message(bytes, peer)?;
-        self.hear(&record);
+        self.observe(&record);
         Some(record)
     }
 
@@ -79,12 +79,12 @@ pub(crate) fn written(record: &Topology) -> Bytes {
 }
 
 /// The record that a posture goes by.
-pub(crate) fn of_posture(posture: &Posture) -> Option<&Topology> {
-    match posture {
-        Posture::Leading(record) | Posture::Holding(record) | Posture::StandingBy(record) => {
+pub(crate) fn record_of(role: &Role) -> Option<&Topology> {
+    match role {
+        Role::Leading(record) | Role::Paused(record) | Role::Standby(record) => {
             Some(record)
         }
-        Posture::Unknown => None,
+        Role::Unknown => None,
     }
 }
 

@@ -13,13 +13,13 @@ use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use meridian_home::{CallError, Home};
 use meridian_keyspace::{Commit, Revision};
-use meridian_revlog::{Feed, FeedError, FeedSnapshot};
+use meridian_revlog::{Log, LogError, LogSnapshot};
 use meridian_runtime::{Backoff, TaskGroup};
 use tokio::{sync::Mutex, time::timeout_at};
 use tonic::metadata::MetadataMap;
 
 use crate::{
-    LinkHome, Links, NodeName, SpoolError, SpoolRest, Spooled,
+    LinkHome, LinkProvider, NodeName, SpoolError, SpoolOffset, SpoolDownload,
     link::{Endpoint, Link, LinkConfig, LinkError, OpenError},
     spool,
 };
@@ -28,16 +28,16 @@ use crate::{
 const DIAL_PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
 /// For a link, before the home's database is asked for: each of three hubs in its turn.
-const LINK_DEADLINE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A visitor of hubs.
-pub struct Visitor {
+pub struct PeerClient {
     endpoint: Endpoint,
     hubs: Vec<String>,
     link: Mutex<Option<Link>>,
 }
 
-impl Visitor {
+impl PeerClient {
     /// Takes a port; `hubs` (host:port), the best first. The certificate names `me`.
     ///
     /// # Errors
@@ -57,34 +57,34 @@ impl Visitor {
 
     /// The home, for calls. It has neither log nor snapshots.
     pub fn home(self: &Arc<Self>, tasks: &TaskGroup) -> Arc<dyn Home> {
-        LinkHome::new(Arc::clone(self) as Arc<dyn Links>, Arc::new(NoLog), tasks)
+        LinkHome::new(Arc::clone(self) as Arc<dyn LinkProvider>, Arc::new(NoLog), tasks)
     }
 
     /// The home's database, or the rest of it.
     ///
     /// # Errors
     /// [`SpoolError`], here or later in the bytes.
-    pub async fn spool(&self, rest: Option<SpoolRest>) -> Result<Spooled, SpoolError> {
-        self.spool_as(rest, &MetadataMap::new()).await
+    pub async fn spool(&self, resume: Option<SpoolOffset>) -> Result<SpoolDownload, SpoolError> {
+        self.spool_as(resume, &MetadataMap::new()).await
     }
 
     /// The same with credentials, for a home that has authentication enabled.
     ///
     /// # Errors
-    /// As for [`Visitor::spool`].
+    /// As for [`PeerClient::spool`].
     pub async fn spool_as(
         &self,
-        rest: Option<SpoolRest>,
+        resume: Option<SpoolOffset>,
         metadata: &MetadataMap,
-    ) -> Result<Spooled, SpoolError> {
-        let link = self.linked(Instant::now() + LINK_DEADLINE).await;
-        let link = link.map_err(|why| SpoolError::Cut(format!("no hub can be reached: {why}")))?;
-        spool::ask(link, rest, metadata).await
+    ) -> Result<SpoolDownload, SpoolError> {
+        let link = self.connect(Instant::now() + CONNECT_TIMEOUT).await;
+        let link = link.map_err(|reason| SpoolError::Interrupted(format!("no hub can be reached: {reason}")))?;
+        spool::ask(link, resume, metadata).await
     }
 
     /// The link as it is, or a new one; why there is none, as the last hub said.
-    async fn linked(&self, deadline: Instant) -> Result<Link, String> {
-        let mut why = "no hub answered in time".to_owned();
+    async fn connect(&self, deadline: Instant) -> Result<Link, String> {
+        let mut reason = "no hub answered in time".to_owned();
         let linking = async {
             let mut link = self.link.lock().await;
             if let Some(link) = link.as_ref().filter(|link| !link.is_closed()) {
@@ -96,23 +96,23 @@ impl Visitor {
                     let dialled: Result<Link, LinkError> = self.endpoint.connect_hub(hub).await;
                     match dialled {
                         Ok(made) => return link.insert(made).clone(),
-                        Err(error) => why = error.to_string(),
+                        Err(error) => reason = error.to_string(),
                     }
                 }
                 backoff.pause().await;
             }
         };
         let linked = timeout_at(deadline.into(), linking).await;
-        linked.map_err(|_| why)
+        linked.map_err(|_| reason)
     }
 }
 
 #[async_trait]
-impl Links for Visitor {
+impl LinkProvider for PeerClient {
     async fn hub(&self, deadline: Instant) -> Result<Link, CallError> {
-        let linked = self.linked(deadline).await;
-        linked.map_err(|why| {
-            tracing::debug!(why, "no hub can be reached");
+        let linked = self.connect(deadline).await;
+        linked.map_err(|reason| {
+            tracing::debug!(reason, "no hub can be reached");
             CallError::no_connection()
         })
     }
@@ -126,19 +126,19 @@ impl Links for Visitor {
 struct NoLog;
 
 #[async_trait]
-impl Feed for NoLog {
-    async fn snapshot(&self) -> Result<FeedSnapshot, FeedError> {
+impl Log for NoLog {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
         Err(unfollowed())
     }
 
     async fn follow(
         &self,
         _from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, FeedError>>, FeedError> {
+    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
         Err(unfollowed())
     }
 }
 
-fn unfollowed() -> FeedError {
-    FeedError::Unavailable("a visitor of a hub follows no log".to_owned())
+fn unfollowed() -> LogError {
+    LogError::Unavailable("a visitor of a hub follows no log".to_owned())
 }

@@ -23,7 +23,7 @@ mod world;
 
 use std::net::Ipv4Addr;
 
-use meridian_delegate::{Endpoint, Kind, link::wire};
+use meridian_delegate::{Endpoint, StreamKind, link::wire};
 use meridian_keyspace::WindowLimits;
 use meridian_revlog::{Decoder, FrameReader};
 use meridian_runtime::TaskGroup;
@@ -47,13 +47,13 @@ async fn region(world: &World, hubs: &[&str], names: &[&str]) -> Vec<Node> {
         .map(|name| world.node("eu", name, hubs))
         .collect();
     for node in &nodes {
-        node.settles().await;
+        node.loaded().await;
     }
-    one_takes_it_from_the_hub(&nodes).await;
+    wait_for_one_delegate(&nodes).await;
     by_role(nodes)
 }
 
-async fn one_takes_it_from_the_hub(nodes: &[Node]) {
+async fn wait_for_one_delegate(nodes: &[Node]) {
     let sources = || {
         nodes
             .iter()
@@ -76,7 +76,7 @@ async fn one_takes_it_from_the_hub(nodes: &[Node]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_node_applies_each_revision_once_and_a_joiner_comes_in_between() {
+async fn every_node_applies_each_revision_once() {
     let world = World::new().await;
     let hub = world.hub("hub-1").await;
     let nodes = region(&world, &[&hub.address], &["gw-1", "gw-2", "gw-3"]).await;
@@ -85,10 +85,10 @@ async fn every_node_applies_each_revision_once_and_a_joiner_comes_in_between() {
     let joiner = world.node("eu", "gw-4", &[&hub.address]);
     world.write(150).await;
     for node in nodes.iter().chain([&elsewhere, &joiner]) {
-        world.equals(&node.replica).await;
+        world.assert_converges(&node.replica).await;
         assert_eq!(node.replica.rebuilt(), 0);
     }
-    world.equals(&hub.replica).await;
+    world.assert_converges(&hub.replica).await;
     eventually("members take it from their delegate", || {
         hub.hub.status().direct_members == 0
     })
@@ -97,7 +97,7 @@ async fn every_node_applies_each_revision_once_and_a_joiner_comes_in_between() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_go_on_when_their_delegate_is_gone_and_it_comes_back() {
+async fn members_continue_while_their_delegate_restarts() {
     let world = World::new().await;
     let hub = world.hub("hub-1").await;
     let mut nodes = region(&world, &[&hub.address], &["gw-1", "gw-2", "gw-3"]).await;
@@ -107,16 +107,16 @@ async fn members_go_on_when_their_delegate_is_gone_and_it_comes_back() {
     gone.stop().await;
     world.write(40).await;
     for node in &nodes {
-        world.equals(&node.replica).await;
+        world.assert_converges(&node.replica).await;
     }
-    one_takes_it_from_the_hub(&nodes).await;
+    wait_for_one_delegate(&nodes).await;
     nodes.push(world.node("eu", &name, &[&hub.address]));
     world.write(20).await;
     for node in &nodes {
-        world.equals(&node.replica).await;
+        world.assert_converges(&node.replica).await;
         assert_eq!(node.replica.rebuilt(), 0);
     }
-    one_takes_it_from_the_hub(&nodes).await;
+    wait_for_one_delegate(&nodes).await;
     eventually("the hub knows three nodes of the region", || {
         hub.hub
             .status()
@@ -130,7 +130,7 @@ async fn members_go_on_when_their_delegate_is_gone_and_it_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_window_has_no_more_comes_from_the_homes_history() {
+async fn node_behind_the_window_catches_up_from_etcd_history() {
     let world = World::with(Setup {
         window_bytes: 1 << 20,
         history: WindowLimits {
@@ -140,21 +140,21 @@ async fn what_the_window_has_no_more_comes_from_the_homes_history() {
     })
     .await;
     let hub = world.hub("hub-1").await;
-    let way = Forwarder::open(&hub.address).await;
-    let node = world.node("eu", "gw-1", &[&way.address]);
-    node.settles().await;
-    way.cut();
+    let proxy = Forwarder::open(&hub.address).await;
+    let node = world.node("eu", "gw-1", &[&proxy.address]);
+    node.loaded().await;
+    proxy.cut();
     eventually("the hub is missed", || node.status().hub.is_none()).await;
     world.write_large(150).await;
-    world.equals(&hub.replica).await;
-    way.mend();
-    world.equals(&node.replica).await;
+    world.assert_converges(&hub.replica).await;
+    proxy.restore();
+    world.assert_converges(&node.replica).await;
     assert_eq!(node.replica.rebuilt(), 0);
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_nobody_has_any_more_comes_as_a_snapshot() {
+async fn node_behind_a_compaction_loads_a_snapshot() {
     let world = World::with(Setup {
         window_bytes: 1 << 20,
         history: WindowLimits {
@@ -164,49 +164,49 @@ async fn what_nobody_has_any_more_comes_as_a_snapshot() {
     })
     .await;
     let hub = world.hub("hub-1").await;
-    let way = Forwarder::open(&hub.address).await;
-    let node = world.node("eu", "gw-1", &[&way.address]);
-    node.settles().await;
-    way.cut();
+    let proxy = Forwarder::open(&hub.address).await;
+    let node = world.node("eu", "gw-1", &[&proxy.address]);
+    node.loaded().await;
+    proxy.cut();
     eventually("the hub is missed", || node.status().hub.is_none()).await;
     world.write_large(150).await;
     world.compact().await;
-    world.equals(&hub.replica).await;
-    way.mend();
-    world.equals(&node.replica).await;
+    world.assert_converges(&hub.replica).await;
+    proxy.restore();
+    world.assert_converges(&node.replica).await;
     assert_eq!(node.replica.rebuilt(), 1);
     world.write(10).await;
-    world.equals(&node.replica).await;
+    world.assert_converges(&node.replica).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_is_cut_off_goes_on_where_it_was() {
+async fn interrupted_snapshot_resumes() {
     let world = World::new().await;
     let hub = world.hub("hub-1").await;
     world.write_large(160).await;
-    world.equals(&hub.replica).await;
-    let way = Forwarder::open(&hub.address).await;
+    world.assert_converges(&hub.replica).await;
+    let proxy = Forwarder::open(&hub.address).await;
     // Ten megabytes that do not compress: it is cut in their middle.
-    way.cut_after(5 << 20);
-    let node = world.node("eu", "gw-1", &[&way.address]);
-    eventually("the way is cut", || way.is_cut()).await;
+    proxy.cut_after(5 << 20);
+    let node = world.node("eu", "gw-1", &[&proxy.address]);
+    eventually("the way is cut", || proxy.is_cut()).await;
     world.write(5).await;
-    way.mend();
+    proxy.restore();
     eventually("the snapshot goes on", || {
         let snapshot = node.status().snapshot;
-        snapshot.is_some_and(|snapshot| snapshot.resumed > 0) || node.replica.is_there()
+        snapshot.is_some_and(|snapshot| snapshot.resumed > 0) || node.replica.is_loaded()
     })
     .await;
-    world.equals(&node.replica).await;
+    world.assert_converges(&node.replica).await;
     assert_eq!((node.replica.snapshots(), node.replica.rebuilt()), (1, 0));
     // What had arrived did not come again.
-    assert!(way.passed() < 16 << 20, "{}", way.passed());
+    assert!(proxy.response_bytes() < 16 << 20, "{}", proxy.response_bytes());
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_go_over_to_the_second_hub_and_lose_nothing() {
+async fn nodes_fail_over_to_the_second_hub() {
     let world = World::new().await;
     let (first, second) = (world.hub("hub-1").await, world.hub("hub-2").await);
     let nodes = region(
@@ -225,7 +225,7 @@ async fn nodes_go_over_to_the_second_hub_and_lose_nothing() {
     first.stop().await;
     world.write(20).await;
     for node in &nodes {
-        world.equals(&node.replica).await;
+        world.assert_converges(&node.replica).await;
         assert_eq!(node.replica.rebuilt(), 0);
     }
     all_at("us/hub-2").await;
@@ -233,20 +233,20 @@ async fn nodes_go_over_to_the_second_hub_and_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hub_that_restarts_with_an_empty_window_is_gone_on_with() {
+async fn node_resumes_after_hub_restart() {
     let world = World::new().await;
     let hub = world.hub("hub-1").await;
-    let way = Forwarder::open(&hub.address).await;
-    let node = world.node("eu", "gw-1", &[&way.address]);
-    node.settles().await;
-    way.cut();
+    let proxy = Forwarder::open(&hub.address).await;
+    let node = world.node("eu", "gw-1", &[&proxy.address]);
+    node.loaded().await;
+    proxy.cut();
     hub.stop().await;
     world.write(30).await;
     let again = world.hub("hub-1").await;
-    way.leads_to(&again.address);
-    way.mend();
+    proxy.set_target(&again.address);
+    proxy.restore();
     world.write(10).await;
-    world.equals(&node.replica).await;
+    world.assert_converges(&node.replica).await;
     assert_eq!(node.replica.rebuilt(), 0);
     world.stop().await;
 }
@@ -256,79 +256,79 @@ async fn members_refuse_a_node_of_another_region() {
     let world = World::new().await;
     let hub = world.hub("hub-1").await;
     let node = world.node("eu", "gw-1", &[&hub.address]);
-    node.settles().await;
+    node.loaded().await;
     let stranger = world.name("ap", "gw-9");
     let tasks = TaskGroup::root("stranger");
     let config = world.pki.issue(&stranger, false);
     let listen = (Ipv4Addr::LOCALHOST, 0).into();
     let endpoint = Endpoint::open(Some(listen), &config, &stranger, &tasks).unwrap();
-    let there = world.name("eu", "gw-1");
+    let target = world.name("eu", "gw-1");
     let link = endpoint
-        .connect_node(&node.address(), &there)
+        .connect_node(&node.address(), &target)
         .await
         .unwrap();
     // It may measure the way, but as soon as it asks for something it is sent away.
-    let (mut send, _recv) = link.open(Kind::Log).await.unwrap();
+    let (mut send, _recv) = link.open(StreamKind::Log).await.unwrap();
     send.open_and_finish().await.unwrap();
-    let why = tokio::time::timeout(world::SOON, link.closed())
+    let reason = tokio::time::timeout(world::TIMEOUT, link.closed())
         .await
         .unwrap();
-    assert!(why.to_string().contains("serves its own region"), "{why}");
-    tasks.stop(world::SOON).await;
+    assert!(reason.to_string().contains("serves its own region"), "{reason}");
+    tasks.stop(world::TIMEOUT).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn regions_measure_the_way_to_each_other() {
+async fn regions_measure_their_rtt() {
     let world = World::new().await;
     let hub = world.hub("hub-1").await;
     let eu = world.node("eu", "gw-1", &[&hub.address]);
     let ap = world.node("ap", "gw-2", &[&hub.address]);
-    eu.settles().await;
-    ap.settles().await;
-    let ranging = eu.node.ranging();
-    let there = world.name("ap", "gw-2");
-    ranging.aim(vec![(there.clone(), ap.address())]);
+    eu.loaded().await;
+    ap.loaded().await;
+    let ranging = eu.node.rtt_monitor();
+    let target = world.name("ap", "gw-2");
+    ranging.set_targets(vec![(target.clone(), ap.address())]);
     eventually("a measurement", || {
-        ranging.measured().iter().any(|(node, _)| *node == there)
+        ranging.measured().iter().any(|(node, _)| *node == target)
     })
     .await;
-    ranging.aim(Vec::new());
+    ranging.set_targets(Vec::new());
     eventually("no measurement", || ranging.measured().is_empty()).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_status_of_all_is_asked_of_any_node() {
+async fn any_node_returns_the_status_of_all_nodes() {
     let world = World::new().await;
     let hub = world.hub("hub-1").await;
     let nodes = region(&world, &[&hub.address], &["gw-1", "gw-2"]).await;
-    let due =
+    let expected =
         ["eu/gw-1", "eu/gw-2", "us/hub-1"].map(|name| (name.to_owned(), Ok(format!("\"{name}\""))));
     for node in &nodes {
         let mut tries = 0;
         loop {
             let all = node.node.status_all().await.unwrap();
-            let told: Vec<_> = all
+            let actual: Vec<_> = all
                 .iter()
-                .map(|one| (one.node.to_string(), one.answer.clone()))
+                .map(|one| (one.node.to_string(), one.document.clone()))
                 .collect();
             // Who is starved for a second is left out.
             tries += 1;
-            if told == due {
+            if actual == expected {
                 break;
             }
-            assert!(tries < 10, "{told:?}");
+            assert!(tries < 10, "{actual:?}");
         }
     }
-    let asking = (0..50).map(|_| nodes[0].node.status_all());
-    let answers = futures_util::future::join_all(asking).await;
-    assert!(answers.into_iter().all(|all| all.unwrap().len() == 3));
+    let requests = (0..50).map(|_| nodes[0].node.status_all());
+    let responses = futures_util::future::join_all(requests).await;
+    assert!(responses.into_iter().all(|all| all.unwrap().len() == 3));
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_that_takes_nothing_slows_nobody_and_reads_on_later() {
+async fn stalled_subscriber_does_not_block_others() {
     let world = World::new().await;
     let hub = world.hub("hub-1").await;
     let nodes = region(&world, &[&hub.address], &["gw-1", "gw-2"]).await;
@@ -338,45 +338,45 @@ async fn a_reader_that_takes_nothing_slows_nobody_and_reads_on_later() {
     config.window_bytes = 64 << 10;
     let endpoint = Endpoint::open(None, &config, &slow, &tasks).unwrap();
     let link = endpoint.connect_hub(&hub.address).await.unwrap();
-    let (mut send, mut recv) = link.open(Kind::Log).await.unwrap();
+    let (mut send, mut recv) = link.open(StreamKind::Log).await.unwrap();
     let from = world.revision().await.next();
     let subscribe = wire::Subscribe {
         from: from.get(),
         ..Default::default()
     };
     send.message(&subscribe).await.unwrap();
-    let reply: wire::LogReply = recv.message_within(world::SOON).await.unwrap();
+    let reply: wire::LogReply = recv.message_within(world::TIMEOUT).await.unwrap();
     reply.into_result().unwrap();
     world.write_large(60).await;
     for node in &nodes {
-        world.equals(&node.replica).await;
+        world.assert_converges(&node.replica).await;
     }
     let to = world.revision().await;
-    let (mut frames, mut decoder, mut due) = (FrameReader::new(), Decoder::new(), from);
+    let (mut frames, mut decoder, mut expected) = (FrameReader::new(), Decoder::new(), from);
     let reading = async {
-        while due <= to {
+        while expected <= to {
             frames.push(recv.chunk().await.unwrap().unwrap());
             while let Some(batch) = frames.next().unwrap() {
                 for commit in decoder.decode(&batch).unwrap() {
-                    assert_eq!(commit.revision, due);
-                    due = due.next();
+                    assert_eq!(commit.revision, expected);
+                    expected = expected.next();
                 }
             }
         }
     };
-    tokio::time::timeout(world::SOON, reading).await.unwrap();
-    tasks.stop(world::SOON).await;
+    tokio::time::timeout(world::TIMEOUT, reading).await.unwrap();
+    tasks.stop(world::TIMEOUT).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_come_and_go_leave_no_ghost_at_the_hub() {
+async fn hub_removes_stopped_nodes() {
     let world = World::new().await;
     let hub = world.hub("hub-1").await;
-    let way = Forwarder::open(&hub.address).await;
+    let proxy = Forwarder::open(&hub.address).await;
     for round in 0..12 {
         let nodes: Vec<Node> = (0..3)
-            .map(|n| world.node("eu", &format!("gw-{round}-{n}"), &[&way.address]))
+            .map(|n| world.node("eu", &format!("gw-{round}-{n}"), &[&proxy.address]))
             .collect();
         eventually("they have joined", || {
             let regions = hub.hub.status().regions.unwrap();
@@ -398,14 +398,14 @@ async fn nodes_that_come_and_go_leave_no_ghost_at_the_hub() {
 }
 
 #[tokio::test]
-async fn nothing_warns_at_a_clean_stop() {
+async fn clean_shutdown_logs_no_warnings() {
     let (lines, _guard) = world::warnings();
     let world = World::new().await;
     let hub = world.hub("hub-1").await;
     let nodes = region(&world, &[&hub.address], &["gw-1", "gw-2", "gw-3"]).await;
     world.write(10).await;
     for node in &nodes {
-        world.equals(&node.replica).await;
+        world.assert_converges(&node.replica).await;
     }
     // Before that a starved machine may have been cause enough.
     lines.lock().clear();
@@ -414,6 +414,6 @@ async fn nothing_warns_at_a_clean_stop() {
     }
     hub.stop().await;
     world.stop().await;
-    let told = String::from_utf8(lines.lock().clone()).unwrap();
-    assert_eq!(told, "");
+    let actual = String::from_utf8(lines.lock().clone()).unwrap();
+    assert_eq!(actual, "");
 }

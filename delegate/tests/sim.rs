@@ -31,7 +31,7 @@ fn number(variable: &str, default: u64) -> u64 {
 }
 
 fn explain(seed: u64, outcome: &story::Outcome) -> String {
-    let again = story::tell(seed, |shape| shape.is_traced = true);
+    let again = story::run_faults(seed, |layout| layout.is_traced = true);
     if std::env::var_os("MERIDIAN_TRACE").is_some() {
         for line in &again.trace {
             println!("{line}");
@@ -40,8 +40,8 @@ fn explain(seed: u64, outcome: &story::Outcome) -> String {
     format!(
         "seed {seed}: {}\n  {}\nrun it again: MERIDIAN_SEED={seed} MERIDIAN_SEEDS=1 MERIDIAN_TRACE=1 \
          cargo test -p meridian-delegate --test sim every_seed -- --nocapture",
-        outcome.faults.join("; "),
-        outcome.story.join("\n  "),
+        outcome.violations.join("; "),
+        outcome.steps.join("\n  "),
     )
 }
 
@@ -52,9 +52,9 @@ fn every_seed_recovers_without_a_gap() {
     let mut failed = Vec::new();
     let mut slowest = (std::time::Duration::ZERO, 0);
     for seed in first..first.saturating_add(count) {
-        let outcome = story::tell(seed, |_| {});
+        let outcome = story::run_faults(seed, |_| {});
         slowest = slowest.max((outcome.slowest, seed));
-        if !outcome.faults.is_empty() {
+        if !outcome.violations.is_empty() {
             println!("{}", explain(seed, &outcome));
             failed.push(seed);
             if failed.len() >= 10 {
@@ -70,17 +70,17 @@ fn every_seed_recovers_without_a_gap() {
 }
 
 #[test]
-fn every_seed_follows_a_home_that_moves() {
+fn every_seed_follows_moves() {
     let first = number("MERIDIAN_SEED", 1);
     let count = number("MERIDIAN_SEEDS", SEEDS);
     let mut failed = Vec::new();
     for seed in first..first.saturating_add(count) {
-        let outcome = story::tell_moves(seed);
-        if !outcome.faults.is_empty() {
+        let outcome = story::run_moves(seed);
+        if !outcome.violations.is_empty() {
             println!(
                 "seed {seed}: {}\n  {}",
-                outcome.faults.join("; "),
-                outcome.story.join("\n  ")
+                outcome.violations.join("; "),
+                outcome.steps.join("\n  ")
             );
             failed.push(seed);
         }
@@ -91,38 +91,38 @@ fn every_seed_follows_a_home_that_moves() {
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     for seed in 1..20 {
-        let run = || story::tell(seed, |shape| shape.is_traced = true);
+        let run = || story::run_faults(seed, |layout| layout.is_traced = true);
         let (one, two) = (run(), run());
         assert_eq!(one.trace, two.trace, "seed {seed}");
         assert_eq!(one.hash, two.hash, "seed {seed}");
     }
-    let hash = |seed| story::tell(seed, |shape| shape.is_traced = true).hash;
+    let hash = |seed| story::run_faults(seed, |layout| layout.is_traced = true).hash;
     assert_ne!(hash(1), hash(2));
 }
 
 #[test]
-fn a_batch_that_a_relay_drops_is_found() {
+fn simulation_detects_a_dropped_batch() {
     for seed in 1..20 {
-        let outcome = story::tell(seed, |shape| shape.bug = Bug::DropBatch(40));
+        let outcome = story::run_faults(seed, |layout| layout.bug = Bug::DropBatch(40));
         let is_found = outcome
-            .faults
+            .violations
             .iter()
             .any(|fault| fault.contains("arrived where") || fault.contains("not at hand"));
-        assert!(is_found, "seed {seed}: {:?}", outcome.faults);
+        assert!(is_found, "seed {seed}: {:?}", outcome.violations);
     }
 }
 
 #[test]
-fn a_hub_that_serves_an_older_epoch_is_found() {
+fn simulation_detects_an_older_epoch() {
     for seed in 1..20 {
-        let outcome = story::tell(seed, |shape| {
-            shape.bug = Bug::OlderEpoch;
-            shape.hubs = 1;
+        let outcome = story::run_faults(seed, |layout| {
+            layout.bug = Bug::OlderEpoch;
+            layout.hubs = 1;
         });
         let is_found = outcome
-            .faults
+            .violations
             .iter()
             .any(|fault| fault.contains("which is over"));
-        assert!(is_found, "seed {seed}: {:?}", outcome.faults);
+        assert!(is_found, "seed {seed}: {:?}", outcome.violations);
     }
 }

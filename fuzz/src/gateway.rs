@@ -17,7 +17,7 @@ use meridian_gateway_consul::{
     self as consul,
     catalog::Catalog,
     dns::{Zone, ZoneConfig, packet::Transport},
-    rtt::{NoRanging, Regions, RegionsConfig},
+    rtt::{NoRttSource, Regions, RegionsConfig},
 };
 use meridian_gateway_etcd as etcd;
 use meridian_home::{
@@ -42,7 +42,7 @@ const INPUT_TIMEOUT: Duration = Duration::from_millis(100);
 /// The gateway is replaced after this many inputs, which bounds the data that they leave in it.
 const INPUTS_PER_GATEWAY: u32 = 2_000;
 
-type Outcome<T = ()> = Result<T, Box<dyn Error>>;
+type FuzzResult<T = ()> = Result<T, Box<dyn Error>>;
 
 /// Raw bytes on the etcd port: HTTP/1.1, or HTTP/2 frames with HPACK.
 pub(crate) fn etcd_connection(data: &[u8]) {
@@ -124,7 +124,7 @@ pub(crate) fn write_directly(key: Vec<u8>, value: &[u8]) {
     });
 }
 
-fn run(input: impl AsyncFnOnce(&Gateway) -> Outcome) {
+fn run(input: impl AsyncFnOnce(&Gateway) -> FuzzResult) {
     thread_local! {
         // Leaked because a runtime cannot be dropped while the thread's locals are destroyed.
         static STATE: &'static RefCell<Option<(Runtime, Gateway, u32)>> = Box::leak(Box::default());
@@ -149,7 +149,7 @@ fn run(input: impl AsyncFnOnce(&Gateway) -> Outcome) {
     }
 }
 
-async fn connect(address: SocketAddr) -> Outcome<TcpStream> {
+async fn connect(address: SocketAddr) -> FuzzResult<TcpStream> {
     let stream = TcpStream::connect(address)
         .await
         .expect("the gateway is still listening");
@@ -159,7 +159,7 @@ async fn connect(address: SocketAddr) -> Outcome<TcpStream> {
     Ok(stream)
 }
 
-async fn http(address: SocketAddr, line: &[u8], body: &[u8]) -> Outcome {
+async fn http(address: SocketAddr, line: &[u8], body: &[u8]) -> FuzzResult {
     let head = format!(
         " HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n",
         body.len()
@@ -178,12 +178,12 @@ struct Gateway {
     consul: SocketAddr,
     zone: Zone,
     tasks: TaskGroup,
-    _frontends: (etcd::DoorHandle, consul::DoorHandle),
+    _frontends: (etcd::FrontendHandle, consul::FrontendHandle),
     _dir: tempfile::TempDir,
 }
 
 impl Gateway {
-    async fn start() -> Outcome<Self> {
+    async fn start() -> FuzzResult<Self> {
         // libFuzzer replaces Rust's `main`, which would ignore SIGPIPE. The handler stays installed.
         drop(signal(SignalKind::pipe())?);
         let (dir, tasks) = (tempfile::tempdir()?, TaskGroup::root("fuzz"));
@@ -194,16 +194,16 @@ impl Gateway {
         };
         let home: Arc<dyn Home> = EmbeddedHome::open(config, &tasks)?;
         let catalog = Catalog::new(consul::keys::KV_PREFIX.as_bytes());
-        let feed = Arc::new(HomeFeed(home.clone()));
+        let log = Arc::new(HomeFeed(home.clone()));
         let config = EngineConfig::new("gateway", "us");
         let engine =
-            Engine::start_deriving(config, home.clone(), feed, vec![catalog.clone()], &tasks);
-        engine.mode_left(Mode::Starting).await;
+            Engine::start_with_derived(config, home.clone(), log, vec![catalog.clone()], &tasks);
+        engine.wait_for_mode_change(Mode::Starting).await;
 
         let limiter = Limiter::new(Default::default());
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let etcd = listener.local_addr()?;
-        let config = etcd::DoorConfig {
+        let config = etcd::FrontendConfig {
             limiter: limiter.clone(),
             listener,
             tls: None,
@@ -215,7 +215,7 @@ impl Gateway {
 
         let config = RegionsConfig {
             staleness_max: Duration::from_secs(30),
-            policy: consul::query::Policy::Last,
+            policy: consul::query::StalePolicy::Last,
         };
         let regions = Regions::new(config, "us", || Some(Duration::ZERO));
         let zone = Zone::new(
@@ -224,11 +224,11 @@ impl Gateway {
             regions.clone(),
             || true,
         )?;
-        let config = consul::DoorConfig {
+        let config = consul::FrontendConfig {
             limiter,
             listener: TcpListener::bind("127.0.0.1:0").await?,
             settings: consul_settings(),
-            ranging: Arc::new(NoRanging),
+            rtt: Arc::new(NoRttSource),
         };
         let consul_frontend = consul::serve(config, engine, catalog.clone(), regions, &tasks)?;
         let consul = consul_frontend.listen();

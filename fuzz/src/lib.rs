@@ -6,7 +6,7 @@ mod log;
 use std::io::Write;
 
 use bytes::Bytes;
-use meridian_delegate::link::{Frames, wire};
+use meridian_delegate::link::{FrameDecoder, wire};
 use meridian_etcd_api::{Method, response_to_json};
 use meridian_keyspace::{Record, Revision, record::Fields};
 use meridian_revlog::topology::Topology;
@@ -56,14 +56,14 @@ fn link(data: &[u8]) {
     let Some((size, stream)) = data.split_first() else {
         return;
     };
-    let mut frames = Frames::default();
-    for piece in stream.chunks(usize::from(*size).max(1)) {
-        frames.push(Bytes::copy_from_slice(piece));
+    let mut frames = FrameDecoder::default();
+    for chunk in stream.chunks(usize::from(*size).max(1)) {
+        frames.push(Bytes::copy_from_slice(chunk));
         while let Some(frame) = frames.next(1 << 20).transpose() {
             let Ok(frame) = frame else { return };
             round_trip::<wire::Control>(&frame);
             round_trip::<wire::CallHead>(&frame);
-            round_trip::<wire::CallAnswer>(&frame);
+            round_trip::<wire::CallResponse>(&frame);
             round_trip::<wire::FollowHead>(&frame);
             round_trip::<wire::Subscribe>(&frame);
             round_trip::<wire::LogReply>(&frame);

@@ -17,7 +17,7 @@ pub(crate) fn all(data: &[u8]) {
 }
 
 /// A frame of this kind around flags and a body, with a checksum that holds.
-fn sealed(magic: [u8; 2], data: &[u8]) -> Option<Bytes> {
+fn with_checksum(magic: [u8; 2], data: &[u8]) -> Option<Bytes> {
     let (flags, body) = data.split_first()?;
     let mut frame = vec![magic[0], magic[1], 1, *flags];
     let mut rest = body.len() + 4;
@@ -34,7 +34,7 @@ fn sealed(magic: [u8; 2], data: &[u8]) -> Option<Bytes> {
 
 /// Parses and decodes one batch.
 fn batch(data: &[u8]) {
-    let frames = [Some(Bytes::copy_from_slice(data)), sealed(*b"mB", data)];
+    let frames = [Some(Bytes::copy_from_slice(data)), with_checksum(*b"mB", data)];
     for frame in frames.into_iter().flatten() {
         if let Ok(batch) = Batch::parse(frame) {
             decode(&mut Decoder::new(), &batch);
@@ -68,7 +68,7 @@ fn frames(data: &[u8]) {
     let mut frames = Vec::new();
     while let Some((length, after)) = rest.split_first_chunk() {
         let length = usize::from(u16::from_le_bytes(*length)).min(after.len());
-        frames.extend(sealed(*b"mB", &after[..length]).unwrap_or_default());
+        frames.extend(with_checksum(*b"mB", &after[..length]).unwrap_or_default());
         rest = &after[length..];
     }
     stream(usize::from(*size).max(1), &frames);
@@ -76,8 +76,8 @@ fn frames(data: &[u8]) {
 
 fn stream(size: usize, stream: &[u8]) {
     let (mut reader, mut decoder) = (FrameReader::new(), Decoder::new());
-    for piece in stream.chunks(size) {
-        reader.push(Bytes::copy_from_slice(piece));
+    for part in stream.chunks(size) {
+        reader.push(Bytes::copy_from_slice(part));
         while let Ok(Some(batch)) = reader.next() {
             decode(&mut decoder, &batch);
         }
@@ -87,27 +87,27 @@ fn stream(size: usize, stream: &[u8]) {
 
 /// Cuts out and decodes one chunk.
 fn chunk(data: &[u8]) {
-    let frames = [Some(Bytes::copy_from_slice(data)), sealed(*b"mC", data)];
+    let frames = [Some(Bytes::copy_from_slice(data)), with_checksum(*b"mC", data)];
     for frame in frames.into_iter().flatten() {
         let mut reader = ChunkReader::new();
         reader.push(frame.clone());
-        let cut = reader.next();
+        let framed = reader.next();
         let Ok(records) = ChunkDecoder::new().decode(&frame) else {
             continue;
         };
-        assert_eq!(cut, Ok(Some(frame)));
-        survives(&records);
+        assert_eq!(framed, Ok(Some(frame)));
+        assert_round_trip(&records);
     }
 }
 
-fn survives(records: &[Record]) {
+fn assert_round_trip(records: &[Record]) {
     let again = ChunkEncoder::new().encode(records);
     assert_eq!(ChunkDecoder::new().decode(&again).as_deref(), Ok(records));
 }
 
 /// Decodes one list of changes.
 fn changes(data: &[u8]) {
-    let frames = [Some(Bytes::copy_from_slice(data)), sealed(*b"mH", data)];
+    let frames = [Some(Bytes::copy_from_slice(data)), with_checksum(*b"mH", data)];
     for frame in frames.into_iter().flatten() {
         if let Ok((changes, complete_to)) = decode_changes(&frame) {
             let again = encode_changes(&changes, complete_to);

@@ -20,14 +20,14 @@ mod source;
 mod state;
 mod tool;
 
-pub use check::{Difference, Refusal, Side, Start, check};
+pub use check::{Difference, CheckError, Side, CheckedStandby, check};
 pub use database::DatabaseError;
 pub use error::BootstrapError;
-pub use fetch::Ready;
-pub use plan::{Done, Fetch, Plan, Wanted};
-pub use restore::{Commands, Here, Member, MemberError};
-pub(crate) use restore::{beside_snapshot_arguments, shell};
-pub use source::{Broken, Download, Rest, Snapshots, Straight};
+pub use fetch::SnapshotInfo;
+pub use plan::{Bootstrapped, Fetch, Plan, BootstrapOptions};
+pub use restore::{Commands, LocalMembers, Member, MemberError};
+pub(crate) use restore::{drill_restore_arguments, shell_command};
+pub use source::{DownloadError, Download, ResumePoint, SnapshotSource, DirectSnapshots};
 pub use tool::Tool;
 
 /// Hears how far a bootstrap is. Bytes are told often: about every 32 KiB.

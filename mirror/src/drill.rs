@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use meridian_home::{
     CallError,
-    cluster::{Cluster, Fold, SnapshotBytes, is_compacted},
+    cluster::{Cluster, CheckpointedWrite, SnapshotDownload, is_compacted},
 };
 use meridian_keyspace::Revision;
 use tokio::{fs::File, io::AsyncWriteExt, time::timeout};
@@ -30,7 +30,7 @@ pub use record::{Record, RecordError, Step, describe_metrics, publish};
 use scratch::Scratch;
 
 /// How long the standby may take to answer a question.
-const ANSWERED: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a drill works with.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ pub trait Watcher: Sync {
     /// A step begins.
     fn begins(&self, step: &str);
     /// Bytes of the snapshot that are here, and still to come.
-    fn bytes(&self, here: u64, remaining: u64);
+    fn bytes(&self, received: u64, remaining: u64);
     /// It has ended, after so long.
     fn ended(&self, step: &Step);
 }
@@ -111,8 +111,8 @@ pub async fn run(
         watcher,
         done: Vec::new(),
     };
-    let scratch = Scratch::make(&config.scratch)?;
-    let status = in_time(standby.status()).await?;
+    let scratch = Scratch::create(&config.scratch)?;
+    let status = with_timeout(standby.status()).await?;
     let tool = Tool::find(config.tool.as_deref(), &status.version).await?;
 
     let began = steps.begin("fetch a snapshot of the standby");
@@ -176,8 +176,8 @@ impl Steps<'_> {
     }
 }
 
-async fn in_time<T>(asking: impl Future<Output = Result<T, CallError>>) -> Result<T, DrillError> {
-    match timeout(ANSWERED, asking).await {
+async fn with_timeout<T>(call: impl Future<Output = Result<T, CallError>>) -> Result<T, DrillError> {
+    match timeout(CALL_TIMEOUT, call).await {
         Ok(answer) => answer.map_err(DrillError::Standby),
         Err(_) => Err(DrillError::Standby(CallError::connection_lost())),
     }
@@ -190,7 +190,7 @@ async fn fetch(standby: &Cluster, path: &Path, watcher: &dyn Watcher) -> Result<
         path: path.to_owned(),
         source,
     };
-    let mut parts: SnapshotBytes = standby.snapshot().await.map_err(DrillError::NoSnapshot)?;
+    let mut parts: SnapshotDownload = standby.snapshot().await.map_err(DrillError::NoSnapshot)?;
     let mut file = File::options()
         .write(true)
         .create(true)
@@ -199,14 +199,14 @@ async fn fetch(standby: &Cluster, path: &Path, watcher: &dyn Watcher) -> Result<
         .open(path)
         .await
         .map_err(disk)?;
-    let mut here = 0;
+    let mut received = 0;
     while let Some(part) = parts.next().await.map_err(DrillError::NoSnapshot)? {
         file.write_all(&part.bytes).await.map_err(disk)?;
-        here += part.bytes.len() as u64;
-        watcher.bytes(here, part.remaining);
+        received += part.bytes.len() as u64;
+        watcher.bytes(received, part.remaining);
     }
     file.sync_all().await.map_err(disk)?;
-    Ok(here)
+    Ok(received)
 }
 
 /// Compares the restored history with the standby's at the restored revision; that, and whether they
@@ -214,8 +214,8 @@ async fn fetch(standby: &Cluster, path: &Path, watcher: &dyn Watcher) -> Result<
 async fn compare(standby: &Cluster, scratch: &Cluster) -> Result<(Revision, bool), DrillError> {
     let restored = scratch.hash_kv(Revision::ZERO).await;
     let restored = restored.map_err(|error| DrillError::Scratch(error.to_string()))?;
-    let revision = restored.facts.revision;
-    match timeout(ANSWERED, standby.hash_kv(revision)).await {
+    let revision = restored.header.revision;
+    match timeout(CALL_TIMEOUT, standby.hash_kv(revision)).await {
         Ok(Ok(hash)) if hash.compact_revision != restored.compact_revision => Ok((revision, false)),
         Ok(Ok(hash)) if hash.hash == restored.hash => Ok((revision, true)),
         Ok(Ok(hash)) => Err(DrillError::Differs {
@@ -232,13 +232,13 @@ async fn compare(standby: &Cluster, scratch: &Cluster) -> Result<(Revision, bool
 /// The first write after a takeover, and a linearizable read of it.
 async fn write(scratch: &Cluster) -> Result<(), DrillError> {
     let failed = |error: CallError| DrillError::Scratch(error.to_string());
-    let put = Fold {
+    let put = CheckpointedWrite {
         checkpoint: Bytes::from_static(DRILL),
         after: Revision::ZERO,
         value: Bytes::from_static(b"drilled"),
         ops: Vec::new(),
     };
-    scratch.fold(&put).await.map_err(failed)?;
+    scratch.write_checkpointed(&put).await.map_err(failed)?;
     match scratch.get(DRILL).await.map_err(failed)? {
         (_, Some(_)) => Ok(()),
         (_, None) => Err(DrillError::Scratch("it lost a write".to_owned())),

@@ -10,7 +10,7 @@ use meridian_home::cluster::Cluster;
 use meridian_keyspace::Revision;
 use meridian_runtime::TaskGroup;
 
-use crate::status::{Board, HoldSeen, Mode, State};
+use crate::status::{StatusTracker, CompactionStatus, Mode, State};
 
 /// How often the home is asked, and by how much that varies. Homes compact every few minutes at the
 /// most often (Kubernetes: five), so two or three questions fall between two compactions.
@@ -30,14 +30,14 @@ pub(crate) const KEEP: &str = "let the home keep its history for longer than tha
 
 /// Watches the home's compactions for the mirror of `board` until `tasks` stops; in parity mode the
 /// standby's history follows.
-pub(crate) fn start(board: Board, home: Cluster, standby: Cluster, tasks: &TaskGroup) {
+pub(crate) fn start(board: StatusTracker, home: Cluster, standby: Cluster, tasks: &TaskGroup) {
     let token = tasks.token();
     tasks.spawn_permanent("compaction hold", async move {
         token.run_until_cancelled(run(board, home, standby)).await;
     });
 }
 
-async fn run(board: Board, home: Cluster, standby: Cluster) {
+async fn run(board: StatusTracker, home: Cluster, standby: Cluster) {
     let mut watcher = Watcher::default();
     loop {
         let status = board.status();
@@ -81,7 +81,7 @@ async fn compact(watcher: &mut Watcher, standby: &Cluster, to: Revision) {
 /// How etcd refuses a compaction that has been done.
 const ALREADY: &str = "required revision has been compacted";
 
-fn tell(name: &str, before: &HoldSeen, now: &HoldSeen) {
+fn tell(name: &str, before: &CompactionStatus, now: &CompactionStatus) {
     match (&before.warning, &now.warning) {
         (None, Some(warning)) => tracing::warn!(mirror = %name, "{warning}"),
         (Some(_), None) => tracing::info!(mirror = %name, "out of reach of the next compaction"),
@@ -147,8 +147,8 @@ impl Watcher {
     }
 
     /// What the board is to show for a mirror at `mirrored`.
-    fn seen(&self, mirrored: Revision) -> HoldSeen {
-        HoldSeen {
+    fn seen(&self, mirrored: Revision) -> CompactionStatus {
+        CompactionStatus {
             home_compacted: self.home_compacted.unwrap_or_default().get(),
             standby_compacted: self.standby_compacted.get(),
             warning: self.warning(mirrored),

@@ -35,10 +35,10 @@ use table::Table;
 
 pub(crate) use all::{renew_all, renew_these};
 pub use marker::{
-    COPY_MARKER, Hold, MARKER, hold_of_marker, marker_ttl, original_ttl, standby_ttl,
+    LOGICAL_MARKER, Hold, MARKER, hold_of_marker, marker_ttl, original_ttl, standby_ttl,
 };
 pub(crate) use marker::{
-    TTL_MAX_S, hold_in_force, hold_of_copies, is_promoted, revoke_forged_marker,
+    TTL_MAX_S, current_hold, hold_of_copies, is_promoted, revoke_forged_marker,
 };
 pub(crate) use original::{note_of, noted};
 
@@ -140,15 +140,15 @@ impl LeaseKeeper {
 
     /// The standby has been found to be written to by others, who may use it: until it is admitted again
     /// no lease is granted or taken over, and only those that have the hold are renewed, as a mirror's.
-    pub fn leave_to_others(&self) {
+    pub fn mark_diverged(&self) {
         self.shared.store(true, Ordering::Release);
     }
 
     /// The standby has been found to be the home itself: until it is admitted no lease there is the
     /// mirror's, though a mirror's marker be there.
-    pub fn let_go(&self) {
+    pub fn release_all(&self) {
         self.admitted.store(false, Ordering::Release);
-        self.leave_to_others();
+        self.mark_diverged();
         *self.table.lock() = Table::default();
     }
 

@@ -23,7 +23,7 @@ pub mod verify;
 use std::sync::Arc;
 
 use meridian_home::cluster::Cluster;
-use meridian_revlog::Feed;
+use meridian_revlog::Log;
 use meridian_revlog::topology::Trust;
 
 pub use run::{Mirror, MirrorConfig, MirrorMode};
@@ -32,7 +32,7 @@ pub use run::{Mirror, MirrorConfig, MirrorMode};
 #[derive(Clone)]
 pub struct Source {
     /// The revision log.
-    pub feed: Arc<dyn Feed>,
+    pub log: Arc<dyn Log>,
     /// Calls to the home.
     pub home: Cluster,
     /// Verifies the topology records in the log.

@@ -29,13 +29,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_home::{CallError, Facts, cluster::RangeRead};
+use meridian_home::{CallError, ResponseHeader, cluster::RangeRead};
 use meridian_keyspace::{KeyRange, Record};
 use meridian_runtime::Backoff;
 use parking_lot::Mutex;
 
-pub use checkpoint::{Checkpoint, CheckpointError, FORMAT, Phase, Place};
-pub use dry_run::{DryRun, Touched, dry_run};
+pub use checkpoint::{Checkpoint, CheckpointError, FORMAT, Phase, Position};
+pub use dry_run::{DryRun, AffectedKeys, dry_run};
 pub use gather::{Gather, Gathered, Limits, REQUEST_BYTES};
 pub use refusal::LogicalError;
 pub use rules::{RULES_BYTES_MAX, RULES_MAX, Rule, Rules, RulesError};
@@ -44,7 +44,7 @@ use crate::{
     Source, Standby,
     leases::LeaseKeeper,
     reserved,
-    status::{Board, State},
+    status::{StatusTracker, State},
 };
 use history::Log;
 use trouble::Trouble;
@@ -111,7 +111,7 @@ struct Ground {
     config: LogicalConfig,
     source: Source,
     standby: Standby,
-    board: Board,
+    board: StatusTracker,
     /// The checkpoint's key.
     key: Bytes,
 }
@@ -142,7 +142,7 @@ pub async fn run(
     source: Source,
     standby: Standby,
     leases: Arc<LeaseKeeper>,
-    board: Board,
+    board: StatusTracker,
 ) -> LogicalError {
     writer::describe_metrics();
     let context = Arc::new(Context {
@@ -153,7 +153,7 @@ pub async fn run(
     });
     tokio::select! {
         error = sessions(&context) => {
-            context.board.state(State::Blocked, error.to_string());
+            context.board.set_state(State::Blocked, error.to_string());
             error
         }
         never = probe(&context) => match never {},
@@ -183,7 +183,7 @@ async fn sessions(context: &Arc<Context>) -> LogicalError {
         if let Err(Stop::Refused(error)) = settle(&mut seat).await {
             return error;
         }
-        context.board.state(State::Waiting, reason);
+        context.board.set_state(State::Waiting, reason);
         pause.pause().await;
     }
 }
@@ -230,7 +230,7 @@ async fn session(
 async fn known_home(
     context: &Context,
     seat: &mut Seat,
-) -> Result<(Facts, Option<&'static str>), Stop> {
+) -> Result<(ResponseHeader, Option<&'static str>), Stop> {
     let home = start::home(context).await?;
     start::same_home(context, &seat.checkpoint, &home)?;
     start::not_promoted(context).await?;
@@ -260,7 +260,7 @@ async fn probe(context: &Context) -> Infallible {
         every.tick().await;
         let asked = Instant::now();
         if let Ok(facts) = context.source.home.shared_read_index().await {
-            context.board.home_was_at(facts.revision, asked);
+            context.board.record_home_probe(facts.revision, asked);
         }
         context.board.leases_held(context.leases.held());
     }
@@ -289,7 +289,7 @@ impl Context {
 }
 
 impl Ground {
-    fn new(config: LogicalConfig, source: Source, standby: Standby, board: Board) -> Self {
+    fn new(config: LogicalConfig, source: Source, standby: Standby, board: StatusTracker) -> Self {
         Self {
             key: reserved::checkpoint(&config.name).into(),
             config,

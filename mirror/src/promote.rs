@@ -18,7 +18,7 @@ mod retry;
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
 use futures_util::FutureExt;
-use meridian_home::{CallError, EtcdError, Fate, cluster::Cluster};
+use meridian_home::{CallError, EtcdError, Outcome, cluster::Cluster};
 use meridian_keyspace::{KeyRange, LeaseId, Revision};
 use parking_lot::Mutex;
 use tonic::Code;
@@ -34,19 +34,19 @@ pub struct PromoteOptions {
     /// The hold, for a standby whose marker lease is missing.
     pub hold: Option<Duration>,
     /// Leases that were granted without a hold, and for how many seconds: they keep that.
-    pub unheld: BTreeMap<LeaseId, i64>,
+    pub without_hold: BTreeMap<LeaseId, i64>,
     /// What a logical mirror copied; none for a standby at parity, whose leases are all the mirror's.
-    pub part: Option<Part>,
+    pub logical: Option<LogicalScope>,
     /// Nothing that the mirror has sent is taken any more: its site has taken the home by a record that sees to
     /// that.
-    pub is_shut: bool,
+    pub is_fenced: bool,
     /// A promotion key that was written before this revision is not resumed.
     pub resume_from: Revision,
 }
 
 /// What a logical mirror copied into a cluster that others use, too.
 #[derive(Clone, Debug)]
-pub struct Part {
+pub struct LogicalScope {
     /// The mirror's name.
     pub mirror: String,
     /// Only leases all of whose keys are in these ranges are its.
@@ -83,12 +83,12 @@ pub struct Promoted {
     /// Keys attached to them.
     pub keys: u64,
     /// Keys left as they are, because someone wrote them meanwhile.
-    pub keys_left: u64,
+    pub keys_skipped: u64,
     /// Leases left as they are: they have no hold, or are not the mirror's.
-    pub leases_left: u64,
+    pub leases_skipped: u64,
     /// Whether the record of where the home was, which came with the copy, was removed: by it, hubs beside
     /// the cluster serve nobody.
-    pub has_moved: bool,
+    pub topology_removed: bool,
 }
 
 /// Why a promotion did not come to its end. It may always be run again.
@@ -102,7 +102,7 @@ pub enum PromoteError {
     NoMarker,
     /// A promotion is complete.
     #[error("this has been promoted already; its leases have their original time")]
-    Already,
+    AlreadyPromoted,
     /// The record of the promotion under way went.
     #[error(
         "someone removed the promotion's own key, under meridian/v1/mirror/, while it went on; see \
@@ -146,7 +146,7 @@ pub async fn run(
     options: &PromoteOptions,
     progress: &(dyn Fn(Progress) + Sync),
 ) -> Result<Promoted, PromoteError> {
-    let kept = match options.part {
+    let kept = match options.logical {
         None => Kept::All,
         Some(_) => Kept::Promoted(Mutex::default()),
     };
@@ -154,7 +154,7 @@ pub async fn run(
     kept.during(standby, promotion).await
 }
 
-/// One try of a promotion that is made again until it is done, all of them within [`renewing`]: renews nothing
+/// One try of a promotion that is made again until it is done, all of them within [`while_renewing`]: renews nothing
 /// itself.
 ///
 /// # Errors
@@ -168,7 +168,7 @@ pub(crate) async fn attempt(
 
 /// Renews all leases of a standby at parity until `promotion` is done, however often that fails on the way and
 /// pauses.
-pub(crate) async fn renewing<T>(standby: &Cluster, promotion: impl Future<Output = T>) -> T {
+pub(crate) async fn while_renewing<T>(standby: &Cluster, promotion: impl Future<Output = T>) -> T {
     let promotion = promotion.map(Ok::<T, Infallible>);
     let Ok(promoted) = Kept::All.during(standby, promotion).await;
     promoted
@@ -181,7 +181,7 @@ async fn promote(
 ) -> Result<Promoted, PromoteError> {
     let mut promoted = Promoted::default();
     let mut intent = Intent::begin(standby, options).await?;
-    let is_alone = options.part.is_none() && !options.is_shut;
+    let is_alone = options.logical.is_none() && !options.is_fenced;
     if is_alone {
         guard::shut(standby).await?;
     }
@@ -196,7 +196,7 @@ async fn promote(
         total: 1,
     });
     if is_alone {
-        promoted.has_moved = moved::forget(standby).await?;
+        promoted.topology_removed = moved::forget(standby).await?;
     }
     intent.go_on(standby, Stage::Done).await?;
     Ok(promoted)
@@ -206,7 +206,7 @@ async fn promote(
 ///
 /// # Errors
 /// [`PromoteError::Call`]; it may be called again.
-pub async fn forget(cluster: &Cluster) -> Result<(), PromoteError> {
+pub async fn clear_completed(cluster: &Cluster) -> Result<(), PromoteError> {
     intent::forget(cluster).await
 }
 
@@ -222,7 +222,7 @@ pub(crate) fn refusal(mirror: Option<&str>) -> CallError {
              meridian/v1/mirror/promotion"
         ),
     };
-    CallError::new(Code::FailedPrecondition, told, Fate::Refused)
+    CallError::new(Code::FailedPrecondition, told, Outcome::Rejected)
 }
 
 /// Decodes a promotion record, for `fuzz/`.

@@ -20,7 +20,7 @@ use crate::{
     leases::LeaseKeeper,
     logical::{self, LogicalConfig},
     parity,
-    status::{Board, MirrorStatus, Mode, State},
+    status::{StatusTracker, MirrorStatus, Mode, State},
 };
 
 /// How often the home's revision is asked for, so that the lag is known while the log stands still.
@@ -64,7 +64,7 @@ const ENDED: Duration = Duration::from_secs(2);
 
 /// A mirror at work.
 pub struct Mirror {
-    board: Board,
+    tracker: StatusTracker,
     leases: Arc<LeaseKeeper>,
     quiesce: CancellationToken,
     quiet: watch::Receiver<bool>,
@@ -89,19 +89,19 @@ impl Mirror {
                 LeaseKeeper::start_logical(&logical.name, (home, copy), hold, &tasks),
             ),
         };
-        let board = Board::new(&config.name, mode);
+        let tracker = StatusTracker::new(&config.name, mode);
         let (home, copy) = (source.home.clone(), standby.cluster.clone());
-        hold::start(board.clone(), home, copy, &tasks);
+        hold::start(tracker.clone(), home, copy, &tasks);
         let quiesce = CancellationToken::new();
         let (is_quiet, quiet) = watch::channel(false);
         match config.mode {
             MirrorMode::Parity => {
-                spawn(&tasks, "head", head(source.clone(), board.clone()));
+                spawn(&tasks, "head", head(source.clone(), tracker.clone()));
                 let parts = parity::Parts {
                     source,
                     standby,
                     leases: leases.clone(),
-                    board: board.clone(),
+                    board: tracker.clone(),
                     tasks: tasks.clone(),
                     quiesce: quiesce.clone(),
                     no_rows: Once::new(),
@@ -114,13 +114,13 @@ impl Mirror {
                 spawn(&tasks, "parity", work);
             }
             MirrorMode::Logical(logical) => {
-                let (board, leases) = (board.clone(), leases.clone());
-                let work = copy_parts(logical, source, standby, leases, board);
+                let (tracker, leases) = (tracker.clone(), leases.clone());
+                let work = copy_parts(logical, source, standby, leases, tracker);
                 spawn(&tasks, "logical", work);
             }
         }
         Self {
-            board,
+            tracker,
             leases,
             quiesce,
             quiet,
@@ -141,7 +141,7 @@ impl Mirror {
     /// Stops it as [`Mirror::stop`] does, when the home has been handed over to its standby: what the home
     /// still answers is leases. Those that have no keys yet come over here, as far as that takes no longer
     /// than a client would wait for it.
-    pub async fn stop_as_heir(self) {
+    pub async fn stop_as_successor(self) {
         let leases = self.leases.clone();
         let complete = async {
             let completed = timeout(INHERITED, leases.complete()).await;
@@ -157,13 +157,13 @@ impl Mirror {
 
     /// What it tells of itself.
     pub fn status(&self) -> MirrorStatus {
-        self.board.leases_held(self.leases.held());
-        self.board.status()
+        self.tracker.leases_held(self.leases.held());
+        self.tracker.status()
     }
 
     /// Where its parts write what they tell.
-    pub fn board(&self) -> &Board {
-        &self.board
+    pub fn tracker(&self) -> &StatusTracker {
+        &self.tracker
     }
 }
 
@@ -182,7 +182,7 @@ async fn copy_parts(
     source: Source,
     standby: Standby,
     leases: Arc<LeaseKeeper>,
-    board: Board,
+    tracker: StatusTracker,
 ) {
     loop {
         let (source, standby) = (source.clone(), standby.clone());
@@ -191,10 +191,10 @@ async fn copy_parts(
             source,
             standby,
             leases.clone(),
-            board.clone(),
+            tracker.clone(),
         );
         let why = run.await;
-        board.state(State::Blocked, why.to_string());
+        tracker.set_state(State::Blocked, why.to_string());
         if why.is_final() {
             std::future::pending().await
         }
@@ -203,7 +203,7 @@ async fn copy_parts(
 }
 
 /// Tells the board the home's revision.
-async fn head(source: Source, board: Board) {
+async fn head(source: Source, tracker: StatusTracker) {
     let mut ticks = interval(HEAD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -212,12 +212,12 @@ async fn head(source: Source, board: Board) {
         let asked = timeout(ANSWERED, source.home.shared_read_index()).await;
         match asked {
             Ok(Ok(facts)) => {
-                board.home_answers(true);
-                board.home_was_at(facts.revision, begun);
+                tracker.home_answers(true);
+                tracker.record_home_probe(facts.revision, begun);
             }
             // Whoever answers is there, though it tells this node nothing.
-            Ok(Err(error)) => board.home_answers(error.means_auth_required()),
-            Err(_) => board.home_answers(false),
+            Ok(Err(error)) => tracker.home_answers(error.is_auth_required()),
+            Err(_) => tracker.home_answers(false),
         }
     }
 }

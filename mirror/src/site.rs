@@ -35,27 +35,27 @@ use std::{
 use async_trait::async_trait;
 use meridian_home::DirectWrite;
 use meridian_keyspace::Revision;
-use meridian_revlog::topology::{Posture, Topology, Trust};
+use meridian_revlog::topology::{Role, Topology, Trust};
 use meridian_runtime::TaskGroup;
 use tokio::sync::{mpsc, watch};
 
-use crate::{Source, Standby, status::Board};
+use crate::{Source, Standby, status::StatusTracker};
 use driver::Input;
 
 pub use begin::{MoveRequest, SiteError};
 pub use checks::Loss;
-pub use fit::{Fitness, MemberFit};
-pub use journal::{MoveKind, MoveSeen, MoveStep, Progress, StepSeen};
-pub use lockout::DIRECT;
+pub use fit::{Fitness, MemberHealth};
+pub use journal::{MoveKind, MoveStatus, MoveStep, Progress, StepRecord};
+pub use lockout::DIRECT_ROLE;
 pub use lost::{LostKey, LostRevision, LostTail, LostTailError};
 pub use rehearsal::{NotRehearsed, rehearsal};
 pub use repair::{Repair, RepairError};
 pub use state::StateError;
-pub use status::{Parted, SiteStatus};
+pub use status::{Divergence, SiteStatus};
 
 /// How long a move may take after the home was handed over until it is told to have failed: the other
 /// site has what it needs by then, and goes on by itself once it can.
-pub const TAKEN: Duration = Duration::from_secs(60);
+pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a site is to know of itself.
 #[derive(Clone, Debug)]
@@ -76,7 +76,7 @@ pub struct SiteConfig {
     pub peer_wait: Duration,
     /// How long leases outlive their time on this cluster while nothing mirrors into it.
     pub lease_hold: Duration,
-    /// Whether the role [`DIRECT`] of its own cluster may write only while it leads.
+    /// Whether the role [`DIRECT_ROLE`] of its own cluster may write only while it leads.
     pub lockout: bool,
     /// Signs and verifies topology records.
     pub trust: Trust,
@@ -84,12 +84,12 @@ pub struct SiteConfig {
 
 /// Writes that wait at the hub, as long as this lives.
 #[async_trait]
-pub trait Holding: Send + Sync + 'static {
+pub trait WritePause: Send + Sync + 'static {
     /// Waits until no write is under way at the home; whether that came to be before `deadline`.
     async fn drained(&self, deadline: Instant) -> bool;
 
     /// Writes that are under way.
-    fn under_way(&self) -> usize;
+    fn in_flight(&self) -> usize;
 
     /// Calls that wait.
     fn waiting(&self) -> usize;
@@ -99,30 +99,30 @@ pub trait Holding: Send + Sync + 'static {
 #[async_trait]
 pub trait SiteHub: Send + Sync + 'static {
     /// Tells the hub how to stand.
-    fn stand(&self, posture: &Posture);
+    fn set_role(&self, role: &Role);
 
     /// Tells hub and node a record, which goes on to every peer.
-    fn hear(&self, record: &Topology);
+    fn broadcast(&self, record: &Topology);
 
     /// Tells the record in the site's own cluster to whoever asks the hub, before it is known how that
     /// stands.
-    fn tell(&self, record: &Topology);
+    fn advertise(&self, record: &Topology);
 
     /// The newest record that one of them has heard.
-    fn heard(&self) -> watch::Receiver<Option<Topology>>;
+    fn newest_record(&self) -> watch::Receiver<Option<Topology>>;
 
     /// The regions of which a hub has said, since this process began, what its own home says of who
     /// leads. What it said is heard before.
-    fn answered(&self) -> watch::Receiver<BTreeSet<String>>;
+    fn responded_sites(&self) -> watch::Receiver<BTreeSet<String>>;
 
     /// A switchover is about to begin that may hold writes for so long.
-    fn may_pause(&self, pause: Duration);
+    fn announce_pause(&self, pause: Duration);
 
     /// Holds new writes until what is returned is dropped.
-    fn hold(&self) -> Box<dyn Holding>;
+    fn pause_writes(&self) -> Box<dyn WritePause>;
 
     /// How far the mirror of a region's site says to be; none while none says anything.
-    fn mirrored(&self, region: &str) -> watch::Receiver<Option<Revision>>;
+    fn standby_position(&self, region: &str) -> watch::Receiver<Option<Revision>>;
 
     /// What the site of a region tells of its own cluster; none if it tells nothing.
     async fn fitness(&self, region: &str) -> Option<Fitness>;
@@ -134,28 +134,28 @@ pub trait SiteHub: Send + Sync + 'static {
     fn source(&self) -> Source;
 
     /// The position of this site's mirror has changed ([`SiteHandle::position`]): the home is to know.
-    fn mirror_moved(&self);
+    fn report_position(&self);
 }
 
 /// A site at work.
 #[derive(Clone)]
 pub struct SiteHandle {
-    parts: Arc<Parts>,
+    cx: Arc<Context>,
     inputs: mpsc::Sender<Input>,
-    seen: watch::Receiver<status::Seen>,
+    snapshot: watch::Receiver<status::Snapshot>,
     tasks: TaskGroup,
 }
 
 /// What all parts of a site work with.
-struct Parts {
+struct Context {
     config: SiteConfig,
     hub: Arc<dyn SiteHub>,
-    own: Standby,
+    local: Standby,
     state: state::StateFile,
-    mirror: role::Running,
+    mirror: role::MirrorView,
     lockout: lockout::Lockout,
     members: fit::Members,
-    proof: fit::Proof,
+    verification: fit::Proof,
 }
 
 impl SiteHandle {
@@ -167,40 +167,40 @@ impl SiteHandle {
     pub fn start(
         config: SiteConfig,
         hub: Arc<dyn SiteHub>,
-        own: Standby,
+        local: Standby,
         tasks: &TaskGroup,
     ) -> Result<Self, SiteError> {
-        begin::start(config, hub, own, tasks)
+        begin::start(config, hub, local, tasks)
     }
 
     /// What it tells of itself.
     pub fn status(&self) -> SiteStatus {
-        let seen = self.seen.borrow().clone();
-        status::told(&self.parts, &seen)
+        let snapshot = self.snapshot.borrow().clone();
+        status::message(&self.cx, &snapshot)
     }
 
     /// What it tells of its own cluster to whoever would make it the home.
     pub fn fitness(&self) -> Fitness {
         Fitness {
-            members: self.parts.members.seen(),
-            verified: self.parts.proof.last(),
-            auth: self.parts.members.auth(),
-            per_lease: self.parts.members.per_lease(),
-            disk_problem: self.parts.members.disk_problem(),
+            members: self.cx.members.seen(),
+            verified: self.cx.verification.last(),
+            auth: self.cx.members.auth(),
+            per_lease: self.cx.members.per_lease(),
+            disk_problem: self.cx.members.disk_problem(),
         }
     }
 
     /// What a verification compares, and where it writes how it ended; none while nothing is mirrored
     /// into this cluster.
-    pub fn verifiable(&self) -> Option<(Source, Standby, Board)> {
-        self.parts.mirror.status()?;
-        let (source, board) = (self.parts.hub.source(), self.parts.proof.board().clone());
-        Some((source, self.parts.own.clone(), board))
+    pub fn verifiable(&self) -> Option<(Source, Standby, StatusTracker)> {
+        self.cx.mirror.status()?;
+        let (source, board) = (self.cx.hub.source(), self.cx.verification.board().clone());
+        Some((source, self.cx.local.clone(), board))
     }
 
     /// How far its own cluster is known to be what the home was; zero while that is not known.
     pub fn position(&self) -> Revision {
-        self.parts.mirror.position()
+        self.cx.mirror.position()
     }
 
     /// Moves the home from here to `to`; with `dry_run` it only says what it would check. The last
@@ -238,7 +238,7 @@ impl SiteHandle {
     /// # Errors
     /// [`LostTailError`], here or later in the pages.
     pub async fn lost_tail(&self) -> Result<LostTail, LostTailError> {
-        lost::open(&self.parts, &self.tasks).await
+        lost::open(&self.cx, &self.tasks).await
     }
 
     /// Checks a move and, unless `dry_run` is set, starts it. The last line reports the outcome.

@@ -70,7 +70,7 @@ pub enum VerifyVerdict {
 
 /// How the last verification ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VerifySeen {
+pub struct VerifySummary {
     /// When it ended, seconds since 1970.
     pub at_unix: u64,
     /// The revision compared; zero where none was.
@@ -84,7 +84,7 @@ pub struct VerifySeen {
     pub result: String,
 }
 
-impl VerifySeen {
+impl VerifySummary {
     /// Whether it found the clusters to differ.
     pub(crate) fn is_different(&self) -> bool {
         self.differences > 0 || self.verdict == VerifyVerdict::Different
@@ -93,7 +93,7 @@ impl VerifySeen {
 
 /// The home's compactions, as far as known.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HoldSeen {
+pub struct CompactionStatus {
     /// The home's compacted revision.
     pub home_compacted: i64,
     /// The standby's, as this mirror has made it.
@@ -137,9 +137,9 @@ pub struct MirrorStatus {
     #[serde(default)]
     pub in_rows: u64,
     /// The last verification.
-    pub last_verify: Option<VerifySeen>,
+    pub last_verify: Option<VerifySummary>,
     /// The home's compactions.
-    pub hold: HoldSeen,
+    pub hold: CompactionStatus,
 }
 
 /// Revisions heard of and not mirrored yet, with when: how the lag gets its seconds. Bounded: a
@@ -180,9 +180,9 @@ struct Seen {
 
 /// The board. Cloning shares it.
 #[derive(Clone)]
-pub struct Board(Arc<Mutex<Seen>>);
+pub struct StatusTracker(Arc<Mutex<Seen>>);
 
-impl Board {
+impl StatusTracker {
     /// Of a mirror that is starting.
     pub fn new(name: impl Into<String>, mode: Mode) -> Self {
         let status = MirrorStatus {
@@ -201,7 +201,7 @@ impl Board {
             refused: 0,
             in_rows: 0,
             last_verify: None,
-            hold: HoldSeen::default(),
+            hold: CompactionStatus::default(),
         };
         Self(Arc::new(Mutex::new(Seen {
             status,
@@ -253,13 +253,13 @@ impl Board {
 
     /// For how long the home may have written what nobody has heard of here; none if it never told
     /// its revision.
-    pub fn unheard_for(&self) -> Option<Duration> {
+    pub fn since_last_contact(&self) -> Option<Duration> {
         self.0.lock().heard.map(|at| at.elapsed())
     }
 
     /// Notes what the home answered to be at, to a question asked at `asked`.
-    pub fn home_was_at(&self, revision: Revision, asked: Instant) {
-        self.home_at(revision);
+    pub fn record_home_probe(&self, revision: Revision, asked: Instant) {
+        self.set_home_revision(revision);
         let mut seen = self.0.lock();
         seen.heard = Some(asked);
         if seen.asked.len() == ASKED_MAX {
@@ -270,8 +270,8 @@ impl Board {
     }
 
     /// Notes what it does, and why.
-    pub fn state(&self, state: State, reason: impl Into<String>) {
-        self.stands((state, false), reason.into());
+    pub fn set_state(&self, set_state: State, reason: impl Into<String>) {
+        self.stands((set_state, false), reason.into());
     }
 
     /// Notes that the home has compacted what the standby lacks: it needs a bootstrap, and is what the home
@@ -281,7 +281,7 @@ impl Board {
     }
 
     /// Why the standby is not what the home was, if that was found.
-    pub(crate) fn no_copy(&self) -> Option<String> {
+    pub(crate) fn mismatch_reason(&self) -> Option<String> {
         let seen = self.0.lock();
         let is_none = match seen.status.state {
             State::Diverged => true,
@@ -313,12 +313,12 @@ impl Board {
         if matches!(state, State::Diverged | State::NeedsBootstrap) {
             seen.position.send_replace(Revision::ZERO);
             drop(seen);
-            self.drop_proof();
+            self.discard_verification();
         }
     }
 
     /// Notes that the home has reached a revision.
-    pub fn home_at(&self, revision: Revision) {
+    pub fn set_home_revision(&self, revision: Revision) {
         let mut seen = self.0.lock();
         let (revision, now) = (revision.get(), Instant::now());
         if revision <= seen.status.home_revision {
@@ -335,7 +335,7 @@ impl Board {
     }
 
     /// Notes how far the standby is: the home's revision it has, and its own.
-    pub fn standby_at(&self, mirrored: Revision, own: Revision) {
+    pub fn set_standby_revision(&self, mirrored: Revision, own: Revision) {
         let mut seen = self.0.lock();
         let mirrored = mirrored.get();
         seen.status.mirrored_revision = mirrored;
@@ -365,14 +365,14 @@ impl Board {
 
     /// Notes a verification that ended before it had compared anything. If the last one found differences they are
     /// known on: nobody has seen that they went.
-    pub fn unverified(&self, why: &str) {
+    pub fn record_failed_verification(&self, why: &str) {
         let last = self.0.lock().status.last_verify.clone();
-        let Some(last) = last.filter(VerifySeen::is_different) else {
+        let Some(last) = last.filter(VerifySummary::is_different) else {
             let told = format!("nothing was proven: {why}");
-            return self.verified(Revision::ZERO, 0, VerifyVerdict::Unproven, told);
+            return self.record_verification(Revision::ZERO, 0, VerifyVerdict::Unproven, told);
         };
         let at = last.revision;
-        self.was_verified(VerifySeen {
+        self.set_last_verification(VerifySummary {
             result: format!("DIFFERENT at revision {at}; nothing was proven since: {why}"),
             ..last
         });
@@ -391,7 +391,7 @@ impl Board {
     }
 
     /// Discards the last verification, unless it found differences.
-    pub(crate) fn drop_proof(&self) {
+    pub(crate) fn discard_verification(&self) {
         self.0
             .lock()
             .status
@@ -400,12 +400,12 @@ impl Board {
     }
 
     /// Notes how a verification ended that another process has made.
-    pub(crate) fn was_verified(&self, seen: VerifySeen) {
+    pub(crate) fn set_last_verification(&self, seen: VerifySummary) {
         self.0.lock().status.last_verify = Some(seen);
     }
 
     /// Notes what a verification found.
-    pub fn verified(
+    pub fn record_verification(
         &self,
         revision: Revision,
         differences: u64,
@@ -413,7 +413,7 @@ impl Board {
         result: impl Into<String>,
     ) {
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        self.was_verified(VerifySeen {
+        self.set_last_verification(VerifySummary {
             at_unix: since.map_or(0, |s| s.as_secs()),
             revision: revision.get(),
             differences,
@@ -423,7 +423,7 @@ impl Board {
     }
 
     /// Notes what is known of compactions.
-    pub fn hold(&self, hold: HoldSeen) {
+    pub fn hold(&self, hold: CompactionStatus) {
         self.0.lock().status.hold = hold;
     }
 }

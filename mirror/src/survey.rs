@@ -13,25 +13,25 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use meridian_home::{
     CallError,
-    cluster::{Cluster, MemberSeen, MemberStatus},
+    cluster::{Cluster, MemberInfo, MemberStatus},
 };
 use meridian_keyspace::Revision;
 use serde::Serialize;
 use tokio::time::timeout;
 
-pub use commands::{Rebuild, Way};
-pub use verdict::{Behind, Lost, SurveyError, Verdict};
+pub use commands::{Rebuild, Procedure};
+pub use verdict::{Behind, QuorumLoss, SurveyError, Verdict};
 
 /// How long a member may take for each question. It answers from memory; to a linearizable read, with a
 /// leader, in a heartbeat and a round trip.
-const ANSWERED: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Keys that are named of those that a standby does not have as the newest survivor has them.
 const KEYS_SHOWN: i64 = 20;
 
 /// A member that answered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Seen {
+pub struct MemberState {
     /// Which cluster it is of.
     #[serde(with = "crate::hex_id")]
     pub cluster_id: u64,
@@ -63,20 +63,20 @@ pub struct Seen {
 
 /// One endpoint that was asked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Asked {
+pub struct Probe {
     /// Its URL.
     pub endpoint: String,
     /// What it told, or why it did not.
-    pub answer: Result<Seen, String>,
+    pub answer: Result<MemberState, String>,
 }
 
 /// All that was asked, and the cluster's members as the first that answered knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survey {
     /// In the order of the endpoints.
-    pub asked: Vec<Asked>,
+    pub probes: Vec<Probe>,
     /// The members, dead ones too; empty if nobody told.
-    pub members: Vec<MemberSeen>,
+    pub members: Vec<MemberInfo>,
 }
 
 /// What a standby lacks of what a survivor has.
@@ -90,24 +90,24 @@ pub struct Changed {
 }
 
 /// Asks every survivor at its endpoint, each over a connection of its own, all at once.
-pub async fn ask(survivors: &[(String, Cluster)]) -> Survey {
-    let asking = survivors.iter().map(|(endpoint, cluster)| async move {
+pub async fn run(survivors: &[(String, Cluster)]) -> Survey {
+    let calls = survivors.iter().map(|(endpoint, cluster)| async move {
         let home = cluster.home();
         let (status, members, read) = tokio::join!(
-            in_time(cluster.status()),
-            in_time(cluster.members_as_known()),
-            in_time(home.read_index())
+            with_timeout(cluster.status()),
+            with_timeout(cluster.members_serializable()),
+            with_timeout(home.read_index())
         );
         let status = status.map(|status| seen(status, read.is_ok()));
-        let asked = Asked {
+        let probe = Probe {
             endpoint: endpoint.clone(),
             answer: status,
         };
-        (asked, members.ok())
+        (probe, members.ok())
     });
-    let (asked, members): (Vec<_>, Vec<_>) = join_all(asking).await.into_iter().unzip();
+    let (probes, members): (Vec<_>, Vec<_>) = join_all(calls).await.into_iter().unzip();
     Survey {
-        asked,
+        probes,
         members: members.into_iter().flatten().next().unwrap_or_default(),
     }
 }
@@ -117,7 +117,7 @@ pub async fn ask(survivors: &[(String, Cluster)]) -> Survey {
 /// # Errors
 /// Why it does not tell, in words.
 pub async fn changed_since(survivor: &Cluster, revision: Revision) -> Result<Changed, String> {
-    let page = in_time(survivor.changed_since(revision, KEYS_SHOWN)).await?;
+    let page = with_timeout(survivor.changed_since(revision, KEYS_SHOWN)).await?;
     let names = page.records.iter();
     let names = names.map(|record| record.key().escape_ascii().to_string());
     Ok(Changed {
@@ -126,17 +126,17 @@ pub async fn changed_since(survivor: &Cluster, revision: Revision) -> Result<Cha
     })
 }
 
-async fn in_time<T>(asking: impl Future<Output = Result<T, CallError>>) -> Result<T, String> {
-    match timeout(ANSWERED, asking).await {
+async fn with_timeout<T>(calls: impl Future<Output = Result<T, CallError>>) -> Result<T, String> {
+    match timeout(CALL_TIMEOUT, calls).await {
         Ok(Ok(told)) => Ok(told),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer within {} s", ANSWERED.as_secs())),
+        Err(_) => Err(format!("no answer within {} s", CALL_TIMEOUT.as_secs())),
     }
 }
 
-fn seen(status: MemberStatus, serves: bool) -> Seen {
+fn seen(status: MemberStatus, serves: bool) -> MemberState {
     let MemberStatus {
-        facts,
+        header: facts,
         version,
         db_size,
         db_in_use: _,
@@ -147,7 +147,7 @@ fn seen(status: MemberStatus, serves: bool) -> Seen {
         raft_applied,
         errors,
     } = status;
-    Seen {
+    MemberState {
         cluster_id: facts.cluster_id,
         member_id: facts.member_id,
         version,

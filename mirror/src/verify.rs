@@ -24,8 +24,8 @@ use meridian_keyspace::Revision;
 use meridian_runtime::Backoff;
 use serde::{Deserialize, Serialize};
 
-pub use drift::AuthSeen;
-pub use hashkv::{HashMembers, HashReport, HashSeen, HashVerdict, MemberHash};
+pub use drift::AuthComparison;
+pub use hashkv::{HashMembers, HashReport, HashComparison, HashVerdict, MemberHash};
 pub use keys::{Rules, Section, Subject};
 pub use report::{Counts, Difference, Fault, Report};
 
@@ -39,14 +39,14 @@ const ATTEMPTS_MAX: u32 = 8;
 /// Which of the two clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Place {
+pub enum Side {
     /// The one copied from.
     Home,
     /// The one copied to.
     Standby,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Side {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Home => "home",
@@ -63,7 +63,7 @@ pub struct Options {
     /// How many differing keys are listed; all are counted.
     pub listed_max: usize,
     /// How long to wait for the standby to come to a revision that it needs to have.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// For the proof by etcd's own hash, in parity mode: whom to ask. See [`hashkv`] for what it
     /// writes and compacts.
     pub hashkv: Option<HashMembers>,
@@ -75,7 +75,7 @@ impl Options {
         Self {
             subject,
             listed_max: 100,
-            patience: Duration::from_secs(60),
+            timeout: Duration::from_secs(60),
             hashkv: None,
         }
     }
@@ -103,7 +103,7 @@ pub enum Progress {
     /// History was compacted under it; it begins again at a newer revision.
     BeginsAgain {
         /// Where that was.
-        place: Place,
+        place: Side,
         /// The revision that is gone.
         revision: Revision,
     },
@@ -112,7 +112,7 @@ pub enum Progress {
 }
 
 /// Takes progress; called often, must not wait.
-pub type Watcher<'a> = &'a (dyn Fn(Progress) + Send + Sync);
+pub type OnProgress<'a> = &'a (dyn Fn(Progress) + Send + Sync);
 
 /// Why nothing could be proven.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -135,7 +135,7 @@ pub enum VerifyError {
     )]
     Compacted {
         /// Where.
-        place: Place,
+        place: Side,
         /// The revision wanted.
         revision: Revision,
     },
@@ -167,7 +167,7 @@ pub enum VerifyError {
     #[error("cannot {what} on the {place}")]
     Call {
         /// Which one.
-        place: Place,
+        place: Side,
         /// What was asked.
         what: &'static str,
         /// What it said.
@@ -176,7 +176,7 @@ pub enum VerifyError {
 }
 
 impl VerifyError {
-    fn call(place: Place, what: &'static str, source: CallError) -> Self {
+    fn call(place: Side, what: &'static str, source: CallError) -> Self {
         Self::Call {
             place,
             what,
@@ -184,7 +184,7 @@ impl VerifyError {
         }
     }
 
-    fn compacted(place: Place, revision: Revision) -> Self {
+    fn compacted(place: Side, revision: Revision) -> Self {
         Self::Compacted { place, revision }
     }
 }
@@ -197,7 +197,7 @@ pub async fn run(
     home: &Cluster,
     standby: &Cluster,
     options: &Options,
-    progress: Watcher<'_>,
+    progress: OnProgress<'_>,
 ) -> Result<Report, VerifyError> {
     let begun = Instant::now();
     let mut report = compare_keys(home, standby, options, progress).await?;
@@ -216,7 +216,7 @@ pub async fn continuous<F>(
     standby: &Cluster,
     options: &Options,
     pause: Duration,
-    progress: Watcher<'_>,
+    progress: OnProgress<'_>,
     mut each: F,
 ) where
     F: FnMut(&Result<Report, VerifyError>) -> ControlFlow<()> + Send,
@@ -245,7 +245,7 @@ async fn compare_keys(
     home: &Cluster,
     standby: &Cluster,
     options: &Options,
-    progress: Watcher<'_>,
+    progress: OnProgress<'_>,
 ) -> Result<Report, VerifyError> {
     let mut revisions = Revisions::of_now(home, standby, &options.subject).await?;
     let mut began_again = 0;
@@ -272,7 +272,7 @@ async fn compare_at(
     standby: &Cluster,
     options: &Options,
     revisions: &Revisions,
-    progress: Watcher<'_>,
+    progress: OnProgress<'_>,
 ) -> Result<Tally, VerifyError> {
     let subject = &options.subject;
     progress(Progress::Begun {
@@ -307,8 +307,8 @@ fn report(tally: &Tally, revisions: &Revisions, began_again: u32) -> Report {
         standby_digest,
         counts: tally.counts,
         differences: tally.differences.clone(),
-        auth: AuthSeen::NotCompared,
-        hashkv: HashSeen::NotAsked,
+        auth: AuthComparison::NotCompared,
+        hashkv: HashComparison::NotAsked,
         began_again,
         seconds: 0.0,
     }
@@ -320,20 +320,20 @@ async fn prove_by_hash(
     members: &HashMembers,
     options: &Options,
     report: &Report,
-    progress: Watcher<'_>,
-) -> HashSeen {
+    progress: OnProgress<'_>,
+) -> HashComparison {
     let reason = match &options.subject {
         Subject::Logical { .. } => "a logical mirror has revisions of its own, so hashes differ",
         Subject::Parity if report.counts.keys > 0 => "keys differ, so the hashes do",
         Subject::Parity => {
-            let proof = hashkv::prove(home, standby, members, options.patience, progress).await;
+            let proof = hashkv::prove(home, standby, members, options.timeout, progress).await;
             return match proof {
-                Ok(hashes) => HashSeen::Compared(hashes),
-                Err(error) => HashSeen::failed(&error),
+                Ok(hashes) => HashComparison::Compared(hashes),
+                Err(error) => HashComparison::failed(&error),
             };
         }
     };
-    HashSeen::Failed {
+    HashComparison::Failed {
         reason: reason.to_owned(),
     }
 }

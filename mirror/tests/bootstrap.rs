@@ -34,11 +34,11 @@ use meridian_keyspace::{Commit, KeyRange, LeaseId, Revision};
 use meridian_mirror::{
     Source, Standby,
     bootstrap::{
-        BootstrapError, Done, Fetch, Here, Member, Progress, Refusal, Straight, Wanted, check,
+        BootstrapError, Bootstrapped, Fetch, LocalMembers, Member, Progress, CheckError, DirectSnapshots, BootstrapOptions, check,
     },
     leases::{Hold, MARKER, hold_of_marker},
 };
-use meridian_revlog::{Feed, FeedError, FeedSnapshot};
+use meridian_revlog::{Log, LogError, LogSnapshot};
 
 use self::etcd::{Calls, LIMIT, Release, Running, begun, members, releases};
 
@@ -48,16 +48,16 @@ const HOLD: Duration = Duration::from_secs(1800);
 struct NoFeed;
 
 #[async_trait::async_trait]
-impl Feed for NoFeed {
-    async fn snapshot(&self) -> Result<FeedSnapshot, FeedError> {
-        Err(FeedError::Unavailable("there is none".to_owned()))
+impl Log for NoFeed {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        Err(LogError::Unavailable("there is none".to_owned()))
     }
 
     async fn follow(
         &self,
         _from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, FeedError>>, FeedError> {
-        Err(FeedError::Unavailable("there is none".to_owned()))
+    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
+        Err(LogError::Unavailable("there is none".to_owned()))
     }
 }
 
@@ -79,7 +79,7 @@ impl Progress for Told {
 fn source(home: &Cluster) -> Source {
     Source {
         trust: meridian_revlog::topology::Trust::insecure(),
-        feed: Arc::new(NoFeed),
+        log: Arc::new(NoFeed),
         home: home.clone(),
     }
 }
@@ -91,25 +91,25 @@ fn standby(calls: &Calls) -> Standby {
     }
 }
 
-fn wanted(dir: &Path, release: &Release, members: &[Member]) -> Wanted {
-    Wanted {
+fn wanted(dir: &Path, release: &Release, members: &[Member]) -> BootstrapOptions {
+    BootstrapOptions {
         file: dir.join("home.db"),
         hold: HOLD,
         members: members.to_vec(),
-        here: Some(Here {
+        local: Some(LocalMembers {
             data_dir: dir.join("standby"),
             only: Vec::new(),
         }),
         token: "meridian-standby".to_owned(),
         client_urls: Vec::new(),
         tool: Some(release.tool.clone()),
-        fetch: Fetch::Needed,
+        fetch: Fetch::IfNeeded,
     }
 }
 
-async fn bootstrap(wanted: Wanted, home: &Cluster) -> Result<Done, BootstrapError> {
+async fn bootstrap(wanted: BootstrapOptions, home: &Cluster) -> Result<Bootstrapped, BootstrapError> {
     let plan = wanted.plan(home).await?;
-    plan.run(&Straight(home.clone()), &Told).await
+    plan.run(&DirectSnapshots(home.clone()), &Told).await
 }
 
 /// Keys, versions, deletes, binary and empty values, leases with and without keys, a compaction.
@@ -328,24 +328,24 @@ async fn what_is_no_restore_is_refused_with_both_values() {
         let other_calls = Calls::to(&other.urls).await;
         let judged = async || check(&source(&calls.cluster), &standby(&other_calls)).await;
         other.ctl(&["put", "/registry/pods/1", "foreign"]);
-        assert!(matches!(judged().await, Err(Refusal::Ahead { .. })));
+        assert!(matches!(judged().await, Err(CheckError::Ahead { .. })));
         home.ctl(&["put", "/registry/pods/3", "home-made"]);
         let refused = judged().await.unwrap_err();
         let told = refused.to_string();
-        assert!(matches!(refused, Refusal::Differs { .. }), "{told}");
+        assert!(matches!(refused, CheckError::Differs { .. }), "{told}");
         assert!(
             told.contains("foreign") || told.contains("home-made"),
             "{told}"
         );
         other.ctl(&["put", "one more", "key"]);
         home.ctl(&["put", "/registry/pods/3", "v"]);
-        assert!(matches!(judged().await, Err(Refusal::Count { .. })));
+        assert!(matches!(judged().await, Err(CheckError::Count { .. })));
         let newest = calls.cluster.get(b"x").await.unwrap().0.revision;
         home.ctl(&["put", "a", "b"]);
         home.ctl(&["compact", &newest.next().get().to_string()]);
-        assert!(matches!(judged().await, Err(Refusal::Compacted { .. })));
+        assert!(matches!(judged().await, Err(CheckError::Compacted { .. })));
         let itself = check(&source(&calls.cluster), &standby(&calls)).await;
-        assert!(matches!(itself, Err(Refusal::Same { .. })), "{itself:?}");
+        assert!(matches!(itself, Err(CheckError::SameCluster { .. })), "{itself:?}");
         other_calls.stop().await;
         calls.stop().await;
     }

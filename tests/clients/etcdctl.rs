@@ -5,14 +5,14 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use meridian_tests::{
     release::Release,
-    target::{Kind, Target, Wish, on_a_region},
-    wait::{SOON, eventually},
+    target::{Kind, Target, Wish, retry_if_hub_lost},
+    wait::{TIMEOUT, eventually},
 };
 
-use crate::script::{self, Running};
+use crate::script::{self, BackgroundClient};
 
 /// Its own time-outs, 2 and 5 s, are short where the machine stands still now and then.
-const PATIENT: [&str; 2] = ["--dial-timeout=30s", "--command-timeout=30s"];
+const TIMEOUT_FLAGS: [&str; 2] = ["--dial-timeout=30s", "--command-timeout=30s"];
 
 /// One etcdctl pointed at one target.
 struct Ctl<'a> {
@@ -21,28 +21,28 @@ struct Ctl<'a> {
 }
 
 impl Ctl<'_> {
-    async fn with(&self, words: &[&str], input: &str) -> Result<String> {
-        let words = [&[self.endpoints.as_str()], &PATIENT[..], words].concat();
-        script::run(self.program, &words, input).await
+    async fn with(&self, args: &[&str], input: &str) -> Result<String> {
+        let args = [&[self.endpoints.as_str()], &TIMEOUT_FLAGS[..], args].concat();
+        script::run(self.program, &args, input).await
     }
 
     async fn run(&self, line: &str) -> Result<String> {
         self.with(&line.split(' ').collect::<Vec<_>>(), "").await
     }
 
-    async fn says(&self, line: &str, expected: &str) -> Result<()> {
-        let said = self.run(line).await?;
+    async fn expect(&self, line: &str, expected: &str) -> Result<()> {
+        let output = self.run(line).await?;
         ensure!(
-            said == expected,
-            "`etcdctl {line}` says {said:?}, not {expected:?}"
+            output == expected,
+            "`etcdctl {line}` says {output:?}, not {expected:?}"
         );
         Ok(())
     }
 
-    fn hold(&self, line: &str) -> Result<Running> {
-        let mut words = [&[self.endpoints.as_str()], &PATIENT[..]].concat();
-        words.extend(line.split(' '));
-        Running::start(self.program, &words)
+    fn spawn(&self, line: &str) -> Result<BackgroundClient> {
+        let mut args = [&[self.endpoints.as_str()], &TIMEOUT_FLAGS[..]].concat();
+        args.extend(line.split(' '));
+        BackgroundClient::start(self.program, &args)
     }
 }
 
@@ -83,7 +83,7 @@ async fn endpoints_may_be_urls() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcdctl_works_through_the_link() -> Result<()> {
     let home = Release::newest()?;
-    on_a_region(async || {
+    retry_if_hub_lost(async || {
         let target = Target::start(Kind::Region(home), &Wish::default()).await?;
         for client in Release::installed()? {
             all(&target, client, home).await?;
@@ -127,31 +127,31 @@ async fn all(target: &Target, client: &Release, home: &Release) -> Result<()> {
 }
 
 async fn keys(ctl: &Ctl<'_>) -> Result<()> {
-    ctl.says("put greeting hello", "OK\n").await?;
-    ctl.says("get greeting", "greeting\nhello\n").await?;
-    ctl.says("put greeting bye --prev-kv", "OK\ngreeting\nhello\n")
+    ctl.expect("put greeting hello", "OK\n").await?;
+    ctl.expect("get greeting", "greeting\nhello\n").await?;
+    ctl.expect("put greeting bye --prev-kv", "OK\ngreeting\nhello\n")
         .await?;
-    ctl.says("get greeting --consistency=s", "greeting\nbye\n")
+    ctl.expect("get greeting --consistency=s", "greeting\nbye\n")
         .await?;
-    ctl.says("put greeting2 two", "OK\n").await?;
-    ctl.says(
+    ctl.expect("put greeting2 two", "OK\n").await?;
+    ctl.expect(
         "get --prefix greet --keys-only --order=DESCEND --sort-by=KEY",
         "greeting2\n\ngreeting\n\n",
     )
     .await?;
-    ctl.says(
+    ctl.expect(
         "get --from-key greeting2 --limit=1 --print-value-only",
         "two\n",
     )
     .await?;
     let txn = "mod(\"greeting\") > \"0\"\n\nput greeting three\nget greeting\n\nput never x\n\n";
-    let said = ctl.with(&["txn"], txn).await?;
+    let output = ctl.with(&["txn"], txn).await?;
     ensure!(
-        said == "SUCCESS\n\nOK\n\ngreeting\nthree\n",
-        "txn says {said:?}"
+        output == "SUCCESS\n\nOK\n\ngreeting\nthree\n",
+        "txn says {output:?}"
     );
-    ctl.says("del --prefix greet", "2\n").await?;
-    ctl.says("get --prefix greet", "").await
+    ctl.expect("del --prefix greet", "2\n").await?;
+    ctl.expect("get --prefix greet", "").await
 }
 
 async fn leases(ctl: &Ctl<'_>) -> Result<()> {
@@ -161,7 +161,7 @@ async fn leases(ctl: &Ctl<'_>) -> Result<()> {
         granted == format!("lease {id} granted with TTL(100s)\n"),
         "grant says {granted:?}"
     );
-    ctl.says(&format!("put leased x --lease={id}"), "OK\n")
+    ctl.expect(&format!("put leased x --lease={id}"), "OK\n")
         .await?;
     let kept = ctl.run(&format!("lease keep-alive --once {id}")).await?;
     ensure!(
@@ -177,30 +177,30 @@ async fn leases(ctl: &Ctl<'_>) -> Result<()> {
         ctl.run("lease list").await?.contains(&id),
         "the lease is not listed"
     );
-    ctl.says(
+    ctl.expect(
         &format!("lease revoke {id}"),
         &format!("lease {id} revoked\n"),
     )
     .await?;
-    ctl.says("get leased", "").await
+    ctl.expect("get leased", "").await
 }
 
 async fn locks(ctl: &Ctl<'_>) -> Result<()> {
     // The lock is held while the command runs, and given back when it ends.
-    let said = ctl.run("lock mutex echo held").await?;
-    ensure!(said == "held\n", "lock says {said:?}");
-    let mut holder = ctl.hold("lock mutex")?;
+    let output = ctl.run("lock mutex echo held").await?;
+    ensure!(output == "held\n", "lock says {output:?}");
+    let mut holder = ctl.spawn("lock mutex")?;
     ensure!(holder.line().await?.starts_with("mutex/"), "no lock key");
-    let mut leader = ctl.hold("elect office me")?;
+    let mut leader = ctl.spawn("elect office me")?;
     ensure!(leader.line().await?.starts_with("office/"), "no office key");
     ensure!(leader.line().await? == "me", "not elected");
-    let mut observer = ctl.hold("elect --listen office")?;
+    let mut observer = ctl.spawn("elect --listen office")?;
     observer.line().await?;
     ensure!(observer.line().await? == "me", "not observed");
     observer.interrupt().await?;
     leader.interrupt().await?;
     holder.interrupt().await?;
-    eventually(SOON, "locks and offices are given back", || async {
+    eventually(TIMEOUT, "locks and offices are given back", || async {
         let left = ctl.run("get --prefix mutex --keys-only").await?
             + &ctl.run("get --prefix office --keys-only").await?;
         ensure!(left.is_empty(), "{left:?} is left");
@@ -211,14 +211,14 @@ async fn locks(ctl: &Ctl<'_>) -> Result<()> {
 
 /// Puts a key and gives the revision of that.
 async fn put(ctl: &Ctl<'_>, line: &str) -> Result<String> {
-    let said = ctl.run(&format!("put {line} --write-out=json")).await?;
-    let header: serde_json::Value = serde_json::from_str(&said)?;
+    let output = ctl.run(&format!("put {line} --write-out=json")).await?;
+    let header: serde_json::Value = serde_json::from_str(&output)?;
     Ok(header["header"]["revision"].to_string())
 }
 
 async fn watches(ctl: &Ctl<'_>) -> Result<()> {
     let first = put(ctl, "seen/a 1").await?;
-    let mut watch = ctl.hold(&format!("watch --prefix seen --prev-kv --rev={first}"))?;
+    let mut watch = ctl.spawn(&format!("watch --prefix seen --prev-kv --rev={first}"))?;
     ctl.run("put seen/a 2").await?;
     ctl.run("del seen/a").await?;
     let expected = [
@@ -253,8 +253,8 @@ async fn cluster(ctl: &Ctl<'_>, target: &Target, home: &Release) -> Result<()> {
         endpoints: format!("--endpoints=http://{own}"),
     };
     for line in ["endpoint status", "endpoint hashkv", "endpoint health"] {
-        let said = by_url.run(line).await?;
-        ensure!(said.contains(&own), "`etcdctl {line}` says {said:?}");
+        let output = by_url.run(line).await?;
+        ensure!(output.contains(&own), "`etcdctl {line}` says {output:?}");
     }
     let hash = ctl.run("endpoint hashkv").await?;
     ensure!(hash.contains(&own), "{hash:?}");
@@ -262,7 +262,7 @@ async fn cluster(ctl: &Ctl<'_>, target: &Target, home: &Release) -> Result<()> {
 }
 
 async fn maintenance(ctl: &Ctl<'_>) -> Result<()> {
-    ctl.says("alarm list", "").await?;
+    ctl.expect("alarm list", "").await?;
     ctl.run("defrag").await?;
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("snapshot.db");
@@ -270,7 +270,7 @@ async fn maintenance(ctl: &Ctl<'_>) -> Result<()> {
         .await?;
     ensure!(file.metadata()?.len() > 4096, "the snapshot is too small");
     let revision = put(ctl, "compacted x").await?;
-    ctl.says(
+    ctl.expect(
         &format!("compaction {revision}"),
         &format!("compacted revision {revision}\n"),
     )

@@ -79,8 +79,8 @@ async fn pythons_etcd3_works_through_a_gateway() -> Result<()> {
     }
     for kind in [Kind::Gateway(Release::newest()?), Kind::DevEu] {
         let target = Target::start(kind, &Wish::default()).await?;
-        let said = script::run(&python, &["-c", SCRIPT, &target.address().to_string()], "").await?;
-        ensure!(said.ends_with("all well\n"), "{said}");
+        let output = script::run(&python, &["-c", SCRIPT, &target.address().to_string()], "").await?;
+        ensure!(output.ends_with("all well\n"), "{output}");
     }
     Ok(())
 }

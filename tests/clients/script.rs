@@ -15,12 +15,12 @@ use tokio::{
 use meridian_tests::wait::within;
 
 /// A client that takes longer hangs.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a program with these words and this input; gives what it prints.
-pub(crate) async fn run(program: &Path, words: &[&str], input: &str) -> Result<String> {
+pub(crate) async fn run(program: &Path, args: &[&str], input: &str) -> Result<String> {
     use tokio::io::AsyncWriteExt;
-    let mut command = tokio::process::Command::from(command(program, words));
+    let mut command = tokio::process::Command::from(command(program, args));
     let mut child = command
         .stdin(Stdio::piped())
         .kill_on_drop(true)
@@ -33,41 +33,41 @@ pub(crate) async fn run(program: &Path, words: &[&str], input: &str) -> Result<S
         .context("write its input")?;
     drop(stdin);
     let out = within(
-        PATIENCE,
-        &format!("{words:?} ends"),
+        TIMEOUT,
+        &format!("{args:?} ends"),
         child.wait_with_output(),
     )
     .await??;
-    let (printed, complained) = (
+    let (stdout, stderr) = (
         String::from_utf8_lossy(&out.stdout),
         String::from_utf8_lossy(&out.stderr),
     );
     ensure!(
         out.status.success(),
-        "{words:?} failed: {printed}{complained}"
+        "{args:?} failed: {stdout}{stderr}"
     );
     // 3.4 prints parts of some answers beside its output.
-    Ok(printed.into_owned() + &complained)
+    Ok(stdout.into_owned() + &stderr)
 }
 
-fn command(program: &Path, words: &[&str]) -> Command {
+fn command(program: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(program);
     command
-        .args(words)
+        .args(args)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     command
 }
 
 /// A client that goes on, read line by line; it ends with its handle.
-pub(crate) struct Running {
+pub(crate) struct BackgroundClient {
     lines: Lines<BufReader<ChildStdout>>,
     child: Child,
 }
 
-impl Running {
-    pub(crate) fn start(program: &Path, words: &[&str]) -> Result<Self> {
-        let mut command = tokio::process::Command::from(command(program, words));
+impl BackgroundClient {
+    pub(crate) fn start(program: &Path, args: &[&str]) -> Result<Self> {
+        let mut command = tokio::process::Command::from(command(program, args));
         let mut child = command
             .stdin(Stdio::null())
             .kill_on_drop(true)
@@ -79,7 +79,7 @@ impl Running {
 
     /// The next line that it prints.
     pub(crate) async fn line(&mut self) -> Result<String> {
-        let line = within(PATIENCE, "a line of output", self.lines.next_line()).await??;
+        let line = within(TIMEOUT, "a line of output", self.lines.next_line()).await??;
         line.context("the client ended")
     }
 
@@ -90,7 +90,7 @@ impl Running {
             .id()
             .and_then(|id| rustix::process::Pid::from_raw(i32::try_from(id).ok()?));
         rustix::process::kill_process(pid.context("it ended")?, rustix::process::Signal::TERM)?;
-        within(PATIENCE, "it ends", self.child.wait()).await??;
+        within(TIMEOUT, "it ends", self.child.wait()).await??;
         Ok(())
     }
 }

@@ -16,7 +16,7 @@ use meridian_tests::{
     suite::Scene,
     target::{Target, Wish},
     wait,
-    watching::{self, Watching},
+    watching::{self, WatchStream},
 };
 use tonic::{Code, Status};
 
@@ -122,13 +122,13 @@ fn reads(key: &'static str) -> [RangeRequest; 3] {
 async fn is_closed(client: &Client, key: &'static str, code: Code, text: &str) -> Result<()> {
     for request in reads(key) {
         expect::refused(client.range(request.clone()).await, code, text)?;
-        let txn = ask::all_of(vec![ask::op_range(request)]);
+        let txn = ask::txn(vec![ask::op_range(request)]);
         expect::refused(client.txn(txn).await, code, text)?;
     }
     expect::refused(client.put(ask::put(key, "")).await, code, text)?;
     expect::refused(client.delete(ask::delete(key)).await, code, text)?;
     expect::refused(
-        client.txn(ask::all_of(vec![ask::op_put(key, "")])).await,
+        client.txn(ask::txn(vec![ask::op_put(key, "")])).await,
         code,
         text,
     )
@@ -200,7 +200,7 @@ async fn a_token_opens_what_its_roles_open(scene: Scene) -> Result<()> {
 }
 
 async fn is_refused(client: &Client, key: &'static str, code: &str) -> Result<()> {
-    let mut watching = Watching::open(client);
+    let mut watching = WatchStream::open(client);
     for start_revision in [0, 1] {
         watching.create(meridian_etcd_api::etcdserverpb::WatchCreateRequest {
             start_revision,
@@ -228,7 +228,7 @@ async fn watches_are_checked_when_created(scene: Scene) -> Result<()> {
     let eve = login(&target, "eve").await?;
     is_refused(&eve, "secret/k", "permission denied").await?;
     is_refused(&target.connect()?, "secret/k", "user name is empty").await?;
-    let (mut watching, _) = Watching::start(&eve, watching::of_prefix(&"open/".into())).await?;
+    let (mut watching, _) = WatchStream::start(&eve, watching::of_prefix(&"open/".into())).await?;
     login(&target, "root")
         .await?
         .put(ask::put("open/k", "new"))
@@ -250,7 +250,7 @@ async fn enabled_at_the_home_is_enabled_here(scene: Scene) -> Result<()> {
     client.range(ask::get("secret/k")).await?;
     home.auth_enable(AuthEnableRequest {}).await?;
     // It cannot be known at once, but it must be known soon, and then for good.
-    wait::eventually(wait::SOON, "the local read is closed", || async {
+    wait::eventually(wait::TIMEOUT, "the local read is closed", || async {
         let local = RangeRequest {
             serializable: true,
             ..ask::get("secret/k")
@@ -272,7 +272,7 @@ async fn disabled_again_all_is_open(scene: Scene) -> Result<()> {
         let open = || client.range(request.clone());
         expect::same(
             "count",
-            wait::eventually(wait::SOON, "it is open", open)
+            wait::eventually(wait::TIMEOUT, "it is open", open)
                 .await?
                 .count,
             1,

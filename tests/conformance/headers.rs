@@ -8,7 +8,7 @@ use meridian_etcd_api::etcdserverpb::{
     ResponseHeader, StatusRequest,
 };
 use meridian_tests::{
-    ask, cases, client::Client, expect, suite::Scene, watching, watching::Watching,
+    ask, cases, client::Client, expect, suite::Scene, watching, watching::WatchStream,
 };
 
 cases!("headers";
@@ -28,7 +28,7 @@ async fn of_all_calls(
         id: lease.id,
         keys: false,
     };
-    let (_watching, created) = Watching::start(client, watching::of_key(scene.key("k"))).await?;
+    let (_watching, created) = WatchStream::start(client, watching::of_key(scene.key("k"))).await?;
     let range = |serializable| {
         client.range(RangeRequest {
             serializable,
@@ -49,14 +49,14 @@ async fn of_all_calls(
         (
             "txn",
             client
-                .txn(ask::all_of(vec![ask::op_put(scene.key("k"), "")]))
+                .txn(ask::txn(vec![ask::op_put(scene.key("k"), "")]))
                 .await?
                 .header,
         ),
         (
             "read-only txn",
             client
-                .txn(ask::all_of(vec![ask::op_range(ask::get("k"))]))
+                .txn(ask::txn(vec![ask::op_range(ask::get("k"))]))
                 .await?
                 .header,
         ),
@@ -232,7 +232,7 @@ async fn no_change_is_no_revision(scene: Scene) -> Result<()> {
         .await?;
     let put = ask::op_put(scene.key("k"), "");
     client
-        .txn(ask::when(
+        .txn(ask::txn_if(
             vec![ask::unchanged_since(scene.key("k"), 1)],
             vec![put],
             vec![],

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use http::{Method, StatusCode};
-use meridian_tests::{ask, cases, expect, plain_http, plain_http::Lines, suite::Scene};
+use meridian_tests::{ask, cases, expect, plain_http, plain_http::JsonLines, suite::Scene};
 use serde_json::{Value, json};
 
 use super::json::b64;
@@ -72,9 +72,9 @@ async fn readiness_probes_are_served(scene: Scene) -> Result<()> {
     Ok(())
 }
 
-async fn watch(scene: &Scene, create: Value) -> Result<Lines> {
+async fn watch(scene: &Scene, create: Value) -> Result<JsonLines> {
     let body = json!({ "create_request": create }).to_string();
-    Lines::post(scene.target()?.address(), "/v3/watch", &body).await
+    JsonLines::post(scene.target()?.address(), "/v3/watch", &body).await
 }
 
 async fn a_watch_comes_in_lines(scene: Scene) -> Result<()> {
@@ -131,7 +131,7 @@ async fn a_refused_watch_is_a_line(scene: Scene) -> Result<()> {
 async fn a_keepalive_is_a_line(scene: Scene) -> Result<()> {
     let id = scene.client()?.lease_grant(ask::lease(100)).await?.id;
     let body = json!({"ID": id.to_string()}).to_string();
-    let mut lines = Lines::post(scene.target()?.address(), "/v3/lease/keepalive", &body).await?;
+    let mut lines = JsonLines::post(scene.target()?.address(), "/v3/lease/keepalive", &body).await?;
     let line = lines.next().await?;
     let found = (&line["result"]["ID"], &line["result"]["TTL"]);
     expect::same("line", found, (&json!(id.to_string()), &json!("100")))?;

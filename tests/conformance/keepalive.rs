@@ -7,7 +7,7 @@ use meridian_etcd_api::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, ResponseHeader,
 };
 use meridian_tests::{
-    ask, cases, client::Client, conversation::Conversation, expect, suite::Scene, wait,
+    ask, cases, client::Client, conversation::GrpcStream, expect, suite::Scene, wait,
 };
 use tonic::Code;
 
@@ -22,10 +22,10 @@ cases!("keepalive";
 /// The TTL of a lease that is kept for longer than that, in seconds.
 const KEPT: i64 = 2;
 
-type KeepAlive = Conversation<LeaseKeepAliveRequest, LeaseKeepAliveResponse>;
+type KeepAlive = GrpcStream<LeaseKeepAliveRequest, LeaseKeepAliveResponse>;
 
 fn keep_alive(client: &Client) -> KeepAlive {
-    client.converse("/etcdserverpb.Lease/LeaseKeepAlive")
+    client.stream("/etcdserverpb.Lease/LeaseKeepAlive")
 }
 
 async fn grant(client: &Client, ttl: i64) -> Result<i64> {
@@ -89,7 +89,7 @@ async fn after_half_close_all_answers_come_and_then_ok(scene: Scene) -> Result<(
     }
     expect::same(
         "end",
-        stream.ends(wait::SOON).await?,
+        stream.ends(wait::TIMEOUT).await?,
         (Code::Ok, String::new()),
     )
 }
@@ -99,7 +99,7 @@ async fn half_close_without_requests(scene: Scene) -> Result<()> {
     stream.half_close();
     expect::same(
         "end",
-        stream.ends(wait::SOON).await?,
+        stream.ends(wait::TIMEOUT).await?,
         (Code::Ok, String::new()),
     )
 }
@@ -215,7 +215,7 @@ async fn an_unkept_lease_dies_in_its_time(scene: Scene) -> Result<()> {
     stream.send(LeaseKeepAliveRequest { id });
     stream.next().await?;
     // The stream stays open and silent: nobody may go on in the client's name.
-    wait::eventually(wait::SOON, "the lease dies", || async {
+    wait::eventually(wait::TIMEOUT, "the lease dies", || async {
         match left(&client, id).await {
             Ok(-1) => Ok(()),
             other => Err(format!("{other:?} s are left")),
@@ -230,7 +230,7 @@ async fn an_unkept_lease_dies_in_its_time(scene: Scene) -> Result<()> {
 async fn renewing_starts_the_ttl_anew(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     let id = grant(&client, 30).await?;
-    wait::eventually(wait::SOON, "time passes", || async {
+    wait::eventually(wait::TIMEOUT, "time passes", || async {
         match left(&client, id).await {
             Ok(ttl) if ttl <= 27 => Ok(()),
             other => Err(format!("{other:?} s are left")),

@@ -9,7 +9,7 @@ use meridian_etcd_api::etcdserverpb::{
     response_op::Response,
 };
 use meridian_tests::{
-    ask, cases, client::Client, expect, suite::Scene, watching, watching::Watching,
+    ask, cases, client::Client, expect, suite::Scene, watching, watching::WatchStream,
 };
 
 cases!("kubernetes";
@@ -26,7 +26,7 @@ fn optimistic(
     op: RequestOp,
     get_on_failure: Option<RequestOp>,
 ) -> TxnRequest {
-    ask::when(
+    ask::txn_if(
         vec![ask::unchanged_since(key.clone(), seen)],
         vec![op],
         get_on_failure.into_iter().collect(),
@@ -184,7 +184,7 @@ async fn a_watch_goes_on_from_the_list(scene: Scene) -> Result<()> {
         progress_notify: true,
         ..watching::of_prefix(&scene.prefix())
     };
-    let (mut watching, _) = Watching::start(&client.requiring_leader()?, request).await?;
+    let (mut watching, _) = WatchStream::start(&client.requiring_leader()?, request).await?;
     for event in watching.events(2).await? {
         // It takes an event that is no creation and has no prev_kv for a fault of the server.
         ensure!(event.prev_kv.is_some(), "no prev_kv: {event:?}");
@@ -199,7 +199,7 @@ async fn progress_reaches_a_write_elsewhere(scene: Scene) -> Result<()> {
         prev_kv: true,
         ..watching::of_prefix(&scene.prefix())
     };
-    let (mut watching, _) = Watching::start(&client.requiring_leader()?, request).await?;
+    let (mut watching, _) = WatchStream::start(&client.requiring_leader()?, request).await?;
     let fresh = create(&client, &"/registry-of-others/pod".into(), "v").await;
     let fresh = match fresh {
         Ok(revision) => revision,
@@ -234,7 +234,7 @@ async fn the_compactor_is_elected_by_a_txn(scene: Scene) -> Result<()> {
             ask::op_put(key.clone(), version.to_string()),
             ask::op_range(ask::get(key.clone())),
         );
-        ask::when(vec![condition], vec![put], vec![get])
+        ask::txn_if(vec![condition], vec![put], vec![get])
     };
     let first = client.txn(turn(0)).await?;
     expect::same("the first", first.succeeded, true)?;
@@ -272,7 +272,7 @@ async fn events_live_on_leases(scene: Scene) -> Result<()> {
         .lease_grant(LeaseGrantRequest { ttl: 3600, id: 0 })
         .await?
         .id;
-    let put = ask::op_put_as(PutRequest {
+    let put = ask::op_put_request(PutRequest {
         lease,
         ..ask::put(scene.key("event"), "v")
     });

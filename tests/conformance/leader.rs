@@ -11,7 +11,7 @@ use meridian_tests::{
     suite::{Scene, skipped},
     target::{Target, Wish},
     wait,
-    watching::{self, Watching},
+    watching::{self, WatchStream},
 };
 use tonic::Code;
 
@@ -54,7 +54,7 @@ async fn find_quorum(target: &Target) -> Result<()> {
     let mut cluster = target.cluster().await?;
     cluster.restart(1)?;
     cluster.restart(2)?;
-    cluster.recovered(0).await
+    cluster.wait_healthy(0).await
 }
 
 async fn with_a_leader_the_metadata_changes_nothing(scene: Scene) -> Result<()> {
@@ -70,7 +70,7 @@ async fn with_a_leader_the_metadata_changes_nothing(scene: Scene) -> Result<()> 
 
 async fn required(scene: &Scene) -> Result<()> {
     let client = scene.client()?.requiring_leader()?;
-    let (mut watching, _) = Watching::start(&client, watching::of_key(scene.key("k"))).await?;
+    let (mut watching, _) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
     client.put(ask::put(scene.key("k"), "")).await?;
     watching.events(1).await?;
     expect::same(
@@ -83,14 +83,14 @@ async fn required(scene: &Scene) -> Result<()> {
 async fn a_watch_that_requires_a_leader_is_told(scene: Scene) -> Result<()> {
     let target = three_members(&scene).await?;
     let client = target.connect()?.requiring_leader()?;
-    let (mut watching, _) = Watching::start(&client, watching::of_key("k")).await?;
+    let (mut watching, _) = WatchStream::start(&client, watching::of_key("k")).await?;
     lose_quorum(&target).await?;
     expect::same(
         "end",
         watching.ends(TOLD_WITHIN).await?,
         (Code::Unavailable, NO_LEADER.to_owned()),
     )?;
-    let mut late = Watching::open(&client);
+    let mut late = WatchStream::open(&client);
     late.create(watching::of_key("k"));
     expect::same(
         "a new one",
@@ -111,7 +111,7 @@ async fn a_watch_that_requires_a_leader_is_told(scene: Scene) -> Result<()> {
 async fn a_plain_watch_waits_and_goes_on(scene: Scene) -> Result<()> {
     let target = three_members(&scene).await?;
     let (client, strict) = (target.connect()?, target.connect()?.requiring_leader()?);
-    let (mut plain, _) = Watching::start(
+    let (mut plain, _) = WatchStream::start(
         &client,
         WatchCreateRequest {
             prev_kv: true,
@@ -119,11 +119,11 @@ async fn a_plain_watch_waits_and_goes_on(scene: Scene) -> Result<()> {
         },
     )
     .await?;
-    let (mut told, _) = Watching::start(&strict, watching::of_key("k")).await?;
+    let (mut told, _) = WatchStream::start(&strict, watching::of_key("k")).await?;
     lose_quorum(&target).await?;
     told.ends(TOLD_WITHIN).await?;
     find_quorum(&target).await?;
-    wait::eventually(wait::SOON, "writes are accepted again", || {
+    wait::eventually(wait::TIMEOUT, "writes are accepted again", || {
         client.put(ask::put("k", "after"))
     })
     .await?;
@@ -139,7 +139,7 @@ async fn serializable_reads_go_on(scene: Scene) -> Result<()> {
         serializable: true,
         ..ask::get("k")
     };
-    wait::eventually(wait::SOON, "the write is seen", || async {
+    wait::eventually(wait::TIMEOUT, "the write is seen", || async {
         let answer = client.range(local()).await?;
         ensure!(expect::revision(answer.header.as_ref())? >= at, "not yet");
         Ok(())

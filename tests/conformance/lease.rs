@@ -9,7 +9,7 @@ use meridian_etcd_api::{
     mvccpb::event::EventType,
 };
 use meridian_tests::{
-    ask, cases, client::Client, expect, suite::Scene, wait, watching, watching::Watching,
+    ask, cases, client::Client, expect, suite::Scene, wait, watching, watching::WatchStream,
 };
 use tonic::Code;
 
@@ -180,7 +180,7 @@ async fn revoking_deletes_the_keys_in_one_revision(scene: Scene) -> Result<()> {
         attach(&client, &scene, name, id).await?;
     }
     let before = expect::revision(client.range(ask::get("k")).await?.header.as_ref())?;
-    let (mut watching, _) = Watching::start(&client, watching::of_prefix(&scene.prefix())).await?;
+    let (mut watching, _) = WatchStream::start(&client, watching::of_prefix(&scene.prefix())).await?;
     let answer = client.lease_revoke(LeaseRevokeRequest { id }).await?;
     expect::same(
         "revision",
@@ -300,8 +300,8 @@ async fn an_expired_lease_takes_its_keys_in_one_revision(scene: Scene) -> Result
     for name in ["b", "a"] {
         attach(&client, &scene, name, id).await?;
     }
-    let (mut watching, _) = Watching::start(&client, watching::of_prefix(&scene.prefix())).await?;
-    let answer = watching.stream.next_within(wait::SOON).await?;
+    let (mut watching, _) = WatchStream::start(&client, watching::of_prefix(&scene.prefix())).await?;
+    let answer = watching.stream.next_within(wait::TIMEOUT).await?;
     let found: Vec<_> = answer
         .events
         .iter()
@@ -338,7 +338,7 @@ async fn an_expired_lease_takes_its_keys_in_one_revision(scene: Scene) -> Result
     expect::refused(client.put(late).await, Code::NotFound, NOT_FOUND)?;
     // Whoever reads after the event sees its effect.
     wait::within(
-        wait::SOON,
+        wait::TIMEOUT,
         "a read",
         client.range(ask::list(&scene.prefix())),
     )

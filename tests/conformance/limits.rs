@@ -55,7 +55,7 @@ async fn a_txn_above_the_limit_is_refused(scene: Scene) -> Result<()> {
     let puts = (0..2)
         .map(|n| ask::op_put(scene.key(&n.to_string()), vec![b'v'; 800_000]))
         .collect();
-    let answer = scene.client()?.txn(ask::all_of(puts)).await;
+    let answer = scene.client()?.txn(ask::txn(puts)).await;
     expect::refused(answer, Code::InvalidArgument, TOO_LARGE)
 }
 

@@ -9,7 +9,7 @@ use meridian_etcd_api::{
     v3lockpb::{LockRequest, UnlockRequest},
 };
 use meridian_tests::{
-    ask, cases, client::Client, conversation::Conversation, expect, suite::Scene, wait,
+    ask, cases, client::Client, conversation::GrpcStream, expect, suite::Scene, wait,
 };
 use tonic::Code;
 
@@ -64,7 +64,7 @@ async fn a_second_one_waits_for_the_first(scene: Scene) -> Result<()> {
         let (client, name, lease) = (client.clone(), scene.key("lock"), lease(&client).await?);
         async move { client.lock(LockRequest { name, lease }).await }
     });
-    wait::eventually(wait::SOON, "the second one queues", || async {
+    wait::eventually(wait::TIMEOUT, "the second one queues", || async {
         let queued = client.range(ask::list(&scene.key("lock"))).await?.count;
         ensure!(queued == 2, "{queued} in the queue");
         Ok(())
@@ -72,7 +72,7 @@ async fn a_second_one_waits_for_the_first(scene: Scene) -> Result<()> {
     .await?;
     ensure!(!second.is_finished(), "two hold one lock");
     client.unlock(UnlockRequest { key: first.key }).await?;
-    wait::within(wait::SOON, "the second one has it", second).await???;
+    wait::within(wait::TIMEOUT, "the second one has it", second).await???;
     Ok(())
 }
 
@@ -90,7 +90,7 @@ async fn a_lock_goes_with_its_lease(scene: Scene) -> Result<()> {
         name: scene.key("lock"),
         lease: lease(&client).await?,
     });
-    wait::within(wait::SOON, "the lock is free", again).await??;
+    wait::within(wait::TIMEOUT, "the lock is free", again).await??;
     Ok(())
 }
 
@@ -145,7 +145,7 @@ async fn a_waiting_lock_can_be_given_up(scene: Scene) -> Result<()> {
     });
     let queued = |n: i64| {
         let (client, scene) = (client.clone(), scene.clone());
-        wait::eventually(wait::SOON, "the length of the queue", move || {
+        wait::eventually(wait::TIMEOUT, "the length of the queue", move || {
             let (client, scene) = (client.clone(), scene.clone());
             async move {
                 let queued = client.range(ask::list(&scene.key("lock"))).await?.count;
@@ -204,7 +204,7 @@ async fn nobody_elected_is_refused(scene: Scene) -> Result<()> {
 async fn observers_see_every_leader(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     let leader = campaign(&client, &scene, "first").await?;
-    let mut stream: Conversation<LeaderRequest, LeaderResponse> = client.listen(
+    let mut stream: GrpcStream<LeaderRequest, LeaderResponse> = client.server_stream(
         "/v3electionpb.Election/Observe",
         LeaderRequest {
             name: scene.key("office"),
@@ -259,7 +259,7 @@ async fn resigning_lets_the_next_one_in(scene: Scene) -> Result<()> {
             leader: Some(first),
         })
         .await?;
-    wait::within(wait::SOON, "the second one leads", second).await???;
+    wait::within(wait::TIMEOUT, "the second one leads", second).await???;
     let leader = client
         .election_leader(LeaderRequest {
             name: scene.key("office"),

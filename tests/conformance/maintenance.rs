@@ -8,7 +8,7 @@ use meridian_etcd_api::etcdserverpb::{
 use meridian_tests::{
     ask, cases,
     client::Client,
-    conversation::Conversation,
+    conversation::GrpcStream,
     expect,
     release::Version,
     suite::Scene,
@@ -115,7 +115,7 @@ async fn no_space_refuses_puts_and_lets_deletes_through(scene: Scene) -> Result<
         Code::ResourceExhausted,
         text,
     )?;
-    let txn = ask::all_of(vec![ask::op_put("k", "2")]);
+    let txn = ask::txn(vec![ask::op_put("k", "2")]);
     expect::refused(client.txn(txn).await, Code::ResourceExhausted, text)?;
     expect::refused(
         client.lease_grant(ask::lease(100)).await,
@@ -207,8 +207,8 @@ async fn defragment_leaves_the_keys(scene: Scene) -> Result<()> {
 
 async fn a_snapshot_comes_whole(scene: Scene) -> Result<()> {
     let client: Client = scene.client()?;
-    let mut stream: Conversation<SnapshotRequest, SnapshotResponse> =
-        client.listen("/etcdserverpb.Maintenance/Snapshot", SnapshotRequest {});
+    let mut stream: GrpcStream<SnapshotRequest, SnapshotResponse> =
+        client.server_stream("/etcdserverpb.Maintenance/Snapshot", SnapshotRequest {});
     let (mut bytes, mut left, mut last) = (0, None, 0);
     while left != Some(0) || last > 32 {
         let part = stream.next().await?;
@@ -227,7 +227,7 @@ async fn a_snapshot_comes_whole(scene: Scene) -> Result<()> {
     expect::same("checksum bytes", bytes % 512, 32)?;
     expect::same(
         "end",
-        stream.ends(meridian_tests::wait::SOON).await?.0,
+        stream.ends(meridian_tests::wait::TIMEOUT).await?.0,
         Code::Ok,
     )
 }

@@ -19,7 +19,7 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use meridian_etcd_api::etcdserverpb::{CompactionRequest, RangeRequest, WatchCreateRequest};
 use meridian_tests::{
-    ask, cases, client::Client, expect, suite::Scene, wait, watching, watching::Watching,
+    ask, cases, client::Client, expect, suite::Scene, wait, watching, watching::WatchStream,
 };
 
 cases!("proxy_table";
@@ -36,7 +36,7 @@ fn local(request: RangeRequest) -> RangeRequest {
 
 /// Reads locally until the value is `want`, and checks that the header has come along.
 async fn comes_to(client: &Client, request: &RangeRequest, want: &str, at: i64) -> Result<()> {
-    wait::eventually(wait::SOON, "the local read shows the write", || async {
+    wait::eventually(wait::TIMEOUT, "the local read shows the write", || async {
         let answer = client.range(local(request.clone())).await?;
         let value = answer
             .kvs
@@ -134,7 +134,7 @@ async fn a_watch_is_cancelled_by_its_chosen_id(scene: Scene) -> Result<()> {
         watch_id: 42,
         ..watching::of_key(scene.key("k"))
     };
-    let (mut watching, _) = Watching::start(&client, request).await?;
+    let (mut watching, _) = WatchStream::start(&client, request).await?;
     watching.cancel(42);
     let answer = watching.next().await?;
     expect::same("answer", (answer.canceled, answer.watch_id), (true, 42))

@@ -208,7 +208,7 @@ async fn a_put_looks_at_the_lease_first_and_a_txn_at_the_key(scene: Scene) -> Re
         "etcdserver: requested lease not found",
     );
     expect::refused(client.put(put.clone()).await, Code::NotFound, no_lease).context("a put")?;
-    let txn = ask::all_of(vec![ask::op_put_as(put)]);
+    let txn = ask::txn(vec![ask::op_put_request(put)]);
     expect::refused(client.txn(txn).await, Code::InvalidArgument, no_key).context("a txn")
 }
 

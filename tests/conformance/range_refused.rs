@@ -100,7 +100,7 @@ async fn an_unknown_sort_target_inside_a_txn(scene: Scene) -> Result<()> {
         vec![ask::op_put(scene.key("k"), ""), read],
     ] {
         expect::refused(
-            target.connect()?.txn(ask::all_of(txn)).await,
+            target.connect()?.txn(ask::txn(txn)).await,
             Code::InvalidArgument,
             text,
         )?;

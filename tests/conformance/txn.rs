@@ -31,7 +31,7 @@ async fn the_branch_follows_the_conditions(scene: Scene) -> Result<()> {
             ask::op_put(scene.key("yes"), ""),
             ask::op_put(scene.key("no"), ""),
         );
-        ask::when(
+        ask::txn_if(
             vec![ask::unchanged_since(scene.key("k"), mod_revision)],
             vec![yes],
             vec![no],
@@ -51,7 +51,7 @@ async fn the_branch_follows_the_conditions(scene: Scene) -> Result<()> {
 async fn all_of_it_is_one_revision(scene: Scene) -> Result<()> {
     let client = super::range::three(&scene).await?;
     let before = now(&client).await?;
-    let txn = ask::all_of(vec![
+    let txn = ask::txn(vec![
         ask::op_put(scene.key("x"), "1"),
         ask::op_delete(ask::delete(scene.key("a"))),
         ask::op_put(scene.key("y"), "2"),
@@ -70,14 +70,14 @@ async fn all_of_it_is_one_revision(scene: Scene) -> Result<()> {
 async fn a_txn_without_change_uses_no_revision(scene: Scene) -> Result<()> {
     let client = super::range::three(&scene).await?;
     let before = now(&client).await?;
-    let reading = ask::all_of(vec![ask::op_range(ask::get(scene.key("a")))]);
+    let reading = ask::txn(vec![ask::op_range(ask::get(scene.key("a")))]);
     expect::same(
         "revision of a read",
         revision(&client.txn(reading).await?)?,
         before,
     )?;
     let put = ask::op_put(scene.key("a"), "");
-    let failing = ask::when(
+    let failing = ask::txn_if(
         vec![ask::unchanged_since(scene.key("a"), 1)],
         vec![put],
         vec![],
@@ -105,7 +105,7 @@ async fn an_empty_txn_succeeds(scene: Scene) -> Result<()> {
 async fn operations_see_those_before_them(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     client.put(ask::put(scene.key("k"), "old")).await?;
-    let txn = ask::all_of(vec![
+    let txn = ask::txn(vec![
         ask::op_range(ask::get(scene.key("k"))),
         ask::op_put(scene.key("k"), "new"),
         ask::op_range(ask::get(scene.key("k"))),
@@ -133,7 +133,7 @@ fn range(op: &ResponseOp) -> Result<&meridian_etcd_api::etcdserverpb::RangeRespo
 
 async fn answers_come_in_the_order_of_operations(scene: Scene) -> Result<()> {
     let client = super::range::three(&scene).await?;
-    let txn = ask::all_of(vec![
+    let txn = ask::txn(vec![
         ask::op_delete(ask::delete(scene.key("a"))),
         ask::op_txn(TxnRequest::default()),
         ask::op_range(ask::get(scene.key("b"))),
@@ -160,12 +160,12 @@ async fn answers_come_in_the_order_of_operations(scene: Scene) -> Result<()> {
 
 async fn every_answer_inside_has_a_header(scene: Scene) -> Result<()> {
     let client = super::range::three(&scene).await?;
-    let txn = ask::all_of(vec![
+    let txn = ask::txn(vec![
         ask::op_range(ask::get(scene.key("b"))),
         ask::op_put(scene.key("z"), ""),
         ask::op_delete(ask::delete(scene.key("a"))),
         ask::op_range(ask::get(scene.key("b"))),
-        ask::op_txn(ask::all_of(vec![ask::op_put(scene.key("y"), "")])),
+        ask::op_txn(ask::txn(vec![ask::op_put(scene.key("y"), "")])),
     ]);
     let answer = client.txn(txn).await?;
     let at = revision(&answer)?;
@@ -195,12 +195,12 @@ async fn every_answer_inside_has_a_header(scene: Scene) -> Result<()> {
 
 async fn a_txn_inside_a_txn_chooses_for_itself(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let inner = ask::when(
+    let inner = ask::txn_if(
         vec![ask::unchanged_since(scene.key("k"), 0)],
         vec![ask::op_put(scene.key("inner yes"), "")],
         vec![ask::op_put(scene.key("inner no"), "")],
     );
-    let outer = ask::all_of(vec![ask::op_put(scene.key("k"), ""), ask::op_txn(inner)]);
+    let outer = ask::txn(vec![ask::op_put(scene.key("k"), ""), ask::op_txn(inner)]);
     let answer = client.txn(outer).await?;
     expect::same("outer", answer.succeeded, true)?;
     // All conditions, inner ones too, are looked at before anything is done.
@@ -218,16 +218,16 @@ async fn a_txn_inside_a_txn_chooses_for_itself(scene: Scene) -> Result<()> {
 async fn both_branches_may_put_one_key(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     let put = || vec![ask::op_put(scene.key("k"), "")];
-    let inner = ask::when(vec![], put(), put());
+    let inner = ask::txn_if(vec![], put(), put());
     expect::same(
         "outer",
-        client.txn(ask::when(vec![], put(), put())).await?.succeeded,
+        client.txn(ask::txn_if(vec![], put(), put())).await?.succeeded,
         true,
     )?;
     expect::same(
         "inner",
         client
-            .txn(ask::all_of(vec![ask::op_txn(inner)]))
+            .txn(ask::txn(vec![ask::op_txn(inner)]))
             .await?
             .succeeded,
         true,
@@ -242,7 +242,7 @@ fn puts(scene: &Scene, from: usize, n: usize) -> Vec<RequestOp> {
 
 async fn a_hundred_and_twenty_eight_operations_are_allowed(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let answer = client.txn(ask::all_of(puts(&scene, 0, 128))).await?;
+    let answer = client.txn(ask::txn(puts(&scene, 0, 128))).await?;
     expect::same("answers", answer.responses.len(), 128)
 }
 
@@ -250,9 +250,9 @@ async fn nesting_lifts_the_limit(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     let before = now(&client).await?;
     let inner = (0..64)
-        .map(|n| ask::op_txn(ask::all_of(puts(&scene, n * 64, 64))))
+        .map(|n| ask::op_txn(ask::txn(puts(&scene, n * 64, 64))))
         .collect();
-    let answer = client.txn(ask::all_of(inner)).await?;
+    let answer = client.txn(ask::txn(inner)).await?;
     expect::same("revision", revision(&answer)?, before + 1)?;
     let count = RangeRequest {
         count_only: true,
@@ -266,7 +266,7 @@ async fn a_delete_that_finds_nothing_uses_no_revision(scene: Scene) -> Result<()
     let client = scene.client()?;
     let before = now(&client).await?;
     let answer = client
-        .txn(ask::all_of(vec![ask::op_delete(ask::delete(
+        .txn(ask::txn(vec![ask::op_delete(ask::delete(
             scene.key("missing"),
         ))]))
         .await?;
@@ -283,14 +283,14 @@ async fn a_read_may_look_back(scene: Scene) -> Result<()> {
         ..ask::get(scene.key("k"))
     };
     let reading = client
-        .txn(ask::all_of(vec![ask::op_range(back.clone())]))
+        .txn(ask::txn(vec![ask::op_range(back.clone())]))
         .await?;
     expect::same(
         "in a read",
         &range(&reading.responses[0])?.kvs[0].value[..],
         &b"old"[..],
     )?;
-    let writing = ask::all_of(vec![
+    let writing = ask::txn(vec![
         ask::op_put(scene.key("other"), ""),
         ask::op_range(back),
     ]);
@@ -310,7 +310,7 @@ async fn a_read_only_txn_can_be_serializable(scene: Scene) -> Result<()> {
             ..ask::get(scene.key(key))
         })
     });
-    let answer = client.txn(ask::all_of(reads.to_vec())).await?;
+    let answer = client.txn(ask::txn(reads.to_vec())).await?;
     expect::same("count", range(&answer.responses[1])?.count, 1)
 }
 
@@ -326,8 +326,8 @@ async fn prev_kv_inside(scene: Scene) -> Result<()> {
         ..ask::delete(scene.key("b"))
     };
     let answer = client
-        .txn(ask::all_of(vec![
-            ask::op_put_as(put),
+        .txn(ask::txn(vec![
+            ask::op_put_request(put),
             ask::op_delete(delete),
         ]))
         .await?;

@@ -23,7 +23,7 @@ const RELATIONS: [CompareResult; 4] = [
 
 async fn holds(client: &Client, condition: Compare) -> Result<bool> {
     Ok(client
-        .txn(ask::when(vec![condition], vec![], vec![]))
+        .txn(ask::txn_if(vec![condition], vec![], vec![]))
         .await?
         .succeeded)
 }
@@ -172,9 +172,9 @@ async fn all_conditions_must_hold(scene: Scene) -> Result<()> {
             TargetUnion::Version(n),
         )
     };
-    let both = ask::when(vec![version("a", 1), version("b", 1)], vec![], vec![]);
+    let both = ask::txn_if(vec![version("a", 1), version("b", 1)], vec![], vec![]);
     expect::same("both", client.txn(both).await?.succeeded, true)?;
-    let one = ask::when(vec![version("a", 1), version("b", 2)], vec![], vec![]);
+    let one = ask::txn_if(vec![version("a", 1), version("b", 2)], vec![], vec![]);
     expect::same("one", client.txn(one).await?.succeeded, false)
 }
 

@@ -32,22 +32,22 @@ fn puts(scene: &Scene, n: usize) -> Vec<RequestOp> {
 
 async fn too_many_operations(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    invalid(&client, ask::all_of(puts(&scene, 129)), TOO_MANY).await?;
+    invalid(&client, ask::txn(puts(&scene, 129)), TOO_MANY).await?;
     invalid(
         &client,
-        ask::when(vec![], vec![], puts(&scene, 129)),
+        ask::txn_if(vec![], vec![], puts(&scene, 129)),
         TOO_MANY,
     )
     .await?;
     let reads = (0..129).map(|_| ask::op_range(ask::get("k"))).collect();
-    invalid(&client, ask::all_of(reads), TOO_MANY).await
+    invalid(&client, ask::txn(reads), TOO_MANY).await
 }
 
 async fn too_many_conditions(scene: Scene) -> Result<()> {
     let condition = ask::unchanged_since(scene.key("k"), 0);
     invalid(
         &scene.client()?,
-        ask::when(vec![condition; 129], vec![], vec![]),
+        ask::txn_if(vec![condition; 129], vec![], vec![]),
         TOO_MANY,
     )
     .await
@@ -57,16 +57,16 @@ async fn nesting_is_counted_along_the_path(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     // 64 outside leave 64 inside: 64 pass, 65 do not.
     let outer = |inner: usize| {
-        let mut ops = vec![ask::op_txn(ask::all_of(puts(&scene, inner)))];
+        let mut ops = vec![ask::op_txn(ask::txn(puts(&scene, inner)))];
         ops.extend((0..63).map(|_| ask::op_range(ask::get("k"))));
-        ask::all_of(ops)
+        ask::txn(ops)
     };
     client.txn(outer(64)).await?;
     invalid(&client, outer(65), TOO_MANY).await
 }
 
 async fn an_empty_operation(scene: Scene) -> Result<()> {
-    let txn = ask::all_of(vec![RequestOp { request: None }]);
+    let txn = ask::txn(vec![RequestOp { request: None }]);
     let client = scene.client()?;
     invalid(&client, txn, "etcdserver: key not found").await?;
     // And whoever answered is still there.
@@ -84,24 +84,24 @@ async fn empty_keys(scene: Scene) -> Result<()> {
         ask::op_range(ask::get("")),
         ask::op_delete(ask::delete("")),
     ] {
-        invalid(&client, ask::all_of(vec![op.clone()]), NO_KEY).await?;
-        invalid(&client, ask::when(vec![], vec![], vec![op.clone()]), NO_KEY).await?;
+        invalid(&client, ask::txn(vec![op.clone()]), NO_KEY).await?;
+        invalid(&client, ask::txn_if(vec![], vec![], vec![op.clone()]), NO_KEY).await?;
         invalid(
             &client,
-            ask::all_of(vec![ask::op_txn(ask::all_of(vec![op]))]),
+            ask::txn(vec![ask::op_txn(ask::txn(vec![op]))]),
             NO_KEY,
         )
         .await?;
     }
     let condition = ask::compare("", CompareResult::Equal, TargetUnion::Version(0));
-    invalid(&client, ask::when(vec![condition], vec![], vec![]), NO_KEY).await
+    invalid(&client, ask::txn_if(vec![condition], vec![], vec![]), NO_KEY).await
 }
 
 async fn one_key_put_twice(scene: Scene) -> Result<()> {
     let put = ask::op_put(scene.key("k"), "");
     invalid(
         &scene.client()?,
-        ask::all_of(vec![put.clone(), put]),
+        ask::txn(vec![put.clone(), put]),
         DUPLICATE,
     )
     .await
@@ -116,8 +116,8 @@ async fn a_put_inside_a_deleted_range(scene: Scene) -> Result<()> {
     };
     for delete in [ask::delete(scene.key("k")), range] {
         let delete = ask::op_delete(delete);
-        invalid(&client, ask::all_of(vec![put(), delete.clone()]), DUPLICATE).await?;
-        invalid(&client, ask::all_of(vec![delete, put()]), DUPLICATE).await?;
+        invalid(&client, ask::txn(vec![put(), delete.clone()]), DUPLICATE).await?;
+        invalid(&client, ask::txn(vec![delete, put()]), DUPLICATE).await?;
     }
     // The end of a range is not in it.
     let beside = DeleteRangeRequest {
@@ -125,17 +125,17 @@ async fn a_put_inside_a_deleted_range(scene: Scene) -> Result<()> {
         ..ask::delete(scene.key("a"))
     };
     client
-        .txn(ask::all_of(vec![ask::op_delete(beside), put()]))
+        .txn(ask::txn(vec![ask::op_delete(beside), put()]))
         .await
         .map(drop)
         .map_err(Into::into)
 }
 
 async fn one_key_put_in_nested_txns(scene: Scene) -> Result<()> {
-    let inner = || ask::op_txn(ask::all_of(vec![ask::op_put(scene.key("k"), "")]));
+    let inner = || ask::op_txn(ask::txn(vec![ask::op_put(scene.key("k"), "")]));
     invalid(
         &scene.client()?,
-        ask::all_of(vec![inner(), inner()]),
+        ask::txn(vec![inner(), inner()]),
         DUPLICATE,
     )
     .await
@@ -146,19 +146,19 @@ async fn a_put_beside_a_nested_put(scene: Scene) -> Result<()> {
     let put = || ask::op_put(scene.key("k"), "");
     // In whichever branch the inner one stands.
     for inner in [
-        ask::all_of(vec![put()]),
-        ask::when(vec![], vec![], vec![put()]),
+        ask::txn(vec![put()]),
+        ask::txn_if(vec![], vec![], vec![put()]),
     ] {
         invalid(
             &client,
-            ask::all_of(vec![put(), ask::op_txn(inner.clone())]),
+            ask::txn(vec![put(), ask::op_txn(inner.clone())]),
             DUPLICATE,
         )
         .await?;
         let delete = ask::op_delete(ask::delete(scene.key("k")));
         invalid(
             &client,
-            ask::all_of(vec![delete, ask::op_txn(inner)]),
+            ask::txn(vec![delete, ask::op_txn(inner)]),
             DUPLICATE,
         )
         .await?;
@@ -170,7 +170,7 @@ async fn deleting_twice_is_allowed(scene: Scene) -> Result<()> {
     let client = super::range::three(&scene).await?;
     let delete = ask::op_delete(ask::delete(scene.key("a")));
     let answer = client
-        .txn(ask::all_of(vec![delete.clone(), delete]))
+        .txn(ask::txn(vec![delete.clone(), delete]))
         .await?;
     expect::same("answers", answer.responses.len(), 2)
 }
@@ -179,7 +179,7 @@ async fn the_other_branch_is_checked_too(scene: Scene) -> Result<()> {
     let put = ask::op_put(scene.key("k"), "");
     invalid(
         &scene.client()?,
-        ask::when(vec![], vec![], vec![put.clone(), put]),
+        ask::txn_if(vec![], vec![], vec![put.clone(), put]),
         DUPLICATE,
     )
     .await
@@ -190,9 +190,9 @@ async fn an_unknown_lease(scene: Scene) -> Result<()> {
         lease: 0x7777_0002,
         ..ask::put(scene.key("k"), "v")
     };
-    let txn = ask::all_of(vec![
+    let txn = ask::txn(vec![
         ask::op_put(scene.key("other"), ""),
-        ask::op_put_as(put),
+        ask::op_put_request(put),
     ]);
     let client = scene.client()?;
     expect::refused(
@@ -215,7 +215,7 @@ async fn put_flags_are_checked(scene: Scene) -> Result<()> {
     };
     invalid(
         &client,
-        ask::all_of(vec![ask::op_put_as(put)]),
+        ask::txn(vec![ask::op_put_request(put)]),
         "etcdserver: value is provided",
     )
     .await?;
@@ -226,7 +226,7 @@ async fn put_flags_are_checked(scene: Scene) -> Result<()> {
     };
     invalid(
         &client,
-        ask::all_of(vec![ask::op_put_as(put)]),
+        ask::txn(vec![ask::op_put_request(put)]),
         "etcdserver: lease is provided",
     )
     .await
@@ -239,7 +239,7 @@ async fn a_missing_key_for_ignore_value(scene: Scene) -> Result<()> {
     };
     invalid(
         &scene.client()?,
-        ask::all_of(vec![ask::op_put_as(put)]),
+        ask::txn(vec![ask::op_put_request(put)]),
         "etcdserver: key not found",
     )
     .await
@@ -249,8 +249,8 @@ async fn a_missing_key_for_ignore_value(scene: Scene) -> Result<()> {
 fn with_and_without_a_write(scene: &Scene, read: RangeRequest) -> [TxnRequest; 2] {
     let read = ask::op_range(read);
     [
-        ask::all_of(vec![read.clone()]),
-        ask::all_of(vec![ask::op_put(scene.key("k"), ""), read]),
+        ask::txn(vec![read.clone()]),
+        ask::txn(vec![ask::op_put(scene.key("k"), ""), read]),
     ]
 }
 
@@ -310,7 +310,7 @@ async fn refused_means_nothing_done(scene: Scene) -> Result<()> {
     );
     invalid(
         &client,
-        ask::all_of(vec![first, second.clone(), second]),
+        ask::txn(vec![first, second.clone(), second]),
         DUPLICATE,
     )
     .await?;

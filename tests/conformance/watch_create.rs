@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use meridian_etcd_api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use meridian_tests::{ask, cases, expect, suite::Scene, watching, watching::Watching};
+use meridian_tests::{ask, cases, expect, suite::Scene, watching, watching::WatchStream};
 
 cases!("watch_create";
     Alone: created_comes_first_with_the_current_revision, ids_count_up_from_zero, a_chosen_id_is_kept,
@@ -49,7 +49,7 @@ async fn created_comes_first_with_the_current_revision(scene: Scene) -> Result<(
             start_revision,
             ..watching::of_key(scene.key("k"))
         };
-        let (_watching, created) = Watching::start(&client, request).await?;
+        let (_watching, created) = WatchStream::start(&client, request).await?;
         expect::same("revision", expect::revision(created.header.as_ref())?, now)?;
         let rest = (
             created.watch_id,
@@ -63,7 +63,7 @@ async fn created_comes_first_with_the_current_revision(scene: Scene) -> Result<(
 }
 
 async fn ids_count_up_from_zero(scene: Scene) -> Result<()> {
-    let mut watching = Watching::open(&scene.client()?);
+    let mut watching = WatchStream::open(&scene.client()?);
     for expected in 0..5 {
         let created = watching.created(watching::of_key(scene.key("k"))).await?;
         expect::same("id", created.watch_id, expected)?;
@@ -73,7 +73,7 @@ async fn ids_count_up_from_zero(scene: Scene) -> Result<()> {
 
 async fn a_chosen_id_is_kept(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let mut watching = Watching::open(&client);
+    let mut watching = WatchStream::open(&client);
     for watch_id in [42, -5, i64::MAX] {
         let request = WatchCreateRequest {
             watch_id,
@@ -89,7 +89,7 @@ async fn a_chosen_id_is_kept(scene: Scene) -> Result<()> {
 }
 
 async fn own_ids_step_over_chosen_ones(scene: Scene) -> Result<()> {
-    let mut watching = Watching::open(&scene.client()?);
+    let mut watching = WatchStream::open(&scene.client()?);
     for (watch_id, expected) in [(1, 1), (0, 0), (0, 2), (3, 3), (0, 4)] {
         let request = WatchCreateRequest {
             watch_id,
@@ -106,7 +106,7 @@ async fn a_duplicate_id_is_refused(scene: Scene) -> Result<()> {
         watch_id: 42,
         ..watching::of_key(scene.key(name))
     };
-    let (mut watching, _) = Watching::start(&client, request("first")).await?;
+    let (mut watching, _) = WatchStream::start(&client, request("first")).await?;
     watching.create(request("second"));
     is_refused(&watching.next().await?, DUPLICATE)?;
     client.put(ask::put(scene.key("second"), "")).await?;
@@ -120,7 +120,7 @@ async fn a_duplicate_id_is_refused(scene: Scene) -> Result<()> {
 }
 
 async fn an_empty_range_is_refused(scene: Scene) -> Result<()> {
-    let mut watching = Watching::open(&scene.client()?);
+    let mut watching = WatchStream::open(&scene.client()?);
     for end in ["b", "a"] {
         watching.create(WatchCreateRequest {
             range_end: scene.key(end),
@@ -133,7 +133,7 @@ async fn an_empty_range_is_refused(scene: Scene) -> Result<()> {
 
 async fn cancelling_is_acknowledged(scene: Scene) -> Result<()> {
     let (mut watching, created) =
-        Watching::start(&scene.client()?, watching::of_key(scene.key("k"))).await?;
+        WatchStream::start(&scene.client()?, watching::of_key(scene.key("k"))).await?;
     watching.cancel(created.watch_id);
     let answer = watching.next().await?;
     let shape = (
@@ -153,7 +153,7 @@ async fn cancelling_is_acknowledged(scene: Scene) -> Result<()> {
 
 async fn nothing_comes_after_the_acknowledgement(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let mut watching = Watching::open(&client);
+    let mut watching = WatchStream::open(&client);
     let gone = watching
         .created(watching::of_key(scene.key("k")))
         .await?
@@ -172,7 +172,7 @@ async fn nothing_comes_after_the_acknowledgement(scene: Scene) -> Result<()> {
 }
 
 /// The next answer is that a further watch is created: nothing came in between.
-async fn is_silent(scene: &Scene, watching: &mut Watching) -> Result<()> {
+async fn is_silent(scene: &Scene, watching: &mut WatchStream) -> Result<()> {
     watching
         .created(watching::of_key(scene.key("marker")))
         .await
@@ -181,7 +181,7 @@ async fn is_silent(scene: &Scene, watching: &mut Watching) -> Result<()> {
 
 async fn cancelling_an_unknown_id_is_silent(scene: Scene) -> Result<()> {
     let (mut watching, _) =
-        Watching::start(&scene.client()?, watching::of_key(scene.key("k"))).await?;
+        WatchStream::start(&scene.client()?, watching::of_key(scene.key("k"))).await?;
     for watch_id in [99, -1, -7, i64::MIN] {
         watching.cancel(watch_id);
     }
@@ -189,7 +189,7 @@ async fn cancelling_an_unknown_id_is_silent(scene: Scene) -> Result<()> {
 }
 
 async fn cancelling_a_refused_watch_is_silent(scene: Scene) -> Result<()> {
-    let mut watching = Watching::open(&scene.client()?);
+    let mut watching = WatchStream::open(&scene.client()?);
     watching.create(WatchCreateRequest {
         range_end: scene.key("a"),
         ..watching::of_key(scene.key("b"))
@@ -200,7 +200,7 @@ async fn cancelling_a_refused_watch_is_silent(scene: Scene) -> Result<()> {
 }
 
 async fn a_cancelled_id_may_be_used_again(scene: Scene) -> Result<()> {
-    let mut watching = Watching::open(&scene.client()?);
+    let mut watching = WatchStream::open(&scene.client()?);
     for _ in 0..3 {
         let request = WatchCreateRequest {
             watch_id: 7,
@@ -214,7 +214,7 @@ async fn a_cancelled_id_may_be_used_again(scene: Scene) -> Result<()> {
 }
 
 async fn a_negative_start_is_refused(scene: Scene) -> Result<()> {
-    let mut watching = Watching::open(&scene.client()?);
+    let mut watching = WatchStream::open(&scene.client()?);
     for start_revision in [-1, i64::MIN] {
         watching.create(WatchCreateRequest {
             start_revision,
@@ -230,7 +230,7 @@ async fn a_negative_start_is_refused(scene: Scene) -> Result<()> {
 
 async fn a_message_without_a_request_is_ignored(scene: Scene) -> Result<()> {
     let (mut watching, _) =
-        Watching::start(&scene.client()?, watching::of_key(scene.key("k"))).await?;
+        WatchStream::start(&scene.client()?, watching::of_key(scene.key("k"))).await?;
     watching.stream.send(WatchRequest {
         request_union: None,
     });
@@ -243,7 +243,7 @@ async fn an_unknown_filter_is_ignored(scene: Scene) -> Result<()> {
         filters: vec![9],
         ..watching::of_key(scene.key("k"))
     };
-    let (mut watching, _) = Watching::start(&client, request).await?;
+    let (mut watching, _) = WatchStream::start(&client, request).await?;
     client.put(ask::put(scene.key("k"), "")).await?;
     client.delete(ask::delete(scene.key("k"))).await?;
     watching.events(2).await.map(drop)
@@ -251,7 +251,7 @@ async fn an_unknown_filter_is_ignored(scene: Scene) -> Result<()> {
 
 async fn a_half_closed_stream_goes_on(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let (mut watching, _) = Watching::start(&client, watching::of_key(scene.key("k"))).await?;
+    let (mut watching, _) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
     watching.stream.half_close();
     for _ in 0..3 {
         client.put(ask::put(scene.key("k"), "")).await?;
@@ -262,15 +262,15 @@ async fn a_half_closed_stream_goes_on(scene: Scene) -> Result<()> {
 
 async fn streams_have_ids_of_their_own(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let (_first, one) = Watching::start(&client, watching::of_key(scene.key("k"))).await?;
-    let (_second, two) = Watching::start(&client, watching::of_key(scene.key("k"))).await?;
+    let (_first, one) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
+    let (_second, two) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
     expect::same("ids", (one.watch_id, two.watch_id), (0, 0))
 }
 
 async fn a_refusal_leaves_the_others_alone(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     let (mut watching, created) =
-        Watching::start(&client, watching::of_key(scene.key("k"))).await?;
+        WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
     watching.create(WatchCreateRequest {
         range_end: Bytes::from_static(b"a"),
         ..watching::of_key("b")

@@ -6,7 +6,7 @@ use meridian_etcd_api::{
     etcdserverpb::WatchCreateRequest,
     mvccpb::{Event, KeyValue, event::EventType},
 };
-use meridian_tests::{ask, cases, expect, suite::Scene, watching, watching::Watching};
+use meridian_tests::{ask, cases, expect, suite::Scene, watching, watching::WatchStream};
 
 cases!("watch_events";
     Alone: a_put_brings_the_whole_key, a_deletion_brings_key_and_revision_only, prev_kv_is_the_value_before,
@@ -24,7 +24,7 @@ async fn a_put_brings_the_whole_key(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     let lease = client.lease_grant(ask::lease(100)).await?.id;
     let (mut watching, created) =
-        Watching::start(&client, watching::of_key(scene.key("k"))).await?;
+        WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
     client.put(ask::put(scene.key("k"), "1")).await?;
     client
         .put(meridian_etcd_api::etcdserverpb::PutRequest {
@@ -43,7 +43,7 @@ async fn a_put_brings_the_whole_key(scene: Scene) -> Result<()> {
 async fn a_deletion_brings_key_and_revision_only(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     client.put(ask::put(scene.key("k"), "1")).await?;
-    let (mut watching, _) = Watching::start(&client, watching::of_key(scene.key("k"))).await?;
+    let (mut watching, _) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
     let gone = expect::revision(
         client
             .delete(ask::delete(scene.key("k")))
@@ -70,7 +70,7 @@ async fn prev_kv_is_the_value_before(scene: Scene) -> Result<()> {
         prev_kv: true,
         ..watching::of_key(scene.key("k"))
     };
-    let (mut watching, _) = Watching::start(&client, request).await?;
+    let (mut watching, _) = WatchStream::start(&client, request).await?;
     let mut states = vec![None];
     for value in ["1", "2"] {
         client.put(ask::put(scene.key("k"), value)).await?;
@@ -91,7 +91,7 @@ async fn prev_kv_is_the_value_before(scene: Scene) -> Result<()> {
 async fn prev_kv_comes_only_when_asked(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     client.put(ask::put(scene.key("k"), "1")).await?;
-    let mut watching = Watching::open(&client);
+    let mut watching = WatchStream::open(&client);
     watching.created(watching::of_key(scene.key("k"))).await?;
     watching
         .created(WatchCreateRequest {
@@ -114,7 +114,7 @@ async fn prev_kv_comes_only_when_asked(scene: Scene) -> Result<()> {
 async fn every_change_comes_once_in_order(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     let (mut watching, created) =
-        Watching::start(&client, watching::of_prefix(&scene.prefix())).await?;
+        WatchStream::start(&client, watching::of_prefix(&scene.prefix())).await?;
     let first = expect::revision(created.header.as_ref())? + 1;
     let writers = (0..8).map(|writer| {
         let (client, scene) = (client.clone(), scene.clone());
@@ -140,12 +140,12 @@ async fn every_change_comes_once_in_order(scene: Scene) -> Result<()> {
 
 async fn one_revision_comes_together(scene: Scene) -> Result<()> {
     let client = super::range::three(&scene).await?;
-    let (mut watching, _) = Watching::start(&client, watching::of_prefix(&scene.prefix())).await?;
+    let (mut watching, _) = WatchStream::start(&client, watching::of_prefix(&scene.prefix())).await?;
     for round in 0..20 {
-        let txn = ask::all_of(vec![
+        let txn = ask::txn(vec![
             ask::op_put(scene.key("z"), round.to_string()),
             ask::op_delete(ask::delete(scene.key("a"))),
-            ask::op_txn(ask::all_of(vec![ask::op_put(
+            ask::op_txn(ask::txn(vec![ask::op_put(
                 scene.key("b"),
                 round.to_string(),
             )])),
@@ -166,21 +166,21 @@ async fn one_revision_comes_together(scene: Scene) -> Result<()> {
 
 async fn five_thousand_puts_of_one_revision_come_together(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let (mut watching, _) = Watching::start(&client, watching::of_prefix(&scene.prefix())).await?;
+    let (mut watching, _) = WatchStream::start(&client, watching::of_prefix(&scene.prefix())).await?;
     let puts = |from: usize, n: usize| -> Vec<_> {
         (from..from + n)
             .map(|n| ask::op_put(scene.key(&format!("{n:05}")), "v"))
             .collect()
     };
     let middle = |m: usize| {
-        ask::all_of(
+        ask::txn(
             (0..20)
-                .map(|n| ask::op_txn(ask::all_of(puts(m * 1000 + n * 50, 50))))
+                .map(|n| ask::op_txn(ask::txn(puts(m * 1000 + n * 50, 50))))
                 .collect(),
         )
     };
     client
-        .txn(ask::all_of(
+        .txn(ask::txn(
             (0..5).map(|m| ask::op_txn(middle(m))).collect(),
         ))
         .await?;
@@ -197,7 +197,7 @@ async fn five_thousand_puts_of_one_revision_come_together(scene: Scene) -> Resul
 async fn changes_made_at_the_home_come_too(scene: Scene) -> Result<()> {
     let home = scene.target()?.connect_home().await?;
     let (mut watching, _) =
-        Watching::start(&scene.client()?, watching::of_key(scene.key("k"))).await?;
+        WatchStream::start(&scene.client()?, watching::of_key(scene.key("k"))).await?;
     let at = expect::revision(
         home.put(ask::put(scene.key("k"), ""))
             .await?
@@ -213,7 +213,7 @@ async fn changes_made_at_the_home_come_too(scene: Scene) -> Result<()> {
 
 async fn each_watch_gets_its_own_events(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let mut watching = Watching::open(&client);
+    let mut watching = WatchStream::open(&client);
     for name in ["a", "b", "c"] {
         watching.created(watching::of_key(scene.key(name))).await?;
     }
@@ -228,7 +228,7 @@ async fn each_watch_gets_its_own_events(scene: Scene) -> Result<()> {
 
 async fn a_key_made_anew_begins_anew(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let (mut watching, _) = Watching::start(&client, watching::of_key(scene.key("k"))).await?;
+    let (mut watching, _) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
     client.put(ask::put(scene.key("k"), "")).await?;
     client.delete(ask::delete(scene.key("k"))).await?;
     client.put(ask::put(scene.key("k"), "")).await?;
@@ -245,7 +245,7 @@ async fn big_revisions_split_only_when_asked(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     // 1.4 MB now and 1.4 MB before are more than the 2 MiB at which etcd splits.
     let puts = |fill: u8| {
-        ask::all_of(
+        ask::txn(
             (0..10)
                 .map(|n| ask::op_put(scene.key(&n.to_string()), vec![fill; 140_000]))
                 .collect(),
@@ -256,8 +256,8 @@ async fn big_revisions_split_only_when_asked(scene: Scene) -> Result<()> {
         prev_kv: true,
         ..watching::of_prefix(&scene.prefix())
     };
-    let (mut whole, _) = Watching::start(&client, request.clone()).await?;
-    let (mut split, _) = Watching::start(
+    let (mut whole, _) = WatchStream::start(&client, request.clone()).await?;
+    let (mut split, _) = WatchStream::start(
         &client,
         WatchCreateRequest {
             fragment: true,
@@ -293,7 +293,7 @@ async fn big_revisions_split_only_when_asked(scene: Scene) -> Result<()> {
 
 async fn the_header_is_never_behind(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let (mut watching, _) = Watching::start(&client, watching::of_key(scene.key("k"))).await?;
+    let (mut watching, _) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
     let mut shown = 0;
     for _ in 0..20 {
         client.put(ask::put(scene.key("k"), "")).await?;

@@ -6,7 +6,7 @@ use meridian_etcd_api::{
     mvccpb::{Event, event::EventType},
 };
 use meridian_tests::{
-    ask, cases, client::Client, expect, suite::Scene, watching, watching::Watching,
+    ask, cases, client::Client, expect, suite::Scene, watching, watching::WatchStream,
 };
 
 cases!("watch_history";
@@ -54,7 +54,7 @@ async fn the_past_comes_first_and_then_the_present(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     let mut expected = write(&client, &scene, 5).await?;
     let (mut watching, _) =
-        Watching::start(&client, from(expected[0], watching::of_key(scene.key("k")))).await?;
+        WatchStream::start(&client, from(expected[0], watching::of_key(scene.key("k")))).await?;
     expected.extend(write(&client, &scene, 5).await?);
     expect::same(
         "revisions",
@@ -67,7 +67,7 @@ async fn a_start_is_inclusive(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     let at = write(&client, &scene, 4).await?;
     let (mut watching, _) =
-        Watching::start(&client, from(at[2], watching::of_key(scene.key("k")))).await?;
+        WatchStream::start(&client, from(at[2], watching::of_key(scene.key("k")))).await?;
     expect::same(
         "revisions",
         revisions(&watching.events(2).await?),
@@ -83,7 +83,7 @@ async fn old_events_carry_old_prev_kv(scene: Scene) -> Result<()> {
         prev_kv: true,
         ..from(at[0], watching::of_key(scene.key("k")))
     };
-    let (mut watching, _) = Watching::start(&client, request).await?;
+    let (mut watching, _) = WatchStream::start(&client, request).await?;
     let events = watching.events(5).await?;
     expect::same("first", events[0].prev_kv.is_none(), true)?;
     for pair in events.windows(2) {
@@ -111,7 +111,7 @@ async fn thousands_of_old_revisions_come_in_order(scene: Scene) -> Result<()> {
         writer.await??;
     }
     let (mut watching, _) =
-        Watching::start(&client, from(first, watching::of_prefix(&scene.prefix()))).await?;
+        WatchStream::start(&client, from(first, watching::of_prefix(&scene.prefix()))).await?;
     let events = watching.events(2560).await?;
     expect::same(
         "revisions",
@@ -127,12 +127,12 @@ async fn old_revisions_come_whole(scene: Scene) -> Result<()> {
         let puts = (0..7)
             .map(|n| ask::op_put(scene.key(&n.to_string()), round.to_string()))
             .collect();
-        let at = expect::revision(client.txn(ask::all_of(puts)).await?.header.as_ref())?;
+        let at = expect::revision(client.txn(ask::txn(puts)).await?.header.as_ref())?;
         first.get_or_insert(at);
     }
     let first = first.context("rounds were written")?;
     let (mut watching, _) =
-        Watching::start(&client, from(first, watching::of_prefix(&scene.prefix()))).await?;
+        WatchStream::start(&client, from(first, watching::of_prefix(&scene.prefix()))).await?;
     let mut next = first;
     while next < first + 300 {
         let found = revisions(&watching.batch().await?.events);
@@ -149,7 +149,7 @@ async fn a_future_start_delivers_nothing_below(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     let now = expect::revision(client.range(ask::get("k")).await?.header.as_ref())?;
     let (mut watching, created) =
-        Watching::start(&client, from(now + 4, watching::of_key(scene.key("k")))).await?;
+        WatchStream::start(&client, from(now + 4, watching::of_key(scene.key("k")))).await?;
     expect::same("revision", expect::revision(created.header.as_ref())?, now)?;
     write(&client, &scene, 5).await?;
     expect::same(
@@ -166,7 +166,7 @@ async fn a_start_below_the_compaction_is_cancelled(scene: Scene) -> Result<()> {
     for start in [at[2], at[0], 1] {
         // First it is created, then it is cancelled: clients wait for the one before the other.
         let (mut watching, created) =
-            Watching::start(&client, from(start, watching::of_key(scene.key("k")))).await?;
+            WatchStream::start(&client, from(start, watching::of_key(scene.key("k")))).await?;
         let answer = watching.next().await?;
         let shape = (
             answer.canceled,
@@ -199,7 +199,7 @@ async fn a_start_at_the_compaction_is_allowed(scene: Scene) -> Result<()> {
     let at = write(&client, &scene, 5).await?;
     compact(&client, at[3]).await?;
     let (mut watching, _) =
-        Watching::start(&client, from(at[3], watching::of_key(scene.key("k")))).await?;
+        WatchStream::start(&client, from(at[3], watching::of_key(scene.key("k")))).await?;
     expect::same(
         "revisions",
         revisions(&watching.events(2).await?),
@@ -225,7 +225,7 @@ async fn a_deletion_at_the_compaction_is_seen(scene: Scene) -> Result<()> {
         })
         .await?;
     let (mut watching, _) =
-        Watching::start(&client, from(gone, watching::of_prefix(&scene.prefix()))).await?;
+        WatchStream::start(&client, from(gone, watching::of_prefix(&scene.prefix()))).await?;
     let events = watching.events(2).await?;
     expect::same("revisions", revisions(&events), vec![gone, gone + 1])?;
     expect::same("type", events[0].r#type(), EventType::Delete)
@@ -239,7 +239,7 @@ async fn prev_kv_before_the_compaction_is_absent(scene: Scene) -> Result<()> {
         prev_kv: true,
         ..from(at[2], watching::of_key(scene.key("k")))
     };
-    let (mut watching, _) = Watching::start(&client, request).await?;
+    let (mut watching, _) = WatchStream::start(&client, request).await?;
     let events = watching.events(2).await?;
     expect::same("at the compaction", &events[0].prev_kv, &None)?;
     expect::same("after it", &events[1].prev_kv, &events[0].kv)
@@ -247,7 +247,7 @@ async fn prev_kv_before_the_compaction_is_absent(scene: Scene) -> Result<()> {
 
 async fn a_compaction_does_not_cancel_what_has_gone_by(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let (mut watching, _) = Watching::start(&client, watching::of_key(scene.key("k"))).await?;
+    let (mut watching, _) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
     let at = write(&client, &scene, 3).await?;
     expect::same("before", revisions(&watching.events(3).await?), at.clone())?;
     compact(&client, at[2]).await?;
@@ -265,7 +265,7 @@ async fn starting_while_others_write_misses_nothing(scene: Scene) -> Result<()> 
     let mut streams = Vec::new();
     while !writer.is_finished() && streams.len() < 40 {
         let request = from(first, watching::of_key(scene.key("k")));
-        streams.push(Watching::start(&client, request).await?.0);
+        streams.push(WatchStream::start(&client, request).await?.0);
     }
     let last = *writer.await??.last().context("it wrote")?;
     for mut watching in streams {

@@ -9,7 +9,7 @@ use meridian_tests::{
     ask, cases, expect,
     suite::Scene,
     target::PROGRESS_INTERVAL,
-    watching::{self, Watching},
+    watching::{self, WatchStream},
 };
 
 cases!("watch_progress";
@@ -24,7 +24,7 @@ const GAPS: usize = 10;
 
 async fn asking_is_answered_for_the_whole_stream(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let (mut watching, _) = Watching::start(&client, watching::of_key(scene.key("k"))).await?;
+    let (mut watching, _) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
     let now = expect::revision(
         client
             .put(ask::put(scene.key("other"), ""))
@@ -59,7 +59,7 @@ async fn asking_is_answered_for_the_whole_stream(scene: Scene) -> Result<()> {
 async fn an_answer_never_overtakes_events(scene: Scene) -> Result<()> {
     let client = scene.client()?;
     let (mut watching, created) =
-        Watching::start(&client, watching::of_key(scene.key("k"))).await?;
+        WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
     let mut delivered = expect::revision(created.header.as_ref())?;
     let mut last = delivered;
     for round in 0..60 {
@@ -95,7 +95,7 @@ async fn an_answer_never_overtakes_events(scene: Scene) -> Result<()> {
 
 async fn every_question_moves_on_with_the_keyspace(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let (mut watching, _) = Watching::start(&client, watching::of_key(scene.key("k"))).await?;
+    let (mut watching, _) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
     let mut shown = 0;
     for _ in 0..10 {
         client.put(ask::put(scene.key("other"), "")).await?;
@@ -109,7 +109,7 @@ async fn every_question_moves_on_with_the_keyspace(scene: Scene) -> Result<()> {
 
 async fn asking_with_many_watches_is_answered_once(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let mut watching = Watching::open(&client);
+    let mut watching = WatchStream::open(&client);
     for name in ["a", "b", "c"] {
         watching.created(watching::of_key(scene.key(name))).await?;
     }
@@ -130,7 +130,7 @@ fn notified(key: Bytes) -> WatchCreateRequest {
 
 async fn it_comes_unasked_to_an_idle_watch(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let mut watching = Watching::open(&client);
+    let mut watching = WatchStream::open(&client);
     // Two on one stream: the second is told under its own id.
     watching
         .created(watching::of_key(scene.key("silent")))
@@ -165,7 +165,7 @@ async fn it_comes_unasked_to_an_idle_watch(scene: Scene) -> Result<()> {
 
 async fn it_does_not_come_while_events_flow(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let (mut watching, created) = Watching::start(&client, notified(scene.key("k"))).await?;
+    let (mut watching, created) = WatchStream::start(&client, notified(scene.key("k"))).await?;
     let (mut started, mut seen) = (Instant::now(), expect::revision(created.header.as_ref())?);
     let mut gaps = 0;
     let mut pace = tokio::time::interval(PROGRESS_INTERVAL / 8);
@@ -197,8 +197,8 @@ async fn it_does_not_come_while_events_flow(scene: Scene) -> Result<()> {
 
 async fn it_comes_only_to_those_who_asked(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let (mut silent, _) = Watching::start(&client, watching::of_key(scene.key("k"))).await?;
-    let (mut told, _) = Watching::start(&client, notified(scene.key("k"))).await?;
+    let (mut silent, _) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
+    let (mut told, _) = WatchStream::start(&client, notified(scene.key("k"))).await?;
     for _ in 0..3 {
         told.next().await?;
     }

@@ -7,7 +7,7 @@ use meridian_etcd_api::{
     mvccpb::event::EventType,
 };
 use meridian_tests::{
-    ask, cases, client::Client, expect, suite::Scene, watching, watching::Watching,
+    ask, cases, client::Client, expect, suite::Scene, watching, watching::WatchStream,
 };
 
 use super::watch_events::kv;
@@ -21,7 +21,7 @@ cases!("watch_span";
 /// Writes `writes`, then `last`; gives the keys of all events up to that of `last`.
 async fn seen(
     client: &Client,
-    watching: &mut Watching,
+    watching: &mut WatchStream,
     writes: &[Bytes],
     last: &Bytes,
 ) -> Result<Vec<Bytes>> {
@@ -40,7 +40,7 @@ async fn seen(
 
 async fn a_key_is_not_its_prefix(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let (mut watching, _) = Watching::start(&client, watching::of_key(scene.key("k"))).await?;
+    let (mut watching, _) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
     let others = super::range::keys(&scene, &["", "j", "k\0", "ka", "l"]);
     expect::same(
         "seen",
@@ -51,7 +51,7 @@ async fn a_key_is_not_its_prefix(scene: Scene) -> Result<()> {
 
 async fn a_prefix_is_all_below(scene: Scene) -> Result<()> {
     let client = scene.client()?;
-    let (mut watching, _) = Watching::start(&client, watching::of_prefix(&scene.key("k"))).await?;
+    let (mut watching, _) = WatchStream::start(&client, watching::of_prefix(&scene.key("k"))).await?;
     let writes = super::range::keys(&scene, &["j", "k", "k\u{7f}", "l", "kz"]);
     let found = seen(&client, &mut watching, &writes, &scene.key("k last")).await?;
     expect::same(
@@ -67,7 +67,7 @@ async fn an_end_of_zero_byte_is_to_the_last_key(scene: Scene) -> Result<()> {
         range_end: Bytes::from_static(b"\0"),
         ..watching::of_key(scene.key("k"))
     };
-    let (mut watching, _) = Watching::start(&client, request).await?;
+    let (mut watching, _) = WatchStream::start(&client, request).await?;
     let writes = [
         scene.key("j"),
         scene.key("k"),
@@ -92,7 +92,7 @@ async fn an_empty_key_to_zero_byte_is_everything(scene: Scene) -> Result<()> {
             range_end: Bytes::from_static(b"\0"),
             ..watching::of_key(key)
         };
-        let (mut watching, _) = Watching::start(&client, request).await?;
+        let (mut watching, _) = WatchStream::start(&client, request).await?;
         let writes = [
             Bytes::from_static(b"\0first"),
             Bytes::from_static(b"\xff\xff"),
@@ -112,7 +112,7 @@ async fn an_empty_key_to_zero_byte_is_everything(scene: Scene) -> Result<()> {
 async fn filtered(scene: &Scene, filters: &[FilterType]) -> Result<Vec<(EventType, Bytes)>> {
     let client = scene.client()?;
     let filters = filters.iter().map(|filter| i32::from(*filter)).collect();
-    let mut watching = Watching::open(&client);
+    let mut watching = WatchStream::open(&client);
     watching
         .created(WatchCreateRequest {
             filters,
@@ -127,7 +127,7 @@ async fn filtered(scene: &Scene, filters: &[FilterType]) -> Result<Vec<(EventTyp
     client.put(ask::put(scene.key("k"), "")).await?;
     client.delete(ask::delete(scene.key("k"))).await?;
     client
-        .txn(ask::all_of(vec![ask::op_put(scene.key("k2"), "")]))
+        .txn(ask::txn(vec![ask::op_put(scene.key("k2"), "")]))
         .await?;
     client.delete(ask::delete(scene.key("k2"))).await?;
     client.put(ask::put(scene.key("marker"), "")).await?;

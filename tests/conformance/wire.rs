@@ -44,9 +44,9 @@ async fn a_broken_message_on_a_stream_ends_it(scene: Scene) -> Result<()> {
         "/etcdserverpb.Watch/Watch",
         "/etcdserverpb.Lease/LeaseKeepAlive",
     ] {
-        let mut stream = client.converse_bytes(path);
+        let mut stream = client.stream_bytes(path);
         stream.send(Bytes::from_static(b"\x0a\xff"));
-        let (code, _) = stream.ends(meridian_tests::wait::SOON).await?;
+        let (code, _) = stream.ends(meridian_tests::wait::TIMEOUT).await?;
         expect::same(path, code, Code::Internal)?;
     }
     client

@@ -6,17 +6,17 @@ use http::{Method, StatusCode};
 use meridian_tests::{
     consul::index,
     expect,
-    wait::{SOON, eventually, within},
+    wait::{TIMEOUT, eventually, within},
 };
 use serde_json::{Value, json};
 
 use crate::world::single;
 
 #[tokio::test]
-async fn a_new_catalog_has_consul_itself_in_it() -> Result<()> {
+async fn new_catalog_contains_the_consul_service() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     let consul = gateway.consul;
-    eventually(SOON, "the catalog has one service", || async {
+    eventually(TIMEOUT, "the catalog has one service", || async {
         let services = consul.get("/v1/catalog/services").await?;
         expect::same("services", services, json!({"consul": []}))
     })
@@ -42,7 +42,7 @@ async fn a_new_catalog_has_consul_itself_in_it() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_agents_services_are_told_as_they_are_now() -> Result<()> {
+async fn agent_services_are_current_and_can_be_watched_by_hash() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     let consul = gateway.consul;
     let service = |port: u16| json!({"Name": "web", "Port": port, "Check": {"TTL": "60s"}});
@@ -52,49 +52,49 @@ async fn the_agents_services_are_told_as_they_are_now() -> Result<()> {
     for note in ["one", "two"] {
         let told = format!("/v1/agent/check/pass/service:web?note={note}");
         consul.put(&told, "").await?;
-        eventually(SOON, "it is what the check says", || async {
+        eventually(TIMEOUT, "it is what the check says", || async {
             let checks = consul.get("/v1/agent/checks").await?;
-            let said = &checks["service:web"]["Output"];
-            expect::same("output", said, &json!(note))
+            let output = &checks["service:web"]["Output"];
+            expect::same("output", output, &json!(note))
         })
         .await?;
     }
-    let shown = consul.get("/v1/agent/service/web").await?;
-    let hash = shown["ContentHash"].as_str().context("a hash")?;
+    let body = consul.get("/v1/agent/service/web").await?;
+    let hash = body["ContentHash"].as_str().context("a hash")?;
     let path = format!("/v1/agent/service/web?hash={hash}&wait=100ms");
     let same = consul.get(&path).await?;
     expect::same("after the wait", &same["Port"], &json!(80))?;
     let path = format!("/v1/agent/service/web?hash={hash}&wait=120s");
     let watching = tokio::spawn(async move { consul.get(&path).await });
     consul.put(register, &service(81).to_string()).await?;
-    let changed = within(SOON, "the watch wakes", watching).await???;
+    let changed = within(TIMEOUT, "the watch wakes", watching).await???;
     expect::same("after the change", &changed["Port"], &json!(81))?;
-    let lone = json!({"Name": "lone", "ServiceID": "none", "TTL": "60s"});
+    let orphan = json!({"Name": "lone", "ServiceID": "none", "TTL": "60s"});
     let refused = consul
-        .ask(Method::PUT, "/v1/agent/check/register", &lone.to_string())
+        .request(Method::PUT, "/v1/agent/check/register", &orphan.to_string())
         .await?;
     expect::same("a lone check", refused.status, StatusCode::NOT_FOUND)
 }
 
 #[tokio::test]
-async fn an_event_that_is_fired_is_listed_and_wakes_who_waits() -> Result<()> {
+async fn fired_event_is_listed_and_wakes_blocking_queries() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     let consul = gateway.consul;
     let fired = |text: String| -> Result<Value> { Ok(serde_json::from_str(&text)?) };
     let first = fired(consul.put("/v1/event/fire/deploy?tag=v1", "x").await?)?;
-    let listed = eventually(SOON, "it is listed", || async {
-        let listed = consul.ask(Method::GET, "/v1/event/list", "").await?;
+    let listed = eventually(TIMEOUT, "it is listed", || async {
+        let listed = consul.request(Method::GET, "/v1/event/list", "").await?;
         expect::same("id", &listed.json()?[0]["ID"], &first["ID"])?;
         anyhow::Ok(listed)
     })
     .await?;
-    let shown = &listed.json()?[0];
-    expect::same("payload", &shown["Payload"], &json!("eA=="))?;
-    expect::same("tag", &shown["TagFilter"], &json!("v1"))?;
+    let body = &listed.json()?[0];
+    expect::same("payload", &body["Payload"], &json!("eA=="))?;
+    expect::same("tag", &body["TagFilter"], &json!("v1"))?;
     let path = format!("/v1/event/list?index={}&wait=120s", index(&listed)?);
     let watching = tokio::spawn(async move { consul.get(&path).await });
     let second = fired(consul.put("/v1/event/fire/other", "").await?)?;
-    let woken = within(SOON, "the watch wakes", watching).await???;
+    let woken = within(TIMEOUT, "the watch wakes", watching).await???;
     expect::same("newest", &woken[1]["ID"], &second["ID"])?;
     let named = consul.get("/v1/event/list?name=deploy").await?;
     ensure!(

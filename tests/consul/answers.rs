@@ -8,13 +8,13 @@ use http::{HeaderValue, Method, StatusCode, header};
 use meridian_tests::{
     consul::{Consul, index},
     expect,
-    plain_http::{self, Answer},
+    plain_http::{self, HttpResponse},
 };
 use serde_json::{Value, json};
 
 use crate::world::single;
 
-async fn asked(consul: Consul, path: &str, encoding: &'static str) -> Result<Answer> {
+async fn get_encoded(consul: Consul, path: &str, encoding: &'static str) -> Result<HttpResponse> {
     let mut request = plain_http::request(consul.address, Method::GET, path, Bytes::new())?;
     let value = HeaderValue::from_static(encoding);
     request.headers_mut().insert(header::ACCEPT_ENCODING, value);
@@ -22,7 +22,7 @@ async fn asked(consul: Consul, path: &str, encoding: &'static str) -> Result<Ans
 }
 
 #[tokio::test]
-async fn long_answers_are_compressed_for_who_takes_that() -> Result<()> {
+async fn large_responses_are_compressed_on_request() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     let consul = gateway.consul;
     for n in 0..40 {
@@ -33,32 +33,32 @@ async fn long_answers_are_compressed_for_who_takes_that() -> Result<()> {
             .await?;
     }
     let path = "/v1/health/service/web?stale";
-    let plain = asked(consul, path, "identity").await?;
-    let small = asked(consul, path, "deflate, gzip").await?;
-    let encoding = |answer: &Answer| answer.headers.get(header::CONTENT_ENCODING).cloned();
+    let plain = get_encoded(consul, path, "identity").await?;
+    let compressed = get_encoded(consul, path, "deflate, gzip").await?;
+    let encoding = |response: &HttpResponse| response.headers.get(header::CONTENT_ENCODING).cloned();
     expect::same("identity", encoding(&plain), None)?;
     expect::same(
         "gzip",
-        encoding(&small),
+        encoding(&compressed),
         Some(HeaderValue::from_static("gzip")),
     )?;
     ensure!(
-        small.body.len() < plain.body.len() / 4,
+        compressed.body.len() < plain.body.len() / 4,
         "{} of {} bytes",
-        small.body.len(),
+        compressed.body.len(),
         plain.body.len()
     );
     let mut text = String::new();
-    flate2::read::GzDecoder::new(&*small.body).read_to_string(&mut text)?;
+    flate2::read::GzDecoder::new(&*compressed.body).read_to_string(&mut text)?;
     let shown: Value = serde_json::from_str(&text)?;
     expect::same("what is in it", shown, plain.json()?)?;
-    expect::same("its index", index(&small)?, index(&plain)?)?;
-    let short = asked(consul, "/v1/status/leader", "gzip").await?;
+    expect::same("its index", index(&compressed)?, index(&plain)?)?;
+    let short = get_encoded(consul, "/v1/status/leader", "gzip").await?;
     expect::same("a short one", encoding(&short), None)
 }
 
 #[tokio::test]
-async fn what_an_agent_here_does_not_offer_it_says() -> Result<()> {
+async fn unsupported_endpoints_name_an_alternative() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     for (method, path, instead) in [
         (
@@ -68,20 +68,20 @@ async fn what_an_agent_here_does_not_offer_it_says() -> Result<()> {
         ),
         (Method::PUT, "/v1/agent/leave", "stop the gateway"),
     ] {
-        let answer = gateway.consul.ask(method, path, "").await?;
-        let text = String::from_utf8_lossy(&answer.body).into_owned();
+        let response = gateway.consul.request(method, path, "").await?;
+        let text = String::from_utf8_lossy(&response.body).into_owned();
         ensure!(
-            answer.status == StatusCode::NOT_IMPLEMENTED && text.contains(instead),
+            response.status == StatusCode::NOT_IMPLEMENTED && text.contains(instead),
             "{path}: {} {text}",
-            answer.status
+            response.status
         );
     }
     for (path, status) in [
         ("/v1/acl/tokens", StatusCode::UNAUTHORIZED),
         ("/v1/snapshot", StatusCode::NOT_FOUND),
     ] {
-        let answer = gateway.consul.ask(Method::GET, path, "").await?;
-        expect::same(path, answer.status, status)?;
+        let response = gateway.consul.request(Method::GET, path, "").await?;
+        expect::same(path, response.status, status)?;
     }
     Ok(())
 }

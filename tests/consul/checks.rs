@@ -7,16 +7,16 @@ use http::Method;
 use meridian_tests::{
     consul::Consul,
     expect,
-    wait::{SOON, eventually},
-    wan::Weather,
+    wait::{TIMEOUT, eventually},
+    wan::Network,
 };
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::{target::Target, world::World};
+use crate::{target::Target, world::TwoRegions};
 
 /// Long enough for a dead gateway's lease to expire and for its checks to run again.
-const KNOWN: Duration = Duration::from_secs(40);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(40);
 
 async fn register(consul: Consul, id: &str, target: &Target) -> Result<()> {
     let checks: Vec<_> = (0..6)
@@ -31,11 +31,11 @@ async fn register(consul: Consul, id: &str, target: &Target) -> Result<()> {
     Ok(())
 }
 
-async fn all_are(consuls: &[Consul], service: &str, status: &str) -> Result<()> {
+async fn wait_for_status(consuls: &[Consul], service: &str, status: &str) -> Result<()> {
     let what = format!("every gateway has {service} {status}");
-    eventually(KNOWN, &what, || async {
+    eventually(TAKEOVER_TIMEOUT, &what, || async {
         for consul in consuls {
-            consul.all_are(service, status).await?;
+            consul.expect_status(service, status).await?;
         }
         anyhow::Ok(())
     })
@@ -43,12 +43,12 @@ async fn all_are(consuls: &[Consul], service: &str, status: &str) -> Result<()> 
 }
 
 #[tokio::test]
-async fn a_state_that_is_seen_counts_at_once_and_goes_home_when_it_can() -> Result<()> {
-    let world = World::start().await?;
+async fn results_apply_locally_during_a_partition_and_are_written_afterwards() -> Result<()> {
+    let world = TwoRegions::start().await?;
     let us: Vec<Consul> = world.us.iter().map(|gateway| gateway.consul).collect();
     let target = Target::start().await?;
     register(us[0], "web", &target).await?;
-    all_are(&us, "web", "passing").await?;
+    wait_for_status(&us, "web", "passing").await?;
     let eu = world.eu.consul;
     let home_has = |status: &'static str| async move {
         let found = eu.get("/v1/health/checks/web?dc=us").await?;
@@ -57,50 +57,50 @@ async fn a_state_that_is_seen_counts_at_once_and_goes_home_when_it_can() -> Resu
         ensure!(right && !all.is_empty(), "{found}");
         anyhow::Ok(())
     };
-    eventually(SOON, "the home has it passing", || home_has("passing")).await?;
+    eventually(TIMEOUT, "the home has it passing", || home_has("passing")).await?;
 
-    world.wan.set(Weather::Cut);
+    world.wan.set(Network::Cut);
     let at = us[0].index("/v1/health/service/web?stale").await?;
     let path = format!("/v1/health/service/web?stale&index={at}&wait=60s");
     let one = us[0];
-    let watching = tokio::spawn(async move { one.ask(Method::GET, &path, "").await });
-    target.answers(500);
-    all_are(&us, "web", "critical").await?;
-    let woken = meridian_tests::wait::within(SOON, "a watch wakes", watching).await???;
+    let watching = tokio::spawn(async move { one.request(Method::GET, &path, "").await });
+    target.set_status(500);
+    wait_for_status(&us, "web", "critical").await?;
+    let woken = meridian_tests::wait::within(TIMEOUT, "a watch wakes", watching).await???;
     ensure!(
         meridian_tests::consul::index(&woken)? > at,
         "its index has not moved"
     );
-    target.answers(429);
-    all_are(&us, "web", "warning").await?;
-    target.answers(200);
-    all_are(&us, "web", "passing").await?;
-    target.answers(500);
-    all_are(&us, "web", "critical").await?;
+    target.set_status(429);
+    wait_for_status(&us, "web", "warning").await?;
+    target.set_status(200);
+    wait_for_status(&us, "web", "passing").await?;
+    target.set_status(500);
+    wait_for_status(&us, "web", "critical").await?;
     home_has("passing")
         .await
         .context("the home cannot know yet")?;
 
-    world.wan.set(Weather::Clear);
+    world.wan.set(Network::Normal);
     eventually(Duration::from_secs(40), "the home has it critical", || {
         home_has("critical")
     })
     .await?;
-    all_are(&us, "web", "critical").await
+    wait_for_status(&us, "web", "critical").await
 }
 
 #[tokio::test]
 async fn each_check_is_run_by_one_gateway_and_by_another_when_that_dies() -> Result<()> {
-    let mut world = World::start().await?;
+    let mut world = TwoRegions::start().await?;
     let us: Vec<Consul> = world.us.iter().map(|gateway| gateway.consul).collect();
     let target = Target::start().await?;
     register(us[0], "web", &target).await?;
-    all_are(&us, "web", "passing").await?;
+    wait_for_status(&us, "web", "passing").await?;
     // Six checks once a second each, by whomever: twice as many if both ran them.
-    let (before, began) = (target.asked(), Instant::now());
-    eventually(SOON, "each check has been run four times", || async {
-        let asked = target.asked() - before;
-        ensure!(asked >= 24, "{asked}");
+    let (before, began) = (target.requests(), Instant::now());
+    eventually(TIMEOUT, "each check has been run four times", || async {
+        let requests = target.requests() - before;
+        ensure!(requests >= 24, "{requests}");
         anyhow::Ok(())
     })
     .await?;
@@ -111,28 +111,28 @@ async fn each_check_is_run_by_one_gateway_and_by_another_when_that_dies() -> Res
     );
 
     world.us[0].gateway.process().signal(Signal::STOP)?;
-    target.answers(500);
-    all_are(&us[1..], "web", "critical")
+    target.set_status(500);
+    wait_for_status(&us[1..], "web", "critical")
         .await
         .context("one gateway frozen")?;
     world.us[0].gateway.process().signal(Signal::CONT)?;
-    all_are(&us, "web", "critical").await.context("thawed")?;
+    wait_for_status(&us, "web", "critical").await.context("thawed")?;
     world.us[1].gateway.process().kill();
-    target.answers(200);
-    all_are(&us[..1], "web", "passing")
+    target.set_status(200);
+    wait_for_status(&us[..1], "web", "passing")
         .await
         .context("the other killed")
 }
 
 #[tokio::test]
-async fn a_ttl_that_is_not_renewed_is_critical_wherever_it_was_renewed() -> Result<()> {
-    let world = World::start().await?;
+async fn ttl_expires_after_heartbeats_to_different_gateways() -> Result<()> {
+    let world = TwoRegions::start().await?;
     let us: Vec<Consul> = world.us.iter().map(|gateway| gateway.consul).collect();
     let service = json!({"Name": "job", "ID": "job", "Check": {"TTL": "3s"}});
     us[0]
         .put("/v1/agent/service/register", &service.to_string())
         .await?;
-    all_are(&us, "job", "critical").await?;
+    wait_for_status(&us, "job", "critical").await?;
     let mut renewals = tokio::time::interval(Duration::from_millis(700));
     for n in 0..8 {
         renewals.tick().await;
@@ -141,23 +141,23 @@ async fn a_ttl_that_is_not_renewed_is_critical_wherever_it_was_renewed() -> Resu
             let path = "/v1/agent/check/pass/service:job";
             us[n % 2].put(path, "").await?;
             for consul in &us {
-                consul.all_are("job", "passing").await?;
+                consul.expect_status("job", "passing").await?;
             }
             anyhow::Ok(())
         };
-        eventually(KNOWN, "it is renewed", renewed).await?;
+        eventually(TAKEOVER_TIMEOUT, "it is renewed", renewed).await?;
     }
-    all_are(&us, "job", "critical").await?;
-    let told = us[0].get("/v1/agent/checks").await?;
+    wait_for_status(&us, "job", "critical").await?;
+    let reported = us[0].get("/v1/agent/checks").await?;
     expect::same(
         "output",
-        &told["service:job"]["Output"],
+        &reported["service:job"]["Output"],
         &json!("TTL expired"),
     )
 }
 
 #[tokio::test]
-async fn what_a_gateway_cannot_run_is_refused_with_the_reason() -> Result<()> {
+async fn script_checks_are_refused() -> Result<()> {
     let (_cluster, gateway) = crate::world::single().await?;
     for check in [
         json!({"Args": ["true"], "Interval": "1s"}),
@@ -165,16 +165,16 @@ async fn what_a_gateway_cannot_run_is_refused_with_the_reason() -> Result<()> {
         json!({"OSService": "x", "Interval": "1s"}),
     ] {
         let service = json!({"Name": "x", "Check": check}).to_string();
-        let answer = gateway
+        let response = gateway
             .consul
-            .ask(Method::PUT, "/v1/agent/service/register", &service)
+            .request(Method::PUT, "/v1/agent/service/register", &service)
             .await?;
-        let text = String::from_utf8_lossy(&answer.body);
+        let text = String::from_utf8_lossy(&response.body);
         ensure!(
             text.starts_with("Scripts are disabled on this agent"),
             "{text}"
         );
-        ensure!(!answer.status.is_success(), "{check} was taken");
+        ensure!(!response.status.is_success(), "{check} was taken");
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::{Result, ensure};
 use tokio::process::Command;
 
-use crate::world::World;
+use crate::world::TwoRegions;
 
 /// What a person would write to try the library out: two gateways of one region.
 const SCRIPT: &str = r#"
@@ -74,7 +74,7 @@ async fn pythons_consul_works_through_two_gateways() -> Result<()> {
         );
         return Ok(());
     }
-    let world = World::start().await?;
+    let world = TwoRegions::start().await?;
     let ports = world
         .us
         .iter()
@@ -82,10 +82,10 @@ async fn pythons_consul_works_through_two_gateways() -> Result<()> {
     let mut command = Command::new(&python);
     let running = command.args(["-c", SCRIPT]).args(ports).output();
     let out = tokio::time::timeout(Duration::from_secs(180), running).await??;
-    let said = String::from_utf8_lossy(&out.stdout);
+    let output = String::from_utf8_lossy(&out.stdout);
     ensure!(
-        said.ends_with("all well\n"),
-        "{said}{}",
+        output.ends_with("all well\n"),
+        "{output}{}",
         String::from_utf8_lossy(&out.stderr)
     );
     Ok(())

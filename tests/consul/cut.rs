@@ -9,19 +9,19 @@ use anyhow::{Context, Result, ensure};
 use http::{Method, StatusCode};
 use meridian_tests::{
     consul::Consul,
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
 };
 use serde_json::json;
 
-use crate::{target::Target, world::World};
+use crate::{target::Target, world::TwoRegions};
 
 const LENGTH: Duration = Duration::from_secs(20);
 
 /// Both gateways of a region know a state within this: a check runs once a second.
-const KNOWN: Duration = Duration::from_secs(40);
+const DETECT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// What waits is written, a few at a time, once the home is back.
-const WRITTEN: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What the instances answer in turn.
 const STATES: [(u16, &str); 3] = [(500, "critical"), (429, "warning"), (200, "passing")];
@@ -48,12 +48,12 @@ async fn register(consul: Consul, n: usize, target: &Target) -> Result<()> {
 }
 
 /// Waits until all of these have a service so, and says how long that took.
-async fn come_to(consuls: &[Consul], n: usize, status: &str, limit: Duration) -> Result<Duration> {
+async fn wait_for_status(consuls: &[Consul], n: usize, status: &str, limit: Duration) -> Result<Duration> {
     let began = Instant::now();
     let what = format!("{} is {status}", name(n));
     eventually(limit, &what, || async {
         for consul in consuls {
-            consul.all_are(&name(n), status).await?;
+            consul.expect_status(&name(n), status).await?;
         }
         anyhow::Ok(())
     })
@@ -62,9 +62,9 @@ async fn come_to(consuls: &[Consul], n: usize, status: &str, limit: Duration) ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_home_that_freezes_is_told_afterwards_what_was_seen_meanwhile() -> Result<()> {
+async fn results_are_written_after_a_frozen_home_resumes() -> Result<()> {
     let length = length()?;
-    let world = World::start().await?;
+    let world = TwoRegions::start().await?;
     let us: Vec<Consul> = world.us.iter().map(|gateway| gateway.consul).collect();
     let eu = world.eu.consul;
     let mut targets = Vec::new();
@@ -75,12 +75,12 @@ async fn a_home_that_freezes_is_told_afterwards_what_was_seen_meanwhile() -> Res
     }
     let query = json!({"Name": "cut", "Service": {"Service": "cut-0", "OnlyPassing": true}});
     us[0]
-        .ask(Method::POST, "/v1/query", &query.to_string())
+        .request(Method::POST, "/v1/query", &query.to_string())
         .await?;
     for n in 0..targets.len() {
-        come_to(&us, n, "passing", SOON).await?;
+        wait_for_status(&us, n, "passing", TIMEOUT).await?;
     }
-    eventually(SOON, "the home has them passing", || async {
+    eventually(TIMEOUT, "the home has them passing", || async {
         for n in 0..6 {
             let found = eu
                 .get(&format!("/v1/health/checks/{}?dc=us&stale", name(n)))
@@ -96,19 +96,19 @@ async fn a_home_that_freezes_is_told_afterwards_what_was_seen_meanwhile() -> Res
     let (mut changes, mut slowest) = (0, Duration::ZERO);
     while began.elapsed() < length {
         let n = changes % targets.len();
-        let (status, known) = STATES[(changes / targets.len()) % STATES.len()];
-        let (target, is) = &mut targets[n];
-        target.answers(status);
-        *is = known;
+        let (status, new_status) = STATES[(changes / targets.len()) % STATES.len()];
+        let (target, expected) = &mut targets[n];
+        target.set_status(status);
+        *expected = new_status;
         slowest = slowest.max(
-            come_to(&us, n, known, KNOWN)
+            wait_for_status(&us, n, new_status, DETECT_TIMEOUT)
                 .await
                 .context("the home is frozen")?,
         );
         changes += 1;
         // Prepared queries go by what is seen too.
         let wanted = usize::from(targets[0].1 == "passing");
-        eventually(KNOWN, "a query goes by what is seen", || async {
+        eventually(DETECT_TIMEOUT, "a query goes by what is seen", || async {
             let executed = us[1].get("/v1/query/cut/execute?stale").await?;
             let found = executed["Nodes"].as_array().map_or(0, Vec::len);
             ensure!(found == wanted, "{found} instances, not {wanted}");
@@ -117,16 +117,16 @@ async fn a_home_that_freezes_is_told_afterwards_what_was_seen_meanwhile() -> Res
         .await?;
     }
     // Nobody may have slipped: all that was seen still counts, and the home has none of it.
-    for (n, (_, is)) in targets.iter().enumerate() {
-        come_to(&us, n, is, KNOWN)
+    for (n, (_, expected)) in targets.iter().enumerate() {
+        wait_for_status(&us, n, expected, DETECT_TIMEOUT)
             .await
             .context("before the home is back")?;
-        let away = eu
+        let remote = eu
             .get(&format!("/v1/health/checks/{}?dc=us&stale", name(n)))
             .await?;
-        ensure!(away[0]["Status"] == "passing", "eu cannot know: {away}");
+        ensure!(remote[0]["Status"] == "passing", "eu cannot know: {remote}");
     }
-    let leader = us[0].ask(Method::GET, "/v1/catalog/nodes", "").await?;
+    let leader = us[0].request(Method::GET, "/v1/catalog/nodes", "").await?;
     ensure!(
         leader.status == StatusCode::INTERNAL_SERVER_ERROR,
         "{}",
@@ -135,19 +135,19 @@ async fn a_home_that_freezes_is_told_afterwards_what_was_seen_meanwhile() -> Res
 
     world.cluster.resume(0)?;
     let back = Instant::now();
-    for (n, (_, is)) in targets.iter().enumerate() {
+    for (n, (_, expected)) in targets.iter().enumerate() {
         let path = format!("/v1/health/checks/{}?dc=us", name(n));
-        eventually(WRITTEN, "the home has what was seen", || async {
+        eventually(WRITE_TIMEOUT, "the home has what was seen", || async {
             let found = eu.get(&path).await?;
             ensure!(
-                found[0]["Status"] == **is,
-                "{} for {is}",
+                found[0]["Status"] == **expected,
+                "{} for {expected}",
                 found[0]["Status"]
             );
             anyhow::Ok(())
         })
         .await?;
-        come_to(&us, n, is, KNOWN)
+        wait_for_status(&us, n, expected, DETECT_TIMEOUT)
             .await
             .context("after the home is back")?;
     }

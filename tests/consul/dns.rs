@@ -10,7 +10,7 @@ use hickory_proto::{
 use meridian_tests::{
     consul::{Consul, ConsulGateway},
     expect,
-    wait::{SOON, eventually, within},
+    wait::{TIMEOUT, eventually, within},
 };
 use rustix::process::Signal;
 use serde_json::json;
@@ -19,7 +19,7 @@ use tokio::{
     net::{TcpStream, UdpSocket},
 };
 
-use crate::world::{World, plan, single};
+use crate::world::{TwoRegions, plan, single};
 
 fn question(name: &str, kind: RecordType, edns: bool) -> Result<Vec<u8>> {
     let mut message = Message::new(77, MessageType::Query, OpCode::Query);
@@ -33,26 +33,26 @@ fn question(name: &str, kind: RecordType, edns: bool) -> Result<Vec<u8>> {
 }
 
 /// Asks again every second, as DNS clients do: a datagram may find the other's buffer full.
-async fn over_udp(at: SocketAddr, packet: &[u8]) -> Result<Message> {
+async fn over_udp(server: SocketAddr, packet: &[u8]) -> Result<Message> {
     let socket = UdpSocket::bind("127.0.0.1:0").await?;
     let mut reply = [0; 4096];
-    let asked = || async {
-        socket.send_to(packet, at).await?;
+    let lookup = || async {
+        socket.send_to(packet, server).await?;
         within(Duration::from_secs(1), "an answer", socket.readable()).await??;
         anyhow::Ok(())
     };
-    eventually(SOON, "an answer", asked).await?;
-    let (length, _) = within(SOON, "the answer", socket.recv_from(&mut reply)).await??;
+    eventually(TIMEOUT, "an answer", lookup).await?;
+    let (length, _) = within(TIMEOUT, "the answer", socket.recv_from(&mut reply)).await??;
     Ok(Message::from_vec(&reply[..length])?)
 }
 
-async fn over_tcp(at: SocketAddr, packets: &[Vec<u8>]) -> Result<Vec<Message>> {
-    let mut stream = TcpStream::connect(at).await?;
+async fn over_tcp(server: SocketAddr, packets: &[Vec<u8>]) -> Result<Vec<Message>> {
+    let mut stream = TcpStream::connect(server).await?;
     let mut replies = Vec::new();
     for packet in packets {
         stream.write_u16(u16::try_from(packet.len())?).await?;
         stream.write_all(packet).await?;
-        let length = within(SOON, "an answer", stream.read_u16()).await??;
+        let length = within(TIMEOUT, "an answer", stream.read_u16()).await??;
         let mut reply = vec![0; usize::from(length)];
         stream.read_exact(&mut reply).await?;
         replies.push(Message::from_vec(&reply)?);
@@ -60,42 +60,42 @@ async fn over_tcp(at: SocketAddr, packets: &[Vec<u8>]) -> Result<Vec<Message>> {
     Ok(replies)
 }
 
-fn shown(reply: &Message) -> Vec<String> {
-    let mut shown: Vec<String> = reply
+fn rendered(reply: &Message) -> Vec<String> {
+    let mut rendered: Vec<String> = reply
         .answers
         .iter()
         .map(|record| record.data.to_string())
         .collect();
-    shown.sort();
-    shown
+    rendered.sort();
+    rendered
 }
 
-async fn answers(at: SocketAddr, name: &str, kind: RecordType) -> Result<Vec<String>> {
-    let reply = over_udp(at, &question(name, kind, true)?).await?;
+async fn answers(server: SocketAddr, name: &str, kind: RecordType) -> Result<Vec<String>> {
+    let reply = over_udp(server, &question(name, kind, true)?).await?;
     let code = reply.metadata.response_code;
     ensure!(
         code == ResponseCode::NoError && !reply.answers.is_empty(),
         "{name}: {code}"
     );
-    Ok(shown(&reply))
+    Ok(rendered(&reply))
 }
 
-async fn register(at: Consul, region: &str, n: u8, status: &str) -> Result<()> {
+async fn register(consul: Consul, region: &str, n: u8, status: &str) -> Result<()> {
     let body = json!({
         "Datacenter": region, "Node": format!("{region}-{n}"), "Address": format!("10.0.0.{n}"),
         "Service": {"ID": "web", "Service": "web", "Port": 80, "Tags": ["v1"]},
         "Check": {"CheckID": "c", "Name": "c", "Status": status, "ServiceID": "web"},
     });
-    at.put("/v1/catalog/register", &body.to_string()).await?;
+    consul.put("/v1/catalog/register", &body.to_string()).await?;
     Ok(())
 }
 
 #[tokio::test]
-async fn what_http_writes_dns_answers_over_udp_and_tcp() -> Result<()> {
+async fn registered_services_resolve_over_udp_and_tcp() -> Result<()> {
     let (_cluster, gateway) = single().await?;
-    let (at, dns) = (gateway.consul, gateway.dns);
+    let (consul, dns) = (gateway.consul, gateway.dns);
     for (n, status) in [(1, "passing"), (2, "warning"), (3, "critical")] {
-        register(at, "dc1", n, status).await?;
+        register(consul, "dc1", n, status).await?;
     }
     let both = vec!["10.0.0.1".to_owned(), "10.0.0.2".to_owned()];
     for name in [
@@ -114,7 +114,7 @@ async fn what_http_writes_dns_answers_over_udp_and_tcp() -> Result<()> {
         question("none.service.consul.", RecordType::A, false)?,
     ];
     let replies = over_tcp(dns, &packets).await?;
-    expect::same("tcp", shown(&replies[0]), both)?;
+    expect::same("tcp", rendered(&replies[0]), both)?;
     expect::same(
         "none",
         replies[1].metadata.response_code,
@@ -131,15 +131,15 @@ async fn what_http_writes_dns_answers_over_udp_and_tcp() -> Result<()> {
 
 #[tokio::test]
 async fn a_query_is_answered_by_name_while_its_nearest_region_is_frozen() -> Result<()> {
-    let mut world = World::start().await?;
-    let (at, dns) = (world.us[0].consul, world.us[0].dns);
+    let mut world = TwoRegions::start().await?;
+    let (consul, dns) = (world.us[0].consul, world.us[0].dns);
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": {"NearestN": 2}}, "DNS": {"TTL": "9s"}});
-    at.ask(http::Method::POST, "/v1/query", &query.to_string())
+    consul.request(http::Method::POST, "/v1/query", &query.to_string())
         .await?;
-    register(at, "eu", 9, "passing").await?;
+    register(consul, "eu", 9, "passing").await?;
     let name = "q.query.consul.";
     let there = || async { answers(dns, name, RecordType::A).await };
-    let found = eventually(SOON, "eu answers", there).await?;
+    let found = eventually(TIMEOUT, "eu answers", there).await?;
     expect::same("instance", found, vec!["10.0.0.9".to_owned()])?;
     world.eu.gateway.process().signal(Signal::STOP)?;
     for _ in 0..100 {
@@ -150,18 +150,18 @@ async fn a_query_is_answered_by_name_while_its_nearest_region_is_frozen() -> Res
             Some(9),
         )?;
     }
-    let asked = question("q.query.us.consul.", RecordType::SRV, true)?;
-    let reply = over_udp(world.us[1].dns, &asked).await?;
+    let lookup = question("q.query.us.consul.", RecordType::SRV, true)?;
+    let reply = over_udp(world.us[1].dns, &lookup).await?;
     expect::same(
         "srv",
-        shown(&reply),
+        rendered(&reply),
         vec!["1 1 80 eu-9.node.eu.consul.".to_owned()],
     )?;
     world.eu.gateway.process().signal(Signal::CONT)
 }
 
 #[tokio::test]
-async fn garbage_is_met_with_formerr_or_silence_and_the_next_question_answered() -> Result<()> {
+async fn server_survives_malformed_packets() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     let dns = gateway.dns;
     let good = question("consul.", RecordType::SOA, true)?;
@@ -189,24 +189,24 @@ async fn garbage_is_met_with_formerr_or_silence_and_the_next_question_answered()
 }
 
 #[tokio::test]
-async fn other_domains_are_asked_of_the_resolvers() -> Result<()> {
+async fn other_domains_are_forwarded_to_recursors() -> Result<()> {
     let (cluster, below) = single().await?;
     register(below.consul, "dc1", 1, "passing").await?;
     // The one below answers for a domain that the one above passes on.
     let lines = format!("domain = \"above\"\nrecursors = [\"{}\"]", below.dns);
     let above = ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 2), &lines).await?;
-    let asked = |name: &'static str| async move { answers(above.dns, name, RecordType::A).await };
-    let found = eventually(SOON, "its own", || asked("web.service.above.")).await?;
+    let lookup = |name: &'static str| async move { answers(above.dns, name, RecordType::A).await };
+    let found = eventually(TIMEOUT, "its own", || lookup("web.service.above.")).await?;
     expect::same("own domain", found, vec!["10.0.0.1".to_owned()])?;
     expect::same(
         "passed on",
-        asked("web.service.consul.").await?,
+        lookup("web.service.consul.").await?,
         vec!["10.0.0.1".to_owned()],
     )?;
     let packet = question("web.service.consul.", RecordType::A, false)?;
     let over_tcp = over_tcp(above.dns, &[packet]).await?;
     let first = over_tcp.first().context("no answer")?;
-    expect::same("over tcp", shown(first), vec!["10.0.0.1".to_owned()])
+    expect::same("over tcp", rendered(first), vec!["10.0.0.1".to_owned()])
 }
 
 #[tokio::test]

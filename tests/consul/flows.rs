@@ -8,12 +8,12 @@ use meridian_tests::{
     client::Client,
     consul::{Consul, ConsulGateway, index},
     expect,
-    wait::{SOON, eventually, quick, within},
-    wan::Weather,
+    wait::{TIMEOUT, eventually, faster_than, within},
+    wan::Network,
 };
 use serde_json::{Value, json};
 
-use crate::world::{World, plan, single};
+use crate::world::{TwoRegions, plan, single};
 
 fn node(name: &str, service: &str, status: &str) -> String {
     json!({
@@ -26,15 +26,15 @@ fn node(name: &str, service: &str, status: &str) -> String {
 
 #[tokio::test]
 async fn a_write_at_one_gateway_is_read_at_every_other() -> Result<()> {
-    let world = World::start().await?;
+    let world = TwoRegions::start().await?;
     let [one, two] = [world.us[0].consul, world.us[1].consul];
     for n in 0..20 {
         one.put("/v1/kv/shared", &n.to_string()).await?;
         for other in [two, world.eu.consul] {
-            let read = other.ask(Method::GET, "/v1/kv/shared?raw", "").await?;
+            let read = other.request(Method::GET, "/v1/kv/shared?raw", "").await?;
             expect::same("value", &read.body[..], n.to_string().as_bytes())?;
         }
-        let here = one.ask(Method::GET, "/v1/kv/shared?raw&stale", "").await?;
+        let here = one.request(Method::GET, "/v1/kv/shared?raw&stale", "").await?;
         expect::same(
             "one's own write, stale",
             &here.body[..],
@@ -54,7 +54,7 @@ async fn a_write_at_one_gateway_is_read_at_every_other() -> Result<()> {
 }
 
 #[tokio::test]
-async fn every_read_tells_what_gos_client_needs() -> Result<()> {
+async fn reads_have_the_headers_that_the_go_client_needs() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     for path in [
         "/v1/kv/none",
@@ -67,24 +67,24 @@ async fn every_read_tells_what_gos_client_needs() -> Result<()> {
         "/v1/session/list",
         "/v1/coordinate/nodes",
     ] {
-        let answer = gateway.consul.ask(Method::GET, path, "").await?;
+        let response = gateway.consul.request(Method::GET, path, "").await?;
         for header in [
             "x-consul-index",
             "x-consul-lastcontact",
             "x-consul-knownleader",
         ] {
             ensure!(
-                answer.headers.contains_key(header),
+                response.headers.contains_key(header),
                 "{path} tells no {header}"
             );
         }
-        ensure!(index(&answer)? > 0, "{path} tells index 0");
+        ensure!(index(&response)? > 0, "{path} tells index 0");
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn a_service_watch_sleeps_through_what_does_not_concern_it() -> Result<()> {
+async fn service_watch_ignores_unrelated_changes() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     let consul = gateway.consul;
     consul
@@ -111,8 +111,8 @@ async fn a_service_watch_sleeps_through_what_does_not_concern_it() -> Result<()>
     )?;
 
     let path = format!("/v1/health/service/web?index={at}&wait=60s");
-    let watching = tokio::spawn(async move { consul.ask(Method::GET, &path, "").await });
-    eventually(SOON, "the watch is under way", || async {
+    let watching = tokio::spawn(async move { consul.request(Method::GET, &path, "").await });
+    eventually(TIMEOUT, "the watch is under way", || async {
         ensure!(!watching.is_finished(), "it has ended");
         anyhow::Ok(())
     })
@@ -120,7 +120,7 @@ async fn a_service_watch_sleeps_through_what_does_not_concern_it() -> Result<()>
     consul
         .put("/v1/catalog/register", &node("n1", "web", "critical"))
         .await?;
-    let woken = within(SOON, "the watch wakes", watching).await???;
+    let woken = within(TIMEOUT, "the watch wakes", watching).await???;
     ensure!(index(&woken)? > at, "the index has not moved");
     expect::same(
         "status",
@@ -130,35 +130,35 @@ async fn a_service_watch_sleeps_through_what_does_not_concern_it() -> Result<()>
 }
 
 #[tokio::test]
-async fn a_wait_for_a_missing_key_ends_with_the_key_or_its_time() -> Result<()> {
+async fn watch_on_a_missing_key_ends_on_creation_or_timeout() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     let consul = gateway.consul;
     consul.put("/v1/kv/a", "1").await?;
     let at = consul.index("/v1/kv/none").await?;
     let path = format!("/v1/kv/none?index={at}&wait=1500ms");
-    let waiting = tokio::spawn(async move { consul.ask(Method::GET, &path, "").await });
+    let waiting = tokio::spawn(async move { consul.request(Method::GET, &path, "").await });
     consul.put("/v1/kv/a", "2").await?;
-    let ended = within(SOON, "the wait ends", waiting).await???;
+    let ended = within(TIMEOUT, "the wait ends", waiting).await???;
     expect::same("status", ended.status, StatusCode::NOT_FOUND)?;
     let at = index(&ended)?;
     let path = format!("/v1/kv/none?index={at}&wait=60s");
-    let waiting = tokio::spawn(async move { consul.ask(Method::GET, &path, "").await });
+    let waiting = tokio::spawn(async move { consul.request(Method::GET, &path, "").await });
     consul.put("/v1/kv/none", "here").await?;
-    let found = within(SOON, "the key is there", waiting).await???;
+    let found = within(TIMEOUT, "the key is there", waiting).await???;
     expect::same("status", found.status, StatusCode::OK)
 }
 
 #[tokio::test]
-async fn a_prefix_watch_is_told_of_deletes() -> Result<()> {
+async fn prefix_watch_sees_deletions() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     let consul = gateway.consul;
     consul.put("/v1/kv/p/a", "1").await?;
     consul.put("/v1/kv/p/b", "1").await?;
     let at = consul.index("/v1/kv/p/?recurse").await?;
     let path = format!("/v1/kv/p/?recurse&index={at}&wait=60s");
-    let watching = tokio::spawn(async move { consul.ask(Method::GET, &path, "").await });
-    consul.ask(Method::DELETE, "/v1/kv/p/a", "").await?;
-    let woken = within(SOON, "the watch wakes", watching).await???;
+    let watching = tokio::spawn(async move { consul.request(Method::GET, &path, "").await });
+    consul.request(Method::DELETE, "/v1/kv/p/a", "").await?;
+    let woken = within(TIMEOUT, "the watch wakes", watching).await???;
     expect::same("keys left", woken.json()?.as_array().map(Vec::len), Some(1))
 }
 
@@ -168,8 +168,8 @@ async fn a_transaction_is_one_revision_or_none() -> Result<()> {
     let consul = gateway.consul;
     let set = |n: usize| json!({"KV": {"Verb": "set", "Key": format!("t/{n}"), "Value": "YQ=="}});
     let ops: Vec<Value> = (0..128).map(set).collect();
-    let told: Value = serde_json::from_str(&consul.put("/v1/txn", &json!(ops).to_string()).await?)?;
-    let revisions: std::collections::BTreeSet<_> = told["Results"]
+    let reported: Value = serde_json::from_str(&consul.put("/v1/txn", &json!(ops).to_string()).await?)?;
+    let revisions: std::collections::BTreeSet<_> = reported["Results"]
         .as_array()
         .context("results")?
         .iter()
@@ -178,7 +178,7 @@ async fn a_transaction_is_one_revision_or_none() -> Result<()> {
     expect::same("revisions of 128 operations", revisions.len(), 1)?;
     let too_many: Vec<Value> = (0..129).map(set).collect();
     let refused = consul
-        .ask(Method::PUT, "/v1/txn", &json!(too_many).to_string())
+        .request(Method::PUT, "/v1/txn", &json!(too_many).to_string())
         .await?;
     expect::same(
         "status of 129",
@@ -189,7 +189,7 @@ async fn a_transaction_is_one_revision_or_none() -> Result<()> {
     failing.push(json!({"KV": {"Verb": "check-not-exists", "Key": "t/1"}}));
     failing[0] = json!({"KV": {"Verb": "set", "Key": "t/new", "Value": "YQ=="}});
     let refused = consul
-        .ask(Method::PUT, "/v1/txn", &json!(failing).to_string())
+        .request(Method::PUT, "/v1/txn", &json!(failing).to_string())
         .await?;
     expect::same("status", refused.status, StatusCode::CONFLICT)?;
     expect::same(
@@ -197,26 +197,26 @@ async fn a_transaction_is_one_revision_or_none() -> Result<()> {
         &refused.json()?["Errors"][0]["OpIndex"],
         &json!(3),
     )?;
-    let new = consul.ask(Method::GET, "/v1/kv/t/new", "").await?;
+    let new = consul.request(Method::GET, "/v1/kv/t/new", "").await?;
     expect::same("what it would have set", new.status, StatusCode::NOT_FOUND)
 }
 
 #[tokio::test]
 async fn counters_by_cas_lose_nothing_over_two_gateways() -> Result<()> {
-    let world = World::start().await?;
-    let doors: Vec<Consul> = world.us.iter().map(|gateway| gateway.consul).collect();
-    doors[0].put("/v1/kv/counter", "0").await?;
+    let world = TwoRegions::start().await?;
+    let gateways: Vec<Consul> = world.us.iter().map(|gateway| gateway.consul).collect();
+    gateways[0].put("/v1/kv/counter", "0").await?;
     let workers = (0..4usize).map(|n| {
-        let door = doors[n % 2];
+        let consul = gateways[n % 2];
         tokio::spawn(async move {
             for _ in 0..10 {
                 loop {
-                    let found = door.get("/v1/kv/counter").await?;
-                    let raw = door.ask(Method::GET, "/v1/kv/counter?raw", "").await?;
+                    let found = consul.get("/v1/kv/counter").await?;
+                    let raw = consul.request(Method::GET, "/v1/kv/counter?raw", "").await?;
                     let value: u64 = std::str::from_utf8(&raw.body)?.parse()?;
                     let at = &found[0]["ModifyIndex"];
                     let path = format!("/v1/kv/counter?cas={at}");
-                    if door.put(&path, &(value + 1).to_string()).await? == "true" {
+                    if consul.put(&path, &(value + 1).to_string()).await? == "true" {
                         break;
                     }
                 }
@@ -230,7 +230,7 @@ async fn counters_by_cas_lose_nothing_over_two_gateways() -> Result<()> {
     let sum = world
         .eu
         .consul
-        .ask(Method::GET, "/v1/kv/counter?raw", "")
+        .request(Method::GET, "/v1/kv/counter?raw", "")
         .await?;
     // A value may be read anew between the two reads of a turn, and then its cas fails.
     expect::same("sum", &sum.body[..], &b"40"[..])
@@ -252,18 +252,18 @@ async fn etcd_clients_read_what_consul_clients_write() -> Result<()> {
     .await?;
     let read = gateway
         .consul
-        .ask(Method::GET, "/v1/kv/by-etcd?raw", "")
+        .request(Method::GET, "/v1/kv/by-etcd?raw", "")
         .await?;
     expect::same("value", &read.body[..], &b"there"[..])
 }
 
 #[tokio::test]
-async fn a_token_is_asked_for_where_tokens_are_configured() -> Result<()> {
+async fn configured_tokens_are_required() -> Result<()> {
     let (cluster, open) = single().await?;
     expect::same(
         "policy",
         open.consul
-            .ask(Method::GET, "/v1/agent/self", "")
+            .request(Method::GET, "/v1/agent/self", "")
             .await?
             .headers["x-consul-default-acl-policy"]
             .to_str()?,
@@ -271,7 +271,7 @@ async fn a_token_is_asked_for_where_tokens_are_configured() -> Result<()> {
     )?;
     let plan = plan(&cluster.endpoint(0), "dc2", 1);
     let closed = ConsulGateway::start(&plan, "tokens = [\"a-secret-token\"]").await?;
-    let ask = |path: &'static str| closed.consul.ask(Method::GET, path, "");
+    let ask = |path: &'static str| closed.consul.request(Method::GET, path, "");
     expect::same(
         "without",
         ask("/v1/kv/a").await?.status,
@@ -288,12 +288,12 @@ async fn a_token_is_asked_for_where_tokens_are_configured() -> Result<()> {
 
 #[tokio::test]
 async fn a_replica_that_is_not_complete_answers_503() -> Result<()> {
-    let world = World::start().await?;
+    let world = TwoRegions::start().await?;
     world.us[0]
         .consul
         .put("/v1/catalog/register", &node("n1", "web", "passing"))
         .await?;
-    world.wan.set(Weather::Cut);
+    world.wan.set(Network::Cut);
     let [http, dns] = meridian_tests::ports::free::<2>()?;
     let table = format!("[gateway.consul]\nhttp = \"{http}\"\ndns = \"{dns}\"\n");
     let plan = meridian_tests::gateway::GatewayPlan {
@@ -302,14 +302,14 @@ async fn a_replica_that_is_not_complete_answers_503() -> Result<()> {
     };
     let _starting = meridian_tests::gateway::Gateway::launch(&plan)?;
     let consul = Consul { address: http };
-    eventually(SOON, "it answers 503", || async {
+    eventually(TIMEOUT, "it answers 503", || async {
         for path in [
             "/v1/health/service/web?stale",
             "/v1/catalog/services?stale",
             "/v1/kv/?recurse&stale",
         ] {
-            let answer = consul.ask(Method::GET, path, "").await?;
-            expect::same(path, answer.status, StatusCode::SERVICE_UNAVAILABLE)?;
+            let response = consul.request(Method::GET, path, "").await?;
+            expect::same(path, response.status, StatusCode::SERVICE_UNAVAILABLE)?;
         }
         anyhow::Ok(())
     })
@@ -317,29 +317,29 @@ async fn a_replica_that_is_not_complete_answers_503() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_region_that_is_frozen_cut_or_killed_costs_the_others_nothing() -> Result<()> {
-    let mut world = World::start().await?;
+async fn lookups_do_not_wait_for_a_failed_region() -> Result<()> {
+    let mut world = TwoRegions::start().await?;
     let (us, eu) = (world.us[0].consul, world.eu.consul);
     eu.put("/v1/catalog/register", &node("n-eu", "web", "passing"))
         .await?;
     let query = json!({"Name": "near-web", "Service": {"Service": "web", "Failover": {"Datacenters": ["eu"]}}});
-    us.ask(Method::POST, "/v1/query", &query.to_string())
+    us.request(Method::POST, "/v1/query", &query.to_string())
         .await?;
     let executed = || async {
-        let answer = us.get("/v1/query/near-web/execute?stale").await?;
-        expect::same("region", &answer["Datacenter"], &json!("eu"))?;
+        let response = us.get("/v1/query/near-web/execute?stale").await?;
+        expect::same("region", &response["Datacenter"], &json!("eu"))?;
         expect::same(
             "instances",
-            answer["Nodes"].as_array().map(Vec::len),
+            response["Nodes"].as_array().map(Vec::len),
             Some(1),
         )?;
         let here = us.get("/v1/health/service/web?dc=eu&stale").await?;
         expect::same("instances by dc", here.as_array().map(Vec::len), Some(1))?;
         anyhow::Ok(())
     };
-    eventually(SOON, "us knows the query and eu's instance", executed).await?;
+    eventually(TIMEOUT, "us knows the query and eu's instance", executed).await?;
     // Far below any time-out of anybody: who waits for somebody takes longer. What is fast is measured elsewhere.
-    let at_once = || quick(Duration::from_secs(2), "an execution", executed);
+    let at_once = || faster_than(Duration::from_secs(2), "an execution", executed);
     world
         .eu
         .gateway
@@ -348,11 +348,11 @@ async fn a_region_that_is_frozen_cut_or_killed_costs_the_others_nothing() -> Res
     for _ in 0..20 {
         at_once().await.context("eu frozen")?;
     }
-    world.wan.set(Weather::Cut);
+    world.wan.set(Network::Cut);
     for _ in 0..20 {
         at_once().await.context("us cut from the home")?;
     }
-    world.wan.set(Weather::Clear);
+    world.wan.set(Network::Normal);
     world.eu.gateway.process().kill();
     for _ in 0..20 {
         at_once().await.context("eu killed")?;

@@ -6,7 +6,7 @@ use meridian_tests::{
     ask,
     consul::ConsulGateway,
     expect, plain_http,
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
 };
 use serde_json::json;
 
@@ -59,7 +59,7 @@ async fn forbidden_checks_are_neither_registered_nor_run() -> Result<()> {
         ))
         .await?;
     }
-    eventually(SOON, "every stored check is refused", || async {
+    eventually(TIMEOUT, "every stored check is refused", || async {
         let all = consul.get("/v1/agent/checks").await?;
         for (n, (_, check)) in checks.iter().enumerate() {
             let output = all[n.to_string()]["Output"].to_string();
@@ -70,10 +70,10 @@ async fn forbidden_checks_are_neither_registered_nor_run() -> Result<()> {
     .await?;
     for (_, check) in &checks {
         let service = json!({"Name": "x", "Check": check}).to_string();
-        let answer = consul.ask(Method::PUT, REGISTER, &service).await?;
-        expect::same(&service, answer.status, StatusCode::BAD_REQUEST)?;
+        let response = consul.request(Method::PUT, REGISTER, &service).await?;
+        expect::same(&service, response.status, StatusCode::BAD_REQUEST)?;
     }
-    expect::same("requests", target.asked(), 0)?;
+    expect::same("requests", target.requests(), 0)?;
 
     let lines = "[gateway.consul.checks]\nallow_methods = [\"POST\"]\nallow_headers = [\"*\"]";
     let lenient = ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 2), lines).await?;
@@ -82,8 +82,8 @@ async fn forbidden_checks_are_neither_registered_nor_run() -> Result<()> {
         .consul
         .put(REGISTER, &json!({"Name": "x", "Check": check}).to_string())
         .await?;
-    eventually(SOON, "an allowed POST passes", || {
-        consul.all_are("x", "passing")
+    eventually(TIMEOUT, "an allowed POST passes", || {
+        consul.expect_status("x", "passing")
     })
     .await
 }
@@ -145,8 +145,8 @@ async fn forged_records_are_reported_and_stop_nothing() -> Result<()> {
             &json!({"Name": "web", "Checks": checks}).to_string(),
         )
         .await?;
-    eventually(SOON, "all checks run", || consul.all_are("web", "passing")).await?;
-    expect::same("connections to the made-up gateways", stranger.asked(), 0)?;
+    eventually(TIMEOUT, "all checks run", || consul.expect_status("web", "passing")).await?;
+    expect::same("connections to the made-up gateways", stranger.requests(), 0)?;
     ensure!(consul.index("/v1/health/service/web").await? < 1000);
     let metrics = plain_http::get(gateway.gateway.admin, "/metrics").await?;
     let metrics = String::from_utf8_lossy(&metrics.body);
@@ -175,8 +175,8 @@ async fn forged_records_are_reported_and_stop_nothing() -> Result<()> {
         ),
         (Method::POST, "/meridian/v1/consul/peer", "{}", "404"),
     ] {
-        let answer = consul.ask(method, path, body).await?;
-        let text = format!("{} {:?}", answer.status, answer.body);
+        let response = consul.request(method, path, body).await?;
+        let text = format!("{} {:?}", response.status, response.body);
         ensure!(text.contains(problem), "{path}: {text}");
     }
     Ok(())
@@ -195,7 +195,7 @@ async fn no_name_leads_out_of_the_consul_keys() -> Result<()> {
         let path = format!("/v1/kv/{name}");
         expect::same(
             name,
-            consul.ask(Method::GET, &path, "").await?.status,
+            consul.request(Method::GET, &path, "").await?.status,
             StatusCode::NOT_FOUND,
         )?;
         consul.put(&path, "x").await?;
@@ -207,7 +207,7 @@ async fn no_name_leads_out_of_the_consul_keys() -> Result<()> {
     consul
         .put("/v1/txn", r#"[{"KV": {"Verb": "delete-tree", "Key": ""}}]"#)
         .await?;
-    consul.ask(Method::DELETE, "/v1/kv/?recurse", "").await?;
+    consul.request(Method::DELETE, "/v1/kv/?recurse", "").await?;
     let kept = etcd.range(ask::get("meridian/v1/secret")).await?;
     ensure!(
         kept.kvs.first().is_some_and(|found| found.version == 1),
@@ -232,13 +232,13 @@ async fn flapping_checks_are_throttled_and_end_with_their_last_status() -> Resul
         for round in 0.. {
             ensure!(round <= rounds, "{check} is never throttled");
             for (code, verb, status) in [(500, "fail", "critical"), (200, "pass", "passing")] {
-                target.answers(code);
+                target.set_status(code);
                 if check["TTL"].is_string() {
                     consul
                         .put(&format!("/v1/agent/check/{verb}/service:web"), "")
                         .await?;
                 }
-                eventually(SOON * 2, status, || consul.all_are("web", status)).await?;
+                eventually(TIMEOUT * 2, status, || consul.expect_status("web", status)).await?;
             }
             let metrics = plain_http::get(gateway.gateway.admin, "/metrics").await?;
             if String::from_utf8_lossy(&metrics.body).contains("check_writes_deferred_total") {
@@ -262,7 +262,7 @@ async fn a_check_without_room_for_its_output_still_changes_status() -> Result<()
     consul
         .put("/v1/agent/check/update/big", &update.to_string())
         .await?;
-    eventually(SOON, "the home has the status", || async {
+    eventually(TIMEOUT, "the home has the status", || async {
         let found = etcd
             .range(ask::get(format!("{PREFIX}/check/dc1/gw-1/big")))
             .await?;

@@ -5,18 +5,18 @@ use http::Method;
 use meridian_tests::{
     consul::{ConsulGateway, index},
     expect,
-    wait::{SOON, eventually, within},
+    wait::{TIMEOUT, eventually, within},
 };
 use serde_json::json;
 
 use crate::{
     machines::{REGISTER, send},
-    world::{World, plan, single},
+    world::{TwoRegions, plan, single},
 };
 
 #[tokio::test]
 async fn all_gateways_report_the_same_index_even_one_that_starts_later() -> Result<()> {
-    let world = World::start().await?;
+    let world = TwoRegions::start().await?;
     let us = [world.us[0].consul, world.us[1].consul];
     let web = json!({"Name": "web", "Check": {"TTL": "1h"}});
     send(us[0], "127.0.0.2", Method::PUT, REGISTER, &web).await?;
@@ -36,7 +36,7 @@ async fn all_gateways_report_the_same_index_even_one_that_starts_later() -> Resu
     }
     us[0].put("/v1/kv/a/b", "1").await?;
     us[0].put("/v1/kv/a/c", "1").await?;
-    us[0].ask(Method::DELETE, "/v1/kv/a/c", "").await?;
+    us[0].request(Method::DELETE, "/v1/kv/a/c", "").await?;
     let late = ConsulGateway::start(&plan(&world.cluster.endpoint(0), "us", 3), "").await?;
     for path in [
         "health/service/web",
@@ -51,7 +51,7 @@ async fn all_gateways_report_the_same_index_even_one_that_starts_later() -> Resu
         "kv/none/",
     ] {
         let path = format!("/v1/{path}?dc=us&recurse");
-        eventually(SOON, &path, || async {
+        eventually(TIMEOUT, &path, || async {
             for consul in [us[0], us[1], world.eu.consul] {
                 expect::same(
                     "index",
@@ -81,7 +81,7 @@ async fn any_kv_write_wakes_a_query_on_an_absent_prefix() -> Result<()> {
             consul.put("/v1/kv/other", form).await
         };
         let (woken, _) = tokio::try_join!(
-            within(SOON, form, consul.ask(Method::GET, &blocking, "")),
+            within(TIMEOUT, form, consul.request(Method::GET, &blocking, "")),
             write
         )?;
         ensure!(index(&woken?)? > known);

@@ -13,7 +13,7 @@ use hyper_util::{
 use meridian_tests::{
     consul::Consul,
     pki::Authority,
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
 };
 use rustls::{ServerConfig, crypto::aws_lc_rs};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
@@ -32,7 +32,7 @@ use crate::world::single;
 const SERVICE: &str = "shop.v1.Cart";
 
 /// Three servers, with a certificate that nobody here trusts.
-struct Live {
+struct Servers {
     grpc: SocketAddr,
     secure_grpc: SocketAddr,
     https: SocketAddr,
@@ -40,9 +40,9 @@ struct Live {
     tasks: Vec<JoinHandle<()>>,
 }
 
-impl Live {
+impl Servers {
     async fn start() -> Result<Self> {
-        let folder = tempfile::tempdir().context("make a folder")?;
+        let directory = tempfile::tempdir().context("make a folder")?;
         let (reporter, health) = tonic_health::server::health_reporter();
         reporter
             .set_service_status(SERVICE, tonic_health::ServingStatus::Serving)
@@ -52,7 +52,7 @@ impl Live {
             let listener = TcpListener::bind("127.0.0.1:0").await?;
             let address = listener.local_addr()?;
             let tls = tls
-                .map(|spoken| acceptor(folder.path(), spoken))
+                .map(|alpn| acceptor(directory.path(), alpn))
                 .transpose()?;
             let health = health.clone();
             tasks.push(tokio::spawn(async move {
@@ -106,8 +106,8 @@ async fn secured(stream: TcpStream, tls: Option<TlsAcceptor>) -> Option<(Box<dyn
     Some((Box::new(stream), h2))
 }
 
-fn acceptor(folder: &std::path::Path, spoken: &[u8]) -> Result<TlsAcceptor> {
-    let identity = Authority::new(folder, "unknown")?.issue("server")?;
+fn acceptor(directory: &std::path::Path, alpn: &[u8]) -> Result<TlsAcceptor> {
+    let identity = Authority::new(directory, "unknown")?.issue("server")?;
     let chain = CertificateDer::pem_slice_iter(&fs::read(&identity.cert)?)
         .collect::<Result<Vec<_>, _>>()
         .context("read a certificate")?;
@@ -116,23 +116,23 @@ fn acceptor(folder: &std::path::Path, spoken: &[u8]) -> Result<TlsAcceptor> {
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(chain, key)?;
-    config.alpn_protocols = vec![spoken.to_vec()];
+    config.alpn_protocols = vec![alpn.to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
 async fn hello(
     _: Request<Incoming>,
 ) -> Result<Response<Empty<bytes::Bytes>>, std::convert::Infallible> {
-    let mut answer = Response::new(Empty::new());
-    *answer.status_mut() = StatusCode::NO_CONTENT;
-    Ok(answer)
+    let mut response = Response::new(Empty::new());
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    Ok(response)
 }
 
 /// Waits until each check, by id, has this status and its output has this text in it.
-async fn come_to(consul: Consul, wanted: &[(&str, &str, &str)]) -> Result<()> {
-    eventually(SOON, "the checks say what is so", || async {
+async fn wait_for_checks(consul: Consul, expected: &[(&str, &str, &str)]) -> Result<()> {
+    eventually(TIMEOUT, "the checks say what is so", || async {
         let all = consul.get("/v1/agent/checks").await?;
-        for (id, status, output) in wanted {
+        for (id, status, output) in expected {
             let text = |name: &str| all[id][name].as_str().unwrap_or_default().to_owned();
             ensure!(
                 text("Status") == *status && text("Output").contains(output),
@@ -147,10 +147,10 @@ async fn come_to(consul: Consul, wanted: &[(&str, &str, &str)]) -> Result<()> {
 }
 
 #[tokio::test]
-async fn servers_are_asked_in_their_own_protocol() -> Result<()> {
+async fn grpc_h2ping_and_tls_checks_work_against_real_servers() -> Result<()> {
     let (_cluster, gateway) = single().await?;
-    let live = Live::start().await?;
-    let (grpc, secure, https) = (live.grpc, live.secure_grpc, live.https);
+    let servers = Servers::start().await?;
+    let (grpc, secure, https) = (servers.grpc, servers.secure_grpc, servers.https);
     let check = |id: &str, fields: Value| {
         let mut check = json!({"CheckID": id, "Name": id, "Interval": "1s", "Timeout": "5s"});
         let known = check.as_object_mut().into_iter();
@@ -204,7 +204,7 @@ async fn servers_are_asked_in_their_own_protocol() -> Result<()> {
         distrusted("grpc-trust"),
         distrusted("https-trust"),
     ];
-    let asked = [
+    let healthy = [
         "grpc",
         "grpc-service",
         "grpc-tls",
@@ -213,29 +213,29 @@ async fn servers_are_asked_in_their_own_protocol() -> Result<()> {
         "https",
         "tcp-tls",
     ];
-    let good: Vec<_> = asked.map(passing).into_iter().chain(always).collect();
-    come_to(gateway.consul, &good)
+    let good: Vec<_> = healthy.map(passing).into_iter().chain(always).collect();
+    wait_for_checks(gateway.consul, &good)
         .await
         .context("all are well")?;
-    live.reporter
+    servers.reporter
         .set_service_status(SERVICE, tonic_health::ServingStatus::NotServing)
         .await;
-    let ill = [
+    let failing = [
         ("grpc-service", "critical", "not serving"),
         ("grpc-tls", "critical", "not serving"),
         passing("grpc"),
         passing("ping"),
     ];
-    come_to(gateway.consul, &ill)
+    wait_for_checks(gateway.consul, &failing)
         .await
         .context("one says it does not serve")?;
-    live.reporter
+    servers.reporter
         .set_service_status(SERVICE, tonic_health::ServingStatus::Serving)
         .await;
-    come_to(gateway.consul, &good)
+    wait_for_checks(gateway.consul, &good)
         .await
         .context("all are well again")?;
-    live.stop();
-    let gone: Vec<_> = asked.map(|id| (id, "critical", "")).into();
-    come_to(gateway.consul, &gone).await.context("all are gone")
+    servers.stop();
+    let gone: Vec<_> = healthy.map(|id| (id, "critical", "")).into();
+    wait_for_checks(gateway.consul, &gone).await.context("all are gone")
 }

@@ -9,20 +9,20 @@ use meridian_tests::{
     cluster::Cluster,
     consul::{Consul, ConsulGateway},
     expect,
-    namespaces::Cable,
+    namespaces::VethPair,
     plain_http,
     release::Release,
-    wait::{SOON, eventually},
-    wan::Weather,
+    wait::{TIMEOUT, eventually},
+    wan::Network,
 };
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use crate::world::{World, plan, single};
+use crate::world::{TwoRegions, plan, single};
 
 pub(crate) const REGISTER: &str = "/v1/agent/service/register";
 const PROXIED: &str = "trusted_proxies = [\"127.0.0.1\"]";
-const NOTICED: Duration = Duration::from_secs(60);
+const DETECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a request for a machine, as a load balancer does.
 pub(crate) async fn send(
@@ -37,14 +37,14 @@ pub(crate) async fn send(
     request
         .headers_mut()
         .insert("x-forwarded-for", hops.parse()?);
-    let answer = plain_http::call(consul.address, request).await?;
-    ensure!(answer.status.is_success(), "{path}: {:?}", answer.body);
-    Ok(answer.json().unwrap_or_default())
+    let response = plain_http::call(consul.address, request).await?;
+    ensure!(response.status.is_success(), "{path}: {:?}", response.body);
+    Ok(response.json().unwrap_or_default())
 }
 
 /// Waits until exactly these nodes have a passing instance of `web`.
 async fn passing_on(consul: Consul, nodes: &[&str]) -> Result<()> {
-    eventually(NOTICED, "the expected instances pass", || async {
+    eventually(DETECT_TIMEOUT, "the expected instances pass", || async {
         let found = consul.get("/v1/health/service/web?passing&stale").await?;
         let found = found.as_array().into_iter().flatten();
         let found: Vec<_> = found.map(|entry| &entry["Node"]["Node"]).collect();
@@ -126,14 +126,14 @@ async fn agent_calls_affect_only_the_machine_that_sends_them() -> Result<()> {
     }
     let sidecar = json!({"Name": "x", "Connect": {"SidecarService": {}}});
     let refused = consul
-        .ask(Method::PUT, REGISTER, &sidecar.to_string())
+        .request(Method::PUT, REGISTER, &sidecar.to_string())
         .await?;
     expect::same("a sidecar", refused.status, StatusCode::BAD_REQUEST)
 }
 
 #[tokio::test]
 async fn localhost_is_the_clients_machine_whichever_gateway_runs_the_check() -> Result<()> {
-    let mut world = World::start().await?;
+    let mut world = TwoRegions::start().await?;
     let (first, second) = (world.us[0].consul, world.us[1].consul);
     let decoy = TcpListener::bind("127.0.0.1:0").await?;
     let port = decoy.local_addr()?.port();
@@ -144,14 +144,14 @@ async fn localhost_is_the_clients_machine_whichever_gateway_runs_the_check() -> 
         send(first, machine, Method::PUT, REGISTER, &web).await?;
     }
     passing_on(second, &["ip-127-0-0-2"]).await?;
-    world.wan.set(Weather::Cut);
+    world.wan.set(Network::Cut);
     drop(service);
     passing_on(second, &[]).await?;
     world.us[0].gateway.process().kill();
-    world.wan.set(Weather::Clear);
+    world.wan.set(Network::Normal);
     let _service = TcpListener::bind(("127.0.0.3", port)).await?;
     eventually(
-        NOTICED,
+        DETECT_TIMEOUT,
         "the surviving gateway writes the results",
         || async {
             let checks = world.eu.consul.get("/v1/health/checks/web?dc=us").await?;
@@ -199,7 +199,7 @@ async fn a_node_follows_its_gateway_and_its_configuration() -> Result<()> {
 
 #[tokio::test]
 async fn a_dead_client_machine_is_noticed_without_any_check() -> Result<()> {
-    let Some(cable) = Cable::lay()?.map(std::sync::Arc::new) else {
+    let Some(cable) = VethPair::create()?.map(std::sync::Arc::new) else {
         return Ok(());
     };
     let shared = cable.clone();
@@ -215,7 +215,7 @@ async fn a_dead_client_machine_is_noticed_without_any_check() -> Result<()> {
             &json!({"Name": "web"}),
         )
         .await?;
-        eventually(SOON, "the machine has answered a probe", || async {
+        eventually(TIMEOUT, "the machine has answered a probe", || async {
             let metrics = plain_http::get(gateway.gateway.admin, "/metrics").await?;
             ensure!(String::from_utf8_lossy(&metrics.body).contains("consul_check_runs_total{"));
             Ok(())
@@ -254,10 +254,10 @@ async fn checks_of_an_earlier_release_still_run() -> Result<()> {
         ensure!(found.as_array().map(Vec::len) == Some(count), "{found}");
         anyhow::Ok(())
     };
-    eventually(NOTICED, "both checks are judged", || critical(2)).await?;
+    eventually(DETECT_TIMEOUT, "both checks are judged", || critical(2)).await?;
     let _owner =
         ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 2), "agent = \"old\"").await?;
-    eventually(NOTICED, "the node's gateway takes its probe back", || {
+    eventually(DETECT_TIMEOUT, "the node's gateway takes its probe back", || {
         critical(1)
     })
     .await

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 /// Nodes at so many milliseconds from the origin, on one axis.
 const NODES: [(&str, f64); 4] = [("far", 80.0), ("here", 0.0), ("next", 5.0), ("there", 30.0)];
 
-async fn place(consul: Consul, node: &str, milliseconds: f64) -> Result<()> {
+async fn set_coordinate(consul: Consul, node: &str, milliseconds: f64) -> Result<()> {
     let vec = [milliseconds / 1000.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0];
     let coord = json!({"Vec": vec, "Error": 1.5, "Adjustment": 0.0, "Height": 0.00001});
     let body = json!({"Node": node, "Segment": "", "Coord": coord}).to_string();
@@ -15,16 +15,16 @@ async fn place(consul: Consul, node: &str, milliseconds: f64) -> Result<()> {
     Ok(())
 }
 
-fn names(answer: &Value, pointer: &str) -> Vec<String> {
-    let items = answer.as_array().into_iter().flatten();
+fn names(response: &Value, pointer: &str) -> Vec<String> {
+    let items = response.as_array().into_iter().flatten();
     let name = |item: &Value| item.pointer(pointer)?.as_str().map(str::to_owned);
     items.filter_map(name).collect()
 }
 
 /// What is told of the nodes above, in its order; the agent's own is in some lists too.
-fn placed(answer: &Value, pointer: &str) -> Vec<String> {
+fn test_nodes(response: &Value, pointer: &str) -> Vec<String> {
     let ours = |name: &String| NODES.iter().any(|(node, _)| node == name);
-    names(answer, pointer).into_iter().filter(ours).collect()
+    names(response, pointer).into_iter().filter(ours).collect()
 }
 
 #[tokio::test]
@@ -39,7 +39,7 @@ async fn lists_are_sorted_by_distance_from_a_node() -> Result<()> {
         consul
             .put("/v1/catalog/register", &body.to_string())
             .await?;
-        place(consul, node, milliseconds).await?;
+        set_coordinate(consul, node, milliseconds).await?;
     }
     let lists = [
         ("/v1/catalog/nodes", "/Node"),
@@ -48,17 +48,17 @@ async fn lists_are_sorted_by_distance_from_a_node() -> Result<()> {
         ("/v1/health/checks/web", "/Node"),
         ("/v1/health/state/passing", "/Node"),
     ];
-    for (near, wanted) in [
+    for (near, expected) in [
         ("here", ["here", "next", "there", "far"]),
         ("far", ["far", "there", "next", "here"]),
         ("THERE", ["there", "next", "here", "far"]),
     ] {
         for (path, pointer) in lists {
-            let answer = consul.get(&format!("{path}?near={near}")).await?;
+            let response = consul.get(&format!("{path}?near={near}")).await?;
             expect::same(
                 &format!("{path} near {near}"),
-                placed(&answer, pointer),
-                wanted,
+                test_nodes(&response, pointer),
+                expected,
             )?;
         }
     }
@@ -66,7 +66,7 @@ async fn lists_are_sorted_by_distance_from_a_node() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_agent_itself_may_be_what_is_near() -> Result<()> {
+async fn near_agent_sorts_from_the_clients_node() -> Result<()> {
     let (_cluster, gateway) = crate::world::single().await?;
     let consul = gateway.consul;
     let service = json!({"Name": "web", "ID": "web", "Port": 80}).to_string();
@@ -79,12 +79,12 @@ async fn the_agent_itself_may_be_what_is_near() -> Result<()> {
         consul
             .put("/v1/catalog/register", &body.to_string())
             .await?;
-        place(consul, node, milliseconds).await?;
+        set_coordinate(consul, node, milliseconds).await?;
     }
-    place(consul, agent, 31.0).await?;
-    let wanted = [agent, "there", "next", "here", "far"];
+    set_coordinate(consul, agent, 31.0).await?;
+    let expected = [agent, "there", "next", "here", "far"];
     let nodes = consul.get("/v1/catalog/nodes?near=_agent").await?;
-    expect::same("nodes", names(&nodes, "/Node"), wanted)?;
+    expect::same("nodes", names(&nodes, "/Node"), expected)?;
     let web = consul.get("/v1/health/service/web?near=_agent").await?;
-    expect::same("web", names(&web, "/Node/Node"), wanted)
+    expect::same("web", names(&web, "/Node/Node"), expected)
 }

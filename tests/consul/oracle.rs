@@ -10,17 +10,17 @@ use anyhow::{Context, Result, ensure};
 use http::Method;
 use meridian_tests::{
     consul::Consul,
-    plain_http::Answer,
+    plain_http::HttpResponse,
     ports,
     process::Process,
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
 };
 use serde_json::Value;
 
 use crate::world::single;
 
 /// Fields that differ by nature, or that one of the two versions does not have.
-const LEFT_OUT: [&str; 15] = [
+const IGNORED_FIELDS: [&str; 15] = [
     "CreateIndex",
     "ModifyIndex",
     "Interval",
@@ -48,25 +48,25 @@ fn binary() -> Option<PathBuf> {
     works.then_some(path)
 }
 
-fn plain(value: Value) -> Value {
+fn normalize(value: Value) -> Value {
     match value {
         Value::Object(fields) => {
             let kept = fields
                 .into_iter()
-                .filter(|(name, _)| !LEFT_OUT.contains(&name.as_str()));
+                .filter(|(name, _)| !IGNORED_FIELDS.contains(&name.as_str()));
             Value::Object(
                 kept.map(|(name, value)| {
                     let id = name == "ID"
                         && value
                             .as_str()
                             .is_some_and(|id| id.len() == 36 || id.is_empty());
-                    (name, if id { Value::Null } else { plain(value) })
+                    (name, if id { Value::Null } else { normalize(value) })
                 })
                 .collect(),
             )
         }
         Value::Array(items) => {
-            let mut items: Vec<_> = items.into_iter().map(plain).collect();
+            let mut items: Vec<_> = items.into_iter().map(normalize).collect();
             items.sort_by_key(Value::to_string);
             Value::Array(items)
         }
@@ -77,12 +77,12 @@ fn plain(value: Value) -> Value {
     }
 }
 
-fn body(answer: &Answer, ids: &BTreeMap<String, String>) -> Value {
-    let mut text = String::from_utf8_lossy(&answer.body).trim().to_owned();
+fn body(response: &HttpResponse, ids: &BTreeMap<String, String>) -> Value {
+    let mut text = String::from_utf8_lossy(&response.body).trim().to_owned();
     for id in ids.values() {
         text = text.replace(id, "#");
     }
-    plain(serde_json::from_str(&text).unwrap_or(Value::String(text)))
+    normalize(serde_json::from_str(&text).unwrap_or(Value::String(text)))
 }
 
 struct Side {
@@ -91,17 +91,17 @@ struct Side {
 }
 
 impl Side {
-    async fn ask(&self, method: &Method, path: &str, sent: &str) -> Result<Answer> {
+    async fn send(&self, method: &Method, path: &str, sent: &str) -> Result<HttpResponse> {
         let (mut path, mut sent) = (path.to_owned(), sent.to_owned());
         for (name, id) in &self.ids {
             path = path.replace(&format!("${name}"), id);
             sent = sent.replace(&format!("${name}"), id);
         }
-        self.consul.ask(method.clone(), &path, &sent).await
+        self.consul.request(method.clone(), &path, &sent).await
     }
 
-    fn keep(&mut self, name: &str, answer: &Answer) -> Result<()> {
-        let id = answer.json()?["ID"].as_str().context("an ID")?.to_owned();
+    fn keep(&mut self, name: &str, response: &HttpResponse) -> Result<()> {
+        let id = response.json()?["ID"].as_str().context("an ID")?.to_owned();
         self.ids.insert(name.to_owned(), id);
         Ok(())
     }
@@ -124,7 +124,7 @@ async fn oracle(path: &std::path::Path, dir: &std::path::Path) -> Result<(Proces
     ];
     let process = Process::start("consul", path, &args, &[], &dir.join("consul.log"))?;
     let consul = Consul { address: http };
-    eventually(SOON, "Consul serves", || async {
+    eventually(TIMEOUT, "Consul serves", || async {
         let nodes = consul.get("/v1/catalog/nodes").await?;
         ensure!(
             nodes.as_array().is_some_and(|nodes| !nodes.is_empty()),
@@ -137,7 +137,7 @@ async fn oracle(path: &std::path::Path, dir: &std::path::Path) -> Result<(Proces
 }
 
 #[tokio::test]
-async fn answers_are_those_of_a_real_consul() -> Result<()> {
+async fn responses_match_a_real_consul() -> Result<()> {
     let Some(path) = binary() else {
         println!("SKIPPED: no consul binary (set CONSUL_BIN, or put one into PATH)");
         return Ok(());
@@ -169,8 +169,8 @@ async fn answers_are_those_of_a_real_consul() -> Result<()> {
             parts.next().context("path")?,
         );
         let (method, sent) = (method.parse::<Method>()?, parts.next().unwrap_or_default());
-        let our = ours.ask(&method, path, sent).await?;
-        let their = theirs.ask(&method, path, sent).await?;
+        let our = ours.send(&method, path, sent).await?;
+        let their = theirs.send(&method, path, sent).await?;
         if let Some(name) = name {
             ours.keep(name, &our)?;
             theirs.keep(name, &their)?;

@@ -8,44 +8,44 @@ use http::{Method, StatusCode};
 use meridian_tests::{
     consul::{Consul, ConsulGateway, index},
     expect,
-    plain_http::Answer,
-    wait::{SOON, eventually, quick},
-    wan::Weather,
+    plain_http::HttpResponse,
+    wait::{TIMEOUT, eventually, faster_than},
+    wan::Network,
 };
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::world::{World, knows, plan, single};
+use crate::world::{TwoRegions, wait_for_regions, plan, single};
 
 /// Registers one instance of `web` in a region.
-async fn register(at: Consul, region: &str, node: &str) -> Result<()> {
+async fn register(consul: Consul, region: &str, node: &str) -> Result<()> {
     let body = json!({
         "Datacenter": region, "Node": node, "Address": "10.0.0.1",
         "Service": {"ID": "web", "Service": "web", "Port": 80, "Tags": ["v1"]},
         "Check": {"CheckID": "c", "Name": "c", "Status": "passing", "ServiceID": "web"},
     });
-    at.put("/v1/catalog/register", &body.to_string()).await?;
+    consul.put("/v1/catalog/register", &body.to_string()).await?;
     Ok(())
 }
 
-async fn create(at: Consul, query: &Value) -> Result<Answer> {
-    at.ask(Method::POST, "/v1/query", &query.to_string()).await
+async fn create(consul: Consul, query: &Value) -> Result<HttpResponse> {
+    consul.request(Method::POST, "/v1/query", &query.to_string()).await
 }
 
-async fn created(at: Consul, query: &Value) -> Result<String> {
-    let answer = create(at, query).await?;
+async fn created(consul: Consul, query: &Value) -> Result<String> {
+    let response = create(consul, query).await?;
     ensure!(
-        answer.status == StatusCode::OK,
+        response.status == StatusCode::OK,
         "{query}: {:?}",
-        answer.body
+        response.body
     );
-    let id = answer.json()?["ID"].as_str().map(str::to_owned);
+    let id = response.json()?["ID"].as_str().map(str::to_owned);
     id.context("no id")
 }
 
 /// Where an execution is answered from, after how many others.
-async fn from(at: Consul, name: &str) -> Result<(String, u64)> {
-    let executed = at.get(&format!("/v1/query/{name}/execute")).await?;
+async fn execute(consul: Consul, name: &str) -> Result<(String, u64)> {
+    let executed = consul.get(&format!("/v1/query/{name}/execute")).await?;
     let region = executed["Datacenter"]
         .as_str()
         .unwrap_or_default()
@@ -55,22 +55,22 @@ async fn from(at: Consul, name: &str) -> Result<(String, u64)> {
     Ok((region, executed["Failovers"].as_u64().unwrap_or(99)))
 }
 
-fn text(answer: &Answer) -> String {
-    String::from_utf8_lossy(&answer.body).into_owned()
+fn text(response: &HttpResponse) -> String {
+    String::from_utf8_lossy(&response.body).into_owned()
 }
 
 #[tokio::test]
 async fn queries_are_written_and_read_with_consuls_statuses_and_texts() -> Result<()> {
     let (_cluster, gateway) = single().await?;
-    let at = gateway.consul;
+    let consul = gateway.consul;
     let query = json!({"Name": "Geo", "Service": {"Service": "web"}, "DNS": {"TTL": "5s"}});
-    let id = created(at, &query).await?;
+    let id = created(consul, &query).await?;
     let item = format!("/v1/query/{id}");
-    let shown = at.get(&item).await?;
+    let shown = consul.get(&item).await?;
     expect::same("name", shown[0]["Name"].as_str(), Some("Geo"))?;
     expect::same("unset list", &shown[0]["Service"]["Tags"], &Value::Null)?;
     ensure!(shown[0]["CreateIndex"].as_u64() > Some(0), "{shown}");
-    for (method, path, body, status, told) in [
+    for (method, path, body, status, message) in [
         (
             Method::GET,
             "/v1/query/geo",
@@ -172,27 +172,27 @@ async fn queries_are_written_and_read_with_consuls_statuses_and_texts() -> Resul
             "non-existent",
         ),
     ] {
-        let answer = at.ask(method.clone(), path, body).await?;
-        expect::same(path, answer.status.as_u16(), status)?;
+        let response = consul.request(method.clone(), path, body).await?;
+        expect::same(path, response.status.as_u16(), status)?;
         ensure!(
-            text(&answer).contains(told),
+            text(&response).contains(message),
             "{method} {path} {body}: {}",
-            text(&answer)
+            text(&response)
         );
     }
-    at.put(
+    consul.put(
         &item,
         &json!({"Name": "Moved", "Service": {"Service": "web"}}).to_string(),
     )
     .await?;
-    created(at, &query)
+    created(consul, &query)
         .await
         .context("the old name is free again")?;
-    let gone = at.ask(Method::DELETE, &item, "").await?;
+    let gone = consul.request(Method::DELETE, &item, "").await?;
     expect::same("delete", gone.status, StatusCode::OK)?;
     expect::same(
         "left",
-        at.get("/v1/query").await?.as_array().map(Vec::len),
+        consul.get("/v1/query").await?.as_array().map(Vec::len),
         Some(1),
     )
 }
@@ -200,24 +200,24 @@ async fn queries_are_written_and_read_with_consuls_statuses_and_texts() -> Resul
 #[tokio::test]
 async fn a_template_is_found_by_the_longest_prefix_and_rendered() -> Result<()> {
     let (_cluster, gateway) = single().await?;
-    let at = gateway.consul;
-    register(at, "dc1", "n1").await?;
+    let consul = gateway.consul;
+    register(consul, "dc1", "n1").await?;
     for (name, service) in [("", "none"), ("geo-", "${match(1)}")] {
         let template = json!({"Type": "name_prefix_match", "Regexp": "^geo-(.*?)-(.*)$", "RemoveEmptyTags": true});
         let service = json!({"Service": service, "Tags": ["${match(2)}", "${match(3)}"]});
         created(
-            at,
+            consul,
             &json!({"Name": name, "Template": template, "Service": service}),
         )
         .await?;
     }
-    expect::same("rendered", from(at, "GEO-web-v1").await.is_err(), true)?;
+    expect::same("rendered", execute(consul, "GEO-web-v1").await.is_err(), true)?;
     expect::same(
         "rendered",
-        from(at, "geo-web-v1").await?.0,
+        execute(consul, "geo-web-v1").await?.0,
         "dc1".to_owned(),
     )?;
-    let explained = at.get("/v1/query/geo-web-v1/explain").await?;
+    let explained = consul.get("/v1/query/geo-web-v1/explain").await?;
     expect::same(
         "service",
         explained["Query"]["Service"]["Service"].as_str(),
@@ -228,7 +228,7 @@ async fn a_template_is_found_by_the_longest_prefix_and_rendered() -> Result<()> 
         &explained["Query"]["Service"]["Tags"],
         &json!(["v1"]),
     )?;
-    let other = at.get("/v1/query/other/explain").await?;
+    let other = consul.get("/v1/query/other/explain").await?;
     expect::same(
         "catch-all",
         other["Query"]["Service"]["Service"].as_str(),
@@ -237,8 +237,8 @@ async fn a_template_is_found_by_the_longest_prefix_and_rendered() -> Result<()> 
 }
 
 #[tokio::test]
-async fn a_query_is_of_all_regions_and_each_answers_from_its_own_view() -> Result<()> {
-    let world = World::start().await?;
+async fn queries_are_global_and_each_region_prefers_itself() -> Result<()> {
+    let world = TwoRegions::start().await?;
     let (us, eu) = (world.us[0].consul, world.eu.consul);
     created(
         us,
@@ -246,29 +246,29 @@ async fn a_query_is_of_all_regions_and_each_answers_from_its_own_view() -> Resul
     )
     .await?;
     register(us, "eu", "e1").await?;
-    let here = |at, region: &'static str, failovers| async move {
+    let expect_region = |consul, region: &'static str, failovers| async move {
         expect::same(
             "answered by",
-            from(at, "q").await?,
+            execute(consul, "q").await?,
             (region.to_owned(), failovers),
         )
     };
-    eventually(SOON, "eu answers for us", || here(us, "eu", 1)).await?;
-    eventually(SOON, "eu answers for itself", || here(eu, "eu", 0)).await?;
+    eventually(TIMEOUT, "eu answers for us", || expect_region(us, "eu", 1)).await?;
+    eventually(TIMEOUT, "eu answers for itself", || expect_region(eu, "eu", 0)).await?;
     register(eu, "us", "u1").await?;
-    eventually(SOON, "us answers for itself", || here(us, "us", 0)).await?;
+    eventually(TIMEOUT, "us answers for itself", || expect_region(us, "us", 0)).await?;
     // The other gateway of us, and us as eu sees it.
-    eventually(SOON, "so does its neighbour", || {
-        here(world.us[1].consul, "us", 0)
+    eventually(TIMEOUT, "so does its neighbour", || {
+        expect_region(world.us[1].consul, "us", 0)
     })
     .await?;
-    let asked = eu.get("/v1/query/q/execute?dc=us").await?;
-    expect::same("dc", asked["Datacenter"].as_str(), Some("us"))
+    let result = eu.get("/v1/query/q/execute?dc=us").await?;
+    expect::same("dc", result["Datacenter"].as_str(), Some("us"))
 }
 
 #[tokio::test]
-async fn a_cut_home_and_a_frozen_region_cost_an_execution_nothing() -> Result<()> {
-    let mut world = World::start().await?;
+async fn execution_waits_for_neither_the_home_nor_other_regions() -> Result<()> {
+    let mut world = TwoRegions::start().await?;
     let us = world.us[0].consul;
     created(
         us,
@@ -276,43 +276,43 @@ async fn a_cut_home_and_a_frozen_region_cost_an_execution_nothing() -> Result<()
     )
     .await?;
     register(us, "eu", "e1").await?;
-    eventually(SOON, "eu answers", || from(us, "q")).await?;
+    eventually(TIMEOUT, "eu answers", || execute(us, "q")).await?;
     world.eu.gateway.process().signal(Signal::STOP)?;
-    world.wan.set(Weather::Cut);
+    world.wan.set(Network::Cut);
     for _ in 0..50 {
         let answered = || async {
-            let (region, _) = from(us, "q").await?;
+            let (region, _) = execute(us, "q").await?;
             expect::same("answered by", region, "eu".to_owned())
         };
-        quick(Duration::from_secs(2), "an execution", answered).await?;
+        faster_than(Duration::from_secs(2), "an execution", answered).await?;
     }
     world.eu.gateway.process().signal(Signal::CONT)
 }
 
 #[tokio::test]
-async fn an_answer_says_that_its_region_was_not_heard_of() -> Result<()> {
+async fn response_header_reports_a_stale_region() -> Result<()> {
     let (cluster, _) = single().await?;
     let home = cluster.endpoint(0);
     let lines = "[gateway.consul.query]\nstaleness_max = \"2s\"";
     let us = ConsulGateway::start(&plan(&home, "us", 1), lines).await?;
     let mut eu = ConsulGateway::start(&plan(&home, "eu", 1), lines).await?;
-    crate::world::knows(us.consul, &["us", "eu"]).await?;
-    let at = us.consul;
-    knows(at, &["us", "eu"]).await?;
+    crate::world::wait_for_regions(us.consul, &["us", "eu"]).await?;
+    let consul = us.consul;
+    wait_for_regions(consul, &["us", "eu"]).await?;
     created(
-        at,
+        consul,
         &json!({"Name": "q", "Service": {"Service": "web", "Failover": {"NearestN": 3}}}),
     )
     .await?;
-    register(at, "eu", "e1").await?;
-    let told = || async {
-        let answer = at.ask(Method::GET, "/v1/query/q/execute", "").await?;
-        let told = answer.headers.get("x-meridian-regions").cloned();
-        anyhow::Ok(told.map(|told| String::from_utf8_lossy(told.as_bytes()).into_owned()))
+    register(consul, "eu", "e1").await?;
+    let reported = || async {
+        let response = consul.request(Method::GET, "/v1/query/q/execute", "").await?;
+        let reported = response.headers.get("x-meridian-regions").cloned();
+        anyhow::Ok(reported.map(|reported| String::from_utf8_lossy(reported.as_bytes()).into_owned()))
     };
     // Heard of first: who tells begins some seconds after its start.
-    let heard = || async {
-        let explained = at.get("/v1/query/q/explain").await?;
+    let reporting = || async {
+        let explained = consul.get("/v1/query/q/explain").await?;
         let regions = explained["Meridian"]["Regions"]
             .as_array()
             .cloned()
@@ -324,36 +324,36 @@ async fn an_answer_says_that_its_region_was_not_heard_of() -> Result<()> {
         );
         Ok(())
     };
-    eventually(SOON, "eu is heard of", heard).await?;
+    eventually(TIMEOUT, "eu is heard of", reporting).await?;
     let etcd = meridian_tests::client::Client::connect(&home)?;
-    let spoken = || async {
+    let has_record = || async {
         let key = meridian_tests::ask::get("meridian/v1/consul/region/eu");
         ensure!(!etcd.range(key).await?.kvs.is_empty(), "nothing yet");
         anyhow::Ok(())
     };
-    eventually(SOON, "eu has told of itself", spoken).await?;
+    eventually(TIMEOUT, "eu has told of itself", has_record).await?;
     // On a machine that stands still for 2 s it may be too old for a moment.
-    let fresh = || async { expect::same("told", told().await?, None) };
-    eventually(SOON, "eu is not too old", fresh).await?;
+    let fresh = || async { expect::same("told", reported().await?, None) };
+    eventually(TIMEOUT, "eu is not too old", fresh).await?;
     eu.gateway.process().kill();
     let silent = || async {
-        let told = told().await?;
+        let reported = reported().await?;
         ensure!(
-            told.as_deref()
-                .is_some_and(|told| told.starts_with("eu;served;age=")),
-            "{told:?}"
+            reported.as_deref()
+                .is_some_and(|reported| reported.starts_with("eu;served;age=")),
+            "{reported:?}"
         );
         Ok(())
     };
-    eventually(SOON, "eu falls silent", silent).await
+    eventually(TIMEOUT, "eu falls silent", silent).await
 }
 
 #[tokio::test]
 async fn a_query_ends_with_its_session_and_its_name_is_free() -> Result<()> {
     let (_cluster, gateway) = single().await?;
-    let at = gateway.consul;
-    register(at, "dc1", "n1").await?;
-    let session = at
+    let consul = gateway.consul;
+    register(consul, "dc1", "n1").await?;
+    let session = consul
         .put(
             "/v1/session/create",
             "{\"Node\": \"n1\", \"NodeChecks\": []}",
@@ -362,40 +362,40 @@ async fn a_query_ends_with_its_session_and_its_name_is_free() -> Result<()> {
     let session: Value = serde_json::from_str(&session)?;
     let session = session["ID"].as_str().context("no session")?.to_owned();
     let query = json!({"Name": "bound", "Session": session, "Service": {"Service": "web"}});
-    created(at, &query).await?;
-    from(at, "bound").await?;
-    at.put(&format!("/v1/session/destroy/{session}"), "")
+    created(consul, &query).await?;
+    execute(consul, "bound").await?;
+    consul.put(&format!("/v1/session/destroy/{session}"), "")
         .await?;
     let gone = || async {
-        let answer = at.ask(Method::GET, "/v1/query/bound/execute", "").await?;
-        expect::same("status", answer.status, StatusCode::NOT_FOUND)
+        let response = consul.request(Method::GET, "/v1/query/bound/execute", "").await?;
+        expect::same("status", response.status, StatusCode::NOT_FOUND)
     };
-    eventually(SOON, "the query is gone", gone).await?;
-    created(at, &json!({"Name": "bound", "Service": {"Service": "web"}})).await?;
+    eventually(TIMEOUT, "the query is gone", gone).await?;
+    created(consul, &json!({"Name": "bound", "Service": {"Service": "web"}})).await?;
     Ok(())
 }
 
 #[tokio::test]
 async fn a_watched_query_answers_when_its_instances_change() -> Result<()> {
     let (_cluster, gateway) = single().await?;
-    let at = gateway.consul;
-    register(at, "dc1", "n1").await?;
+    let consul = gateway.consul;
+    register(consul, "dc1", "n1").await?;
     created(
-        at,
+        consul,
         &json!({"Name": "w", "Service": {"Service": "web"}, "Meridian": {"Watch": true}}),
     )
     .await?;
-    created(at, &json!({"Name": "plain", "Service": {"Service": "web"}})).await?;
-    let plain = at
-        .ask(Method::GET, "/v1/query/plain/execute?index=5&wait=60s", "")
+    created(consul, &json!({"Name": "plain", "Service": {"Service": "web"}})).await?;
+    let plain = consul
+        .request(Method::GET, "/v1/query/plain/execute?index=5&wait=60s", "")
         .await?;
     expect::same("an unwatched query does not wait", index(&plain)?, 1)?;
-    let known = at.index("/v1/query/w/execute").await?;
+    let known = consul.index("/v1/query/w/execute").await?;
     let path = format!("/v1/query/w/execute?index={known}&wait=60s");
-    let waiting = tokio::spawn(async move { at.ask(Method::GET, &path, "").await });
+    let waiting = tokio::spawn(async move { consul.request(Method::GET, &path, "").await });
     tokio::task::yield_now().await;
-    register(at, "dc1", "n2").await?;
-    let woken = tokio::time::timeout(SOON, waiting)
+    register(consul, "dc1", "n2").await?;
+    let woken = tokio::time::timeout(TIMEOUT, waiting)
         .await
         .context("not woken")???;
     ensure!(index(&woken)? > known, "woken without a change");

@@ -7,23 +7,23 @@ use http::{Method, StatusCode};
 use meridian_tests::{
     consul::Consul,
     expect,
-    wait::{SOON, eventually},
-    wan::Weather,
+    wait::{TIMEOUT, eventually},
+    wan::Network,
 };
 use serde_json::{Value, json};
 
-use crate::world::World;
+use crate::world::TwoRegions;
 
 /// A TTL of 10 s ends after 20 s, as in Consul, and a reaper comes round in a few more.
-const EXPIRED: Duration = Duration::from_secs(40);
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A lock-delay.
-const DELAY: Duration = Duration::from_secs(5);
+const LOCK_DELAY: Duration = Duration::from_secs(5);
 
 async fn session(consul: Consul, body: &Value) -> Result<String> {
-    let made: Value =
+    let created: Value =
         serde_json::from_str(&consul.put("/v1/session/create", &body.to_string()).await?)?;
-    Ok(made["ID"].as_str().context("an id")?.to_owned())
+    Ok(created["ID"].as_str().context("an id")?.to_owned())
 }
 
 async fn holder(consul: Consul, key: &str) -> Result<Value> {
@@ -31,29 +31,29 @@ async fn holder(consul: Consul, key: &str) -> Result<Value> {
 }
 
 #[tokio::test]
-async fn a_session_that_is_not_renewed_gives_its_locks_back() -> Result<()> {
-    let world = World::start().await?;
+async fn expired_session_releases_its_locks() -> Result<()> {
+    let world = TwoRegions::start().await?;
     let [one, two] = [world.us[0].consul, world.us[1].consul];
-    let dies = session(one, &json!({"TTL": "10s", "LockDelay": "0s"})).await?;
-    let lives = session(two, &json!({"TTL": "10s", "LockDelay": "0s"})).await?;
+    let expiring = session(one, &json!({"TTL": "10s", "LockDelay": "0s"})).await?;
+    let renewed = session(two, &json!({"TTL": "10s", "LockDelay": "0s"})).await?;
     for n in 0..90 {
-        one.put(&format!("/v1/kv/locks/{n}?acquire={dies}"), "x")
+        one.put(&format!("/v1/kv/locks/{n}?acquire={expiring}"), "x")
             .await?;
     }
     expect::same(
         "taken twice",
-        two.put(&format!("/v1/kv/locks/1?acquire={lives}"), "y")
+        two.put(&format!("/v1/kv/locks/1?acquire={renewed}"), "y")
             .await?,
         "false".to_owned(),
     )?;
     expect::same(
         "lives",
-        two.put(&format!("/v1/kv/kept?acquire={lives}"), "y")
+        two.put(&format!("/v1/kv/kept?acquire={renewed}"), "y")
             .await?,
         "true".to_owned(),
     )?;
-    eventually(EXPIRED, "all locks of the one are free", || async {
-        two.put(&format!("/v1/session/renew/{lives}"), "").await?;
+    eventually(EXPIRY_TIMEOUT, "all locks of the one are free", || async {
+        two.put(&format!("/v1/session/renew/{renewed}"), "").await?;
         let all = two.get("/v1/kv/locks/?recurse").await?;
         let held = all
             .as_array()
@@ -64,15 +64,15 @@ async fn a_session_that_is_not_renewed_gives_its_locks_back() -> Result<()> {
         anyhow::Ok(())
     })
     .await?;
-    expect::same("the other's", holder(one, "kept").await?, json!(lives))?;
-    let info = one.get(&format!("/v1/session/info/{dies}")).await?;
+    expect::same("the other's", holder(one, "kept").await?, json!(renewed))?;
+    let info = one.get(&format!("/v1/session/info/{expiring}")).await?;
     expect::same("what is left of it", info, json!([]))?;
     let late = one
-        .ask(Method::PUT, &format!("/v1/session/renew/{dies}"), "")
+        .request(Method::PUT, &format!("/v1/session/renew/{expiring}"), "")
         .await?;
     expect::same("renewed too late", late.status, StatusCode::NOT_FOUND)?;
     let text = one
-        .ask(Method::PUT, &format!("/v1/kv/new?acquire={dies}"), "")
+        .request(Method::PUT, &format!("/v1/kv/new?acquire={expiring}"), "")
         .await?;
     ensure!(text.body.starts_with(b"invalid session"), "{:?}", text.body);
     Ok(())
@@ -80,21 +80,21 @@ async fn a_session_that_is_not_renewed_gives_its_locks_back() -> Result<()> {
 
 #[tokio::test]
 async fn a_critical_check_ends_its_sessions_and_a_lock_delay_holds() -> Result<()> {
-    let world = World::start().await?;
+    let world = TwoRegions::start().await?;
     let [one, two] = [world.us[0].consul, world.us[1].consul];
     let node = |status: &str| {
         let check = json!({"CheckID": "alive", "Name": "alive", "Status": status});
         json!({"Node": "n1", "Address": "10.0.0.1", "Check": check}).to_string()
     };
     one.put("/v1/catalog/register", &node("passing")).await?;
-    let body = json!({"Node": "n1", "Checks": ["alive"], "LockDelay": format!("{DELAY:?}"), "Behavior": "release"});
+    let body = json!({"Node": "n1", "Checks": ["alive"], "LockDelay": format!("{LOCK_DELAY:?}"), "Behavior": "release"});
     let held = session(one, &body).await?;
     let next = session(two, &json!({})).await?;
     one.put(&format!("/v1/kv/leader?acquire={held}"), "n1")
         .await?;
     let ends = Instant::now();
     one.put("/v1/catalog/register", &node("critical")).await?;
-    eventually(SOON, "the lock is free", || async {
+    eventually(TIMEOUT, "the lock is free", || async {
         ensure!(holder(two, "leader").await?.is_null(), "still held");
         anyhow::Ok(())
     })
@@ -104,10 +104,10 @@ async fn a_critical_check_ends_its_sessions_and_a_lock_delay_holds() -> Result<(
         .await?;
     // Unless the machine stood still until it was over.
     ensure!(
-        early == "false" || ends.elapsed() >= DELAY,
+        early == "false" || ends.elapsed() >= LOCK_DELAY,
         "{early} inside the lock-delay"
     );
-    eventually(SOON, "the delay is over", || async {
+    eventually(TIMEOUT, "the delay is over", || async {
         let taken = two
             .put(&format!("/v1/kv/leader?acquire={next}"), "n2")
             .await?;
@@ -119,7 +119,7 @@ async fn a_critical_check_ends_its_sessions_and_a_lock_delay_holds() -> Result<(
 
 #[tokio::test]
 async fn two_gateways_that_end_a_session_at_once_end_it_once() -> Result<()> {
-    let world = World::start().await?;
+    let world = TwoRegions::start().await?;
     let [one, two] = [world.us[0].consul, world.us[1].consul];
     for behavior in ["release", "delete"] {
         let id = session(one, &json!({"LockDelay": "0s", "Behavior": behavior})).await?;
@@ -131,7 +131,7 @@ async fn two_gateways_that_end_a_session_at_once_end_it_once() -> Result<()> {
         let (a, b) = tokio::join!(one.put(&path, ""), two.put(&path, ""));
         expect::same("both", (a?, b?), ("true".to_owned(), "true".to_owned()))?;
         let keys = one
-            .ask(Method::GET, &format!("/v1/kv/{behavior}/?recurse"), "")
+            .request(Method::GET, &format!("/v1/kv/{behavior}/?recurse"), "")
             .await?;
         if behavior == "delete" {
             expect::same("keys", keys.status, StatusCode::NOT_FOUND)?;
@@ -166,21 +166,21 @@ async fn held(consul: Consul) -> Result<usize> {
 }
 
 #[tokio::test]
-async fn a_session_with_many_keys_ends_in_full_though_who_ends_it_dies() -> Result<()> {
+async fn another_gateway_finishes_an_interrupted_session_destroy() -> Result<()> {
     // Given back in seconds: in less the gateway could not be killed in the middle.
     const KEYS: usize = 1_500;
-    let mut world = World::start().await?;
+    let mut world = TwoRegions::start().await?;
     let (one, eu) = (world.us[0].consul, world.eu.consul);
     let id = session(one, &json!({"LockDelay": "0s"})).await?;
     lock_all(eu, &id, KEYS).await?;
-    eventually(SOON, "all are held", || async {
+    eventually(TIMEOUT, "all are held", || async {
         expect::same("held", held(eu).await?, KEYS)
     })
     .await?;
-    world.wan.set(Weather::Delay(Duration::from_millis(150)));
+    world.wan.set(Network::Delay(Duration::from_millis(150)));
     let path = format!("/v1/session/destroy/{id}");
     let ending = tokio::spawn(async move { one.put(&path, "").await });
-    eventually(SOON, "some are given back, not all", || async {
+    eventually(TIMEOUT, "some are given back, not all", || async {
         let held = held(eu).await?;
         ensure!(held < KEYS, "none yet");
         anyhow::Ok(())
@@ -194,11 +194,11 @@ async fn a_session_with_many_keys_ends_in_full_though_who_ends_it_dies() -> Resu
     let info = eu.get(&format!("/v1/session/info/{id}?dc=us")).await?;
     expect::same("what is told of it", info, json!([]))?;
     let more = eu
-        .ask(Method::PUT, &format!("/v1/kv/more?acquire={id}"), "")
+        .request(Method::PUT, &format!("/v1/kv/more?acquire={id}"), "")
         .await?;
     ensure!(more.body.starts_with(b"invalid session"), "{:?}", more.body);
-    world.wan.set(Weather::Clear);
-    eventually(EXPIRED, "another gateway gives the rest back", || async {
+    world.wan.set(Network::Normal);
+    eventually(EXPIRY_TIMEOUT, "another gateway gives the rest back", || async {
         let held = held(eu).await?;
         ensure!(held == 0, "{held} are held, of {left}");
         anyhow::Ok(())
@@ -206,7 +206,7 @@ async fn a_session_with_many_keys_ends_in_full_though_who_ends_it_dies() -> Resu
     .await?;
     let next = session(eu, &json!({"LockDelay": "0s"})).await?;
     lock_all(eu, &next, KEYS).await?;
-    eventually(SOON, "all are taken anew", || async {
+    eventually(TIMEOUT, "all are taken anew", || async {
         expect::same("held", held(eu).await?, KEYS)
     })
     .await

@@ -18,40 +18,40 @@ use tokio::{
 pub(crate) struct Target {
     pub(crate) address: SocketAddr,
     status: Arc<AtomicU16>,
-    asked: Arc<AtomicU64>,
+    requests: Arc<AtomicU64>,
 }
 
 impl Target {
     pub(crate) async fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
-        let (status, asked) = (Arc::new(AtomicU16::new(200)), Arc::new(AtomicU64::new(0)));
-        let (answers, counted) = (Arc::clone(&status), Arc::clone(&asked));
+        let (status, requests) = (Arc::new(AtomicU16::new(200)), Arc::new(AtomicU64::new(0)));
+        let (current_status, counted) = (Arc::clone(&status), Arc::clone(&requests));
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 counted.fetch_add(1, Ordering::SeqCst);
-                let status = answers.load(Ordering::SeqCst);
+                let status = current_status.load(Ordering::SeqCst);
                 tokio::spawn(async move {
                     let _ = stream.read(&mut [0; 2048]).await;
-                    let answer = format!("HTTP/1.1 {status} X\r\nContent-Length: 0\r\n\r\n");
-                    let _ = stream.write_all(answer.as_bytes()).await;
+                    let response = format!("HTTP/1.1 {status} X\r\nContent-Length: 0\r\n\r\n");
+                    let _ = stream.write_all(response.as_bytes()).await;
                 });
             }
         });
         Ok(Self {
             address,
             status,
-            asked,
+            requests,
         })
     }
 
     /// What it answers from now on.
-    pub(crate) fn answers(&self, status: u16) {
+    pub(crate) fn set_status(&self, status: u16) {
         self.status.store(status, Ordering::SeqCst);
     }
 
     /// How often it was asked.
-    pub(crate) fn asked(&self) -> u64 {
-        self.asked.load(Ordering::SeqCst)
+    pub(crate) fn requests(&self) -> u64 {
+        self.requests.load(Ordering::SeqCst)
     }
 }

@@ -12,21 +12,21 @@ fn op(verb: &str, n: usize, session: &str) -> Value {
 }
 
 /// The status and what was said, of a transaction of these.
-async fn made(consul: Consul, ops: &[Value]) -> Result<(StatusCode, String)> {
+async fn transact(consul: Consul, ops: &[Value]) -> Result<(StatusCode, String)> {
     let body = json!(ops).to_string();
-    let answer = consul.ask(Method::PUT, "/v1/txn", &body).await?;
-    let text = String::from_utf8_lossy(&answer.body).into_owned();
-    Ok((answer.status, text))
+    let response = consul.request(Method::PUT, "/v1/txn", &body).await?;
+    let text = String::from_utf8_lossy(&response.body).into_owned();
+    Ok((response.status, text))
 }
 
 async fn session(consul: Consul) -> Result<String> {
-    let made = consul.put("/v1/session/create", "{}").await?;
-    let made: Value = serde_json::from_str(&made)?;
-    Ok(made["ID"].as_str().context("an id")?.to_owned())
+    let created = consul.put("/v1/session/create", "{}").await?;
+    let created: Value = serde_json::from_str(&created)?;
+    Ok(created["ID"].as_str().context("an id")?.to_owned())
 }
 
 #[tokio::test]
-async fn as_many_operations_are_taken_as_consul_takes() -> Result<()> {
+async fn transactions_up_to_consuls_limit_succeed() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     let consul = gateway.consul;
     let id = session(consul).await?;
@@ -60,10 +60,10 @@ async fn as_many_operations_are_taken_as_consul_takes() -> Result<()> {
             .index("/v1/kv/txn/?recurse")
             .await
             .unwrap_or_default();
-        let (status, text) = made(consul, &ops).await?;
+        let (status, text) = transact(consul, &ops).await?;
         ensure!(status == StatusCode::OK, "{what}: {status} {text}");
-        let answer: Value = serde_json::from_str(&text)?;
-        let results = answer["Results"].as_array().context("results")?;
+        let response: Value = serde_json::from_str(&text)?;
+        let results = response["Results"].as_array().context("results")?;
         expect::same(what, results.len(), ops.len())?;
         // What was written was written at one index.
         let written = results
@@ -76,27 +76,27 @@ async fn as_many_operations_are_taken_as_consul_takes() -> Result<()> {
 }
 
 #[tokio::test]
-async fn more_is_refused_as_consul_does_and_the_limit_is_named() -> Result<()> {
+async fn oversized_transactions_are_refused_with_the_limit() -> Result<()> {
     let (_cluster, gateway) = single().await?;
     let consul = gateway.consul;
     let id = session(consul).await?;
     let sets: Vec<_> = (0..129).map(|n| op("set", n, "")).collect();
-    let refused = made(consul, &sets).await?;
-    let wanted = "Transaction contains too many operations (129 > 128)";
+    let refused = transact(consul, &sets).await?;
+    let expected = "Transaction contains too many operations (129 > 128)";
     expect::same(
         "129 writes",
         refused,
-        (StatusCode::PAYLOAD_TOO_LARGE, wanted.to_owned()),
+        (StatusCode::PAYLOAD_TOO_LARGE, expected.to_owned()),
     )?;
     // Each lock is a write, and their session's count of them is one more.
     let locks: Vec<_> = (0..128).map(|n| op("lock", n, &id)).collect();
-    let (status, text) = made(consul, &locks).await?;
+    let (status, text) = transact(consul, &locks).await?;
     expect::same("128 locks", status, StatusCode::PAYLOAD_TOO_LARGE)?;
     ensure!(
         text.starts_with("Transaction contains too many operations (129 > 128")
             && text.contains("--max-txn-ops"),
         "{text}"
     );
-    let none = consul.ask(Method::GET, "/v1/kv/txn/?recurse", "").await?;
+    let none = consul.request(Method::GET, "/v1/kv/txn/?recurse", "").await?;
     expect::same("nothing is written", none.status, StatusCode::NOT_FOUND)
 }

@@ -15,7 +15,7 @@ use meridian_tests::{
     plain_http, ports,
     release::Release,
     users::{self, PASSWORD, enable},
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
 };
 use serde_json::{Value, json};
 
@@ -29,8 +29,8 @@ fn with_home(home: &Cluster, lines: &str) -> GatewayPlan {
 }
 
 /// Waits until a gateway knows that authentication is enabled.
-async fn forwards(admin: SocketAddr) -> Result<()> {
-    eventually(SOON, "authentication is known of", || async {
+async fn wait_for_auth(admin: SocketAddr) -> Result<()> {
+    eventually(TIMEOUT, "authentication is known of", || async {
         let status = plain_http::get(admin, "/status.json").await?.json()?;
         ensure!(status["mode"] == "authorizing", "{}", status["mode"]);
         anyhow::Ok(())
@@ -38,26 +38,26 @@ async fn forwards(admin: SocketAddr) -> Result<()> {
     .await
 }
 
-async fn answers(consul: Consul, path: &'static str) -> Result<()> {
-    eventually(SOON, "the door answers", || async {
+async fn wait_until_readable(consul: Consul, path: &'static str) -> Result<()> {
+    eventually(TIMEOUT, "the door answers", || async {
         consul.get(path).await.map(|_| ())
     })
     .await
 }
 
 /// Everything a client does: catalog, KV, a session with a TTL, a lock, a transaction, a blocking read.
-async fn works(consul: Consul) -> Result<()> {
+async fn exercise_api(consul: Consul) -> Result<()> {
     let service = json!({"Name": "web", "ID": "web", "Port": 80, "Check": {"TTL": "60s"}});
     consul
         .put("/v1/agent/service/register", &service.to_string())
         .await?;
     consul.put("/v1/agent/check/pass/service:web", "").await?;
-    consul.all_are("web", "passing").await?;
-    let made = consul
+    consul.expect_status("web", "passing").await?;
+    let created = consul
         .put("/v1/session/create", r#"{"TTL": "10s", "LockDelay": "0s"}"#)
         .await?;
-    let made: Value = serde_json::from_str(&made)?;
-    let id = made["ID"].as_str().context("an id")?;
+    let created: Value = serde_json::from_str(&created)?;
+    let id = created["ID"].as_str().context("an id")?;
     let taken = consul
         .put(&format!("/v1/kv/lock?acquire={id}"), "x")
         .await?;
@@ -74,10 +74,10 @@ async fn works(consul: Consul) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_door_with_a_user_serves_its_clients_while_the_home_wants_users() -> Result<()> {
+async fn frontend_with_an_etcd_user_works_with_authentication_enabled() -> Result<()> {
     let home = Cluster::single(Release::newest()?).await?;
-    let folder = tempfile::tempdir().context("make a folder")?;
-    let lines = users::lines(folder.path(), "password", PASSWORD)?;
+    let directory = tempfile::tempdir().context("make a folder")?;
+    let lines = users::login_config(directory.path(), "password", PASSWORD)?;
     for same_user in ["", &lines] {
         let open = format!("allow_open = true\n{same_user}");
         let lent = ConsulGateway::start(&with_home(&home, &lines), &open).await;
@@ -89,21 +89,21 @@ async fn a_door_with_a_user_serves_its_clients_while_the_home_wants_users() -> R
     }
     users::add(&home.connect(0)?, "consul", "root").await?;
     let open = format!("allow_open = true\n{}", lines.replacen("root", "consul", 1));
-    let of_home = ConsulGateway::start(&with_home(&home, &lines), &open).await?;
-    works(of_home.consul).await.context("before")?;
+    let gateway = ConsulGateway::start(&with_home(&home, &lines), &open).await?;
+    exercise_api(gateway.consul).await.context("before")?;
     let root = enable(&home).await?;
-    forwards(of_home.gateway.admin).await?;
-    answers(of_home.consul, "/v1/catalog/nodes").await?;
-    works(of_home.consul).await.context("a user of its own")?;
+    wait_for_auth(gateway.gateway.admin).await?;
+    wait_until_readable(gateway.consul, "/v1/catalog/nodes").await?;
+    exercise_api(gateway.consul).await.context("a user of its own")?;
     let written = ask::get("meridian/v1/consul/kv/lock");
     let found = root.range(written).await?;
     expect::same("at the home", found.kvs.len(), 1)?;
     // One that starts now, with a user of the door's own and a token, whose etcd clients see nothing.
     let token = "tokens = [\"0c7d3a2e-1f0b\"]";
     let own = ConsulGateway::start(&with_home(&home, &lines), token).await?;
-    let none = own.consul.ask(Method::GET, "/v1/catalog/nodes", "").await?;
+    let none = own.consul.request(Method::GET, "/v1/catalog/nodes", "").await?;
     expect::same("without a token", none.status, StatusCode::FORBIDDEN)?;
-    answers(own.consul, "/v1/catalog/nodes?token=0c7d3a2e-1f0b").await?;
+    wait_until_readable(own.consul, "/v1/catalog/nodes?token=0c7d3a2e-1f0b").await?;
     let stale = own
         .consul
         .get("/v1/kv/lock?stale&token=0c7d3a2e-1f0b")
@@ -115,26 +115,26 @@ async fn a_door_with_a_user_serves_its_clients_while_the_home_wants_users() -> R
 }
 
 #[tokio::test]
-async fn a_door_without_a_user_a_right_password_or_a_token_shows_nothing() -> Result<()> {
+async fn frontend_without_user_password_or_tokens_serves_nothing() -> Result<()> {
     let home = Cluster::single(Release::newest()?).await?;
-    let folder = tempfile::tempdir().context("make a folder")?;
-    let right = users::lines(folder.path(), "right", PASSWORD)?;
-    let wrong = users::lines(folder.path(), "wrong", "not that one")?;
+    let directory = tempfile::tempdir().context("make a folder")?;
+    let right = users::login_config(directory.path(), "right", PASSWORD)?;
+    let wrong = users::login_config(directory.path(), "wrong", "not that one")?;
     let nobody = ConsulGateway::start(&with_home(&home, ""), "").await?;
     let wrong = format!("{}\nallow_open = true", wrong.replacen("root", "consul", 1));
     let mistaken = ConsulGateway::start(&with_home(&home, &right), &wrong).await?;
     // It has a user, and would let anybody be that.
-    let anybodys = ConsulGateway::start(&with_home(&home, &right), "").await?;
-    let all = [&nobody, &mistaken, &anybodys];
+    let without_tokens = ConsulGateway::start(&with_home(&home, &right), "").await?;
+    let all = [&nobody, &mistaken, &without_tokens];
     for gateway in all {
         gateway.consul.put("/v1/kv/a", "1").await?;
     }
     enable(&home).await?;
     for gateway in all {
-        eventually(SOON, "nothing is shown", || async {
+        eventually(TIMEOUT, "nothing is shown", || async {
             for path in ["/v1/kv/a", "/v1/kv/a?stale", "/v1/catalog/nodes?stale"] {
-                let answer = gateway.consul.ask(Method::GET, path, "").await?;
-                let status = answer.status;
+                let response = gateway.consul.request(Method::GET, path, "").await?;
+                let status = response.status;
                 ensure!(
                     status == StatusCode::SERVICE_UNAVAILABLE,
                     "{path}: {status}"
@@ -143,37 +143,37 @@ async fn a_door_without_a_user_a_right_password_or_a_token_shows_nothing() -> Re
             anyhow::Ok(())
         })
         .await?;
-        let answer = gateway.consul.ask(Method::PUT, "/v1/kv/a", "2").await?;
-        ensure!(!answer.status.is_success(), "a write was made");
+        let response = gateway.consul.request(Method::PUT, "/v1/kv/a", "2").await?;
+        ensure!(!response.status.is_success(), "a write was made");
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn a_door_behind_a_hub_is_a_user_of_its_own() -> Result<()> {
+async fn frontend_behind_a_hub_uses_its_own_user() -> Result<()> {
     let home = Cluster::single(Release::newest()?).await?;
-    let folder = tempfile::tempdir().context("make a folder")?;
-    let lines = users::lines(folder.path(), "password", PASSWORD)?;
-    let authority = Authority::new(folder.path(), "link-ca")?;
+    let directory = tempfile::tempdir().context("make a folder")?;
+    let lines = users::login_config(directory.path(), "password", PASSWORD)?;
+    let authority = Authority::new(directory.path(), "link-ca")?;
     let plan = HubPlan {
         home_lines: lines.clone(),
-        ..HubPlan::before(home.endpoints())
+        ..HubPlan::new(home.endpoints())
     };
-    let hub = Hub::start(&plan, &authority, folder.path()).await?;
+    let hub = Hub::start(&plan, &authority, directory.path()).await?;
     let [http] = ports::free::<1>()?;
     let plan = NodePlan {
         // The table that follows.
         replica: format!("[gateway.consul]\nhttp = \"{http}\"\nallow_open = true\n{lines}"),
-        ..NodePlan::of("eu", "gw-0")
+        ..NodePlan::new("eu", "gw-0")
     };
-    let mut node = Node::launch(&plan, &[hub.listen], &authority, folder.path())?;
+    let mut node = Node::launch(&plan, &[hub.listen], &authority, directory.path())?;
     node.machine.ready().await?;
     let consul = Consul { address: http };
-    works(consul).await.context("before")?;
+    exercise_api(consul).await.context("before")?;
     enable(&home).await?;
-    forwards(node.machine.admin).await?;
-    answers(consul, "/v1/catalog/nodes").await?;
-    works(consul).await.context("over the link")?;
+    wait_for_auth(node.machine.admin).await?;
+    wait_until_readable(consul, "/v1/catalog/nodes").await?;
+    exercise_api(consul).await.context("over the link")?;
     let nobody = node.connect()?.range(ask::get("x")).await;
     ensure!(nobody.is_err(), "an etcd client without a user was served");
     Ok(())

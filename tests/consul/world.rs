@@ -6,7 +6,7 @@ use meridian_tests::{
     consul::{Consul, ConsulGateway},
     gateway::GatewayPlan,
     release::Release,
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
     wan::Wan,
 };
 
@@ -14,7 +14,7 @@ use meridian_tests::{
 const SAME_MACHINE: &str = "agent = \"machine-us\"\ntrusted_proxies = [\"127.0.0.1\"]";
 
 /// A home and two regions: `us` with two gateways, `eu` with one.
-pub(crate) struct World {
+pub(crate) struct TwoRegions {
     pub(crate) us: Vec<ConsulGateway>,
     pub(crate) eu: ConsulGateway,
     /// The way of us.
@@ -23,7 +23,7 @@ pub(crate) struct World {
     pub(crate) cluster: Cluster,
 }
 
-impl World {
+impl TwoRegions {
     pub(crate) async fn start() -> Result<Self> {
         let cluster = Cluster::single(Release::newest()?).await?;
         let wan = Wan::start(cluster.address(0)).await?;
@@ -33,7 +33,7 @@ impl World {
         }
         let eu = ConsulGateway::start(&plan(&cluster.endpoint(0), "eu", 1), "").await?;
         for gateway in us.iter().chain([&eu]) {
-            knows(gateway.consul, &["us", "eu"]).await?;
+            wait_for_regions(gateway.consul, &["us", "eu"]).await?;
         }
         Ok(Self {
             us,
@@ -45,8 +45,8 @@ impl World {
 }
 
 /// Waits until a gateway has heard of these regions.
-pub(crate) async fn knows(consul: Consul, regions: &[&str]) -> Result<()> {
-    eventually(SOON, "it has heard of all regions", || async {
+pub(crate) async fn wait_for_regions(consul: Consul, regions: &[&str]) -> Result<()> {
+    eventually(TIMEOUT, "it has heard of all regions", || async {
         let known = consul.get("/v1/catalog/datacenters").await?;
         let known: Vec<_> = known.as_array().into_iter().flatten().collect();
         let all = regions
@@ -63,7 +63,7 @@ pub(crate) fn plan(home: &str, region: &str, n: usize) -> GatewayPlan {
     GatewayPlan {
         node: format!("gw-{n}"),
         region: region.to_owned(),
-        ..GatewayPlan::before(vec![home.to_owned()])
+        ..GatewayPlan::new(vec![home.to_owned()])
     }
 }
 

@@ -11,17 +11,17 @@ use fastrand::Rng;
 use meridian_etcd_api::{authpb::Permission, etcdserverpb as pb};
 use meridian_tests::{
     ask,
-    campaign::{Campaign, number},
+    campaign::{Campaign, env_number},
     client::Client,
-    cluster::{Cluster, ClusterPlan, ClusterTls},
+    cluster::{Cluster, EtcdConfig, EtcdTls},
     expect,
     gateway::{Gateway, GatewayPlan},
     link::{Hub, HubPlan, Node, NodePlan},
     pki::Authority,
     release::Release,
     users::{self, PASSWORD},
-    wait::{SOON, eventually},
-    watching::{self, Watching},
+    wait::{TIMEOUT, eventually},
+    watching::{self, WatchStream},
 };
 use tonic::{Code, Status};
 
@@ -42,8 +42,8 @@ async fn simple_tokens_and_certificates_get_the_verdicts_of_every_etcd() -> Resu
         let dir = tempfile::tempdir()?;
         let ca = Authority::new(dir.path(), "ca")?;
         let (trusted, own) = (ca.file(), ca.issue("no-name")?);
-        let mut plan = ClusterPlan::new(release, 1).flag("--bcrypt-cost=4");
-        plan.tls = Some(ClusterTls {
+        let mut plan = EtcdConfig::new(release, 1).flag("--bcrypt-cost=4");
+        plan.tls = Some(EtcdTls {
             ca: ca.file(),
             server: own.clone(),
             client: own.clone(),
@@ -52,12 +52,12 @@ async fn simple_tokens_and_certificates_get_the_verdicts_of_every_etcd() -> Resu
         users::enable_through(&home.connect(0)?).await?;
         let files = format!("cert = {:?}\nkey = {:?}", own.cert, own.key);
         let plan = GatewayPlan {
-            home_lines: users::lines(dir.path(), "password", PASSWORD)?,
+            home_lines: users::login_config(dir.path(), "password", PASSWORD)?,
             tables: format!(
                 "[home.tls]\nca = {trusted:?}\n{files}\n[gateway.auth]\nclient_cert_auth = true\n\
                  [gateway.etcd.tls]\nclient_ca = {trusted:?}\n{files}"
             ),
-            ..GatewayPlan::before(home.endpoints())
+            ..GatewayPlan::new(home.endpoints())
         };
         let gateway = Gateway::start(&plan).await?;
         let url = format!("https://{}", gateway.client);
@@ -83,16 +83,16 @@ async fn both_kinds_of_token_get_the_verdicts_of_etcd_behind_a_hub() -> Result<(
     let (release, dir) = (Release::newest()?, tempfile::tempdir()?);
     for tokens in [&users::jwt_flag(dir.path(), "1h")?, "--auth-token=simple"] {
         let dir = tempfile::tempdir()?;
-        let plan = ClusterPlan::new(release, 1).flag("--bcrypt-cost=4");
+        let plan = EtcdConfig::new(release, 1).flag("--bcrypt-cost=4");
         let home = Cluster::start(&plan.flag(tokens)).await?;
         users::enable(&home).await?;
         let ca = Authority::new(dir.path(), "link-ca")?;
         let plan = HubPlan {
-            home_lines: users::lines(dir.path(), "password", PASSWORD)?,
-            ..HubPlan::before(home.endpoints())
+            home_lines: users::login_config(dir.path(), "password", PASSWORD)?,
+            ..HubPlan::new(home.endpoints())
         };
         let hub = Hub::start(&plan, &ca, dir.path()).await?;
-        let mut node = Node::launch(&NodePlan::of("eu", "gw-0"), &[hub.listen], &ca, dir.path())?;
+        let mut node = Node::launch(&NodePlan::new("eu", "gw-0"), &[hub.listen], &ca, dir.path())?;
         node.machine.ready().await?;
         let anonymous = Caller {
             name: "no certificate".to_owned(),
@@ -132,8 +132,8 @@ async fn run(release: &Release, without_token: &[Caller]) -> Result<()> {
         admin.put(ask::put(key, key)).await?;
     }
     users::add_reader(admin, PUBLIC, &[PUBLIC]).await?;
-    let (campaign, started, mut counts) = (Campaign::told(), Instant::now(), [0; 2]);
-    let sequences = 0..number("MERIDIAN_SEQUENCES").unwrap_or(SEQUENCES);
+    let (campaign, started, mut counts) = (Campaign::from_env(), Instant::now(), [0; 2]);
+    let sequences = 0..env_number("MERIDIAN_SEQUENCES").unwrap_or(SEQUENCES);
     for n in sequences.take_while(|_| !campaign.is_over(started)) {
         let seed = campaign.seed.wrapping_add(n);
         let sequence = Sequence {
@@ -310,12 +310,12 @@ impl Sequence<'_> {
                 ..watching::of_key(get.key)
             }),
             1 => {
-                let mut txn = ask::all_of(vec![ask::op_range(get)]);
+                let mut txn = ask::txn(vec![ask::op_range(get)]);
                 let other = self.get();
                 match self.random.u8(..3) {
                     0 => txn.compare.push(ask::unchanged_since(other.key, 3)),
                     1 if is_fixed => {
-                        let nested = ask::all_of(vec![ask::op_range(other)]);
+                        let nested = ask::txn(vec![ask::op_range(other)]);
                         txn.failure.push(ask::op_txn(nested));
                     }
                     _ => txn.failure.push(ask::op_range(other)),
@@ -339,7 +339,7 @@ impl Sequence<'_> {
         if theirs.is_err() {
             return Ok(());
         }
-        let local = eventually(SOON, &what, || async {
+        let local = eventually(TIMEOUT, &what, || async {
             let (verdict, is_local) = read.send(&caller.gateway, self.release).await?;
             ensure!(is_local, "not served locally");
             Ok(verdict)
@@ -367,7 +367,7 @@ impl Read {
             Self::Txn(txn) => (client.unary("/etcdserverpb.KV/Txn", txn).await)
                 .map(|response| response.map(|r: pb::TxnResponse| r.succeeded.to_string())),
             Self::Watch(create) => {
-                let mut stream = Watching::open(client);
+                let mut stream = WatchStream::open(client);
                 stream.create(create);
                 let response = stream.next().await?;
                 // The reasons that etcd 3.4 gives differ between its patch releases.

@@ -11,39 +11,39 @@ use meridian_etcd_api::{
     },
     mvccpb::{Event, event::EventType},
 };
-use meridian_tests::{ask, client::Client, expect, generate::Step, watching::Watching};
+use meridian_tests::{ask, client::Client, expect, generate::Step, watching::WatchStream};
 use tonic::{Code, Status};
 
 /// What came of one step.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Answer {
-    Given {
+pub(crate) enum Outcome {
+    Response {
         revision: i64,
-        named: bool,
-        shown: String,
+        has_ids: bool,
+        body: String,
     },
     Refused(Code, String),
 }
 
-impl Answer {
+impl Outcome {
     pub(crate) fn revision(&self) -> i64 {
         match self {
-            Self::Given { revision, .. } => *revision,
+            Self::Response { revision, .. } => *revision,
             Self::Refused(..) => 0,
         }
     }
 }
 
-fn given<A: std::fmt::Debug>(
+fn normalized<A: std::fmt::Debug>(
     header: &mut Option<ResponseHeader>,
     rest: impl FnOnce() -> A,
-) -> Answer {
+) -> Outcome {
     let header = header.take().unwrap_or_default();
-    let named = header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0;
-    Answer::Given {
+    let has_ids = header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0;
+    Outcome::Response {
         revision: header.revision,
-        named,
-        shown: format!("{:?}", rest()),
+        has_ids,
+        body: format!("{:?}", rest()),
     }
 }
 
@@ -51,24 +51,24 @@ macro_rules! taken {
     ($answer:expr) => {{
         let mut answer = $answer?;
         let mut header = answer.header.take();
-        Ok(given(&mut header, || answer))
+        Ok(normalized(&mut header, || answer))
     }};
 }
 
 /// Takes a step and gives what came of it.
-pub(crate) async fn answer(client: &Client, step: &Step) -> Answer {
-    take(client, step.clone())
+pub(crate) async fn execute(client: &Client, step: &Step) -> Outcome {
+    send(client, step.clone())
         .await
-        .unwrap_or_else(|status| Answer::Refused(status.code(), status.message().to_owned()))
+        .unwrap_or_else(|status| Outcome::Refused(status.code(), status.message().to_owned()))
 }
 
-async fn take(client: &Client, step: Step) -> Result<Answer, Status> {
+async fn send(client: &Client, step: Step) -> Result<Outcome, Status> {
     match step {
         Step::Range(request) => taken!(
             client
                 .range(request.clone())
                 .await
-                .map(|answer| settled(&request, answer))
+                .map(|answer| normalize_range(&request, answer))
         ),
         Step::Put(request) => taken!(client.put(request).await),
         Step::Delete(request) => taken!(client.delete(request).await),
@@ -76,13 +76,13 @@ async fn take(client: &Client, step: Step) -> Result<Answer, Status> {
             client
                 .txn(request.clone())
                 .await
-                .map(|answer| settled_txn(&request, answer))
+                .map(|answer| normalize_txn(&request, answer))
         ),
         Step::Compact(request) => taken!(client.compact(request).await),
         Step::Grant(request) => taken!(client.lease_grant(request).await),
         Step::Revoke(request) => taken!(client.lease_revoke(request).await),
         Step::TimeToLive(request) => {
-            taken!(client.lease_time_to_live(request).await.map(settled_lease))
+            taken!(client.lease_time_to_live(request).await.map(normalize_lease))
         }
         Step::Leases(request) => taken!(client.lease_leases(request).await.map(|mut answer| {
             answer.leases.sort_by_key(|lease| lease.id);
@@ -92,14 +92,14 @@ async fn take(client: &Client, step: Step) -> Result<Answer, Status> {
 }
 
 /// Sorted by anything but the key, equals come in any order.
-fn settled(request: &RangeRequest, mut answer: RangeResponse) -> RangeResponse {
+fn normalize_range(request: &RangeRequest, mut answer: RangeResponse) -> RangeResponse {
     if request.sort_target != 0 {
         answer.kvs.sort_by(|one, other| one.key.cmp(&other.key));
     }
     answer
 }
 
-fn settled_txn(request: &TxnRequest, answer: TxnResponse) -> TxnResponse {
+fn normalize_txn(request: &TxnRequest, answer: TxnResponse) -> TxnResponse {
     let ops = if answer.succeeded {
         &request.success
     } else {
@@ -108,7 +108,7 @@ fn settled_txn(request: &TxnRequest, answer: TxnResponse) -> TxnResponse {
     let responses = ops
         .iter()
         .zip(answer.responses)
-        .map(|(op, answer)| settled_op(op, answer))
+        .map(|(op, answer)| normalize_op(op, answer))
         .collect();
     TxnResponse {
         responses,
@@ -116,20 +116,20 @@ fn settled_txn(request: &TxnRequest, answer: TxnResponse) -> TxnResponse {
     }
 }
 
-fn settled_op(op: &RequestOp, answer: ResponseOp) -> ResponseOp {
+fn normalize_op(op: &RequestOp, answer: ResponseOp) -> ResponseOp {
     let response = match (&op.request, answer.response) {
         (Some(Request::RequestRange(request)), Some(Response::ResponseRange(answer))) => {
-            Some(Response::ResponseRange(settled(request, answer)))
+            Some(Response::ResponseRange(normalize_range(request, answer)))
         }
         (Some(Request::RequestTxn(request)), Some(Response::ResponseTxn(answer))) => {
-            Some(Response::ResponseTxn(settled_txn(request, answer)))
+            Some(Response::ResponseTxn(normalize_txn(request, answer)))
         }
         (_, answer) => answer,
     };
     ResponseOp { response }
 }
 
-fn settled_lease(mut answer: LeaseTimeToLiveResponse) -> LeaseTimeToLiveResponse {
+fn normalize_lease(mut answer: LeaseTimeToLiveResponse) -> LeaseTimeToLiveResponse {
     answer.keys.sort();
     if (answer.granted_ttl - 60..=answer.granted_ttl).contains(&answer.ttl) && answer.ttl > 0 {
         answer.ttl = answer.granted_ttl;
@@ -140,7 +140,7 @@ fn settled_lease(mut answer: LeaseTimeToLiveResponse) -> LeaseTimeToLiveResponse
 /// All events of a watch, up to one that this call makes.
 pub(crate) async fn events(
     client: &Client,
-    mut watching: Watching,
+    mut watching: WatchStream,
     request: &WatchCreateRequest,
 ) -> Result<Vec<Event>> {
     // Whatever is filtered, one of the two comes through, unless both are.
@@ -210,7 +210,7 @@ pub(crate) async fn history(client: &Client) -> Result<History> {
         prev_kv: true,
         ..Default::default()
     };
-    let mut watching = Watching::open(client);
+    let mut watching = WatchStream::open(client);
     watching.created(all.clone()).await?;
     let mut answer = watching.next().await?;
     let compacted = answer.compact_revision;

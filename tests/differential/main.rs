@@ -13,12 +13,12 @@ use anyhow::{Result, bail, ensure};
 use meridian_etcd_api::EtcdError;
 use meridian_tests::{
     ask,
-    campaign::{Campaign, number},
+    campaign::{Campaign, env_number},
     client::Client,
-    generate::Source,
+    generate::Generator,
     release::Release,
-    target::{Kind, Target, Wish, on_a_region},
-    watching::Watching,
+    target::{Kind, Target, Wish, retry_if_hub_lost},
+    watching::WatchStream,
 };
 
 /// Steps of a run that is not told otherwise: some seconds.
@@ -38,7 +38,7 @@ async fn a_gateway_before_every_etcd_answers_as_etcd() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_behind_the_link_answers_as_etcd() -> Result<()> {
     let release = Release::newest()?;
-    on_a_region(async || compare(Kind::Etcd(release), Kind::Region(release)).await).await
+    retry_if_hub_lost(async || compare(Kind::Etcd(release), Kind::Region(release)).await).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -59,24 +59,24 @@ async fn a_gateway_with_reserved_keys_answers_as_an_etcd_without_them() -> Resul
         gateway.connect_home().await?,
     );
     let mut puts = vec![ask::op_put("meridian.", "v"), ask::op_put("meridian0", "v")];
-    plain.txn(ask::all_of(puts.clone())).await?;
+    plain.txn(ask::txn(puts.clone())).await?;
     puts.extend((0..100).map(|n| ask::op_put(format!("meridian/test/{n}"), "secret")));
-    home.txn(ask::all_of(puts)).await?;
+    home.txn(ask::txn(puts)).await?;
     let reserved = ask::list(&"meridian/".into());
     let before = home.range(reserved.clone()).await?.kvs;
     client.range(ask::get("a")).await?;
 
-    let seed = Campaign::told().seed;
-    let mut source = Source::new(seed);
-    for n in 0..number("MERIDIAN_STEPS").unwrap_or(3 * STEPS) {
+    let seed = Campaign::from_env().seed;
+    let mut source = Generator::new(seed);
+    for n in 0..env_number("MERIDIAN_STEPS").unwrap_or(3 * STEPS) {
         let step = source.step();
-        let got = compared::answer(&client, &step).await;
+        let got = compared::execute(&client, &step).await;
         // The documented exception: a put into a range that the same transaction deletes without an end.
-        if matches!(&got, compared::Answer::Refused(_, text) if text == EtcdError::DUPLICATE_KEY.message())
+        if matches!(&got, compared::Outcome::Refused(_, text) if text == EtcdError::DUPLICATE_KEY.message())
         {
             continue;
         }
-        let want = compared::answer(&plain, &step).await;
+        let want = compared::execute(&plain, &step).await;
         ensure!(
             got == want,
             "MERIDIAN_SEED={seed} step {n}: {step:?}\n  got:  {got:?}\n  want: {want:?}"
@@ -98,18 +98,18 @@ async fn etcd_answers_as_etcd() -> Result<()> {
 }
 
 async fn compare(left: Kind, right: Kind) -> Result<()> {
-    let campaign = Campaign::told();
+    let campaign = Campaign::from_env();
     let seed = campaign.seed;
-    let steps = number("MERIDIAN_STEPS").unwrap_or(STEPS);
-    let told = format!(
+    let steps = env_number("MERIDIAN_STEPS").unwrap_or(STEPS);
+    let description = format!(
         "MERIDIAN_SEED={seed} MERIDIAN_STEPS={steps}: {} and {}",
         left.name(),
         right.name()
     );
-    println!("{told}");
+    println!("{description}");
     run(left, right, campaign, steps)
         .await
-        .map_err(|error| error.context(told))
+        .map_err(|error| error.context(description))
 }
 
 async fn run(left: Kind, right: Kind, campaign: Campaign, steps: usize) -> Result<()> {
@@ -134,12 +134,12 @@ async fn compare_targets(
 ) -> Result<()> {
     let started = Instant::now();
     let (one, other) = (left.connect()?, right.connect()?);
-    let mut source = Source::new(campaign.seed);
+    let mut source = Generator::new(campaign.seed);
     let mut watches = Vec::new();
     for _ in 0..WATCHES {
         let request = source.watch();
-        let (first, _) = Watching::start(&one, request.clone()).await?;
-        let (second, _) = Watching::start(&other, request.clone()).await?;
+        let (first, _) = WatchStream::start(&one, request.clone()).await?;
+        let (second, _) = WatchStream::start(&other, request.clone()).await?;
         watches.push((request, first, second));
     }
     for n in 0..steps {
@@ -149,8 +149,8 @@ async fn compare_targets(
         }
         let step = source.step();
         let (first, second) = tokio::join!(
-            compared::answer(&one, &step),
-            compared::answer(&other, &step)
+            compared::execute(&one, &step),
+            compared::execute(&other, &step)
         );
         if first != second {
             let (left, right) = (compared::keys(&one).await, compared::keys(&other).await);

@@ -18,61 +18,61 @@ use meridian_tests::{
     client::Client,
     expect,
     regions::Regions,
-    wait::{SOON, within},
+    wait::{TIMEOUT, within},
 };
 use tokio::task::JoinHandle;
 use tonic::Code;
 
-use crate::fault::home_may_be_deceived;
+use crate::fault::home_may_be_stale;
 
 /// Between two writes of one caller.
-const EVERY: Duration = Duration::from_millis(40);
+const WRITE_INTERVAL: Duration = Duration::from_millis(40);
 
 /// A caller's patience; a frozen node answers nothing.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Callers at work.
 #[derive(Debug)]
 pub(crate) struct Callers {
-    over: Arc<AtomicBool>,
-    tasks: Vec<JoinHandle<Result<Done>>>,
+    stopped: Arc<AtomicBool>,
+    tasks: Vec<JoinHandle<Result<CallerLog>>>,
 }
 
 /// What one caller was told.
 #[derive(Debug)]
-struct Done {
+struct CallerLog {
     name: usize,
     /// The revision of each acknowledged write; none where the outcome is unknown or it was refused.
-    told: Vec<Option<i64>>,
+    acks: Vec<Option<i64>>,
     reads: usize,
 }
 
 /// One caller on each node, which reads at the next one.
 pub(crate) fn start(regions: &Regions) -> Result<Callers> {
-    let over = Arc::new(AtomicBool::new(false));
+    let stopped = Arc::new(AtomicBool::new(false));
     let mut tasks = Vec::new();
     for (name, node) in regions.nodes.iter().enumerate() {
         let other = &regions.nodes[(name + 1) % regions.nodes.len()];
         let (write, read) = (node.connect()?, other.connect()?);
-        tasks.push(tokio::spawn(call(name, write, read, over.clone())));
+        tasks.push(tokio::spawn(call(name, write, read, stopped.clone())));
     }
-    Ok(Callers { over, tasks })
+    Ok(Callers { stopped, tasks })
 }
 
 fn key(name: usize, turn: usize) -> String {
     format!("via/{name}/{turn:06}")
 }
 
-async fn call(name: usize, write: Client, read: Client, over: Arc<AtomicBool>) -> Result<Done> {
-    let mut done = Done {
+async fn call(name: usize, write: Client, read: Client, stopped: Arc<AtomicBool>) -> Result<CallerLog> {
+    let mut log = CallerLog {
         name,
-        told: Vec::new(),
+        acks: Vec::new(),
         reads: 0,
     };
-    while !over.load(Ordering::Relaxed) {
-        let key = key(name, done.told.len());
+    while !stopped.load(Ordering::Relaxed) {
+        let key = key(name, log.acks.len());
         let put = write.put(ask::put(key.clone(), "once"));
-        let revision = match tokio::time::timeout(PATIENCE, put).await {
+        let revision = match tokio::time::timeout(CALL_TIMEOUT, put).await {
             Ok(Ok(answer)) => Some(expect::revision(answer.header.as_ref())?),
             Ok(Err(status)) => {
                 let usual = [Code::Unavailable, Code::DeadlineExceeded, Code::Unknown];
@@ -85,23 +85,23 @@ async fn call(name: usize, write: Client, read: Client, over: Arc<AtomicBool>) -
             }
             Err(_) => None,
         };
-        done.told.push(revision);
+        log.acks.push(revision);
         if let Some(revision) = revision {
-            done.reads += usize::from(seen(&read, &key, revision).await?);
+            log.reads += usize::from(read_back(&read, &key, revision).await?);
         }
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(WRITE_INTERVAL).await;
     }
-    Ok(done)
+    Ok(log)
 }
 
 /// A linearizable read elsewhere sees what was acknowledged; whether it was answered.
-async fn seen(read: &Client, key: &str, revision: i64) -> Result<bool> {
+async fn read_back(read: &Client, key: &str, revision: i64) -> Result<bool> {
     let range = read.range(ask::get(key.to_owned()));
-    let Ok(Ok(answer)) = tokio::time::timeout(PATIENCE, range).await else {
+    let Ok(Ok(answer)) = tokio::time::timeout(CALL_TIMEOUT, range).await else {
         return Ok(false);
     };
     let kv = answer.kvs.first();
-    if kv.is_none() && home_may_be_deceived() {
+    if kv.is_none() && home_may_be_stale() {
         return Ok(false);
     }
     let kv = kv.with_context(|| format!("{key} of revision {revision} is not there"))?;
@@ -110,36 +110,36 @@ async fn seen(read: &Client, key: &str, revision: i64) -> Result<bool> {
 }
 
 /// No write was made twice, and each that was acknowledged was made.
-pub(crate) async fn judge(regions: &Regions, callers: Callers) -> Result<()> {
-    callers.over.store(true, Ordering::Relaxed);
+pub(crate) async fn verify(regions: &Regions, callers: Callers) -> Result<()> {
+    callers.stopped.store(true, Ordering::Relaxed);
     let home = regions.home()?;
     for task in callers.tasks {
-        let done = within(SOON, "a caller ends", task).await???;
-        let prefix = format!("via/{}/", done.name);
+        let log = within(TIMEOUT, "a caller ends", task).await???;
+        let prefix = format!("via/{}/", log.name);
         let answer = home.range(ask::list(&prefix.into())).await?;
-        let made: std::collections::HashMap<_, _> = answer
+        let stored: std::collections::HashMap<_, _> = answer
             .kvs
             .iter()
             .map(|kv| (String::from_utf8_lossy(&kv.key).into_owned(), kv))
             .collect();
-        for (turn, told) in done.told.iter().enumerate() {
-            let key = key(done.name, turn);
-            let kv = made.get(&key);
+        for (turn, acks) in log.acks.iter().enumerate() {
+            let key = key(log.name, turn);
+            let kv = stored.get(&key);
             ensure!(
                 kv.is_none_or(|kv| kv.version == 1),
                 "{key} was written twice: {kv:?}"
             );
-            if let Some(revision) = told {
+            if let Some(revision) = acks {
                 let kv = kv.with_context(|| format!("{key} was acknowledged and is not there"))?;
                 expect::same(&key, kv.mod_revision, *revision)?;
             }
         }
-        let unknown = done.told.iter().filter(|told| told.is_none()).count();
+        let unknown = log.acks.iter().filter(|acks| acks.is_none()).count();
         println!(
             "caller {}: {} writes, {unknown} not acknowledged, {} reads elsewhere",
-            done.name,
-            done.told.len(),
-            done.reads
+            log.name,
+            log.acks.len(),
+            log.reads
         );
     }
     Ok(())

@@ -12,13 +12,13 @@ use meridian_tests::{regions::Regions, wan::Gate};
 static ETCD_FROZEN: Mutex<Option<Instant>> = Mutex::new(None);
 
 /// A leader that wakes up learns within an election, 0.5 s, that it leads no more; several times that.
-const DECEIVED: Duration = Duration::from_secs(4);
+const STALE_READ_WINDOW: Duration = Duration::from_secs(4);
 
 /// Whether etcd's own linearizable reads may be stale now: a leader that was frozen answers them from what
 /// it had (etcd #20418).
-pub(crate) fn home_may_be_deceived() -> bool {
+pub(crate) fn home_may_be_stale() -> bool {
     let frozen = *ETCD_FROZEN.lock().expect("no panic under this lock");
-    frozen.is_some_and(|at| at.elapsed() < DECEIVED)
+    frozen.is_some_and(|at| at.elapsed() < STALE_READ_WINDOW)
 }
 
 fn note_frozen() {
@@ -41,7 +41,7 @@ pub(crate) enum Fault {
     /// Nothing crosses between a node and one hub.
     CutPair(usize, usize),
     /// Nothing crosses between a delegate and one member.
-    PartNodes(usize, usize),
+    Partition(usize, usize),
     /// A delegate hears none of its members.
     CutDelegate(usize),
     /// A member of the home's cluster is killed, and started again.
@@ -52,11 +52,11 @@ pub(crate) enum Fault {
 
 /// When those whom it does not hurt must be served again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mends {
+pub(crate) enum Recovery {
     /// While it lasts.
-    Meanwhile,
+    DuringFault,
     /// When it is over: the home itself may be away.
-    Afterwards,
+    AfterFault,
 }
 
 impl Fault {
@@ -73,7 +73,7 @@ impl Fault {
             Self::FreezeNode(node) => format!("{} frozen", who(node)),
             Self::CutNode(node) => format!("{} cut from the hubs", who(node)),
             Self::CutPair(node, hub) => format!("{} cut from hub {hub}", who(node)),
-            Self::PartNodes(..) => "delegate and one member parted".to_owned(),
+            Self::Partition(..) => "delegate and one member parted".to_owned(),
             Self::CutDelegate(_) => "delegate cut from its members".to_owned(),
             Self::KillEtcd(_) => "etcd leader killed".to_owned(),
             Self::FreezeEtcd(_) => "etcd leader frozen".to_owned(),
@@ -89,55 +89,55 @@ impl Fault {
             Self::KillHub(_)
             | Self::FreezeHub(_)
             | Self::CutPair(..)
-            | Self::PartNodes(..)
+            | Self::Partition(..)
             | Self::CutDelegate(_)
             | Self::KillEtcd(_)
             | Self::FreezeEtcd(_) => None,
         }
     }
 
-    pub(crate) fn mends(&self) -> Mends {
+    pub(crate) fn recovery(&self) -> Recovery {
         match self {
             // Who reads the frozen member learns of it by silence, as every client of etcd does.
-            Self::FreezeEtcd(_) => Mends::Afterwards,
+            Self::FreezeEtcd(_) => Recovery::AfterFault,
             Self::KillHub(_)
             | Self::FreezeHub(_)
             | Self::KillNode(_)
             | Self::FreezeNode(_)
             | Self::CutNode(_)
             | Self::CutPair(..)
-            | Self::PartNodes(..)
+            | Self::Partition(..)
             | Self::CutDelegate(_)
-            | Self::KillEtcd(_) => Mends::Meanwhile,
+            | Self::KillEtcd(_) => Recovery::DuringFault,
         }
     }
 
     /// Whether both can last at once and leave somebody to go on: not the same process, not two hubs, not
     /// two members of three.
-    pub(crate) fn goes_with(&self, other: &Self) -> bool {
-        self.place() != other.place()
+    pub(crate) fn can_overlap(&self, other: &Self) -> bool {
+        self.failure_domain() != other.failure_domain()
     }
 
     /// Whether the home's members may choose another leader.
     pub(crate) fn may_elect(&self) -> bool {
-        self.place() == Self::KillEtcd(0).place()
+        self.failure_domain() == Self::KillEtcd(0).failure_domain()
     }
 
     /// Hubs are one place, the home is one, every node is its own.
-    fn place(&self) -> (u8, usize) {
+    fn failure_domain(&self) -> (u8, usize) {
         match self {
             Self::KillHub(_) | Self::FreezeHub(_) | Self::CutPair(..) => (0, 0),
             Self::KillEtcd(_) | Self::FreezeEtcd(_) => (1, 0),
             Self::KillNode(node)
             | Self::FreezeNode(node)
             | Self::CutNode(node)
-            | Self::PartNodes(node, _)
+            | Self::Partition(node, _)
             | Self::CutDelegate(node) => (2, *node),
         }
     }
 
     /// Makes it.
-    pub(crate) fn begin(&self, regions: &mut Regions) -> Result<()> {
+    pub(crate) fn inject(&self, regions: &mut Regions) -> Result<()> {
         match *self {
             Self::KillHub(hub) => regions.hubs[hub].machine.kill(),
             Self::FreezeHub(hub) => regions.hubs[hub].machine.freeze()?,
@@ -145,7 +145,7 @@ impl Fault {
             Self::FreezeNode(node) => regions.nodes[node].machine.freeze()?,
             Self::CutNode(node) => regions.nodes[node].gate_wan(Gate::Cut),
             Self::CutPair(node, hub) => regions.nodes[node].wans[hub].gate(Gate::Cut),
-            Self::PartNodes(node, other) => regions.part(node, other),
+            Self::Partition(node, other) => regions.partition(node, other),
             Self::CutDelegate(node) => regions.nodes[node].lan.gate(Gate::Cut),
             Self::KillEtcd(member) => regions.cluster.kill(member),
             Self::FreezeEtcd(member) => {
@@ -157,7 +157,7 @@ impl Fault {
     }
 
     /// Undoes it; who was killed is ready again.
-    pub(crate) async fn end(&self, regions: &mut Regions) -> Result<()> {
+    pub(crate) async fn undo(&self, regions: &mut Regions) -> Result<()> {
         match *self {
             Self::KillHub(hub) => {
                 let machine = &mut regions.hubs[hub].machine;
@@ -173,11 +173,11 @@ impl Fault {
             Self::FreezeNode(node) => regions.nodes[node].machine.thaw()?,
             Self::CutNode(node) => regions.nodes[node].gate_wan(Gate::Open),
             Self::CutPair(node, hub) => regions.nodes[node].wans[hub].gate(Gate::Open),
-            Self::PartNodes(node, other) => regions.rejoin(node, other),
+            Self::Partition(node, other) => regions.rejoin(node, other),
             Self::CutDelegate(node) => regions.nodes[node].lan.gate(Gate::Open),
             Self::KillEtcd(member) => {
                 regions.cluster.restart(member)?;
-                regions.cluster.recovered(member).await?;
+                regions.cluster.wait_healthy(member).await?;
             }
             Self::FreezeEtcd(member) => {
                 note_frozen();

@@ -4,30 +4,30 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use anyhow::{Result, ensure};
 
-use crate::LATE;
+use crate::RECOVERY_TARGET;
 
 /// All times of a run.
 #[derive(Debug, Default)]
-pub(crate) struct Figures {
+pub(crate) struct RecoveryTimes {
     times: BTreeMap<String, Vec<Duration>>,
     late: Vec<String>,
 }
 
-impl Figures {
+impl RecoveryTimes {
     /// Notes the time of one node after one fault.
-    pub(crate) fn note(&mut self, kind: &str, node: &str, time: Duration) {
+    pub(crate) fn record(&mut self, kind: &str, node: &str, time: Duration) {
         self.times.entry(kind.to_owned()).or_default().push(time);
-        if time > LATE {
+        if time > RECOVERY_TARGET {
             self.late
                 .push(format!("{kind}: {node} after {} ms", time.as_millis()));
         }
     }
 
     /// None was late.
-    pub(crate) fn judge(&self) -> Result<()> {
+    pub(crate) fn verify(&self) -> Result<()> {
         ensure!(
             self.late.is_empty(),
-            "{} times later than {LATE:?}:\n{}",
+            "{} times later than {RECOVERY_TARGET:?}:\n{}",
             self.late.len(),
             self.late.join("\n")
         );
@@ -35,7 +35,7 @@ impl Figures {
     }
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for RecoveryTimes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "first revision after a fault, ms: n, median, p99, max")?;
         for (kind, times) in &self.times {

@@ -4,7 +4,7 @@
 //! Method: three regions behind an emulated WAN, two hubs, three etcd members, a constant load of writes at
 //! the home, callers through the nodes, a watcher on each node. Faults come one after the other, some two
 //! at a time, drawn from the seed. After each single one the first revision that the home commits must
-//! reach every node that is not itself the victim within [`LATE`], and the victim as soon after it is well again.
+//! reach every node that is not itself the victim within [`RECOVERY_TARGET`], and the victim as soon after it is well again.
 //!
 //! `MERIDIAN_SEED` reruns a seed; `MERIDIAN_MINUTES` makes it go on so long, `MERIDIAN_FAULTS` up to so
 //! many faults; `cargo xtask faults` is for long runs. `MERIDIAN_RTT_MS` and `MERIDIAN_LOSS` (per cent)
@@ -23,13 +23,13 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    campaign::{Campaign, number},
-    cluster::Deceived,
-    regions::{Follower, PREFIX, Regions, RegionsPlan, Writers, compare, compare_replicas, truth},
+    campaign::{Campaign, env_number},
+    cluster::UnplannedElection,
+    regions::{Watcher, PREFIX, Regions, RegionsPlan, Writers, compare, compare_replicas, home_events},
     wan::Conditions,
 };
 
-use campaign::Ended;
+use campaign::Totals;
 
 /// Faults of a run that is told nothing: what CI has time for.
 const FAULTS: u64 = 12;
@@ -41,36 +41,36 @@ const RUNS: usize = 3;
 const WRITES_PER_SECOND: u32 = 100;
 
 /// The first revision after a fault must be there by then.
-pub(crate) const LATE: Duration = Duration::from_secs(2);
+pub(crate) const RECOVERY_TARGET: Duration = Duration::from_secs(2);
 
 /// What has not happened by then does not happen.
-pub(crate) const STUCK: Duration = Duration::from_secs(60);
+pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn plan(seed: u64) -> Result<RegionsPlan> {
-    let round_trip = Duration::from_millis(number("MERIDIAN_RTT_MS").unwrap_or(80));
-    let loss: f64 = number("MERIDIAN_LOSS").unwrap_or(0.0);
-    let between = Conditions::half_of(round_trip).losing(loss / 100.0);
+    let round_trip = Duration::from_millis(env_number("MERIDIAN_RTT_MS").unwrap_or(80));
+    let loss: f64 = env_number("MERIDIAN_LOSS").unwrap_or(0.0);
+    let conditions = Conditions::half_of(round_trip).with_loss(loss / 100.0);
     let regions = [("eu", 3), ("ap", 2), ("sa", 1)];
     Ok(RegionsPlan {
         members: 3,
         seed,
-        ..RegionsPlan::of(&regions)?.hubs(2).over(between)
+        ..RegionsPlan::new(&regions)?.hubs(2).with_wan(conditions)
     })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn faults_leave_every_replica_equal_and_every_watcher_complete() -> Result<()> {
-    let told = Campaign::told();
-    println!("MERIDIAN_SEED={}", told.seed);
+    let campaign = Campaign::from_env();
+    println!("MERIDIAN_SEED={}", campaign.seed);
     for _ in 1..RUNS {
-        match run(told).await {
-            Err(refusal) if refusal.is::<Deceived>() => println!("void, {refusal:#}"),
-            ended => return ended.with_context(|| format!("MERIDIAN_SEED={}", told.seed)),
+        match run(campaign).await {
+            Err(refusal) if refusal.is::<UnplannedElection>() => println!("void, {refusal:#}"),
+            totals => return totals.with_context(|| format!("MERIDIAN_SEED={}", campaign.seed)),
         }
     }
-    run(told)
+    run(campaign)
         .await
-        .with_context(|| format!("MERIDIAN_SEED={}", told.seed))
+        .with_context(|| format!("MERIDIAN_SEED={}", campaign.seed))
 }
 
 async fn run(told: Campaign) -> Result<()> {
@@ -78,34 +78,34 @@ async fn run(told: Campaign) -> Result<()> {
     let mut regions = Regions::start(&plan(told.seed)?).await?;
     let term = regions.cluster.term().await?;
     let from = Writers::mark(&regions.cluster.endpoints()).await?;
-    let followers: Vec<Follower> = regions
+    let watchers: Vec<Watcher> = regions
         .nodes
         .iter()
-        .map(|node| Follower::start(&node.machine.name, &node.endpoint(), PREFIX, from))
+        .map(|node| Watcher::start(&node.machine.name, &node.endpoint(), PREFIX, from))
         .collect();
-    let followers = Arc::new(followers);
+    let watchers = Arc::new(watchers);
     let load = Writers::start(&regions.cluster.endpoints(), WRITES_PER_SECOND, told.seed)?;
     let callers = callers::start(&regions)?;
     let unless_timed = if told.is_timed() { u64::MAX } else { FAULTS };
-    let mut campaign = campaign::Campaign::new(&mut regions, &followers, told.seed);
-    let ended = campaign
+    let mut injector = campaign::Campaign::new(&mut regions, &watchers, told.seed);
+    let totals = injector
         .run(
             Instant::now(),
             told,
-            number("MERIDIAN_FAULTS").unwrap_or(unless_timed),
+            env_number("MERIDIAN_FAULTS").unwrap_or(unless_timed),
         )
         .await;
-    let figures = campaign.into_figures();
-    println!("{figures}");
-    let ended = ended.with_context(|| regions.log_tails())?;
-    let writes = load.end().await?;
-    let Ended { faults, elections } = ended;
-    let judged = callers::judge(&regions, callers).await;
-    if judged.is_err() && regions.cluster.term().await? - term > elections {
-        return judged.context(Deceived);
+    let recovery = injector.into_recovery_times();
+    println!("{recovery}");
+    let totals = totals.with_context(|| regions.log_tails())?;
+    let writes = load.stop().await?;
+    let Totals { faults, elections } = totals;
+    let result = callers::verify(&regions, callers).await;
+    if result.is_err() && regions.cluster.term().await? - term > elections {
+        return result.context(UnplannedElection);
     }
-    judged?;
-    let (keys, revisions) = judge(&regions, followers, from).await?;
+    result?;
+    let (keys, revisions) = verify(&regions, watchers, from).await?;
     println!(
         "{faults} faults, {writes} writes, {revisions} revisions, {keys} keys in {:.0?}",
         started.elapsed()
@@ -116,27 +116,27 @@ async fn run(told: Campaign) -> Result<()> {
     );
     match told.is_timed() {
         // A campaign has the machine to itself; the slice of it that CI runs does not.
-        true => figures.judge(),
+        true => recovery.verify(),
         false => Ok(()),
     }
 }
 
 /// Every replica and every watcher against the home.
-async fn judge(
+async fn verify(
     regions: &Regions,
-    followers: Arc<Vec<Follower>>,
+    watchers: Arc<Vec<Watcher>>,
     from: i64,
 ) -> Result<(usize, i64)> {
     let until = Writers::mark(&regions.cluster.endpoints()).await?;
-    for follower in followers.iter() {
-        follower.sees(until, STUCK).await?;
+    for watcher in watchers.iter() {
+        watcher.wait_for(until, RECOVERY_TIMEOUT).await?;
     }
-    let happened = truth(&regions.home()?, PREFIX, from, until).await?;
-    let followers = Arc::into_inner(followers).context("the campaign is over")?;
-    for follower in followers {
-        let name = follower.name.clone();
-        compare(&name, &follower.end().await?, &happened)?;
+    let history = home_events(&regions.home()?, PREFIX, from, until).await?;
+    let watchers = Arc::into_inner(watchers).context("the campaign is over")?;
+    for watcher in watchers {
+        let name = watcher.name.clone();
+        compare(&name, &watcher.stop().await?, &history)?;
     }
-    let (keys, _) = compare_replicas(regions, STUCK).await?;
+    let (keys, _) = compare_replicas(regions, RECOVERY_TIMEOUT).await?;
     Ok((keys, until - from))
 }

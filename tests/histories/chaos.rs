@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use meridian_tests::wait::{SOON, eventually};
+use meridian_tests::wait::{TIMEOUT, eventually};
 
 use crate::World;
 
@@ -40,7 +40,7 @@ async fn kill_leader(world: &World) -> Result<()> {
     cluster.kill(leader);
     tokio::time::sleep(AWAY).await;
     cluster.restart(leader)?;
-    cluster.recovered(leader).await
+    cluster.wait_healthy(leader).await
 }
 
 async fn freeze(world: &World, leader_too: bool) -> Result<()> {
@@ -68,8 +68,8 @@ async fn restart_gateway(world: &World, n: usize) -> Result<()> {
     let mut gateway = world.gateways[n].lock().await;
     gateway.restart()?;
     let gateway = &mut *gateway;
-    eventually(SOON, "the gateway is back", || {
-        let ended = gateway.process().ended().ok().flatten().is_some();
+    eventually(TIMEOUT, "the gateway is back", || {
+        let ended = gateway.process().exit_status().ok().flatten().is_some();
         let admin = gateway.admin;
         async move {
             anyhow::ensure!(!ended, "it ended");

@@ -17,8 +17,8 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use meridian_tests::{
-    campaign::{Campaign, number},
-    cluster::{Cluster, Deceived},
+    campaign::{Campaign, env_number},
+    cluster::{Cluster, UnplannedElection},
     gateway::{Gateway, GatewayPlan},
     registers::{self, Histories, Registers},
     release::Release,
@@ -50,10 +50,10 @@ pub(crate) struct World {
 impl World {
     async fn start(release: &'static Release, seed: u64) -> Result<Arc<Self>> {
         let cluster = Cluster::triple(release).await?;
-        let first = Gateway::start(&GatewayPlan::before(cluster.endpoints())).await?;
+        let first = Gateway::start(&GatewayPlan::new(cluster.endpoints())).await?;
         let second = GatewayPlan {
             node: "gw-2".to_owned(),
-            ..GatewayPlan::before(cluster.endpoints())
+            ..GatewayPlan::new(cluster.endpoints())
         };
         let second = Gateway::start(&second).await?;
         let urls = [first.endpoint(), second.endpoint()];
@@ -71,11 +71,11 @@ impl World {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn trouble_at_the_home_and_at_gateways_shows_in_no_history() -> Result<()> {
-    let campaign = Campaign::told();
+    let campaign = Campaign::from_env();
     println!("MERIDIAN_SEED={}", campaign.seed);
     for _ in 1..RUNS {
         match run(campaign).await {
-            Err(refusal) if refusal.is::<Deceived>() => println!("void, {refusal:#}"),
+            Err(refusal) if refusal.is::<UnplannedElection>() => println!("void, {refusal:#}"),
             told => return told.with_context(|| format!("MERIDIAN_SEED={}", campaign.seed)),
         }
     }
@@ -85,12 +85,12 @@ async fn trouble_at_the_home_and_at_gateways_shows_in_no_history() -> Result<()>
 }
 
 async fn run(campaign: Campaign) -> Result<()> {
-    let seconds = number("MERIDIAN_SECONDS").unwrap_or(SECONDS);
+    let seconds = env_number("MERIDIAN_SECONDS").unwrap_or(SECONDS);
     let world = World::start(Release::newest()?, campaign.seed).await?;
     let term = world.cluster.lock().await.term().await?;
     let mut writing = Vec::new();
     for client in 0..6 {
-        writing.push(tokio::spawn(registers::work(
+        writing.push(tokio::spawn(registers::run_client(
             world.registers.clone(),
             client,
         )));
@@ -108,7 +108,7 @@ async fn run(campaign: Campaign) -> Result<()> {
     }
     let time = campaign.at_most(Duration::from_secs(seconds));
     let elections = chaos::make(&world, time).await?;
-    world.registers.end();
+    world.registers.stop();
     let mut history = Histories::new();
     for client in writing {
         for (key, operation) in client.await?? {
@@ -122,10 +122,10 @@ async fn run(campaign: Campaign) -> Result<()> {
     for watcher in watching {
         watchers::compare(&truth, &watcher.await??)?;
     }
-    let judged = registers::judge(&history, 500);
+    let judged = registers::check_linearizable(&history, 500);
     let unmeant = world.cluster.lock().await.term().await? - term > elections;
     match judged {
-        Err(refusal) if unmeant => Err(refusal.context(Deceived)),
+        Err(refusal) if unmeant => Err(refusal.context(UnplannedElection)),
         judged => judged,
     }
 }

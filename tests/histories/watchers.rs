@@ -10,7 +10,7 @@ use meridian_tests::{
     client::Client,
     expect,
     wait::{self, eventually},
-    watching::{self, Watching},
+    watching::{self, WatchStream},
 };
 
 use crate::World;
@@ -41,14 +41,14 @@ pub(crate) async fn follow(world: Arc<World>, gateway: usize) -> Result<Vec<Even
         let next = events.last().map_or(1, |event| revision(event) + 1);
         let client = Client::connect(&world.urls[gateway])?;
         // A gateway that is away is tried again; one that is there must go on from `next`.
-        if let Ok((watching, _)) = Watching::start(&client, from(next)).await {
+        if let Ok((watching, _)) = WatchStream::start(&client, from(next)).await {
             take(watching, &mut events).await?;
         }
     }
     Ok(events)
 }
 
-async fn take(mut watching: Watching, events: &mut Vec<Event>) -> Result<()> {
+async fn take(mut watching: WatchStream, events: &mut Vec<Event>) -> Result<()> {
     loop {
         // Silence is no fault while nothing is written: then one just begins anew.
         let Ok(answer) = watching.stream.next_within(Duration::from_secs(4)).await else {
@@ -75,8 +75,8 @@ pub(crate) async fn truth(world: &World) -> Result<Vec<Event>> {
     let endpoints = world.cluster.lock().await.endpoints();
     let client = Client::connect(endpoints.first().context("a member")?)?;
     let write = || client.put(ask::put(LAST, "1"));
-    eventually(wait::SOON, "the last write", write).await?;
-    let (mut watching, _) = Watching::start(&client, from(1)).await?;
+    eventually(wait::TIMEOUT, "the last write", write).await?;
+    let (mut watching, _) = WatchStream::start(&client, from(1)).await?;
     let mut events: Vec<Event> = Vec::new();
     // It may have been written more than once, if an answer was lost.
     let last = client

@@ -7,14 +7,14 @@ use meridian_etcd_api::etcdserverpb::{AuthUserRevokeRoleRequest, WatchCreateRequ
 use meridian_tests::{
     ask,
     client::Client,
-    cluster::{Cluster, ClusterPlan},
+    cluster::{Cluster, EtcdConfig},
     expect,
     gateway::{Gateway, GatewayPlan},
     plain_http,
     release::Release,
     users::{self, PASSWORD},
-    wait::{SOON, eventually},
-    watching::{self, Watching},
+    wait::{TIMEOUT, eventually},
+    watching::{self, WatchStream},
 };
 use tonic::Code;
 
@@ -24,7 +24,7 @@ const DENIED: &str = "etcdserver: permission denied";
 
 /// A home on which `ann` may read `a`, `b` and `c`, and root's client.
 async fn home(release: &'static Release, flags: &[&str]) -> Result<(Cluster, Client)> {
-    let plan = ClusterPlan::new(release, 1).flag("--bcrypt-cost=4");
+    let plan = EtcdConfig::new(release, 1).flag("--bcrypt-cost=4");
     let home = Cluster::start(&flags.iter().fold(plan, |plan, flag| plan.flag(flag))).await?;
     users::add_reader(&home.connect(0)?, "ann", &["a", "b", "c"]).await?;
     let root = users::enable(&home).await?;
@@ -33,9 +33,9 @@ async fn home(release: &'static Release, flags: &[&str]) -> Result<(Cluster, Cli
 
 async fn gateway(home: &Cluster, tables: &str) -> Result<Gateway> {
     let plan = GatewayPlan {
-        home_lines: users::lines(home.dir(), "password", PASSWORD)?,
+        home_lines: users::login_config(home.dir(), "password", PASSWORD)?,
         tables: tables.to_owned(),
-        ..GatewayPlan::before(home.endpoints())
+        ..GatewayPlan::new(home.endpoints())
     };
     Gateway::start(&plan).await
 }
@@ -46,7 +46,7 @@ async fn ann(gateway: &Gateway) -> Result<Client> {
     Ok(ann)
 }
 
-async fn is_revoked(stream: &mut Watching, id: i64) -> Result<()> {
+async fn is_revoked(stream: &mut WatchStream, id: i64) -> Result<()> {
     let next = stream.next().await?;
     let is_denied = next.canceled && next.cancel_reason.ends_with(DENIED);
     ensure!(is_denied && next.watch_id == id, "{next:?}");
@@ -59,7 +59,7 @@ async fn a_revocation_ends_exactly_the_watches_that_needed_the_permission() -> R
     for tokens in [&users::jwt_flag(dir.path(), "1h")?, "--auth-token=simple"] {
         let (home, root) = home(Release::newest()?, &[tokens]).await?;
         let gateway = gateway(&home, "").await?;
-        let mut stream = Watching::open(&ann(&gateway).await?);
+        let mut stream = WatchStream::open(&ann(&gateway).await?);
         for key in ["a", "b", "c"] {
             stream.created(watching::of_key(key)).await?;
         }
@@ -91,7 +91,7 @@ async fn losing_the_operator_or_root_role_ends_access_to_reserved_keys() -> Resu
         let bob = gateway.connect()?.with("token", &token)?;
         bob.range(local(KEY)).await.context("with a new token")?;
         users::reads_locally(&bob, KEY).await?;
-        let (mut stream, _) = Watching::start(&bob, watching::of_key(KEY)).await?;
+        let (mut stream, _) = WatchStream::start(&bob, watching::of_key(KEY)).await?;
         root.put(ask::put(KEY, "1")).await?;
         stream.events(1).await?;
         let revoke = AuthUserRevokeRoleRequest {
@@ -102,7 +102,7 @@ async fn losing_the_operator_or_root_role_ends_access_to_reserved_keys() -> Resu
         expect::refused(bob.range(local(KEY)).await, Code::PermissionDenied, DENIED)?;
         match role {
             // The gateway cannot distinguish the tokens of two root users that logged in elsewhere.
-            "root" => expect::same("end", stream.ends(SOON).await?.0, Code::Unavailable)?,
+            "root" => expect::same("end", stream.ends(TIMEOUT).await?.0, Code::Unavailable)?,
             _ => is_revoked(&mut stream, 0).await?,
         }
     }
@@ -122,18 +122,18 @@ async fn changes_made_directly_at_the_home_reach_the_gateway() -> Result<()> {
             Code::PermissionDenied,
             DENIED,
         )?;
-        eventually(SOON, "the revocation applies", || async {
+        eventually(TIMEOUT, "the revocation applies", || async {
             expect::refused(ann.range(local("b")).await, Code::PermissionDenied, DENIED)
         })
         .await?;
         // A grant applies at once, and the older local policy does not cancel the watch.
         users::grant_role(&root, "ann", "root").await?;
-        let (mut stream, _) = Watching::start(&ann, watching::of_key("d")).await?;
+        let (mut stream, _) = WatchStream::start(&ann, watching::of_key("d")).await?;
         root.put(ask::put("d", "1")).await?;
         stream.events(1).await?;
         users::reads_locally(&ann, "d").await?;
         users::reset_password(&root, "ann").await?;
-        eventually(SOON, "the token is invalid", || async {
+        eventually(TIMEOUT, "the token is invalid", || async {
             expect::refused_with(ann.range(local("a")).await, Code::Unauthenticated, |_| true)
         })
         .await?;
@@ -150,7 +150,7 @@ async fn an_expired_token_is_refused_on_its_first_use() -> Result<()> {
         let (busy, idle) = (ann(&gateway).await?, ann(&gateway).await?);
         // Asking etcd whether a simple token has expired would renew it, so time has to pass.
         let start = std::time::Instant::now();
-        eventually(SOON, "the TTL has passed", || async {
+        eventually(TIMEOUT, "the TTL has passed", || async {
             let _ = busy.range(local("a")).await;
             ensure!(start.elapsed().as_secs() >= 4);
             Ok(())
@@ -172,10 +172,10 @@ async fn local_reads_stop_when_the_permissions_are_too_old() -> Result<()> {
     let (home, root) = home(Release::newest()?, &[&users::jwt_flag(dir.path(), "1h")?]).await?;
     let gateway = gateway(&home, "[gateway.auth]\nmax_age = \"3s\"").await?;
     let ann = ann(&gateway).await?;
-    let (mut stream, _) = Watching::start(&ann, watching::of_key("a")).await?;
+    let (mut stream, _) = WatchStream::start(&ann, watching::of_key("a")).await?;
     home.pause(0)?;
     ann.range(local("a")).await.context("without the home")?;
-    eventually(SOON, "the gateway is not ready", || async {
+    eventually(TIMEOUT, "the gateway is not ready", || async {
         let body = plain_http::get(gateway.admin, "/readyz").await?.body;
         ensure!(
             format!("{body:?}").contains("gateway.auth.max_age"),
@@ -204,7 +204,7 @@ async fn json_reads_are_local_within_the_permissions() -> Result<()> {
         request.headers_mut().insert(AUTHORIZATION, token.parse()?);
         plain_http::call(gateway.client, request).await
     };
-    eventually(SOON, "a is read locally", || async {
+    eventually(TIMEOUT, "a is read locally", || async {
         let headers = read("YQ==").await?.headers;
         let by = headers.get("grpc-metadata-meridian-served-by");
         expect::same("served by", by.context("no header")?, "local")
@@ -217,11 +217,11 @@ async fn json_reads_are_local_within_the_permissions() -> Result<()> {
 async fn enabling_authentication_closes_all_gateways_and_old_revisions_stay_watchable() -> Result<()>
 {
     for release in Release::installed()? {
-        let home = Cluster::start(&ClusterPlan::new(release, 1).flag("--bcrypt-cost=4")).await?;
+        let home = Cluster::start(&EtcdConfig::new(release, 1).flag("--bcrypt-cost=4")).await?;
         // Older than both replicas.
         home.connect(0)?.put(ask::put("a", "1")).await?;
         let with_login = gateway(&home, "").await?;
-        let without_login = Gateway::start(&GatewayPlan::before(home.endpoints())).await?;
+        let without_login = Gateway::start(&GatewayPlan::new(home.endpoints())).await?;
         users::enable_through(&with_login.connect()?).await?;
         for gateway in [&without_login, &with_login] {
             let client = gateway.connect()?;
@@ -236,7 +236,7 @@ async fn enabling_authentication_closes_all_gateways_and_old_revisions_stay_watc
                     start_revision,
                     ..watching::of_key("a")
                 };
-                Watching::start(&root, create).await?.0.events(1).await?;
+                WatchStream::start(&root, create).await?.0.events(1).await?;
             }
         }
     }

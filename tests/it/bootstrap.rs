@@ -12,9 +12,9 @@ use meridian_tests::{
     gateway::Gateway,
     plain_http,
     release::Release,
-    wait::{SOON, eventually},
-    wan::{Wan, Weather},
-    watching::{self, Watching},
+    wait::{TIMEOUT, eventually},
+    wan::{Wan, Network},
+    watching::{self, WatchStream},
 };
 use tonic::Code;
 
@@ -26,7 +26,7 @@ const KEYS: i64 = 3_000;
 async fn fill(client: &Client) -> Result<()> {
     for from in (0..KEYS).step_by(100) {
         let puts = (from..from + 100).map(|n| ask::op_put(format!("k{n:05}"), vec![b'v'; 500]));
-        client.txn(ask::all_of(puts.collect())).await?;
+        client.txn(ask::txn(puts.collect())).await?;
     }
     Ok(())
 }
@@ -37,7 +37,7 @@ async fn a_partial_replica_is_never_served() -> Result<()> {
     fill(&Client::connect(&cluster.endpoint(0))?).await?;
     let wan = Wan::start(cluster.address(0)).await?;
     // 1.5 MB of keys: some seconds of building.
-    wan.set(Weather::Slow(600_000));
+    wan.set(Network::Slow(600_000));
     let gateway = Gateway::launch(&plan(&wan, ""))?;
     let count = |serializable| RangeRequest {
         serializable,
@@ -46,9 +46,9 @@ async fn a_partial_replica_is_never_served() -> Result<()> {
     };
     let (client, mut refused) = (gateway.connect()?, 0);
     let started = Instant::now();
-    let whole = loop {
+    let first_count = loop {
         ensure!(
-            started.elapsed() < SOON * 2,
+            started.elapsed() < TIMEOUT * 2,
             "not whole after {refused} refusals"
         );
         match client.range(count(true)).await {
@@ -66,7 +66,7 @@ async fn a_partial_replica_is_never_served() -> Result<()> {
             }
         }
     };
-    expect::same("keys in the first answer", whole, KEYS)?;
+    expect::same("keys in the first answer", first_count, KEYS)?;
     ensure!(
         refused > 0,
         "the replica was whole at once: this proves nothing"
@@ -84,14 +84,14 @@ async fn linearizable_calls_are_forwarded_while_the_replica_is_built() -> Result
     fill(&Client::connect(&cluster.endpoint(0))?).await?;
     let wan = Wan::start(cluster.address(0)).await?;
     // 1.5 MB of keys: longer than all that is asked meanwhile takes.
-    wan.set(Weather::Slow(100_000));
+    wan.set(Network::Slow(100_000));
     let gateway = Gateway::launch(&plan(&wan, ""))?;
     let client = gateway.connect()?;
     let read = || RangeRequest {
         count_only: true,
         ..ask::list(&"k".into())
     };
-    let answer = eventually(SOON, "it is forwarded", || client.range(read())).await?;
+    let answer = eventually(TIMEOUT, "it is forwarded", || client.range(read())).await?;
     expect::same("count", answer.count, KEYS)?;
     client.put(ask::put("new", "v")).await?;
     expect::same("own write", client.range(ask::get("new")).await?.count, 1)?;
@@ -103,8 +103,8 @@ async fn linearizable_calls_are_forwarded_while_the_replica_is_built() -> Result
     )?;
     let ready = plain_http::get(gateway.admin, "/readyz").await?;
     ensure!(!ready.status.is_success(), "ready without a replica");
-    wan.set(Weather::Clear);
-    let answer = eventually(SOON, "the replica is whole", || client.range(local("new"))).await?;
+    wan.set(Network::Normal);
+    let answer = eventually(TIMEOUT, "the replica is whole", || client.range(local("new"))).await?;
     expect::same("local count", answer.count, 1)
 }
 
@@ -117,8 +117,8 @@ async fn a_home_compacted_past_the_replica_makes_it_anew() -> Result<()> {
     }
     // The replica is up to date from here on, and so is the watch.
     client.range(ask::get("k0")).await?;
-    let (mut seeing, _) = Watching::start(&client, watching::of_prefix(&"k".into())).await?;
-    region.wan.set(Weather::Cut);
+    let (mut seeing, _) = WatchStream::start(&client, watching::of_prefix(&"k".into())).await?;
+    region.wan.set(Network::Cut);
     let mut last = 0;
     for n in 0..50 {
         last = expect::revision(
@@ -141,8 +141,8 @@ async fn a_home_compacted_past_the_replica_makes_it_anew() -> Result<()> {
         &client.range(local("k5")).await?.kvs[0].value[..],
         &b"before"[..],
     )?;
-    region.wan.set(Weather::Clear);
-    eventually(SOON, "the replica has caught up", || async {
+    region.wan.set(Network::Normal);
+    eventually(TIMEOUT, "the replica has caught up", || async {
         let answer = client
             .range(RangeRequest {
                 serializable: true,
@@ -158,14 +158,14 @@ async fn a_home_compacted_past_the_replica_makes_it_anew() -> Result<()> {
     })
     .await?;
     // A watch that missed compacted history must be told; silence would be a gap.
-    let told = loop {
+    let canceled = loop {
         let answer = seeing.next().await?;
         if answer.canceled {
             break answer;
         }
         ensure!(answer.events.is_empty(), "events after a gap: {answer:?}");
     };
-    expect::same("compaction", told.compact_revision, last)?;
+    expect::same("compaction", canceled.compact_revision, last)?;
     region.gateway.ready().await
 }
 
@@ -173,19 +173,19 @@ async fn a_home_compacted_past_the_replica_makes_it_anew() -> Result<()> {
 async fn the_feed_resumes_without_a_gap_after_the_home_was_away() -> Result<()> {
     let region = Region::start("").await?;
     let (home, client) = (region.home()?, region.gateway.connect()?);
-    let (mut seeing, created) = Watching::start(&client, watching::of_prefix(&"k".into())).await?;
+    let (mut seeing, created) = WatchStream::start(&client, watching::of_prefix(&"k".into())).await?;
     let first = expect::revision(created.header.as_ref())? + 1;
     for round in 0..5 {
         region.wan.set(if round % 2 == 0 {
-            Weather::Cut
+            Network::Cut
         } else {
-            Weather::Clear
+            Network::Normal
         });
         for n in 0..20 {
             home.put(ask::put(format!("k{n}"), "")).await?;
         }
     }
-    region.wan.set(Weather::Clear);
+    region.wan.set(Network::Normal);
     let events = seeing.events(100).await?;
     let found: Vec<i64> = events
         .iter()
@@ -221,7 +221,7 @@ async fn history_older_than_the_replicas_comes_from_the_home() -> Result<()> {
         prev_kv: true,
         ..watching::of_key("k")
     };
-    let (mut seeing, _) = Watching::start(&client, request).await?;
+    let (mut seeing, _) = WatchStream::start(&client, request).await?;
     // Handed over from the home to the replica, while writes go on.
     let writer = tokio::spawn({
         let client = client.clone();
@@ -252,9 +252,9 @@ async fn history_older_than_the_replicas_comes_from_the_home() -> Result<()> {
 #[tokio::test]
 async fn readiness_follows_staleness() -> Result<()> {
     let mut region = Region::start("ready_staleness = \"1s\"").await?;
-    region.wan.set(Weather::Blackhole);
+    region.wan.set(Network::Blackhole);
     let admin = region.gateway.admin;
-    eventually(SOON, "it is not ready", || async {
+    eventually(TIMEOUT, "it is not ready", || async {
         let answer = plain_http::get(admin, "/readyz").await?;
         ensure!(!answer.status.is_success(), "still ready");
         Ok::<_, anyhow::Error>(())
@@ -266,6 +266,6 @@ async fn readiness_follows_staleness() -> Result<()> {
         "stale is not broken: {}",
         health.status
     );
-    region.wan.set(Weather::Clear);
+    region.wan.set(Network::Normal);
     region.gateway.ready().await
 }

@@ -5,8 +5,8 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     ask,
-    wait::{SOON, within},
-    watching::{self, Watching},
+    wait::{TIMEOUT, within},
+    watching::{self, WatchStream},
 };
 
 use crate::region::Region;
@@ -35,17 +35,17 @@ async fn watchers_that_do_not_read_hold_little_and_slow_nobody() -> Result<()> {
     for _ in 0..40 {
         // On connections of their own: a stalled one fills its flow control window.
         slow.push(
-            Watching::start(&region.gateway.connect()?, watching::of_key("k"))
+            WatchStream::start(&region.gateway.connect()?, watching::of_key("k"))
                 .await?
                 .0,
         );
     }
-    let (mut quick, _) = Watching::start(&region.gateway.connect()?, watching::of_key("k")).await?;
+    let (mut quick, _) = WatchStream::start(&region.gateway.connect()?, watching::of_key("k")).await?;
     let before = resident(region.gateway.process().id())?;
     // 100 MB of events for each: 4 GB, were they kept.
     for n in 0..200_u32 {
         client.put(ask::put("k", vec![b'v'; 500_000])).await?;
-        let event = within(SOON, "a quick event", quick.batch()).await??;
+        let event = within(TIMEOUT, "a quick event", quick.batch()).await??;
         ensure!(
             event.events.len() == 1,
             "{n}: {} events",
@@ -74,7 +74,7 @@ async fn many_watchers_all_get_everything() -> Result<()> {
     let client = region.gateway.connect()?;
     let mut streams = Vec::new();
     for _ in 0..20 {
-        let mut watching = Watching::open(&client);
+        let mut watching = WatchStream::open(&client);
         for n in 0..50 {
             watching.created(watching::of_key(format!("k{n}"))).await?;
         }

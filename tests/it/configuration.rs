@@ -6,9 +6,9 @@ use anyhow::{Context, Result, ensure};
 use meridian_tests::{expect, gateway};
 
 /// Exit code, and everything that was printed.
-fn meridian(words: &[&str], env: &[(&str, &str)]) -> Result<(Option<i32>, String)> {
+fn meridian(args: &[&str], env: &[(&str, &str)]) -> Result<(Option<i32>, String)> {
     let out = Command::new(gateway::binary())
-        .args(words)
+        .args(args)
         .envs(env.iter().copied())
         .output()?;
     let text =
@@ -23,7 +23,7 @@ fn file(text: &str) -> Result<(tempfile::TempDir, String)> {
     Ok((dir, path.to_str().context("a path in UTF-8")?.to_owned()))
 }
 
-const WRONG: &str = r#"
+const INVALID: &str = r#"
 [node]
 name = "gw"
 region = 5
@@ -42,14 +42,14 @@ knows = "this"
 
 #[test]
 fn everything_wrong_is_told_at_once_with_code_two() -> Result<()> {
-    let (_dir, path) = file(WRONG)?;
-    for words in [
+    let (_dir, path) = file(INVALID)?;
+    for args in [
         ["run", "--config", path.as_str()],
         ["config", "check", path.as_str()],
     ] {
-        let (code, text) = meridian(&words, &[])?;
+        let (code, text) = meridian(&args, &[])?;
         expect::same("exit code", code, Some(2))?;
-        for wrong in [
+        for key in [
             "node.region",
             "home.endpoints",
             "gateway.etcd.listen",
@@ -59,8 +59,8 @@ fn everything_wrong_is_told_at_once_with_code_two() -> Result<()> {
             "nobody",
         ] {
             ensure!(
-                text.contains(wrong),
-                "{words:?} does not name {wrong}: {text}"
+                text.contains(key),
+                "{args:?} does not name {key}: {text}"
             );
         }
     }

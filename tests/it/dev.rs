@@ -12,8 +12,8 @@ use meridian_tests::{
     client::Client,
     expect,
     gateway::{self, Dev},
-    wait::{SOON, eventually, quick},
-    watching::{self, Watching},
+    wait::{TIMEOUT, eventually, faster_than},
+    watching::{self, WatchStream},
 };
 
 use crate::region::local;
@@ -37,7 +37,7 @@ async fn acknowledged_writes_survive_a_kill() -> Result<()> {
             acknowledged = expect::revision(client.put(put).await?.header.as_ref())?;
         }
         dev.restart()?;
-        dev.serves().await?;
+        dev.ready().await?;
         let client = connect(dev.us)?;
         let answer = client.range(ask::list(&"k".into())).await?;
         expect::same("keys", answer.count, 100 * (round + 1))?;
@@ -65,13 +65,13 @@ async fn the_far_region_reads_at_once_and_writes_in_a_round_trip() -> Result<()>
     let dev = Dev::start(Duration::from_millis(120)).await?;
     let (us, eu) = (connect(dev.us)?, connect(dev.eu)?);
     us.put(ask::put("k", "v")).await?;
-    eventually(SOON, "the far region has it", || async {
+    eventually(TIMEOUT, "the far region has it", || async {
         ensure!(eu.range(local("k")).await?.count == 1, "not yet");
         anyhow::Ok(())
     })
     .await?;
     // Twenty that crossed the WAN would take 2.4 s.
-    quick(Duration::from_millis(1_200), "20 local reads", || async {
+    faster_than(Duration::from_millis(1_200), "20 local reads", || async {
         for _ in 0..20 {
             eu.range(local("k")).await?;
         }
@@ -85,7 +85,7 @@ async fn the_far_region_reads_at_once_and_writes_in_a_round_trip() -> Result<()>
         taken >= Duration::from_millis(115),
         "a write took only {taken:?} of 120 ms"
     );
-    let (mut seeing, _) = Watching::start(&us, watching::of_key("k")).await?;
+    let (mut seeing, _) = WatchStream::start(&us, watching::of_key("k")).await?;
     eu.put(ask::put("k", "x")).await?;
     seeing.events(1).await.map(drop)
 }

@@ -23,7 +23,7 @@ use meridian_tests::{
     client::Client,
     expect,
     gateway::Dev,
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
 };
 
 const ROUNDS: u64 = 12;
@@ -32,13 +32,13 @@ const ROUNDS: u64 = 12;
 const WRITERS: u64 = 4;
 
 /// Writes that must have been acknowledged before the kill: the disk has had work in every round.
-const WRITES_LEAST: u64 = 60;
+const WRITES_MIN: u64 = 60;
 
 /// A kill comes within this time after that.
-const MOMENT_MS_MAX: u64 = 120;
+const KILL_DELAY_MS_MAX: u64 = 120;
 
 /// What one writer asked for, and the revision it was told; none if it was told nothing.
-type Told = Vec<(String, Option<i64>)>;
+type Writes = Vec<(String, Option<i64>)>;
 
 fn value(key: &str) -> String {
     format!("value of {key}").repeat(5)
@@ -49,9 +49,9 @@ async fn write(
     name: String,
     lease: i64,
     done: Arc<AtomicU64>,
-) -> Result<Told> {
+) -> Result<Writes> {
     let client = Client::connect(&format!("http://{address}"))?;
-    let mut told = Told::new();
+    let mut writes = Writes::new();
     for n in 0_u64.. {
         let key = format!("k/{name}/{n:05}");
         let put = PutRequest {
@@ -60,19 +60,19 @@ async fn write(
             ..ask::put(key.clone(), value(&key))
         };
         match client.put(put).await {
-            Ok(answer) => told.push((key, Some(expect::revision(answer.header.as_ref())?))),
+            Ok(answer) => writes.push((key, Some(expect::revision(answer.header.as_ref())?))),
             Err(_) => {
-                told.push((key, None));
+                writes.push((key, None));
                 break;
             }
         }
         done.fetch_add(1, Ordering::SeqCst);
     }
-    Ok(told)
+    Ok(writes)
 }
 
 /// One life of the process: writers at work until it is killed.
-async fn live(dev: &mut Dev, round: u64, rng: &mut fastrand::Rng) -> Result<(i64, Told)> {
+async fn write_until_killed(dev: &mut Dev, round: u64, rng: &mut fastrand::Rng) -> Result<(i64, Writes)> {
     let client = Client::connect(&format!("http://{}", dev.us))?;
     let lease = client.lease_grant(ask::lease(900)).await?.id;
     let done = Arc::new(AtomicU64::new(0));
@@ -83,20 +83,20 @@ async fn live(dev: &mut Dev, round: u64, rng: &mut fastrand::Rng) -> Result<(i64
             writers.push(tokio::spawn(write(address, name, lease, done.clone())));
         }
     }
-    eventually(SOON, "writes are under way", || async {
+    eventually(TIMEOUT, "writes are under way", || async {
         let so_far = done.load(Ordering::SeqCst);
-        ensure!(so_far >= WRITES_LEAST, "{so_far} so far");
+        ensure!(so_far >= WRITES_MIN, "{so_far} so far");
         anyhow::Ok(())
     })
     .await?;
     // The moment is random on purpose: there is no level to wait for.
-    tokio::time::sleep(Duration::from_millis(rng.u64(0..MOMENT_MS_MAX))).await;
+    tokio::time::sleep(Duration::from_millis(rng.u64(0..KILL_DELAY_MS_MAX))).await;
     dev.restart()?;
-    let mut told = Told::new();
+    let mut writes = Writes::new();
     for writer in writers {
-        told.extend(writer.await??);
+        writes.extend(writer.await??);
     }
-    Ok((lease, told))
+    Ok((lease, writes))
 }
 
 /// Everything that is stored, by key.
@@ -110,8 +110,8 @@ async fn stored(client: &Client) -> Result<(i64, BTreeMap<String, KeyValue>)> {
     Ok((at, by_key.collect::<Result<_>>()?))
 }
 
-fn compare(told: &Told, at: i64, stored: &BTreeMap<String, KeyValue>) -> Result<()> {
-    for (key, revision) in told {
+fn compare(writes: &Writes, at: i64, stored: &BTreeMap<String, KeyValue>) -> Result<()> {
+    for (key, revision) in writes {
         let found = stored.get(key);
         if let Some(revision) = revision {
             let kv = found.with_context(|| format!("{key} was acknowledged and is gone"))?;
@@ -123,34 +123,34 @@ fn compare(told: &Told, at: i64, stored: &BTreeMap<String, KeyValue>) -> Result<
             ensure!(kv.value == value(key).into_bytes(), "{key} is torn: {kv:?}");
         }
     }
-    expect::same("keys nobody wrote", stored.len() <= told.len(), true)
+    expect::same("keys nobody wrote", stored.len() <= writes.len(), true)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_kill_at_any_moment_loses_no_acknowledged_write() -> Result<()> {
-    let seed = Campaign::told().seed;
+    let seed = Campaign::from_env().seed;
     println!("MERIDIAN_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut dev = Dev::start(Duration::from_millis(4)).await?;
-    let (mut told, mut leases) = (Told::new(), Vec::new());
+    let (mut writes, mut leases) = (Writes::new(), Vec::new());
     for round in 0..ROUNDS {
-        let (lease, of_this_life) = live(&mut dev, round, &mut rng).await?;
-        told.extend(of_this_life);
+        let (lease, new_writes) = write_until_killed(&mut dev, round, &mut rng).await?;
+        writes.extend(new_writes);
         leases.push(lease);
-        dev.serves().await?;
+        dev.ready().await?;
         let client = Client::connect(&format!("http://{}", dev.us))?;
         let (at, stored) = stored(&client).await?;
-        compare(&told, at, &stored)
+        compare(&writes, at, &stored)
             .with_context(|| format!("round {round}, MERIDIAN_SEED={seed}"))?;
         for lease in &leases {
-            let tied = stored.values().filter(|kv| kv.lease == *lease).count();
+            let attached = stored.values().filter(|kv| kv.lease == *lease).count();
             let lookup = meridian_etcd_api::etcdserverpb::LeaseTimeToLiveRequest {
                 id: *lease,
                 keys: true,
             };
             let left = client.lease_time_to_live(lookup).await?;
             ensure!(left.ttl > 0, "lease {lease} is gone");
-            expect::same("keys of a lease", left.keys.len(), tied)?;
+            expect::same("keys of a lease", left.keys.len(), attached)?;
         }
     }
     Ok(())

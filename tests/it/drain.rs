@@ -14,9 +14,9 @@ use meridian_tests::{
     ask,
     client::Client,
     expect, plain_http,
-    wait::{SOON, eventually},
-    wan::Weather,
-    watching::{self, Watching},
+    wait::{TIMEOUT, eventually},
+    wan::Network,
+    watching::{self, WatchStream},
 };
 use rustix::process::Signal;
 use tonic::Code;
@@ -52,7 +52,7 @@ async fn write(client: Client, writer: u64, acknowledged: Arc<AtomicU64>) -> Res
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sigterm_loses_no_accepted_write() -> Result<()> {
     let mut region = Region::start("").await?;
-    region.wan.set(Weather::Delay(Duration::from_millis(20)));
+    region.wan.set(Network::Delay(Duration::from_millis(20)));
     let acknowledged = Arc::new(AtomicU64::new(0));
     let mut writers = Vec::new();
     for writer in 0..12 {
@@ -62,14 +62,14 @@ async fn sigterm_loses_no_accepted_write() -> Result<()> {
             acknowledged.clone(),
         )));
     }
-    eventually(SOON, "writes are under way", || async {
+    eventually(TIMEOUT, "writes are under way", || async {
         let so_far = acknowledged.load(Ordering::SeqCst);
         ensure!(so_far > 100, "{so_far} so far");
         anyhow::Ok(())
     })
     .await?;
     region.gateway.terminate()?;
-    let status = region.gateway.process().ends(SOON).await?;
+    let status = region.gateway.process().wait_exit(TIMEOUT).await?;
     ensure!(
         status.success(),
         "it ended with {status}: {}",
@@ -81,33 +81,33 @@ async fn sigterm_loses_no_accepted_write() -> Result<()> {
         .iter()
         .map(|kv| String::from_utf8_lossy(&kv.key).into_owned())
         .collect();
-    let mut told = 0;
+    let mut confirmed = 0;
     for writer in writers {
         for key in writer.await?? {
             ensure!(
                 stored.contains(&key),
                 "{key} was acknowledged and is not stored"
             );
-            told += 1;
+            confirmed += 1;
         }
     }
     // Each of the twelve had one write in flight. Draining answers it: stored and untold is a lost answer.
-    expect::same("stored and not acknowledged", stored.len() - told, 0)
+    expect::same("stored and not acknowledged", stored.len() - confirmed, 0)
 }
 
 #[tokio::test]
 async fn sigterm_ends_watches_so_that_clients_resume_elsewhere() -> Result<()> {
     let mut region = Region::start("").await?;
     let client = region.gateway.connect()?;
-    let (mut seeing, _) = Watching::start(&client, watching::of_key("k")).await?;
+    let (mut seeing, _) = WatchStream::start(&client, watching::of_key("k")).await?;
     region.gateway.terminate()?;
     // clientv3 resumes on these two; anything else it hands to its user.
-    let (code, text) = seeing.ends(SOON).await?;
+    let (code, text) = seeing.ends(TIMEOUT).await?;
     ensure!(
         matches!(code, Code::Unavailable | Code::Internal | Code::Unknown),
         "{code:?} {text}"
     );
-    let status = region.gateway.process().ends(SOON).await?;
+    let status = region.gateway.process().wait_exit(TIMEOUT).await?;
     ensure!(status.success(), "it ended with {status}");
     Ok(())
 }
@@ -115,17 +115,17 @@ async fn sigterm_ends_watches_so_that_clients_resume_elsewhere() -> Result<()> {
 #[tokio::test]
 async fn a_second_signal_ends_it_at_once() -> Result<()> {
     // Without the second signal it would wait for the stuck call so long.
-    let patient = ("MERIDIAN__NODE__DRAIN_TIMEOUT", "10m");
-    let mut region = Region::start_with("", &[patient]).await?;
+    let drain_timeout = ("MERIDIAN__NODE__DRAIN_TIMEOUT", "10m");
+    let mut region = Region::start_with("", &[drain_timeout]).await?;
     let client = region.gateway.connect()?;
-    region.wan.set(Weather::Blackhole);
+    region.wan.set(Network::Blackhole);
     // A call that cannot end.
     let stuck = tokio::spawn(async move { client.put(ask::put("k", "v")).await });
     tokio::task::yield_now().await;
     region.gateway.terminate()?;
     // Two signals at once are one: the second must come when the first has been taken.
     let admin = region.gateway.admin;
-    eventually(SOON, "it has begun to stop", || async {
+    eventually(TIMEOUT, "it has begun to stop", || async {
         let ready = plain_http::get(admin, "/readyz").await;
         ensure!(
             !ready.is_ok_and(|answer| answer.status.is_success()),
@@ -135,7 +135,7 @@ async fn a_second_signal_ends_it_at_once() -> Result<()> {
     })
     .await?;
     region.gateway.process().signal(Signal::TERM)?;
-    region.gateway.process().ends(SOON).await?;
+    region.gateway.process().wait_exit(TIMEOUT).await?;
     stuck.abort();
     Ok(())
 }

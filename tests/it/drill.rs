@@ -42,7 +42,7 @@ fn configuration(dir: &Path, standby: &str) -> Result<String> {
 
 /// The file of the hub of ap, a site beside the cluster at `own`.
 fn site(dir: &Path, authority: &Authority, own: &str) -> Result<String> {
-    let identity = authority.issue_node(&NodeCertificate::of_hub("ap", "hub-1"))?;
+    let identity = authority.issue_node(&NodeCertificate::hub("ap", "hub-1"))?;
     let text = format!(
         "[node]\nname = \"hub-1\"\nregion = \"ap\"\n[home]\nendpoints = [\"{own}\"]\n\
          [hub]\nlisten = \"127.0.0.1:0\"\n\
@@ -70,16 +70,16 @@ fn record(home: &str) -> String {
 }
 
 fn drill(release: &Release, config: &str, scratch: &Path) -> Result<(Option<i32>, String)> {
-    let folder = release.etcd.parent().context("a folder")?;
-    let path = format!("{}:{}", folder.display(), std::env::var("PATH")?);
+    let bin_dir = release.etcd.parent().context("a folder")?;
+    let path = format!("{}:{}", bin_dir.display(), std::env::var("PATH")?);
     let out = Command::new(gateway::binary())
         .args(["move", "drill", "--config", config, "--scratch"])
         .arg(scratch)
         .env("PATH", path)
         .output()?;
-    let told =
+    let output =
         String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr);
-    Ok((out.status.code(), told))
+    Ok((out.status.code(), output))
 }
 
 /// A standby as a mirror leaves it: its leases last an hour longer, and a marker says so.
@@ -111,8 +111,8 @@ async fn a_drill_rehearses_on_a_copy_and_leaves_no_trace() -> Result<()> {
             dir.path().join("scratch"),
         );
         let before = history(&client).await?;
-        let (code, told) = drill(release, &config, &scratch)?;
-        expect::same(&format!("{}: {told}", release.version), code, Some(0))?;
+        let (code, output) = drill(release, &config, &scratch)?;
+        expect::same(&format!("{}: {output}", release.version), code, Some(0))?;
         expect::same("the standby's history", history(&client).await?, before)?;
         ensure!(!scratch.exists(), "the scratch is left");
         let record: Value = serde_json::from_slice(&fs::read(dir.path().join("drill.json"))?)?;
@@ -155,8 +155,8 @@ async fn a_standby_with_authentication_is_rehearsed_as_its_user() -> Result<()> 
         fs::write(dir.path().join("password"), "secret")?;
         let user = "user = \"root\"\npassword_file = \"password\"\n";
         fs::write(&config, fs::read_to_string(&config)? + user)?;
-        let (code, told) = drill(release, &config, &dir.path().join("scratch"))?;
-        expect::same(&format!("{}: {told}", release.version), code, Some(0))?;
+        let (code, output) = drill(release, &config, &dir.path().join("scratch"))?;
+        expect::same(&format!("{}: {output}", release.version), code, Some(0))?;
     }
     Ok(())
 }
@@ -167,22 +167,22 @@ async fn a_drill_that_cannot_begin_changes_nothing() -> Result<()> {
     let (cluster, _client) = standby(release).await?;
     let dir = tempfile::tempdir()?;
     let config = configuration(dir.path(), &cluster.endpoint(0))?;
-    let somebodys = dir.path().join("somebodys");
-    fs::create_dir(&somebodys)?;
-    fs::write(somebodys.join("data"), "data")?;
-    let (code, told) = drill(release, &config, &somebodys)?;
+    let occupied = dir.path().join("somebodys");
+    fs::create_dir(&occupied)?;
+    fs::write(occupied.join("data"), "data")?;
+    let (code, output) = drill(release, &config, &occupied)?;
     expect::same("exit code", code, Some(1))?;
-    ensure!(told.contains("give another --scratch"), "{told}");
-    ensure!(somebodys.join("data").exists(), "{told}");
+    ensure!(output.contains("give another --scratch"), "{output}");
+    ensure!(occupied.join("data").exists(), "{output}");
     ensure!(!dir.path().join("drill.json").exists(), "a record was kept");
 
     // A cluster that is no standby could not take over, and the reason is told once.
     let other = Cluster::single(release).await?;
     let config = configuration(dir.path(), &other.endpoint(0))?;
     let scratch = dir.path().join("scratch");
-    let (code, told) = drill(release, &config, &scratch)?;
+    let (code, output) = drill(release, &config, &scratch)?;
     expect::same("exit code", code, Some(1))?;
-    expect::same("reasons", told.matches("no marker lease").count(), 1)?;
+    expect::same("reasons", output.matches("no marker lease").count(), 1)?;
     ensure!(!scratch.exists(), "the scratch is left");
     Ok(())
 }
@@ -196,15 +196,15 @@ async fn a_site_that_stands_by_is_rehearsed_and_the_home_is_not() -> Result<()> 
     let config = site(dir.path(), &authority, &cluster.endpoint(0))?;
     let scratch = dir.path().join("scratch");
     authority.put_topology(&client, &record("us")).await?;
-    let (code, told) = drill(release, &config, &scratch)?;
-    expect::same(&told, code, Some(0))?;
-    let kept = fs::read(dir.path().join("state/drill.json"))?;
-    let kept: Value = serde_json::from_slice(&kept)?;
-    ensure!(kept["leases"] == 1 && kept["compared"] == true, "{kept}");
+    let (code, output) = drill(release, &config, &scratch)?;
+    expect::same(&output, code, Some(0))?;
+    let saved = fs::read(dir.path().join("state/drill.json"))?;
+    let saved: Value = serde_json::from_slice(&saved)?;
+    ensure!(saved["leases"] == 1 && saved["compared"] == true, "{saved}");
 
     authority.put_topology(&client, &record("ap")).await?;
-    let (code, told) = drill(release, &config, &scratch)?;
+    let (code, output) = drill(release, &config, &scratch)?;
     expect::same("exit code", code, Some(1))?;
-    ensure!(told.contains("run it at another site"), "{told}");
+    ensure!(output.contains("run it at another site"), "{output}");
     Ok(())
 }

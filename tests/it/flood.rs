@@ -9,9 +9,9 @@ use meridian_tests::{
     client::Client,
     gateway::Gateway,
     plain_http,
-    wait::{SOON, eventually, within},
-    wan::{Wan, Weather},
-    watching::{self, Watching},
+    wait::{TIMEOUT, eventually, within},
+    wan::{Wan, Network},
+    watching::{self, WatchStream},
 };
 
 use crate::{bounds::resident, region::Region};
@@ -20,16 +20,16 @@ use crate::{bounds::resident, region::Region};
 const CREATIONS: u32 = 200_000;
 
 /// The flood has reached the gateway when it has this many watchers.
-const REACHED: u64 = 10_000;
+const WATCHERS_MIN: u64 = 10_000;
 
 /// Watchers of one stream, as the gateway bounds them.
 const WATCHERS_MAX: u64 = 65_536;
 
 /// The flood stands when the number has not changed for this long.
-const STANDS: Duration = Duration::from_millis(600);
+const STABLE_INTERVAL: Duration = Duration::from_millis(600);
 
 /// What is not through by then stands still: most of it takes seconds.
-const STUCK: Duration = Duration::from_secs(120);
+const FLOOD_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// 65,536 watchers of some hundred bytes, their answers, and what the allocator keeps.
 const GROWTH_MAX: usize = 200 << 20;
@@ -44,11 +44,11 @@ async fn watchers(gateway: &Gateway) -> Result<u64> {
 }
 
 /// Looks on until the flood has come as far as it gets; the watchers there are then.
-async fn stands(gateway: &Gateway) -> Result<u64> {
+async fn wait_until_stable(gateway: &Gateway) -> Result<u64> {
     let started = Instant::now();
     let (mut count, mut since) = (0, Instant::now());
-    while count < REACHED || since.elapsed() < STANDS {
-        ensure!(started.elapsed() < STUCK, "{count} watchers, and no end");
+    while count < WATCHERS_MIN || since.elapsed() < STABLE_INTERVAL {
+        ensure!(started.elapsed() < FLOOD_TIMEOUT, "{count} watchers, and no end");
         let now = watchers(gateway).await?;
         if now != count {
             (count, since) = (now, Instant::now());
@@ -60,35 +60,35 @@ async fn stands(gateway: &Gateway) -> Result<u64> {
 
 /// A flood on a way of its own to the gateway, which the test can cut: hyper's client resets no stream whose
 /// requests are still waiting.
-async fn flood(gateway: &Gateway) -> Result<(Watching, Wan)> {
-    let way = Wan::start(gateway.client).await?;
-    let mut flood = Watching::open(&Client::connect(&way.endpoint())?);
+async fn flood(gateway: &Gateway) -> Result<(WatchStream, Wan)> {
+    let proxy = Wan::start(gateway.client).await?;
+    let mut flood = WatchStream::open(&Client::connect(&proxy.endpoint())?);
     for n in 0..CREATIONS {
         flood.create(WatchCreateRequest {
             start_revision: 1,
             ..watching::of_key(format!("k{n}"))
         });
     }
-    Ok((flood, way))
+    Ok((flood, proxy))
 }
 
 /// Others write, read and watch as if nothing were.
 async fn others_are_served(client: &Client) -> Result<()> {
     let started = Instant::now();
-    let (mut seeing, _) = Watching::start(client, watching::of_key("other")).await?;
+    let (mut seeing, _) = WatchStream::start(client, watching::of_key("other")).await?;
     for n in 0..100_u32 {
         client.put(ask::put("other", n.to_string())).await?;
         client.range(ask::get("other")).await?;
-        within(SOON, "an event beside the flood", seeing.events(1)).await??;
+        within(TIMEOUT, "an event beside the flood", seeing.events(1)).await??;
     }
     let taken = started.elapsed();
-    ensure!(taken < STUCK, "a hundred rounds took {taken:?}");
+    ensure!(taken < FLOOD_TIMEOUT, "a hundred rounds took {taken:?}");
     Ok(())
 }
 
 /// The flood is over: what it held is let go.
-async fn drains(gateway: &Gateway) -> Result<()> {
-    eventually(SOON, "its watchers are gone", || async {
+async fn wait_until_released(gateway: &Gateway) -> Result<()> {
+    eventually(TIMEOUT, "its watchers are gone", || async {
         let count = watchers(gateway).await?;
         ensure!(count == 0, "{count} are left");
         anyhow::Ok(())
@@ -101,15 +101,15 @@ async fn a_flood_that_reads_no_answer_is_bounded() -> Result<()> {
     let mut region = Region::start("").await?;
     let client = region.gateway.connect()?;
     let before = resident(region.gateway.process().id())?;
-    let (_flooding, way) = flood(&region.gateway).await?;
-    let count = stands(&region.gateway).await?;
+    let (_flooding, proxy) = flood(&region.gateway).await?;
+    let count = wait_until_stable(&region.gateway).await?;
     ensure!(count <= WATCHERS_MAX, "{count} watchers on one stream");
     others_are_served(&client).await?;
     let grown = resident(region.gateway.process().id())?.saturating_sub(before);
     println!("{count} watchers, grown by {} MB", grown >> 20);
     ensure!(grown < GROWTH_MAX, "grown by {} MB", grown >> 20);
-    way.set(Weather::Cut);
-    drains(&region.gateway).await
+    proxy.set(Network::Cut);
+    wait_until_released(&region.gateway).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -117,7 +117,7 @@ async fn a_flood_that_reads_is_told_where_it_ends() -> Result<()> {
     let mut region = Region::start("").await?;
     let client = region.gateway.connect()?;
     let before = resident(region.gateway.process().id())?;
-    let (mut flooding, way) = flood(&region.gateway).await?;
+    let (mut flooding, proxy) = flood(&region.gateway).await?;
     let (mut created, mut refused) = (0_u64, 0_u64);
     while refused == 0 {
         let answer = flooding.next().await?;
@@ -137,6 +137,6 @@ async fn a_flood_that_reads_is_told_where_it_ends() -> Result<()> {
     others_are_served(&client).await?;
     let grown = resident(region.gateway.process().id())?.saturating_sub(before);
     ensure!(grown < GROWTH_MAX, "grown by {} MB", grown >> 20);
-    way.set(Weather::Cut);
-    drains(&region.gateway).await
+    proxy.set(Network::Cut);
+    wait_until_released(&region.gateway).await
 }

@@ -8,21 +8,21 @@ use meridian_tests::{
     ask,
     client::Client,
     expect,
-    wait::{SOON, eventually, within},
-    wan::Weather,
+    wait::{TIMEOUT, eventually, within},
+    wan::Network,
 };
 use tonic::{Code, Response, Status};
 
-use crate::region::{BOUNDED, Region, local};
+use crate::region::{REJECTION_TIMEOUT, Region, local};
 
 /// A hundred reads that ask nobody, on a machine that stands still now and then.
-const LOCAL_READS: Duration = Duration::from_secs(30);
+const LOCAL_READS_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn read(client: &Client, request: RangeRequest) -> Result<Response<RangeResponse>, Status> {
     client.unary("/etcdserverpb.KV/Range", request).await
 }
 
-fn told<'a>(answer: &'a Response<RangeResponse>, name: &str) -> Result<&'a str> {
+fn metadata<'a>(answer: &'a Response<RangeResponse>, name: &str) -> Result<&'a str> {
     let value = answer
         .metadata()
         .get(name)
@@ -37,8 +37,8 @@ async fn an_answer_tells_its_staleness_and_who_served_it() -> Result<()> {
     client.put(ask::put("k", "v")).await?;
     for request in [ask::get("k"), local("k")] {
         let answer = read(&client, request).await?;
-        expect::same("served by", told(&answer, "meridian-served-by")?, "local")?;
-        let staleness: u64 = told(&answer, "meridian-staleness-ms")?.parse()?;
+        expect::same("served by", metadata(&answer, "meridian-served-by")?, "local")?;
+        let staleness: u64 = metadata(&answer, "meridian-staleness-ms")?.parse()?;
         ensure!(staleness < 30_000, "{staleness} ms stale beside the home");
     }
     Ok(())
@@ -47,7 +47,7 @@ async fn an_answer_tells_its_staleness_and_who_served_it() -> Result<()> {
 #[tokio::test]
 async fn linearizable_sees_every_acknowledged_write() -> Result<()> {
     let region = Region::start("").await?;
-    region.wan.set(Weather::Delay(Duration::from_millis(15)));
+    region.wan.set(Network::Delay(Duration::from_millis(15)));
     let (home, client) = (region.home()?, region.gateway.connect()?);
     for n in 0..40 {
         home.put(ask::put("k", n.to_string())).await?;
@@ -60,7 +60,7 @@ async fn linearizable_sees_every_acknowledged_write() -> Result<()> {
 #[tokio::test]
 async fn session_sees_at_least_its_revision() -> Result<()> {
     let region = Region::start("").await?;
-    region.wan.set(Weather::Delay(Duration::from_millis(15)));
+    region.wan.set(Network::Delay(Duration::from_millis(15)));
     let (home, client) = (region.home()?, region.gateway.connect()?);
     for n in 0..40 {
         let at = expect::revision(
@@ -88,7 +88,7 @@ async fn a_session_in_the_future_is_refused_in_time() -> Result<()> {
         .gateway
         .connect()?
         .with("meridian-min-revision", "1000000")?;
-    let answer = within(BOUNDED, "an answer", session.range(ask::get("k"))).await?;
+    let answer = within(REJECTION_TIMEOUT, "an answer", session.range(ask::get("k"))).await?;
     ensure!(answer.is_err(), "answered {answer:?}");
     Ok(())
 }
@@ -100,19 +100,19 @@ async fn bounded_waits_or_refuses_when_too_stale() -> Result<()> {
     client.put(ask::put("k", "v")).await?;
     let bounded = client.with("meridian-max-staleness", "800ms")?;
     // A replica that has just heard nothing for a second refuses, as it should.
-    let answer = eventually(SOON, "a bounded read is answered", || {
+    let answer = eventually(TIMEOUT, "a bounded read is answered", || {
         read(&bounded, ask::get("k"))
     })
     .await?;
     ensure!(
-        told(&answer, "meridian-staleness-ms")?.parse::<u64>()? <= 800,
+        metadata(&answer, "meridian-staleness-ms")?.parse::<u64>()? <= 800,
         "too stale"
     );
-    region.wan.set(Weather::Blackhole);
-    eventually(BOUNDED, "bounded reads are refused", || async {
+    region.wan.set(Network::Blackhole);
+    eventually(REJECTION_TIMEOUT, "bounded reads are refused", || async {
         match read(&bounded, ask::get("k")).await {
             Ok(answer) => {
-                let staleness: u64 = told(&answer, "meridian-staleness-ms")?.parse()?;
+                let staleness: u64 = metadata(&answer, "meridian-staleness-ms")?.parse()?;
                 ensure!(staleness <= 800, "answered {staleness} ms stale");
                 ensure!(false, "still answered");
                 Ok(())
@@ -121,8 +121,8 @@ async fn bounded_waits_or_refuses_when_too_stale() -> Result<()> {
         }
     })
     .await?;
-    region.wan.set(Weather::Clear);
-    eventually(SOON, "bounded reads are answered again", || {
+    region.wan.set(Network::Normal);
+    eventually(TIMEOUT, "bounded reads are answered again", || {
         bounded.range(ask::get("k"))
     })
     .await
@@ -145,17 +145,17 @@ async fn a_nonsense_level_is_refused() -> Result<()> {
 
 #[tokio::test]
 async fn without_the_network_serializable_reads_go_on_and_others_are_refused() -> Result<()> {
-    for weather in [Weather::Cut, Weather::Blackhole] {
+    for network in [Network::Cut, Network::Blackhole] {
         let region = Region::start("").await?;
         let client = region.gateway.connect()?;
         client.put(ask::put("k", "v")).await?;
         expect::same("before", client.range(ask::get("k")).await?.count, 1)?;
-        region.wan.set(weather);
+        region.wan.set(network);
         let started = Instant::now();
         let (strict, write) =
             tokio::join!(client.range(ask::get("k")), client.put(ask::put("k", "w")));
         ensure!(
-            started.elapsed() < BOUNDED,
+            started.elapsed() < REJECTION_TIMEOUT,
             "refused only after {:?}",
             started.elapsed()
         );
@@ -166,13 +166,13 @@ async fn without_the_network_serializable_reads_go_on_and_others_are_refused() -
             for _ in 0..100 {
                 let answer = read(&client, local("k")).await?;
                 ensure!(answer.get_ref().count == 1, "the key is gone");
-                expect::same("served by", told(&answer, "meridian-served-by")?, "local")?;
+                expect::same("served by", metadata(&answer, "meridian-served-by")?, "local")?;
             }
             Ok(())
         };
-        within(LOCAL_READS, "local reads", reads).await??;
-        region.wan.set(Weather::Clear);
-        eventually(SOON, "all is well again", || client.range(ask::get("k"))).await?;
+        within(LOCAL_READS_TIMEOUT, "local reads", reads).await??;
+        region.wan.set(Network::Normal);
+        eventually(TIMEOUT, "all is well again", || client.range(ask::get("k"))).await?;
     }
     Ok(())
 }

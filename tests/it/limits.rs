@@ -26,8 +26,8 @@ use meridian_tests::{
     gateway::GatewayPlan,
     plain_http,
     release::Release,
-    wait::{SOON, eventually, within},
-    watching::{self, Watching},
+    wait::{TIMEOUT, eventually, within},
+    watching::{self, WatchStream},
 };
 use peer::{StalledClient, connect, framed, http, status};
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -51,7 +51,7 @@ impl Fixture {
     /// Starts a gateway with `(name, per_client, total)` limits and further lines of configuration.
     async fn start(limits: &[(&str, usize, usize)], lines: &str) -> Result<Self> {
         let home = Cluster::single(Release::newest()?).await?;
-        let mut plan = GatewayPlan::before(home.endpoints());
+        let mut plan = GatewayPlan::new(home.endpoints());
         for (name, per_client, total) in limits {
             plan.tables +=
                 &format!("[gateway.limits.{name}]\nper_client = {per_client}\ntotal = {total}\n");
@@ -89,7 +89,7 @@ impl Fixture {
             format!("meridian_client_limit_{metric}"),
             format!("limit=\"{limit}"),
         );
-        eventually(SOON, "a limiter metric", || async {
+        eventually(TIMEOUT, "a limiter metric", || async {
             let page = plain_http::get(self.node.gateway.admin, "/metrics").await?;
             let lines = std::str::from_utf8(&page.body)?.lines();
             let samples = lines.filter(|line| line.starts_with(&name) && line.contains(&label));
@@ -104,7 +104,7 @@ impl Fixture {
 
     async fn serves_a_normal_client(&self) -> Result<()> {
         let client = self.node.gateway.connect()?;
-        let (mut watch, _) = Watching::start(&client, watching::of_key("normal")).await?;
+        let (mut watch, _) = WatchStream::start(&client, watching::of_key("normal")).await?;
         // Several times, to use every connection to the home.
         for _ in 0..8 {
             client.put(ask::put("normal", vec![b'v'; 20_000])).await?;
@@ -153,7 +153,7 @@ async fn dns_over_tcp(client: u8, fixture: &Fixture, name: &str) -> Result<Messa
     stream.write_all(&query).await?;
     let mut response = vec![
         0;
-        within(SOON, "a DNS response", stream.read_u16())
+        within(TIMEOUT, "a DNS response", stream.read_u16())
             .await??
             .into()
     ];
@@ -212,7 +212,7 @@ async fn each_protocol_reports_too_many_requests_to_the_client_over_its_limit() 
     fixture
         .await_metric("used", "watches", |used| used == 0.0)
         .await?;
-    let mut watches = Watching::open(&fixture.client);
+    let mut watches = WatchStream::open(&fixture.client);
     watches.create(watching::of_key("k".repeat(2000)));
     assert_eq!(watches.next().await?.cancel_reason, TOO_MANY[2..]);
     for _ in 0..4 {
@@ -288,7 +288,7 @@ async fn hostile_clients_stay_within_the_documented_memory_bound() -> Result<()>
 
     // Small requests with huge responses, and requests that grow when they are decoded.
     let repeated =
-        |range: &RangeRequest, times| ask::all_of(vec![ask::op_range(range.clone()); times]);
+        |range: &RangeRequest, times| ask::txn(vec![ask::op_range(range.clone()); times]);
     let mut amplifier = fixture.stalled(1).await?;
     for txn in [
         repeated(
@@ -298,7 +298,7 @@ async fn hostile_clients_stay_within_the_documented_memory_bound() -> Result<()>
             },
             128,
         ),
-        ask::all_of(vec![RequestOp::default(); 700_000]),
+        ask::txn(vec![RequestOp::default(); 700_000]),
     ] {
         amplifier
             .send(1, Method::KvTxn, &framed(&txn), true)
@@ -419,7 +419,7 @@ async fn large_reads_succeed_while_other_clients_stall_streams_from_the_home() -
         assert_eq!(response.kvs.len(), 24);
     }
     // So are these events together: the streams pause and lose nothing.
-    let start = || Watching::start(&fixture.client, watching::of_key("big/0"));
+    let start = || WatchStream::start(&fixture.client, watching::of_key("big/0"));
     let mut watches = try_join_all((0..40).map(|_| start())).await?;
     fixture.fill(1).await?;
     try_join_all(watches.iter_mut().map(|(watch, _)| watch.events(1))).await?;
@@ -430,7 +430,7 @@ async fn large_reads_succeed_while_other_clients_stall_streams_from_the_home() -
         ..watching::of_key("big/")
     };
     let replay = || async {
-        Watching::start(&fixture.node.gateway.connect()?, history.clone())
+        WatchStream::start(&fixture.node.gateway.connect()?, history.clone())
             .await?
             .0
             .events(25)
@@ -459,7 +459,7 @@ async fn pathological_requests_are_answered() -> Result<()> {
     }
     let mut stream = connect(1, etcd).await?;
     within(
-        SOON,
+        TIMEOUT,
         "the request is read",
         stream.write_all(request.as_bytes()),
     )
@@ -479,8 +479,8 @@ async fn pathological_requests_are_answered() -> Result<()> {
         );
     }
     for (depth, accepted) in [(45, true), (120, false)] {
-        let txn = (0..depth).fold(ask::all_of(Vec::new()), |inner, _| {
-            ask::all_of(vec![ask::op_txn(inner)])
+        let txn = (0..depth).fold(ask::txn(Vec::new()), |inner, _| {
+            ask::txn(vec![ask::op_txn(inner)])
         });
         assert_eq!(fixture.client.txn(txn).await.is_ok(), accepted);
     }
@@ -530,7 +530,7 @@ async fn dns_over_udp_is_small_and_rate_limited() -> Result<()> {
     let exchange = async |name| {
         socket.send(&dns_query(name)?).await?;
         let mut packet = [0; 8192];
-        let length = within(SOON, "a DNS response", socket.recv(&mut packet)).await??;
+        let length = within(TIMEOUT, "a DNS response", socket.recv(&mut packet)).await??;
         ensure!(length <= 1232, "{length} bytes");
         anyhow::Ok((length, Message::from_vec(&packet[..length])?))
     };
@@ -538,7 +538,7 @@ async fn dns_over_udp_is_small_and_rate_limited() -> Result<()> {
     let recurse = async {
         let mut packet = [0; 512];
         let (length, from) =
-            within(SOON, "a forwarded query", recursor.recv_from(&mut packet)).await??;
+            within(TIMEOUT, "a forwarded query", recursor.recv_from(&mut packet)).await??;
         let mut response = Message::from_vec(&packet[..length])?.into_response();
         let name = response.queries[0].name().clone();
         response.add_answers(vec![

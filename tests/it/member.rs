@@ -4,14 +4,14 @@ use anyhow::{Result, ensure};
 use meridian_etcd_api::etcdserverpb as pb;
 use meridian_tests::{
     ask,
-    cluster::{Cluster, ClusterPlan},
+    cluster::{Cluster, EtcdConfig},
     expect,
     gateway::{Gateway, GatewayPlan},
     plain_http,
     regions::{Regions, RegionsPlan},
     release::Release,
-    wait::{SOON, eventually},
-    watching::{self, Watching},
+    wait::{TIMEOUT, eventually},
+    watching::{self, WatchStream},
 };
 use tonic::Code;
 
@@ -35,7 +35,7 @@ async fn an_acknowledged_write_is_visible_on_every_connection() -> Result<()> {
             0 => writer.put(ask::put("k", "v")).await?.header,
             1 => {
                 writer
-                    .txn(ask::all_of(vec![ask::op_put("k", "w")]))
+                    .txn(ask::txn(vec![ask::op_put("k", "w")]))
                     .await?
                     .header
             }
@@ -48,11 +48,11 @@ async fn an_acknowledged_write_is_visible_on_every_connection() -> Result<()> {
 
 #[tokio::test]
 async fn the_limits_of_the_home_apply_and_its_http_paths_exist() -> Result<()> {
-    let plan = ClusterPlan::new(Release::newest()?, 1)
+    let plan = EtcdConfig::new(Release::newest()?, 1)
         .flag("--max-request-bytes=4000000")
         .flag("--max-txn-ops=300");
     let cluster = Cluster::start(&plan).await?;
-    let gateway = Gateway::start(&GatewayPlan::before(cluster.endpoints())).await?;
+    let gateway = Gateway::start(&GatewayPlan::new(cluster.endpoints())).await?;
     let client = gateway.connect()?;
     client.put(ask::put("large", vec![0; 3_000_000])).await?;
     let too_large = client.put(ask::put("large", vec![0; 4_100_000])).await;
@@ -61,7 +61,7 @@ async fn the_limits_of_the_home_apply_and_its_http_paths_exist() -> Result<()> {
         Code::InvalidArgument,
         "etcdserver: request is too large",
     )?;
-    let reads = |n| client.txn(ask::all_of(vec![ask::op_range(local("k")); n]));
+    let reads = |n| client.txn(ask::txn(vec![ask::op_range(local("k")); n]));
     reads(300).await?;
     expect::refused(
         reads(301).await,
@@ -104,22 +104,22 @@ async fn a_compaction_at_the_home_is_followed() -> Result<()> {
     )?;
     compact(4).await?;
     let txn = client
-        .txn(ask::all_of(vec![ask::op_range(at(3, false))]))
+        .txn(ask::txn(vec![ask::op_range(at(3, false))]))
         .await;
     expect::refused(txn, Code::OutOfRange, COMPACTED)?;
     compact(5).await?;
     let refused =
         || async { expect::refused(client.range(at(4, true)).await, Code::OutOfRange, COMPACTED) };
-    eventually(SOON, "the compaction is noticed", refused).await?;
+    eventually(TIMEOUT, "the compaction is noticed", refused).await?;
     client.range(at(5, true)).await?;
-    let (mut watch, _) = Watching::start(&client, watch_from(4)).await?;
+    let (mut watch, _) = WatchStream::start(&client, watch_from(4)).await?;
     expect::same("compacted", watch.next().await?.compact_revision, 5)
 }
 
 #[tokio::test]
 async fn history_is_watched_without_a_leader() -> Result<()> {
-    let mut cluster = Cluster::start(&ClusterPlan::new(Release::newest()?, 2)).await?;
-    let plan = GatewayPlan::before(vec![cluster.endpoint(0)]);
+    let mut cluster = Cluster::start(&EtcdConfig::new(Release::newest()?, 2)).await?;
+    let plan = GatewayPlan::new(vec![cluster.endpoint(0)]);
     let early = Gateway::start(&plan).await?;
     early.connect()?.put(ask::put("k", "v")).await?;
     let late = Gateway::start(&plan).await?;
@@ -132,15 +132,15 @@ async fn history_is_watched_without_a_leader() -> Result<()> {
             0,
         )
     };
-    eventually(SOON, "the home has no leader", leaderless).await?;
+    eventually(TIMEOUT, "the home has no leader", leaderless).await?;
     // The late gateway needs the remaining member's history; the early one has its own.
-    Watching::start(&client, watch_from(1))
+    WatchStream::start(&client, watch_from(1))
         .await?
         .0
         .events(1)
         .await?;
     cluster.kill(0);
-    Watching::start(&early.connect()?, watch_from(1))
+    WatchStream::start(&early.connect()?, watch_from(1))
         .await?
         .0
         .events(1)
@@ -150,8 +150,8 @@ async fn history_is_watched_without_a_leader() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_members_are_the_gateways_of_the_region() -> Result<()> {
-    let mut regions = Regions::start(&RegionsPlan::of(&[("eu", 2), ("ap", 1)])?).await?;
-    let eu = regions.of("eu");
+    let mut regions = Regions::start(&RegionsPlan::new(&[("eu", 2), ("ap", 1)])?).await?;
+    let eu = regions.nodes_in("eu");
     let clients = [
         regions.nodes[eu[0]].connect()?,
         regions.nodes[eu[1]].connect()?,
@@ -178,7 +178,7 @@ async fn the_members_are_the_gateways_of_the_region() -> Result<()> {
         Ok(())
     };
     for n in 0..2 {
-        eventually(SOON, "both are listed", || lists(n, &expected)).await?;
+        eventually(TIMEOUT, "both are listed", || lists(n, &expected)).await?;
     }
     let header = regions.home()?.range(ask::get("k")).await?.header;
     expect::same("revision", expect::revision(header.as_ref())?, 1)?;
@@ -194,11 +194,11 @@ async fn the_members_are_the_gateways_of_the_region() -> Result<()> {
                     target_id,
                 )
             };
-            eventually(SOON, "the leader has moved", moved).await?;
+            eventually(TIMEOUT, "the leader has moved", moved).await?;
         }
     }
     regions.nodes[eu[1]].machine.kill();
-    eventually(3 * SOON, "the dead gateway is removed", || {
+    eventually(3 * TIMEOUT, "the dead gateway is removed", || {
         lists(0, &expected[..1])
     })
     .await
@@ -228,11 +228,11 @@ async fn configured_peers_are_members_unless_their_scheme_differs() -> Result<()
 
 #[tokio::test]
 async fn defragmenting_a_gateway_defragments_every_member() -> Result<()> {
-    let cluster = Cluster::start(&ClusterPlan::new(Release::newest()?, 2)).await?;
-    let gateway = Gateway::start(&GatewayPlan::before(cluster.endpoints())).await?;
+    let cluster = Cluster::start(&EtcdConfig::new(Release::newest()?, 2)).await?;
+    let gateway = Gateway::start(&GatewayPlan::new(cluster.endpoints())).await?;
     let client = gateway.connect()?;
     let defragment = || async { anyhow::Ok(client.defragment(pb::DefragmentRequest {}).await?) };
-    eventually(SOON, "all members are connected", defragment).await?;
+    eventually(TIMEOUT, "all members are connected", defragment).await?;
     for n in 0..2 {
         let metrics = plain_http::get(cluster.address(n), "/metrics").await?;
         let once = "etcd_disk_backend_defrag_duration_seconds_count 1";

@@ -10,15 +10,15 @@ use meridian_tests::{
     expect,
     gateway::{Gateway, GatewayPlan},
     release::Release,
-    wait::{SOON, eventually},
-    wan::{Wan, Weather},
-    watching::{self, Watching},
+    wait::{TIMEOUT, eventually},
+    wan::{Wan, Network},
+    watching::{self, WatchStream},
 };
 
 use crate::region::{local, plan};
 
 /// A near gateway, and a far one that hears of every change late.
-struct Neighbours {
+struct TwoGateways {
     near: Client,
     far: Client,
     _gateways: [Gateway; 2],
@@ -26,20 +26,20 @@ struct Neighbours {
     _cluster: Cluster,
 }
 
-const LATE: Duration = Duration::from_millis(40);
+const DELAY: Duration = Duration::from_millis(40);
 
-impl Neighbours {
+impl TwoGateways {
     async fn start() -> Result<Self> {
         let cluster = Cluster::single(Release::newest()?).await?;
         let wan = Wan::start(cluster.address(0)).await?;
-        let near = Gateway::start(&GatewayPlan::before(cluster.endpoints())).await?;
+        let near = Gateway::start(&GatewayPlan::new(cluster.endpoints())).await?;
         let far = GatewayPlan {
             node: "gw-2".to_owned(),
             region: "us".to_owned(),
             ..plan(&wan, "")
         };
         let far = Gateway::start(&far).await?;
-        wan.set(Weather::Delay(LATE));
+        wan.set(Network::Delay(DELAY));
         Ok(Self {
             near: near.connect()?,
             far: far.connect()?,
@@ -52,8 +52,8 @@ impl Neighbours {
 
 #[tokio::test]
 async fn a_session_carries_a_write_from_one_gateway_to_the_other() -> Result<()> {
-    let neighbours = Neighbours::start().await?;
-    let (near, far) = (&neighbours.near, &neighbours.far);
+    let gateways = TwoGateways::start().await?;
+    let (near, far) = (&gateways.near, &gateways.far);
     let mut behind = 0;
     for n in 0..25 {
         let put = near.put(ask::put("k", n.to_string())).await?;
@@ -78,13 +78,13 @@ async fn a_session_carries_a_write_from_one_gateway_to_the_other() -> Result<()>
 
 #[tokio::test]
 async fn a_linearizable_read_at_one_sees_what_the_other_wrote() -> Result<()> {
-    let neighbours = Neighbours::start().await?;
-    let ways = [
-        (&neighbours.near, &neighbours.far),
-        (&neighbours.far, &neighbours.near),
+    let gateways = TwoGateways::start().await?;
+    let directions = [
+        (&gateways.near, &gateways.far),
+        (&gateways.far, &gateways.near),
     ];
     for n in 0..10 {
-        for (writer, reader) in ways {
+        for (writer, reader) in directions {
             writer.put(ask::put("k", n.to_string())).await?;
             let answer = reader.range(ask::get("k")).await?;
             expect::same("value", &answer.kvs[0].value[..], n.to_string().as_bytes())?;
@@ -95,12 +95,12 @@ async fn a_linearizable_read_at_one_sees_what_the_other_wrote() -> Result<()> {
 
 #[tokio::test]
 async fn a_session_is_refused_when_the_other_side_is_unreachable() -> Result<()> {
-    let neighbours = Neighbours::start().await?;
-    neighbours.far.range(ask::get("k")).await?;
-    neighbours.wan.set(Weather::Blackhole);
-    let put = neighbours.near.put(ask::put("k", "v")).await?;
+    let gateways = TwoGateways::start().await?;
+    gateways.far.range(ask::get("k")).await?;
+    gateways.wan.set(Network::Blackhole);
+    let put = gateways.near.put(ask::put("k", "v")).await?;
     let at = expect::revision(put.header.as_ref())?;
-    let session = neighbours
+    let session = gateways
         .far
         .with("meridian-min-revision", &at.to_string())?;
     ensure!(
@@ -108,9 +108,9 @@ async fn a_session_is_refused_when_the_other_side_is_unreachable() -> Result<()>
         "it answered from before the write"
     );
     // What asks for no such thing is served.
-    neighbours.far.range(local("k")).await?;
-    neighbours.wan.set(Weather::Clear);
-    eventually(SOON, "the session is served again", || {
+    gateways.far.range(local("k")).await?;
+    gateways.wan.set(Network::Normal);
+    eventually(TIMEOUT, "the session is served again", || {
         session.range(local("k"))
     })
     .await?;
@@ -119,11 +119,11 @@ async fn a_session_is_refused_when_the_other_side_is_unreachable() -> Result<()>
 
 #[tokio::test]
 async fn both_watch_the_same_history() -> Result<()> {
-    let neighbours = Neighbours::start().await?;
-    let (near, far) = (&neighbours.near, &neighbours.far);
+    let gateways = TwoGateways::start().await?;
+    let (near, far) = (&gateways.near, &gateways.far);
     let prefix = "k".into();
-    let (mut here, _) = Watching::start(near, watching::of_prefix(&prefix)).await?;
-    let (mut there, _) = Watching::start(far, watching::of_prefix(&prefix)).await?;
+    let (mut here, _) = WatchStream::start(near, watching::of_prefix(&prefix)).await?;
+    let (mut there, _) = WatchStream::start(far, watching::of_prefix(&prefix)).await?;
     for n in 0..20 {
         let client = if n % 2 == 0 { near } else { far };
         client.put(ask::put(format!("k{n}"), "v")).await?;

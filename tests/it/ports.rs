@@ -6,14 +6,14 @@ use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     ask,
     client::Client,
-    cluster::{Cluster, ClusterPlan},
+    cluster::{Cluster, EtcdConfig},
     expect, gateway,
     pki::{Authority, Identity, NodeCertificate},
     ports,
     process::Process,
     release::Release,
-    wait::{SOON, eventually, within},
-    watching::{self, Watching},
+    wait::{TIMEOUT, eventually, within},
+    watching::{self, WatchStream},
 };
 use rustls::{ClientConfig, HandshakeKind, RootCertStore};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
@@ -46,7 +46,7 @@ async fn start(dir: &Path, home: &str, tables: &str) -> Result<Process> {
 }
 
 async fn logged(node: &Process, text: &str) -> Result<()> {
-    eventually(SOON, text, || async { contains(&node.log(), text) }).await
+    eventually(TIMEOUT, text, || async { contains(&node.log(), text) }).await
 }
 
 fn contains(text: &str, expected: &str) -> Result<()> {
@@ -78,7 +78,7 @@ async fn http(
     );
     stream.write_all(request.as_bytes()).await?;
     let mut response = String::new();
-    within(SOON, line, stream.read_to_string(&mut response)).await??;
+    within(TIMEOUT, line, stream.read_to_string(&mut response)).await??;
     Ok(response.to_lowercase())
 }
 
@@ -115,7 +115,7 @@ async fn probe(client: &TlsConnector, address: SocketAddr) -> Result<TlsStream<T
     };
     stream.write_all(request.as_bytes()).await?;
     let mut head = [0; 12];
-    within(SOON, "a response", stream.read_exact(&mut head)).await??;
+    within(TIMEOUT, "a response", stream.read_exact(&mut head)).await??;
     contains(&String::from_utf8_lossy(&head), expected)?;
     Ok(stream)
 }
@@ -123,7 +123,7 @@ async fn probe(client: &TlsConnector, address: SocketAddr) -> Result<TlsStream<T
 #[tokio::test]
 async fn web_pages_reach_no_http_port_unless_allowed() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let home = Cluster::start(&ClusterPlan::new(Release::newest()?, 1)).await?;
+    let home = Cluster::start(&EtcdConfig::new(Release::newest()?, 1)).await?;
     let allow = "allowed_origins = ['https://UI.example:443']\nallowed_hosts = ['*.corp.example']";
     for (lines, origin, host) in [("", 403, 421), (allow, 200, 200)] {
         let [etcd, consul, admin] = ports::free()?;
@@ -134,7 +134,7 @@ async fn web_pages_reach_no_http_port_unless_allowed() -> Result<()> {
         let send = async |address, line, header, body| {
             http(TcpStream::connect(address).await?, line, header, body).await
         };
-        eventually(SOON, "ready", || async {
+        eventually(TIMEOUT, "ready", || async {
             contains(&send(admin, "GET /readyz", "host: gw", "").await?, "200 ok")
         })
         .await?;
@@ -202,12 +202,12 @@ async fn web_pages_reach_no_http_port_unless_allowed() -> Result<()> {
 
 #[tokio::test]
 async fn every_tls_port_verifies_revokes_and_reloads_certificates() -> Result<()> {
-    let home = Cluster::start(&ClusterPlan::new(Release::newest()?, 1)).await?;
+    let home = Cluster::start(&EtcdConfig::new(Release::newest()?, 1)).await?;
     for mode in ["required", "optional"] {
         let dir = tempfile::tempdir()?;
         let ca = Authority::new(dir.path(), "ca")?;
         ca.issue_named("server", 10)?;
-        ca.issue_node(&NodeCertificate::of_hub("eu", "gw"))?;
+        ca.issue_node(&NodeCertificate::hub("eu", "gw"))?;
         ca.revoke_named(&[])?;
         let [etcd, consul, dns, admin, hub] = ports::free()?;
         let tls = format!(
@@ -251,23 +251,23 @@ async fn every_tls_port_verifies_revokes_and_reloads_certificates() -> Result<()
         };
         logged(&node, "certificate expires soon").await?;
         for file in ["/ca.crt", "/ca-eu-gw.crt"] {
-            eventually(SOON, file, || expiry(file)).await?;
+            eventually(TIMEOUT, file, || expiry(file)).await?;
         }
         let first_expiry = expiry("ca-server.crt").await?;
 
-        eventually(SOON, "ready", || async {
+        eventually(TIMEOUT, "ready", || async {
             contains(&get("GET /readyz").await?, "200 ok")
         })
         .await?;
         let grpc =
             |identity| Client::connect_tls(&format!("https://{etcd}"), &ca.file(), Some(identity));
         let (valid, revoked) = (grpc(&identities[0])?, grpc(&identities[1])?);
-        let (mut kept, _) = Watching::start(&valid, watching::of_key("k")).await?;
-        let (mut closed, _) = Watching::start(&revoked, watching::of_key("k")).await?;
+        let (mut kept, _) = WatchStream::start(&valid, watching::of_key("k")).await?;
+        let (mut closed, _) = WatchStream::start(&revoked, watching::of_key("k")).await?;
         ca.revoke_named(&["bob"])?;
         let renewed = CertificateDer::from_pem_file(ca.issue_named("server", 90)?.cert)?;
         for port in [etcd, consul, dns, admin] {
-            eventually(SOON, "the renewed certificate", || async {
+            eventually(TIMEOUT, "the renewed certificate", || async {
                 let stream = probe(&alice, port).await?;
                 ensure!(
                     stream
@@ -291,7 +291,7 @@ async fn every_tls_port_verifies_revokes_and_reloads_certificates() -> Result<()
             closed.events(1).await.is_err(),
             "a revoked client still receives events"
         );
-        eventually(SOON, "the new expiry", || async {
+        eventually(TIMEOUT, "the new expiry", || async {
             ensure!(expiry("ca-server.crt").await? > first_expiry);
             Ok(())
         })
@@ -364,7 +364,7 @@ async fn actions_need_an_operators_token_or_certificate() -> Result<()> {
     verify(old, AUTHORIZED).await?;
     verify(new, "401 Unauthorized").await?;
     fs::copy(dir.join("new"), dir.join("tokens"))?;
-    eventually(SOON, "the token is replaced", || verify(new, AUTHORIZED)).await?;
+    eventually(TIMEOUT, "the token is replaced", || verify(new, AUTHORIZED)).await?;
     verify(old, "401 Unauthorized").await
 }
 
@@ -388,7 +388,7 @@ async fn the_command_line_sends_no_token_to_a_stranger() -> Result<()> {
         }
         anyhow::Ok(head)
     };
-    let (_, head) = tokio::try_join!(meridian(dir, &verify), within(SOON, "a request", receive))?;
+    let (_, head) = tokio::try_join!(meridian(dir, &verify), within(TIMEOUT, "a request", receive))?;
     ensure!(!head?.contains("Bearer"));
 
     fs::write(dir.join("token"), TOKEN)?;
@@ -452,7 +452,7 @@ async fn config_check_prints_absolute_paths_and_rejects_a_foreign_certificate() 
     let (dir, elsewhere) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let ca = Authority::new(dir.path(), "ca")?;
     let check = async |region| {
-        ca.issue_node(&NodeCertificate::of_hub(region, "gw"))?;
+        ca.issue_node(&NodeCertificate::hub(region, "gw"))?;
         let tables = format!(
             "[hub]\nlisten = '127.0.0.1:1'\n[link]\nca = 'ca.crt'\ncert = 'ca-{region}-gw.crt'\nkey = 'ca-{region}-gw.key'"
         );

@@ -53,7 +53,7 @@ impl Region {
 pub(crate) fn plan(wan: &Wan, replica: &str) -> GatewayPlan {
     GatewayPlan {
         replica: replica.to_owned(),
-        ..GatewayPlan::before(vec![wan.endpoint()])
+        ..GatewayPlan::new(vec![wan.endpoint()])
     }
 }
 
@@ -66,4 +66,4 @@ pub(crate) fn local(key: &str) -> RangeRequest {
 }
 
 /// Well above every deadline of ours for one call (12 s).
-pub(crate) const BOUNDED: Duration = Duration::from_secs(25);
+pub(crate) const REJECTION_TIMEOUT: Duration = Duration::from_secs(25);

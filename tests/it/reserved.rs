@@ -14,7 +14,7 @@ use meridian_tests::{
     plain_http,
     release::Release,
     users,
-    watching::{self, Watching},
+    watching::{self, WatchStream},
 };
 use prost::Message;
 use tonic::Code;
@@ -37,7 +37,7 @@ async fn anonymous_clients_cannot_reach_reserved_keys() -> Result<()> {
         // Written before the gateway starts, so that only the home has this history.
         let old = seed(&home).await?;
         seed(&home).await?;
-        let gateway = Gateway::start(&GatewayPlan::before(cluster.endpoints())).await?;
+        let gateway = Gateway::start(&GatewayPlan::new(cluster.endpoints())).await?;
         let client = gateway.connect()?;
         is_denied(&client).await?;
         crafted_encoding_reads_nothing(&client).await?;
@@ -67,12 +67,12 @@ async fn only_operators_reach_reserved_keys() -> Result<()> {
     let root = users::enable(&cluster).await?;
     for home_lines in [
         String::new(),
-        users::lines(cluster.dir(), "password", users::PASSWORD)?,
+        users::login_config(cluster.dir(), "password", users::PASSWORD)?,
     ] {
         let old = seed(&root).await?;
         let gateway = Gateway::start(&GatewayPlan {
             home_lines,
-            ..GatewayPlan::before(cluster.endpoints())
+            ..GatewayPlan::new(cluster.endpoints())
         })
         .await?;
         let user = |name| {
@@ -93,7 +93,7 @@ async fn only_operators_reach_reserved_keys() -> Result<()> {
         is_hidden(&app, &root, old).await?;
         for name in ["root", "meridian-operator"] {
             let operator = user(name)?;
-            let (mut watch, _) = Watching::start(&operator, watching::of_key(KEY)).await?;
+            let (mut watch, _) = WatchStream::start(&operator, watching::of_key(KEY)).await?;
             operator.put(ask::put(KEY, name)).await?;
             watch.events(1).await?;
             expect::same(name, operator.range(ask::list(&"m".into())).await?.count, 1)?;
@@ -131,13 +131,13 @@ async fn add_user_of_all_keys(home: &Client, name: &str) -> Result<()> {
 /// Writes a reserved key and a key on either side of it, in one revision.
 async fn seed(home: &Client) -> Result<i64> {
     let put = |key| {
-        ask::op_put_as(pb::PutRequest {
+        ask::op_put_request(pb::PutRequest {
             lease: LEASE,
             ..ask::put(key, "v")
         })
     };
     let written = home
-        .txn(ask::all_of(["a", KEY, "z"].map(put).into()))
+        .txn(ask::txn(["a", KEY, "z"].map(put).into()))
         .await?;
     expect::revision(written.header.as_ref())
 }
@@ -151,8 +151,8 @@ async fn is_denied(client: &Client) -> Result<()> {
         })
     };
     let nested =
-        |op| ask::when(vec![], vec![], vec![ask::op_txn(ask::all_of(vec![op]))]).encode_to_vec();
-    let compare = ask::when(vec![ask::unchanged_since(KEY, 1)], vec![], vec![]);
+        |op| ask::txn_if(vec![], vec![], vec![ask::op_txn(ask::txn(vec![op]))]).encode_to_vec();
+    let compare = ask::txn_if(vec![ask::unchanged_since(KEY, 1)], vec![], vec![]);
     for (method, message) in [
         (Method::KvRange, crate::region::local(KEY).encode_to_vec()),
         (
@@ -223,7 +223,7 @@ async fn is_denied(client: &Client) -> Result<()> {
         expect::refused(answer, Code::PermissionDenied, DENIED)
             .map_err(|error| error.context(method.path()))?;
     }
-    let mut watch = Watching::open(client);
+    let mut watch = WatchStream::open(client);
     watch.create(watching::of_key(KEY));
     let created = watch.next().await?;
     ensure!(
@@ -259,7 +259,7 @@ async fn is_hidden(client: &Client, home: &Client, old: i64) -> Result<()> {
             ..all.clone()
         };
         let mut pieces =
-            client.listen::<_, pb::RangeStreamResponse>(Method::KvRangeStream.path(), read.clone());
+            client.server_stream::<_, pb::RangeStreamResponse>(Method::KvRangeStream.path(), read.clone());
         let streamed = pieces.next().await?.range_response.unwrap_or_default();
         let found = client.range(read).await?;
         let keys: Vec<_> = found.kvs.iter().map(|kv| kv.key.clone()).collect();
@@ -282,7 +282,7 @@ async fn is_hidden(client: &Client, home: &Client, old: i64) -> Result<()> {
             start_revision,
             ..watching::of_key(ALL)
         };
-        let (mut watch, _) = Watching::start(client, create).await?;
+        let (mut watch, _) = WatchStream::start(client, create).await?;
         home.put(ask::put(KEY, "alone in its revision")).await?;
         let (last, mut seen) = (seed(home).await?, 0);
         while seen < last {

@@ -14,10 +14,10 @@ use meridian_etcd_api::{
 use meridian_tests::{
     ask,
     client::Client,
-    conversation::Conversation,
+    conversation::GrpcStream,
     expect,
-    wait::{SOON, eventually},
-    watching::{self, Watching},
+    wait::{TIMEOUT, eventually},
+    watching::{self, WatchStream},
 };
 
 use crate::region::Region;
@@ -25,10 +25,10 @@ use crate::region::Region;
 /// The TTL of a lease that outlives the restart of a gateway.
 const TTL: i64 = 10;
 
-type KeepAlive = Conversation<LeaseKeepAliveRequest, LeaseKeepAliveResponse>;
+type KeepAlive = GrpcStream<LeaseKeepAliveRequest, LeaseKeepAliveResponse>;
 
 fn keep_alive(client: &Client) -> KeepAlive {
-    client.converse("/etcdserverpb.Lease/LeaseKeepAlive")
+    client.stream("/etcdserverpb.Lease/LeaseKeepAlive")
 }
 
 async fn renewed(stream: &mut KeepAlive, id: i64) -> Result<i64> {
@@ -46,11 +46,11 @@ async fn a_lease_is_kept_alive_across_a_restart() -> Result<()> {
     let mut region = Region::start("").await?;
     let client = region.gateway.connect()?;
     let id = client.lease_grant(ask::lease(TTL)).await?.id;
-    let tied = PutRequest {
+    let leased = PutRequest {
         lease: id,
         ..ask::put("tied", "v")
     };
-    client.put(tied).await?;
+    client.put(leased).await?;
     let mut stream = keep_alive(&client);
     expect::same("ttl", renewed(&mut stream, id).await?, TTL)?;
     region.gateway.restart()?;
@@ -58,32 +58,32 @@ async fn a_lease_is_kept_alive_across_a_restart() -> Result<()> {
     stream.send(LeaseKeepAliveRequest { id });
     ensure!(stream.next().await.is_err(), "a dead gateway answered");
     let client = region.gateway.connect()?;
-    let (home, mut kept) = (region.home()?, None);
+    let (home, mut open_stream) = (region.home()?, None);
     // For more than half of its TTL: the home would show it if only the gateway renewed.
     for _ in 0..6 {
         let lookup = LeaseTimeToLiveRequest { id, keys: false };
-        let (again, asked) = eventually(SOON, "the lease is renewed", || {
-            let stream = kept.take().unwrap_or_else(|| keep_alive(&client));
-            let asked = Instant::now();
-            async move { anyhow::Ok((renewed_on(stream, id).await?, asked)) }
+        let (again, sent_at) = eventually(TIMEOUT, "the lease is renewed", || {
+            let stream = open_stream.take().unwrap_or_else(|| keep_alive(&client));
+            let sent_at = Instant::now();
+            async move { anyhow::Ok((renewed_on(stream, id).await?, sent_at)) }
         })
         .await?;
         expect::same("ttl", again.1, TTL)?;
-        kept = Some(again.0);
+        open_stream = Some(again.0);
         let left = home.lease_time_to_live(lookup).await?.ttl;
         // Told in whole seconds that have not passed.
-        let passed = i64::try_from(asked.elapsed().as_secs())? + 2;
+        let passed = i64::try_from(sent_at.elapsed().as_secs())? + 2;
         ensure!(
             left + passed >= TTL,
             "renewed {:?} ago, and {left} s are left at the home",
-            asked.elapsed()
+            sent_at.elapsed()
         );
         tokio::time::sleep(Duration::from_millis(900)).await;
     }
     expect::same("tied keys", client.range(ask::get("tied")).await?.count, 1)?;
     // Nobody keeps it any more: neither does the gateway, although its stream to the home lives on.
-    drop(kept);
-    eventually(SOON, "the lease dies", || async {
+    drop(open_stream);
+    eventually(TIMEOUT, "the lease dies", || async {
         ensure!(home.range(ask::get("tied")).await?.count == 0, "it lives");
         anyhow::Ok(())
     })
@@ -104,7 +104,7 @@ async fn follow(url: String, first: i64, last: i64) -> Result<(Vec<Event>, usize
             ..watching::of_prefix(&"k".into())
         };
         let client = Client::connect(&url)?;
-        let Ok((mut watching, _)) = Watching::start(&client, request).await else {
+        let Ok((mut watching, _)) = WatchStream::start(&client, request).await else {
             continue;
         };
         while let Ok(answer) = watching.next().await {
@@ -148,8 +148,8 @@ async fn a_resumed_watch_has_no_gap_and_no_duplicate() -> Result<()> {
         expect::same("revisions", seen, (first..=last).collect::<Vec<_>>())?;
         for (n, event) in events.iter().enumerate() {
             let before = event.prev_kv.as_ref().map(|kv| kv.mod_revision);
-            let wanted = n.checked_sub(7).map(|n| revision(&events[n]));
-            expect::same("prev_kv", before, wanted)?;
+            let expected = n.checked_sub(7).map(|n| revision(&events[n]));
+            expect::same("prev_kv", before, expected)?;
         }
     }
     ensure!(breaks > 0, "no stream broke: this proves nothing");
@@ -160,17 +160,17 @@ async fn a_resumed_watch_has_no_gap_and_no_duplicate() -> Result<()> {
 async fn a_restarted_gateway_shows_nothing_older_than_it_did() -> Result<()> {
     let mut region = Region::start("").await?;
     let client = region.gateway.connect()?;
-    let mut shown = 0;
+    let mut last_revision = 0;
     for round in 0..3 {
         let put = client.put(ask::put("k", round.to_string())).await?;
-        shown = shown.max(expect::revision(put.header.as_ref())?);
+        last_revision = last_revision.max(expect::revision(put.header.as_ref())?);
         region.gateway.restart()?;
-        let local = eventually(SOON, "it serves again", || {
+        let local = eventually(TIMEOUT, "it serves again", || {
             client.range(crate::region::local("k"))
         });
         let answer = local.await?;
         let revision = expect::revision(answer.header.as_ref())?;
-        ensure!(revision >= shown, "revision {revision} after {shown}");
+        ensure!(revision >= last_revision, "revision {revision} after {last_revision}");
         let kv = answer.kvs.first().context("the key is gone")?;
         expect::same("value", &kv.value[..], round.to_string().as_bytes())?;
     }

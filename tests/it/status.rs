@@ -6,21 +6,21 @@ use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     ask, expect,
     gateway::binary,
-    wait::{SOON, eventually},
-    wan::Weather,
-    watching::{self, Watching},
+    wait::{TIMEOUT, eventually},
+    wan::Network,
+    watching::{self, WatchStream},
 };
 use serde_json::Value;
 
 use crate::region::Region;
 
 /// Standard output of a command that must succeed.
-fn printed(words: &[&str]) -> Result<String> {
-    let out = Command::new(binary()).args(words).output()?;
-    let complaint = String::from_utf8_lossy(&out.stderr).into_owned();
+fn stdout_of(args: &[&str]) -> Result<String> {
+    let out = Command::new(binary()).args(args).output()?;
+    let stderr = String::from_utf8_lossy(&out.stderr).into_owned();
     ensure!(
         out.status.success(),
-        "{words:?} ended with {}: {complaint}",
+        "{args:?} ended with {}: {stderr}",
         out.status
     );
     Ok(String::from_utf8(out.stdout)?)
@@ -39,16 +39,16 @@ async fn status_tells_what_the_gateway_is_and_holds() -> Result<()> {
     let client = region.gateway.connect()?;
     let put = client.put(ask::put("k", "v")).await?;
     let revision = expect::revision(put.header.as_ref())?;
-    let (_watching, _) = Watching::start(&client, watching::of_key("k")).await?;
+    let (_watching, _) = WatchStream::start(&client, watching::of_key("k")).await?;
     let admin = format!("http://{}", region.gateway.admin);
-    let status = eventually(SOON, "the replica has the write", || async {
+    let status = eventually(TIMEOUT, "the replica has the write", || async {
         let status: Value =
-            serde_json::from_str(&printed(&["status", "--admin", &admin, "--json"])?)?;
+            serde_json::from_str(&stdout_of(&["status", "--admin", &admin, "--json"])?)?;
         expect::same("revision", number(&status, "/revision")?, revision)?;
         anyhow::Ok(status)
     })
     .await?;
-    for (path, wanted) in [
+    for (path, expected) in [
         ("/node", "gw-1"),
         ("/region", "eu"),
         ("/role", "gateway"),
@@ -59,7 +59,7 @@ async fn status_tells_what_the_gateway_is_and_holds() -> Result<()> {
         ),
     ] {
         let found = status.pointer(path).and_then(Value::as_str);
-        expect::same(path, found, Some(wanted))?;
+        expect::same(path, found, Some(expected))?;
     }
     let healthy = status.pointer("/home/endpoints/0/healthy");
     expect::same("healthy", healthy.and_then(Value::as_bool), Some(true))?;
@@ -74,8 +74,8 @@ async fn status_tells_what_the_gateway_is_and_holds() -> Result<()> {
         "stale: {status}"
     );
     number(&status, "/epoch")?;
-    let page = printed(&["status", "--admin", &admin])?;
-    for wanted in [
+    let page = stdout_of(&["status", "--admin", &admin])?;
+    for expected in [
         "gw-1",
         "eu",
         "gateway",
@@ -85,7 +85,7 @@ async fn status_tells_what_the_gateway_is_and_holds() -> Result<()> {
         "connections",
         "healthy",
     ] {
-        ensure!(page.contains(wanted), "no {wanted} on the page:\n{page}");
+        ensure!(page.contains(expected), "no {expected} on the page:\n{page}");
     }
     Ok(())
 }
@@ -93,12 +93,12 @@ async fn status_tells_what_the_gateway_is_and_holds() -> Result<()> {
 #[tokio::test]
 async fn status_tells_what_is_wrong_with_the_home() -> Result<()> {
     let region = Region::start("").await?;
-    region.wan.set(Weather::Cut);
+    region.wan.set(Network::Cut);
     let admin = format!("http://{}", region.gateway.admin);
-    eventually(SOON, "the page says so", || async {
-        let page = printed(&["status", "--admin", &admin])?;
-        let told = page.contains("NOT HEALTHY") && page.contains("NO LEADER");
-        ensure!(told, "all seems well:\n{page}");
+    eventually(TIMEOUT, "the page says so", || async {
+        let page = stdout_of(&["status", "--admin", &admin])?;
+        let is_reported = page.contains("NOT HEALTHY") && page.contains("NO LEADER");
+        ensure!(is_reported, "all seems well:\n{page}");
         anyhow::Ok(())
     })
     .await
@@ -121,8 +121,8 @@ fn status_of_nobody_is_one_clear_complaint() -> Result<()> {
 #[test]
 fn what_config_check_prints_is_a_configuration_with_the_same_effect() -> Result<()> {
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../conf/examples/gateway.toml");
-    let text = printed(&["config", "check", example])?;
-    for wanted in [
+    let text = stdout_of(&["config", "check", example])?;
+    for expected in [
         "name = \"gateway-1\"",
         "listen = \"127.0.0.1:12379\"",
         // Not in the file: the defaults are shown as well.
@@ -130,11 +130,11 @@ fn what_config_check_prints_is_a_configuration_with_the_same_effect() -> Result<
         "probe_interval = \"100ms\"",
         "call_timeout = \"10s\"",
     ] {
-        ensure!(text.contains(wanted), "no {wanted} in\n{text}");
+        ensure!(text.contains(expected), "no {expected} in\n{text}");
     }
     let dir = tempfile::tempdir()?;
     let again = dir.path().join("again.toml");
     fs::write(&again, &text)?;
     let path = again.to_str().context("a path in UTF-8")?;
-    expect::same("read again", printed(&["config", "check", path])?, text)
+    expect::same("read again", stdout_of(&["config", "check", path])?, text)
 }

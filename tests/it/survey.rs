@@ -13,11 +13,11 @@ use meridian_etcd_api::etcdserverpb::RangeRequest;
 use meridian_tests::{
     ask,
     client::Client,
-    cluster::{Cluster, ClusterPlan},
+    cluster::{Cluster, EtcdConfig},
     expect, gateway,
     process::Process,
     release::Release,
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
 };
 use serde_json::Value;
 
@@ -44,7 +44,7 @@ fn survey(endpoints: &[String], more: &[&str]) -> Result<(Value, Option<i32>)> {
 
 /// The same, once `answered` of them have: one that is starved for a moment is late.
 async fn answered_by(endpoints: &[String], more: &[&str], answered: i64) -> Result<Value> {
-    eventually(SOON, "all that live answer", || async {
+    eventually(TIMEOUT, "all that live answer", || async {
         let (report, _) = survey(endpoints, more)?;
         expect::same("answered", report["answered"].as_i64(), Some(answered))?;
         anyhow::Ok(report)
@@ -54,7 +54,7 @@ async fn answered_by(endpoints: &[String], more: &[&str], answered: i64) -> Resu
 
 /// Whether member `n` knows no leader.
 async fn leaderless(cluster: &Cluster, n: usize) -> Result<()> {
-    eventually(SOON, "the survivor has no leader", || async {
+    eventually(TIMEOUT, "the survivor has no leader", || async {
         let (report, code) = survey(&[cluster.endpoint(n)], &[])?;
         ensure!(report["verdict"] == "lost", "{report}");
         expect::same("exit code", code, Some(1))
@@ -63,9 +63,9 @@ async fn leaderless(cluster: &Cluster, n: usize) -> Result<()> {
 }
 
 /// Runs the lines of one way until the one that starts etcd, which is left running.
-fn follow(commands: &Value, release: &Release, log: &Path) -> Result<Process> {
-    let folder = release.etcd.parent().context("a folder")?;
-    let path = format!("{}:{}", folder.display(), std::env::var("PATH")?);
+fn run_commands(commands: &Value, release: &Release, log: &Path) -> Result<Process> {
+    let bin_dir = release.etcd.parent().context("a folder")?;
+    let path = format!("{}:{}", bin_dir.display(), std::env::var("PATH")?);
     for line in commands.as_array().context("a list")? {
         let line = line.as_str().context("a text")?;
         if line.starts_with('#') {
@@ -80,16 +80,16 @@ fn follow(commands: &Value, release: &Release, log: &Path) -> Result<Process> {
             .env("PATH", &path)
             .output()
             .with_context(|| line.to_owned())?;
-        let told = String::from_utf8_lossy(&out.stderr).into_owned();
-        ensure!(out.status.success(), "{line}: {told}");
+        let stderr = String::from_utf8_lossy(&out.stderr).into_owned();
+        ensure!(out.status.success(), "{line}: {stderr}");
     }
     bail!("no etcd is started: {commands}")
 }
 
 /// Waits until the member at `url` serves all keys at `revision`, alone.
-async fn whole(url: &str, revision: i64) -> Result<()> {
+async fn wait_for_data(url: &str, revision: i64) -> Result<()> {
     let client = Client::connect(url)?;
-    eventually(SOON, "the rebuilt cluster serves", || async {
+    eventually(TIMEOUT, "the rebuilt cluster serves", || async {
         let all = RangeRequest {
             count_only: true,
             ..ask::list(&"k".into())
@@ -102,15 +102,15 @@ async fn whole(url: &str, revision: i64) -> Result<()> {
     .await
 }
 
-async fn rebuilt(release: &'static Release) -> Result<()> {
-    let mut cluster = Cluster::start(&ClusterPlan::new(release, 4)).await?;
+async fn lose_quorum_and_rebuild(release: &'static Release) -> Result<()> {
+    let mut cluster = Cluster::start(&EtcdConfig::new(release, 4)).await?;
     let client = cluster.connect(0)?;
     let mut revision = 0;
     for n in 0..KEYS {
         let put = client.put(ask::put(format!("k{n:02}"), "value")).await?;
         revision = put.header.context("a header")?.revision;
     }
-    eventually(SOON, "it serves", || async {
+    eventually(TIMEOUT, "it serves", || async {
         let (report, code) = survey(&cluster.endpoints(), &[])?;
         ensure!(report["verdict"] == "serving", "{report}");
         expect::same("exit code", code, Some(0))
@@ -124,13 +124,13 @@ async fn rebuilt(release: &'static Release) -> Result<()> {
         leaderless(&cluster, n).await?;
     }
     let dead = cluster.endpoint(2);
-    let asked: Vec<_> = survivors.iter().cloned().chain([dead]).collect();
+    let endpoints: Vec<_> = survivors.iter().cloned().chain([dead]).collect();
     let standby = (revision - 3).to_string();
-    let report = answered_by(&asked, &["--standby-revision", &standby], 2).await?;
-    let told = |key: &str| report[key].as_i64();
-    expect::same("voters", told("voters"), Some(4))?;
-    expect::same("quorum", told("quorum"), Some(3))?;
-    expect::same("lacking", told("standby_lacks"), Some(3))?;
+    let report = answered_by(&endpoints, &["--standby-revision", &standby], 2).await?;
+    let field = |key: &str| report[key].as_i64();
+    expect::same("voters", field("voters"), Some(4))?;
+    expect::same("quorum", field("quorum"), Some(3))?;
+    expect::same("lacking", field("standby_lacks"), Some(3))?;
     ensure!(report["asked"][2]["answer"]["Err"].is_string(), "{report}");
     let last: Vec<String> = (KEYS - 3..KEYS).map(|n| format!("k{n:02}")).collect();
     ensure!(
@@ -138,7 +138,7 @@ async fn rebuilt(release: &'static Release) -> Result<()> {
         "{report}"
     );
 
-    let newest = told("newest").and_then(|n| usize::try_from(n).ok());
+    let newest = field("newest").and_then(|n| usize::try_from(n).ok());
     let newest = newest.context("the newest")?;
     let dir = cluster.dir().join(format!("m{newest}"));
     let dir = dir.to_str().context("a path in UTF-8")?;
@@ -147,14 +147,14 @@ async fn rebuilt(release: &'static Release) -> Result<()> {
         cluster.stop(n).await?;
     }
     // First the restore, which leaves the survivor's own directory as it is.
-    for way in [1, 0] {
-        let log = cluster.dir().join(format!("rebuilt-{way}.log"));
-        let commands = &report["rebuild"][way]["commands"];
-        let mut etcd = follow(commands, release, &log)?;
-        let serves = whole(&survivors[newest], revision).await;
+    for method in [1, 0] {
+        let log = cluster.dir().join(format!("rebuilt-{method}.log"));
+        let commands = &report["rebuild"][method]["commands"];
+        let mut etcd = run_commands(commands, release, &log)?;
+        let serves = wait_for_data(&survivors[newest], revision).await;
         serves.with_context(|| etcd.log_tail())?;
         etcd.signal(rustix::process::Signal::TERM)?;
-        etcd.ends(SOON).await?;
+        etcd.wait_exit(TIMEOUT).await?;
     }
     Ok(())
 }
@@ -162,7 +162,7 @@ async fn rebuilt(release: &'static Release) -> Result<()> {
 #[tokio::test]
 async fn a_cluster_that_lost_its_quorum_is_rebuilt_by_the_commands_told() -> Result<()> {
     for release in Release::installed()? {
-        rebuilt(release)
+        lose_quorum_and_rebuild(release)
             .await
             .with_context(|| release.version.to_string())?;
     }
@@ -171,12 +171,12 @@ async fn a_cluster_that_lost_its_quorum_is_rebuilt_by_the_commands_told() -> Res
 
 #[test]
 fn a_survey_of_nobody_says_so() -> Result<()> {
-    let nobody = "http://127.0.0.1:1".to_owned();
+    let unreachable = "http://127.0.0.1:1".to_owned();
     let out = Command::new(gateway::binary())
-        .args(["move", "survey", "--endpoints", &nobody])
+        .args(["move", "survey", "--endpoints", &unreachable])
         .output()?;
-    let told = String::from_utf8_lossy(&out.stderr).into_owned();
+    let stderr = String::from_utf8_lossy(&out.stderr).into_owned();
     expect::same("exit code", out.status.code(), Some(1))?;
-    ensure!(told.contains("no endpoint answered"), "{told}");
+    ensure!(stderr.contains("no endpoint answered"), "{stderr}");
     Ok(())
 }

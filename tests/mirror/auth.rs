@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf};
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     ask,
-    cluster::{Cluster, ClusterPlan},
+    cluster::{Cluster, EtcdConfig},
     mirror::{Mirror, MirrorPlan},
     standby,
     users::{PASSWORD, enable},
@@ -21,7 +21,7 @@ async fn mirror(
     dir: &std::path::Path,
 ) -> Result<Mirror> {
     let plan = MirrorPlan {
-        at_home,
+        home_login: at_home,
         ..MirrorPlan::new(name)
     };
     let mut mirror = Mirror::prepare(&plan, home, standby, dir).await?;
@@ -31,9 +31,9 @@ async fn mirror(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_home_with_authentication_is_mirrored_by_its_user_alone() -> Result<()> {
-    let home = Cluster::start(&ClusterPlan::new(release()?, 1)).await?;
+    let home = Cluster::start(&EtcdConfig::new(release()?, 1)).await?;
     home.connect(0)?.put(ask::put("before", "x")).await?;
-    let standby = standby::restored(&home, &ClusterPlan::new(release()?, 1)).await?;
+    let standby = standby::restored(&home, &EtcdConfig::new(release()?, 1)).await?;
     let root = enable(&home).await?;
     let dir = tempfile::tempdir().context("make a folder")?;
     let nobody = mirror((&home, &standby), ("nobody", None), dir.path()).await?;
@@ -52,7 +52,7 @@ async fn a_home_with_authentication_is_mirrored_by_its_user_alone() -> Result<()
     fs::write(&password, format!("{PASSWORD}\n"))?;
     let user = Some(("root".to_owned(), password));
     let one = mirror((&home, &standby), ("one", user), dir.path()).await?;
-    one.comes_to("following", STUCK).await?;
+    one.wait_for_state("following", STUCK).await?;
     let lease = root.lease_grant(ask::lease(600)).await?.id;
     let mut put = ask::put("after", "x");
     put.lease = lease;
@@ -68,7 +68,7 @@ async fn a_home_with_authentication_is_mirrored_by_its_user_alone() -> Result<()
         found.kvs.len() == 1 && found.kvs[0].lease == lease,
         "{found:?}"
     );
-    let status = one.comes_to("following", STUCK).await?;
+    let status = one.wait_for_state("following", STUCK).await?;
     ensure!(status["home_revision"] == wanted, "{status}");
     Ok(())
 }

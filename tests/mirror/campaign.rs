@@ -176,7 +176,7 @@ impl Campaign {
     /// What is compared once.
     async fn finally(&mut self) -> Result<()> {
         let mirror = &self.world.mirrors[0];
-        mirror.comes_to("following", STUCK).await?;
+        mirror.wait_for_state("following", STUCK).await?;
         println!("   {}", judge::equal_hashes(&self.world, mirror).await?);
         println!(
             "   {} leases equal",

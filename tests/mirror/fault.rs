@@ -175,7 +175,7 @@ async fn kill(cluster: &mut Cluster, time: Duration) -> Result<()> {
     cluster.kill(leader);
     last(time).await;
     cluster.restart(leader)?;
-    cluster.recovered(leader).await
+    cluster.wait_healthy(leader).await
 }
 
 async fn freeze(cluster: &Cluster, member: usize, time: Duration) -> Result<()> {

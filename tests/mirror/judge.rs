@@ -11,7 +11,7 @@ use meridian_etcd_api::{
     mvccpb::{Event, KeyValue},
 };
 use meridian_tests::{
-    client::Client, cluster::Cluster, expect, mirror::Mirror, wait::eventually, watching::Watching,
+    client::Client, cluster::Cluster, expect, mirror::Mirror, wait::eventually, watching::WatchStream,
 };
 
 use crate::{STUCK, world::World};
@@ -97,7 +97,7 @@ async fn events(client: &Client, from: i64, until: i64) -> Result<Vec<Event>> {
         start_revision: from,
         ..Default::default()
     };
-    let (mut watching, _) = Watching::start(client, watch).await?;
+    let (mut watching, _) = WatchStream::start(client, watch).await?;
     let mut events: Vec<Event> = Vec::new();
     let at = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
     while events.last().map_or(0, at) < until {

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
-    campaign::{Campaign as Told, number},
+    campaign::{Campaign as Told, env_number},
     release::Release,
 };
 
@@ -56,8 +56,8 @@ fn release() -> Result<&'static Release> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_standby_is_the_home_through_all_faults() -> Result<()> {
-    let told = Told::told();
-    let most = number("MERIDIAN_FAULTS");
+    let told = Told::from_env();
+    let most = env_number("MERIDIAN_FAULTS");
     let most = most.unwrap_or(if told.is_timed() { u64::MAX } else { FAULTS });
     println!("MERIDIAN_SEED={}", told.seed);
     run(
@@ -76,7 +76,7 @@ async fn the_oldest_release_is_mirrored_too() -> Result<()> {
         println!("skipped: only one release of etcd is installed");
         return Ok(());
     }
-    let told = Told::told();
+    let told = Told::from_env();
     run(told, 3, World::start(oldest, 1, !in_rows(told)).await?)
         .await
         .with_context(|| format!("MERIDIAN_SEED={}", told.seed))

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     ask,
     client::Client,
-    cluster::{Cluster, ClusterPlan},
+    cluster::{Cluster, EtcdConfig},
     expect,
     release::Release,
     standby,
@@ -24,7 +24,7 @@ const WATCHED: Duration = Duration::from_secs(8);
 
 /// A home and a standby of one member each, the mirror not started.
 async fn pair(flags: &[&str]) -> Result<World> {
-    let plan = ClusterPlan::new(Release::newest()?, 1);
+    let plan = EtcdConfig::new(Release::newest()?, 1);
     let home = Cluster::start(&plan).await?;
     write(&home.connect(0)?, "before", 50).await?;
     let plan = flags.iter().fold(plan, |plan, flag| plan.flag(flag));
@@ -73,7 +73,7 @@ async fn a_foreign_write_stops_the_mirror_for_good() -> Result<()> {
     let foreign = write(&standby, "foreign", 1).await?;
     expect::same("the foreign revision", foreign, level + 1)?;
     write(&home, "b", 100).await?;
-    let status = world.mirrors[0].comes_to("diverged", STUCK).await?;
+    let status = world.mirrors[0].wait_for_state("diverged", STUCK).await?;
     let first = format!("the first foreign revision is {foreign}, of put \"foreign/0\"");
     let written = at(&world.standby).await?;
     // Both numbers: of the one revision that was under way, or, if it was the first of a row, whose own answer
@@ -92,7 +92,7 @@ async fn a_foreign_write_stops_the_mirror_for_good() -> Result<()> {
     stands(&world, "diverged").await?;
     world.mirrors[0].machine.kill();
     world.mirrors[0].machine.launch()?;
-    let status = world.mirrors[0].comes_to("diverged", STUCK).await?;
+    let status = world.mirrors[0].wait_for_state("diverged", STUCK).await?;
     tells(&status, &[&first, "meridian mirror bootstrap"])?;
     stands(&world, "diverged").await
 }
@@ -104,7 +104,7 @@ async fn a_standby_that_is_no_restore_is_refused() -> Result<()> {
     // Ahead.
     let ahead = write(&standby, "theirs", 3).await?;
     world.mirrors[0].machine.launch()?;
-    let status = world.mirrors[0].comes_to("needs-bootstrap", STUCK).await?;
+    let status = world.mirrors[0].wait_for_state("needs-bootstrap", STUCK).await?;
     tells(
         &status,
         &["ahead", &ahead.to_string(), &(ahead - 3).to_string()],
@@ -168,7 +168,7 @@ async fn a_revision_beyond_the_standbys_limit_waits_until_it_is_raised() -> Resu
     let largest = largest(&home).await?;
     ensure!(largest == before + 1, "one revision");
     write(&home, "b", 10).await?;
-    let status = world.mirrors[0].comes_to("blocked", STUCK).await?;
+    let status = world.mirrors[0].wait_for_state("blocked", STUCK).await?;
     tells(&status, &["--max-request-bytes=", &largest.to_string()])?;
     expect::same("the standby's revision", at(&world.standby).await?, before)?;
     let needed = status["reason"].as_str().unwrap_or_default();
@@ -182,10 +182,10 @@ async fn a_revision_beyond_the_standbys_limit_waits_until_it_is_raised() -> Resu
         .standby
         .add_flag(&format!("--max-request-bytes={needed}"));
     world.standby.restart(0)?;
-    world.standby.recovered(0).await?;
+    world.standby.wait_healthy(0).await?;
     let level = write(&home, "c", 10).await?;
     world.reaches(level, STUCK).await?;
-    world.mirrors[0].comes_to("following", STUCK).await?;
+    world.mirrors[0].wait_for_state("following", STUCK).await?;
     println!("{}", crate::judge::equal(&world, 2, before, level).await?);
     Ok(())
 }

@@ -21,7 +21,7 @@ use meridian_etcd_api::etcdserverpb::{
 use meridian_tests::{
     ask,
     client::Client,
-    wait::{SOON, within},
+    wait::{TIMEOUT, within},
 };
 use tokio::{task::JoinHandle, time::MissedTickBehavior};
 
@@ -76,7 +76,7 @@ impl Workload {
     pub(crate) async fn end(&mut self) -> Result<u64> {
         self.over.store(true, Ordering::Relaxed);
         for task in self.tasks.drain(..) {
-            within(SOON, "a writer ends", task).await??;
+            within(TIMEOUT, "a writer ends", task).await??;
         }
         Ok(self.done.load(Ordering::Relaxed))
     }
@@ -186,23 +186,23 @@ impl Writer {
                 _ => ask::op_put(key, self.value()),
             }
         });
-        ask::all_of(ops.collect())
+        ask::txn(ops.collect())
     }
 
     fn long(&mut self) -> TxnRequest {
         let turn = self.chances.u8(..3);
         let value = self.value();
         let puts = (0..TXN).map(|n| ask::op_put(format!("long/{turn}/{n:03}"), value.clone()));
-        ask::all_of(puts.collect())
+        ask::txn(puts.collect())
     }
 
     /// More operations in one revision than a Txn may have without nesting.
     fn nested(&mut self) -> TxnRequest {
         let inner = |outer: u64| -> RequestOp {
             let puts = (0..100).map(|n| ask::op_put(format!("nested/{outer}/{n:03}"), "n"));
-            ask::op_txn(ask::all_of(puts.collect()))
+            ask::op_txn(ask::txn(puts.collect()))
         };
-        ask::all_of((0..self.chances.u64(2..6)).map(inner).collect())
+        ask::txn((0..self.chances.u64(2..6)).map(inner).collect())
     }
 
     /// A transaction that depends on what is there; either branch writes, or neither.
@@ -214,7 +214,7 @@ impl Writer {
             0 => Vec::new(),
             _ => vec![ask::op_delete(ask::delete(key))],
         };
-        ask::when(vec![absent], success, failure)
+        ask::txn_if(vec![absent], success, failure)
     }
 
     /// A lease of ours, its keys, and sooner or later its end: half of them expire in seconds.

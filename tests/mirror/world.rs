@@ -6,12 +6,12 @@ use anyhow::{Context, Result};
 use meridian_tests::{
     ask,
     client::Client,
-    cluster::{Cluster, ClusterPlan},
+    cluster::{Cluster, EtcdConfig},
     expect,
     mirror::{Mirror, MirrorPlan},
     release::Release,
     standby,
-    wait::{SOON, eventually, within},
+    wait::{TIMEOUT, eventually, within},
 };
 use tempfile::TempDir;
 
@@ -38,7 +38,7 @@ impl World {
         members: usize,
         in_rows: bool,
     ) -> Result<Self> {
-        let plan = ClusterPlan::new(release, members);
+        let plan = EtcdConfig::new(release, members);
         let home = Cluster::start(&plan).await?;
         history(&home.connect(0)?).await?;
         let standby = standby::restored(&home, &plan.flag(RAISED)).await?;
@@ -59,7 +59,7 @@ impl World {
         dir.disable_cleanup(std::env::var_os("MERIDIAN_KEEP_LOGS").is_some());
         let at = dir.path();
         let plan = |name, in_rows| MirrorPlan {
-            in_rows,
+            raft_proposals: in_rows,
             ..MirrorPlan::new(name)
         };
         let one = Mirror::prepare(&plan("one", in_rows), &home, &standby, at).await?;
@@ -74,7 +74,7 @@ impl World {
 
     /// Writes a key more at the home, through whatever member takes it; its revision.
     pub(crate) async fn mark(&self) -> Result<i64> {
-        eventually(SOON, "the home takes a write", || async {
+        eventually(TIMEOUT, "the home takes a write", || async {
             let mut refusal = anyhow::anyhow!("it has no member");
             for member in 0..self.home.size() {
                 let client = self.home.connect(member)?;

@@ -11,33 +11,33 @@ use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::LeaseTimeToLiveRequest;
 use meridian_tests::{
     ask,
-    campaign::{Campaign, number},
+    campaign::{Campaign, env_number},
     client::Client,
     expect,
     link::Site,
-    regions::{Follower, compare, truth},
+    regions::{Watcher, compare, home_events},
     registers::{self, Histories, Registers},
-    sites::{PATIENCE, REGIONS, Sites, SitesPlan},
+    sites::{STAGE_TIMEOUT, REGIONS, Sites, SitesPlan},
     wait::eventually,
 };
 
 use crate::{
-    alone, equal,
-    load::{PREFIX, Told, Writer},
-    watched,
+    permit, assert_equal,
+    load::{PREFIX, WriteReport, Writer},
+    start_watchers,
 };
 
 /// Interrupted moves, unless told otherwise.
 const MOVES: u64 = 4;
 
 /// The latest moment of a move at which somebody is killed: most take less.
-const LATEST_MS: u64 = 250;
+const KILL_DELAY_MAX_MS: u64 = 250;
 
 /// Of the leases, in seconds: nobody renews them, and they outlive the test.
 const TTL: i64 = 3_600;
 
 /// A call of a register's client is of unknown outcome after this.
-const REGISTER_PATIENCE: Duration = Duration::from_secs(5);
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Who is killed.
 #[derive(Clone, Copy, Debug)]
@@ -64,42 +64,42 @@ const VICTIMS: [Victim; 8] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_is_killed_a_move_is_made_or_undone_and_no_write_is_lost() -> Result<()> {
-    let _machine = alone().await;
-    let told = Campaign::told();
-    println!("MERIDIAN_SEED={}", told.seed);
-    let mut chances = fastrand::Rng::with_seed(told.seed);
+async fn killing_any_process_during_a_switchover_loses_no_write() -> Result<()> {
+    let _permit = permit().await;
+    let campaign = Campaign::from_env();
+    println!("MERIDIAN_SEED={}", campaign.seed);
+    let mut rng = fastrand::Rng::with_seed(campaign.seed);
     let mut world = Sites::start(&SitesPlan::new(1)).await?;
     let from = world.mark("us").await?;
-    let followers = watched(&world, from);
+    let followers = start_watchers(&world, from);
     let leases = leased(&world).await?;
     let urls: Vec<String> = world.nodes.iter().map(|node| node.endpoint()).collect();
-    let registers = Registers::new(urls, told.seed, 3, REGISTER_PATIENCE);
+    let registers = Registers::new(urls, campaign.seed, 3, REGISTER_TIMEOUT);
     let clients: Vec<_> = (0..3)
-        .map(|client| tokio::spawn(registers::work(Arc::clone(&registers), client)))
+        .map(|client| tokio::spawn(registers::run_client(Arc::clone(&registers), client)))
         .collect();
     let writers: Vec<Writer> = (world.nodes.iter())
         .map(|node| Writer::start(&node.region, &node.endpoint()))
         .collect();
     let started = std::time::Instant::now();
-    let moves = number("MERIDIAN_MOVES").unwrap_or(if told.is_timed() { u64::MAX } else { MOVES });
+    let moves = env_number("MERIDIAN_MOVES").unwrap_or(if campaign.is_timed() { u64::MAX } else { MOVES });
     let mut home = "us";
     for turn in 0..moves {
-        if told.is_over(started) {
+        if campaign.is_over(started) {
             break;
         }
         let others: Vec<&str> = REGIONS.into_iter().filter(|r| *r != home).collect();
-        let to = others[chances.usize(..others.len())];
+        let to = others[rng.usize(..others.len())];
         let victim = match turn {
             // A short run meets the likeliest first.
             0..4 => VICTIMS[usize::try_from(turn)?],
-            _ => VICTIMS[chances.usize(..VICTIMS.len())],
+            _ => VICTIMS[rng.usize(..VICTIMS.len())],
         };
-        let after = Duration::from_millis(chances.u64(..LATEST_MS));
+        let after = Duration::from_millis(rng.u64(..KILL_DELAY_MAX_MS));
         interrupted(&mut world, (home, to), victim, after)
             .await
             .with_context(|| format!("{turn}: {home} to {to}, {victim:?} after {after:?}"))?;
-        let now = settles(&world)
+        let now = wait_settled(&world)
             .await
             .with_context(|| format!("{turn}: {home} to {to}, {victim:?} after {after:?}"))
             .with_context(|| world.log_tails())?;
@@ -112,20 +112,20 @@ async fn whoever_is_killed_a_move_is_made_or_undone_and_no_write_is_lost() -> Re
                 .with_context(|| world.log_tails())?;
         }
     }
-    registers.end();
+    registers.stop();
     let mut history = Histories::new();
     for client in clients {
         for (key, operation) in client.await?? {
             history.entry(key).or_default().push(operation);
         }
     }
-    registers::judge(&history, 50)?;
+    registers::check_linearizable(&history, 50)?;
     let mut all = Vec::new();
     for writer in writers {
         all.push(writer.end().await?);
     }
-    judge(&world, home, from, followers, &all).await?;
-    are_held(&world.site(home).cluster.connect(0)?, &leases).await
+    check_history(&world, home, from, followers, &all).await?;
+    assert_leases(&world.site(home).cluster.connect(0)?, &leases).await
 }
 
 /// A key with a lease of its own, made at each gateway.
@@ -142,13 +142,13 @@ async fn leased(world: &Sites) -> Result<Vec<i64>> {
     Ok(leases)
 }
 
-async fn are_held(home: &Client, leases: &[i64]) -> Result<()> {
+async fn assert_leases(home: &Client, leases: &[i64]) -> Result<()> {
     for id in leases {
-        let asked = LeaseTimeToLiveRequest {
+        let request = LeaseTimeToLiveRequest {
             id: *id,
             keys: true,
         };
-        let found = home.lease_time_to_live(asked).await?;
+        let found = home.lease_time_to_live(request).await?;
         let key = format!("leased/{id}");
         expect::same("what a lease was granted for", found.granted_ttl, TTL)?;
         expect::same("its keys", found.keys, vec![key])?;
@@ -163,7 +163,7 @@ async fn interrupted(
     victim: Victim,
     after: Duration,
 ) -> Result<()> {
-    let mut command = world.site(home).begin_move(&["switchover", "--to", to])?;
+    let mut command = world.site(home).spawn_move(&["switchover", "--to", to])?;
     // The moment is the fault's: nothing is waited for.
     tokio::time::sleep(after).await;
     let other = REGIONS.into_iter().find(|r| *r != home && *r != to);
@@ -192,22 +192,22 @@ fn restart_hub(site: &mut Site) -> Result<()> {
 async fn restart_member(site: &mut Site) -> Result<()> {
     site.cluster.kill(0);
     site.cluster.restart(0)?;
-    site.cluster.recovered(0).await
+    site.cluster.wait_healthy(0).await
 }
 
 /// Waits until one site leads, all others follow it, and nothing is under way; which leads.
-async fn settles(world: &Sites) -> Result<&'static str> {
-    eventually(PATIENCE, "one site leads and all others follow", || async {
+async fn wait_settled(world: &Sites) -> Result<&'static str> {
+    eventually(STAGE_TIMEOUT, "one site leads and all others follow", || async {
         let mut leads = Vec::new();
         for region in REGIONS {
-            let standing = world.site(region).standing().await?;
-            match standing["stage"].as_str() {
-                Some("leading") if standing["record"]["phase"] == "open" => leads.push(region),
+            let status = world.site(region).status().await?;
+            match status["stage"].as_str() {
+                Some("leading") if status["record"]["phase"] == "open" => leads.push(region),
                 Some("following") => {
-                    let mirror = &standing["mirror"]["state"];
-                    ensure!(mirror == "following", "{region}: {standing}");
+                    let mirror = &status["mirror"]["state"];
+                    ensure!(mirror == "following", "{region}: {status}");
                 }
-                _ => anyhow::bail!("{region}: {standing}"),
+                _ => anyhow::bail!("{region}: {status}"),
             }
         }
         ensure!(leads.len() == 1, "{leads:?} lead");
@@ -216,24 +216,24 @@ async fn settles(world: &Sites) -> Result<&'static str> {
     .await
 }
 
-async fn judge(
+async fn check_history(
     world: &Sites,
     home: &str,
     from: i64,
-    followers: Vec<Follower>,
-    all: &[Told],
+    followers: Vec<Watcher>,
+    all: &[WriteReport],
 ) -> Result<()> {
     let until = world.mark(home).await?;
-    world.all_have(&REGIONS, until).await?;
+    world.wait_for_revision(&REGIONS, until).await?;
     let client = world.site(home).cluster.connect(0)?;
     for region in REGIONS {
         let other = world.site(region).cluster.connect(0)?;
-        let same = equal(&client, &other, until).await;
+        let same = assert_equal(&client, &other, until).await;
         same.with_context(|| format!("{home} and {region}"))?;
     }
-    let written = all.iter().flat_map(|told| &told.acknowledged);
+    let written = all.iter().flat_map(|report| &report.acknowledged);
     let last = written.clone().map(|write| write.revision).max();
-    let truth = truth(
+    let truth = home_events(
         &client,
         PREFIX,
         from,
@@ -247,23 +247,23 @@ async fn judge(
             "an acknowledged write is not in the log: {write:?}"
         );
     }
-    for told in all {
-        let acknowledged = told.acknowledged.len();
+    for report in all {
+        let acknowledged = report.acknowledged.len();
         ensure!(
             acknowledged > 10,
             "only {acknowledged} writes: this proves nothing"
         );
         println!(
             "{acknowledged} writes acknowledged, {} refused, {} without an answer, the longest took {:?}",
-            told.refused.len(),
-            told.unknown.len(),
-            told.longest
+            report.refused.len(),
+            report.unknown.len(),
+            report.longest
         );
     }
     for follower in followers {
-        follower.sees(last.unwrap_or_default(), PATIENCE).await?;
+        follower.wait_for(last.unwrap_or_default(), STAGE_TIMEOUT).await?;
         let name = follower.name.clone();
-        compare(&name, &follower.end().await?, &truth)?;
+        compare(&name, &follower.stop().await?, &truth)?;
     }
     Ok(())
 }

@@ -8,16 +8,16 @@ use meridian_tests::{
     ask,
     client::Client,
     expect,
-    sites::{PATIENCE, REGIONS, Sites, SitesPlan, at},
-    wait::{SOON, answered, eventually},
+    sites::{STAGE_TIMEOUT, REGIONS, Sites, SitesPlan, cluster_revision},
+    wait::{TIMEOUT, retry_unavailable, eventually},
     wan::Gate,
-    watching::{self, Watching},
+    watching::{self, WatchStream},
 };
 use serde_json::Value;
 use tonic::Code;
 
 use crate::{
-    alone, equal,
+    permit, assert_equal,
     load::{PREFIX, Writer, Written},
 };
 
@@ -28,11 +28,11 @@ const LOST: i64 = 7;
 const AHEAD: i64 = 30;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_failover_loses_is_told_key_by_key_and_nothing_else_is_lost() -> Result<()> {
-    let _machine = alone().await;
+async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
+    let _permit = permit().await;
     let mut world = Sites::start(&SitesPlan::new(1)).await?;
     let kept = world.mark("us").await?;
-    world.all_have(&REGIONS, kept).await?;
+    world.wait_for_revision(&REGIONS, kept).await?;
     // The home goes on where nobody hears it any more; its clients there are acknowledged.
     world.site("us").gate(Gate::Blackhole);
     let mut lost = BTreeSet::new();
@@ -51,14 +51,14 @@ async fn what_a_failover_loses_is_told_key_by_key_and_nothing_else_is_lost() -> 
     world.site_mut("us").cluster.kill(0);
 
     let eu = world.site("eu");
-    let refused = eu.moves(&["failover", "--to", "eu"]).await?;
+    let refused = eu.run_move(&["failover", "--to", "eu"]).await?;
     ensure!(
-        !refused.well && refused.said.contains("how much loss is accepted"),
+        !refused.success && refused.output.contains("how much loss is accepted"),
         "it did not ask what may be lost: {}",
-        refused.said
+        refused.output
     );
-    let told = eu
-        .moves(&[
+    let report = eu
+        .run_move(&[
             "failover",
             "--to",
             "eu",
@@ -67,35 +67,35 @@ async fn what_a_failover_loses_is_told_key_by_key_and_nothing_else_is_lost() -> 
             "--dry-run",
         ])
         .await?;
-    println!("{}", told.well()?);
+    println!("{}", report.expect_success()?);
     let took = std::time::Instant::now();
     let failed_over = eu
-        .moves(&["failover", "--to", "eu", "--accept-loss", "1000revs,10m"])
+        .run_move(&["failover", "--to", "eu", "--accept-loss", "1000revs,10m"])
         .await?;
-    println!("{}", failed_over.well().with_context(|| world.log_tails())?);
+    println!("{}", failed_over.expect_success().with_context(|| world.log_tails())?);
     let written = world.mark("ap").await?;
     println!(
         "first write at another region {:?} after the command",
         took.elapsed()
     );
-    world.site("eu").comes_to("leading", PATIENCE).await?;
-    world.all_have(&["eu", "ap"], written).await?;
+    world.site("eu").wait_for_stage("leading", STAGE_TIMEOUT).await?;
+    world.wait_for_revision(&["eu", "ap"], written).await?;
 
     // The old home comes back: it serves nobody in its epoch, and tells what was lost.
     world.site("us").gate(Gate::Open);
     world.site_mut("us").cluster.restart(0)?;
-    world.site_mut("us").cluster.recovered(0).await?;
+    world.site_mut("us").cluster.wait_healthy(0).await?;
     world.site_mut("us").machine.launch()?;
-    world.site("us").comes_to("following", PATIENCE).await?;
+    world.site("us").wait_for_stage("following", STAGE_TIMEOUT).await?;
     let through_us = world.nodes[0].connect()?;
-    let found = answered(|| through_us.range(ask::get("lost/0"))).await?;
+    let found = retry_unavailable(|| through_us.range(ask::get("lost/0"))).await?;
     ensure!(found.kvs.is_empty(), "a lost write is served: {found:?}");
     let tail = world
         .site("us")
-        .moves(&["lost-tail", "--json"])
+        .run_move(&["lost-tail", "--json"])
         .await?
-        .well()?;
-    let reported = of_json(&tail)?;
+        .expect_success()?;
+    let reported = parse_tail(&tail)?;
     ensure!(reported == lost, "reported {reported:?}, lost {lost:?}");
     let mark = lost_keys(&tail)?
         .into_iter()
@@ -111,8 +111,8 @@ async fn what_a_failover_loses_is_told_key_by_key_and_nothing_else_is_lost() -> 
         world.site("eu").cluster.connect(0)?,
         world.site("ap").cluster.connect(0)?,
     );
-    equal(&eu, &ap, written).await?;
-    eventually(SOON, "the gateway of us has what eu wrote", || async {
+    assert_equal(&eu, &ap, written).await?;
+    eventually(TIMEOUT, "the gateway of us has what eu wrote", || async {
         let found = through_us.range(ask::get("mark")).await?;
         ensure!(found.kvs.iter().all(|kv| *kv.value == *b"x"), "{found:?}");
         anyhow::Ok(())
@@ -134,7 +134,7 @@ fn lost_keys(tail: &str) -> Result<Vec<Value>> {
 }
 
 /// Revision, key and value of everything in a report of text keys.
-fn of_json(tail: &str) -> Result<BTreeSet<(i64, String, String)>> {
+fn parse_tail(tail: &str) -> Result<BTreeSet<(i64, String, String)>> {
     let of = |key: &Value| {
         let text = |name: &str| key[name].as_str().map(str::to_owned);
         Some((key["revision"].as_i64()?, text("key")?, text("new")?))
@@ -149,17 +149,17 @@ fn of_json(tail: &str) -> Result<BTreeSet<(i64, String, String)>> {
 /// had delivered one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_watches_that_saw_a_lost_revision_are_cancelled() -> Result<()> {
-    let _machine = alone().await;
-    cancels_what_saw_a_loss(Sites::start(&SitesPlan::new(1)).await?).await
+    let _permit = permit().await;
+    check_watch_cancellation(Sites::start(&SitesPlan::new(1)).await?).await
 }
 
-pub(crate) async fn cancels_what_saw_a_loss(mut sites: Sites) -> Result<()> {
+pub(crate) async fn check_watch_cancellation(mut sites: Sites) -> Result<()> {
     let kept = sites.mark("us").await?;
-    sites.all_have(&REGIONS, kept).await?;
+    sites.wait_for_revision(&REGIONS, kept).await?;
     let gateway = sites.nodes[0].connect()?;
-    let (mut saw, _) = Watching::start(&gateway, watching::of_prefix(&"lost/".into())).await?;
-    let (mut quiet, _) = Watching::start(&gateway, watching::of_prefix(&"quiet/".into())).await?;
-    leave_alone(&sites);
+    let (mut saw, _) = WatchStream::start(&gateway, watching::of_prefix(&"lost/".into())).await?;
+    let (mut quiet, _) = WatchStream::start(&gateway, watching::of_prefix(&"quiet/".into())).await?;
+    isolate_home(&sites);
     let put = gateway.put(ask::put("lost/1", "x")).await?;
     let lost = expect::revision(put.header.as_ref())?;
     let seen = saw.batch().await?;
@@ -168,12 +168,12 @@ pub(crate) async fn cancels_what_saw_a_loss(mut sites: Sites) -> Result<()> {
     sites.site_mut("us").cluster.kill(0);
     let eu = sites.site("eu");
     let moved = eu
-        .moves(&["failover", "--to", "eu", "--accept-loss", "1000revs,10m"])
+        .run_move(&["failover", "--to", "eu", "--accept-loss", "1000revs,10m"])
         .await?;
-    println!("{}", moved.well().with_context(|| sites.log_tails())?);
+    println!("{}", moved.expect_success().with_context(|| sites.log_tails())?);
     let written = sites.mark("us").await.with_context(|| sites.log_tails())?;
 
-    let cancelled = saw.stream.next_within(PATIENCE).await?;
+    let cancelled = saw.stream.next_within(STAGE_TIMEOUT).await?;
     ensure!(
         cancelled.canceled && cancelled.cancel_reason.contains("was lost"),
         "{cancelled:?}"
@@ -182,12 +182,12 @@ pub(crate) async fn cancels_what_saw_a_loss(mut sites: Sites) -> Result<()> {
         cancelled.compact_revision > 0 && cancelled.compact_revision <= lost,
         "where to go on from: {cancelled:?}"
     );
-    let found = answered(|| gateway.range(ask::list(&"lost/".into()))).await?;
+    let found = retry_unavailable(|| gateway.range(ask::list(&"lost/".into()))).await?;
     ensure!(found.kvs.is_empty(), "a lost write is served: {found:?}");
     let position = gateway.with("meridian-min-revision", &format!("1:{lost}"))?;
-    let refused = answered(|| position.range(ask::get("mark"))).await;
-    expect::refused_with(refused, Code::FailedPrecondition, |told| {
-        told.contains("was lost")
+    let refused = retry_unavailable(|| position.range(ask::get("mark"))).await;
+    expect::refused_with(refused, Code::FailedPrecondition, |report| {
+        report.contains("was lost")
     })?;
     gateway.put(ask::put("quiet/1", "y")).await?;
     let seen = quiet.batch().await?;
@@ -206,17 +206,17 @@ pub(crate) async fn cancels_what_saw_a_loss(mut sites: Sites) -> Result<()> {
 /// Two sites take the home, and neither hears of the other: one stands down when it does, and whoever followed
 /// it is told what was lost, though the other began further on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_failovers_at_once_one_is_undone() -> Result<()> {
-    let _machine = alone().await;
+async fn one_of_two_concurrent_failovers_wins() -> Result<()> {
+    let _permit = permit().await;
     let mut sites = Sites::start(&SitesPlan::new(1)).await?;
     let kept = sites.mark("us").await?;
-    sites.all_have(&REGIONS, kept).await?;
+    sites.wait_for_revision(&REGIONS, kept).await?;
     cut_off(&sites, 2);
     let home = sites.site("us").cluster.connect(0)?;
     for n in 0..AHEAD {
         home.put(ask::put(format!("more/{n}"), "x")).await?;
     }
-    sites.all_have(&["eu"], kept + AHEAD).await?;
+    sites.wait_for_revision(&["eu"], kept + AHEAD).await?;
     drop(home);
     sites.site_mut("us").machine.kill();
     sites.site_mut("us").cluster.kill(0);
@@ -226,40 +226,40 @@ async fn of_two_failovers_at_once_one_is_undone() -> Result<()> {
     }
     for region in taken {
         let failover = ["failover", "--to", region, "--accept-loss", "any"];
-        let moved = sites.site(region).moves(&failover).await?;
-        println!("{}", moved.well().with_context(|| sites.log_tails())?);
+        let moved = sites.site(region).run_move(&failover).await?;
+        println!("{}", moved.expect_success().with_context(|| sites.log_tails())?);
     }
     for region in taken {
-        sites.site(region).comes_to("leading", PATIENCE).await?;
+        sites.site(region).wait_for_stage("leading", STAGE_TIMEOUT).await?;
     }
     let [eu, ap] = taken.map(|region| sites.site(region));
     let [at_eu, at_ap] = [
         Client::connect(&eu.endpoint())?,
         Client::connect(&ap.endpoint())?,
     ];
-    let (mut saw, _) = Watching::start(&at_ap, watching::of_prefix(&"lost/".into())).await?;
-    let put = answered(|| at_ap.put(ask::put("lost/1", "x"))).await?;
+    let (mut saw, _) = WatchStream::start(&at_ap, watching::of_prefix(&"lost/".into())).await?;
+    let put = retry_unavailable(|| at_ap.put(ask::put("lost/1", "x"))).await?;
     let lost = expect::revision(put.header.as_ref())?;
     expect::same("events seen", saw.batch().await?.events.len(), 1)?;
     ensure!(lost < kept + AHEAD, "it proves nothing at revision {lost}");
-    answered(|| at_eu.put(ask::put("kept/1", "x"))).await?;
+    retry_unavailable(|| at_eu.put(ask::put("kept/1", "x"))).await?;
 
     for site in [eu, ap] {
         site.gate(Gate::Open);
     }
-    ap.comes_to("following", PATIENCE).await?;
-    let standings = [eu.standing().await?, ap.standing().await?];
-    ensure!(standings[0]["stage"] == "leading", "{standings:?}");
+    ap.wait_for_stage("following", STAGE_TIMEOUT).await?;
+    let statuses = [eu.status().await?, ap.status().await?];
+    ensure!(statuses[0]["stage"] == "leading", "{statuses:?}");
     ensure!(
-        standings[0]["epoch"] == standings[1]["epoch"],
-        "{standings:?}"
+        statuses[0]["epoch"] == statuses[1]["epoch"],
+        "{statuses:?}"
     );
-    let cancelled = saw.stream.next_within(PATIENCE).await?;
+    let cancelled = saw.stream.next_within(STAGE_TIMEOUT).await?;
     ensure!(
         cancelled.canceled && cancelled.cancel_reason.contains("was lost"),
         "{cancelled:?}"
     );
-    eventually(SOON, "ap serves what eu has", || async {
+    eventually(TIMEOUT, "ap serves what eu has", || async {
         let kept = at_ap.range(ask::get("kept/1")).await?;
         let lost = at_ap.range(ask::get("lost/1")).await?;
         ensure!(
@@ -269,13 +269,13 @@ async fn of_two_failovers_at_once_one_is_undone() -> Result<()> {
         anyhow::Ok(())
     })
     .await?;
-    let tail = ap.moves(&["lost-tail", "--json"]).await?.well()?;
+    let tail = ap.run_move(&["lost-tail", "--json"]).await?.expect_success()?;
     ensure!(tail.contains("lost/1"), "{tail}");
     Ok(())
 }
 
 /// The home and the gateway of its region hear each other; nobody else hears the home.
-fn leave_alone(sites: &Sites) {
+fn isolate_home(sites: &Sites) {
     cut_off(sites, 1);
     cut_off(sites, 2);
 }
@@ -293,9 +293,9 @@ fn cut_off(sites: &Sites, at: usize) {
 
 /// Clients write on and on, through gateways, and what they were told is all that the test knows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn under_load_the_lost_tail_is_what_was_acknowledged_and_is_not_at_the_new_home() -> Result<()>
+async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()>
 {
-    let _machine = alone().await;
+    let _permit = permit().await;
     let mut sites = Sites::start(&SitesPlan::new(1)).await?;
     let from = sites.mark("us").await?;
     let writers: Vec<Writer> = (0..3)
@@ -304,43 +304,43 @@ async fn under_load_the_lost_tail_is_what_was_acknowledged_and_is_not_at_the_new
         .map(|(writer, node)| Writer::start(&format!("client-{writer}"), &node.endpoint()))
         .collect();
     let kept = sites.mark("us").await? + 50;
-    sites.all_have(&REGIONS, kept).await?;
-    leave_alone(&sites);
-    let cut = at(&sites.site("us").cluster).await?;
-    sites.all_have(&["us"], cut + 50).await?;
+    sites.wait_for_revision(&REGIONS, kept).await?;
+    isolate_home(&sites);
+    let cut = cluster_revision(&sites.site("us").cluster).await?;
+    sites.wait_for_revision(&["us"], cut + 50).await?;
     sites.site_mut("us").machine.kill();
     sites.site_mut("us").cluster.kill(0);
     let failover = ["failover", "--to", "eu", "--accept-loss", "any"];
-    let moved = sites.site("eu").moves(&failover).await?;
-    println!("{}", moved.well().with_context(|| sites.log_tails())?);
+    let moved = sites.site("eu").run_move(&failover).await?;
+    println!("{}", moved.expect_success().with_context(|| sites.log_tails())?);
     for region in REGIONS {
         let written = sites.mark(region).await;
         written.with_context(|| sites.log_tails())?;
     }
-    let mut told = Vec::new();
+    let mut report = Vec::new();
     for writer in writers {
-        told.push(writer.end().await?);
+        report.push(writer.end().await?);
     }
     sites.site_mut("us").cluster.restart(0)?;
-    sites.site_mut("us").cluster.recovered(0).await?;
+    sites.site_mut("us").cluster.wait_healthy(0).await?;
     sites.site_mut("us").machine.launch()?;
-    sites.site("us").comes_to("following", PATIENCE).await?;
-    let tail = sites.site("us").moves(&["lost-tail", "--json"]).await?;
-    let mut reported = of_json(&tail.well()?)?;
+    sites.site("us").wait_for_stage("following", STAGE_TIMEOUT).await?;
+    let tail = sites.site("us").run_move(&["lost-tail", "--json"]).await?;
+    let mut reported = parse_tail(&tail.expect_success()?)?;
     reported.retain(|(_, key, _)| key.starts_with(PREFIX));
 
     let until = sites.mark("eu").await?;
     let home = sites.site("eu").cluster.connect(0)?;
     let there = written_there(&home, from, until).await?;
     let of = |write: &Written| (write.revision, write.key.clone(), write.value.clone());
-    let acknowledged = told.iter().flat_map(|told| &told.acknowledged).map(of);
+    let acknowledged = report.iter().flat_map(|report| &report.acknowledged).map(of);
     let lost: BTreeSet<_> = acknowledged
         .filter(|write| !there.contains(write))
         .collect();
     println!("{} writes lost, {} reported", lost.len(), reported.len());
     ensure!(!lost.is_empty(), "nothing was lost: this proves nothing");
     // What was made and never answered is in the tail too, and in no client's record.
-    let unknown: BTreeSet<_> = told.iter().flat_map(|told| &told.unknown).collect();
+    let unknown: BTreeSet<_> = report.iter().flat_map(|report| &report.unknown).collect();
     reported.retain(|(revision, key, value)| {
         let is_known = lost.contains(&(*revision, key.clone(), value.clone()));
         is_known || !unknown.contains(&(key.clone(), value.clone()))
@@ -361,7 +361,7 @@ async fn written_there(
         start_revision: from,
         ..WatchCreateRequest::default()
     };
-    let (mut watching, _) = Watching::start(home, everything).await?;
+    let (mut watching, _) = WatchStream::start(home, everything).await?;
     let (mut there, mut at) = (BTreeSet::new(), from);
     while at < until {
         for kv in watching

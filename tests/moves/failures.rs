@@ -13,9 +13,9 @@ mod table;
 use anyhow::{Result, ensure};
 use futures_util::{StreamExt, stream};
 use meridian_tests::{
-    campaign::number,
+    campaign::env_number,
     sites::Sites,
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
 };
 
 use self::{
@@ -29,7 +29,7 @@ const IN_CI: &str = "home/restore-ahead,move/failover-with-loss,standby/no-quoru
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scenarios_recover_and_are_reported() -> Result<()> {
-    let _alone = crate::alone().await;
+    let _permit = crate::permit().await;
     let filter = std::env::var("MERIDIAN_SCENARIOS").unwrap_or_else(|_| IN_CI.to_owned());
     let mut scenarios = table::all();
     scenarios.retain(|scenario| filter.split(',').any(|word| scenario.name.contains(word)));
@@ -42,7 +42,7 @@ async fn scenarios_recover_and_are_reported() -> Result<()> {
         println!("FAILED {}: {error:#}\n", scenario.name);
         Some(scenario.name)
     });
-    let runs = runs.buffer_unordered(number("MERIDIAN_JOBS").unwrap_or(3));
+    let runs = runs.buffer_unordered(env_number("MERIDIAN_JOBS").unwrap_or(3));
     let failed: Vec<String> = runs.filter_map(std::future::ready).collect().await;
     ensure!(failed.is_empty(), "failed scenarios: {failed:?}");
     Ok(())
@@ -63,8 +63,8 @@ async fn run(scenario: &Scenario, journal: &Journal) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_logs_no_warning_and_idle_sites_log_nothing() -> Result<()> {
-    let _alone = crate::alone().await;
-    tokio::try_join!(crate::unhurt(is_quiet), crate::unhurt_with_users(is_quiet))?;
+    let _permit = crate::permit().await;
+    tokio::try_join!(crate::without_faults(is_quiet), crate::without_faults_with_auth(is_quiet))?;
     Ok(())
 }
 
@@ -76,7 +76,7 @@ async fn is_quiet(world: &Sites) -> Result<()> {
             .collect()
     };
     let mut last_change = (0, std::time::Instant::now());
-    eventually(SOON, "no process logs for three seconds", || {
+    eventually(TIMEOUT, "no process logs for three seconds", || {
         let length = logs().len();
         if length != last_change.0 {
             last_change = (length, std::time::Instant::now());

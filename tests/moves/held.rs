@@ -18,26 +18,26 @@ use meridian_etcd_api::{
 use meridian_tests::{
     ask,
     client::Client,
-    conversation::Conversation,
+    conversation::GrpcStream,
     expect,
-    sites::{PATIENCE, Sites},
-    wait::{SOON, eventually, within},
+    sites::{STAGE_TIMEOUT, Sites},
+    wait::{TIMEOUT, eventually, within},
 };
 
-use crate::{alone, unhurt};
+use crate::{permit, without_faults};
 
 /// The TTL of a lease that is renewed all the time; a move takes less, even where the machine stands still.
 const TTL: i64 = 20;
 
 /// How long renewals go on after the move: longer than the TTL.
-const RENEWED: Duration = Duration::from_secs(22);
+const RENEW_FOR: Duration = Duration::from_secs(22);
 
-type KeepAlive = Conversation<LeaseKeepAliveRequest, LeaseKeepAliveResponse>;
+type KeepAlive = GrpcStream<LeaseKeepAliveRequest, LeaseKeepAliveResponse>;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_held_through_a_gateway_stays_held_across_a_switchover() -> Result<()> {
-    let _machine = alone().await;
-    unhurt(hold).await
+async fn locks_elections_and_leases_survive_a_switchover() -> Result<()> {
+    let _permit = permit().await;
+    without_faults(hold).await
 }
 
 async fn hold(sites: &Sites) -> Result<()> {
@@ -46,7 +46,7 @@ async fn hold(sites: &Sites) -> Result<()> {
         let client = client.clone();
         async move { anyhow::Ok(client.lease_grant(ask::lease(ttl)).await?.id) }
     };
-    let (holder, waiter, office) = (lease(600).await?, lease(600).await?, lease(600).await?);
+    let (holder, waiter, election) = (lease(600).await?, lease(600).await?, lease(600).await?);
     let (kept, left) = (lease(TTL).await?, lease(TTL).await?);
     let lock = |lease| LockRequest {
         name: "mutex".into(),
@@ -58,7 +58,7 @@ async fn hold(sites: &Sites) -> Result<()> {
         let client = client.clone();
         async move { client.lock(second).await }
     });
-    eventually(SOON, "the second one waits", || async {
+    eventually(TIMEOUT, "the second one waits", || async {
         let found = client.range(ask::list(&"mutex/".into())).await?;
         ensure!(found.kvs.len() == 2, "not yet");
         anyhow::Ok(())
@@ -66,7 +66,7 @@ async fn hold(sites: &Sites) -> Result<()> {
     .await?;
     let campaign = CampaignRequest {
         name: "office".into(),
-        lease: office,
+        lease: election,
         value: "first".into(),
     };
     let elected = client.campaign(campaign).await?;
@@ -93,16 +93,16 @@ async fn hold(sites: &Sites) -> Result<()> {
 
     sites
         .site("us")
-        .moves(&["switchover", "--to", "eu"])
+        .run_move(&["switchover", "--to", "eu"])
         .await?
-        .well()?;
+        .expect_success()?;
     sites
-        .settled("eu")
+        .wait_settled("eu")
         .await
         .with_context(|| sites.log_tails())?;
 
     moved.store(true, Ordering::Relaxed);
-    for fresh in within(PATIENCE, "leases are granted", granting).await??? {
+    for fresh in within(STAGE_TIMEOUT, "leases are granted", granting).await??? {
         let mut put = ask::put("held/fresh", "x");
         put.lease = fresh;
         client
@@ -123,7 +123,7 @@ async fn hold(sites: &Sites) -> Result<()> {
     };
     let leads = client.election_leader(leader).await?;
     let leads = leads.kv.context("somebody leads")?;
-    expect::same("the office's lease", leads.lease, office)?;
+    expect::same("the office's lease", leads.lease, election)?;
     let proclaim = ProclaimRequest {
         leader: elected.leader,
         value: "still".into(),
@@ -131,7 +131,7 @@ async fn hold(sites: &Sites) -> Result<()> {
     client.proclaim(proclaim).await?;
     ensure!(!waiting.is_finished(), "two hold the lock");
     client.unlock(UnlockRequest { key: held.key }).await?;
-    let second = within(PATIENCE, "the second one has the lock", waiting).await???;
+    let second = within(STAGE_TIMEOUT, "the second one has the lock", waiting).await???;
     let found = client.range(ask::get(second.key)).await?;
     expect::same(
         "the lock's lease",
@@ -145,15 +145,15 @@ async fn hold(sites: &Sites) -> Result<()> {
         ensure!(end.to_string().contains("invalid auth token"), "{end}");
         renewals = keep_alive(&client);
     }
-    let began = Instant::now();
-    while began.elapsed() < RENEWED {
+    let start = Instant::now();
+    while start.elapsed() < RENEW_FOR {
         renewed(&mut renewals, kept).await?;
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     let found = client.range(ask::get("held/kept")).await?;
     expect::same("the renewed lease's key", found.count, 1)?;
     eventually(
-        PATIENCE,
+        STAGE_TIMEOUT,
         "the other lease has ended at the new home",
         || async {
             let home: Client = sites.site("eu").cluster.connect(0)?;
@@ -168,11 +168,11 @@ async fn hold(sites: &Sites) -> Result<()> {
 }
 
 fn keep_alive(client: &Client) -> KeepAlive {
-    client.converse("/etcdserverpb.Lease/LeaseKeepAlive")
+    client.stream("/etcdserverpb.Lease/LeaseKeepAlive")
 }
 
 async fn renewed(renewals: &mut KeepAlive, id: i64) -> Result<()> {
     renewals.send(LeaseKeepAliveRequest { id });
-    let answer = renewals.next_within(PATIENCE).await?;
-    expect::same("the lease and its TTL", (answer.id, answer.ttl), (id, TTL))
+    let response = renewals.next_within(STAGE_TIMEOUT).await?;
+    expect::same("the lease and its TTL", (response.id, response.ttl), (id, TTL))
 }

@@ -11,12 +11,12 @@ use meridian_tests::{
     gateway::binary,
     pki::NodeCertificate,
     plain_http,
-    sites::{PATIENCE, REGIONS, Sites, SitesPlan},
+    sites::{STAGE_TIMEOUT, REGIONS, Sites, SitesPlan},
     wait::eventually,
 };
 use serde_json::{Value, json};
 
-use crate::{alone, equal};
+use crate::{permit, assert_equal};
 
 const TOPOLOGY: &str = "meridian/v1/topology";
 const GUARD: &str = "meridian/v1/mirror/guard";
@@ -39,7 +39,7 @@ const MARKER_LEASES: [i64; 2] = [0x6d65_7269_6469_616e, 0x6d69_7272_6f72_6564];
 async fn start() -> Result<Sites> {
     let moving = "max_pause = \"30s\"".to_owned();
     Sites::start(&SitesPlan {
-        moving,
+        move_lines: moving,
         ..SitesPlan::new(1)
     })
     .await
@@ -62,7 +62,7 @@ fn forged(epoch: u64, phase: &Value) -> Value {
 
 /// Waits until the topology key has a record that was signed for its current version.
 async fn signed_record(etcd: &Client) -> Result<Value> {
-    eventually(PATIENCE, "a signed record", || async {
+    eventually(STAGE_TIMEOUT, "a signed record", || async {
         let found = etcd.range(ask::get(TOPOLOGY)).await?;
         let stored = found.kvs.first().context("no key")?;
         let record: Value = serde_json::from_slice(&stored.value)?;
@@ -88,10 +88,10 @@ async fn assert_healthy(world: &Sites, home: &str, epoch: u64) -> Result<()> {
             .mark(region)
             .await
             .with_context(|| world.log_tails())?;
-        world.all_have(&REGIONS, revision).await?;
-        equal(&home_etcd, &etcd(world, region)?, revision).await?;
+        world.wait_for_revision(&REGIONS, revision).await?;
+        assert_equal(&home_etcd, &etcd(world, region)?, revision).await?;
     }
-    world.settled(home).await?;
+    world.wait_settled(home).await?;
     let id = home_etcd.range(ask::get("old/leased")).await?.kvs[0].lease;
     let lease = home_etcd.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false });
     assert_eq!(lease.await?.granted_ttl, 3600);
@@ -100,8 +100,8 @@ async fn assert_healthy(world: &Sites, home: &str, epoch: u64) -> Result<()> {
 
 async fn switch(world: &Sites, from: &str, to: &str) -> Result<()> {
     // A checkpoint looks like a logical mirror into the home, which is a direct writer.
-    let words = ["switchover", "--to", to, "--allow-direct-writes"];
-    let moved = world.site(from).moves(&words).await?.well();
+    let args = ["switchover", "--to", to, "--allow-direct-writes"];
+    let moved = world.site(from).run_move(&args).await?.expect_success();
     moved.map(drop).with_context(|| world.log_tails())
 }
 
@@ -126,7 +126,7 @@ fn restart(world: &mut Sites, region: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<()> {
-    let _machine = alone().await;
+    let _permit = permit().await;
     let mut world = start().await?;
     let (us, eu) = (etcd(&world, "us")?, etcd(&world, "eu")?);
     let handed = json!({"handed": {"to": "eu", "id": "x"}});
@@ -147,7 +147,7 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
         }
         // The standby drops its guard with this write, and the home keeps its own.
         let both = [GUARD, TOPOLOGY].map(|key| ask::op_put(key, value.clone()));
-        us.txn(ask::all_of(both.into())).await?;
+        us.txn(ask::txn(both.into())).await?;
     }
     for id in MARKER_LEASES {
         us.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await?;
@@ -210,17 +210,17 @@ async fn direct_writes_to_reserved_keys_stop_no_node_mirror_or_move() -> Result<
         ask::op_delete(ask::delete(GUARD)),
     ];
     for etcd in [&ap, &eu] {
-        etcd.txn(ask::all_of(forgery.to_vec())).await?;
+        etcd.txn(ask::txn(forgery.to_vec())).await?;
     }
     ap.put(ask::put("only-at-ap", "x")).await?;
     world.site_mut("eu").machine.launch()?;
-    world.site("eu").comes_to("following", PATIENCE).await?;
-    let words = ["failover", "--to", "eu", "--accept-loss", "any"];
-    world.site("eu").moves(&words).await?.well()?;
+    world.site("eu").wait_for_stage("following", STAGE_TIMEOUT).await?;
+    let args = ["failover", "--to", "eu", "--accept-loss", "any"];
+    world.site("eu").run_move(&args).await?.expect_success()?;
     world.mark("eu").await?;
     world.site_mut("ap").machine.launch()?;
-    eventually(PATIENCE, "the lost write is listed", || async {
-        let listed = world.site("ap").moves(&["lost-tail"]).await?.well()?;
+    eventually(STAGE_TIMEOUT, "the lost write is listed", || async {
+        let listed = world.site("ap").run_move(&["lost-tail"]).await?.expect_success()?;
         ensure!(listed.contains("only-at-ap"), "{listed}");
         anyhow::Ok(())
     })
@@ -243,7 +243,7 @@ async fn repair(world: &Sites, region: &str, home: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> Result<()> {
-    let _machine = alone().await;
+    let _permit = permit().await;
     let mut world = start().await?;
     switch(&world, "us", "eu").await?;
     assert_healthy(&world, "eu", 2).await?;
@@ -251,8 +251,8 @@ async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> 
     let old = signed_record(&eu).await?["signature"]["certificates"].take();
     world
         .authority
-        .issue_node(&NodeCertificate::of_hub("eu", "hub-0"))?;
-    eventually(PATIENCE, "a standby stores the new signature", || async {
+        .issue_node(&NodeCertificate::hub("eu", "hub-0"))?;
+    eventually(STAGE_TIMEOUT, "a standby stores the new signature", || async {
         let state: Value = serde_json::from_slice(&fs::read(state_file(&world, "us"))?)?;
         ensure!(state["epoch"] == 2 && state["record"]["signature"]["certificates"] != old);
         anyhow::Ok(())
@@ -277,8 +277,8 @@ async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> 
         eu.put(ask::put(TOPOLOGY, record.to_string())).await?;
     }
     world.site_mut("eu").machine.launch()?;
-    eventually(PATIENCE, "the home asks for a repair", || async {
-        let status = world.site("eu").standing().await?.to_string();
+    eventually(STAGE_TIMEOUT, "the home asks for a repair", || async {
+        let status = world.site("eu").status().await?.to_string();
         ensure!(status.contains("meridian move repair"), "{status}");
         anyhow::Ok(())
     })
@@ -312,7 +312,7 @@ async fn a_new_certificate_signs_the_record_and_damaged_sites_are_repaired() -> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hub_that_crashed_at_the_hand_over_does_not_lead_after_its_record_is_deleted()
 -> Result<()> {
-    let _machine = alone().await;
+    let _permit = permit().await;
     let mut world = start().await?;
     let before = fs::read(state_file(&world, "us"))?;
     switch(&world, "us", "eu").await?;
@@ -324,5 +324,5 @@ async fn a_hub_that_crashed_at_the_hand_over_does_not_lead_after_its_record_is_d
     fs::write(state_file(&world, "us"), before)?;
     etcd(&world, "us")?.delete(ask::delete(TOPOLOGY)).await?;
     world.site_mut("us").machine.launch()?;
-    world.site("us").comes_to("following", PATIENCE).await
+    world.site("us").wait_for_stage("following", STAGE_TIMEOUT).await
 }

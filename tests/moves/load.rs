@@ -13,7 +13,7 @@ use meridian_tests::{
     ask,
     client::Client,
     expect,
-    wait::{SOON, within},
+    wait::{TIMEOUT, within},
 };
 use tokio::task::JoinHandle;
 use tonic::{Code, Status};
@@ -22,10 +22,10 @@ use tonic::{Code, Status};
 pub(crate) const PREFIX: &str = "load/";
 
 /// A writer goes on after this; what it asked for is of unknown outcome then.
-const PATIENCE: Duration = Duration::from_secs(25);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Between two writes of one writer.
-const PACE: Duration = Duration::from_millis(20);
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Keys of one writer, written again and again.
 const KEYS: u64 = 20;
@@ -40,7 +40,7 @@ pub(crate) struct Written {
 
 /// What a writer was told.
 #[derive(Debug, Default)]
-pub(crate) struct Told {
+pub(crate) struct WriteReport {
     pub(crate) acknowledged: Vec<Written>,
     pub(crate) refused: Vec<Status>,
     /// Writes without an answer: they may have been made.
@@ -52,58 +52,58 @@ pub(crate) struct Told {
 /// A writer at work.
 #[derive(Debug)]
 pub(crate) struct Writer {
-    over: Arc<AtomicBool>,
-    task: JoinHandle<Result<Told>>,
+    stop: Arc<AtomicBool>,
+    task: JoinHandle<Result<WriteReport>>,
 }
 
 impl Writer {
     /// Begins to write at `url`; keys and values name it.
     pub(crate) fn start(name: &str, url: &str) -> Self {
-        let over = Arc::new(AtomicBool::new(false));
-        let task = tokio::spawn(work(name.to_owned(), url.to_owned(), over.clone()));
-        Self { over, task }
+        let stop = Arc::new(AtomicBool::new(false));
+        let task = tokio::spawn(work(name.to_owned(), url.to_owned(), stop.clone()));
+        Self { stop, task }
     }
 
     /// Ends it; what it was told.
-    pub(crate) async fn end(self) -> Result<Told> {
-        self.over.store(true, Ordering::Relaxed);
-        within(PATIENCE + SOON, "a writer ends", self.task).await??
+    pub(crate) async fn end(self) -> Result<WriteReport> {
+        self.stop.store(true, Ordering::Relaxed);
+        within(WRITE_TIMEOUT + TIMEOUT, "a writer ends", self.task).await??
     }
 }
 
-async fn work(name: String, url: String, over: Arc<AtomicBool>) -> Result<Told> {
-    let mut told = Told::default();
+async fn work(name: String, url: String, stop: Arc<AtomicBool>) -> Result<WriteReport> {
+    let mut report = WriteReport::default();
     let client = Client::connect(&url)?;
-    let mut pace = tokio::time::interval(PACE);
+    let mut pace = tokio::time::interval(WRITE_INTERVAL);
     pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for n in 0_u64.. {
-        if over.load(Ordering::Relaxed) {
+        if stop.load(Ordering::Relaxed) {
             break;
         }
         pace.tick().await;
         let key = format!("{PREFIX}{name}/{}", n % KEYS);
         let value = format!("{name} {n}");
-        let began = Instant::now();
+        let start = Instant::now();
         let put = client.put(ask::put(key.clone(), value.clone()));
-        match tokio::time::timeout(PATIENCE, put).await {
-            Ok(Ok(answer)) => {
-                let revision = expect::revision(answer.header.as_ref())?;
-                told.longest = told.longest.max(began.elapsed());
-                told.acknowledged.push(Written {
+        match tokio::time::timeout(WRITE_TIMEOUT, put).await {
+            Ok(Ok(response)) => {
+                let revision = expect::revision(response.header.as_ref())?;
+                report.longest = report.longest.max(start.elapsed());
+                report.acknowledged.push(Written {
                     key,
                     value,
                     revision,
                 });
             }
-            Ok(Err(status)) if was_not_sent(&status) => told.refused.push(status),
+            Ok(Err(status)) if was_not_sent(&status) => report.refused.push(status),
             Ok(Err(status)) => {
-                told.unknown.push((key, value));
-                told.refused.push(status);
+                report.unknown.push((key, value));
+                report.refused.push(status);
             }
-            Err(_) => told.unknown.push((key, value)),
+            Err(_) => report.unknown.push((key, value)),
         }
     }
-    Ok(told)
+    Ok(report)
 }
 
 /// Whether a refusal says that nothing was written.
@@ -111,9 +111,9 @@ fn was_not_sent(status: &Status) -> bool {
     status.code() == Code::Unavailable && status.message().contains("no leader")
 }
 
-impl Told {
+impl WriteReport {
     /// It was always acknowledged.
-    pub(crate) fn only_acknowledged(&self) -> Result<()> {
+    pub(crate) fn assert_all_acknowledged(&self) -> Result<()> {
         let first = self.refused.first();
         anyhow::ensure!(
             first.is_none() && self.unknown.is_empty(),

@@ -25,14 +25,14 @@ use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     ask,
     client::Client,
-    regions::Follower,
+    regions::Watcher,
     sites::{Access, Sites, SitesPlan},
 };
 
 use crate::load::PREFIX;
 
 /// One test at a time: each has three clusters and six processes.
-pub(crate) async fn alone() -> tokio::sync::MutexGuard<'static, ()> {
+pub(crate) async fn permit() -> tokio::sync::MutexGuard<'static, ()> {
     static MACHINE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     MACHINE.lock().await
 }
@@ -43,41 +43,41 @@ const RUNS: usize = 3;
 /// A `test` of sites that nobody hurts; a run that fails after a node has lost a hub tells nothing and is made again.
 ///
 /// What the sites are told lets a switchover last as long as a busy machine needs.
-pub(crate) async fn unhurt(test: impl AsyncFn(&Sites) -> Result<()>) -> Result<()> {
-    unhurt_at(SitesPlan::new(1), test).await
+pub(crate) async fn without_faults(test: impl AsyncFn(&Sites) -> Result<()>) -> Result<()> {
+    run_without_faults(SitesPlan::new(1), test).await
 }
 
 /// The same of sites whose clusters have authentication enabled.
-pub(crate) async fn unhurt_with_users(test: impl AsyncFn(&Sites) -> Result<()>) -> Result<()> {
+pub(crate) async fn without_faults_with_auth(test: impl AsyncFn(&Sites) -> Result<()>) -> Result<()> {
     let plan = SitesPlan {
         access: Access::Users,
         ..SitesPlan::new(1)
     };
-    unhurt_at(plan, test).await
+    run_without_faults(plan, test).await
 }
 
-async fn unhurt_at(plan: SitesPlan, test: impl AsyncFn(&Sites) -> Result<()>) -> Result<()> {
+async fn run_without_faults(plan: SitesPlan, test: impl AsyncFn(&Sites) -> Result<()>) -> Result<()> {
     let plan = SitesPlan {
-        moving: "max_pause = \"15s\"\nlease_hold = \"10m\"".to_owned(),
+        move_lines: "max_pause = \"15s\"\nlease_hold = \"10m\"".to_owned(),
         ..plan
     };
     for _ in 1..RUNS {
         let sites = Sites::start(&plan).await?;
         match test(&sites).await {
-            Err(refusal) if sites.has_lost_a_hub() => {
-                println!("void, for a hub was silent: {refusal:#}");
+            Err(error) if sites.has_lost_a_hub() => {
+                println!("void, for a hub was silent: {error:#}");
             }
-            told => return told,
+            result => return result,
         }
     }
     test(&Sites::start(&plan).await?).await
 }
 
 /// A watcher of what writers write, at each gateway.
-pub(crate) fn watched(world: &Sites, from: i64) -> Vec<Follower> {
+pub(crate) fn start_watchers(world: &Sites, from: i64) -> Vec<Watcher> {
     let nodes = world.nodes.iter();
     nodes
-        .map(|node| Follower::start(&node.machine.name, &node.endpoint(), PREFIX, from))
+        .map(|node| Watcher::start(&node.machine.name, &node.endpoint(), PREFIX, from))
         .collect()
 }
 
@@ -89,9 +89,9 @@ pub(crate) async fn contents(client: &Client, revision: i64) -> Result<BTreeMap<
     let mut all = ask::list(&"".into());
     (all.key, all.range_end) = (vec![0].into(), vec![0].into());
     all.revision = revision;
-    let answer = client.range(all).await.context("read everything")?;
+    let response = client.range(all).await.context("read everything")?;
     let own = |key: &[u8]| key.starts_with(b"meridian/v1/mirror/");
-    let kvs = answer.kvs.into_iter().filter(|kv| !own(&kv.key));
+    let kvs = response.kvs.into_iter().filter(|kv| !own(&kv.key));
     Ok(kvs
         .map(|kv| {
             let fields = (
@@ -107,7 +107,7 @@ pub(crate) async fn contents(client: &Client, revision: i64) -> Result<BTreeMap<
 }
 
 /// Two clusters hold the same at `revision`.
-pub(crate) async fn equal(one: &Client, other: &Client, revision: i64) -> Result<()> {
+pub(crate) async fn assert_equal(one: &Client, other: &Client, revision: i64) -> Result<()> {
     let (one, other) = (
         contents(one, revision).await?,
         contents(other, revision).await?,

@@ -14,29 +14,29 @@ use meridian_tests::{
     gateway::binary,
     link::Site,
     ports,
-    sites::{PATIENCE, REGIONS, Sites, SitesPlan, at},
-    wait::{SOON, eventually, within},
+    sites::{STAGE_TIMEOUT, REGIONS, Sites, SitesPlan, cluster_revision},
+    wait::{TIMEOUT, eventually, within},
     wan::Conditions,
 };
 
-use crate::{alone, load::Writer};
+use crate::{permit, load::Writer};
 
 const DRY_RUN: &str = "switchover --to eu --dry-run";
 
 async fn succeeds(site: &Site, command: &str) -> Result<String> {
-    site.moves(&command.split(' ').collect::<Vec<_>>())
+    site.run_move(&command.split(' ').collect::<Vec<_>>())
         .await?
-        .well()
+        .expect_success()
 }
 
 async fn fails(site: &Site, command: &str, reason: &str) -> Result<String> {
-    let result = site.moves(&command.split(' ').collect::<Vec<_>>()).await?;
+    let result = site.run_move(&command.split(' ').collect::<Vec<_>>()).await?;
     ensure!(
-        !result.well && result.said.contains(reason),
+        !result.success && result.output.contains(reason),
         "`{command}` should fail with {reason:?}:\n{}",
-        result.said
+        result.output
     );
-    Ok(result.said)
+    Ok(result.output)
 }
 
 async fn nospace(site: &Site, action: AlarmAction) -> Result<()> {
@@ -52,7 +52,7 @@ async fn nospace(site: &Site, action: AlarmAction) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_failover()
 -> Result<()> {
-    let _machine = alone().await;
+    let _permit = permit().await;
     let mut sites = Sites::start(&SitesPlan::new(1)).await?;
     let (us, eu) = (sites.site("us"), sites.site("eu"));
     let (gateway, direct) = (sites.nodes[1].connect()?, us.cluster.connect(0)?);
@@ -74,9 +74,9 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
     for op in [ask::op_put("k", "v"), ask::op_delete(ask::delete("k"))] {
         let ops = vec![
             ask::op_range(ask::get("k")),
-            ask::op_txn(ask::all_of(vec![op])),
+            ask::op_txn(ask::txn(vec![op])),
         ];
-        gateway.txn(ask::all_of(ops)).await?;
+        gateway.txn(ask::txn(ops)).await?;
     }
     succeeds(us, DRY_RUN).await?;
 
@@ -85,16 +85,16 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
     gateway.delete(ask::delete("absent")).await?;
     direct.delete(ask::delete("old/001")).await?;
     gateway
-        .txn(ask::all_of(vec![ask::op_delete(ask::delete("absent"))]))
+        .txn(ask::txn(vec![ask::op_delete(ask::delete("absent"))]))
         .await?;
-    sites.all_have(&REGIONS, at(&us.cluster).await?).await?;
+    sites.wait_for_revision(&REGIONS, cluster_revision(&us.cluster).await?).await?;
     fails(us, "switchover --to eu", r#"such as "old/001", "direct";"#).await?;
     succeeds(us, &format!("{DRY_RUN} --allow-direct-writes")).await?;
 
     fails(eu, "failover --to eu --accept-loss any", "has a quorum").await?;
     sites.site_mut("us").machine.kill();
     direct.put(ask::put("lost/first", "x")).await?;
-    let base = at(&sites.site("us").cluster).await?;
+    let base = cluster_revision(&sites.site("us").cluster).await?;
     let output = succeeds(sites.site("eu"), "failover --to eu --accept-loss any").await?;
     ensure!(output.contains("us does not respond"), "{output}");
     sites.site_mut("us").machine.launch()?;
@@ -106,7 +106,7 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
         .file()
         .with_file_name(format!("us-state/lost-tail-{base}.jsonl"));
     let saved = async |lines: usize| {
-        eventually(PATIENCE, "the lost tail is saved", || async {
+        eventually(STAGE_TIMEOUT, "the lost tail is saved", || async {
             ensure!(fs::read_to_string(&file)?.lines().count() == lines);
             anyhow::Ok(())
         })
@@ -154,13 +154,13 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_that_cannot_finish_in_time_is_refused_or_rolled_back() -> Result<()> {
-    let _machine = alone().await;
+    let _permit = permit().await;
     let sites = Sites::start(&SitesPlan::new(1)).await?;
     let (us, eu) = (sites.site("us"), sites.site("eu"));
     let gateway = sites.nodes[2].connect()?;
 
     nospace(eu, AlarmAction::Activate).await?;
-    eventually(SOON, "the target's alarm is reported", || {
+    eventually(TIMEOUT, "the target's alarm is reported", || {
         fails(us, DRY_RUN, "NOSPACE")
     })
     .await?;
@@ -169,14 +169,14 @@ async fn a_switchover_that_cannot_finish_in_time_is_refused_or_rolled_back() -> 
     nospace(us, AlarmAction::Activate).await?;
     fails(us, DRY_RUN, "us's etcd is out of space").await?;
     nospace(us, AlarmAction::Deactivate).await?;
-    eventually(SOON, "the alarms are gone", || succeeds(us, DRY_RUN)).await?;
+    eventually(TIMEOUT, "the alarms are gone", || succeeds(us, DRY_RUN)).await?;
 
     // The home fills up behind the fence. It cannot store the rollback, yet clients can free space.
     eu.cluster.pause(0)?;
     let fill = async {
-        us.comes_to("draining", PATIENCE).await?;
+        us.wait_for_stage("draining", STAGE_TIMEOUT).await?;
         nospace(us, AlarmAction::Activate).await?;
-        within(PATIENCE, "a delete", gateway.delete(ask::delete("old/000"))).await??;
+        within(STAGE_TIMEOUT, "a delete", gateway.delete(ask::delete("old/000"))).await??;
         anyhow::Ok(())
     };
     tokio::try_join!(
@@ -185,7 +185,7 @@ async fn a_switchover_that_cannot_finish_in_time_is_refused_or_rolled_back() -> 
     )?;
     eu.cluster.resume(0)?;
     nospace(us, AlarmAction::Deactivate).await?;
-    sites.settled("us").await?;
+    sites.wait_settled("us").await?;
 
     for n in 0..50 {
         let mut put = ask::put(format!("leased/{n}"), "x");
@@ -193,7 +193,7 @@ async fn a_switchover_that_cannot_finish_in_time_is_refused_or_rolled_back() -> 
         gateway.put(put).await?;
     }
     let short = format!("{DRY_RUN} --max-pause 10ms");
-    eventually(PATIENCE, "the target has measured its etcd", || {
+    eventually(STAGE_TIMEOUT, "the target has measured its etcd", || {
         fails(us, &short, "51 leases with 51 keys (measured")
     })
     .await?;
@@ -210,30 +210,30 @@ async fn a_switchover_that_cannot_finish_in_time_is_refused_or_rolled_back() -> 
         .key;
     // A direct write counts only in the epoch in which it was made.
     us.cluster.connect(0)?.put(ask::put("direct", "x")).await?;
-    let held = at(&us.cluster).await?;
+    let held = cluster_revision(&us.cluster).await?;
     let switch = async {
-        sites.all_have(&REGIONS, held + 1).await?;
+        sites.wait_for_revision(&REGIONS, held + 1).await?;
         succeeds(
             us,
             "switchover --to eu --max-pause 30s --allow-direct-writes",
         )
         .await?;
-        sites.settled("eu").await?;
+        sites.wait_settled("eu").await?;
         gateway.unlock(UnlockRequest { key }).await?;
         anyhow::Ok(())
     };
     tokio::try_join!(switch, async { anyhow::Ok(lock(0).await?) })?;
     succeeds(eu, "switchover --to us --max-pause 30s").await?;
-    sites.settled("us").await?;
+    sites.wait_settled("us").await?;
     succeeds(us, &format!("{DRY_RUN} --max-pause 30s")).await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_site_has_one_hub_and_restarting_it_leaves_no_write_in_doubt() -> Result<()> {
-    let _machine = alone().await;
+    let _permit = permit().await;
     let plan = SitesPlan {
-        between: Conditions::half_of(Duration::from_millis(60)),
+        conditions: Conditions::half_of(Duration::from_millis(60)),
         ..SitesPlan::new(1)
     };
     let mut sites = Sites::start(&plan).await?;
@@ -246,13 +246,13 @@ async fn a_site_has_one_hub_and_restarting_it_leaves_no_write_in_doubt() -> Resu
     let writers: Vec<Writer> = (0..12)
         .map(|n| Writer::start(&n.to_string(), &endpoints[n % 2]))
         .collect();
-    sites.all_have(&["us"], start + 50).await?;
+    sites.wait_for_revision(&["us"], start + 50).await?;
     let hub = &mut sites.site_mut("us").machine;
     hub.terminate()?;
     hub.stopped().await?;
     hub.launch()?;
-    let restarted = at(&sites.site("us").cluster).await?;
-    sites.all_have(&["us"], restarted + 50).await?;
+    let restarted = cluster_revision(&sites.site("us").cluster).await?;
+    sites.wait_for_revision(&["us"], restarted + 50).await?;
     let mut acknowledged = 0;
     for writer in writers {
         let outcomes = writer.end().await?;
@@ -266,7 +266,7 @@ async fn a_site_has_one_hub_and_restarting_it_leaves_no_write_in_doubt() -> Resu
             );
         }
     }
-    ensure!(at(&sites.site("us").cluster).await? == start + acknowledged);
+    ensure!(cluster_revision(&sites.site("us").cluster).await? == start + acknowledged);
     Ok(())
 }
 
@@ -289,7 +289,7 @@ async fn second_hub_is_refused(site: &Site) -> Result<()> {
         .args(["run", "--config"])
         .arg(file)
         .kill_on_drop(true);
-    let output = within(PATIENCE, "the second hub exits", command.output()).await??;
+    let output = within(STAGE_TIMEOUT, "the second hub exits", command.output()).await??;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
         !output.status.success() && stderr.contains("already has a hub"),

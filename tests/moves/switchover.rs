@@ -3,31 +3,31 @@
 use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     ask,
-    campaign::{Campaign, number},
-    regions::{Follower, compare, truth},
-    sites::{PATIENCE, REGIONS, Sites},
+    campaign::{Campaign, env_number},
+    regions::{Watcher, compare, home_events},
+    sites::{STAGE_TIMEOUT, REGIONS, Sites},
 };
 
 use crate::{
-    alone, equal,
-    load::{PREFIX, Told, Writer},
-    unhurt, watched,
+    permit, assert_equal,
+    load::{PREFIX, WriteReport, Writer},
+    without_faults, start_watchers,
 };
 
 /// Moves one after the other, unless told otherwise: out, on and back.
 const MOVES: usize = 3;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_home_goes_round_and_no_client_notices() -> Result<()> {
-    let _machine = alone().await;
-    let told = Campaign::told();
-    println!("MERIDIAN_SEED={}", told.seed);
-    unhurt(async |world| go_round(world, fastrand::Rng::with_seed(told.seed)).await).await
+async fn repeated_switchovers_are_invisible_to_clients() -> Result<()> {
+    let _permit = permit().await;
+    let campaign = Campaign::from_env();
+    println!("MERIDIAN_SEED={}", campaign.seed);
+    without_faults(async |world| switch_repeatedly(world, fastrand::Rng::with_seed(campaign.seed)).await).await
 }
 
-async fn go_round(world: &Sites, mut chances: fastrand::Rng) -> Result<()> {
+async fn switch_repeatedly(world: &Sites, mut rng: fastrand::Rng) -> Result<()> {
     let from = world.mark("us").await?;
-    let followers = watched(world, from);
+    let followers = start_watchers(world, from);
     let writers = world
         .nodes
         .iter()
@@ -35,13 +35,13 @@ async fn go_round(world: &Sites, mut chances: fastrand::Rng) -> Result<()> {
     let writers: Vec<Writer> = writers.collect();
     let mut home = "us";
     let mut terms = raft_terms(world).await?;
-    for turn in 0..number("MERIDIAN_MOVES").unwrap_or(MOVES) {
+    for turn in 0..env_number("MERIDIAN_MOVES").unwrap_or(MOVES) {
         let others: Vec<&str> = REGIONS.into_iter().filter(|r| *r != home).collect();
-        let to = others[chances.usize(..others.len())];
-        let moved = world.site(home).moves(&["switchover", "--to", to]).await?;
-        let said = moved.well().with_context(|| world.log_tails())?;
-        println!("{turn}: {home} to {to}\n{said}");
-        world.settled(to).await?;
+        let to = others[rng.usize(..others.len())];
+        let moved = world.site(home).run_move(&["switchover", "--to", to]).await?;
+        let output = moved.expect_success().with_context(|| world.log_tails())?;
+        println!("{turn}: {home} to {to}\n{output}");
+        world.wait_settled(to).await?;
         home = to;
         // Each move is one under load: every gateway has written at the new home.
         for region in REGIONS {
@@ -53,17 +53,17 @@ async fn go_round(world: &Sites, mut chances: fastrand::Rng) -> Result<()> {
             "raft terms went from {before:?} to {terms:?}"
         );
     }
-    let mut all: Vec<Told> = Vec::new();
+    let mut all: Vec<WriteReport> = Vec::new();
     for writer in writers {
         all.push(writer.end().await?);
     }
-    for (told, region) in all.iter().zip(REGIONS) {
-        let (count, longest) = (told.acknowledged.len(), told.longest);
+    for (report, region) in all.iter().zip(REGIONS) {
+        let (count, longest) = (report.acknowledged.len(), report.longest);
         println!("{region}: {count} writes, the longest took {longest:?}");
-        told.only_acknowledged().with_context(|| region)?;
+        report.assert_all_acknowledged().with_context(|| region)?;
     }
-    judge(world, home, from, followers, &all).await?;
-    proved(world, home).await
+    check_history(world, home, from, followers, &all).await?;
+    check_verification(world, home).await
 }
 
 /// The raft term in a forwarded and in a local response of every gateway.
@@ -79,57 +79,57 @@ async fn raft_terms(world: &Sites) -> Result<Vec<u64>> {
 }
 
 /// A site that stands by is verified at its own hub, and the home's hub knows of it before a move.
-async fn proved(world: &Sites, home: &str) -> Result<()> {
+async fn check_verification(world: &Sites, home: &str) -> Result<()> {
     let standby = world.sites.iter().find(|site| site.region != home);
     let standby = standby.context("two sites")?;
-    let said = standby.verified().await?.well()?;
-    println!("{said}");
+    let output = standby.run_verify().await?.expect_success()?;
+    println!("{output}");
     let to = standby.region.as_str();
     let home = world.site(home);
     let checked = home
-        .moves(&["switchover", "--to", to, "--dry-run"])
+        .run_move(&["switchover", "--to", to, "--dry-run"])
         .await?
-        .well()?;
+        .expect_success()?;
     println!("{checked}");
-    for told in [" members of", "was verified to equal the home", "flags"] {
-        ensure!(checked.contains(told), "nothing of {told:?} in:\n{checked}");
+    for report in [" members of", "was verified to equal the home", "flags"] {
+        ensure!(checked.contains(report), "nothing of {report:?} in:\n{checked}");
     }
-    let refused = home.verified().await?;
+    let refused = home.run_verify().await?;
     ensure!(
-        !refused.well
+        !refused.success
             && refused
-                .said
+                .output
                 .contains("ask the hub of a site that stands by"),
         "the home was verified: {}",
-        refused.said
+        refused.output
     );
     Ok(())
 }
 
 /// Everything acknowledged is there, once; all clusters are equal; no watcher missed anything.
-async fn judge(
+async fn check_history(
     world: &Sites,
     home: &str,
     from: i64,
-    followers: Vec<Follower>,
-    all: &[Told],
+    followers: Vec<Watcher>,
+    all: &[WriteReport],
 ) -> Result<()> {
     let until = world.mark(home).await?;
-    world.all_have(&REGIONS, until).await?;
+    world.wait_for_revision(&REGIONS, until).await?;
     let client = world.site(home).cluster.connect(0)?;
     for region in REGIONS {
         let other = world.site(region).cluster.connect(0)?;
-        equal(&client, &other, until)
+        assert_equal(&client, &other, until)
             .await
             .with_context(|| format!("{home} and {region}"))?;
     }
-    let truth = truth(&client, PREFIX, from, last_of(all)).await?;
+    let truth = home_events(&client, PREFIX, from, last_of(all)).await?;
     for follower in followers {
-        follower.sees(last_of(all), PATIENCE).await?;
+        follower.wait_for(last_of(all), STAGE_TIMEOUT).await?;
         let name = follower.name.clone();
-        compare(&name, &follower.end().await?, &truth)?;
+        compare(&name, &follower.stop().await?, &truth)?;
     }
-    let written: usize = all.iter().map(|told| told.acknowledged.len()).sum();
+    let written: usize = all.iter().map(|report| report.acknowledged.len()).sum();
     ensure!(
         written == truth.len(),
         "{written} writes were acknowledged, {} revisions were made",
@@ -138,7 +138,7 @@ async fn judge(
     Ok(())
 }
 
-fn last_of(all: &[Told]) -> i64 {
-    let written = all.iter().flat_map(|told| &told.acknowledged);
+fn last_of(all: &[WriteReport]) -> i64 {
+    let written = all.iter().flat_map(|report| &report.acknowledged);
     written.map(|write| write.revision).max().unwrap_or(0)
 }

@@ -9,10 +9,10 @@ use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     ask,
     regions::{PREFIX, Regions, RegionsPlan},
-    wan::Load,
+    wan::Volume,
 };
 
-use crate::{STUCK, alone, follow, judge};
+use crate::{STALL_TIMEOUT, exclusive, watch_all, verify_watchers};
 
 /// Revisions written.
 const REVISIONS: u64 = 1_000;
@@ -24,41 +24,41 @@ const VALUE_BYTES: usize = 600;
 const ROUNDS: usize = 5;
 
 /// How long each measure takes: at 250 revisions a second.
-const SPELL: Duration = Duration::from_secs(4);
+const PERIOD: Duration = Duration::from_secs(4);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wan_bytes_grow_with_regions_not_with_gateways() -> Result<()> {
-    let _machine = alone().await;
-    let plan = RegionsPlan::of(&[("eu", 10), ("ap", 1), ("sa", 1)])?;
+    let _exclusive = exclusive().await;
+    let plan = RegionsPlan::new(&[("eu", 10), ("ap", 1), ("sa", 1)])?;
     let regions = Regions::start(&plan).await?;
     for region in ["eu", "ap", "sa"] {
-        regions.settled(region).await?;
+        regions.wait_settled(region).await?;
     }
-    let (followers, from) = follow(&regions).await?;
+    let (followers, from) = watch_all(&regions).await?;
     // A delegate that stands still for 0.6 s sends its members to the hub: one round in which none did tells.
-    let mut told = one_copy(&regions).await;
+    let mut result = one_copy(&regions).await;
     for _ in 1..ROUNDS {
-        let Err(refusal) = told else { break };
-        println!("again: {refusal:#}");
-        regions.settled("eu").await?;
-        told = one_copy(&regions).await;
+        let Err(error) = result else { break };
+        println!("again: {error:#}");
+        regions.wait_settled("eu").await?;
+        result = one_copy(&regions).await;
     }
-    judge(&regions, followers, from).await?;
-    told
+    verify_watchers(&regions, followers, from).await?;
+    result
 }
 
 /// Each region takes the log once.
 async fn one_copy(regions: &Regions) -> Result<()> {
-    let (idle, idled) = spell(regions, 0).await?;
-    let (busy, worked) = spell(regions, REVISIONS).await?;
+    let (idle, idle_time) = measure(regions, 0).await?;
+    let (busy, busy_time) = measure(regions, REVISIONS).await?;
     let mut log = Vec::new();
     for (region, (idle, busy)) in ["eu", "ap", "sa"].iter().zip(idle.iter().zip(&busy)) {
         // A busy spell may last longer.
-        let idle = idle.wire_bytes as f64 / idled.as_secs_f64();
-        let net = (busy.wire_bytes as f64 - idle * worked.as_secs_f64()).max(0.0) as u64;
+        let idle = idle.wire_bytes as f64 / idle_time.as_secs_f64();
+        let net = (busy.wire_bytes as f64 - idle * busy_time.as_secs_f64()).max(0.0) as u64;
         println!(
             "{region}: idle {idle:.0} B/s, busy {:.0} B/s; the log: {net} B, {} B per revision of {VALUE_BYTES} B",
-            busy.wire_bytes as f64 / worked.as_secs_f64(),
+            busy.wire_bytes as f64 / busy_time.as_secs_f64(),
             net / REVISIONS
         );
         log.push(net);
@@ -80,10 +80,10 @@ async fn one_copy(regions: &Regions) -> Result<()> {
 }
 
 /// What hubs send to each region during one spell in which so many revisions are written, and how long it was.
-async fn spell(regions: &Regions, revisions: u64) -> Result<(Vec<Load>, Duration)> {
-    let before: Vec<Load> = ["eu", "ap", "sa"].map(|r| regions.wan_load(r).0).into();
+async fn measure(regions: &Regions, revisions: u64) -> Result<(Vec<Volume>, Duration)> {
+    let before: Vec<Volume> = ["eu", "ap", "sa"].map(|r| regions.wan_load(r).0).into();
     let (started, home, mut last) = (Instant::now(), regions.home()?, 0);
-    let mut clock = tokio::time::interval(SPELL / u32::try_from(revisions.max(1))?);
+    let mut clock = tokio::time::interval(PERIOD / u32::try_from(revisions.max(1))?);
     for n in 0..revisions {
         clock.tick().await;
         let value: String = std::iter::repeat_with(fastrand::alphanumeric)
@@ -93,9 +93,9 @@ async fn spell(regions: &Regions, revisions: u64) -> Result<(Vec<Load>, Duration
         last = put.header.context("a header")?.revision;
     }
     for n in 0..regions.nodes.len() {
-        regions.reaches(n, last, STUCK).await?;
+        regions.wait_for_revision(n, last, STALL_TIMEOUT).await?;
     }
-    tokio::time::sleep_until((started + SPELL + Duration::from_millis(500)).into()).await;
+    tokio::time::sleep_until((started + PERIOD + Duration::from_millis(500)).into()).await;
     let after = ["eu", "ap", "sa"].map(|r| regions.wan_load(r).0);
     let sent = after.into_iter().zip(before);
     let sent = sent.map(|(after, before)| after - before).collect();

@@ -15,18 +15,18 @@ use meridian_tests::{
     client::Client,
     expect,
     regions::{Regions, RegionsPlan},
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
     wan::{Conditions, Gate},
 };
 use tonic::{Code, Status};
 
-use crate::{STUCK, alone};
+use crate::{STALL_TIMEOUT, exclusive};
 
 /// One region of two, so that a call may come from a member.
-async fn world() -> Result<(Regions, Client)> {
+async fn start() -> Result<(Regions, Client)> {
     let far = Conditions::half_of(Duration::from_millis(80));
-    let regions = Regions::start(&RegionsPlan::of(&[("eu", 2)])?.over(far)).await?;
-    regions.settled("eu").await?;
+    let regions = Regions::start(&RegionsPlan::new(&[("eu", 2)])?.with_wan(far)).await?;
+    regions.wait_settled("eu").await?;
     let member = regions.member("eu").await?;
     let client = regions.nodes[member].connect()?;
     Ok((regions, client))
@@ -36,31 +36,31 @@ async fn world() -> Result<(Regions, Client)> {
 const RUNS: usize = 3;
 
 /// Such a `test`; a run that fails after a node has lost a hub tells nothing and is made again.
-async fn unhurt(test: impl AsyncFn(&mut Regions, &Client) -> Result<()>) -> Result<()> {
+async fn retry_on_hub_timeout(test: impl AsyncFn(&mut Regions, &Client) -> Result<()>) -> Result<()> {
     for _ in 1..RUNS {
-        let (mut regions, client) = world().await?;
+        let (mut regions, client) = start().await?;
         match test(&mut regions, &client).await {
-            Err(refusal) if regions.has_lost_a_hub() => {
-                println!("void, for a hub was silent: {refusal:#}");
+            Err(error) if regions.has_lost_a_hub() => {
+                println!("void, for a hub was silent: {error:#}");
             }
-            told => return told,
+            result => return result,
         }
     }
-    let (mut regions, client) = world().await?;
+    let (mut regions, client) = start().await?;
     test(&mut regions, &client).await
 }
 
 /// What etcd's proxy tells of a call whose connection broke under way.
-const CUT_OFF: &str = "etcdserver: request timed out, possibly due to connection lost";
+const CONNECTION_LOST: &str = "etcdserver: request timed out, possibly due to connection lost";
 
 fn is_unknown(status: &Status) -> bool {
-    status.code() == Code::Unavailable && status.message() == CUT_OFF
+    status.code() == Code::Unavailable && status.message() == CONNECTION_LOST
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_whose_hub_dies_under_way_is_not_made_twice() -> Result<()> {
-    let _machine = alone().await;
-    let (mut regions, client) = world().await?;
+async fn write_is_not_repeated_when_the_hub_dies() -> Result<()> {
+    let _exclusive = exclusive().await;
+    let (mut regions, client) = start().await?;
     let home = regions.home()?;
     let (mut done, mut keys) = (0, 0);
     while done < 3 {
@@ -69,11 +69,11 @@ async fn a_write_whose_hub_dies_under_way_is_not_made_twice() -> Result<()> {
         // The way there is open, the way back shut: the home has the write, and nobody can know.
         for node in &regions.nodes {
             let wan = &node.wans[0];
-            wan.set_ways(node.between(), node.between().behind(Gate::Blackhole));
+            wan.set_directions(node.conditions(), node.conditions().with_gate(Gate::Blackhole));
         }
         let (caller, request) = (client.clone(), ask::put(key.clone(), "x"));
         let call = tokio::spawn(async move { caller.put(request).await });
-        let is_written = eventually(SOON, "the home has the write", || async {
+        let is_written = eventually(TIMEOUT, "the home has the write", || async {
             let is_over = call.is_finished();
             let found = home.range(ask::get(key.clone())).await?;
             ensure!(is_over || found.kvs.len() == 1, "not yet");
@@ -83,8 +83,8 @@ async fn a_write_whose_hub_dies_under_way_is_not_made_twice() -> Result<()> {
         if !is_written {
             // The node gave the silent hub up before it had sent anything: a machine that stands still.
             ensure!(keys < 10, "no write gets to the home");
-            open(&regions);
-            regions.settled("eu").await?;
+            restore_wan(&regions);
+            regions.wait_settled("eu").await?;
             continue;
         }
         done += 1;
@@ -93,10 +93,10 @@ async fn a_write_whose_hub_dies_under_way_is_not_made_twice() -> Result<()> {
         let status = call.await?.err().context("the put was acknowledged")?;
         println!("told after {:?}: {status:?}", killed.elapsed());
         ensure!(is_unknown(&status), "{status:?}");
-        open(&regions);
+        restore_wan(&regions);
         regions.hubs[0].machine.launch()?;
         regions.hubs[0].machine.ready().await?;
-        regions.settled("eu").await?;
+        regions.wait_settled("eu").await?;
         let found = home.range(ask::get(key.clone())).await?;
         let version = found.kvs.first().context("the key")?.version;
         expect::same(&key, version, 1)?;
@@ -105,15 +105,15 @@ async fn a_write_whose_hub_dies_under_way_is_not_made_twice() -> Result<()> {
 }
 
 /// Lets all nodes hear the hub again.
-fn open(regions: &Regions) {
+fn restore_wan(regions: &Regions) {
     let nodes = regions.nodes.iter();
-    nodes.for_each(|node| node.wans[0].set(node.between()));
+    nodes.for_each(|node| node.wans[0].set(node.conditions()));
 }
 
 /// Kills the only hub and waits until `node` has noticed.
-async fn without_a_hub(regions: &mut Regions, node: usize) -> Result<()> {
+async fn kill_hub(regions: &mut Regions, node: usize) -> Result<()> {
     regions.hubs[0].machine.kill();
-    eventually(SOON, "the node notices", || async {
+    eventually(TIMEOUT, "the node notices", || async {
         let link = regions.nodes[node].machine.link().await?;
         ensure!(link.at("hub").is_none(), "{link}");
         anyhow::Ok(())
@@ -122,16 +122,16 @@ async fn without_a_hub(regions: &mut Regions, node: usize) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_hub_a_call_waits_a_while_and_says_so() -> Result<()> {
-    let _machine = alone().await;
-    let (mut regions, _) = world().await?;
+async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
+    let _exclusive = exclusive().await;
+    let (mut regions, _) = start().await?;
     let member = regions.member("eu").await?;
     let client = regions.nodes[member].connect()?;
-    without_a_hub(&mut regions, member).await?;
-    let asked = Instant::now();
+    kill_hub(&mut regions, member).await?;
+    let started = Instant::now();
     let refused = client.put(ask::put("never", "x")).await;
     let (took, status) = (
-        asked.elapsed(),
+        started.elapsed(),
         refused.err().context("it was acknowledged")?,
     );
     println!("refused after {took:?}: {status:?}");
@@ -155,7 +155,7 @@ async fn without_a_hub_a_call_waits_a_while_and_says_so() -> Result<()> {
             Err(status) if left == 0 => return Err(status.into()),
             Err(status) => println!("the hub came too late: {status:?}"),
         }
-        without_a_hub(&mut regions, member).await?;
+        kill_hub(&mut regions, member).await?;
     }
     let found = regions.home()?.range(ask::get("never")).await?;
     ensure!(found.kvs.is_empty(), "a refused write was made");
@@ -163,22 +163,22 @@ async fn without_a_hub_a_call_waits_a_while_and_says_so() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deadline_is_kept_when_nothing_comes_back() -> Result<()> {
-    let _machine = alone().await;
-    let (regions, client) = world().await?;
+async fn deadline_expires_when_the_wan_drops_packets() -> Result<()> {
+    let _exclusive = exclusive().await;
+    let (regions, client) = start().await?;
     regions
         .nodes
         .iter()
         .for_each(|node| node.gate_wan(Gate::Blackhole));
-    let hurried = client.with("grpc-timeout", "700m")?;
-    let asked = Instant::now();
-    let status = hurried.put(ask::put("late", "x")).await.err();
-    let (took, status) = (asked.elapsed(), status.context("it was acknowledged")?);
+    let with_timeout = client.with("grpc-timeout", "700m")?;
+    let started = Instant::now();
+    let status = with_timeout.put(ask::put("late", "x")).await.err();
+    let (took, status) = (started.elapsed(), status.context("it was acknowledged")?);
     println!("refused after {took:?}: {status:?}");
     // The client's own clock may be the first to strike, and then it says so in its own way.
-    let struck = status.code() == Code::Cancelled && status.message() == "Timeout expired";
+    let client_timed_out = status.code() == Code::Cancelled && status.message() == "Timeout expired";
     ensure!(
-        struck || status.code() == Code::DeadlineExceeded || is_unknown(&status),
+        client_timed_out || status.code() == Code::DeadlineExceeded || is_unknown(&status),
         "{status:?}"
     );
     ensure!(took < Duration::from_secs(15), "{took:?}");
@@ -192,8 +192,8 @@ async fn waiting(home: &Client) -> Result<usize> {
 /// Who waits for a lock and goes away leaves the queue at the home.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cancelled_call_is_cancelled_at_the_home() -> Result<()> {
-    let _machine = alone().await;
-    unhurt(async |regions, client| cancelled(regions, client).await).await
+    let _exclusive = exclusive().await;
+    retry_on_hub_timeout(async |regions, client| cancelled(regions, client).await).await
 }
 
 async fn cancelled(regions: &Regions, client: &Client) -> Result<()> {
@@ -210,13 +210,13 @@ async fn cancelled(regions: &Regions, client: &Client) -> Result<()> {
     let held = client.lock(lock(leases[0])).await?;
     let (caller, second) = (client.clone(), lock(leases[1]));
     let waits = tokio::spawn(async move { caller.lock(second).await });
-    eventually(SOON, "the second one waits", || async {
+    eventually(TIMEOUT, "the second one waits", || async {
         ensure!(waiting(&home).await? == 2, "not yet");
         anyhow::Ok(())
     })
     .await?;
     waits.abort();
-    eventually(SOON, "the second one is gone", || async {
+    eventually(TIMEOUT, "the second one is gone", || async {
         let left = waiting(&home).await?;
         ensure!(left == 1, "{left} wait");
         anyhow::Ok(())
@@ -233,36 +233,36 @@ const TTL: i64 = 10;
 /// A lease is kept alive through the link, and through the death of a delegate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_is_kept_alive_through_the_link() -> Result<()> {
-    let _machine = alone().await;
-    unhurt(async |regions, client| kept_alive(regions, client).await).await
+    let _exclusive = exclusive().await;
+    retry_on_hub_timeout(async |regions, client| kept_alive(regions, client).await).await
 }
 
 async fn kept_alive(regions: &mut Regions, client: &Client) -> Result<()> {
     let id = client.lease_grant(ask::lease(TTL)).await?.id;
     let home = regions.home()?;
     let path = "/etcdserverpb.Lease/LeaseKeepAlive";
-    let mut stream = client.converse::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(path);
-    let began = Instant::now();
+    let mut stream = client.stream::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(path);
+    let started = Instant::now();
     let delegate = regions.delegate("eu").await?;
     let mut killed = false;
-    while began.elapsed() < Duration::from_secs(6) {
+    while started.elapsed() < Duration::from_secs(6) {
         let sent = Instant::now();
         stream.send(LeaseKeepAliveRequest { id });
-        let answer = stream.next_within(STUCK).await?;
-        ensure!(answer.ttl == TTL, "{answer:?}");
+        let response = stream.next_within(STALL_TIMEOUT).await?;
+        ensure!(response.ttl == TTL, "{response:?}");
         // It was renewed at the home, which tells whole seconds that have not passed.
         let lookup = LeaseTimeToLiveRequest { id, keys: false };
         let left = home.lease_time_to_live(lookup).await?.ttl;
         let passed = i64::try_from(sent.elapsed().as_secs())? + 2;
         ensure!(left + passed >= TTL, "{left} s are left at the home");
-        if !killed && began.elapsed() > Duration::from_secs(2) {
+        if !killed && started.elapsed() > Duration::from_secs(2) {
             regions.nodes[delegate].machine.kill();
             killed = true;
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
     drop(stream);
-    eventually(SOON, "the lease ends", || async {
+    eventually(TIMEOUT, "the lease ends", || async {
         let leases = home.lease_leases(meridian_etcd_api::etcdserverpb::LeaseLeasesRequest {});
         ensure!(
             leases.await?.leases.iter().all(|lease| lease.id != id),

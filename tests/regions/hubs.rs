@@ -3,16 +3,16 @@
 use anyhow::{Result, ensure};
 use meridian_tests::{
     regions::{Regions, RegionsPlan},
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
     wan::Gate,
 };
 
-use crate::alone;
+use crate::exclusive;
 
 /// The hub that every node is linked to, once all agree and it is `expected`.
 async fn all_at(regions: &Regions, expected: usize) -> Result<()> {
     let name = &regions.hubs[expected].machine.name;
-    eventually(SOON, &format!("all nodes are linked to {name}"), || async {
+    eventually(TIMEOUT, &format!("all nodes are linked to {name}"), || async {
         for node in &regions.nodes {
             let link = node.machine.link().await?;
             ensure!(
@@ -28,9 +28,9 @@ async fn all_at(regions: &Regions, expected: usize) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_take_the_first_hub_that_can_be_reached() -> Result<()> {
-    let _machine = alone().await;
-    let plan = RegionsPlan::of(&[("eu", 2), ("ap", 1)])?.hubs(2);
+async fn nodes_use_the_first_reachable_hub() -> Result<()> {
+    let _exclusive = exclusive().await;
+    let plan = RegionsPlan::new(&[("eu", 2), ("ap", 1)])?.hubs(2);
     let mut regions = Regions::start(&plan).await?;
     all_at(&regions, 0).await?;
     regions.hubs[0].machine.kill();
@@ -48,7 +48,7 @@ async fn nodes_take_the_first_hub_that_can_be_reached() -> Result<()> {
         .for_each(|node| node.wans[1].gate(Gate::Cut));
     all_at(&regions, 0).await?;
     for region in ["eu", "ap"] {
-        regions.settled(region).await?;
+        regions.wait_settled(region).await?;
     }
     Ok(())
 }

@@ -10,11 +10,11 @@ use meridian_tests::{
     link::LinkStatus,
     plain_http,
     regions::{PREFIX, Regions, RegionsPlan, compare_replicas},
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
     wan::{Conditions, Gate},
 };
 
-use crate::{STUCK, alone, follow, judge, mark};
+use crate::{STALL_TIMEOUT, exclusive, watch_all, verify_watchers, write_marker};
 
 /// A key's value: 40 kB that no compression makes smaller than three quarters of it.
 const VALUE_BYTES: usize = 40_000;
@@ -28,16 +28,16 @@ async fn fill(regions: &Regions, prefix: &str, keys: usize) -> Result<i64> {
         let value: String = std::iter::repeat_with(fastrand::alphanumeric)
             .take(VALUE_BYTES)
             .collect();
-        let answer = home.put(ask::put(format!("{prefix}{n:05}"), value)).await?;
-        revision = answer.header.context("a header")?.revision;
+        let response = home.put(ask::put(format!("{prefix}{n:05}"), value)).await?;
+        revision = response.header.context("a header")?.revision;
     }
     Ok(revision)
 }
 
 /// Waits until the snapshot of node `n` has at least this share of its keys; keys done and in all.
-async fn has_come(regions: &Regions, n: usize, share: f64) -> Result<(u64, u64)> {
+async fn wait_for_snapshot(regions: &Regions, n: usize, share: f64) -> Result<(u64, u64)> {
     let what = format!("{share} of a snapshot is there");
-    eventually(STUCK, &what, || async {
+    eventually(STALL_TIMEOUT, &what, || async {
         let link = regions.nodes[n].machine.link().await?;
         let (done, total) = link.snapshot().context("none is coming")?;
         ensure!(done as f64 >= total as f64 * share, "{done} of {total}");
@@ -47,23 +47,23 @@ async fn has_come(regions: &Regions, n: usize, share: f64) -> Result<(u64, u64)>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_interrupted_snapshot_goes_on_where_it_was() -> Result<()> {
+async fn interrupted_snapshot_resumes() -> Result<()> {
     const KEYS: usize = 700;
-    let _machine = alone().await;
-    let mut regions = Regions::found(&RegionsPlan::of(&[])?).await?;
+    let _exclusive = exclusive().await;
+    let mut regions = Regions::start_hubs(&RegionsPlan::new(&[])?).await?;
     let revision = fill(&regions, "big/", KEYS).await?;
     let slow = Conditions {
         bytes_per_second: Some(SLOW),
         ..Conditions::half_of(Duration::from_millis(20))
     };
-    let mut plan = regions.plan_of("eu");
-    plan.between = slow;
-    let node = regions.add_as(&plan)?;
-    let (before, total) = has_come(&regions, node, 0.2).await?;
+    let mut plan = regions.node_plan("eu");
+    plan.conditions = slow;
+    let node = regions.add_with(&plan)?;
+    let (before, total) = wait_for_snapshot(&regions, node, 0.2).await?;
     ensure!(total >= KEYS as u64, "{total} keys in all");
     regions.nodes[node].gate_wan(Gate::Cut);
     let cut = Instant::now();
-    eventually(STUCK, "the node notices", || async {
+    eventually(STALL_TIMEOUT, "the node notices", || async {
         let link = regions.nodes[node].machine.link().await?;
         ensure!(link.source()? == "none", "{}", link.source()?);
         anyhow::Ok(())
@@ -71,7 +71,7 @@ async fn an_interrupted_snapshot_goes_on_where_it_was() -> Result<()> {
     .await?;
     println!("the cut was noticed after {:?}", cut.elapsed());
     let name = regions.nodes[node].machine.name.clone();
-    eventually(STUCK, "both ends give the connection up", || async {
+    eventually(STALL_TIMEOUT, "both ends give the connection up", || async {
         for machine in [&regions.nodes[node].machine, &regions.hubs[0].machine] {
             let link = machine.link().await?;
             let peers = link.at("peers").and_then(serde_json::Value::as_array);
@@ -88,12 +88,12 @@ async fn an_interrupted_snapshot_goes_on_where_it_was() -> Result<()> {
     println!("both ends gave it up after {:?}", cut.elapsed());
     let carried = regions.nodes[node].wan_load().0;
     regions.nodes[node].gate_wan(Gate::Open);
-    let (after, _) = has_come(&regions, node, 0.0).await?;
+    let (after, _) = wait_for_snapshot(&regions, node, 0.0).await?;
     ensure!(
         after >= before,
         "it began anew: {after} keys after {before}"
     );
-    regions.reaches(node, revision, STUCK).await?;
+    regions.wait_for_revision(node, revision, STALL_TIMEOUT).await?;
     regions.nodes[node].machine.ready().await?;
     let rest = regions.nodes[node].wan_load().0 - carried;
     let all = (KEYS * VALUE_BYTES) as f64;
@@ -105,27 +105,27 @@ async fn an_interrupted_snapshot_goes_on_where_it_was() -> Result<()> {
     );
     let share = (carried + rest).bytes as f64 / all;
     ensure!(share < 1.1, "{share:.2} times the keyspace came");
-    let (keys, _) = compare_replicas(&regions, STUCK).await?;
+    let (keys, _) = compare_replicas(&regions, STALL_TIMEOUT).await?;
     ensure!(keys >= KEYS, "{keys} keys");
     Ok(())
 }
 
 /// Whether the node's position in the log passes what was written after its snapshot began while that still comes.
-async fn tail_passes(regions: &Regions, node: usize) -> Result<bool> {
+async fn log_advances_during_snapshot(regions: &Regions, node: usize) -> Result<bool> {
     let machine = &regions.nodes[node].machine;
     let at = |link: &LinkStatus| link.at("position").and_then(serde_json::Value::as_i64);
-    let is_coming = eventually(STUCK, "a snapshot comes", || async {
+    let is_loading = eventually(STALL_TIMEOUT, "a snapshot comes", || async {
         let is_ready = plain_http::get(machine.admin, "/readyz").await?;
         let link = machine.link().await?;
-        let is_coming = link.snapshot().is_some_and(|(done, _)| done > 0);
-        ensure!(is_coming || is_ready.status.is_success(), "{link}");
-        anyhow::Ok(is_coming)
+        let is_loading = link.snapshot().is_some_and(|(done, _)| done > 0);
+        ensure!(is_loading || is_ready.status.is_success(), "{link}");
+        anyhow::Ok(is_loading)
     });
-    if !is_coming.await? {
+    if !is_loading.await? {
         return Ok(false);
     }
-    let written = mark(regions).await?;
-    eventually(STUCK, "the tail has come", || async {
+    let written = write_marker(regions).await?;
+    eventually(STALL_TIMEOUT, "the tail has come", || async {
         let link = machine.link().await?;
         ensure!(at(&link) >= Some(written), "{link}, and not {written}");
         anyhow::Ok(link.snapshot().is_some())
@@ -134,18 +134,18 @@ async fn tail_passes(regions: &Regions, node: usize) -> Result<bool> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_tail_flows_beside_a_snapshot() -> Result<()> {
-    let _machine = alone().await;
-    let mut regions = Regions::found(&RegionsPlan::of(&[])?).await?;
+async fn log_is_received_during_a_snapshot() -> Result<()> {
+    let _exclusive = exclusive().await;
+    let mut regions = Regions::start_hubs(&RegionsPlan::new(&[])?).await?;
     fill(&regions, "big/", 300).await?;
-    let mut plan = regions.plan_of("eu");
-    plan.between = Conditions {
+    let mut plan = regions.node_plan("eu");
+    plan.conditions = Conditions {
         bytes_per_second: Some(SLOW),
         ..Conditions::half_of(Duration::from_millis(20))
     };
-    let node = regions.add_as(&plan)?;
+    let node = regions.add_with(&plan)?;
     let mut tries = 1;
-    while !tail_passes(&regions, node).await? {
+    while !log_advances_during_snapshot(&regions, node).await? {
         // Nobody looked while the snapshot came, or the tail waits for its end: then it does so every time.
         ensure!(tries < 5, "the tail never came before the snapshot's end");
         tries += 1;
@@ -153,24 +153,24 @@ async fn the_tail_flows_beside_a_snapshot() -> Result<()> {
         regions.nodes[node].machine.launch()?;
     }
     regions.nodes[node].machine.ready().await?;
-    compare_replicas(&regions, STUCK).await?;
+    compare_replicas(&regions, STALL_TIMEOUT).await?;
     Ok(())
 }
 
 /// Some hundred kilobytes of snapshot over a bad way: each time within seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_joiner_gets_ready_over_a_bad_way() -> Result<()> {
-    const JOININGS: usize = 4;
-    let _machine = alone().await;
-    let mut regions = Regions::found(&RegionsPlan::of(&[])?).await?;
+async fn node_becomes_ready_over_a_lossy_wan() -> Result<()> {
+    const STARTS: usize = 4;
+    let _exclusive = exclusive().await;
+    let mut regions = Regions::start_hubs(&RegionsPlan::new(&[])?).await?;
     fill(&regions, "big/", 12).await?;
-    let mut plan = regions.plan_of("eu");
-    plan.between = Conditions::half_of(Duration::from_millis(220)).losing(0.01);
-    let node = regions.add_as(&plan)?;
-    for _ in 0..JOININGS {
-        let began = Instant::now();
+    let mut plan = regions.node_plan("eu");
+    plan.conditions = Conditions::half_of(Duration::from_millis(220)).with_loss(0.01);
+    let node = regions.add_with(&plan)?;
+    for _ in 0..STARTS {
+        let started = Instant::now();
         regions.nodes[node].machine.ready().await?;
-        println!("ready after {:?}", began.elapsed());
+        println!("ready after {:?}", started.elapsed());
         regions.nodes[node].machine.kill();
         regions.nodes[node].machine.launch()?;
     }
@@ -184,29 +184,29 @@ const WINDOW_BYTES: u64 = 8 << 20;
 /// relay's history, or in the home's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_behind_the_window_misses_nothing() -> Result<()> {
-    let _machine = alone().await;
-    let plan = RegionsPlan::of(&[("eu", 2)])?.window(WINDOW_BYTES);
+    let _exclusive = exclusive().await;
+    let plan = RegionsPlan::new(&[("eu", 2)])?.window(WINDOW_BYTES);
     let regions = Regions::start(&plan).await?;
-    let (followers, from) = follow(&regions).await?;
-    let (delegate, member, far_on) = fall_behind(&regions).await?;
+    let (followers, from) = watch_all(&regions).await?;
+    let (delegate, member, head) = fall_behind(&regions).await?;
     regions.nodes[member].gate_wan(Gate::Open);
     regions.rejoin(delegate, member);
-    regions.reaches(member, far_on, STUCK).await?;
-    regions.settled("eu").await?;
-    judge(&regions, followers, from).await?;
+    regions.wait_for_revision(member, head, STALL_TIMEOUT).await?;
+    regions.wait_settled("eu").await?;
+    verify_watchers(&regions, followers, from).await?;
     Ok(())
 }
 
 /// Where nobody has what it missed any more, it takes a snapshot and is equal again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_behind_all_history_takes_a_snapshot() -> Result<()> {
-    let _machine = alone().await;
-    let plan = RegionsPlan::of(&[("eu", 2)])?.window(WINDOW_BYTES);
+    let _exclusive = exclusive().await;
+    let plan = RegionsPlan::new(&[("eu", 2)])?.window(WINDOW_BYTES);
     let mut regions = Regions::start(&plan).await?;
-    let (delegate, member, far_on) = fall_behind(&regions).await?;
+    let (delegate, member, head) = fall_behind(&regions).await?;
     // The hub forgets its history with its process, and the home compacts its own.
     let compact = CompactionRequest {
-        revision: far_on,
+        revision: head,
         physical: false,
     };
     regions.home()?.compact(compact).await?;
@@ -214,58 +214,58 @@ async fn a_node_behind_all_history_takes_a_snapshot() -> Result<()> {
     regions.hubs[0].machine.launch()?;
     regions.hubs[0].machine.ready().await?;
     regions.nodes[member].gate_wan(Gate::Open);
-    regions.reaches(member, far_on, STUCK).await?;
+    regions.wait_for_revision(member, head, STALL_TIMEOUT).await?;
     let log = regions.nodes[member].machine.log();
     ensure!(
         log.contains("rebuilding the replica from a snapshot"),
         "it does not say that it took a snapshot:\n{log}"
     );
     regions.rejoin(delegate, member);
-    compare_replicas(&regions, STUCK).await?;
+    compare_replicas(&regions, STALL_TIMEOUT).await?;
     Ok(())
 }
 
 /// Cuts a member off from hubs and neighbours while more is written than twice the window; the
 /// delegate, that member, and the revision the delegate has then.
 async fn fall_behind(regions: &Regions) -> Result<(usize, usize, i64)> {
-    let delegate = regions.settled("eu").await?;
+    let delegate = regions.wait_settled("eu").await?;
     let member = regions.member("eu").await?;
     regions.nodes[member].gate_wan(Gate::Cut);
-    regions.part(delegate, member);
+    regions.partition(delegate, member);
     // 24 MB of values: 18 MB coded, more than twice the window.
     fill(regions, &format!("{PREFIX}big/"), 600).await?;
-    let far_on = mark(regions).await?;
-    regions.reaches(delegate, far_on, STUCK).await?;
-    Ok((delegate, member, far_on))
+    let head = write_marker(regions).await?;
+    regions.wait_for_revision(delegate, head, STALL_TIMEOUT).await?;
+    Ok((delegate, member, head))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_starts_again_has_its_watchers_resume() -> Result<()> {
-    let _machine = alone().await;
-    let mut regions = Regions::start(&RegionsPlan::of(&[("eu", 2)])?).await?;
-    let (followers, from) = follow(&regions).await?;
+async fn watchers_resume_after_node_restart() -> Result<()> {
+    let _exclusive = exclusive().await;
+    let mut regions = Regions::start(&RegionsPlan::new(&[("eu", 2)])?).await?;
+    let (followers, from) = watch_all(&regions).await?;
     for n in 0..2 {
         regions.nodes[n].machine.kill();
         fill(&regions, &format!("{PREFIX}{n}/"), 20).await?;
         regions.nodes[n].machine.launch()?;
         regions.nodes[n].machine.ready().await?;
     }
-    regions.settled("eu").await?;
-    judge(&regions, followers, from).await?;
+    regions.wait_settled("eu").await?;
+    verify_watchers(&regions, followers, from).await?;
     Ok(())
 }
 
 /// A client that resumes below a compaction is told so by a region's node as etcd tells it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_below_a_compaction_is_refused_as_etcd_does() -> Result<()> {
-    use meridian_tests::watching::{Watching, of_prefix};
-    let _machine = alone().await;
-    let regions = Regions::start(&RegionsPlan::of(&[("eu", 1)])?).await?;
-    let first = mark(&regions).await?;
+    use meridian_tests::watching::{WatchStream, of_prefix};
+    let _exclusive = exclusive().await;
+    let regions = Regions::start(&RegionsPlan::new(&[("eu", 1)])?).await?;
+    let first = write_marker(&regions).await?;
     for _ in 0..5 {
-        mark(&regions).await?;
+        write_marker(&regions).await?;
     }
-    let last = mark(&regions).await?;
+    let last = write_marker(&regions).await?;
     let compact = CompactionRequest {
         revision: last,
         physical: false,
@@ -274,14 +274,14 @@ async fn a_watch_below_a_compaction_is_refused_as_etcd_does() -> Result<()> {
     let watch = || async {
         let mut request = of_prefix(&PREFIX.into());
         request.start_revision = first;
-        let mut watching = Watching::open(&regions.nodes[0].connect()?);
+        let mut watching = WatchStream::open(&regions.nodes[0].connect()?);
         watching.create(request);
-        let answers = [watching.next().await?, watching.next().await?];
-        let refused = answers
+        let responses = [watching.next().await?, watching.next().await?];
+        let refused = responses
             .iter()
-            .any(|answer| answer.canceled && answer.compact_revision == last);
-        ensure!(refused, "{answers:?}");
+            .any(|response| response.canceled && response.compact_revision == last);
+        ensure!(refused, "{responses:?}");
         anyhow::Ok(())
     };
-    eventually(SOON, "the compaction is known", watch).await
+    eventually(TIMEOUT, "the compaction is known", watch).await
 }

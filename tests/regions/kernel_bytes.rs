@@ -9,13 +9,13 @@ use anyhow::{Context, Result, bail, ensure};
 use meridian_tests::{
     ask,
     link::{Hub, HubPlan, Node, NodePlan},
-    namespaces::{Cable, Carried},
+    namespaces::{VethPair, InterfaceStats},
     pki::Authority,
     release::Release,
 };
 use tokio::sync::{mpsc, oneshot};
 
-use crate::alone;
+use crate::exclusive;
 
 /// Revisions written.
 const REVISIONS: u64 = 400;
@@ -24,31 +24,31 @@ const REVISIONS: u64 = 400;
 const VALUE_BYTES: usize = 1_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_cable_between_two_namespaces_carries_one_copy_for_four_gateways() -> Result<()> {
-    let _machine = alone().await;
-    let mut shares = Vec::new();
+async fn kernel_counts_one_copy_for_four_gateways() -> Result<()> {
+    let _exclusive = exclusive().await;
+    let mut ratios = Vec::new();
     // A delegate that stands still for 0.6 s sends its members to the hub: one round in which none did tells.
-    while shares.len() < 5 {
-        let Some(share) = share().await? else {
+    while ratios.len() < 5 {
+        let Some(share) = ratio().await? else {
             return Ok(());
         };
         if (0.7..1.35).contains(&share) {
             return Ok(());
         }
-        shares.push(share);
+        ratios.push(share);
     }
-    bail!("four took {shares:.2?} times what one did")
+    bail!("four took {ratios:.2?} times what one did")
 }
 
 /// How many times what one gateway takes four do; none where no cable can be laid.
-async fn share() -> Result<Option<f64>> {
-    let mut taken = Vec::new();
+async fn ratio() -> Result<Option<f64>> {
+    let mut received = Vec::new();
     for gateways in [1, 4] {
-        let Some(cable) = Cable::lay()? else {
+        let Some(cable) = VethPair::create()? else {
             return Ok(None);
         };
         let (idle, busy) = measure(&cable, gateways).await?;
-        let bytes = |carried: &Carried| carried.received_bytes;
+        let bytes = |carried: &InterfaceStats| carried.received_bytes;
         let net = bytes(&busy).saturating_sub(bytes(&idle));
         println!(
             "{gateways} gateways: idle {} B, busy {} B, the log {net} B: {} B per revision of {VALUE_BYTES} B",
@@ -56,13 +56,13 @@ async fn share() -> Result<Option<f64>> {
             bytes(&busy),
             net / REVISIONS
         );
-        taken.push(net as f64);
+        received.push(net as f64);
     }
-    Ok(Some(taken[1] / taken[0]))
+    Ok(Some(received[1] / received[0]))
 }
 
 /// What came over the cable while nothing was written, and for as long while all was.
-async fn measure(cable: &Cable, gateways: usize) -> Result<(Carried, Carried)> {
+async fn measure(cable: &VethPair, gateways: usize) -> Result<(InterfaceStats, InterfaceStats)> {
     let dir = tempfile::tempdir()?;
     let at = (dir.path().to_owned(), dir.path().to_owned());
     let (hub_at, listens) = oneshot::channel();
@@ -79,15 +79,15 @@ async fn measure(cable: &Cable, gateways: usize) -> Result<(Carried, Carried)> {
         .inside(move || async move { region(here, listens.await?, gateways, ready, left).await });
     let measuring = async {
         readied.await.context("the region is ready")?;
-        let start = cable.far.carried()?;
+        let start = cable.far.stats()?;
         let (done, written) = oneshot::channel();
         write.send((0, done)).await?;
         written.await?;
-        let idle = cable.far.carried()?;
+        let idle = cable.far.stats()?;
         let (done, written) = oneshot::channel();
         write.send((REVISIONS, done)).await?;
         written.await?;
-        let busy = cable.far.carried()?;
+        let busy = cable.far.stats()?;
         drop((write, leave));
         Ok((idle - start, busy - idle))
     };
@@ -110,13 +110,13 @@ async fn home(
     std::fs::create_dir(dir.join("home"))?;
     let plan = HubPlan {
         address,
-        ..HubPlan::before(cluster.endpoints())
+        ..HubPlan::new(cluster.endpoints())
     };
     let hub = Hub::start(&plan, &authority, &dir.join("home")).await?;
     // The region's side issues its own certificates: the authority's key stays in one process, ours.
     let gateways = ["gw-0", "gw-1", "gw-2", "gw-3"];
     for name in gateways {
-        authority.issue_node(&meridian_tests::pki::NodeCertificate::of("eu", name))?;
+        authority.issue_node(&meridian_tests::pki::NodeCertificate::node("eu", name))?;
     }
     hub_at.send(hub.listen).ok().context("the region waits")?;
     let client = cluster.connect(0)?;
@@ -154,7 +154,7 @@ async fn region(
         let plan = NodePlan {
             identity: Some(authority.identity("eu", &name)),
             direct: Some(address),
-            ..NodePlan::of("eu", &name)
+            ..NodePlan::new("eu", &name)
         };
         nodes.push(Node::launch_trusting(&plan, &[hub], &authority.ca, &dir)?);
     }
@@ -169,8 +169,8 @@ async fn region(
 }
 
 async fn settled(nodes: &[Node]) -> Result<()> {
-    use meridian_tests::wait::{SOON, eventually};
-    eventually(SOON, "one node reads the hub", || async {
+    use meridian_tests::wait::{TIMEOUT, eventually};
+    eventually(TIMEOUT, "one node reads the hub", || async {
         let mut reading = 0;
         for node in nodes {
             let link = node.machine.link().await?;

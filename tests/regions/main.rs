@@ -19,49 +19,49 @@ mod weather;
 use std::time::Duration;
 
 use anyhow::Result;
-use meridian_tests::regions::{Follower, PREFIX, Regions, Writers};
+use meridian_tests::regions::{Watcher, PREFIX, Regions, Writers};
 use tokio::sync::{Mutex, MutexGuard};
 
 /// What has not happened by then does not happen.
-pub(crate) const STUCK: Duration = Duration::from_secs(60);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The machine, for one test at a time.
-pub(crate) async fn alone() -> MutexGuard<'static, ()> {
+pub(crate) async fn exclusive() -> MutexGuard<'static, ()> {
     static MACHINE: Mutex<()> = Mutex::const_new(());
     MACHINE.lock().await
 }
 
 /// A watcher on every node, from a first revision on that all will see.
-pub(crate) async fn follow(regions: &Regions) -> Result<(Vec<Follower>, i64)> {
-    let from = mark(regions).await?;
+pub(crate) async fn watch_all(regions: &Regions) -> Result<(Vec<Watcher>, i64)> {
+    let from = write_marker(regions).await?;
     let followers = regions
         .nodes
         .iter()
-        .map(|node| Follower::start(&node.machine.name, &node.endpoint(), PREFIX, from));
-    let followers: Vec<Follower> = followers.collect();
+        .map(|node| Watcher::start(&node.machine.name, &node.endpoint(), PREFIX, from));
+    let followers: Vec<Watcher> = followers.collect();
     for follower in &followers {
-        follower.sees(from, STUCK).await?;
+        follower.wait_for(from, STALL_TIMEOUT).await?;
     }
     Ok((followers, from))
 }
 
 /// One more revision of the home.
-pub(crate) async fn mark(regions: &Regions) -> Result<i64> {
+pub(crate) async fn write_marker(regions: &Regions) -> Result<i64> {
     Writers::mark(&regions.cluster.endpoints()).await
 }
 
 /// Every watcher saw all, once and in order, and every replica is the home's.
-pub(crate) async fn judge(regions: &Regions, followers: Vec<Follower>, from: i64) -> Result<usize> {
-    use meridian_tests::regions::{compare, compare_replicas, truth};
-    let until = mark(regions).await?;
+pub(crate) async fn verify_watchers(regions: &Regions, followers: Vec<Watcher>, from: i64) -> Result<usize> {
+    use meridian_tests::regions::{compare, compare_replicas, home_events};
+    let until = write_marker(regions).await?;
     for follower in &followers {
-        follower.sees(until, STUCK).await?;
+        follower.wait_for(until, STALL_TIMEOUT).await?;
     }
-    let happened = truth(&regions.home()?, PREFIX, from, until).await?;
+    let expected = home_events(&regions.home()?, PREFIX, from, until).await?;
     for follower in followers {
         let name = follower.name.clone();
-        compare(&name, &follower.end().await?, &happened)?;
+        compare(&name, &follower.stop().await?, &expected)?;
     }
-    compare_replicas(regions, STUCK).await?;
-    Ok(happened.len())
+    compare_replicas(regions, STALL_TIMEOUT).await?;
+    Ok(expected.len())
 }

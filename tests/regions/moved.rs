@@ -6,11 +6,11 @@ use meridian_etcd_api::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use meridian_tests::{
     client::Client,
     regions::{Regions, RegionsPlan},
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
 };
 use serde_json::{Value, json};
 
-use crate::alone;
+use crate::exclusive;
 
 /// The id of the first home's cluster, where that is not the one that runs.
 const FIRST_CLUSTER: u64 = 0x5eed_0dd5_ca1e;
@@ -33,40 +33,40 @@ async fn put(client: &Client, key: &str, value: &str) -> Result<i64> {
         value: value.as_bytes().to_vec().into(),
         ..PutRequest::default()
     };
-    let answer = client.put(put).await?;
-    Ok(answer.header.map_or(0, |header| header.revision))
+    let response = client.put(put).await?;
+    Ok(response.header.map_or(0, |header| header.revision))
 }
 
 /// What a read says of the home: the cluster's id, and the epoch if it names one.
-async fn told(client: &Client, serializable: bool) -> Result<(u64, Option<String>)> {
+async fn cluster_and_epoch(client: &Client, serializable: bool) -> Result<(u64, Option<String>)> {
     let range = RangeRequest {
         key: b"key".to_vec().into(),
         serializable,
         ..RangeRequest::default()
     };
     let path = "/etcdserverpb.KV/Range";
-    let answer = client.unary::<_, RangeResponse>(path, range).await?;
-    let epoch = answer.metadata().get("meridian-epoch");
+    let response = client.unary::<_, RangeResponse>(path, range).await?;
+    let epoch = response.metadata().get("meridian-epoch");
     let epoch = epoch.map(|epoch| epoch.to_str().map(str::to_owned));
-    let header = answer.get_ref().header.as_ref();
+    let header = response.get_ref().header.as_ref();
     Ok((
         header.map_or(0, |header| header.cluster_id),
         epoch.transpose()?,
     ))
 }
 
-async fn posture(regions: &Regions) -> Result<Option<String>> {
+async fn hub_role(regions: &Regions) -> Result<Option<String>> {
     let link = regions.hubs[0].machine.link().await?;
-    let posture = link.at("posture").and_then(Value::as_str);
-    Ok(posture.map(str::to_owned))
+    let hub_role = link.at("posture").and_then(Value::as_str);
+    Ok(hub_role.map(str::to_owned))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hub_that_starts_beside_a_home_that_moved_shows_it_under_the_first_ones_id() -> Result<()>
+async fn moved_home_keeps_the_first_cluster_id() -> Result<()>
 {
-    let _machine = alone().await;
-    let plan = RegionsPlan::of(&[])?;
-    let mut regions = Regions::found(&plan).await?;
+    let _exclusive = exclusive().await;
+    let plan = RegionsPlan::new(&[])?;
+    let mut regions = Regions::start_hubs(&plan).await?;
     regions.hubs[0].machine.kill();
     let moved = record("us", &[2, 3], FIRST_CLUSTER).to_string();
     regions
@@ -78,40 +78,40 @@ async fn a_hub_that_starts_beside_a_home_that_moved_shows_it_under_the_first_one
     let client = regions.nodes[node].connect()?;
     let expected = (FIRST_CLUSTER, Some("2".to_owned()));
     // Its first answer of all, before it has a replica, and those from there on.
-    let first = eventually(SOON, "the home answers", || told(&client, false)).await?;
+    let first = eventually(TIMEOUT, "the home answers", || cluster_and_epoch(&client, false)).await?;
     assert_eq!(first, expected);
     regions.ready().await?;
     for serializable in [false, true] {
-        let told = eventually(SOON, "an answer", || told(&client, serializable)).await?;
-        assert_eq!(told, expected);
+        let result = eventually(TIMEOUT, "an answer", || cluster_and_epoch(&client, serializable)).await?;
+        assert_eq!(result, expected);
     }
     put(&client, "key", "value").await?;
-    assert_eq!(posture(&regions).await?.as_deref(), Some("leading"));
+    assert_eq!(hub_role(&regions).await?.as_deref(), Some("leading"));
     let log = regions.nodes[node].machine.log();
     assert!(!log.contains("another cluster"), "{log}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_record_disturbs_nobody_and_a_later_one_shuts_the_hub_of_the_old_home()
+async fn hub_serves_until_a_record_names_another_home()
 -> Result<()> {
-    let _machine = alone().await;
-    let plan = RegionsPlan::of(&[("eu", 1)])?;
+    let _exclusive = exclusive().await;
+    let plan = RegionsPlan::new(&[("eu", 1)])?;
     let regions = Regions::start(&plan).await?;
     let client = regions.nodes[0].connect()?;
     let base = put(&client, "key", "value").await? + 1;
-    let (own, epoch) = told(&client, false).await?;
+    let (own, epoch) = cluster_and_epoch(&client, false).await?;
     assert_eq!(epoch, None, "nothing has moved");
-    assert_eq!(posture(&regions).await?, None);
+    assert_eq!(hub_role(&regions).await?, None);
 
     regions
         .authority
         .put_topology(&regions.home()?, &record("us", &[base], own).to_string())
         .await?;
-    eventually(SOON, "answers name the epoch", || async {
-        let told = told(&client, true).await?;
-        ensure!(told == (own, Some("1".to_owned())), "{told:?}");
-        let posture = posture(&regions).await?;
+    eventually(TIMEOUT, "answers name the epoch", || async {
+        let result = cluster_and_epoch(&client, true).await?;
+        ensure!(result == (own, Some("1".to_owned())), "{result:?}");
+        let posture = hub_role(&regions).await?;
         ensure!(posture.as_deref() == Some("leading"), "{posture:?}");
         anyhow::Ok(())
     })
@@ -123,14 +123,14 @@ async fn the_first_record_disturbs_nobody_and_a_later_one_shuts_the_hub_of_the_o
         .authority
         .put_topology(&regions.home()?, &moved)
         .await?;
-    eventually(SOON, "the hub stands by", || async {
-        let posture = posture(&regions).await?;
+    eventually(TIMEOUT, "the hub stands by", || async {
+        let posture = hub_role(&regions).await?;
         ensure!(posture.as_deref() == Some("standing_by"), "{posture:?}");
         anyhow::Ok(())
     })
     .await?;
-    let hurried = client.with("grpc-timeout", "1S")?;
-    let refused = put(&hurried, "key", "astray").await;
+    let with_timeout = client.with("grpc-timeout", "1S")?;
+    let refused = put(&with_timeout, "key", "astray").await;
     assert!(
         refused.is_err(),
         "the old home takes no writes: {refused:?}"

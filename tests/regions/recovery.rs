@@ -13,57 +13,57 @@ use std::{
 
 use anyhow::{Context, Result};
 use meridian_tests::{
-    regions::{Follower, Regions, RegionsPlan, Writers},
-    wait::{SOON, eventually},
-    wan::{Conditions, Gate, Weather},
+    regions::{Watcher, Regions, RegionsPlan, Writers},
+    wait::{TIMEOUT, eventually},
+    wan::{Conditions, Gate, Network},
 };
 
-use crate::{STUCK, alone, follow, judge, mark};
+use crate::{STALL_TIMEOUT, exclusive, watch_all, verify_watchers, write_marker};
 
 /// What is promised; a machine that is shared may be later, and this test judges no machine.
-const LATE: Duration = Duration::from_secs(2);
+const RECOVERY_TARGET: Duration = Duration::from_secs(2);
 
 const WRITES_PER_SECOND: u32 = 50;
 
 /// What a fault did.
-struct Made {
+struct Effect {
     /// Nodes that it silences itself.
-    silenced: Vec<usize>,
+    disabled: Vec<usize>,
     /// From when on the time counts, if not from its beginning.
     since: Option<Instant>,
 }
 
-type Making<'a> = Pin<Box<dyn Future<Output = Result<Made>> + 'a>>;
+type Making<'a> = Pin<Box<dyn Future<Output = Result<Effect>> + 'a>>;
 
 type Fault = for<'a> fn(&'a mut Regions) -> Making<'a>;
 
 /// All nodes must go on.
-fn silencing_none() -> Result<Made> {
-    Ok(Made {
-        silenced: Vec::new(),
+fn all_continue() -> Result<Effect> {
+    Ok(Effect {
+        disabled: Vec::new(),
         since: None,
     })
 }
 
 /// All but this one must go on.
-fn silencing(node: usize) -> Result<Made> {
-    Ok(Made {
-        silenced: vec![node],
+fn all_continue_except(node: usize) -> Result<Effect> {
+    Ok(Effect {
+        disabled: vec![node],
         since: None,
     })
 }
 
 /// All must go on from now on: before, none could.
-fn from_now_on() -> Result<Made> {
-    Ok(Made {
-        silenced: Vec::new(),
+fn from_now_on() -> Result<Effect> {
+    Ok(Effect {
+        disabled: Vec::new(),
         since: Some(Instant::now()),
     })
 }
 
 struct World {
     regions: Regions,
-    followers: Vec<Follower>,
+    followers: Vec<Watcher>,
     from: i64,
     load: Writers,
 }
@@ -71,14 +71,14 @@ struct World {
 impl World {
     async fn start(hubs: usize) -> Result<Self> {
         let far = Conditions::half_of(Duration::from_millis(220));
-        let plan = RegionsPlan::of(&[("eu", 3), ("ap", 1)])?
+        let plan = RegionsPlan::new(&[("eu", 3), ("ap", 1)])?
             .hubs(hubs)
-            .over(far);
+            .with_wan(far);
         let regions = Regions::start(&plan).await?;
         for region in ["eu", "ap"] {
-            regions.settled(region).await?;
+            regions.wait_settled(region).await?;
         }
-        let (followers, from) = follow(&regions).await?;
+        let (followers, from) = watch_all(&regions).await?;
         let load = Writers::start(&regions.cluster.endpoints(), WRITES_PER_SECOND, 5)?;
         Ok(Self {
             regions,
@@ -91,14 +91,14 @@ impl World {
     /// Makes a fault, and waits for a revision after it at every node that is not silenced; how long that
     /// took at the slowest.
     async fn after(&mut self, what: &str, fault: Fault) -> Result<Duration> {
-        let began = Instant::now();
-        let Made { silenced, since } = fault(&mut self.regions).await?;
-        let since = since.unwrap_or(began);
-        let revision = mark(&self.regions).await?;
+        let started = Instant::now();
+        let Effect { disabled, since } = fault(&mut self.regions).await?;
+        let since = since.unwrap_or(started);
+        let revision = write_marker(&self.regions).await?;
         let mut slowest = Duration::ZERO;
         for (n, follower) in self.followers.iter().enumerate() {
-            if !silenced.contains(&n) {
-                let seen = follower.sees(revision, STUCK).await;
+            if !disabled.contains(&n) {
+                let seen = follower.wait_for(revision, STALL_TIMEOUT).await;
                 let seen = seen.with_context(|| format!("{what}\n{}", self.regions.log_tails()))?;
                 slowest = slowest.max(seen - since);
             }
@@ -108,36 +108,36 @@ impl World {
     }
 
     async fn end(self) -> Result<()> {
-        self.load.end().await?;
-        judge(&self.regions, self.followers, self.from).await?;
+        self.load.stop().await?;
+        verify_watchers(&self.regions, self.followers, self.from).await?;
         Ok(())
     }
 }
 
-fn tell_late(times: &[(&str, Duration)]) {
-    let late = times.iter().filter(|(_, time)| *time > LATE);
-    late.for_each(|(what, time)| println!("later than {LATE:?}: {what}, {time:?}"));
+fn report_slow(times: &[(&str, Duration)]) {
+    let late = times.iter().filter(|(_, time)| *time > RECOVERY_TARGET);
+    late.for_each(|(what, time)| println!("later than {RECOVERY_TARGET:?}: {what}, {time:?}"));
 }
 
 /// Runs faults of one world one after the other, each followed by its remedy.
-async fn all(hubs: usize, faults: &[(&'static str, Fault, Fault)]) -> Result<()> {
-    let _machine = alone().await;
+async fn run_faults(hubs: usize, faults: &[(&'static str, Fault, Fault)]) -> Result<()> {
+    let _exclusive = exclusive().await;
     let (mut world, mut times) = (World::start(hubs).await?, Vec::new());
-    for (what, fault, remedy) in faults {
+    for (what, fault, repair) in faults {
         times.push((*what, world.after(what, *fault).await?));
-        world.after("  and it is over", *remedy).await?;
+        world.after("  and it is over", *repair).await?;
         for region in ["eu", "ap"] {
-            world.regions.settled(region).await?;
+            world.regions.wait_settled(region).await?;
         }
     }
     world.end().await?;
-    tell_late(&times);
+    report_slow(&times);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_gets_over_its_delegate() -> Result<()> {
-    all(
+async fn region_recovers_from_delegate_faults() -> Result<()> {
+    run_faults(
         1,
         &[
             ("the delegate is killed", kill_delegate, revive),
@@ -153,8 +153,8 @@ async fn a_region_gets_over_its_delegate() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn regions_get_over_a_hub() -> Result<()> {
-    all(
+async fn regions_recover_from_hub_faults() -> Result<()> {
+    run_faults(
         2,
         &[
             ("the first hub is killed", kill_hub, revive),
@@ -167,8 +167,8 @@ async fn regions_get_over_a_hub() -> Result<()> {
 
 /// The only hub is away; what counts is how soon all goes on once it is there again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn regions_go_on_when_the_only_hub_is_back() -> Result<()> {
-    all(
+async fn regions_resume_when_the_only_hub_returns() -> Result<()> {
+    run_faults(
         1,
         &[
             ("the hub was restarted", restart_hub, nothing),
@@ -190,58 +190,58 @@ macro_rules! faults {
 }
 
 faults! {
-    nothing(_regions) { silencing_none() }
+    nothing(_regions) { all_continue() }
 
     kill_delegate(regions) {
         let delegate = regions.delegate("eu").await?;
         regions.nodes[delegate].machine.kill();
-        silencing(delegate)
+        all_continue_except(delegate)
     }
 
     stop_delegate(regions) {
         let delegate = regions.delegate("eu").await?;
         regions.nodes[delegate].machine.terminate()?;
-        silencing(delegate)
+        all_continue_except(delegate)
     }
 
     freeze_delegate(regions) {
         let delegate = regions.delegate("eu").await?;
         regions.nodes[delegate].machine.freeze()?;
-        silencing(delegate)
+        all_continue_except(delegate)
     }
 
     /// Its own way brings 3 kB/s; what the load needs is three times that.
     slow_delegate(regions) {
         let delegate = regions.delegate("eu").await?;
         let node = &regions.nodes[delegate];
-        let slow = Conditions { bytes_per_second: Some(3_000), ..node.between() };
-        node.wans.iter().for_each(|wan| wan.set_ways(node.between(), slow));
-        silencing(delegate)
+        let slow = Conditions { bytes_per_second: Some(3_000), ..node.conditions() };
+        node.wans.iter().for_each(|wan| wan.set_directions(node.conditions(), slow));
+        all_continue_except(delegate)
     }
 
     cut_delegate(regions) {
         let delegate = regions.delegate("eu").await?;
         regions.nodes[delegate].gate_wan(Gate::Cut);
-        silencing(delegate)
+        all_continue_except(delegate)
     }
 
     deafen(regions) {
         let delegate = regions.delegate("eu").await?;
         regions.nodes[delegate].lan.gate(Gate::Cut);
-        silencing_none()
+        all_continue()
     }
 
     part(regions) {
         let delegate = regions.delegate("eu").await?;
-        regions.part(delegate, regions.member("eu").await?);
-        silencing_none()
+        regions.partition(delegate, regions.member("eu").await?);
+        all_continue()
     }
 
     rejoin(regions) {
         for one in 0..regions.nodes.len() {
             (0..one).for_each(|other| regions.rejoin(one, other));
         }
-        silencing_none()
+        all_continue()
     }
 
     /// Whoever was killed is back.
@@ -265,34 +265,34 @@ faults! {
         for hub in &regions.hubs {
             hub.machine.thaw()?;
         }
-        silencing_none()
+        all_continue()
     }
 
     quick(regions) {
         for node in &regions.nodes {
-            node.wans.iter().for_each(|wan| wan.set(node.between()));
+            node.wans.iter().for_each(|wan| wan.set(node.conditions()));
         }
-        silencing_none()
+        all_continue()
     }
 
     mend(regions) {
         for node in &regions.nodes {
             node.gate_wan(Gate::Open);
-            node.lan.set(Weather::Clear);
+            node.lan.set(Network::Normal);
         }
-        silencing_none()
+        all_continue()
     }
 
     kill_hub(regions) {
         let hub = in_use(regions).await?;
         regions.hubs[hub].machine.kill();
-        silencing_none()
+        all_continue()
     }
 
     freeze_hub(regions) {
         let hub = in_use(regions).await?;
         regions.hubs[hub].machine.freeze()?;
-        silencing_none()
+        all_continue()
     }
 
     cut_hub(regions) {
@@ -300,7 +300,7 @@ faults! {
         for node in &regions.nodes {
             node.wans[hub].gate(Gate::Cut);
         }
-        silencing_none()
+        all_continue()
     }
 
     restart_hub(regions) {
@@ -334,8 +334,8 @@ faults! {
 
 /// The hub that `ap` is linked to.
 async fn in_use(regions: &Regions) -> Result<usize> {
-    let lone = *regions.of("ap").first().context("a node of ap")?;
-    eventually(SOON, "ap is linked to a hub", || async {
+    let lone = *regions.nodes_in("ap").first().context("a node of ap")?;
+    eventually(TIMEOUT, "ap is linked to a hub", || async {
         let link = regions.nodes[lone].machine.link().await?;
         let hub = link.hub()?;
         let found = regions.hubs.iter().position(|h| h.machine.name == hub);

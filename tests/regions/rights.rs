@@ -6,18 +6,18 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use meridian_etcd_api::{etcdserverpb as pb, v3electionpb::LeaderRequest};
 use meridian_tests::{
-    ask::{self, all_of, get, list, op_put, op_range, op_txn, put},
+    ask::{self, txn, get, list, op_put, op_range, op_txn, put},
     expect::{refused, revision, same},
     gateway::binary,
     link::NodePlan,
     pki::{Authority, Identity},
     regions::{Regions, RegionsPlan},
-    wait::{SOON, eventually},
-    watching::{Watching, of_prefix},
+    wait::{TIMEOUT, eventually},
+    watching::{WatchStream, of_prefix},
 };
 use tonic::{Code, Status};
 
-use crate::{STUCK, alone};
+use crate::{STALL_TIMEOUT, exclusive};
 
 fn pki(dir: &Path, arguments: &str) -> Result<()> {
     let mut command = Command::new(binary());
@@ -32,7 +32,7 @@ fn pki(dir: &Path, arguments: &str) -> Result<()> {
 
 /// Starts a hub with a certificate authority and a revocation list from `meridian pki`.
 async fn start() -> Result<Regions> {
-    let mut regions = Regions::found(&RegionsPlan::of(&[])?).await?;
+    let mut regions = Regions::start_hubs(&RegionsPlan::new(&[])?).await?;
     let dir = regions.dir().to_owned();
     let hub = &mut regions.hubs[0].machine;
     hub.kill();
@@ -53,7 +53,7 @@ async fn start() -> Result<Regions> {
 }
 
 async fn add(regions: &mut Regions, flags: &str) -> Result<usize> {
-    let (plan, dir) = (regions.plan_of("eu"), regions.dir());
+    let (plan, dir) = (regions.node_plan("eu"), regions.dir());
     let name = &plan.name;
     pki(
         dir,
@@ -63,7 +63,7 @@ async fn add(regions: &mut Regions, flags: &str) -> Result<usize> {
         cert: dir.join(format!("eu/{name}.crt")),
         key: dir.join(format!("eu/{name}.key")),
     });
-    let node = regions.add_as(&NodePlan { identity, ..plan })?;
+    let node = regions.add_with(&NodePlan { identity, ..plan })?;
     regions.nodes[node].machine.ready().await?;
     Ok(node)
 }
@@ -78,7 +78,7 @@ fn denied<T: std::fmt::Debug>(response: Result<T, Status>) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revocation_closes_open_links_and_rejects_new_ones() -> Result<()> {
-    let _machine = alone().await;
+    let _exclusive = exclusive().await;
     let mut regions = start().await?;
     let kept = add(&mut regions, "").await?;
     add(&mut regions, "").await?;
@@ -87,7 +87,7 @@ async fn revocation_closes_open_links_and_rejects_new_ones() -> Result<()> {
     pki(regions.dir(), "issue --region eu --name unused")?;
     pki(regions.dir(), "revoke eu/unused.crt")?;
     for event in ["link closed: certificate revoked", "it is revoked"] {
-        eventually(SOON, event, || async {
+        eventually(TIMEOUT, event, || async {
             let log = regions.hubs[0].machine.log();
             ensure!(
                 log.lines()
@@ -107,16 +107,16 @@ async fn revocation_closes_open_links_and_rejects_new_ones() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_hub_certificate_becomes_the_delegate() -> Result<()> {
-    let _machine = alone().await;
+    let _exclusive = exclusive().await;
     let mut regions = start().await?;
     add(&mut regions, "").await?;
     let trusted = add(&mut regions, "--hub").await?;
-    same("the delegate", regions.settled("eu").await?, trusted)
+    same("the delegate", regions.wait_settled("eu").await?, trusted)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<()> {
-    let _machine = alone().await;
+    let _exclusive = exclusive().await;
     let mut regions = start().await?;
     let home = regions.home()?;
     let lease = home.lease_grant(ask::lease(600)).await?.id;
@@ -129,13 +129,13 @@ async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<
     }
     let delegate = add(&mut regions, "--prefix eu/").await?;
     let member = add(&mut regions, "--prefix eu/").await?;
-    home.txn(all_of(vec![op_put("eu/new", "2"), op_put("us/new", "2")]))
+    home.txn(txn(vec![op_put("eu/new", "2"), op_put("us/new", "2")]))
         .await?;
     let last = revision(home.put(put("us/last", "3")).await?.header.as_ref())?;
 
     let (eu, us) = (Bytes::from("eu/"), Bytes::from("us/"));
     for node in [delegate, member] {
-        regions.reaches(node, last, STUCK).await?;
+        regions.wait_for_revision(node, last, STALL_TIMEOUT).await?;
         let status = regions.nodes[node].machine.status().await?;
         same("keys in the replica", &status["keys"], 2)?;
         let client = regions.nodes[node].connect()?;
@@ -144,7 +144,7 @@ async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<
             client.range(list(&eu)).await?.kvs,
             home.range(list(&eu)).await?.kvs,
         )?;
-        let mut watch = Watching::open(&client);
+        let mut watch = WatchStream::open(&client);
         watch
             .created(pb::WatchCreateRequest {
                 start_revision: 2,
@@ -173,12 +173,12 @@ async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<
         denied(client.range(list(&"e".into())).await)?;
         denied(client.put(put("us/old", "4")).await)?;
         denied(client.delete(ask::delete_all(&us)).await)?;
-        let nested = op_txn(all_of(vec![op_range(get("us/old"))]));
-        denied(client.txn(all_of(vec![nested.clone()])).await)?;
-        denied(client.txn(all_of(vec![op_put("eu/x", ""), nested])).await)?;
+        let nested = op_txn(txn(vec![op_range(get("us/old"))]));
+        denied(client.txn(txn(vec![nested.clone()])).await)?;
+        denied(client.txn(txn(vec![op_put("eu/x", ""), nested])).await)?;
         denied(
             client
-                .txn(ask::when(
+                .txn(ask::txn_if(
                     vec![ask::unchanged_since("us/old", 3)],
                     vec![],
                     vec![],

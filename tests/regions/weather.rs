@@ -9,38 +9,38 @@ use meridian_tests::{
     wan::Conditions,
 };
 
-use crate::{STUCK, alone, follow, judge, mark};
+use crate::{STALL_TIMEOUT, exclusive, watch_all, verify_watchers, write_marker};
 
 const WRITES_PER_SECOND: u32 = 100;
 
 /// How long it rains.
-const SPELL: Duration = Duration::from_secs(4);
+const LOAD_DURATION: Duration = Duration::from_secs(4);
 
 /// Fewer times would not tell the way from the machine.
-const TIMES: usize = 60;
+const SAMPLES_MIN: usize = 60;
 
 /// What every other revision may take at most on a bad way: a lost packet costs some round trips.
-fn patience(between: &Conditions) -> Duration {
+fn median_limit(between: &Conditions) -> Duration {
     between.delay * 16 + Duration::from_secs(1)
 }
 
-async fn holds(what: &str, between: Conditions) -> Result<()> {
-    let _machine = alone().await;
-    let plan = RegionsPlan::of(&[("eu", 2), ("ap", 1)])?.over(between);
+async fn check(what: &str, between: Conditions) -> Result<()> {
+    let _exclusive = exclusive().await;
+    let plan = RegionsPlan::new(&[("eu", 2), ("ap", 1)])?.with_wan(between);
     let regions = Regions::start(&plan).await?;
-    let (followers, from) = follow(&regions).await?;
+    let (followers, from) = watch_all(&regions).await?;
     let load = Writers::start(&regions.cluster.endpoints(), WRITES_PER_SECOND, 3)?;
     let mut load = Some(load);
     let (started, mut times) = (Instant::now(), Vec::new());
-    while load.is_some() || times.len() < TIMES {
+    while load.is_some() || times.len() < SAMPLES_MIN {
         // The worst ways carry less than the load brings: it must come to an end.
-        if let Some(load) = load.take_if(|_| started.elapsed() >= SPELL) {
-            load.end().await?;
+        if let Some(load) = load.take_if(|_| started.elapsed() >= LOAD_DURATION) {
+            load.stop().await?;
         }
         let written = Instant::now();
-        let revision = mark(&regions).await?;
+        let revision = write_marker(&regions).await?;
         for follower in &followers {
-            times.push(follower.sees(revision, STUCK).await? - written);
+            times.push(follower.wait_for(revision, STALL_TIMEOUT).await? - written);
         }
     }
     times.sort_unstable();
@@ -52,10 +52,10 @@ async fn holds(what: &str, between: Conditions) -> Result<()> {
         at(1.0),
         times.len()
     );
-    let events = judge(&regions, followers, from).await?;
+    let events = verify_watchers(&regions, followers, from).await?;
     println!("{what}: {events} events at each of three watchers");
     // The rest is longer where the machine stands still.
-    ensure!(at(0.5) <= patience(&between), "median {:?}", at(0.5));
+    ensure!(at(0.5) <= median_limit(&between), "median {:?}", at(0.5));
     Ok(())
 }
 
@@ -64,32 +64,32 @@ fn far(millis: u64) -> Conditions {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn eighty_ms_and_one_per_cent_lost() -> Result<()> {
-    holds("80 ms, 1 %", far(80).losing(0.01)).await
+async fn log_survives_one_percent_loss_at_80_ms() -> Result<()> {
+    check("80 ms, 1 %", far(80).with_loss(0.01)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn eighty_ms_and_five_per_cent_lost() -> Result<()> {
-    holds("80 ms, 5 %", far(80).losing(0.05)).await
+    check("80 ms, 5 %", far(80).with_loss(0.05)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_hundred_and_twenty_ms_and_one_per_cent_lost() -> Result<()> {
-    holds("220 ms, 1 %", far(220).losing(0.01)).await
+    check("220 ms, 1 %", far(220).with_loss(0.01)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_hundred_and_twenty_ms_and_five_per_cent_lost() -> Result<()> {
-    holds("220 ms, 5 %", far(220).losing(0.05)).await
+async fn log_survives_five_percent_loss_at_220_ms() -> Result<()> {
+    check("220 ms, 5 %", far(220).with_loss(0.05)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn doubled_late_and_out_of_order() -> Result<()> {
+async fn log_survives_duplication_and_reordering() -> Result<()> {
     let between = Conditions {
         jitter: Duration::from_millis(10),
         reorder: 0.05,
         duplicate: 0.05,
-        ..far(40).losing(0.01)
+        ..far(40).with_loss(0.01)
     };
-    holds("40 ms, jitter 10 ms, 5 % doubled, 5 % late", between).await
+    check("40 ms, jitter 10 ms, 5 % doubled, 5 % late", between).await
 }

@@ -66,7 +66,7 @@ pub fn lease(ttl: i64) -> LeaseGrantRequest {
 
 /// A transaction without conditions.
 #[must_use]
-pub fn all_of(success: Vec<RequestOp>) -> TxnRequest {
+pub fn txn(success: Vec<RequestOp>) -> TxnRequest {
     TxnRequest {
         compare: Vec::new(),
         success,
@@ -76,7 +76,7 @@ pub fn all_of(success: Vec<RequestOp>) -> TxnRequest {
 
 /// A transaction with conditions.
 #[must_use]
-pub fn when(compare: Vec<Compare>, success: Vec<RequestOp>, failure: Vec<RequestOp>) -> TxnRequest {
+pub fn txn_if(compare: Vec<Compare>, success: Vec<RequestOp>, failure: Vec<RequestOp>) -> TxnRequest {
     TxnRequest {
         compare,
         success,
@@ -102,7 +102,7 @@ pub fn op_put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> RequestOp {
 
 /// A write inside a transaction, in full.
 #[must_use]
-pub fn op_put_as(put: PutRequest) -> RequestOp {
+pub fn op_put_request(put: PutRequest) -> RequestOp {
     RequestOp {
         request: Some(Request::RequestPut(put)),
     }

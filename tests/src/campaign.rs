@@ -24,10 +24,10 @@ pub struct Campaign {
 impl Campaign {
     /// What the environment asks for; [`SEED`] and no limit unless told.
     #[must_use]
-    pub fn told() -> Self {
-        let minutes: Option<u64> = number("MERIDIAN_MINUTES");
+    pub fn from_env() -> Self {
+        let minutes: Option<u64> = env_number("MERIDIAN_MINUTES");
         Self {
-            seed: number("MERIDIAN_SEED").unwrap_or(SEED),
+            seed: env_number("MERIDIAN_SEED").unwrap_or(SEED),
             limit: minutes.map(|minutes| Duration::from_secs(minutes.saturating_mul(60))),
         }
     }
@@ -53,6 +53,6 @@ impl Campaign {
 
 /// The number in a variable, if it is set and is one.
 #[must_use]
-pub fn number<T: FromStr>(variable: &str) -> Option<T> {
+pub fn env_number<T: FromStr>(variable: &str) -> Option<T> {
     env::var(variable).ok()?.trim().parse().ok()
 }

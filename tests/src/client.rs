@@ -22,15 +22,15 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::{conversation::Conversation, pki::Identity};
-use login::{Login, is_stale};
+use crate::{conversation::GrpcStream, pki::Identity};
+use login::{Login, is_token_error};
 use untouched::BytesCodec;
 
 /// Above every deadline a server has for one call (etcd: 5 s + 2 elections).
-const CALL_PATIENCE: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A status must not hide behind a slow connect: loopback answers at once or never, but for a starved machine.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(15);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// One connection to one endpoint.
 #[derive(Clone, Debug)]
@@ -46,9 +46,9 @@ impl Client {
     /// # Errors
     /// When `url` is none.
     pub fn connect(url: &str) -> Result<Self> {
-        let (url, login) = Login::of(url);
+        let (url, login) = Login::from_url(url);
         let endpoint = Endpoint::from_shared(url).context("an endpoint is a URL")?;
-        let endpoint = endpoint.connect_timeout(CONNECT_PATIENCE);
+        let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);
         Ok(Self {
             channel: endpoint.connect_lazy(),
             metadata: MetadataMap::new(),
@@ -67,7 +67,7 @@ impl Client {
             tls = tls.identity(tonic::transport::Identity::from_pem(cert, key));
         }
         let endpoint = Endpoint::from_shared(url.to_owned()).context("an endpoint is a URL")?;
-        let endpoint = endpoint.connect_timeout(CONNECT_PATIENCE);
+        let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);
         Ok(Self {
             channel: endpoint.tls_config(tls)?.connect_lazy(),
             metadata: MetadataMap::new(),
@@ -115,9 +115,9 @@ impl Client {
     }
 
     /// Whether a call was refused for its token, and there is another now.
-    async fn has_new_token(&self, refusal: Option<&Status>) -> Result<bool, Status> {
+    async fn renew_rejected_token(&self, refusal: Option<&Status>) -> Result<bool, Status> {
         match &self.login {
-            Some(login) if refusal.is_some_and(is_stale) => {
+            Some(login) if refusal.is_some_and(is_token_error) => {
                 login.renew(self).await?;
                 Ok(true)
             }
@@ -144,9 +144,9 @@ impl Client {
     {
         loop {
             let codec = ProstCodec::<Q, A>::default();
-            let answer = self.unary_coded(path, message.clone(), codec).await;
+            let answer = self.unary_with_codec(path, message.clone(), codec).await;
             // The home may move between the two, so this may be so more than once.
-            if !self.has_new_token(answer.as_ref().err()).await? {
+            if !self.renew_rejected_token(answer.as_ref().err()).await? {
                 return answer;
             }
         }
@@ -157,12 +157,12 @@ impl Client {
     /// # Errors
     /// The status that the server answered.
     pub async fn unary_bytes(&self, path: &'static str, message: Bytes) -> Result<Bytes, Status> {
-        self.unary_coded(path, message, BytesCodec)
+        self.unary_with_codec(path, message, BytesCodec)
             .await
             .map(Response::into_inner)
     }
 
-    async fn unary_coded<Q, A, C>(
+    async fn unary_with_codec<Q, A, C>(
         &self,
         path: &'static str,
         message: Q,
@@ -185,43 +185,43 @@ impl Client {
             )
             .await
         };
-        let answer = tokio::time::timeout(CALL_PATIENCE, call).await;
+        let answer = tokio::time::timeout(CALL_TIMEOUT, call).await;
         answer.unwrap_or_else(|_| {
             Err(Status::unknown(format!(
-                "no answer within {CALL_PATIENCE:?} (harness)"
+                "no answer within {CALL_TIMEOUT:?} (harness)"
             )))
         })
     }
 
     /// Opens a stream in both directions.
     #[must_use]
-    pub fn converse<Q, A>(&self, path: &'static str) -> Conversation<Q, A>
+    pub fn stream<Q, A>(&self, path: &'static str) -> GrpcStream<Q, A>
     where
         Q: Message + Send + Sync + 'static,
         A: Message + Default + Send + Sync + 'static,
     {
         let metadata = self.clone().stream_metadata();
-        Conversation::open(self.grpc(), metadata, path, ProstCodec::default())
+        GrpcStream::open(self.grpc(), metadata, path, ProstCodec::default())
     }
 
     /// Opens a stream in both directions that carries these very bytes.
     #[must_use]
-    pub fn converse_bytes(&self, path: &'static str) -> Conversation<Bytes, Bytes> {
+    pub fn stream_bytes(&self, path: &'static str) -> GrpcStream<Bytes, Bytes> {
         let metadata = self.clone().stream_metadata();
-        Conversation::open(self.grpc(), metadata, path, BytesCodec)
+        GrpcStream::open(self.grpc(), metadata, path, BytesCodec)
     }
 
     /// Sends one message and listens to a stream.
     #[must_use]
-    pub fn listen<Q, A>(&self, path: &'static str, message: Q) -> Conversation<Q, A>
+    pub fn server_stream<Q, A>(&self, path: &'static str, message: Q) -> GrpcStream<Q, A>
     where
         Q: Message + Send + Sync + 'static,
         A: Message + Default + Send + Sync + 'static,
     {
-        let mut conversation = self.converse(path);
-        conversation.send(message);
-        conversation.half_close();
-        conversation
+        let mut stream = self.stream(path);
+        stream.send(message);
+        stream.half_close();
+        stream
     }
 }
 

@@ -15,11 +15,11 @@ use crate::{
     process::Process,
     release::Release,
     users,
-    wait::{SOON, eventually, within},
+    wait::{TIMEOUT, eventually, within},
 };
 
 use plan::arguments;
-pub use plan::{ClusterPlan, ClusterTls};
+pub use plan::{EtcdConfig, EtcdTls};
 
 /// Starts given up after this many port clashes in a row.
 const START_TRIES: usize = 5;
@@ -27,9 +27,9 @@ const START_TRIES: usize = 5;
 /// Why a test of linearizable reads tells nothing: a leader that nobody hurt was deposed. One that wakes up and does
 /// not know of it answers from what it had (etcd #20418), and then no gateway can do better.
 #[derive(Debug)]
-pub struct Deceived;
+pub struct UnplannedElection;
 
-impl fmt::Display for Deceived {
+impl fmt::Display for UnplannedElection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a leader of etcd stood still and was deposed")
     }
@@ -40,7 +40,7 @@ impl fmt::Display for Deceived {
 pub struct Cluster {
     release: &'static Release,
     members: Vec<Member>,
-    tls: Option<ClusterTls>,
+    tls: Option<EtcdTls>,
     has_users: bool,
     dir: TempDir,
 }
@@ -60,7 +60,7 @@ impl Cluster {
     ///
     /// # Errors
     /// When a member does not come up; its last log lines are part of the error.
-    pub async fn start(plan: &ClusterPlan) -> Result<Self> {
+    pub async fn start(plan: &EtcdConfig) -> Result<Self> {
         for _ in 0..START_TRIES {
             let mut cluster = Self::prepare(plan)?;
             for member in 0..plan.members {
@@ -80,7 +80,7 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::start`].
     pub async fn single(release: &'static Release) -> Result<Self> {
-        Self::start(&ClusterPlan::new(release, 1)).await
+        Self::start(&EtcdConfig::new(release, 1)).await
     }
 
     /// A three-member cluster of `release`.
@@ -88,7 +88,7 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::start`].
     pub async fn triple(release: &'static Release) -> Result<Self> {
-        Self::start(&ClusterPlan::new(release, 3)).await
+        Self::start(&EtcdConfig::new(release, 3)).await
     }
 
     /// Gives `plan` its folder and its ports and starts nothing: its members' data is to be put there
@@ -96,7 +96,7 @@ impl Cluster {
     ///
     /// # Errors
     /// When there is no folder, or no port.
-    pub fn prepare(plan: &ClusterPlan) -> Result<Self> {
+    pub fn prepare(plan: &EtcdConfig) -> Result<Self> {
         let dir = tempfile::Builder::new()
             .prefix("meridian-etcd-")
             .tempdir()
@@ -122,7 +122,7 @@ impl Cluster {
                 args.push("--unsafe-no-fsync".to_owned());
             }
             args.extend(plan.flags.iter().cloned());
-            args.extend(plan.tls.iter().flat_map(ClusterTls::arguments));
+            args.extend(plan.tls.iter().flat_map(EtcdTls::arguments));
             Member {
                 log: dir.path().join(format!("{name}.log")),
                 name,
@@ -153,7 +153,7 @@ impl Cluster {
     ///
     /// # Errors
     /// When a member does not come up; its last log lines are part of the error.
-    pub async fn begin(&mut self) -> Result<()> {
+    pub async fn start_all(&mut self) -> Result<()> {
         for member in 0..self.members.len() {
             self.launch(member)?;
         }
@@ -195,11 +195,11 @@ impl Cluster {
     }
 
     async fn member_serves(&mut self, n: usize) -> Result<()> {
-        eventually(SOON, "an etcd member serves linearizable reads", || {
+        eventually(TIMEOUT, "an etcd member serves linearizable reads", || {
             let ended = self.members[n]
                 .process
                 .as_mut()
-                .and_then(|process| process.ended().ok().flatten());
+                .and_then(|process| process.exit_status().ok().flatten());
             let client = self.connect(n);
             async move {
                 // Waiting is in vain then; the log tells why.
@@ -269,7 +269,7 @@ impl Cluster {
     }
 
     /// Clients of it are root from now on.
-    pub fn now_has_users(&mut self) {
+    pub fn log_in_as_root(&mut self) {
         self.has_users = true;
     }
 
@@ -297,7 +297,7 @@ impl Cluster {
     /// # Errors
     /// When none leads for long.
     pub async fn leader(&self) -> Result<usize> {
-        eventually(SOON, "the cluster has a leader", || async {
+        eventually(TIMEOUT, "the cluster has a leader", || async {
             for n in 0..self.members.len() {
                 let Ok(client) = self.connect(n) else {
                     continue;
@@ -342,7 +342,7 @@ impl Cluster {
             return Ok(());
         };
         process.signal(Signal::TERM)?;
-        process.ends(SOON).await?;
+        process.wait_exit(TIMEOUT).await?;
         Ok(())
     }
 
@@ -384,7 +384,7 @@ impl Cluster {
     ///
     /// # Errors
     /// When it does not.
-    pub async fn recovered(&mut self, n: usize) -> Result<()> {
+    pub async fn wait_healthy(&mut self, n: usize) -> Result<()> {
         self.member_serves(n).await
     }
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::{
     gateway::{Gateway, GatewayPlan},
-    plain_http::{self, Answer},
+    plain_http::{self, HttpResponse},
     ports,
 };
 
@@ -71,7 +71,7 @@ impl Consul {
     ///
     /// # Errors
     /// When no answer comes.
-    pub async fn ask(&self, method: Method, path: &str, body: &str) -> Result<Answer> {
+    pub async fn request(&self, method: Method, path: &str, body: &str) -> Result<HttpResponse> {
         let body = Bytes::copy_from_slice(body.as_bytes());
         let request = plain_http::request(self.address, method, path, body)?;
         plain_http::call(self.address, request).await
@@ -82,7 +82,7 @@ impl Consul {
     /// # Errors
     /// When it is not, or no JSON.
     pub async fn get(&self, path: &str) -> Result<Value> {
-        let answer = self.ask(Method::GET, path, "").await?;
+        let answer = self.request(Method::GET, path, "").await?;
         let status = answer.status;
         ensure!(status.is_success(), "{path}: {status} {:?}", answer.body);
         answer.json()
@@ -93,7 +93,7 @@ impl Consul {
     /// # Errors
     /// When it is not.
     pub async fn put(&self, path: &str, body: &str) -> Result<String> {
-        let answer = self.ask(Method::PUT, path, body).await?;
+        let answer = self.request(Method::PUT, path, body).await?;
         let status = answer.status;
         ensure!(status.is_success(), "{path}: {status} {:?}", answer.body);
         Ok(String::from_utf8_lossy(&answer.body).into_owned())
@@ -104,7 +104,7 @@ impl Consul {
     /// # Errors
     /// When it tells none.
     pub async fn index(&self, path: &str) -> Result<u64> {
-        let answer = self.ask(Method::GET, path, "").await?;
+        let answer = self.request(Method::GET, path, "").await?;
         index(&answer)
     }
 
@@ -129,9 +129,9 @@ impl Consul {
     ///
     /// # Errors
     /// When not.
-    pub async fn all_are(&self, service: &str, status: &str) -> Result<()> {
+    pub async fn expect_status(&self, service: &str, status: &str) -> Result<()> {
         let found = self.statuses(service).await?;
-        let all = found.iter().all(|(_, is)| is == status);
+        let all = found.iter().all(|(_, actual)| actual == status);
         ensure!(all && !found.is_empty(), "{service}: {found:?}");
         Ok(())
     }
@@ -141,8 +141,8 @@ impl Consul {
 ///
 /// # Errors
 /// When it tells none.
-pub fn index(answer: &Answer) -> Result<u64> {
-    let told = answer.headers.get("x-consul-index");
-    let told = told.with_context(|| format!("no index in {:?}", answer.headers))?;
-    Ok(told.to_str()?.parse()?)
+pub fn index(answer: &HttpResponse) -> Result<u64> {
+    let header = answer.headers.get("x-consul-index");
+    let header = header.with_context(|| format!("no index in {:?}", answer.headers))?;
+    Ok(header.to_str()?.parse()?)
 }

@@ -15,21 +15,21 @@ use tonic::{
 };
 
 /// How long an answer that must come may take.
-pub const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Answers kept for a test that is not reading: above this, flow control reaches the server.
-const ANSWERS_KEPT: usize = 16;
+const RESPONSE_BUFFER: usize = 16;
 
 /// An open stream; dropping it cancels the stream.
 #[derive(Debug)]
-pub struct Conversation<Q, A> {
+pub struct GrpcStream<Q, A> {
     requests: Option<mpsc::UnboundedSender<Q>>,
     answers: mpsc::Receiver<Result<A, Status>>,
     opened: Option<oneshot::Receiver<MetadataMap>>,
     task: tokio::task::JoinHandle<()>,
 }
 
-impl<Q: Send + Sync + 'static, A: Send + Sync + 'static> Conversation<Q, A> {
+impl<Q: Send + Sync + 'static, A: Send + Sync + 'static> GrpcStream<Q, A> {
     pub(crate) fn open<C>(
         mut grpc: Grpc<Channel>,
         metadata: impl Future<Output = Result<MetadataMap, Status>> + Send + 'static,
@@ -40,7 +40,7 @@ impl<Q: Send + Sync + 'static, A: Send + Sync + 'static> Conversation<Q, A> {
         C: Codec<Encode = Q, Decode = A> + Send + Sync + 'static,
     {
         let (requests, outgoing) = mpsc::unbounded_channel();
-        let (incoming, answers) = mpsc::channel(ANSWERS_KEPT);
+        let (incoming, answers) = mpsc::channel(RESPONSE_BUFFER);
         let (opening, opened) = oneshot::channel();
         let mut request = Request::new(UnboundedReceiverStream::new(outgoing));
         let task = tokio::spawn(async move {
@@ -96,29 +96,29 @@ impl<Q: Send + Sync + 'static, A: Send + Sync + 'static> Conversation<Q, A> {
         let Some(opened) = self.opened.take() else {
             bail!("the headers have been taken")
         };
-        Ok(crate::wait::within(ANSWER_PATIENCE, "response headers", opened).await??)
+        Ok(crate::wait::within(RESPONSE_TIMEOUT, "response headers", opened).await??)
     }
 
     /// The next answer.
     ///
     /// # Errors
-    /// When the stream ends instead, or nothing comes for [`ANSWER_PATIENCE`].
+    /// When the stream ends instead, or nothing comes for [`RESPONSE_TIMEOUT`].
     pub async fn next(&mut self) -> Result<A> {
-        self.next_within(ANSWER_PATIENCE).await
+        self.next_within(RESPONSE_TIMEOUT).await
     }
 
     /// The next answer, if it comes within `patience`.
     ///
     /// # Errors
     /// When the stream ends instead, or nothing comes.
-    pub async fn next_within(&mut self, patience: Duration) -> Result<A> {
-        match tokio::time::timeout(patience, self.answers.recv()).await {
+    pub async fn next_within(&mut self, timeout: Duration) -> Result<A> {
+        match tokio::time::timeout(timeout, self.answers.recv()).await {
             Ok(Some(Ok(answer))) => Ok(answer),
             Ok(Some(Err(status))) => {
                 bail!("the stream ended: {:?} {}", status.code(), status.message())
             }
             Ok(None) => bail!("the stream ended: Ok"),
-            Err(_) => bail!("no answer on the stream within {patience:?}"),
+            Err(_) => bail!("no answer on the stream within {timeout:?}"),
         }
     }
 
@@ -126,17 +126,17 @@ impl<Q: Send + Sync + 'static, A: Send + Sync + 'static> Conversation<Q, A> {
     ///
     /// # Errors
     /// When an answer comes first, or the stream stays open for `patience`.
-    pub async fn ends(&mut self, patience: Duration) -> Result<(Code, String)> {
-        match tokio::time::timeout(patience, self.answers.recv()).await {
+    pub async fn ends(&mut self, timeout: Duration) -> Result<(Code, String)> {
+        match tokio::time::timeout(timeout, self.answers.recv()).await {
             Ok(None) => Ok((Code::Ok, String::new())),
             Ok(Some(Err(status))) => Ok((status.code(), status.message().to_owned())),
             Ok(Some(Ok(_))) => bail!("an answer came where the stream should have ended"),
-            Err(_) => bail!("the stream is still open after {patience:?}"),
+            Err(_) => bail!("the stream is still open after {timeout:?}"),
         }
     }
 }
 
-impl<Q, A> Drop for Conversation<Q, A> {
+impl<Q, A> Drop for GrpcStream<Q, A> {
     fn drop(&mut self) {
         self.task.abort();
     }

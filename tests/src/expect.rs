@@ -31,18 +31,18 @@ pub fn refused<T: Debug>(answer: Result<T, Status>, code: Code, text: &str) -> R
 pub fn refused_with<T: Debug>(
     answer: Result<T, Status>,
     code: Code,
-    fits: impl Fn(&str) -> bool,
+    predicate: impl Fn(&str) -> bool,
 ) -> Result<()> {
     match answer {
         Ok(answer) => {
-            let mut shown = format!("{answer:?}");
-            shown.truncate(300);
-            bail!("answered {shown}")
+            let mut text = format!("{answer:?}");
+            text.truncate(300);
+            bail!("answered {text}")
         }
         Err(status) => {
-            let fitting = status.code() == code && fits(status.message());
+            let is_expected = status.code() == code && predicate(status.message());
             ensure!(
-                fitting,
+                is_expected,
                 "refused with {:?} {:?}",
                 status.code(),
                 status.message()
@@ -64,8 +64,8 @@ pub fn header(header: Option<&ResponseHeader>) -> Result<&ResponseHeader> {
 ///
 /// # Errors
 /// When there is no header.
-pub fn revision(of: Option<&ResponseHeader>) -> Result<i64> {
-    Ok(header(of)?.revision)
+pub fn revision(response_header: Option<&ResponseHeader>) -> Result<i64> {
+    Ok(header(response_header)?.revision)
 }
 
 /// Returns `document` unless it contains an integer that jq or JavaScript would round.

@@ -16,7 +16,7 @@ use crate::{
     client::Client,
     plain_http, ports,
     process::Process,
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
 };
 
 pub use dev::Dev;
@@ -84,7 +84,7 @@ pub struct GatewayPlan {
 impl GatewayPlan {
     /// A gateway of region `eu` before `home`.
     #[must_use]
-    pub fn before(home: Vec<String>) -> Self {
+    pub fn new(home: Vec<String>) -> Self {
         Self {
             node: "gw-1".to_owned(),
             region: "eu".to_owned(),
@@ -179,8 +179,8 @@ impl Gateway {
     /// When the process ends, or it does not say so.
     pub async fn ready(&mut self) -> Result<()> {
         let admin = self.admin;
-        eventually(SOON, "the gateway is ready", || {
-            let ended = self.process.ended();
+        eventually(TIMEOUT, "the gateway is ready", || {
+            let ended = self.process.exit_status();
             async move {
                 // Waiting is in vain then; the log tells why.
                 if ended?.is_some() {

@@ -55,13 +55,13 @@ const LEASES: i64 = 5;
 
 /// A source of requests; the same seed gives the same ones, as long as it is told the same revisions.
 #[derive(Debug)]
-pub struct Source {
+pub struct Generator {
     rng: Rng,
     /// The newest revision seen in an answer.
     pub revision: i64,
 }
 
-impl Source {
+impl Generator {
     /// A source of this seed, for an empty keyspace.
     #[must_use]
     pub fn new(seed: u64) -> Self {
@@ -77,7 +77,7 @@ impl Source {
             0..32 => Step::Range(self.range()),
             32..58 => Step::Put(self.put()),
             58..68 => Step::Delete(self.delete()),
-            68..86 => Step::Txn(survivable(self.txn(2))),
+            68..86 => Step::Txn(avoid_etcd_crash(self.txn(2))),
             86..88 => Step::Compact(self.compaction()),
             88..92 => Step::Grant(LeaseGrantRequest {
                 ttl: self.rng.i64(500..1000),
@@ -94,7 +94,7 @@ impl Source {
 
     /// A watch from now on.
     pub fn watch(&mut self) -> WatchCreateRequest {
-        let (key, range_end) = self.span();
+        let (key, range_end) = self.key_range();
         let filters = (0..2).filter(|_| self.rng.u8(0..4) == 0).collect();
         // An empty span is refused, and then there is nothing to compare.
         let key = if key.is_empty() {
@@ -129,7 +129,7 @@ impl Source {
     }
 
     /// A key and an end: none, a prefix's, "to the last key", or any other key, also one below.
-    fn span(&mut self) -> (Bytes, Bytes) {
+    fn key_range(&mut self) -> (Bytes, Bytes) {
         let key = self.key();
         let end = match self.rng.u8(0..8) {
             0..3 => Bytes::new(),
@@ -148,7 +148,7 @@ impl Source {
     }
 
     /// Mostly now, sometimes before, seldom in the future.
-    fn at(&mut self) -> i64 {
+    fn read_revision(&mut self) -> i64 {
         match self.rng.u8(0..12) {
             0..8 => 0,
             8 => self.rng.i64(-2..self.revision.max(1) + 3),
@@ -156,7 +156,7 @@ impl Source {
         }
     }
 
-    fn bound(&mut self) -> i64 {
+    fn revision_filter(&mut self) -> i64 {
         if self.rng.u8(0..8) == 0 {
             (self.revision - self.rng.i64(0..20)).max(0)
         } else {
@@ -165,7 +165,7 @@ impl Source {
     }
 
     fn range(&mut self) -> RangeRequest {
-        let (key, range_end) = self.span();
+        let (key, range_end) = self.key_range();
         let sort_target = if self.rng.u8(0..3) == 0 {
             self.rng.i32(0..5)
         } else {
@@ -181,16 +181,16 @@ impl Source {
             key,
             range_end,
             limit,
-            revision: self.at(),
+            revision: self.read_revision(),
             sort_order: self.rng.i32(0..3),
             sort_target,
             serializable: self.rng.bool(),
             keys_only: self.rarely(),
             count_only: self.rarely(),
-            min_mod_revision: self.bound(),
-            max_mod_revision: self.bound(),
-            min_create_revision: self.bound(),
-            max_create_revision: self.bound(),
+            min_mod_revision: self.revision_filter(),
+            max_mod_revision: self.revision_filter(),
+            min_create_revision: self.revision_filter(),
+            max_create_revision: self.revision_filter(),
         }
     }
 
@@ -228,7 +228,7 @@ impl Source {
     }
 
     fn delete(&mut self) -> DeleteRangeRequest {
-        let (key, range_end) = self.span();
+        let (key, range_end) = self.key_range();
         DeleteRangeRequest {
             key,
             range_end,
@@ -275,7 +275,7 @@ impl Source {
     }
 
     fn compare(&mut self) -> Compare {
-        let (key, range_end) = self.span();
+        let (key, range_end) = self.key_range();
         let range_end = if self.rng.bool() {
             Bytes::new()
         } else {
@@ -301,7 +301,7 @@ impl Source {
 }
 
 /// The same without the one combination that ends etcd.
-fn survivable(mut txn: TxnRequest) -> TxnRequest {
+fn avoid_etcd_crash(mut txn: TxnRequest) -> TxnRequest {
     if [&txn.success, &txn.failure]
         .into_iter()
         .flatten()
@@ -310,7 +310,7 @@ fn survivable(mut txn: TxnRequest) -> TxnRequest {
         [&mut txn.success, &mut txn.failure]
             .into_iter()
             .flatten()
-            .for_each(disarm);
+            .for_each(clear_ignore_flags);
     }
     txn
 }
@@ -327,14 +327,14 @@ fn deletes_to_the_last_key(op: &RequestOp) -> bool {
     }
 }
 
-fn disarm(op: &mut RequestOp) {
+fn clear_ignore_flags(op: &mut RequestOp) {
     match &mut op.request {
         Some(Request::RequestPut(put)) => (put.ignore_value, put.ignore_lease) = (false, false),
         Some(Request::RequestTxn(txn)) => txn
             .success
             .iter_mut()
             .chain(&mut txn.failure)
-            .for_each(disarm),
+            .for_each(clear_ignore_flags),
         Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => {}
     }
 }

@@ -12,7 +12,7 @@
 use std::collections::{HashMap, HashSet};
 
 /// Moment in a history: a number from one counter that all clients share.
-pub type Moment = u64;
+pub type Timestamp = u64;
 
 /// What is stored; every write of a history writes another one.
 pub type Value = u64;
@@ -31,7 +31,7 @@ pub enum Action {
         /// What is there then.
         new: Value,
         /// Whether it was so.
-        held: Option<bool>,
+        succeeded: Option<bool>,
     },
 }
 
@@ -41,9 +41,9 @@ pub struct Operation {
     /// What was done.
     pub action: Action,
     /// When it was called.
-    pub called: Moment,
+    pub called: Timestamp,
     /// When the answer came; none if the outcome is unknown.
-    pub returned: Option<Moment>,
+    pub returned: Option<Timestamp>,
 }
 
 /// What the search found.
@@ -63,7 +63,7 @@ const STEPS_MAX: usize = 5_000_000;
 /// Judges a history that begins with nothing stored.
 #[must_use]
 pub fn check(history: &[Operation]) -> Verdict {
-    let (settled, open) = settle(history);
+    let (settled, open) = resolve_unknown(history);
     let without = Search::new(&settled).run();
     if without == Verdict::Linearizable || open.is_empty() {
         return without;
@@ -72,10 +72,10 @@ pub fn check(history: &[Operation]) -> Verdict {
 }
 
 /// What certainly happened, with a return for each; and what nobody saw.
-fn settle(history: &[Operation]) -> (Vec<Operation>, Vec<Operation>) {
-    let mut seen_by: HashMap<Value, Moment> = HashMap::new();
+fn resolve_unknown(history: &[Operation]) -> (Vec<Operation>, Vec<Operation>) {
+    let mut seen_by: HashMap<Value, Timestamp> = HashMap::new();
     for operation in history {
-        let (Some(value), Some(returned)) = (seen(operation.action), operation.returned) else {
+        let (Some(value), Some(returned)) = (observed_value(operation.action), operation.returned) else {
             continue;
         };
         let first = seen_by.entry(value).or_insert(returned);
@@ -83,13 +83,13 @@ fn settle(history: &[Operation]) -> (Vec<Operation>, Vec<Operation>) {
     }
     let (mut settled, mut open) = (Vec::new(), Vec::new());
     for operation in history {
-        let happened = written(operation.action).and_then(|value| seen_by.get(&value));
+        let happened = written_value(operation.action).and_then(|value| seen_by.get(&value));
         match (operation.returned, happened) {
             (Some(_), _) => settled.push(*operation),
             // Seen before its call it is a violation, which the search shall find.
             (None, Some(moment)) => {
                 let (action, returned) =
-                    (held(operation.action), Some(operation.called.max(*moment)));
+                    (as_succeeded(operation.action), Some(operation.called.max(*moment)));
                 settled.push(Operation {
                     action,
                     returned,
@@ -103,31 +103,31 @@ fn settle(history: &[Operation]) -> (Vec<Operation>, Vec<Operation>) {
 }
 
 /// The value that the operation proves to have been there.
-fn seen(action: Action) -> Option<Value> {
+fn observed_value(action: Action) -> Option<Value> {
     match action {
         Action::Read(found) => found,
         Action::Swap {
             expected,
-            held: Some(true),
+            succeeded: Some(true),
             ..
         } => expected,
         Action::Swap { .. } | Action::Write(_) => None,
     }
 }
 
-fn written(action: Action) -> Option<Value> {
+fn written_value(action: Action) -> Option<Value> {
     match action {
         Action::Read(_) => None,
         Action::Write(value) | Action::Swap { new: value, .. } => Some(value),
     }
 }
 
-fn held(action: Action) -> Action {
+fn as_succeeded(action: Action) -> Action {
     match action {
         Action::Swap { expected, new, .. } => Action::Swap {
             expected,
             new,
-            held: Some(true),
+            succeeded: Some(true),
         },
         Action::Read(_) | Action::Write(_) => action,
     }
@@ -140,10 +140,10 @@ fn apply(state: Option<Value>, action: Action) -> Option<Option<Value>> {
         Action::Swap {
             expected,
             new,
-            held,
+            succeeded,
         } => {
             let holds = expected == state;
-            let possible = held.is_none_or(|held| held == holds);
+            let possible = succeeded.is_none_or(|succeeded| succeeded == holds);
             possible.then_some(if holds { Some(new) } else { state })
         }
     }
@@ -172,14 +172,14 @@ struct Search<'a> {
 }
 
 /// Index of the sentinel at both ends of the list.
-const ENDS: usize = 0;
+const SENTINEL: usize = 0;
 
 impl<'a> Search<'a> {
     fn new(history: &'a [Operation]) -> Self {
-        let mut moments: Vec<(Moment, usize, bool)> = Vec::new();
+        let mut moments: Vec<(Timestamp, usize, bool)> = Vec::new();
         for (n, operation) in history.iter().enumerate() {
             moments.push((operation.called, n, false));
-            moments.push((operation.returned.unwrap_or(Moment::MAX), n, true));
+            moments.push((operation.returned.unwrap_or(Timestamp::MAX), n, true));
         }
         // A call at the moment of a return comes first: then the two overlap.
         moments.sort_unstable_by_key(|(moment, n, is_return)| (*moment, *is_return, *n));
@@ -204,7 +204,7 @@ impl<'a> Search<'a> {
                 calls[*n] = index;
             }
         }
-        entries[ENDS].after = usize::from(last > 0);
+        entries[SENTINEL].after = usize::from(last > 0);
         Self {
             history,
             entries,
@@ -217,15 +217,15 @@ impl<'a> Search<'a> {
     }
 
     fn run(&mut self) -> Verdict {
-        let mut at = self.entries[ENDS].after;
+        let mut at = self.entries[SENTINEL].after;
         for _ in 0..STEPS_MAX {
-            if self.entries[ENDS].after == ENDS {
+            if self.entries[SENTINEL].after == SENTINEL {
                 return Verdict::Linearizable;
             }
             let entry = self.entries[at];
             if entry.returns_at.is_some() {
-                at = if self.take(at) {
-                    self.entries[ENDS].after
+                at = if self.try_apply(at) {
+                    self.entries[SENTINEL].after
                 } else {
                     entry.after
                 };
@@ -235,7 +235,7 @@ impl<'a> Search<'a> {
             if self.path.len() >= self.deepest.0 {
                 self.deepest = (self.path.len(), entry.operation);
             }
-            match self.give_back() {
+            match self.backtrack() {
                 Some(call) => at = self.entries[call].after,
                 None => return Verdict::Violated(self.history[self.deepest.1]),
             }
@@ -244,7 +244,7 @@ impl<'a> Search<'a> {
     }
 
     /// Applies the operation called at `call`, if the model allows it and it leads to something new.
-    fn take(&mut self, call: usize) -> bool {
+    fn try_apply(&mut self, call: usize) -> bool {
         let operation = self.entries[call].operation;
         let Some(state) = apply(self.state, self.history[operation].action) else {
             return false;
@@ -263,7 +263,7 @@ impl<'a> Search<'a> {
         true
     }
 
-    fn give_back(&mut self) -> Option<usize> {
+    fn backtrack(&mut self) -> Option<usize> {
         let (call, state) = self.path.pop()?;
         let operation = self.entries[call].operation;
         self.done[operation / 64] &= !(1 << (operation % 64));

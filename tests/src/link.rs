@@ -11,7 +11,7 @@ mod status;
 mod udp;
 
 pub use hub::{Hub, HubPlan};
-pub use machine::Machine;
+pub use machine::NodeProcess;
 pub use node::{Node, NodePlan};
-pub use site::{Moved, Place, Site, SitePlan};
+pub use site::{CommandOutput, PreparedSite, Site, SitePlan};
 pub use status::LinkStatus;

@@ -15,14 +15,14 @@ use serde_json::Value;
 use crate::{
     cluster::Cluster,
     gateway::binary,
-    link::Machine,
+    link::NodeProcess,
     plain_http, ports,
     wait::{eventually, within},
     wan::{Conditions, Gate, Wan},
 };
 
 /// A status comes from memory: later than this, the process is not well, or frozen.
-const STATUS_PATIENCE: Duration = Duration::from_secs(10);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What to start.
 #[derive(Clone, Debug)]
@@ -32,9 +32,9 @@ pub struct MirrorPlan {
     /// For how long leases outlive it, as the file spells it.
     pub lease_hold: String,
     /// Who it is at the home, if it is anybody: a user, and the file of the password.
-    pub at_home: Option<(String, PathBuf)>,
+    pub home_login: Option<(String, PathBuf)>,
     /// Whether it sends revisions in rows, by the standby's peer ports.
-    pub in_rows: bool,
+    pub raft_proposals: bool,
 }
 
 impl MirrorPlan {
@@ -44,15 +44,15 @@ impl MirrorPlan {
         Self {
             name: name.to_owned(),
             lease_hold: "10m".to_owned(),
-            at_home: None,
-            in_rows: false,
+            home_login: None,
+            raft_proposals: false,
         }
     }
 
     /// Its configuration file.
     #[must_use]
     pub fn config(&self, home: &[String], standby: &[String], admin: SocketAddr) -> String {
-        let login = self.at_home.as_ref().map(|(user, file)| {
+        let login = self.home_login.as_ref().map(|(user, file)| {
             let file = file.display().to_string();
             format!("user = {user:?}\npassword_file = {file:?}\n")
         });
@@ -72,7 +72,7 @@ impl MirrorPlan {
 #[derive(Debug)]
 pub struct Mirror {
     /// The process.
-    pub machine: Machine,
+    pub machine: NodeProcess,
     home: Vec<Wan>,
     /// To the client ports, then to the peer ports.
     standby: [Vec<Wan>; 2],
@@ -94,19 +94,19 @@ impl Mirror {
             .iter()
             .map(|(_, peer)| address(peer))
             .collect::<Result<_>>()?;
-        let home = ways(addresses(home)).await?;
-        let standby = [ways(addresses(standby)).await?, ways(peers).await?];
+        let home = proxies(addresses(home)).await?;
+        let standby = [proxies(addresses(standby)).await?, proxies(peers).await?];
         let [admin] = ports::free::<1>()?;
         let urls = |ways: &[Wan]| -> Vec<String> { ways.iter().map(Wan::endpoint).collect() };
         let mut config = plan.config(&urls(&home), &urls(&standby[0]), admin);
-        if plan.in_rows {
+        if plan.raft_proposals {
             let peers = urls(&standby[1]);
             config.push_str(&format!(
                 "\n[mirror.standby.peers]\nendpoints = {peers:?}\n"
             ));
         }
         Ok(Self {
-            machine: Machine::prepare(("ap", &plan.name), admin, &config, dir)?,
+            machine: NodeProcess::prepare(("ap", &plan.name), admin, &config, dir)?,
             home,
             standby,
         })
@@ -119,7 +119,7 @@ impl Mirror {
 
     /// The same on its ways to the standby.
     pub fn gate_standby(&self, gate: Gate) {
-        self.standby.iter().for_each(|ways| set(ways, gate));
+        self.standby.iter().for_each(|proxies| set(proxies, gate));
     }
 
     /// `/mirror.json`.
@@ -128,7 +128,7 @@ impl Mirror {
     /// When it does not answer.
     pub async fn status(&self) -> Result<Value> {
         let answer = plain_http::get(self.machine.admin, "/mirror.json");
-        let answer = within(STATUS_PATIENCE, "a status", answer).await??;
+        let answer = within(STATUS_TIMEOUT, "a status", answer).await??;
         ensure!(answer.status.is_success(), "{}", answer.status);
         answer.json()
     }
@@ -137,7 +137,7 @@ impl Mirror {
     ///
     /// # Errors
     /// When it does not come to that by the deadline.
-    pub async fn comes_to(&self, state: &str, deadline: Duration) -> Result<Value> {
+    pub async fn wait_for_state(&self, state: &str, deadline: Duration) -> Result<Value> {
         let what = format!("{} is {state}", self.machine.name);
         let reached = eventually(deadline, &what, || async {
             let status = self.status().await?;
@@ -160,14 +160,14 @@ impl Mirror {
             .stdin(Stdio::null());
         let ran = tokio::task::spawn_blocking(move || command.output()).await?;
         let ran = ran.context("start meridian mirror verify")?;
-        let said = String::from_utf8_lossy(&ran.stdout).into_owned();
+        let output = String::from_utf8_lossy(&ran.stdout).into_owned();
         ensure!(
             ran.status.success(),
-            "meridian mirror verify: {}\n{said}{}",
+            "meridian mirror verify: {}\n{output}{}",
             ran.status,
             String::from_utf8_lossy(&ran.stderr)
         );
-        let last = said.lines().last().context("it said nothing")?;
+        let last = output.lines().last().context("it said nothing")?;
         serde_json::from_str(last).with_context(|| format!("JSON, not {last:?}"))
     }
 }
@@ -183,16 +183,16 @@ fn address(url: &str) -> Result<SocketAddr> {
     address.with_context(|| format!("an address in {url}"))
 }
 
-async fn ways(targets: Vec<SocketAddr>) -> Result<Vec<Wan>> {
-    let mut ways = Vec::new();
+async fn proxies(targets: Vec<SocketAddr>) -> Result<Vec<Wan>> {
+    let mut proxies = Vec::new();
     for target in targets {
-        ways.push(Wan::start(target).await?);
+        proxies.push(Wan::start(target).await?);
     }
-    Ok(ways)
+    Ok(proxies)
 }
 
-fn set(ways: &[Wan], gate: Gate) {
-    for way in ways {
-        way.set(Conditions::default().behind(gate));
+fn set(proxies: &[Wan], gate: Gate) {
+    for proxy in proxies {
+        proxy.set(Conditions::default().with_gate(gate));
     }
 }

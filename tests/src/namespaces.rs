@@ -20,7 +20,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// What one end of the cable has carried since it was laid.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Carried {
+pub struct InterfaceStats {
     /// Bytes sent by this end, headers of Ethernet, IP and UDP included.
     pub sent_bytes: u64,
     /// Packets sent by this end.
@@ -31,7 +31,7 @@ pub struct Carried {
     pub received_packets: u64,
 }
 
-impl Sub for Carried {
+impl Sub for InterfaceStats {
     type Output = Self;
 
     fn sub(self, earlier: Self) -> Self {
@@ -55,42 +55,42 @@ pub struct Namespace {
 
 /// Two namespaces and the cable between them.
 #[derive(Debug)]
-pub struct Cable {
+pub struct VethPair {
     /// One end.
     pub near: Namespace,
     /// The other.
     pub far: Namespace,
 }
 
-impl Cable {
+impl VethPair {
     /// Lays a cable; `None`, with a line that says why, where this is not permitted.
     ///
     /// # Errors
     /// When it is permitted and fails nevertheless.
-    pub fn lay() -> Result<Option<Self>> {
-        static TURN: AtomicU16 = AtomicU16::new(0);
+    pub fn create() -> Result<Option<Self>> {
+        static NEXT_ID: AtomicU16 = AtomicU16::new(0);
         let name = format!(
             "mrd-{}-{}",
             std::process::id(),
-            TURN.fetch_add(1, Ordering::Relaxed)
+            NEXT_ID.fetch_add(1, Ordering::Relaxed)
         );
-        let cable = Self {
+        let pair = Self {
             near: Namespace::named(&name, "a", Ipv4Addr::new(10, 203, 0, 1)),
             far: Namespace::named(&name, "b", Ipv4Addr::new(10, 203, 0, 2)),
         };
-        if let Err(refusal) = ip(&["netns", "add", &cable.near.name]) {
+        if let Err(refusal) = ip(&["netns", "add", &pair.near.name]) {
             println!("SKIPPED: network namespaces are not permitted here: {refusal:#}");
             return Ok(None);
         }
-        cable.connect()?;
-        Ok(Some(cable))
+        pair.connect()?;
+        Ok(Some(pair))
     }
 
     fn connect(&self) -> Result<()> {
         let (near, far) = (&self.near, &self.far);
         ip(&["netns", "add", &far.name])?;
         // Made inside a namespace, so that the machine's own network never sees it.
-        let cable = [
+        let pair = [
             "link",
             "add",
             &near.interface,
@@ -100,7 +100,7 @@ impl Cable {
             "name",
         ];
         let far_end = [far.interface.as_str(), "netns", &far.name];
-        near.ip(&[cable.as_slice(), &far_end].concat())?;
+        near.ip(&[pair.as_slice(), &far_end].concat())?;
         for end in [near, far] {
             let address = format!("{}/30", end.address);
             end.ip(&["address", "add", &address, "dev", &end.interface])?;
@@ -112,9 +112,9 @@ impl Cable {
 }
 
 impl Namespace {
-    fn named(cable: &str, end: &str, address: Ipv4Addr) -> Self {
+    fn named(pair: &str, end: &str, address: Ipv4Addr) -> Self {
         Self {
-            name: format!("{cable}{end}"),
+            name: format!("{pair}{end}"),
             // Names of interfaces are short, and each namespace has its own.
             interface: format!("cable-{end}"),
             address,
@@ -150,24 +150,24 @@ impl Namespace {
         self.ip(&["link", "set", &self.interface, "down"]).map(drop)
     }
 
-    fn ip(&self, words: &[&str]) -> Result<String> {
-        ip(&[["-n", &self.name].as_slice(), words].concat())
+    fn ip(&self, args: &[&str]) -> Result<String> {
+        ip(&[["-n", &self.name].as_slice(), args].concat())
     }
 
     /// What its end of the cable has carried.
     ///
     /// # Errors
     /// When `ip` does not tell.
-    pub fn carried(&self) -> Result<Carried> {
-        let told = self.ip(&["-s", "-j", "link", "show", "dev", &self.interface])?;
-        let told: serde_json::Value = serde_json::from_str(&told).context("JSON of ip")?;
-        let number = |way: &str, what: &str| {
-            let pointer = format!("/0/stats64/{way}/{what}");
-            told.pointer(&pointer)
+    pub fn stats(&self) -> Result<InterfaceStats> {
+        let stats = self.ip(&["-s", "-j", "link", "show", "dev", &self.interface])?;
+        let stats: serde_json::Value = serde_json::from_str(&stats).context("JSON of ip")?;
+        let number = |direction: &str, what: &str| {
+            let pointer = format!("/0/stats64/{direction}/{what}");
+            stats.pointer(&pointer)
                 .and_then(serde_json::Value::as_u64)
-                .with_context(|| format!("{pointer} of {told}"))
+                .with_context(|| format!("{pointer} of {stats}"))
         };
-        Ok(Carried {
+        Ok(InterfaceStats {
             sent_bytes: number("tx", "bytes")?,
             sent_packets: number("tx", "packets")?,
             received_bytes: number("rx", "bytes")?,
@@ -192,14 +192,14 @@ fn enter(name: &str) -> Result<tokio::runtime::Runtime> {
     runtime.enable_all().build().context("start a runtime")
 }
 
-fn ip(words: &[&str]) -> Result<String> {
-    let out = Command::new("ip").args(words).output().context("run ip")?;
-    let complaint = String::from_utf8_lossy(&out.stderr);
+fn ip(args: &[&str]) -> Result<String> {
+    let out = Command::new("ip").args(args).output().context("run ip")?;
+    let stderr = String::from_utf8_lossy(&out.stderr);
     ensure!(
         out.status.success(),
         "`ip {}`: {}",
-        words.join(" "),
-        complaint.trim()
+        args.join(" "),
+        stderr.trim()
     );
     Ok(String::from_utf8_lossy(&out.stdout).into_owned())
 }

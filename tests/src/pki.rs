@@ -35,27 +35,27 @@ pub struct NodeCertificate {
     /// Whether it may be a hub.
     pub is_hub: bool,
     /// The year at whose beginning it ends, if not far away.
-    pub ends: Option<i32>,
+    pub expiry_year: Option<i32>,
 }
 
 impl NodeCertificate {
     /// Of an ordinary node of `region`.
     #[must_use]
-    pub fn of(region: &str, name: &str) -> Self {
+    pub fn node(region: &str, name: &str) -> Self {
         Self {
             region: region.to_owned(),
             name: name.to_owned(),
             is_hub: false,
-            ends: None,
+            expiry_year: None,
         }
     }
 
     /// Of a node that may be a hub.
     #[must_use]
-    pub fn of_hub(region: &str, name: &str) -> Self {
+    pub fn hub(region: &str, name: &str) -> Self {
         Self {
             is_hub: true,
-            ..Self::of(region, name)
+            ..Self::node(region, name)
         }
     }
 
@@ -73,7 +73,7 @@ impl NodeCertificate {
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
-        if let Some(year) = self.ends {
+        if let Some(year) = self.expiry_year {
             params.not_before = date_time_ymd(year - 1, 1, 1);
             params.not_after = date_time_ymd(year, 1, 1);
         }
@@ -83,19 +83,19 @@ impl NodeCertificate {
 
 /// What an authority has left in its folder, for who does not hold its key.
 #[derive(Clone, Debug)]
-pub struct Issued {
+pub struct IssuedFiles {
     /// Its own certificate.
     pub ca: PathBuf,
     stem: PathBuf,
 }
 
-impl Issued {
+impl IssuedFiles {
     /// The files of a node it has issued a certificate for.
     #[must_use]
     pub fn identity(&self, region: &str, name: &str) -> Identity {
-        let path = |ending: &str| {
+        let path = |extension: &str| {
             let stem = self.stem.display();
-            PathBuf::from(format!("{stem}-{region}-{name}.{ending}"))
+            PathBuf::from(format!("{stem}-{region}-{name}.{extension}"))
         };
         Identity {
             cert: path("crt"),
@@ -139,8 +139,8 @@ impl Authority {
 
     /// What the authority `name` has left in `dir`.
     #[must_use]
-    pub fn issued(dir: &Path, name: &str) -> Issued {
-        Issued {
+    pub fn issued(dir: &Path, name: &str) -> IssuedFiles {
+        IssuedFiles {
             ca: dir.join(format!("{name}.crt")),
             stem: dir.join(name),
         }
@@ -230,7 +230,7 @@ impl Authority {
     pub async fn put_topology(&self, etcd: &Client, record: &str) -> Result<()> {
         let record = Topology::parse(record.as_bytes())?;
         let Identity { cert, key } =
-            self.issue_node(&NodeCertificate::of_hub(&record.home, "signer"))?;
+            self.issue_node(&NodeCertificate::hub(&record.home, "signer"))?;
         let link = LinkConfig {
             ca: self.file(),
             crl: None,
@@ -253,7 +253,7 @@ impl Authority {
     fn sign(&self, name: &str, params: CertificateParams) -> Result<Identity> {
         let key = KeyPair::generate()?;
         let cert = params.signed_by(&key, &self.issuer)?;
-        let path = |ending: &str| self.dir.join(format!("{}-{name}.{ending}", self.name));
+        let path = |extension: &str| self.dir.join(format!("{}-{name}.{extension}", self.name));
         let identity = Identity {
             cert: path("crt"),
             key: path("key"),

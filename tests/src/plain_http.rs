@@ -11,11 +11,11 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::{net::TcpStream, task::JoinHandle};
 
-use crate::{conversation::ANSWER_PATIENCE, wait::within};
+use crate::{conversation::RESPONSE_TIMEOUT, wait::within};
 
 /// A whole answer.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     /// Status of the answer.
     pub status: StatusCode,
     /// Its headers.
@@ -24,7 +24,7 @@ pub struct Answer {
     pub body: Bytes,
 }
 
-impl Answer {
+impl HttpResponse {
     /// The body as JSON.
     ///
     /// # Errors
@@ -38,7 +38,7 @@ impl Answer {
 ///
 /// # Errors
 /// When no answer comes.
-pub async fn get(address: SocketAddr, path: &str) -> Result<Answer> {
+pub async fn get(address: SocketAddr, path: &str) -> Result<HttpResponse> {
     call(address, request(address, Method::GET, path, Bytes::new())?).await
 }
 
@@ -46,7 +46,7 @@ pub async fn get(address: SocketAddr, path: &str) -> Result<Answer> {
 ///
 /// # Errors
 /// When no answer comes.
-pub async fn post(address: SocketAddr, path: &str, body: impl Into<Bytes>) -> Result<Answer> {
+pub async fn post(address: SocketAddr, path: &str, body: impl Into<Bytes>) -> Result<HttpResponse> {
     call(address, request(address, Method::POST, path, body.into())?).await
 }
 
@@ -74,19 +74,19 @@ pub fn request(
 ///
 /// # Errors
 /// When no answer comes.
-pub async fn call(address: SocketAddr, request: Request<Full<Bytes>>) -> Result<Answer> {
+pub async fn call(address: SocketAddr, request: Request<Full<Bytes>>) -> Result<HttpResponse> {
     let work = async {
         let (response, connection) = start(address, request).await?;
         let (parts, body) = response.into_parts();
         let body = body.collect().await.context("read the body")?.to_bytes();
         connection.abort();
-        Ok(Answer {
+        Ok(HttpResponse {
             status: parts.status,
             headers: parts.headers,
             body,
         })
     };
-    within(ANSWER_PATIENCE, "an HTTP answer", work).await?
+    within(RESPONSE_TIMEOUT, "an HTTP answer", work).await?
 }
 
 type Started = (http::Response<Incoming>, JoinHandle<()>);
@@ -106,15 +106,15 @@ async fn start(address: SocketAddr, request: Request<Full<Bytes>>) -> Result<Sta
 
 /// An answer that goes on: one JSON value per line.
 #[derive(Debug)]
-pub struct Lines {
+pub struct JsonLines {
     /// Status of the answer.
     pub status: StatusCode,
     body: Incoming,
-    kept: BytesMut,
+    buffer: BytesMut,
     connection: JoinHandle<()>,
 }
 
-impl Lines {
+impl JsonLines {
     /// `POST path`, leaving the answer open.
     ///
     /// # Errors
@@ -127,12 +127,12 @@ impl Lines {
             Bytes::copy_from_slice(body.as_bytes()),
         )?;
         let (response, connection) =
-            within(ANSWER_PATIENCE, "an answer begins", start(address, request)).await??;
+            within(RESPONSE_TIMEOUT, "an answer begins", start(address, request)).await??;
         let (parts, body) = response.into_parts();
         Ok(Self {
             status: parts.status,
             body,
-            kept: BytesMut::new(),
+            buffer: BytesMut::new(),
             connection,
         })
     }
@@ -143,25 +143,25 @@ impl Lines {
     /// When none comes.
     pub async fn next(&mut self) -> Result<Value> {
         loop {
-            if let Some(end) = self.kept.iter().position(|byte| *byte == b'\n') {
-                let line = self.kept.split_to(end + 1);
+            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line = self.buffer.split_to(end + 1);
                 return serde_json::from_slice(&line)
                     .with_context(|| format!("JSON, not {line:?}"));
             }
-            let frame = within(ANSWER_PATIENCE, "the next line", self.body.frame()).await?;
+            let frame = within(RESPONSE_TIMEOUT, "the next line", self.body.frame()).await?;
             match frame {
                 Some(Ok(frame)) => self
-                    .kept
+                    .buffer
                     .extend_from_slice(frame.data_ref().unwrap_or(&Bytes::new())),
                 Some(Err(error)) => bail!("the answer broke: {error}"),
-                None if self.kept.is_empty() => bail!("the answer ended"),
-                None => self.kept.extend_from_slice(b"\n"),
+                None if self.buffer.is_empty() => bail!("the answer ended"),
+                None => self.buffer.extend_from_slice(b"\n"),
             }
         }
     }
 }
 
-impl Drop for Lines {
+impl Drop for JsonLines {
     fn drop(&mut self) {
         self.connection.abort();
     }

@@ -76,7 +76,7 @@ impl Process {
     ///
     /// # Errors
     /// When the operating system cannot tell.
-    pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
+    pub fn exit_status(&mut self) -> Result<Option<ExitStatus>> {
         self.child
             .try_wait()
             .with_context(|| format!("look at {}", self.name))
@@ -86,7 +86,7 @@ impl Process {
     ///
     /// # Errors
     /// When it has not by the deadline.
-    pub async fn ends(&mut self, deadline: Duration) -> Result<ExitStatus> {
+    pub async fn wait_exit(&mut self, deadline: Duration) -> Result<ExitStatus> {
         let name = self.name.clone();
         let mut status = None;
         eventually(deadline, &format!("{name} ends"), || {

@@ -15,14 +15,14 @@ use tempfile::TempDir;
 
 use crate::{
     client::Client,
-    cluster::{Cluster, ClusterPlan},
+    cluster::{Cluster, EtcdConfig},
     link::{Hub, HubPlan, Node, NodePlan},
     pki::Authority,
-    wait::{SOON, eventually},
-    wan::Load,
+    wait::{TIMEOUT, eventually},
+    wan::Volume,
 };
 
-pub use follower::{Follower, Sighting, compare, truth};
+pub use follower::{Watcher, EventDigest, compare, home_events};
 pub use load::{Load as Writers, PREFIX};
 pub use plan::RegionsPlan;
 pub use replicas::compare_replicas;
@@ -30,7 +30,7 @@ pub use replicas::compare_replicas;
 /// A node that has left its delegate several times in a row goes back to it after up to 16 s
 /// (`machine::source::RETRY_MAX`), reading from the hub meanwhile. With a tick and an attempt that fails
 /// (`FALLBACK_AFTER`) that is 16 + 0.05 + 0.6 s: four such rounds, for on a starved machine attempts fail.
-const SETTLED: Duration = Duration::from_secs(67);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(67);
 
 /// The world.
 #[derive(Debug)]
@@ -53,7 +53,7 @@ impl Regions {
     /// # Errors
     /// When something does not come up.
     pub async fn start(plan: &RegionsPlan) -> Result<Self> {
-        let mut regions = Self::found(plan).await?;
+        let mut regions = Self::start_hubs(plan).await?;
         for (region, nodes) in &plan.regions {
             for _ in 0..*nodes {
                 regions.add(region)?;
@@ -67,7 +67,7 @@ impl Regions {
     ///
     /// # Errors
     /// When something does not come up.
-    pub async fn found(plan: &RegionsPlan) -> Result<Self> {
+    pub async fn start_hubs(plan: &RegionsPlan) -> Result<Self> {
         let mut dir = tempfile::Builder::new()
             .prefix("meridian-regions-")
             .tempdir()
@@ -75,9 +75,9 @@ impl Regions {
         // Who looks for a fault wants the logs.
         dir.disable_cleanup(std::env::var_os("MERIDIAN_KEEP_LOGS").is_some());
         let authority = Authority::new(dir.path(), "link-ca")?;
-        let cluster = Cluster::start(&ClusterPlan {
+        let cluster = Cluster::start(&EtcdConfig {
             flags: plan.flags.clone(),
-            ..ClusterPlan::new(plan.release, plan.members)
+            ..EtcdConfig::new(plan.release, plan.members)
         })
         .await?;
         let mut hubs = Vec::new();
@@ -85,7 +85,7 @@ impl Regions {
             let hub = HubPlan {
                 name: format!("hub-{n}"),
                 window_bytes: plan.window_bytes,
-                ..HubPlan::before(cluster.endpoints())
+                ..HubPlan::new(cluster.endpoints())
             };
             hubs.push(Hub::start(&hub, &authority, dir.path()).await?);
         }
@@ -107,15 +107,15 @@ impl Regions {
 
     /// The plan of the next node of `region`.
     #[must_use]
-    pub fn plan_of(&self, region: &str) -> NodePlan {
+    pub fn node_plan(&self, region: &str) -> NodePlan {
         let taken = self.nodes.len();
         NodePlan {
-            between: self.plan.between,
+            conditions: self.plan.conditions,
             window_bytes: self.plan.window_bytes,
             etcd: self.plan.etcd.clone(),
             // Chances differ from node to node and are the same in every run of a seed.
             seed: self.plan.seed.wrapping_add(taken as u64 * 1_000),
-            ..NodePlan::of(region, &format!("gw-{taken}"))
+            ..NodePlan::new(region, &format!("gw-{taken}"))
         }
     }
 
@@ -124,14 +124,14 @@ impl Regions {
     /// # Errors
     /// When it cannot be started.
     pub fn add(&mut self, region: &str) -> Result<usize> {
-        self.add_as(&self.plan_of(region))
+        self.add_with(&self.node_plan(region))
     }
 
     /// The same with a plan of its own.
     ///
     /// # Errors
     /// When it cannot be started.
-    pub fn add_as(&mut self, plan: &NodePlan) -> Result<usize> {
+    pub fn add_with(&mut self, plan: &NodePlan) -> Result<usize> {
         let hubs: Vec<SocketAddr> = self.hubs.iter().map(|hub| hub.listen).collect();
         let node = Node::launch(plan, &hubs, &self.authority, self.dir.path())?;
         self.nodes.push(node);
@@ -159,7 +159,7 @@ impl Regions {
 
     /// The nodes of `region`.
     #[must_use]
-    pub fn of(&self, region: &str) -> Vec<usize> {
+    pub fn nodes_in(&self, region: &str) -> Vec<usize> {
         let mine = |n: &usize| self.nodes[*n].region == region;
         (0..self.nodes.len()).filter(mine).collect()
     }
@@ -169,10 +169,10 @@ impl Regions {
     /// # Errors
     /// When there is none for long.
     pub async fn delegate(&self, region: &str) -> Result<usize> {
-        eventually(SOON, &format!("{region} has a delegate"), || async {
-            let named = self.named(region).await?;
-            let votes = |node: &usize| named.iter().filter(|named| *named == node).count();
-            let delegate = named.iter().copied().max_by_key(votes);
+        eventually(TIMEOUT, &format!("{region} has a delegate"), || async {
+            let reported_delegates = self.reported_delegates(region).await?;
+            let votes = |node: &usize| reported_delegates.iter().filter(|reported_delegates| *reported_delegates == node).count();
+            let delegate = reported_delegates.iter().copied().max_by_key(votes);
             let delegate = delegate.context("no node tells")?;
             let link = self.nodes[delegate].machine.link().await?;
             ensure!(link.source()? == "hub", "it does not read the hub: {link}");
@@ -182,16 +182,16 @@ impl Regions {
     }
 
     /// Whom each node of `region` that can tell names.
-    async fn named(&self, region: &str) -> Result<Vec<usize>> {
-        let mut named = Vec::new();
-        for n in self.of(region) {
+    async fn reported_delegates(&self, region: &str) -> Result<Vec<usize>> {
+        let mut reported_delegates = Vec::new();
+        for n in self.nodes_in(region) {
             if let Ok(link) = self.nodes[n].machine.link().await {
                 let name = link.delegate()?;
                 let found = self.nodes.iter().position(|node| node.machine.name == name);
-                named.push(found.with_context(|| format!("{name} is no node"))?);
+                reported_delegates.push(found.with_context(|| format!("{name} is no node"))?);
             }
         }
-        Ok(named)
+        Ok(reported_delegates)
     }
 
     /// Waits until a region takes no more copies over the WAN than it may: one from each hub that its nodes
@@ -199,10 +199,10 @@ impl Regions {
     ///
     /// # Errors
     /// When it goes on to take more.
-    pub async fn takes_few_copies(&self, region: &str) -> Result<()> {
-        eventually(SETTLED, &format!("{region} takes few copies"), || async {
+    pub async fn wait_one_copy_per_hub(&self, region: &str) -> Result<()> {
+        eventually(SETTLE_TIMEOUT, &format!("{region} takes few copies"), || async {
             let (mut copies, mut hubs) = (0, BTreeSet::new());
-            for n in self.of(region) {
+            for n in self.nodes_in(region) {
                 let link = self.nodes[n].machine.link().await?;
                 hubs.insert(link.hub()?.to_owned());
                 copies += usize::from(link.source()? == "hub");
@@ -219,7 +219,7 @@ impl Regions {
     /// When there is none.
     pub async fn member(&self, region: &str) -> Result<usize> {
         let delegate = self.delegate(region).await?;
-        let mut others = self.of(region).into_iter().filter(|n| *n != delegate);
+        let mut others = self.nodes_in(region).into_iter().filter(|n| *n != delegate);
         others.next().context("the region has one node only")
     }
 
@@ -227,15 +227,15 @@ impl Regions {
     ///
     /// # Errors
     /// When it does not come to that.
-    pub async fn settled(&self, region: &str) -> Result<usize> {
-        eventually(SETTLED, &format!("{region} is settled"), || async {
-            let named = self.named(region).await?;
-            let delegate = *named.first().context("no node tells")?;
-            ensure!(named.len() == self.of(region).len(), "not all tell");
-            ensure!(named.iter().all(|n| *n == delegate), "named: {named:?}");
+    pub async fn wait_settled(&self, region: &str) -> Result<usize> {
+        eventually(SETTLE_TIMEOUT, &format!("{region} is settled"), || async {
+            let reported_delegates = self.reported_delegates(region).await?;
+            let delegate = *reported_delegates.first().context("no node tells")?;
+            ensure!(reported_delegates.len() == self.nodes_in(region).len(), "not all tell");
+            ensure!(reported_delegates.iter().all(|n| *n == delegate), "named: {reported_delegates:?}");
             let link = self.nodes[delegate].machine.link().await?;
             ensure!(link.source()? == "hub", "it does not read the hub: {link}");
-            for n in self.of(region).into_iter().filter(|n| *n != delegate) {
+            for n in self.nodes_in(region).into_iter().filter(|n| *n != delegate) {
                 let link = self.nodes[n].machine.link().await?;
                 // All name the same one, and each reads whom it names or the hub.
                 ensure!(
@@ -253,7 +253,7 @@ impl Regions {
     ///
     /// # Errors
     /// When it does not by the deadline.
-    pub async fn reaches(&self, n: usize, revision: i64, deadline: Duration) -> Result<()> {
+    pub async fn wait_for_revision(&self, n: usize, revision: i64, deadline: Duration) -> Result<()> {
         let node = &self.nodes[n].machine;
         let what = format!("{} holds revision {revision}", node.name);
         eventually(deadline, &what, || async {
@@ -266,7 +266,7 @@ impl Regions {
     }
 
     /// Parts nodes `one` and `other`: neither hears the other as its delegate.
-    pub fn part(&self, one: usize, other: usize) {
+    pub fn partition(&self, one: usize, other: usize) {
         let (one, other) = (&self.nodes[one], &self.nodes[other]);
         for address in other.machine.udp_addresses() {
             one.lan.sever(address);
@@ -290,21 +290,21 @@ impl Regions {
 
     /// What the hubs have sent to `region` over the WAN so far, and it to them.
     #[must_use]
-    pub fn wan_load(&self, region: &str) -> (Load, Load) {
+    pub fn wan_load(&self, region: &str) -> (Volume, Volume) {
         let each = self
-            .of(region)
+            .nodes_in(region)
             .into_iter()
             .map(|n| self.nodes[n].wan_load());
-        each.fold(<(Load, Load)>::default(), |(down, up), (d, u)| {
+        each.fold(<(Volume, Volume)>::default(), |(down, up), (d, u)| {
             (down + d, up + u)
         })
     }
 
-    /// Whether a node has given up a hub ([`crate::link::Machine::has_lost_a_hub`]).
+    /// Whether a node has given up a hub ([`crate::link::NodeProcess::has_lost_a_hub`]).
     #[must_use]
     pub fn has_lost_a_hub(&self) -> bool {
         let mut machines = self.nodes.iter().map(|node| &node.machine);
-        machines.any(crate::link::Machine::has_lost_a_hub)
+        machines.any(crate::link::NodeProcess::has_lost_a_hub)
     }
 
     /// The last log lines of all that may have gone wrong.

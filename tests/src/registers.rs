@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Between the operations of one client: six of them make some hundreds a second.
-const PACE: Duration = Duration::from_millis(12);
+const OPERATION_INTERVAL: Duration = Duration::from_millis(12);
 
 /// What all keys begin with.
 pub const PREFIX: &str = "register/";
@@ -42,22 +42,22 @@ pub struct Registers {
     /// Keys they meet on.
     pub keys: u64,
     /// A call is given up after this; what became of it is then unknown.
-    pub patience: Duration,
+    pub timeout: Duration,
     clock: AtomicU64,
-    over: AtomicBool,
+    stopped: AtomicBool,
 }
 
 impl Registers {
     /// Registers at `urls` that nobody has written.
     #[must_use]
-    pub fn new(urls: Vec<String>, seed: u64, keys: u64, patience: Duration) -> Arc<Self> {
+    pub fn new(urls: Vec<String>, seed: u64, keys: u64, timeout: Duration) -> Arc<Self> {
         Arc::new(Self {
             urls,
             seed,
             keys,
-            patience,
+            timeout,
             clock: AtomicU64::new(1),
-            over: AtomicBool::new(false),
+            stopped: AtomicBool::new(false),
         })
     }
 
@@ -66,13 +66,13 @@ impl Registers {
         self.clock.fetch_add(1, Ordering::SeqCst)
     }
 
-    fn is_over(&self) -> bool {
-        self.over.load(Ordering::SeqCst)
+    fn is_stopped(&self) -> bool {
+        self.stopped.load(Ordering::SeqCst)
     }
 
     /// Everybody comes to an end.
-    pub fn end(&self) {
-        self.over.store(true, Ordering::SeqCst);
+    pub fn stop(&self) {
+        self.stopped.store(true, Ordering::SeqCst);
     }
 }
 
@@ -92,17 +92,17 @@ fn value(bytes: &[u8]) -> Result<Value> {
 ///
 /// # Errors
 /// An answer that no trouble explains.
-pub async fn work(registers: Arc<Registers>, client: u64) -> Result<Vec<(u64, Operation)>> {
+pub async fn run_client(registers: Arc<Registers>, client: u64) -> Result<Vec<(u64, Operation)>> {
     let url = &registers.urls[usize::try_from(client)? % registers.urls.len()];
     let mut connection = Client::connect(url)?;
     let mut rng = fastrand::Rng::with_seed(registers.seed ^ client);
     let mut history = Vec::new();
     let mut seen = vec![None; usize::try_from(registers.keys)?];
-    let mut pace = tokio::time::interval(PACE);
-    while !registers.is_over() {
+    let mut pace = tokio::time::interval(OPERATION_INTERVAL);
+    while !registers.is_stopped() {
         pace.tick().await;
-        let on = rng.u64(0..registers.keys);
-        let at = usize::try_from(on)?;
+        let register = rng.u64(0..registers.keys);
+        let at = usize::try_from(register)?;
         // Values name their writer, so that no two writes are alike.
         let new = registers.tick() * 10 + client;
         let intent = match rng.u8(0..5) {
@@ -110,18 +110,18 @@ pub async fn work(registers: Arc<Registers>, client: u64) -> Result<Vec<(u64, Op
             2 | 3 => Action::Swap {
                 expected: seen[at],
                 new,
-                held: None,
+                succeeded: None,
             },
             _ => Action::Write(new),
         };
         let called = registers.tick();
-        let told = tokio::time::timeout(registers.patience, perform(&connection, on, intent)).await;
+        let result = tokio::time::timeout(registers.timeout, perform(&connection, register, intent)).await;
         let returned = registers.tick();
-        match told {
+        match result {
             Ok(Ok(action)) => {
-                seen[at] = now_there(action).unwrap_or(seen[at]);
+                seen[at] = current_value(action).unwrap_or(seen[at]);
                 history.push((
-                    on,
+                    register,
                     Operation {
                         action,
                         called,
@@ -130,12 +130,12 @@ pub async fn work(registers: Arc<Registers>, client: u64) -> Result<Vec<(u64, Op
                 ));
             }
             Ok(Err(status)) => {
-                ensure!(is_trouble(&status), "{intent:?} was answered {status:?}");
-                remember(&mut history, on, intent, called);
+                ensure!(is_transient(&status), "{intent:?} was answered {status:?}");
+                record_unknown(&mut history, register, intent, called);
                 connection = Client::connect(url)?;
             }
             Err(_) => {
-                remember(&mut history, on, intent, called);
+                record_unknown(&mut history, register, intent, called);
                 connection = Client::connect(url)?;
             }
         }
@@ -144,13 +144,13 @@ pub async fn work(registers: Arc<Registers>, client: u64) -> Result<Vec<(u64, Op
 }
 
 /// What an answer says about the value that is there.
-fn now_there(action: Action) -> Option<Option<Value>> {
+fn current_value(action: Action) -> Option<Option<Value>> {
     match action {
         Action::Read(found) => Some(found),
         Action::Write(value)
         | Action::Swap {
             new: value,
-            held: Some(true),
+            succeeded: Some(true),
             ..
         } => Some(Some(value)),
         Action::Swap { .. } => None,
@@ -158,10 +158,10 @@ fn now_there(action: Action) -> Option<Option<Value>> {
 }
 
 /// A write without an answer may have happened; a read without one tells nothing.
-fn remember(history: &mut Vec<(u64, Operation)>, on: u64, action: Action, called: u64) {
+fn record_unknown(history: &mut Vec<(u64, Operation)>, register: u64, action: Action, called: u64) {
     if !matches!(action, Action::Read(_)) {
         history.push((
-            on,
+            register,
             Operation {
                 action,
                 called,
@@ -172,7 +172,7 @@ fn remember(history: &mut Vec<(u64, Operation)>, on: u64, action: Action, called
 }
 
 /// What may be answered while members and gateways come and go.
-fn is_trouble(status: &Status) -> bool {
+fn is_transient(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::Unavailable
@@ -183,8 +183,8 @@ fn is_trouble(status: &Status) -> bool {
     )
 }
 
-async fn perform(client: &Client, on: u64, intent: Action) -> Result<Action, Status> {
-    let key = key(on);
+async fn perform(client: &Client, register: u64, intent: Action) -> Result<Action, Status> {
+    let key = key(register);
     match intent {
         Action::Read(_) => {
             let answer = client.range(ask::get(key)).await?;
@@ -206,16 +206,16 @@ async fn perform(client: &Client, on: u64, intent: Action) -> Result<Action, Sta
                 ),
                 None => ask::unchanged_since(key.clone(), 0),
             };
-            let txn = ask::when(
+            let txn = ask::txn_if(
                 vec![condition],
                 vec![ask::op_put(key, new.to_string())],
                 vec![],
             );
-            let held = Some(client.txn(txn).await?.succeeded);
+            let succeeded = Some(client.txn(txn).await?.succeeded);
             Ok(Action::Swap {
                 expected,
                 new,
-                held,
+                succeeded,
             })
         }
     }
@@ -227,26 +227,26 @@ async fn perform(client: &Client, on: u64, intent: Action) -> Result<Action, Sta
 /// They do, or an answer that no trouble explains.
 pub async fn read_levels(registers: Arc<Registers>, gateway: usize) -> Result<()> {
     let mut rng = fastrand::Rng::with_seed(registers.seed ^ (100 + u64::try_from(gateway)?));
-    let mut pace = tokio::time::interval(PACE);
+    let mut pace = tokio::time::interval(OPERATION_INTERVAL);
     let mut client = Client::connect(&registers.urls[gateway])?;
-    let (mut shown, mut answered) = (0, 0_u64);
-    while !registers.is_over() {
+    let (mut last_revision, mut answered) = (0, 0_u64);
+    while !registers.is_stopped() {
         pace.tick().await;
         let request = RangeRequest {
             serializable: rng.bool(),
             ..ask::list(&PREFIX.into())
         };
         let levelled = match rng.u8(0..4) {
-            0 => client.with("meridian-min-revision", &shown.to_string())?,
+            0 => client.with("meridian-min-revision", &last_revision.to_string())?,
             1 => client.with("meridian-max-staleness", "1s")?,
             _ => client.clone(),
         };
-        match tokio::time::timeout(registers.patience, levelled.range(request.clone())).await {
+        match tokio::time::timeout(registers.timeout, levelled.range(request.clone())).await {
             Ok(Ok(answer)) => {
                 let revision = expect::revision(answer.header.as_ref())?;
                 ensure!(
-                    revision >= shown,
-                    "revision {revision} after {shown} on one connection: {request:?}"
+                    revision >= last_revision,
+                    "revision {revision} after {last_revision} on one connection: {request:?}"
                 );
                 let newest = answer
                     .kvs
@@ -258,14 +258,14 @@ pub async fn read_levels(registers: Arc<Registers>, gateway: usize) -> Result<()
                     newest <= revision,
                     "a key of {newest} under a header of {revision}"
                 );
-                shown = revision;
+                last_revision = revision;
                 answered += 1;
             }
             Ok(Err(status)) => {
-                ensure!(is_trouble(&status), "a read was answered {status:?}");
-                (client, shown) = (Client::connect(&registers.urls[gateway])?, 0);
+                ensure!(is_transient(&status), "a read was answered {status:?}");
+                (client, last_revision) = (Client::connect(&registers.urls[gateway])?, 0);
             }
-            Err(_) => (client, shown) = (Client::connect(&registers.urls[gateway])?, 0),
+            Err(_) => (client, last_revision) = (Client::connect(&registers.urls[gateway])?, 0),
         }
     }
     ensure!(answered > 50, "only {answered} reads were answered");
@@ -279,7 +279,7 @@ pub type Histories = BTreeMap<u64, Vec<Operation>>;
 ///
 /// # Errors
 /// One has none, or there are fewer operations than `at_least`.
-pub fn judge(history: &Histories, at_least: usize) -> Result<()> {
+pub fn check_linearizable(history: &Histories, at_least: usize) -> Result<()> {
     let (mut all, mut unknown) = (0, 0);
     for (key, operations) in history {
         all += operations.len();

@@ -115,8 +115,8 @@ impl Release {
 
 fn find() -> Vec<Release> {
     let mut found: Vec<Release> = Vec::new();
-    for folder in folders() {
-        let Some(release) = inspect(&folder) else {
+    for dir in folders() {
+        let Some(release) = inspect(&dir) else {
             continue;
         };
         if !found.iter().any(|known| known.version == release.version) {
@@ -140,8 +140,8 @@ fn folders() -> Vec<PathBuf> {
     folders
 }
 
-fn inspect(folder: &Path) -> Option<Release> {
-    let (etcd, etcdctl) = (folder.join("etcd"), folder.join("etcdctl"));
+fn inspect(dir: &Path) -> Option<Release> {
+    let (etcd, etcdctl) = (dir.join("etcd"), dir.join("etcdctl"));
     if !etcd.is_file() || !etcdctl.is_file() {
         return None;
     }

@@ -4,15 +4,15 @@ use std::{net::SocketAddr, time::Duration};
 
 use crate::{
     ask,
-    campaign::number,
+    campaign::env_number,
     client::Client,
-    cluster::{Cluster, ClusterPlan},
+    cluster::{Cluster, EtcdConfig},
     expect,
-    link::{Machine, Node, NodePlan, Place, Site, SitePlan},
+    link::{NodeProcess, Node, NodePlan, PreparedSite, Site, SitePlan},
     pki::Authority,
     release::Release,
     standby, users,
-    wait::{SOON, eventually, within},
+    wait::{TIMEOUT, eventually, within},
     wan::Conditions,
 };
 use anyhow::{Context, Result, ensure};
@@ -23,13 +23,13 @@ use tempfile::TempDir;
 pub const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 
 /// What a mirror adds to a request.
-const RAISED: &str = "--max-request-bytes=1577000";
+const REQUEST_LIMIT_FLAG: &str = "--max-request-bytes=1577000";
 
 /// How long a site may take to be what it is to be, on a machine that is shared.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const STAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One call of a test's own.
-const CALL: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// All of it; it goes when this goes.
 #[derive(Debug)]
@@ -58,9 +58,9 @@ pub struct SitesPlan {
     /// Members of each cluster.
     pub members: usize,
     /// Between any two regions, each direction.
-    pub between: Conditions,
+    pub conditions: Conditions,
     /// Lines added to `[move]`.
-    pub moving: String,
+    pub move_lines: String,
     /// Who may call the clusters.
     pub access: Access,
 }
@@ -71,12 +71,12 @@ impl SitesPlan {
     #[must_use]
     pub fn new(members: usize) -> Self {
         Self {
-            members: number("MERIDIAN_MEMBERS").unwrap_or(members),
-            between: Conditions::half_of(Duration::from_millis(
-                number("MERIDIAN_RTT_MS").unwrap_or(0),
+            members: env_number("MERIDIAN_MEMBERS").unwrap_or(members),
+            conditions: Conditions::half_of(Duration::from_millis(
+                env_number("MERIDIAN_RTT_MS").unwrap_or(0),
             )),
-            moving: String::new(),
-            access: match number("MERIDIAN_USERS") {
+            move_lines: String::new(),
+            access: match env_number("MERIDIAN_USERS") {
                 None | Some(0) => Access::Open,
                 Some(_) => Access::Users,
             },
@@ -91,9 +91,9 @@ impl Sites {
     /// When that does not come to be in time.
     pub async fn start(plan: &SitesPlan) -> Result<Self> {
         let release = Release::newest()?;
-        let cluster = ClusterPlan::new(release, plan.members).flag(RAISED);
+        let cluster = EtcdConfig::new(release, plan.members).flag(REQUEST_LIMIT_FLAG);
         let home = Cluster::start(&cluster).await?;
-        history(&home.connect(0)?).await?;
+        write_history(&home.connect(0)?).await?;
         let mut clusters = Vec::new();
         for _ in 1..REGIONS.len() {
             clusters.push(standby::restored(&home, &cluster).await?);
@@ -106,50 +106,50 @@ impl Sites {
         // Who looks for a fault wants the logs.
         dir.disable_cleanup(std::env::var_os("MERIDIAN_KEEP_LOGS").is_some());
         let authority = Authority::new(dir.path(), "link-ca")?;
-        let (mut home, mut moving) = (String::new(), plan.moving.clone());
+        let (mut home, mut move_lines) = (String::new(), plan.move_lines.clone());
         if plan.access == Access::Users {
             for cluster in &mut clusters {
                 let name = "meridian-direct".to_owned();
                 let role = AuthRoleAddRequest { name };
                 users::enable(cluster).await?.role_add(role).await?;
-                cluster.now_has_users();
+                cluster.log_in_as_root();
             }
-            home = users::lines(dir.path(), "root", users::PASSWORD)?;
-            moving.push_str("\nlockout = true");
+            home = users::login_config(dir.path(), "root", users::PASSWORD)?;
+            move_lines.push_str("\nlockout = true");
         }
-        let mut places = Vec::new();
+        let mut prepared = Vec::new();
         for ((region, cluster), seed) in REGIONS.iter().zip(clusters).zip(1..) {
-            places.push(Place::of(region, cluster, plan.between, seed)?);
+            prepared.push(PreparedSite::new(region, cluster, plan.conditions, seed)?);
         }
-        let hubs: Vec<SocketAddr> = places.iter().map(Place::hub).collect();
-        let told = SitePlan {
+        let hubs: Vec<SocketAddr> = prepared.iter().map(PreparedSite::hub).collect();
+        let site_plan = SitePlan {
             first: REGIONS[0].to_owned(),
             home,
-            moving,
-            between: plan.between,
+            move_lines,
+            conditions: plan.conditions,
         };
-        let sites = Site::launch(places, &told, &authority, dir.path())?;
+        let sites = Site::launch(prepared, &site_plan, &authority, dir.path())?;
         let mut nodes = Vec::new();
         for region in REGIONS {
             // The ways to the hubs are emulated by the sites'.
-            let node = NodePlan::of(region, "gw-0");
+            let node = NodePlan::new(region, "gw-0");
             let mut node = Node::launch(&node, &hubs, &authority, dir.path())?;
             if plan.access == Access::Users {
-                node.now_has_users();
+                node.log_in_as_root();
             }
             nodes.push(node);
         }
-        let mut world = Self {
+        let mut deployment = Self {
             sites,
             nodes,
             authority,
             dir,
         };
-        world.settled("us").await?;
-        for node in &mut world.nodes {
+        deployment.wait_settled("us").await?;
+        for node in &mut deployment.nodes {
             node.machine.ready().await?;
         }
-        Ok(world)
+        Ok(deployment)
     }
 
     /// The directory with configurations, logs and state.
@@ -181,15 +181,15 @@ impl Sites {
     ///
     /// # Errors
     /// When that does not come to be in time.
-    pub async fn settled(&self, home: &str) -> Result<()> {
-        self.site(home).comes_to("leading", PATIENCE).await?;
+    pub async fn wait_settled(&self, home: &str) -> Result<()> {
+        self.site(home).wait_for_stage("leading", STAGE_TIMEOUT).await?;
         for site in self.sites.iter().filter(|site| site.region != home) {
-            site.comes_to("following", PATIENCE).await?;
+            site.wait_for_stage("following", STAGE_TIMEOUT).await?;
             let what = format!("the mirror of {} follows", site.region);
-            let follows = eventually(PATIENCE, &what, || async {
-                let standing = site.standing().await?;
-                ensure!(standing["mirror"]["state"] == "following", "{standing}");
-                ensure!(standing["position"].as_i64() > Some(0), "{standing}");
+            let follows = eventually(STAGE_TIMEOUT, &what, || async {
+                let status = site.status().await?;
+                ensure!(status["mirror"]["state"] == "following", "{status}");
+                ensure!(status["position"].as_i64() > Some(0), "{status}");
                 anyhow::Ok(())
             });
             follows.await.with_context(|| self.log_tails())?;
@@ -204,7 +204,7 @@ impl Sites {
     pub async fn mark(&self, region: &str) -> Result<i64> {
         let node = self.nodes.iter().find(|node| node.region == region);
         let node = node.context("a region of the plan")?;
-        eventually(PATIENCE, "a write is taken", || async {
+        eventually(STAGE_TIMEOUT, "a write is taken", || async {
             let put = node.connect()?.put(ask::put("mark", "x")).await?;
             expect::revision(put.header.as_ref())
         })
@@ -215,13 +215,13 @@ impl Sites {
     ///
     /// # Errors
     /// When that does not come to be in time.
-    pub async fn all_have(&self, regions: &[&str], revision: i64) -> Result<()> {
+    pub async fn wait_for_revision(&self, regions: &[&str], revision: i64) -> Result<()> {
         for region in regions {
             let what = format!("the cluster of {region} has revision {revision}");
             let site = self.site(region);
-            let reached = eventually(PATIENCE, &what, || async {
-                let at = at(&site.cluster).await?;
-                ensure!(at >= revision, "it is at {at}");
+            let reached = eventually(STAGE_TIMEOUT, &what, || async {
+                let current = cluster_revision(&site.cluster).await?;
+                ensure!(current >= revision, "it is at {current}");
                 anyhow::Ok(())
             });
             reached.await.with_context(|| self.log_tails())?;
@@ -229,12 +229,12 @@ impl Sites {
         Ok(())
     }
 
-    /// Whether anybody has given up a hub ([`crate::link::Machine::has_lost_a_hub`]).
+    /// Whether anybody has given up a hub ([`crate::link::NodeProcess::has_lost_a_hub`]).
     #[must_use]
     pub fn has_lost_a_hub(&self) -> bool {
         let sites = self.sites.iter().map(|site| &site.machine);
         let mut machines = sites.chain(self.nodes.iter().map(|node| &node.machine));
-        machines.any(Machine::has_lost_a_hub)
+        machines.any(NodeProcess::has_lost_a_hub)
     }
 
     /// The last log lines of all that may have gone wrong.
@@ -250,11 +250,11 @@ impl Sites {
 ///
 /// # Errors
 /// When no member answers.
-pub async fn at(cluster: &Cluster) -> Result<i64> {
+pub async fn cluster_revision(cluster: &Cluster) -> Result<i64> {
     let mut refusal = anyhow::anyhow!("it has no member");
     for member in 0..cluster.size() {
         let client = cluster.connect(member)?;
-        match within(CALL, "a read", client.range(ask::get("any"))).await {
+        match within(READ_TIMEOUT, "a read", client.range(ask::get("any"))).await {
             Ok(Ok(answer)) => return expect::revision(answer.header.as_ref()),
             Ok(Err(status)) => refusal = status.into(),
             Err(late) => refusal = late,
@@ -264,13 +264,13 @@ pub async fn at(cluster: &Cluster) -> Result<i64> {
 }
 
 /// What the home has before the standbys begin.
-async fn history(home: &Client) -> Result<()> {
+async fn write_history(home: &Client) -> Result<()> {
     for n in 0..50 {
         home.put(ask::put(format!("old/{n:03}"), format!("value {n}")))
             .await?;
     }
     home.delete(ask::delete_all(&"old/01".into())).await?;
-    let lease = within(SOON, "a lease", home.lease_grant(ask::lease(3_600)))
+    let lease = within(TIMEOUT, "a lease", home.lease_grant(ask::lease(3_600)))
         .await??
         .id;
     let mut put = ask::put("old/leased", "leased");

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 
 use crate::{
-    cluster::{Cluster, ClusterPlan},
+    cluster::{Cluster, EtcdConfig},
     gateway::binary,
     mirror::MirrorPlan,
 };
@@ -17,10 +17,10 @@ const TOKEN: &str = "meridian-standby";
 ///
 /// # Errors
 /// When the bootstrap fails, or a member does not come up.
-pub async fn restored(home: &Cluster, plan: &ClusterPlan) -> Result<Cluster> {
+pub async fn restored(home: &Cluster, plan: &EtcdConfig) -> Result<Cluster> {
     let mut standby = Cluster::prepare(plan)?;
     bootstrap(home, &standby).await?;
-    standby.begin().await?;
+    standby.start_all().await?;
     Ok(standby)
 }
 

@@ -10,7 +10,7 @@ use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard};
 
 use crate::{
     client::Client,
-    cluster::{Cluster, ClusterPlan},
+    cluster::{Cluster, EtcdConfig},
     gateway::{Dev, Gateway, GatewayPlan},
     regions::{Regions, RegionsPlan},
     release::Release,
@@ -24,12 +24,12 @@ const DEV_ROUND_TRIP: Duration = Duration::from_millis(6);
 pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(400);
 
 /// How often what a region was asked is asked again at a fresh one, when the first lost its hub meanwhile.
-pub const REPLAYS: usize = 2;
+pub const RETRIES: usize = 2;
 
 /// Whether a call failed because its node heard nothing of the hub for 0.8 s and gave it up, as it should. On a
 /// machine that stands still now and then that says nothing of what a test is after.
 #[must_use]
-pub fn tells_of_a_lost_hub(refusal: &anyhow::Error) -> bool {
+pub fn is_hub_lost(refusal: &anyhow::Error) -> bool {
     format!("{refusal:#}").contains("possibly due to connection lost")
 }
 
@@ -37,13 +37,13 @@ pub fn tells_of_a_lost_hub(refusal: &anyhow::Error) -> bool {
 ///
 /// # Errors
 /// What is wrong while the hub is there.
-pub async fn on_a_region(all: impl AsyncFn() -> Result<()>) -> Result<()> {
-    for _ in 0..REPLAYS {
+pub async fn retry_if_hub_lost(all: impl AsyncFn() -> Result<()>) -> Result<()> {
+    for _ in 0..RETRIES {
         match all().await {
-            Err(refusal) if tells_of_a_lost_hub(&refusal) => {
+            Err(refusal) if is_hub_lost(&refusal) => {
                 println!("again, for the hub was lost: {refusal:#}");
             }
-            told => return told,
+            result => return result,
         }
     }
     all().await
@@ -163,7 +163,7 @@ impl Target {
                 let cluster = start_cluster(release, wish).await?;
                 let plan = GatewayPlan {
                     etcd: progress_interval(),
-                    ..GatewayPlan::before(cluster.endpoints())
+                    ..GatewayPlan::new(cluster.endpoints())
                 };
                 let gateway = Gateway::start(&plan).await?;
                 let address = gateway.client;
@@ -178,7 +178,7 @@ impl Target {
             }
             Kind::Region(release) => {
                 let regions = Regions::start(&region_plan(release, wish)?).await?;
-                regions.settled("eu").await?;
+                regions.wait_settled("eu").await?;
                 let address = regions.nodes[regions.member("eu").await?].client;
                 Ok(Self {
                     kind,
@@ -289,7 +289,7 @@ fn region_plan(release: &'static Release, wish: &Wish) -> Result<RegionsPlan> {
         members: wish.members,
         flags: wish.flags.clone(),
         etcd: progress_interval(),
-        ..RegionsPlan::of(&[("eu", 2)])?.over(Conditions::half_of(DEV_ROUND_TRIP))
+        ..RegionsPlan::new(&[("eu", 2)])?.with_wan(Conditions::half_of(DEV_ROUND_TRIP))
     })
 }
 
@@ -301,7 +301,7 @@ fn progress_interval() -> String {
 }
 
 async fn start_cluster(release: &'static Release, wish: &Wish) -> Result<Cluster> {
-    let plan = ClusterPlan {
+    let plan = EtcdConfig {
         release,
         members: wish.members,
         flags: wish.flags.clone(),

@@ -11,7 +11,7 @@ use crate::{
     ask,
     client::Client,
     cluster::Cluster,
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
 };
 
 /// The password of every user.
@@ -111,8 +111,8 @@ pub async fn login(client: &Client, user: &str) -> Result<Client> {
 }
 
 /// etcd's flag for JWTs that live for `ttl`. The key is written into `folder`.
-pub fn jwt_flag(folder: &Path, ttl: &str) -> Result<String> {
-    let key = folder.join("jwt.key");
+pub fn jwt_flag(dir: &Path, ttl: &str) -> Result<String> {
+    let key = dir.join("jwt.key");
     fs::write(&key, PASSWORD)?;
     let key = key.display();
     Ok(format!(
@@ -128,7 +128,7 @@ pub fn is_local<T>(response: &Response<T>) -> bool {
 
 /// Waits until a gateway serves this client's linearizable reads of `key` from its replica.
 pub async fn reads_locally(client: &Client, key: &'static str) -> Result<()> {
-    eventually(SOON, "the read is local", || async {
+    eventually(TIMEOUT, "the read is local", || async {
         let response: Response<()> = client
             .unary("/etcdserverpb.KV/Range", ask::get(key))
             .await?;
@@ -148,8 +148,8 @@ pub fn as_root(url: &str) -> String {
 ///
 /// # Errors
 /// When the file cannot be written.
-pub fn lines(folder: &Path, name: &str, password: &str) -> Result<String> {
-    let file = folder.join(name);
+pub fn login_config(dir: &Path, name: &str, password: &str) -> Result<String> {
+    let file = dir.join(name);
     fs::write(&file, format!("{password}\n")).context("write a password")?;
     Ok(format!("user = \"root\"\npassword_file = {file:?}"))
 }

@@ -10,11 +10,11 @@ use anyhow::{Result, bail};
 use tonic::{Code, Status};
 
 /// How often a level is looked at: often enough not to be felt, seldom enough for two cores.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Enough for anything on one busy machine that is not meant to take long, even if that machine stands still
 /// for seconds now and then. Nobody waits it out: only what has failed takes so long.
-pub const SOON: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Rounds of a work that is to be quick, before it is called slow.
 const ROUNDS: usize = 5;
@@ -41,7 +41,7 @@ where
         if started.elapsed() > deadline {
             bail!("not within {deadline:?}: {what}: {refusal:#}");
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -50,7 +50,7 @@ where
 ///
 /// # Errors
 /// When none of a few did, or one fails.
-pub async fn quick<F: Future<Output = Result<()>>>(
+pub async fn faster_than<F: Future<Output = Result<()>>>(
     bound: Duration,
     what: &str,
     mut round: impl FnMut() -> F,
@@ -71,16 +71,16 @@ pub async fn quick<F: Future<Output = Result<()>>>(
 /// whose link has just ended.
 ///
 /// # Errors
-/// The other refusal; after [`SOON`], that one.
-pub async fn answered<T, F>(mut call: impl FnMut() -> F) -> Result<T, Status>
+/// The other refusal; after [`TIMEOUT`], that one.
+pub async fn retry_unavailable<T, F>(mut call: impl FnMut() -> F) -> Result<T, Status>
 where
     F: Future<Output = Result<T, Status>>,
 {
     let started = Instant::now();
     loop {
         match call().await {
-            Err(status) if status.code() == Code::Unavailable && started.elapsed() < SOON => {
-                tokio::time::sleep(LOOK_EVERY).await;
+            Err(status) if status.code() == Code::Unavailable && started.elapsed() < TIMEOUT => {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             told => return told,
         }

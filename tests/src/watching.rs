@@ -13,21 +13,21 @@ use meridian_etcd_api::{
 };
 use tonic::Code;
 
-use crate::{client::Client, conversation::Conversation};
+use crate::{client::Client, conversation::GrpcStream};
 
 /// One `Watch` stream.
 #[derive(Debug)]
-pub struct Watching {
+pub struct WatchStream {
     /// The stream itself.
-    pub stream: Conversation<WatchRequest, WatchResponse>,
+    pub stream: GrpcStream<WatchRequest, WatchResponse>,
 }
 
-impl Watching {
+impl WatchStream {
     /// Opens a stream without a watch on it.
     #[must_use]
     pub fn open(client: &Client) -> Self {
         Self {
-            stream: client.converse("/etcdserverpb.Watch/Watch"),
+            stream: client.stream("/etcdserverpb.Watch/Watch"),
         }
     }
 
@@ -124,8 +124,8 @@ impl Watching {
     ///
     /// # Errors
     /// When it does not end within `patience`.
-    pub async fn ends(&mut self, patience: Duration) -> Result<(Code, String)> {
-        self.stream.ends(patience).await
+    pub async fn ends(&mut self, timeout: Duration) -> Result<(Code, String)> {
+        self.stream.ends(timeout).await
     }
 }
 

@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context, ensure};
 use clap::Args;
 use meridian_tests::{
-    sites::{PATIENCE, REGIONS, Sites, SitesPlan},
+    sites::{STAGE_TIMEOUT, REGIONS, Sites, SitesPlan},
     wan::{Conditions, Gate},
 };
 use serde_json::json;
@@ -79,7 +79,7 @@ impl Options {
 
     fn plan(&self) -> SitesPlan {
         SitesPlan {
-            between: Conditions::half_of(Duration::from_millis(self.rtt)),
+            conditions: Conditions::half_of(Duration::from_millis(self.rtt)),
             ..SitesPlan::new(1)
         }
     }
@@ -132,9 +132,9 @@ async fn switchovers(
     for turn in 0..options.moves() {
         let to = REGIONS[(turn + 1) % REGIONS.len()];
         writers.longest();
-        let moved = sites.site(home).moves(&["switchover", "--to", to]).await?;
-        moved.well().with_context(|| format!("{home} to {to}"))?;
-        sites.settled(to).await?;
+        let moved = sites.site(home).run_move(&["switchover", "--to", to]).await?;
+        moved.expect_success().with_context(|| format!("{home} to {to}"))?;
+        sites.wait_settled(to).await?;
         for region in REGIONS {
             sites.mark(region).await?;
         }
@@ -197,18 +197,18 @@ async fn failovers(
     for turn in 0..options.failovers() {
         let mut sites = Sites::start(&options.plan()).await?;
         let written = sites.mark("us").await?;
-        sites.all_have(&REGIONS, written).await?;
+        sites.wait_for_revision(&REGIONS, written).await?;
         sites.site("us").gate(Gate::Blackhole);
         sites.site_mut("us").machine.kill();
         sites.site_mut("us").cluster.kill(0);
         let asked = Instant::now();
         let eu = sites.site("eu");
-        let moved = eu.moves(&["failover", "--to", "eu", "--accept-loss", "1000revs,10m"]);
+        let moved = eu.run_move(&["failover", "--to", "eu", "--accept-loss", "1000revs,10m"]);
         let (moved, first) = tokio::join!(moved, async {
-            clients::first_write(&sites.nodes[2].endpoint(), PATIENCE).await?;
+            clients::first_write(&sites.nodes[2].endpoint(), STAGE_TIMEOUT).await?;
             anyhow::Ok(asked.elapsed())
         });
-        moved?.well()?;
+        moved?.expect_success()?;
         let first = first?;
         tell::progress(
             start,

@@ -145,7 +145,7 @@ impl Parts {
         match (home?, hub?, link?) {
             (Some(home), None, None) => {
                 let duty = Duty::of(gateway, mirror)?;
-                Some(Roles::Straight { home, duty })
+                Some(Roles::Direct { home, duty })
             }
             (Some(home), Some(hub), Some(LinkRead { link, uplink: None })) if mirror.is_none() => {
                 Some(Roles::Hub {

@@ -10,7 +10,7 @@ use super::{Admin, Cluster, Conf, Gateway, Hub, Link, Log, Mirror, Move, Node, U
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Roles {
     /// A node that goes straight to the home: `[home]` with `[gateway]`, `[mirror]` or both.
-    Straight {
+    Direct {
         /// The cluster that accepts writes.
         home: Cluster,
         /// What it does with what it gets there.
@@ -90,7 +90,7 @@ impl Roles {
     /// The home, if this node goes straight to it.
     pub fn home(&self) -> Option<&Cluster> {
         match self {
-            Self::Straight { home, .. } | Self::Hub { home, .. } => Some(home),
+            Self::Direct { home, .. } | Self::Hub { home, .. } => Some(home),
             Self::Region { .. } => None,
         }
     }
@@ -99,7 +99,7 @@ impl Roles {
     pub fn hub(&self) -> Option<&Hub> {
         match self {
             Self::Hub { hub, .. } => Some(hub),
-            Self::Straight { .. } | Self::Region { .. } => None,
+            Self::Direct { .. } | Self::Region { .. } => None,
         }
     }
 
@@ -107,7 +107,7 @@ impl Roles {
     pub fn moving(&self) -> Option<&Move> {
         match self {
             Self::Hub { moving, .. } => moving.as_ref(),
-            Self::Straight { .. } | Self::Region { .. } => None,
+            Self::Direct { .. } | Self::Region { .. } => None,
         }
     }
 
@@ -115,7 +115,7 @@ impl Roles {
     pub fn link(&self) -> Option<&Link> {
         match self {
             Self::Hub { link, .. } | Self::Region { link, .. } => Some(link),
-            Self::Straight { .. } => None,
+            Self::Direct { .. } => None,
         }
     }
 
@@ -123,14 +123,14 @@ impl Roles {
     pub fn uplink(&self) -> Option<&Uplink> {
         match self {
             Self::Region { uplink, .. } => Some(uplink),
-            Self::Straight { .. } | Self::Hub { .. } => None,
+            Self::Direct { .. } | Self::Hub { .. } => None,
         }
     }
 
     /// The gateway role.
     pub fn gateway(&self) -> Option<&Gateway> {
         match self {
-            Self::Straight { duty, .. } | Self::Region { duty, .. } => duty.gateway(),
+            Self::Direct { duty, .. } | Self::Region { duty, .. } => duty.gateway(),
             Self::Hub { gateway, .. } => gateway.as_ref(),
         }
     }
@@ -138,7 +138,7 @@ impl Roles {
     /// The mirror role.
     pub fn mirror(&self) -> Option<&Mirror> {
         match self {
-            Self::Straight { duty, .. } | Self::Region { duty, .. } => duty.mirror(),
+            Self::Direct { duty, .. } | Self::Region { duty, .. } => duty.mirror(),
             Self::Hub { .. } => None,
         }
     }

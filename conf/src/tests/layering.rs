@@ -274,7 +274,7 @@ fn every_example_is_a_configuration() {
 fn the_gateway_example_goes_straight_to_the_home() {
     let (_root, paths) = examples();
     let conf = example(&paths[1]);
-    let Roles::Straight {
+    let Roles::Direct {
         home,
         duty: Duty::Gateway(gateway),
     } = conf.roles

@@ -6,7 +6,7 @@ use anyhow::Result;
 use clap::{Args, Subcommand};
 use meridian_conf::Conf;
 
-use crate::{Outcome, complain, show, wire};
+use crate::{Exit, show_error, show, wire};
 
 /// Options of `config`.
 #[derive(Args)]
@@ -24,23 +24,23 @@ enum Command {
     },
 }
 
-pub(crate) fn execute(options: Options) -> Result<Outcome> {
+pub(crate) fn execute(options: Options) -> Result<Exit> {
     let Command::Check { file } = options.command;
     let Some(conf) = read(&file) else {
-        return Ok(Outcome::Misconfigured);
+        return Ok(Exit::InvalidConfig);
     };
     show(conf.effective().trim_end());
-    Ok(Outcome::Well)
+    Ok(Exit::Success)
 }
 
 /// The configuration in `file`, its certificates looked at; tells all that is wrong otherwise.
 pub(crate) fn read(file: &std::path::Path) -> Option<Conf> {
     let conf = meridian_conf::load(file)
-        .map_err(|error| complain(&error.to_string()))
+        .map_err(|error| show_error(&error.to_string()))
         .ok()?;
     let problems = wire::file_problems(&conf);
     for problem in &problems {
-        complain(&format!("{}: {problem}", file.display()));
+        show_error(&format!("{}: {problem}", file.display()));
     }
     problems.is_empty().then_some(conf)
 }

@@ -24,19 +24,19 @@ use meridian_home::{
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 
 use crate::{
-    Outcome, logging, runtime,
+    Exit, logging, runtime,
     signals::Signals,
-    wire::{self, ROOM_STOP, all_ended},
+    wire::{self, COMPONENT_STOP_TIMEOUT, all_ended},
 };
 use links::Links;
 use live::Live;
 use region::{Region, RegionPlan, RegionPorts};
 
 /// Development calls are short; a stop should be too.
-const DRAIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The home's writer finishes its last batch: one sync of a disk.
-const HOME_STOP: Duration = Duration::from_secs(10);
+const HOME_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the runtime's own threads get after everything has stopped.
 const LAST_THREADS: Duration = Duration::from_secs(1);
@@ -101,11 +101,11 @@ fn progress_interval(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "give a time from 100ms to 1day, as in 10m".to_owned())
 }
 
-pub(crate) fn execute(options: Options) -> Result<Outcome> {
+pub(crate) fn execute(options: Options) -> Result<Exit> {
     let live = Live::open();
     // The tour tells by itself what goes wrong on purpose.
     let level = if options.tour { "error" } else { "warn" };
-    logging::install_to(LogFormat::Text, level, live.beside())?;
+    logging::install_to(LogFormat::Text, level, live.log_writer())?;
     let runtime = runtime().context("start the runtime")?;
     let outcome = match options.tour {
         true => runtime.block_on(tour::run(options.rtt)),
@@ -115,7 +115,7 @@ pub(crate) fn execute(options: Options) -> Result<Outcome> {
     outcome
 }
 
-async fn run(options: Options, mut live: Live) -> Result<Outcome> {
+async fn run(options: Options, mut live: Live) -> Result<Exit> {
     let Options {
         dir,
         rtt,
@@ -137,45 +137,45 @@ async fn run(options: Options, mut live: Live) -> Result<Outcome> {
     // Nobody reaches it but its mirror: ap's gateway leads to the home.
     let copy = open_home(standby::folder(&dir), Vec::new(), &upstream).await?;
     let links = root.child("links");
-    let making = Links::found(&dir, links.clone())?;
-    let us_way = making.hub("us", home)?;
-    let eu_way = making.region("eu", &us_way, rtt).await?;
-    let ap_way = making.region("ap", &us_way, rtt).await?;
+    let builder = Links::found(&dir, links.clone())?;
+    let us_upstream = builder.hub("us", home)?;
+    let eu_upstream = builder.region("eu", &us_upstream, rtt).await?;
+    let ap_upstream = builder.region("ap", &us_upstream, rtt).await?;
     let mirroring = root.child("mirror");
-    let mirror = standby::mirror(&ap_way, copy, &mirroring);
+    let mirror = standby::mirror(&ap_upstream, copy, &mirroring);
     let plan = |name, ports, way, mirror| RegionPlan {
         name,
         ports,
-        way,
+        upstream: way,
         progress_interval: progress_notify_interval,
         mirror,
     };
-    let us = Region::start(plan("us", us, us_way, None), &metrics, &root)?;
-    let eu = Region::start(plan("eu", eu, eu_way, None), &metrics, &root)?;
-    let ap = Region::start(plan("ap", ap, ap_way, Some(mirror)), &metrics, &root)?;
+    let us = Region::start(plan("us", us, us_upstream, None), &metrics, &root)?;
+    let eu = Region::start(plan("eu", eu, eu_upstream, None), &metrics, &root)?;
+    let ap = Region::start(plan("ap", ap, ap_upstream, Some(mirror)), &metrics, &root)?;
     if demo_services {
         for (third, region) in [(1, &us), (2, &eu), (3, &ap)] {
             let view = region.view().clone();
             root.spawn("demo", async move { view.seed_demo(third).await });
         }
     }
-    live.say(&page::of(&dir, rtt, [&us, &eu, &ap]));
+    live.print(&page::of(&dir, rtt, [&us, &eu, &ap]));
 
     let failed = tokio::select! {
         _ = signals.next() => false,
-        failure = root.failed() => { live.say(&format!("stopping: {failure}")); true }
+        failure = root.failed() => { live.print(&format!("stopping: {failure}")); true }
         never = live.run([&us, &eu, &ap]) => match never {},
     };
     live.close();
-    live.say("stopping in order; Ctrl-C again stops at once");
+    live.print("stopping in order; Ctrl-C again stops at once");
     let stopping = async {
-        let (us, eu, ap) = tokio::join!(us.stop(DRAIN), eu.stop(DRAIN), ap.stop(DRAIN));
+        let (us, eu, ap) = tokio::join!(us.stop(DRAIN_TIMEOUT), eu.stop(DRAIN_TIMEOUT), ap.stop(DRAIN_TIMEOUT));
         let (ended, admins): (Vec<bool>, Vec<_>) = [us, eu, ap].into_iter().unzip();
         let groups = [
-            ("mirror", mirroring, ROOM_STOP),
-            ("links", links, ROOM_STOP),
-            ("home", upstream, HOME_STOP),
-            ("dev", root, ROOM_STOP),
+            ("mirror", mirroring, COMPONENT_STOP_TIMEOUT),
+            ("links", links, COMPONENT_STOP_TIMEOUT),
+            ("home", upstream, HOME_STOP_TIMEOUT),
+            ("dev", root, COMPONENT_STOP_TIMEOUT),
         ];
         let mut all = ended.into_iter().all(|ended| ended);
         for (what, group, deadline) in groups {
@@ -185,8 +185,8 @@ async fn run(options: Options, mut live: Live) -> Result<Outcome> {
         all
     };
     tokio::select! {
-        ended = stopping => Ok(if failed || !ended { Outcome::Failed } else { Outcome::Well }),
-        _ = signals.next() => Ok(Outcome::CutShort),
+        ended = stopping => Ok(if failed || !ended { Exit::Failure } else { Exit::Success }),
+        _ = signals.next() => Ok(Exit::Interrupted),
     }
 }
 

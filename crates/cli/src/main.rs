@@ -26,24 +26,24 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// How a command ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum Exit {
     /// All is well.
-    Well,
+    Success,
     /// It could not start, or failed.
-    Failed,
+    Failure,
     /// The configuration is wrong.
-    Misconfigured,
+    InvalidConfig,
     /// A second signal cut the drain short.
-    CutShort,
+    Interrupted,
 }
 
-impl Termination for Outcome {
+impl Termination for Exit {
     fn report(self) -> ExitCode {
         match self {
-            Self::Well => ExitCode::SUCCESS,
-            Self::Failed => ExitCode::FAILURE,
-            Self::Misconfigured => ExitCode::from(2),
-            Self::CutShort => ExitCode::from(130),
+            Self::Success => ExitCode::SUCCESS,
+            Self::Failure => ExitCode::FAILURE,
+            Self::InvalidConfig => ExitCode::from(2),
+            Self::Interrupted => ExitCode::from(130),
         }
     }
 }
@@ -90,7 +90,7 @@ enum Command {
     Move(moving::Options),
 }
 
-fn main() -> Outcome {
+fn main() -> Exit {
     meridian_runtime::tls::install_provider();
     let command = Arguments::parse().command;
     // Snapshots, exports and state files hold cluster data, and so do the files that child processes
@@ -98,7 +98,7 @@ fn main() -> Outcome {
     if !matches!(command, Command::Pki(_)) {
         rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
     }
-    let outcome = match command {
+    let exit = match command {
         Command::Run(options) => run::execute(&options),
         Command::Dev(options) => dev::execute(options),
         Command::Pki(options) => pki::execute(options),
@@ -107,22 +107,22 @@ fn main() -> Outcome {
         Command::Mirror(options) => mirror::execute(options),
         Command::Move(options) => moving::execute(options),
     };
-    outcome.unwrap_or_else(|error| {
-        complain(&format!("{error:#}"));
-        Outcome::Failed
+    exit.unwrap_or_else(|error| {
+        show_error(&format!("{error:#}"));
+        Exit::Failure
     })
 }
 
 /// One line to the person who started us, on standard error.
-pub(crate) fn complain(what: &str) {
+pub(crate) fn show_error(text: &str) {
     // If nobody reads it, nobody can be told.
-    let _ = writeln!(std::io::stderr(), "error: {what}");
+    let _ = writeln!(std::io::stderr(), "error: {text}");
 }
 
 /// What a command was asked for, on standard output.
-pub(crate) fn show(what: &str) {
+pub(crate) fn show(text: &str) {
     // A reader that went away (`| head`) has seen enough.
-    let _ = writeln!(std::io::stdout(), "{what}");
+    let _ = writeln!(std::io::stdout(), "{text}");
 }
 
 /// The runtime that nodes run on.

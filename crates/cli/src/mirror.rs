@@ -14,7 +14,7 @@ mod verify;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 
-use crate::Outcome;
+use crate::Exit;
 
 /// Options of `mirror`.
 #[derive(Args)]
@@ -44,7 +44,7 @@ enum Command {
     Promote(promote::Options),
 }
 
-pub(crate) fn execute(options: Options) -> Result<Outcome> {
+pub(crate) fn execute(options: Options) -> Result<Exit> {
     match options.command {
         Command::Bootstrap(options) => bootstrap::execute(&options),
         Command::Status(options) => status::execute(&options),

@@ -14,7 +14,7 @@ mod switchover;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 
-use crate::Outcome;
+use crate::Exit;
 
 /// Options of `move`.
 #[derive(Args)]
@@ -53,7 +53,7 @@ enum Command {
     Drill(drill::Options),
 }
 
-pub(crate) fn execute(options: Options) -> Result<Outcome> {
+pub(crate) fn execute(options: Options) -> Result<Exit> {
     match options.command {
         Command::Switchover(options) => switchover::execute(options),
         Command::Failover(options) => failover::execute(options),

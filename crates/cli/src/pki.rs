@@ -16,13 +16,13 @@ use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use meridian_delegate::NodeName;
 
-pub(crate) use authority::{Right, Subject};
-pub(crate) use folder::{Existing, Folder, NodeFiles};
+pub(crate) use authority::{Privilege, Subject};
+pub(crate) use folder::{Existing, CaDirectory, NodeFiles};
 
-use crate::{Outcome, show};
+use crate::{Exit, show};
 
 /// The folder that the examples name.
-const FOLDER: &str = ".meridian/pki";
+const DEFAULT_DIR: &str = ".meridian/pki";
 
 /// Long enough not to be in the way of development, short enough to be renewed once by whoever
 /// forgot it.
@@ -64,7 +64,7 @@ Examples:
 #[derive(Args)]
 struct Init {
     /// Output directory
-    #[arg(long, value_name = "DIR", default_value = FOLDER)]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
     /// Non-hub node to issue a certificate for (repeatable)
     #[arg(long = "node", value_name = "REGION/NAME", value_parser = node_name)]
@@ -80,13 +80,13 @@ struct Init {
 #[derive(Args)]
 struct Issue {
     /// Directory of the certificate authority; the node's files are written below it
-    #[arg(long, value_name = "DIR", default_value = FOLDER)]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
     /// The node's region, as in its configuration
-    #[arg(long, value_parser = part)]
+    #[arg(long, value_parser = name)]
     region: String,
     /// The node's name, as in its configuration
-    #[arg(long, value_parser = part)]
+    #[arg(long, value_parser = name)]
     name: String,
     /// Allow the node to be a hub
     #[arg(long)]
@@ -107,13 +107,13 @@ struct Issue {
 #[derive(Args)]
 struct Revoke {
     /// Directory of the certificate authority
-    #[arg(long, value_name = "DIR", default_value = FOLDER)]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
     /// PEM file of the certificate to revoke
     certificate: PathBuf,
 }
 
-fn part(text: &str) -> Result<String, String> {
+fn name(text: &str) -> Result<String, String> {
     meridian_conf::check_name(text).map(|()| text.to_owned())
 }
 
@@ -122,19 +122,19 @@ fn node_name(text: &str) -> Result<NodeName, String> {
         .split_once('/')
         .ok_or("give REGION/NAME, as in eu/gateway-1")?;
     Ok(NodeName {
-        region: part(region).map_err(|wrong| format!("the region {wrong}"))?,
-        name: part(name).map_err(|wrong| format!("the name {wrong}"))?,
+        region: self::name(region).map_err(|problem| format!("the region {problem}"))?,
+        name: self::name(name).map_err(|problem| format!("the name {problem}"))?,
     })
 }
 
-pub(crate) fn execute(options: Options) -> Result<Outcome> {
-    let page = match options.command {
+pub(crate) fn execute(options: Options) -> Result<Exit> {
+    let output = match options.command {
         Command::Init(options) => init(options)?,
         Command::Issue(options) => issue(options)?,
         Command::Revoke(options) => revoke(&options)?,
     };
-    show(page.trim_end());
-    Ok(Outcome::Well)
+    show(output.trim_end());
+    Ok(Exit::Success)
 }
 
 fn init(options: Init) -> Result<String> {
@@ -147,33 +147,33 @@ fn init(options: Init) -> Result<String> {
     let subjects = subjects(nodes, hubs);
     let existing = Existing::from_force(force);
     let dir = absolute(&dir).context("find --dir")?;
-    Folder::check_free(&dir, &subjects, existing)?;
-    let folder = Folder::found(&dir, existing)?;
-    let mut page = format!(
+    CaDirectory::check_free(&dir, &subjects, existing)?;
+    let ca = CaDirectory::create(&dir, existing)?;
+    let mut output = format!(
         "wrote {}   the authority, which every node trusts\n\
          wrote {}   its key, which signs certificates: keep it off the nodes\n",
-        shown(&folder.ca()),
-        shown(&folder.ca_key()),
+        display_path(&ca.ca()),
+        display_path(&ca.ca_key()),
     );
     let issued = subjects.iter().map(|subject| {
-        let files = folder.issue(subject, existing)?;
+        let files = ca.issue(subject, existing)?;
         Ok((subject, files))
     });
     let issued = issued.collect::<Result<Vec<_>>>()?;
     for (subject, files) in &issued {
-        page += &written(subject, files);
+        output += &describe_files(subject, files);
     }
     for (subject, files) in &issued {
-        page += &lines_to_paste(subject, files);
+        output += &config_snippet(subject, files);
     }
-    Ok(page)
+    Ok(output)
 }
 
 /// Who gets a certificate: the nodes of the examples, unless others are named.
 fn subjects(nodes: Vec<NodeName>, hubs: Vec<NodeName>) -> Vec<Subject> {
     let subject = |node: NodeName, right| Subject {
         node,
-        right,
+        privilege: right,
         days: NODE_DAYS,
     };
     let of_examples = nodes.is_empty() && hubs.is_empty();
@@ -183,12 +183,12 @@ fn subjects(nodes: Vec<NodeName>, hubs: Vec<NodeName>) -> Vec<Subject> {
             name: name.to_owned(),
         };
         return vec![
-            subject(named("us", "hub-1"), Right::Hub),
-            subject(named("eu", "gateway-1"), Right::Node),
+            subject(named("us", "hub-1"), Privilege::Hub),
+            subject(named("eu", "gateway-1"), Privilege::Node),
         ];
     }
-    let hubs = hubs.into_iter().map(|node| subject(node, Right::Hub));
-    let nodes = nodes.into_iter().map(|node| subject(node, Right::Node));
+    let hubs = hubs.into_iter().map(|node| subject(node, Privilege::Hub));
+    let nodes = nodes.into_iter().map(|node| subject(node, Privilege::Node));
     let mut subjects: Vec<Subject> = Vec::new();
     for one in hubs.chain(nodes) {
         // A hub that is named as a node too is a hub.
@@ -211,48 +211,48 @@ fn issue(options: Issue) -> Result<String> {
     } = options;
     let subject = Subject {
         node: NodeName { region, name },
-        right: match (hub, prefixes.is_empty()) {
-            (true, _) => Right::Hub,
-            (false, true) => Right::Node,
-            (false, false) => Right::Restricted(prefixes),
+        privilege: match (hub, prefixes.is_empty()) {
+            (true, _) => Privilege::Hub,
+            (false, true) => Privilege::Node,
+            (false, false) => Privilege::Restricted(prefixes),
         },
         days,
     };
     let dir = absolute(&dir).context("find --dir")?;
-    let files = Folder::open(&dir)?.issue(&subject, Existing::from_force(force))?;
-    Ok(written(&subject, &files) + &lines_to_paste(&subject, &files))
+    let files = CaDirectory::open(&dir)?.issue(&subject, Existing::from_force(force))?;
+    Ok(describe_files(&subject, &files) + &config_snippet(&subject, &files))
 }
 
 fn revoke(Revoke { dir, certificate }: &Revoke) -> Result<String> {
-    let folder = Folder::open(dir)?;
-    folder.revoke(certificate)?;
+    let ca = CaDirectory::open(dir)?;
+    ca.revoke(certificate)?;
     Ok(format!(
         "revoked {}\nCopy {} to the path in `link.crl` on every node. Nodes reload it within 3 seconds.",
-        shown(certificate),
-        shown(&folder.crl())
+        display_path(certificate),
+        display_path(&ca.crl())
     ))
 }
 
-fn written(subject: &Subject, files: &NodeFiles) -> String {
-    let Subject { node, right, days } = subject;
+fn describe_files(subject: &Subject, files: &NodeFiles) -> String {
+    let Subject { node, privilege: right, days } = subject;
     let right = match right {
-        Right::Node => "",
-        Right::Restricted(prefixes) => &format!(", restricted to {}", prefixes.join(" and ")),
-        Right::Hub => ", may be a hub",
+        Privilege::Node => "",
+        Privilege::Restricted(prefixes) => &format!(", restricted to {}", prefixes.join(" and ")),
+        Privilege::Hub => ", may be a hub",
     };
     format!(
         "wrote {}   {node}{right}, good for {days} days\nwrote {}   its key\n",
-        shown(&files.cert),
-        shown(&files.key)
+        display_path(&files.cert),
+        display_path(&files.key)
     )
 }
 
-fn lines_to_paste(subject: &Subject, files: &NodeFiles) -> String {
-    let hubs = match subject.right {
-        Right::Node | Right::Restricted(_) => {
+fn config_snippet(subject: &Subject, files: &NodeFiles) -> String {
+    let hubs = match subject.privilege {
+        Privilege::Node | Privilege::Restricted(_) => {
             "hubs = [\"127.0.0.1:7379\"]   # HOST:PORT of your hubs\n"
         }
-        Right::Hub => "",
+        Privilege::Hub => "",
     };
     let NodeFiles { ca, cert, key } = files;
     let quoted = |path: &Path| format!("{:?}", path.display().to_string());
@@ -271,7 +271,7 @@ fn lines_to_paste(subject: &Subject, files: &NodeFiles) -> String {
 }
 
 /// A path as a person would type it here.
-fn shown(path: &Path) -> String {
+fn display_path(path: &Path) -> String {
     let here = std::env::current_dir();
     let short = |here: PathBuf| path.strip_prefix(here).map(Path::to_owned);
     match here.map(short) {

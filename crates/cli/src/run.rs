@@ -11,7 +11,7 @@ use meridian_conf::Conf;
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 
 use crate::{
-    Outcome, config, logging,
+    Exit, config, logging,
     mirror::dry_run::show_start,
     runtime,
     signals::Signals,
@@ -37,9 +37,9 @@ pub(crate) struct Options {
     dry_run: bool,
 }
 
-pub(crate) fn execute(options: &Options) -> Result<Outcome> {
+pub(crate) fn execute(options: &Options) -> Result<Exit> {
     let Some(conf) = config::read(&options.config) else {
-        return Ok(Outcome::Misconfigured);
+        return Ok(Exit::InvalidConfig);
     };
     logging::install(conf.log.format, &conf.log.level)?;
     let runtime = runtime().context("start the runtime")?;
@@ -51,7 +51,7 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
     outcome
 }
 
-async fn run(conf: Conf) -> Result<Outcome> {
+async fn run(conf: Conf) -> Result<Exit> {
     let mut signals = Signals::listen()?;
     let ports = Ports::open(&conf)?;
     let metrics = Metrics::install(&conf.node.name, &conf.node.region)?;
@@ -70,11 +70,11 @@ async fn run(conf: Conf) -> Result<Outcome> {
     };
     tokio::select! {
         ended = node.stop(root) => {
-            Ok(if failed || !ended { Outcome::Failed } else { Outcome::Well })
+            Ok(if failed || !ended { Exit::Failure } else { Exit::Success })
         }
         signal = signals.next() => {
             tracing::warn!(signal, "stopping at once");
-            Ok(Outcome::CutShort)
+            Ok(Exit::Interrupted)
         }
     }
 }

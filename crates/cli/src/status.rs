@@ -11,7 +11,7 @@ mod units;
 use anyhow::{Context, Result};
 use clap::Args;
 
-use crate::{Outcome, show};
+use crate::{Exit, show};
 
 /// Options of `status`.
 #[derive(Args)]
@@ -33,7 +33,7 @@ pub(crate) struct Options {
     json: bool,
 }
 
-pub(crate) fn execute(options: &Options) -> Result<Outcome> {
+pub(crate) fn execute(options: &Options) -> Result<Exit> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -44,7 +44,7 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
     let document = runtime.block_on(fetch::get(&options.admin, path))?;
     if options.json {
         show(document.trim_end());
-        return Ok(Outcome::Well);
+        return Ok(Exit::Success);
     }
     let page = match options.all {
         true => table::of(&document),
@@ -53,5 +53,5 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
     let page = page
         .with_context(|| format!("{} is no Meridian admin port, by its answer", options.admin))?;
     show(&page);
-    Ok(Outcome::Well)
+    Ok(Exit::Success)
 }

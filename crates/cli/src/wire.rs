@@ -37,18 +37,18 @@ use meridian_runtime::{
 };
 use tokio::net::TcpListener;
 
-pub(crate) use consul::{ConsulDoor, ConsulPlan, ConsulPorts};
-pub(crate) use gateway::{DoorPlan, Gateway, GatewayPlan, GatewayView};
-pub(crate) use login::at_home;
-pub(crate) use mirror::{Asked, MirrorPlan, MirrorView, Verification, mirror_config};
+pub(crate) use consul::{ConsulFrontend, ConsulPlan, ConsulPorts};
+pub(crate) use gateway::{EtcdPlan, Gateway, GatewayPlan, GatewayView};
+pub(crate) use login::home_login;
+pub(crate) use mirror::{VerifyRequest, MirrorPlan, MirrorView, Verification, mirror_config};
 pub(crate) use report::all_ended;
-pub(crate) use site::{Asked as AskedMove, MoveView, NO_HASHKV, drill_record, site_config};
-pub(crate) use standby::{Ends, of_site, part, source, standby, standby_of};
-pub(crate) use visit::Visit;
-pub(crate) use way::{Way, trust};
+pub(crate) use site::{MoveQuery as AskedMove, MoveView, NO_HASHKV, drill_record, site_config};
+pub(crate) use standby::{MirrorEnds, of_site, part, source, standby, standby_of};
+pub(crate) use visit::HomeClient;
+pub(crate) use way::{Upstream, trust};
 
 /// What engine and home get after the doors are drained: their tasks only look at their token.
-pub(crate) const ROOM_STOP: Duration = Duration::from_secs(3);
+pub(crate) const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A replica that serves nobody but joiners is ready within this staleness.
 const READY_STALENESS: Duration = Duration::from_secs(10);
@@ -121,14 +121,14 @@ pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
     });
     let login = roles
         .home()
-        .and_then(|home| login::problem("home", home.login.as_ref()));
+        .and_then(|home| login::login_problem("home", home.login.as_ref()));
     let of_consul = roles
         .gateway()
         .and_then(|gateway| gateway.consul.as_ref())
-        .and_then(|consul| login::problem("gateway.consul", consul.login.as_ref()));
-    let home = home.or_else(|| login::lent_certificate(conf));
+        .and_then(|consul| login::login_problem("gateway.consul", consul.login.as_ref()));
+    let home = home.or_else(|| login::certificate_problem(conf));
     let home = home.into_iter().chain(login).chain(of_consul);
-    let home = home.chain(login::lent_to_consul(conf));
+    let home = home.chain(login::consul_login_problem(conf));
     let files = server.into_iter().chain(home).chain(link).chain(standby);
     let mirror = roles.mirror().map(standby::problems).unwrap_or_default();
     files.chain(mirror).collect()
@@ -169,13 +169,13 @@ pub(crate) async fn start_node(
         consul,
         admin,
     } = ports;
-    let upstream = root.child("upstream");
-    let way = Way::open(conf, &upstream).await?;
-    let door = match (conf.roles.gateway(), etcd) {
+    let upstream_tasks = root.child("upstream");
+    let way = Upstream::open(conf, &upstream_tasks).await?;
+    let frontend = match (conf.roles.gateway(), etcd) {
         (Some(gateway), Some(listener)) => {
             let listen = listener.local_addr().context("look at the open port")?;
             let tls = gateway.etcd.tls.as_ref();
-            Some(DoorPlan {
+            Some(EtcdPlan {
                 listener,
                 tls: listener::tls(tls, Protocol::Http)?,
                 browsers: listener::etcd_browsers(&gateway.etcd),
@@ -185,28 +185,28 @@ pub(crate) async fn start_node(
         }
         (Some(_) | None, _) => None,
     };
-    let mirroring = root.child("mirror");
+    let mirror_tasks = root.child("mirror");
     let mirror = conf.roles.mirror().map(|mirror| {
-        let at_home = login::at_home(conf)?;
-        let home = (conf.roles.home(), at_home);
-        let plan = MirrorPlan::new(mirror, home, &way, &upstream)?;
-        anyhow::Ok(MirrorView::start(plan, &mirroring))
+        let credentials = login::home_login(conf)?;
+        let home = (conf.roles.home(), credentials);
+        let plan = MirrorPlan::new(mirror, home, &way, &upstream_tasks)?;
+        anyhow::Ok(MirrorView::start(plan, &mirror_tasks))
     });
     let moving = match &way {
-        Way::Site(site) => {
+        Upstream::Site(site) => {
             let record = conf.roles.moving().map(drill_record).unwrap_or_default();
-            let begun = site.begin(conf, &mirroring)?;
-            Some(MoveView::new(begun, record, &mirroring))
+            let begun = site.start_driver(conf, &mirror_tasks)?;
+            Some(MoveView::new(begun, record, &mirror_tasks))
         }
-        Way::Straight(_) | Way::Hub(..) | Way::Linked(_) => None,
+        Upstream::Direct(_) | Upstream::Hub(..) | Upstream::Linked(_) => None,
     };
     let plan = GatewayPlan {
         engine: EngineConfig {
-            own: login::of_consul(conf)?,
+            credentials: login::consul_login(conf)?,
             scope: key_scope(conf)?,
             ..engine_config(conf)
         },
-        door,
+        etcd: frontend,
         consul: conf.roles.gateway().and_then(|gateway| {
             ConsulPlan::of(gateway.consul.as_deref()?, &conf.node.name, consul?)
                 .map(|plan| plan.protecting(&conf.roles))
@@ -235,8 +235,8 @@ pub(crate) async fn start_node(
     );
     Ok(Node {
         gateway,
-        mirror: mirroring,
-        home: upstream,
+        mirror: mirror_tasks,
+        home: upstream_tasks,
         admin,
         drain: conf.node.drain_timeout,
     })
@@ -253,9 +253,9 @@ impl Node {
             drain,
         } = self;
         let gateway = gateway.stop(drain).await;
-        let mirror = all_ended("mirror", &mirror.stop(ROOM_STOP).await);
-        let home = all_ended("home", &home.stop(ROOM_STOP).await);
-        let rest = all_ended("node", &root.stop(ROOM_STOP).await);
+        let mirror = all_ended("mirror", &mirror.stop(COMPONENT_STOP_TIMEOUT).await);
+        let home = all_ended("home", &home.stop(COMPONENT_STOP_TIMEOUT).await);
+        let rest = all_ended("node", &root.stop(COMPONENT_STOP_TIMEOUT).await);
         stop_admin(vec![admin]).await;
         tracing::info!("stopped");
         gateway && mirror && home && rest
@@ -284,7 +284,7 @@ pub(crate) fn describe_metrics() {
     meridian_revlog::topology::describe_metrics();
     site::describe_metrics();
     metrics::describe_gauge!(
-        problems::METRIC,
+        problems::PROBLEMS_METRIC,
         "Number of problems that `meridian status` lists for this node."
     );
 }
@@ -293,7 +293,7 @@ fn remote_config(cluster: &Cluster) -> Result<RemoteConfig> {
     Ok(RemoteConfig {
         tls: cluster.tls.as_ref().map(remote_tls),
         call_timeout: cluster.call_timeout,
-        credentials: login::optional(cluster.login.as_ref())?,
+        credentials: login::read_login(cluster.login.as_ref())?,
         ..RemoteConfig::of(cluster.endpoints.iter().map(ToString::to_string))
     })
 }
@@ -312,7 +312,7 @@ fn api_config(gateway: &meridian_conf::Gateway, metrics: &Metrics) -> ApiConfig 
     let peers: Vec<_> = peers.collect();
     ApiConfig {
         peers: Arc::new(move || peers.clone()),
-        max_request_bytes: bytes_bound(gateway.etcd.max_request_bytes),
+        max_request_bytes: to_usize(gateway.etcd.max_request_bytes),
         metrics: Some(metrics.clone()),
         expose_reserved_keys: false,
     }
@@ -362,8 +362,8 @@ fn engine_config(conf: &Conf) -> EngineConfig {
     } = gateway.replica;
     EngineConfig {
         history: WindowLimits {
-            bytes: bytes_bound(history_bytes),
-            revisions: bytes_bound(history_revisions),
+            bytes: to_usize(history_bytes),
+            revisions: to_usize(history_revisions),
         },
         probe_interval,
         auth: AuthConfig {
@@ -376,6 +376,6 @@ fn engine_config(conf: &Conf) -> EngineConfig {
 }
 
 /// A bound from the configuration: far below a 64-bit word, which is what we build for.
-fn bytes_bound(bound: u64) -> usize {
-    usize::try_from(bound).unwrap_or(usize::MAX)
+fn to_usize(limit: u64) -> usize {
+    usize::try_from(limit).unwrap_or(usize::MAX)
 }

@@ -17,7 +17,7 @@ use std::{
 use tempfile::TempDir;
 
 /// How long a level may take on a loaded machine.
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn meridian() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_meridian"));
@@ -37,13 +37,13 @@ fn text(bytes: &[u8]) -> String {
 fn check(output: &Output, code: i32, stderr: &[&str]) {
     let shown = text(&output.stderr);
     assert_eq!(output.status.code(), Some(code), "{shown}");
-    for wanted in stderr {
-        assert!(shown.contains(wanted), "{wanted:?} is not in\n{shown}");
+    for expected in stderr {
+        assert!(shown.contains(expected), "{expected:?} is not in\n{shown}");
     }
 }
 
 /// A configuration whose home does not answer.
-fn lonely(dir: &TempDir, etcd: &str, admin: &str) -> std::path::PathBuf {
+fn config_without_home(dir: &TempDir, etcd: &str, admin: &str) -> std::path::PathBuf {
     let file = dir.path().join("gateway.toml");
     let text = format!(
         "[node]\nname = \"gw\"\nregion = \"eu\"\n[home]\nendpoints = \"http://127.0.0.1:1\"\n\
@@ -58,14 +58,14 @@ fn a_wrong_configuration_is_exit_code_2_with_every_problem() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("gateway.toml");
     fs::write(&file, "[node]\nregion = 5\n[gatway]\n").unwrap();
-    let wanted = [
+    let expected = [
         "node.region: is a number",
         "home: is missing; add [home] with the endpoints",
         "gatway: is not a known key",
     ];
-    for words in [vec!["run", "--config"], vec!["config", "check"]] {
-        let output = meridian().args(words).arg(&file).output().unwrap();
-        check(&output, 2, &wanted);
+    for args in [vec!["run", "--config"], vec!["config", "check"]] {
+        let output = meridian().args(args).arg(&file).output().unwrap();
+        check(&output, 2, &expected);
         assert!(output.stdout.is_empty());
     }
     let output = meridian()
@@ -76,9 +76,9 @@ fn a_wrong_configuration_is_exit_code_2_with_every_problem() {
 }
 
 #[test]
-fn certificates_are_looked_into_before_any_port_is_bound() {
+fn certificates_are_validated_before_binding() {
     let dir = TempDir::new().unwrap();
-    let file = lonely(&dir, "127.0.0.1:0", "127.0.0.1:0");
+    let file = config_without_home(&dir, "127.0.0.1:0", "127.0.0.1:0");
     let tls = "[gateway.etcd.tls]\ncert = \"gateway.toml\"\nkey = \"gateway.toml\"\n";
     fs::write(&file, fs::read_to_string(&file).unwrap() + tls).unwrap();
     let output = meridian()
@@ -96,7 +96,7 @@ fn certificates_are_looked_into_before_any_port_is_bound() {
 #[test]
 fn config_check_prints_what_is_in_effect() {
     let dir = TempDir::new().unwrap();
-    let file = lonely(&dir, "127.0.0.1:0", "127.0.0.1:0");
+    let file = config_without_home(&dir, "127.0.0.1:0", "127.0.0.1:0");
     let output = meridian()
         .args(["config", "check"])
         .arg(&file)
@@ -117,7 +117,7 @@ fn a_busy_port_is_exit_code_1_and_one_line() {
     let holder = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = holder.local_addr().unwrap().to_string();
     let line = format!("gateway.etcd.listen: {taken}: address already in use");
-    let file = lonely(&dir, &taken, "127.0.0.1:0");
+    let file = config_without_home(&dir, &taken, "127.0.0.1:0");
     let output = meridian()
         .args(["run", "--config"])
         .arg(&file)
@@ -146,7 +146,7 @@ fn a_busy_port_is_exit_code_1_and_one_line() {
 }
 
 #[test]
-fn an_unwritable_folder_is_exit_code_1_and_one_line() {
+fn unwritable_directory_exits_with_1() {
     let output = dev(Path::new("/proc/nothing")).output().unwrap();
     check(&output, 1, &["--dir: ", "/proc/nothing"]);
     assert_eq!(
@@ -158,7 +158,7 @@ fn an_unwritable_folder_is_exit_code_1_and_one_line() {
 }
 
 #[test]
-fn status_of_nobody_is_exit_code_1_with_what_to_look_at() {
+fn status_of_an_unreachable_node_exits_with_1() {
     let output = meridian()
         .args(["status", "--admin", "http://127.0.0.1:1"])
         .output()
@@ -171,7 +171,7 @@ fn status_of_nobody_is_exit_code_1_with_what_to_look_at() {
 }
 
 #[test]
-fn the_pair_of_examples_is_right_after_pki_init() {
+fn examples_are_valid_after_pki_init() {
     let root = TempDir::new().unwrap();
     let examples = root.path().join("conf/examples");
     fs::create_dir_all(&examples).unwrap();
@@ -233,15 +233,15 @@ fn read_until(stdout: &mut BufReader<ChildStdout>, start: &str) -> Vec<String> {
 }
 
 /// Asks with these arguments until the answer holds all of `wanted`.
-fn says(arguments: &[&str], wanted: &[&str]) {
-    let deadline = Instant::now() + SOON;
+fn wait_for_output(arguments: &[&str], expected: &[&str]) {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let answer = meridian().args(arguments).output().unwrap();
-        let page = text(&answer.stdout);
-        if wanted.iter().all(|wanted| page.contains(wanted)) {
-            return check(&answer, 0, &[]);
+        let output = meridian().args(arguments).output().unwrap();
+        let page = text(&output.stdout);
+        if expected.iter().all(|expected| page.contains(expected)) {
+            return check(&output, 0, &[]);
         }
-        assert!(Instant::now() < deadline, "{page}{}", text(&answer.stderr));
+        assert!(Instant::now() < deadline, "{page}{}", text(&output.stderr));
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -302,16 +302,16 @@ impl Dev {
 }
 
 #[test]
-fn dev_shows_three_regions_answers_status_and_stops_in_order() {
+fn dev_runs_three_regions_and_stops_gracefully() {
     let dir = TempDir::new().unwrap();
     let dev = Dev::start(dir.path());
     let admin = dev.admin("eu");
     // The region links to its hub in a moment, and then knows of the home and of everybody.
-    says(
+    wait_for_output(
         &["status", "--admin", &admin],
         &["region       eu", "not replicated"],
     );
-    says(
+    wait_for_output(
         &["status", "--all", "--admin", &admin],
         &["\nap/dev-ap ", "\neu/dev-eu ", "\nus/dev-us "],
     );
@@ -319,30 +319,30 @@ fn dev_shows_three_regions_answers_status_and_stops_in_order() {
 }
 
 #[test]
-fn dev_keeps_a_standby_that_is_proven_equal() {
+fn dev_standby_passes_verification() {
     let dir = TempDir::new().unwrap();
     for _ in 0..2 {
         let dev = Dev::start(dir.path());
         let admin = dev.admin("ap");
-        says(
+        wait_for_output(
             &["mirror", "status", "--admin", &admin],
             &["us-to-ap, parity", "state        following"],
         );
         // It writes on the home, so the second time there is something to begin from.
-        says(
+        wait_for_output(
             &["mirror", "verify", "--hashkv", "--admin", &admin],
             &["equal: ", "on every member asked"],
         );
-        says(&["status", "--admin", &admin], &["verified     equal: "]);
-        says(
+        wait_for_output(&["status", "--admin", &admin], &["verified     equal: "]);
+        wait_for_output(
             &["status", "--admin", &dev.admin("us")],
             &["its mirror is at "],
         );
         let elsewhere = dev.admin("eu");
-        let asked = meridian()
+        let output = meridian()
             .args(["mirror", "status", "--admin", &elsewhere])
             .output();
-        check(&asked.unwrap(), 1, &["this node has no mirror"]);
+        check(&output.unwrap(), 1, &["this node has no mirror"]);
         dev.stop();
         fs::remove_dir_all(dir.path().join("standby")).unwrap();
     }
@@ -358,18 +358,18 @@ fn a_mirror_is_checked_before_anything_starts() {
                   user = \"root\"\npassword_file = \"password\"\n";
     fs::write(&file, config).unwrap();
     let output = meridian().args(["run", "--config"]).arg(&file).output();
-    let wanted = "mirror.standby.password_file: ";
+    let expected = "mirror.standby.password_file: ";
     check(
         &output.unwrap(),
         2,
-        &[wanted, "is empty; write the password of root"],
+        &[expected, "is empty; write the password of root"],
     );
 }
 
 #[test]
-fn a_node_whose_home_is_away_runs_and_stops_on_sigterm() {
+fn node_without_a_home_starts_and_stops_on_sigterm() {
     let dir = TempDir::new().unwrap();
-    let file = lonely(&dir, "127.0.0.1:0", "127.0.0.1:0");
+    let file = config_without_home(&dir, "127.0.0.1:0", "127.0.0.1:0");
     let mut child = meridian()
         .args(["run", "--config"])
         .arg(&file)
@@ -393,7 +393,7 @@ fn a_node_whose_home_is_away_runs_and_stops_on_sigterm() {
 }
 
 #[test]
-fn a_node_without_a_hub_says_what_to_look_at() {
+fn status_explains_a_missing_hub() {
     let dir = TempDir::new().unwrap();
     let mut init = meridian();
     let made = init.args(["pki", "init"]).current_dir(dir.path()).output();
@@ -422,7 +422,7 @@ fn a_node_without_a_hub_says_what_to_look_at() {
     };
     let admin = started.trim_end().rsplit_once("admin=").unwrap().1;
     let admin = format!("http://{admin}");
-    says(
+    wait_for_output(
         &["status", "--admin", &admin],
         &["NO HUB, NO LOG", "linked to no hub: check link.hubs"],
     );

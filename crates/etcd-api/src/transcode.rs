@@ -39,12 +39,12 @@ impl JsonError {
 
     /// The same error seen from one level further out.
     fn within(mut self, outer: &str) -> Self {
-        let joint = if self.field.is_empty() || self.field.starts_with('[') {
+        let separator = if self.field.is_empty() || self.field.starts_with('[') {
             ""
         } else {
             "."
         };
-        self.field.insert_str(0, joint);
+        self.field.insert_str(0, separator);
         self.field.insert_str(0, outer);
         self
     }
@@ -118,11 +118,11 @@ method_table!(define_codec);
 fn encode<M: Message + DeserializeOwned>(value: Value) -> Result<Bytes, JsonError> {
     let message: M = serde_path_to_error::deserialize(value).map_err(|error| {
         let path = error.path().to_string();
-        let whole = JsonError::new(error.into_inner());
+        let unlocated = JsonError::new(error.into_inner());
         if path == "." {
-            whole
+            unlocated
         } else {
-            whole.within(&path)
+            unlocated.within(&path)
         }
     })?;
     Ok(message.encode_to_vec().into())

@@ -1,6 +1,6 @@
 //! A call in etcd's own bytes, its replies, and how it can fail.
 //!
-//! Owns the words for an outcome. Invariant: [`Fate::NotSent`] is said only of a call of which no
+//! Owns the words for an outcome. Invariant: [`Outcome::NotSent`] is said only of a call of which no
 //! byte has reached the home.
 
 use std::{pin::Pin, time::Instant};
@@ -64,18 +64,18 @@ pub struct Replies {
 
 /// Whether a failed call may have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum Outcome {
     /// It never left; sending it again is safe.
     NotSent,
     /// The home answered with this error.
-    Refused,
+    Rejected,
     /// It was sent and no answer came: it may have taken effect, now or later.
     Unknown,
 }
 
 /// A call that failed, as the client is to be told.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{message} ({code:?}, {fate:?})")]
+#[error("{message} ({code:?}, {outcome:?})")]
 pub struct CallError {
     /// The gRPC code.
     pub code: Code,
@@ -84,7 +84,7 @@ pub struct CallError {
     /// The home's trailing metadata.
     pub metadata: MetadataMap,
     /// Whether it may have taken effect.
-    pub fate: Fate,
+    pub outcome: Outcome,
 }
 
 /// The text by which etcd's Go client knows that a write did not leave and may be sent again; it
@@ -94,56 +94,56 @@ pub const NO_CONNECTION: &str = "there is no connection available";
 impl CallError {
     /// Nothing could be reached in time; nothing was sent.
     pub fn no_connection() -> Self {
-        Self::new(Code::Unavailable, NO_CONNECTION, Fate::NotSent)
+        Self::new(Code::Unavailable, NO_CONNECTION, Outcome::NotSent)
     }
 
     /// The way broke under a call that was sent: what etcd tells of a lost connection.
     pub fn connection_lost() -> Self {
-        let told = EtcdError::TIMEOUT_DUE_TO_CONNECTION_LOST;
-        Self::new(told.code(), told.message(), Fate::Unknown)
+        let error = EtcdError::TIMEOUT_DUE_TO_CONNECTION_LOST;
+        Self::new(error.code(), error.message(), Outcome::Unknown)
     }
 
     /// The client's deadline passed.
-    pub fn deadline_passed(fate: Fate) -> Self {
+    pub fn deadline_exceeded(outcome: Outcome) -> Self {
         Self::new(
             Code::DeadlineExceeded,
             EtcdError::DEADLINE_EXCEEDED.message(),
-            fate,
+            outcome,
         )
     }
 
     /// A failure with no metadata.
-    pub fn new(code: Code, message: impl Into<String>, fate: Fate) -> Self {
+    pub fn new(code: Code, message: impl Into<String>, outcome: Outcome) -> Self {
         Self {
             code,
             message: message.into(),
             metadata: MetadataMap::new(),
-            fate,
+            outcome,
         }
     }
 
     /// The home's own answer.
-    pub fn refused(status: Status) -> Self {
+    pub fn rejected(status: Status) -> Self {
         Self {
             code: status.code(),
             message: status.message().to_owned(),
             metadata: status.metadata().clone(),
-            fate: Fate::Refused,
+            outcome: Outcome::Rejected,
         }
     }
 
     /// Whether the home could not answer just now: it was not reached, has no leader, or took too long.
-    pub const fn will_pass(&self) -> bool {
+    pub const fn is_transient(&self) -> bool {
         matches!(self.code, Code::Unavailable | Code::DeadlineExceeded)
     }
 
     /// Whether the call is over at the home, so that it cannot take effect later. It may have taken
     /// effect already: etcd applies the write that exceeds its quota and then returns an error.
     pub const fn is_final(&self) -> bool {
-        match self.fate {
-            Fate::NotSent => true,
+        match self.outcome {
+            Outcome::NotSent => true,
             // A proposal can still be committed after etcd has stopped waiting for it.
-            Fate::Refused => !matches!(
+            Outcome::Rejected => !matches!(
                 self.code,
                 Code::Unavailable
                     | Code::DeadlineExceeded
@@ -151,14 +151,14 @@ impl CallError {
                     | Code::Unknown
                     | Code::Internal
             ),
-            Fate::Unknown => false,
+            Outcome::Unknown => false,
         }
     }
 
     /// Whether the home refused because authentication is enabled and the call carried no (valid)
     /// credentials: then nothing may be served locally.
-    pub fn means_auth_required(&self) -> bool {
-        self.fate == Fate::Refused
+    pub fn is_auth_required(&self) -> bool {
+        self.outcome == Outcome::Rejected
             && (matches!(self.code, Code::Unauthenticated | Code::PermissionDenied)
                 || self.message.contains("user name is empty"))
     }

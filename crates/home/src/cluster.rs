@@ -21,20 +21,20 @@ mod txn;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use meridian_etcd_api::{Method, etcdserverpb::ResponseHeader};
+use meridian_etcd_api::{Method, etcdserverpb::ResponseHeader as WireHeader};
 use meridian_keyspace::Revision;
 use prost::Message;
 use tonic::{Code, metadata::MetadataMap};
 
-use crate::{Call, CallError, Facts, Fate, Home, remote::PeerPort};
+use crate::{Call, CallError, ResponseHeader, Outcome, Home, remote::PeerPort};
 
 pub use auth::*;
 pub use fold::*;
 pub use lease::*;
 pub use login::Credentials;
-pub(crate) use login::{Login, is_stale};
+pub(crate) use login::{Login, is_token_rejected};
 pub use maintenance::*;
-pub use pass_on::{PassOn, PassOnError};
+pub use pass_on::{Proposer, ProposerError};
 pub(crate) use policy::PolicyCache;
 pub use policy::{AuthPolicy, PolicyRequest, PolicyRole, PolicyUser, ReadRange};
 pub use read::*;
@@ -70,7 +70,7 @@ impl Cluster {
     }
 
     /// Calls over another home as the same user: to a copy of this cluster.
-    pub fn over(&self, home: Arc<dyn Home>) -> Self {
+    pub fn with_home(&self, home: Arc<dyn Home>) -> Self {
         let login = self.login.as_ref();
         Self::new(home, login.map(|login| login.credentials().clone()))
     }
@@ -84,25 +84,25 @@ impl Cluster {
     ///
     /// # Errors
     /// As for [`Home::read_index`].
-    pub async fn read_index(&self) -> Result<Facts, CallError> {
-        self.or_as_user(self.home.read_index().await).await
+    pub async fn read_index(&self) -> Result<ResponseHeader, CallError> {
+        self.retry_with_login(self.home.read_index().await).await
     }
 
     /// The same of [`Home::shared_read_index`].
     ///
     /// # Errors
     /// As for [`Home::read_index`].
-    pub async fn shared_read_index(&self) -> Result<Facts, CallError> {
-        self.or_as_user(self.home.shared_read_index().await).await
+    pub async fn shared_read_index(&self) -> Result<ResponseHeader, CallError> {
+        self.retry_with_login(self.home.shared_read_index().await).await
     }
 
-    async fn or_as_user(&self, answer: Result<Facts, CallError>) -> Result<Facts, CallError> {
-        match answer {
-            Err(error) if self.login.is_some() && error.means_auth_required() => {
+    async fn retry_with_login(&self, response: Result<ResponseHeader, CallError>) -> Result<ResponseHeader, CallError> {
+        match response {
+            Err(error) if self.login.is_some() && error.is_auth_required() => {
                 // Reading a key goes with the login; which one does not matter.
-                self.get(&[0]).await.map(|(facts, _)| facts)
+                self.get(&[0]).await.map(|(header, _)| header)
             }
-            answer => answer,
+            response => response,
         }
     }
 
@@ -116,21 +116,21 @@ impl Cluster {
         R: Message + Default,
     {
         let message = Bytes::from(request.encode_to_vec());
-        let answer = self.send(method, message.clone()).await;
-        let answer = match (&self.login, answer) {
-            (Some(login), Err(error)) if login::is_stale(&error) => {
-                login.forget();
+        let response = self.send(method, message.clone()).await;
+        let response = match (&self.login, response) {
+            (Some(login), Err(error)) if login::is_token_rejected(&error) => {
+                login.invalidate();
                 self.send(method, message).await?
             }
-            (Some(_) | None, answer) => answer?,
+            (Some(_) | None, response) => response?,
         };
-        decode(answer)
+        decode(response)
     }
 
     /// An error of a stream; the next call logs in again if it was the token's.
-    fn noted(&self, error: CallError) -> CallError {
-        if let Some(login) = self.login.as_ref().filter(|_| login::is_stale(&error)) {
-            login.forget();
+    fn check_token(&self, error: CallError) -> CallError {
+        if let Some(login) = self.login.as_ref().filter(|_| login::is_token_rejected(&error)) {
+            login.invalidate();
         }
         error
     }
@@ -168,13 +168,13 @@ impl Cluster {
 pub(crate) fn decode<R: Message + Default>(message: Bytes) -> Result<R, CallError> {
     R::decode(message).map_err(|error| {
         let told = format!("the cluster's answer cannot be read: {error}");
-        CallError::new(Code::Internal, told, Fate::Unknown)
+        CallError::new(Code::Internal, told, Outcome::Unknown)
     })
 }
 
 /// What a response header tells; a missing one tells nothing.
-pub(crate) fn facts(header: Option<&ResponseHeader>) -> Facts {
-    header.map_or_else(Facts::default, |header| Facts {
+pub(crate) fn parse_header(header: Option<&WireHeader>) -> ResponseHeader {
+    header.map_or_else(ResponseHeader::default, |header| ResponseHeader {
         cluster_id: header.cluster_id,
         member_id: header.member_id,
         raft_term: header.raft_term,

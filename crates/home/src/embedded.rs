@@ -44,7 +44,7 @@ pub use self::restore::{RestoreError, restore};
 
 use self::node::Node;
 use crate::{
-    Call, CallError, Commits, Description, EndpointStatus, Facts, Fate, FollowError, Home,
+    Call, CallError, Commits, HomeStatus, EndpointStatus, ResponseHeader, Outcome, WatchError, Home,
     RangeChanges, Replies, Reply, Snapshot, StreamCall,
 };
 
@@ -139,12 +139,12 @@ impl EmbeddedHome {
         } = config;
         let opened = open::open(&dir)?;
         let node = Arc::new(open::start(opened, name, client_urls, tasks));
-        tasks.spawn_permanent("lease expiry", expiry::run(Arc::clone(&node)));
-        let facts = node.published.facts();
+        tasks.spawn_permanent("lease expiry", expiry::expire_leases(Arc::clone(&node)));
+        let header = node.committed.header();
         tracing::info!(
             dir = %dir.display(),
-            revision = %facts.revision,
-            keys = node.published.keyspace.read(|keyspace| keyspace.len()),
+            revision = %header.revision,
+            keys = node.committed.keyspace.read(|keyspace| keyspace.len()),
             "the embedded home is NOT replicated: it is one node for development"
         );
         Ok(Arc::new(Self { node, dir }))
@@ -153,9 +153,9 @@ impl EmbeddedHome {
 
 #[async_trait]
 impl Home for EmbeddedHome {
-    fn describe(&self) -> Description {
+    fn describe(&self) -> HomeStatus {
         let stopped = self.node.jobs.is_closed();
-        Description {
+        HomeStatus {
             kind: "embedded",
             replicated: false,
             version: Some(maintenance::COMPATIBLE_VERSION.to_owned()),
@@ -176,10 +176,10 @@ impl Home for EmbeddedHome {
             message,
             deadline,
         } = call;
-        let answer = services::unary(&self.node, method, message);
+        let response = services::unary(&self.node, method, message);
         let message = match deadline {
-            Some(deadline) => until(deadline, answer).await?,
-            None => answer.await?,
+            Some(deadline) => with_deadline(deadline, response).await?,
+            None => response.await?,
         };
         Ok(Reply {
             metadata: MetadataMap::new(),
@@ -191,27 +191,27 @@ impl Home for EmbeddedHome {
         services::stream(&self.node, call).await
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
         if self.node.jobs.is_closed() {
             return Err(refuse::with(EtcdError::STOPPED));
         }
-        Ok(self.node.published.facts())
+        Ok(self.node.committed.header())
     }
 
     async fn snapshot(&self) -> Result<Snapshot, CallError> {
         history::snapshot(&self.node)
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
+    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
         history::follow(&self.node, from)
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         range: KeyRange,
         from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
-        history::follow_range(&self.node, range, from)
+    ) -> Result<RangeChanges, WatchError> {
+        history::watch_range(&self.node, range, from)
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {
@@ -220,16 +220,16 @@ impl Home for EmbeddedHome {
 }
 
 /// Waits no longer than the client. A write that is under way then has an unknown outcome.
-async fn until(
+async fn with_deadline(
     deadline: Instant,
-    answer: impl Future<Output = Result<Bytes, CallError>>,
+    response: impl Future<Output = Result<Bytes, CallError>>,
 ) -> Result<Bytes, CallError> {
-    match tokio::time::timeout_at(deadline.into(), answer).await {
-        Ok(answer) => answer,
+    match tokio::time::timeout_at(deadline.into(), response).await {
+        Ok(response) => response,
         Err(_) => Err(CallError::new(
             tonic::Code::DeadlineExceeded,
             "context deadline exceeded",
-            Fate::Unknown,
+            Outcome::Unknown,
         )),
     }
 }

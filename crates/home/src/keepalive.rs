@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use meridian_etcd_api::etcdserverpb::{
-    LeaseKeepAliveRequest, LeaseKeepAliveResponse, ResponseHeader,
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, ResponseHeader as WireHeader,
 };
 use meridian_keyspace::{LeaseId, Revision};
 use prost::Message;
 use tonic::Code;
 
-use crate::{CallError, Facts, Fate};
+use crate::{CallError, ResponseHeader, Outcome};
 
 /// One renewal as the home answered it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct Renewal {
     /// Seconds it lives from now; zero if the home does not know it.
     pub ttl: i64,
     /// Who answered; the revision is the one before the renewal, as etcd fills it in.
-    pub facts: Facts,
+    pub header: ResponseHeader,
 }
 
 /// The request that renews `lease`.
@@ -38,26 +38,26 @@ pub fn lease_of(message: &[u8]) -> Result<LeaseId, CallError> {
         Err(error) => Err(CallError::new(
             Code::InvalidArgument,
             format!("keepalive request: {error}"),
-            Fate::Refused,
+            Outcome::Rejected,
         )),
     }
 }
 
 /// The answer that tells of a renewal.
-pub fn answer(renewal: &Renewal) -> Bytes {
-    let facts = &renewal.facts;
-    let header = ResponseHeader {
+pub fn response(renewal: &Renewal) -> Bytes {
+    let facts = &renewal.header;
+    let header = WireHeader {
         cluster_id: facts.cluster_id,
         member_id: facts.member_id,
         raft_term: facts.raft_term,
         revision: facts.revision.get(),
     };
-    let answer = LeaseKeepAliveResponse {
+    let response = LeaseKeepAliveResponse {
         header: Some(header),
         id: renewal.lease.get(),
         ttl: renewal.ttl,
     };
-    answer.encode_to_vec().into()
+    response.encode_to_vec().into()
 }
 
 /// Reads an answer.
@@ -65,18 +65,18 @@ pub fn answer(renewal: &Renewal) -> Bytes {
 /// # Errors
 /// If the message is none; the renewal's outcome is then unknown.
 pub fn renewal(message: &[u8]) -> Result<Renewal, CallError> {
-    let answer = LeaseKeepAliveResponse::decode(message).map_err(|error| {
+    let response = LeaseKeepAliveResponse::decode(message).map_err(|error| {
         CallError::new(
             Code::Internal,
             format!("keepalive answer: {error}"),
-            Fate::Unknown,
+            Outcome::Unknown,
         )
     })?;
-    let header = answer.header.unwrap_or_default();
+    let header = response.header.unwrap_or_default();
     Ok(Renewal {
-        lease: LeaseId::new(answer.id),
-        ttl: answer.ttl,
-        facts: Facts {
+        lease: LeaseId::new(response.id),
+        ttl: response.ttl,
+        header: ResponseHeader {
             cluster_id: header.cluster_id,
             member_id: header.member_id,
             raft_term: header.raft_term,

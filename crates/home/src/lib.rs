@@ -22,21 +22,21 @@ use serde::Serialize;
 
 use cluster::{AuthPolicy, PolicyRequest};
 
-pub use call::{Call, CallError, Fate, Replies, Reply, StreamCall};
+pub use call::{Call, CallError, Outcome, Replies, Reply, StreamCall};
 pub use meridian_etcd_api::{EtcdError, Method};
-pub use presented::{DIRECT_WRITE_WINDOW, DirectWrite, EPOCH, Presented};
-pub use reach::Reach;
+pub use presented::{DIRECT_WRITE_WINDOW, DirectWrite, EPOCH, VirtualCluster};
+pub use reach::CallClass;
 
 /// The cluster that accepts writes.
 #[async_trait]
 pub trait Home: Send + Sync + 'static {
     /// What it is and how it is, as last seen; waits for nothing.
-    fn describe(&self) -> Description;
+    fn describe(&self) -> HomeStatus;
 
     /// One unary call, its bytes and metadata untouched.
     ///
     /// # Errors
-    /// The home's own refusal, or a fault on the way, whose [`Fate`] says whether the call may
+    /// The home's own refusal, or a fault on the way, whose [`Outcome`] says whether the call may
     /// have taken effect. Not cancel-safe: a dropped call has an unknown outcome.
     async fn unary(&self, call: Call) -> Result<Reply, CallError>;
 
@@ -52,14 +52,14 @@ pub trait Home: Send + Sync + 'static {
     /// # Errors
     /// No leader, no connection, no answer in time; [`CallError::means_auth_required`] when the
     /// home wants credentials.
-    async fn read_index(&self) -> Result<Facts, CallError>;
+    async fn read_index(&self) -> Result<ResponseHeader, CallError>;
 
     /// As [`Home::read_index`], with the same promise, but nobody waits for the answer: it may be
     /// held back a little to share one question with others (the region's members share one).
     ///
     /// # Errors
     /// As for [`Home::read_index`].
-    async fn shared_read_index(&self) -> Result<Facts, CallError> {
+    async fn shared_read_index(&self) -> Result<ResponseHeader, CallError> {
         self.read_index().await
     }
 
@@ -68,7 +68,7 @@ pub trait Home: Send + Sync + 'static {
     ///
     /// # Errors
     /// As for [`Home::read_index`].
-    async fn own_read_index(&self) -> Result<Facts, CallError> {
+    async fn own_read_index(&self) -> Result<ResponseHeader, CallError> {
         self.read_index().await
     }
 
@@ -91,8 +91,8 @@ pub trait Home: Send + Sync + 'static {
     /// ends only with an error.
     ///
     /// # Errors
-    /// [`FollowError`], here or later in the stream.
-    async fn follow(&self, from: Revision) -> Result<Commits, FollowError>;
+    /// [`WatchError`], here or later in the stream.
+    async fn follow(&self, from: Revision) -> Result<Commits, WatchError>;
 
     /// The changes of one range from `from` on, each with the record it replaced where the home
     /// still knows it, whole revisions in order, and how far they are complete. This is what an
@@ -101,12 +101,12 @@ pub trait Home: Send + Sync + 'static {
     /// over the whole keyspace and filtered here, so that progress follows from contiguity.
     ///
     /// # Errors
-    /// [`FollowError`], here or later in the stream.
-    async fn follow_range(
+    /// [`WatchError`], here or later in the stream.
+    async fn watch_range(
         &self,
         range: KeyRange,
         from: Revision,
-    ) -> Result<RangeChanges, FollowError>;
+    ) -> Result<RangeChanges, WatchError>;
 
     /// The home's users and their read permissions, read with the login of this node or of its hub.
     ///
@@ -114,7 +114,7 @@ pub trait Home: Send + Sync + 'static {
     /// Authentication is off, the login lacks the role `root`, or the home cannot be reached.
     async fn auth_policy(&self, _request: PolicyRequest) -> Result<AuthPolicy, CallError> {
         let status = tonic::Status::unimplemented("this home has no users");
-        Err(CallError::refused(status))
+        Err(CallError::rejected(status))
     }
 
     /// Whether the home has authentication enabled, asked now.
@@ -126,7 +126,7 @@ pub trait Home: Send + Sync + 'static {
 
 /// Who answered and where it stands: what etcd puts in a response header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct ResponseHeader {
     /// Id of the home cluster; never zero.
     pub cluster_id: u64,
     /// Id of the member that answered.
@@ -140,7 +140,7 @@ pub struct Facts {
 /// The whole keyspace at one revision.
 pub struct Snapshot {
     /// Who serves it; `facts.revision` is the revision of every page.
-    pub facts: Facts,
+    pub header: ResponseHeader,
     /// Keys in it.
     pub keys_total: u64,
     /// The live records, in key order, each key once.
@@ -148,12 +148,12 @@ pub struct Snapshot {
 }
 
 /// Commits in order, in batches that are never empty.
-pub type Commits = BoxStream<'static, Result<Vec<Commit>, FollowError>>;
+pub type Commits = BoxStream<'static, Result<Vec<Commit>, WatchError>>;
 
-/// What [`Home::follow_range`] delivers.
-pub type RangeChanges = BoxStream<'static, Result<RangeProgress, FollowError>>;
+/// What [`Home::watch_range`] delivers.
+pub type RangeChanges = BoxStream<'static, Result<RangeProgress, WatchError>>;
 
-/// One step of [`Home::follow_range`].
+/// One step of [`Home::watch_range`].
 #[derive(Clone, Debug)]
 pub struct RangeProgress {
     /// Changes with their events in the range alone; may be empty.
@@ -164,7 +164,7 @@ pub struct RangeProgress {
 
 /// Why commits cannot be followed (further).
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum FollowError {
+pub enum WatchError {
     /// The wanted revision was compacted away; a snapshot is needed.
     #[error("the home has compacted its history up to revision {compacted}")]
     Compacted {
@@ -178,7 +178,7 @@ pub enum FollowError {
 
 /// What a home is and how it is.
 #[derive(Clone, Debug, Serialize)]
-pub struct Description {
+pub struct HomeStatus {
     /// `"etcd"` or `"embedded"`.
     pub kind: &'static str,
     /// Whether a write survives the loss of one machine.

@@ -15,7 +15,7 @@ use meridian_etcd_api::Method;
 use meridian_keyspace::{Fingerprint, KeyRange, Revision};
 
 use crate::{
-    Call, CallError, Commits, Description, Facts, FollowError, Home, RangeChanges, Replies, Reply,
+    Call, CallError, Commits, HomeStatus, ResponseHeader, WatchError, Home, RangeChanges, Replies, Reply,
     Snapshot, StreamCall,
     cluster::{AuthPolicy, PolicyRequest},
 };
@@ -27,7 +27,7 @@ use audit::WriteAudit;
 pub use audit::{DIRECT_WRITE_WINDOW, DirectWrite};
 
 /// No id is set: clusters go by their own.
-const OWN: u64 = 0;
+const UNSET: u64 = 0;
 
 /// Each move adds this to the presented raft term. A cluster that holds an election every minute needs
 /// two years to use it up.
@@ -37,7 +37,7 @@ const TERMS_PER_EPOCH: u64 = 1_000_000;
 pub const EPOCH: &str = "meridian-epoch";
 
 /// A home whose answers carry one cluster id.
-pub struct Presented {
+pub struct VirtualCluster {
     home: Arc<dyn Home>,
     id: Arc<AtomicU64>,
     epoch: AtomicU64,
@@ -54,12 +54,12 @@ pub(crate) enum HeaderAt {
     Wrapped,
 }
 
-impl Presented {
+impl VirtualCluster {
     /// The home as it is, until an id is set.
     pub fn new(home: Arc<dyn Home>) -> Self {
         Self {
             home,
-            id: Arc::new(AtomicU64::new(OWN)),
+            id: Arc::new(AtomicU64::new(UNSET)),
             epoch: AtomicU64::new(0),
             audit: Arc::new(WriteAudit::new()),
             term_offset: AtomicU64::new(0),
@@ -95,13 +95,13 @@ impl Presented {
         self.term_offset.load(Ordering::Acquire)
     }
 
-    fn facts(&self, mut facts: Facts) -> Facts {
-        facts.raft_term = facts.raft_term.saturating_add(self.term_offset());
+    fn rewrite_header(&self, mut rewrite_header: ResponseHeader) -> ResponseHeader {
+        rewrite_header.raft_term = rewrite_header.raft_term.saturating_add(self.term_offset());
         match self.id.load(Ordering::Relaxed) {
-            OWN => facts,
-            cluster_id => Facts {
+            UNSET => rewrite_header,
+            cluster_id => ResponseHeader {
                 cluster_id,
-                ..facts
+                ..rewrite_header
             },
         }
     }
@@ -115,20 +115,20 @@ fn header_at(method: Method) -> HeaderAt {
     }
 }
 
-fn present(message: Bytes, id: &AtomicU64, term_offset: u64, at: HeaderAt) -> Bytes {
+fn rewrite_response(message: Bytes, id: &AtomicU64, term_offset: u64, at: HeaderAt) -> Bytes {
     let message = match term_offset {
         0 => message,
         offset => patch::with_term_offset(&message, offset, at).unwrap_or(message),
     };
     match id.load(Ordering::Relaxed) {
-        OWN => message,
+        UNSET => message,
         id => patch::with_cluster_id(&message, id, at).unwrap_or(message),
     }
 }
 
 #[async_trait]
-impl Home for Presented {
-    fn describe(&self) -> Description {
+impl Home for VirtualCluster {
+    fn describe(&self) -> HomeStatus {
         self.home.describe()
     }
 
@@ -140,7 +140,7 @@ impl Home for Presented {
             write.finish(&outcome);
         }
         let mut reply = outcome?;
-        reply.message = present(reply.message, &self.id, self.term_offset(), at);
+        reply.message = rewrite_response(reply.message, &self.id, self.term_offset(), at);
         let epoch = self.epoch.load(Ordering::Acquire);
         if epoch > 0 {
             reply.metadata.insert(EPOCH, epoch.into());
@@ -158,27 +158,27 @@ impl Home for Presented {
             metadata: replies.metadata,
             messages: Box::pin(
                 messages
-                    .map(move |message| message.map(|bytes| present(bytes, &id, term_offset, at))),
+                    .map(move |message| message.map(|bytes| rewrite_response(bytes, &id, term_offset, at))),
             ),
         })
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
-        Ok(self.facts(self.home.read_index().await?))
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
+        Ok(self.rewrite_header(self.home.read_index().await?))
     }
 
-    async fn shared_read_index(&self) -> Result<Facts, CallError> {
-        Ok(self.facts(self.home.shared_read_index().await?))
+    async fn shared_read_index(&self) -> Result<ResponseHeader, CallError> {
+        Ok(self.rewrite_header(self.home.shared_read_index().await?))
     }
 
-    async fn own_read_index(&self) -> Result<Facts, CallError> {
+    async fn own_read_index(&self) -> Result<ResponseHeader, CallError> {
         let audited = self.audit.position();
-        let facts = self.home.own_read_index().await?;
+        let header = self.home.own_read_index().await?;
         // The first call, or the cluster was restored to an earlier revision.
-        if facts.revision < audited {
-            self.audit.restart(facts.revision);
+        if header.revision < audited {
+            self.audit.restart(header.revision);
         }
-        Ok(self.facts(facts))
+        Ok(self.rewrite_header(header))
     }
 
     async fn has_lost(&self, write: &Fingerprint) -> Result<bool, CallError> {
@@ -188,12 +188,12 @@ impl Home for Presented {
     async fn snapshot(&self) -> Result<Snapshot, CallError> {
         let snapshot = self.home.snapshot().await?;
         Ok(Snapshot {
-            facts: self.facts(snapshot.facts),
+            header: self.rewrite_header(snapshot.header),
             ..snapshot
         })
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
+    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
         let audit = Arc::clone(&self.audit);
         let commits = self.home.follow(from).await?;
         let audited = commits.inspect(move |batch| {
@@ -204,12 +204,12 @@ impl Home for Presented {
         Ok(audited.boxed())
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         range: KeyRange,
         from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
-        self.home.follow_range(range, from).await
+    ) -> Result<RangeChanges, WatchError> {
+        self.home.watch_range(range, from).await
     }
 
     async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {

@@ -17,7 +17,7 @@ const DEPTH_MAX: u32 = 16;
 
 /// How far a call reaches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
+pub enum CallClass {
     /// It leaves nothing behind, and tells keys, members, roles.
     Reads,
     /// It asks for the times of leases: no answer of another call hangs on them, and a standby that
@@ -30,10 +30,10 @@ pub enum Reach {
     /// repetition waits until the lease that etcd granted for it expires, after 60 seconds.
     Waits,
     /// It acts on the cluster's machines, and on no key.
-    Upkeep,
+    Maintenance,
 }
 
-impl Reach {
+impl CallClass {
     /// That of a unary call.
     pub fn of(call: &Call) -> Self {
         let Call {
@@ -63,7 +63,7 @@ impl Reach {
                 | Method::MaintenanceMoveLeader
                 | Method::MaintenanceDowngrade,
                 _,
-            ) => Self::Upkeep,
+            ) => Self::Maintenance,
             (Method::LeaseTimeToLive | Method::LeaseLeases, _) => Self::Leases,
             (_, Effect::Read) => Self::Reads,
             (_, Effect::Write | Effect::Token) => Self::Writes,

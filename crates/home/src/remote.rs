@@ -48,13 +48,13 @@ pub use version::Version;
 
 use crate::cluster::{AuthPolicy, Cluster, Credentials, PolicyCache, PolicyRequest};
 use crate::{
-    Call, CallError, Commits, Description, Facts, FollowError, Home, RangeChanges, Replies, Reply,
+    Call, CallError, Commits, HomeStatus, ResponseHeader, WatchError, Home, RangeChanges, Replies, Reply,
     Snapshot, StreamCall,
 };
 use dial::Dialer;
 use endpoint::Endpoint;
-use keeper::Keeper;
-use own::Own;
+use keeper::Connector;
+use own::NodeClient;
 use pool::Pool;
 
 /// Connections per endpoint by default: two, so that a large answer on one leaves the other free.
@@ -131,7 +131,7 @@ pub enum RemoteConfigError {
 /// A stock etcd cluster.
 pub struct RemoteHome {
     pool: Arc<Pool>,
-    own: Own,
+    client: NodeClient,
     policy: PolicyCache,
     this: Weak<Self>,
     tasks: TaskGroup,
@@ -164,12 +164,12 @@ impl RemoteHome {
         let pool = Arc::new(Pool::new(endpoints.map(Arc::new).collect()));
         let tasks = tasks.child("home");
         for (endpoint, (_, dialer)) in pool.endpoints().iter().zip(&dialers) {
-            for place in 0..endpoint.connections() {
+            for index in 0..endpoint.connections() {
                 let (pool, endpoint, dialer) = (pool.clone(), endpoint.clone(), dialer.clone());
-                let keeper = Keeper {
+                let keeper = Connector {
                     pool,
                     endpoint,
-                    place,
+                    index,
                     dialer,
                 };
                 tasks.spawn_permanent("connection", keeper.run(tasks.token()));
@@ -178,7 +178,7 @@ impl RemoteHome {
         Ok(Arc::new_cyclic(|this| Self {
             policy: PolicyCache::default(),
             this: this.clone(),
-            own: Own::new(pool.clone(), call_timeout, credentials),
+            client: NodeClient::new(pool.clone(), call_timeout, credentials),
             pool,
             tasks,
             call_timeout,
@@ -224,13 +224,13 @@ fn client_tls(
 
 #[async_trait]
 impl Home for RemoteHome {
-    fn describe(&self) -> Description {
+    fn describe(&self) -> HomeStatus {
         let endpoints = self.pool.endpoints();
         let lowest = endpoints
             .iter()
             .filter_map(|e| e.version())
             .min_by_key(|(v, _)| *v);
-        Description {
+        HomeStatus {
             kind: "etcd",
             replicated: true,
             version: lowest.map(|(_, text)| text),
@@ -246,38 +246,38 @@ impl Home for RemoteHome {
         streams::open(&self.pool, call, self.call_timeout).await
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
         probe::read_index(&self.pool).await
     }
 
-    async fn own_read_index(&self) -> Result<Facts, CallError> {
-        self.own.read_index().await
+    async fn own_read_index(&self) -> Result<ResponseHeader, CallError> {
+        self.client.read_index().await
     }
 
     async fn has_lost(&self, write: &Fingerprint) -> Result<bool, CallError> {
-        self.own.has_lost(write).await
+        self.client.has_lost(write).await
     }
 
     async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        pages::snapshot(&self.own, &self.tasks).await
+        pages::snapshot(&self.client, &self.tasks).await
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
-        follow::follow(&self.own, &self.tasks, from).await
+    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
+        follow::follow(&self.client, &self.tasks, from).await
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         range: KeyRange,
         from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
-        follow::follow_range(&self.own, range, from).await
+    ) -> Result<RangeChanges, WatchError> {
+        follow::watch_range(&self.client, range, from).await
     }
 
     async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
-        let (Some(home), Some(login)) = (self.this.upgrade(), self.own.login.clone()) else {
+        let (Some(home), Some(login)) = (self.this.upgrade(), self.client.login.clone()) else {
             let status = tonic::Status::permission_denied("home.user is not set");
-            return Err(CallError::refused(status));
+            return Err(CallError::rejected(status));
         };
         self.policy
             .get(&Cluster::with_login(home, login), request)

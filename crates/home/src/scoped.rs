@@ -15,7 +15,7 @@ use prost::Message;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Call, CallError, Commits, Description, EtcdError, Facts, Fate, FollowError, Home, Method,
+    Call, CallError, Commits, HomeStatus, EtcdError, ResponseHeader, Outcome, WatchError, Home, Method,
     RangeChanges, Replies, Reply, Snapshot, StreamCall,
     cluster::decode,
     cluster::{AuthPolicy, PolicyRequest},
@@ -110,7 +110,7 @@ fn covers_txn(scope: &KeyScope, txn: &pb::TxnRequest) -> bool {
 
 fn denied() -> CallError {
     let error = EtcdError::PERMISSION_DENIED;
-    CallError::new(error.code(), error.message(), Fate::Refused)
+    CallError::new(error.code(), error.message(), Outcome::Rejected)
 }
 
 struct Scoped {
@@ -138,7 +138,7 @@ impl Scoped {
 
 #[async_trait]
 impl Home for Scoped {
-    fn describe(&self) -> Description {
+    fn describe(&self) -> HomeStatus {
         self.home.describe()
     }
 
@@ -191,7 +191,7 @@ impl Home for Scoped {
         Ok(replies)
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
         self.home.read_index().await
     }
 
@@ -199,19 +199,19 @@ impl Home for Scoped {
         Err(denied())
     }
 
-    async fn follow(&self, _: Revision) -> Result<Commits, FollowError> {
+    async fn follow(&self, _: Revision) -> Result<Commits, WatchError> {
         Err(denied().into())
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         range: KeyRange,
         from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
+    ) -> Result<RangeChanges, WatchError> {
         if !self.scope.covers(range.span()) {
             return Err(denied().into());
         }
-        self.home.follow_range(range, from).await
+        self.home.watch_range(range, from).await
     }
 
     async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {

@@ -13,11 +13,11 @@ const LOWEST: &[u8] = &[0];
 
 /// A part that holds more than so many pages is narrowed: counting four pages' keys costs etcd
 /// less than sending one.
-const PAGES_PER_STRIDE_MAX: i64 = 4;
+const PAGES_PER_RANGE_MAX: i64 = 4;
 
 /// A place in the keyspace, and how far the next page may reach.
 #[derive(Clone, Debug)]
-pub(crate) struct Stride {
+pub(crate) struct PageCursor {
     /// The first key asked for.
     key: Vec<u8>,
     /// The key before which the range ends; none for all that is left.
@@ -27,12 +27,12 @@ pub(crate) struct Stride {
     /// By how many bytes it is shortened when the next part turns out to be small.
     widening: usize,
     /// The key before which the whole walk ends; none for the keyspace.
-    bound: Option<Vec<u8>>,
+    scan_end: Option<Vec<u8>>,
 }
 
 /// What a page told.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Told<'a> {
+pub(crate) struct PageSummary<'a> {
     /// Its first and last key, if it has any.
     pub(crate) ends: Option<(&'a [u8], &'a [u8])>,
     /// How many keys it has, and how many it could have had.
@@ -46,27 +46,27 @@ pub(crate) struct Told<'a> {
 
 /// What follows a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Then {
+pub(crate) enum NextPage {
     /// Another page.
-    Another,
+    More,
     /// Nothing: every key has been asked for.
-    Nothing,
+    Done,
 }
 
-impl Stride {
+impl PageCursor {
     /// All keys.
     pub(crate) fn all() -> Self {
         Self::between(LOWEST, None)
     }
 
     /// The keys from `first` on and before `bound`.
-    pub(crate) fn between(first: &[u8], bound: Option<Vec<u8>>) -> Self {
+    pub(crate) fn between(first: &[u8], scan_end: Option<Vec<u8>>) -> Self {
         Self {
             key: first.to_vec(),
-            end: bound.clone(),
+            end: scan_end.clone(),
             depth: 0,
             widening: 1,
-            bound,
+            scan_end,
         }
     }
 
@@ -81,42 +81,42 @@ impl Stride {
     }
 
     /// Moves behind a page.
-    pub(crate) fn pass(&mut self, page: Told<'_>) -> Then {
+    pub(crate) fn advance(&mut self, page: PageSummary<'_>) -> NextPage {
         match (page.ends, page.more) {
             (Some((first, last)), true) => {
                 self.key = [last, &[0]].concat();
                 self.widening = 1;
-                if page.count - page.keys > page.limit.saturating_mul(PAGES_PER_STRIDE_MAX) {
-                    self.reach(last, common_prefix(first, last) + 1);
+                if page.count - page.keys > page.limit.saturating_mul(PAGES_PER_RANGE_MAX) {
+                    self.end_after_prefix(last, common_prefix(first, last) + 1);
                 }
-                Then::Another
+                NextPage::More
             }
             (_, false) | (None, true) => self.begin_next(page),
         }
     }
 
     /// Goes on where the range ended, further if the page was small.
-    fn begin_next(&mut self, page: Told<'_>) -> Then {
+    fn begin_next(&mut self, page: PageSummary<'_>) -> NextPage {
         let end = match self.end.take() {
-            Some(end) if self.bound.as_ref() != Some(&end) => end,
-            Some(_) | None => return Then::Nothing,
+            Some(end) if self.scan_end.as_ref() != Some(&end) => end,
+            Some(_) | None => return NextPage::Done,
         };
         if page.keys == 0 || page.keys < page.limit / 2 {
             self.depth = self.depth.saturating_sub(self.widening);
             self.widening *= 2;
         }
-        self.reach(&end, self.depth);
+        self.end_after_prefix(&end, self.depth);
         self.key = end;
-        Then::Another
+        NextPage::More
     }
 
     /// Ends the range behind the keys that share `depth` bytes with `key`.
-    fn reach(&mut self, key: &[u8], depth: usize) {
+    fn end_after_prefix(&mut self, key: &[u8], depth: usize) {
         let prefix = &key[..depth.min(key.len())];
         self.depth = prefix.len();
-        self.end = match (prefix_end(prefix), &self.bound) {
-            (Some(end), Some(bound)) => Some(end.min(bound.clone())),
-            (end, bound) => end.or_else(|| bound.clone()),
+        self.end = match (prefix_end(prefix), &self.scan_end) {
+            (Some(end), Some(scan_end)) => Some(end.min(scan_end.clone())),
+            (end, scan_end) => end.or_else(|| scan_end.clone()),
         };
     }
 }

@@ -22,10 +22,10 @@ pub mod watch;
 
 pub use change::{Change, Commit, Event};
 pub use fingerprint::Fingerprint;
-pub use query::{RangeAnswer, RangeQuery, ReadError, RevisionFilter, SortOrder, SortTarget};
+pub use query::{RangeSummary, RangeQuery, ReadError, RevisionFilter, SortOrder, SortTarget};
 pub use record::{Record, RecordError};
 pub use revision::{LeaseId, Revision};
 pub use scope::KeyScope;
 pub use shared::SharedKeyspace;
 pub use span::{KeyRange, KeySpan, SpanEnd};
-pub use store::{ApplyError, CannotRewind, Keyspace, Rewound, WindowLimits};
+pub use store::{ApplyError, RewindError, Keyspace, Rewound, WindowLimits};

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use crate::{
-    KeyRange, KeySpan, LeaseId, RangeAnswer, RangeQuery, Record, Revision, RevisionFilter,
+    KeyRange, KeySpan, LeaseId, RangeSummary, RangeQuery, Record, Revision, RevisionFilter,
     SortOrder, SortTarget,
     record::Fields,
     txn::{
-        Compare, CompareResult, CompareTarget, DeleteOp, Op, OpAnswer, PutOp, RangeOp, Txn,
-        TxnAnswer,
+        Compare, CompareResult, CompareTarget, DeleteOp, Op, OpResult, PutOp, RangeOp, Txn,
+        TxnResult,
     },
 };
 
@@ -64,13 +64,13 @@ impl Model {
             .collect()
     }
 
-    pub(crate) fn range(&self, query: &RangeQuery<'_>) -> (Vec<Record>, RangeAnswer) {
+    pub(crate) fn range(&self, query: &RangeQuery<'_>) -> (Vec<Record>, RangeSummary) {
         let at = query.revision.map_or(self.revision(), Revision::get);
         range_in(self.state(at), query, Revision::new(self.revision()))
     }
 
     /// Runs a transaction; `floor` is the lowest revision that ranges in it may name.
-    pub(crate) fn transact(&mut self, txn: &Txn, floor: i64) -> Result<TxnAnswer, Failed> {
+    pub(crate) fn transact(&mut self, txn: &Txn, floor: i64) -> Result<TxnResult, Failed> {
         let begun = self.revision();
         let mut run = Run {
             model: self,
@@ -102,7 +102,7 @@ impl Run<'_> {
         Revision::new(self.begun + i64::from(!self.written.is_empty()))
     }
 
-    fn txn(&mut self, txn: &Txn) -> Result<TxnAnswer, Failed> {
+    fn txn(&mut self, txn: &Txn) -> Result<TxnResult, Failed> {
         let before = self.model.state(self.begun);
         let succeeded = txn.compare.iter().all(|compare| {
             let mut keys = before
@@ -123,30 +123,30 @@ impl Run<'_> {
             &txn.failure
         };
         let answers = ops.iter().map(|op| self.op(op)).collect::<Result<_, _>>()?;
-        Ok(TxnAnswer { succeeded, answers })
+        Ok(TxnResult { succeeded, results: answers })
     }
 
-    fn op(&mut self, op: &Op) -> Result<OpAnswer, Failed> {
+    fn op(&mut self, op: &Op) -> Result<OpResult, Failed> {
         match op {
             Op::Range(op) => self.range(op),
             Op::Put(op) => self.put(op),
             Op::Delete(op) => Ok(self.delete(op)),
-            Op::Txn(txn) => self.txn(txn).map(OpAnswer::Txn),
-            Op::Refused(_) => Err(Failed),
+            Op::Txn(txn) => self.txn(txn).map(OpResult::Txn),
+            Op::Invalid(_) => Err(Failed),
         }
     }
 
-    fn range(&self, op: &RangeOp) -> Result<OpAnswer, Failed> {
+    fn range(&self, op: &RangeOp) -> Result<OpResult, Failed> {
         let state = match op.revision.map(Revision::get) {
             None => &self.state,
             Some(at) if at < self.floor || at > self.begun => return Err(Failed),
             Some(at) => self.model.state(at),
         };
         let (records, answer) = range_in(state, &op.query(), self.now());
-        Ok(OpAnswer::Range { records, answer })
+        Ok(OpResult::Range { records, summary: answer })
     }
 
-    fn put(&mut self, op: &PutOp) -> Result<OpAnswer, Failed> {
+    fn put(&mut self, op: &PutOp) -> Result<OpResult, Failed> {
         let before = self.model.state(self.begun).get(&op.key[..]);
         let old = self.state.get(&op.key[..]).cloned();
         if (op.ignore_value || op.ignore_lease) && (before.is_none() || old.is_none()) {
@@ -174,13 +174,13 @@ impl Run<'_> {
         };
         self.state.insert(op.key.to_vec(), new.clone());
         self.written.push(new);
-        Ok(OpAnswer::Put {
+        Ok(OpResult::Put {
             revision: self.now(),
             previous: old.filter(|_| op.prev_kv),
         })
     }
 
-    fn delete(&mut self, op: &DeleteOp) -> OpAnswer {
+    fn delete(&mut self, op: &DeleteOp) -> OpResult {
         let doomed: Vec<_> = self
             .state
             .values()
@@ -195,7 +195,7 @@ impl Run<'_> {
             ));
         }
         let deleted = doomed.len() as i64;
-        OpAnswer::Delete {
+        OpResult::Delete {
             revision: self.now(),
             deleted,
             previous: if op.prev_kv { doomed } else { Vec::new() },
@@ -223,7 +223,7 @@ fn range_in(
     state: &State,
     query: &RangeQuery<'_>,
     current: Revision,
-) -> (Vec<Record>, RangeAnswer) {
+) -> (Vec<Record>, RangeSummary) {
     let all: Vec<_> = state
         .values()
         .filter(|record| query.span.contains(record.key()))
@@ -233,7 +233,7 @@ fn range_in(
     if query.count_only {
         return (
             Vec::new(),
-            RangeAnswer {
+            RangeSummary {
                 current,
                 count,
                 more: false,
@@ -276,7 +276,7 @@ fn range_in(
     }
     (
         records,
-        RangeAnswer {
+        RangeSummary {
             current,
             count,
             more,

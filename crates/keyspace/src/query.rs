@@ -36,7 +36,7 @@ impl<'a> RangeQuery<'a> {
     }
 
     /// Whether records come out in key order with no filter, so that a scan can stop at the limit.
-    pub fn is_natural(&self) -> bool {
+    pub fn is_plain_scan(&self) -> bool {
         self.sort_target == SortTarget::Key
             && matches!(self.sort_order, SortOrder::None | SortOrder::Ascend)
             && self.filter == RevisionFilter::default()
@@ -75,7 +75,7 @@ pub struct RevisionFilter {
 
 /// What a range read found, beside its records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RangeAnswer {
+pub struct RangeSummary {
     /// The keyspace's revision when the read was served (not the one asked for): what etcd puts
     /// in the header.
     pub current: Revision,
@@ -96,7 +96,7 @@ pub enum ReadError {
     },
     /// The revision is older than the history kept here, though not known to be compacted.
     #[error("revision is older than the local history, which begins at {floor}")]
-    Forgotten {
+    Evicted {
         /// The lowest revision that can be read here.
         floor: Revision,
     },

@@ -13,7 +13,7 @@ use std::sync::{
 use parking_lot::{RwLock, RwLockWriteGuard};
 
 use crate::{
-    ApplyError, CannotRewind, Change, Commit, KeySpan, Keyspace, RangeAnswer, RangeQuery,
+    ApplyError, RewindError, Change, Commit, KeySpan, Keyspace, RangeSummary, RangeQuery,
     ReadError, Record, Revision, Rewound,
     store::scan::{Budget, RangeScan},
 };
@@ -85,8 +85,8 @@ impl SharedKeyspace {
     /// a revision whole. Whoever reads must have been kept from beginning at a later one.
     ///
     /// # Errors
-    /// [`CannotRewind`]; nothing has changed then, unless a reader began meanwhile.
-    pub fn rewind(&self, to: Revision) -> Result<Rewound, CannotRewind> {
+    /// [`RewindError`]; nothing has changed then, unless a reader began meanwhile.
+    pub fn rewind(&self, to: Revision) -> Result<Rewound, RewindError> {
         let from = self.keyspace.read().revision();
         loop {
             let mut keyspace = self.keyspace.write();
@@ -147,7 +147,7 @@ pub struct Scan<'q> {
 enum Stage<'q> {
     Walking(RangeScan<'q>),
     /// All keys are done; sorted records are given out, without the lock.
-    Emitting(RangeAnswer, std::vec::IntoIter<Record>),
+    Emitting(RangeSummary, std::vec::IntoIter<Record>),
 }
 
 /// Where a [`Scan`] stands after a step.
@@ -156,7 +156,7 @@ pub enum Step {
     /// There is more to do.
     More,
     /// All records have reached the sink.
-    Done(RangeAnswer),
+    Done(RangeSummary),
 }
 
 impl<'q> Scan<'q> {
@@ -196,7 +196,7 @@ impl<'q> Scan<'q> {
 }
 
 fn emit(
-    answer: RangeAnswer,
+    answer: RangeSummary,
     records: &mut std::vec::IntoIter<Record>,
     mut budget: Budget,
     sink: &mut dyn FnMut(&Record),

@@ -20,13 +20,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
 
-use crate::{Change, Commit, Event, KeySpan, RangeAnswer, RangeQuery, ReadError, Record, Revision};
+use crate::{Change, Commit, Event, KeySpan, RangeSummary, RangeQuery, ReadError, Record, Revision};
 use history::History;
 use index::Index;
 use scan::{Budget, RangeScan};
 
 pub use history::WindowLimits;
-pub use rewind::{CannotRewind, Rewound};
+pub use rewind::{RewindError, Rewound};
 
 /// Events of old changes that one [`Keyspace::apply`] reclaims at least, and how many for each
 /// event that it applies: more than one, so that a backlog shrinks.
@@ -215,7 +215,7 @@ impl Keyspace {
         &self,
         query: &RangeQuery<'_>,
         sink: &mut dyn FnMut(&Record),
-    ) -> Result<RangeAnswer, ReadError> {
+    ) -> Result<RangeSummary, ReadError> {
         let mut scan = RangeScan::begin(self, *query)?;
         let mut budget = Budget::UNLIMITED;
         while !scan.advance(self, &mut budget, sink) {
@@ -295,7 +295,7 @@ impl Keyspace {
                 compacted: self.compacted,
             })
         } else if revision < self.floor() {
-            Err(ReadError::Forgotten {
+            Err(ReadError::Evicted {
                 floor: self.floor(),
             })
         } else {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::{
-    Change, Commit, KeyRange, Keyspace, LeaseId, RangeAnswer, RangeQuery, ReadError, Record,
+    Change, Commit, KeyRange, Keyspace, LeaseId, RangeSummary, RangeQuery, ReadError, Record,
     Revision, RevisionFilter, SortOrder, SortTarget,
 };
 
@@ -74,7 +74,7 @@ pub enum Op {
     Txn(Txn),
     /// What could not be read as an operation (an empty one, say); [`check`] refuses it when it
     /// comes to it, so that the first fault in etcd's order is the one reported.
-    Refused(TxnRefused),
+    Invalid(InvalidTxn),
 }
 
 /// An owned [`RangeQuery`].
@@ -168,12 +168,12 @@ pub struct DeleteOp {
 /// transaction's revision from its first change on, before that the one it began at.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub enum OpAnswer {
+pub enum OpResult {
     Range {
         /// In the order of the answer.
         records: Vec<Record>,
         /// `current` stands for `revision`.
-        answer: RangeAnswer,
+        summary: RangeSummary,
     },
     Put {
         revision: Revision,
@@ -187,23 +187,23 @@ pub enum OpAnswer {
         /// Their records in key order, if they were asked for.
         previous: Vec<Record>,
     },
-    Txn(TxnAnswer),
+    Txn(TxnResult),
 }
 
 /// The answer to a [`Txn`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TxnAnswer {
+pub struct TxnResult {
     /// Whether all compares held.
     pub succeeded: bool,
     /// One answer for each operation that ran.
-    pub answers: Vec<OpAnswer>,
+    pub results: Vec<OpResult>,
 }
 
 /// What is wrong with a transaction, whatever the keyspace holds (but for
-/// [`TxnRefused::KeyNotFound`], which may depend on it).
+/// [`InvalidTxn::KeyNotFound`], which may depend on it).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)]
-pub enum TxnRefused {
+pub enum InvalidTxn {
     #[error("key is not provided")]
     EmptyKey,
     #[error("too many operations in txn request")]
@@ -226,7 +226,7 @@ pub enum TxnRefused {
 pub enum TxnError {
     /// It can never succeed as it is.
     #[error(transparent)]
-    Refused(#[from] TxnRefused),
+    Invalid(#[from] InvalidTxn),
     /// A range in it names a revision that cannot be read.
     #[error(transparent)]
     Read(#[from] ReadError),
@@ -245,7 +245,7 @@ impl Keyspace {
         &self,
         txn: &Txn,
         lease_exists: &dyn Fn(LeaseId) -> bool,
-    ) -> Result<(TxnAnswer, Option<Commit>), TxnError> {
+    ) -> Result<(TxnResult, Option<Commit>), TxnError> {
         evaluate::plan(self, txn, lease_exists)
     }
 
@@ -254,7 +254,7 @@ impl Keyspace {
     ///
     /// # Errors
     /// As the transaction's own.
-    pub fn evaluate(&self, txn: &Txn) -> Result<TxnAnswer, TxnError> {
+    pub fn evaluate(&self, txn: &Txn) -> Result<TxnResult, TxnError> {
         Ok(self.plan(txn, &|_| false)?.0)
     }
 
@@ -266,7 +266,7 @@ impl Keyspace {
         &mut self,
         txn: &Txn,
         lease_exists: &dyn Fn(LeaseId) -> bool,
-    ) -> Result<(TxnAnswer, Option<Arc<Change>>), TxnError> {
+    ) -> Result<(TxnResult, Option<Arc<Change>>), TxnError> {
         let (answer, commit) = self.plan(txn, lease_exists)?;
         let change = commit.map(|commit| {
             self.apply(commit)
@@ -280,7 +280,7 @@ impl Txn {
     /// Whether no operation of it, on either side and at any depth, can write.
     pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| match op {
-            Op::Range(_) | Op::Refused(_) => true,
+            Op::Range(_) | Op::Invalid(_) => true,
             Op::Put(_) | Op::Delete(_) => false,
             Op::Txn(txn) => txn.is_read_only(),
         })

@@ -14,7 +14,7 @@ use meridian_keyspace::Revision;
 use crate::{
     Codec, Epoch, FrameError, GroupId, PayloadError,
     frame::{self, FRAME_BYTES_MAX, Kind},
-    number::{Reader, Wrong, put_varint},
+    number::{Reader, ReadError, put_varint},
     payload::EVENT_BYTES_MIN,
 };
 
@@ -58,21 +58,21 @@ pub enum BatchError {
 /// Some whole revisions of the log, coded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
-    head: Head,
+    head: BatchHeader,
     frame: Bytes,
     payload_at: usize,
 }
 
 /// How a batch stands to its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Member {
+pub(crate) enum GroupMembership {
     /// It begins the group.
     Start(GroupId),
     /// It continues the group with this tag.
     Continues(u32),
 }
 
-impl Member {
+impl GroupMembership {
     pub(crate) const fn tag(self) -> u32 {
         match self {
             Self::Start(group) => group.tag(),
@@ -83,13 +83,13 @@ impl Member {
 
 /// What the header says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Head {
+pub(crate) struct BatchHeader {
     pub(crate) epoch: Epoch,
     pub(crate) first: Revision,
     pub(crate) last: Revision,
     pub(crate) events: u32,
     pub(crate) codec: Codec,
-    pub(crate) member: Member,
+    pub(crate) membership: GroupMembership,
     pub(crate) raw_len: u64,
 }
 
@@ -100,7 +100,7 @@ impl Batch {
     /// [`BatchError::Frame`] or [`BatchError::Header`].
     pub fn parse(frame: Bytes) -> Result<Self, BatchError> {
         let opened = frame::open(Kind::BATCH, &frame)?;
-        let (head, head_bytes) = Head::parse(opened.flags, opened.body)?;
+        let (head, head_bytes) = BatchHeader::parse(opened.flags, opened.body)?;
         let payload_at = opened.body_at + head_bytes;
         Ok(Self {
             head,
@@ -110,7 +110,7 @@ impl Batch {
     }
 
     /// Seals a coded payload. `scratch` is overwritten.
-    pub(crate) fn seal(head: Head, payload: &[u8], scratch: &mut Vec<u8>) -> Self {
+    pub(crate) fn seal(head: BatchHeader, payload: &[u8], scratch: &mut Vec<u8>) -> Self {
         scratch.clear();
         head.put(scratch);
         let frame = frame::seal(Kind::BATCH, head.flags(), scratch, payload);
@@ -149,9 +149,9 @@ impl Batch {
 
     /// The group that it begins; none if it continues one.
     pub const fn start(&self) -> Option<GroupId> {
-        match self.head.member {
-            Member::Start(group) => Some(group),
-            Member::Continues(_) => None,
+        match self.head.membership {
+            GroupMembership::Start(group) => Some(group),
+            GroupMembership::Continues(_) => None,
         }
     }
 
@@ -165,8 +165,8 @@ impl Batch {
         &self.frame
     }
 
-    pub(crate) const fn member(&self) -> Member {
-        self.head.member
+    pub(crate) const fn membership(&self) -> GroupMembership {
+        self.head.membership
     }
 
     /// The coded payload.
@@ -175,21 +175,21 @@ impl Batch {
     }
 }
 
-const fn header(reason: &'static str) -> BatchError {
+const fn invalid_header(reason: &'static str) -> BatchError {
     BatchError::Header { reason }
 }
 
-impl From<Wrong> for BatchError {
-    fn from(wrong: Wrong) -> Self {
-        header(wrong.reason())
+impl From<ReadError> for BatchError {
+    fn from(error: ReadError) -> Self {
+        invalid_header(error.reason())
     }
 }
 
-impl Head {
+impl BatchHeader {
     const fn flags(&self) -> u8 {
-        match self.member {
-            Member::Start(_) => self.codec.wire() | FLAG_START,
-            Member::Continues(_) => self.codec.wire(),
+        match self.membership {
+            GroupMembership::Start(_) => self.codec.wire() | FLAG_START,
+            GroupMembership::Continues(_) => self.codec.wire(),
         }
     }
 
@@ -198,9 +198,9 @@ impl Head {
         put_varint(out, self.first.get() as u64);
         put_varint(out, (self.last.get() - self.first.get()) as u64);
         put_varint(out, self.events.into());
-        match self.member {
-            Member::Start(group) => out.extend_from_slice(&group.get().to_le_bytes()),
-            Member::Continues(tag) => out.extend_from_slice(&tag.to_le_bytes()),
+        match self.membership {
+            GroupMembership::Start(group) => out.extend_from_slice(&group.get().to_le_bytes()),
+            GroupMembership::Continues(tag) => out.extend_from_slice(&tag.to_le_bytes()),
         }
         put_varint(out, self.raw_len);
     }
@@ -208,17 +208,17 @@ impl Head {
     /// The header at the front of a body, and how long it is.
     fn parse(flags: u8, body: &[u8]) -> Result<(Self, usize), BatchError> {
         if flags & !(FLAG_START | FLAG_CODEC) != 0 {
-            return Err(header("unknown flags"));
+            return Err(invalid_header("unknown flags"));
         }
-        let codec = Codec::from_wire(flags & FLAG_CODEC).ok_or(header("unknown codec"))?;
+        let codec = Codec::from_wire(flags & FLAG_CODEC).ok_or(invalid_header("unknown codec"))?;
         let mut reader = Reader::new(body);
         let epoch = Epoch::new(reader.varint()?);
         let (first, span) = (reader.varint()?, reader.varint()?);
-        let events = u32::try_from(reader.varint()?).map_err(|_| header("too many events"))?;
-        let member = if flags & FLAG_START != 0 {
-            Member::Start(GroupId::new(u64::from_le_bytes(reader.array()?)))
+        let events = u32::try_from(reader.varint()?).map_err(|_| invalid_header("too many events"))?;
+        let membership = if flags & FLAG_START != 0 {
+            GroupMembership::Start(GroupId::new(u64::from_le_bytes(reader.array()?)))
         } else {
-            Member::Continues(u32::from_le_bytes(reader.array()?))
+            GroupMembership::Continues(u32::from_le_bytes(reader.array()?))
         };
         let raw_len = reader.varint()?;
         let head = Self {
@@ -227,35 +227,35 @@ impl Head {
             last: revision(first.checked_add(span))?,
             events,
             codec,
-            member,
+            membership,
             raw_len,
         };
-        head.check(reader.left())?;
-        Ok((head, reader.at()))
+        head.check(reader.remaining())?;
+        Ok((head, reader.offset()))
     }
 
-    fn check(&self, coded_len: usize) -> Result<(), BatchError> {
+    fn check(&self, payload_len: usize) -> Result<(), BatchError> {
         let revisions = (self.last.get() - self.first.get()) as u64 + 1;
         // Each revision has a count of its events, and at least one.
-        let least = u64::from(self.events) * EVENT_BYTES_MIN as u64;
+        let min_bytes = u64::from(self.events) * EVENT_BYTES_MIN as u64;
         if u64::from(self.events) < revisions {
-            return Err(header("fewer events than revisions"));
+            return Err(invalid_header("fewer events than revisions"));
         }
         if self.raw_len > RAW_BYTES_MAX as u64 {
-            return Err(header("the payload is longer than it may be"));
+            return Err(invalid_header("the payload is longer than it may be"));
         }
-        if least.saturating_add(revisions) > self.raw_len {
-            return Err(header("more events than the payload has bytes for"));
+        if min_bytes.saturating_add(revisions) > self.raw_len {
+            return Err(invalid_header("more events than the payload has bytes for"));
         }
-        match (self.codec, self.member) {
-            (Codec::None, Member::Start(_)) if self.raw_len != coded_len as u64 => {
-                Err(header("the length of an uncoded payload is not its length"))
+        match (self.codec, self.membership) {
+            (Codec::None, GroupMembership::Start(_)) if self.raw_len != payload_len as u64 => {
+                Err(invalid_header("the length of an uncoded payload is not its length"))
             }
-            (Codec::None | Codec::Zstd, Member::Continues(_)) => {
-                Err(header("a codec without groups continues one"))
+            (Codec::None | Codec::Zstd, GroupMembership::Continues(_)) => {
+                Err(invalid_header("a codec without groups continues one"))
             }
-            (Codec::None | Codec::Zstd | Codec::Continuous, Member::Start(_))
-            | (Codec::Continuous, Member::Continues(_)) => Ok(()),
+            (Codec::None | Codec::Zstd | Codec::Continuous, GroupMembership::Start(_))
+            | (Codec::Continuous, GroupMembership::Continues(_)) => Ok(()),
         }
     }
 }
@@ -264,7 +264,7 @@ impl Head {
 fn revision(number: Option<u64>) -> Result<Revision, BatchError> {
     let number = number.and_then(|number| i64::try_from(number).ok());
     let number = number.filter(|number| (1..i64::MAX).contains(number));
-    Ok(Revision::new(number.ok_or(header("not a revision"))?))
+    Ok(Revision::new(number.ok_or(invalid_header("not a revision"))?))
 }
 
 #[cfg(test)]

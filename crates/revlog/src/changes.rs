@@ -14,13 +14,13 @@ use crate::{
     FrameError, PayloadError,
     frame::{self, Kind},
     number::{Reader, put_varint},
-    payload::{self, EVENT_BYTES_MIN, number, wrong},
+    payload::{self, EVENT_BYTES_MIN, number, invalid},
 };
 
 /// A revision, a count, and one event with its flag.
 const CHANGE_BYTES_MIN: usize = 3 + EVENT_BYTES_MIN;
 
-const ALONE: u8 = 0;
+const WITHOUT_PREVIOUS: u8 = 0;
 const WITH_PREVIOUS: u8 = 1;
 
 /// Why bytes are no list of changes. Ask again from the last revision that is held.
@@ -65,7 +65,7 @@ pub fn encode_changes(changes: &[Change], complete_to: Revision) -> Bytes {
 fn put_event(body: &mut Vec<u8>, event: &Event) {
     body.push(match event.previous {
         Some(_) => WITH_PREVIOUS,
-        None => ALONE,
+        None => WITHOUT_PREVIOUS,
     });
     payload::put_record(body, &event.record);
     if let Some(previous) = &event.previous {
@@ -93,13 +93,13 @@ fn parse(reader: &mut Reader<'_>) -> Result<(Vec<Change>, Revision), PayloadErro
     for _ in 0..count {
         let revision = revision_after(reader, before)?;
         if revision <= before || revision > complete_to {
-            return Err(wrong(reader, "a revision out of order"));
+            return Err(invalid(reader, "a revision out of order"));
         }
         before = revision;
         changes.push(parse_change(reader, revision)?);
     }
-    if reader.left() > 0 {
-        return Err(wrong(reader, "there is more after the last change"));
+    if reader.remaining() > 0 {
+        return Err(invalid(reader, "there is more after the last change"));
     }
     Ok((changes, complete_to))
 }
@@ -107,7 +107,7 @@ fn parse(reader: &mut Reader<'_>) -> Result<(Vec<Change>, Revision), PayloadErro
 fn parse_change(reader: &mut Reader<'_>, revision: Revision) -> Result<Change, PayloadError> {
     let count = bounded(reader, 1 + EVENT_BYTES_MIN)?;
     if count == 0 {
-        return Err(wrong(reader, "a change without events"));
+        return Err(invalid(reader, "a change without events"));
     }
     let mut events = Vec::with_capacity(count);
     for _ in 0..count {
@@ -123,9 +123,9 @@ fn parse_event(reader: &mut Reader<'_>, revision: Revision) -> Result<Event, Pay
     let flag = number(reader)?;
     let record = record_of(reader, revision)?;
     let previous = match u8::try_from(flag) {
-        Ok(ALONE) => None,
+        Ok(WITHOUT_PREVIOUS) => None,
         Ok(WITH_PREVIOUS) => Some(payload::parse_record(reader)?),
-        Ok(_) | Err(_) => return Err(wrong(reader, "an unknown kind of event")),
+        Ok(_) | Err(_) => return Err(invalid(reader, "an unknown kind of event")),
     };
     Ok(Event { record, previous })
 }
@@ -133,7 +133,7 @@ fn parse_event(reader: &mut Reader<'_>, revision: Revision) -> Result<Event, Pay
 fn record_of(reader: &mut Reader<'_>, revision: Revision) -> Result<Record, PayloadError> {
     let record = payload::parse_record(reader)?;
     if record.mod_revision() != revision {
-        return Err(wrong(reader, "a record of another revision"));
+        return Err(invalid(reader, "a record of another revision"));
     }
     Ok(record)
 }
@@ -141,16 +141,16 @@ fn record_of(reader: &mut Reader<'_>, revision: Revision) -> Result<Record, Payl
 fn revision_after(reader: &mut Reader<'_>, before: Revision) -> Result<Revision, PayloadError> {
     let more = i64::try_from(number(reader)?).ok();
     let revision = more.and_then(|more| before.get().checked_add(more));
-    let revision = revision.ok_or_else(|| wrong(reader, "not a revision"))?;
+    let revision = revision.ok_or_else(|| invalid(reader, "not a revision"))?;
     Ok(Revision::new(revision))
 }
 
 /// A count of things that take `bytes_min` at least.
 fn bounded(reader: &mut Reader<'_>, bytes_min: usize) -> Result<usize, PayloadError> {
     let count = number(reader)?;
-    let most = reader.left() / bytes_min;
-    let count = usize::try_from(count).ok().filter(|count| *count <= most);
-    count.ok_or_else(|| wrong(reader, "more than it has bytes for"))
+    let max = reader.remaining() / bytes_min;
+    let count = usize::try_from(count).ok().filter(|count| *count <= max);
+    count.ok_or_else(|| invalid(reader, "more than it has bytes for"))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use meridian_keyspace::Record;
 use crate::{
     FrameError, PayloadError,
     frame::{self, CHUNK_BYTES_MAX, Kind},
-    number::{Reader, Wrong, put_varint},
+    number::{Reader, ReadError, put_varint},
     payload::{self, EVENT_BYTES_MIN},
     reader::Splitter,
     zstandard::{Compressor, Decompressor, End},
@@ -63,8 +63,8 @@ pub enum ChunkError {
     Payload(#[from] PayloadError),
 }
 
-impl From<Wrong> for ChunkError {
-    fn from(wrong: Wrong) -> Self {
+impl From<ReadError> for ChunkError {
+    fn from(wrong: ReadError) -> Self {
         header(wrong.reason())
     }
 }
@@ -77,7 +77,7 @@ const fn header(reason: &'static str) -> ChunkError {
 pub struct ChunkEncoder {
     compressor: Compressor,
     raw: Vec<u8>,
-    coded: Vec<u8>,
+    compressed: Vec<u8>,
 }
 
 impl ChunkEncoder {
@@ -86,7 +86,7 @@ impl ChunkEncoder {
         Self {
             compressor: Compressor::new(LEVEL, 0),
             raw: Vec::new(),
-            coded: Vec::new(),
+            compressed: Vec::new(),
         }
     }
 
@@ -99,12 +99,12 @@ impl ChunkEncoder {
         }
         self.compressor.reset();
         self.compressor
-            .compress(&self.raw, End::Frame, &mut self.coded);
+            .compress(&self.raw, End::Frame, &mut self.compressed);
         let mut head = Vec::new();
         put_varint(&mut head, records.len() as u64);
         put_varint(&mut head, self.raw.len() as u64);
-        let frame = frame::seal(Kind::CHUNK, 0, &head, &self.coded);
-        for buffer in [&mut self.raw, &mut self.coded] {
+        let frame = frame::seal(Kind::CHUNK, 0, &head, &self.compressed);
+        for buffer in [&mut self.raw, &mut self.compressed] {
             buffer.clear();
             buffer.shrink_to(SCRATCH_BYTES_MAX);
         }
@@ -148,12 +148,12 @@ impl ChunkDecoder {
         if raw_len > CHUNK_BYTES_MAX {
             return Err(header("the chunk is longer than it may be"));
         }
-        let most = raw_len / EVENT_BYTES_MIN;
-        let count = usize::try_from(count).ok().filter(|count| *count <= most);
+        let max = raw_len / EVENT_BYTES_MIN;
+        let count = usize::try_from(count).ok().filter(|count| *count <= max);
         let count = count.ok_or(header("more records than the chunk has bytes for"))?;
         self.decompressor.reset();
         self.decompressor
-            .decompress(body.bytes(body.left())?, raw_len, &mut self.raw)
+            .decompress(body.bytes(body.remaining())?, raw_len, &mut self.raw)
             .map_err(|reason| ChunkError::Compression { reason })?;
         let records = parse(&self.raw, count)?;
         self.raw.clear();
@@ -174,8 +174,8 @@ fn parse(raw: &[u8], count: usize) -> Result<Vec<Record>, PayloadError> {
     for _ in 0..count {
         records.push(payload::parse_record(&mut reader)?);
     }
-    if reader.left() > 0 {
-        return Err(payload::wrong(
+    if reader.remaining() > 0 {
+        return Err(payload::invalid(
             &reader,
             "there is more after the last record",
         ));

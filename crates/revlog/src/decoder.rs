@@ -7,7 +7,7 @@ use meridian_keyspace::{Commit, Revision};
 
 use crate::{
     Batch, BatchError, Codec, Epoch,
-    batch::Member,
+    batch::GroupMembership,
     payload::{self, Expected},
     zstandard::Decompressor,
 };
@@ -20,13 +20,13 @@ const SCRATCH_BYTES_MAX: usize = 2 << 20;
 pub struct Decoder {
     decompressor: Option<Decompressor>,
     /// What the context at hand can go on with.
-    due: Option<Due>,
+    next: Option<NextBatch>,
     raw: Vec<u8>,
 }
 
 /// The batch that continues what was decoded last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Due {
+struct NextBatch {
     epoch: Epoch,
     tag: u32,
     first: Revision,
@@ -54,9 +54,9 @@ impl Decoder {
         } else {
             payload::parse(batch.payload(), expected)
         };
-        self.give_back();
+        self.shrink_buffers();
         commits.map_err(|error| {
-            self.due = None;
+            self.next = None;
             error.into()
         })
     }
@@ -68,27 +68,27 @@ impl Decoder {
     /// As [`Decoder::decode`].
     pub fn skip(&mut self, batch: &Batch) -> Result<(), BatchError> {
         self.decompress(batch)?;
-        self.give_back();
+        self.shrink_buffers();
         Ok(())
     }
 
     /// Fills `raw` if the payload was compressed at all, and tells that.
     fn decompress(&mut self, batch: &Batch) -> Result<bool, BatchError> {
-        match batch.member() {
-            Member::Start(_) => {}
-            Member::Continues(tag) if self.due != Some(Due::of(batch, tag, batch.first())) => {
+        match batch.membership() {
+            GroupMembership::Start(_) => {}
+            GroupMembership::Continues(tag) if self.next != Some(NextBatch::of(batch, tag, batch.first())) => {
                 return Err(BatchError::NotAligned);
             }
-            Member::Continues(_) => {}
+            GroupMembership::Continues(_) => {}
         }
-        self.due = None;
+        self.next = None;
         match batch.codec() {
             Codec::None => return Ok(false),
             Codec::Zstd => self.inflate(batch)?,
             Codec::Continuous => {
                 self.inflate(batch)?;
-                let tag = batch.member().tag();
-                self.due = Some(Due::of(batch, tag, batch.last().next()));
+                let tag = batch.membership().tag();
+                self.next = Some(NextBatch::of(batch, tag, batch.last().next()));
             }
         }
         Ok(true)
@@ -104,7 +104,7 @@ impl Decoder {
             .map_err(|reason| BatchError::Compression { reason })
     }
 
-    fn give_back(&mut self) {
+    fn shrink_buffers(&mut self) {
         self.raw.clear();
         if self.raw.capacity() > SCRATCH_BYTES_MAX {
             self.raw.shrink_to(SCRATCH_BYTES_MAX);
@@ -116,7 +116,7 @@ fn raw_len(batch: &Batch) -> usize {
     usize::try_from(batch.raw_len()).expect("the header was checked against the longest payload")
 }
 
-impl Due {
+impl NextBatch {
     const fn of(batch: &Batch, tag: u32, first: Revision) -> Self {
         Self {
             epoch: batch.epoch(),

@@ -8,7 +8,7 @@ use meridian_keyspace::Commit;
 
 use crate::{
     Batch, Codec, Epoch, GroupId,
-    batch::{Head, Member},
+    batch::{BatchHeader, GroupMembership},
     payload,
     zstandard::{Compressor, End, WINDOW_LOG_MAX},
 };
@@ -76,7 +76,7 @@ pub struct Encoder {
     group: Option<(GroupId, usize)>,
     compressor: Option<Compressor>,
     raw: Vec<u8>,
-    coded: Vec<u8>,
+    compressed: Vec<u8>,
     head: Vec<u8>,
 }
 
@@ -97,7 +97,7 @@ impl Encoder {
             group: None,
             compressor,
             raw: Vec::new(),
-            coded: Vec::new(),
+            compressed: Vec::new(),
             head: Vec::new(),
         }
     }
@@ -127,57 +127,57 @@ impl Encoder {
             payload::put_commit(&mut self.raw, commit);
         }
         let member = self.enter_group();
-        let head = Head {
+        let head = BatchHeader {
             epoch: self.config.epoch,
             first: commits[0].revision,
             last: commits[commits.len() - 1].revision,
             events: commits.iter().map(|c| c.records.len() as u32).sum(),
             codec: self.config.codec,
-            member,
+            membership: member,
             raw_len: self.raw.len() as u64,
         };
         self.compress(member);
         let payload = match self.config.codec {
             Codec::None => &self.raw,
-            Codec::Zstd | Codec::Continuous => &self.coded,
+            Codec::Zstd | Codec::Continuous => &self.compressed,
         };
         let batch = Batch::seal(head, payload, &mut self.head);
-        self.give_back();
+        self.shrink_buffers();
         batch
     }
 
-    fn compress(&mut self, member: Member) {
+    fn compress(&mut self, member: GroupMembership) {
         let Some(compressor) = &mut self.compressor else {
             return;
         };
         match member {
-            Member::Start(_) => compressor.reset(),
-            Member::Continues(_) => {}
+            GroupMembership::Start(_) => compressor.reset(),
+            GroupMembership::Continues(_) => {}
         }
         let end = match self.config.codec {
             Codec::None | Codec::Zstd => End::Frame,
             Codec::Continuous => End::Flush,
         };
-        compressor.compress(&self.raw, end, &mut self.coded);
+        compressor.compress(&self.raw, end, &mut self.compressed);
     }
 
     /// Puts the payload at hand into the group that goes on, or begins one.
-    fn enter_group(&mut self) -> Member {
+    fn enter_group(&mut self) -> GroupMembership {
         let raw_len = self.raw.len();
         if let (Codec::Continuous, Some((group, bytes))) = (self.config.codec, &mut self.group)
             && *bytes < self.config.group_raw_bytes
         {
             *bytes += raw_len;
-            return Member::Continues(group.tag());
+            return GroupMembership::Continues(group.tag());
         }
         let group = self.next_group;
         self.next_group = group.next();
         self.group = Some((group, raw_len));
-        Member::Start(group)
+        GroupMembership::Start(group)
     }
 
-    fn give_back(&mut self) {
-        for buffer in [&mut self.raw, &mut self.coded] {
+    fn shrink_buffers(&mut self) {
+        for buffer in [&mut self.raw, &mut self.compressed] {
             buffer.clear();
             if buffer.capacity() > SCRATCH_BYTES_MAX {
                 buffer.shrink_to(SCRATCH_BYTES_MAX);
@@ -188,8 +188,8 @@ impl Encoder {
 
 /// A window that holds a whole group, as far as a decoder allows it.
 fn window_log(group_raw_bytes: usize) -> u32 {
-    let whole = group_raw_bytes.checked_next_power_of_two();
-    whole
+    let total = group_raw_bytes.checked_next_power_of_two();
+    total
         .map_or(WINDOW_LOG_MAX, usize::ilog2)
         .clamp(WINDOW_LOG_MIN, WINDOW_LOG_MAX)
 }
@@ -200,8 +200,8 @@ fn check(commits: &[Commit]) {
         assert!(!commit.records.is_empty(), "a commit wrote something");
     }
     for pair in commits.windows(2) {
-        let due = pair[0].revision.next();
-        assert_eq!(pair[1].revision, due, "the log is contiguous");
+        let expected = pair[0].revision.next();
+        assert_eq!(pair[1].revision, expected, "the log is contiguous");
     }
 }
 

@@ -12,24 +12,24 @@ pub const EPOCHS_MAX: usize = 32;
 
 /// An epoch, where it began, and which one it goes on from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Begun {
+pub struct EpochStart {
     /// Its number.
     pub epoch: Epoch,
     /// Its first revision.
     pub base: Revision,
     /// The one before it in its log; numbers in between are no epochs of that log.
-    pub after: Epoch,
+    pub parent: Epoch,
 }
 
-impl Begun {
+impl EpochStart {
     /// The epochs of one log, as (epoch, base), rising: each goes on from the one before it.
     pub fn succession(
         bases: impl IntoIterator<Item = (Epoch, Revision)>,
     ) -> impl Iterator<Item = Self> {
         let mut before = None;
         bases.into_iter().map(move |(epoch, base)| {
-            let after = before.replace(epoch).unwrap_or_else(|| epoch.previous());
-            Self { epoch, base, after }
+            let parent = before.replace(epoch).unwrap_or_else(|| epoch.previous());
+            Self { epoch, base, parent }
         })
     }
 }
@@ -38,31 +38,31 @@ impl Begun {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Epochs {
     /// In order, each once.
-    begun: Vec<Begun>,
+    starts: Vec<EpochStart>,
 }
 
 impl Epochs {
     /// Nothing is known yet.
     pub const fn new() -> Self {
-        Self { begun: Vec::new() }
+        Self { starts: Vec::new() }
     }
 
     /// Takes in an epoch. What is known of one is not changed: an epoch begins once.
-    pub fn know(&mut self, begun: Begun) {
-        if let Err(place) = self.place(begun.epoch) {
-            self.begun.insert(place, begun);
+    pub fn insert(&mut self, start: EpochStart) {
+        if let Err(index) = self.find(start.epoch) {
+            self.starts.insert(index, start);
         }
-        let over = self.begun.len().saturating_sub(EPOCHS_MAX);
-        self.begun.drain(..over);
+        let excess = self.starts.len().saturating_sub(EPOCHS_MAX);
+        self.starts.drain(..excess);
     }
 
-    fn place(&self, epoch: Epoch) -> Result<usize, usize> {
-        self.begun.binary_search_by_key(&epoch, |begun| begun.epoch)
+    fn find(&self, epoch: Epoch) -> Result<usize, usize> {
+        self.starts.binary_search_by_key(&epoch, |start| start.epoch)
     }
 
     /// The newest that is known.
     pub fn newest(&self) -> Option<Epoch> {
-        self.begun.last().map(|begun| begun.epoch)
+        self.starts.last().map(|start| start.epoch)
     }
 
     /// The first revision that the log of epoch `now` does not share with one that is held up to
@@ -70,21 +70,21 @@ impl Epochs {
     ///
     /// Both are followed back to the epoch that they have in common. The first epoch is written into
     /// the log of the home that has never moved (epoch zero), so it parts nobody.
-    pub fn parted(&self, held: Position, now: Epoch) -> Option<Revision> {
+    pub fn divergence(&self, position: Position, current: Epoch) -> Option<Revision> {
         // What is of a later epoch than this has that one's base behind it.
-        let (mut here, mut there) = (now, held.epoch.min(now));
+        let (mut ours, mut theirs) = (current, position.epoch.min(current));
         let mut lowest: Option<Revision> = None;
-        while here != there {
-            let Ok(place) = self.place(here.max(there)) else {
+        while ours != theirs {
+            let Ok(index) = self.find(ours.max(theirs)) else {
                 return Some(Revision::ZERO);
             };
-            let begun = self.begun[place];
-            if begun.epoch > Epoch::FIRST && begun.base <= held.revision {
-                lowest = Some(lowest.map_or(begun.base, |lowest| lowest.min(begun.base)));
+            let start = self.starts[index];
+            if start.epoch > Epoch::FIRST && start.base <= position.revision {
+                lowest = Some(lowest.map_or(start.base, |lowest| lowest.min(start.base)));
             }
-            let later = if here > there { &mut here } else { &mut there };
+            let later = if ours > theirs { &mut ours } else { &mut theirs };
             // However it came here: it goes back.
-            *later = begun.after.min(later.previous());
+            *later = start.parent.min(later.previous());
         }
         lowest
     }

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 
-use crate::number::{Reader, VARINT_BYTES_MAX, Wrong, put_varint, varint_bytes};
+use crate::number::{Reader, VARINT_BYTES_MAX, ReadError, put_varint, varint_bytes};
 
 /// The longest frame of a batch. One revision is never split. etcd's default limit of a request is
 /// 1.5 MiB, but a delete of a prefix writes a tombstone of some 60 bytes for each key: a million keys
@@ -18,7 +18,7 @@ pub const FRAME_BYTES_MAX: usize = 256 << 20;
 pub const CHUNK_BYTES_MAX: usize = 64 << 20;
 
 /// A body that is ready is allocated at once up to this size; beyond it, as it arrives.
-pub(crate) const AHEAD_BYTES_MAX: usize = 64 << 10;
+pub(crate) const PREALLOCATE_BYTES_MAX: usize = 64 << 10;
 
 /// Magic, version, flags.
 const FIXED_BYTES: usize = 4;
@@ -90,12 +90,12 @@ pub enum FrameError {
         bytes: usize,
     },
     /// The bytes were changed on their way.
-    #[error("the checksum of a frame is {found:08x}, its bytes make {made:08x}")]
+    #[error("the checksum of a frame is {found:08x}, its bytes make {computed:08x}")]
     Checksum {
         /// What the frame says.
         found: u32,
         /// What its bytes make.
-        made: u32,
+        computed: u32,
     },
 }
 
@@ -130,15 +130,15 @@ pub(crate) fn length(kind: Kind, bytes: &[u8]) -> Result<Option<usize>, FrameErr
     let mut reader = Reader::new(&bytes[FIXED_BYTES..]);
     let rest = match reader.varint() {
         Ok(rest) => rest,
-        Err(Wrong::Truncated) => return Ok(None),
-        Err(Wrong::Number) => return Err(FrameError::Length),
+        Err(ReadError::Truncated) => return Ok(None),
+        Err(ReadError::InvalidVarint) => return Err(FrameError::Length),
     };
-    let before = FIXED_BYTES + reader.at();
-    let whole = rest.saturating_add(before as u64);
-    match usize::try_from(whole) {
-        Ok(whole) if whole <= kind.bytes_max => Ok(Some(whole)),
+    let before = FIXED_BYTES + reader.offset();
+    let total = rest.saturating_add(before as u64);
+    match usize::try_from(total) {
+        Ok(total) if total <= kind.bytes_max => Ok(Some(total)),
         Ok(_) | Err(_) => Err(FrameError::TooLong {
-            bytes: whole,
+            bytes: total,
             bytes_max: kind.bytes_max,
         }),
     }
@@ -146,7 +146,7 @@ pub(crate) fn length(kind: Kind, bytes: &[u8]) -> Result<Option<usize>, FrameErr
 
 /// A frame taken apart.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Opened<'a> {
+pub(crate) struct FrameParts<'a> {
     pub(crate) flags: u8,
     pub(crate) body: &'a [u8],
     /// Where the body begins in the frame.
@@ -154,29 +154,29 @@ pub(crate) struct Opened<'a> {
 }
 
 /// Takes a whole frame apart, after checking all of it.
-pub(crate) fn open(kind: Kind, frame: &[u8]) -> Result<Opened<'_>, FrameError> {
+pub(crate) fn open(kind: Kind, frame: &[u8]) -> Result<FrameParts<'_>, FrameError> {
     let truncated = FrameError::Truncated { bytes: frame.len() };
-    let whole = length(kind, frame)?.ok_or(truncated)?;
-    if frame.len() < whole {
+    let total = length(kind, frame)?.ok_or(truncated)?;
+    if frame.len() < total {
         return Err(truncated);
     }
-    if frame.len() > whole {
+    if frame.len() > total {
         return Err(FrameError::Trailing {
-            bytes: frame.len() - whole,
+            bytes: frame.len() - total,
         });
     }
     let mut prefix = Reader::new(&frame[FIXED_BYTES..]);
     prefix.varint().map_err(|_| FrameError::Length)?;
-    let body_at = FIXED_BYTES + prefix.at();
+    let body_at = FIXED_BYTES + prefix.offset();
     let (checked, checksum) = frame
         .split_last_chunk::<CHECKSUM_BYTES>()
         .filter(|(checked, _)| checked.len() >= body_at)
         .ok_or(truncated)?;
-    let (found, made) = (u32::from_le_bytes(*checksum), crc32c::crc32c(checked));
-    if found != made {
-        return Err(FrameError::Checksum { found, made });
+    let (found, computed) = (u32::from_le_bytes(*checksum), crc32c::crc32c(checked));
+    if found != computed {
+        return Err(FrameError::Checksum { found, computed });
     }
-    Ok(Opened {
+    Ok(FrameParts {
         flags: frame[3],
         body: &checked[body_at..],
         body_at,

@@ -1,5 +1,5 @@
 //! The revision log: positions, the batches it travels in, the window of them that a process keeps,
-//! the rules for what may follow what, and the [`Feed`] that a replica drinks from.
+//! the rules for what may follow what, and the [`Log`] that a replica drinks from.
 //!
 //! Invariant: what passes [`Continuity`] is contiguous and each revision passes once; bytes of a peer
 //! never panic, and cost no more memory than they bring. Pure; it knows no transport and no keyspace
@@ -34,10 +34,10 @@ pub use codec::{Codec, GroupId};
 pub use continuity::{Continuity, Gap, Verdict};
 pub use decoder::Decoder;
 pub use encoder::{BATCH_RAW_BYTES, Encoder, EncoderConfig, batch_commits};
-pub use epochs::{Begun, EPOCHS_MAX, Epochs};
-pub use feed::{Feed, FeedError, FeedPages, FeedSnapshot};
+pub use epochs::{EpochStart, EPOCHS_MAX, Epochs};
+pub use feed::{Log, LogError, SnapshotPages, LogSnapshot};
 pub use frame::{CHUNK_BYTES_MAX, FRAME_BYTES_MAX, FrameError};
 pub use payload::PayloadError;
 pub use position::{Epoch, Position};
 pub use reader::FrameReader;
-pub use window::{Cursor, Lost, PushError, Pushed, SeekError, Window};
+pub use window::{Cursor, CursorEvicted, PushError, Pushed, SeekError, Window};

@@ -8,18 +8,18 @@ pub(crate) const VARINT_BYTES_MAX: usize = 10;
 
 /// The bytes end too early, or hold no number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wrong {
+pub(crate) enum ReadError {
     /// They end too early.
     Truncated,
     /// Longer than 64 bits, or not the shortest encoding.
-    Number,
+    InvalidVarint,
 }
 
-impl Wrong {
+impl ReadError {
     pub(crate) const fn reason(self) -> &'static str {
         match self {
             Self::Truncated => "it ends too early",
-            Self::Number => "a number is longer than it may be",
+            Self::InvalidVarint => "a number is longer than it may be",
         }
     }
 }
@@ -43,27 +43,27 @@ pub(crate) const fn varint_bytes(value: u64) -> usize {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reader<'a> {
     bytes: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> Reader<'a> {
     pub(crate) const fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, at: 0 }
+        Self { bytes, offset: 0 }
     }
 
     /// How many bytes were read.
-    pub(crate) const fn at(&self) -> usize {
-        self.at
+    pub(crate) const fn offset(&self) -> usize {
+        self.offset
     }
 
     /// How many are left.
-    pub(crate) const fn left(&self) -> usize {
-        self.bytes.len() - self.at
+    pub(crate) const fn remaining(&self) -> usize {
+        self.bytes.len() - self.offset
     }
 
-    pub(crate) fn varint(&mut self) -> Result<u64, Wrong> {
+    pub(crate) fn varint(&mut self) -> Result<u64, ReadError> {
         let mut value = 0;
-        for (index, byte) in self.bytes[self.at..]
+        for (index, byte) in self.bytes[self.offset..]
             .iter()
             .take(VARINT_BYTES_MAX)
             .enumerate()
@@ -72,34 +72,34 @@ impl<'a> Reader<'a> {
             if *byte < 0x80 {
                 let longest = index + 1 == VARINT_BYTES_MAX;
                 if (*byte == 0 && index > 0) || (longest && *byte > 1) {
-                    return Err(Wrong::Number);
+                    return Err(ReadError::InvalidVarint);
                 }
-                self.at += index + 1;
+                self.offset += index + 1;
                 return Ok(value);
             }
         }
-        let whole = self.left() >= VARINT_BYTES_MAX;
-        Err(if whole {
-            Wrong::Number
+        let is_overlong = self.remaining() >= VARINT_BYTES_MAX;
+        Err(if is_overlong {
+            ReadError::InvalidVarint
         } else {
-            Wrong::Truncated
+            ReadError::Truncated
         })
     }
 
-    pub(crate) fn bytes(&mut self, count: usize) -> Result<&'a [u8], Wrong> {
-        let end = self.at.checked_add(count).ok_or(Wrong::Truncated)?;
-        let bytes = self.bytes.get(self.at..end).ok_or(Wrong::Truncated)?;
-        self.at = end;
+    pub(crate) fn bytes(&mut self, count: usize) -> Result<&'a [u8], ReadError> {
+        let end = self.offset.checked_add(count).ok_or(ReadError::Truncated)?;
+        let bytes = self.bytes.get(self.offset..end).ok_or(ReadError::Truncated)?;
+        self.offset = end;
         Ok(bytes)
     }
 
     /// A byte string with its length before it.
-    pub(crate) fn string(&mut self) -> Result<&'a [u8], Wrong> {
-        let count = usize::try_from(self.varint()?).map_err(|_| Wrong::Truncated)?;
+    pub(crate) fn string(&mut self) -> Result<&'a [u8], ReadError> {
+        let count = usize::try_from(self.varint()?).map_err(|_| ReadError::Truncated)?;
         self.bytes(count)
     }
 
-    pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], Wrong> {
+    pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], ReadError> {
         let mut array = [0; N];
         array.copy_from_slice(self.bytes(N)?);
         Ok(array)

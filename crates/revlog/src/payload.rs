@@ -6,7 +6,7 @@
 
 use meridian_keyspace::{Commit, Record, Revision};
 
-use crate::number::{Reader, Wrong, put_varint, varint_bytes};
+use crate::number::{Reader, ReadError, put_varint, varint_bytes};
 
 /// The shortest event: a length and a tombstone of a key of one byte (3) at a small revision (2).
 pub(crate) const EVENT_BYTES_MIN: usize = 6;
@@ -71,11 +71,11 @@ pub(crate) fn parse(raw: &[u8], expected: Expected) -> Result<Vec<Commit>, Paylo
         events += commit.records.len() as u64;
         commits.push(commit);
     }
-    if reader.left() > 0 {
-        return Err(wrong(&reader, "there is more after the last revision"));
+    if reader.remaining() > 0 {
+        return Err(invalid(&reader, "there is more after the last revision"));
     }
     if events != u64::from(expected.events) {
-        return Err(wrong(&reader, "the header tells another number of events"));
+        return Err(invalid(&reader, "the header tells another number of events"));
     }
     Ok(commits)
 }
@@ -83,16 +83,16 @@ pub(crate) fn parse(raw: &[u8], expected: Expected) -> Result<Vec<Commit>, Paylo
 fn parse_commit(reader: &mut Reader<'_>, revision: Revision) -> Result<Commit, PayloadError> {
     let count = number(reader)?;
     if count == 0 {
-        return Err(wrong(reader, "a revision without events"));
+        return Err(invalid(reader, "a revision without events"));
     }
-    let most = reader.left() / EVENT_BYTES_MIN;
-    let count = usize::try_from(count).ok().filter(|count| *count <= most);
-    let count = count.ok_or_else(|| wrong(reader, "more events than it has bytes for"))?;
+    let max = reader.remaining() / EVENT_BYTES_MIN;
+    let count = usize::try_from(count).ok().filter(|count| *count <= max);
+    let count = count.ok_or_else(|| invalid(reader, "more events than it has bytes for"))?;
     let mut records = Vec::with_capacity(count);
     for _ in 0..count {
         let record = parse_record(reader)?;
         if record.mod_revision() != revision {
-            return Err(wrong(reader, "a record of another revision"));
+            return Err(invalid(reader, "a record of another revision"));
         }
         records.push(record);
     }
@@ -104,8 +104,8 @@ pub(crate) fn parse_record(reader: &mut Reader<'_>) -> Result<Record, PayloadErr
     let start = *reader;
     let bytes = reader
         .string()
-        .map_err(|error| wrong(&start, error.reason()))?;
-    Record::from_encoded(bytes).map_err(|error| wrong(&start, error.reason))
+        .map_err(|error| invalid(&start, error.reason()))?;
+    Record::from_encoded(bytes).map_err(|error| invalid(&start, error.reason))
 }
 
 /// A varint.
@@ -113,12 +113,12 @@ pub(crate) fn number(reader: &mut Reader<'_>) -> Result<u64, PayloadError> {
     let start = *reader;
     reader
         .varint()
-        .map_err(|error: Wrong| wrong(&start, error.reason()))
+        .map_err(|error: ReadError| invalid(&start, error.reason()))
 }
 
-pub(crate) const fn wrong(reader: &Reader<'_>, reason: &'static str) -> PayloadError {
+pub(crate) const fn invalid(reader: &Reader<'_>, reason: &'static str) -> PayloadError {
     PayloadError {
         reason,
-        offset: reader.at(),
+        offset: reader.offset(),
     }
 }

@@ -9,7 +9,7 @@ use bytes::{Buf, Bytes};
 
 use crate::{
     Batch, BatchError, FrameError,
-    frame::{self, AHEAD_BYTES_MAX, Kind, PREFIX_BYTES_MAX},
+    frame::{self, PREALLOCATE_BYTES_MAX, Kind, PREFIX_BYTES_MAX},
 };
 
 /// Cuts a stream of bytes into frames of one kind.
@@ -18,7 +18,7 @@ pub(crate) struct Splitter {
     kind: Kind,
     chunks: VecDeque<Bytes>,
     /// The beginning of a frame that did not lie whole in one chunk.
-    begun: Vec<u8>,
+    partial: Vec<u8>,
     failed: Option<FrameError>,
 }
 
@@ -27,7 +27,7 @@ impl Splitter {
         Self {
             kind,
             chunks: VecDeque::new(),
-            begun: Vec::new(),
+            partial: Vec::new(),
             failed: None,
         }
     }
@@ -39,67 +39,67 @@ impl Splitter {
     }
 
     pub(crate) fn buffered(&self) -> usize {
-        self.begun.len() + self.chunks.iter().map(Bytes::len).sum::<usize>()
+        self.partial.len() + self.chunks.iter().map(Bytes::len).sum::<usize>()
     }
 
     pub(crate) fn next(&mut self) -> Result<Option<Bytes>, FrameError> {
         if let Some(failed) = self.failed {
             return Err(failed);
         }
-        self.cut().inspect_err(|error| {
+        self.split().inspect_err(|error| {
             self.failed = Some(*error);
             self.chunks.clear();
-            self.begun = Vec::new();
+            self.partial = Vec::new();
         })
     }
 
-    fn cut(&mut self) -> Result<Option<Bytes>, FrameError> {
-        if self.begun.is_empty()
-            && let Some(frame) = self.cut_whole()?
+    fn split(&mut self) -> Result<Option<Bytes>, FrameError> {
+        if self.partial.is_empty()
+            && let Some(frame) = self.split_without_copy()?
         {
             return Ok(Some(frame));
         }
-        let whole = loop {
-            if let Some(whole) = frame::length(self.kind, &self.begun)? {
-                break whole;
+        let total = loop {
+            if let Some(total) = frame::length(self.kind, &self.partial)? {
+                break total;
             }
             // Too few bytes to tell the length; frames shorter than this are told byte by byte.
             if !self.gather(1) {
                 return Ok(None);
             }
-            debug_assert!(self.begun.len() <= PREFIX_BYTES_MAX);
+            debug_assert!(self.partial.len() <= PREFIX_BYTES_MAX);
         };
-        self.begun
-            .reserve_exact(whole.min(AHEAD_BYTES_MAX).saturating_sub(self.begun.len()));
-        while self.begun.len() < whole {
-            if !self.gather(whole - self.begun.len()) {
+        self.partial
+            .reserve_exact(total.min(PREALLOCATE_BYTES_MAX).saturating_sub(self.partial.len()));
+        while self.partial.len() < total {
+            if !self.gather(total - self.partial.len()) {
                 return Ok(None);
             }
         }
-        Ok(Some(mem::take(&mut self.begun).into()))
+        Ok(Some(mem::take(&mut self.partial).into()))
     }
 
     /// The frame at the front, if the first chunk holds it whole.
-    fn cut_whole(&mut self) -> Result<Option<Bytes>, FrameError> {
+    fn split_without_copy(&mut self) -> Result<Option<Bytes>, FrameError> {
         let Some(chunk) = self.chunks.front_mut() else {
             return Ok(None);
         };
-        let whole = match frame::length(self.kind, chunk)? {
-            Some(whole) if whole <= chunk.len() => whole,
+        let total = match frame::length(self.kind, chunk)? {
+            Some(total) if total <= chunk.len() => total,
             Some(_) | None => return Ok(None),
         };
-        let frame = chunk.split_to(whole);
+        let frame = chunk.split_to(total);
         self.drop_empty();
         Ok(Some(frame))
     }
 
     /// Moves up to `most` bytes of the first chunk to what was begun; whether there were any.
-    fn gather(&mut self, most: usize) -> bool {
+    fn gather(&mut self, max: usize) -> bool {
         let Some(chunk) = self.chunks.front_mut() else {
             return false;
         };
-        let count = most.min(chunk.len());
-        self.begun.extend_from_slice(&chunk[..count]);
+        let count = max.min(chunk.len());
+        self.partial.extend_from_slice(&chunk[..count]);
         chunk.advance(count);
         self.drop_empty();
         true

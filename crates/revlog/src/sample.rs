@@ -74,9 +74,9 @@ fn written() -> impl Strategy<Value = Written> {
 }
 
 /// Contiguous commits from a revision on.
-pub(crate) fn any_commits(most: usize) -> impl Strategy<Value = Vec<Commit>> {
+pub(crate) fn any_commits(max: usize) -> impl Strategy<Value = Vec<Commit>> {
     let events = proptest::collection::vec(written(), 1..5);
-    let log = proptest::collection::vec(events, 1..most);
+    let log = proptest::collection::vec(events, 1..max);
     (1..1_i64 << 40, log).prop_map(|(first, log)| {
         let commit = |(revision, written): (i64, Vec<Written>)| Commit {
             revision: rev(revision),

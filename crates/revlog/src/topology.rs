@@ -4,7 +4,7 @@ mod record;
 mod trust;
 
 pub use record::{
-    KEY, NoTopology, Phase, Posture, RECORD_BYTES_MAX, SUCCESSION_MAX, Succession, Topology,
+    KEY, TopologyError, Phase, Role, RECORD_BYTES_MAX, SUCCESSION_MAX, Succession, Topology,
 };
 pub use trust::{
     EPOCH_MAX, KeyVersion, Keyring, RejectedRecords, Rejection, Signature, Trust, Validity,

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use meridian_keyspace::Revision;
 
 use self::group::Group;
-use crate::{Batch, Begun, Codec, Epoch, Epochs, GroupId, Position, batch::Member};
+use crate::{Batch, EpochStart, Codec, Epoch, Epochs, GroupId, Position, batch::GroupMembership};
 
 /// What became of a batch that was pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,10 +47,10 @@ pub enum PushError {
         now: Epoch,
     },
     /// Revisions are missing before it: resume from the window's position.
-    #[error("revision {first} arrived where {due} was due")]
+    #[error("revision {first} arrived where {expected} was due")]
     Gap {
         /// The revision that is due.
-        due: Revision,
+        expected: Revision,
         /// The first that it holds.
         first: Revision,
     },
@@ -72,17 +72,17 @@ pub enum SeekError {
         first: Revision,
     },
     /// That is not due yet: the reader knows more than this window.
-    #[error("the window is at the revision before {due}")]
+    #[error("the window is at the revision before {expected}")]
     Ahead {
         /// The revision that is due.
-        due: Revision,
+        expected: Revision,
     },
 }
 
 /// What a cursor stood at is gone: seek again, from the position that is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the window has moved past the reader")]
-pub struct Lost;
+pub struct CursorEvicted;
 
 /// A place between two batches of a window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,13 +143,13 @@ impl Window {
 
     /// An epoch has begun: what its batches may follow, and which former batches may precede them, is
     /// judged by that.
-    pub fn know(&mut self, begun: Begun) {
-        self.epochs.know(begun);
+    pub fn add_epoch(&mut self, start: EpochStart) {
+        self.epochs.insert(start);
     }
 
-    /// Where the log of `epoch` parts from one that is held up to `held`, see [`Epochs::parted`].
-    pub fn parted(&self, held: Position, epoch: Epoch) -> Option<Revision> {
-        self.epochs.parted(held, epoch)
+    /// Where the log of `epoch` parts from one that is held up to `held`, see [`Epochs::divergence`].
+    pub fn divergence(&self, position: Position, epoch: Epoch) -> Option<Revision> {
+        self.epochs.divergence(position, epoch)
     }
 
     /// Goes on with what is here as the log of a later epoch. Nothing is lost, and cursors stand.
@@ -158,7 +158,7 @@ impl Window {
     /// The first revision here that is not of that log; nothing has changed then.
     pub fn begin_epoch(&mut self, epoch: Epoch) -> Result<(), Revision> {
         let Some(at) = self.at else { return Ok(()) };
-        match self.epochs.parted(at, epoch) {
+        match self.epochs.divergence(at, epoch) {
             Some(base) => Err(base),
             None => {
                 self.at = Some(Position {
@@ -177,9 +177,9 @@ impl Window {
 
     /// The first revision that can be read from it; the one that is due if it is empty.
     pub fn first(&self) -> Option<Revision> {
-        let due = self.at?.revision.next();
+        let expected = self.at?.revision.next();
         let first = self.groups.iter().map(Group::first).min();
-        Some(first.unwrap_or(due))
+        Some(first.unwrap_or(expected))
     }
 
     /// Bytes that it holds.
@@ -204,13 +204,13 @@ impl Window {
     pub fn push(&mut self, batch: Batch) -> Result<Pushed, PushError> {
         let at = self.at.ok_or(PushError::Unpositioned)?;
         let at = self.admit_epoch(at, &batch)?;
-        let (due, first) = (at.revision.next(), batch.first());
-        if first > due {
-            return Err(PushError::Gap { due, first });
+        let (expected, first) = (at.revision.next(), batch.first());
+        if first > expected {
+            return Err(PushError::Gap { expected, first });
         }
-        match batch.member() {
-            Member::Start(id) => Ok(self.push_start(id, at, batch)),
-            Member::Continues(tag) => self.push_continuing(tag, at, batch),
+        match batch.membership() {
+            GroupMembership::Start(id) => Ok(self.push_start(id, at, batch)),
+            GroupMembership::Continues(tag) => self.push_continuing(tag, at, batch),
         }
     }
 
@@ -221,10 +221,10 @@ impl Window {
             epoch: found,
             revision: batch.last(),
         };
-        if found < now && self.epochs.parted(of_batch, now).is_some() {
+        if found < now && self.epochs.divergence(of_batch, now).is_some() {
             return Err(PushError::OlderEpoch { found, now });
         }
-        if found > now && self.epochs.parted(at, found).is_some() {
+        if found > now && self.epochs.divergence(at, found).is_some() {
             return Err(PushError::NewerEpoch { found, now });
         }
         Ok(Position {
@@ -267,15 +267,15 @@ impl Window {
             }
             // Of the newest group, or of one that is not gone on with any more.
             Some(newest) if newest.id().tag() != tag || batch.last() <= newest.last() => {
-                known(&batch, at)
+                drop_duplicate(&batch, at)
             }
-            None => known(&batch, at),
+            None => drop_duplicate(&batch, at),
             Some(_) => Err(PushError::NotAligned),
         }
     }
 
     fn advance(&mut self, batch: &Batch, at: Position) {
-        self.bytes += group::held_bytes(batch);
+        self.bytes += group::memory_bytes(batch);
         self.at = Some(Position {
             revision: at.revision.max(batch.last()),
             ..at
@@ -297,17 +297,17 @@ impl Window {
     /// [`SeekError`] if it cannot be read from there.
     pub fn seek(&self, from: Revision, have: Option<(GroupId, u32)>) -> Result<Cursor, SeekError> {
         let at = self.at.ok_or(SeekError::Unpositioned)?;
-        let due = at.revision.next();
-        if from > due {
-            return Err(SeekError::Ahead { due });
+        let expected = at.revision.next();
+        if from > expected {
+            return Err(SeekError::Ahead { expected });
         }
         if let Some(cursor) = have.and_then(|have| self.resume(from, have)) {
             return Ok(cursor);
         }
         let Some(newest) = self.groups.back() else {
-            return match from == due {
+            return match from == expected {
                 true => Ok(self.origin),
-                false => Err(SeekError::Before { first: due }),
+                false => Err(SeekError::Before { first: expected }),
             };
         };
         let holds = |group: &&Group| group.first() <= from && from <= group.last();
@@ -315,14 +315,14 @@ impl Window {
             return Ok(group.beginning());
         }
         // It comes with the newest group, once that is there.
-        if from == due && newest.complete() {
+        if from == expected && newest.complete() {
             return Ok(newest.end());
         }
         if newest.first() <= from {
             return Ok(newest.beginning());
         }
         Err(SeekError::Before {
-            first: self.first().unwrap_or(due),
+            first: self.first().unwrap_or(expected),
         })
     }
 
@@ -348,14 +348,14 @@ impl Window {
     /// the cursor past it; nothing if it is at the end.
     ///
     /// # Errors
-    /// [`Lost`] if that was given up.
+    /// [`CursorEvicted`] if that was given up.
     pub fn read(
         &self,
         cursor: &mut Cursor,
         bytes_max: usize,
         into: &mut Vec<Batch>,
-    ) -> Result<(), Lost> {
-        let (mut group, mut index) = self.find(*cursor).ok_or(Lost)?;
+    ) -> Result<(), CursorEvicted> {
+        let (mut group, mut index) = self.find(*cursor).ok_or(CursorEvicted)?;
         let mut bytes = 0;
         while let Some(current) = self.groups.get(group) {
             for batch in &current.batches()[index..] {
@@ -397,7 +397,7 @@ impl Window {
 }
 
 /// A batch that is not needed for what follows it: nothing new in it may be passed over.
-fn known(batch: &Batch, at: Position) -> Result<Pushed, PushError> {
+fn drop_duplicate(batch: &Batch, at: Position) -> Result<Pushed, PushError> {
     if batch.last() <= at.revision {
         Ok(Pushed::Duplicate)
     } else {

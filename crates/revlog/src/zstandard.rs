@@ -95,12 +95,12 @@ impl Decompressor {
     /// to be decompressed before a reset.
     pub(crate) fn decompress(
         &mut self,
-        coded: &[u8],
+        compressed: &[u8],
         raw_len: usize,
         out: &mut Vec<u8>,
     ) -> Result<(), &'static str> {
         out.clear();
-        let mut input = InBuffer::around(coded);
+        let mut input = InBuffer::around(compressed);
         loop {
             let at = out.len();
             if at > raw_len {
@@ -114,11 +114,11 @@ impl Decompressor {
                 .decompress_stream(&mut output, &mut input)
                 .map_err(|_| "zstd cannot read it")?;
             let stuck = input.pos() == before && out.len() == at;
-            if stuck || (input.pos() == coded.len() && out.len() < out.capacity()) {
+            if stuck || (input.pos() == compressed.len() && out.len() < out.capacity()) {
                 break;
             }
         }
-        if input.pos() < coded.len() || out.len() != raw_len {
+        if input.pos() < compressed.len() || out.len() != raw_len {
             return Err("it has another length than its header says");
         }
         Ok(())

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// How long a connection over the limit stays open so that its client can read the error.
-const REJECTION_GRACE: Duration = Duration::from_secs(2);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Connections the kernel may hold for us between two accepts; its own cap is usually 4096.
 const BACKLOG: u32 = 1024;
@@ -45,7 +45,7 @@ pub enum BindError {
     Denied(SocketAddr),
     /// The host has no such address.
     #[error("{0}: is no address of this machine; choose one of its own, or 0.0.0.0")]
-    NotOurs(SocketAddr),
+    NotLocal(SocketAddr),
     /// Anything else.
     #[error("cannot listen on {address}: {error}")]
     Other {
@@ -62,7 +62,7 @@ impl BindError {
         match error.kind() {
             ErrorKind::AddrInUse => Self::InUse(address),
             ErrorKind::PermissionDenied => Self::Denied(address),
-            ErrorKind::AddrNotAvailable => Self::NotOurs(address),
+            ErrorKind::AddrNotAvailable => Self::NotLocal(address),
             _ => Self::Other { address, error },
         }
     }
@@ -178,7 +178,7 @@ where
             tokio::select! {
                 () = serving => {}
                 () = charge.account.evicted.notified() => {}
-                () = tokio::time::sleep(REJECTION_GRACE), if charge.account.is_rejected() => {}
+                () = tokio::time::sleep(REJECTION_TIMEOUT), if charge.account.is_rejected() => {}
             }
             drop(charge);
         })

@@ -35,23 +35,23 @@ use tokio::{
 use crate::{TaskGroup, browser::Verdict, tls};
 pub use access::{Access, read_tokens};
 pub use lines::Lines;
-use lines::{LineBody, UnderWay};
+use lines::{LineBody, Streaming};
 
 /// From accept to the last byte of the answer; a scrape takes milliseconds.
-const CONNECTION_DEADLINE: Duration = Duration::from_secs(10);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A stop waits this long for answers under way.
-const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Request heads here are a few hundred bytes; hyper's least is 8 KiB.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
 /// Asking every node of every region takes the longest round trip and a node's own moment; nodes
 /// that take longer are told of as missing, so the gatherer answers in time by itself.
-pub const STATUS_ALL_DEADLINE: Duration = Duration::from_secs(3);
+pub const STATUS_ALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One gathering asks every node; two at once serve two people, more would be a flood.
-const GATHERINGS_MAX: usize = 2;
+const STATUS_ALL_MAX: usize = 2;
 
 const ROUTES: &str =
     "routes: /healthz /readyz /metrics /status.json /status-all.json /mirror.json /move.json\n";
@@ -83,7 +83,7 @@ pub enum Readiness {
 }
 
 /// The status of all nodes, being gathered: a JSON document, or why there is none.
-pub type Gathering = Pin<Box<dyn Future<Output = Result<String, String>> + Send>>;
+pub type StatusFuture = Pin<Box<dyn Future<Output = Result<String, String>> + Send>>;
 
 /// What the routes answer; each is called on the admin thread and must not block.
 pub struct Routes {
@@ -93,10 +93,10 @@ pub struct Routes {
     pub metrics: Box<dyn Fn() -> String + Send + Sync>,
     /// `/status.json`: a JSON document.
     pub status: Box<dyn Fn() -> String + Send + Sync>,
-    /// `/status-all.json`: begins to gather; dropped after [`STATUS_ALL_DEADLINE`]. It is polled on
+    /// `/status-all.json`: begins to gather; dropped after [`STATUS_ALL_TIMEOUT`]. It is polled on
     /// the admin thread, so what takes long or needs the runtime's timers belongs in a task of its
     /// own.
-    pub status_all: Box<dyn Fn() -> Gathering + Send + Sync>,
+    pub status_all: Box<dyn Fn() -> StatusFuture + Send + Sync>,
     /// What a node with a mirror answers besides.
     pub mirror: Option<MirrorRoutes>,
     /// What a node of a site that can be home answers besides.
@@ -126,16 +126,16 @@ pub struct MirrorRoutes {
 pub type Verifying = Result<Lines, String>;
 
 /// The routes of a running server.
-struct Served {
+struct State {
     routes: Routes,
     access: Access,
     local_token: Option<String>,
-    gatherings: Semaphore,
+    status_all: Semaphore,
     verifications: Arc<Semaphore>,
     moves: Arc<Semaphore>,
 }
 
-type Answer = Response<Either<Full<Bytes>, LineBody>>;
+type AdminResponse = Response<Either<Full<Bytes>, LineBody>>;
 
 /// Where an admin server listens.
 #[derive(Debug)]
@@ -180,11 +180,11 @@ pub fn serve(listener: Listener, access: Access, routes: Routes) -> io::Result<A
         .map(|socket| UnixListener::from_std(socket.listener.try_clone()?));
     let unix = unix.transpose()?;
     drop(entered);
-    let served = Arc::new(Served {
+    let state = Arc::new(State {
         routes,
         access,
         local_token: socket.as_ref().map(|socket| socket.token.clone()),
-        gatherings: Semaphore::new(GATHERINGS_MAX),
+        status_all: Semaphore::new(STATUS_ALL_MAX),
         verifications: Arc::new(Semaphore::new(VERIFICATIONS_MAX)),
         moves: Arc::new(Semaphore::new(MOVES_MAX)),
     });
@@ -192,7 +192,7 @@ pub fn serve(listener: Listener, access: Access, routes: Routes) -> io::Result<A
     let group = tasks.clone();
     let thread = std::thread::Builder::new()
         .name("admin".to_owned())
-        .spawn(move || runtime.block_on(run(tcp, unix, served, group)))?;
+        .spawn(move || runtime.block_on(run(tcp, unix, state, group)))?;
     Ok(AdminServer {
         address,
         socket,
@@ -224,7 +224,7 @@ impl AdminServer {
 async fn run(
     tcp: Option<TcpListener>,
     unix: Option<UnixListener>,
-    served: Arc<Served>,
+    state: Arc<State>,
     tasks: TaskGroup,
 ) {
     let tcp = async {
@@ -235,18 +235,18 @@ async fn run(
             let _ = stream.set_nodelay(true);
             Ok((stream, Some(peer.ip().to_canonical())))
         };
-        connections::listen(accept, &served, &tasks).await;
+        connections::listen(accept, &state, &tasks).await;
     };
     let unix = async {
         let Some(listener) = unix else { return };
         let accept = async || Ok((listener.accept().await?.0, None));
-        connections::listen(accept, &served, &tasks).await;
+        connections::listen(accept, &state, &tasks).await;
     };
     tasks
         .token()
         .run_until_cancelled(async { tokio::join!(tcp, unix) })
         .await;
-    tasks.stop(DRAIN).await;
+    tasks.stop(DRAIN_TIMEOUT).await;
 }
 
 /// The other end of a connection.
@@ -260,13 +260,13 @@ struct Client {
 async fn serve_connection<S>(
     stream: S,
     peer: Option<IpAddr>,
-    served: Arc<Served>,
-    under_way: UnderWay,
+    state: Arc<State>,
+    streaming: Streaming,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (served, under_way) = (&*served, &under_way);
-    let tls = peer.and(served.access.tls.as_deref());
+    let (state, streaming) = (&*state, &streaming);
+    let tls = peer.and(state.access.tls.as_deref());
     let serving = tls::serve(tls, stream, |stream, common_name| async move {
         let client = &Client {
             is_local: peer.is_none_or(|peer| peer.is_loopback()),
@@ -274,16 +274,16 @@ async fn serve_connection<S>(
         };
         let service = service_fn(move |request: Request<Incoming>| async move {
             let (request, _body) = request.into_parts();
-            Ok::<_, Infallible>(match served.access.browsers.check(&request) {
+            Ok::<_, Infallible>(match state.access.browsers.check(&request) {
                 Verdict::Allow(cors) => {
-                    cors.apply(respond(&request, client, served, under_way.clone()).await)
+                    cors.apply(respond(&request, client, state, streaming.clone()).await)
                 }
                 Verdict::Respond(response) => response.map(Full::new).map(Either::Left),
             })
         });
         http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(CONNECTION_DEADLINE)
+            .header_read_timeout(CONNECTION_TIMEOUT)
             .keep_alive(false)
             .max_buf_size(HEAD_BYTES_MAX)
             .serve_connection(TokioIo::new(stream), service)
@@ -291,15 +291,15 @@ async fn serve_connection<S>(
     });
     tokio::select! {
         () = serving => {}
-        () = overdue(under_way) => {}
+        () = timed_out(streaming) => {}
     }
 }
 
 /// Returns when a connection has had its time, that of lines under way not counted.
-async fn overdue(under_way: &UnderWay) {
+async fn timed_out(streaming: &Streaming) {
     loop {
-        tokio::time::sleep(CONNECTION_DEADLINE).await;
-        if !under_way.get() {
+        tokio::time::sleep(CONNECTION_TIMEOUT).await;
+        if !streaming.get() {
             return;
         }
     }
@@ -311,12 +311,12 @@ fn needs_operator(request: &Parts, client: &Client) -> bool {
     !(is_read && (client.is_local || PUBLIC.contains(&request.uri.path())))
 }
 
-async fn respond(request: &Parts, client: &Client, served: &Served, under_way: UnderWay) -> Answer {
+async fn respond(request: &Parts, client: &Client, state: &State, streaming: Streaming) -> AdminResponse {
     let name = client.common_name.as_ref();
     if needs_operator(request, client)
-        && !served
+        && !state
             .access
-            .is_operator(&request.headers, name, served.local_token.as_ref())
+            .is_operator(&request.headers, name, state.local_token.as_ref())
     {
         let mut response = reply(StatusCode::UNAUTHORIZED, TEXT, UNAUTHORIZED.to_owned());
         let challenge = header::HeaderValue::from_static("Bearer");
@@ -328,21 +328,21 @@ async fn respond(request: &Parts, client: &Client, served: &Served, under_way: U
     if request.method == Method::POST {
         tracing::info!(action = %request.uri, operator = name, local = client.is_local, "operator action requested");
     }
-    let Routes { mirror, moving, .. } = &served.routes;
+    let Routes { mirror, moving, .. } = &state.routes;
     let action = match (request.uri.path(), mirror, moving) {
         ("/mirror/verify", Some(mirror), _) => Action {
             begin: &*mirror.verify,
-            places: &served.verifications,
+            places: &state.verifications,
             busy: "a verification is under way; ask again when it has ended",
         },
         ("/move", _, Some(moving)) => Action {
             begin: &*moving.act,
-            places: &served.moves,
+            places: &state.moves,
             busy: "a move is under way; /move.json shows it, ask again when it has ended",
         },
-        (_, _, _) => return look(request, served).await.map(Either::Left),
+        (_, _, _) => return look(request, state).await.map(Either::Left),
     };
-    act(request, &action, under_way)
+    act(request, &action, streaming)
 }
 
 /// What a request can begin.
@@ -352,7 +352,7 @@ struct Action<'a> {
     busy: &'static str,
 }
 
-fn act(request: &Parts, action: &Action<'_>, under_way: UnderWay) -> Answer {
+fn act(request: &Parts, action: &Action<'_>, streaming: Streaming) -> AdminResponse {
     let refuse = |status, why: &str| reply(status, TEXT, format!("{why}\n")).map(Either::Left);
     if request.method != Method::POST {
         return not_allowed("POST").map(Either::Left);
@@ -362,7 +362,7 @@ fn act(request: &Parts, action: &Action<'_>, under_way: UnderWay) -> Answer {
     };
     match (action.begin)(request.uri.query().unwrap_or_default()) {
         Ok(lines) => {
-            let body = LineBody::new(lines, under_way, turn);
+            let body = LineBody::new(lines, streaming, turn);
             let mut response = Response::new(Either::Right(body));
             let kind = header::HeaderValue::from_static(JSON_LINES);
             response.headers_mut().insert(header::CONTENT_TYPE, kind);
@@ -380,12 +380,12 @@ fn not_allowed(allowed: &'static str) -> Response<Full<Bytes>> {
     refused
 }
 
-async fn look(request: &Parts, served: &Served) -> Response<Full<Bytes>> {
+async fn look(request: &Parts, state: &State) -> Response<Full<Bytes>> {
     const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
     if !matches!(request.method, Method::GET | Method::HEAD) {
         return not_allowed("GET, HEAD");
     }
-    let routes = &served.routes;
+    let routes = &state.routes;
     match request.uri.path() {
         "/healthz" => reply(StatusCode::OK, TEXT, "ok\n".into()),
         "/readyz" => match (routes.ready)() {
@@ -394,7 +394,7 @@ async fn look(request: &Parts, served: &Served) -> Response<Full<Bytes>> {
         },
         "/metrics" => reply(StatusCode::OK, PROMETHEUS, (routes.metrics)()),
         "/status.json" => reply(StatusCode::OK, JSON, (routes.status)()),
-        "/status-all.json" => gather(served).await,
+        "/status-all.json" => gather(state).await,
         "/mirror.json" => match &routes.mirror {
             Some(mirror) => reply(StatusCode::OK, JSON, (mirror.status)()),
             None => {
@@ -413,12 +413,12 @@ async fn look(request: &Parts, served: &Served) -> Response<Full<Bytes>> {
     }
 }
 
-async fn gather(served: &Served) -> Response<Full<Bytes>> {
+async fn gather(state: &State) -> Response<Full<Bytes>> {
     let unavailable = |why: &str| reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{why}\n"));
-    let Ok(_turn) = served.gatherings.try_acquire() else {
+    let Ok(_turn) = state.status_all.try_acquire() else {
         return unavailable("others are asking all nodes already; ask again");
     };
-    match tokio::time::timeout(STATUS_ALL_DEADLINE, (served.routes.status_all)()).await {
+    match tokio::time::timeout(STATUS_ALL_TIMEOUT, (state.routes.status_all)()).await {
         Ok(Ok(document)) => reply(StatusCode::OK, JSON, document),
         Ok(Err(why)) => unavailable(&why),
         Err(_) => unavailable("not gathered in time; ask again, or ask a node of another region"),

@@ -15,10 +15,10 @@ use tokio::{sync::oneshot, time::Instant};
 /// A monotone level; share it by `Arc` or reference.
 #[derive(Debug)]
 pub struct Level {
-    now: AtomicI64,
+    current: AtomicI64,
     /// The lowest mark anyone waits for; `i64::MAX` when nobody does.
     lowest: AtomicI64,
-    waits: AtomicU64,
+    next_id: AtomicU64,
     /// One entry per wait under way: bounded by the callers' own request limits.
     waiting: Mutex<BTreeMap<(i64, u64), oneshot::Sender<()>>>,
 }
@@ -35,23 +35,23 @@ pub struct NotReached {
 
 impl Level {
     /// A level that stands at `now`.
-    pub fn new(now: i64) -> Self {
+    pub fn new(current: i64) -> Self {
         Self {
-            now: AtomicI64::new(now),
+            current: AtomicI64::new(current),
             lowest: AtomicI64::new(i64::MAX),
-            waits: AtomicU64::new(0),
+            next_id: AtomicU64::new(0),
             waiting: Mutex::new(BTreeMap::new()),
         }
     }
 
     /// Where it stands.
     pub fn get(&self) -> i64 {
-        self.now.load(Ordering::SeqCst)
+        self.current.load(Ordering::SeqCst)
     }
 
     /// Raises it to `to`; lower than it stands changes nothing.
     pub fn set(&self, to: i64) {
-        let before = self.now.fetch_max(to, Ordering::SeqCst);
+        let before = self.current.fetch_max(to, Ordering::SeqCst);
         // Pairs with `enlist`: it publishes `lowest` and then reads `now`; here the other way.
         if to > before && to >= self.lowest.load(Ordering::SeqCst) {
             self.release(to);
@@ -65,14 +65,14 @@ impl Level {
     /// [`NotReached`] at the deadline.
     pub async fn reached(
         &self,
-        mark: i64,
+        target: i64,
         deadline: impl Into<Instant>,
     ) -> Result<i64, NotReached> {
-        let now = self.get();
-        if now >= mark {
-            return Ok(now);
+        let current = self.get();
+        if current >= target {
+            return Ok(current);
         }
-        let Some((waiting, released)) = self.enlist(mark) else {
+        let Some((waiting, released)) = self.register(target) else {
             return Ok(self.get());
         };
         let outcome = tokio::time::timeout_at(deadline.into(), released).await;
@@ -80,9 +80,9 @@ impl Level {
         let reached = self.get();
         match outcome {
             Ok(_) => Ok(reached),
-            Err(_) if reached >= mark => Ok(reached),
+            Err(_) if reached >= target => Ok(reached),
             Err(_) => Err(NotReached {
-                wanted: mark,
+                wanted: target,
                 reached,
             }),
         }
@@ -94,18 +94,18 @@ impl Level {
     }
 
     /// Adds a wait, unless the mark was reached meanwhile.
-    fn enlist(&self, mark: i64) -> Option<(Waiting<'_>, oneshot::Receiver<()>)> {
+    fn register(&self, target: i64) -> Option<(WaitGuard<'_>, oneshot::Receiver<()>)> {
         let (release, released) = oneshot::channel();
-        let place = (mark, self.waits.fetch_add(1, Ordering::Relaxed));
+        let key = (target, self.next_id.fetch_add(1, Ordering::Relaxed));
         let mut waiting = self.waiting.lock();
-        waiting.insert(place, release);
+        waiting.insert(key, release);
         self.publish_lowest(&waiting);
-        if self.get() >= mark {
-            waiting.remove(&place);
+        if self.get() >= target {
+            waiting.remove(&key);
             self.publish_lowest(&waiting);
             return None;
         }
-        Some((Waiting { level: self, place }, released))
+        Some((WaitGuard { level: self, key }, released))
     }
 
     fn release(&self, to: i64) {
@@ -123,21 +123,21 @@ impl Level {
     fn publish_lowest(&self, waiting: &BTreeMap<(i64, u64), oneshot::Sender<()>>) {
         let lowest = waiting
             .first_key_value()
-            .map_or(i64::MAX, |((mark, _), _)| *mark);
+            .map_or(i64::MAX, |((target, _), _)| *target);
         self.lowest.store(lowest, Ordering::SeqCst);
     }
 }
 
 /// Takes its wait off the list when dropped.
-struct Waiting<'a> {
+struct WaitGuard<'a> {
     level: &'a Level,
-    place: (i64, u64),
+    key: (i64, u64),
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         let mut waiting = self.level.waiting.lock();
-        if waiting.remove(&self.place).is_some() {
+        if waiting.remove(&self.key).is_some() {
             self.level.publish_lowest(&waiting);
         }
     }

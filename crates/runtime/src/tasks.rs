@@ -79,7 +79,7 @@ struct Group {
     parent: Option<Arc<Group>>,
     root: Arc<Root>,
     /// Tasks at work in this group and below it.
-    at_work: watch::Sender<usize>,
+    task_count: watch::Sender<usize>,
     closed: AtomicBool,
 }
 
@@ -128,8 +128,8 @@ impl TaskGroup {
     }
 
     /// Tasks at work in this group and below it.
-    pub fn at_work(&self) -> usize {
-        *self.group.at_work.borrow()
+    pub fn task_count(&self) -> usize {
+        *self.group.task_count.borrow()
     }
 
     /// Waits for the first failure anywhere in the tree. Whoever waits here stops the groups in
@@ -200,7 +200,7 @@ impl fmt::Debug for TaskGroup {
             f,
             "TaskGroup({}, {} at work)",
             self.group.path,
-            self.at_work()
+            self.task_count()
         )
     }
 }
@@ -212,34 +212,34 @@ impl Group {
         parent: Option<Arc<Group>>,
         root: Arc<Root>,
     ) -> Arc<Self> {
-        let (at_work, _) = watch::channel(0);
+        let (task_count, _) = watch::channel(0);
         Arc::new(Self {
             path,
             token,
             parent,
             root,
-            at_work,
+            task_count,
             closed: AtomicBool::new(false),
         })
     }
 
     /// This group and those above it.
-    fn line(&self) -> impl Iterator<Item = &Group> {
+    fn ancestors(&self) -> impl Iterator<Item = &Group> {
         std::iter::successors(Some(self), |group| group.parent.as_deref())
     }
 
     fn is_closed(&self) -> bool {
-        self.line().any(|group| group.closed.load(Ordering::SeqCst))
+        self.ancestors().any(|group| group.closed.load(Ordering::SeqCst))
     }
 
     fn is_within(&self, ancestor: &Group) -> bool {
-        self.line().any(|group| std::ptr::eq(group, ancestor))
+        self.ancestors().any(|group| std::ptr::eq(group, ancestor))
     }
 
     async fn ended_within(&self, limit: Duration) -> bool {
-        let mut at_work = self.at_work.subscribe();
+        let mut task_count = self.task_count.subscribe();
         // The sender lives in `self`, so the channel cannot close while we wait.
-        tokio::time::timeout(limit, at_work.wait_for(|tasks| *tasks == 0))
+        tokio::time::timeout(limit, task_count.wait_for(|tasks| *tasks == 0))
             .await
             .is_ok()
     }

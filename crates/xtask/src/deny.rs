@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::{Context, Result};
 
 use crate::{
-    process::{self, Overdue},
+    process::{self, OnTimeout},
     workspace::Workspace,
 };
 
@@ -26,7 +26,7 @@ pub(crate) fn run(workspace: &Workspace, offline: Offline) -> Result<()> {
     let mut check = workspace.program(&program);
     check.args(["--locked", "check", "licenses", "sources"]);
     let mut fetch = workspace.program(&program);
-    let fetched = process::run_within(fetch.args(["fetch", "db"]), FETCH_TIMEOUT, Overdue::End);
+    let fetched = process::run_within(fetch.args(["fetch", "db"]), FETCH_TIMEOUT, OnTimeout::Kill);
     match (fetched, offline) {
         (Ok(()), _) => process::run(check.arg("advisories")),
         (Err(error), Offline::Fail) => Err(error.context("download the RustSec advisory database")),

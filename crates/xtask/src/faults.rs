@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, Result};
 
 use crate::{
-    process::{self, Overdue},
+    process::{self, OnTimeout},
     test,
     workspace::Workspace,
 };
@@ -116,8 +116,8 @@ pub(crate) fn run(workspace: &Workspace, campaign: &Campaign, options: &Options)
 
 /// Runs one world; its failure tells the seed and what runs it again.
 fn world(command: &mut Command, seed: u64) -> Result<()> {
-    let again = process::typed(command);
-    process::run_within(command, HANGS_AFTER, Overdue::Leave)
+    let again = process::command_line(command);
+    process::run_within(command, HANGS_AFTER, OnTimeout::LeaveRunning)
         .with_context(|| format!("seed {seed} failed; this runs it again:\n  {again}\n"))
 }
 

@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use anyhow::{Context, Result};
 
 use crate::{
-    process::{self, Overdue},
+    process::{self, OnTimeout},
     workspace::Workspace,
 };
 
@@ -56,7 +56,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         process::run_within(
             &mut command,
             Duration::from_secs(seconds + 600),
-            Overdue::Leave,
+            OnTimeout::LeaveRunning,
         )
         .with_context(|| {
             format!("target {target} failed. After the fix, add its input to fuzz/corpus/{target}")

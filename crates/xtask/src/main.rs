@@ -34,7 +34,7 @@ use crate::workspace::Workspace;
 /// Meridian's automation.
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
-struct Line {
+struct Cli {
     #[command(subcommand)]
     command: Command,
 }
@@ -70,7 +70,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    match run(Line::parse()) {
+    match run(Cli::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("xtask: {error:#}");
@@ -79,9 +79,9 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(line: Line) -> Result<()> {
+fn run(cli: Cli) -> Result<()> {
     let workspace = Workspace::open()?;
-    match line.command {
+    match cli.command {
         Command::Setup(options) => setup::run(&workspace, &options),
         Command::Test(options) => test::run(&workspace, &options),
         Command::Deny => deny::run(&workspace, deny::Offline::Fail),

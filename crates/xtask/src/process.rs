@@ -15,55 +15,55 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 
 /// How often a program with a limit is looked at: short against every limit here (minutes).
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs it, its output shown as it comes.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let status = command
         .stdin(Stdio::null())
         .status()
-        .with_context(|| format!("start `{}`", typed(command)))?;
-    succeeded(command, status)
+        .with_context(|| format!("start `{}`", command_line(command)))?;
+    check_status(command, status)
 }
 
 /// What to do with a program whose limit is over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Overdue {
+pub(crate) enum OnTimeout {
     /// End it.
-    End,
+    Kill,
     /// Leave it running, to be looked at.
-    Leave,
+    LeaveRunning,
 }
 
 /// Runs it for no longer than `limit`, its output shown as it comes.
-pub(crate) fn run_within(command: &mut Command, limit: Duration, overdue: Overdue) -> Result<()> {
+pub(crate) fn run_within(command: &mut Command, timeout: Duration, on_timeout: OnTimeout) -> Result<()> {
     let started = Instant::now();
     let mut child = command
         .stdin(Stdio::null())
         .spawn()
-        .with_context(|| format!("start `{}`", typed(command)))?;
+        .with_context(|| format!("start `{}`", command_line(command)))?;
     loop {
         if let Some(status) = child.try_wait()? {
-            return succeeded(command, status);
+            return check_status(command, status);
         }
-        if started.elapsed() > limit {
-            let fate = match overdue {
-                Overdue::End => {
+        if started.elapsed() > timeout {
+            let action = match on_timeout {
+                OnTimeout::Kill => {
                     child.kill()?;
                     child.wait()?;
                     "was ended".to_owned()
                 }
-                Overdue::Leave => {
+                OnTimeout::LeaveRunning => {
                     format!("is left running as process {}, to be looked at", child.id())
                 }
             };
             bail!(
-                "`{}` was not done after {} s and {fate}",
-                typed(command),
-                limit.as_secs()
+                "`{}` was not done after {} s and {action}",
+                command_line(command),
+                timeout.as_secs()
             );
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -72,19 +72,19 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output = command
         .stdin(Stdio::null())
         .output()
-        .with_context(|| format!("start `{}`", typed(command)))?;
-    let complaint = String::from_utf8_lossy(&output.stderr);
-    succeeded(command, output.status).with_context(|| complaint.trim().to_owned())?;
+        .with_context(|| format!("start `{}`", command_line(command)))?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    check_status(command, output.status).with_context(|| stderr.trim().to_owned())?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn succeeded(command: &Command, status: ExitStatus) -> Result<()> {
-    ensure!(status.success(), "`{}` failed ({status})", typed(command));
+fn check_status(command: &Command, status: ExitStatus) -> Result<()> {
+    ensure!(status.success(), "`{}` failed ({status})", command_line(command));
     Ok(())
 }
 
 /// The command as one would type it: what was set in its environment, its program by name, its arguments.
-pub(crate) fn typed(command: &Command) -> String {
+pub(crate) fn command_line(command: &Command) -> String {
     let set = command
         .get_envs()
         .filter_map(|(name, value)| Some((name, value?)));
@@ -116,7 +116,7 @@ fn quoted(word: &OsStr) -> String {
 pub(crate) fn on_path(name: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH")?;
     env::split_paths(&path)
-        .map(|folder| folder.join(name))
+        .map(|directory| directory.join(name))
         .find(|path| path.is_file())
 }
 

@@ -23,7 +23,7 @@ pub(crate) struct Options {
 /// Runs them.
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let mut command = command(workspace, options);
-    let again = process::typed(&command);
+    let again = process::command_line(&command);
     process::run(&mut command).with_context(|| {
         format!("a seed failed, it is named above; this runs them all again:\n  {again}\n")
     })

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, Result};
 
 use crate::{
-    process::{self, Overdue},
+    process::{self, OnTimeout},
     test,
     workspace::Workspace,
 };
@@ -65,8 +65,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
 }
 
 fn round(command: &mut Command, seed: u64) -> Result<()> {
-    let again = process::typed(command);
-    process::run_within(command, HANGS_AFTER, Overdue::Leave)
+    let again = process::command_line(command);
+    process::run_within(command, HANGS_AFTER, OnTimeout::LeaveRunning)
         .with_context(|| format!("seed {seed} failed; this runs it again:\n  {again}\n"))
 }
 

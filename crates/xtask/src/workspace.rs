@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use cargo_metadata::{Metadata, MetadataCommand};
 
 /// What `cargo run` tells the program about its own package.
-const OUTER: [&str; 4] = [
+const CARGO_RUN_VARIABLES: [&str; 4] = [
     "CARGO_PKG_",
     "CARGO_MANIFEST_",
     "CARGO_BIN_",
@@ -87,7 +87,7 @@ impl Workspace {
         for (name, _) in env::vars_os() {
             if name
                 .to_str()
-                .is_some_and(|name| OUTER.iter().any(|outer| name.starts_with(outer)))
+                .is_some_and(|name| CARGO_RUN_VARIABLES.iter().any(|prefix| name.starts_with(prefix)))
             {
                 command.env_remove(name);
             }

@@ -8,46 +8,46 @@ use std::{
 };
 
 use async_trait::async_trait;
-use meridian_home::{CallError, EtcdError, Facts, Fate};
+use meridian_home::{CallError, EtcdError, ResponseHeader, Outcome};
 use meridian_runtime::Backoff;
 use parking_lot::Mutex;
 use tokio::time::timeout_at;
 
-use super::{Links, REGION_PACE, convert, index::Probe};
+use super::{LinkProvider, REGION_PROBE_INTERVAL, convert, index::Probe};
 use crate::link::{
-    Kind, Link, Recv, Send, StreamError,
-    wire::{CallAnswer, answer},
+    StreamKind, Link, RecvStream, SendStream, StreamError,
+    wire::{CallResponse, answer},
 };
 
 /// How long a call waits for a link where its client would wait longer: a fault of the link is over
 /// within 2 s, and a client that waits no longer hears what it would hear of an etcd that is down.
-const LINK_PATIENCE: Duration = Duration::from_secs(5);
+const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pauses between attempts where a link is offered that turns out to be dead.
 const OPEN_PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
 
 /// How long a read index may take: its own bound at the hub is 3 s.
-const READ_INDEX_DEADLINE: Duration = Duration::from_secs(4);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Sendings of a question, which leaves nothing behind.
-const SENDINGS_MAX: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 
 /// Opens streams on the links as they are, and asks small questions.
 pub(super) struct Caller {
-    pub(super) links: Arc<dyn Links>,
+    pub(super) links: Arc<dyn LinkProvider>,
     /// Who answered last.
-    pub(super) facts: Mutex<Option<Facts>>,
+    pub(super) header: Mutex<Option<ResponseHeader>>,
 }
 
 impl Caller {
     /// A stream to the hub. An error says that none was opened, so nothing was sent.
     pub(super) async fn open(
         &self,
-        kind: Kind,
+        kind: StreamKind,
         deadline: Option<Instant>,
-    ) -> Result<(Link, Send, Recv), CallError> {
-        let patience = Instant::now() + LINK_PATIENCE;
-        let by = deadline.map_or(patience, |deadline| deadline.min(patience));
+    ) -> Result<(Link, SendStream, RecvStream), CallError> {
+        let max_wait = Instant::now() + LINK_TIMEOUT;
+        let by = deadline.map_or(max_wait, |deadline| deadline.min(max_wait));
         let mut backoff = Backoff::new(OPEN_PAUSE.0, OPEN_PAUSE.1);
         let opened = timeout_at(by.into(), async {
             loop {
@@ -62,13 +62,13 @@ impl Caller {
         match opened.await {
             Ok(Ok(streams)) => Ok(streams),
             Ok(Err(_)) if late && deadline <= Some(Instant::now()) => {
-                Err(CallError::deadline_passed(Fate::NotSent))
+                Err(CallError::deadline_exceeded(Outcome::NotSent))
             }
             Ok(Err(error)) => Err(CallError {
-                fate: Fate::NotSent,
+                outcome: Outcome::NotSent,
                 ..error
             }),
-            Err(_) if late => Err(CallError::deadline_passed(Fate::NotSent)),
+            Err(_) if late => Err(CallError::deadline_exceeded(Outcome::NotSent)),
             Err(_) => Err(CallError::no_connection()),
         }
     }
@@ -82,26 +82,26 @@ impl Caller {
         deadline: Option<Instant>,
     ) -> bool {
         let has_time = deadline.is_none_or(|deadline| deadline > Instant::now());
-        error.fate == Fate::NotSent && has_time && !self.links.is_current(asked)
+        error.outcome == Outcome::NotSent && has_time && !self.links.is_current(asked)
     }
 
-    pub(super) async fn read_index(&self) -> Result<Facts, CallError> {
-        let deadline = Instant::now() + READ_INDEX_DEADLINE;
-        self.facts_of(self.ask(Kind::ReadIndex, deadline).await?)
+    pub(super) async fn read_index(&self) -> Result<ResponseHeader, CallError> {
+        let deadline = Instant::now() + READ_INDEX_TIMEOUT;
+        self.facts_of(self.ask(StreamKind::ReadIndex, deadline).await?)
     }
 
-    pub(super) async fn own_read_index(&self) -> Result<Facts, CallError> {
-        let deadline = Instant::now() + READ_INDEX_DEADLINE;
-        self.facts_of(self.ask(Kind::OwnReadIndex, deadline).await?)
+    pub(super) async fn own_read_index(&self) -> Result<ResponseHeader, CallError> {
+        let deadline = Instant::now() + READ_INDEX_TIMEOUT;
+        self.facts_of(self.ask(StreamKind::OwnReadIndex, deadline).await?)
     }
 
     /// Asks the hub what needs no words; the answer is never a failure.
     pub(super) async fn ask(
         &self,
-        kind: Kind,
+        kind: StreamKind,
         deadline: Instant,
     ) -> Result<answer::Body, CallError> {
-        for _ in 0..SENDINGS_MAX {
+        for _ in 0..ATTEMPTS_MAX {
             let (link, send, recv) = self.open(kind, Some(deadline)).await?;
             match timeout_at(deadline.into(), question(send, recv)).await {
                 Ok(Ok(Err(error))) if self.has_moved(&link, &error, Some(deadline)) => {}
@@ -114,10 +114,10 @@ impl Caller {
     }
 
     /// The region's read index; nothing if the delegate cannot be asked.
-    pub(super) async fn ask_delegate(&self, delegate: &Link) -> Option<Result<Facts, CallError>> {
-        let deadline = Instant::now() + READ_INDEX_DEADLINE + REGION_PACE;
+    pub(super) async fn ask_delegate(&self, delegate: &Link) -> Option<Result<ResponseHeader, CallError>> {
+        let deadline = Instant::now() + READ_INDEX_TIMEOUT + REGION_PROBE_INTERVAL;
         let asked = async {
-            let (send, recv) = delegate.open(Kind::RegionReadIndex).await?;
+            let (send, recv) = delegate.open(StreamKind::RegionReadIndex).await?;
             question(send, recv).await
         };
         match timeout_at(deadline.into(), asked).await {
@@ -127,16 +127,16 @@ impl Caller {
         }
     }
 
-    fn facts_of(&self, answer: answer::Body) -> Result<Facts, CallError> {
+    fn facts_of(&self, answer: answer::Body) -> Result<ResponseHeader, CallError> {
         match answer {
-            answer::Body::Facts(facts) => {
-                let facts = convert::facts(facts);
-                *self.facts.lock() = Some(facts);
-                Ok(facts)
+            answer::Body::ReadIndex(header) => {
+                let header = convert::header(header);
+                *self.header.lock() = Some(header);
+                Ok(header)
             }
             answer::Body::Failure(_)
-            | answer::Body::Outcome(_)
-            | answer::Body::YesNo(_)
+            | answer::Body::Success(_)
+            | answer::Body::AuthStatus(_)
             | answer::Body::Description(_) => Err(CallError::connection_lost()),
         }
     }
@@ -144,19 +144,19 @@ impl Caller {
 
 #[async_trait]
 impl Probe for Caller {
-    async fn probe(&self) -> Result<Facts, CallError> {
+    async fn probe(&self) -> Result<ResponseHeader, CallError> {
         self.read_index().await
     }
 }
 
 /// Asks a question on a stream of its own; an error is the link's.
 async fn question(
-    mut send: Send,
-    mut recv: Recv,
+    mut send: SendStream,
+    mut recv: RecvStream,
 ) -> Result<Result<answer::Body, CallError>, StreamError> {
     send.open_and_finish().await?;
-    let CallAnswer { body } = recv.message().await?;
-    recv.settle();
+    let CallResponse { body } = recv.message().await?;
+    recv.consume_end();
     match body.ok_or(StreamError::Ended)? {
         answer::Body::Failure(failure) => Ok(Err(convert::call_error(failure))),
         body => Ok(Ok(body)),
@@ -165,5 +165,5 @@ async fn question(
 
 fn no_answer() -> CallError {
     let told = EtcdError::TIMEOUT;
-    CallError::new(told.code(), told.message(), Fate::Unknown)
+    CallError::new(told.code(), told.message(), Outcome::Unknown)
 }

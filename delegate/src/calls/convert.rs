@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use meridian_home::{CallError, Description, EndpointStatus, Facts, Fate, FollowError};
+use meridian_home::{CallError, HomeStatus, EndpointStatus, ResponseHeader, Outcome, WatchError};
 use meridian_keyspace::Revision;
 use tonic::{Code, metadata::MetadataMap};
 
 use crate::link::{
     QuotaExceeded,
-    wire::{Entry, Failure, HomeDescription, HomeEndpoint, HomeFacts},
+    wire::{MetadataEntry, Failure, HomeDescription, HomeEndpoint, ReadIndex},
 };
 
 /// How a fate is written.
@@ -19,22 +19,22 @@ const UNKNOWN: i32 = 3;
 /// Metadata is not what a header can hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the metadata has a key or a value that no header can hold")]
-pub(super) struct NotMetadata;
+pub(super) struct InvalidMetadata;
 
-pub(super) fn entries(metadata: &MetadataMap) -> Vec<Entry> {
-    let entry = |(key, value): (&HeaderName, &HeaderValue)| Entry {
+pub(super) fn entries(metadata: &MetadataMap) -> Vec<MetadataEntry> {
+    let entry = |(key, value): (&HeaderName, &HeaderValue)| MetadataEntry {
         key: key.as_str().to_owned(),
         value: Bytes::copy_from_slice(value.as_bytes()),
     };
     metadata.as_ref().iter().map(entry).collect()
 }
 
-pub(super) fn metadata(entries: Vec<Entry>) -> Result<MetadataMap, NotMetadata> {
+pub(super) fn metadata(entries: Vec<MetadataEntry>) -> Result<MetadataMap, InvalidMetadata> {
     let mut headers = HeaderMap::with_capacity(entries.len());
-    for Entry { key, value } in entries {
-        let key = HeaderName::from_bytes(key.as_bytes()).map_err(|_| NotMetadata)?;
-        let value = HeaderValue::from_maybe_shared(value).map_err(|_| NotMetadata)?;
-        headers.try_append(key, value).map_err(|_| NotMetadata)?;
+    for MetadataEntry { key, value } in entries {
+        let key = HeaderName::from_bytes(key.as_bytes()).map_err(|_| InvalidMetadata)?;
+        let value = HeaderValue::from_maybe_shared(value).map_err(|_| InvalidMetadata)?;
+        headers.try_append(key, value).map_err(|_| InvalidMetadata)?;
     }
     Ok(MetadataMap::from_headers(headers))
 }
@@ -44,10 +44,10 @@ pub(super) fn failure(error: &CallError) -> Failure {
         code: error.code as i32,
         message: error.message.clone(),
         metadata: entries(&error.metadata),
-        fate: match error.fate {
-            Fate::NotSent => NOT_SENT,
-            Fate::Refused => REFUSED,
-            Fate::Unknown => UNKNOWN,
+        outcome: match error.outcome {
+            Outcome::NotSent => NOT_SENT,
+            Outcome::Rejected => REFUSED,
+            Outcome::Unknown => UNKNOWN,
         },
         compacted: None,
     }
@@ -58,51 +58,51 @@ pub(super) fn call_error(failure: Failure) -> CallError {
         code,
         message,
         metadata: entries,
-        fate,
+        outcome,
         compacted: _,
     } = failure;
     CallError {
         code: Code::from_i32(code),
         message,
         metadata: metadata(entries).unwrap_or_default(),
-        fate: match fate {
-            NOT_SENT => Fate::NotSent,
-            REFUSED => Fate::Refused,
-            _ => Fate::Unknown,
+        outcome: match outcome {
+            NOT_SENT => Outcome::NotSent,
+            REFUSED => Outcome::Rejected,
+            _ => Outcome::Unknown,
         },
     }
 }
 
-pub(super) fn follow_failure(error: &FollowError) -> Failure {
+pub(super) fn follow_failure(error: &WatchError) -> Failure {
     match error {
-        FollowError::Call(error) => failure(error),
-        FollowError::Compacted { compacted } => Failure {
+        WatchError::Call(error) => failure(error),
+        WatchError::Compacted { compacted } => Failure {
             code: Code::OutOfRange as i32,
             message: error.to_string(),
             metadata: Vec::new(),
-            fate: REFUSED,
+            outcome: REFUSED,
             compacted: Some(compacted.get()),
         },
     }
 }
 
-pub(super) fn follow_error(failure: Failure) -> FollowError {
+pub(super) fn follow_error(failure: Failure) -> WatchError {
     match failure.compacted {
-        Some(compacted) => FollowError::Compacted {
+        Some(compacted) => WatchError::Compacted {
             compacted: Revision::new(compacted),
         },
         None => call_error(failure).into(),
     }
 }
 
-pub(super) fn home_facts(facts: Facts) -> HomeFacts {
-    let Facts {
+pub(super) fn home_facts(header: ResponseHeader) -> ReadIndex {
+    let ResponseHeader {
         cluster_id,
         member_id,
         raft_term,
         revision,
-    } = facts;
-    HomeFacts {
+    } = header;
+    ReadIndex {
         cluster_id,
         member_id,
         raft_term,
@@ -110,14 +110,14 @@ pub(super) fn home_facts(facts: Facts) -> HomeFacts {
     }
 }
 
-pub(super) fn facts(facts: HomeFacts) -> Facts {
-    let HomeFacts {
+pub(super) fn header(header: ReadIndex) -> ResponseHeader {
+    let ReadIndex {
         cluster_id,
         member_id,
         raft_term,
         revision,
-    } = facts;
-    Facts {
+    } = header;
+    ResponseHeader {
         cluster_id,
         member_id,
         raft_term,
@@ -125,8 +125,8 @@ pub(super) fn facts(facts: HomeFacts) -> Facts {
     }
 }
 
-pub(super) fn home_description(description: Description) -> HomeDescription {
-    let Description {
+pub(super) fn home_description(description: HomeStatus) -> HomeDescription {
+    let HomeStatus {
         kind,
         replicated,
         version,
@@ -156,7 +156,7 @@ pub(super) fn home_description(description: Description) -> HomeDescription {
     }
 }
 
-pub(super) fn description(told: HomeDescription) -> Description {
+pub(super) fn description(told: HomeDescription) -> HomeStatus {
     let HomeDescription {
         kind,
         replicated,
@@ -179,7 +179,7 @@ pub(super) fn description(told: HomeDescription) -> Description {
             warning,
         }
     };
-    Description {
+    HomeStatus {
         kind: match kind.as_str() {
             "etcd" => "etcd",
             "embedded" => "embedded",
@@ -194,5 +194,5 @@ pub(super) fn description(told: HomeDescription) -> Description {
 /// The failure of a stream that exceeds a quota. Clients retry after `Unavailable`.
 pub(super) fn over_quota(_: QuotaExceeded) -> Failure {
     let text = "meridian: this gateway has too many or unread streams at its hub; retry later";
-    failure(&CallError::new(Code::Unavailable, text, Fate::Refused))
+    failure(&CallError::new(Code::Unavailable, text, Outcome::Rejected))
 }

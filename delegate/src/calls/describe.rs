@@ -6,11 +6,11 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use meridian_home::{Description, EndpointStatus};
+use meridian_home::{HomeStatus, EndpointStatus};
 use tokio_util::sync::CancellationToken;
 
 use super::{caller::Caller, convert};
-use crate::link::{Kind, wire::answer};
+use crate::link::{StreamKind, wire::answer};
 
 /// How often the hub is asked: a few hundred bytes, and an operator looks again after as long.
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -19,7 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(3);
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The home as the hub described it last.
-pub(super) struct Described(ArcSwap<Description>);
+pub(super) struct Described(ArcSwap<HomeStatus>);
 
 impl Described {
     pub(super) fn new() -> Self {
@@ -28,8 +28,8 @@ impl Described {
         )))
     }
 
-    pub(super) fn now(&self) -> Description {
-        Description::clone(&self.0.load())
+    pub(super) fn now(&self) -> HomeStatus {
+        HomeStatus::clone(&self.0.load())
     }
 
     /// Asks until `token` is cancelled.
@@ -48,16 +48,16 @@ impl Described {
     }
 
     async fn ask(&self, caller: &Caller) {
-        let problem = match caller.ask(Kind::Describe, Instant::now() + PATIENCE).await {
+        let problem = match caller.ask(StreamKind::Describe, Instant::now() + PATIENCE).await {
             Ok(answer::Body::Description(told)) => {
                 self.0.store(Arc::new(convert::description(told)));
                 return;
             }
             Ok(
                 answer::Body::Failure(_)
-                | answer::Body::Outcome(_)
-                | answer::Body::Facts(_)
-                | answer::Body::YesNo(_),
+                | answer::Body::Success(_)
+                | answer::Body::ReadIndex(_)
+                | answer::Body::AuthStatus(_),
             ) => "the hub gave another answer".to_owned(),
             Err(error) => error.message,
         };
@@ -71,8 +71,8 @@ impl Described {
     }
 }
 
-fn unreached(problem: &str) -> Description {
-    Description {
+fn unreached(problem: &str) -> HomeStatus {
+    HomeStatus {
         kind: "etcd",
         replicated: false,
         version: None,

@@ -18,10 +18,10 @@ use meridian_runtime::TaskGroup;
 use prost::Message;
 use tokio::sync::oneshot;
 
-use super::flow::Flow;
+use super::flow::FlowControl;
 use crate::link::{
-    Parts, Recv, Send, StreamError,
-    wire::{CallAnswer, Failure, answer},
+    FrameBuffer, RecvStream, SendStream, StreamError,
+    wire::{CallResponse, Failure, answer},
 };
 
 pub(super) use messages::Messages;
@@ -37,30 +37,30 @@ const FAILURE: u8 = 2;
 const CREDIT: u8 = 3;
 
 /// What the answering side sends, and whether it ends well.
-pub(super) type Answers = BoxStream<'static, Result<Bytes, Failure>>;
+pub(super) type Responses = BoxStream<'static, Result<Bytes, Failure>>;
 
 /// Carries a call whose head has been sent: gives `requests` to the other side and gets its answer,
 /// then its messages. The rest of the call runs under `tasks` until the messages are dropped.
 ///
 /// # Errors
 /// The other side's failure, or that the link was lost.
-pub(super) async fn carry(
-    send: Send,
-    recv: Recv,
+pub(super) async fn call(
+    send: SendStream,
+    recv: RecvStream,
     requests: BoxStream<'static, Bytes>,
     tasks: &TaskGroup,
 ) -> Result<(answer::Body, Messages), Failure> {
-    let flow = Arc::new(Flow::new());
+    let flow = Arc::new(FlowControl::new());
     let (arrivals, messages) = arrivals(flow.clone());
-    let (answered, answer) = oneshot::channel();
+    let (head_sender, answer) = oneshot::channel();
     let token = tasks.token().child_token();
     let messages = messages.ending(token.clone());
     let requests = requests.map(Ok).boxed();
     tasks.spawn("call", async move {
         let mut send = send;
-        let reading = read_answers(recv, &flow, arrivals, answered);
+        let reading = read_responses(recv, &flow, arrivals, head_sender);
         let writing = async {
-            write(&mut send, &flow, requests, Last::IsSaid).await;
+            write(&mut send, &flow, requests, Side::Client).await;
             // The other side wants no more of ours; its answers still come.
             std::future::pending::<()>().await;
         };
@@ -71,12 +71,12 @@ pub(super) async fn carry(
         }
     });
     match answer.await {
-        Ok(CallAnswer { body: Some(body) }) => match body {
+        Ok(CallResponse { body: Some(body) }) => match body {
             answer::Body::Failure(failure) => Err(failure),
             body => Ok((body, messages)),
         },
         // The task ended without an answer, or with one that this release does not know.
-        Ok(CallAnswer { body: None }) | Err(_) => Err(lost()),
+        Ok(CallResponse { body: None }) | Err(_) => Err(lost()),
     }
 }
 
@@ -85,26 +85,26 @@ pub(super) fn lost() -> Failure {
     super::convert::failure(&CallError::connection_lost())
 }
 
-async fn read_answers(
-    mut recv: Recv,
-    flow: &Flow,
+async fn read_responses(
+    mut recv: RecvStream,
+    flow: &FlowControl,
     arrivals: Arrivals,
-    answered: oneshot::Sender<CallAnswer>,
+    head_sender: oneshot::Sender<CallResponse>,
 ) {
     let Ok(answer) = recv.message().await else {
         return;
     };
-    if answered.send(answer).is_err() {
+    if head_sender.send(answer).is_err() {
         return;
     }
     loop {
         match next(&mut recv, flow).await {
-            Ok(Some(Arrived::Message(bytes))) => match flow.arrived(bytes.len()) {
+            Ok(Some(Frame::Message(bytes))) => match flow.on_received(bytes.len()) {
                 Ok(()) => arrivals.put(Ok(bytes)),
                 Err(_) => return arrivals.put(Err(lost())),
             },
-            Ok(Some(Arrived::Failure(failure))) => return arrivals.put(Err(failure)),
-            Ok(Some(Arrived::Credited | Arrived::End)) => {}
+            Ok(Some(Frame::Failure(failure))) => return arrivals.put(Err(failure)),
+            Ok(Some(Frame::Credit | Frame::End)) => {}
             Ok(None) => return arrivals.end(),
             Err(_) => return arrivals.put(Err(lost())),
         }
@@ -114,13 +114,13 @@ async fn read_answers(
 /// Answers a call whose head has been read: `open` gets the requests and gives the answer with the
 /// messages. Ends when the call does, or when the other side drops it.
 pub(super) async fn answer<F>(
-    mut send: Send,
-    recv: Recv,
+    mut send: SendStream,
+    recv: RecvStream,
     open: impl FnOnce(BoxStream<'static, Bytes>) -> F,
 ) where
-    F: Future<Output = Result<(answer::Body, Answers), Failure>>,
+    F: Future<Output = Result<(answer::Body, Responses), Failure>>,
 {
-    let flow = Arc::new(Flow::new());
+    let flow = Arc::new(FlowControl::new());
     let (arrivals, requests) = arrivals(flow.clone());
     let requests = requests.take_while(|request| std::future::ready(request.is_ok()));
     let requests = requests.filter_map(|request| std::future::ready(request.ok()));
@@ -131,8 +131,8 @@ pub(super) async fn answer<F>(
             Ok(opened) => opened,
             Err(failure) => (answer::Body::Failure(failure), stream::empty().boxed()),
         };
-        if send.message(&CallAnswer::from(body)).await.is_ok() {
-            write(&mut send, &flow, messages, Last::IsTheEnd).await;
+        if send.message(&CallResponse::from(body)).await.is_ok() {
+            write(&mut send, &flow, messages, Side::Server).await;
         }
     };
     tokio::select! {
@@ -143,64 +143,64 @@ pub(super) async fn answer<F>(
 }
 
 /// Returns when the other side has dropped the call.
-async fn read_requests(mut recv: Recv, flow: &Flow, arrivals: Arrivals) {
+async fn read_requests(mut recv: RecvStream, flow: &FlowControl, arrivals: Arrivals) {
     let mut arrivals = Some(arrivals);
     loop {
         match next(&mut recv, flow).await {
-            Ok(Some(Arrived::Message(bytes))) => {
-                if flow.arrived(bytes.len()).is_err() {
+            Ok(Some(Frame::Message(bytes))) => {
+                if flow.on_received(bytes.len()).is_err() {
                     return;
                 }
                 if let Some(arrivals) = &arrivals {
                     arrivals.put(Ok(bytes));
                 }
             }
-            Ok(Some(Arrived::End)) => {
+            Ok(Some(Frame::End)) => {
                 if let Some(arrivals) = arrivals.take() {
                     arrivals.end();
                 }
             }
-            Ok(Some(Arrived::Credited)) => {}
-            Ok(Some(Arrived::Failure(_)) | None) | Err(_) => return,
+            Ok(Some(Frame::Credit)) => {}
+            Ok(Some(Frame::Failure(_)) | None) | Err(_) => return,
         }
     }
 }
 
 /// What a side says when it has no more messages.
-enum Last {
-    IsSaid,
-    IsTheEnd,
+enum Side {
+    Client,
+    Server,
 }
 
 /// Sends messages as credit allows, and credit as it falls due, until there are no more messages
 /// or the other side wants none.
 async fn write(
-    send: &mut Send,
-    flow: &Flow,
+    send: &mut SendStream,
+    flow: &FlowControl,
     mut messages: BoxStream<'static, Result<Bytes, Failure>>,
-    last: Last,
+    side: Side,
 ) {
     let mut ended = false;
     loop {
-        let mut parts = Parts::new();
-        if let Some(bytes) = flow.take_due() {
+        let mut parts = FrameBuffer::new();
+        if let Some(bytes) = flow.take_credit() {
             parts = parts.tagged(CREDIT, varint(bytes));
         } else {
             tokio::select! {
-                message = messages.next(), if !ended && flow.may_send() => match (message, &last) {
+                message = messages.next(), if !ended && flow.may_send() => match (message, &side) {
                     (Some(Ok(bytes)), _) => {
-                        flow.sent(bytes.len());
+                        flow.on_sent(bytes.len());
                         parts = parts.tagged(MESSAGE, bytes);
                     }
                     (Some(Err(failure)), _) => {
                         let failure = Bytes::from(failure.encode_to_vec());
-                        if send.parts(parts.tagged(FAILURE, failure)).await.is_ok() {
+                        if send.frames(parts.tagged(FAILURE, failure)).await.is_ok() {
                             send.finish();
                         }
                         return;
                     }
-                    (None, Last::IsTheEnd) => return send.finish(),
-                    (None, Last::IsSaid) => {
+                    (None, Side::Server) => return send.finish(),
+                    (None, Side::Client) => {
                         ended = true;
                         parts = parts.tagged(END, Bytes::new());
                     }
@@ -208,22 +208,22 @@ async fn write(
                 () = flow.changed() => continue,
             }
         }
-        if send.parts(parts).await.is_err() {
+        if send.frames(parts).await.is_err() {
             return;
         }
     }
 }
 
 /// What a frame brought.
-enum Arrived {
+enum Frame {
     Message(Bytes),
     End,
     Failure(Failure),
-    Credited,
+    Credit,
 }
 
 /// The next frame, credit already taken; none at the stream's end.
-async fn next(recv: &mut Recv, flow: &Flow) -> Result<Option<Arrived>, StreamError> {
+async fn next(recv: &mut RecvStream, flow: &FlowControl) -> Result<Option<Frame>, StreamError> {
     let Some(mut frame) = recv.frame().await? else {
         return Ok(None);
     };
@@ -232,15 +232,15 @@ async fn next(recv: &mut Recv, flow: &Flow) -> Result<Option<Arrived>, StreamErr
     }
     let tag = frame.split_to(1)[0];
     match tag {
-        MESSAGE => Ok(Some(Arrived::Message(frame))),
-        END => Ok(Some(Arrived::End)),
-        FAILURE => Ok(Some(Arrived::Failure(Failure::decode(frame)?))),
+        MESSAGE => Ok(Some(Frame::Message(frame))),
+        END => Ok(Some(Frame::End)),
+        FAILURE => Ok(Some(Frame::Failure(Failure::decode(frame)?))),
         CREDIT => {
-            flow.credited(prost::encoding::decode_varint(&mut frame)?);
-            Ok(Some(Arrived::Credited))
+            flow.add_credit(prost::encoding::decode_varint(&mut frame)?);
+            Ok(Some(Frame::Credit))
         }
         // A release after this one says more; what it says is not needed to go on.
-        _ => Ok(Some(Arrived::Credited)),
+        _ => Ok(Some(Frame::Credit)),
     }
 }
 

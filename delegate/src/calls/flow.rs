@@ -21,13 +21,13 @@ const MESSAGE_COST: i64 = 64;
 
 /// The counters of one side of a call.
 #[derive(Debug)]
-pub(super) struct Flow {
+pub(super) struct FlowControl {
     /// What we may still send.
     budget: AtomicI64,
     /// What has arrived and was not read.
-    held: AtomicI64,
+    unread: AtomicI64,
     /// What was read and not yet given back as credit.
-    due: AtomicI64,
+    unreturned: AtomicI64,
     /// Told when there is a budget again or credit to give back.
     wake: Notify,
 }
@@ -36,12 +36,12 @@ pub(super) struct Flow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Overrun;
 
-impl Flow {
+impl FlowControl {
     pub(super) fn new() -> Self {
         Self {
             budget: AtomicI64::new(CREDIT_BYTES),
-            held: AtomicI64::new(0),
-            due: AtomicI64::new(0),
+            unread: AtomicI64::new(0),
+            unreturned: AtomicI64::new(0),
             wake: Notify::new(),
         }
     }
@@ -51,12 +51,12 @@ impl Flow {
         self.budget.load(Ordering::Relaxed) > 0
     }
 
-    pub(super) fn sent(&self, len: usize) {
+    pub(super) fn on_sent(&self, len: usize) {
         self.budget.fetch_sub(cost(len), Ordering::Relaxed);
     }
 
     /// The other side has read.
-    pub(super) fn credited(&self, bytes: u64) {
+    pub(super) fn add_credit(&self, bytes: u64) {
         // No honest peer gives more than it was sent; more than a window is of no use to us.
         let bytes = i64::try_from(bytes).unwrap_or(CREDIT_BYTES);
         let raised = |budget: i64| Some(budget.saturating_add(bytes).min(CREDIT_BYTES));
@@ -67,28 +67,28 @@ impl Flow {
     }
 
     /// A message has arrived and waits to be read.
-    pub(super) fn arrived(&self, len: usize) -> Result<(), Overrun> {
-        match self.held.fetch_add(cost(len), Ordering::Relaxed) >= CREDIT_BYTES {
+    pub(super) fn on_received(&self, len: usize) -> Result<(), Overrun> {
+        match self.unread.fetch_add(cost(len), Ordering::Relaxed) >= CREDIT_BYTES {
             true => Err(Overrun),
             false => Ok(()),
         }
     }
 
     /// A message was read here.
-    pub(super) fn read(&self, len: usize) {
+    pub(super) fn on_read(&self, len: usize) {
         let cost = cost(len);
-        self.held.fetch_sub(cost, Ordering::Relaxed);
-        if self.due.fetch_add(cost, Ordering::Relaxed) + cost >= STEP_BYTES {
+        self.unread.fetch_sub(cost, Ordering::Relaxed);
+        if self.unreturned.fetch_add(cost, Ordering::Relaxed) + cost >= STEP_BYTES {
             self.wake.notify_one();
         }
     }
 
     /// Credit to give back now.
-    pub(super) fn take_due(&self) -> Option<u64> {
-        if self.due.load(Ordering::Relaxed) < STEP_BYTES {
+    pub(super) fn take_credit(&self) -> Option<u64> {
+        if self.unreturned.load(Ordering::Relaxed) < STEP_BYTES {
             return None;
         }
-        u64::try_from(self.due.swap(0, Ordering::Relaxed)).ok()
+        u64::try_from(self.unreturned.swap(0, Ordering::Relaxed)).ok()
     }
 
     /// Waits until something may have changed. Cancel-safe.

@@ -8,21 +8,21 @@ use std::{
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use meridian_home::{
-    Call, CallError, Commits, Description, EtcdError, Facts, Fate, FollowError, Home, RangeChanges,
+    Call, CallError, Commits, HomeStatus, EtcdError, ResponseHeader, Outcome, WatchError, Home, RangeChanges,
     Replies, Reply, Snapshot, StreamCall,
     cluster::{AuthPolicy, PolicyRequest},
 };
 use meridian_keyspace::{KeyRange, Revision};
-use meridian_revlog::{Feed, FeedError};
+use meridian_revlog::{Log, LogError};
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use tonic::Code;
 
 use super::{
-    Links, REGION_PACE, Shared, caller::Caller, describe::Described, policy, range, streaming,
+    LinkProvider, REGION_PROBE_INTERVAL, ReadIndexBatcher, caller::Caller, describe::Described, policy, range, streaming,
     unary,
 };
-use crate::link::{Kind, wire::answer};
+use crate::link::{StreamKind, wire::answer};
 
 /// How long an ordinary question about the home may take: its own bound at the hub is 10 s.
 const QUESTION_DEADLINE: Duration = Duration::from_secs(12);
@@ -30,8 +30,8 @@ const QUESTION_DEADLINE: Duration = Duration::from_secs(12);
 /// A home that is reached over the link to a hub.
 pub struct LinkHome {
     caller: Arc<Caller>,
-    feed: Arc<dyn Feed>,
-    region: Arc<Shared>,
+    log: Arc<dyn Log>,
+    region: Arc<ReadIndexBatcher>,
     described: Arc<Described>,
     tasks: TaskGroup,
 }
@@ -39,19 +39,19 @@ pub struct LinkHome {
 impl LinkHome {
     /// Calls go over `links`; the log and snapshots come from `feed`. Streaming calls, shared
     /// questions and the keeping of the home's description run under `tasks`.
-    pub fn new(links: Arc<dyn Links>, feed: Arc<dyn Feed>, tasks: &TaskGroup) -> Arc<Self> {
+    pub fn new(links: Arc<dyn LinkProvider>, log: Arc<dyn Log>, tasks: &TaskGroup) -> Arc<Self> {
         let tasks = tasks.child("calls");
         let caller = Arc::new(Caller {
             links,
-            facts: Mutex::new(None),
+            header: Mutex::new(None),
         });
-        let region = Shared::paced(caller.clone(), REGION_PACE, &tasks);
+        let region = ReadIndexBatcher::paced(caller.clone(), REGION_PROBE_INTERVAL, &tasks);
         let described = Arc::new(Described::new());
         let keep = described.clone().keep(caller.clone(), tasks.token());
         tasks.spawn_permanent("description", keep);
         Arc::new(Self {
             caller,
-            feed,
+            log,
             region,
             described,
             tasks,
@@ -59,15 +59,15 @@ impl LinkHome {
     }
 
     /// What this node, as its region's delegate, answers the region's members' read indexes from:
-    /// give it to [`serve`](super::serve()) for [`Kind::RegionReadIndex`].
-    pub fn region_index(&self) -> Arc<Shared> {
+    /// give it to [`serve`](super::serve()) for [`StreamKind::RegionReadIndex`].
+    pub fn region_index(&self) -> Arc<ReadIndexBatcher> {
         self.region.clone()
     }
 }
 
 #[async_trait]
 impl Home for LinkHome {
-    fn describe(&self) -> Description {
+    fn describe(&self) -> HomeStatus {
         self.described.now()
     }
 
@@ -79,11 +79,11 @@ impl Home for LinkHome {
         streaming::open(&self.caller, call, &self.tasks).await
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
         self.caller.read_index().await
     }
 
-    async fn shared_read_index(&self) -> Result<Facts, CallError> {
+    async fn shared_read_index(&self) -> Result<ResponseHeader, CallError> {
         if let Some(delegate) = self.caller.links.delegate()
             && let Some(answer) = self.caller.ask_delegate(&delegate).await
         {
@@ -94,36 +94,36 @@ impl Home for LinkHome {
     }
 
     async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        let snapshot = self.feed.snapshot().await.map_err(feed_error)?;
-        let known = *self.caller.facts.lock();
-        let facts = match known {
-            Some(facts) => facts,
+        let snapshot = self.log.snapshot().await.map_err(feed_error)?;
+        let known = *self.caller.header.lock();
+        let header = match known {
+            Some(header) => header,
             None => self.caller.read_index().await?,
         };
         Ok(Snapshot {
-            facts: Facts {
+            header: ResponseHeader {
                 revision: snapshot.revision,
-                ..facts
+                ..header
             },
             keys_total: snapshot.keys_total,
             pages: snapshot.pages.map(|page| page.map_err(feed_error)).boxed(),
         })
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
-        let commits = self.feed.follow(from).await.map_err(follow_error)?;
+    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
+        let commits = self.log.follow(from).await.map_err(follow_error)?;
         Ok(commits.map(|batch| batch.map_err(follow_error)).boxed())
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         range: KeyRange,
         from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
+    ) -> Result<RangeChanges, WatchError> {
         range::open(&self.caller, &range, from, &self.tasks).await
     }
 
-    async fn own_read_index(&self) -> Result<Facts, CallError> {
+    async fn own_read_index(&self) -> Result<ResponseHeader, CallError> {
         self.caller.own_read_index().await
     }
 
@@ -133,34 +133,34 @@ impl Home for LinkHome {
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {
         let deadline = Instant::now() + QUESTION_DEADLINE;
-        match self.caller.ask(Kind::AuthEnabled, deadline).await? {
-            answer::Body::YesNo(answer) => Ok(answer.yes),
+        match self.caller.ask(StreamKind::AuthEnabled, deadline).await? {
+            answer::Body::AuthStatus(answer) => Ok(answer.enabled),
             answer::Body::Failure(_)
-            | answer::Body::Outcome(_)
-            | answer::Body::Facts(_)
+            | answer::Body::Success(_)
+            | answer::Body::ReadIndex(_)
             | answer::Body::Description(_) => Err(CallError::connection_lost()),
         }
     }
 }
 
-fn feed_error(error: FeedError) -> CallError {
+fn feed_error(error: LogError) -> CallError {
     match error {
-        FeedError::Denied(text) => CallError::new(Code::Unauthenticated, text, Fate::Refused),
-        FeedError::Compacted { .. } | FeedError::Parted { .. } => {
+        LogError::Denied(text) => CallError::new(Code::Unauthenticated, text, Outcome::Rejected),
+        LogError::Compacted { .. } | LogError::Diverged { .. } => {
             let told = EtcdError::COMPACTED;
-            CallError::new(told.code(), told.message(), Fate::Refused)
+            CallError::new(told.code(), told.message(), Outcome::Rejected)
         }
-        FeedError::Unavailable(text) => CallError::new(Code::Unavailable, text, Fate::NotSent),
+        LogError::Unavailable(text) => CallError::new(Code::Unavailable, text, Outcome::NotSent),
     }
 }
 
-fn follow_error(error: FeedError) -> FollowError {
+fn follow_error(error: LogError) -> WatchError {
     match error {
-        FeedError::Compacted { compacted } => FollowError::Compacted { compacted },
+        LogError::Compacted { compacted } => WatchError::Compacted { compacted },
         // To who follows a home it is another one.
-        FeedError::Parted { .. } => FollowError::Compacted {
+        LogError::Diverged { .. } => WatchError::Compacted {
             compacted: Revision::ZERO,
         },
-        FeedError::Denied(_) | FeedError::Unavailable(_) => feed_error(error).into(),
+        LogError::Denied(_) | LogError::Unavailable(_) => feed_error(error).into(),
     }
 }

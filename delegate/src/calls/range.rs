@@ -2,15 +2,15 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use meridian_home::{CallError, FollowError, Home, RangeChanges, RangeProgress};
+use meridian_home::{CallError, WatchError, Home, RangeChanges, RangeProgress};
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_revlog::{decode_changes, encode_changes};
 use meridian_runtime::TaskGroup;
 
 use super::{caller::Caller, convert, duplex};
 use crate::link::{
-    Kind, Recv, Send, StreamError,
-    wire::{Failure, FollowHead, Outcome, answer},
+    StreamKind, RecvStream, SendStream, StreamError,
+    wire::{Failure, FollowHead, Success, answer},
 };
 
 /// Asks the hub's home for the changes of `range` from `from` on.
@@ -19,8 +19,8 @@ pub(super) async fn open(
     range: &KeyRange,
     from: Revision,
     tasks: &TaskGroup,
-) -> Result<RangeChanges, FollowError> {
-    let (_, mut send, recv) = caller.open(Kind::FollowRange, None).await?;
+) -> Result<RangeChanges, WatchError> {
+    let (_, mut send, recv) = caller.open(StreamKind::FollowRange, None).await?;
     let (key, range_end) = range.to_wire();
     let head = FollowHead {
         key: Bytes::copy_from_slice(key),
@@ -31,7 +31,7 @@ pub(super) async fn open(
         return Err(CallError::connection_lost().into());
     }
     let requests = stream::empty().boxed();
-    let opened = duplex::carry(send, recv, requests, tasks).await;
+    let opened = duplex::call(send, recv, requests, tasks).await;
     let (_, messages) = opened.map_err(convert::follow_error)?;
     Ok(messages
         .map(|message| match message {
@@ -41,7 +41,7 @@ pub(super) async fn open(
         .boxed())
 }
 
-fn progress(bytes: &Bytes) -> Result<RangeProgress, FollowError> {
+fn progress(bytes: &Bytes) -> Result<RangeProgress, WatchError> {
     let decoded = decode_changes(bytes);
     // What the hub sent cannot be read: as good as a broken link, for the reader asks anew.
     let (changes, complete_to) = decoded.map_err(|_| CallError::connection_lost())?;
@@ -52,7 +52,7 @@ fn progress(bytes: &Bytes) -> Result<RangeProgress, FollowError> {
 }
 
 /// Answers for `home`, until either side ends it.
-pub(super) async fn serve(home: &dyn Home, send: Send, mut recv: Recv) -> Result<(), StreamError> {
+pub(super) async fn serve(home: &dyn Home, send: SendStream, mut recv: RecvStream) -> Result<(), StreamError> {
     let FollowHead {
         key,
         range_end,
@@ -65,9 +65,9 @@ pub(super) async fn serve(home: &dyn Home, send: Send, mut recv: Recv) -> Result
         if let Some(refusal) = refusal {
             return Err(refusal);
         }
-        let followed = home.follow_range(range, Revision::new(from)).await;
+        let followed = home.watch_range(range, Revision::new(from)).await;
         let changes = followed.map_err(|error| convert::follow_failure(&error))?;
-        let told = |progress: Result<RangeProgress, FollowError>| -> Result<Bytes, Failure> {
+        let told = |progress: Result<RangeProgress, WatchError>| -> Result<Bytes, Failure> {
             let RangeProgress {
                 changes,
                 complete_to,
@@ -75,7 +75,7 @@ pub(super) async fn serve(home: &dyn Home, send: Send, mut recv: Recv) -> Result
             Ok(encode_changes(&changes, complete_to))
         };
         Ok((
-            answer::Body::Outcome(Outcome::default()),
+            answer::Body::Success(Success::default()),
             changes.map(told).boxed(),
         ))
     };

@@ -4,49 +4,49 @@ use std::sync::Arc;
 
 use meridian_home::{CallError, Home};
 
-use super::{Shared, convert, policy, range, streaming, unary};
+use super::{ReadIndexBatcher, convert, policy, range, streaming, unary};
 use crate::link::{
-    Kind, Recv, Send, StreamError,
-    wire::{CallAnswer, YesNo, answer},
+    StreamKind, RecvStream, SendStream, StreamError,
+    wire::{CallResponse, AuthStatus, answer},
 };
 
 /// Answers one stream that carries a call for `home`; read indexes go through `shared`. Returns when
 /// it is answered, or its client has dropped it. Other kinds of streams are given up.
-pub async fn serve(kind: Kind, send: Send, recv: Recv, home: Arc<dyn Home>, shared: &Shared) {
+pub async fn serve(kind: StreamKind, send: SendStream, recv: RecvStream, home: Arc<dyn Home>, shared: &ReadIndexBatcher) {
     let home = home.as_ref();
     let served = match kind {
-        Kind::UnaryCall => unary::serve(home, send, recv).await,
-        Kind::StreamingCall => streaming::serve(home, send, recv).await,
-        Kind::FollowRange => range::serve(home, send, recv).await,
-        Kind::AuthPolicy => policy::serve(home, send, recv).await,
-        Kind::ReadIndex | Kind::RegionReadIndex | Kind::OwnReadIndex => {
+        StreamKind::UnaryCall => unary::serve(home, send, recv).await,
+        StreamKind::StreamingCall => streaming::serve(home, send, recv).await,
+        StreamKind::FollowRange => range::serve(home, send, recv).await,
+        StreamKind::AuthPolicy => policy::serve(home, send, recv).await,
+        StreamKind::ReadIndex | StreamKind::RegionReadIndex | StreamKind::OwnReadIndex => {
             let told = async {
-                let facts = shared.read_index().await?;
-                Ok(answer::Body::Facts(convert::home_facts(facts)))
+                let header = shared.read_index().await?;
+                Ok(answer::Body::ReadIndex(convert::home_facts(header)))
             };
             tell(send, recv, told).await
         }
-        Kind::AuthEnabled => {
+        StreamKind::AuthEnabled => {
             let told = async {
                 let yes = home.auth_enabled().await?;
-                Ok(answer::Body::YesNo(YesNo { yes }))
+                Ok(answer::Body::AuthStatus(AuthStatus { enabled: yes }))
             };
             tell(send, recv, told).await
         }
-        Kind::Describe => {
+        StreamKind::Describe => {
             let told = async {
                 let description = convert::home_description(home.describe());
                 Ok(answer::Body::Description(description))
             };
             tell(send, recv, told).await
         }
-        Kind::Control
-        | Kind::Log
-        | Kind::Snapshot
-        | Kind::Status
-        | Kind::StatusAll
-        | Kind::Instance
-        | Kind::Spool => {
+        StreamKind::Control
+        | StreamKind::Log
+        | StreamKind::Snapshot
+        | StreamKind::Status
+        | StreamKind::StatusAll
+        | StreamKind::Instance
+        | StreamKind::Spool => {
             tracing::debug!(?kind, "no call is made by a stream of this kind");
             Ok(())
         }
@@ -57,8 +57,8 @@ pub async fn serve(kind: Kind, send: Send, recv: Recv, home: Arc<dyn Home>, shar
 }
 
 async fn tell(
-    mut send: Send,
-    mut recv: Recv,
+    mut send: SendStream,
+    mut recv: RecvStream,
     told: impl Future<Output = Result<answer::Body, CallError>>,
 ) -> Result<(), StreamError> {
     let stopped = send.stopped();
@@ -67,8 +67,8 @@ async fn tell(
         gone = stopped => return Err(gone),
     };
     let body = told.unwrap_or_else(|error| answer::Body::Failure(convert::failure(&error)));
-    send.message(&CallAnswer::from(body)).await?;
+    send.message(&CallResponse::from(body)).await?;
     send.finish();
-    recv.settle();
+    recv.consume_end();
     Ok(())
 }

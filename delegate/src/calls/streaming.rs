@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use meridian_home::{CallError, Fate, Home, Method, Replies, StreamCall};
+use meridian_home::{CallError, Outcome, Home, Method, Replies, StreamCall};
 use meridian_runtime::TaskGroup;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -11,12 +11,12 @@ use tonic::{Code, metadata::MetadataMap};
 use super::{
     caller::Caller,
     convert,
-    duplex::{self, Answers},
+    duplex::{self, Responses},
     unary::{head, understand},
 };
 use crate::link::{
-    Kind, Parts, Quota, Recv, Reservation, Send, StreamError,
-    wire::{CallHead, Failure, Outcome, answer},
+    StreamKind, FrameBuffer, Quota, RecvStream, Reservation, SendStream, StreamError,
+    wire::{CallHead, Failure, Success, answer},
 };
 
 /// A message that waits for the peer, with its share of the backlog quota.
@@ -34,14 +34,14 @@ pub(super) async fn open(
         metadata,
         requests,
     } = call;
-    let (_, mut send, recv) = caller.open(Kind::StreamingCall, None).await?;
+    let (_, mut send, recv) = caller.open(StreamKind::StreamingCall, None).await?;
     let head = head(method, convert::entries(&metadata), None);
-    if send.parts(Parts::new().message(&head)).await.is_err() {
+    if send.frames(FrameBuffer::new().message(&head)).await.is_err() {
         return Err(CallError::connection_lost());
     }
-    let opened = duplex::carry(send, recv, requests, tasks).await;
+    let opened = duplex::call(send, recv, requests, tasks).await;
     let (body, messages) = opened.map_err(convert::call_error)?;
-    let answer::Body::Outcome(Outcome { metadata }) = body else {
+    let answer::Body::Success(Success { metadata }) = body else {
         return Err(CallError::connection_lost());
     };
     Ok(Replies {
@@ -53,11 +53,11 @@ pub(super) async fn open(
 }
 
 /// Answers one call for `home`, until either side ends it.
-pub(super) async fn serve(home: &dyn Home, send: Send, mut recv: Recv) -> Result<(), StreamError> {
+pub(super) async fn serve(home: &dyn Home, send: SendStream, mut recv: RecvStream) -> Result<(), StreamError> {
     let head: CallHead = recv.message().await?;
     let quotas = recv.quotas();
     let admitted = admit(head, &quotas.downloads);
-    let (start, started) = oneshot::channel::<Answers>();
+    let (start, started) = oneshot::channel::<Responses>();
     // The backlog quota bounds the queue.
     let (queue, queued) = mpsc::channel::<Queued>(Semaphore::MAX_PERMITS);
     let open = async move |requests| {
@@ -77,14 +77,14 @@ pub(super) async fn serve(home: &dyn Home, send: Send, mut recv: Recv) -> Result
             let _held = &download;
             message.map_err(|e| convert::failure(&e))
         };
-        let mut messages: Answers = messages.map(to_wire).boxed();
+        let mut messages: Responses = messages.map(to_wire).boxed();
         if !is_download {
             let _ = start.send(messages);
             messages = ReceiverStream::new(queued)
                 .map(|(message, _)| message)
                 .boxed();
         }
-        Ok((answer::Body::Outcome(Outcome { metadata }), messages))
+        Ok((answer::Body::Success(Success { metadata }), messages))
     };
     let reading = async {
         if let Ok(messages) = started.await {
@@ -113,7 +113,7 @@ fn admit(
         // A write that is sent as a stream could stay open forever, and a switchover waits for it.
         _ => {
             let text = format!("{} is not a streaming method", method.path());
-            let error = CallError::new(Code::Unimplemented, text, Fate::Refused);
+            let error = CallError::new(Code::Unimplemented, text, Outcome::Rejected);
             return Err(convert::failure(&error));
         }
     };
@@ -122,7 +122,7 @@ fn admit(
 
 /// Reads `messages` whether or not the peer does. Unread, they would fill the receive window of a shared
 /// connection to etcd and block the calls of all nodes.
-async fn read_ahead(mut messages: Answers, queue: mpsc::Sender<Queued>, backlog: &Quota) {
+async fn read_ahead(mut messages: Responses, queue: mpsc::Sender<Queued>, backlog: &Quota) {
     while let Some(mut message) = messages.next().await {
         let mut reservation = backlog.reservation();
         let bytes = size_of::<Queued>() + message.as_ref().map_or(0, Bytes::len);

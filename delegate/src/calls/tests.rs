@@ -10,17 +10,17 @@ mod world;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use meridian_home::{Call, CallError, Fate, Home, Method};
+use meridian_home::{Call, CallError, Outcome, Home, Method};
 use meridian_keyspace::Revision;
 use tokio::time::timeout;
 use tonic::{Code, metadata::MetadataValue};
 
-use self::world::{Scripted, World, eventually, metadata};
-use crate::testing::{SOON, noise};
+use self::world::{ScriptedHome, Fixture, eventually, metadata};
+use crate::testing::{TIMEOUT, noise};
 
 #[tokio::test]
-async fn bytes_and_metadata_pass_untouched_both_ways() {
-    let world = World::new().await;
+async fn message_and_metadata_are_unchanged() {
+    let fixture = Fixture::new().await;
     let mut sent = metadata();
     sent.append("twice", MetadataValue::from_static("one"));
     sent.append("twice", MetadataValue::from_static("two"));
@@ -29,7 +29,7 @@ async fn bytes_and_metadata_pass_untouched_both_ways() {
             metadata: sent.clone(),
             ..Call::new(Method::KvRange, Bytes::from(noise(1, len)))
         };
-        let reply = world.home.unary(call.clone()).await.unwrap();
+        let reply = fixture.home.unary(call.clone()).await.unwrap();
         assert_eq!(reply.message, call.message);
         assert_eq!(reply.metadata.as_ref(), sent.as_ref());
         let binary = reply.metadata.get_bin("trace-bin").unwrap();
@@ -39,58 +39,58 @@ async fn bytes_and_metadata_pass_untouched_both_ways() {
 
 #[tokio::test]
 async fn an_error_keeps_its_code_text_and_trailing_metadata() {
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     let call = Call::new(Method::KvTxn, Bytes::new());
-    let error = world.home.unary(call).await.unwrap_err();
+    let error = fixture.home.unary(call).await.unwrap_err();
     assert_eq!(error.code, Code::FailedPrecondition);
     assert_eq!(error.message, "etcdserver: user name already exists");
     assert_eq!(error.metadata.as_ref(), metadata().as_ref());
-    assert_eq!(error.fate, Fate::Refused);
+    assert_eq!(error.outcome, Outcome::Rejected);
 }
 
 #[tokio::test]
-async fn the_deadline_travels_with_the_call() {
-    let world = World::new().await;
-    let left = Duration::from_secs(9);
+async fn deadline_is_forwarded() {
+    let fixture = Fixture::new().await;
+    let remaining = Duration::from_secs(9);
     let call = Call {
-        deadline: Some(Instant::now() + left),
+        deadline: Some(Instant::now() + remaining),
         ..Call::new(Method::KvRange, Bytes::new())
     };
-    world.home.unary(call).await.unwrap();
-    let told = world.scripted.calls.lock()[0].deadline.unwrap();
-    let told = told.saturating_duration_since(Instant::now());
+    fixture.home.unary(call).await.unwrap();
+    let forwarded = fixture.scripted.calls.lock()[0].deadline.unwrap();
+    let forwarded = forwarded.saturating_duration_since(Instant::now());
     assert!(
-        told <= left && told > left - Duration::from_secs(5),
-        "{told:?}"
+        forwarded <= remaining && forwarded > remaining - Duration::from_secs(5),
+        "{forwarded:?}"
     );
     let call = Call::new(Method::KvRange, Bytes::new());
-    world.home.unary(call).await.unwrap();
-    assert_eq!(world.scripted.calls.lock()[1].deadline, None);
+    fixture.home.unary(call).await.unwrap();
+    assert_eq!(fixture.scripted.calls.lock()[1].deadline, None);
 }
 
 #[tokio::test]
-async fn read_indexes_that_wait_share_probes_that_leave_after_them() {
-    let world = World::new().await;
-    let scripted = world.scripted.clone();
-    let ask = || {
-        let home = world.home.clone();
+async fn waiting_read_indexes_share_the_next_probe() {
+    let fixture = Fixture::new().await;
+    let scripted = fixture.scripted.clone();
+    let read_index = || {
+        let home = fixture.home.clone();
         tokio::spawn(async move { home.read_index().await })
     };
     scripted.hold_probes();
-    let first = ask();
+    let first = read_index();
     eventually(|| scripted.probes() == 1).await;
-    let second = ask();
+    let second = read_index();
     eventually(|| scripted.probes() == 2).await;
     // Two are under way: whoever comes now waits for the third, which is one for all.
-    let rest: Vec<_> = (0..50).map(|_| ask()).collect();
-    eventually(|| world.shared.waiting() == 50).await;
+    let rest: Vec<_> = (0..50).map(|_| read_index()).collect();
+    eventually(|| fixture.batcher.waiting() == 50).await;
     assert_eq!(scripted.probes(), 2);
     scripted
         .revision
         .store(7, std::sync::atomic::Ordering::SeqCst);
     scripted.release_probes();
-    for asked in rest {
-        assert_eq!(asked.await.unwrap().unwrap().revision, Revision::new(7));
+    for request in rest {
+        assert_eq!(request.await.unwrap().unwrap().revision, Revision::new(7));
     }
     first.await.unwrap().unwrap();
     second.await.unwrap().unwrap();
@@ -98,59 +98,59 @@ async fn read_indexes_that_wait_share_probes_that_leave_after_them() {
 }
 
 #[tokio::test]
-async fn a_probe_outlives_the_one_who_asked_first() {
-    let world = World::new().await;
-    world.scripted.hold_probes();
-    let home = world.home.clone();
+async fn probe_survives_cancellation_of_its_first_caller() {
+    let fixture = Fixture::new().await;
+    fixture.scripted.hold_probes();
+    let home = fixture.home.clone();
     let first = tokio::spawn(async move { home.read_index().await });
-    eventually(|| world.scripted.probes() == 1).await;
+    eventually(|| fixture.scripted.probes() == 1).await;
     first.abort();
-    world.scripted.release_probes();
-    timeout(SOON, world.home.read_index())
+    fixture.scripted.release_probes();
+    timeout(TIMEOUT, fixture.home.read_index())
         .await
         .unwrap()
         .unwrap();
 }
 
 #[tokio::test]
-async fn a_region_without_a_delegate_asks_the_hub_itself() {
-    let world = World::new().await;
-    let facts = world.home.shared_read_index().await.unwrap();
-    assert_eq!(facts.cluster_id, Scripted::CLUSTER);
+async fn node_without_delegate_probes_the_hub() {
+    let fixture = Fixture::new().await;
+    let header = fixture.home.shared_read_index().await.unwrap();
+    assert_eq!(header.cluster_id, ScriptedHome::CLUSTER);
 }
 
 #[tokio::test]
 async fn members_share_the_probes_of_their_delegate() {
-    let world = World::new().await;
-    let (member, _delegate_side) = world.member().await;
-    let before = world.scripted.probes();
-    let begun = Instant::now();
-    let asks = (0..40).map(|_| {
+    let fixture = Fixture::new().await;
+    let (member, _delegate_side) = fixture.member().await;
+    let before = fixture.scripted.probes();
+    let started = Instant::now();
+    let requests = (0..40).map(|_| {
         let member = member.clone();
         tokio::spawn(async move { member.shared_read_index().await })
     });
-    for asked in asks.collect::<Vec<_>>() {
-        asked.await.unwrap().unwrap();
+    for request in requests.collect::<Vec<_>>() {
+        request.await.unwrap().unwrap();
     }
-    let ticks = begun.elapsed().as_millis() / super::REGION_PACE.as_millis() + 2;
-    let probes = (world.scripted.probes() - before) as u128;
+    let ticks = started.elapsed().as_millis() / super::REGION_PROBE_INTERVAL.as_millis() + 2;
+    let probes = (fixture.scripted.probes() - before) as u128;
     assert!(probes <= ticks, "{probes} probes in {ticks} ticks");
 }
 
 #[tokio::test]
-async fn small_questions_are_answered() {
-    let world = World::new().await;
-    assert!(world.home.auth_enabled().await.unwrap());
-    eventually(|| world.home.describe().version.as_deref() == Some("3.9.9")).await;
-    let description = world.home.describe();
+async fn auth_status_and_description_are_forwarded() {
+    let fixture = Fixture::new().await;
+    assert!(fixture.home.auth_enabled().await.unwrap());
+    eventually(|| fixture.home.describe().version.as_deref() == Some("3.9.9")).await;
+    let description = fixture.home.describe();
     assert_eq!(description.kind, "etcd");
     assert_eq!(description.endpoints[0].url, "http://scripted");
 }
 
 #[tokio::test]
-async fn a_home_that_wants_credentials_says_so_over_the_link() {
-    let world = World::new().await;
-    world.scripted.deny_probes();
-    let error: CallError = world.home.read_index().await.unwrap_err();
-    assert!(error.means_auth_required(), "{error}");
+async fn auth_required_error_is_forwarded() {
+    let fixture = Fixture::new().await;
+    fixture.scripted.deny_probes();
+    let error: CallError = fixture.home.read_index().await.unwrap_err();
+    assert!(error.is_auth_required(), "{error}");
 }

@@ -5,14 +5,14 @@
 
 use std::time::Instant;
 
-use meridian_home::{Call, CallError, Fate, Home, Method, Reply};
+use meridian_home::{Call, CallError, Outcome, Home, Method, Reply};
 use tokio::time::timeout_at;
 use tonic::Code;
 
 use super::{caller::Caller, convert};
 use crate::link::{
-    Kind, Parts, Recv, Send, StreamError,
-    wire::{CallAnswer, CallHead, Outcome, answer},
+    StreamKind, FrameBuffer, RecvStream, SendStream, StreamError,
+    wire::{CallResponse, CallHead, Success, answer},
 };
 
 /// Sendings of a call that leaves nothing behind, the first included.
@@ -22,14 +22,14 @@ const SENDINGS_MAX: u32 = 3;
 pub(super) async fn carry(caller: &Caller, call: Call) -> Result<Reply, CallError> {
     let mut sent = 0;
     loop {
-        let (link, send, recv) = caller.open(Kind::UnaryCall, call.deadline).await?;
+        let (link, send, recv) = caller.open(StreamKind::UnaryCall, call.deadline).await?;
         sent += 1;
         let answer = exchange(&call, send, recv);
         let answer = match call.deadline {
             None => answer.await,
             Some(deadline) => match timeout_at(deadline.into(), answer).await {
                 Ok(answer) => answer,
-                Err(_) => return Err(CallError::deadline_passed(Fate::Unknown)),
+                Err(_) => return Err(CallError::deadline_exceeded(Outcome::Unknown)),
             },
         };
         match answer {
@@ -45,23 +45,23 @@ pub(super) async fn carry(caller: &Caller, call: Call) -> Result<Reply, CallErro
 /// Sends and waits for the answer; an error is the link's.
 async fn exchange(
     call: &Call,
-    mut send: Send,
-    mut recv: Recv,
+    mut send: SendStream,
+    mut recv: RecvStream,
 ) -> Result<Result<Reply, CallError>, StreamError> {
     let head = head(call.method, convert::entries(&call.metadata), call.deadline);
-    let parts = Parts::new().message(&head).frame(call.message.clone());
-    send.parts(parts).await?;
+    let parts = FrameBuffer::new().message(&head).frame(call.message.clone());
+    send.frames(parts).await?;
     send.finish();
-    let CallAnswer { body } = recv.message().await?;
+    let CallResponse { body } = recv.message().await?;
     match body {
-        Some(answer::Body::Outcome(Outcome { metadata })) => {
+        Some(answer::Body::Success(Success { metadata })) => {
             let message = recv.frame().await?.ok_or(StreamError::Ended)?;
-            recv.settle();
+            recv.consume_end();
             let metadata = convert::metadata(metadata).unwrap_or_default();
             Ok(Ok(Reply { metadata, message }))
         }
         Some(answer::Body::Failure(failure)) => Ok(Err(convert::call_error(failure))),
-        Some(answer::Body::Facts(_) | answer::Body::YesNo(_) | answer::Body::Description(_))
+        Some(answer::Body::ReadIndex(_) | answer::Body::AuthStatus(_) | answer::Body::Description(_))
         | None => Err(StreamError::Ended),
     }
 }
@@ -70,7 +70,7 @@ async fn exchange(
 /// time; that the client has gone by then is told by its dropping the call.
 pub(super) fn head(
     method: Method,
-    metadata: Vec<crate::link::wire::Entry>,
+    metadata: Vec<crate::link::wire::MetadataEntry>,
     deadline: Option<Instant>,
 ) -> CallHead {
     let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
@@ -93,7 +93,7 @@ pub(super) fn understand(
         metadata,
         timeout_ms,
     } = head;
-    let refused = |code, text: String| CallError::new(code, text, Fate::NotSent);
+    let refused = |code, text: String| CallError::new(code, text, Outcome::NotSent);
     let method = Method::from_path(&method).ok_or_else(|| {
         let text = format!("the hub knows no method {method}; is it of an older release?");
         refused(Code::Unimplemented, text)
@@ -110,8 +110,8 @@ pub(super) fn understand(
 /// Answers one call for `home`.
 pub(super) async fn serve(
     home: &dyn Home,
-    mut send: Send,
-    mut recv: Recv,
+    mut send: SendStream,
+    mut recv: RecvStream,
 ) -> Result<(), StreamError> {
     let head: CallHead = recv.message().await?;
     let message = recv.frame().await?.ok_or(StreamError::Ended)?;
@@ -134,18 +134,18 @@ pub(super) async fn serve(
     let parts = match answer {
         Ok(Reply { metadata, message }) => {
             let metadata = convert::entries(&metadata);
-            let outcome = answer::Body::Outcome(Outcome { metadata });
-            Parts::new()
-                .message(&CallAnswer::from(outcome))
+            let outcome = answer::Body::Success(Success { metadata });
+            FrameBuffer::new()
+                .message(&CallResponse::from(outcome))
                 .frame(message)
         }
         Err(error) => {
             let failure = answer::Body::Failure(convert::failure(&error));
-            Parts::new().message(&CallAnswer::from(failure))
+            FrameBuffer::new().message(&CallResponse::from(failure))
         }
     };
-    send.parts(parts).await?;
+    send.frames(parts).await?;
     send.finish();
-    recv.settle();
+    recv.consume_end();
     Ok(())
 }

@@ -41,7 +41,7 @@ pub(super) enum Said {
 
 /// A region as the hub sees it.
 #[derive(Clone, Debug, Serialize)]
-pub struct RegionSeen {
+pub struct RegionStatus {
     /// Its name.
     pub region: String,
     /// Its delegate.
@@ -49,12 +49,12 @@ pub struct RegionSeen {
     /// The term of that.
     pub term: u64,
     /// Its nodes.
-    pub nodes: Vec<NodeSeen>,
+    pub nodes: Vec<MemberStatus>,
 }
 
 /// A node as the hub sees it.
 #[derive(Clone, Debug, Serialize)]
-pub struct NodeSeen {
+pub struct MemberStatus {
     /// Its name in its region.
     pub name: String,
     /// The last revision that it has said it holds.
@@ -74,26 +74,26 @@ struct Known {
 pub(super) struct Coordinator {
     relay: Arc<Relay>,
     assigner: Assigner,
-    began: Instant,
+    started: Instant,
     nodes: HashMap<NodeName, Known>,
     assigned: HashMap<String, Assignment>,
     head: Revision,
     ticks: u32,
-    seen: watch::Sender<Vec<RegionSeen>>,
+    seen: watch::Sender<Vec<RegionStatus>>,
     mirrors: Arc<Mirrors>,
 }
 
 impl Coordinator {
     pub(super) fn new(
         relay: Arc<Relay>,
-        seen: watch::Sender<Vec<RegionSeen>>,
+        seen: watch::Sender<Vec<RegionStatus>>,
         mirrors: Arc<Mirrors>,
         first: Term,
     ) -> Self {
         Self {
             relay,
             assigner: Assigner::new(first),
-            began: Instant::now(),
+            started: Instant::now(),
             nodes: HashMap::new(),
             assigned: HashMap::new(),
             head: Revision::ZERO,
@@ -162,7 +162,7 @@ impl Coordinator {
                             self.mirrors.told(node, None);
                         }
                     }
-                    Event::Heard { node, position } => {
+                    Event::Heartbeat { node, position } => {
                         if let Some(known) = self.nodes.get_mut(node) {
                             known.position = *position;
                         }
@@ -189,7 +189,7 @@ impl Coordinator {
     }
 
     fn handle(&mut self, event: Event) {
-        for command in self.assigner.handle(self.began.elapsed(), event) {
+        for command in self.assigner.handle(self.started.elapsed(), event) {
             let Command::Assign { to, assignment } = command;
             let region = self.assigned.get(&to.region);
             if region.is_none_or(|known| known.term < assignment.term) {
@@ -207,20 +207,20 @@ impl Coordinator {
 
     /// Publishes what is seen, for status.
     fn show(&mut self) {
-        let mut regions: HashMap<&str, Vec<NodeSeen>> = HashMap::new();
+        let mut regions: HashMap<&str, Vec<MemberStatus>> = HashMap::new();
         for (node, known) in &self.nodes {
-            regions.entry(&node.region).or_default().push(NodeSeen {
+            regions.entry(&node.region).or_default().push(MemberStatus {
                 name: node.name.clone(),
                 position: known.position.get(),
                 mirrored: known.mirrored.map(Revision::get),
             });
         }
-        let mut regions: Vec<RegionSeen> = regions
+        let mut regions: Vec<RegionStatus> = regions
             .into_iter()
             .map(|(region, mut nodes)| {
                 nodes.sort_by(|a, b| a.name.cmp(&b.name));
                 let assigned = self.assigned.get(region);
-                RegionSeen {
+                RegionStatus {
                     region: region.to_owned(),
                     delegate: assigned
                         .and_then(Assignment::delegate_name)

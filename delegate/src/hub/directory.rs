@@ -15,9 +15,9 @@ const URL_BYTES_MAX: usize = 300;
 type Entries = BTreeMap<NodeName, (Option<LinkId>, Vec<String>)>;
 
 #[derive(Default)]
-pub(super) struct Directory(watch::Sender<Entries>);
+pub(super) struct GatewayDirectory(watch::Sender<Entries>);
 
-impl Directory {
+impl GatewayDirectory {
     pub(super) fn insert(&self, node: &NodeName, link: Option<LinkId>, urls: &[String]) {
         let urls = urls.iter().filter(|url| url.len() <= URL_BYTES_MAX);
         let urls = urls.take(URLS_MAX).cloned().collect();

@@ -48,7 +48,7 @@ impl Hub {
             .map(|entry| entry.value().1.rtt().smoothed)
             .max();
         let quiet = QUIET_MIN + rtt.unwrap_or_default() * QUIET_ROUND_TRIPS;
-        self.nodes.standing.stop();
+        self.nodes.admission.stop();
         let OpenCalls { started, finished } = &self.nodes.open_calls;
         let drained = async {
             loop {

@@ -16,70 +16,70 @@ use std::{
 use async_trait::async_trait;
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
 use meridian_home::{
-    Call, CallError, Commits, Description, EtcdError, Facts, Fate, FollowError, Home, Method,
-    RangeChanges, Reach, Replies, Reply, Snapshot, StreamCall,
+    Call, CallError, Commits, HomeStatus, EtcdError, ResponseHeader, Outcome, WatchError, Home, Method,
+    RangeChanges, CallClass, Replies, Reply, Snapshot, StreamCall,
     cluster::{AuthPolicy, PolicyRequest},
 };
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::TaskGroup;
 use tonic::Code;
 
-use self::tokens::Tokens;
-use super::standing::{Entered, Permit, Standing};
+use self::tokens::TokenChecker;
+use super::standing::{Route, Permit, Admission};
 use crate::metrics;
 
 /// How long a question about the home waits until there is one to ask: a node waits 4 s for the answer.
-const QUESTION_PATIENCE: Duration = Duration::from_millis(3500);
+const ADMISSION_TIMEOUT: Duration = Duration::from_millis(3500);
 
 /// The home behind a hub's standing.
-pub(super) struct Front {
+pub(super) struct RoutedHome {
     pub(super) home: Arc<dyn Home>,
-    pub(super) standing: Arc<Standing>,
+    pub(super) admission: Arc<Admission>,
     pub(super) tasks: TaskGroup,
-    tokens: Arc<Tokens>,
+    tokens: Arc<TokenChecker>,
 }
 
-impl Front {
-    pub(super) fn new(home: Arc<dyn Home>, standing: Arc<Standing>, tasks: TaskGroup) -> Self {
+impl RoutedHome {
+    pub(super) fn new(home: Arc<dyn Home>, admission: Arc<Admission>, tasks: TaskGroup) -> Self {
         Self {
-            tokens: Arc::new(Tokens::new(Arc::clone(&standing))),
+            tokens: Arc::new(TokenChecker::new(Arc::clone(&admission))),
             home,
-            standing,
+            admission,
             tasks,
         }
     }
 
-    async fn enter(&self, reach: Reach) -> Result<Entered, CallError> {
-        let by = Instant::now() + QUESTION_PATIENCE;
-        let entered = self.standing.enter(reach, 0, Some(by)).await;
-        entered.map_err(|_| {
-            let told = EtcdError::TIMEOUT;
-            CallError::new(told.code(), told.message(), Fate::NotSent)
+    async fn admit(&self, reach: CallClass) -> Result<Route, CallError> {
+        let deadline = Instant::now() + ADMISSION_TIMEOUT;
+        let route = self.admission.admit(reach, 0, Some(deadline)).await;
+        route.map_err(|_| {
+            let error = EtcdError::TIMEOUT;
+            CallError::new(error.code(), error.message(), Outcome::NotSent)
         })
     }
 
     /// Whether what the leading hub answered is to be asked again: it was not sent, and by now this hub
     /// may be the one to ask.
-    fn is_to_ask_again(&self, error: &CallError) -> bool {
-        error.fate == Fate::NotSent && !self.standing.passes_on()
+    fn should_reroute(&self, error: &CallError) -> bool {
+        error.outcome == Outcome::NotSent && !self.admission.forwards()
     }
 
     /// A question that may be asked as often as the home moves.
-    async fn question<T>(
+    async fn query<T>(
         &self,
-        ask: impl Fn(Arc<dyn Home>) -> BoxFuture<'static, Result<T, CallError>> + Sync,
+        request: impl Fn(Arc<dyn Home>) -> BoxFuture<'static, Result<T, CallError>> + Sync,
     ) -> Result<T, CallError> {
         loop {
-            let answer = match self.enter(Reach::Reads).await? {
-                Entered::Here(permit) => unless_revoked(permit, ask(Arc::clone(&self.home))).await,
-                Entered::Up(home) => {
+            let response = match self.admit(CallClass::Reads).await? {
+                Route::Local(permit) => unless_revoked(permit, request(Arc::clone(&self.home))).await,
+                Route::Forward(home) => {
                     metrics::call_passed_on();
-                    Some(ask(home).await)
+                    Some(request(home).await)
                 }
             };
-            match answer {
-                Some(Err(error)) if self.is_to_ask_again(&error) && self.standing.serves() => {}
-                Some(answer) => return answer,
+            match response {
+                Some(Err(error)) if self.should_reroute(&error) && self.admission.serves() => {}
+                Some(response) => return response,
                 None => {}
             }
         }
@@ -87,24 +87,24 @@ impl Front {
 }
 
 #[async_trait]
-impl Home for Front {
-    fn describe(&self) -> Description {
-        match self.standing.uplink() {
+impl Home for RoutedHome {
+    fn describe(&self) -> HomeStatus {
+        match self.admission.uplink() {
             Some(home) => home.describe(),
             None => self.home.describe(),
         }
     }
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
-        let reach = Reach::of(&call);
+        let reach = CallClass::of(&call);
         // Whoever logs in may send an old token along, and nobody looks at it.
         let mut is_checked = call.method == Method::AuthAuthenticate;
         loop {
             let bytes = call.message.len();
-            let entered = self.standing.enter(reach, bytes, call.deadline).await?;
-            let answer = match entered {
-                Entered::Here(permit)
-                    if !is_checked && self.tokens.are_doubtful(&call.metadata) =>
+            let route = self.admission.admit(reach, bytes, call.deadline).await?;
+            let response = match route {
+                Route::Local(permit)
+                    if !is_checked && self.tokens.may_be_from_former_home(&call.metadata) =>
                 {
                     // Nothing is under way meanwhile: a move would wait for it.
                     drop(permit);
@@ -112,9 +112,9 @@ impl Home for Front {
                     is_checked = true;
                     continue;
                 }
-                Entered::Here(permit)
+                Route::Local(permit)
                     if !is_checked
-                        && reach == Reach::Writes
+                        && reach == CallClass::Writes
                         && self.tokens.may_block_first_move(&call.metadata) =>
                 {
                     drop(permit);
@@ -122,28 +122,28 @@ impl Home for Front {
                     is_checked = true;
                     continue;
                 }
-                Entered::Here(permit) => {
-                    let answer = unless_revoked(permit, self.home.unary(call.clone())).await;
-                    match (answer, reach) {
-                        (Some(answer), _) => return answer,
-                        (None, Reach::Reads | Reach::Leases | Reach::Waits) => continue,
-                        (None, Reach::Writes | Reach::Upkeep) => {
+                Route::Local(permit) => {
+                    let response = unless_revoked(permit, self.home.unary(call.clone())).await;
+                    match (response, reach) {
+                        (Some(response), _) => return response,
+                        (None, CallClass::Reads | CallClass::Leases | CallClass::Waits) => continue,
+                        (None, CallClass::Writes | CallClass::Maintenance) => {
                             return Err(CallError::connection_lost());
                         }
                     }
                 }
-                Entered::Up(home) => {
+                Route::Forward(home) => {
                     metrics::call_passed_on();
                     home.unary(call.clone()).await
                 }
             };
-            match answer {
-                Err(error) if self.is_to_ask_again(&error) => {
-                    if call.deadline.is_some_and(|by| by <= Instant::now()) {
+            match response {
+                Err(error) if self.should_reroute(&error) => {
+                    if call.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                         return Err(error);
                     }
                 }
-                answer => return answer,
+                response => return response,
             }
         }
     }
@@ -152,80 +152,80 @@ impl Home for Front {
         if call.method == Method::LeaseKeepAlive {
             return Ok(renewals::carry(self, call));
         }
-        match self.enter(Reach::of_method(call.method)).await? {
-            Entered::Here(permit) => {
+        match self.admit(CallClass::of_method(call.method)).await? {
+            Route::Local(permit) => {
                 let Replies { metadata, messages } = self.home.stream(call).await?;
-                let messages = ending(permit, messages, || Err(moved())).boxed();
+                let messages = until_revoked(permit, messages, || Err(home_moving())).boxed();
                 Ok(Replies { metadata, messages })
             }
-            Entered::Up(home) => {
+            Route::Forward(home) => {
                 metrics::call_passed_on();
                 home.stream(call).await
             }
         }
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
-        let ask = |home: Arc<dyn Home>| async move { home.read_index().await }.boxed();
-        self.question(ask).await
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
+        let request = |home: Arc<dyn Home>| async move { home.read_index().await }.boxed();
+        self.query(request).await
     }
 
     async fn snapshot(&self) -> Result<Snapshot, CallError> {
         self.home.snapshot().await
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
+    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
         self.home.follow(from).await
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         range: KeyRange,
         from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
-        match self.enter(Reach::Reads).await? {
-            Entered::Here(permit) => {
-                let changes = self.home.follow_range(range, from).await?;
-                Ok(ending(permit, changes, || Err(moved().into())).boxed())
+    ) -> Result<RangeChanges, WatchError> {
+        match self.admit(CallClass::Reads).await? {
+            Route::Local(permit) => {
+                let changes = self.home.watch_range(range, from).await?;
+                Ok(until_revoked(permit, changes, || Err(home_moving().into())).boxed())
             }
-            Entered::Up(home) => home.follow_range(range, from).await,
+            Route::Forward(home) => home.watch_range(range, from).await,
         }
     }
 
-    async fn own_read_index(&self) -> Result<Facts, CallError> {
-        let ask = |home: Arc<dyn Home>| async move { home.own_read_index().await }.boxed();
-        self.question(ask).await
+    async fn own_read_index(&self) -> Result<ResponseHeader, CallError> {
+        let request = |home: Arc<dyn Home>| async move { home.own_read_index().await }.boxed();
+        self.query(request).await
     }
 
     async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
         let ask = move |home: Arc<dyn Home>| async move { home.auth_policy(request).await }.boxed();
-        let policy = self.question(ask).await?;
+        let policy = self.query(ask).await?;
         // `move.lockout` revokes permissions during the pause. That must not cancel any watch.
-        match self.standing.pauses_reads() {
-            true => Err(moved()),
+        match self.admission.pauses_reads() {
+            true => Err(home_moving()),
             false => Ok(policy),
         }
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {
-        let ask = |home: Arc<dyn Home>| async move { home.auth_enabled().await }.boxed();
-        self.question(ask).await
+        let request = |home: Arc<dyn Home>| async move { home.auth_enabled().await }.boxed();
+        self.query(request).await
     }
 }
 
 /// The answer, unless it is not to be given any more.
-async fn unless_revoked<T>(mut permit: Permit, answer: impl Future<Output = T>) -> Option<T> {
-    let answer = tokio::select! {
+async fn unless_revoked<T>(mut permit: Permit, response: impl Future<Output = T>) -> Option<T> {
+    let response = tokio::select! {
         biased;
         () = permit.revoked() => return None,
-        answer = answer => answer,
+        response = response => response,
     };
     // It may have been revoked while the answer was taken.
-    (!permit.is_revoked()).then_some(answer)
+    (!permit.is_revoked()).then_some(response)
 }
 
 /// What comes, until it is not to be given any more.
-fn ending<T: Send + 'static>(
+fn until_revoked<T: Send + 'static>(
     permit: Permit,
     messages: impl futures_core::Stream<Item = T> + Send + Unpin + 'static,
     last: impl FnOnce() -> T + Send + 'static,
@@ -241,9 +241,9 @@ fn ending<T: Send + 'static>(
     })
 }
 
-fn moved() -> CallError {
+fn home_moving() -> CallError {
     let text = "the home is moving to another region; try again";
-    CallError::new(Code::Unavailable, text, Fate::Unknown)
+    CallError::new(Code::Unavailable, text, Outcome::Unknown)
 }
 
 #[cfg(test)]

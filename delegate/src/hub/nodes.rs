@@ -22,44 +22,44 @@ use tokio::{
 };
 
 use super::{
-    RegionSeen, coordinator::Said, directory::Directory, drain::OpenCalls, standing::Standing,
+    RegionStatus, coordinator::Said, directory::GatewayDirectory, drain::OpenCalls, standing::Admission,
 };
 use crate::{
     NodeName,
-    calls::{self, Shared},
-    control::Beats,
-    ledger::{Distance, Ledger},
+    calls::{self, ReadIndexBatcher},
+    control::Heartbeats,
+    ledger::{Distance, LinkTracker},
     link::{
-        Endpoint, Kind, Link, Recv, Room, Send, StreamError,
-        wire::{Control, GatewayList, Hello, Moved, PROTOCOL, Place, Told, Welcome, control::Body},
+        Endpoint, StreamKind, Link, RecvStream, Room, SendStream, StreamError,
+        wire::{Control, GatewayList, Hello, Moved, PROTOCOL, LogPosition, TopologyUpdate, Welcome, control::Body},
     },
     machine::{
-        HEARTBEAT, Term,
+        HEARTBEAT_INTERVAL, Term,
         assign::{Event, LinkId},
     },
     mirrored::Target,
-    serve::{self, Station},
+    serve::{self, LogServer},
     spool::Spool,
     status::{self, NodeDocument, StatusSource},
-    topologies::{Topologies, next_home, written},
+    topologies::{TopologyStore, next_home, written},
 };
 
 /// How long a node may take to say hello once its control stream is open.
-const HELLO_DEADLINE: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a node is kept waiting by a hub that is about to lead: taking the home takes some tens of
 /// milliseconds, and a node gives a dial up after 800 ms, two round trips included.
-const NEXT_PATIENCE: Duration = Duration::from_millis(300);
+const PROMOTION_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How long a node that was told that this hub does not lead may take to go.
-const REFUSED_LINGER: Duration = Duration::from_secs(2);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the streams of a link that has ended may take to end: they are dropped where they wait.
-const STREAMS_DEADLINE: Duration = Duration::from_secs(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a node may take to tell its status: what stands still is left out. Who asks for all may
 /// wait for those that are being gathered, and then for his own: 2.5 s of the 2.8 that a node waits.
-const STATUS_DEADLINE: Duration = Duration::from_millis(1250);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1250);
 
 /// How long a mirror's position counts without a heartbeat. The link itself times out much later.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -72,19 +72,19 @@ const ADDRESS_BYTES_MAX: usize = 300;
 pub(super) struct Nodes {
     pub(super) me: NodeName,
     pub(super) instance: u64,
-    pub(super) station: Station,
-    pub(super) standing: Arc<Standing>,
-    pub(super) topologies: Arc<Topologies>,
-    pub(super) shared: Arc<Shared>,
-    pub(super) shared_with_login: Arc<Shared>,
+    pub(super) server: LogServer,
+    pub(super) admission: Arc<Admission>,
+    pub(super) topologies: Arc<TopologyStore>,
+    pub(super) shared: Arc<ReadIndexBatcher>,
+    pub(super) shared_with_login: Arc<ReadIndexBatcher>,
     pub(super) spool: Spool,
     pub(super) open_calls: OpenCalls,
-    pub(super) directory: Directory,
+    pub(super) directory: GatewayDirectory,
     /// The home as calls find it.
     pub(super) home: Arc<dyn Home>,
-    pub(super) ledger: Arc<Ledger>,
+    pub(super) tracker: Arc<LinkTracker>,
     pub(super) events: mpsc::Sender<Said>,
-    pub(super) seen: watch::Receiver<Vec<RegionSeen>>,
+    pub(super) seen: watch::Receiver<Vec<RegionStatus>>,
     /// The newest link of each node that has said hello.
     pub(super) links: DashMap<NodeName, (LinkId, Link)>,
     pub(super) status: StatusSource,
@@ -114,17 +114,17 @@ pub(super) async fn accept(nodes: Arc<Nodes>, endpoint: Arc<Endpoint>) {
 
 async fn serve_link(nodes: Arc<Nodes>, link: Link, id: LinkId) {
     let distance = Distance::between(&nodes.me, link.peer());
-    let _tracked = nodes.ledger.track(distance, &link);
+    let _tracked = nodes.tracker.track(distance, &link);
     tracing::debug!(node = %link.peer(), address = %link.remote_address(), "link opened");
     let tasks = nodes.tasks.child(link.peer());
     while let Some((kind, send, recv)) = link.accept().await {
         let serving = serve_stream(Arc::clone(&nodes), link.clone(), id, kind, send, recv);
         tasks.spawn("stream", crate::until(tasks.token(), serving));
     }
-    let why = link.closed().await;
-    tracing::debug!(node = %link.peer(), %why, "link closed");
+    let reason = link.closed().await;
+    tracing::debug!(node = %link.peer(), %reason, "link closed");
     // Nothing is said in its name after it is said to have left.
-    tasks.stop(STREAMS_DEADLINE).await;
+    tasks.stop(STOP_TIMEOUT).await;
     nodes.remove(link.peer(), id);
     nodes.directory.remove(link.peer(), id);
     let left = Event::Left {
@@ -139,15 +139,15 @@ async fn serve_stream(
     nodes: Arc<Nodes>,
     link: Link,
     id: LinkId,
-    kind: Kind,
-    send: Send,
-    recv: Recv,
+    kind: StreamKind,
+    send: SendStream,
+    recv: RecvStream,
 ) {
     let peer = link.peer().clone();
     let scope = &link.peer_identity().scope;
     let distance = Distance::between(&nodes.me, &peer).label();
     match kind {
-        Kind::Control => {
+        StreamKind::Control => {
             let ended = control(&nodes, &link, id, send, recv).await;
             if let Err(error) = ended {
                 tracing::debug!(node = %peer, %error, "a control stream ended");
@@ -161,58 +161,58 @@ async fn serve_stream(
             };
             let _ = nodes.events.send(Said::Event(left)).await;
         }
-        Kind::Log => {
-            if let Err(error) = serve::log(&nodes.station, send, recv, distance, scope).await {
+        StreamKind::Log => {
+            if let Err(error) = serve::log(&nodes.server, send, recv, distance, scope).await {
                 tracing::debug!(node = %peer, %error, "a subscription ended");
             }
         }
-        Kind::Snapshot => {
+        StreamKind::Snapshot => {
             tracing::info!(node = %peer, "serving a snapshot");
-            match serve::snapshot(&nodes.station, send, recv, scope).await {
+            match serve::snapshot(&nodes.server, send, recv, scope).await {
                 Ok(()) => tracing::info!(node = %peer, "a snapshot ended"),
                 Err(error) => tracing::info!(node = %peer, %error, "a snapshot was cut off"),
             }
         }
         // These can contain any key. Dropping the stream rejects it.
-        Kind::Status | Kind::StatusAll | Kind::Spool if scope.is_restricted() => {
+        StreamKind::Status | StreamKind::StatusAll | StreamKind::Spool if scope.is_restricted() => {
             tracing::debug!(node = %peer, ?kind, "request rejected: certificate is restricted to key prefixes");
         }
-        Kind::Instance => {
+        StreamKind::Instance => {
             let mut send = send;
             if send.message(&nodes.instance).await.is_ok() {
                 send.finish();
             }
         }
-        Kind::Status => nodes.status.answer(send).await,
-        Kind::StatusAll => {
+        StreamKind::Status => nodes.status.answer(send).await,
+        StreamKind::StatusAll => {
             let all = status_all(&nodes).await;
-            status::answer_list(send, all).await;
+            status::send_documents(send, all).await;
         }
-        Kind::Spool if !nodes.standing.serves() => {
+        StreamKind::Spool if !nodes.admission.serves() => {
             tracing::info!(node = %peer, "this hub does not lead: the home's database is not served");
             nodes.spool.refuse(send, recv).await;
         }
-        Kind::Spool => {
+        StreamKind::Spool => {
             tracing::info!(node = %peer, "serving the home's database to a standby");
             match nodes.spool.serve(send, recv).await {
                 Ok(()) => tracing::info!(node = %peer, "the database was served"),
                 Err(error) => tracing::info!(node = %peer, %error, "the database was cut off"),
             }
         }
-        Kind::OwnReadIndex => {
+        StreamKind::OwnReadIndex => {
             let home = Arc::clone(&nodes.home);
             calls::serve(kind, send, recv, home, &nodes.shared_with_login).await;
         }
-        Kind::UnaryCall
-        | Kind::StreamingCall
-        | Kind::ReadIndex
-        | Kind::RegionReadIndex
-        | Kind::FollowRange
-        | Kind::Describe
-        | Kind::AuthPolicy
-        | Kind::AuthEnabled => {
+        StreamKind::UnaryCall
+        | StreamKind::StreamingCall
+        | StreamKind::ReadIndex
+        | StreamKind::RegionReadIndex
+        | StreamKind::FollowRange
+        | StreamKind::Describe
+        | StreamKind::AuthPolicy
+        | StreamKind::AuthEnabled => {
             let home = scoped::restrict(Arc::clone(&nodes.home), scope);
-            let _open = (kind == Kind::UnaryCall).then(|| nodes.open_calls.track());
+            let _open = (kind == StreamKind::UnaryCall).then(|| nodes.open_calls.track());
             calls::serve(kind, send, recv, home, &nodes.shared).await;
         }
     }
@@ -223,37 +223,37 @@ async fn control(
     nodes: &Nodes,
     link: &Link,
     id: LinkId,
-    mut send: Send,
-    mut recv: Recv,
+    mut send: SendStream,
+    mut recv: RecvStream,
 ) -> Result<(), StreamError> {
-    let first: Control = recv.message_within(HELLO_DEADLINE).await?;
+    let first: Control = recv.message_within(HELLO_TIMEOUT).await?;
     let Some(Body::Hello(hello)) = first.body else {
         return Ok(());
     };
-    if let Some(why) = unwelcome(&hello, link.peer()) {
-        tracing::warn!(node = %link.peer(), address = %link.remote_address(), why, "a node is refused");
-        link.close(&why);
+    if let Some(reason) = unwelcome(&hello, link.peer()) {
+        tracing::warn!(node = %link.peer(), address = %link.remote_address(), reason, "a node is refused");
+        link.close(&reason);
         return Ok(());
     }
-    if nodes.standing.is_stopping() {
+    if nodes.admission.is_stopping() {
         link.close("this hub is shutting down");
         return Ok(());
     }
     nodes.hear(&hello.topology, link.peer());
     if nodes.is_next() {
         // Told when it leads: who is sent away comes again later than that.
-        let _ = timeout(NEXT_PATIENCE, nodes.standing.serves_again()).await;
+        let _ = timeout(PROMOTION_TIMEOUT, nodes.admission.serving()).await;
     }
-    if !nodes.standing.serves() {
+    if !nodes.admission.serves() {
         send.message(&nodes.moved()).await?;
         // A gateway disconnects. The home site keeps the link and repeats its hello, to detect a failover.
         while let Ok(Ok(Control {
             body: Some(Body::Hello(hello)),
-        })) = timeout(REFUSED_LINGER, recv.message()).await
+        })) = timeout(LINGER_TIMEOUT, recv.message()).await
         {
             nodes.hear(&hello.topology, link.peer());
             send.message(&nodes.moved()).await?;
-            if nodes.standing.serves() {
+            if nodes.admission.serves() {
                 break;
             }
         }
@@ -278,11 +278,11 @@ async fn control(
             .send(Said::Event(Event::Preferred { node }))
             .await;
     }
-    let relay = Arc::clone(&nodes.station.relay);
+    let relay = Arc::clone(&nodes.server.relay);
     let topologies_here = Arc::clone(&nodes.topologies);
-    let mut beats = Beats::new(link.clone(), relay, topologies_here, Arc::default());
-    let (mut leads, mut passes_on) = (true, false);
-    let mut ticks = interval(HEARTBEAT);
+    let mut beats = Heartbeats::new(link.clone(), relay, topologies_here, Arc::default());
+    let (mut leads, mut forwards) = (true, false);
+    let mut ticks = interval(HEARTBEAT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut term = Term::default();
     let mut mirrored = None;
@@ -300,40 +300,40 @@ async fn control(
                     };
                     let _ = nodes.events.send(Said::Event(event)).await;
                 }
-                Some(Body::Told(Told { topology })) => nodes.hear(&topology, link.peer()),
+                Some(Body::TopologyUpdate(TopologyUpdate { topology })) => nodes.hear(&topology, link.peer()),
                 _ => {}
             },
-            () = nodes.standing.stopping() => return dismiss(nodes, send, recv).await,
-            () = nodes.standing.ceases(), if leads => {
+            () = nodes.admission.stopping() => return dismiss(nodes, send, recv).await,
+            () = nodes.admission.stopped_serving(), if leads => {
                 leads = false;
-                passes_on = nodes.standing.passes_on();
+                forwards = nodes.admission.forwards();
                 send.message(&nodes.moved()).await?;
             }
-            () = nodes.standing.passes_on_at_last(), if !leads && !passes_on => {
-                passes_on = true;
+            () = nodes.admission.forwarding(), if !leads && !forwards => {
+                forwards = true;
                 send.message(&nodes.moved()).await?;
             }
             // It says hello anew, and is welcomed in the epoch that is.
-            () = nodes.standing.serves_again(), if !leads => return Ok(()),
+            () = nodes.admission.serving(), if !leads => return Ok(()),
             changed = topologies.changed() => {
                 if changed.is_err() {
                     return Ok(());
                 }
                 let newest = topologies.borrow_and_update().as_ref().map(written);
                 if let Some(topology) = newest {
-                    send.message(&Control::from(Body::Told(Told { topology }))).await?;
+                    send.message(&Control::from(Body::TopologyUpdate(TopologyUpdate { topology }))).await?;
                 }
             }
-            beat = beats.hear() => {
+            beat = beats.recv() => {
                 let beat = beat?;
                 last_beat = Instant::now();
-                let event = Event::Heard {
+                let event = Event::Heartbeat {
                     node: link.peer().clone(),
                     position: Revision::new(beat.at.unwrap_or_default().revision),
                 };
                 let _ = nodes.events.send(Said::Event(event)).await;
                 // A switchover relies on this position, so only a hub may report it.
-                let into = match beat.is_of_site && link.peer_is_hub() {
+                let into = match beat.is_site_mirror && link.peer_is_hub() {
                     true => Target::Site,
                     false => Target::Any,
                 };
@@ -375,11 +375,11 @@ async fn control(
 }
 
 /// Ends a session without aborting its calls: the node sends no more here, and keeps the link for the open ones.
-async fn dismiss(nodes: &Nodes, mut send: Send, mut recv: Recv) -> Result<(), StreamError> {
+async fn dismiss(nodes: &Nodes, mut send: SendStream, mut recv: RecvStream) -> Result<(), StreamError> {
     send.message(&nodes.moved()).await?;
     send.finish();
     // Dropping the receiving half now could end the node's session before it reads the notice.
-    let _ = timeout(REFUSED_LINGER, recv.message::<Control>()).await;
+    let _ = timeout(LINGER_TIMEOUT, recv.message::<Control>()).await;
     Ok(())
 }
 
@@ -397,8 +397,8 @@ impl Nodes {
 
     /// Takes in a record that a node tells of.
     pub(super) fn hear(&self, topology: &[u8], peer: &NodeName) {
-        if let Some(heard) = self.topologies.hear_bytes(topology, peer) {
-            self.standing.heard(heard.epoch());
+        if let Some(heard) = self.topologies.receive(topology, peer) {
+            self.admission.observe_epoch(heard.epoch());
         }
     }
 
@@ -406,20 +406,20 @@ impl Nodes {
     /// leads.
     fn is_next(&self) -> bool {
         let newest = self.topologies.newest();
-        !self.standing.serves()
+        !self.admission.serves()
             && newest.is_some_and(|record| *next_home(&record) == self.me.region)
     }
 
     /// What a node is told that comes to a hub that does not lead.
     fn moved(&self) -> Control {
         // Before the record: that is told first.
-        let is_told = self.standing.is_told();
+        let is_confirmed = self.admission.is_confirmed();
         let topology = self.topologies.bytes();
-        let passes_on = self.standing.passes_on();
+        let forwards = self.admission.forwards();
         Body::Moved(Moved {
             topology,
-            passes_on,
-            is_told,
+            forwards,
+            is_confirmed,
         })
         .into()
     }
@@ -447,14 +447,14 @@ fn unwelcome(hello: &Hello, peer: &NodeName) -> Option<String> {
 }
 
 fn welcome(nodes: &Nodes) -> Control {
-    let relay = &nodes.station.relay;
+    let relay = &nodes.server.relay;
     // Before the record: that is told first.
-    let epoch = nodes.standing.epoch().get();
+    let epoch = nodes.admission.epoch().get();
     Body::Welcome(Welcome {
         protocol: PROTOCOL,
         name: Some((&nodes.me).into()),
-        lineage: relay.lineage().0,
-        head: relay.at().map(|at| Place {
+        cluster_id: relay.cluster_id().0,
+        head: relay.at().map(|at| LogPosition {
             epoch: at.epoch.get(),
             revision: at.revision.get(),
         }),
@@ -481,14 +481,14 @@ fn joined(hello: Hello, peer: &NodeName, link: LinkId) -> Event {
 pub(super) async fn status_all(nodes: &Nodes) -> Vec<NodeDocument> {
     let called = Instant::now();
     let mut gathered = nodes.gathered.lock().await;
-    if let Some((began, all)) = &*gathered
-        && *began >= called
+    if let Some((started, all)) = &*gathered
+        && *started >= called
     {
         return all.clone();
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let all = gather(nodes).await;
-    *gathered = Some((began, all.clone()));
+    *gathered = Some((started, all.clone()));
     all
 }
 
@@ -503,7 +503,7 @@ async fn gather(nodes: &Nodes) -> Vec<NodeDocument> {
     let mut all: Vec<NodeDocument> = asking.collect().await;
     all.push(NodeDocument {
         node: nodes.me.clone(),
-        answer: nodes
+        document: nodes
             .status
             .now()
             .ok_or_else(|| "it is starting".to_owned()),
@@ -514,19 +514,19 @@ async fn gather(nodes: &Nodes) -> Vec<NodeDocument> {
 
 async fn ask_status(link: &Link) -> NodeDocument {
     let asking = async {
-        let (mut send, mut recv) = link.open(Kind::Status).await?;
+        let (mut send, mut recv) = link.open(StreamKind::Status).await?;
         send.open_and_finish().await?;
         recv.frame().await?.ok_or(StreamError::Ended)
     };
-    let answer = match timeout(STATUS_DEADLINE, asking).await {
+    let answer = match timeout(STATUS_TIMEOUT, asking).await {
         Ok(Ok(document)) => {
             String::from_utf8(document.to_vec()).map_err(|_| "its status is no text".to_owned())
         }
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer within {STATUS_DEADLINE:?}")),
+        Err(_) => Err(format!("no answer within {STATUS_TIMEOUT:?}")),
     };
     NodeDocument {
         node: link.peer().clone(),
-        answer,
+        document: answer,
     }
 }

@@ -14,7 +14,7 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use meridian_home::{CallError, EtcdError, Fate, Home, Reach};
+use meridian_home::{CallError, EtcdError, Outcome, Home, CallClass};
 use meridian_revlog::Epoch;
 use tokio::{
     sync::watch,
@@ -24,11 +24,11 @@ use tokio::{
 use crate::{
     link::Link,
     metrics,
-    relay::{Lineage, Relay},
+    relay::{ClusterId, Relay},
     serve::Gate,
-    topologies::of_posture,
+    topologies::record_of,
 };
-use meridian_revlog::topology::{Phase, Posture};
+use meridian_revlog::topology::{Phase, Role};
 
 /// Calls that wait at once: ten seconds of a thousand writes each.
 const WAITING_MAX: usize = 10_000;
@@ -37,28 +37,28 @@ const WAITING_MAX: usize = 10_000;
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
 /// How long a call waits whose client names no end, where no move has announced a long pause.
-const WAITING_PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How much longer than the pause of a move: until the next home has been heard of, or the move is undone.
-const BEYOND_PAUSE: Duration = Duration::from_secs(25);
+const PAUSE_MARGIN: Duration = Duration::from_secs(25);
 
 /// How long a call waits at a hub that has heard of a later epoch and is told nothing more: then its
 /// node, which knows of a better hub by now, is told that it was not sent.
-const OUTRANKED_PATIENCE: Duration = Duration::from_secs(1);
+const SUPERSEDED_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a call waits at a hub that stands by for its node's link to the hub that leads.
-const LINK_PATIENCE: Duration = Duration::from_secs(5);
+const UPLINK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A wait for a lock that is given up at the home leaves its key, which the home deletes at once: a
 /// commit, here with room for a slow disk.
-const GIVEN_UP_PAUSE: Duration = Duration::from_millis(100);
+const LOCK_CLEANUP_DELAY: Duration = Duration::from_millis(100);
 
 /// A stopping hub delays each rejection, so that the node first receives the notice to leave and then
 /// sends the call to the next hub.
 const REJECTION_DELAY: Duration = Duration::from_millis(250);
 
 /// How the hub stands.
-pub(super) struct Standing {
+pub(super) struct Admission {
     state: watch::Sender<State>,
     gate: watch::Sender<Gate>,
     relay: Arc<Relay>,
@@ -91,85 +91,85 @@ impl Uplink {
 }
 
 struct State {
-    posture: Place,
+    mode: Mode,
     /// The highest epoch that this hub goes by, or was told to.
     epoch: Epoch,
     /// The highest that it has heard of.
-    heard: Epoch,
+    newest_epoch: Epoch,
     /// Holds that somebody has.
-    holds: usize,
+    pauses: usize,
     /// One of these was told that nothing is under way: what comes after may be the next epoch's.
     is_drained: bool,
     /// Writes that were sent to the home and not answered.
     writes: usize,
     /// Waits for locks that were given up since the hold began.
-    given_up: bool,
+    cancelled_lock: bool,
     /// Its own home has said who leads.
-    is_told: bool,
+    is_confirmed: bool,
     /// The process is shutting down: open calls finish, new ones are rejected.
     is_stopping: bool,
     /// How long a call waits whose client names no end.
-    patience: Duration,
+    max_wait: Duration,
 }
 
 /// The posture without its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum Mode {
     Leading,
     /// Writes wait, or, if what follows may be the next epoch's, everything.
-    Holding {
+    Paused {
         all: bool,
     },
-    StandingBy,
+    Standby,
     Unknown,
 }
 
 /// What becomes of a call now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
-    Here,
-    Waits,
-    Up,
+enum Decision {
+    Local,
+    Wait,
+    Forward,
 }
 
 impl State {
     /// One that has yet to be told how it stands goes by no epoch: what it has heard may be its own.
-    fn is_outranked(&self) -> bool {
-        self.heard > self.epoch && self.posture != Place::Unknown
+    fn is_superseded(&self) -> bool {
+        self.newest_epoch > self.epoch && self.mode != Mode::Unknown
     }
 
     /// Whether this hub's home may answer at all.
     fn serves(&self) -> bool {
-        match self.posture {
-            Place::Leading | Place::Holding { .. } => !self.is_outranked(),
-            Place::StandingBy | Place::Unknown => false,
+        match self.mode {
+            Mode::Leading | Mode::Paused { .. } => !self.is_superseded(),
+            Mode::Standby | Mode::Unknown => false,
         }
     }
 
-    fn way(&self, reach: Reach) -> Way {
-        if self.is_outranked() || self.is_stopping {
-            return Way::Waits;
+    fn decision(&self, reach: CallClass) -> Decision {
+        if self.is_superseded() || self.is_stopping {
+            return Decision::Wait;
         }
-        let all = match self.posture {
-            Place::Unknown => return Way::Waits,
-            Place::StandingBy => return Way::Up,
-            Place::Leading => self.is_drained,
-            Place::Holding { all } => all || self.is_drained,
+        let all = match self.mode {
+            Mode::Unknown => return Decision::Wait,
+            Mode::Standby => return Decision::Forward,
+            Mode::Leading => self.is_drained,
+            Mode::Paused { all } => all || self.is_drained,
         };
         match reach {
             // Whatever else waits: the mirror that is waited for asks this.
-            Reach::Leases => Way::Here,
-            _ if all => Way::Waits,
-            Reach::Reads | Reach::Upkeep => Way::Here,
-            Reach::Writes | Reach::Waits => match self.holds_writes() {
-                true => Way::Waits,
-                false => Way::Here,
+            CallClass::Leases => Decision::Local,
+            _ if all => Decision::Wait,
+            CallClass::Reads | CallClass::Maintenance => Decision::Local,
+            CallClass::Writes | CallClass::Waits => match self.pauses_writes() {
+                true => Decision::Wait,
+                false => Decision::Local,
             },
         }
     }
 
-    fn holds_writes(&self) -> bool {
-        self.is_stopping || self.holds > 0 || self.posture != Place::Leading
+    fn pauses_writes(&self) -> bool {
+        self.is_stopping || self.pauses > 0 || self.mode != Mode::Leading
     }
 
     fn gate(&self) -> Gate {
@@ -181,34 +181,34 @@ impl State {
 }
 
 /// Where a call may go.
-pub(super) enum Entered {
+pub(super) enum Route {
     /// To this hub's own home.
-    Here(Permit),
+    Local(Permit),
     /// To the hub that leads.
-    Up(Arc<dyn Home>),
+    Forward(Arc<dyn Home>),
 }
 
 /// A call under way at this hub's own home.
 pub(super) struct Permit {
-    standing: Arc<Standing>,
+    admission: Arc<Admission>,
     changes: watch::Receiver<State>,
-    reach: Reach,
+    reach: CallClass,
 }
 
-impl Standing {
+impl Admission {
     /// A hub that leads, in a home that has never moved.
     pub(super) fn new(relay: Arc<Relay>) -> Arc<Self> {
         let state = State {
-            posture: Place::Leading,
+            mode: Mode::Leading,
             epoch: Epoch::ZERO,
-            heard: Epoch::ZERO,
-            holds: 0,
+            newest_epoch: Epoch::ZERO,
+            pauses: 0,
             is_drained: false,
             writes: 0,
-            given_up: false,
-            is_told: false,
+            cancelled_lock: false,
+            is_confirmed: false,
             is_stopping: false,
-            patience: WAITING_PATIENCE,
+            max_wait: WAIT_TIMEOUT,
         };
         Arc::new(Self {
             state: watch::Sender::new(state),
@@ -236,29 +236,29 @@ impl Standing {
     }
 
     /// Takes a posture. The log is that of its epoch before anybody is served in it.
-    pub(super) fn set(&self, posture: &Posture) {
-        let record = of_posture(posture);
+    pub(super) fn set_role(&self, role: &Role) {
+        let record = record_of(role);
         // Standing by, its home is a copy of the other.
         if let Some(record) = record {
-            self.relay.lead(Lineage(record.cluster_id), record.epoch());
+            self.relay.lead(ClusterId(record.cluster_id), record.epoch());
         }
         self.change(|state| {
-            state.posture = match posture {
-                Posture::Leading(_) => Place::Leading,
-                Posture::Holding(record) => Place::Holding {
+            state.mode = match role {
+                Role::Leading(_) => Mode::Leading,
+                Role::Paused(record) => Mode::Paused {
                     all: matches!(record.phase, Phase::Handed { .. }),
                 },
-                Posture::StandingBy(_) => Place::StandingBy,
-                Posture::Unknown => Place::Unknown,
+                Role::Standby(_) => Mode::Standby,
+                Role::Unknown => Mode::Unknown,
             };
-            state.is_drained &= state.posture != Place::Leading;
-            state.is_told |= record.is_some();
-            if !matches!(posture, Posture::Holding(_)) {
-                state.patience = WAITING_PATIENCE;
+            state.is_drained &= state.mode != Mode::Leading;
+            state.is_confirmed |= record.is_some();
+            if !matches!(role, Role::Paused(_)) {
+                state.max_wait = WAIT_TIMEOUT;
             }
             if let Some(record) = record {
                 // It does not go back: a hub never serves an epoch below one that it has seen.
-                state.heard = state.heard.max(record.epoch());
+                state.newest_epoch = state.newest_epoch.max(record.epoch());
                 state.epoch = record.epoch();
             }
         });
@@ -266,8 +266,8 @@ impl Standing {
     }
 
     /// A move is about to begin that may hold writes for so long: those that wait for it outlast it.
-    pub(super) fn may_pause(&self, pause: Duration) {
-        self.change(|state| state.patience = WAITING_PATIENCE.max(pause + BEYOND_PAUSE));
+    pub(super) fn expect_pause(&self, pause: Duration) {
+        self.change(|state| state.max_wait = WAIT_TIMEOUT.max(pause + PAUSE_MARGIN));
     }
 
     /// Rejects new calls from now on.
@@ -279,18 +279,18 @@ impl Standing {
         self.state.borrow().is_stopping
     }
 
-    /// Waits until [`Standing::stop`] has been called.
+    /// Waits until [`Admission::stop`] has been called.
     pub(super) async fn stopping(&self) {
         self.until(|state| state.is_stopping).await;
     }
 
     /// Somebody has told of this epoch.
-    pub(super) fn heard(&self, epoch: Epoch) {
+    pub(super) fn observe_epoch(&self, epoch: Epoch) {
         let superseded = self.change(|state| {
             let served = state.serves();
-            state.heard = state.heard.max(epoch);
+            state.newest_epoch = state.newest_epoch.max(epoch);
             // After a hand-over the next epoch is expected.
-            (served && !state.serves()).then_some(state.posture != Place::Holding { all: true })
+            (served && !state.serves()).then_some(state.mode != Mode::Paused { all: true })
         });
         if let Some(is_unplanned) = superseded {
             if is_unplanned {
@@ -301,13 +301,13 @@ impl Standing {
     }
 
     /// Its own home has said who leads, though not yet how this hub stands.
-    pub(super) fn told(&self) {
-        self.change(|state| state.is_told = true);
+    pub(super) fn confirm(&self) {
+        self.change(|state| state.is_confirmed = true);
     }
 
     /// Whether its own home has said who leads.
-    pub(super) fn is_told(&self) -> bool {
-        self.state.borrow().is_told
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.state.borrow().is_confirmed
     }
 
     /// Whether nodes may use this hub.
@@ -317,7 +317,7 @@ impl Standing {
 
     /// Whether reads wait, as they do in the last phase of a switchover.
     pub(super) fn pauses_reads(&self) -> bool {
-        self.state.borrow().way(Reach::Reads) == Way::Waits
+        self.state.borrow().decision(CallClass::Reads) == Decision::Wait
     }
 
     /// The epoch that this hub goes by.
@@ -332,33 +332,33 @@ impl Standing {
     }
 
     /// A word for status; none of a hub of a home that has never moved.
-    pub(super) fn word(&self) -> Option<&'static str> {
+    pub(super) fn label(&self) -> Option<&'static str> {
         let state = self.state.borrow();
-        let is_told = state.posture != Place::Leading || state.heard > Epoch::ZERO;
-        let word = match state.posture {
-            _ if state.is_outranked() => "outranked",
-            Place::Leading if state.holds > 0 => "holding",
-            Place::Leading => "leading",
-            Place::Holding { .. } => "holding",
-            Place::StandingBy => "standing_by",
-            Place::Unknown => "unknown",
+        let is_confirmed = state.mode != Mode::Leading || state.newest_epoch > Epoch::ZERO;
+        let label = match state.mode {
+            _ if state.is_superseded() => "outranked",
+            Mode::Leading if state.pauses > 0 => "holding",
+            Mode::Leading => "leading",
+            Mode::Paused { .. } => "holding",
+            Mode::Standby => "standing_by",
+            Mode::Unknown => "unknown",
         };
-        is_told.then_some(word)
+        is_confirmed.then_some(label)
     }
 
     /// Waits until nodes may not use this hub (any more).
-    pub(super) async fn ceases(&self) {
+    pub(super) async fn stopped_serving(&self) {
         self.until(|state| !state.serves()).await;
     }
 
     /// Waits until nodes may use this hub again.
-    pub(super) async fn serves_again(&self) {
+    pub(super) async fn serving(&self) {
         self.until(State::serves).await;
     }
 
-    async fn until(&self, holds: impl FnMut(&State) -> bool) {
+    async fn until(&self, condition: impl FnMut(&State) -> bool) {
         // The sender lives as long as this.
-        let _ = self.state.subscribe().wait_for(holds).await;
+        let _ = self.state.subscribe().wait_for(condition).await;
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
@@ -380,35 +380,35 @@ impl Standing {
     ///
     /// # Errors
     /// Its deadline has passed, or too many wait; it was not sent.
-    pub(super) async fn enter(
+    pub(super) async fn admit(
         self: &Arc<Self>,
-        reach: Reach,
+        reach: CallClass,
         bytes: usize,
         deadline: Option<Instant>,
-    ) -> Result<Entered, CallError> {
-        if let Some(entered) = self.try_enter(reach) {
-            return Ok(entered);
+    ) -> Result<Route, CallError> {
+        if let Some(route) = self.try_admit(reach) {
+            return Ok(route);
         }
-        let _waits = Waits::begin(self, bytes)?;
-        let patience = Instant::now() + self.state.borrow().patience;
-        let by = deadline.map_or(patience, |deadline| deadline.min(patience));
+        let _waiting = WaitGuard::begin(self, bytes)?;
+        let max_wait = Instant::now() + self.state.borrow().max_wait;
+        let expiry = deadline.map_or(max_wait, |deadline| deadline.min(max_wait));
         let mut changes = self.state.subscribe();
         let mut unlinked: Option<Instant> = None;
-        let entering = async {
+        let admitting = async {
             loop {
                 changes.mark_unchanged();
-                if let Some(entered) = self.try_enter(reach) {
-                    return Ok(entered);
+                if let Some(route) = self.try_admit(reach) {
+                    return Ok(route);
                 }
                 if self.is_stopping() {
                     sleep(REJECTION_DELAY).await;
                     return Err(CallError::no_connection());
                 }
-                let (is_outranked, way) = {
+                let (is_superseded, decision) = {
                     let state = changes.borrow();
-                    (state.is_outranked(), state.way(reach))
+                    (state.is_superseded(), state.decision(reach))
                 };
-                let uplink = self.uplink.load_full().filter(|_| way == Way::Up);
+                let uplink = self.uplink.load_full().filter(|_| decision == Decision::Forward);
                 let linked = async {
                     match &uplink {
                         Some(uplink) => uplink.linked().await,
@@ -416,126 +416,126 @@ impl Standing {
                     }
                 };
                 // The sender lives as long as this.
-                let changed = timeout(OUTRANKED_PATIENCE, async {
+                let changed = timeout(SUPERSEDED_TIMEOUT, async {
                     tokio::select! {
                         _ = changes.changed() => {}
                         () = linked => {}
                     }
                 });
                 let changed = changed.await;
-                if is_outranked && changed.is_err() {
+                if is_superseded && changed.is_err() {
                     return Err(CallError::no_connection());
                 }
                 // Not beyond this hub: by the time there is a link, this hub may be the one that leads.
-                unlinked = unlinked.or(Some(Instant::now())).filter(|_| way == Way::Up);
-                if unlinked.is_some_and(|since| since.elapsed() >= LINK_PATIENCE) {
+                unlinked = unlinked.or(Some(Instant::now())).filter(|_| decision == Decision::Forward);
+                if unlinked.is_some_and(|since| since.elapsed() >= UPLINK_TIMEOUT) {
                     return Err(CallError::no_connection());
                 }
             }
         };
-        match timeout_at(by.into(), entering).await {
-            Ok(entered) => entered,
-            Err(_) if deadline == Some(by) => Err(CallError::deadline_passed(Fate::NotSent)),
+        match timeout_at(expiry.into(), admitting).await {
+            Ok(route) => route,
+            Err(_) if deadline == Some(expiry) => Err(CallError::deadline_exceeded(Outcome::NotSent)),
             Err(_) => Err(CallError::no_connection()),
         }
     }
 
-    fn try_enter(self: &Arc<Self>, reach: Reach) -> Option<Entered> {
-        let mut way = Way::Waits;
+    fn try_admit(self: &Arc<Self>, reach: CallClass) -> Option<Route> {
+        let mut decision = Decision::Wait;
         self.state.send_if_modified(|state| {
-            way = state.way(reach);
-            let counts = matches!(reach, Reach::Writes | Reach::Waits);
-            state.writes += usize::from(counts && way == Way::Here);
+            decision = state.decision(reach);
+            let counts = matches!(reach, CallClass::Writes | CallClass::Waits);
+            state.writes += usize::from(counts && decision == Decision::Local);
             false
         });
-        match way {
-            Way::Here => Some(Entered::Here(Permit {
-                standing: Arc::clone(self),
+        match decision {
+            Decision::Local => Some(Route::Local(Permit {
+                admission: Arc::clone(self),
                 changes: self.state.subscribe(),
                 reach,
             })),
-            Way::Up => {
+            Decision::Forward => {
                 let uplink = self.uplink.load_full()?;
                 let is_linked = uplink.is_linked();
-                is_linked.then(|| Entered::Up(Arc::clone(&uplink.home)))
+                is_linked.then(|| Route::Forward(Arc::clone(&uplink.home)))
             }
-            Way::Waits => None,
+            Decision::Wait => None,
         }
     }
 
     /// Where calls go, while another hub leads.
     pub(super) fn uplink(&self) -> Option<Arc<dyn Home>> {
-        let uplink = self.uplink.load_full().filter(|_| self.passes_on());
+        let uplink = self.uplink.load_full().filter(|_| self.forwards());
         uplink.map(|uplink| Arc::clone(&uplink.home))
     }
 
     /// Whether calls go to the hub that leads.
-    pub(super) fn passes_on(&self) -> bool {
-        self.state.borrow().way(Reach::Reads) == Way::Up && self.uplink.load().is_some()
+    pub(super) fn forwards(&self) -> bool {
+        self.state.borrow().decision(CallClass::Reads) == Decision::Forward && self.uplink.load().is_some()
     }
 
     /// Waits until calls go to the hub that leads.
-    pub(super) async fn passes_on_at_last(&self) {
-        self.until(|state| state.way(Reach::Reads) == Way::Up && self.uplink.load().is_some())
+    pub(super) async fn forwarding(&self) {
+        self.until(|state| state.decision(CallClass::Reads) == Decision::Forward && self.uplink.load().is_some())
             .await;
     }
 
     /// Holds writes until what is returned is dropped.
-    pub(super) fn hold(self: &Arc<Self>) -> Held {
+    pub(super) fn pause_writes(self: &Arc<Self>) -> WritePause {
         self.change(|state| {
-            if state.holds == 0 {
-                state.given_up = false;
+            if state.pauses == 0 {
+                state.cancelled_lock = false;
             }
-            state.holds += 1;
+            state.pauses += 1;
         });
-        Held {
-            standing: Arc::clone(self),
+        WritePause {
+            admission: Arc::clone(self),
         }
     }
 }
 
 /// New writes wait at the hub while this lives.
-pub struct Held {
-    standing: Arc<Standing>,
+pub struct WritePause {
+    admission: Arc<Admission>,
 }
 
-impl Held {
+impl WritePause {
     /// Waits until no write is under way at the home: whether that came to be before `deadline`. From
     /// then on reads wait too, as long as this lives or until the hub is told to lead: what follows may
     /// be the next epoch's.
     pub async fn drained(&self, deadline: Instant) -> bool {
-        let mut changes = self.standing.state.subscribe();
+        let mut changes = self.admission.state.subscribe();
         let draining = async {
             let _ = changes.wait_for(|state| state.writes == 0).await;
-            if self.standing.state.borrow().given_up {
-                sleep(GIVEN_UP_PAUSE).await;
+            if self.admission.state.borrow().cancelled_lock {
+                sleep(LOCK_CLEANUP_DELAY).await;
             }
         };
         if timeout_at(deadline.into(), draining).await.is_err() {
             return false;
         }
-        self.standing.change(|state| {
+        self.admission.change(|state| {
             state.is_drained = state.writes == 0;
             state.is_drained
         })
     }
 
     /// Writes that are under way at the home.
-    pub fn under_way(&self) -> usize {
-        self.standing.state.borrow().writes
+    pub fn in_flight(&self) -> usize {
+        self.admission.state.borrow().writes
     }
 
     /// Calls that wait.
     pub fn waiting(&self) -> usize {
-        self.standing.waiting.load(Ordering::Relaxed)
+        self.admission.waiting.load(Ordering::Relaxed)
     }
 }
 
-impl Drop for Held {
+impl Drop for WritePause {
     fn drop(&mut self) {
-        self.standing.change(|state| {
-            state.holds -= 1;
-            state.is_drained &= state.holds > 0;
+        self.admission.change(|state| {
+            state.pauses -= 1;
+            state.is_drained &= state.pauses > 0;
         });
     }
 }
@@ -556,56 +556,56 @@ impl Permit {
     }
 }
 
-fn is_revoked(state: &State, reach: Reach) -> bool {
+fn is_revoked(state: &State, reach: CallClass) -> bool {
     match reach {
-        Reach::Reads | Reach::Leases | Reach::Writes | Reach::Upkeep => !state.serves(),
-        Reach::Waits => !state.serves() || state.holds_writes(),
+        CallClass::Reads | CallClass::Leases | CallClass::Writes | CallClass::Maintenance => !state.serves(),
+        CallClass::Waits => !state.serves() || state.pauses_writes(),
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
         let is_counted = match self.reach {
-            Reach::Writes | Reach::Waits => true,
-            Reach::Reads | Reach::Leases | Reach::Upkeep => false,
+            CallClass::Writes | CallClass::Waits => true,
+            CallClass::Reads | CallClass::Leases | CallClass::Maintenance => false,
         };
         if !is_counted {
             return;
         }
-        let given_up = self.reach == Reach::Waits;
-        self.standing.state.send_if_modified(|state| {
+        let cancelled_lock = self.reach == CallClass::Waits;
+        self.admission.state.send_if_modified(|state| {
             state.writes -= 1;
-            state.given_up |= given_up && state.holds_writes();
-            state.writes == 0 && state.holds_writes()
+            state.cancelled_lock |= cancelled_lock && state.pauses_writes();
+            state.writes == 0 && state.pauses_writes()
         });
     }
 }
 
 /// A call that waits, counted while this lives.
-struct Waits<'s> {
-    standing: &'s Standing,
+struct WaitGuard<'s> {
+    admission: &'s Admission,
     bytes: usize,
 }
 
-impl<'s> Waits<'s> {
-    fn begin(standing: &'s Standing, bytes: usize) -> Result<Self, CallError> {
-        let calls = standing.waiting.fetch_add(1, Ordering::Relaxed) + 1;
-        let held = standing.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+impl<'s> WaitGuard<'s> {
+    fn begin(admission: &'s Admission, bytes: usize) -> Result<Self, CallError> {
+        let calls = admission.waiting.fetch_add(1, Ordering::Relaxed) + 1;
+        let total_bytes = admission.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         metrics::calls_waiting(calls);
-        let waits = Self { standing, bytes };
-        if calls > WAITING_MAX || held > WAITING_BYTES_MAX {
-            let told = EtcdError::TOO_MANY_REQUESTS;
-            return Err(CallError::new(told.code(), told.message(), Fate::NotSent));
+        let guard = Self { admission, bytes };
+        if calls > WAITING_MAX || total_bytes > WAITING_BYTES_MAX {
+            let error = EtcdError::TOO_MANY_REQUESTS;
+            return Err(CallError::new(error.code(), error.message(), Outcome::NotSent));
         }
-        Ok(waits)
+        Ok(guard)
     }
 }
 
-impl Drop for Waits<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        let Self { standing, bytes } = self;
-        let calls = standing.waiting.fetch_sub(1, Ordering::Relaxed) - 1;
-        standing.waiting_bytes.fetch_sub(*bytes, Ordering::Relaxed);
+        let Self { admission, bytes } = self;
+        let calls = admission.waiting.fetch_sub(1, Ordering::Relaxed) - 1;
+        admission.waiting_bytes.fetch_sub(*bytes, Ordering::Relaxed);
         metrics::calls_waiting(calls);
     }
 }

@@ -20,17 +20,17 @@ use parking_lot::Mutex;
 use quinn::{ConnectionError, VarInt};
 
 use super::{
-    Kind,
+    StreamKind,
     identity::NodeIdentity,
     metrics::OpenLink,
     quota::{QuotaExceeded, Quotas, Reservation},
-    stream::{Recv, Send, UNKNOWN_KIND},
+    stream::{RecvStream, SendStream, UNKNOWN_KIND},
 };
 use crate::NodeName;
 
 /// Streams whose first byte has not come, while others are accepted. They are few (a lost packet)
 /// unless a peer is up to no good: then accepting waits.
-const UNBEGUN_MAX: usize = 256;
+const PENDING_STREAMS_MAX: usize = 256;
 
 /// The round trip is looked at no more often than this for the jitter: less than the time between two
 /// measurements (100 ms), of which the one may be late and the next in time.
@@ -38,26 +38,26 @@ const JITTER_INTERVAL: Duration = Duration::from_millis(80);
 
 /// How a link ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Closed {
+pub enum CloseReason {
     /// We closed it.
     #[error("the link was closed here")]
-    Here,
+    Local,
     /// The other end closed it, saying why; a refusal of our certificate comes so too.
     #[error("the other end closed the link: {0}")]
-    There(String),
+    Remote(String),
     /// It fell silent, or broke.
     #[error("the link was lost: {0}")]
     Lost(String),
 }
 
-impl From<ConnectionError> for Closed {
+impl From<ConnectionError> for CloseReason {
     fn from(error: ConnectionError) -> Self {
         match error {
-            ConnectionError::LocallyClosed => Self::Here,
+            ConnectionError::LocallyClosed => Self::Local,
             ConnectionError::ApplicationClosed(close) => {
-                Self::There(String::from_utf8_lossy(&close.reason).into_owned())
+                Self::Remote(String::from_utf8_lossy(&close.reason).into_owned())
             }
-            ConnectionError::ConnectionClosed(close) => Self::There(close.to_string()),
+            ConnectionError::ConnectionClosed(close) => Self::Remote(close.to_string()),
             ConnectionError::VersionMismatch
             | ConnectionError::TransportError(_)
             | ConnectionError::Reset
@@ -107,16 +107,16 @@ struct Inner {
     peer: NodeIdentity,
     quotas: Arc<Quotas>,
     _slot: Option<Reservation>,
-    unbegun: tokio::sync::Mutex<FuturesUnordered<BoxFuture<'static, Option<Accepted>>>>,
+    pending: tokio::sync::Mutex<FuturesUnordered<BoxFuture<'static, Option<Accepted>>>>,
     jitter: Mutex<Jitter>,
     _open: OpenLink,
 }
 
-type Accepted = (Kind, Send, Recv);
+type Accepted = (StreamKind, SendStream, RecvStream);
 
 #[derive(Default)]
 struct Jitter {
-    seen: Option<(Instant, Duration)>,
+    last: Option<(Instant, Duration)>,
     value: Duration,
 }
 
@@ -134,7 +134,7 @@ impl Link {
             quotas,
             connection,
             peer,
-            unbegun: tokio::sync::Mutex::default(),
+            pending: tokio::sync::Mutex::default(),
             jitter: Mutex::default(),
             _open: OpenLink::opened(),
         };
@@ -172,37 +172,37 @@ impl Link {
     ///
     /// # Errors
     /// The link is gone.
-    pub async fn open(&self, kind: Kind) -> Result<(Send, Recv), Closed> {
+    pub async fn open(&self, kind: StreamKind) -> Result<(SendStream, RecvStream), CloseReason> {
         let (send, recv) = self.inner.connection.open_bi().await?;
         Ok((
-            Send::opened(send, kind),
-            Recv::new(recv, kind, Bytes::new()),
+            SendStream::opened(send, kind),
+            RecvStream::new(recv, kind, Bytes::new()),
         ))
     }
 
     /// The next stream that the other end has opened; none when the link is gone. One of a kind
     /// that this release does not know is refused. Cancel-safe; one caller at a time.
-    pub async fn accept(&self) -> Option<(Kind, Send, Recv)> {
-        let mut unbegun = self.inner.unbegun.lock().await;
+    pub async fn accept(&self) -> Option<(StreamKind, SendStream, RecvStream)> {
+        let mut pending = self.inner.pending.lock().await;
         loop {
-            let room = unbegun.len() < UNBEGUN_MAX;
-            let begun = match unbegun.is_empty() {
+            let has_capacity = pending.len() < PENDING_STREAMS_MAX;
+            let ready = match pending.is_empty() {
                 true => Either::Left(std::future::pending()),
-                false => Either::Right(unbegun.next()),
+                false => Either::Right(pending.next()),
             };
             tokio::select! {
-                begun = begun => {
-                    if let Some(Some(accepted)) = begun {
+                ready = ready => {
+                    if let Some(Some(accepted)) = ready {
                         return Some(accepted);
                     }
                 }
-                stream = self.inner.connection.accept_bi(), if room => {
+                stream = self.inner.connection.accept_bi(), if has_capacity => {
                     let (send, recv) = stream.ok()?;
-                    let mut begin = begin(send, recv, Arc::clone(&self.inner.quotas)).boxed();
+                    let mut begin = read_kind(send, recv, Arc::clone(&self.inner.quotas)).boxed();
                     match (&mut begin).now_or_never() {
                         Some(Some(accepted)) => return Some(accepted),
                         Some(None) => {}
-                        None => unbegun.push(begin),
+                        None => pending.push(begin),
                     }
                 }
             }
@@ -220,18 +220,18 @@ impl Link {
     ///
     /// # Errors
     /// The link is gone.
-    pub async fn datagram(&self) -> Result<Bytes, Closed> {
+    pub async fn datagram(&self) -> Result<Bytes, CloseReason> {
         Ok(self.inner.connection.read_datagram().await?)
     }
 
     /// Waits for the link's end. Cancel-safe.
-    pub async fn closed(&self) -> Closed {
+    pub async fn closed(&self) -> CloseReason {
         self.inner.connection.closed().await.into()
     }
 
     /// How it ended, if it has.
-    pub fn close_reason(&self) -> Option<Closed> {
-        self.inner.connection.close_reason().map(Closed::from)
+    pub fn close_reason(&self) -> Option<CloseReason> {
+        self.inner.connection.close_reason().map(CloseReason::from)
     }
 
     /// Whether it has ended.
@@ -240,10 +240,10 @@ impl Link {
     }
 
     /// Ends it, telling the other end why; what is on its way is lost.
-    pub fn close(&self, why: &str) {
+    pub fn close(&self, reason: &str) {
         self.inner
             .connection
-            .close(VarInt::from_u32(0), why.as_bytes());
+            .close(VarInt::from_u32(0), reason.as_bytes());
     }
 
     /// Whether both are handles to one link.
@@ -281,11 +281,11 @@ impl Link {
 impl Jitter {
     /// As RFC 6298 does: a quarter of the newest difference, three quarters of what was.
     fn sample(&mut self, now: Instant, rtt: Duration) -> Duration {
-        match self.seen {
-            None => self.seen = Some((now, rtt)),
+        match self.last {
+            None => self.last = Some((now, rtt)),
             Some((at, before)) if now.saturating_duration_since(at) >= JITTER_INTERVAL => {
                 self.value = (self.value * 3 + rtt.abs_diff(before)) / 4;
-                self.seen = Some((now, rtt));
+                self.last = Some((now, rtt));
             }
             Some(_) => {}
         }
@@ -294,7 +294,7 @@ impl Jitter {
 }
 
 /// Reads the kind's byte; none if the stream comes to nothing.
-async fn begin(
+async fn read_kind(
     mut send: quinn::SendStream,
     mut recv: quinn::RecvStream,
     quotas: Arc<Quotas>,
@@ -304,10 +304,10 @@ async fn begin(
         return None;
     }
     let byte = chunk.split_to(1)[0];
-    match Kind::from_byte(byte) {
+    match StreamKind::from_byte(byte) {
         Some(kind) => {
-            let send = Send::accepted(send, kind, &quotas);
-            Some((kind, send, Recv::accepted(recv, kind, chunk, &quotas).ok()?))
+            let send = SendStream::accepted(send, kind, &quotas);
+            Some((kind, send, RecvStream::accepted(recv, kind, chunk, &quotas).ok()?))
         }
         None => {
             tracing::debug!(byte, "a stream of a kind that this release does not know");

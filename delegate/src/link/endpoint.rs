@@ -28,19 +28,19 @@ use tokio::{
 use self::peers::Peers;
 use super::{
     LinkConfig,
-    connection::{Closed, Link},
+    connection::{CloseReason, Link},
     identity::{HUB_NAME, NodeIdentity},
     metrics,
-    tls::{self, Security},
+    tls::{self, TlsConfig},
 };
 use crate::NodeName;
 
 /// To resolve a name and finish a handshake (two round trips of 220 ms) with a lost packet or two
 /// in it, which cost up to a second each before the round trip is known.
-const DIAL_DEADLINE: Duration = Duration::from_secs(3);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The same for a handshake that begins at the other end.
-const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(3);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Links that wait to be taken by [`Endpoint::accept`]; beyond it, handshakes wait.
 const ACCEPTED_MAX: usize = 64;
@@ -113,7 +113,7 @@ pub struct Endpoint {
     /// What is dialled from: the port that listens may be bound to an address from which others
     /// cannot be reached, loopback for one.
     dialler: quinn::Endpoint,
-    security: Arc<Reloading<Security>>,
+    tls: Arc<Reloading<TlsConfig>>,
     peers: Arc<Peers>,
     accepted: Mutex<mpsc::Receiver<Link>>,
 }
@@ -130,14 +130,14 @@ impl Endpoint {
         me: &NodeName,
         tasks: &TaskGroup,
     ) -> Result<Self, OpenError> {
-        let security = Arc::new(tls::reloading(config, me)?);
+        let tls = Arc::new(tls::reloading(config, me)?);
         let socket = match listen {
             Some(address) => {
                 UdpSocket::bind(address).map_err(|source| OpenError::Bind { address, source })?
             }
             None => any_port()?,
         };
-        let server = listen.map(|_| (*security.current().server).clone());
+        let server = listen.map(|_| (*tls.current().server).clone());
         let address = listen.unwrap_or(SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)));
         let endpoint =
             start(socket, server).map_err(|source| OpenError::Bind { address, source })?;
@@ -150,11 +150,11 @@ impl Endpoint {
         let (sender, receiver) = mpsc::channel(ACCEPTED_MAX);
         let token = tasks.token();
         let peers = Arc::<Peers>::default();
-        let revocations = Arc::clone(&peers).enforce_revocations(security.clone());
+        let revocations = Arc::clone(&peers).enforce_revocations(tls.clone());
         tasks.spawn_permanent("revocations", crate::until(tasks.token(), revocations));
-        let run = incoming::run(
+        let run = incoming::accept_links(
             endpoint.clone(),
-            security.clone(),
+            tls.clone(),
             peers.clone(),
             sender,
             tasks.clone(),
@@ -166,7 +166,7 @@ impl Endpoint {
         Ok(Self {
             endpoint,
             dialler,
-            security,
+            tls,
             peers,
             accepted: Mutex::new(receiver),
         })
@@ -174,7 +174,7 @@ impl Endpoint {
 
     /// What this node's own certificate states.
     pub fn identity(&self) -> NodeIdentity {
-        self.security.current().identity.clone()
+        self.tls.current().identity.clone()
     }
 
     /// The port's address.
@@ -229,7 +229,7 @@ impl Endpoint {
     }
 
     async fn connect(&self, address: &str, server_name: &str) -> Result<Link, LinkError> {
-        let by = tokio::time::Instant::now() + DIAL_DEADLINE;
+        let by = tokio::time::Instant::now() + DIAL_TIMEOUT;
         let failed = |reason: String| LinkError::Failed {
             address: address.to_owned(),
             reason,
@@ -250,18 +250,18 @@ impl Endpoint {
             Ok(result) => result,
             Err(_) => Err(last.unwrap_or_else(|| LinkError::Silent {
                 address: address.to_owned(),
-                limit: DIAL_DEADLINE,
+                limit: DIAL_TIMEOUT,
             })),
         }
     }
 
     async fn dial(&self, remote: SocketAddr, server_name: &str) -> Result<Link, String> {
-        let client = self.security.current().client.clone();
+        let client = self.tls.current().client.clone();
         let connecting = self.dialler.connect_with(client, remote, server_name);
         let connecting = connecting.map_err(|error| error.to_string())?;
         let connection = connecting
             .await
-            .map_err(|error| Closed::from(error).to_string())?;
+            .map_err(|error| CloseReason::from(error).to_string())?;
         self.peers.admit(connection)
     }
 }

@@ -1,6 +1,6 @@
 //! Frames on a stream: a length as varint, then that many bytes.
 //!
-//! Owns [`Frames`], which splits what arrives, and [`Parts`], what is to be written at once.
+//! Owns [`FrameDecoder`], which splits what arrives, and [`FrameBuffer`], what is to be written at once.
 //! Invariants: a frame that arrived in one piece is handed on without a copy; memory grows with the
 //! bytes that arrive, never with a length that is only claimed. Pure; it knows no stream.
 
@@ -32,19 +32,19 @@ pub enum FrameError {
 
 /// Splits a stream's bytes into frames.
 #[derive(Debug, Default)]
-pub struct Frames {
+pub struct FrameDecoder {
     /// What has arrived and was not looked at.
     chunk: Bytes,
     /// The begin of a frame that came in pieces.
     partial: BytesMut,
     /// Bytes of the frame under way, once its length is known.
-    wanted: Option<usize>,
+    frame_len: Option<usize>,
     length: u64,
     length_bits: u32,
 }
 
-impl Frames {
-    /// Takes what has arrived. To be called only when [`Frames::next`] has found nothing (more).
+impl FrameDecoder {
+    /// Takes what has arrived. To be called only when [`FrameDecoder::next`] has found nothing (more).
     pub fn push(&mut self, chunk: Bytes) {
         if self.chunk.is_empty() {
             self.chunk = chunk;
@@ -61,27 +61,27 @@ impl Frames {
     /// # Errors
     /// [`FrameError`]; nothing after it can be read.
     pub fn next(&mut self, bytes_max: usize) -> Result<Option<Bytes>, FrameError> {
-        let wanted = match self.wanted {
-            Some(wanted) => wanted,
+        let frame_len = match self.frame_len {
+            Some(frame_len) => frame_len,
             None => match self.read_length()? {
                 Some(bytes) if bytes > bytes_max as u64 => {
                     return Err(FrameError::TooLarge { bytes, bytes_max });
                 }
-                Some(bytes) => *self.wanted.insert(bytes as usize),
+                Some(bytes) => *self.frame_len.insert(bytes as usize),
                 None => return Ok(None),
             },
         };
-        if self.partial.is_empty() && self.chunk.len() >= wanted {
-            self.wanted = None;
-            return Ok(Some(self.chunk.split_to(wanted)));
+        if self.partial.is_empty() && self.chunk.len() >= frame_len {
+            self.frame_len = None;
+            return Ok(Some(self.chunk.split_to(frame_len)));
         }
-        let missing = wanted - self.partial.len();
+        let missing = frame_len - self.partial.len();
         let piece = self.chunk.split_to(missing.min(self.chunk.len()));
         self.partial.extend_from_slice(&piece);
-        if self.partial.len() < wanted {
+        if self.partial.len() < frame_len {
             return Ok(None);
         }
-        self.wanted = None;
+        self.frame_len = None;
         Ok(Some(std::mem::take(&mut self.partial).freeze()))
     }
 
@@ -102,7 +102,7 @@ impl Frames {
     /// # Errors
     /// [`FrameError::Truncated`] if a frame had begun.
     pub fn end(&self) -> Result<(), FrameError> {
-        match self.wanted.is_none() && self.length_bits == 0 {
+        match self.frame_len.is_none() && self.length_bits == 0 {
             true => Ok(()),
             false => Err(FrameError::Truncated),
         }
@@ -129,7 +129,7 @@ impl Frames {
 
 /// Frames to be written at once: one write, and no copy of what is large.
 #[derive(Clone, Debug, Default)]
-pub struct Parts {
+pub struct FrameBuffer {
     chunks: SmallVec<[Bytes; 4]>,
     small: BytesMut,
 }
@@ -137,7 +137,7 @@ pub struct Parts {
 /// What is shorter than this is copied beside its neighbours: a chunk of its own costs as much.
 const COPIED_BYTES_MAX: usize = 512;
 
-impl Parts {
+impl FrameBuffer {
     /// Nothing yet.
     pub fn new() -> Self {
         Self::default()
@@ -187,7 +187,7 @@ impl Parts {
         if bytes.len() <= COPIED_BYTES_MAX {
             self.small.extend_from_slice(&bytes);
         } else {
-            self.close_small();
+            self.flush_small();
             self.chunks.push(bytes);
         }
         self
@@ -195,11 +195,11 @@ impl Parts {
 
     /// All of it, in order.
     pub fn into_chunks(mut self) -> SmallVec<[Bytes; 4]> {
-        self.close_small();
+        self.flush_small();
         self.chunks
     }
 
-    fn close_small(&mut self) {
+    fn flush_small(&mut self) {
         if !self.small.is_empty() {
             self.chunks.push(self.small.split().freeze());
         }

@@ -20,7 +20,7 @@ const PREFIX_SCHEME: &str = "meridian-keys:";
 pub(super) const HUB_NAME: &str = "hub.meridian.internal";
 
 /// The longest region or name: that of a DNS label.
-const WORD_BYTES_MAX: usize = 63;
+const LABEL_BYTES_MAX: usize = 63;
 
 /// The name and the rights that a node certificate states.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,8 +34,8 @@ pub struct NodeIdentity {
 }
 
 impl NodeIdentity {
-    pub(super) fn of(certificate: &CertificateDer<'_>) -> Result<Self, Nameless> {
-        let parsed = EndEntityCert::try_from(certificate).map_err(|_| Nameless::Unreadable)?;
+    pub(super) fn of(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
+        let parsed = EndEntityCert::try_from(certificate).map_err(|_| IdentityError::Unreadable)?;
         let prefixes: Vec<Vec<u8>> = parsed
             .valid_uri_names()
             .filter_map(|uri| uri.strip_prefix(PREFIX_SCHEME))
@@ -45,7 +45,7 @@ impl NodeIdentity {
         let scope = match (prefixes.is_empty(), is_hub) {
             (true, _) => KeyScope::default(),
             (false, false) => KeyScope::of_prefixes(prefixes),
-            (false, true) => return Err(Nameless::RestrictedHub),
+            (false, true) => return Err(IdentityError::RestrictedHub),
         };
         Ok(Self {
             name: node_name(certificate)?,
@@ -80,7 +80,7 @@ pub(super) fn is_hub(certificate: &CertificateDer<'_>) -> bool {
 
 /// Why a certificate names no node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Nameless {
+pub(super) enum IdentityError {
     #[error("it cannot be read as an X.509 certificate")]
     Unreadable,
     #[error("it has no URI meridian://REGION/NAME")]
@@ -92,13 +92,13 @@ pub(super) enum Nameless {
 }
 
 /// The node that a certificate names.
-pub(super) fn node_name(certificate: &CertificateDer<'_>) -> Result<NodeName, Nameless> {
-    let certificate = EndEntityCert::try_from(certificate).map_err(|_| Nameless::Unreadable)?;
+pub(super) fn node_name(certificate: &CertificateDer<'_>) -> Result<NodeName, IdentityError> {
+    let certificate = EndEntityCert::try_from(certificate).map_err(|_| IdentityError::Unreadable)?;
     let mut names = certificate.valid_uri_names().filter_map(parse);
     match (names.next(), names.next()) {
         (Some(name), None) => Ok(name),
-        (Some(_), Some(_)) => Err(Nameless::Ambiguous),
-        (None, _) => Err(Nameless::Missing),
+        (Some(_), Some(_)) => Err(IdentityError::Ambiguous),
+        (None, _) => Err(IdentityError::Missing),
     }
 }
 
@@ -117,13 +117,13 @@ pub(super) fn subject(certificate: &CertificateDer<'_>) -> String {
 
 fn parse(uri: &str) -> Option<NodeName> {
     let (region, name) = uri.strip_prefix(SCHEME)?.split_once('/')?;
-    (is_word(region) && is_word(name)).then(|| NodeName {
+    (is_label(region) && is_label(name)).then(|| NodeName {
         region: region.to_owned(),
         name: name.to_owned(),
     })
 }
 
-fn is_word(text: &str) -> bool {
+fn is_label(text: &str) -> bool {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    (1..=WORD_BYTES_MAX).contains(&text.len()) && text.bytes().all(allowed)
+    (1..=LABEL_BYTES_MAX).contains(&text.len()) && text.bytes().all(allowed)
 }

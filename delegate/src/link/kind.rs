@@ -4,7 +4,7 @@
 
 /// What a stream is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Kind {
+pub enum StreamKind {
     /// Hello, assignment, heartbeats; one for the life of the link.
     Control,
     /// One subscription to the log.
@@ -39,7 +39,7 @@ pub enum Kind {
     AuthPolicy,
 }
 
-impl Kind {
+impl StreamKind {
     /// Every kind.
     pub const ALL: [Self; 16] = [
         Self::Control,

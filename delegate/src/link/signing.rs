@@ -114,9 +114,9 @@ impl Keyring for LinkKeyring {
         };
         let hub = HUB_NAME.try_into().expect("the hub name is a DNS name");
         if let Err(error) = verifier.verify_server_cert(certificate, issuers, &hub, &[], time) {
-            let why = reason(&error);
+            let cause = reason(&error);
             return Err(format!(
-                "the certificate of {signer} is not accepted: {why}"
+                "the certificate of {signer} is not accepted: {cause}"
             ));
         }
 

@@ -14,9 +14,9 @@ use quinn::{ReadError, StoppedError, VarInt, WriteError};
 use tokio::time::timeout;
 
 use super::{
-    Kind,
-    connection::Closed,
-    frame::{FrameError, Frames, Parts},
+    StreamKind,
+    connection::CloseReason,
+    frame::{FrameError, FrameDecoder, FrameBuffer},
     quota::{QuotaExceeded, Quotas, Reservation},
 };
 
@@ -42,7 +42,7 @@ pub(super) const UNKNOWN_KIND: VarInt = VarInt::from_u32(2);
 pub enum StreamError {
     /// The other side has given it up, or does not know its kind.
     #[error("the other side has given the stream up (code {0})")]
-    GivenUp(u64),
+    Reset(u64),
     /// The other side has ended it before what was expected came.
     #[error("the stream ended before its message")]
     Ended,
@@ -51,7 +51,7 @@ pub enum StreamError {
     Finished,
     /// The link is gone.
     #[error(transparent)]
-    Closed(#[from] Closed),
+    Closed(#[from] CloseReason),
     /// What came is no frame.
     #[error(transparent)]
     Frame(#[from] FrameError),
@@ -63,33 +63,33 @@ pub enum StreamError {
     Quota(#[from] QuotaExceeded),
     /// Nothing came in time.
     #[error("no message within {0:?}")]
-    TooLate(Duration),
+    Timeout(Duration),
 }
 
 /// The sending half.
-pub struct Send {
+pub struct SendStream {
     stream: quinn::SendStream,
     /// Goes out before anything else.
-    opening: Option<Kind>,
+    opening: Option<StreamKind>,
     finished: bool,
     /// The response being written, if the peer opened the stream.
     unsent: Option<Reservation>,
 }
 
-impl Send {
-    pub(super) fn opened(stream: quinn::SendStream, kind: Kind) -> Self {
+impl SendStream {
+    pub(super) fn opened(stream: quinn::SendStream, kind: StreamKind) -> Self {
         let mut send = Self::new(stream, kind, None);
         send.opening = Some(kind);
         send
     }
 
-    pub(super) fn accepted(stream: quinn::SendStream, kind: Kind, quotas: &Quotas) -> Self {
+    pub(super) fn accepted(stream: quinn::SendStream, kind: StreamKind, quotas: &Quotas) -> Self {
         // The log and snapshots are written in small steps and have quotas of their own.
-        let is_metered = !matches!(kind, Kind::Log | Kind::Snapshot);
+        let is_metered = !matches!(kind, StreamKind::Log | StreamKind::Snapshot);
         Self::new(stream, kind, is_metered.then(|| quotas.bytes.reservation()))
     }
 
-    fn new(stream: quinn::SendStream, kind: Kind, unsent: Option<Reservation>) -> Self {
+    fn new(stream: quinn::SendStream, kind: StreamKind, unsent: Option<Reservation>) -> Self {
         // An error says that the stream is over already, which the first write will tell.
         let _ = stream.set_priority(kind.priority());
         Self {
@@ -103,29 +103,29 @@ impl Send {
     /// Sends one message as a frame. Not cancel-safe, as all sending here.
     ///
     /// # Errors
-    /// [`StreamError::GivenUp`], [`StreamError::Closed`] or [`StreamError::Finished`].
+    /// [`StreamError::Reset`], [`StreamError::CloseReason`] or [`StreamError::Finished`].
     pub async fn message(&mut self, message: &impl Message) -> Result<(), StreamError> {
-        self.parts(Parts::new().message(message)).await
+        self.frames(FrameBuffer::new().message(message)).await
     }
 
     /// Sends bytes as a frame.
     ///
     /// # Errors
-    /// As for [`Send::message`].
+    /// As for [`SendStream::message`].
     pub async fn frame(&mut self, bytes: Bytes) -> Result<(), StreamError> {
-        self.parts(Parts::new().frame(bytes)).await
+        self.frames(FrameBuffer::new().frame(bytes)).await
     }
 
     /// Sends frames with one write.
     ///
     /// # Errors
-    /// As for [`Send::message`].
-    pub async fn parts(&mut self, parts: Parts) -> Result<(), StreamError> {
+    /// As for [`SendStream::message`].
+    pub async fn frames(&mut self, frames: FrameBuffer) -> Result<(), StreamError> {
         let mut chunks = match self.opening.take() {
-            None => parts.into_chunks(),
+            None => frames.into_chunks(),
             Some(kind) => {
-                let mut chunks = Parts::new().byte(kind.byte());
-                for chunk in parts.into_chunks() {
+                let mut chunks = FrameBuffer::new().byte(kind.byte());
+                for chunk in frames.into_chunks() {
                     chunks = chunks.bytes(chunk);
                 }
                 chunks.into_chunks()
@@ -137,7 +137,7 @@ impl Send {
     /// Sends bytes as they are.
     ///
     /// # Errors
-    /// As for [`Send::message`].
+    /// As for [`SendStream::message`].
     pub async fn chunks(&mut self, chunks: &mut [Bytes]) -> Result<(), StreamError> {
         self.open().await?;
         self.write(chunks).await
@@ -153,7 +153,7 @@ impl Send {
     /// Finishes, having sent the kind alone if nothing else was.
     ///
     /// # Errors
-    /// As for [`Send::message`].
+    /// As for [`SendStream::message`].
     pub async fn open_and_finish(&mut self) -> Result<(), StreamError> {
         self.open().await?;
         self.finish();
@@ -167,15 +167,15 @@ impl Send {
     }
 
     /// Waits until the other side has given this half up or the link is gone; after
-    /// [`Send::finish`], also until all has arrived ([`StreamError::Finished`]). Cancel-safe, and
+    /// [`SendStream::finish`], also until all has arrived ([`StreamError::Finished`]). Cancel-safe, and
     /// does not borrow: take it before the half is put to use.
     pub fn stopped(&self) -> impl Future<Output = StreamError> + core::marker::Send + use<> {
         let stopped = self.stream.stopped();
         async move {
             match stopped.await {
-                Ok(Some(code)) => StreamError::GivenUp(code.into_inner()),
+                Ok(Some(code)) => StreamError::Reset(code.into_inner()),
                 Ok(None) => StreamError::Finished,
-                Err(StoppedError::ConnectionLost(error)) => Closed::from(error).into(),
+                Err(StoppedError::ConnectionLost(error)) => CloseReason::from(error).into(),
                 Err(StoppedError::ZeroRttRejected) => StreamError::Finished,
             }
         }
@@ -185,7 +185,7 @@ impl Send {
         match self.opening.take() {
             None => Ok(()),
             Some(kind) => {
-                let mut chunks = Parts::new().byte(kind.byte()).into_chunks();
+                let mut chunks = FrameBuffer::new().byte(kind.byte()).into_chunks();
                 self.write(&mut chunks).await
             }
         }
@@ -207,14 +207,14 @@ impl Send {
 impl From<WriteError> for StreamError {
     fn from(error: WriteError) -> Self {
         match error {
-            WriteError::Stopped(code) => Self::GivenUp(code.into_inner()),
+            WriteError::Stopped(code) => Self::Reset(code.into_inner()),
             WriteError::ConnectionLost(error) => Self::Closed(error.into()),
             WriteError::ClosedStream | WriteError::ZeroRttRejected => Self::Finished,
         }
     }
 }
 
-impl Drop for Send {
+impl Drop for SendStream {
     fn drop(&mut self) {
         if !self.finished {
             let _ = self.stream.reset(CANCELLED);
@@ -222,26 +222,26 @@ impl Drop for Send {
     }
 }
 
-impl fmt::Debug for Send {
+impl fmt::Debug for SendStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Send({})", self.stream.id())
     }
 }
 
 /// The receiving half; dropped before its end, it tells the sender to stop.
-pub struct Recv {
+pub struct RecvStream {
     stream: quinn::RecvStream,
-    kind: Kind,
-    frames: Frames,
+    kind: StreamKind,
+    frames: FrameDecoder,
     /// The incomplete request, if the peer opened the stream.
     incomplete: Option<Reservation>,
     _slot: Option<Reservation>,
     quotas: Option<Arc<Quotas>>,
 }
 
-impl Recv {
-    pub(super) fn new(stream: quinn::RecvStream, kind: Kind, arrived: Bytes) -> Self {
-        let mut frames = Frames::default();
+impl RecvStream {
+    pub(super) fn new(stream: quinn::RecvStream, kind: StreamKind, arrived: Bytes) -> Self {
+        let mut frames = FrameDecoder::default();
         frames.push(arrived);
         Self {
             stream,
@@ -255,13 +255,13 @@ impl Recv {
 
     pub(super) fn accepted(
         stream: quinn::RecvStream,
-        kind: Kind,
+        kind: StreamKind,
         arrived: Bytes,
         quotas: &Arc<Quotas>,
     ) -> Result<Self, QuotaExceeded> {
         let slot = match kind {
-            Kind::Log => Some(quotas.subscriptions.reserve_one()?),
-            Kind::Snapshot | Kind::Spool => Some(quotas.snapshots.reserve_one()?),
+            StreamKind::Log => Some(quotas.subscriptions.reserve_one()?),
+            StreamKind::Snapshot | StreamKind::Spool => Some(quotas.snapshots.reserve_one()?),
             _ => None,
         };
         Ok(Self {
@@ -278,14 +278,14 @@ impl Recv {
     }
 
     /// What the stream is for.
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> StreamKind {
         self.kind
     }
 
     /// The next message; none at the stream's end. Cancel-safe.
     ///
     /// # Errors
-    /// Every [`StreamError`] but [`StreamError::Ended`] and [`StreamError::TooLate`].
+    /// Every [`StreamError`] but [`StreamError::Ended`] and [`StreamError::Timeout`].
     pub async fn next_message<M: Message + Default>(&mut self) -> Result<Option<M>, StreamError> {
         match self.next(self.kind.message_bytes_max()).await? {
             Some(frame) => Ok(Some(M::decode(frame)?)),
@@ -296,7 +296,7 @@ impl Recv {
     /// The next message, which is due. Cancel-safe.
     ///
     /// # Errors
-    /// As for [`Recv::next_message`], and [`StreamError::Ended`].
+    /// As for [`RecvStream::next_message`], and [`StreamError::Ended`].
     pub async fn message<M: Message + Default>(&mut self) -> Result<M, StreamError> {
         self.next_message().await?.ok_or(StreamError::Ended)
     }
@@ -304,19 +304,19 @@ impl Recv {
     /// The next message, which is due within `limit`. Cancel-safe.
     ///
     /// # Errors
-    /// As for [`Recv::message`], and [`StreamError::TooLate`].
+    /// As for [`RecvStream::message`], and [`StreamError::Timeout`].
     pub async fn message_within<M: Message + Default>(
         &mut self,
         limit: Duration,
     ) -> Result<M, StreamError> {
         let message = timeout(limit, self.message()).await;
-        message.unwrap_or(Err(StreamError::TooLate(limit)))
+        message.unwrap_or(Err(StreamError::Timeout(limit)))
     }
 
     /// The next frame; none at the stream's end. Cancel-safe.
     ///
     /// # Errors
-    /// As for [`Recv::next_message`].
+    /// As for [`RecvStream::next_message`].
     pub async fn frame(&mut self) -> Result<Option<Bytes>, StreamError> {
         self.next(self.kind.frame_bytes_max()).await
     }
@@ -325,7 +325,7 @@ impl Recv {
     /// between frames. Cancel-safe.
     ///
     /// # Errors
-    /// As for [`Recv::next_message`].
+    /// As for [`RecvStream::next_message`].
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, StreamError> {
         match self.frames.take_rest() {
             Some(rest) => Ok(Some(rest)),
@@ -335,7 +335,7 @@ impl Recv {
 
     /// Takes note of the stream's end if that has come: the sender is then not told to stop, which
     /// would cost a packet. To be called when nothing more is expected.
-    pub fn settle(&mut self) {
+    pub fn consume_end(&mut self) {
         // An error, or more bytes, is as good as an end: nothing was expected.
         let _ = self.stream.read_chunk(CHUNK_BYTES_MAX, true).now_or_never();
     }
@@ -375,7 +375,7 @@ impl Recv {
 impl From<ReadError> for StreamError {
     fn from(error: ReadError) -> Self {
         match error {
-            ReadError::Reset(code) => Self::GivenUp(code.into_inner()),
+            ReadError::Reset(code) => Self::Reset(code.into_inner()),
             ReadError::ConnectionLost(error) => Self::Closed(error.into()),
             ReadError::ClosedStream
             | ReadError::IllegalOrderedRead
@@ -384,7 +384,7 @@ impl From<ReadError> for StreamError {
     }
 }
 
-impl fmt::Debug for Recv {
+impl fmt::Debug for RecvStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Recv({}, {:?})", self.stream.id(), self.kind)
     }

@@ -8,14 +8,14 @@ use rcgen::SanType;
 use tokio::time::timeout;
 
 use super::{
-    wire::{Control, Heartbeat, Place, Why, control},
+    wire::{Control, Heartbeat, LogPosition, Why, control},
     *,
 };
-use crate::testing::{Authority, Logged, Office, Pair, Port, SOON, node, noise};
+use crate::testing::{Authority, LogCapture, CertKind, LinkPair, TestEndpoint, TIMEOUT, node, noise};
 
 #[tokio::test]
-async fn each_end_knows_the_other_by_its_certificate() {
-    let pair = Pair::new().await;
+async fn peers_are_identified_by_certificate() {
+    let pair = LinkPair::new().await;
     assert_eq!(*pair.link.peer(), node("us", "hub-1"));
     assert_eq!(*pair.accepted.peer(), node("eu", "gw-1"));
     assert!(pair.link.bytes().sent > 0);
@@ -23,9 +23,9 @@ async fn each_end_knows_the_other_by_its_certificate() {
 }
 
 #[tokio::test]
-async fn a_certificate_of_another_region_or_name_opens_no_port() {
+async fn endpoint_requires_a_certificate_with_its_own_name() {
     let authority = Authority::new();
-    let config = authority.issue(&node("eu", "gw-1"), Office::Member);
+    let config = authority.issue(&node("eu", "gw-1"), CertKind::Member);
     for claimed in [node("us", "gw-1"), node("eu", "gw-2")] {
         let tasks = meridian_runtime::TaskGroup::root("test");
         let error = Endpoint::open(None, &config, &claimed, &tasks).unwrap_err();
@@ -36,11 +36,11 @@ async fn a_certificate_of_another_region_or_name_opens_no_port() {
 }
 
 #[tokio::test]
-async fn another_node_than_was_expected_is_left() {
-    let pair = Pair::new().await;
+async fn unexpected_node_is_rejected() {
+    let pair = LinkPair::new().await;
     let member = node("eu", "gw-2");
-    let config = pair.authority.issue(&member, Office::Member);
-    let port = Port::open(&config, &member);
+    let config = pair.authority.issue(&member, CertKind::Member);
+    let port = TestEndpoint::open(&config, &member);
     let expected = node("eu", "gw-3");
     let error = pair
         .node
@@ -55,15 +55,15 @@ async fn another_node_than_was_expected_is_left() {
 
 #[tokio::test]
 async fn a_link_that_there_is_no_room_for_is_told_so() {
-    let pair = Pair::new().await;
+    let pair = LinkPair::new().await;
     let room = Room::of(1);
     let first = room.seat(&pair.accepted);
     assert!(first.is_some());
     let again = pair.node.endpoint.connect_hub(&pair.hub.address);
     let second = again.await.unwrap();
     assert!(room.seat(&pair.hub.accept().await).is_none());
-    let why = timeout(SOON, second.closed()).await.unwrap().to_string();
-    assert!(why.contains("use another hub"), "{why}");
+    let reason = timeout(TIMEOUT, second.closed()).await.unwrap().to_string();
+    assert!(reason.contains("use another hub"), "{reason}");
     assert!(!pair.link.is_closed());
     drop(first);
     assert!(room.seat(&pair.accepted).is_some());
@@ -71,67 +71,67 @@ async fn a_link_that_there_is_no_room_for_is_told_so() {
 
 /// A node with `dialling` dials a hub with `listening`; what the node's end and the log say.
 async fn refused(listening: &LinkConfig, dialling: &LinkConfig) -> (String, String) {
-    let (logged, _guard) = Logged::begin();
-    let hub = Port::open(listening, &node("us", "hub-1"));
-    let member = Port::open(dialling, &node("eu", "gw-1"));
+    let (logged, _guard) = LogCapture::begin();
+    let hub = TestEndpoint::open(listening, &node("us", "hub-1"));
+    let member = TestEndpoint::open(dialling, &node("eu", "gw-1"));
     let told = match member.endpoint.connect_hub(&hub.address).await {
         Err(error) => error.to_string(),
         // The node learns of its refusal after its own handshake is done.
-        Ok(link) => timeout(SOON, link.closed()).await.unwrap().to_string(),
+        Ok(link) => timeout(TIMEOUT, link.closed()).await.unwrap().to_string(),
     };
     (told, logged.text())
 }
 
 #[tokio::test]
-async fn an_unknown_authority_is_refused_and_logged_at_the_end_that_refuses() {
+async fn unknown_authority_is_rejected_and_logged() {
     let (ours, theirs) = (Authority::new(), Authority::new());
-    let hub = ours.issue(&node("us", "hub-1"), Office::Hub);
-    let stranger = theirs.issue(&node("eu", "gw-1"), Office::Member);
+    let hub = ours.issue(&node("us", "hub-1"), CertKind::Hub);
+    let stranger = theirs.issue(&node("eu", "gw-1"), CertKind::Member);
     let (_, log) = refused(&hub, &stranger).await;
     assert!(log.contains("unknown authority"), "{log}");
     assert!(log.contains("meridian://us/hub-1"), "{log}");
 
     // The stranger trusts us, but we do not trust it.
     fs::write(&stranger.ca, ours.pem()).unwrap();
-    let (told, log) = refused(&hub, &stranger).await;
+    let (error, log) = refused(&hub, &stranger).await;
     assert!(log.contains("unknown authority"), "{log}");
     assert!(log.contains("meridian://eu/gw-1"), "{log}");
     assert_eq!(log.lines().count(), 1, "{log}");
-    assert!(told.contains("closed the link"), "{told}");
+    assert!(error.contains("closed the link"), "{error}");
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_refused_and_the_log_says_whose_and_when() {
+async fn expired_certificate_is_rejected_and_logged() {
     let authority = Authority::new();
-    let hub = authority.issue(&node("us", "hub-1"), Office::Hub);
-    let expired = authority.issue_expired(&node("eu", "gw-1"), Office::Member);
+    let hub = authority.issue(&node("us", "hub-1"), CertKind::Hub);
+    let expired = authority.issue_expired(&node("eu", "gw-1"), CertKind::Member);
     let (_, log) = refused(&hub, &expired).await;
     assert!(log.contains("expired at 2024-01-01T00:00:00Z"), "{log}");
     assert!(log.contains("meridian://eu/gw-1"), "{log}");
     assert_eq!(log.lines().count(), 1, "{log}");
 
-    let expired_hub = authority.issue_expired(&node("us", "hub-1"), Office::Hub);
-    let member = authority.issue(&node("eu", "gw-1"), Office::Member);
+    let expired_hub = authority.issue_expired(&node("us", "hub-1"), CertKind::Hub);
+    let member = authority.issue(&node("eu", "gw-1"), CertKind::Member);
     let (_, log) = refused(&expired_hub, &member).await;
     assert!(log.contains("expired at"), "{log}");
     assert!(log.contains("meridian://us/hub-1"), "{log}");
 }
 
 #[tokio::test]
-async fn a_node_that_may_not_be_a_hub_is_none() {
+async fn hub_without_the_hub_right_is_rejected() {
     let authority = Authority::new();
-    let no_hub = authority.issue(&node("us", "hub-1"), Office::Member);
-    let member = authority.issue(&node("eu", "gw-1"), Office::Member);
-    let (told, log) = refused(&no_hub, &member).await;
+    let no_hub = authority.issue(&node("us", "hub-1"), CertKind::Member);
+    let member = authority.issue(&node("eu", "gw-1"), CertKind::Member);
+    let (error, log) = refused(&no_hub, &member).await;
     assert!(log.contains("not for hub.meridian.internal"), "{log}");
-    assert!(told.contains("no link to"), "{told}");
+    assert!(error.contains("no link to"), "{error}");
 }
 
 #[tokio::test]
-async fn a_certificate_with_two_names_names_nobody() {
+async fn certificate_with_two_names_is_rejected() {
     let authority = Authority::new();
     let me = node("eu", "gw-1");
-    let config = authority.issue_with(&me, Office::Member, |params| {
+    let config = authority.issue_with(&me, CertKind::Member, |params| {
         let second = SanType::URI("meridian://us/gw-1".try_into().unwrap());
         params.subject_alt_names.push(second);
     });
@@ -141,18 +141,18 @@ async fn a_certificate_with_two_names_names_nobody() {
 }
 
 #[tokio::test]
-async fn changed_certificates_are_taken_up_without_a_restart() {
+async fn certificates_are_reloaded() {
     let (old, new) = (Authority::new(), Authority::new());
     let (hub_name, me) = (node("us", "hub-1"), node("eu", "gw-1"));
     let (hub_files, files) = (
-        old.issue(&hub_name, Office::Hub),
-        old.issue(&me, Office::Member),
+        old.issue(&hub_name, CertKind::Hub),
+        old.issue(&me, CertKind::Member),
     );
-    let hub = Port::open(&hub_files, &hub_name);
-    let member = Port::open(&files, &me);
+    let hub = TestEndpoint::open(&hub_files, &hub_name);
+    let member = TestEndpoint::open(&files, &me);
     let link = member.endpoint.connect_hub(&hub.address).await.unwrap();
 
-    let renewed = new.issue(&hub_name, Office::Hub);
+    let renewed = new.issue(&hub_name, CertKind::Hub);
     for (from, to) in [
         (&renewed.ca, &hub_files.ca),
         (&renewed.key, &hub_files.key),
@@ -170,7 +170,7 @@ async fn changed_certificates_are_taken_up_without_a_restart() {
         },
     )
     .await;
-    let renewed = new.issue(&me, Office::Member);
+    let renewed = new.issue(&me, CertKind::Member);
     for (from, to) in [
         (&renewed.ca, &files.ca),
         (&renewed.key, &files.key),
@@ -190,21 +190,21 @@ async fn changed_certificates_are_taken_up_without_a_restart() {
     assert!(!link.is_closed(), "links that stand are left alone");
 }
 
-async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
-    let held = async {
-        while !holds().await {
+async fn eventually(mut condition: impl AsyncFnMut() -> bool) {
+    let polling = async {
+        while !condition().await {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(SOON, held).await.expect("it holds in the end");
+    timeout(TIMEOUT, polling).await.expect("it holds in the end");
 }
 
 #[tokio::test]
 async fn messages_frames_and_bytes_arrive_as_they_were_sent() {
-    let pair = Pair::new().await;
-    let (mut send, mut answers) = pair.link.open(Kind::UnaryCall).await.unwrap();
+    let pair = LinkPair::new().await;
+    let (mut send, mut answers) = pair.link.open(StreamKind::UnaryCall).await.unwrap();
     let beat = Control::from(control::Body::Heartbeat(Heartbeat {
-        at: Some(Place {
+        at: Some(LogPosition {
             epoch: 0,
             revision: 42,
         }),
@@ -215,7 +215,7 @@ async fn messages_frames_and_bytes_arrive_as_they_were_sent() {
     let large = Bytes::from(noise(1, 3 << 20));
     send.message(&beat).await.unwrap();
     let (kind, mut back, mut recv) = pair.accepted.accept().await.unwrap();
-    assert_eq!(kind, Kind::UnaryCall);
+    assert_eq!(kind, StreamKind::UnaryCall);
     let sending = async {
         send.frame(large.clone()).await.unwrap();
         send.frame(Bytes::new()).await.unwrap();
@@ -240,33 +240,33 @@ async fn messages_frames_and_bytes_arrive_as_they_were_sent() {
 }
 
 #[tokio::test]
-async fn a_dropped_half_is_given_up_and_not_finished() {
-    let pair = Pair::new().await;
-    let (mut send, recv) = pair.link.open(Kind::Log).await.unwrap();
+async fn dropped_stream_is_reset() {
+    let pair = LinkPair::new().await;
+    let (mut send, recv) = pair.link.open(StreamKind::Log).await.unwrap();
     send.chunks(&mut [Bytes::from_static(b"half")])
         .await
         .unwrap();
-    let (_, back, mut there) = pair.accepted.accept().await.unwrap();
+    let (_, back, mut peer) = pair.accepted.accept().await.unwrap();
     let stopped = back.stopped();
     drop((send, recv));
     let end = async {
         loop {
-            match there.chunk().await {
+            match peer.chunk().await {
                 Ok(Some(_)) => {}
                 end => return end,
             }
         }
     };
-    let end = timeout(SOON, end).await.unwrap();
-    assert!(matches!(end, Err(StreamError::GivenUp(_))), "{end:?}");
-    let stopped = timeout(SOON, stopped).await.unwrap();
-    assert!(matches!(stopped, StreamError::GivenUp(_)), "{stopped}");
+    let end = timeout(TIMEOUT, end).await.unwrap();
+    assert!(matches!(end, Err(StreamError::Reset(_))), "{end:?}");
+    let stopped = timeout(TIMEOUT, stopped).await.unwrap();
+    assert!(matches!(stopped, StreamError::Reset(_)), "{stopped}");
 }
 
 #[tokio::test]
 async fn a_frame_larger_than_its_kind_allows_is_refused() {
-    let pair = Pair::new().await;
-    let (mut send, _recv) = pair.link.open(Kind::Control).await.unwrap();
+    let pair = LinkPair::new().await;
+    let (mut send, _recv) = pair.link.open(StreamKind::Control).await.unwrap();
     send.frame(Bytes::from(vec![0; 300 << 10])).await.unwrap();
     let (_, _back, mut recv) = pair.accepted.accept().await.unwrap();
     let error = recv.message::<Control>().await.unwrap_err();
@@ -277,43 +277,43 @@ async fn a_frame_larger_than_its_kind_allows_is_refused() {
 }
 
 #[tokio::test]
-async fn a_message_that_does_not_come_is_too_late() {
-    let pair = Pair::new().await;
-    let (mut send, _recv) = pair.link.open(Kind::Control).await.unwrap();
+async fn message_within_times_out() {
+    let pair = LinkPair::new().await;
+    let (mut send, _recv) = pair.link.open(StreamKind::Control).await.unwrap();
     send.chunks(&mut []).await.unwrap();
     let (_, _back, mut recv) = pair.accepted.accept().await.unwrap();
     let limit = Duration::from_millis(20);
     let error = recv.message_within::<Control>(limit).await.unwrap_err();
-    assert!(matches!(error, StreamError::TooLate(_)), "{error}");
+    assert!(matches!(error, StreamError::Timeout(_)), "{error}");
 }
 
 #[tokio::test]
 async fn both_ends_learn_why_a_link_was_closed() {
-    let pair = Pair::new().await;
+    let pair = LinkPair::new().await;
     pair.accepted.close("another link of yours came");
-    let closed = timeout(SOON, pair.link.closed()).await.unwrap();
+    let closed = timeout(TIMEOUT, pair.link.closed()).await.unwrap();
     assert_eq!(
         closed,
-        Closed::There("another link of yours came".to_owned())
+        CloseReason::Remote("another link of yours came".to_owned())
     );
-    assert_eq!(pair.accepted.closed().await, Closed::Here);
-    assert!(pair.link.open(Kind::Control).await.is_err());
+    assert_eq!(pair.accepted.closed().await, CloseReason::Local);
+    assert!(pair.link.open(StreamKind::Control).await.is_err());
     assert!(pair.accepted.accept().await.is_none());
 }
 
 #[tokio::test]
 async fn a_stopping_node_closes_its_links() {
-    let pair = Pair::new().await;
-    let report = pair.hub.tasks.stop(SOON).await;
+    let pair = LinkPair::new().await;
+    let report = pair.hub.tasks.stop(TIMEOUT).await;
     assert!(report.is_clean(), "{report:?}");
-    let closed = timeout(SOON, pair.link.closed()).await.unwrap();
-    assert_eq!(closed, Closed::There("the node is stopping".to_owned()));
+    let closed = timeout(TIMEOUT, pair.link.closed()).await.unwrap();
+    assert_eq!(closed, CloseReason::Remote("the node is stopping".to_owned()));
     assert!(pair.hub.endpoint.accept().await.is_none());
 }
 
 #[tokio::test]
-async fn nobody_there_is_an_error_within_the_deadline() {
-    let pair = Pair::new().await;
+async fn dial_times_out() {
+    let pair = LinkPair::new().await;
     let nobody = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = nobody.local_addr().unwrap().to_string();
     let error = pair.node.endpoint.connect_hub(&address).await.unwrap_err();
@@ -323,10 +323,10 @@ async fn nobody_there_is_an_error_within_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_log_that_is_not_read_is_bounded_and_holds_up_nobody() {
+async fn unread_log_is_bounded_and_does_not_block_other_streams() {
     const WINDOW: u64 = 256 << 10;
-    let pair = Pair::with_window(WINDOW).await;
-    let (mut subscribe, log) = pair.link.open(Kind::Log).await.unwrap();
+    let pair = LinkPair::with_window(WINDOW).await;
+    let (mut subscribe, log) = pair.link.open(StreamKind::Log).await.unwrap();
     subscribe.chunks(&mut []).await.unwrap();
     let (_, mut log_out, _in) = pair.accepted.accept().await.unwrap();
     // As much as flow control takes; the reader takes nothing.
@@ -343,13 +343,13 @@ async fn a_log_that_is_not_read_is_bounded_and_holds_up_nobody() {
         assert!(written <= 2 * WINDOW, "{written} bytes were taken");
     }
     for term in 0..50 {
-        let (mut send, _recv) = pair.link.open(Kind::Control).await.unwrap();
+        let (mut send, _recv) = pair.link.open(StreamKind::Control).await.unwrap();
         let beat = Heartbeat {
             term,
             ..Heartbeat::default()
         };
         send.message(&beat).await.unwrap();
-        let (_, mut back, mut recv) = timeout(SOON, pair.accepted.accept())
+        let (_, mut back, mut recv) = timeout(TIMEOUT, pair.accepted.accept())
             .await
             .unwrap()
             .unwrap();
@@ -361,10 +361,10 @@ async fn a_log_that_is_not_read_is_bounded_and_holds_up_nobody() {
 
 #[tokio::test]
 async fn one_certificate_cannot_take_all_links_subscriptions_or_snapshots() {
-    let pair = Pair::new().await;
+    let pair = LinkPair::new().await;
     for (kind, limit) in [
-        (Kind::Log, quota::SUBSCRIPTIONS_MAX),
-        (Kind::Snapshot, quota::SNAPSHOTS_MAX),
+        (StreamKind::Log, quota::SUBSCRIPTIONS_MAX),
+        (StreamKind::Snapshot, quota::SNAPSHOTS_MAX),
     ] {
         let mut open = Vec::new();
         for _ in 0..limit {
@@ -376,31 +376,31 @@ async fn one_certificate_cannot_take_all_links_subscriptions_or_snapshots() {
         send.chunks(&mut []).await.unwrap();
         tokio::select! {
             _ = pair.accepted.accept() => panic!("{kind:?}: accepted more than {limit}"),
-            reply = timeout(SOON, recv.chunk()) => assert!(reply.unwrap().is_err()),
+            reply = timeout(TIMEOUT, recv.chunk()) => assert!(reply.unwrap().is_err()),
         }
     }
-    let connect = async |port: &Port| port.endpoint.connect_hub(&pair.hub.address).await.unwrap();
+    let connect = async |port: &TestEndpoint| port.endpoint.connect_hub(&pair.hub.address).await.unwrap();
     let mut links = Vec::new();
     for _ in 1..quota::LINKS_MAX {
         links.push((connect(&pair.node).await, pair.hub.accept().await));
     }
     let excess = connect(&pair.node).await;
-    timeout(SOON, excess.closed()).await.unwrap();
+    timeout(TIMEOUT, excess.closed()).await.unwrap();
     let name = node("eu", "gw-2");
-    let other = Port::open(&pair.authority.issue(&name, Office::Member), &name);
+    let other = TestEndpoint::open(&pair.authority.issue(&name, CertKind::Member), &name);
     let _link = connect(&other).await;
     assert_eq!(*pair.hub.accept().await.peer(), name);
 }
 
 #[tokio::test]
 async fn no_stream_accepts_a_request_of_a_gigabyte() {
-    let pair = Pair::new().await;
-    for kind in Kind::ALL {
+    let pair = LinkPair::new().await;
+    for kind in StreamKind::ALL {
         let (mut send, _recv) = pair.link.open(kind).await.unwrap();
         let length = Bytes::from_static(&[0x80, 0x80, 0x80, 0x80, 0x04]);
         send.chunks(&mut [length]).await.unwrap();
         let (_, _back, mut recv) = pair.accepted.accept().await.unwrap();
-        let error = timeout(SOON, recv.frame()).await.unwrap().unwrap_err();
+        let error = timeout(TIMEOUT, recv.frame()).await.unwrap().unwrap_err();
         assert!(
             matches!(error, StreamError::Frame(FrameError::TooLarge { .. })),
             "{kind:?}: {error}"
@@ -410,9 +410,9 @@ async fn no_stream_accepts_a_request_of_a_gigabyte() {
 
 #[tokio::test]
 async fn unread_responses_and_incomplete_requests_share_a_quota() {
-    let pair = Pair::with_window(256 << 10).await;
+    let pair = LinkPair::with_window(256 << 10).await;
     let call = async |bytes: usize| {
-        let (mut send, recv) = pair.link.open(Kind::UnaryCall).await.unwrap();
+        let (mut send, recv) = pair.link.open(StreamKind::UnaryCall).await.unwrap();
         send.frame(vec![0; bytes].into()).await.unwrap();
         let (_, response, mut request) = pair.accepted.accept().await.unwrap();
         (request.frame().await, response, recv)
@@ -431,14 +431,14 @@ async fn unread_responses_and_incomplete_requests_share_a_quota() {
 
 #[test]
 fn kinds_keep_their_numbers() {
-    let numbers: Vec<u8> = Kind::ALL.iter().map(|kind| kind.byte()).collect();
+    let numbers: Vec<u8> = StreamKind::ALL.iter().map(|kind| kind.byte()).collect();
     assert_eq!(numbers, (1..=14).chain([20, 21]).collect::<Vec<u8>>());
     assert!(
-        Kind::ALL
+        StreamKind::ALL
             .iter()
-            .all(|kind| Kind::from_byte(kind.byte()) == Some(*kind))
+            .all(|kind| StreamKind::from_byte(kind.byte()) == Some(*kind))
     );
-    assert_eq!(Kind::from_byte(0), None);
-    assert_eq!(Kind::from_byte(15), None);
-    assert_eq!(Why::NotHeld.as_str_name(), "not_held");
+    assert_eq!(StreamKind::from_byte(0), None);
+    assert_eq!(StreamKind::from_byte(15), None);
+    assert_eq!(Why::NotServing.as_str_name(), "not_held");
 }

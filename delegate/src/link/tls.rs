@@ -24,7 +24,7 @@ use super::{
     LinkConfig,
     identity::NodeIdentity,
     transport,
-    verify::{VerifyClient, VerifyServer, verifiers},
+    verify::{ClientVerifier, ServerVerifier, verifiers},
 };
 use crate::NodeName;
 
@@ -38,10 +38,10 @@ const INCOMING_BYTES: u64 = 16 << 10;
 const INCOMING_BYTES_TOTAL: u64 = 4 << 20;
 
 /// What links are secured with now.
-pub(super) struct Security {
+pub(super) struct TlsConfig {
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: ClientConfig,
-    pub(super) verifier: Arc<VerifyClient>,
+    pub(super) verifier: Arc<ClientVerifier>,
     pub(super) identity: NodeIdentity,
 }
 
@@ -49,21 +49,21 @@ pub(super) struct Security {
 pub(super) fn reloading(
     config: &LinkConfig,
     me: &NodeName,
-) -> Result<Reloading<Security>, TlsError> {
-    let transport = transport::config(config.window_bytes, config.congestion);
+) -> Result<Reloading<TlsConfig>, TlsError> {
+    let transport = transport::transport_config(config.window_bytes, config.congestion);
     let mut files = vec![config.ca.clone(), config.cert.clone(), config.key.clone()];
     files.extend(config.crl.clone());
     let (config, me) = (config.clone(), me.clone());
     // The replica holds the keys of the first certificate, so the scope cannot change.
     let first_scope = OnceLock::new();
     Reloading::new(files, move || {
-        let security = read(&config, &me, &transport)?;
-        let scope = &security.identity.scope;
+        let tls = read(&config, &me, &transport)?;
+        let scope = &tls.identity.scope;
         if first_scope.get_or_init(|| scope.clone()) != scope {
             let problem = "allows different key prefixes than the certificate in use";
             return Err(TlsError::new(&config.cert, problem, "restart this node"));
         }
-        Ok(security)
+        Ok(tls)
     })
 }
 
@@ -81,7 +81,7 @@ fn read(
     config: &LinkConfig,
     me: &NodeName,
     transport: &Arc<TransportConfig>,
-) -> Result<Security, TlsError> {
+) -> Result<TlsConfig, TlsError> {
     let LinkConfig {
         ca, crl, cert, key, ..
     } = config;
@@ -89,7 +89,7 @@ fn read(
     let identity = check_name(cert, &chain, me)?;
     let private = pem::private_key(key)?;
     let crls = crl.as_deref().map(pem::revocation_lists).transpose()?;
-    let (dialled, dialling) =
+    let (server_verifier, client_verifier) =
         verifiers(authorities(ca)?, crls.unwrap_or_default()).map_err(|error| {
             TlsError::new(
                 crl.as_ref().unwrap_or(ca),
@@ -98,8 +98,8 @@ fn read(
             )
         })?;
     let mismatch = |error: rustls::Error| mismatch(key, cert, error);
-    let client = client(dialled, chain.clone(), private.clone_key()).map_err(mismatch)?;
-    let server = server(dialling.clone(), chain, private).map_err(mismatch)?;
+    let client = client(server_verifier, chain.clone(), private.clone_key()).map_err(mismatch)?;
+    let server = server(client_verifier.clone(), chain, private).map_err(mismatch)?;
     let mut client = ClientConfig::new(Arc::new(client));
     client.transport_config(transport.clone());
     let mut server = ServerConfig::with_crypto(Arc::new(server));
@@ -108,10 +108,10 @@ fn read(
         .max_incoming(INCOMING_MAX)
         .incoming_buffer_size(INCOMING_BYTES)
         .incoming_buffer_size_total(INCOMING_BYTES_TOTAL);
-    Ok(Security {
+    Ok(TlsConfig {
         server: Arc::new(server),
         client,
-        verifier: dialling,
+        verifier: client_verifier,
         identity,
     })
 }
@@ -129,15 +129,15 @@ fn check_name(
             let problem = format!("is the certificate of {name}, and this node is {me}");
             Err(TlsError::new(path, problem, REMEDY))
         }
-        Err(nameless) => {
-            let problem = format!("is not a node certificate: {nameless}");
+        Err(error) => {
+            let problem = format!("is not a node certificate: {error}");
             Err(TlsError::new(path, problem, REMEDY))
         }
     }
 }
 
 fn client(
-    verifier: Arc<VerifyServer>,
+    verifier: Arc<ServerVerifier>,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<QuicClientConfig, rustls::Error> {
@@ -155,7 +155,7 @@ fn client(
 }
 
 fn server(
-    verifier: Arc<VerifyClient>,
+    verifier: Arc<ClientVerifier>,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<QuicServerConfig, rustls::Error> {

@@ -45,7 +45,7 @@ const DATAGRAM_BYTES: usize = 4 << 10;
 /// Packets that are acknowledged together while all goes well: at 1,000 revisions a second an
 /// acknowledgement for every second packet would be 500 packets back across the WAN each second; so
 /// it is 100, and half of a hub's receiving. Losses are still told at once.
-const ACK_TOGETHER: u32 = 10;
+const PACKETS_PER_ACK: u32 = 10;
 
 /// What may be on its way before anything is known of the path: a hundred packets. A node that
 /// changes hubs has to get a group of the log, some 350 KB (decision 0006), before it can read on;
@@ -55,14 +55,14 @@ const ACK_TOGETHER: u32 = 10;
 const INITIAL_WINDOW_BYTES: u64 = 100 * MTU_MAX as u64;
 
 /// For both directions of every link.
-pub(super) fn config(window_bytes: u64, congestion: Congestion) -> Arc<TransportConfig> {
+pub(super) fn transport_config(window_bytes: u64, congestion: Congestion) -> Arc<TransportConfig> {
     let window = VarInt::from_u64(window_bytes).unwrap_or(VarInt::MAX);
     let link_bytes = window_bytes.saturating_mul(WINDOWS_PER_LINK);
     let mut mtu = MtuDiscoveryConfig::default();
     mtu.upper_bound(MTU_MAX);
     let idle = IdleTimeout::try_from(IDLE_TIMEOUT).expect("ten seconds are a valid timeout");
     let mut acks = AckFrequencyConfig::default();
-    acks.ack_eliciting_threshold(VarInt::from_u32(ACK_TOGETHER));
+    acks.ack_eliciting_threshold(VarInt::from_u32(PACKETS_PER_ACK));
     let mut config = TransportConfig::default();
     config
         .stream_receive_window(window)

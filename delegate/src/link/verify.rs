@@ -26,13 +26,13 @@ use super::{
 
 /// What a node that dials demands of the other end.
 #[derive(Debug)]
-pub(super) struct VerifyServer(Arc<WebPkiServerVerifier>);
+pub(super) struct ServerVerifier(Arc<WebPkiServerVerifier>);
 
 /// What a node that is dialled demands of the other end.
 #[derive(Debug)]
-pub(super) struct VerifyClient(Arc<dyn ClientCertVerifier>);
+pub(super) struct ClientVerifier(Arc<dyn ClientCertVerifier>);
 
-impl VerifyClient {
+impl ClientVerifier {
     /// Whether a revocation list names a certificate of `chain`, which was valid at `time`.
     pub(super) fn is_revoked(&self, chain: &[CertificateDer<'_>], time: UnixTime) -> bool {
         chain.split_first().is_some_and(|(certificate, issuers)| {
@@ -49,7 +49,7 @@ impl VerifyClient {
 pub(super) fn verifiers(
     roots: RootCertStore,
     crls: Vec<CertificateRevocationListDer<'static>>,
-) -> Result<(Arc<VerifyServer>, Arc<VerifyClient>), VerifierBuilderError> {
+) -> Result<(Arc<ServerVerifier>, Arc<ClientVerifier>), VerifierBuilderError> {
     let roots = Arc::new(roots);
     let provider = meridian_runtime::tls::provider();
     let server = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
@@ -61,14 +61,14 @@ pub(super) fn verifiers(
         .allow_unknown_revocation_status()
         .build()?;
     Ok((
-        Arc::new(VerifyServer(server)),
-        Arc::new(VerifyClient(client)),
+        Arc::new(ServerVerifier(server)),
+        Arc::new(ClientVerifier(client)),
     ))
 }
 
 /// Passes a verdict on, but for certificates that name no node, and logs a refusal.
-fn told<T>(
-    whose: &'static str,
+fn check_and_log<T>(
+    side: &'static str,
     certificate: &CertificateDer<'_>,
     verdict: Result<T, Error>,
 ) -> Result<T, Error> {
@@ -84,7 +84,7 @@ fn told<T>(
     };
     metrics::refused("certificate");
     let subject = subject(certificate);
-    tracing::warn!(%subject, "the certificate of a {whose} is refused: {reason}");
+    tracing::warn!(%subject, "the certificate of a {side} is refused: {reason}");
     Err(error)
 }
 
@@ -126,7 +126,7 @@ fn date(time: UnixTime) -> String {
     }
 }
 
-impl ServerCertVerifier for VerifyServer {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -138,7 +138,7 @@ impl ServerCertVerifier for VerifyServer {
         let verdict = self
             .0
             .verify_server_cert(certificate, issuers, server_name, ocsp, now);
-        told("node that was dialled", certificate, verdict)
+        check_and_log("node that was dialled", certificate, verdict)
     }
 
     fn verify_tls12_signature(
@@ -166,7 +166,7 @@ impl ServerCertVerifier for VerifyServer {
     }
 }
 
-impl ClientCertVerifier for VerifyClient {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.0.root_hint_subjects()
     }
@@ -178,7 +178,7 @@ impl ClientCertVerifier for VerifyClient {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verdict = self.0.verify_client_cert(certificate, issuers, now);
-        told("node that dialled", certificate, verdict)
+        check_and_log("node that dialled", certificate, verdict)
     }
 
     fn verify_tls12_signature(

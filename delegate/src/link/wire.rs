@@ -9,16 +9,16 @@ mod log;
 mod spool;
 mod steering;
 
-pub use call::{CallAnswer, CallHead, Entry, Failure, FollowHead, HomeFacts, Outcome, answer};
-pub use call::{HomeDescription, HomeEndpoint, YesNo};
+pub use call::{CallResponse, CallHead, MetadataEntry, Failure, FollowHead, ReadIndex, Success, answer};
+pub use call::{HomeDescription, HomeEndpoint, AuthStatus};
 pub use log::{
-    Held, LastWrite, LogReply, Refused, Resume, SnapshotHead, SnapshotReply, SnapshotRequest,
+    GroupProgress, LastWrite, LogReply, Rejection, Resume, SnapshotHead, SnapshotReply, SnapshotRequest,
     Subscribe, Subscribed, Why, log_reply, snapshot_reply,
 };
-pub use spool::{SpoolHead, SpoolRefused, SpoolReply, SpoolRequest, spool_reply};
+pub use spool::{SpoolHead, SpoolRejection, SpoolReply, SpoolRequest, spool_reply};
 pub use steering::{
     Assigned, Complaint, Control, GatewayAddress, GatewayList, Heartbeat, Hello, Moved, Name,
-    Place, Told, Welcome, control,
+    LogPosition, TopologyUpdate, Welcome, control,
 };
 
 /// The protocol that this release speaks, as [`Hello`] says it. It grows when a peer of the release

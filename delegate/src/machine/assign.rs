@@ -17,26 +17,26 @@ use self::{
     node::Hello,
     region::{Moment, Region},
 };
-use super::{Assignment, HEARTBEAT, Term, head::HeadHistory, wake::Wake};
+use super::{Assignment, HEARTBEAT_INTERVAL, Term, head::HeadHistory, wake::PauseDetector};
 use crate::NodeName;
 
 /// Without a word for so long a node is taken for dead: four heartbeats. A heartbeat that the network loses
 /// once is sent again within some 1.1 round trips (250 ms at 220), so one loss (200 + 250) is no silence.
-pub const HEARD_LATE: Duration = Duration::from_millis(HEARTBEAT.as_millis() as u64 * 4);
+pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(HEARTBEAT_INTERVAL.as_millis() as u64 * 4);
 
 /// A delegate that has not reached what was the head so long ago is behind, if others do better. A healthy
 /// one reports a revision after a round trip and a heartbeat: 220 + 200 ms; the rest is for bursts.
-pub const LAG_LATE: Duration = Duration::from_secs(1);
+pub const LAG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a joined node's delegate is awaited before another is named. Nodes whose hub died find it and dial
 /// the next one within a heartbeat, a tick and a round trip of each other: 470 ms.
-pub const AWAIT_DELEGATE: Duration = Duration::from_millis(500);
+pub const RESERVATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a complaint counts: longer than the longest pause between a member's attempts (16 s).
-pub const COMPLAINT_FRESH: Duration = Duration::from_secs(20);
+pub const COMPLAINT_TTL: Duration = Duration::from_secs(20);
 
 /// The only other node of a region has no majority to find; it must complain twice, so far apart.
-pub const COMPLAINT_APART: Duration = Duration::from_secs(1);
+pub const COMPLAINT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The first penalty of a replaced delegate; doubles while it is replaced again soon after.
 pub const PENALTY_MIN: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ pub const PENALTY_MAX: Duration = Duration::from_secs(60);
 pub struct Assigner {
     term: Term,
     head: HeadHistory,
-    wake: Wake,
+    pauses: PauseDetector,
     regions: BTreeMap<String, Region>,
 }
 
@@ -59,18 +59,18 @@ impl Assigner {
     pub fn new(first_term: Term) -> Self {
         Self {
             term: first_term,
-            head: HeadHistory::new(LAG_LATE),
-            wake: Wake::default(),
+            head: HeadHistory::new(LAG_TIMEOUT),
+            pauses: PauseDetector::default(),
             regions: BTreeMap::new(),
         }
     }
 
     /// Takes one event.
     pub fn handle(&mut self, now: Duration, event: Event) -> Commands {
-        if let Some(stood_still) = self.wake.event(now) {
-            self.head.forgive();
+        if let Some(paused) = self.pauses.observe(now) {
+            self.head.discount_pause();
             for region in self.regions.values_mut() {
-                region.forgive(now, stood_still);
+                region.discount_pause(now, paused);
             }
         }
         match event {
@@ -95,14 +95,14 @@ impl Assigner {
             Event::Left { node, link } => self.in_region(now, &node, |region, now| {
                 region.left(now, &node, link);
             }),
-            Event::Heard { node, position } => self.in_region(now, &node, |region, now| {
-                region.heard(now, &node, position);
+            Event::Heartbeat { node, position } => self.in_region(now, &node, |region, now| {
+                region.heartbeat(now, &node, position);
             }),
             Event::Complained { node, term } => self.in_region(now, &node, |region, now| {
                 region.complained(now, &node, term);
             }),
             Event::Head { revision } => {
-                self.head.told(now, revision);
+                self.head.record(now, revision);
                 Commands::new()
             }
             Event::Tick => self.tick(now),
@@ -139,11 +139,11 @@ impl Assigner {
         let mut commands = Commands::new();
         let moment = Moment {
             now,
-            head_late: self.head.late(now),
+            old_head: self.head.delayed(now),
         };
         if let Some(region) = self.regions.get_mut(&node.region) {
             change(region, now);
-            region.settle(moment, &mut self.term, &mut commands);
+            region.reconcile(moment, &mut self.term, &mut commands);
         }
         commands
     }
@@ -152,13 +152,13 @@ impl Assigner {
         self.head.tick(now);
         let moment = Moment {
             now,
-            head_late: self.head.late(now),
+            old_head: self.head.delayed(now),
         };
         let mut commands = Commands::new();
         for region in self.regions.values_mut() {
-            region.settle(moment, &mut self.term, &mut commands);
+            region.reconcile(moment, &mut self.term, &mut commands);
         }
-        self.regions.retain(|_, region| !region.is_over());
+        self.regions.retain(|_, region| !region.is_empty());
         commands
     }
 }

@@ -11,27 +11,27 @@ pub use event::{Command, Commands, Event, HubIndex};
 
 /// A dial without a welcome after so long is given up and begun anew: two round trips of 220 ms (handshake,
 /// hello) and as much for a lost packet. A dial begun in a cut delays the way back by no more than that.
-pub const DIAL_WITHIN: Duration = Duration::from_millis(800);
+pub const DIAL_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// A later hub is dialled beside the earlier ones after so long each: more than a round trip, so that with all
 /// reachable the first wins.
-pub const DIAL_STAGGER: Duration = Duration::from_millis(250);
+pub const STAGGER_DELAY: Duration = Duration::from_millis(250);
 
 /// Between a failed dial and the next of the same hub.
-pub const DIAL_PAUSE: Duration = Duration::from_millis(200);
+pub const REDIAL_DELAY: Duration = Duration::from_millis(200);
 
 /// How long a hub that is not the first is used before the earlier ones are tried again, and how often then. A
 /// region whose nodes are on two hubs has a delegate at each, so all are to come together again.
-pub const RETURN_AFTER: Duration = Duration::from_secs(10);
+pub const FAILBACK_DELAY: Duration = Duration::from_secs(10);
 
 /// A hub that was used for less long before it failed doubles that time.
-pub const STEADY_AFTER: Duration = Duration::from_secs(60);
+pub const STABLE_UPTIME: Duration = Duration::from_secs(60);
 
 /// The longest such time.
-pub const RETURN_MAX: Duration = Duration::from_secs(160);
+pub const FAILBACK_DELAY_MAX: Duration = Duration::from_secs(160);
 
 /// Between the refusal of a hub that does not lead and the next dial of it: it may begin to.
-pub const NOT_HOME_PAUSE: Duration = Duration::from_millis(400);
+pub const STANDBY_REDIAL_DELAY: Duration = Duration::from_millis(400);
 
 /// Chooses among the hubs that are known.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ pub struct HubChooser {
     /// How many of the first are said to lead; none: that is not known.
     leaders: usize,
     state: State,
-    return_after: Duration,
+    failback_delay: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ enum Dial {
     /// Not before.
     Idle { until: Duration },
     /// Since then.
-    Under { since: Duration },
+    Pending { since: Duration },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +60,7 @@ enum State {
     Using {
         hub: HubIndex,
         since: Duration,
-        return_at: Duration,
+        failback_at: Duration,
         /// It does not lead any more: any other that does is better.
         has_moved: bool,
     },
@@ -79,7 +79,7 @@ impl HubChooser {
             order: (0..hubs).map(HubIndex).collect(),
             leaders: 0,
             state: State::Searching,
-            return_after: RETURN_AFTER,
+            failback_delay: FAILBACK_DELAY,
         };
         chooser.search(Duration::ZERO, None);
         chooser
@@ -98,13 +98,13 @@ impl HubChooser {
         let mut commands = Commands::new();
         match event {
             Event::Up(hub) => self.up(now, hub, &mut commands),
-            Event::Down(hub) => self.down(now, hub, DIAL_PAUSE),
-            Event::NotHome(hub) => self.down(now, hub, NOT_HOME_PAUSE),
+            Event::Down(hub) => self.down(now, hub, REDIAL_DELAY),
+            Event::NotHome(hub) => self.down(now, hub, STANDBY_REDIAL_DELAY),
             Event::Moved(hub) => self.moved(now, hub),
-            Event::Led(leaders) => self.led(now, leaders),
-            Event::Next(leaders) => {
-                self.led(now, leaders);
-                self.look_at_leaders(now);
+            Event::Leaders(leaders) => self.set_leaders(now, leaders),
+            Event::NextLeaders(leaders) => {
+                self.set_leaders(now, leaders);
+                self.dial_leaders_now(now);
             }
             Event::Tick => self.expire(now, &mut commands),
         }
@@ -114,14 +114,14 @@ impl HubChooser {
 
     fn up(&mut self, now: Duration, hub: HubIndex, commands: &mut Commands) {
         let former = self.in_use();
-        let is_awaited = self.dials.get_mut(hub.0).is_some_and(|dial| {
+        let is_pending = self.dials.get_mut(hub.0).is_some_and(|dial| {
             let before = std::mem::replace(dial, Dial::Idle { until: now });
-            matches!(before, Dial::Under { .. })
+            matches!(before, Dial::Pending { .. })
         });
         if former == Some(hub) {
             return;
         }
-        if !is_awaited || former.is_some_and(|former| !self.is_better(hub, former)) {
+        if !is_pending || former.is_some_and(|former| !self.is_better(hub, former)) {
             commands.push(Command::Close(hub));
             return;
         }
@@ -129,7 +129,7 @@ impl HubChooser {
         self.state = State::Using {
             hub,
             since: now,
-            return_at: now.saturating_add(self.return_after),
+            failback_at: now.saturating_add(self.failback_delay),
             has_moved: false,
         };
         if let Some(former) = former {
@@ -139,7 +139,7 @@ impl HubChooser {
         let rank = self.rank(hub);
         for other in &self.order[rank..] {
             let dial = &mut self.dials[other.0];
-            if matches!(dial, Dial::Under { .. }) {
+            if matches!(dial, Dial::Pending { .. }) {
                 *dial = Dial::Idle { until: now };
                 commands.push(Command::Close(*other));
             }
@@ -159,7 +159,7 @@ impl HubChooser {
         rank.expect("every hub is in the order")
     }
 
-    fn down(&mut self, now: Duration, hub: HubIndex, pause: Duration) {
+    fn down(&mut self, now: Duration, hub: HubIndex, delay: Duration) {
         match self.state {
             State::Using {
                 hub: in_use,
@@ -167,18 +167,18 @@ impl HubChooser {
                 has_moved,
                 ..
             } if in_use == hub => {
-                self.return_after = if has_moved || now.saturating_sub(since) >= STEADY_AFTER {
-                    RETURN_AFTER
+                self.failback_delay = if has_moved || now.saturating_sub(since) >= STABLE_UPTIME {
+                    FAILBACK_DELAY
                 } else {
-                    (self.return_after * 2).min(RETURN_MAX)
+                    (self.failback_delay * 2).min(FAILBACK_DELAY_MAX)
                 };
                 // One that gave the home away and is told to have it again has not failed.
                 let leads = has_moved && self.rank(hub) < self.leaders;
                 self.search(now, (!leads).then_some(hub));
             }
             State::Using { .. } | State::Searching => {
-                if let Some(dial @ Dial::Under { .. }) = self.dials.get_mut(hub.0) {
-                    let until = now.saturating_add(pause);
+                if let Some(dial @ Dial::Pending { .. }) = self.dials.get_mut(hub.0) {
+                    let until = now.saturating_add(delay);
                     *dial = Dial::Idle { until };
                 }
             }
@@ -195,11 +195,11 @@ impl HubChooser {
             return;
         };
         if *in_use == hub && !std::mem::replace(has_moved, true) {
-            self.take_turns(now, Some(hub));
+            self.stagger_dials(now, Some(hub));
         }
     }
 
-    fn led(&mut self, now: Duration, leaders: Vec<HubIndex>) {
+    fn set_leaders(&mut self, now: Duration, leaders: Vec<HubIndex>) {
         let known = leaders.iter().map(|hub| hub.0 + 1).max().unwrap_or(0);
         for index in self.dials.len()..known {
             self.dials.push(Dial::Idle { until: now });
@@ -212,25 +212,25 @@ impl HubChooser {
         order.append(&mut rest);
         self.order = order;
         match self.state {
-            State::Searching => self.take_turns(now, None),
-            State::Using { hub, has_moved, .. } if has_moved => self.take_turns(now, Some(hub)),
+            State::Searching => self.stagger_dials(now, None),
+            State::Using { hub, has_moved, .. } if has_moved => self.stagger_dials(now, Some(hub)),
             State::Using { .. } => {}
         }
     }
 
     /// Tries those that are to lead at once, while the one in use is used.
-    fn look_at_leaders(&mut self, now: Duration) {
-        if let State::Using { hub, return_at, .. } = &mut self.state {
-            *return_at = now;
+    fn dial_leaders_now(&mut self, now: Duration) {
+        if let State::Using { hub, failback_at, .. } = &mut self.state {
+            *failback_at = now;
             let hub = *hub;
-            self.take_turns(now, Some(hub));
+            self.stagger_dials(now, Some(hub));
         }
     }
 
     fn expire(&mut self, now: Duration, commands: &mut Commands) {
         for (index, dial) in self.dials.iter_mut().enumerate() {
-            if let Dial::Under { since } = *dial
-                && now.saturating_sub(since) >= DIAL_WITHIN
+            if let Dial::Pending { since } = *dial
+                && now.saturating_sub(since) >= DIAL_TIMEOUT
             {
                 *dial = Dial::Idle { until: now };
                 commands.push(Command::Close(HubIndex(index)));
@@ -241,49 +241,49 @@ impl HubChooser {
     /// Begins to look for a hub: each in its turn, the one that just failed last.
     fn search(&mut self, now: Duration, failed: Option<HubIndex>) {
         self.state = State::Searching;
-        self.take_turns(now, failed);
+        self.stagger_dials(now, failed);
     }
 
-    fn take_turns(&mut self, now: Duration, last: Option<HubIndex>) {
-        let mut turn = Duration::ZERO;
+    fn stagger_dials(&mut self, now: Duration, last: Option<HubIndex>) {
+        let mut delay = Duration::ZERO;
         let others = self.order.iter().copied().filter(|hub| Some(*hub) != last);
         for hub in others.chain(last) {
             if let Dial::Idle { until } = &mut self.dials[hub.0] {
-                *until = now.saturating_add(turn);
+                *until = now.saturating_add(delay);
             }
-            turn += DIAL_STAGGER;
+            delay += STAGGER_DELAY;
         }
     }
 
     fn dial(&mut self, now: Duration, commands: &mut Commands) {
-        let wanted = match self.state {
+        let candidates = match self.state {
             State::Searching
             | State::Using {
                 has_moved: true, ..
             } => self.order.len(),
-            State::Using { hub, return_at, .. } if now >= return_at => self.better_than(now, hub),
+            State::Using { hub, failback_at, .. } if now >= failback_at => self.start_failback(now, hub),
             State::Using { .. } => 0,
         };
         let in_use = self.in_use();
-        for hub in self.order[..wanted]
+        for hub in self.order[..candidates]
             .iter()
             .filter(|hub| Some(**hub) != in_use)
         {
             let dial = &mut self.dials[hub.0];
             if matches!(dial, Dial::Idle { until } if now >= *until) {
-                *dial = Dial::Under { since: now };
+                *dial = Dial::Pending { since: now };
                 commands.push(Command::Dial(*hub));
             }
         }
     }
 
     /// How many are tried again, as better than the one in use.
-    fn better_than(&mut self, now: Duration, hub: HubIndex) -> usize {
+    fn start_failback(&mut self, now: Duration, hub: HubIndex) -> usize {
         let rank = self.rank(hub);
         if rank > 0
-            && let State::Using { return_at, .. } = &mut self.state
+            && let State::Using { failback_at, .. } = &mut self.state
         {
-            *return_at = now.saturating_add(self.return_after);
+            *failback_at = now.saturating_add(self.failback_delay);
         }
         match self.leaders {
             0 => rank,

@@ -9,19 +9,19 @@ use super::TICK;
 
 /// So long without an event, ticks included, was no scheduling delay: ten ticks. Half of the shortest silence acted on is 300 ms;
 /// what stays unforgiven below the limit cannot by itself make a silence (500 < 600).
-pub(super) const STOPPED_AFTER: Duration = Duration::from_millis(TICK.as_millis() as u64 * 10);
+pub(super) const PAUSE_THRESHOLD: Duration = Duration::from_millis(TICK.as_millis() as u64 * 10);
 
 /// When the last event was.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Wake {
+pub(super) struct PauseDetector {
     last: Option<Duration>,
 }
 
-impl Wake {
+impl PauseDetector {
     /// Takes an event; how long we stood still, if we did: by so much every "heard at" is to be moved on.
-    pub(super) fn event(&mut self, now: Duration) -> Option<Duration> {
+    pub(super) fn observe(&mut self, now: Duration) -> Option<Duration> {
         let last = self.last.replace(now)?;
-        let passed = now.saturating_sub(last);
-        (passed >= STOPPED_AFTER).then(|| passed.saturating_sub(TICK))
+        let elapsed = now.saturating_sub(last);
+        (elapsed >= PAUSE_THRESHOLD).then(|| elapsed.saturating_sub(TICK))
     }
 }

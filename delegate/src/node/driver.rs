@@ -24,7 +24,7 @@ use super::{
     members::{self, Members},
     session::{self, DelegateSays, HubSays, Reporter, SessionConfig},
     tail::{StreamSays, Wish, take_log},
-    upstream::NodeUpstream,
+    upstream::NodeOrigin,
 };
 use crate::{
     NodeName,
@@ -71,7 +71,7 @@ struct Running {
     /// The hub has said that it does not lead.
     has_moved: bool,
     /// It has said that it passes calls on.
-    passes_on: bool,
+    forwards: bool,
     /// See [`HubSays::Parked`]. The address is not dialled while the session lasts.
     is_parked: bool,
 }
@@ -88,7 +88,7 @@ pub(super) struct Driver {
     session: SessionConfig,
     hubs: Vec<String>,
     endpoint: Arc<Endpoint>,
-    upstream: Arc<NodeUpstream>,
+    upstream: Arc<NodeOrigin>,
     members: Arc<Members>,
     tasks: TaskGroup,
     tell: mpsc::Sender<Happened>,
@@ -96,7 +96,7 @@ pub(super) struct Driver {
 }
 
 struct State {
-    began: Instant,
+    started: Instant,
     numbers: u64,
     chooser: HubChooser,
     sources: SourceChooser,
@@ -116,13 +116,13 @@ impl Driver {
         session: SessionConfig,
         hubs: Vec<String>,
         endpoint: Arc<Endpoint>,
-        upstream: Arc<NodeUpstream>,
+        upstream: Arc<NodeOrigin>,
         members: Arc<Members>,
         tasks: TaskGroup,
         tell: mpsc::Sender<Happened>,
     ) -> Self {
         let state = State {
-            began: Instant::now(),
+            started: Instant::now(),
             numbers: 0,
             chooser: HubChooser::new(hubs.len()),
             sources: SourceChooser::new(session.me.clone(), Revision::ZERO),
@@ -197,7 +197,7 @@ impl Driver {
                 }
             }
             Happened::Stream(number, says) => self.stream_says(number, says),
-            Happened::Told(assignment) => self.source(source::Event::Told(assignment)),
+            Happened::Told(assignment) => self.source(source::Event::Gossip(assignment)),
         }
     }
 
@@ -213,12 +213,12 @@ impl Driver {
         let is_own = |region: &String| own.is_some_and(|own| own.region == *region);
         // The region that takes the home has yet to read from the old one that it may.
         let event = if next != home && !is_own(next) {
-            hubs::Event::Next(self.known_of(&record, next))
+            hubs::Event::NextLeaders(self.known_of(&record, next))
         } else if is_own(home) {
             // This process's own hub leads.
-            hubs::Event::Led(Vec::new())
+            hubs::Event::Leaders(Vec::new())
         } else {
-            hubs::Event::Led(self.known_of(&record, home))
+            hubs::Event::Leaders(self.known_of(&record, home))
         };
         self.hub(event);
         self.judge_hub();
@@ -259,8 +259,8 @@ impl Driver {
         // is reached. Not those of a hub: two that do not lead would pass them to each other.
         let has_heard = session.knows >= self.session.topologies.epoch();
         let is_hub = self.session.published.own_hub.get().is_some();
-        let passes_on = has_heard && session.passes_on && !is_hub;
-        let usable = passes_on.then(|| session.link.clone());
+        let forwards = has_heard && session.forwards && !is_hub;
+        let usable = forwards.then(|| session.link.clone());
         self.session.published.hub.send_replace(usable.flatten());
         // Calls may go there, but no log comes from it.
         if !std::mem::replace(&mut self.state.is_logless, true) {
@@ -303,7 +303,7 @@ impl Driver {
                     .published
                     .seen
                     .send_modify(|seen| seen.head = head);
-                self.source(source::Event::HeardHub { head });
+                self.source(source::Event::HubHeartbeat { head });
             }
             HubSays::Heard { .. } => {}
             HubSays::Knows(epoch) => {
@@ -312,10 +312,10 @@ impl Driver {
                 }
                 self.judge_hub();
             }
-            HubSays::Moved { passes_on } => {
+            HubSays::Moved { forwards } => {
                 if let Some(session) = self.state.sessions.get_mut(&index) {
                     session.has_moved = true;
-                    session.passes_on = passes_on;
+                    session.forwards = forwards;
                 }
                 tracing::info!(
                     address = self.hubs[index.0],
@@ -329,19 +329,19 @@ impl Driver {
                 }
                 self.hub(hubs::Event::NotHome(index));
             }
-            HubSays::NotHome(why) => {
+            HubSays::NotHome(reason) => {
                 self.state.sessions.remove(&index);
-                tracing::debug!(%why, address = self.hubs[index.0], "a hub does not lead");
+                tracing::debug!(%reason, address = self.hubs[index.0], "a hub does not lead");
                 self.hub(hubs::Event::NotHome(index));
             }
-            HubSays::Down(why) => {
+            HubSays::Down(reason) => {
                 self.give_up_hub(index);
                 let address = &self.hubs[index.0];
                 if using {
-                    tracing::warn!(%why, address, "the link to the hub ended");
+                    tracing::warn!(%reason, address, "the link to the hub ended");
                     self.stop_using();
                 } else {
-                    tracing::debug!(%why, address, "cannot reach a hub");
+                    tracing::debug!(%reason, address, "cannot reach a hub");
                 }
                 self.hub(hubs::Event::Down(index));
             }
@@ -385,16 +385,16 @@ impl Driver {
                 self.session.published.delegate.send_replace(Some(link));
                 self.source(source::Event::DelegateUp(name));
             }
-            DelegateSays::Told(assignment) => self.source(source::Event::Told(assignment)),
+            DelegateSays::Told(assignment) => self.source(source::Event::Gossip(assignment)),
             DelegateSays::Heard { position, received } => {
-                self.source(source::Event::HeardDelegate {
+                self.source(source::Event::DelegateHeartbeat {
                     delegate: name,
                     position,
                     received,
                 });
             }
-            DelegateSays::Down(why) => {
-                tracing::info!(%why, delegate = %name, "the link to the delegate ended");
+            DelegateSays::Down(reason) => {
+                tracing::info!(%reason, delegate = %name, "the link to the delegate ended");
                 self.state.delegate = None;
                 self.session.published.delegate.send_replace(None);
                 self.end_streams(&Source::Delegate(name.clone()));
@@ -422,24 +422,24 @@ impl Driver {
                 self.state.current = Some(stream);
                 self.source(source::Event::StreamUp { source });
             }
-            (StreamSays::Refused(why), Some(stream)) => {
+            (StreamSays::Refused(reason), Some(stream)) => {
                 let source = stream.source;
-                tracing::debug!(%source, ?why, "the log is not served there");
-                self.source(source::Event::Refused { source, why });
+                tracing::debug!(%source, ?reason, "the log is not served there");
+                self.source(source::Event::Refused { source, reason });
             }
-            (StreamSays::Down(why), Some(stream)) => self.stream_ended(stream, &why),
-            (StreamSays::Down(why), None) if is_current => {
+            (StreamSays::Down(reason), Some(stream)) => self.stream_ended(stream, &reason),
+            (StreamSays::Down(reason), None) if is_current => {
                 if let Some(stream) = self.state.current.take() {
-                    self.stream_ended(stream, &why);
+                    self.stream_ended(stream, &reason);
                 }
             }
             (StreamSays::Up | StreamSays::Refused(_) | StreamSays::Down(_), None) => {}
         }
     }
 
-    fn stream_ended(&mut self, stream: StreamRunning, why: &str) {
+    fn stream_ended(&mut self, stream: StreamRunning, reason: &str) {
         let source = stream.source;
-        tracing::info!(%source, why, "the log's stream ended");
+        tracing::info!(%source, reason, "the log's stream ended");
         self.source(source::Event::StreamDown { source });
     }
 
@@ -450,7 +450,7 @@ impl Driver {
     }
 
     fn hub(&mut self, event: hubs::Event) {
-        let now = self.state.began.elapsed();
+        let now = self.state.started.elapsed();
         for command in self.state.chooser.handle(now, event) {
             match command {
                 hubs::Command::Dial(index) => self.dial(index),
@@ -514,7 +514,7 @@ impl Driver {
     }
 
     fn source(&mut self, event: source::Event) {
-        let now = self.state.began.elapsed();
+        let now = self.state.started.elapsed();
         for command in self.state.sources.handle(now, event) {
             match command {
                 source::Command::ConnectDelegate(name, address) => self.connect(name, address),
@@ -676,7 +676,7 @@ impl Running {
             assignment: None,
             knows: Epoch::ZERO,
             has_moved: false,
-            passes_on: false,
+            forwards: false,
             is_parked: false,
         }
     }

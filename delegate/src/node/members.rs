@@ -16,18 +16,18 @@ use tokio::{
 use super::{driver::Happened, published::Published};
 use crate::{
     NodeName,
-    calls::{self, Shared},
-    control::Beats,
-    ledger::{Distance, Ledger},
+    calls::{self, ReadIndexBatcher},
+    control::Heartbeats,
+    ledger::{Distance, LinkTracker},
     link::{
-        Endpoint, Kind, Link, Recv, Room, Send, StreamError,
-        wire::{Control, PROTOCOL, Told, Welcome, control::Body},
+        Endpoint, StreamKind, Link, RecvStream, Room, SendStream, StreamError,
+        wire::{Control, PROTOCOL, TopologyUpdate, Welcome, control::Body},
     },
-    machine::{Assignment, HEARTBEAT, Term},
+    machine::{Assignment, HEARTBEAT_INTERVAL, Term},
     ranging,
-    serve::{self, Station},
+    serve::{self, LogServer},
     status::StatusSource,
-    topologies::Topologies,
+    topologies::TopologyStore,
 };
 
 /// How long a member may take to say hello once its control stream is open.
@@ -37,15 +37,15 @@ const HELLO_DEADLINE: Duration = Duration::from_secs(5);
 pub(super) struct Members {
     pub(super) me: NodeName,
     pub(super) instance: u64,
-    pub(super) station: Station,
+    pub(super) server: LogServer,
     /// Read indexes that the region shares.
-    pub(super) region_index: Arc<Shared>,
+    pub(super) region_index: Arc<ReadIndexBatcher>,
     pub(super) home: Arc<dyn Home>,
     pub(super) published: Arc<Published>,
-    pub(super) topologies: Arc<Topologies>,
+    pub(super) topologies: Arc<TopologyStore>,
     /// The driver.
     pub(super) tell: mpsc::Sender<Happened>,
-    pub(super) ledger: Arc<Ledger>,
+    pub(super) tracker: Arc<LinkTracker>,
     pub(super) status: StatusSource,
     pub(super) tasks: TaskGroup,
 }
@@ -78,7 +78,7 @@ pub(super) async fn accept(members: Arc<Members>, endpoint: Arc<Endpoint>) {
 /// Serves what the other end of a link opens, until that ends.
 pub(super) async fn serve_link(members: Arc<Members>, link: Link) {
     let distance = Distance::between(&members.me, link.peer());
-    let _tracked = members.ledger.track(distance, &link);
+    let _tracked = members.tracker.track(distance, &link);
     let tasks = members.tasks.child(link.peer());
     // Also if this is dropped: streams of a session that is given up keep its link no longer.
     let _ends = tasks.token().drop_guard();
@@ -88,28 +88,28 @@ pub(super) async fn serve_link(members: Arc<Members>, link: Link) {
     }
 }
 
-async fn serve_stream(members: Arc<Members>, link: Link, kind: Kind, send: Send, recv: Recv) {
+async fn serve_stream(members: Arc<Members>, link: Link, kind: StreamKind, send: SendStream, recv: RecvStream) {
     let peer = link.peer();
     let scope = &link.peer_identity().scope;
     let distance = Distance::between(&members.me, peer).label();
     match kind {
-        Kind::Control => {
+        StreamKind::Control => {
             if let Err(error) = control(&members, &link, send, recv).await {
                 tracing::debug!(member = %peer, %error, "a member's control stream ended");
             }
         }
-        Kind::Log => {
-            if let Err(error) = serve::log(&members.station, send, recv, distance, scope).await {
+        StreamKind::Log => {
+            if let Err(error) = serve::log(&members.server, send, recv, distance, scope).await {
                 tracing::debug!(member = %peer, %error, "a member's subscription ended");
             }
         }
-        Kind::Snapshot => {
+        StreamKind::Snapshot => {
             tracing::info!(member = %peer, "serving a snapshot");
-            if let Err(error) = serve::snapshot(&members.station, send, recv, scope).await {
+            if let Err(error) = serve::snapshot(&members.server, send, recv, scope).await {
                 tracing::info!(member = %peer, %error, "a snapshot was cut off");
             }
         }
-        Kind::RegionReadIndex => {
+        StreamKind::RegionReadIndex => {
             calls::serve(
                 kind,
                 send,
@@ -119,20 +119,20 @@ async fn serve_stream(members: Arc<Members>, link: Link, kind: Kind, send: Send,
             )
             .await;
         }
-        Kind::Status if !scope.is_restricted() => members.status.answer(send).await,
+        StreamKind::Status if !scope.is_restricted() => members.status.answer(send).await,
         // The home is reached through hubs alone. Dropping both halves refuses the stream.
-        Kind::UnaryCall
-        | Kind::StreamingCall
-        | Kind::ReadIndex
-        | Kind::FollowRange
-        | Kind::Describe
-        | Kind::AuthEnabled
-        | Kind::Status
-        | Kind::AuthPolicy
-        | Kind::OwnReadIndex
-        | Kind::StatusAll
-        | Kind::Instance
-        | Kind::Spool => {
+        StreamKind::UnaryCall
+        | StreamKind::StreamingCall
+        | StreamKind::ReadIndex
+        | StreamKind::FollowRange
+        | StreamKind::Describe
+        | StreamKind::AuthEnabled
+        | StreamKind::Status
+        | StreamKind::AuthPolicy
+        | StreamKind::OwnReadIndex
+        | StreamKind::StatusAll
+        | StreamKind::Instance
+        | StreamKind::Spool => {
             tracing::debug!(member = %peer, ?kind, "a member asks for what only a hub serves");
         }
     }
@@ -142,24 +142,24 @@ async fn serve_stream(members: Arc<Members>, link: Link, kind: Kind, send: Send,
 async fn control(
     members: &Members,
     link: &Link,
-    mut send: Send,
-    mut recv: Recv,
+    mut send: SendStream,
+    mut recv: RecvStream,
 ) -> Result<(), StreamError> {
     let first: Control = recv.message_within(HELLO_DEADLINE).await?;
     let Some(Body::Hello(hello)) = first.body else {
         return Ok(());
     };
-    members.topologies.hear_bytes(&hello.topology, link.peer());
+    members.topologies.receive(&hello.topology, link.peer());
     send.message(&welcome(members)).await?;
-    let relay = Arc::clone(&members.station.relay);
+    let relay = Arc::clone(&members.server.relay);
     let received = Arc::clone(&members.published.received);
     let topologies = Arc::clone(&members.topologies);
-    let mut beats = Beats::new(link.clone(), relay, topologies, received);
+    let mut beats = Heartbeats::new(link.clone(), relay, topologies, received);
     let mut newest = members.topologies.subscribe();
     newest.mark_unchanged();
     let mut seen = members.published.seen.subscribe();
     let mut told: Option<Assignment> = None;
-    let mut ticks = interval(HEARTBEAT);
+    let mut ticks = interval(HEARTBEAT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let assignment = seen.borrow_and_update().assignment.clone();
@@ -176,8 +176,8 @@ async fn control(
                     // The driver is gone only when everything stops.
                     let _ = members.tell.send(Happened::Told(assigned.into())).await;
                 }
-                Some(Body::Told(told)) => {
-                    members.topologies.hear_bytes(&told.topology, link.peer());
+                Some(Body::TopologyUpdate(told)) => {
+                    members.topologies.receive(&told.topology, link.peer());
                 }
                 _ => {}
             },
@@ -187,9 +187,9 @@ async fn control(
                 }
                 let topology = members.topologies.bytes();
                 newest.mark_unchanged();
-                send.message(&Control::from(Body::Told(Told { topology }))).await?;
+                send.message(&Control::from(Body::TopologyUpdate(TopologyUpdate { topology }))).await?;
             }
-            beat = beats.hear() => {
+            beat = beats.recv() => {
                 beat?;
             }
             _ = ticks.tick() => {
@@ -203,11 +203,11 @@ async fn control(
 }
 
 fn welcome(members: &Members) -> Control {
-    let relay = &members.station.relay;
+    let relay = &members.server.relay;
     Body::Welcome(Welcome {
         protocol: PROTOCOL,
         name: Some((&members.me).into()),
-        lineage: relay.lineage().0,
+        cluster_id: relay.cluster_id().0,
         head: None,
         instance: members.instance,
         term: 0,

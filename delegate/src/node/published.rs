@@ -16,7 +16,7 @@ use tokio::{sync::watch, time::timeout_at};
 
 use crate::{
     NodeName,
-    calls::Links,
+    calls::LinkProvider,
     link::{Link, wire::GatewayAddress},
     machine::{Assignment, source::Source},
     mirrored::MirrorPosition,
@@ -91,7 +91,7 @@ impl Published {
 }
 
 #[async_trait]
-impl Links for Published {
+impl LinkProvider for Published {
     async fn hub(&self, deadline: Instant) -> Result<Link, CallError> {
         let mut hub = self.hub.subscribe();
         let found = timeout_at(deadline.into(), hub.wait_for(Option::is_some)).await;

@@ -16,18 +16,18 @@ use tokio::{
 use super::{driver::Happened, published::Published};
 use crate::{
     NodeName,
-    calls::Links,
-    control::{Beats, Opened},
+    calls::LinkProvider,
+    control::{Heartbeats, Opened},
     link::{
-        Closed, Endpoint, Kind, Link, LinkError, Recv, Send, StreamError,
-        wire::{Assigned, Complaint, Control, Hello, Moved, PROTOCOL, Place, Told, control::Body},
+        CloseReason, Endpoint, StreamKind, Link, LinkError, RecvStream, SendStream, StreamError,
+        wire::{Assigned, Complaint, Control, Hello, Moved, PROTOCOL, LogPosition, TopologyUpdate, control::Body},
     },
     machine::{
-        Assignment, HEARTBEAT, Term,
-        hubs::{DIAL_WITHIN, NOT_HOME_PAUSE},
+        Assignment, HEARTBEAT_INTERVAL, Term,
+        hubs::{DIAL_TIMEOUT, STANDBY_REDIAL_DELAY},
     },
-    relay::{Lineage, Relay},
-    topologies::{Topologies, next_home, written},
+    relay::{ClusterId, Relay},
+    topologies::{TopologyStore, next_home, written},
 };
 use meridian_revlog::topology::Topology;
 
@@ -50,7 +50,7 @@ pub(super) struct SessionConfig {
     /// Where it serves members (host:port), if it can.
     pub(super) serves: Option<String>,
     pub(super) relay: Arc<Relay>,
-    pub(super) topologies: Arc<Topologies>,
+    pub(super) topologies: Arc<TopologyStore>,
     pub(super) published: Arc<Published>,
 }
 
@@ -70,7 +70,7 @@ pub(super) enum HubSays {
     Knows(Epoch),
     /// It does not lead any more.
     Moved {
-        passes_on: bool,
+        forwards: bool,
     },
     /// It does not lead, and has not welcomed us.
     NotHome(String),
@@ -120,7 +120,7 @@ enum Ended {
     #[error(transparent)]
     Stream(#[from] StreamError),
     #[error(transparent)]
-    Closed(#[from] Closed),
+    Closed(#[from] CloseReason),
     #[error("no answer to the hello")]
     NoWelcome,
     #[error("it does not lead")]
@@ -141,10 +141,10 @@ pub(super) async fn with_hub(
     report: Reporter<HubSays>,
 ) {
     let ended = speak_with_hub(&config, &endpoint, &address, &report).await;
-    let Err(why) = ended;
-    let says = match why {
-        Ended::NotHome => HubSays::NotHome(why.to_string()),
-        why => HubSays::Down(why.to_string()),
+    let Err(reason) = ended;
+    let says = match reason {
+        Ended::NotHome => HubSays::NotHome(reason.to_string()),
+        reason => HubSays::Down(reason.to_string()),
     };
     report.tell(says).await;
 }
@@ -195,7 +195,7 @@ async fn speak_with_hub(
         link.close("a later epoch of the home has begun");
         return Err(Ended::NotHome);
     }
-    config.relay.name_lineage(Lineage(welcome.lineage));
+    config.relay.set_cluster_id_if_empty(ClusterId(welcome.cluster_id));
     let (complain, mut complaints) = mpsc::channel(COMPLAINTS_MAX);
     let mut beats = config.beats(&link);
     let knows = Epoch::new(welcome.epoch);
@@ -215,18 +215,18 @@ async fn speak_with_hub(
                 Some(Body::Assigned(assigned)) => {
                     report.tell(HubSays::Assigned(assigned.into())).await;
                 }
-                Some(Body::Told(told)) => {
+                Some(Body::TopologyUpdate(told)) => {
                     if let Some(epoch) = news.heard(config, told.topology) {
                         report.tell(HubSays::Knows(epoch)).await;
                     }
                 }
                 Some(Body::Gateways(list)) => gateways = Some(list.gateways),
                 Some(Body::Moved(moved)) => {
-                    let passes_on = moved.passes_on;
+                    let forwards = moved.forwards;
                     if let Some(epoch) = news.heard(config, moved.topology) {
                         report.tell(HubSays::Knows(epoch)).await;
                     }
-                    report.tell(HubSays::Moved { passes_on }).await;
+                    report.tell(HubSays::Moved { forwards }).await;
                 }
                 _ => {}
             },
@@ -234,7 +234,7 @@ async fn speak_with_hub(
                 send.message(&told).await?;
             },
             () = prompt.next() => beats.send(config.term()),
-            beat = beats.hear() => {
+            beat = beats.recv() => {
                 let head = position(beat?.at);
                 report.tell(HubSays::Heard { head }).await;
             }
@@ -274,8 +274,8 @@ pub(super) async fn with_delegate(
     report: Reporter<DelegateSays>,
 ) {
     let ended = speak_with_delegate(&config, &endpoint, &name, &address, &report).await;
-    let Err(why) = ended;
-    report.tell(DelegateSays::Down(why.to_string())).await;
+    let Err(reason) = ended;
+    report.tell(DelegateSays::Down(reason.to_string())).await;
 }
 
 async fn speak_with_delegate(
@@ -307,7 +307,7 @@ async fn speak_with_delegate(
                 Some(Body::Assigned(assigned)) => {
                     report.tell(DelegateSays::Told(assigned.into())).await;
                 }
-                Some(Body::Told(told)) => {
+                Some(Body::TopologyUpdate(told)) => {
                     news.heard(config, told.topology);
                 }
                 _ => {}
@@ -315,7 +315,7 @@ async fn speak_with_delegate(
             told = news.next() => if let Some(told) = told {
                 send.message(&told).await?;
             },
-            beat = beats.hear() => {
+            beat = beats.recv() => {
                 let beat = beat?;
                 let (position, received) = (position(beat.at), beat.received);
                 report.tell(DelegateSays::Heard { position, received }).await;
@@ -341,14 +341,14 @@ async fn speak_with_delegate(
 async fn poll_standby(
     config: &SessionConfig,
     link: &Link,
-    mut send: Send,
-    mut recv: Recv,
+    mut send: SendStream,
+    mut recv: RecvStream,
 ) -> Result<(), Ended> {
     while config.is_home() {
-        sleep(NOT_HOME_PAUSE).await;
+        sleep(STANDBY_REDIAL_DELAY).await;
         send.message(&Control::from(Body::Hello(config.hello())))
             .await?;
-        let reply: Control = recv.message_within(DIAL_WITHIN).await?;
+        let reply: Control = recv.message_within(DIAL_TIMEOUT).await?;
         let Some(Body::Moved(moved)) = reply.body else {
             break;
         };
@@ -360,18 +360,18 @@ async fn poll_standby(
 /// The peer's reply to a hello, with the control stream.
 enum HelloReply {
     Welcome(Opened),
-    NotHome(Send, Recv),
+    NotHome(SendStream, RecvStream),
 }
 
 async fn hello(config: &SessionConfig, link: &Link) -> Result<HelloReply, Ended> {
     let opening = async {
-        let (mut send, mut recv): (Send, Recv) = link.open(Kind::Control).await?;
+        let (mut send, mut recv): (SendStream, RecvStream) = link.open(StreamKind::Control).await?;
         send.message(&Control::from(Body::Hello(config.hello())))
             .await?;
         loop {
             match recv.message::<Control>().await?.body {
                 Some(Body::Welcome(welcome)) => {
-                    let told = config.topologies.hear_bytes(&welcome.topology, link.peer());
+                    let told = config.topologies.receive(&welcome.topology, link.peer());
                     // One of a home that has never moved goes by no record.
                     if told.is_some() && welcome.epoch > 0 {
                         config.published.has_answered(&link.peer().region);
@@ -408,8 +408,8 @@ impl SessionConfig {
 
     /// Stores the topology record from a hub that does not lead.
     fn note_refusal(&self, link: &Link, moved: &Moved) {
-        let record = self.topologies.hear_bytes(&moved.topology, link.peer());
-        if record.is_some() && moved.is_told {
+        let record = self.topologies.receive(&moved.topology, link.peer());
+        if record.is_some() && moved.is_confirmed {
             self.published.has_answered(&link.peer().region);
         }
     }
@@ -422,12 +422,12 @@ impl SessionConfig {
             protocol: PROTOCOL,
             name: Some((&self.me).into()),
             relay: self.serves.clone(),
-            at: at.map(|at| Place {
+            at: at.map(|at| LogPosition {
                 epoch: at.epoch.get(),
                 revision: at.revision.get(),
             }),
             instance: self.instance,
-            lineage: self.relay.lineage().0,
+            cluster_id: self.relay.cluster_id().0,
             term: assignment.map_or(0, |assignment| assignment.term.get()),
             follows: assignment
                 .and_then(Assignment::delegate_name)
@@ -436,11 +436,11 @@ impl SessionConfig {
         }
     }
 
-    fn beats(&self, link: &Link) -> Beats {
+    fn beats(&self, link: &Link) -> Heartbeats {
         let received = Arc::clone(&self.published.received);
         let mirrored = Arc::clone(&self.published.mirrored);
         let (relay, topologies) = (Arc::clone(&self.relay), Arc::clone(&self.topologies));
-        Beats::new(link.clone(), relay, topologies, received).with_mirror(mirrored)
+        Heartbeats::new(link.clone(), relay, topologies, received).with_mirror(mirrored)
     }
 
     fn term(&self) -> Term {
@@ -470,7 +470,7 @@ impl News {
 
     /// The far end has told of this record: its epoch, if it is one.
     fn heard(&mut self, config: &SessionConfig, topology: Bytes) -> Option<Epoch> {
-        let heard = config.topologies.hear_bytes(&topology, &self.peer)?;
+        let heard = config.topologies.receive(&topology, &self.peer)?;
         self.heard = topology;
         Some(heard.epoch())
     }
@@ -482,7 +482,7 @@ impl News {
         }
         let topology = self.newest.borrow_and_update().as_ref().map(written)?;
         let is_echo = topology == self.heard;
-        (!is_echo).then(|| Body::Told(Told { topology }).into())
+        (!is_echo).then(|| Body::TopologyUpdate(TopologyUpdate { topology }).into())
     }
 }
 
@@ -524,12 +524,12 @@ fn complaint(term: Term) -> Control {
     .into()
 }
 
-fn position(at: Option<Place>) -> Revision {
+fn position(at: Option<LogPosition>) -> Revision {
     at.map_or(Revision::ZERO, |at| Revision::new(at.revision))
 }
 
 fn ticks() -> Interval {
-    let mut ticks = interval(HEARTBEAT);
+    let mut ticks = interval(HEARTBEAT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
 }

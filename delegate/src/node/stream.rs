@@ -12,8 +12,8 @@ use meridian_revlog::{Epoch, FrameReader};
 
 use crate::{
     link::{
-        Kind, Link, Recv, StreamError,
-        wire::{Held, LogReply, Subscribe, Why},
+        StreamKind, Link, RecvStream, StreamError,
+        wire::{GroupProgress, LogReply, Subscribe, Why},
     },
     machine::Term,
     metrics,
@@ -39,9 +39,9 @@ pub(super) enum Answered {
 
 /// A subscription that is accepted.
 pub(super) struct LogStream {
-    recv: Recv,
+    recv: RecvStream,
     // Dropping it resets the stream, which is how the far end learns that nobody reads.
-    _send: crate::link::Send,
+    _send: crate::link::SendStream,
 }
 
 /// Asks for the log from where the relay stands.
@@ -53,16 +53,16 @@ pub(super) async fn subscribe(
     bypass: bool,
     last_write: Option<Fingerprint>,
 ) -> Result<(Answered, LogStream), StreamError> {
-    let (mut send, mut recv) = link.open(Kind::Log).await?;
+    let (mut send, mut recv) = link.open(StreamKind::Log).await?;
     let have = relay.tail().filter(|_| {
         // A tail is of use only to who goes on from it.
         relay.at().is_some_and(|at| at.revision.next() == from)
     });
     let subscribe = Subscribe {
-        lineage: relay.lineage().0,
+        cluster_id: relay.cluster_id().0,
         epoch: relay.epoch().get(),
         from: from.get(),
-        have: have.map(|(group, batches)| Held {
+        have: have.map(|(group, batches)| GroupProgress {
             group: group.get(),
             batches,
         }),
@@ -77,7 +77,7 @@ pub(super) async fn subscribe(
         Err(refused) => match refused.why() {
             Why::Compacted => Answered::Compacted(Revision::new(refused.compacted)),
             Why::OtherEpoch => Answered::OtherEpoch(Epoch::new(refused.epoch)),
-            why => Answered::Refused(why),
+            reason => Answered::Refused(reason),
         },
     };
     Ok((answered, LogStream { recv, _send: send }))
@@ -112,7 +112,7 @@ impl LogStream {
     }
 
     /// The bytes as they come, for a reader of its own.
-    pub(super) fn into_recv(self) -> (Recv, crate::link::Send) {
+    pub(super) fn into_recv(self) -> (RecvStream, crate::link::SendStream) {
         (self.recv, self._send)
     }
 }

@@ -9,7 +9,7 @@ use super::{
     published::Published,
     session::Reporter,
     stream::{self, Answered},
-    upstream::NodeUpstream,
+    upstream::NodeOrigin,
 };
 use crate::{
     link::{Link, wire::Why},
@@ -37,7 +37,7 @@ pub(super) struct Wish {
 pub(super) async fn take_log(
     link: Link,
     relay: Arc<Relay>,
-    upstream: Arc<NodeUpstream>,
+    upstream: Arc<NodeOrigin>,
     published: Arc<Published>,
     wish: Wish,
     report: Reporter<StreamSays>,
@@ -63,40 +63,40 @@ pub(super) async fn take_log(
     let is_compared = write.is_some();
     let ended = match stream::subscribe(&link, &relay, due, wish.term, wish.bypass, write).await {
         Ok((Answered::Accepted(epoch), stream)) => {
-            upstream.epoch_is(epoch);
+            upstream.enter_epoch(epoch);
             if !told_up {
                 report.tell(StreamSays::Up).await;
             }
             stream.run(&relay, &published.received).await
         }
         Ok((Answered::Compacted(compacted), _)) => {
-            upstream.lose(due);
+            upstream.mark_compacted(due);
             format!("revision {due} is gone: history up to {compacted} is compacted")
         }
         Ok((Answered::OtherEpoch(epoch), _)) if epoch > relay.epoch() => {
-            upstream.epoch_is(epoch);
+            upstream.enter_epoch(epoch);
             format!("the log goes on in epoch {epoch}")
         }
-        Ok((Answered::Refused(Why::OtherLineage), _)) if is_compared => {
+        Ok((Answered::Refused(Why::OtherCluster), _)) if is_compared => {
             upstream.replica.discard();
-            upstream.lose_everything();
+            upstream.discard_log();
             "the source has another history than this node".to_owned()
         }
-        Ok((Answered::Refused(Why::OtherLineage) | Answered::OtherEpoch(_), _)) => {
-            upstream.lose_everything();
+        Ok((Answered::Refused(Why::OtherCluster) | Answered::OtherEpoch(_), _)) => {
+            upstream.discard_log();
             "the log here is of another home".to_owned()
         }
-        Ok((Answered::Refused(why), _)) if told_up => format!("refused: {why:?}"),
-        Ok((Answered::Refused(why), _)) => {
-            let why = match why {
-                Why::NotHeld => Refusal::NotHeld,
+        Ok((Answered::Refused(reason), _)) if told_up => format!("refused: {reason:?}"),
+        Ok((Answered::Refused(reason), _)) => {
+            let reason = match reason {
+                Why::NotServing => Refusal::NotServing,
                 Why::Behind
                 | Why::Compacted
-                | Why::OtherLineage
+                | Why::OtherCluster
                 | Why::OtherEpoch
                 | Why::Unknown => Refusal::Behind,
             };
-            return report.tell(StreamSays::Refused(why)).await;
+            return report.tell(StreamSays::Refused(reason)).await;
         }
         Err(error) => error.to_string(),
     };

@@ -19,34 +19,34 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use meridian_keyspace::{Record, Revision};
 use meridian_revlog::{
-    ChunkDecoder, ChunkReader, Decoder, Epoch, FeedError, FeedSnapshot, FrameReader, Position,
+    ChunkDecoder, ChunkReader, Decoder, Epoch, LogError, LogSnapshot, FrameReader, Position,
 };
 use meridian_runtime::Backoff;
 use tokio::{sync::watch, time::timeout};
 
 use super::stream::{self as log_stream, Answered};
 use crate::{
-    feed::{Commits, Upstream},
+    feed::{Commits, LogOrigin},
     link::{
-        Kind, Link, Recv, Send,
+        StreamKind, Link, RecvStream, SendStream,
         wire::{Resume, SnapshotHead, SnapshotReply, SnapshotRequest, Why},
     },
-    relay::{Lineage, Relay},
+    relay::{ClusterId, Relay},
     replica::ReplicaSlot,
 };
 
 /// How long a reader waits for any link with the log: a hub that restarts is back in less.
-const LINK_PATIENCE: Duration = Duration::from_secs(20);
+const LINK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long the next piece of a snapshot may take: a chunk is a few hundred kilobytes coded, which
 /// a link of 1 Mbit/s carries in some seconds. A link that is dead ends by itself much sooner.
-const PIECE_DEADLINE: Duration = Duration::from_secs(20);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Attempts to go on with a snapshot that bring nothing new, before its reader is told.
-const FRUITLESS_MAX: u32 = 12;
+const RESUME_ATTEMPTS_MAX: u32 = 12;
 
-const RETRY_FIRST: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_secs(2);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// How far a snapshot is, for status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
@@ -62,7 +62,7 @@ pub struct SnapshotProgress {
 }
 
 /// The node's side of everything that is not the tail.
-pub(crate) struct NodeUpstream {
+pub(crate) struct NodeOrigin {
     relay: Arc<Relay>,
     pub(super) replica: Arc<ReplicaSlot>,
     /// The link that the log is taken from, or would be.
@@ -76,7 +76,7 @@ pub(crate) struct NodeUpstream {
     progress: watch::Sender<Option<SnapshotProgress>>,
 }
 
-impl NodeUpstream {
+impl NodeOrigin {
     pub(super) fn new(
         relay: Arc<Relay>,
         replica: Arc<ReplicaSlot>,
@@ -96,21 +96,21 @@ impl NodeUpstream {
     }
 
     /// What is due cannot be had: the window is emptied, and its readers need a snapshot.
-    pub(super) fn lose(&self, due: Revision) {
+    pub(super) fn mark_compacted(&self, due: Revision) {
         self.lost.fetch_max(due.get(), Ordering::SeqCst);
         self.relay.reset();
     }
 
     /// The log here is of another home than is served now.
-    pub(super) fn lose_everything(&self) {
+    pub(super) fn discard_log(&self) {
         self.lost.store(i64::MAX, Ordering::SeqCst);
-        self.replica.disown();
+        self.replica.invalidate();
         self.relay.discard();
     }
 
     /// The log that goes on is of `epoch`. What is here goes on with it, or parts from it: then the
     /// window begins again where they part, and readers that are past it are told.
-    pub(super) fn epoch_is(&self, epoch: Epoch) {
+    pub(super) fn enter_epoch(&self, epoch: Epoch) {
         let Some(at) = self.relay.at() else {
             return;
         };
@@ -119,14 +119,14 @@ impl NodeUpstream {
                 tracing::info!(%epoch, revision = %at.revision, "the log goes on in a new epoch");
             }
             Ok(()) => {}
-            Err(Revision::ZERO) => self.lose_everything(),
+            Err(Revision::ZERO) => self.discard_log(),
             Err(base) => {
                 tracing::warn!(%epoch, %base, held = %at,
                     "the home has moved from below what is held here; going back");
-                self.replica.part(epoch);
+                self.replica.invalidate_until(epoch);
                 let revision = base.previous();
-                let lineage = self.relay.lineage();
-                self.relay.position(lineage, Position { epoch, revision });
+                let cluster_id = self.relay.cluster_id();
+                self.relay.position(cluster_id, Position { epoch, revision });
             }
         }
     }
@@ -135,9 +135,9 @@ impl NodeUpstream {
         *self.progress.borrow()
     }
 
-    async fn link(&self) -> Result<Link, FeedError> {
+    async fn link(&self) -> Result<Link, LogError> {
         let mut source = self.source.clone();
-        let found = timeout(LINK_PATIENCE, source.wait_for(Option::is_some)).await;
+        let found = timeout(LINK_TIMEOUT, source.wait_for(Option::is_some)).await;
         match found {
             Ok(Ok(link)) => Ok(link.clone().expect("waited for a link")),
             Ok(Err(_)) | Err(_) => Err(unavailable("no link to a hub or a delegate stands")),
@@ -145,17 +145,17 @@ impl NodeUpstream {
     }
 
     /// The link to the hub, if `link` is to another.
-    fn hub_beside(&self, link: &Link) -> Option<Link> {
+    fn fallback_hub(&self, link: &Link) -> Option<Link> {
         let hub = self.hub.borrow().clone();
         hub.filter(|hub| !hub.is_same(link))
     }
 
     /// Goes on with a snapshot, at the hub if the delegate cannot read its revision any more.
-    async fn resume(&self, resume: Resume) -> Result<Opened, FeedError> {
+    async fn resume(&self, resume: Resume) -> Result<Opened, LogError> {
         let link = self.link().await?;
         let revision = resume.revision;
         let opened = match self.open(&link, Some(resume.clone())).await {
-            Err(error @ FeedError::Compacted { .. }) => match self.hub_beside(&link) {
+            Err(error @ LogError::Compacted { .. }) => match self.fallback_hub(&link) {
                 Some(hub) => self.open(&hub, Some(resume)).await,
                 None => Err(error),
             },
@@ -172,18 +172,18 @@ impl NodeUpstream {
         link: &Link,
         from: Revision,
         bypass: bool,
-    ) -> Result<Commits, FeedError> {
+    ) -> Result<Commits, LogError> {
         let opened = log_stream::subscribe(link, &self.relay, from, None, bypass, None).await;
         let (answered, stream) = opened.map_err(unavailable)?;
         match answered {
             Answered::Accepted(_) => {}
-            Answered::Compacted(compacted) => return Err(FeedError::Compacted { compacted }),
+            Answered::Compacted(compacted) => return Err(LogError::Compacted { compacted }),
             Answered::OtherEpoch(epoch) => {
                 let text = format!("{} serves the log of epoch {epoch}", link.peer());
                 return Err(unavailable(text));
             }
-            Answered::Refused(why) => {
-                let text = format!("{} does not serve history: {why:?}", link.peer());
+            Answered::Refused(reason) => {
+                let text = format!("{} does not serve history: {reason:?}", link.peer());
                 return Err(unavailable(text));
             }
         }
@@ -201,20 +201,20 @@ impl NodeUpstream {
     }
 
     /// Opens a snapshot, or goes on with one.
-    async fn open(&self, link: &Link, resume: Option<Resume>) -> Result<Opened, FeedError> {
+    async fn open(&self, link: &Link, resume: Option<Resume>) -> Result<Opened, LogError> {
         let request = SnapshotRequest {
-            lineage: match resume {
+            cluster_id: match resume {
                 // Whoever is asked first says which home it is.
                 None => 0,
-                Some(_) => self.relay.lineage().0,
+                Some(_) => self.relay.cluster_id().0,
             },
             resume,
             term: 0,
         };
         let opening = async {
-            let (mut send, mut recv) = link.open(Kind::Snapshot).await?;
+            let (mut send, mut recv) = link.open(StreamKind::Snapshot).await?;
             send.message(&request).await?;
-            let reply: SnapshotReply = recv.message_within(PIECE_DEADLINE).await?;
+            let reply: SnapshotReply = recv.message_within(CHUNK_TIMEOUT).await?;
             Ok((reply.into_result(), send, recv))
         };
         let opened: Result<_, crate::link::StreamError> = opening.await;
@@ -228,11 +228,11 @@ impl NodeUpstream {
                 })
             }
             Err(refused) => match refused.why() {
-                Why::Compacted => Err(FeedError::Compacted {
+                Why::Compacted => Err(LogError::Compacted {
                     compacted: Revision::ZERO,
                 }),
-                why => Err(unavailable(format!(
-                    "{} does not serve a snapshot just now: {why:?}",
+                reason => Err(unavailable(format!(
+                    "{} does not serve a snapshot just now: {reason:?}",
                     link.peer()
                 ))),
             },
@@ -241,7 +241,7 @@ impl NodeUpstream {
 
     /// No snapshot of an epoch that is over here: whoever serves it has not heard, and is not gone
     /// back to.
-    fn not_over(&self, head: &SnapshotHead, link: &Link) -> Result<(), FeedError> {
+    fn not_over(&self, head: &SnapshotHead, link: &Link) -> Result<(), LogError> {
         let (found, now) = (Epoch::new(head.epoch), self.relay.epoch());
         match found < now {
             true => Err(unavailable(format!(
@@ -253,29 +253,29 @@ impl NodeUpstream {
     }
 
     /// The window is made to hold what comes after the snapshot.
-    fn begin_after(&self, head: &SnapshotHead) {
-        let lineage = Lineage(head.lineage);
+    fn position_after(&self, head: &SnapshotHead) {
+        let cluster_id = ClusterId(head.cluster_id);
         let position = Position {
             epoch: Epoch::new(head.epoch),
             revision: Revision::new(head.revision),
         };
         let lost = self.lost.swap(0, Ordering::SeqCst);
-        let of_another_home = !self.relay.lineage().agrees(lineage) || lost == i64::MAX;
-        if of_another_home {
-            self.relay.position(lineage, position);
+        let is_other_history = !self.relay.cluster_id().matches(cluster_id) || lost == i64::MAX;
+        if is_other_history {
+            self.relay.position(cluster_id, position);
         } else {
-            self.relay.position_if_empty(lineage, position);
+            self.relay.position_if_empty(cluster_id, position);
         }
     }
 }
 
 #[async_trait]
-impl Upstream for Arc<NodeUpstream> {
-    async fn history(&self, from: Revision) -> Result<Commits, FeedError> {
+impl LogOrigin for Arc<NodeOrigin> {
+    async fn history(&self, from: Revision) -> Result<Commits, LogError> {
         let link = self.link().await?;
         match self.history_at(&link, from, false).await {
             // A delegate has no more than its window and its replica.
-            Err(error) => match self.hub_beside(&link) {
+            Err(error) => match self.fallback_hub(&link) {
                 Some(hub) => self.history_at(&hub, from, true).await,
                 None => Err(error),
             },
@@ -283,18 +283,18 @@ impl Upstream for Arc<NodeUpstream> {
         }
     }
 
-    async fn snapshot(&self) -> Result<FeedSnapshot, FeedError> {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
         let link = self.link().await?;
         let Opened { head, pages } = self.open(&link, None).await?;
-        self.begin_after(&head);
+        self.position_after(&head);
         let revision = Revision::new(head.revision);
         let joining = Joining {
-            upstream: Arc::clone(self),
+            origin: Arc::clone(self),
             pages,
             revision,
             last_key: None,
             fruitless: 0,
-            backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
+            backoff: Backoff::new(MIN_BACKOFF, MAX_BACKOFF),
             progress: SnapshotProgress {
                 revision: head.revision,
                 keys_done: 0,
@@ -305,25 +305,25 @@ impl Upstream for Arc<NodeUpstream> {
         let pages = stream::try_unfold(joining, |mut joining| async {
             Ok(joining.next().await?.map(|records| (records, joining)))
         });
-        Ok(FeedSnapshot {
+        Ok(LogSnapshot {
             revision,
             keys_total: head.keys_total,
             pages: pages.boxed(),
         })
     }
 
-    fn begin_at(&self, from: Revision, epoch: Option<Epoch>) -> Result<(), FeedError> {
+    fn start_at(&self, from: Revision, epoch: Option<Epoch>) -> Result<(), LogError> {
         let lost = self.lost.load(Ordering::SeqCst);
         if from.get() <= lost {
-            return Err(FeedError::Compacted {
+            return Err(LogError::Compacted {
                 compacted: Revision::ZERO,
             });
         }
-        self.relay.position_on_word(from, epoch);
+        self.relay.position_for_reader(from, epoch);
         if from.get() <= self.lost.load(Ordering::SeqCst) {
             // Lost in this very moment: the place is of the log that was.
             self.relay.reset();
-            return Err(FeedError::Compacted {
+            return Err(LogError::Compacted {
                 compacted: Revision::ZERO,
             });
         }
@@ -333,14 +333,14 @@ impl Upstream for Arc<NodeUpstream> {
 
 /// A log stream decoded for one reader alone.
 struct Private {
-    recv: Recv,
-    _send: Send,
+    recv: RecvStream,
+    _send: SendStream,
     frames: FrameReader,
     decoder: Decoder,
 }
 
 impl Private {
-    async fn next(&mut self) -> Result<Option<Vec<meridian_keyspace::Commit>>, FeedError> {
+    async fn next(&mut self) -> Result<Option<Vec<meridian_keyspace::Commit>>, LogError> {
         loop {
             if let Some(batch) = self.frames.next().map_err(unavailable)? {
                 return self.decoder.decode(&batch).map(Some).map_err(unavailable);
@@ -360,8 +360,8 @@ struct Opened {
 
 /// The chunks of one snapshot stream.
 struct Pages {
-    recv: Recv,
-    _send: Send,
+    recv: RecvStream,
+    _send: SendStream,
     frames: ChunkReader,
     decoder: ChunkDecoder,
     ready: VecDeque<Vec<Record>>,
@@ -369,7 +369,7 @@ struct Pages {
 }
 
 impl Pages {
-    fn new(send: Send, recv: Recv, received: Arc<AtomicU64>) -> Self {
+    fn new(send: SendStream, recv: RecvStream, received: Arc<AtomicU64>) -> Self {
         Self {
             recv,
             _send: send,
@@ -389,7 +389,7 @@ impl Pages {
             if let Some(records) = self.ready.pop_front() {
                 return Ok(Some(records));
             }
-            match timeout(PIECE_DEADLINE, self.recv.chunk()).await {
+            match timeout(CHUNK_TIMEOUT, self.recv.chunk()).await {
                 Ok(Ok(Some(chunk))) => {
                     self.received
                         .fetch_add(chunk.len() as u64, Ordering::Relaxed);
@@ -405,7 +405,7 @@ impl Pages {
 
 /// A snapshot on its way here.
 struct Joining {
-    upstream: Arc<NodeUpstream>,
+    origin: Arc<NodeOrigin>,
     pages: Pages,
     revision: Revision,
     last_key: Option<Bytes>,
@@ -415,21 +415,21 @@ struct Joining {
 }
 
 impl Joining {
-    async fn next(&mut self) -> Result<Option<Vec<Record>>, FeedError> {
+    async fn next(&mut self) -> Result<Option<Vec<Record>>, LogError> {
         loop {
-            let why = match self.pages.next().await {
+            let reason = match self.pages.next().await {
                 Ok(Some(records)) => {
                     self.arrived(&records);
                     return Ok(Some(records));
                 }
                 Ok(None) if self.progress.keys_done >= self.progress.keys_total => {
-                    self.upstream.progress.send_replace(None);
+                    self.origin.progress.send_replace(None);
                     return Ok(None);
                 }
                 Ok(None) => "the relay ended it early".to_owned(),
-                Err(why) => why,
+                Err(reason) => reason,
             };
-            self.go_on(&why).await?;
+            self.go_on(&reason).await?;
         }
     }
 
@@ -440,17 +440,17 @@ impl Joining {
         if let Some(last) = records.last() {
             self.last_key = Some(Bytes::copy_from_slice(last.key()));
         }
-        self.upstream.progress.send_replace(Some(self.progress));
+        self.origin.progress.send_replace(Some(self.progress));
     }
 
     /// Asks for the rest, wherever the log is taken from now.
-    async fn go_on(&mut self, why: &str) -> Result<(), FeedError> {
-        tracing::info!(%why, revision = %self.revision, keys_done = self.progress.keys_done,
+    async fn go_on(&mut self, reason: &str) -> Result<(), LogError> {
+        tracing::info!(%reason, revision = %self.revision, keys_done = self.progress.keys_done,
             keys_total = self.progress.keys_total, "the snapshot was cut off; going on");
         loop {
             self.fruitless += 1;
-            if self.fruitless > FRUITLESS_MAX {
-                return Err(unavailable(format!("the snapshot was cut off: {why}")));
+            if self.fruitless > RESUME_ATTEMPTS_MAX {
+                return Err(unavailable(format!("the snapshot was cut off: {reason}")));
             }
             self.backoff.pause().await;
             let resume = Resume {
@@ -458,13 +458,13 @@ impl Joining {
                 after_key: self.last_key.clone().unwrap_or_default(),
                 keys_done: self.progress.keys_done,
             };
-            match self.upstream.resume(resume).await {
+            match self.origin.resume(resume).await {
                 Ok(opened) => {
                     self.pages = opened.pages;
                     self.progress.resumed += 1;
                     return Ok(());
                 }
-                Err(FeedError::Compacted { .. }) => {
+                Err(LogError::Compacted { .. }) => {
                     let text = "the snapshot's revision cannot be read any more";
                     return Err(unavailable(text));
                 }
@@ -476,12 +476,12 @@ impl Joining {
 
 impl Drop for Joining {
     fn drop(&mut self) {
-        self.upstream.progress.send_replace(None);
+        self.origin.progress.send_replace(None);
     }
 }
 
-fn unavailable(error: impl ToString) -> FeedError {
-    FeedError::Unavailable(error.to_string())
+fn unavailable(error: impl ToString) -> LogError {
+    LogError::Unavailable(error.to_string())
 }
 
 #[cfg(test)]

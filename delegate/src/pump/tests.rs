@@ -8,23 +8,23 @@ use meridian_runtime::TaskGroup;
 
 use super::*;
 use crate::{
-    relay::Filling,
+    relay::Generation,
     testing::{
-        SOON,
+        TIMEOUT,
         home::{Fault, LogHome},
         log::{commit_of, numbers, rev},
         noise,
     },
 };
 
-struct World {
+struct Fixture {
     home: Arc<LogHome>,
     relay: Arc<Relay>,
     replaced: Arc<Notify>,
     _tasks: TaskGroup,
 }
 
-impl World {
+impl Fixture {
     /// A pump over a home at revision 10 whose log opens with these faults.
     fn new(faults: impl IntoIterator<Item = Fault>) -> Self {
         let (home, relay) = (LogHome::new(10), Relay::new(64 << 20));
@@ -57,12 +57,12 @@ impl World {
                 changes.changed().await.unwrap();
             }
         };
-        let reached = timeout(SOON, reached).await;
+        let reached = timeout(TIMEOUT, reached).await;
         assert!(reached.is_ok(), "{revision}: {:?}", self.relay.at());
     }
 
     /// What the relay holds from `from` on, decoded.
-    fn held(&self, from: i64) -> Vec<i64> {
+    fn revisions(&self, from: i64) -> Vec<i64> {
         let mut place = self.relay.seek(rev(from), None).unwrap();
         let (mut batches, mut decoder) = (Vec::<Batch>::new(), Decoder::new());
         self.relay
@@ -72,121 +72,121 @@ impl World {
         decoded.flat_map(|commits| numbers(&commits)).collect()
     }
 
-    async fn holds_all_of(&self, to: i64) {
+    async fn assert_complete_to(&self, to: i64) {
         self.reaches(to).await;
-        assert_eq!(self.held(11), (11..=to).collect::<Vec<_>>());
+        assert_eq!(self.revisions(11), (11..=to).collect::<Vec<_>>());
     }
 }
 
 #[tokio::test]
-async fn what_waits_goes_into_one_batch_and_what_comes_later_into_the_next() {
-    let world = World::new([]);
-    world.reaches(10).await;
-    world.home.write(1);
-    world.holds_all_of(11).await;
-    world.home.write(500);
-    world.holds_all_of(511).await;
-    assert_eq!(world.home.opened.load(Ordering::SeqCst), 1);
-    let hot = world.relay.hot(world.relay.filling(), rev(12)).unwrap();
-    assert_eq!(hot[0].revision, rev(12));
-    assert_eq!(world.relay.lineage(), Lineage(7));
+async fn commits_are_relayed_from_one_watch() {
+    let fixture = Fixture::new([]);
+    fixture.reaches(10).await;
+    fixture.home.write(1);
+    fixture.assert_complete_to(11).await;
+    fixture.home.write(500);
+    fixture.assert_complete_to(511).await;
+    assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 1);
+    let cached = fixture.relay.cached(fixture.relay.generation(), rev(12)).unwrap();
+    assert_eq!(cached[0].revision, rev(12));
+    assert_eq!(fixture.relay.cluster_id(), ClusterId(7));
 }
 
 #[tokio::test]
-async fn a_gap_is_mended_by_reading_again_from_what_is_due() {
-    let world = World::new([Fault::Gap(13)]);
-    world.reaches(10).await;
-    world.home.write(5);
-    world.holds_all_of(15).await;
+async fn gap_reopens_the_log() {
+    let fixture = Fixture::new([Fault::Gap(13)]);
+    fixture.reaches(10).await;
+    fixture.home.write(5);
+    fixture.assert_complete_to(15).await;
 }
 
 #[tokio::test]
-async fn repetitions_are_dropped() {
-    let world = World::new([Fault::Repeats]);
-    world.reaches(10).await;
+async fn duplicates_are_dropped() {
+    let fixture = Fixture::new([Fault::Duplicates]);
+    fixture.reaches(10).await;
     for to in [11, 13, 19] {
-        world
+        fixture
             .home
-            .write(to - world.relay.at().unwrap().revision.get());
-        world.holds_all_of(to).await;
+            .write(to - fixture.relay.at().unwrap().revision.get());
+        fixture.assert_complete_to(to).await;
     }
-    assert_eq!(world.home.opened.load(Ordering::SeqCst), 1);
+    assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
-async fn a_log_that_breaks_or_ends_goes_on() {
-    let world = World::new([Fault::Breaks(12), Fault::Ends(14), Fault::Ends(16)]);
-    world.reaches(10).await;
+async fn pump_resumes_after_errors() {
+    let fixture = Fixture::new([Fault::FailsAfter(12), Fault::EndsAfter(14), Fault::EndsAfter(16)]);
+    fixture.reaches(10).await;
     for _ in 0..10 {
-        world.home.write(1);
+        fixture.home.write(1);
         tokio::task::yield_now().await;
     }
-    world.holds_all_of(20).await;
-    assert_eq!(world.home.opened.load(Ordering::SeqCst), 4);
+    fixture.assert_complete_to(20).await;
+    assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 4);
 }
 
 #[tokio::test]
 async fn a_log_that_is_silent_while_the_home_is_ahead_is_opened_anew() {
-    let world = World::new([Fault::Silent]);
-    world.reaches(10).await;
-    world.home.write(3);
-    world.holds_all_of(13).await;
-    assert_eq!(world.home.opened.load(Ordering::SeqCst), 2);
+    let fixture = Fixture::new([Fault::Silent]);
+    fixture.reaches(10).await;
+    fixture.home.write(3);
+    fixture.assert_complete_to(13).await;
+    assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 2);
 }
 
 #[tokio::test]
-async fn history_that_is_compacted_away_makes_the_log_begin_anew() {
-    let world = World::new([Fault::Breaks(12)]);
-    world.reaches(10).await;
-    let before = world.relay.filling();
-    world.home.write(10);
-    world.home.compact(20);
-    world.reaches(20).await;
-    assert!(world.relay.seek(rev(13), None).is_err());
-    world.home.write(1);
-    world.reaches(21).await;
-    assert_eq!(world.held(21), [21]);
-    assert_ne!(world.relay.filling(), before);
-    assert_eq!(world.relay.lineage(), Lineage(7));
+async fn compaction_resets_the_window() {
+    let fixture = Fixture::new([Fault::FailsAfter(12)]);
+    fixture.reaches(10).await;
+    let before = fixture.relay.generation();
+    fixture.home.write(10);
+    fixture.home.compact(20);
+    fixture.reaches(20).await;
+    assert!(fixture.relay.seek(rev(13), None).is_err());
+    fixture.home.write(1);
+    fixture.reaches(21).await;
+    assert_eq!(fixture.revisions(21), [21]);
+    assert_ne!(fixture.relay.generation(), before);
+    assert_eq!(fixture.relay.cluster_id(), ClusterId(7));
 }
 
 #[tokio::test]
-async fn another_home_is_another_log() {
-    let world = World::new([]);
-    world.reaches(10).await;
-    world.home.write(4);
-    world.holds_all_of(14).await;
-    let before: Filling = world.relay.filling();
-    world.home.replace(5);
-    world.replaced.notify_one();
-    let mut changes = world.relay.changes();
-    let begun = async {
-        while world.relay.lineage() != Lineage(8) || world.relay.at().is_none() {
+async fn replaced_home_resets_the_window() {
+    let fixture = Fixture::new([]);
+    fixture.reaches(10).await;
+    fixture.home.write(4);
+    fixture.assert_complete_to(14).await;
+    let before: Generation = fixture.relay.generation();
+    fixture.home.replace(5);
+    fixture.replaced.notify_one();
+    let mut changes = fixture.relay.changes();
+    let restarted = async {
+        while fixture.relay.cluster_id() != ClusterId(8) || fixture.relay.at().is_none() {
             changes.changed().await.unwrap();
         }
     };
-    timeout(SOON, begun).await.unwrap();
-    world.home.write(2);
-    world.reaches(7).await;
-    assert_eq!(world.held(6), [6, 7]);
-    assert_ne!(world.relay.filling(), before);
+    timeout(TIMEOUT, restarted).await.unwrap();
+    fixture.home.write(2);
+    fixture.reaches(7).await;
+    assert_eq!(fixture.revisions(6), [6, 7]);
+    assert_ne!(fixture.relay.generation(), before);
 }
 
 #[tokio::test]
-async fn a_revision_that_no_reader_takes_is_left_to_snapshots() {
-    let world = World::new([]);
-    world.reaches(10).await;
-    world.home.write(1);
-    world.holds_all_of(11).await;
+async fn oversized_revision_resets_the_window() {
+    let fixture = Fixture::new([]);
+    fixture.reaches(10).await;
+    fixture.home.write(1);
+    fixture.assert_complete_to(11).await;
     let gigantic = noise(1, READABLE_BYTES_MAX as usize);
-    world.home.commit(commit_of(12, &gigantic));
-    world.home.write(1);
-    world.reaches(13).await;
-    let before = world.relay.seek(rev(12), None).err();
+    fixture.home.commit(commit_of(12, &gigantic));
+    fixture.home.write(1);
+    fixture.reaches(13).await;
+    let before = fixture.relay.seek(rev(12), None).err();
     assert!(
         matches!(before, Some(meridian_revlog::SeekError::Before { .. })),
         "{before:?}"
     );
-    world.home.write(1);
-    world.reaches(14).await;
+    fixture.home.write(1);
+    fixture.reaches(14).await;
 }

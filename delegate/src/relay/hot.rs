@@ -10,10 +10,10 @@ use meridian_keyspace::{Commit, Revision};
 
 /// A replica that is further behind than this decodes: 16 MiB are a second of 16,000 revisions of
 /// a kilobyte.
-const HOT_BYTES: usize = 16 << 20;
+const CACHE_BYTES: usize = 16 << 20;
 
 #[derive(Default)]
-pub(super) struct Hot {
+pub(super) struct CommitCache {
     entries: VecDeque<Entry>,
     bytes: usize,
 }
@@ -24,7 +24,7 @@ struct Entry {
     bytes: usize,
 }
 
-impl Hot {
+impl CommitCache {
     pub(super) fn push(&mut self, commits: Arc<[Commit]>, bytes: usize) {
         let Some(first) = commits.first().map(|commit| commit.revision) else {
             return;
@@ -35,7 +35,7 @@ impl Hot {
             commits,
             bytes,
         });
-        while self.bytes > HOT_BYTES {
+        while self.bytes > CACHE_BYTES {
             let Some(oldest) = self.entries.pop_front() else {
                 break;
             };

@@ -4,19 +4,19 @@
 use meridian_keyspace::WindowLimits;
 
 use super::*;
-use crate::testing::log::{Shown, commit, numbers, replica, rev};
+use crate::testing::log::{FixedReplica, commit, numbers, replica, rev};
 
 const UNLIMITED: WindowLimits = WindowLimits::UNLIMITED;
 
 #[test]
-fn history_is_contiguous_from_what_is_asked_for() {
+fn history_is_contiguous() {
     let replica = replica(UNLIMITED, 11..=700);
-    let (mut due, mut got) = (rev(300), Vec::new());
+    let (mut from, mut got) = (rev(300), Vec::new());
     loop {
-        let commits = history(&replica, due).unwrap();
+        let commits = history(&replica, from).unwrap();
         assert!(commits.len() <= HISTORY_CHANGES);
         let Some(last) = commits.last() else { break };
-        due = last.revision.next();
+        from = last.revision.next();
         got.extend(numbers(&commits));
     }
     assert_eq!(got, (300..=700).collect::<Vec<_>>());
@@ -29,7 +29,7 @@ fn history_is_contiguous_from_what_is_asked_for() {
 }
 
 #[test]
-fn history_that_was_compacted_or_forgotten_is_none() {
+fn compacted_or_evicted_history_is_unavailable() {
     let compacted = replica(UNLIMITED, 11..=50);
     compacted.compact(rev(30));
     assert_eq!(history(&compacted, rev(30)), None);
@@ -41,13 +41,13 @@ fn history_that_was_compacted_or_forgotten_is_none() {
         revisions: 5,
         ..UNLIMITED
     };
-    let forgetful = replica(limits, 11..=50);
-    assert_eq!(history(&forgetful, rev(40)), None);
-    assert_eq!(history(&forgetful, rev(50)).map(|c| c.len()), Some(1));
+    let short = replica(limits, 11..=50);
+    assert_eq!(history(&short, rev(40)), None);
+    assert_eq!(history(&short, rev(50)).map(|c| c.len()), Some(1));
 }
 
 #[tokio::test]
-async fn a_snapshot_in_parts_is_of_one_revision() {
+async fn resumed_snapshot_stays_at_one_revision() {
     let replica = replica(UNLIMITED, 11..=200);
     let counted = count(&replica, None).await.unwrap();
     assert_eq!((counted.revision, counted.keys), (rev(200), 190));
@@ -79,15 +79,15 @@ async fn a_revision_that_cannot_be_read_is_not_counted() {
 }
 
 #[test]
-fn a_replica_of_another_home_is_shown_no_more_and_the_next_one_is() {
+fn invalidated_replica_is_hidden_until_replaced() {
     let slot = ReplicaSlot::default();
-    slot.disown();
+    slot.invalidate();
     assert!(slot.replica().is_none());
-    let shown = Shown::new(&replica(UNLIMITED, 11..=20));
-    slot.fill(Arc::clone(&shown) as Arc<dyn ReplicaSource>);
+    let source = FixedReplica::new(&replica(UNLIMITED, 11..=20));
+    slot.set(Arc::clone(&source) as Arc<dyn ReplicaSource>);
     assert!(slot.replica().is_some());
-    slot.disown();
+    slot.invalidate();
     assert!(slot.replica().is_none());
-    *shown.0.lock() = Some(replica(UNLIMITED, 31..=40));
+    *source.0.lock() = Some(replica(UNLIMITED, 31..=40));
     assert_eq!(slot.replica().unwrap().revision(), rev(40));
 }

@@ -5,55 +5,55 @@
 //! between batches.
 
 use futures_util::StreamExt;
-use meridian_home::{Commits, FollowError};
+use meridian_home::{Commits, WatchError};
 use meridian_keyspace::{Commit, Revision};
-use meridian_revlog::{Batch, Encoder, FeedError, GroupId, batch_commits};
+use meridian_revlog::{Batch, Encoder, LogError, GroupId, batch_commits};
 
-use super::Station;
+use super::LogServer;
 use crate::{metrics, relay::READABLE_BYTES_MAX, replica};
 
 /// Reads on from one revision, which the window does not reach back to.
 pub(super) struct History<'s> {
-    station: &'s Station,
+    server: &'s LogServer,
     encoder: Encoder,
-    due: Revision,
+    from: Revision,
     home: Option<Commits>,
 }
 
 impl<'s> History<'s> {
-    pub(super) fn new(station: &'s Station, from: Revision) -> Self {
+    pub(super) fn new(server: &'s LogServer, from: Revision) -> Self {
         // Groups that are made for one reader have a number of their own.
         let group = GroupId::new(fastrand::u64(..));
         Self {
-            station,
-            encoder: Encoder::new(station.encoder(), group),
-            due: from,
+            server,
+            encoder: Encoder::new(server.encoder(), group),
+            from,
             home: None,
         }
     }
 
     /// The next batches; none when there is nothing after them here yet.
-    pub(super) async fn next(&mut self) -> Result<Vec<Batch>, FeedError> {
+    pub(super) async fn next(&mut self) -> Result<Vec<Batch>, LogError> {
         if self.home.is_none()
-            && let Some(replica) = self.station.replica.replica()
-            && self.station.relay.at().is_some()
-            && let Some(commits) = replica::history(&replica, self.due)
+            && let Some(replica) = self.server.replica.replica()
+            && self.server.relay.at().is_some()
+            && let Some(commits) = replica::history(&replica, self.from)
         {
             metrics::history_from("replica");
             return self.encode(&commits);
         }
-        let Some(home) = &self.station.home else {
+        let Some(home) = &self.server.home else {
             // The home may have it still, which only a hub can tell.
-            return Err(FeedError::Unavailable(format!(
+            return Err(LogError::Unavailable(format!(
                 "revision {} is not here any more; ask a hub",
-                self.due
+                self.from
             )));
         };
         let commits = match &mut self.home {
             Some(commits) => commits,
             none => {
                 metrics::history_from("home");
-                none.insert(home.follow(self.due).await.map_err(failed)?)
+                none.insert(home.follow(self.from).await.map_err(failed)?)
             }
         };
         match commits.next().await {
@@ -61,14 +61,14 @@ impl<'s> History<'s> {
                 let commits = commits.map_err(failed)?;
                 self.encode(&commits)
             }
-            None => Err(FeedError::Unavailable("the home's log ended".to_owned())),
+            None => Err(LogError::Unavailable("the home's log ended".to_owned())),
         }
     }
 
     /// Codes what is due of these commits as batches of a bounded size. What no reader would take
     /// counts as gone, once it is next.
-    fn encode(&mut self, commits: &[Commit]) -> Result<Vec<Batch>, FeedError> {
-        let mut fresh = &commits[commits.partition_point(|commit| commit.revision < self.due)..];
+    fn encode(&mut self, commits: &[Commit]) -> Result<Vec<Batch>, LogError> {
+        let mut fresh = &commits[commits.partition_point(|commit| commit.revision < self.from)..];
         let mut batches = Vec::new();
         while !fresh.is_empty() {
             let (next, rest) = fresh.split_at(batch_commits(fresh));
@@ -77,11 +77,11 @@ impl<'s> History<'s> {
                 self.encoder.restart();
                 if batches.is_empty() {
                     let compacted = batch.last();
-                    return Err(FeedError::Compacted { compacted });
+                    return Err(LogError::Compacted { compacted });
                 }
                 break;
             }
-            self.due = batch.last().next();
+            self.from = batch.last().next();
             batches.push(batch);
             fresh = rest;
         }
@@ -93,9 +93,9 @@ impl<'s> History<'s> {
     }
 }
 
-fn failed(error: FollowError) -> FeedError {
+fn failed(error: WatchError) -> LogError {
     match error {
-        FollowError::Compacted { compacted } => FeedError::Compacted { compacted },
-        FollowError::Call(error) => FeedError::Unavailable(error.message),
+        WatchError::Compacted { compacted } => LogError::Compacted { compacted },
+        WatchError::Call(error) => LogError::Unavailable(error.message),
     }
 }

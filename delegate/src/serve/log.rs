@@ -4,21 +4,21 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use meridian_keyspace::{Fingerprint, KeyScope, Revision, SharedKeyspace};
-use meridian_revlog::{BatchError, Epoch, FeedError, GroupId, Position, SeekError};
+use meridian_revlog::{BatchError, Epoch, LogError, GroupId, Position, SeekError};
 use tokio::{sync::watch, time::timeout};
 
 use super::{
-    BEHIND_PATIENCE, Gate, REQUEST_DEADLINE, Station, Subscription, chase::Chase, history::History,
+    CATCH_UP_TIMEOUT, Gate, REQUEST_TIMEOUT, LogServer, Subscription, chase::Chase, history::History,
     redact::Redactor,
 };
 use crate::{
     link::{
-        Recv, Send, StreamError,
-        wire::{LogReply, Refused, Subscribe, Subscribed, Why},
+        RecvStream, SendStream, StreamError,
+        wire::{LogReply, Rejection, Subscribe, Subscribed, Why},
     },
     machine::Term,
     metrics,
-    relay::{Filling, Gone, Lineage, Place},
+    relay::{Generation, CursorError, ClusterId, ReadCursor},
     replica,
 };
 
@@ -27,11 +27,11 @@ use crate::{
 const STEP_BYTES: usize = 256 << 10;
 
 /// How long the home may take to open its history: less than a subscriber waits for the answer (3 s).
-const HISTORY_PATIENCE: Duration = Duration::from_millis(2500);
+const HISTORY_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Why a subscription ended here.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Ended {
+pub(crate) enum SubscriptionError {
     /// The stream or its link.
     #[error(transparent)]
     Stream(#[from] StreamError),
@@ -43,33 +43,33 @@ pub(crate) enum Ended {
     GateClosed,
     /// What it needs next is gone.
     #[error("the reader has fallen behind all history: {0}")]
-    Lost(FeedError),
+    Lost(LogError),
     /// What it needs next is not of the log that it was accepted for.
     #[error("the log here has begun anew")]
-    Anew,
+    Reset,
     /// A batch could not be decoded for a restricted subscriber.
     #[error(transparent)]
     Corrupt(#[from] BatchError),
 }
 
 /// What is asked for.
-struct Wanted {
+struct Request {
     from: Revision,
     have: Option<(GroupId, u32)>,
     term: Term,
     /// What was judged; another is judged anew.
-    filling: Filling,
+    generation: Generation,
 }
 
 /// Serves one subscription until either side ends it. Only keys in `scope` are sent.
 pub(crate) async fn log(
-    station: &Station,
-    mut send: Send,
-    mut recv: Recv,
+    server: &LogServer,
+    mut send: SendStream,
+    mut recv: RecvStream,
     distance: &'static str,
     scope: &KeyScope,
-) -> Result<(), Ended> {
-    let mut subscribe: Subscribe = recv.message_within(REQUEST_DEADLINE).await?;
+) -> Result<(), SubscriptionError> {
+    let mut subscribe: Subscribe = recv.message_within(REQUEST_TIMEOUT).await?;
     if scope.is_restricted() {
         // The redactor has to decode from the start of a compression group.
         subscribe.have = None;
@@ -78,31 +78,31 @@ pub(crate) async fn log(
             .last_write
             .take_if(|write| !scope.contains(&write.key));
     }
-    let judged = tokio::select! {
-        judged = judge(station, &subscribe) => judged,
-        stopped = send.stopped() => return Err(Ended::Stream(stopped)),
+    let admitted = tokio::select! {
+        admitted = admit(server, &subscribe) => admitted,
+        stopped = send.stopped() => return Err(SubscriptionError::Stream(stopped)),
     };
-    let wanted = match judged {
-        Ok(wanted) => wanted,
-        Err(refused) => {
-            let why = refused.why();
-            metrics::subscription_refused(why.as_str_name());
-            send.message(&LogReply::refused(refused)).await?;
+    let request = match admitted {
+        Ok(request) => request,
+        Err(rejection) => {
+            let reason = rejection.why();
+            metrics::subscription_refused(reason.as_str_name());
+            send.message(&LogReply::refused(rejection)).await?;
             send.finish();
-            return Err(Ended::Refused(why));
+            return Err(SubscriptionError::Refused(reason));
         }
     };
-    let _open = Subscription::opened(&station.served, distance, subscribe.bypass);
-    send.message(&LogReply::subscribed(subscribed(station)))
+    let _open = Subscription::opened(&server.served, distance, subscribe.bypass);
+    send.message(&LogReply::subscribed(subscribed(server)))
         .await?;
-    let mut gate = station.gate.clone();
+    let mut gate = server.gate.clone();
     let stopped = send.stopped();
     let ended = tokio::select! {
-        ended = deliver(station, &mut send, &wanted, scope) => ended,
-        stopped = stopped => Err(Ended::Stream(stopped)),
-        () = shut(&mut gate, wanted.term) => Err(Ended::GateClosed),
+        ended = deliver(server, &mut send, &request, scope) => ended,
+        stopped = stopped => Err(SubscriptionError::Stream(stopped)),
+        () = gate_closed(&mut gate, request.term) => Err(SubscriptionError::GateClosed),
     };
-    if let Err(Ended::Lost(_) | Ended::Anew) = &ended {
+    if let Err(SubscriptionError::Lost(_) | SubscriptionError::Reset) = &ended {
         // What was sent is whole, and is to arrive: the reader comes again for what is behind it.
         send.finish();
     }
@@ -110,7 +110,7 @@ pub(crate) async fn log(
 }
 
 /// Waits until whoever holds `term` may not be served any more.
-async fn shut(gate: &mut watch::Receiver<Gate>, term: Term) {
+async fn gate_closed(gate: &mut watch::Receiver<Gate>, term: Term) {
     if gate.wait_for(|gate| !gate.admits(term)).await.is_err() {
         // Nobody is left who could shut it: a hub's stays open.
         std::future::pending().await
@@ -118,29 +118,29 @@ async fn shut(gate: &mut watch::Receiver<Gate>, term: Term) {
 }
 
 /// Whether it can be served from here.
-async fn judge(station: &Station, subscribe: &Subscribe) -> Result<Wanted, Refused> {
-    let relay = &station.relay;
-    let mut wanted = Wanted {
+async fn admit(server: &LogServer, subscribe: &Subscribe) -> Result<Request, Rejection> {
+    let relay = &server.relay;
+    let mut request = Request {
         from: Revision::new(subscribe.from),
         have: subscribe
             .have
             .map(|have| (GroupId::new(have.group), have.batches)),
         term: Term::new(subscribe.term),
-        filling: relay.filling(),
+        generation: relay.generation(),
     };
-    let gate: Gate = *station.gate.borrow();
-    if !gate.admits(wanted.term) {
-        return Err(Refused::new(Why::NotHeld));
+    let gate: Gate = *server.gate.borrow();
+    if !gate.admits(request.term) {
+        return Err(Rejection::new(Why::NotServing));
     }
-    if wanted.from <= Revision::ZERO {
+    if request.from <= Revision::ZERO {
         // No revision at all: to a home it would mean "from now on".
-        return Err(Refused::compacted(Revision::ZERO));
+        return Err(Rejection::compacted(Revision::ZERO));
     }
     let mut changes = relay.changes();
     let arrives = async {
         loop {
             let ahead = matches!(
-                relay.seek(wanted.from, wanted.have),
+                relay.seek(request.from, request.have),
                 Err(SeekError::Ahead { .. } | SeekError::Unpositioned)
             );
             if !ahead || changes.changed().await.is_err() {
@@ -148,113 +148,113 @@ async fn judge(station: &Station, subscribe: &Subscribe) -> Result<Wanted, Refus
             }
         }
     };
-    let behind = timeout(BEHIND_PATIENCE, arrives).await.is_err();
-    wanted.filling = relay.filling();
-    if !relay.lineage().agrees(Lineage(subscribe.lineage)) {
-        return Err(Refused::new(Why::OtherLineage));
+    let behind = timeout(CATCH_UP_TIMEOUT, arrives).await.is_err();
+    request.generation = relay.generation();
+    if !relay.cluster_id().matches(ClusterId(subscribe.cluster_id)) {
+        return Err(Rejection::new(Why::OtherCluster));
     }
     if let Some(at) = relay.at() {
-        let held = Position {
+        let position = Position {
             epoch: Epoch::new(subscribe.epoch),
-            revision: wanted.from.previous(),
+            revision: request.from.previous(),
         };
         // The older log is ours: the subscriber's is to stay as it is.
-        if held.epoch > at.epoch {
-            return Err(Refused::new(Why::Behind));
+        if position.epoch > at.epoch {
+            return Err(Rejection::new(Why::Behind));
         }
-        if relay.parted(held, at.epoch).is_some() {
-            return Err(Refused::of_epoch(at.epoch));
+        if relay.divergence(position, at.epoch).is_some() {
+            return Err(Rejection::of_epoch(at.epoch));
         }
     }
     if behind {
-        return Err(Refused::new(Why::Behind));
+        return Err(Rejection::new(Why::Behind));
     }
     // A subscriber that continues a group coded here has this history.
-    if relay.resume(wanted.from, wanted.have).is_none() {
-        check_history(station, subscribe).await?;
+    if relay.resume(request.from, request.have).is_none() {
+        check_history(server, subscribe).await?;
     }
-    if let Err(SeekError::Before { first }) = relay.seek(wanted.from, wanted.have) {
+    if let Err(SeekError::Before { first }) = relay.seek(request.from, request.have) {
         // Whether the history before the window reaches back so far is found out now, so that the
         // subscriber hears it as a refusal.
-        let mut history = History::new(station, wanted.from);
-        match timeout(HISTORY_PATIENCE, history.next()).await {
+        let mut history = History::new(server, request.from);
+        match timeout(HISTORY_TIMEOUT, history.next()).await {
             Ok(Ok(_)) => {}
-            Ok(Err(FeedError::Compacted { compacted })) => {
-                return Err(Refused::compacted(compacted.max(first.previous())));
+            Ok(Err(LogError::Compacted { compacted })) => {
+                return Err(Rejection::compacted(compacted.max(first.previous())));
             }
             Ok(Err(
-                FeedError::Parted { .. } | FeedError::Denied(_) | FeedError::Unavailable(_),
+                LogError::Diverged { .. } | LogError::Denied(_) | LogError::Unavailable(_),
             ))
             | Err(_) => {
-                return Err(Refused::new(Why::Behind));
+                return Err(Rejection::new(Why::Behind));
             }
         }
     }
-    Ok(wanted)
+    Ok(request)
 }
 
 /// Refuses a subscriber whose latest write is not in this log, as after a restore of the home.
-async fn check_history(station: &Station, subscribe: &Subscribe) -> Result<(), Refused> {
-    let epoch = station.relay.epoch();
+async fn check_history(server: &LogServer, subscribe: &Subscribe) -> Result<(), Rejection> {
+    let epoch = server.relay.epoch();
     let write = subscribe.last_write.clone().map(Fingerprint::from);
     // Logs of different epochs are compared by the topology record.
     let Some(write) = write.filter(|_| subscribe.epoch == epoch.get()) else {
         return Ok(());
     };
-    let replica = station.replica.of_epoch(epoch);
+    let replica = server.replica.of_epoch(epoch);
     let local = replica.and_then(|replica| replica.read(|keyspace| write.is_in(keyspace)));
-    let is_lost = match (local, &station.home) {
+    let is_lost = match (local, &server.home) {
         (Some(true), _) | (None, None) => false,
         // Either side may be the outdated one. The subscriber turns to a hub, which can decide.
-        (Some(false), None) => return Err(Refused::new(Why::Behind)),
+        (Some(false), None) => return Err(Rejection::new(Why::Behind)),
         (Some(false), Some(_)) => true,
-        (None, Some(home)) => match timeout(HISTORY_PATIENCE, home.has_lost(&write)).await {
+        (None, Some(home)) => match timeout(HISTORY_TIMEOUT, home.has_lost(&write)).await {
             Ok(Ok(is_lost)) => is_lost,
-            Ok(Err(_)) | Err(_) => return Err(Refused::new(Why::Behind)),
+            Ok(Err(_)) | Err(_) => return Err(Rejection::new(Why::Behind)),
         },
     };
     match is_lost {
-        true => Err(Refused::new(Why::OtherLineage)),
+        true => Err(Rejection::new(Why::OtherCluster)),
         false => Ok(()),
     }
 }
 
-fn subscribed(station: &Station) -> Subscribed {
-    let held = station.relay.held();
+fn subscribed(server: &LogServer) -> Subscribed {
+    let position = server.relay.stats();
     Subscribed {
-        lineage: station.relay.lineage().0,
-        epoch: station.relay.epoch().get(),
-        head: held.at.map_or(0, |at| at.revision.get()),
+        cluster_id: server.relay.cluster_id().0,
+        epoch: server.relay.epoch().get(),
+        head: position.at.map_or(0, |at| at.revision.get()),
     }
 }
 
 /// Where the next batches come from.
 enum Tier<'s> {
-    Window(Place),
+    Window(ReadCursor),
     /// The window's end, by a reader that can begin to decode only where a group begins.
-    Join(Place),
+    Join(ReadCursor),
     History(Chase<'s>),
 }
 
 /// Sends the log from what is wanted on; ends only with an error.
 async fn deliver(
-    station: &Station,
-    send: &mut Send,
-    wanted: &Wanted,
+    server: &LogServer,
+    send: &mut SendStream,
+    request: &Request,
     scope: &KeyScope,
-) -> Result<(), Ended> {
-    let relay = &station.relay;
+) -> Result<(), SubscriptionError> {
+    let relay = &server.relay;
     let mut changes = relay.changes();
-    let mut due = wanted.from;
-    let mut tier = place(station, wanted, due, wanted.have)?;
+    let mut next = request.from;
+    let mut tier = choose_tier(server, request, next, request.have)?;
     let mut batches = Vec::new();
     let mut redactor =
-        (scope.is_restricted()).then(|| Redactor::new(scope.clone(), due, station.encoder()));
+        (scope.is_restricted()).then(|| Redactor::new(scope.clone(), next, server.encoder()));
     loop {
         changes.mark_unchanged();
         match &mut tier {
-            Tier::Window(place) | Tier::Join(place) => {
-                match relay.read(place, STEP_BYTES, &mut batches) {
+            Tier::Window(cursor) | Tier::Join(cursor) => {
+                match relay.read(cursor, STEP_BYTES, &mut batches) {
                     Ok(()) if batches.is_empty() => {
                         if changes.changed().await.is_err() {
                             return Ok(());
@@ -262,19 +262,19 @@ async fn deliver(
                         continue;
                     }
                     Ok(()) => {}
-                    Err(Gone::Evicted) => {
-                        tier = self::place(station, wanted, due, None)?;
+                    Err(CursorError::Evicted) => {
+                        tier = self::choose_tier(server, request, next, None)?;
                         continue;
                     }
-                    Err(Gone::Refilled) => return Err(Ended::Anew),
+                    Err(CursorError::Reset) => return Err(SubscriptionError::Reset),
                 }
             }
-            Tier::History(chase) => {
-                batches = chase.next(&mut changes).await.map_err(Ended::Lost)?;
+            Tier::History(history) => {
+                batches = history.next(&mut changes).await.map_err(SubscriptionError::Lost)?;
             }
         }
-        if relay.filling() != wanted.filling {
-            return Err(Ended::Anew);
+        if relay.generation() != request.generation {
+            return Err(SubscriptionError::Reset);
         }
         if let Tier::Join(joined) = &tier {
             let begins = batches.first().is_some_and(|first| first.start().is_some());
@@ -282,13 +282,13 @@ async fn deliver(
             if !begins {
                 // It was being coded while the wish was made: send the group from its start.
                 batches.clear();
-                tier = place_behind(station, wanted, due, None)?;
+                tier = from_group_start(server, request, next, None)?;
                 continue;
             }
             tier = Tier::Window(joined);
         }
         if let Some(last) = batches.last() {
-            due = due.max(last.last().next());
+            next = next.max(last.last().next());
         }
         if let Some(redactor) = &mut redactor {
             let redacted = batches
@@ -301,11 +301,11 @@ async fn deliver(
             .map(|batch| batch.frame().clone())
             .collect();
         send.chunks(&mut chunks).await?;
-        if let Tier::History(chase) = &mut tier {
-            if let Some(place) = behind_history(station, wanted, due) {
-                tier = place?;
-            } else if chase.is_vain(due) {
-                tier = place_behind(station, wanted, due, None)?;
+        if let Tier::History(history) = &mut tier {
+            if let Some(cursor) = enter_window(server, request, next) {
+                tier = cursor?;
+            } else if history.should_give_up(next) {
+                tier = from_group_start(server, request, next, None)?;
             }
         }
     }
@@ -313,57 +313,57 @@ async fn deliver(
 
 /// Where a reader that holds all before `due`, and of no group here, goes on; history if nothing
 /// else.
-fn place<'s>(
-    station: &'s Station,
-    wanted: &Wanted,
-    due: Revision,
+fn choose_tier<'s>(
+    server: &'s LogServer,
+    request: &Request,
+    next: Revision,
     have: Option<(GroupId, u32)>,
-) -> Result<Tier<'s>, Ended> {
-    let relay = &station.relay;
-    if let Some(place) = relay.resume(due, have)
-        && place.filling() == wanted.filling
+) -> Result<Tier<'s>, SubscriptionError> {
+    let relay = &server.relay;
+    if let Some(cursor) = relay.resume(next, have)
+        && cursor.generation() == request.generation
     {
-        return Ok(Tier::Window(place));
+        return Ok(Tier::Window(cursor));
     }
-    if let Some(place) = behind_history(station, wanted, due) {
-        return place;
+    if let Some(cursor) = enter_window(server, request, next) {
+        return cursor;
     }
     // A group that is under way may be megabytes, which a bad way carries in minutes. What is
     // missing from it to its end is coded anew for this reader, from where it stands.
-    let reaches = |replica: &Arc<SharedKeyspace>| replica::history(replica, due).is_some();
-    match relay.at().is_some() && station.replica.replica().as_ref().is_some_and(reaches) {
-        true => Ok(Tier::History(Chase::new(station, due))),
-        false => place_behind(station, wanted, due, have),
+    let reaches = |replica: &Arc<SharedKeyspace>| replica::history(replica, next).is_some();
+    match relay.at().is_some() && server.replica.replica().as_ref().is_some_and(reaches) {
+        true => Ok(Tier::History(Chase::new(server, next))),
+        false => from_group_start(server, request, next, have),
     }
 }
 
 /// The way from history into the window, if it is open: where the log is coded, at its very end,
 /// for there a group can be made to begin; elsewhere wherever the window holds what is due.
-fn behind_history<'s>(
-    station: &'s Station,
-    wanted: &Wanted,
-    due: Revision,
-) -> Option<Result<Tier<'s>, Ended>> {
-    if station.home.is_none() {
-        let holds = station.relay.seek(due, None).is_ok();
-        return holds.then(|| place_behind(station, wanted, due, None));
+fn enter_window<'s>(
+    server: &'s LogServer,
+    request: &Request,
+    next: Revision,
+) -> Option<Result<Tier<'s>, SubscriptionError>> {
+    if server.home.is_none() {
+        let holds = server.relay.seek(next, None).is_ok();
+        return holds.then(|| from_group_start(server, request, next, None));
     }
-    let place = station.relay.join(due)?;
-    Some(match place.filling() == wanted.filling {
-        true => Ok(Tier::Join(place)),
-        false => Err(Ended::Anew),
+    let cursor = server.relay.join(next)?;
+    Some(match cursor.generation() == request.generation {
+        true => Ok(Tier::Join(cursor)),
+        false => Err(SubscriptionError::Reset),
     })
 }
 
-fn place_behind<'s>(
-    station: &'s Station,
-    wanted: &Wanted,
-    due: Revision,
+fn from_group_start<'s>(
+    server: &'s LogServer,
+    request: &Request,
+    next: Revision,
     have: Option<(GroupId, u32)>,
-) -> Result<Tier<'s>, Ended> {
-    match station.relay.seek(due, have) {
-        Ok(place) if place.filling() == wanted.filling => Ok(Tier::Window(place)),
-        Ok(_) | Err(SeekError::Unpositioned | SeekError::Ahead { .. }) => Err(Ended::Anew),
-        Err(SeekError::Before { .. }) => Ok(Tier::History(Chase::new(station, due))),
+) -> Result<Tier<'s>, SubscriptionError> {
+    match server.relay.seek(next, have) {
+        Ok(cursor) if cursor.generation() == request.generation => Ok(Tier::Window(cursor)),
+        Ok(_) | Err(SeekError::Unpositioned | SeekError::Ahead { .. }) => Err(SubscriptionError::Reset),
+        Err(SeekError::Before { .. }) => Ok(Tier::History(Chase::new(server, next))),
     }
 }

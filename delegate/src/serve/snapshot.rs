@@ -10,51 +10,51 @@ use meridian_keyspace::{KeyScope, KeySpan, ReadError, Revision, SharedKeyspace};
 use meridian_revlog::{CHUNK_RAW_BYTES, ChunkEncoder, chunk_records};
 use tokio::time::timeout;
 
-use super::{BEHIND_PATIENCE, Gate, REQUEST_DEADLINE, Station, redact::is_visible};
+use super::{CATCH_UP_TIMEOUT, Gate, REQUEST_TIMEOUT, LogServer, redact::is_visible};
 use crate::{
     link::{
-        Recv, Send, StreamError,
-        wire::{Refused, SnapshotHead, SnapshotReply, SnapshotRequest, Why},
+        RecvStream, SendStream, StreamError,
+        wire::{Rejection, SnapshotHead, SnapshotReply, SnapshotRequest, Why},
     },
     machine::Term,
     metrics,
-    relay::Lineage,
-    replica::{self, Chunks, Counted, first_key},
+    relay::ClusterId,
+    replica::{self, Chunks, KeyCount, first_key},
 };
 
 /// How long a joiner waits for its turn: less than it waits for the answer (20 s).
-const TURN_PATIENCE: Duration = Duration::from_secs(15);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a joiner may take to take one chunk off us: as long as it waits for one itself. One that
 /// takes none keeps a turn and a revision of the replica from being forgotten.
-const CHUNK_DEADLINE: Duration = Duration::from_secs(20);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Between two looks at a replica that is behind.
-const REPLICA_PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Serves one snapshot, or the rest of one. Only keys in `scope` are sent.
 pub(crate) async fn snapshot(
-    station: &Station,
-    mut send: Send,
-    mut recv: Recv,
+    server: &LogServer,
+    mut send: SendStream,
+    mut recv: RecvStream,
     scope: &KeyScope,
 ) -> Result<(), StreamError> {
-    let request: SnapshotRequest = recv.message_within(REQUEST_DEADLINE).await?;
-    let _place = match timeout(TURN_PATIENCE, station.snapshots.acquire()).await {
-        Ok(place) => place,
-        Err(_) => return refuse(send, Why::Behind).await,
+    let request: SnapshotRequest = recv.message_within(REQUEST_TIMEOUT).await?;
+    let _permit = match timeout(QUEUE_TIMEOUT, server.snapshots.acquire()).await {
+        Ok(permit) => permit,
+        Err(_) => return reject(send, Why::Behind).await,
     };
-    let (replica, counted) = match judge(station, &request).await {
-        Ok(judged) => judged,
-        Err(why) => return refuse(send, why).await,
+    let (replica, counted) = match admit(server, &request).await {
+        Ok(admitted) => admitted,
+        Err(reason) => return reject(send, reason).await,
     };
     let Ok(keys_total) = visible_keys(&replica, &counted, scope).await else {
-        return refuse(send, Why::Compacted).await;
+        return reject(send, Why::Compacted).await;
     };
     let _open = metrics::SnapshotServed::opened();
     let head = SnapshotHead {
-        lineage: station.relay.lineage().0,
-        epoch: station.relay.epoch().get(),
+        cluster_id: server.relay.cluster_id().0,
+        epoch: server.relay.epoch().get(),
         revision: counted.revision.get(),
         keys_total,
     };
@@ -70,11 +70,11 @@ pub(crate) async fn snapshot(
         records.retain(|record| is_visible(scope, record));
         let mut rest = records.as_slice();
         while !rest.is_empty() {
-            let (next, behind) = rest.split_at(chunk_records(rest));
+            let (next, tail) = rest.split_at(chunk_records(rest));
             let mut chunk = [encoder.encode(next)];
-            let sent = timeout(CHUNK_DEADLINE, send.chunks(&mut chunk)).await;
-            sent.unwrap_or(Err(StreamError::TooLate(CHUNK_DEADLINE)))?;
-            rest = behind;
+            let sent = timeout(CHUNK_TIMEOUT, send.chunks(&mut chunk)).await;
+            sent.unwrap_or(Err(StreamError::Timeout(CHUNK_TIMEOUT)))?;
+            rest = tail;
         }
     }
     send.finish();
@@ -83,7 +83,7 @@ pub(crate) async fn snapshot(
 
 async fn visible_keys(
     replica: &Arc<SharedKeyspace>,
-    all: &Counted,
+    all: &KeyCount,
     scope: &KeyScope,
 ) -> Result<u64, ReadError> {
     if !scope.is_restricted() {
@@ -102,39 +102,39 @@ async fn visible_keys(
     Ok(keys)
 }
 
-async fn refuse(mut send: Send, why: Why) -> Result<(), StreamError> {
-    send.message(&SnapshotReply::refused(Refused::new(why)))
+async fn reject(mut send: SendStream, reason: Why) -> Result<(), StreamError> {
+    send.message(&SnapshotReply::refused(Rejection::new(reason)))
         .await?;
     send.finish();
     Ok(())
 }
 
 /// Whether it can be served from here; if so, from what, and what there is.
-async fn judge(
-    station: &Station,
+async fn admit(
+    server: &LogServer,
     request: &SnapshotRequest,
-) -> Result<(Arc<SharedKeyspace>, Counted), Why> {
+) -> Result<(Arc<SharedKeyspace>, KeyCount), Why> {
     // The replica is looked at after the log, so it is not of a home before this one.
-    let filling = station.relay.filling();
-    let gate: Gate = *station.gate.borrow();
+    let generation = server.relay.generation();
+    let gate: Gate = *server.gate.borrow();
     if !gate.admits(Term::new(request.term)) {
-        return Err(Why::NotHeld);
+        return Err(Why::NotServing);
     }
-    if !station.relay.lineage().agrees(Lineage(request.lineage)) {
-        return Err(Why::OtherLineage);
+    if !server.relay.cluster_id().matches(ClusterId(request.cluster_id)) {
+        return Err(Why::OtherCluster);
     }
-    let Some(replica) = station.replica.replica() else {
+    let Some(replica) = server.replica.replica() else {
         return Err(Why::Behind);
     };
-    let wanted = request
+    let revision = request
         .resume
         .as_ref()
         .map(|resume| Revision::new(resume.revision));
-    let counted = counted(station, &replica, wanted).await?;
+    let counted = count_keys(server, &replica, revision).await?;
     // What follows it must be here too, so that the tail can flow beside it.
-    let mut changes = station.relay.changes();
+    let mut changes = server.relay.changes();
     let reached = async {
-        while station
+        while server
             .relay
             .at()
             .is_none_or(|at| at.revision < counted.revision)
@@ -144,10 +144,10 @@ async fn judge(
             }
         }
     };
-    if timeout(BEHIND_PATIENCE, reached).await.is_err() {
+    if timeout(CATCH_UP_TIMEOUT, reached).await.is_err() {
         return Err(Why::Behind);
     }
-    if station.relay.filling() != filling {
+    if server.relay.generation() != generation {
         // The log has begun anew meanwhile: perhaps of another home than the replica is.
         return Err(Why::Behind);
     }
@@ -155,27 +155,27 @@ async fn judge(
 }
 
 /// Counts the keys; a revision that the replica has yet to reach is waited for a while.
-async fn counted(
-    station: &Station,
+async fn count_keys(
+    server: &LogServer,
     replica: &Arc<SharedKeyspace>,
-    wanted: Option<Revision>,
-) -> Result<Counted, Why> {
-    let mut changes = station.relay.changes();
+    revision: Option<Revision>,
+) -> Result<KeyCount, Why> {
+    let mut changes = server.relay.changes();
     let counting = async {
         loop {
-            match replica::count(replica, wanted).await {
+            match replica::count(replica, revision).await {
                 Ok(counted) => return Ok(counted),
-                Err(ReadError::Compacted { .. } | ReadError::Forgotten { .. }) => {
+                Err(ReadError::Compacted { .. } | ReadError::Evicted { .. }) => {
                     return Err(Why::Compacted);
                 }
                 Err(ReadError::Future { .. }) => {
                     // The replica follows the log, a moment behind.
-                    let _ = timeout(REPLICA_PAUSE, changes.changed()).await;
+                    let _ = timeout(POLL_INTERVAL, changes.changed()).await;
                 }
             }
         }
     };
-    timeout(BEHIND_PATIENCE, counting)
+    timeout(CATCH_UP_TIMEOUT, counting)
         .await
         .unwrap_or(Err(Why::Behind))
 }

@@ -8,38 +8,38 @@ use tokio::time::timeout;
 use super::*;
 use crate::{
     link::{
-        Kind, Recv, Send,
+        StreamKind, RecvStream, SendStream,
         wire::{
-            LogReply, Refused, Resume, SnapshotHead, SnapshotReply, SnapshotRequest, Subscribe, Why,
+            LogReply, Rejection, Resume, SnapshotHead, SnapshotReply, SnapshotRequest, Subscribe, Why,
         },
     },
-    relay::Lineage,
+    relay::ClusterId,
     replica::ReplicaSource,
     testing::{
-        Pair, SOON,
+        LinkPair, TIMEOUT,
         home::{Fault, LogHome},
-        log::{Shown, at, batches, commit, commit_of, encoder, replica, rev},
+        log::{FixedReplica, at, batches, commit, commit_of, encoder, replica, rev},
         noise,
     },
 };
 
 const LARGE: usize = 64 << 20;
 
-struct World {
-    pair: Pair,
+struct Fixture {
+    pair: LinkPair,
     relay: Arc<Relay>,
     gate: watch::Sender<Gate>,
-    shown: Arc<Shown>,
-    station: Arc<Station>,
+    source: Arc<FixedReplica>,
+    server: Arc<LogServer>,
 }
 
-impl World {
+impl Fixture {
     async fn new(home: Option<Arc<LogHome>>) -> Self {
-        let pair = Pair::new().await;
+        let pair = LinkPair::new().await;
         let (relay, gate) = (Relay::new(LARGE), watch::Sender::new(Gate::Open));
-        let (shown, slot) = (Arc::<Shown>::default(), Arc::<ReplicaSlot>::default());
-        slot.fill(Arc::clone(&shown) as Arc<dyn ReplicaSource>);
-        let station = Arc::new(Station {
+        let (source, slot) = (Arc::<FixedReplica>::default(), Arc::<ReplicaSlot>::default());
+        slot.set(Arc::clone(&source) as Arc<dyn ReplicaSource>);
+        let server = Arc::new(LogServer {
             relay: Arc::clone(&relay),
             replica: slot,
             home: home.map(|home| home as Arc<dyn Home>),
@@ -49,17 +49,17 @@ impl World {
             snapshots: Semaphore::new(SNAPSHOTS_MAX),
         });
         let (link, tasks) = (pair.accepted.clone(), pair.hub.tasks.clone());
-        let serving = Arc::clone(&station);
+        let serving = Arc::clone(&server);
         pair.hub.tasks.spawn("serve", async move {
             while let Some((kind, send, recv)) = link.accept().await {
-                let station = Arc::clone(&serving);
+                let server = Arc::clone(&serving);
                 tasks.spawn("stream", async move {
                     match kind {
-                        Kind::Log => {
-                            drop(log(&station, send, recv, "lan", &Default::default()).await)
+                        StreamKind::Log => {
+                            drop(log(&server, send, recv, "lan", &Default::default()).await)
                         }
-                        Kind::Snapshot => {
-                            drop(snapshot(&station, send, recv, &Default::default()).await)
+                        StreamKind::Snapshot => {
+                            drop(snapshot(&server, send, recv, &Default::default()).await)
                         }
                         other => panic!("{other:?}"),
                     }
@@ -70,16 +70,16 @@ impl World {
             pair,
             relay,
             gate,
-            shown,
-            station,
+            source,
+            server,
         }
     }
 
     /// The relay holds these revisions of this home, as groups of their own.
-    fn fill(&self, lineage: u64, revisions: std::ops::RangeInclusive<i64>) {
+    fn fill(&self, cluster_id: u64, revisions: std::ops::RangeInclusive<i64>) {
         self.relay
-            .position(Lineage(lineage), at(revisions.start() - 1));
-        for batch in batches(&mut encoder(lineage << 8, 1), revisions) {
+            .position(ClusterId(cluster_id), at(revisions.start() - 1));
+        for batch in batches(&mut encoder(cluster_id << 8, 1), revisions) {
             self.relay.push(batch, None).unwrap();
         }
     }
@@ -89,51 +89,51 @@ impl World {
         self.relay.push(batches.remove(0), None).unwrap();
     }
 
-    fn show(&self, replica: &Arc<SharedKeyspace>) {
-        *self.shown.0.lock() = Some(Arc::clone(replica));
+    fn set_replica(&self, replica: &Arc<SharedKeyspace>) {
+        *self.source.0.lock() = Some(Arc::clone(replica));
     }
 
-    async fn subscribe(&self, from: i64, lineage: u64, term: u64) -> Result<Reading, Refused> {
+    async fn subscribe(&self, from: i64, cluster_id: u64, term: u64) -> Result<Subscriber, Rejection> {
         let subscribe = Subscribe {
-            lineage,
+            cluster_id,
             from,
             term,
             ..Subscribe::default()
         };
-        self.ask_for(subscribe).await
+        self.send_subscribe(subscribe).await
     }
 
-    async fn subscribe_in(&self, epoch: u64, from: i64) -> Result<Reading, Refused> {
+    async fn subscribe_in(&self, epoch: u64, from: i64) -> Result<Subscriber, Rejection> {
         let subscribe = Subscribe {
             epoch,
             from,
             ..Subscribe::default()
         };
-        self.ask_for(subscribe).await
+        self.send_subscribe(subscribe).await
     }
 
-    async fn ask_for(&self, subscribe: Subscribe) -> Result<Reading, Refused> {
+    async fn send_subscribe(&self, subscribe: Subscribe) -> Result<Subscriber, Rejection> {
         let (from, link) = (subscribe.from, &self.pair.link);
-        let (mut send, mut recv) = link.open(Kind::Log).await.unwrap();
+        let (mut send, mut recv) = link.open(StreamKind::Log).await.unwrap();
         send.message(&subscribe).await.unwrap();
-        let reply: LogReply = recv.message_within(SOON).await.unwrap();
+        let reply: LogReply = recv.message_within(TIMEOUT).await.unwrap();
         reply.into_result()?;
-        Ok(Reading {
+        Ok(Subscriber {
             recv,
             _send: send,
             frames: FrameReader::new(),
             decoder: Decoder::new(),
-            due: from,
+            next: from,
         })
     }
 
-    async fn refused(&self, from: i64, lineage: u64, term: u64) -> Why {
-        let reading = self.subscribe(from, lineage, term).await;
-        reading.err().expect("it is refused").why()
+    async fn refused(&self, from: i64, cluster_id: u64, term: u64) -> Why {
+        let subscriber = self.subscribe(from, cluster_id, term).await;
+        subscriber.err().expect("it is refused").why()
     }
 
-    async fn ask(&self, resume: Option<i64>) -> (Result<SnapshotHead, Refused>, Send, Recv) {
-        let (mut send, mut recv) = self.pair.link.open(Kind::Snapshot).await.unwrap();
+    async fn request_snapshot(&self, resume: Option<i64>) -> (Result<SnapshotHead, Rejection>, SendStream, RecvStream) {
+        let (mut send, mut recv) = self.pair.link.open(StreamKind::Snapshot).await.unwrap();
         let resume = resume.map(|revision| Resume {
             revision,
             ..Resume::default()
@@ -143,36 +143,36 @@ impl World {
             ..SnapshotRequest::default()
         };
         send.message(&request).await.unwrap();
-        let reply: SnapshotReply = recv.message_within(SOON).await.unwrap();
+        let reply: SnapshotReply = recv.message_within(TIMEOUT).await.unwrap();
         (reply.into_result(), send, recv)
     }
 }
 
-struct Reading {
-    recv: Recv,
-    _send: Send,
+struct Subscriber {
+    recv: RecvStream,
+    _send: SendStream,
     frames: FrameReader,
     decoder: Decoder,
-    due: i64,
+    next: i64,
 }
 
-impl Reading {
+impl Subscriber {
     /// Reads up to `revision`, each revision once and in order.
     async fn reads_to(&mut self, revision: i64) {
-        let reading = async {
-            while self.due <= revision {
+        let subscriber = async {
+            while self.next <= revision {
                 let ended = self.step().await;
-                assert!(ended.is_none(), "{ended:?} at {}", self.due);
+                assert!(ended.is_none(), "{ended:?} at {}", self.next);
             }
         };
-        let reading = timeout(SOON, reading).await;
-        assert!(reading.is_ok(), "it stays at {}", self.due);
-        assert_eq!(self.due, revision + 1);
+        let subscriber = timeout(TIMEOUT, subscriber).await;
+        assert!(subscriber.is_ok(), "it stays at {}", self.next);
+        assert_eq!(self.next, revision + 1);
     }
 
     /// Why it ended, having brought nothing more.
     async fn ends(&mut self) -> String {
-        let due = self.due;
+        let next = self.next;
         let ending = async {
             loop {
                 if let Some(ended) = self.step().await {
@@ -180,8 +180,8 @@ impl Reading {
                 }
             }
         };
-        let ended = timeout(SOON, ending).await.expect("it ends");
-        assert_eq!(self.due, due, "something came before the end");
+        let ended = timeout(TIMEOUT, ending).await.expect("it ends");
+        assert_eq!(self.next, next, "something came before the end");
         ended
     }
 
@@ -193,9 +193,9 @@ impl Reading {
         }
         while let Some(batch) = self.frames.next().unwrap() {
             for commit in self.decoder.decode(&batch).unwrap() {
-                if commit.revision.get() >= self.due {
-                    assert_eq!(commit.revision.get(), self.due);
-                    self.due += 1;
+                if commit.revision.get() >= self.next {
+                    assert_eq!(commit.revision.get(), self.next);
+                    self.next += 1;
                 }
             }
         }
@@ -204,49 +204,49 @@ impl Reading {
 }
 
 #[tokio::test]
-async fn the_window_is_read_from_any_revision_and_goes_on() {
-    let world = World::new(None).await;
-    world.fill(1, 11..=40);
-    let mut all = world.subscribe(11, 1, 0).await.unwrap();
-    let mut late = world.subscribe(33, 0, 0).await.unwrap();
-    let mut next = world.subscribe(41, 1, 0).await.unwrap();
-    for reading in [&mut all, &mut late] {
-        reading.reads_to(40).await;
+async fn subscription_starts_at_any_revision() {
+    let fixture = Fixture::new(None).await;
+    fixture.fill(1, 11..=40);
+    let mut all = fixture.subscribe(11, 1, 0).await.unwrap();
+    let mut late = fixture.subscribe(33, 0, 0).await.unwrap();
+    let mut next = fixture.subscribe(41, 1, 0).await.unwrap();
+    for subscriber in [&mut all, &mut late] {
+        subscriber.reads_to(40).await;
     }
-    world.push(9, 41);
-    for reading in [&mut all, &mut late, &mut next] {
-        reading.reads_to(41).await;
+    fixture.push(9, 41);
+    for subscriber in [&mut all, &mut late, &mut next] {
+        subscriber.reads_to(41).await;
     }
-    assert_eq!(world.station.served.subscribers(), 3);
+    assert_eq!(fixture.server.served.subscribers(), 3);
 }
 
 #[tokio::test]
-async fn a_reader_is_not_led_from_one_log_into_another() {
-    let world = World::new(None).await;
-    world.fill(1, 11..=12);
-    let mut reading = world.subscribe(11, 1, 0).await.unwrap();
-    reading.reads_to(12).await;
+async fn subscription_ends_when_the_cluster_changes() {
+    let fixture = Fixture::new(None).await;
+    fixture.fill(1, 11..=12);
+    let mut subscriber = fixture.subscribe(11, 1, 0).await.unwrap();
+    subscriber.reads_to(12).await;
     // Another home, of which the same revision is next.
-    world.relay.position(Lineage(2), at(12));
-    world.push(2, 13);
-    reading.ends().await;
-    assert_eq!(world.refused(13, 1, 0).await, Why::OtherLineage);
-    let mut anew = world.subscribe(13, 2, 0).await.unwrap();
-    anew.reads_to(13).await;
+    fixture.relay.position(ClusterId(2), at(12));
+    fixture.push(2, 13);
+    subscriber.ends().await;
+    assert_eq!(fixture.refused(13, 1, 0).await, Why::OtherCluster);
+    let mut second = fixture.subscribe(13, 2, 0).await.unwrap();
+    second.reads_to(13).await;
 }
 
 #[tokio::test]
 async fn history_is_read_from_the_home_until_the_window_is_reached() {
     let home = LogHome::new(10);
     home.write(30);
-    let world = World::new(Some(Arc::clone(&home))).await;
-    world.fill(7, 31..=40);
-    let mut reading = world.subscribe(15, 7, 0).await.unwrap();
-    reading.reads_to(40).await;
-    world.push(9, 41);
-    reading.reads_to(41).await;
+    let fixture = Fixture::new(Some(Arc::clone(&home))).await;
+    fixture.fill(7, 31..=40);
+    let mut subscriber = fixture.subscribe(15, 7, 0).await.unwrap();
+    subscriber.reads_to(40).await;
+    fixture.push(9, 41);
+    subscriber.reads_to(41).await;
     home.compact(25);
-    let refused = world.subscribe(15, 7, 0).await.err().unwrap();
+    let refused = fixture.subscribe(15, 7, 0).await.err().unwrap();
     assert_eq!((refused.why(), refused.compacted), (Why::Compacted, 30));
 }
 
@@ -254,71 +254,71 @@ async fn history_is_read_from_the_home_until_the_window_is_reached() {
 async fn history_is_read_from_the_replica_first() {
     let home = LogHome::new(10);
     home.compact(99);
-    let world = World::new(Some(Arc::clone(&home))).await;
-    world.show(&replica(WindowLimits::UNLIMITED, 11..=35));
-    world.fill(7, 31..=40);
-    let mut reading = world.subscribe(15, 7, 0).await.unwrap();
-    reading.reads_to(40).await;
-    assert_eq!(world.refused(5, 7, 0).await, Why::Compacted);
+    let fixture = Fixture::new(Some(Arc::clone(&home))).await;
+    fixture.set_replica(&replica(WindowLimits::UNLIMITED, 11..=35));
+    fixture.fill(7, 31..=40);
+    let mut subscriber = fixture.subscribe(15, 7, 0).await.unwrap();
+    subscriber.reads_to(40).await;
+    assert_eq!(fixture.refused(5, 7, 0).await, Why::Compacted);
 }
 
 #[tokio::test]
-async fn a_delegate_that_has_not_the_history_does_not_say_that_it_is_gone() {
-    let world = World::new(None).await;
-    world.fill(1, 101..=110);
-    assert_eq!(world.refused(50, 1, 0).await, Why::Behind);
+async fn delegate_without_history_does_not_report_compaction() {
+    let fixture = Fixture::new(None).await;
+    fixture.fill(1, 101..=110);
+    assert_eq!(fixture.refused(50, 1, 0).await, Why::Behind);
 }
 
 #[tokio::test]
-async fn a_home_that_does_not_answer_is_not_waited_for() {
+async fn history_request_to_the_home_times_out() {
     let home = LogHome::new(10);
     home.write(30);
     home.faults([Fault::Hangs]);
-    let world = World::new(Some(home)).await;
-    world.fill(7, 31..=40);
-    assert_eq!(world.refused(15, 7, 0).await, Why::Behind);
+    let fixture = Fixture::new(Some(home)).await;
+    fixture.fill(7, 31..=40);
+    assert_eq!(fixture.refused(15, 7, 0).await, Why::Behind);
 }
 
 #[tokio::test]
-async fn a_revision_that_no_reader_takes_counts_as_gone() {
+async fn oversized_revision_is_reported_as_compacted() {
     let home = LogHome::new(10);
     home.write(2);
     let gigantic = noise(1, crate::relay::READABLE_BYTES_MAX as usize);
     home.commit(commit_of(13, &gigantic));
     home.write(2);
-    let world = World::new(Some(home)).await;
-    world.fill(7, 15..=15);
-    let mut reading = world.subscribe(11, 7, 0).await.unwrap();
-    reading.reads_to(12).await;
-    reading.ends().await;
-    let refused = world.subscribe(13, 7, 0).await.err().unwrap();
+    let fixture = Fixture::new(Some(home)).await;
+    fixture.fill(7, 15..=15);
+    let mut subscriber = fixture.subscribe(11, 7, 0).await.unwrap();
+    subscriber.reads_to(12).await;
+    subscriber.ends().await;
+    let refused = fixture.subscribe(13, 7, 0).await.err().unwrap();
     assert_eq!((refused.why(), refused.compacted), (Why::Compacted, 14));
 }
 
 #[tokio::test]
-async fn what_cannot_be_served_is_refused_for_its_reason() {
-    let world = World::new(None).await;
-    assert_eq!(world.refused(11, 1, 0).await, Why::Behind);
-    world.fill(1, 11..=20);
-    assert_eq!(world.refused(22, 1, 0).await, Why::Behind);
-    assert_eq!(world.refused(11, 2, 0).await, Why::OtherLineage);
+async fn rejections_state_the_reason() {
+    let fixture = Fixture::new(None).await;
+    assert_eq!(fixture.refused(11, 1, 0).await, Why::Behind);
+    fixture.fill(1, 11..=20);
+    assert_eq!(fixture.refused(22, 1, 0).await, Why::Behind);
+    assert_eq!(fixture.refused(11, 2, 0).await, Why::OtherCluster);
     for nonsense in [0, -1, i64::MIN] {
-        assert_eq!(world.refused(nonsense, 1, 0).await, Why::Compacted);
+        assert_eq!(fixture.refused(nonsense, 1, 0).await, Why::Compacted);
     }
-    assert_eq!(world.refused(i64::MAX, 1, 0).await, Why::Behind);
+    assert_eq!(fixture.refused(i64::MAX, 1, 0).await, Why::Behind);
 }
 
 #[tokio::test]
-async fn the_older_epoch_is_in_the_wrong() {
-    let world = World::new(None).await;
+async fn newer_epoch_wins() {
+    let fixture = Fixture::new(None).await;
     let position = Position {
         epoch: Epoch::new(2),
         ..at(20)
     };
-    world.relay.position(Lineage(1), position);
+    fixture.relay.position(ClusterId(1), position);
     let refused = async |epoch| {
-        let reading = world.subscribe_in(epoch, 21).await;
-        reading.err().map(|refused| refused.why())
+        let subscriber = fixture.subscribe_in(epoch, 21).await;
+        subscriber.err().map(|refused| refused.why())
     };
     assert_eq!(refused(1).await, Some(Why::OtherEpoch));
     assert_eq!(refused(2).await, None);
@@ -327,104 +327,104 @@ async fn the_older_epoch_is_in_the_wrong() {
 }
 
 #[tokio::test]
-async fn a_reader_that_never_gets_to_the_end_of_a_busy_log_takes_the_window() {
-    let world = World::new(Some(LogHome::new(10))).await;
+async fn reader_that_cannot_catch_up_switches_to_the_window() {
+    let fixture = Fixture::new(Some(LogHome::new(10))).await;
     let replica = replica(WindowLimits::UNLIMITED, 11..=20);
-    world.show(&replica);
-    world.fill(1, 11..=21);
-    let mut chase = chase::Chase::new(&world.station, rev(15));
-    let mut changes = world.relay.changes();
+    fixture.set_replica(&replica);
+    fixture.fill(1, 11..=21);
+    let mut history = chase::Chase::new(&fixture.server, rev(15));
+    let mut changes = fixture.relay.changes();
     let mut rounds = 0;
     for revision in 21.. {
         // The log is always a step on when the reader comes for more.
-        let batches = chase.next(&mut changes).await.unwrap();
+        let batches = history.next(&mut changes).await.unwrap();
         let last = batches.last().expect("something was due").last();
         assert_eq!(last.get(), revision - 1);
         rounds += 1;
-        if chase.is_vain(last.next()) {
+        if history.should_give_up(last.next()) {
             break;
         }
-        world.push(revision as u64, revision + 1);
+        fixture.push(revision as u64, revision + 1);
         replica.apply(commit(revision)).unwrap();
     }
     assert_eq!(rounds, chase::ROUNDS_MAX);
     // What only history has is worth any number of rounds.
-    let mut chase = chase::Chase::new(&world.station, rev(15));
-    assert!((0..rounds * 2).all(|_| !chase.is_vain(rev(5))));
+    let mut history = chase::Chase::new(&fixture.server, rev(15));
+    assert!((0..rounds * 2).all(|_| !history.should_give_up(rev(5))));
 }
 
 #[tokio::test]
-async fn a_subscriber_that_is_a_step_ahead_is_waited_for() {
-    let world = World::new(None).await;
-    world.fill(1, 11..=20);
-    let (reading, ()) = tokio::join!(world.subscribe(22, 1, 0), async {
+async fn subscriber_slightly_ahead_is_accepted() {
+    let fixture = Fixture::new(None).await;
+    fixture.fill(1, 11..=20);
+    let (subscriber, ()) = tokio::join!(fixture.subscribe(22, 1, 0), async {
         tokio::task::yield_now().await;
-        world.push(8, 21);
+        fixture.push(8, 21);
     });
-    world.push(9, 22);
-    reading.unwrap().reads_to(22).await;
+    fixture.push(9, 22);
+    subscriber.unwrap().reads_to(22).await;
 }
 
 #[tokio::test]
-async fn the_gate_is_for_those_who_hold_the_term_and_shuts_on_them() {
-    let world = World::new(None).await;
-    world.fill(1, 11..=20);
-    world.gate.send_replace(Gate::Term(Term::new(5)));
-    assert_eq!(world.refused(11, 1, 6).await, Why::NotHeld);
-    let mut reading = world.subscribe(11, 1, 5).await.unwrap();
-    reading.reads_to(20).await;
-    world.gate.send_replace(Gate::Closed);
-    reading.ends().await;
-    assert_eq!(world.refused(11, 1, 5).await, Why::NotHeld);
+async fn gate_checks_the_term_and_ends_subscriptions() {
+    let fixture = Fixture::new(None).await;
+    fixture.fill(1, 11..=20);
+    fixture.gate.send_replace(Gate::Term(Term::new(5)));
+    assert_eq!(fixture.refused(11, 1, 6).await, Why::NotServing);
+    let mut subscriber = fixture.subscribe(11, 1, 5).await.unwrap();
+    subscriber.reads_to(20).await;
+    fixture.gate.send_replace(Gate::Closed);
+    subscriber.ends().await;
+    assert_eq!(fixture.refused(11, 1, 5).await, Why::NotServing);
 }
 
 #[tokio::test]
-async fn a_snapshot_goes_on_at_a_relay_that_is_a_step_behind() {
-    let world = World::new(None).await;
-    world.fill(1, 11..=20);
+async fn snapshot_resumes_at_a_slightly_lagging_node() {
+    let fixture = Fixture::new(None).await;
+    fixture.fill(1, 11..=20);
     let replica = replica(WindowLimits::UNLIMITED, 11..=20);
-    world.show(&replica);
-    let (head, ..) = world.ask(Some(21)).await;
+    fixture.set_replica(&replica);
+    let (head, ..) = fixture.request_snapshot(Some(21)).await;
     assert_eq!(head.err().unwrap().why(), Why::Behind);
-    let ((head, ..), ()) = tokio::join!(world.ask(Some(21)), async {
+    let ((head, ..), ()) = tokio::join!(fixture.request_snapshot(Some(21)), async {
         tokio::task::yield_now().await;
         replica.apply(commit(21)).unwrap();
-        world.push(9, 21);
+        fixture.push(9, 21);
     });
     assert_eq!(head.unwrap().revision, 21);
     replica.compact(rev(18));
-    let (head, ..) = world.ask(Some(15)).await;
+    let (head, ..) = fixture.request_snapshot(Some(15)).await;
     assert_eq!(head.err().unwrap().why(), Why::Compacted);
 }
 
 #[tokio::test]
-async fn no_snapshot_of_one_home_is_given_out_as_anothers() {
-    let world = World::new(None).await;
-    world.fill(1, 11..=15);
+async fn snapshot_is_rejected_when_the_cluster_changes() {
+    let fixture = Fixture::new(None).await;
+    fixture.fill(1, 11..=15);
     // It is ahead of the log, so the log is waited for; meanwhile that begins anew.
-    world.show(&replica(WindowLimits::UNLIMITED, 11..=20));
-    let ((head, ..), ()) = tokio::join!(world.ask(None), async {
+    fixture.set_replica(&replica(WindowLimits::UNLIMITED, 11..=20));
+    let ((head, ..), ()) = tokio::join!(fixture.request_snapshot(None), async {
         tokio::task::yield_now().await;
         tokio::time::sleep(Duration::from_millis(50)).await;
-        world.fill(2, 31..=40);
+        fixture.fill(2, 31..=40);
     });
     assert_eq!(head.err().map(|refused| refused.why()), Some(Why::Behind));
-    world.station.replica.disown();
-    let (head, ..) = world.ask(None).await;
+    fixture.server.replica.invalidate();
+    let (head, ..) = fixture.request_snapshot(None).await;
     assert_eq!(head.err().unwrap().why(), Why::Behind);
 }
 
 #[tokio::test]
-async fn joiners_take_turns() {
-    let world = World::new(None).await;
-    world.fill(1, 11..=20);
-    world.show(&replica(WindowLimits::UNLIMITED, 11..=20));
-    let others = world
-        .station
+async fn concurrent_snapshots_are_limited() {
+    let fixture = Fixture::new(None).await;
+    fixture.fill(1, 11..=20);
+    fixture.set_replica(&replica(WindowLimits::UNLIMITED, 11..=20));
+    let others = fixture
+        .server
         .snapshots
         .try_acquire_many(SNAPSHOTS_MAX as u32)
         .unwrap();
-    let mut next = Box::pin(world.ask(None));
+    let mut next = Box::pin(fixture.request_snapshot(None));
     let waited = timeout(Duration::from_millis(200), &mut next).await;
     assert!(waited.is_err(), "it waits for its turn");
     drop(others);

@@ -11,8 +11,8 @@ use tonic::metadata::MetadataMap;
 use crate::{
     calls,
     link::{
-        Kind, Link, Recv, Send, StreamError,
-        wire::{SpoolHead, SpoolRefused, SpoolReply, SpoolRequest, spool_reply::Body},
+        StreamKind, Link, RecvStream, SendStream, StreamError,
+        wire::{SpoolHead, SpoolRejection, SpoolReply, SpoolRequest, spool_reply::Body},
     },
 };
 
@@ -24,7 +24,7 @@ const BYTES_DEADLINE: Duration = Duration::from_secs(45);
 
 /// What was begun of one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SpoolRest {
+pub struct SpoolOffset {
     /// Which.
     pub id: u64,
     /// Bytes of it that are here.
@@ -32,7 +32,7 @@ pub struct SpoolRest {
 }
 
 /// The home's database on its way here.
-pub struct Spooled {
+pub struct SpoolDownload {
     /// By which the hub knows it, for an hour after the last reader.
     pub id: u64,
     /// Where the bytes begin: as asked, or zero if it is another than that.
@@ -48,49 +48,49 @@ pub struct Spooled {
 pub enum SpoolError {
     /// The link or the hub's home failed; asking again may help.
     #[error("{0}")]
-    Cut(String),
+    Interrupted(String),
     /// The hub or the home refuses; asking again does not help.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 impl From<StreamError> for SpoolError {
     fn from(error: StreamError) -> Self {
-        Self::Cut(error.to_string())
+        Self::Interrupted(error.to_string())
     }
 }
 
 /// Asks over `link`.
 pub(crate) async fn ask(
     link: Link,
-    rest: Option<SpoolRest>,
+    rest: Option<SpoolOffset>,
     metadata: &MetadataMap,
-) -> Result<Spooled, SpoolError> {
+) -> Result<SpoolDownload, SpoolError> {
     let request = SpoolRequest {
         id: rest.map_or(0, |rest| rest.id),
         offset: rest.map_or(0, |rest| rest.offset),
         metadata: calls::entries(metadata),
     };
     let opening = async {
-        let opened = link.open(Kind::Spool).await;
+        let opened = link.open(StreamKind::Spool).await;
         let (mut send, mut recv) = opened.map_err(StreamError::from)?;
         send.message(&request).await?;
         let reply: SpoolReply = recv.message().await?;
         Ok::<_, SpoolError>((reply, send, recv))
     };
     let answered = timeout(ANSWER_DEADLINE, opening).await;
-    let answered = answered.map_err(|_| SpoolError::Cut("the hub does not answer".to_owned()))?;
+    let answered = answered.map_err(|_| SpoolError::Interrupted("the hub does not answer".to_owned()))?;
     let (reply, send, recv) = answered?;
     match reply.body {
-        Some(Body::Head(SpoolHead { id, offset, size })) => Ok(Spooled {
+        Some(Body::Head(SpoolHead { id, offset, size })) => Ok(SpoolDownload {
             id,
             offset,
             size,
             bytes: arriving(recv, send, link, size.saturating_sub(offset)),
         }),
-        Some(Body::Refused(SpoolRefused { why, passes: true })) => Err(SpoolError::Cut(why)),
-        Some(Body::Refused(SpoolRefused { why, passes: false })) => Err(SpoolError::Refused(why)),
-        None => Err(SpoolError::Refused(
+        Some(Body::Refused(SpoolRejection { reason, retryable: true })) => Err(SpoolError::Interrupted(reason)),
+        Some(Body::Refused(SpoolRejection { reason, retryable: false })) => Err(SpoolError::Rejected(reason)),
+        None => Err(SpoolError::Rejected(
             "the hub's answer is of another release; run releases that meet".to_owned(),
         )),
     }
@@ -98,13 +98,13 @@ pub(crate) async fn ask(
 
 /// The bytes that follow; link and sending half live as long.
 fn arriving(
-    recv: Recv,
-    send: Send,
+    recv: RecvStream,
+    send: SendStream,
     link: Link,
     bytes: u64,
 ) -> BoxStream<'static, Result<Bytes, SpoolError>> {
     let state = (recv, (send, link), bytes);
-    let next = async |(mut recv, held, left): (Recv, (Send, Link), u64)| {
+    let next = async |(mut recv, held, left): (RecvStream, (SendStream, Link), u64)| {
         if left == 0 {
             return None;
         }
@@ -113,7 +113,7 @@ fn arriving(
             Ok(Ok(None)) => return Some((Err(StreamError::Ended.into()), (recv, held, 0))),
             Ok(Err(error)) => return Some((Err(error.into()), (recv, held, 0))),
             Err(_) => {
-                let late = StreamError::TooLate(BYTES_DEADLINE).into();
+                let late = StreamError::Timeout(BYTES_DEADLINE).into();
                 return Some((Err(late), (recv, held, 0)));
             }
         };

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use meridian_home::cluster::SnapshotBytes;
+use meridian_home::cluster::SnapshotDownload;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -68,13 +68,13 @@ impl Kept {
             filled,
             readers: Arc::new(Mutex::new(Readers { now: 0, last: now })),
         };
-        let filling = Filling {
+        let generation = Filling {
             file,
             size,
             at: 0,
             tell,
         };
-        (Arc::new(kept), filling)
+        (Arc::new(kept), generation)
     }
 
     pub(super) fn reading(&self) -> Reading {
@@ -140,15 +140,15 @@ pub(super) struct Filling {
 
 impl Filling {
     /// Writes what comes, to its end.
-    pub(super) async fn run(mut self, first: Bytes, parts: SnapshotBytes) {
-        if let Err(why) = self.fill(first, parts).await {
-            tracing::warn!(%why, at = self.at, size = self.size,
+    pub(super) async fn run(mut self, first: Bytes, parts: SnapshotDownload) {
+        if let Err(reason) = self.fill(first, parts).await {
+            tracing::warn!(%reason, at = self.at, size = self.size,
                 "the home's database did not come whole; readers begin again");
             self.tell.send_replace(Filled::Failed);
         }
     }
 
-    async fn fill(&mut self, first: Bytes, mut parts: SnapshotBytes) -> Result<(), String> {
+    async fn fill(&mut self, first: Bytes, mut parts: SnapshotDownload) -> Result<(), String> {
         let mut block = BytesMut::from(&first[..]);
         loop {
             let part = parts.next().await.map_err(|error| error.to_string())?;

@@ -11,7 +11,7 @@ use std::sync::{
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use meridian_home::{
-    CallError, Commits, Description, Facts, Fate, FollowError, RangeChanges, Replies, Reply,
+    CallError, Commits, HomeStatus, ResponseHeader, Outcome, WatchError, RangeChanges, Replies, Reply,
     Snapshot, StreamCall,
 };
 use meridian_keyspace::{KeyRange, Revision};
@@ -20,15 +20,15 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::{
-    Hub, HubConfig, Visitor,
-    testing::{Authority, Office, SOON, home::LogHome, node, noise},
+    Hub, HubConfig, PeerClient,
+    testing::{Authority, CertKind, TIMEOUT, home::LogHome, node, noise},
 };
 
 const DATABASE_BYTES: usize = 5_000_000;
 const PART_BYTES: usize = 32 << 10;
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct StatusAnswer {
+struct StatusResponse {
     #[prost(int64, tag = "3")]
     db_size: i64,
 }
@@ -45,11 +45,11 @@ struct Part {
 struct DatabaseHome {
     log: Arc<LogHome>,
     /// With its hash.
-    whole: Bytes,
+    database: Bytes,
     /// Parts that may be sent.
     gate: watch::Sender<usize>,
     /// The next snapshot breaks after so many parts.
-    breaks: AtomicUsize,
+    fail_after: AtomicUsize,
     has_auth: AtomicBool,
     snapshots: AtomicUsize,
 }
@@ -58,9 +58,9 @@ impl DatabaseHome {
     fn new() -> Arc<Self> {
         Arc::new(Self {
             log: LogHome::new(10),
-            whole: noise(3, DATABASE_BYTES + HASH_BYTES as usize).into(),
+            database: noise(3, DATABASE_BYTES + HASH_BYTES as usize).into(),
             gate: watch::Sender::new(usize::MAX),
-            breaks: AtomicUsize::new(usize::MAX),
+            fail_after: AtomicUsize::new(usize::MAX),
             has_auth: AtomicBool::new(false),
             snapshots: AtomicUsize::new(0),
         })
@@ -72,12 +72,12 @@ impl DatabaseHome {
 
     fn parts(&self) -> Vec<Bytes> {
         let part = |at: usize| {
-            let end = (at + PART_BYTES).min(self.whole.len());
+            let end = (at + PART_BYTES).min(self.database.len());
             let remaining = DATABASE_BYTES.saturating_sub(end) as u64;
-            let blob = self.whole.slice(at..end);
+            let blob = self.database.slice(at..end);
             Part { remaining, blob }.encode_to_vec().into()
         };
-        (0..self.whole.len())
+        (0..self.database.len())
             .step_by(PART_BYTES)
             .map(part)
             .collect()
@@ -85,18 +85,18 @@ impl DatabaseHome {
 }
 
 fn broken() -> CallError {
-    CallError::new(tonic::Code::Unavailable, "it broke", Fate::Unknown)
+    CallError::new(tonic::Code::Unavailable, "it broke", Outcome::Unknown)
 }
 
 #[async_trait]
 impl Home for DatabaseHome {
-    fn describe(&self) -> Description {
+    fn describe(&self) -> HomeStatus {
         self.log.describe()
     }
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
         let message = match call.method {
-            Method::MaintenanceStatus => StatusAnswer {
+            Method::MaintenanceStatus => StatusResponse {
                 db_size: DATABASE_BYTES as i64,
             }
             .encode_to_vec(),
@@ -106,7 +106,7 @@ impl Home for DatabaseHome {
                 return Err(CallError::new(
                     tonic::Code::InvalidArgument,
                     told,
-                    Fate::Refused,
+                    Outcome::Rejected,
                 ));
             }
         };
@@ -118,14 +118,14 @@ impl Home for DatabaseHome {
 
     async fn stream(&self, _call: StreamCall) -> Result<Replies, CallError> {
         self.snapshots.fetch_add(1, Ordering::SeqCst);
-        let breaks = self.breaks.swap(usize::MAX, Ordering::SeqCst);
+        let fail_after = self.fail_after.swap(usize::MAX, Ordering::SeqCst);
         let gate = self.gate.subscribe();
         let parts = self.parts().into_iter().enumerate();
         let messages = stream::iter(parts).then(move |(i, part)| {
             let mut gate = gate.clone();
             async move {
                 gate.wait_for(|open| i < *open).await.unwrap();
-                if i < breaks { Ok(part) } else { Err(broken()) }
+                if i < fail_after { Ok(part) } else { Err(broken()) }
             }
         });
         Ok(Replies {
@@ -134,7 +134,7 @@ impl Home for DatabaseHome {
         })
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
         self.log.read_index().await
     }
 
@@ -142,16 +142,16 @@ impl Home for DatabaseHome {
         self.log.snapshot().await
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
+    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
         self.log.follow(from).await
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         range: KeyRange,
         from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
-        self.log.follow_range(range, from).await
+    ) -> Result<RangeChanges, WatchError> {
+        self.log.watch_range(range, from).await
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {
@@ -159,7 +159,7 @@ impl Home for DatabaseHome {
     }
 }
 
-struct World {
+struct Fixture {
     authority: Authority,
     home: Arc<DatabaseHome>,
     hub: Hub,
@@ -167,13 +167,13 @@ struct World {
     dir: tempfile::TempDir,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let (authority, home) = (Authority::new(), DatabaseHome::new());
         let tasks = TaskGroup::root("test");
         let me = node("us", "hub-1");
         let config = HubConfig {
-            link: authority.issue(&me, Office::Hub),
+            link: authority.issue(&me, CertKind::Hub),
             me,
             listen: ([127, 0, 0, 1], 0).into(),
             window_bytes: 1 << 20,
@@ -191,146 +191,146 @@ impl World {
     }
 
     /// A visitor, and what stops it.
-    fn visitor(&self) -> (Arc<Visitor>, TaskGroup) {
+    fn client(&self) -> (Arc<PeerClient>, TaskGroup) {
         let me = node("eu", "gw-1");
-        let config = self.authority.issue(&me, Office::Member);
+        let config = self.authority.issue(&me, CertKind::Member);
         let hub = self.hub.local_addr().to_string();
         let tasks = self.tasks.child("visitor");
         (
-            Visitor::open(&config, &me, vec![hub], &tasks).unwrap(),
+            PeerClient::open(&config, &me, vec![hub], &tasks).unwrap(),
             tasks,
         )
     }
 }
 
-async fn ask(visitor: &Visitor, rest: Option<SpoolRest>) -> Result<Spooled, SpoolError> {
-    timeout(SOON, visitor.spool(rest))
+async fn download(client: &PeerClient, resume: Option<SpoolOffset>) -> Result<SpoolDownload, SpoolError> {
+    timeout(TIMEOUT, client.spool(resume))
         .await
         .expect("an answer comes soon")
 }
 
 /// Takes what comes, up to `bytes` or the end.
-async fn take(spooled: &mut Spooled, bytes: usize) -> Result<Vec<u8>, SpoolError> {
-    let mut taken = Vec::new();
-    while taken.len() < bytes {
-        match timeout(SOON, spooled.bytes.next())
+async fn take(spooled: &mut SpoolDownload, bytes: usize) -> Result<Vec<u8>, SpoolError> {
+    let mut received = Vec::new();
+    while received.len() < bytes {
+        match timeout(TIMEOUT, spooled.bytes.next())
             .await
             .expect("it goes on")
         {
-            Some(part) => taken.extend_from_slice(&part?),
+            Some(part) => received.extend_from_slice(&part?),
             None => break,
         }
     }
-    Ok(taken)
+    Ok(received)
 }
 
 #[tokio::test]
-async fn a_reader_that_was_cut_off_goes_on_and_the_home_sends_once() {
-    let world = World::new();
-    let (visitor, tasks) = world.visitor();
-    let mut first = ask(&visitor, None).await.unwrap();
+async fn interrupted_download_resumes_without_a_second_snapshot() {
+    let fixture = Fixture::new();
+    let (client, tasks) = fixture.client();
+    let mut first = download(&client, None).await.unwrap();
     assert_eq!(
         (first.offset, first.size),
-        (0, world.home.whole.len() as u64)
+        (0, fixture.home.database.len() as u64)
     );
-    let mut taken = take(&mut first, 1_500_000).await.unwrap();
+    let mut received = take(&mut first, 1_500_000).await.unwrap();
     // The process is killed, and another begins.
-    drop(visitor);
-    tasks.stop(SOON).await;
+    drop(client);
+    tasks.stop(TIMEOUT).await;
     let ended = take(&mut first, usize::MAX).await;
-    assert!(matches!(ended, Err(SpoolError::Cut(_))), "its link is gone");
-    let (visitor, _tasks) = world.visitor();
-    let rest = SpoolRest {
+    assert!(matches!(ended, Err(SpoolError::Interrupted(_))), "its link is gone");
+    let (client, _tasks) = fixture.client();
+    let resume = SpoolOffset {
         id: first.id,
-        offset: taken.len() as u64,
+        offset: received.len() as u64,
     };
-    let mut second = ask(&visitor, Some(rest)).await.unwrap();
-    assert_eq!((second.id, second.offset), (first.id, rest.offset));
-    taken.extend(take(&mut second, usize::MAX).await.unwrap());
-    assert!(taken == world.home.whole);
-    assert_eq!(world.home.snapshots(), 1);
-    let left = std::fs::read_dir(world.dir.path()).unwrap().count();
+    let mut second = download(&client, Some(resume)).await.unwrap();
+    assert_eq!((second.id, second.offset), (first.id, resume.offset));
+    received.extend(take(&mut second, usize::MAX).await.unwrap());
+    assert!(received == fixture.home.database);
+    assert_eq!(fixture.home.snapshots(), 1);
+    let left = std::fs::read_dir(fixture.dir.path()).unwrap().count();
     assert_eq!(left, 0, "its file has no name");
 }
 
 #[tokio::test]
-async fn it_is_served_while_it_arrives_and_shared() {
-    let world = World::new();
-    world.home.gate.send_replace(70);
-    let ((one, _a), (other, _b)) = (world.visitor(), world.visitor());
-    let mut first = ask(&one, None).await.unwrap();
-    let mut second = ask(&other, None).await.unwrap();
+async fn readers_share_a_snapshot_while_it_arrives() {
+    let fixture = Fixture::new();
+    fixture.home.gate.send_replace(70);
+    let ((one, _a), (other, _b)) = (fixture.client(), fixture.client());
+    let mut first = download(&one, None).await.unwrap();
+    let mut second = download(&other, None).await.unwrap();
     assert_eq!(first.id, second.id);
-    let mut begun = take(&mut first, 1 << 20).await.unwrap();
-    assert!(begun.len() < world.home.whole.len());
-    world.home.gate.send_replace(usize::MAX);
-    begun.extend(take(&mut first, usize::MAX).await.unwrap());
-    assert!(begun == world.home.whole);
-    assert!(take(&mut second, usize::MAX).await.unwrap() == world.home.whole);
-    assert_eq!(world.home.snapshots(), 1);
+    let mut received = take(&mut first, 1 << 20).await.unwrap();
+    assert!(received.len() < fixture.home.database.len());
+    fixture.home.gate.send_replace(usize::MAX);
+    received.extend(take(&mut first, usize::MAX).await.unwrap());
+    assert!(received == fixture.home.database);
+    assert!(take(&mut second, usize::MAX).await.unwrap() == fixture.home.database);
+    assert_eq!(fixture.home.snapshots(), 1);
 }
 
 #[tokio::test]
-async fn one_that_breaks_at_the_home_is_begun_anew() {
-    let world = World::new();
-    world.home.breaks.store(50, Ordering::SeqCst);
-    let (visitor, _tasks) = world.visitor();
-    let mut first = ask(&visitor, None).await.unwrap();
+async fn failed_snapshot_is_restarted() {
+    let fixture = Fixture::new();
+    fixture.home.fail_after.store(50, Ordering::SeqCst);
+    let (client, _tasks) = fixture.client();
+    let mut first = download(&client, None).await.unwrap();
     let cut = take(&mut first, usize::MAX).await;
-    assert!(matches!(cut, Err(SpoolError::Cut(_))), "never a plain end");
-    let rest = SpoolRest {
+    assert!(matches!(cut, Err(SpoolError::Interrupted(_))), "never a plain end");
+    let resume = SpoolOffset {
         id: first.id,
         offset: 1 << 20,
     };
-    let mut second = ask(&visitor, Some(rest)).await.unwrap();
+    let mut second = download(&client, Some(resume)).await.unwrap();
     assert!(second.id != first.id && second.offset == 0);
-    assert!(take(&mut second, usize::MAX).await.unwrap() == world.home.whole);
+    assert!(take(&mut second, usize::MAX).await.unwrap() == fixture.home.database);
 }
 
 #[tokio::test]
-async fn a_home_with_authentication_is_asked_each_time() {
-    let world = World::new();
-    let (visitor, _tasks) = world.visitor();
-    let mut kept = ask(&visitor, None).await.unwrap();
-    take(&mut kept, usize::MAX).await.unwrap();
-    world.home.has_auth.store(true, Ordering::SeqCst);
-    let rest = SpoolRest {
-        id: kept.id,
+async fn every_request_is_authorized() {
+    let fixture = Fixture::new();
+    let (client, _tasks) = fixture.client();
+    let mut first = download(&client, None).await.unwrap();
+    take(&mut first, usize::MAX).await.unwrap();
+    fixture.home.has_auth.store(true, Ordering::SeqCst);
+    let resume = SpoolOffset {
+        id: first.id,
         offset: 0,
     };
-    let refused = ask(&visitor, Some(rest)).await.err();
+    let refused = download(&client, Some(resume)).await.err();
     assert!(
-        matches!(refused, Some(SpoolError::Refused(_))),
+        matches!(refused, Some(SpoolError::Rejected(_))),
         "{refused:?}"
     );
     let mut credentials = MetadataMap::new();
     credentials.insert("token", "root.1".parse().unwrap());
-    let admitted = visitor.spool_as(Some(rest), &credentials).await.unwrap();
-    assert_eq!(admitted.id, kept.id);
+    let admitted = client.spool_as(Some(resume), &credentials).await.unwrap();
+    assert_eq!(admitted.id, first.id);
 }
 
 #[tokio::test]
-async fn a_place_that_cannot_be_used_is_named() {
-    let world = World::new();
-    world.hub.set_spool_dir("/nowhere/at/all".into());
-    let (visitor, _tasks) = world.visitor();
-    let refused = ask(&visitor, None).await.err();
-    let Some(SpoolError::Refused(why)) = refused else {
+async fn error_names_the_unusable_directory() {
+    let fixture = Fixture::new();
+    fixture.hub.set_spool_dir("/nowhere/at/all".into());
+    let (client, _tasks) = fixture.client();
+    let refused = download(&client, None).await.err();
+    let Some(SpoolError::Rejected(reason)) = refused else {
         panic!("{refused:?}");
     };
-    assert!(why.contains("/nowhere/at/all"), "{why}");
+    assert!(reason.contains("/nowhere/at/all"), "{reason}");
 }
 
 #[tokio::test]
-async fn an_offset_beyond_its_end_begins_anew() {
-    let world = World::new();
-    let (visitor, _tasks) = world.visitor();
-    let first = ask(&visitor, None).await.unwrap();
-    let rest = SpoolRest {
+async fn offset_past_the_end_restarts_the_download() {
+    let fixture = Fixture::new();
+    let (client, _tasks) = fixture.client();
+    let first = download(&client, None).await.unwrap();
+    let resume = SpoolOffset {
         id: first.id,
         offset: first.size + 1,
     };
-    let mut second = ask(&visitor, Some(rest)).await.unwrap();
+    let mut second = download(&client, Some(resume)).await.unwrap();
     assert_eq!(second.offset, 0);
-    assert!(take(&mut second, usize::MAX).await.unwrap() == world.home.whole);
+    assert!(take(&mut second, usize::MAX).await.unwrap() == fixture.home.database);
 }

@@ -2,31 +2,31 @@
 
 use super::*;
 use crate::{
-    link::Kind,
-    testing::{Pair, node},
+    link::StreamKind,
+    testing::{LinkPair, node},
 };
 
 #[tokio::test]
-async fn documents_of_any_size_arrive_and_missing_ones_say_why() {
-    let pair = Pair::new().await;
-    let told = vec![
+async fn large_and_missing_documents_are_transferred() {
+    let pair = LinkPair::new().await;
+    let documents = vec![
         NodeDocument {
             node: node("eu", "gw-1"),
-            answer: Ok("{}".to_owned()),
+            document: Ok("{}".to_owned()),
         },
         NodeDocument {
             node: node("us", "hub-1"),
             // A thousand links of a hub.
-            answer: Ok("x".repeat(400 << 10)),
+            document: Ok("x".repeat(400 << 10)),
         },
         NodeDocument {
             node: node("us", "hub-2"),
-            answer: Err("no answer".to_owned()),
+            document: Err("no answer".to_owned()),
         },
     ];
-    let (mut send, mut recv) = pair.link.open(Kind::StatusAll).await.unwrap();
+    let (mut send, mut recv) = pair.link.open(StreamKind::StatusAll).await.unwrap();
     send.open_and_finish().await.unwrap();
-    let (_, answering, _asked) = pair.accepted.accept().await.unwrap();
-    let (read, ()) = tokio::join!(read_list(&mut recv), answer_list(answering, told.clone()));
-    assert_eq!(read.unwrap(), told);
+    let (_, response, _request) = pair.accepted.accept().await.unwrap();
+    let (read, ()) = tokio::join!(recv_documents(&mut recv), send_documents(response, documents.clone()));
+    assert_eq!(read.unwrap(), documents);
 }

@@ -11,7 +11,7 @@ use std::{
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use meridian_home::{
-    Call, CallError, Commits, Description, Facts, Fate, FollowError, Home, RangeChanges, Replies,
+    Call, CallError, Commits, HomeStatus, ResponseHeader, Outcome, WatchError, Home, RangeChanges, Replies,
     Reply, Snapshot, StreamCall,
 };
 use meridian_keyspace::{Commit, KeyRange, Revision};
@@ -27,11 +27,11 @@ pub(crate) enum Fault {
     /// This revision is left out.
     Gap(i64),
     /// Each delivery begins with what came last.
-    Repeats,
+    Duplicates,
     /// It breaks off behind this revision.
-    Breaks(i64),
+    FailsAfter(i64),
     /// It ends, without an error, behind this revision.
-    Ends(i64),
+    EndsAfter(i64),
     /// It brings nothing.
     Silent,
     /// It never opens.
@@ -102,8 +102,8 @@ impl LogHome {
         self.head.send_replace(head);
     }
 
-    fn from(&self, due: i64) -> Vec<Commit> {
-        let skip = due - self.first.load(Ordering::SeqCst);
+    fn from(&self, from: i64) -> Vec<Commit> {
+        let skip = from - self.first.load(Ordering::SeqCst);
         let commits = self.commits.lock();
         commits.iter().skip(skip.max(0) as usize).cloned().collect()
     }
@@ -111,50 +111,50 @@ impl LogHome {
     /// What the log delivers next, and where it goes on.
     async fn deliver(
         self: &Arc<Self>,
-        due: i64,
+        from: i64,
         fault: Option<Fault>,
-    ) -> Option<(Result<Vec<Commit>, FollowError>, i64)> {
+    ) -> Option<(Result<Vec<Commit>, WatchError>, i64)> {
         let mut head = self.head.subscribe();
-        if let Some(Fault::Breaks(after)) = fault
-            && due > after
+        if let Some(Fault::FailsAfter(after)) = fault
+            && from > after
         {
-            return Some((Err(broken().into()), due));
+            return Some((Err(broken().into()), from));
         }
-        if let Some(Fault::Ends(after)) = fault
-            && due > after
+        if let Some(Fault::EndsAfter(after)) = fault
+            && from > after
         {
             return None;
         }
         if fault == Some(Fault::Silent) {
             return std::future::pending().await;
         }
-        head.wait_for(|head| *head >= due).await.unwrap();
-        let mut commits = self.from(due);
+        head.wait_for(|head| *head >= from).await.unwrap();
+        let mut commits = self.from(from);
         match fault {
             Some(Fault::Gap(missing)) => commits.retain(|c| c.revision.get() != missing),
-            Some(Fault::Breaks(after) | Fault::Ends(after)) => {
+            Some(Fault::FailsAfter(after) | Fault::EndsAfter(after)) => {
                 commits.retain(|commit| commit.revision.get() <= after);
             }
-            Some(Fault::Repeats) => commits.splice(0..0, self.from(due - 1)).for_each(drop),
+            Some(Fault::Duplicates) => commits.splice(0..0, self.from(from - 1)).for_each(drop),
             Some(Fault::Silent | Fault::Hangs) | None => {}
         }
-        let next = commits.last().map_or(due, |last| last.revision.get() + 1);
+        let next = commits.last().map_or(from, |last| last.revision.get() + 1);
         Some((Ok(commits), next))
     }
 }
 
 fn broken() -> CallError {
-    CallError::new(Code::Unavailable, "the connection broke", Fate::Unknown)
+    CallError::new(Code::Unavailable, "the connection broke", Outcome::Unknown)
 }
 
-fn not_here() -> CallError {
-    CallError::new(Code::Unimplemented, "only the log is here", Fate::Refused)
+fn unimplemented() -> CallError {
+    CallError::new(Code::Unimplemented, "only the log is here", Outcome::Rejected)
 }
 
 #[async_trait]
 impl Home for LogHome {
-    fn describe(&self) -> Description {
-        Description {
+    fn describe(&self) -> HomeStatus {
+        HomeStatus {
             kind: "scripted",
             replicated: false,
             version: None,
@@ -163,15 +163,15 @@ impl Home for LogHome {
     }
 
     async fn unary(&self, _call: Call) -> Result<Reply, CallError> {
-        Err(not_here())
+        Err(unimplemented())
     }
 
     async fn stream(&self, _call: StreamCall) -> Result<Replies, CallError> {
-        Err(not_here())
+        Err(unimplemented())
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
-        Ok(Facts {
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
+        Ok(ResponseHeader {
             cluster_id: self.cluster.load(Ordering::SeqCst),
             member_id: 1,
             raft_term: 1,
@@ -180,10 +180,10 @@ impl Home for LogHome {
     }
 
     async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        Err(not_here())
+        Err(unimplemented())
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
+    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
         self.opened.fetch_add(1, Ordering::SeqCst);
         let fault = self.faults.lock().pop_front();
         if fault == Some(Fault::Hangs) {
@@ -191,7 +191,7 @@ impl Home for LogHome {
         }
         let compacted = rev(self.compacted.load(Ordering::SeqCst));
         if from <= compacted {
-            return Err(FollowError::Compacted { compacted });
+            return Err(WatchError::Compacted { compacted });
         }
         let home = self.me.upgrade().expect("whoever calls has a reference");
         Ok(
@@ -203,12 +203,12 @@ impl Home for LogHome {
         )
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         _range: KeyRange,
         _from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
-        Err(not_here().into())
+    ) -> Result<RangeChanges, WatchError> {
+        Err(unimplemented().into())
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {

@@ -79,15 +79,15 @@ pub(crate) fn replica(limits: WindowLimits, revisions: RangeInclusive<i64>) -> A
 
 /// Shows what it is given.
 #[derive(Default)]
-pub(crate) struct Shown(pub(crate) parking_lot::Mutex<Option<Arc<SharedKeyspace>>>);
+pub(crate) struct FixedReplica(pub(crate) parking_lot::Mutex<Option<Arc<SharedKeyspace>>>);
 
-impl Shown {
+impl FixedReplica {
     pub(crate) fn new(replica: &Arc<SharedKeyspace>) -> Arc<Self> {
         Arc::new(Self(parking_lot::Mutex::new(Some(Arc::clone(replica)))))
     }
 }
 
-impl ReplicaSource for Shown {
+impl ReplicaSource for FixedReplica {
     fn epoch(&self) -> Option<meridian_revlog::Epoch> {
         None
     }

@@ -19,7 +19,7 @@ struct State {
     target: Mutex<SocketAddr>,
     cut: AtomicBool,
     /// Bytes to clients, and after how many of them it is cut.
-    passed: AtomicU64,
+    response_bytes: AtomicU64,
     cut_after: AtomicU64,
 }
 
@@ -35,7 +35,7 @@ impl Forwarder {
         let state = Arc::new(State {
             target: Mutex::new(target.parse().unwrap()),
             cut: AtomicBool::new(false),
-            passed: AtomicU64::new(0),
+            response_bytes: AtomicU64::new(0),
             cut_after: AtomicU64::new(u64::MAX),
         });
         Self {
@@ -60,19 +60,19 @@ impl Forwarder {
     }
 
     /// Lets everything pass.
-    pub(crate) fn mend(&self) {
+    pub(crate) fn restore(&self) {
         self.state.cut_after.store(u64::MAX, Ordering::SeqCst);
         self.state.cut.store(false, Ordering::SeqCst);
     }
 
     /// New clients go there.
-    pub(crate) fn leads_to(&self, target: &str) {
+    pub(crate) fn set_target(&self, target: &str) {
         *self.state.target.lock() = target.parse().unwrap();
     }
 
     /// Bytes that have come back.
-    pub(crate) fn passed(&self) -> u64 {
-        self.state.passed.load(Ordering::SeqCst)
+    pub(crate) fn response_bytes(&self) -> u64 {
+        self.state.response_bytes.load(Ordering::SeqCst)
     }
 }
 
@@ -88,24 +88,24 @@ impl State {
         if self.cut.load(Ordering::SeqCst) {
             return false;
         }
-        let passed = self.passed.fetch_add(bytes as u64, Ordering::SeqCst);
-        if passed > self.cut_after.load(Ordering::SeqCst) {
+        let response_bytes = self.response_bytes.fetch_add(bytes as u64, Ordering::SeqCst);
+        if response_bytes > self.cut_after.load(Ordering::SeqCst) {
             self.cut.store(true, Ordering::SeqCst);
         }
         true
     }
 }
 
-struct Back(AbortHandle);
+struct AbortOnDrop(AbortHandle);
 
-impl Drop for Back {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
 async fn run(socket: Arc<UdpSocket>, state: Arc<State>) {
-    let mut ways: HashMap<(SocketAddr, SocketAddr), (Arc<UdpSocket>, Back)> = HashMap::new();
+    let mut upstreams: HashMap<(SocketAddr, SocketAddr), (Arc<UdpSocket>, AbortOnDrop)> = HashMap::new();
     let mut buffer = vec![0; 1 << 16];
     loop {
         let Ok((len, client)) = socket.recv_from(&mut buffer).await else {
@@ -115,28 +115,28 @@ async fn run(socket: Arc<UdpSocket>, state: Arc<State>) {
             continue;
         }
         let target = *state.target.lock();
-        let way = match ways.entry((client, target)) {
+        let upstream = match upstreams.entry((client, target)) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(place) => {
-                let way = Arc::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap());
-                way.connect(target).await.unwrap();
-                let back = back(
-                    Arc::clone(&way),
+            Entry::Vacant(entry) => {
+                let upstream = Arc::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap());
+                upstream.connect(target).await.unwrap();
+                let back = forward_responses(
+                    Arc::clone(&upstream),
                     Arc::clone(&socket),
                     client,
                     Arc::clone(&state),
                 );
-                place.insert((way, Back(tokio::spawn(back).abort_handle())))
+                entry.insert((upstream, AbortOnDrop(tokio::spawn(back).abort_handle())))
             }
         };
-        let _ = way.0.send(&buffer[..len]).await;
+        let _ = upstream.0.send(&buffer[..len]).await;
     }
 }
 
-async fn back(way: Arc<UdpSocket>, socket: Arc<UdpSocket>, client: SocketAddr, state: Arc<State>) {
+async fn forward_responses(upstream: Arc<UdpSocket>, socket: Arc<UdpSocket>, client: SocketAddr, state: Arc<State>) {
     let mut buffer = vec![0; 1 << 16];
     loop {
-        match way.recv(&mut buffer).await {
+        match upstream.recv(&mut buffer).await {
             Ok(len) if state.admits(len) => {
                 let _ = socket.send_to(&buffer[..len], client).await;
             }

@@ -10,25 +10,25 @@ use std::{
 };
 
 use meridian_delegate::{
-    Endpoint, Kind, Posture,
+    Endpoint, StreamKind, Role,
     link::wire::{self, control::Body},
 };
-use meridian_home::{Call, CallError, EPOCH, Fate, Home, Method};
+use meridian_home::{Call, CallError, EPOCH, Outcome, Home, Method};
 use meridian_keyspace::Revision;
 use meridian_revlog::Epoch;
 use meridian_runtime::TaskGroup;
 
 use super::{
-    site::{FIRST, Site, Sites, name, record, revision_of, switch},
-    world::{SOON, eventually},
+    site::{FIRST, Site, Sites, name, record, revision_of, switch_over},
+    world::{TIMEOUT, eventually},
 };
 
 /// What of a client's writes was acknowledged: by revision, the key.
 type Acknowledged = Vec<(i64, String)>;
 
-async fn put(home: &dyn Home, key: &str, patience: Duration) -> Result<i64, CallError> {
+async fn put(home: &dyn Home, key: &str, timeout: Duration) -> Result<i64, CallError> {
     let call = Call {
-        deadline: Some(Instant::now() + patience),
+        deadline: Some(Instant::now() + timeout),
         ..Call::new(Method::KvPut, key.to_owned().into())
     };
     home.unary(call).await.map(|reply| revision_of(&reply))
@@ -44,7 +44,7 @@ async fn writes(
     let mut acknowledged = Vec::new();
     while !stop.load(Ordering::SeqCst) {
         let key = format!("client-{client}/{}", acknowledged.len());
-        let revision = put(&*home, &key, SOON).await.unwrap();
+        let revision = put(&*home, &key, TIMEOUT).await.unwrap();
         acked.fetch_max(revision, Ordering::SeqCst);
         acknowledged.push((revision, key));
     }
@@ -55,30 +55,30 @@ async fn writes(
 async fn reads(home: Arc<dyn Home>, acked: Arc<AtomicI64>, stop: Arc<AtomicBool>) {
     while !stop.load(Ordering::SeqCst) {
         let before = acked.load(Ordering::SeqCst);
-        let facts = home.read_index().await.unwrap();
+        let header = home.read_index().await.unwrap();
         assert!(
-            facts.revision.get() >= before,
+            header.revision.get() >= before,
             "{} < {before}",
-            facts.revision
+            header.revision
         );
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
 /// Two sites, the first of them home in epoch 1.
-fn two(sites: &Sites) -> (Site, Site, meridian_delegate::Topology) {
+fn two_sites(sites: &Sites) -> (Site, Site, meridian_delegate::Topology) {
     let us = sites.site("us", true, &[]);
     let ap = sites.site("ap", false, &[us.address()]);
     let first = record(&[&us, &ap], &us, None, FIRST);
-    us.hub.set_posture(&Posture::Leading(first.clone()));
-    ap.hub.set_posture(&Posture::StandingBy(first.clone()));
+    us.hub.set_role(&Role::Leading(first.clone()));
+    ap.hub.set_role(&Role::Standby(first.clone()));
     (us, ap, first)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn moves_fail_no_call_and_miss_or_double_no_revision() {
+async fn switchovers_lose_no_call_or_revision() {
     let sites = Sites::new();
-    let (us, ap, mut now) = two(&sites);
+    let (us, ap, mut now) = two_sites(&sites);
     // It knows the one hub only; the record tells it of the other.
     let remote = sites.remote("eu", &[us.address()]).await;
     let (acked, stop) = (
@@ -94,7 +94,7 @@ async fn moves_fail_no_call_and_miss_or_double_no_revision() {
     for _ in 0..4 {
         let reached = from.cluster.head() + 20;
         eventually("the clients write", || from.cluster.head() > reached).await;
-        now = switch(&[&us, &ap], from, to, &now).await;
+        now = switch_over(&[&us, &ap], from, to, &now).await;
         let hub = format!("{}/hub", to.region);
         eventually("the node has gone over", || {
             remote.node.status().hub.as_deref() == Some(&hub)
@@ -127,44 +127,44 @@ async fn moves_fail_no_call_and_miss_or_double_no_revision() {
         (0, 1)
     );
     for site in [&us, &ap] {
-        assert_eq!((site.replica.rebuilt(), site.replica.parted()), (0, None));
+        assert_eq!((site.replica.rebuilt(), site.replica.diverged()), (0, None));
     }
-    assert_eq!(remote.replica.parted(), None);
+    assert_eq!(remote.replica.diverged(), None);
     assert_eq!(remote.node.status().epoch, 5);
     sites.stop().await;
 }
 
 /// Or two that do not lead would pass a call to each other until one has found the third, which does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hub_passes_nothing_to_one_that_passes_it_on() {
+async fn hub_does_not_forward_to_a_forwarding_hub() {
     let sites = Sites::new();
-    let (us, ap, first) = two(&sites);
+    let (us, ap, first) = two_sites(&sites);
     eventually("the node beside ap's hub has linked", || {
         ap.node.status().hub.as_deref() == Some("us/hub")
     })
     .await;
-    put(&*ap.node.home(), "while us is home", SOON)
+    put(&*ap.node.home(), "while us is home", TIMEOUT)
         .await
         .unwrap();
-    switch(&[&us, &ap], &us, &ap, &first).await;
+    switch_over(&[&us, &ap], &us, &ap, &first).await;
     let put = put(&*ap.node.home(), "to and fro", Duration::from_millis(200)).await;
-    assert_eq!(put.unwrap_err().fate, Fate::NotSent);
+    assert_eq!(put.unwrap_err().outcome, Outcome::NotSent);
     // Others may go by it until they have found the new home.
-    let patience = Duration::from_secs(2);
-    self::put(&*us.hub.home(), "passed on", patience)
+    let timeout = Duration::from_secs(2);
+    self::put(&*us.hub.home(), "passed on", timeout)
         .await
         .unwrap();
     sites.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_carry_the_first_cluster_s_id_and_the_epoch_of_the_home_that_gave_them() {
+async fn responses_carry_the_first_cluster_id_and_the_current_epoch() {
     let sites = Sites::new();
-    let (us, ap, first) = two(&sites);
+    let (us, ap, first) = two_sites(&sites);
     let remote = sites.remote("eu", &[us.address()]).await;
-    let answered = async |home: Arc<dyn Home>| {
+    let response_epoch = async |home: Arc<dyn Home>| {
         let call = Call {
-            deadline: Some(Instant::now() + SOON),
+            deadline: Some(Instant::now() + TIMEOUT),
             ..Call::new(Method::KvPut, "key".to_owned().into())
         };
         let reply = home.unary(call).await.unwrap();
@@ -178,25 +178,25 @@ async fn answers_carry_the_first_cluster_s_id_and_the_epoch_of_the_home_that_gav
             .unwrap()
             .to_owned()
     };
-    let facts = us.hub.home().read_index().await.unwrap();
+    let header = us.hub.home().read_index().await.unwrap();
     for home in [us.hub.home(), remote.node.home(), ap.hub.home()] {
-        assert_eq!(answered(Arc::clone(&home)).await, "1");
-        let seen = home.read_index().await.unwrap();
-        assert_eq!(seen.cluster_id, facts.cluster_id);
+        assert_eq!(response_epoch(Arc::clone(&home)).await, "1");
+        let actual = home.read_index().await.unwrap();
+        assert_eq!(actual.cluster_id, header.cluster_id);
     }
-    switch(&[&us, &ap], &us, &ap, &first).await;
+    switch_over(&[&us, &ap], &us, &ap, &first).await;
     for home in [us.hub.home(), remote.node.home(), ap.hub.home()] {
-        assert_eq!(answered(Arc::clone(&home)).await, "2");
-        let seen = home.read_index().await.unwrap();
-        assert_eq!(seen.cluster_id, facts.cluster_id);
+        assert_eq!(response_epoch(Arc::clone(&home)).await, "2");
+        let actual = home.read_index().await.unwrap();
+        assert_eq!(actual.cluster_id, header.cluster_id);
     }
     sites.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_goes_over_with_its_delegate_and_its_members_rebuild_nothing() {
+async fn region_follows_a_move_without_snapshots() {
     let sites = Sites::new();
-    let (us, ap, mut now) = two(&sites);
+    let (us, ap, mut now) = two_sites(&sites);
     let mut region = Vec::new();
     for n in 1..4 {
         let me = name("eu", &format!("gw-{n}"));
@@ -205,7 +205,7 @@ async fn a_region_goes_over_with_its_delegate_and_its_members_rebuild_nothing() 
     let stop = Arc::new(AtomicBool::new(false));
     let client = writes(region[0].node.home(), 0, Arc::default(), stop.clone());
     let client = tokio::spawn(client);
-    let one_takes_it_from_the_hub = || {
+    let has_one_delegate = || {
         let from = |source: &str| {
             let takes = region
                 .iter()
@@ -216,8 +216,8 @@ async fn a_region_goes_over_with_its_delegate_and_its_members_rebuild_nothing() 
     };
     let (mut from, mut to) = (&us, &ap);
     for _ in 0..3 {
-        eventually("the region has a delegate", one_takes_it_from_the_hub).await;
-        now = switch(&[&us, &ap], from, to, &now).await;
+        eventually("the region has a delegate", has_one_delegate).await;
+        now = switch_over(&[&us, &ap], from, to, &now).await;
         let hub = format!("{}/hub", to.region);
         eventually("the region has gone over", || {
             region
@@ -229,7 +229,7 @@ async fn a_region_goes_over_with_its_delegate_and_its_members_rebuild_nothing() 
         eventually("the client writes", || to.cluster.head() > reached).await;
         (from, to) = (to, from);
     }
-    eventually("the region has a delegate", one_takes_it_from_the_hub).await;
+    eventually("the region has a delegate", has_one_delegate).await;
     stop.store(true, Ordering::SeqCst);
     client.await.unwrap();
     for remote in &region {
@@ -238,7 +238,7 @@ async fn a_region_goes_over_with_its_delegate_and_its_members_rebuild_nothing() 
             .reaches(Revision::new(from.cluster.head()))
             .await;
         assert_eq!(
-            (remote.replica.rebuilt(), remote.replica.parted()),
+            (remote.replica.rebuilt(), remote.replica.diverged()),
             (0, None)
         );
         eventually("the log is of the newest epoch", || {
@@ -250,14 +250,14 @@ async fn a_region_goes_over_with_its_delegate_and_its_members_rebuild_nothing() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_move_that_loses_revisions_tells_where_the_logs_part() {
+async fn lossy_failover_reports_the_divergence() {
     let sites = Sites::new();
-    let (us, ap, first) = two(&sites);
+    let (us, ap, first) = two_sites(&sites);
     let remote = sites.remote("eu", &[us.address(), ap.address()]).await;
     for n in 0..10 {
         us.cluster.write(format!("kept/{n}").as_bytes());
     }
-    ap.mirrors(&us).await;
+    ap.copy_from(&us).await;
     let base = ap.cluster.head() + 1;
     for n in 0..10 {
         us.cluster.write(format!("lost/{n}").as_bytes());
@@ -269,12 +269,12 @@ async fn a_move_that_loses_revisions_tells_where_the_logs_part() {
     us.stop().await;
     assert_eq!(ap.cluster.write(b"taken"), base);
     let second = record(&[&us, &ap], &ap, Some(&first), base);
-    ap.cluster_leads();
-    ap.hub.set_posture(&Posture::Leading(second));
-    let told = || remote.replica.parted() == Some((Epoch::new(2), Revision::new(base)));
-    eventually("the reader is told where the logs part", told).await;
+    ap.allow_writes();
+    ap.hub.set_role(&Role::Leading(second));
+    let reported = || remote.replica.diverged() == Some((Epoch::new(2), Revision::new(base)));
+    eventually("the reader is told where the logs part", reported).await;
     for n in 0..10 {
-        put(&*remote.node.home(), &format!("next/{n}"), SOON)
+        put(&*remote.node.home(), &format!("next/{n}"), TIMEOUT)
             .await
             .unwrap();
     }
@@ -290,39 +290,39 @@ async fn a_move_that_loses_revisions_tells_where_the_logs_part() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hub_that_stands_by_serves_nobody() {
+async fn standby_hub_rejects_nodes() {
     let sites = Sites::new();
-    let (us, ap, first) = two(&sites);
+    let (us, ap, first) = two_sites(&sites);
     us.stop().await;
     let me = name("eu", "gw-1");
     let tasks = TaskGroup::root("raw");
     let endpoint = Endpoint::open(None, &sites.pki.issue(&me, false), &me, &tasks).unwrap();
     let link = endpoint.connect_hub(&ap.address()).await.unwrap();
-    let (mut send, mut recv) = link.open(Kind::Log).await.unwrap();
+    let (mut send, mut recv) = link.open(StreamKind::Log).await.unwrap();
     let subscribe = wire::Subscribe {
         from: FIRST,
         epoch: 1,
         ..Default::default()
     };
     send.message(&subscribe).await.unwrap();
-    let reply: wire::LogReply = recv.message_within(SOON).await.unwrap();
-    assert_eq!(reply.into_result().unwrap_err().why(), wire::Why::NotHeld);
-    let (mut send, mut recv) = link.open(Kind::Snapshot).await.unwrap();
+    let reply: wire::LogReply = recv.message_within(TIMEOUT).await.unwrap();
+    assert_eq!(reply.into_result().unwrap_err().why(), wire::Why::NotServing);
+    let (mut send, mut recv) = link.open(StreamKind::Snapshot).await.unwrap();
     send.message(&wire::SnapshotRequest::default())
         .await
         .unwrap();
-    let reply: wire::SnapshotReply = recv.message_within(SOON).await.unwrap();
-    assert_eq!(reply.into_result().unwrap_err().why(), wire::Why::NotHeld);
+    let reply: wire::SnapshotReply = recv.message_within(TIMEOUT).await.unwrap();
+    assert_eq!(reply.into_result().unwrap_err().why(), wire::Why::NotServing);
     assert_eq!(
         hello(&link, &me, Default::default()).await,
-        Answer::Moved(first.to_bytes())
+        HelloReply::Moved(first.to_bytes())
     );
-    tasks.stop(SOON).await;
+    tasks.stop(TIMEOUT).await;
     sites.stop().await;
 }
 
 #[derive(Debug, PartialEq)]
-enum Answer {
+enum HelloReply {
     Welcome,
     Moved(Vec<u8>),
 }
@@ -331,8 +331,8 @@ async fn hello(
     link: &meridian_delegate::Link,
     me: &meridian_delegate::NodeName,
     topology: bytes::Bytes,
-) -> Answer {
-    let (mut send, mut recv) = link.open(Kind::Control).await.unwrap();
+) -> HelloReply {
+    let (mut send, mut recv) = link.open(StreamKind::Control).await.unwrap();
     let hello = wire::Hello {
         protocol: wire::PROTOCOL,
         name: Some(me.into()),
@@ -342,33 +342,33 @@ async fn hello(
     send.message(&wire::Control::from(Body::Hello(hello)))
         .await
         .unwrap();
-    let answer: wire::Control = recv.message_within(SOON).await.unwrap();
-    match answer.body {
-        Some(Body::Welcome(_)) => Answer::Welcome,
-        Some(Body::Moved(moved)) => Answer::Moved(moved.topology.to_vec()),
+    let reply: wire::Control = recv.message_within(TIMEOUT).await.unwrap();
+    match reply.body {
+        Some(Body::Welcome(_)) => HelloReply::Welcome,
+        Some(Body::Moved(moved)) => HelloReply::Moved(moved.topology.to_vec()),
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hub_that_hears_of_a_later_epoch_answers_nobody_more() {
+async fn hub_stops_serving_when_it_sees_a_newer_epoch() {
     let sites = Sites::new();
-    let (us, ap, first) = two(&sites);
+    let (us, ap, first) = two_sites(&sites);
     let remote = sites.remote("eu", &[us.address()]).await;
-    put(&*remote.node.home(), "before", SOON).await.unwrap();
+    put(&*remote.node.home(), "before", TIMEOUT).await.unwrap();
     let second = record(&[&us, &ap], &ap, Some(&first), us.cluster.head() + 1);
     let me = name("eu", "gw-2");
     let tasks = TaskGroup::root("raw");
     let endpoint = Endpoint::open(None, &sites.pki.issue(&me, false), &me, &tasks).unwrap();
     let link = endpoint.connect_hub(&us.address()).await.unwrap();
-    let answer = hello(&link, &me, second.to_bytes().into()).await;
-    assert_eq!(answer, Answer::Moved(second.to_bytes()));
+    let reply = hello(&link, &me, second.to_bytes().into()).await;
+    assert_eq!(reply, HelloReply::Moved(second.to_bytes()));
     let head = us.cluster.head();
-    let patience = Duration::from_millis(300);
-    let error = put(&*remote.node.home(), "after", patience)
+    let timeout = Duration::from_millis(300);
+    let error = put(&*remote.node.home(), "after", timeout)
         .await
         .unwrap_err();
-    assert_ne!(error.fate, Fate::Refused);
+    assert_ne!(error.outcome, Outcome::Rejected);
     assert_eq!(us.cluster.head(), head, "nothing reached the old home");
     assert_eq!(us.hub.status().posture, Some("outranked"));
     assert_eq!(us.hub.topologies().borrow().as_ref(), Some(&second));
@@ -377,25 +377,25 @@ async fn a_hub_that_hears_of_a_later_epoch_answers_nobody_more() {
     })
     .await;
     // Now the other site leads, and the node finds it.
-    ap.mirrors(&us).await;
+    ap.copy_from(&us).await;
     assert_eq!(ap.cluster.write(b"taken"), second.base);
-    ap.cluster_leads();
-    ap.hub.set_posture(&Posture::Leading(second));
-    put(&*remote.node.home(), "at last", SOON).await.unwrap();
+    ap.allow_writes();
+    ap.hub.set_role(&Role::Leading(second));
+    put(&*remote.node.home(), "at last", TIMEOUT).await.unwrap();
     remote
         .replica
         .reaches(Revision::new(ap.cluster.head()))
         .await;
     assert_eq!(remote.replica.rebuilt(), 0);
-    tasks.stop(SOON).await;
+    tasks.stop(TIMEOUT).await;
     sites.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hub_is_told_how_far_a_regions_mirror_is() {
+async fn hub_tracks_the_position_of_site_mirrors() {
     let sites = Sites::new();
-    let (us, ap, _) = two(&sites);
-    let mut mirrored = us.hub.mirrored("ap");
+    let (us, ap, _) = two_sites(&sites);
+    let mut mirrored = us.hub.site_mirror_position("ap");
     let position = Arc::new(AtomicI64::new(5));
     let shared = Arc::clone(&position);
     ap.node.set_site_mirror(Arc::new(move || {
@@ -413,47 +413,47 @@ async fn a_hub_is_told_how_far_a_regions_mirror_is() {
     assert_eq!(*mirrored.borrow(), Some(Revision::new(5)));
     for at in 6..20 {
         position.store(at, Ordering::SeqCst);
-        ap.node.mirror_moved();
-        let told = mirrored.wait_for(|told| *told == Some(Revision::new(at)));
-        let told = tokio::time::timeout(SOON, told).await;
-        assert!(told.is_ok(), "{at}");
+        ap.node.mirror_advanced();
+        let reported = mirrored.wait_for(|reported| *reported == Some(Revision::new(at)));
+        let reported = tokio::time::timeout(TIMEOUT, reported).await;
+        assert!(reported.is_ok(), "{at}");
     }
     ap.stop().await;
     let gone = mirrored.wait_for(Option::is_none);
-    tokio::time::timeout(SOON, gone).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, gone).await.unwrap().unwrap();
     sites.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hub_that_repeats_what_it_has_heard_has_not_answered() {
+async fn gossiped_topology_is_not_a_confirmation() {
     let sites = Sites::new();
     let us = sites.site("us", true, &[]);
-    us.hub.set_posture(&Posture::Unknown);
+    us.hub.set_role(&Role::Unknown);
     let ap = sites.site("ap", false, &[us.address()]);
     let first = record(&[&us, &ap], &us, None, FIRST);
-    us.hub.hear(&first);
-    let answered = || ap.node.answered().borrow().contains("us");
+    us.hub.observe_topology(&first);
+    let is_confirmed = || ap.node.confirmed_regions().borrow().contains("us");
     eventually("the node has heard it", || {
         ap.node.topologies().borrow().as_ref() == Some(&first)
     })
     .await;
-    assert!(!answered());
+    assert!(!is_confirmed());
     // Its own home says so.
-    us.hub.tell(&first);
-    eventually("the hub has answered", answered).await;
+    us.hub.confirm_topology(&first);
+    eventually("the hub has answered", is_confirmed).await;
     sites.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gateway_certificate_cannot_stop_a_hub_or_report_a_sites_mirror() {
     let sites = Sites::new();
-    let (us, ap, first) = two(&sites);
+    let (us, ap, first) = two_sites(&sites);
     let forged = record(&[&us, &ap], &ap, Some(&first), FIRST + 1).unsigned();
     let topology = bytes::Bytes::from(forged.to_bytes());
     let (me, tasks) = (name("ap", "stolen"), TaskGroup::root("raw"));
     let endpoint = Endpoint::open(None, &sites.pki.issue(&me, false), &me, &tasks).unwrap();
     let link = endpoint.connect_hub(&us.address()).await.unwrap();
-    let (mut send, _recv) = link.open(Kind::Control).await.unwrap();
+    let (mut send, _recv) = link.open(StreamKind::Control).await.unwrap();
     let hello = wire::Hello {
         protocol: wire::PROTOCOL,
         name: Some((&me).into()),
@@ -465,20 +465,20 @@ async fn a_gateway_certificate_cannot_stop_a_hub_or_report_a_sites_mirror() {
         ..hello.clone()
     };
     let second = endpoint.connect_hub(&us.address()).await.unwrap();
-    let (mut request, mut reply) = second.open(Kind::Control).await.unwrap();
+    let (mut request, mut reply) = second.open(StreamKind::Control).await.unwrap();
     request
         .message(&wire::Control::from(Body::Hello(oversized)))
         .await
         .unwrap();
     assert!(reply.message::<wire::Control>().await.is_err());
-    for body in [Body::Hello(hello), Body::Told(wire::Told { topology })] {
+    for body in [Body::Hello(hello), Body::TopologyUpdate(wire::TopologyUpdate { topology })] {
         send.message(&wire::Control::from(body)).await.unwrap();
     }
     let beat = wire::Heartbeat {
         sequence: 1,
         epoch: u64::MAX,
         mirrored: Some(1000),
-        is_of_site: true,
+        is_site_mirror: true,
         ..Default::default()
     };
     eventually("the hub has received everything", || {
@@ -489,10 +489,10 @@ async fn a_gateway_certificate_cannot_stop_a_hub_or_report_a_sites_mirror() {
         nodes.any(|node| node.mirrored.is_some()) && rejected.count == 2
     })
     .await;
-    assert_eq!(*us.hub.mirrored("ap").borrow(), None);
+    assert_eq!(*us.hub.site_mirror_position("ap").borrow(), None);
     assert!(!us.hub.has_hub_right(&me));
     assert_eq!(us.hub.status().posture, Some("leading"));
-    put(&*us.hub.home(), "after", SOON).await.unwrap();
-    tasks.stop(SOON).await;
+    put(&*us.hub.home(), "after", TIMEOUT).await.unwrap();
+    tasks.stop(TIMEOUT).await;
     sites.stop().await;
 }

@@ -11,31 +11,31 @@ use std::{
 use futures_util::StreamExt;
 use meridian_delegate::ReplicaSource;
 use meridian_keyspace::{Keyspace, Revision, SharedKeyspace, WindowLimits};
-use meridian_revlog::{Continuity, Epoch, Feed, FeedError, Verdict};
+use meridian_revlog::{Continuity, Epoch, Log, LogError, Verdict};
 use meridian_runtime::{Backoff, TaskGroup};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub(crate) struct Replica {
-    feed: Arc<dyn Feed>,
+    log: Arc<dyn Log>,
     limits: WindowLimits,
     current: Mutex<Option<Arc<SharedKeyspace>>>,
     revision: watch::Sender<Revision>,
     snapshots: AtomicUsize,
     rebuilt: AtomicUsize,
-    parted: Mutex<Option<(Epoch, Revision)>>,
+    diverged: Mutex<Option<(Epoch, Revision)>>,
 }
 
 impl Replica {
-    pub(crate) fn start(feed: Arc<dyn Feed>, limits: WindowLimits, tasks: &TaskGroup) -> Arc<Self> {
+    pub(crate) fn start(log: Arc<dyn Log>, limits: WindowLimits, tasks: &TaskGroup) -> Arc<Self> {
         let replica = Arc::new(Self {
-            feed,
+            log,
             limits,
             current: Mutex::new(None),
             revision: watch::Sender::new(Revision::ZERO),
             snapshots: AtomicUsize::new(0),
             rebuilt: AtomicUsize::new(0),
-            parted: Mutex::new(None),
+            diverged: Mutex::new(None),
         });
         let (running, stop) = (Arc::clone(&replica), tasks.token());
         tasks.spawn("replica", async move {
@@ -53,8 +53,8 @@ impl Replica {
     }
 
     /// Where it was told that the log parts from its own.
-    pub(crate) fn parted(&self) -> Option<(Epoch, Revision)> {
-        *self.parted.lock()
+    pub(crate) fn diverged(&self) -> Option<(Epoch, Revision)> {
+        *self.diverged.lock()
     }
 
     /// How often a snapshot was asked for and begun.
@@ -62,24 +62,24 @@ impl Replica {
         self.snapshots.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn is_there(&self) -> bool {
+    pub(crate) fn is_loaded(&self) -> bool {
         self.current.lock().is_some()
     }
 
     /// Whether each of its keys is as it must be.
-    pub(crate) fn has_only(&self, is_fit: impl Fn(&[u8]) -> bool) -> bool {
+    pub(crate) fn has_only(&self, predicate: impl Fn(&[u8]) -> bool) -> bool {
         let keyspace = self.current.lock().clone();
         keyspace.is_some_and(|keyspace| {
             super::world::records(&keyspace)
                 .iter()
-                .all(|record| is_fit(record.key()))
+                .all(|record| predicate(record.key()))
         })
     }
 
     pub(crate) async fn reaches(&self, revision: Revision) {
         let mut now = self.revision.subscribe();
         let reached = now.wait_for(|now| *now >= revision);
-        let reached = tokio::time::timeout(super::world::SOON, reached).await;
+        let reached = tokio::time::timeout(super::world::TIMEOUT, reached).await;
         assert!(
             reached.is_ok(),
             "at {}, not at {revision}",
@@ -90,7 +90,7 @@ impl Replica {
     async fn run(&self) {
         let mut backoff = Backoff::new(Duration::from_millis(25), Duration::from_millis(500));
         loop {
-            if self.live(&mut backoff).await.is_ok() {
+            if self.load_and_follow(&mut backoff).await.is_ok() {
                 self.rebuilt.fetch_add(1, Ordering::SeqCst);
             }
             backoff.pause().await;
@@ -98,8 +98,8 @@ impl Replica {
     }
 
     /// From a snapshot until the log cannot be gone on with.
-    async fn live(&self, backoff: &mut Backoff) -> Result<(), FeedError> {
-        let mut snapshot = self.feed.snapshot().await?;
+    async fn load_and_follow(&self, backoff: &mut Backoff) -> Result<(), LogError> {
+        let mut snapshot = self.log.snapshot().await?;
         self.snapshots.fetch_add(1, Ordering::SeqCst);
         let mut records = Vec::new();
         while let Some(page) = snapshot.pages.next().await {
@@ -114,12 +114,12 @@ impl Replica {
         let mut continuity = Continuity::at(snapshot.revision);
         loop {
             match self.follow(&keyspace, &mut continuity, backoff).await {
-                FeedError::Compacted { .. } => return Ok(()),
-                FeedError::Parted { epoch, base } => {
-                    *self.parted.lock() = Some((epoch, base));
+                LogError::Compacted { .. } => return Ok(()),
+                LogError::Diverged { epoch, base } => {
+                    *self.diverged.lock() = Some((epoch, base));
                     return Ok(());
                 }
-                FeedError::Denied(_) | FeedError::Unavailable(_) => backoff.pause().await,
+                LogError::Denied(_) | LogError::Unavailable(_) => backoff.pause().await,
             }
         }
     }
@@ -129,8 +129,8 @@ impl Replica {
         keyspace: &SharedKeyspace,
         continuity: &mut Continuity,
         backoff: &mut Backoff,
-    ) -> FeedError {
-        let mut commits = match self.feed.follow(continuity.expected()).await {
+    ) -> LogError {
+        let mut commits = match self.log.follow(continuity.expected()).await {
             Ok(commits) => commits,
             Err(error) => return error,
         };
@@ -138,7 +138,7 @@ impl Replica {
             let batch = match commits.next().await {
                 Some(Ok(batch)) => batch,
                 Some(Err(error)) => return error,
-                None => return FeedError::Unavailable("the log ended".to_owned()),
+                None => return LogError::Unavailable("the log ended".to_owned()),
             };
             for commit in batch {
                 // A feed repeats nothing and leaves nothing out.

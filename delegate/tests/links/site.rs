@@ -11,10 +11,10 @@ use std::{
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use meridian_delegate::{
-    Hub, HubConfig, Node, NodeConfig, NodeName, Phase, Posture, ReplicaSource, Succession, Topology,
+    Hub, HubConfig, Node, NodeConfig, NodeName, Phase, Role, ReplicaSource, Succession, Topology,
 };
 use meridian_home::{
-    Call, CallError, Commits, Description, Facts, FollowError, Home, RangeChanges, Replies, Reply,
+    Call, CallError, Commits, HomeStatus, ResponseHeader, WatchError, Home, RangeChanges, Replies, Reply,
     Snapshot, StreamCall,
 };
 use meridian_keyspace::{Commit, KeyRange, Record, Revision, record::Fields};
@@ -27,7 +27,7 @@ use tonic::metadata::MetadataMap;
 use super::{
     pki::Pki,
     replica::Replica,
-    world::{SOON, eventually},
+    world::{TIMEOUT, eventually},
 };
 
 /// The virtual cluster's id, and what the sites' own begin with.
@@ -103,10 +103,10 @@ impl Cluster {
         log.iter().map(key).collect()
     }
 
-    fn from(&self, due: i64) -> Vec<Commit> {
+    fn from(&self, first: i64) -> Vec<Commit> {
         let log = self.log.lock();
         log.iter()
-            .filter(|c| c.revision.get() >= due)
+            .filter(|c| c.revision.get() >= first)
             .cloned()
             .collect()
     }
@@ -114,7 +114,7 @@ impl Cluster {
 
 /// What a put is answered with here: etcd's header alone.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-struct Answer {
+struct PutResponse {
     #[prost(message, optional, tag = "1")]
     header: Option<Header>,
 }
@@ -129,18 +129,18 @@ struct Header {
 
 /// The revision of an answer, which comes under the virtual cluster's id from whichever site.
 pub(crate) fn revision_of(reply: &Reply) -> i64 {
-    let answer = Answer::decode(reply.message.clone()).unwrap();
-    let header = answer.header.unwrap();
+    let response = PutResponse::decode(reply.message.clone()).unwrap();
+    let header = response.header.unwrap();
     assert_eq!(header.cluster_id, CLUSTER);
     header.revision
 }
 
-struct Shared(Arc<Cluster>);
+struct ClusterHome(Arc<Cluster>);
 
 #[async_trait]
-impl Home for Shared {
-    fn describe(&self) -> Description {
-        Description {
+impl Home for ClusterHome {
+    fn describe(&self) -> HomeStatus {
+        HomeStatus {
             kind: "etcd",
             replicated: true,
             version: None,
@@ -160,10 +160,10 @@ impl Home for Shared {
             cluster_id: self.0.id,
             revision,
         });
-        let answer = Answer { header };
+        let response = PutResponse { header };
         Ok(Reply {
             metadata: MetadataMap::new(),
-            message: answer.encode_to_vec().into(),
+            message: response.encode_to_vec().into(),
         })
     }
 
@@ -171,8 +171,8 @@ impl Home for Shared {
         Err(CallError::no_connection())
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
-        Ok(Facts {
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
+        Ok(ResponseHeader {
             cluster_id: self.0.id,
             member_id: 1,
             raft_term: 1,
@@ -181,28 +181,28 @@ impl Home for Shared {
     }
 
     async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        let facts = self.read_index().await?;
+        let header = self.read_index().await?;
         let mut records = BTreeMap::new();
         for commit in self.0.from(0) {
-            if commit.revision <= facts.revision {
+            if commit.revision <= header.revision {
                 records.insert(commit.records[0].key().to_vec(), commit.records[0].clone());
             }
         }
         Ok(Snapshot {
-            facts,
+            header,
             keys_total: records.len() as u64,
             pages: stream::iter([Ok(records.into_values().collect())]).boxed(),
         })
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
+    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
         let cluster = Arc::clone(&self.0);
-        Ok(stream::unfold(from.get(), move |due| {
+        Ok(stream::unfold(from.get(), move |first| {
             let cluster = Arc::clone(&cluster);
             async move {
                 let mut head = cluster.head.subscribe();
-                head.wait_for(|head| *head >= due).await.unwrap();
-                let commits = cluster.from(due);
+                head.wait_for(|head| *head >= first).await.unwrap();
+                let commits = cluster.from(first);
                 let next = commits.last().unwrap().revision.get() + 1;
                 Some((Ok(commits), next))
             }
@@ -210,11 +210,11 @@ impl Home for Shared {
         .boxed())
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         _range: KeyRange,
         _from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
+    ) -> Result<RangeChanges, WatchError> {
         Err(CallError::no_connection().into())
     }
 
@@ -269,9 +269,9 @@ impl Sites {
             window_bytes: super::LARGE,
             me,
         };
-        let hub = Hub::start(config, Arc::new(Shared(Arc::clone(&cluster))), &tasks).unwrap();
+        let hub = Hub::start(config, Arc::new(ClusterHome(Arc::clone(&cluster))), &tasks).unwrap();
         let replica = Replica::start(
-            hub.feed(),
+            hub.log(),
             meridian_keyspace::WindowLimits::UNLIMITED,
             &tasks,
         );
@@ -310,7 +310,7 @@ impl Sites {
         let tasks = self.tasks.child(me);
         let node = self.start_node(me, false, hubs, &tasks);
         let limits = meridian_keyspace::WindowLimits::UNLIMITED;
-        let replica = Replica::start(node.feed(), limits, &tasks);
+        let replica = Replica::start(node.log(), limits, &tasks);
         node.set_replica(Arc::clone(&replica) as Arc<dyn ReplicaSource>);
         replica.reaches(Revision::new(FIRST)).await;
         Remote { node, replica }
@@ -318,7 +318,7 @@ impl Sites {
 
     pub(crate) async fn stop(self) {
         assert!(self.tasks.failure().is_none(), "{:?}", self.tasks.failure());
-        let stopped = self.tasks.stop(SOON).await;
+        let stopped = self.tasks.stop(TIMEOUT).await;
         assert!(stopped.is_clean(), "{stopped:?}");
     }
 }
@@ -334,17 +334,17 @@ impl Site {
     }
 
     pub(crate) async fn stop(&self) {
-        let stopped = self.tasks.clone().stop(SOON).await;
+        let stopped = self.tasks.clone().stop(TIMEOUT).await;
         assert!(stopped.is_clean(), "{stopped:?}");
     }
 
     /// Writes may come to this site's cluster.
-    pub(crate) fn cluster_leads(&self) {
+    pub(crate) fn allow_writes(&self) {
         self.cluster.is_home.send_replace(true);
     }
 
     /// The home's log comes here from `other`, up to its end.
-    pub(crate) async fn mirrors(&self, other: &Site) {
+    pub(crate) async fn copy_from(&self, other: &Site) {
         self.cluster.mirror(&other.cluster, other.cluster.head());
     }
 }
@@ -383,7 +383,7 @@ pub(crate) fn record(
 }
 
 /// Moves the home as the protocol of switchover does; the new record.
-pub(crate) async fn switch(sites: &[&Site], from: &Site, to: &Site, now: &Topology) -> Topology {
+pub(crate) async fn switch_over(sites: &[&Site], from: &Site, to: &Site, now: &Topology) -> Topology {
     let fenced = Topology {
         phase: Phase::Fenced {
             to: to.region.clone(),
@@ -392,9 +392,9 @@ pub(crate) async fn switch(sites: &[&Site], from: &Site, to: &Site, now: &Topolo
         ..now.clone()
     };
     from.cluster.write(b"fenced");
-    let held = from.hub.hold();
-    from.hub.set_posture(&Posture::Holding(from.sign(fenced)));
-    assert!(held.drained(Instant::now() + SOON).await);
+    let pause = from.hub.pause_writes();
+    from.hub.set_role(&Role::Paused(from.sign(fenced)));
+    assert!(pause.drained(Instant::now() + TIMEOUT).await);
     let handed = Topology {
         phase: Phase::Handed {
             to: to.region.clone(),
@@ -402,19 +402,19 @@ pub(crate) async fn switch(sites: &[&Site], from: &Site, to: &Site, now: &Topolo
         },
         ..now.clone()
     };
-    from.hub.set_posture(&Posture::Holding(from.sign(handed)));
+    from.hub.set_role(&Role::Paused(from.sign(handed)));
     let base = from.cluster.write(b"handed") + 1;
     from.cluster.is_home.send_replace(false);
-    to.mirrors(from).await;
+    to.copy_from(from).await;
     assert_eq!(to.cluster.write(b"taken"), base);
     to.cluster.is_home.send_replace(true);
     let record = record(sites, to, Some(now), base);
-    to.hub.set_posture(&Posture::Leading(record.clone()));
-    from.node.hear(&record);
-    from.hub.set_posture(&Posture::StandingBy(record.clone()));
-    drop(held);
-    from.mirrors(to).await;
-    let is_there = || from.node.status().hub == Some(format!("{}/hub", to.region));
-    eventually("the old site's node has found the new home", is_there).await;
+    to.hub.set_role(&Role::Leading(record.clone()));
+    from.node.observe_topology(&record);
+    from.hub.set_role(&Role::Standby(record.clone()));
+    drop(pause);
+    from.copy_from(to).await;
+    let is_connected = || from.node.status().hub == Some(format!("{}/hub", to.region));
+    eventually("the old site's node has found the new home", is_connected).await;
     record
 }

@@ -25,7 +25,7 @@ use tempfile::TempDir;
 use super::{pki::Pki, replica::Replica};
 
 /// How long what must come may take.
-pub(crate) const SOON: Duration = Duration::from_secs(40);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// What a test wants otherwise.
 pub(crate) struct Setup {
@@ -118,7 +118,7 @@ impl World {
         let home = Arc::clone(&self.home) as Arc<dyn Home>;
         let document = format!("\"us/{name}\"");
         let hub = Hub::start(config, home, &tasks).unwrap();
-        let replica = Replica::start(hub.feed(), self.setup.history, &tasks);
+        let replica = Replica::start(hub.log(), self.setup.history, &tasks);
         hub.set_replica(Arc::clone(&replica) as Arc<dyn ReplicaSource>);
         hub.set_status(Arc::new(move || document.clone()));
         replica.reaches(self.revision().await).await;
@@ -143,7 +143,7 @@ impl World {
             me,
         };
         let node = meridian_delegate::Node::start(config, &tasks).unwrap();
-        let replica = Replica::start(node.feed(), self.setup.history, &tasks);
+        let replica = Replica::start(node.log(), self.setup.history, &tasks);
         node.set_replica(Arc::clone(&replica) as Arc<dyn ReplicaSource>);
         node.set_status(Arc::new(move || document.clone()));
         Node {
@@ -200,23 +200,23 @@ impl World {
     }
 
     /// Waits until a replica is where the home is, and compares them key by key.
-    pub(crate) async fn equals(&self, replica: &Replica) {
+    pub(crate) async fn assert_converges(&self, replica: &Replica) {
         replica.reaches(self.revision().await).await;
         let mut snapshot = self.home.snapshot().await.unwrap();
-        let mut due = Vec::new();
+        let mut expected = Vec::new();
         while let Some(page) = snapshot.pages.next().await {
-            due.extend(page.unwrap());
+            expected.extend(page.unwrap());
         }
-        let held = records(&replica.replica().unwrap());
-        assert_eq!(held.len(), due.len());
-        for (held, due) in held.iter().zip(&due) {
-            assert_eq!(held.fields(), due.fields());
+        let actual = records(&replica.replica().unwrap());
+        assert_eq!(actual.len(), expected.len());
+        for (actual, expected) in actual.iter().zip(&expected) {
+            assert_eq!(actual.fields(), expected.fields());
         }
     }
 
     pub(crate) async fn stop(self) {
         assert!(self.tasks.failure().is_none(), "{:?}", self.tasks.failure());
-        let stopped = self.tasks.stop(SOON).await;
+        let stopped = self.tasks.stop(TIMEOUT).await;
         assert!(stopped.is_clean(), "{stopped:?}");
         self.home_tasks.stop(Duration::from_secs(5)).await;
     }
@@ -231,7 +231,7 @@ pub(crate) fn records(keyspace: &Arc<SharedKeyspace>) -> Vec<Record> {
 
 impl RunningHub {
     pub(crate) async fn stop(self) {
-        let stopped = self.tasks.stop(SOON).await;
+        let stopped = self.tasks.stop(TIMEOUT).await;
         assert!(stopped.is_clean(), "{stopped:?}");
     }
 }
@@ -246,25 +246,25 @@ impl Node {
     }
 
     /// Waits until it has a replica.
-    pub(crate) async fn settles(&self) {
+    pub(crate) async fn loaded(&self) {
         self.replica.reaches(Revision::new(1)).await;
     }
 
     pub(crate) async fn stop(self) {
-        let stopped = self.tasks.stop(SOON).await;
+        let stopped = self.tasks.stop(TIMEOUT).await;
         assert!(stopped.is_clean(), "{stopped:?}");
     }
 }
 
 /// Waits until something holds.
 pub(crate) async fn eventually(what: &str, holds: impl Fn() -> bool) {
-    let held = async {
+    let actual = async {
         while !holds() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let held = tokio::time::timeout(SOON, held).await;
-    assert!(held.is_ok(), "not in time: {what}");
+    let actual = tokio::time::timeout(TIMEOUT, actual).await;
+    assert!(actual.is_ok(), "not in time: {what}");
 }
 
 /// What is logged on this thread at WARN or above, while the guard lives.

@@ -68,7 +68,7 @@ impl Hub {
     }
 
     /// Another hub leads, or this one does; those who are served are told.
-    pub(crate) fn is_led_by(&mut self, io: &mut Io<'_>, leader: Option<usize>) {
+    pub(crate) fn set_leader(&mut self, io: &mut Io<'_>, leader: Option<usize>) {
         if std::mem::replace(&mut self.leader, leader) == leader {
             return;
         }
@@ -109,7 +109,7 @@ impl Hub {
         }
     }
 
-    pub(crate) fn next_due(&self) -> Revision {
+    pub(crate) fn next_revision(&self) -> Revision {
         self.relay.at().next()
     }
 
@@ -121,7 +121,7 @@ impl Hub {
                 io.send(conn, Msg::Moved(leader));
             }
             Msg::Subscribe { stream, .. } if self.leader.is_some() => {
-                io.send(conn, Msg::Refused(stream, Refusal::NotHeld));
+                io.send(conn, Msg::Refused(stream, Refusal::NotServing));
             }
             Msg::Hello {
                 name,
@@ -151,7 +151,7 @@ impl Hub {
             }
             Msg::NodeBeat { position } => {
                 if let Some(node) = self.links.get(&conn).cloned() {
-                    self.step(io, Event::Heard { node, position });
+                    self.step(io, Event::Heartbeat { node, position });
                 }
             }
             Msg::Complaint { term } => {
@@ -180,7 +180,7 @@ impl Hub {
             | Msg::Chunk(_)
             | Msg::Positioned(..)
             | Msg::Batches(..) => {
-                io.faults.push("a hub got what only nodes get".to_owned());
+                io.violations.push("a hub got what only nodes get".to_owned());
             }
         }
     }

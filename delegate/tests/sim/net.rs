@@ -49,7 +49,7 @@ pub(crate) enum Msg {
     PeerBeat {
         position: Revision,
         received: u64,
-        holds: Option<Assignment>,
+        assignment: Option<Assignment>,
     },
     Assign(Assignment),
     Complaint {
@@ -98,18 +98,18 @@ pub(crate) enum Out {
 pub(crate) struct Io<'a> {
     pub(crate) now: Duration,
     pub(crate) out: Vec<Out>,
-    pub(crate) faults: Vec<String>,
+    pub(crate) violations: Vec<String>,
     pub(crate) next_id: &'a mut u64,
 }
 
 impl Io<'_> {
-    pub(crate) fn fresh(&mut self) -> u64 {
+    pub(crate) fn new_id(&mut self) -> u64 {
         *self.next_id += 1;
         *self.next_id
     }
 
     pub(crate) fn dial(&mut self, to: Pid) -> ConnId {
-        let conn = ConnId(self.fresh());
+        let conn = ConnId(self.new_id());
         self.out.push(Out::Dial { conn, to });
         conn
     }
@@ -128,13 +128,13 @@ struct Channel {
     waiting: VecDeque<Msg>,
     last_arrival: Duration,
     /// Deliveries that a cut swallowed.
-    held: u32,
+    delayed: u32,
 }
 
 struct End {
     pid: Pid,
     is_open: bool,
-    heard: Duration,
+    last_contact: Duration,
     /// What comes to this end.
     channels: [Channel; 2],
 }
@@ -171,7 +171,7 @@ pub(crate) fn pair(a: Pid, b: Pid) -> (Pid, Pid) {
 }
 
 /// A link without a word for so long is closed by either end.
-const IDLE: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Net {
     pub(crate) fn new() -> Self {
@@ -202,7 +202,7 @@ impl Net {
         let end = |pid, is_open| End {
             pid,
             is_open,
-            heard: now,
+            last_contact: now,
             channels: Default::default(),
         };
         self.conns.insert(
@@ -263,7 +263,7 @@ impl Net {
         let channel = &mut end.channels[arrival.channel];
         let is_first = matches!(channel.waiting.front(), Some(Msg::Syn));
         if is_cut && !is_first {
-            channel.held += 1;
+            channel.delayed += 1;
             return Delivered::Nothing;
         }
         let Some(msg) = channel.waiting.pop_front() else {
@@ -272,7 +272,7 @@ impl Net {
         if is_cut {
             return Delivered::Nothing;
         }
-        end.heard = now;
+        end.last_contact = now;
         match msg {
             Msg::Syn => end.is_open = true,
             Msg::Closed if end.is_open => end.is_open = false,
@@ -293,7 +293,7 @@ impl Net {
     }
 
     /// Closes one end without a word.
-    pub(crate) fn forget(&mut self, conn: ConnId, pid: Pid) {
+    pub(crate) fn abort(&mut self, conn: ConnId, pid: Pid) {
         if let Some(conn) = self.conns.get_mut(&conn) {
             for end in conn.ends.iter_mut().filter(|end| end.pid == pid) {
                 end.is_open = false;
@@ -318,7 +318,7 @@ impl Net {
     /// Links of this process on which nothing came for long.
     pub(crate) fn idle(&self, now: Duration, pid: Pid) -> Vec<ConnId> {
         let is_idle =
-            |end: &End| end.pid == pid && end.is_open && now.saturating_sub(end.heard) >= IDLE;
+            |end: &End| end.pid == pid && end.is_open && now.saturating_sub(end.last_contact) >= IDLE_TIMEOUT;
         self.conns
             .iter()
             .filter(|(_, conn)| conn.ends.iter().any(is_idle))
@@ -348,7 +348,7 @@ impl Net {
             for (index, end) in conn.ends.iter_mut().enumerate() {
                 for (number, channel) in end.channels.iter_mut().enumerate() {
                     channel.last_arrival = channel.last_arrival.max(at);
-                    for _ in 0..std::mem::take(&mut channel.held) {
+                    for _ in 0..std::mem::take(&mut channel.delayed) {
                         arrivals.push((
                             channel.last_arrival,
                             Arrival {

@@ -19,7 +19,7 @@ use super::{
 };
 
 /// Why a batch was not taken.
-enum Refused {
+enum BatchError {
     NotAligned,
     Fault(String),
 }
@@ -51,7 +51,7 @@ pub(crate) struct Node {
     /// Links that members made to us.
     members: BTreeSet<ConnId>,
     in_use: Option<Stream>,
-    asked: Option<Stream>,
+    pending: Option<Stream>,
     decoder: Decoder,
     received: u64,
 }
@@ -77,7 +77,7 @@ impl Node {
             delegates: BTreeMap::new(),
             members: BTreeSet::new(),
             in_use: None,
-            asked: None,
+            pending: None,
             decoder: Decoder::new(),
             received: 0,
             name,
@@ -116,7 +116,7 @@ impl Node {
         Msg::PeerBeat {
             position: self.position(),
             received: self.received,
-            holds: self.chooser.assignment().cloned(),
+            assignment: self.chooser.assignment().cloned(),
         }
     }
 
@@ -145,10 +145,10 @@ impl Node {
     }
 
     fn step(&mut self, io: &mut Io<'_>, event: Event) {
-        let held = self.chooser.assignment().cloned();
+        let current = self.chooser.assignment().cloned();
         let commands = self.chooser.handle(io.now, event);
-        if self.chooser.assignment() != held.as_ref() {
-            self.tell_peers(io);
+        if self.chooser.assignment() != current.as_ref() {
+            self.gossip(io);
         }
         if self.chooser.serving().is_none() {
             self.relay.end_all(io);
@@ -159,7 +159,7 @@ impl Node {
     }
 
     /// A new assignment goes to everybody linked with us before links change: who is cut from the hub hears of it.
-    fn tell_peers(&mut self, io: &mut Io<'_>) {
+    fn gossip(&mut self, io: &mut Io<'_>) {
         let up = self
             .delegates
             .iter()
@@ -210,7 +210,7 @@ impl Node {
     /// We close a link: no event of it is told.
     fn drop_conn(&mut self, io: &mut Io<'_>, conn: ConnId) {
         self.in_use.take_if(|stream| stream.conn == conn);
-        self.asked.take_if(|stream| stream.conn == conn);
+        self.pending.take_if(|stream| stream.conn == conn);
         self.relay.conn_closed(conn);
         io.close(conn);
     }
@@ -218,7 +218,7 @@ impl Node {
     /// A link ended: tells the machines.
     fn lose_conn(&mut self, io: &mut Io<'_>, conn: ConnId) {
         self.in_use.take_if(|stream| stream.conn == conn);
-        self.asked.take_if(|stream| stream.conn == conn);
+        self.pending.take_if(|stream| stream.conn == conn);
         self.relay.conn_closed(conn);
         self.members.remove(&conn);
         if let Some((name, _)) = self.delegates.remove(&conn) {
@@ -252,24 +252,24 @@ impl Node {
                 .find(|(_, (of, is_up))| of == name && *is_up)
                 .map(|(conn, _)| *conn),
         };
-        if let Some(former) = self.asked.take() {
+        if let Some(former) = self.pending.take() {
             io.send(former.conn, Msg::StreamEnd(former.id));
         }
         let Some(conn) = conn else {
-            io.faults.push(format!(
+            io.violations.push(format!(
                 "{} was to ask {source}, to which no link stands",
                 self.name
             ));
             return;
         };
-        let id = StreamId(io.fresh());
+        let id = StreamId(io.new_id());
         let from = self
             .continuity
             .map_or(Revision::ZERO, |_| self.position().next());
         let term = self
             .chooser
             .assignment()
-            .map_or(Term::default(), |held| held.term);
+            .map_or(Term::default(), |current| current.term);
         let have = self.relay.window.tail();
         io.send(
             conn,
@@ -280,7 +280,7 @@ impl Node {
                 term,
             },
         );
-        self.asked = Some(Stream { conn, id, source });
+        self.pending = Some(Stream { conn, id, source });
     }
 
     pub(crate) fn receive(&mut self, io: &mut Io<'_>, conn: ConnId, from: Pid, msg: Msg) {
@@ -303,7 +303,7 @@ impl Node {
             }
             Msg::Moved(leader) => self.hub_moved(io, conn, leader),
             Msg::HubBeat { head } if self.hub == Some(conn) && !self.has_moved => {
-                self.step(io, Event::HeardHub { head })
+                self.step(io, Event::HubHeartbeat { head })
             }
             Msg::Assign(assignment) if self.hub == Some(conn) && !self.has_moved => {
                 self.step(io, Event::Assigned(assignment))
@@ -312,40 +312,40 @@ impl Node {
             Msg::PeerBeat {
                 position,
                 received,
-                holds,
-            } => self.peer_heard(io, conn, position, received, holds),
+                assignment: holds,
+            } => self.peer_heartbeat(io, conn, position, received, holds),
             Msg::Subscribe {
                 stream,
                 from,
                 have,
                 term,
             } => self.serve(io, (conn, stream), from, have, term),
-            Msg::Refused(stream, why) => {
-                if let Some(asked) = self.asked.take_if(|asked| asked.id == stream) {
+            Msg::Refused(stream, reason) => {
+                if let Some(pending) = self.pending.take_if(|pending| pending.id == stream) {
                     self.step(
                         io,
                         Event::Refused {
-                            source: asked.source,
-                            why,
+                            source: pending.source,
+                            reason,
                         },
                     );
                 }
             }
             Msg::Subscribed(stream) => self.subscribed(io, stream),
             Msg::StreamEnd(stream) => self.stream_ended(io, conn, stream),
-            Msg::Chunk(stream) => self.log_came(io, stream, |_, _| Ok(())),
-            Msg::Positioned(stream, position) => self.log_came(io, stream, |node, io| {
+            Msg::Chunk(stream) => self.on_log_data(io, stream, |_, _| Ok(())),
+            Msg::Positioned(stream, position) => self.on_log_data(io, stream, |node, io| {
                 node.positioned(io, position);
                 Ok(())
             }),
-            Msg::Batches(stream, batches) => self.log_came(io, stream, |node, io| {
+            Msg::Batches(stream, batches) => self.on_log_data(io, stream, |node, io| {
                 batches
                     .into_iter()
                     .try_for_each(|batch| node.take(io, batch))
             }),
             Msg::Closed => self.lose_conn(io, conn),
             Msg::Hello { .. } | Msg::NodeBeat { .. } | Msg::Complaint { .. } => {
-                io.faults.push(format!(
+                io.violations.push(format!(
                     "{} got from {from:?} what only hubs get",
                     self.name
                 ));
@@ -358,11 +358,11 @@ impl Node {
         let Some(hub) = dials.find(|(_, of)| **of == conn).map(|(hub, _)| *hub) else {
             return;
         };
-        self.hubs_step(io, hubs::Event::Led(vec![HubIndex(leader)]));
+        self.hubs_step(io, hubs::Event::Leaders(vec![HubIndex(leader)]));
         if self.hub == Some(conn) {
             if !std::mem::replace(&mut self.has_moved, true) {
                 self.in_use.take_if(|stream| stream.conn == conn);
-                self.asked.take_if(|stream| stream.conn == conn);
+                self.pending.take_if(|stream| stream.conn == conn);
                 self.step(io, Event::HubDown);
             }
             self.hubs_step(io, hubs::Event::Moved(HubIndex(hub)));
@@ -382,7 +382,7 @@ impl Node {
             let follows = self
                 .chooser
                 .assignment()
-                .and_then(|held| held.delegate_name().cloned());
+                .and_then(|current| current.delegate_name().cloned());
             io.send(
                 conn,
                 Msg::Hello {
@@ -395,7 +395,7 @@ impl Node {
         }
     }
 
-    fn peer_heard(
+    fn peer_heartbeat(
         &mut self,
         io: &mut Io<'_>,
         conn: ConnId,
@@ -406,7 +406,7 @@ impl Node {
         if let Some((name, true)) = self.delegates.get(&conn).cloned() {
             self.step(
                 io,
-                Event::HeardDelegate {
+                Event::DelegateHeartbeat {
                     delegate: name,
                     position,
                     received,
@@ -414,7 +414,7 @@ impl Node {
             );
         }
         if let Some(assignment) = holds {
-            self.step(io, Event::Told(assignment));
+            self.step(io, Event::Gossip(assignment));
         }
     }
 
@@ -434,21 +434,21 @@ impl Node {
         });
         match answer {
             Ok(()) => self.relay.pump(io),
-            Err(why) => io.send(reader.0, Msg::Refused(reader.1, why)),
+            Err(reason) => io.send(reader.0, Msg::Refused(reader.1, reason)),
         }
     }
 
     fn subscribed(&mut self, io: &mut Io<'_>, stream: StreamId) {
-        let Some(asked) = self.asked.take_if(|asked| asked.id == stream) else {
+        let Some(pending) = self.pending.take_if(|pending| pending.id == stream) else {
             return;
         };
-        if let Some(former) = self.in_use.replace(asked.clone()) {
+        if let Some(former) = self.in_use.replace(pending.clone()) {
             io.send(former.conn, Msg::StreamEnd(former.id));
         }
         self.step(
             io,
             Event::StreamUp {
-                source: asked.source,
+                source: pending.source,
             },
         );
     }
@@ -458,7 +458,7 @@ impl Node {
         let ended = self
             .in_use
             .take_if(|s| s.id == stream)
-            .or_else(|| self.asked.take_if(|s| s.id == stream));
+            .or_else(|| self.pending.take_if(|s| s.id == stream));
         if let Some(ended) = ended {
             self.step(
                 io,
@@ -469,11 +469,11 @@ impl Node {
         }
     }
 
-    fn log_came(
+    fn on_log_data(
         &mut self,
         io: &mut Io<'_>,
         stream: StreamId,
-        take: impl FnOnce(&mut Self, &mut Io<'_>) -> Result<(), Refused>,
+        take: impl FnOnce(&mut Self, &mut Io<'_>) -> Result<(), BatchError>,
     ) {
         if self.in_use.as_ref().is_none_or(|s| s.id != stream) {
             return;
@@ -484,8 +484,8 @@ impl Node {
         match take(self, io) {
             Ok(()) => {}
             // The stream goes on with a group that another, kept until this one stood, has meanwhile ended.
-            Err(Refused::NotAligned) => self.end_in_use(io),
-            Err(Refused::Fault(fault)) => io.faults.push(format!("{}: {fault}", self.name)),
+            Err(BatchError::NotAligned) => self.end_in_use(io),
+            Err(BatchError::Fault(fault)) => io.violations.push(format!("{}: {fault}", self.name)),
         }
         let revision = self.position();
         if revision > before {
@@ -514,7 +514,7 @@ impl Node {
             .is_some_and(|at| position.epoch < at.epoch)
         {
             let fault = format!("{}: a snapshot of an epoch which is over", self.name);
-            io.faults.push(fault);
+            io.violations.push(fault);
             return;
         }
         // The stream that was kept meanwhile has brought as much.
@@ -528,13 +528,13 @@ impl Node {
         self.applied = 0;
     }
 
-    fn take(&mut self, io: &mut Io<'_>, batch: meridian_revlog::Batch) -> Result<(), Refused> {
+    fn take(&mut self, io: &mut Io<'_>, batch: meridian_revlog::Batch) -> Result<(), BatchError> {
         let pushed = self
             .relay
             .push(batch.clone())
             .map_err(|error| match error {
-                PushError::NotAligned => Refused::NotAligned,
-                _ => Refused::Fault(error.to_string()),
+                PushError::NotAligned => BatchError::NotAligned,
+                _ => BatchError::Fault(error.to_string()),
             })?;
         match pushed {
             Pushed::Duplicate => return Ok(()),
@@ -543,21 +543,21 @@ impl Node {
         let commits = self
             .decoder
             .decode(&batch)
-            .map_err(|error| Refused::Fault(error.to_string()))?;
+            .map_err(|error| BatchError::Fault(error.to_string()))?;
         let continuity = self
             .continuity
             .as_mut()
-            .ok_or_else(|| Refused::Fault("a batch before a position".to_owned()))?;
+            .ok_or_else(|| BatchError::Fault("a batch before a position".to_owned()))?;
         for commit in commits {
             match continuity
                 .admit(commit.revision)
-                .map_err(|gap| Refused::Fault(gap.to_string()))?
+                .map_err(|gap| BatchError::Fault(gap.to_string()))?
             {
                 Verdict::Duplicate => {}
                 Verdict::Next => {
                     self.applied += 1;
                     if !super::home::is_commit(&commit) {
-                        io.faults.push(format!(
+                        io.violations.push(format!(
                             "{}: revision {} is not the home's",
                             self.name, commit.revision
                         ));
@@ -574,13 +574,13 @@ impl Node {
     }
 
     /// Whether it takes the log over the WAN.
-    pub(crate) fn takes_from_hub(&self) -> bool {
+    pub(crate) fn reads_from_hub(&self) -> bool {
         self.in_use
             .as_ref()
             .is_some_and(|stream| stream.source == Source::Hub)
     }
 
     pub(crate) fn is_settled(&self) -> bool {
-        self.asked.is_none() && self.in_use.is_some()
+        self.pending.is_none() && self.in_use.is_some()
     }
 }

@@ -22,21 +22,21 @@ pub(crate) struct Region {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Shape {
+pub(crate) struct Layout {
     pub(crate) hubs: usize,
     pub(crate) regions: Vec<Region>,
     pub(crate) codec: Codec,
     pub(crate) window_bytes: usize,
     pub(crate) write_every: Duration,
     /// A restarted hub begins at the home's head: who is behind needs a snapshot.
-    pub(crate) is_hub_forgetful: bool,
+    pub(crate) hub_starts_at_head: bool,
     pub(crate) loss_per_mille: u32,
     pub(crate) bug: Bug,
     pub(crate) is_traced: bool,
 }
 
-impl Shape {
-    pub(crate) fn draw(rng: &mut Rng) -> Self {
+impl Layout {
+    pub(crate) fn random(rng: &mut Rng) -> Self {
         let round_trips = [2, 20, 80, 220];
         let regions: Vec<Region> = (0..rng.usize(1..3))
             .map(|_| Region {
@@ -54,7 +54,7 @@ impl Shape {
             },
             window_bytes: if rng.u8(0..4) == 0 { 20_000 } else { 1 << 20 },
             write_every: Duration::from_millis(rng.u64(10..60)),
-            is_hub_forgetful: rng.u8(0..4) == 0,
+            hub_starts_at_head: rng.u8(0..4) == 0,
             loss_per_mille: 0,
             bug: Bug::None,
             is_traced: false,

@@ -16,16 +16,16 @@ use meridian_keyspace::Revision;
 
 use super::{
     net::Pid,
-    shape::{Bug, Shape},
+    shape::{Bug, Layout},
     world::{Role, World},
 };
 
 /// Any single fault is over for the readers after so long.
-pub(crate) const RECOVERED_WITHIN: Duration = Duration::from_secs(2);
+pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The longest settling: a hub that flapped is returned to after 160 s at most, and a delegate that was left is tried
 /// again after 16 s.
-const SETTLED_WITHIN: Duration = Duration::from_secs(240);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(240);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -45,100 +45,100 @@ enum Fault {
 
 /// How a world ended.
 pub(crate) struct Outcome {
-    pub(crate) faults: Vec<String>,
+    pub(crate) violations: Vec<String>,
     pub(crate) hash: u64,
     pub(crate) trace: Vec<String>,
     pub(crate) slowest: Duration,
-    pub(crate) story: Vec<String>,
+    pub(crate) steps: Vec<String>,
 }
 
-struct Teller {
+struct Scenario {
     world: World,
-    story: Vec<String>,
+    steps: Vec<String>,
     slowest: Duration,
 }
 
-pub(crate) fn tell(seed: u64, change: impl FnOnce(&mut Shape)) -> Outcome {
+pub(crate) fn run_faults(seed: u64, change: impl FnOnce(&mut Layout)) -> Outcome {
     let mut rng = Rng::with_seed(seed);
-    let mut shape = Shape::draw(&mut rng);
+    let mut layout = Layout::random(&mut rng);
     let is_chaos = rng.u8(0..4) == 0;
     if is_chaos {
-        shape.loss_per_mille = [0, 10, 50][rng.usize(0..3)];
+        layout.loss_per_mille = [0, 10, 50][rng.usize(0..3)];
     }
-    change(&mut shape);
-    let shape_bug = shape.bug;
-    let story = vec![format!("{shape:?}")];
-    let world = World::new(rng.u64(..), shape);
-    let mut teller = Teller {
+    change(&mut layout);
+    let bug = layout.bug;
+    let steps = vec![format!("{layout:?}")];
+    let world = World::new(rng.u64(..), layout);
+    let mut scenario = Scenario {
         world,
-        story,
+        steps,
         slowest: Duration::ZERO,
     };
-    teller.warm_up();
-    if shape_bug == Bug::OlderEpoch {
-        teller.restart_hub();
+    scenario.warm_up();
+    if bug == Bug::OlderEpoch {
+        scenario.restart_hub();
     }
     if is_chaos {
-        teller.chaos(&mut rng);
+        scenario.chaos(&mut rng);
     } else {
-        teller.single(&mut rng);
+        scenario.single(&mut rng);
     }
-    teller.finish()
+    scenario.finish()
 }
 
 /// The story of a home that moves between hubs, with a fault now and then while it does.
-pub(crate) fn tell_moves(seed: u64) -> Outcome {
+pub(crate) fn run_moves(seed: u64) -> Outcome {
     let mut rng = Rng::with_seed(seed);
-    let mut shape = Shape::draw(&mut rng);
-    shape.hubs = rng.usize(2..4);
-    let story = vec![format!("{shape:?}")];
-    let world = World::new(rng.u64(..), shape);
-    let mut teller = Teller {
+    let mut layout = Layout::random(&mut rng);
+    layout.hubs = rng.usize(2..4);
+    let steps = vec![format!("{layout:?}")];
+    let world = World::new(rng.u64(..), layout);
+    let mut scenario = Scenario {
         world,
-        story,
+        steps,
         slowest: Duration::ZERO,
     };
-    teller.world.moves_to(Pid(0));
-    teller.warm_up();
-    teller.moves(&mut rng);
-    teller.finish()
+    scenario.world.move_home(Pid(0));
+    scenario.warm_up();
+    scenario.moves(&mut rng);
+    scenario.finish()
 }
 
-impl Teller {
+impl Scenario {
     fn moves(&mut self, rng: &mut Rng) {
         for _ in 0..rng.usize(3..7) {
-            let fault = rng.bool().then(|| self.draw(rng));
+            let fault = rng.bool().then(|| self.random_fault(rng));
             if let Some(fault) = fault {
                 self.begin(fault);
-                self.recovers(&format!("{fault:?}"), Some(fault));
+                self.expect_recovery(&format!("{fault:?}"), Some(fault));
                 self.run(Duration::from_millis(rng.u64(0..2000)));
             }
-            let hubs: Vec<Pid> = self.world.pids().take(self.world.shape.hubs).collect();
-            let fit = hubs
+            let hubs: Vec<Pid> = self.world.pids().take(self.world.layout.hubs).collect();
+            let candidates = hubs
                 .into_iter()
-                .filter(|hub| Some(*hub) != self.world.leader && self.lives(*hub));
-            let fit: Vec<Pid> = fit.collect();
-            if !self.world.faults.is_empty() || fit.is_empty() {
+                .filter(|hub| Some(*hub) != self.world.leader && self.is_running(*hub));
+            let candidates: Vec<Pid> = candidates.collect();
+            if !self.world.violations.is_empty() || candidates.is_empty() {
                 return;
             }
-            let leader = fit[rng.usize(0..fit.len())];
-            self.say(&format!("the home moves to {leader:?}"));
-            self.world.moves_to(leader);
+            let leader = candidates[rng.usize(0..candidates.len())];
+            self.record(&format!("the home moves to {leader:?}"));
+            self.world.move_home(leader);
             // Who is cut off from the hub that leads now may have to wait for the end of that.
-            self.recovers_in("the move", fault, BTreeSet::new());
+            self.expect_recovery_in("the move", fault, BTreeSet::new());
             self.run(Duration::from_millis(rng.u64(0..4000)));
             if let Some(fault) = fault {
                 self.end(fault);
-                self.recovers(&format!("the end of {fault:?}"), None);
+                self.expect_recovery(&format!("the end of {fault:?}"), None);
             }
             self.run(Duration::from_millis(rng.u64(0..6000)));
         }
-        self.settles();
+        self.expect_steady_state();
     }
 
     fn warm_up(&mut self) {
         self.run(Duration::from_secs(3));
-        self.check_everybody("the start", |_, _| true);
+        self.check_all_nodes("the start", |_, _| true);
     }
 
     fn restart_hub(&mut self) {
@@ -146,7 +146,7 @@ impl Teller {
         self.begin(fault);
         self.run(Duration::from_millis(500));
         self.end(fault);
-        self.recovers("the hub is back", None);
+        self.expect_recovery("the hub is back", None);
     }
 
     fn run(&mut self, length: Duration) {
@@ -156,53 +156,53 @@ impl Teller {
 
     fn single(&mut self, rng: &mut Rng) {
         for _ in 0..rng.usize(2..5) {
-            if !self.world.faults.is_empty() {
+            if !self.world.violations.is_empty() {
                 return;
             }
-            let fault = self.draw(rng);
+            let fault = self.random_fault(rng);
             self.begin(fault);
-            self.recovers(&format!("{fault:?}"), Some(fault));
+            self.expect_recovery(&format!("{fault:?}"), Some(fault));
             self.run(Duration::from_millis(rng.u64(0..4000)));
-            if !self.world.faults.is_empty() {
+            if !self.world.violations.is_empty() {
                 return;
             }
             self.end(fault);
-            self.recovers(&format!("the end of {fault:?}"), None);
+            self.expect_recovery(&format!("the end of {fault:?}"), None);
             self.run(Duration::from_millis(rng.u64(500..6000)));
         }
-        self.settles();
+        self.expect_steady_state();
     }
 
     fn chaos(&mut self, rng: &mut Rng) {
-        let mut on: Vec<Fault> = Vec::new();
+        let mut active: Vec<Fault> = Vec::new();
         for _ in 0..rng.usize(5..20) {
-            if !on.is_empty() && rng.bool() {
-                let fault = on.swap_remove(rng.usize(0..on.len()));
+            if !active.is_empty() && rng.bool() {
+                let fault = active.swap_remove(rng.usize(0..active.len()));
                 self.end(fault);
             } else {
-                let fault = self.draw(rng);
+                let fault = self.random_fault(rng);
                 // One at a time of each process: ending one must not end the other.
                 let pids = |fault: Fault| fault.pids(&self.world);
-                if !on
+                if !active
                     .iter()
                     .any(|other| pids(*other).iter().any(|pid| pids(fault).contains(pid)))
                 {
                     self.begin(fault);
-                    on.push(fault);
+                    active.push(fault);
                 }
             }
             self.run(Duration::from_millis(rng.u64(0..2500)));
         }
-        for fault in on {
+        for fault in active {
             self.end(fault);
         }
         self.world.net.loss_per_mille = 0;
-        self.recovers("the end of all faults", None);
-        self.settles();
+        self.expect_recovery("the end of all faults", None);
+        self.expect_steady_state();
     }
 
-    fn draw(&self, rng: &mut Rng) -> Fault {
-        let hubs = self.world.shape.hubs;
+    fn random_fault(&self, rng: &mut Rng) -> Fault {
+        let hubs = self.world.layout.hubs;
         let nodes: Vec<Pid> = self.world.pids().skip(hubs).collect();
         let delegates: Vec<Pid> = nodes
             .iter()
@@ -247,7 +247,7 @@ impl Teller {
     }
 
     fn begin(&mut self, fault: Fault) {
-        self.say(&format!("begins {fault:?}"));
+        self.record(&format!("begins {fault:?}"));
         match fault {
             Fault::Kill(pid) => self.world.kill(pid),
             Fault::Leave(pid) => self.world.leave(pid),
@@ -258,58 +258,58 @@ impl Teller {
                 }
             }
             Fault::SlowFollow(pid, pace) => self.world.processes[pid.0].slow = Some(pace),
-            Fault::StuckRelay(pid) => self.stick(pid, true),
+            Fault::StuckRelay(pid) => self.set_stuck(pid, true),
         }
     }
 
     fn end(&mut self, fault: Fault) {
-        self.say(&format!("ends {fault:?}"));
+        self.record(&format!("ends {fault:?}"));
         match fault {
             Fault::Kill(pid) | Fault::Leave(pid) => self.world.start(pid),
-            Fault::Pause(pid) => self.world.go_on(pid),
+            Fault::Pause(pid) => self.world.resume(pid),
             Fault::Cut(..) | Fault::CutFromHubs(_) | Fault::CutFromRegion(_) => {
                 for (a, b) in fault.cuts(&self.world) {
                     self.world.heal(a, b);
                 }
             }
             Fault::SlowFollow(pid, _) => self.world.processes[pid.0].slow = None,
-            Fault::StuckRelay(pid) => self.stick(pid, false),
+            Fault::StuckRelay(pid) => self.set_stuck(pid, false),
         }
     }
 
-    fn stick(&mut self, pid: Pid, is_stuck: bool) {
+    fn set_stuck(&mut self, pid: Pid, is_stuck: bool) {
         if let Role::Node(node) = &mut self.world.processes[pid.0].role {
             node.relay.is_stuck = is_stuck;
         }
     }
 
     /// After a change each node that can must apply something newer in time.
-    fn recovers(&mut self, what: &str, fault: Option<Fault>) {
+    fn expect_recovery(&mut self, what: &str, fault: Option<Fault>) {
         // Only who is linked with others, all of one hub, can hear from them who took over.
         let united = self.united_regions();
-        self.recovers_in(what, fault, united);
+        self.expect_recovery_in(what, fault, united);
     }
 
     /// The same, where nodes of these regions may come to the log through others.
-    fn recovers_in(&mut self, what: &str, fault: Option<Fault>, united: BTreeSet<String>) {
+    fn expect_recovery_in(&mut self, what: &str, fault: Option<Fault>, united: BTreeSet<String>) {
         let due = self.world.head.next();
-        let began = self.world.now;
-        let waiting = |teller: &Self| teller.waiting(due, fault, &united);
+        let started = self.world.now;
+        let waiting = |scenario: &Self| scenario.waiting(due, fault, &united);
         let step = Duration::from_millis(50);
-        if !self.world.faults.is_empty() {
+        if !self.world.violations.is_empty() {
             return;
         }
-        while self.world.now < began + RECOVERED_WITHIN && self.world.faults.is_empty() {
+        while self.world.now < started + RECOVERY_TIMEOUT && self.world.violations.is_empty() {
             self.run(step);
             if waiting(self).is_empty() {
-                self.slowest = self.slowest.max(self.world.now - began);
+                self.slowest = self.slowest.max(self.world.now - started);
                 return;
             }
         }
         for pid in waiting(self) {
             let name = self.world.processes[pid.0].name.clone();
-            self.world.faults.push(format!(
-                "{name} has nothing new {RECOVERED_WITHIN:?} after {what}"
+            self.world.violations.push(format!(
+                "{name} has nothing new {RECOVERY_TIMEOUT:?} after {what}"
             ));
         }
     }
@@ -319,7 +319,7 @@ impl Teller {
         for node in self.world.pids().filter_map(|pid| self.world.node(pid)) {
             let (hubs, copies) = regions.entry(node.name.region.clone()).or_default();
             hubs.insert(node.hubs.in_use());
-            *copies += usize::from(node.takes_from_hub());
+            *copies += usize::from(node.reads_from_hub());
         }
         let is_united = |(hubs, copies): &(BTreeSet<_>, usize)| hubs.len() == 1 && *copies == 1;
         regions
@@ -334,7 +334,7 @@ impl Teller {
         let nodes = self
             .world
             .pids()
-            .filter(|pid| self.is_able(*pid, united) && !is_faulty(*pid));
+            .filter(|pid| self.can_receive_log(*pid, united) && !is_faulty(*pid));
         nodes
             .filter(|pid| {
                 self.world
@@ -345,59 +345,59 @@ impl Teller {
     }
 
     /// Whether it lives and reaches a living hub, itself or through one other node of its region.
-    fn is_able(&self, pid: Pid, united: &BTreeSet<String>) -> bool {
+    fn can_receive_log(&self, pid: Pid, united: &BTreeSet<String>) -> bool {
         let region = |pid: Pid| &self.world.processes[pid.0].name.region;
         let through = |other: Pid| {
             other != pid
                 && region(other) == region(pid)
-                && self.lives(other)
+                && self.is_running(other)
                 && !self.world.net.is_cut(pid, other)
                 && self.reaches_hub(other)
         };
-        let is_node = self.world.node(pid).is_some() && self.lives(pid);
+        let is_node = self.world.node(pid).is_some() && self.is_running(pid);
         let is_united = united.contains(region(pid));
         is_node && (self.reaches_hub(pid) || (is_united && self.world.pids().any(through)))
     }
 
-    fn lives(&self, pid: Pid) -> bool {
+    fn is_running(&self, pid: Pid) -> bool {
         let process = &self.world.processes[pid.0];
         !process.is_paused && !matches!(process.role, Role::Down)
     }
 
     fn reaches_hub(&self, pid: Pid) -> bool {
-        let hubs = self.world.pids().take(self.world.shape.hubs);
+        let hubs = self.world.pids().take(self.world.layout.hubs);
         let leads = |hub: Pid| self.world.leader.is_none_or(|leader| leader == hub);
         hubs.into_iter()
-            .any(|hub| leads(hub) && self.lives(hub) && !self.world.net.is_cut(pid, hub))
+            .any(|hub| leads(hub) && self.is_running(hub) && !self.world.net.is_cut(pid, hub))
     }
 
     /// All is well again: one copy per region, everybody at the head.
-    fn settles(&mut self) {
-        if !self.world.faults.is_empty() {
+    fn expect_steady_state(&mut self) {
+        if !self.world.violations.is_empty() {
             return;
         }
-        let began = self.world.now;
-        while self.world.now < began + SETTLED_WITHIN && self.world.faults.is_empty() {
+        let started = self.world.now;
+        while self.world.now < started + SETTLE_TIMEOUT && self.world.violations.is_empty() {
             self.run(Duration::from_secs(1));
             if self.extra_copies().is_empty() {
                 break;
             }
         }
         let extra = self.extra_copies();
-        self.world.faults.extend(extra);
+        self.world.violations.extend(extra);
         self.world.is_writing = false;
-        self.run(RECOVERED_WITHIN);
+        self.run(RECOVERY_TIMEOUT);
         let head = self.world.head;
-        self.check_everybody("the end", |_, revision| revision == head);
+        self.check_all_nodes("the end", |_, revision| revision == head);
     }
 
     fn extra_copies(&self) -> Vec<String> {
         let mut extra = Vec::new();
-        for index in 0..self.world.shape.regions.len() {
+        for index in 0..self.world.layout.regions.len() {
             let region = format!("region{index}");
             let nodes = self.world.pids().filter_map(|pid| self.world.node(pid));
             let of: Vec<_> = nodes.filter(|node| node.name.region == region).collect();
-            let copies = of.iter().filter(|node| node.takes_from_hub()).count();
+            let copies = of.iter().filter(|node| node.reads_from_hub()).count();
             if copies != 1 || of.iter().any(|node| !node.is_settled()) {
                 let sources: Vec<&Source> = of.iter().map(|node| node.chooser.source()).collect();
                 extra.push(format!("{region} does not settle: {sources:?}"));
@@ -406,27 +406,27 @@ impl Teller {
         extra
     }
 
-    fn check_everybody(&mut self, when: &str, holds: impl Fn(Pid, Revision) -> bool) {
+    fn check_all_nodes(&mut self, when: &str, condition: impl Fn(Pid, Revision) -> bool) {
         for pid in self.world.pids() {
             let Some(node) = self.world.node(pid) else {
                 continue;
             };
             let at = node.position();
-            if node.continuity.is_none() || !holds(pid, at) {
+            if node.continuity.is_none() || !condition(pid, at) {
                 let fault = format!("{} is at {at} of {} at {when}", node.name, self.world.head);
-                self.world.faults.push(fault);
+                self.world.violations.push(fault);
             }
         }
     }
 
-    fn say(&mut self, what: &str) {
+    fn record(&mut self, what: &str) {
         let line = format!(
             "{} ms, revision {}: {what}",
             self.world.now.as_millis(),
             self.world.head
         );
         self.world.trace.note(|| line.clone());
-        self.story.push(line);
+        self.steps.push(line);
     }
 
     fn finish(mut self) -> Outcome {
@@ -440,9 +440,9 @@ impl Teller {
         Outcome {
             hash: self.world.trace.hash(),
             trace: self.world.trace.lines().to_vec(),
-            faults: self.world.faults,
+            violations: self.world.violations,
             slowest: self.slowest,
-            story: self.story,
+            steps: self.steps,
         }
     }
 }
@@ -454,7 +454,7 @@ impl Fault {
             Self::Cut(a, b) => vec![(a, b)],
             Self::CutFromHubs(node) => world
                 .pids()
-                .take(world.shape.hubs)
+                .take(world.layout.hubs)
                 .map(|hub| (node, hub))
                 .collect(),
             Self::CutFromRegion(node) => world

@@ -9,7 +9,7 @@ use std::{
 use fastrand::Rng;
 use meridian_delegate::{
     NodeName,
-    machine::{HEARTBEAT, TICK, assign, source::Source},
+    machine::{HEARTBEAT_INTERVAL, TICK, assign, source::Source},
 };
 use meridian_keyspace::Revision;
 use meridian_revlog::{Epoch, Position};
@@ -19,7 +19,7 @@ use super::{
     hub::Hub,
     net::{Arrival, ConnId, Delivered, Io, LOG, Msg, Net, Out, Pid, pair},
     node::Node,
-    shape::{Bug, Shape},
+    shape::{Bug, Layout},
     trace::Trace,
 };
 
@@ -35,7 +35,7 @@ pub(crate) struct Process {
     log_free: Duration,
     /// Counts starts: what was meant for a former process is not for this one.
     start: u32,
-    deferred: VecDeque<Happening>,
+    deferred: VecDeque<Event>,
 }
 
 pub(crate) enum Role {
@@ -45,7 +45,7 @@ pub(crate) enum Role {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Happening {
+pub(crate) enum Event {
     Arrive(Arrival),
     Tick(Pid, u32),
     Beat(Pid, u32),
@@ -54,24 +54,24 @@ pub(crate) enum Happening {
     Committed(Pid, u32),
 }
 
-struct Due {
+struct Scheduled {
     at: Duration,
     serial: u64,
-    what: Happening,
+    event: Event,
 }
 
-impl PartialEq for Due {
+impl PartialEq for Scheduled {
     fn eq(&self, other: &Self) -> bool {
         (self.at, self.serial) == (other.at, other.serial)
     }
 }
-impl Eq for Due {}
-impl PartialOrd for Due {
+impl Eq for Scheduled {}
+impl PartialOrd for Scheduled {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
-impl Ord for Due {
+impl Ord for Scheduled {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (self.at, self.serial).cmp(&(other.at, other.serial))
     }
@@ -80,53 +80,53 @@ impl Ord for Due {
 pub(crate) struct World {
     pub(crate) now: Duration,
     pub(crate) rng: Rng,
-    pub(crate) shape: Shape,
+    pub(crate) layout: Layout,
     pub(crate) processes: Vec<Process>,
     pub(crate) net: Net,
     /// The home's newest revision.
     pub(crate) head: Revision,
-    pub(crate) faults: Vec<String>,
+    pub(crate) violations: Vec<String>,
     pub(crate) trace: Trace,
     pub(crate) is_writing: bool,
     /// The hub that leads; none: every one does, beside one home.
     pub(crate) leader: Option<Pid>,
-    queue: BinaryHeap<Reverse<Due>>,
+    queue: BinaryHeap<Reverse<Scheduled>>,
     serial: u64,
     next_id: u64,
 }
 
 impl World {
-    pub(crate) fn new(seed: u64, shape: Shape) -> Self {
+    pub(crate) fn new(seed: u64, layout: Layout) -> Self {
         let mut world = Self {
             now: Duration::ZERO,
             rng: Rng::with_seed(seed),
             processes: Vec::new(),
             net: Net::new(),
             head: Revision::new(100),
-            faults: Vec::new(),
-            trace: Trace::new(shape.is_traced),
+            violations: Vec::new(),
+            trace: Trace::new(layout.is_traced),
             is_writing: true,
             leader: None,
             queue: BinaryHeap::new(),
             serial: 0,
             next_id: 0,
-            shape,
+            layout,
         };
-        world.net.loss_per_mille = world.shape.loss_per_mille;
+        world.net.loss_per_mille = world.layout.loss_per_mille;
         world.populate();
-        world.after(MS, Happening::Write);
+        world.after(MS, Event::Write);
         world
     }
 
     fn populate(&mut self) {
         let mut names: Vec<NodeName> = Vec::new();
-        for index in 0..self.shape.hubs {
+        for index in 0..self.layout.hubs {
             names.push(NodeName {
                 region: "home".to_owned(),
                 name: format!("hub{index}"),
             });
         }
-        for (region, nodes) in self.shape.regions.iter().enumerate() {
+        for (region, nodes) in self.layout.regions.iter().enumerate() {
             for index in 0..nodes.count {
                 names.push(NodeName {
                     region: format!("region{region}"),
@@ -148,7 +148,7 @@ impl World {
         for a in 0..self.processes.len() {
             for b in a + 1..self.processes.len() {
                 let delay = self
-                    .shape
+                    .layout
                     .one_way(&self.processes[a].name, &self.processes[b].name);
                 self.net.delay.insert((Pid(a), Pid(b)), delay);
             }
@@ -163,7 +163,7 @@ impl World {
     }
 
     pub(crate) fn is_hub(&self, pid: Pid) -> bool {
-        pid.0 < self.shape.hubs
+        pid.0 < self.layout.hubs
     }
 
     pub(crate) fn node(&self, pid: Pid) -> Option<&Node> {
@@ -173,16 +173,16 @@ impl World {
         }
     }
 
-    fn after(&mut self, delay: Duration, what: Happening) {
-        self.at(self.now + delay, what);
+    fn after(&mut self, delay: Duration, event: Event) {
+        self.at(self.now + delay, event);
     }
 
-    fn at(&mut self, at: Duration, what: Happening) {
+    fn at(&mut self, at: Duration, event: Event) {
         self.serial += 1;
-        self.queue.push(Reverse(Due {
+        self.queue.push(Reverse(Scheduled {
             at,
             serial: self.serial,
-            what,
+            event,
         }));
     }
 
@@ -191,10 +191,10 @@ impl World {
         let name = self.processes[pid.0].name.clone();
         self.next_id += 1;
         let role = if self.is_hub(pid) {
-            let back = if self.shape.is_hub_forgetful { 0 } else { 50 };
+            let back = if self.layout.hub_starts_at_head { 0 } else { 50 };
             let revision = Revision::new(self.head.get() - back);
             let is_old =
-                matches!(self.shape.bug, Bug::OlderEpoch) && self.processes[pid.0].start > 0;
+                matches!(self.layout.bug, Bug::OlderEpoch) && self.processes[pid.0].start > 0;
             let position = Position {
                 epoch: Epoch::new(u64::from(!is_old)),
                 revision,
@@ -202,16 +202,16 @@ impl World {
             let mut hub = Hub::start(
                 self.now,
                 position,
-                self.shape.codec,
-                self.shape.window_bytes,
+                self.layout.codec,
+                self.layout.window_bytes,
                 self.next_id,
             );
-            if let Bug::DropBatch(number) = self.shape.bug {
+            if let Bug::DropBatch(number) = self.layout.bug {
                 hub.relay.drop_every = Some(number);
             }
             Role::Hub(Box::new(hub))
         } else {
-            let hubs = (0..self.shape.hubs).map(Pid).collect();
+            let hubs = (0..self.layout.hubs).map(Pid).collect();
             let peers: BTreeMap<_, _> = self
                 .pids()
                 .map(|pid| (self.processes[pid.0].name.to_string(), pid))
@@ -220,7 +220,7 @@ impl World {
                 name,
                 hubs,
                 peers,
-                self.shape.window_bytes,
+                self.layout.window_bytes,
             )))
         };
         let process = &mut self.processes[pid.0];
@@ -228,30 +228,30 @@ impl World {
         process.start += 1;
         let start = process.start;
         let phase = TICK.mul_f64(self.rng.f64());
-        self.after(phase, Happening::Tick(pid, start));
-        let phase = HEARTBEAT.mul_f64(self.rng.f64());
-        self.after(phase, Happening::Beat(pid, start));
-        self.after(MS, Happening::Committed(pid, start));
-        self.tell_leader(pid);
+        self.after(phase, Event::Tick(pid, start));
+        let phase = HEARTBEAT_INTERVAL.mul_f64(self.rng.f64());
+        self.after(phase, Event::Beat(pid, start));
+        self.after(MS, Event::Committed(pid, start));
+        self.announce_leader(pid);
     }
 
     /// From now on this hub leads; those that live know.
-    pub(crate) fn moves_to(&mut self, leader: Pid) {
+    pub(crate) fn move_home(&mut self, leader: Pid) {
         self.leader = Some(leader);
-        for pid in (0..self.shape.hubs).map(Pid) {
+        for pid in (0..self.layout.hubs).map(Pid) {
             if !self.processes[pid.0].is_paused {
-                self.tell_leader(pid);
+                self.announce_leader(pid);
             }
         }
     }
 
     /// A hub asks its peers before it serves.
-    fn tell_leader(&mut self, pid: Pid) {
+    fn announce_leader(&mut self, pid: Pid) {
         let other = self.leader.filter(|leader| *leader != pid);
         if self.is_hub(pid) && self.leader.is_some() {
             self.with(pid, |role, io| {
                 if let Role::Hub(hub) = role {
-                    hub.is_led_by(io, other.map(|leader| leader.0));
+                    hub.set_leader(io, other.map(|leader| leader.0));
                 }
             });
         }
@@ -260,7 +260,7 @@ impl World {
     /// Kills a process: nobody is told.
     pub(crate) fn kill(&mut self, pid: Pid) {
         for conn in self.net.conns_of(pid) {
-            self.net.forget(conn, pid);
+            self.net.abort(conn, pid);
         }
         let process = &mut self.processes[pid.0];
         process.role = Role::Down;
@@ -281,18 +281,18 @@ impl World {
         self.processes[pid.0].is_paused = true;
     }
 
-    pub(crate) fn go_on(&mut self, pid: Pid) {
-        self.tell_leader(pid);
+    pub(crate) fn resume(&mut self, pid: Pid) {
+        self.announce_leader(pid);
         let process = &mut self.processes[pid.0];
         process.is_paused = false;
         let deferred = std::mem::take(&mut process.deferred);
-        for what in deferred {
+        for event in deferred {
             // What waits is handled in its order, the timers somewhere between.
-            let delay = match what {
-                Happening::Arrive(_) | Happening::Committed(..) | Happening::Write => MS * 5,
-                Happening::Tick(..) | Happening::Beat(..) => (MS * 10).mul_f64(self.rng.f64()),
+            let delay = match event {
+                Event::Arrive(_) | Event::Committed(..) | Event::Write => MS * 5,
+                Event::Tick(..) | Event::Beat(..) => (MS * 10).mul_f64(self.rng.f64()),
             };
-            self.after(delay, what);
+            self.after(delay, event);
         }
     }
 
@@ -302,13 +302,13 @@ impl World {
 
     pub(crate) fn heal(&mut self, a: Pid, b: Pid) {
         for (at, arrival) in self.net.heal(self.now, &mut self.rng, a, b) {
-            self.at(at, Happening::Arrive(arrival));
+            self.at(at, Event::Arrive(arrival));
         }
     }
 
     /// Lets the world go on until then, or until it finds a fault.
     pub(crate) fn run_until(&mut self, end: Duration) {
-        while self.faults.is_empty() {
+        while self.violations.is_empty() {
             match self.queue.peek() {
                 Some(Reverse(due)) if due.at <= end => {}
                 Some(_) | None => break,
@@ -317,27 +317,27 @@ impl World {
                 break;
             };
             self.now = due.at;
-            self.happen(due.what);
+            self.handle(due.event);
         }
         self.now = end;
     }
 
-    fn happen(&mut self, what: Happening) {
-        match what {
-            Happening::Write => self.write(),
-            Happening::Arrive(arrival) => self.arrive(arrival),
-            Happening::Tick(pid, start) if self.runs(pid, start, &what) => {
-                self.after(TICK, what);
+    fn handle(&mut self, event: Event) {
+        match event {
+            Event::Write => self.write(),
+            Event::Arrive(arrival) => self.arrive(arrival),
+            Event::Tick(pid, start) if self.runs(pid, start, &event) => {
+                self.after(TICK, event);
                 self.with(pid, |role, io| match role {
                     Role::Hub(hub) => hub.step(io, assign::Event::Tick),
                     Role::Node(node) => node.tick(io),
                     Role::Down => {}
                 });
             }
-            Happening::Beat(pid, start) if self.runs(pid, start, &what) => {
-                self.after(HEARTBEAT, what);
+            Event::Beat(pid, start) if self.runs(pid, start, &event) => {
+                self.after(HEARTBEAT_INTERVAL, event);
                 for conn in self.net.idle(self.now, pid) {
-                    self.net.forget(conn, pid);
+                    self.net.abort(conn, pid);
                     self.receive(pid, conn, Msg::Closed);
                 }
                 self.with(pid, |role, io| match role {
@@ -346,19 +346,19 @@ impl World {
                     Role::Down => {}
                 });
             }
-            Happening::Committed(pid, start) if self.runs(pid, start, &what) => self.committed(pid),
-            Happening::Tick(..) | Happening::Beat(..) | Happening::Committed(..) => {}
+            Event::Committed(pid, start) if self.runs(pid, start, &event) => self.committed(pid),
+            Event::Tick(..) | Event::Beat(..) | Event::Committed(..) => {}
         }
     }
 
     /// Whether that process runs; puts it off if it is stopped.
-    fn runs(&mut self, pid: Pid, start: u32, what: &Happening) -> bool {
+    fn runs(&mut self, pid: Pid, start: u32, event: &Event) -> bool {
         let process = &mut self.processes[pid.0];
         if process.start != start || matches!(process.role, Role::Down) {
             return false;
         }
         if process.is_paused {
-            process.deferred.push_back(what.clone());
+            process.deferred.push_back(event.clone());
         }
         !process.is_paused
     }
@@ -366,23 +366,23 @@ impl World {
     fn write(&mut self) {
         if self.is_writing {
             self.head = Revision::new(self.head.get() + self.rng.i64(1..3));
-            for pid in (0..self.shape.hubs).map(Pid) {
+            for pid in (0..self.layout.hubs).map(Pid) {
                 let start = self.processes[pid.0].start;
-                self.after(MS, Happening::Committed(pid, start));
+                self.after(MS, Event::Committed(pid, start));
             }
         }
-        let pause = self.shape.write_every.mul_f64(0.5 + self.rng.f64());
-        self.after(pause, Happening::Write);
+        let pause = self.layout.write_every.mul_f64(0.5 + self.rng.f64());
+        self.after(pause, Event::Write);
     }
 
     fn committed(&mut self, pid: Pid) {
         let head = self.head;
         self.with(pid, |role, io| {
             if let Role::Hub(hub) = role
-                && hub.next_due() <= head
+                && hub.next_revision() <= head
             {
                 // What was missed comes in batches of some size.
-                for commits in home::commits(hub.next_due(), head).chunks(8) {
+                for commits in home::commits(hub.next_revision(), head).chunks(8) {
                     hub.committed(io, commits);
                 }
             }
@@ -395,13 +395,13 @@ impl World {
         };
         let process = &mut self.processes[pid.0];
         if process.is_paused {
-            process.deferred.push_back(Happening::Arrive(arrival));
+            process.deferred.push_back(Event::Arrive(arrival));
             return;
         }
         if let (Some(pace), LOG) = (process.slow, arrival.channel) {
             if self.now < process.log_free {
                 let at = process.log_free;
-                self.at(at, Happening::Arrive(arrival));
+                self.at(at, Event::Arrive(arrival));
                 return;
             }
             process.log_free = self.now + pace;
@@ -411,7 +411,7 @@ impl World {
         match delivered {
             Delivered::Nothing => {}
             // Nobody listens there: it is lost.
-            Delivered::To(..) if is_down => self.net.forget(arrival.conn, pid),
+            Delivered::To(..) if is_down => self.net.abort(arrival.conn, pid),
             Delivered::To(pid, Msg::Closed) if !self.net.is_open(arrival.conn, pid) => {
                 self.reset_or_closed(pid, arrival.conn);
             }
@@ -426,7 +426,7 @@ impl World {
         };
         self.receive(pid, conn, Msg::Closed);
         if self.net.is_open(conn, peer) && !self.net.is_cut(pid, peer) {
-            self.net.forget(conn, peer);
+            self.net.abort(conn, peer);
             if !self.processes[peer.0].is_paused {
                 self.receive(peer, conn, Msg::Closed);
             }
@@ -455,12 +455,12 @@ impl World {
         let mut io = Io {
             now: self.now,
             out: Vec::new(),
-            faults: Vec::new(),
+            violations: Vec::new(),
             next_id: &mut self.next_id,
         };
         act(&mut self.processes[pid.0].role, &mut io);
-        let Io { out, faults, .. } = io;
-        self.faults.extend(faults);
+        let Io { out, violations, .. } = io;
+        self.violations.extend(violations);
         for out in out {
             match out {
                 Out::Dial { conn, to } => {
@@ -470,7 +470,7 @@ impl World {
                 Out::Send { conn, msg } => self.send(pid, conn, msg),
                 Out::Close { conn } => {
                     self.send(pid, conn, Msg::Closed);
-                    self.net.forget(conn, pid);
+                    self.net.abort(conn, pid);
                 }
             }
         }
@@ -491,7 +491,7 @@ impl World {
 
     /// For the trace only.
     fn source(&self, pid: Pid) -> Option<Source> {
-        if !self.shape.is_traced {
+        if !self.layout.is_traced {
             return None;
         }
         self.node(pid).map(|node| node.chooser.source().clone())
@@ -511,7 +511,7 @@ impl World {
 
     fn sent(&mut self, sent: Option<(Duration, Arrival)>) {
         if let Some((at, arrival)) = sent {
-            self.at(at, Happening::Arrive(arrival));
+            self.at(at, Event::Arrive(arrival));
         }
     }
 
@@ -521,7 +521,7 @@ impl World {
         for _ in 0..self.processes.len() {
             at = at.iter().flat_map(|pid| self.served_by(*pid)).collect();
             if at.contains(&from) {
-                self.faults
+                self.violations
                     .push(format!("{} feeds itself", self.processes[from.0].name));
                 return;
             }

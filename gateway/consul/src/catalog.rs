@@ -21,8 +21,8 @@ use crate::keys;
 
 pub use index::{Index, NodeEntry, RegionIndex, ServiceEntry};
 pub use instance::Instance;
-pub use overlay::{Overlay, OverlayKey, Seen};
-pub use tick::Tick;
+pub use overlay::{Overlay, OverlayKey, LocalResult};
+pub use tick::ChangeIndex;
 pub use wait::{Topic, Waiter};
 
 /// The instances of one service in one region, in order of node and id.
@@ -31,13 +31,13 @@ pub type Instances = Arc<Vec<Arc<Instance>>>;
 /// The index behind its lock.
 pub struct Catalog {
     index: RwLock<Index>,
-    waits: wait::Waits,
+    waits: wait::Waiters,
     kv_prefix: Vec<u8>,
 }
 
 /// Which instances are wanted, by their health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Healthy {
+pub enum HealthFilter {
     /// All.
     Any,
     /// None that has a critical check.
@@ -46,9 +46,9 @@ pub enum Healthy {
     Passing,
 }
 
-impl Healthy {
+impl HealthFilter {
     /// Whether an instance of this worst status is wanted.
-    pub fn admits(self, worst: crate::model::Status) -> bool {
+    pub fn accepts(self, worst: crate::model::Status) -> bool {
         use crate::model::Status;
         match self {
             Self::Any => true,
@@ -63,7 +63,7 @@ impl Catalog {
     pub fn new(kv_prefix: &[u8]) -> Arc<Self> {
         Arc::new(Self {
             index: RwLock::new(Index::new(kv_prefix)),
-            waits: wait::Waits::default(),
+            waits: wait::Waiters::default(),
             kv_prefix: kv_prefix.to_vec(),
         })
     }
@@ -82,11 +82,11 @@ impl Catalog {
     }
 
     /// The instances of a service in a region whose health is wanted.
-    pub fn healthy(&self, region: &str, service: &str, wanted: Healthy) -> Vec<Arc<Instance>> {
+    pub fn healthy(&self, region: &str, service: &str, wanted: HealthFilter) -> Vec<Arc<Instance>> {
         let Some((instances, _)) = self.instances(region, service) else {
             return Vec::new();
         };
-        let admitted = instances.iter().filter(|one| wanted.admits(one.worst()));
+        let admitted = instances.iter().filter(|one| wanted.accepts(one.worst()));
         admitted.cloned().collect()
     }
 
@@ -97,12 +97,12 @@ impl Catalog {
 
     /// Begins to wait for changes of a topic; what changes after this call wakes it.
     pub fn waiter(&self, topic: Topic) -> Waiter<'_> {
-        self.waits.enter(topic)
+        self.waits.register(topic)
     }
 
     /// Changes what the region's own gateways have seen of checks; whoever waits for what it
     /// concerns is woken.
-    pub fn overlay<R>(&self, change: impl FnOnce(&mut Index) -> R) -> R {
+    pub fn update<R>(&self, change: impl FnOnce(&mut Index) -> R) -> R {
         let mut index = self.index.write();
         let result = change(&mut index);
         let topics = index.take_touched();
@@ -117,24 +117,24 @@ impl Derived for Catalog {
         let mut index = Index::new(&self.kv_prefix);
         let revision = load(&mut index, keyspace, keys::PREFIX.as_bytes());
         let revision = revision.max(load(&mut index, keyspace, &self.kv_prefix));
-        let mut shown = self.index.write();
-        index.rebuilt(revision, &mut shown);
-        *shown = index;
-        drop(shown);
+        let mut current = self.index.write();
+        index.rebuilt(revision, &mut current);
+        *current = index;
+        drop(current);
         self.waits.wake_all();
     }
 
     fn apply(&self, change: &Arc<Change>) {
-        let ours = |record: &Record| {
+        let is_consul = |record: &Record| {
             let key = record.key();
             key.starts_with(keys::PREFIX.as_bytes()) || key.starts_with(&self.kv_prefix)
         };
-        if !change.events.iter().any(|event| ours(&event.record)) {
+        if !change.events.iter().any(|event| is_consul(&event.record)) {
             return;
         }
         let mut index = self.index.write();
         index.begin(change.revision.get() as u64);
-        for event in change.events.iter().filter(|event| ours(&event.record)) {
+        for event in change.events.iter().filter(|event| is_consul(&event.record)) {
             index.apply(&event.record);
         }
         index.settle();

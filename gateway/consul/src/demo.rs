@@ -7,9 +7,9 @@ use serde_json::json;
 
 use crate::{
     api::catalog::{Registration, register},
-    door::DoorReader,
+    door::FrontendReader,
     keys,
-    model::{CheckRecord, ServiceRecord, Status, Texts},
+    model::{CheckRecord, ServiceRecord, Status, StringMap},
     write::write,
 };
 
@@ -23,16 +23,16 @@ const SERVICES: [(&str, i64, &[&str], usize); 3] = [
     ("cache", 6379, &["redis"], 1),
 ];
 
-impl DoorReader {
+impl FrontendReader {
     /// Registers the demo's nodes, services and checks of this gateway's region, and its query.
     /// `third` tells the regions' addresses apart: 10.THIRD.0.N.
     ///
     /// # Errors
     /// What the home or the replica says.
-    pub async fn seed_demo(&self, third: u8) -> Result<(), String> {
-        let (door, region) = (self.door(), self.door().here());
-        for (n, registration) in registrations(region, third).into_iter().enumerate() {
-            let written = write(door, |draft| {
+    pub async fn seed_demo(&self, subnet: u8) -> Result<(), String> {
+        let (store, region) = (self.store(), self.store().region());
+        for (n, registration) in registrations(region, subnet).into_iter().enumerate() {
+            let written = write(store, |draft| {
                 register(draft, region, &registration)?;
                 if n == 0 {
                     draft.put(keys::query(QUERY_ID), query());
@@ -40,7 +40,7 @@ impl DoorReader {
                 }
                 Ok(())
             });
-            written.await.map_err(|refusal| refusal.text)?;
+            written.await.map_err(|error| error.text)?;
         }
         Ok(())
     }
@@ -55,23 +55,23 @@ fn query() -> Vec<u8> {
     definition.to_string().into_bytes()
 }
 
-fn registrations(region: &str, third: u8) -> Vec<Registration> {
+fn registrations(region: &str, subnet: u8) -> Vec<Registration> {
     let mut all = Vec::new();
     for (service, port, tags, count) in SERVICES {
         for n in 1..=count {
             let host = all.len() + 1;
             let node = format!("demo-{region}-{service}-{n}");
             // One that is ill, to be seen left out.
-            let ill = service == "web" && n == 3;
-            let (status, output) = match ill {
+            let is_failing = service == "web" && n == 3;
+            let (status, output) = match is_failing {
                 true => (Status::Critical, "connection refused"),
                 false => (Status::Passing, "ok"),
             };
             let id = format!("{service}-{n}");
             all.push(Registration {
                 node,
-                address: format!("10.{third}.0.{host}"),
-                node_meta: Texts::from([("zone".to_owned(), format!("{region}-{n}"))]),
+                address: format!("10.{subnet}.0.{host}"),
+                node_meta: StringMap::from([("zone".to_owned(), format!("{region}-{n}"))]),
                 checks: vec![CheckRecord {
                     check_id: format!("service:{id}"),
                     name: format!("{service} answers"),

@@ -16,4 +16,4 @@ mod zone;
 pub use forward::Resolvers;
 pub use metrics::describe as describe_metrics;
 pub use server::{DnsServer, Ports, TlsPort};
-pub use zone::{Outcome, Times, Zone, ZoneConfig};
+pub use zone::{Outcome, Ttls, Zone, ZoneConfig};

@@ -18,9 +18,9 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     catalog::{Catalog, Index},
     checks::{self, Checks},
-    http::{self, Ask, Refusal},
+    http::{self, Request, ApiError},
     peers::{self, Peers},
-    rtt::{self, Ranging, Regions},
+    rtt::{self, RttSource, Regions},
     sessions,
 };
 
@@ -65,7 +65,7 @@ pub struct Settings {
 }
 
 /// What a door is made from.
-pub struct DoorConfig {
+pub struct FrontendConfig {
     /// The limits on clients, shared with the other frontends.
     pub limiter: Arc<Limiter>,
     /// The HTTP port, bound already.
@@ -73,11 +73,11 @@ pub struct DoorConfig {
     /// The rest.
     pub settings: Settings,
     /// What measures the way to other regions.
-    pub ranging: Arc<dyn Ranging>,
+    pub rtt: Arc<dyn RttSource>,
 }
 
 /// The door's parts.
-pub(crate) struct Door {
+pub(crate) struct Store {
     pub(crate) engine: Arc<Engine>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) cluster: Cluster,
@@ -89,14 +89,14 @@ pub(crate) struct Door {
     /// Whether it has been seen to that the agent's node is in the catalog.
     introduced: watch::Sender<bool>,
     pub(crate) listen: SocketAddr,
-    here: String,
+    region: String,
     pub(crate) peers: Peers,
     pub(crate) checks: Checks,
 }
 
 /// A door that is open.
-pub struct DoorHandle {
-    door: Arc<Door>,
+pub struct FrontendHandle {
+    store: Arc<Store>,
     acceptor: Acceptor,
     connections: Arc<Counters>,
     tasks: TaskGroup,
@@ -104,14 +104,14 @@ pub struct DoorHandle {
 
 /// Reads a door's counters; outlives its drain.
 #[derive(Clone)]
-pub struct DoorReader {
-    door: Arc<Door>,
+pub struct FrontendReader {
+    store: Arc<Store>,
     connections: Arc<Counters>,
 }
 
 /// What `status` shows of a door.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct DoorStatus {
+pub struct FrontendStatus {
     /// Client connections open.
     pub connections: u64,
     /// Nodes of this region.
@@ -127,22 +127,22 @@ pub struct DoorStatus {
 /// # Errors
 /// If the port is closed already.
 pub fn serve(
-    config: DoorConfig,
+    config: FrontendConfig,
     engine: Arc<Engine>,
     catalog: Arc<Catalog>,
     regions: Arc<Regions>,
     tasks: &TaskGroup,
-) -> std::io::Result<DoorHandle> {
-    let DoorConfig {
+) -> std::io::Result<FrontendHandle> {
+    let FrontendConfig {
         limiter,
         listener,
         settings,
-        ranging,
+        rtt,
     } = config;
     let tasks = tasks.child("consul-door");
     let node = engine.node().to_owned();
     let region = engine.region().to_lowercase();
-    let door = Arc::new(Door {
+    let store = Arc::new(Store {
         cluster: engine.cluster().clone(),
         engine,
         catalog,
@@ -153,47 +153,47 @@ pub fn serve(
         asked: watch::Sender::new(false),
         introduced: watch::Sender::new(false),
         listen: listener.local_addr()?,
-        here: region,
+        region,
         peers: Peers::new(&node),
     });
-    tasks.spawn("regions", rtt::follow(Arc::clone(&door)));
-    tasks.spawn("distances", rtt::tell(Arc::clone(&door), ranging));
-    tasks.spawn("announce", peers::announce(Arc::clone(&door)));
-    tasks.spawn("nodes", crate::nodes::monitor(Arc::clone(&door)));
+    tasks.spawn("regions", rtt::follow(Arc::clone(&store)));
+    tasks.spawn("distances", rtt::report(Arc::clone(&store), rtt));
+    tasks.spawn("announce", peers::announce(Arc::clone(&store)));
+    tasks.spawn("nodes", crate::nodes::monitor(Arc::clone(&store)));
     tasks.spawn(
         "checks",
-        checks::run(Arc::clone(&door), tasks.child("probes")),
+        checks::run(Arc::clone(&store), tasks.child("probes")),
     );
-    tasks.spawn("carry", checks::carry(Arc::clone(&door)));
-    tasks.spawn("sessions", sessions::reap(Arc::clone(&door)));
-    let acceptor = http::serve(listener, &limiter, &door, &tasks);
+    tasks.spawn("carry", checks::write_results(Arc::clone(&store)));
+    tasks.spawn("sessions", sessions::reap(Arc::clone(&store)));
+    let acceptor = http::serve(listener, &limiter, &store, &tasks);
     let connections = Arc::clone(acceptor.counters());
-    Ok(DoorHandle {
-        door,
+    Ok(FrontendHandle {
+        store,
         acceptor,
         connections,
         tasks,
     })
 }
 
-impl DoorHandle {
+impl FrontendHandle {
     /// A handle that reads the counters.
-    pub fn reader(&self) -> DoorReader {
-        DoorReader {
-            door: Arc::clone(&self.door),
+    pub fn reader(&self) -> FrontendReader {
+        FrontendReader {
+            store: Arc::clone(&self.store),
             connections: Arc::clone(&self.connections),
         }
     }
 
     /// Where HTTP is.
     pub fn listen(&self) -> SocketAddr {
-        self.door.listen
+        self.store.listen
     }
 
     /// Closes the port, answers who waits, lets requests finish until `deadline` from now, and
     /// aborts the rest.
     pub async fn drain(self, deadline: Duration) -> StopReport {
-        self.door.draining.cancel();
+        self.store.draining.cancel();
         let report = self.acceptor.drain(deadline).await;
         let mut rest = self.tasks.stop(deadline).await;
         rest.aborted.extend(report.aborted);
@@ -202,29 +202,29 @@ impl DoorHandle {
     }
 }
 
-impl DoorReader {
-    pub(crate) fn door(&self) -> &Door {
-        &self.door
+impl FrontendReader {
+    pub(crate) fn store(&self) -> &Store {
+        &self.store
     }
 
     /// The counters now.
-    pub fn status(&self) -> DoorStatus {
-        let region = self.door.here();
-        self.door.catalog.read(|index| DoorStatus {
+    pub fn status(&self) -> FrontendStatus {
+        let region = self.store.region();
+        self.store.catalog.read(|index| FrontendStatus {
             connections: self.connections.open(),
             nodes: index.region(region).map_or(0, |r| r.nodes().count() as u64),
             services: index
                 .region(region)
                 .map_or(0, |r| r.services().count() as u64),
-            undecodable: index.undecodable(),
+            undecodable: index.invalid_records(),
         })
     }
 }
 
-impl Door {
+impl Store {
     /// The gateway's own region, folded as in keys.
-    pub(crate) fn here(&self) -> &str {
-        &self.here
+    pub(crate) fn region(&self) -> &str {
+        &self.region
     }
 
     /// A client has asked something here.
@@ -235,7 +235,7 @@ impl Door {
     }
 
     /// It has been seen to that the agent's node is in the catalog, or that could not be done.
-    pub(crate) fn note_introduced(&self) {
+    pub(crate) fn note_registered(&self) {
         if !*self.introduced.borrow() {
             self.introduced.send_replace(true);
         }
@@ -244,19 +244,19 @@ impl Door {
     /// Lets the agent's node come into the catalog, for a short while, before that is first read: a
     /// Consul has it from the start.
     pub(crate) async fn introduced(&self) {
-        if *self.introduced.borrow() || !self.engine.shows(Reader::OfDoor) {
+        if *self.introduced.borrow() || !self.engine.is_readable_by(Reader::Node) {
             return;
         }
         let mut introduced = self.introduced.subscribe();
         let done = introduced.wait_for(|introduced| *introduced);
         let _ = tokio::time::timeout(INTRODUCED_PATIENCE, done).await;
-        self.note_introduced();
+        self.note_registered();
     }
 
     /// Returns once somebody uses Consul: a client has asked here, or there are records. Until then a
     /// gateway writes nothing of its own: a home that is an etcd to all its clients stays as they
     /// left it.
-    pub(crate) async fn used(&self) {
+    pub(crate) async fn wait_until_used(&self) {
         let mut asked = self.asked.subscribe();
         while !*asked.borrow_and_update() && !self.catalog.read(Index::is_used) {
             tokio::select! {
@@ -268,9 +268,9 @@ impl Door {
     }
 
     /// Waits until Consul is in use and the replica is complete.
-    pub(crate) async fn active(&self) {
-        self.used().await;
-        while !self.engine.shows(Reader::OfDoor) {
+    pub(crate) async fn wait_until_active(&self) {
+        self.wait_until_used().await;
+        while !self.engine.is_readable_by(Reader::Node) {
             tokio::time::sleep(USE_LOOKED_FOR / 5).await;
         }
     }
@@ -295,15 +295,15 @@ impl Door {
     }
 
     /// Whether the request's token is one of those accepted.
-    pub(crate) fn authorise(&self, ask: &Ask) -> Result<(), Refusal> {
+    pub(crate) fn authorise(&self, ask: &Request) -> Result<(), ApiError> {
         let tokens = &self.config.tokens;
         if tokens.is_empty() {
             return Ok(());
         }
         match ask.token() {
             Some(shown) if tokens.iter().any(|token| same(token, shown)) => Ok(()),
-            Some(_) => Err(Refusal::new(::http::StatusCode::FORBIDDEN, "ACL not found")),
-            None => Err(Refusal::new(
+            Some(_) => Err(ApiError::new(::http::StatusCode::FORBIDDEN, "ACL not found")),
+            None => Err(ApiError::new(
                 ::http::StatusCode::FORBIDDEN,
                 "Permission denied",
             )),
@@ -312,8 +312,8 @@ impl Door {
 
     /// The regions that there are: those with records, those that have gateways, those that the
     /// links know.
-    pub(crate) fn known(&self) -> Vec<String> {
-        let mut known = self.catalog.read(|index| {
+    pub(crate) fn known_regions(&self) -> Vec<String> {
+        let mut known_regions = self.catalog.read(|index| {
             let with_doors = index.gateway_regions().map(str::to_owned);
             index
                 .regions()
@@ -321,33 +321,33 @@ impl Door {
                 .chain(with_doors)
                 .collect::<Vec<_>>()
         });
-        known.push(self.here().to_owned());
-        known.extend(
+        known_regions.push(self.region().to_owned());
+        known_regions.extend(
             self.regions
-                .from(self.here())
+                .nearest_to(self.region())
                 .iter()
                 .map(|region| region.to_string()),
         );
-        known.sort();
-        known.dedup();
-        known
+        known_regions.sort();
+        known_regions.dedup();
+        known_regions
     }
 
     /// The round trip to another region, as measured on the links.
     pub(crate) fn round_trip(&self, region: &str) -> Option<Duration> {
-        self.regions.rtt(self.here(), region)
+        self.regions.rtt(self.region(), region)
     }
 
     /// The region that a request is about.
-    pub(crate) fn region(&self, ask: &Ask) -> Result<String, Refusal> {
+    pub(crate) fn request_region(&self, ask: &Request) -> Result<String, ApiError> {
         let Some(asked) = ask.region() else {
-            return Ok(self.here().to_owned());
+            return Ok(self.region().to_owned());
         };
         let asked = asked.to_lowercase();
-        if asked == self.here() || self.known().contains(&asked) {
+        if asked == self.region() || self.known_regions().contains(&asked) {
             return Ok(asked);
         }
-        Err(Refusal::internal("No path to datacenter"))
+        Err(ApiError::internal("No path to datacenter"))
     }
 }
 

@@ -13,7 +13,7 @@ mod route;
 use std::{sync::Arc, time::Duration};
 
 use http_body_util::{BodyExt, Full};
-use hyper::{Method, Request, Response, body::Incoming, service::service_fn};
+use hyper::{Method, Request as HttpRequest, Response as HttpResponse, body::Incoming, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use meridian_runtime::{
     TaskGroup,
@@ -24,10 +24,10 @@ use meridian_runtime::{
 };
 use tokio::net::TcpListener;
 
-use crate::door::Door;
+use crate::door::Store;
 
-pub(crate) use answer::{Answer, Refusal};
-pub(crate) use ask::Ask;
+pub(crate) use answer::{Response, ApiError};
+pub(crate) use ask::Request;
 pub(crate) use read::{Effective, Mode, Shown, admitted, headed, read};
 
 /// Bytes of a request line and its headers.
@@ -48,20 +48,20 @@ const UNREAD_DEADLINE: Duration = Duration::from_secs(60);
 pub(crate) fn serve(
     listener: TcpListener,
     limiter: &Arc<Limiter>,
-    door: &Arc<Door>,
+    store: &Arc<Store>,
     tasks: &TaskGroup,
 ) -> Acceptor {
-    let door = Arc::clone(door);
+    let store = Arc::clone(store);
     accept::serve_clients(
         "http",
         listener,
         limiter,
         tasks,
-        move |accepted, account| connect(accepted, account, Arc::clone(&door)),
+        move |accepted, account| connect(accepted, account, Arc::clone(&store)),
     )
 }
 
-async fn connect(accepted: accept::Connection, account: Arc<Account>, door: Arc<Door>) {
+async fn connect(accepted: accept::Connection, account: Arc<Account>, store: Arc<Store>) {
     let accept::Connection {
         stream,
         peer,
@@ -70,11 +70,11 @@ async fn connect(accepted: accept::Connection, account: Arc<Account>, door: Arc<
     // The kernel sees who takes nothing, without a timer for each write.
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNREAD_DEADLINE));
-    let tls = door.config.tls.clone();
+    let tls = store.config.tls.clone();
     let service = service_fn(move |request| {
-        let door = Arc::clone(&door);
+        let store = Arc::clone(&store);
         limits::serve(&account, request, rejection, move |request| {
-            answer(door, peer.ip(), request)
+            answer(store, peer.ip(), request)
         })
     });
     let mut http = hyper::server::conn::http1::Builder::new();
@@ -103,42 +103,42 @@ async fn connect(accepted: accept::Connection, account: Arc<Account>, door: Arc<
 }
 
 async fn answer(
-    door: Arc<Door>,
+    store: Arc<Store>,
     peer: std::net::IpAddr,
-    request: Request<Incoming>,
-) -> Response<Full<bytes::Bytes>> {
+    request: HttpRequest<Incoming>,
+) -> HttpResponse<Full<bytes::Bytes>> {
     let (parts, body) = request.into_parts();
-    let cors = match door.config.browsers.check(&parts) {
+    let cors = match store.config.browsers.check(&parts) {
         Verdict::Allow(cors) => cors,
         Verdict::Respond(response) => return response.map(Full::new),
     };
-    let small = parts.method != Method::HEAD && gzip::is_taken(&parts.headers);
+    let small = parts.method != Method::HEAD && gzip::is_accepted(&parts.headers);
     let ask = match taken(body).await {
-        Ok(body) => Ask::new(&parts, body, peer),
-        Err(refusal) => Err(refusal),
+        Ok(body) => Request::new(&parts, body, peer),
+        Err(error) => Err(error),
     };
     let (answer, pretty) = match ask {
-        Err(refusal) => (refusal.answer(), false),
+        Err(error) => (error.answer(), false),
         Ok(ask) => {
-            door.note_client();
+            store.note_client();
             let pretty = ask.has("pretty");
-            let answer = answer_within_limits(&door, ask).await;
+            let answer = answer_within_limits(&store, ask).await;
             (
-                answer.unwrap_or_else(|exceeded| Refusal::from(exceeded).answer()),
+                answer.unwrap_or_else(|exceeded| ApiError::from(exceeded).answer()),
                 pretty,
             )
         }
     };
-    let response = cors.apply(answer.response(&door, pretty));
+    let response = cors.apply(answer.response(&store, pretty));
     match small {
         true => gzip::packed(response).await,
         false => response,
     }
 }
 
-async fn answer_within_limits(door: &Arc<Door>, ask: Ask) -> Result<Answer, LimitExceeded> {
+async fn answer_within_limits(store: &Arc<Store>, ask: Request) -> Result<Response, LimitExceeded> {
     let blocking =
-        ask.filled("hash").is_some() || ask.filled("index").is_some_and(|index| index != "0");
+        ask.non_empty("hash").is_some() || ask.non_empty("index").is_some_and(|index| index != "0");
     let _watch = match blocking {
         true => limits::charge_current(Resource::Watches)?,
         false => None,
@@ -146,19 +146,19 @@ async fn answer_within_limits(door: &Arc<Door>, ask: Ask) -> Result<Answer, Limi
     if !ask.path.starts_with("/v1/kv/") {
         limits::add_json_tree(&ask.body)?;
     }
-    if let Some(expression) = ask.filled("filter") {
+    if let Some(expression) = ask.non_empty("filter") {
         limits::add_request_bytes(crate::filter::memory_estimate(expression))?;
     }
     // 429 would make the client of a write believe that nothing happened.
     let read_only = ask.method.is_safe();
-    let answer = route::answer(door, ask).await;
+    let answer = route::answer(store, ask).await;
     if read_only {
         limits::reserve_response(answer.body.len(), ResponseKind::Complete)?;
     }
     Ok(answer)
 }
 
-impl From<LimitExceeded> for Refusal {
+impl From<LimitExceeded> for ApiError {
     fn from(exceeded: LimitExceeded) -> Self {
         let text =
             format!("Too many requests: {exceeded}. Retry later or raise it in [gateway.limits].");
@@ -167,9 +167,9 @@ impl From<LimitExceeded> for Refusal {
 }
 
 /// The response to a request that is not started.
-fn rejection(_: &Request<Incoming>, exceeded: LimitExceeded) -> Response<Full<bytes::Bytes>> {
-    let Refusal { status, text } = exceeded.into();
-    let mut response = Response::new(Full::from(text));
+fn rejection(_: &HttpRequest<Incoming>, exceeded: LimitExceeded) -> HttpResponse<Full<bytes::Bytes>> {
+    let ApiError { status, text } = exceeded.into();
+    let mut response = HttpResponse::new(Full::from(text));
     *response.status_mut() = status;
     let close = hyper::header::HeaderValue::from_static("close");
     response
@@ -178,22 +178,22 @@ fn rejection(_: &Request<Incoming>, exceeded: LimitExceeded) -> Response<Full<by
     response
 }
 
-async fn taken(mut body: Incoming) -> Result<bytes::Bytes, Refusal> {
+async fn taken(mut body: Incoming) -> Result<bytes::Bytes, ApiError> {
     let read = async {
         // Copied, because each small chunk would keep a whole read buffer alive.
         let mut whole = Vec::new();
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|_| Refusal::bad("the request's body ended early"))?;
+            let frame = frame.map_err(|_| ApiError::bad_request("the request's body ended early"))?;
             let chunk = frame.into_data().unwrap_or_default();
             if whole.len() + chunk.len() > BODY_BYTES_MAX {
-                return Err(Refusal::too_large(BODY_BYTES_MAX));
+                return Err(ApiError::too_large(BODY_BYTES_MAX));
             }
             limits::add_request_bytes(chunk.len())?;
             whole.extend_from_slice(&chunk);
         }
         Ok(whole.into())
     };
-    let late = |_| Refusal::bad("the request's body did not arrive in time");
+    let late = |_| ApiError::bad_request("the request's body did not arrive in time");
     tokio::time::timeout(BODY_DEADLINE, read)
         .await
         .map_err(late)?

@@ -31,9 +31,9 @@ pub const KV_PREFIX: &str = "meridian/v1/consul/kv/";
 
 /// A name without regard to case.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Folded(Box<str>);
+pub struct Lowercase(Box<str>);
 
-impl Folded {
+impl Lowercase {
     /// The name, folded.
     pub fn new(name: &str) -> Self {
         Self(name.to_lowercase().into())
@@ -45,13 +45,13 @@ impl Folded {
     }
 }
 
-impl fmt::Debug for Folded {
+impl fmt::Debug for Lowercase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl std::borrow::Borrow<str> for Folded {
+impl std::borrow::Borrow<str> for Lowercase {
     fn borrow(&self) -> &str {
         &self.0
     }
@@ -252,7 +252,7 @@ pub fn region(region: &str) -> Vec<u8> {
 }
 
 /// The key that is there while a region is heard of.
-pub fn heard(region: &str) -> Vec<u8> {
+pub fn reporter(region: &str) -> Vec<u8> {
     path("heard", &[region])
 }
 

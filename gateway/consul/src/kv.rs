@@ -6,10 +6,10 @@
 //! whatever the bytes (a plain value that begins like such a line gets one).
 
 /// The beginning of the line before a value that has flags, a lock or a session.
-const MARK: &[u8] = b"consul/1 ";
+const HEADER_PREFIX: &[u8] = b"consul/1 ";
 
 /// Bytes of the longest line: the mark, two numbers of 20 digits, a UUID and the words between.
-const LINE_MAX: usize = 160;
+const HEADER_BYTES_MAX: usize = 160;
 
 /// What is stored of a KV key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct Entry<'a> {
 impl<'a> Entry<'a> {
     /// Reads a stored value; one without our line is a plain value.
     pub fn decode(stored: &'a [u8]) -> Self {
-        Self::marked(stored).unwrap_or(Self {
+        Self::parse_header(stored).unwrap_or(Self {
             value: stored,
             ..Self::default()
         })
@@ -35,14 +35,14 @@ impl<'a> Entry<'a> {
 
     /// The session that holds it, if one does.
     pub fn session_of(stored: &'a [u8]) -> Option<&'a str> {
-        let entry = Self::marked(stored)?;
+        let entry = Self::parse_header(stored)?;
         (!entry.session.is_empty()).then_some(entry.session)
     }
 
     /// As it is stored.
     pub fn encode(&self) -> Vec<u8> {
         let plain = self.flags == 0 && self.lock_index == 0 && self.session.is_empty();
-        if plain && !self.value.starts_with(MARK) {
+        if plain && !self.value.starts_with(HEADER_PREFIX) {
             return self.value.to_vec();
         }
         let Self {
@@ -55,9 +55,9 @@ impl<'a> Entry<'a> {
         [line.as_bytes(), value].concat()
     }
 
-    fn marked(stored: &'a [u8]) -> Option<Self> {
-        let rest = stored.strip_prefix(MARK)?;
-        let end = rest.iter().take(LINE_MAX).position(|byte| *byte == b'\n')?;
+    fn parse_header(stored: &'a [u8]) -> Option<Self> {
+        let rest = stored.strip_prefix(HEADER_PREFIX)?;
+        let end = rest.iter().take(HEADER_BYTES_MAX).position(|byte| *byte == b'\n')?;
         let line = std::str::from_utf8(&rest[..end]).ok()?;
         let mut words = line.split(' ');
         let mut word = |name: &str| words.next()?.strip_prefix(name);

@@ -29,5 +29,5 @@ mod testing;
 mod write;
 
 pub use checks::CheckRules;
-pub use door::{DoorConfig, DoorHandle, DoorReader, DoorStatus, Settings, serve};
+pub use door::{FrontendConfig, FrontendHandle, FrontendReader, FrontendStatus, Settings, serve};
 pub use metrics::describe_metrics;

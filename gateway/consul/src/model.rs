@@ -19,7 +19,7 @@ pub use service::{Service, ServiceAddress, ServiceRecord, Weights};
 pub use session::{Behavior, Session, SessionRecord};
 
 /// A map of texts, in order.
-pub type Texts = BTreeMap<String, String>;
+pub type StringMap = BTreeMap<String, String>;
 
 /// The revisions of a record: Consul's `CreateIndex` and `ModifyIndex`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

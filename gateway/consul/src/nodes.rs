@@ -11,12 +11,12 @@ use std::{
 };
 
 use crate::{
-    api::catalog::{Deregistration, deregister, encoded},
+    api::catalog::{Deregistration, deregister, to_json},
     catalog::{Index, NodeEntry},
-    door::Door,
-    http::{Ask, Refusal},
+    door::Store,
+    http::{Request, ApiError},
     keys,
-    model::{Check, CheckRecord, Node, NodeRecord, Origin, Service, ServiceRecord, Status, Texts},
+    model::{Check, CheckRecord, Node, NodeRecord, Origin, Service, ServiceRecord, Status, StringMap},
     peers, sessions,
     write::{Draft, write},
 };
@@ -33,7 +33,7 @@ pub(crate) const GOSSIP_PORT: u16 = 8301;
 const RESTART_GRACE: Duration = Duration::from_secs(10);
 
 /// How long a dead node stays in the catalog, as in Consul.
-const REAP_AFTER: Duration = Duration::from_secs(72 * 3600);
+const REAP_DELAY: Duration = Duration::from_secs(72 * 3600);
 
 /// The service of Consul's servers. The catalog lists it; the agent API does not.
 const CONSUL: &str = "consul";
@@ -54,7 +54,7 @@ pub(crate) fn host_port(address: &str, port: u16) -> String {
 }
 
 /// The RPC address of a server.
-pub(crate) fn server(address: &str) -> String {
+pub(crate) fn server_address(address: &str) -> String {
     host_port(address, SERVER_PORT)
 }
 
@@ -85,9 +85,9 @@ pub(crate) fn is_localhost(address: IpAddr) -> bool {
 }
 
 /// The stored `serfHealth` check of a node that a gateway created.
-pub(crate) fn health(entry: &NodeEntry) -> Option<&Arc<Check>> {
+pub(crate) fn serf_health(entry: &NodeEntry) -> Option<&Arc<Check>> {
     entry
-        .logged(SERF_HEALTH)
+        .stored(SERF_HEALTH)
         .filter(|check| check.record.origin == Origin::Agent)
 }
 
@@ -104,39 +104,39 @@ pub(crate) struct Agent {
 
 impl Agent {
     /// This gateway's machine.
-    pub(crate) fn own(door: &Door) -> Self {
+    pub(crate) fn own(store: &Store) -> Self {
         Self {
-            name: door.config.agent.clone(),
-            address: door.config.address.clone(),
+            name: store.config.agent.clone(),
+            address: store.config.address.clone(),
             machine: None,
             is_own: true,
         }
     }
 
     /// The machine that sent a request.
-    pub(crate) fn of(door: &Door, ask: &Ask) -> Self {
-        let ip = ask.machine(&door.config.trusted_proxies);
+    pub(crate) fn for_client(store: &Store, ask: &Request) -> Self {
+        let ip = ask.machine(&store.config.trusted_proxies);
         let address = ip.to_string();
-        let configured = door.config.client_nodes.get(&ip);
+        let configured = store.config.client_nodes.get(&ip);
         let is_own = match configured {
-            Some(name) => name.eq_ignore_ascii_case(&door.config.agent),
-            None => is_localhost(ip) || address == door.config.address,
+            Some(name) => name.eq_ignore_ascii_case(&store.config.agent),
+            None => is_localhost(ip) || address == store.config.address,
         };
         if is_own {
-            return Self::own(door);
+            return Self::own(store);
         }
-        let of_gateway = door.catalog.read(|index| {
+        let gateway_node = store.catalog.read(|index| {
             let mut checks = index
-                .region(door.here())?
+                .region(store.region())?
                 .nodes_at(&address)
-                .filter_map(health);
+                .filter_map(serf_health);
             // The address of a dead gateway may now belong to an ordinary client.
             let check = checks.find(|check| {
                 check.record.machine.is_none() && check.record.status != Status::Critical
             })?;
             Some(check.record.node.clone())
         });
-        let (name, machine) = match (configured, of_gateway) {
+        let (name, machine) = match (configured, gateway_node) {
             (Some(name), _) => (name.clone(), Some(ip)),
             (None, Some(name)) => (name, None),
             (None, None) => (format!("ip-{}", address.replace(['.', ':'], "-")), Some(ip)),
@@ -150,11 +150,11 @@ impl Agent {
     }
 
     /// The node's id: as configured, or derived from region and name.
-    pub(crate) fn id(&self, door: &Door) -> String {
-        if let Some(id) = door.config.node_id.as_ref().filter(|_| self.is_own) {
+    pub(crate) fn id(&self, store: &Store) -> String {
+        if let Some(id) = store.config.node_id.as_ref().filter(|_| self.is_own) {
             return id.clone();
         }
-        let name = [door.here(), "\0", &self.name].concat();
+        let name = [store.region(), "\0", &self.name].concat();
         let half = |salt: &str| u128::from(peers::hash([salt, &name].concat().as_bytes()));
         sessions::uuid((half("node") << 64) | half("id"))
     }
@@ -165,22 +165,22 @@ impl Agent {
     }
 
     /// Creates the node if it is missing, and marks it alive: its machine has just sent a request.
-    pub(crate) fn ensure_node(&self, door: &Door, draft: &mut Draft) {
+    pub(crate) fn ensure_node(&self, store: &Store, draft: &mut Draft) {
         if self.is_other_gateway() {
             return;
         }
-        let (region, name) = (door.here(), &self.name);
+        let (region, name) = (store.region(), &self.name);
         let key = keys::node(region, name);
         let stored = draft
             .decoded::<NodeRecord>(&key)
             .filter(|node| node.node.eq_ignore_ascii_case(name));
         if stored.is_none_or(|node| !self.is_own && node.address != self.address) {
-            draft.put(key, encoded(&self.record(door)));
+            draft.put(key, to_json(&self.record(store)));
         }
         let key = keys::check(region, name, SERF_HEALTH);
         let runner = match draft.decoded::<CheckRecord>(&key) {
             Some(stored) => stored.runner,
-            None => door.peers.me().to_owned(),
+            None => store.peers.me().to_owned(),
         };
         let check = CheckRecord {
             node: name.clone(),
@@ -193,7 +193,7 @@ impl Agent {
             machine: self.machine,
             ..CheckRecord::default()
         };
-        draft.put(key, encoded(&check));
+        draft.put(key, to_json(&check));
         let key = keys::service(region, name, CONSUL);
         if self.is_own && draft.decoded::<ServiceRecord>(&key).is_none() {
             let service = ServiceRecord {
@@ -201,24 +201,24 @@ impl Agent {
                 id: CONSUL.to_owned(),
                 service: CONSUL.to_owned(),
                 tags: Some(Vec::new()),
-                meta: Texts::from([("version".to_owned(), VERSION.to_owned())]),
+                meta: StringMap::from([("version".to_owned(), VERSION.to_owned())]),
                 port: i64::from(SERVER_PORT),
                 ..ServiceRecord::default()
             };
-            draft.put(key, encoded(&service));
+            draft.put(key, to_json(&service));
         }
     }
 
-    pub(crate) fn record(&self, door: &Door) -> NodeRecord {
+    pub(crate) fn record(&self, store: &Store) -> NodeRecord {
         let tagged = match self.address.contains(':') {
             true => ["lan", "lan_ipv6", "wan", "wan_ipv6"],
             false => ["lan", "lan_ipv4", "wan", "wan_ipv4"],
         };
         let meta = [("consul-network-segment", ""), ("consul-version", VERSION)]
             .map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let configured = self.is_own.then(|| door.config.node_meta.clone());
+        let configured = self.is_own.then(|| store.config.node_meta.clone());
         NodeRecord {
-            id: self.id(door),
+            id: self.id(store),
             node: self.name.clone(),
             address: self.address.clone(),
             tagged_addresses: tagged
@@ -230,51 +230,51 @@ impl Agent {
 }
 
 /// Whether this gateway's node is complete and passing in the catalog.
-pub(crate) fn is_registered(door: &Door, index: &Index) -> bool {
+pub(crate) fn is_registered(store: &Store, index: &Index) -> bool {
     let entry = index
-        .region(door.here())
-        .and_then(|of| of.node(&door.config.agent));
+        .region(store.region())
+        .and_then(|of| of.node(&store.config.agent));
     entry.is_some_and(|entry| {
-        let passing = health(entry).is_some_and(|check| check.record.status == Status::Passing);
+        let passing = serf_health(entry).is_some_and(|check| check.record.status == Status::Passing);
         passing && entry.node().is_some() && entry.service(CONSUL).is_some()
     })
 }
 
 /// Marks nodes whose gateway is gone as critical, and removes nodes that stay dead.
-pub(crate) async fn monitor(door: Arc<Door>) {
+pub(crate) async fn monitor(store: Arc<Store>) {
     let mut down_since = HashMap::new();
     let work = async {
-        door.active().await;
+        store.wait_until_active().await;
         loop {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let before = std::mem::take(&mut down_since);
-            for check in down(&door) {
+            for check in down(&store) {
                 let node = &check.record.node;
                 let since = before.get(node).copied().unwrap_or_else(Instant::now);
                 down_since.insert(node.clone(), since);
-                if let Err(refusal) = retire(&door, &check, since.elapsed()).await {
-                    tracing::debug!(node, error = refusal.text, "cannot update a dead node");
+                if let Err(error) = retire(&store, &check, since.elapsed()).await {
+                    tracing::debug!(node, error = error.text, "cannot update a dead node");
                 }
             }
         }
     };
-    door.draining.run_until_cancelled(work).await;
+    store.draining.run_until_cancelled(work).await;
 }
 
 /// The `serfHealth` checks of dead client machines and of nodes without their gateway.
-fn down(door: &Door) -> Vec<Arc<Check>> {
-    let gateways = door.peers.view(door);
+fn down(store: &Store) -> Vec<Arc<Check>> {
+    let gateways = store.peers.view(store);
     let is_down = |check: &&Arc<Check>| match check.record.machine {
         Some(_) => check.record.status == Status::Critical,
         None => gateways.settled && gateways.on_node(&check.record.node) == 0,
     };
-    door.catalog.read(|index| {
+    store.catalog.read(|index| {
         let nodes = index
-            .region(door.here())
+            .region(store.region())
             .into_iter()
             .flat_map(|of| of.nodes());
         nodes
-            .filter_map(|entry| health(entry).or_else(|| abandoned(entry)))
+            .filter_map(|entry| serf_health(entry).or_else(|| abandoned(entry)))
             .filter(is_down)
             .cloned()
             .collect()
@@ -290,19 +290,19 @@ fn abandoned(entry: &NodeEntry) -> Option<&Arc<Check>> {
     let alive = entry.checks().any(|check| {
         check.record.origin == Origin::Agent && check.record.status != Status::Critical
     });
-    entry.logged(SERF_HEALTH).filter(|_| !alive)
+    entry.stored(SERF_HEALTH).filter(|_| !alive)
 }
 
-async fn retire(door: &Door, check: &Check, down_for: Duration) -> Result<(), Refusal> {
+async fn retire(store: &Store, check: &Check, down_for: Duration) -> Result<(), ApiError> {
     // An earlier release's node gets the longer time, because sessions may still depend on it.
     let remove = check.record.status == Status::Critical || check.record.origin != Origin::Agent;
-    let limit = if remove { REAP_AFTER } else { RESTART_GRACE };
+    let limit = if remove { REAP_DELAY } else { RESTART_GRACE };
     if down_for < limit {
         return Ok(());
     }
     let node = &check.record.node;
-    let key = keys::check(door.here(), node, SERF_HEALTH);
-    write(door, |draft| {
+    let key = keys::check(store.region(), node, SERF_HEALTH);
+    write(store, |draft| {
         if draft
             .get(&key)
             .is_none_or(|found| found.modify != check.indexes.modify)
@@ -314,14 +314,14 @@ async fn retire(door: &Door, check: &Check, down_for: Duration) -> Result<(), Re
                 node: node.clone(),
                 ..Deregistration::default()
             };
-            deregister(draft, door.here(), &whole);
+            deregister(draft, store.region(), &whole);
         } else {
             let critical = CheckRecord {
                 status: Status::Critical,
                 output: UNREACHABLE.to_owned(),
                 ..check.record.clone()
             };
-            draft.put(key.clone(), encoded(&critical));
+            draft.put(key.clone(), to_json(&critical));
         }
         Ok(())
     })

@@ -13,26 +13,26 @@ use meridian_keyspace::LeaseId;
 use parking_lot::Mutex;
 
 use crate::{
-    api::{catalog::encoded, session::granted},
-    door::Door,
-    http::Refusal,
+    api::{catalog::to_json, session::granted},
+    door::Store,
+    http::ApiError,
     keys,
     model::GatewayRecord,
     nodes::{self, Agent},
-    write::{home_failed, write},
+    write::{home_error, write},
 };
 
 /// The lease on a gateway's key. Other gateways take over its checks when it expires.
 /// A shorter lease would expire during a hub restart or a switchover, and move every check.
-const LEASE: Duration = Duration::from_secs(6);
-const RENEW_EVERY: Duration = Duration::from_millis(1500);
+const LEASE_TTL: Duration = Duration::from_secs(6);
+const RENEW_INTERVAL: Duration = Duration::from_millis(1500);
 const REVOKE_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// A gateway whose replica is this far behind counts as cut off from the home.
-const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
+const CUT_OFF_STALENESS: Duration = Duration::from_secs(3);
 
 /// The time that other gateways get to restore their keys and write their results after an outage.
-const SETTLE: Duration = Duration::from_secs(5);
+const SETTLE_DELAY: Duration = Duration::from_secs(5);
 
 /// This gateway's membership in its region.
 pub(crate) struct Peers {
@@ -79,9 +79,9 @@ pub(crate) fn hash(bytes: &[u8]) -> u64 {
 }
 
 /// The rendezvous hash of a gateway and a task.
-fn weight(gateway: &str, thing: &str) -> u64 {
+fn weight(gateway: &str, task: &str) -> u64 {
     // FNV's last bytes hardly reach its high bits: mixed once more.
-    let mixed = hash([gateway, "\0", thing].concat().as_bytes());
+    let mixed = hash([gateway, "\0", task].concat().as_bytes());
     let mixed = (mixed ^ (mixed >> 31)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     mixed ^ (mixed >> 29)
 }
@@ -100,22 +100,22 @@ impl Peers {
     }
 
     /// Whether this gateway is cut off from the home.
-    pub(crate) fn is_cut_off(&self, door: &Door) -> bool {
-        let limit = CUT_OFF_AFTER + door.engine.probe_interval();
-        door.engine.staleness().is_some_and(|age| age > limit)
+    pub(crate) fn is_cut_off(&self, store: &Store) -> bool {
+        let limit = CUT_OFF_STALENESS + store.engine.probe_interval();
+        store.engine.staleness().is_some_and(|age| age > limit)
     }
 
-    pub(crate) fn view(&self, door: &Door) -> Gateways {
+    pub(crate) fn view(&self, store: &Store) -> Gateways {
         let mut view = Gateways {
             me: self.me.clone(),
-            node: door.config.agent.clone(),
-            staleness: door.engine.staleness().unwrap_or_default(),
-            cut_off: self.is_cut_off(door),
+            node: store.config.agent.clone(),
+            staleness: store.engine.staleness().unwrap_or_default(),
+            cut_off: self.is_cut_off(store),
             ..Gateways::default()
         };
         let node = view.node.to_lowercase();
-        door.catalog.read(|index| {
-            for (name, gateway) in index.gateways(door.here()) {
+        store.catalog.read(|index| {
+            for (name, gateway) in index.gateways(store.region()) {
                 view.live.insert(name.to_owned());
                 if gateway.node == node {
                     view.local.insert(name.to_owned());
@@ -127,32 +127,32 @@ impl Peers {
         if view.cut_off {
             *last = Some(Instant::now());
         }
-        view.settled = view.live.contains(&self.me) && last.is_none_or(|at| at.elapsed() >= SETTLE);
+        view.settled = view.live.contains(&self.me) && last.is_none_or(|at| at.elapsed() >= SETTLE_DELAY);
         view
     }
 }
 
 /// Keeps this gateway's key and node in the catalog until shutdown.
-pub(crate) async fn announce(door: Arc<Door>) {
+pub(crate) async fn announce(store: Arc<Store>) {
     let mut presence = Presence {
         lease: LeaseId::NONE,
         configured: false,
     };
     let work = async {
-        door.active().await;
+        store.wait_until_active().await;
         loop {
             // A call on a dead connection must not outlast the outage.
-            let renewed = tokio::time::timeout(LEASE, presence.renew(&door)).await;
-            if let Ok(Err(refusal)) = renewed {
-                tracing::debug!(error = refusal.text, "cannot announce this gateway");
+            let renewed = tokio::time::timeout(LEASE_TTL, presence.renew(&store)).await;
+            if let Ok(Err(error)) = renewed {
+                tracing::debug!(error = error.text, "cannot announce this gateway");
             }
-            door.note_introduced();
-            tokio::time::sleep(RENEW_EVERY).await;
+            store.note_registered();
+            tokio::time::sleep(RENEW_INTERVAL).await;
         }
     };
-    door.draining.run_until_cancelled(work).await;
+    store.draining.run_until_cancelled(work).await;
     if !presence.lease.is_none() {
-        let revoke = door.cluster.lease_revoke(presence.lease);
+        let revoke = store.cluster.lease_revoke(presence.lease);
         let _ = tokio::time::timeout(REVOKE_TIMEOUT, revoke).await;
     }
 }
@@ -165,43 +165,43 @@ struct Presence {
 }
 
 impl Presence {
-    async fn renew(&mut self, door: &Door) -> Result<(), Refusal> {
+    async fn renew(&mut self, store: &Store) -> Result<(), ApiError> {
         let alive = !self.lease.is_none()
-            && door
+            && store
                 .engine
-                .renew_own(self.lease)
+                .renew_as_node(self.lease)
                 .await
-                .map_err(home_failed)?
+                .map_err(home_error)?
                 .ttl
                 > 0;
         if !alive {
-            self.lease = granted(door, LEASE.as_nanos() as i64).await?;
+            self.lease = granted(store, LEASE_TTL.as_nanos() as i64).await?;
         }
-        let me = door.peers.me();
-        let (record, stored) = door.catalog.read(|index| {
+        let me = store.peers.me();
+        let (record, stored) = store.catalog.read(|index| {
             let record = GatewayRecord {
-                http: door.config.advertise.clone(),
-                node: door.config.agent.to_lowercase(),
+                http: store.config.advertise.clone(),
+                node: store.config.agent.to_lowercase(),
                 index_floor: index.built_at(),
             };
             let stored = index
-                .gateways(door.here())
+                .gateways(store.region())
                 .any(|found| found == (me, &record));
-            (record, stored && nodes::is_registered(door, index))
+            (record, stored && nodes::is_registered(store, index))
         });
         if alive && stored && self.configured {
             return Ok(());
         }
-        let agent = Agent::own(door);
-        write(door, |draft| {
+        let agent = Agent::own(store);
+        write(store, |draft| {
             if !self.configured {
                 draft.put(
-                    keys::node(door.here(), &agent.name),
-                    encoded(&agent.record(door)),
+                    keys::node(store.region(), &agent.name),
+                    to_json(&agent.record(store)),
                 );
             }
-            agent.ensure_node(door, draft);
-            draft.put_leased(keys::gateway(door.here(), me), encoded(&record), self.lease);
+            agent.ensure_node(store, draft);
+            draft.put_leased(keys::gateway(store.region(), me), to_json(&record), self.lease);
             Ok(())
         })
         .await?;

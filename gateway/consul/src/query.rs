@@ -9,9 +9,9 @@ mod execute;
 mod index;
 mod template;
 
-pub use definition::{Definition, Refused};
+pub use definition::{Definition, DefinitionError};
 pub(crate) use execute::shuffle;
-pub use execute::{Ask, Executed, Near, Passed, Policy, Why, concerns, execute};
+pub use execute::{QueryOptions, QueryResult, Near, StaleRegion, StalePolicy, StaleOutcome, candidate_regions, execute};
 pub(crate) use index::is_uuid;
 pub use index::{Prepared, QuerySet, ResolveError, Resolved};
 pub use template::{Names, Rendered, Template};

@@ -2,7 +2,7 @@
 //!
 //! Owns the choice between measurements that jitter ([`Order`]), the record that each region tells its
 //! distances in, the task that measures and tells for a region, and what a gateway knows of all regions
-//! ([`Regions`]). What measures is plugged in from outside ([`Ranging`]).
+//! ([`Regions`]). What measures is plugged in from outside ([`RttSource`]).
 
 mod order;
 mod record;
@@ -13,11 +13,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 pub use order::Order;
 pub use regions::{Regions, RegionsConfig};
-pub(crate) use tell::{follow, tell};
+pub(crate) use tell::{follow, report};
 
 /// Another region's gateway, to which the way is to be measured.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Station {
+pub struct RttTarget {
     /// Its region.
     pub region: String,
     /// Its name.
@@ -27,26 +27,26 @@ pub struct Station {
 }
 
 /// Measures round trips to other regions: links, as a rule.
-pub trait Ranging: Send + Sync + 'static {
+pub trait RttSource: Send + Sync + 'static {
     /// Where others can measure the way to here (host:port); none if they cannot.
     fn address(&self) -> Option<String>;
 
     /// Measures the way to these from now on.
-    fn aim(&self, stations: &[Station]);
+    fn set_targets(&self, targets: &[RttTarget]);
 
     /// What was measured lately, by region.
     fn measured(&self) -> BTreeMap<Arc<str>, Duration>;
 }
 
 /// Measures nothing: for a gateway without links, whose regions are in the order of their names.
-pub struct NoRanging;
+pub struct NoRttSource;
 
-impl Ranging for NoRanging {
+impl RttSource for NoRttSource {
     fn address(&self) -> Option<String> {
         None
     }
 
-    fn aim(&self, _stations: &[Station]) {}
+    fn set_targets(&self, _targets: &[RttTarget]) {}
 
     fn measured(&self) -> BTreeMap<Arc<str>, Duration> {
         BTreeMap::new()

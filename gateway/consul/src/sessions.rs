@@ -17,13 +17,13 @@ use meridian_keyspace::LeaseId;
 
 use crate::{
     api::{
-        catalog::encoded,
+        catalog::to_json,
         session::{LOCK_DELAY_MAX, granted},
     },
     catalog::{Index, Topic},
-    door::Door,
-    http::Refusal,
-    keys::{self, Folded},
+    door::Store,
+    http::ApiError,
+    keys::{self, Lowercase},
     kv::Entry,
     metrics,
     model::{Behavior, Session, SessionRecord, Status},
@@ -31,29 +31,29 @@ use crate::{
 };
 
 /// Keys that one Txn releases: each is a read, a write and a lock-delay of the 128 that etcd takes.
-const KEYS_AT_ONCE: usize = 40;
+const BATCH_MAX: usize = 40;
 
 /// A lock-delay below a second, in nanoseconds, is none.
 const LOCK_DELAY_MIN: i64 = 1_000_000_000;
 
 /// How often sessions are looked at when nothing tells of a change.
-const ROUND: Duration = Duration::from_secs(5);
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long sessions may change before they are looked at again: one look for many changes.
-const PAUSE: Duration = Duration::from_millis(100);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 
 /// How long a gateway leaves a session to the one whose turn it is, and one of another region to the
 /// gateways there: should all of them be gone, its locks are given back all the same.
-const TURN: Duration = Duration::from_secs(3);
-const TURN_OF_OTHERS: Duration = Duration::from_secs(15);
+const FALLBACK_DELAY: Duration = Duration::from_secs(3);
+const REMOTE_FALLBACK_DELAY: Duration = Duration::from_secs(15);
 
 /// Sessions that are ended at one time: each takes some round trips to the home, and a node that dies
 /// takes all of its own along.
-const ENDED_AT_ONCE: usize = 16;
+const CONCURRENT_ENDS_MAX: usize = 16;
 
 /// Why a session ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Why {
+pub(crate) enum EndReason {
     /// A client wants it.
     Destroyed,
     /// Its TTL has passed.
@@ -64,7 +64,7 @@ pub(crate) enum Why {
     Interrupted,
 }
 
-impl Why {
+impl EndReason {
     fn as_str(self) -> &'static str {
         match self {
             Self::Destroyed => "destroyed",
@@ -95,13 +95,13 @@ pub(crate) fn uuid(bits: u128) -> String {
 }
 
 /// Ends a session, whoever else does; one that is not there is no error.
-pub(crate) async fn end(door: &Door, id: &str, why: Why) -> Result<(), Refusal> {
-    let session = door.catalog.read(|index| index.session(id).cloned());
+pub(crate) async fn end(store: &Store, id: &str, reason: EndReason) -> Result<(), ApiError> {
+    let session = store.catalog.read(|index| index.session(id).cloned());
     let session = match session {
         Some(session) => session,
         None => {
-            crate::http::admitted(door, meridian_engine::Level::Linearizable).await?;
-            match door.catalog.read(|index| index.session(id).cloned()) {
+            crate::http::admitted(store, meridian_engine::Level::Linearizable).await?;
+            match store.catalog.read(|index| index.session(id).cloned()) {
                 Some(session) => session,
                 None => return Ok(()),
             }
@@ -112,47 +112,47 @@ pub(crate) async fn end(door: &Door, id: &str, why: Why) -> Result<(), Refusal> 
     let delay = match session.record.lock_delay {
         // A lease of a second or two would be many times what was asked for.
         ..LOCK_DELAY_MIN => LeaseId::NONE,
-        nanos if door.catalog.read(|index| index.held(id).next().is_some()) => {
-            granted(door, nanos.min(LOCK_DELAY_MAX)).await?
+        nanos if store.catalog.read(|index| index.locked_keys(id).next().is_some()) => {
+            granted(store, nanos.min(LOCK_DELAY_MAX)).await?
         }
         _ => LeaseId::NONE,
     };
-    let holds_lease = door
+    let holds_lease = store
         .catalog
         .read(|index| index.holds_lease(&session.record));
-    while !end_some(door, &session, delay).await? {}
+    while !end_batch(store, &session, delay).await? {}
     if holds_lease {
-        let _ = door
+        let _ = store
             .cluster
             .lease_revoke(LeaseId::new(session.record.lease))
             .await;
     }
-    metrics::session_reaped(why.as_str());
+    metrics::session_reaped(reason.as_str());
     Ok(())
 }
 
 /// Ends as much of a session as goes into one Txn; whether that was all.
-async fn end_some(door: &Door, session: &Session, delay: LeaseId) -> Result<bool, Refusal> {
+async fn end_batch(store: &Store, session: &Session, delay: LeaseId) -> Result<bool, ApiError> {
     let (region, id) = (&session.region, &session.record.id);
-    let (at, locks) = (keys::session(region, id), keys::locks(region, id));
-    let ended = write(door, |draft| {
-        let Some(found) = draft.get(&at) else {
+    let (session_key, locks) = (keys::session(region, id), keys::locks(region, id));
+    let ended = write(store, |draft| {
+        let Some(found) = draft.get(&session_key) else {
             return Ok(true);
         };
         // The index must know every lock that this draft's guard on the count knows.
         let counted = draft.get(&locks).map_or(0, |locks| locks.modify);
-        if door.catalog.read(Index::applied) < counted.max(found.modify) {
-            return Err(Refusal::internal("the index is a moment behind; retry"));
+        if store.catalog.read(Index::applied) < counted.max(found.modify) {
+            return Err(ApiError::internal("the index is a moment behind; retry"));
         }
-        let held: Vec<Vec<u8>> = door.catalog.read(|index| {
+        let held: Vec<Vec<u8>> = store.catalog.read(|index| {
             index
-                .held(id)
-                .take(KEYS_AT_ONCE + 1)
+                .locked_keys(id)
+                .take(BATCH_MAX + 1)
                 .map(<[u8]>::to_vec)
                 .collect()
         });
-        for key in held.iter().take(KEYS_AT_ONCE) {
-            let stored = door.kv_key_of(key);
+        for key in held.iter().take(BATCH_MAX) {
+            let stored = store.kv_key_of(key);
             let Some(found) = draft.get(&stored) else {
                 continue;
             };
@@ -177,10 +177,10 @@ async fn end_some(door: &Door, session: &Session, delay: LeaseId) -> Result<bool
                 draft.put_leased(keys::delay(key), Vec::new(), delay);
             }
         }
-        let queries = door.catalog.read(|index| index.queries().of_session(id));
-        let is_last = held.len() <= KEYS_AT_ONCE && queries.len() <= KEYS_AT_ONCE;
-        if held.len() <= KEYS_AT_ONCE {
-            for query in queries.iter().take(KEYS_AT_ONCE) {
+        let queries = store.catalog.read(|index| index.queries().of_session(id));
+        let is_last = held.len() <= BATCH_MAX && queries.len() <= BATCH_MAX;
+        if held.len() <= BATCH_MAX {
+            for query in queries.iter().take(BATCH_MAX) {
                 draft.delete(&keys::query(query));
             }
         }
@@ -189,12 +189,12 @@ async fn end_some(door: &Door, session: &Session, delay: LeaseId) -> Result<bool
                 ending: true,
                 ..session.record.clone()
             };
-            draft.put(at.clone(), encoded(&ending));
+            draft.put(session_key.clone(), to_json(&ending));
             return Ok(false);
         }
         draft.delete(&locks);
         draft.delete(&keys::alive(region, id));
-        draft.delete(&at);
+        draft.delete(&session_key);
         Ok(true)
     })
     .await?;
@@ -202,60 +202,60 @@ async fn end_some(door: &Door, session: &Session, delay: LeaseId) -> Result<bool
 }
 
 /// Ends sessions of this region whose time has come, until the door's tasks are stopped.
-pub(crate) async fn reap(door: Arc<Door>) {
+pub(crate) async fn reap(store: Arc<Store>) {
     let topics = [
-        Topic::Checks(Folded::new(door.here())),
-        Topic::Sessions(Folded::new(door.here())),
-        Topic::Nodes(Folded::new(door.here())),
+        Topic::Checks(Lowercase::new(store.region())),
+        Topic::Sessions(Lowercase::new(store.region())),
+        Topic::Nodes(Lowercase::new(store.region())),
     ];
     let mut due: HashMap<String, Instant> = HashMap::new();
     loop {
-        let waiters = topics.clone().map(|topic| door.catalog.waiter(topic));
-        let found = door.catalog.read(|index| over(index, door.here()));
+        let waiters = topics.clone().map(|topic| store.catalog.waiter(topic));
+        let found = store.catalog.read(|index| over(index, store.region()));
         let ids: HashSet<_> = found.iter().map(|over| over.id.clone()).collect();
         due.retain(|id, _| ids.contains(id));
-        let gateways = door.peers.view(&door);
-        let mut left = false;
+        let gateways = store.peers.view(&store);
+        let mut unfinished = false;
         let mut ending = Vec::new();
-        for Over { id, why, here } in found {
+        for Over { id, reason, here } in found {
             let since = *due.entry(id.clone()).or_insert_with(Instant::now);
-            let turn = match here {
+            let delay = match here {
                 // Who has begun may be at it still.
-                true if why != Why::Interrupted && gateways.is_preferred(&id) => Duration::ZERO,
-                true => TURN,
-                false => TURN_OF_OTHERS,
+                true if reason != EndReason::Interrupted && gateways.is_preferred(&id) => Duration::ZERO,
+                true => FALLBACK_DELAY,
+                false => REMOTE_FALLBACK_DELAY,
             };
-            if since.elapsed() < turn {
-                left = true;
+            if since.elapsed() < delay {
+                unfinished = true;
                 continue;
             }
-            let door = Arc::clone(&door);
-            ending.push(async move { ended(&door, &id, why).await });
+            let store = Arc::clone(&store);
+            ending.push(async move { ended(&store, &id, reason).await });
         }
-        let mut ending = stream::iter(ending).buffer_unordered(ENDED_AT_ONCE);
+        let mut ending = stream::iter(ending).buffer_unordered(CONCURRENT_ENDS_MAX);
         while let Some(ended) = ending.next().await {
-            left |= !ended;
+            unfinished |= !ended;
         }
-        let round = if left { Duration::from_secs(1) } else { ROUND };
+        let round = if unfinished { Duration::from_secs(1) } else { SCAN_INTERVAL };
         tokio::select! {
-            () = door.draining.cancelled() => return,
+            () = store.draining.cancelled() => return,
             () = tokio::time::sleep(round) => {}
             () = waiters[0].changed() => {}
             () = waiters[1].changed() => {}
             () = waiters[2].changed() => {}
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(DEBOUNCE_DELAY).await;
     }
 }
 
 /// Ends a session; whether it has ended.
-async fn ended(door: &Door, id: &str, why: Why) -> bool {
-    match end(door, id, why).await {
-        Ok(()) => tracing::info!(session = id, why = why.as_str(), "ended a session"),
-        Err(refusal) => {
+async fn ended(store: &Store, id: &str, reason: EndReason) -> bool {
+    match end(store, id, reason).await {
+        Ok(()) => tracing::info!(session = id, why = reason.as_str(), "ended a session"),
+        Err(error) => {
             tracing::debug!(
                 session = id,
-                text = refusal.text,
+                text = error.text,
                 "cannot end a session yet"
             );
             return false;
@@ -267,7 +267,7 @@ async fn ended(door: &Door, id: &str, why: Why) -> bool {
 /// A session that is to end.
 struct Over {
     id: String,
-    why: Why,
+    reason: EndReason,
     /// Whether it is of this region.
     here: bool,
 }
@@ -277,34 +277,34 @@ struct Over {
 fn over(index: &Index, region: &str) -> Vec<Over> {
     let over = index.sessions().filter_map(|session| {
         let here = session.region == region;
-        let anybodys = |why: &Why| matches!(why, Why::Expired | Why::Interrupted);
-        let why = why(index, session).filter(|why| here || anybodys(why))?;
+        let anybodys = |reason: &EndReason| matches!(reason, EndReason::Expired | EndReason::Interrupted);
+        let reason = end_reason(index, session).filter(|reason| here || anybodys(reason))?;
         let id = session.record.id.clone();
-        Some(Over { id, why, here })
+        Some(Over { id, reason, here })
     });
     over.collect()
 }
 
-fn why(index: &Index, session: &Session) -> Option<Why> {
+fn end_reason(index: &Index, session: &Session) -> Option<EndReason> {
     let record = &session.record;
     if record.ending {
-        return Some(Why::Interrupted);
+        return Some(EndReason::Interrupted);
     }
     if record.lease != 0 && !index.is_alive(&record.id) {
-        return Some(Why::Expired);
+        return Some(EndReason::Expired);
     }
     let node = index
         .region(&session.region)
         .and_then(|of| of.node(&record.node));
     let Some(node) = node.filter(|node| node.node().is_some()) else {
-        return Some(Why::Invalidated);
+        return Some(EndReason::Invalidated);
     };
     let mut checks = record.node_checks.iter().chain(&record.service_checks);
-    let bad = |id: &String| match node.logged(id) {
+    let bad = |id: &String| match node.stored(id) {
         Some(check) => check.record.status == Status::Critical,
         None => true,
     };
-    checks.any(bad).then_some(Why::Invalidated)
+    checks.any(bad).then_some(EndReason::Invalidated)
 }
 
 #[cfg(test)]

@@ -15,13 +15,13 @@ use serde_json::{Value, json};
 use crate::{
     catalog::Catalog,
     keys,
-    query::{Policy, Resolved},
+    query::{StalePolicy, Resolved},
     rtt::{Regions, RegionsConfig},
     write::Draft,
 };
 
 /// Regions `us` (ours), `eu` (near) and `ap` (far).
-pub(crate) struct World {
+pub(crate) struct Fixture {
     keyspace: Arc<SharedKeyspace>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) regions: Arc<Regions>,
@@ -29,7 +29,7 @@ pub(crate) struct World {
 
 /// One instance to be registered.
 #[derive(Clone, Copy)]
-pub(crate) struct Given<'a> {
+pub(crate) struct TestInstance<'a> {
     pub(crate) region: &'a str,
     pub(crate) node: &'a str,
     pub(crate) address: &'a str,
@@ -39,8 +39,8 @@ pub(crate) struct Given<'a> {
 }
 
 /// An instance of `web` in a region.
-pub(crate) fn web<'a>(region: &'a str, node: &'a str, address: &'a str) -> Given<'a> {
-    Given {
+pub(crate) fn web<'a>(region: &'a str, node: &'a str, address: &'a str) -> TestInstance<'a> {
+    TestInstance {
         region,
         node,
         address,
@@ -50,17 +50,17 @@ pub(crate) fn web<'a>(region: &'a str, node: &'a str, address: &'a str) -> Given
     }
 }
 
-impl World {
+impl Fixture {
     pub(crate) fn new() -> Self {
-        Self::with(Policy::Last)
+        Self::with(StalePolicy::Last)
     }
 
-    pub(crate) fn with(policy: Policy) -> Self {
+    pub(crate) fn with(policy: StalePolicy) -> Self {
         Self::loaded(policy, Vec::new())
     }
 
     /// With these records in its replica from the start on.
-    pub(crate) fn loaded(policy: Policy, mut records: Vec<(Vec<u8>, Value)>) -> Self {
+    pub(crate) fn loaded(policy: StalePolicy, mut records: Vec<(Vec<u8>, Value)>) -> Self {
         records.sort_by(|(one, _), (other, _)| one.cmp(other));
         let revision = Revision::new(10);
         let records = records.iter().map(|(key, value)| {
@@ -121,15 +121,15 @@ impl World {
     }
 
     /// Registers an instance with one check of its own, and its node.
-    pub(crate) fn register(&self, given: Given<'_>) {
-        let Given {
+    pub(crate) fn register(&self, instance: TestInstance<'_>) {
+        let TestInstance {
             region,
             node,
             address,
             service,
             tags,
             status,
-        } = given;
+        } = instance;
         let id = format!("{service}-{node}");
         let meta = json!({"rack": node});
         self.put(
@@ -154,9 +154,9 @@ impl World {
         self.resolve("q")
     }
 
-    pub(crate) fn named_query(&self, name: &str, service: Value, beyond: Value) {
+    pub(crate) fn named_query(&self, name: &str, service: Value, extensions: Value) {
         let id = format!("{:0>8}-0000-4000-8000-000000000000", name.len());
-        let query = json!({"ID": id, "Name": name, "Service": service, "Meridian": beyond,
+        let query = json!({"ID": id, "Name": name, "Service": service, "Meridian": extensions,
                            "DNS": {"TTL": "7s"}});
         self.put(keys::query(&id), &query);
     }
@@ -167,7 +167,7 @@ impl World {
     }
 
     /// No gateway of a region has been seen for so long.
-    pub(crate) fn darken(&self, region: &str, since: Duration) {
+    pub(crate) fn silence(&self, region: &str, since: Duration) {
         let at = Instant::now().checked_sub(since).expect("long enough up");
         self.regions.set_dark(BTreeMap::from([(region.into(), at)]));
     }

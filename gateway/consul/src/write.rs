@@ -11,18 +11,18 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_engine::{Admitted, Level, Reader};
+use meridian_engine::{Admission, Level, Reader};
 use meridian_home::{
-    CallError, Fate,
-    cluster::{FoldOp, Guard, TRANSACT_MAX},
+    CallError, Outcome,
+    cluster::{WriteOp, Guard, TRANSACT_MAX},
 };
 use meridian_keyspace::{
     KeySpan, LeaseId, RangeQuery, Record, Revision, SharedKeyspace, shared::Step,
 };
 
 use crate::{
-    door::Door,
-    http::{Refusal, admitted},
+    door::Store,
+    http::{ApiError, admitted},
     keys, metrics,
 };
 
@@ -48,7 +48,7 @@ pub(crate) struct Draft {
 
 /// A key as a draft sees it.
 #[derive(Clone, Debug)]
-pub(crate) struct Found {
+pub(crate) struct StoredValue {
     pub(crate) value: Bytes,
     /// Zero for one that the draft itself has created.
     pub(crate) create: u64,
@@ -70,15 +70,15 @@ impl Draft {
     }
 
     /// A key's value; what was read must still be so when the write is made.
-    pub(crate) fn get(&mut self, key: &[u8]) -> Option<Found> {
-        let logged = self.logged(key);
+    pub(crate) fn get(&mut self, key: &[u8]) -> Option<StoredValue> {
+        let stored = self.stored(key);
         match self.staged.get(key) {
-            Some(staged) => staged.as_ref().map(|(value, _)| Found {
+            Some(staged) => staged.as_ref().map(|(value, _)| StoredValue {
                 value: value.clone(),
-                create: logged.map_or(0, |found| found.create),
+                create: stored.map_or(0, |found| found.create),
                 modify: 0,
             }),
-            None => logged,
+            None => stored,
         }
     }
 
@@ -87,12 +87,12 @@ impl Draft {
         serde_json::from_slice(&self.get(key)?.value).ok()
     }
 
-    fn logged(&mut self, key: &[u8]) -> Option<Found> {
+    fn stored(&mut self, key: &[u8]) -> Option<StoredValue> {
         let mut found = None;
         self.keyspace.get_into(key, |record| {
             found = record.map(|record| {
                 let fields = record.fields();
-                Found {
+                StoredValue {
                     value: Bytes::copy_from_slice(fields.value),
                     create: fields.create_revision.get() as u64,
                     modify: fields.mod_revision.get() as u64,
@@ -105,14 +105,14 @@ impl Draft {
     }
 
     /// The keys that begin so, and their values; none may be written before the write is made.
-    pub(crate) fn list(&mut self, prefix: &[u8]) -> Vec<(Vec<u8>, Found)> {
+    pub(crate) fn list(&mut self, prefix: &[u8]) -> Vec<(Vec<u8>, StoredValue)> {
         let end = crate::keys::prefix_end(prefix);
         let mut found = BTreeMap::new();
         let query = RangeQuery::of(KeySpan::from_wire(prefix, &end));
         if let Ok(mut scan) = self.keyspace.scan(query) {
             let mut sink = |record: &Record| {
                 let fields = record.fields();
-                let value = Found {
+                let value = StoredValue {
                     value: Bytes::copy_from_slice(fields.value),
                     create: fields.create_revision.get() as u64,
                     modify: fields.mod_revision.get() as u64,
@@ -136,7 +136,7 @@ impl Draft {
                 }
                 Some((value, _)) => {
                     let create = found.get(key).map_or(0, |found| found.create);
-                    let value = Found {
+                    let value = StoredValue {
                         value: value.clone(),
                         create,
                         modify: 0,
@@ -163,11 +163,11 @@ impl Draft {
 
     /// Deletes a key; whether it was there.
     pub(crate) fn delete(&mut self, key: &[u8]) -> bool {
-        let there = self.get(key).is_some();
-        if there {
+        let exists = self.get(key).is_some();
+        if exists {
             self.staged.insert(key.to_vec(), None);
         }
-        there
+        exists
     }
 
     /// Deletes all keys that begin so, however many; nothing below is written by the same draft.
@@ -178,38 +178,38 @@ impl Draft {
     }
 
     /// Keeps what was read, as guards, and makes nothing of what was to be written.
-    pub(crate) fn forget_changes(&mut self) {
+    pub(crate) fn discard_changes(&mut self) {
         self.staged.clear();
         self.cleared.clear();
     }
 
     /// Refuses records that the index would ignore because of their size.
-    fn check_sizes(&self, kv_prefix: &[u8]) -> Result<(), Refusal> {
+    fn check_sizes(&self, kv_prefix: &[u8]) -> Result<(), ApiError> {
         for (key, staged) in &self.staged {
             let limit = keys::record_bytes_max(key);
             if let Some((value, _)) = staged
                 && !key.starts_with(kv_prefix)
                 && key.len() + value.len() > limit
             {
-                return Err(Refusal::too_large(limit));
+                return Err(ApiError::too_large(limit));
             }
         }
         Ok(())
     }
 
-    fn ops(&self) -> Vec<FoldOp> {
+    fn ops(&self) -> Vec<WriteOp> {
         let op = |(key, staged): (&Vec<u8>, &Option<(Bytes, LeaseId)>)| {
             let key = Bytes::copy_from_slice(key);
             match staged {
-                Some((value, lease)) => FoldOp::Put {
+                Some((value, lease)) => WriteOp::Put {
                     key,
                     value: value.clone(),
                     lease: *lease,
                 },
-                None => FoldOp::Delete { key },
+                None => WriteOp::Delete { key },
             }
         };
-        let cleared = self.cleared.iter().map(|prefix| FoldOp::DeleteRange {
+        let cleared = self.cleared.iter().map(|prefix| WriteOp::DeleteRange {
             key: Bytes::copy_from_slice(prefix),
             end: crate::keys::prefix_end(prefix).into(),
         });
@@ -263,9 +263,9 @@ pub(crate) struct Written<T> {
 
 /// Makes a write: `plan` says what, on a draft, and is asked again where others were faster.
 pub(crate) async fn write<T>(
-    door: &Door,
-    mut plan: impl FnMut(&mut Draft) -> Result<T, Refusal>,
-) -> Result<Written<T>, Refusal> {
+    store: &Store,
+    mut plan: impl FnMut(&mut Draft) -> Result<T, ApiError>,
+) -> Result<Written<T>, ApiError> {
     let until = Instant::now() + WRITE_DEADLINE;
     let mut level = Level::Serializable;
     for attempt in 0..ATTEMPTS_MAX {
@@ -273,7 +273,7 @@ pub(crate) async fn write<T>(
             metrics::write_retried();
             pause(attempt).await;
         }
-        let view = admitted(door, level).await?;
+        let view = admitted(store, level).await?;
         let mut draft = Draft::new(view.keyspace);
         let told = match plan(&mut draft) {
             Ok(told) => told,
@@ -282,20 +282,20 @@ pub(crate) async fn write<T>(
                 level = Level::Linearizable;
                 continue;
             }
-            Err(refusal) => return Err(refusal),
+            Err(error) => return Err(error),
         };
-        draft.check_sizes(&door.config.kv_prefix)?;
+        draft.check_sizes(&store.config.kv_prefix)?;
         let (guards, ops) = (draft.guards(), draft.ops());
         too_many(guards.len().max(ops.len()))?;
-        let made = tokio::time::timeout_at(until.into(), door.cluster.transact(&guards, &ops));
+        let made = tokio::time::timeout_at(until.into(), store.cluster.transact(&guards, &ops));
         let made = made
             .await
             .map_err(|_| unknown_outcome())?
-            .map_err(home_failed)?;
-        let revision = made.facts.revision;
-        if made.held {
+            .map_err(home_error)?;
+        let revision = made.header.revision;
+        if made.succeeded {
             seen(
-                door,
+                store,
                 if ops.is_empty() {
                     Revision::ZERO
                 } else {
@@ -310,13 +310,13 @@ pub(crate) async fn write<T>(
         }
         level = Level::Session(revision);
     }
-    Err(Refusal::internal(
+    Err(ApiError::internal(
         "too many others write the same keys; retry",
     ))
 }
 
 /// Refuses what etcd would not take in one Txn, as Consul refuses more operations than it takes.
-fn too_many(operations: usize) -> Result<(), Refusal> {
+fn too_many(operations: usize) -> Result<(), ApiError> {
     if operations <= TRANSACT_MAX {
         return Ok(());
     }
@@ -324,22 +324,22 @@ fn too_many(operations: usize) -> Result<(), Refusal> {
         "Transaction contains too many operations ({operations} > {TRANSACT_MAX}: keys that it reads, \
          or that it writes, in one Txn of the home's etcd, whose --max-txn-ops that is)"
     );
-    Err(Refusal::new(http::StatusCode::PAYLOAD_TOO_LARGE, text))
+    Err(ApiError::new(http::StatusCode::PAYLOAD_TOO_LARGE, text))
 }
 
 /// Waits until the replica has a revision, for a short while.
-async fn seen(door: &Door, revision: Revision) {
+async fn seen(store: &Store, revision: Revision) {
     let until = Some(Instant::now() + SEEN_PATIENCE);
-    let waited = door
+    let waited = store
         .engine
         .admit_for(
-            Reader::OfDoor,
+            Reader::Node,
             Level::Session(revision),
             Revision::ZERO,
             until,
         )
         .await;
-    if !matches!(waited, Ok(Admitted::Local(_))) {
+    if !matches!(waited, Ok(Admission::Local(_))) {
         tracing::debug!(%revision, "answered a write that the replica does not have yet");
     }
 }
@@ -350,20 +350,20 @@ async fn pause(attempt: u32) {
 }
 
 /// What Consul says when its servers cannot commit.
-pub(crate) fn home_failed(error: CallError) -> Refusal {
+pub(crate) fn home_error(error: CallError) -> ApiError {
     let too_large = ["request is too large", "larger than max"];
     if too_large.iter().any(|text| error.message.contains(text)) {
         // Sent again it is refused again, which a 500 does not say.
-        return Refusal::new(http::StatusCode::PAYLOAD_TOO_LARGE, error.message);
+        return ApiError::new(http::StatusCode::PAYLOAD_TOO_LARGE, error.message);
     }
-    let text = match error.fate {
-        Fate::NotSent => format!("No cluster leader ({})", error.message),
-        Fate::Refused => format!("rpc error making call: {}", error.message),
-        Fate::Unknown => format!("leadership lost while committing log ({})", error.message),
+    let text = match error.outcome {
+        Outcome::NotSent => format!("No cluster leader ({})", error.message),
+        Outcome::Rejected => format!("rpc error making call: {}", error.message),
+        Outcome::Unknown => format!("leadership lost while committing log ({})", error.message),
     };
-    Refusal::internal(text)
+    ApiError::internal(text)
 }
 
-fn unknown_outcome() -> Refusal {
-    Refusal::internal("leadership lost while committing log (no answer in time; it may be made)")
+fn unknown_outcome() -> ApiError {
+    ApiError::internal("leadership lost while committing log (no answer in time; it may be made)")
 }

@@ -55,9 +55,9 @@ impl Engine {
     /// Stops expecting writes of `epoch` that a failover has lost.
     pub(crate) fn discard_lost_acknowledgements(&self, epoch: Epoch) {
         let revision = self.acknowledged();
-        if let Some(lost) = self.parted(Position { epoch, revision }) {
+        if let Some(lost) = self.find_lost(Position { epoch, revision }) {
             self.acknowledged
-                .fetch_min(lost.parted.base.previous().get(), Ordering::SeqCst);
+                .fetch_min(lost.diverged_at.base.previous().get(), Ordering::SeqCst);
         }
     }
 }

@@ -8,30 +8,30 @@ use std::{
     time::{Duration, Instant},
 };
 
-use meridian_home::{CallError, Fate};
+use meridian_home::{CallError, Outcome};
 use meridian_keyspace::Revision;
 
-use crate::{AdmitError, Admitted, Engine, Level, Mode, View, auth::Permissions};
+use crate::{AdmitError, Admission, Engine, Level, Mode, View, auth::Permissions};
 
 /// How long a read waits in all, when its client sets no deadline: etcd's own request time-out
 /// with default flags (5 s + 2 election time-outs of 1 s).
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(7);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// How long a read waits for the replica to reach a revision that the home has confirmed, before
 /// it is carried home instead: far above the log's lag, far below a client's patience.
-const LAG_PATIENCE: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a read that must not go back waits for the replica to reach what its connection has
 /// seen: the log delivers it within milliseconds, or the home is cut off.
-const FLOOR_PATIENCE: Duration = Duration::from_secs(2);
+const FLOOR_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whose permission a read needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reader {
     /// The home's: its users are the readers.
-    OfHome,
+    Anonymous,
     /// The door's own: it has asked for a token, and shows what this node may read.
-    OfDoor,
+    Node,
     /// None: the caller has checked the client's [`Permissions`].
     Authorized,
 }
@@ -41,13 +41,13 @@ impl Engine {
     /// the highest revision that the client's connection has seen.
     #[inline]
     pub fn admit_now(&self, level: &Level, floor: Revision) -> Option<View> {
-        self.admit_now_for(Reader::OfHome, level, floor)
+        self.admit_now_for(Reader::Anonymous, level, floor)
     }
 
     /// The same for a reader of this kind.
     #[inline]
     pub fn admit_now_for(&self, reader: Reader, level: &Level, floor: Revision) -> Option<View> {
-        let wanted = match level {
+        let required = match level {
             Level::Serializable => floor,
             Level::Session(revision) => floor.max(*revision),
             Level::Bounded(age) => {
@@ -57,7 +57,7 @@ impl Engine {
             Level::Linearizable => return None,
         };
         let view = self.view(reader)?;
-        (view.facts.revision >= wanted).then_some(view)
+        (view.header.revision >= required).then_some(view)
     }
 
     /// Admits a read, waiting as its level needs, at most until `deadline`.
@@ -69,8 +69,8 @@ impl Engine {
         level: Level,
         floor: Revision,
         deadline: Option<Instant>,
-    ) -> Result<Admitted, AdmitError> {
-        self.admit_for(Reader::OfHome, level, floor, deadline).await
+    ) -> Result<Admission, AdmitError> {
+        self.admit_for(Reader::Anonymous, level, floor, deadline).await
     }
 
     /// The same for a reader of this kind.
@@ -83,24 +83,24 @@ impl Engine {
         level: Level,
         floor: Revision,
         deadline: Option<Instant>,
-    ) -> Result<Admitted, AdmitError> {
-        let began = Instant::now();
-        let limit = deadline.map_or(began + WAIT_MAX, |d| d.min(began + WAIT_MAX));
+    ) -> Result<Admission, AdmitError> {
+        let started = Instant::now();
+        let limit = deadline.map_or(started + READ_TIMEOUT, |d| d.min(started + READ_TIMEOUT));
         match self.mode() {
             Mode::Local => {}
-            Mode::Forwarding if reader == Reader::OfDoor && self.own.is_open() => {}
-            Mode::Forwarding if reader == Reader::Authorized && self.shows(reader) => {}
-            Mode::Forwarding => return Ok(Admitted::Forward),
+            Mode::Authorizing if reader == Reader::Node && self.own.is_open() => {}
+            Mode::Authorizing if reader == Reader::Authorized && self.is_readable_by(reader) => {}
+            Mode::Authorizing => return Ok(Admission::Forward),
             Mode::Starting if level == Level::Serializable => return Err(AdmitError::Incomplete),
-            Mode::Starting => return Ok(Admitted::Forward),
+            Mode::Starting => return Ok(Admission::Forward),
         }
         match level {
-            Level::Serializable => self.at_least(reader, floor, limit, FLOOR_PATIENCE).await,
+            Level::Serializable => self.wait_for_revision(reader, floor, limit, FLOOR_TIMEOUT).await,
             Level::Session(revision) => {
-                self.at_least(reader, floor.max(revision), limit, WAIT_MAX)
+                self.wait_for_revision(reader, floor.max(revision), limit, READ_TIMEOUT)
                     .await
             }
-            Level::Bounded(age) => self.bounded(reader, age, (floor, began), limit).await,
+            Level::Bounded(age) => self.bounded(reader, age, (floor, started), limit).await,
             Level::Linearizable => self.linearizable(reader, floor, limit).await,
         }
     }
@@ -116,37 +116,37 @@ impl Engine {
         level: Level,
         floor: Revision,
         deadline: Option<Instant>,
-    ) -> Result<Admitted, AdmitError> {
+    ) -> Result<Admission, AdmitError> {
         let reader = Reader::Authorized;
-        if level != Level::Linearizable || !self.shows(reader) {
+        if level != Level::Linearizable || !self.is_readable_by(reader) {
             return self.admit_for(reader, level, floor, deadline).await;
         }
-        let limit = Instant::now() + WAIT_MAX;
+        let limit = Instant::now() + READ_TIMEOUT;
         let limit = deadline.map_or(limit, |deadline| deadline.min(limit));
         match tokio::time::timeout_at(limit.into(), self.join_user_probe(user, token)).await {
             Ok(Ok(probe)) => {
-                self.caught_up(reader, probe.facts.revision.max(floor), limit)
+                self.catch_up_or_forward(reader, probe.header.revision.max(floor), limit)
                     .await
             }
             // The refusal may be about another token or another range of this user.
-            Ok(Err(_)) => Ok(Admitted::Forward),
+            Ok(Err(_)) => Ok(Admission::Forward),
             Err(_) => Err(out_of_time().into()),
         }
     }
 
-    async fn at_least(
+    async fn wait_for_revision(
         &self,
         reader: Reader,
-        wanted: Revision,
+        required: Revision,
         limit: Instant,
-        patience: Duration,
-    ) -> Result<Admitted, AdmitError> {
-        let until = limit.min(Instant::now() + patience);
-        match self.reached.load_full().reached(wanted.get(), until).await {
-            Ok(_) => self.admitted(reader, wanted),
+        timeout: Duration,
+    ) -> Result<Admission, AdmitError> {
+        let until = limit.min(Instant::now() + timeout);
+        match self.reached.load_full().reached(required.get(), until).await {
+            Ok(_) => self.admitted(reader, required),
             Err(short) => Err(AdmitError::NotReached {
                 at: Revision::new(short.reached),
-                wanted,
+                required,
             }),
         }
     }
@@ -157,14 +157,14 @@ impl Engine {
         &self,
         reader: Reader,
         age: Duration,
-        (floor, began): (Revision, Instant),
+        (floor, started): (Revision, Instant),
         limit: Instant,
-    ) -> Result<Admitted, AdmitError> {
-        let fresh = began
+    ) -> Result<Admission, AdmitError> {
+        let fresh = started
             .checked_sub(age)
             .is_some_and(|since| self.fresh_since(since));
         if fresh {
-            return self.at_least(reader, floor, limit, FLOOR_PATIENCE).await;
+            return self.wait_for_revision(reader, floor, limit, FLOOR_TIMEOUT).await;
         }
         match self.linearizable(reader, floor, limit).await {
             Err(AdmitError::Home(error)) => Err(AdmitError::TooStale {
@@ -181,55 +181,55 @@ impl Engine {
         reader: Reader,
         floor: Revision,
         limit: Instant,
-    ) -> Result<Admitted, AdmitError> {
+    ) -> Result<Admission, AdmitError> {
         let probes = match reader {
-            Reader::OfDoor if !self.serves_locally() => self.own.probes(),
+            Reader::Node if !self.serves_locally() => self.own.probes(),
             Reader::Authorized if self.requires_auth() => &self.auth.probes,
-            Reader::OfDoor | Reader::OfHome | Reader::Authorized => &self.probes,
+            Reader::Node | Reader::Anonymous | Reader::Authorized => &self.probes,
         };
         let probe = match tokio::time::timeout_at(limit.into(), probes.join()).await {
             Ok(Ok(probe)) => probe,
-            Ok(Err(error)) if error.means_auth_required() => return Ok(Admitted::Forward),
+            Ok(Err(error)) if error.is_auth_required() => return Ok(Admission::Forward),
             Ok(Err(error)) => return Err(error.into()),
             Err(_) => return Err(out_of_time().into()),
         };
-        self.caught_up(reader, probe.facts.revision.max(floor), limit)
+        self.catch_up_or_forward(reader, probe.header.revision.max(floor), limit)
             .await
     }
 
     /// Waits for the replica to reach a revision that the home has confirmed.
-    async fn caught_up(
+    async fn catch_up_or_forward(
         &self,
         reader: Reader,
-        wanted: Revision,
+        required: Revision,
         limit: Instant,
-    ) -> Result<Admitted, AdmitError> {
-        let until = limit.min(Instant::now() + LAG_PATIENCE);
-        match self.reached.load_full().reached(wanted.get(), until).await {
-            Ok(_) => self.admitted(reader, wanted),
-            Err(_) => Ok(Admitted::Forward),
+    ) -> Result<Admission, AdmitError> {
+        let until = limit.min(Instant::now() + CATCH_UP_TIMEOUT);
+        match self.reached.load_full().reached(required.get(), until).await {
+            Ok(_) => self.admitted(reader, required),
+            Err(_) => Ok(Admission::Forward),
         }
     }
 
     /// The replica, unless it was closed or replaced by another home's since it had `wanted`.
-    fn admitted(&self, reader: Reader, wanted: Revision) -> Result<Admitted, AdmitError> {
+    fn admitted(&self, reader: Reader, required: Revision) -> Result<Admission, AdmitError> {
         let view = self
             .view(reader)
-            .filter(|view| view.facts.revision >= wanted);
-        Ok(view.map_or(Admitted::Forward, Admitted::Local))
+            .filter(|view| view.header.revision >= required);
+        Ok(view.map_or(Admission::Forward, Admission::Local))
     }
 
     /// Whether such a reader may be shown the replica, if there is one.
     #[inline]
-    pub fn shows(&self, reader: Reader) -> bool {
+    pub fn is_readable_by(&self, reader: Reader) -> bool {
         if self.serves_locally() {
             return true;
         }
         let may_read = match reader {
-            Reader::OfHome => false,
-            Reader::OfDoor => self.own.is_open(),
+            Reader::Anonymous => false,
+            Reader::Node => self.own.is_open(),
             // Response headers need the cluster id, which the first probe provides.
-            Reader::Authorized => self.requires_auth() && self.facts().cluster_id != 0,
+            Reader::Authorized => self.requires_auth() && self.header().cluster_id != 0,
         };
         may_read && !self.rewinding.load(Ordering::SeqCst) && self.replica.load().is_some()
     }
@@ -237,17 +237,17 @@ impl Engine {
     /// The replica as it may be shown now.
     #[inline]
     fn view(&self, reader: Reader) -> Option<View> {
-        if !self.shows(reader) {
+        if !self.is_readable_by(reader) {
             return None;
         }
         let keyspace = self.replica.load();
         let keyspace = Arc::clone(keyspace.as_ref()?);
-        let mut facts = self.facts();
-        facts.revision = keyspace.revision();
+        let mut header = self.header();
+        header.revision = keyspace.revision();
         let staleness = self.staleness().unwrap_or(Duration::MAX);
         Some(View {
             keyspace,
-            facts,
+            header,
             staleness,
         })
     }
@@ -258,6 +258,6 @@ fn out_of_time() -> CallError {
     CallError::new(
         tonic::Code::Unavailable,
         "etcdserver: request timed out",
-        Fate::Unknown,
+        Outcome::Unknown,
     )
 }

@@ -87,7 +87,7 @@ pub(crate) struct Auth {
     /// Signals only new versions of the policy and its loss, since every watch stream listens.
     versions: watch::Sender<()>,
     /// The next poll must confirm the policy as of this time.
-    wanted_as_of: Mutex<Instant>,
+    required_as_of: Mutex<Instant>,
     poll_now: Notify,
     tokens: Tokens,
     /// Read-index probes with the login of this node or of its hub.
@@ -146,7 +146,7 @@ impl Auth {
             }),
             updates: watch::Sender::new(()),
             versions: watch::Sender::new(()),
-            wanted_as_of: Mutex::new(now),
+            required_as_of: Mutex::new(now),
             poll_now: Notify::new(),
             tokens: Tokens::default(),
             probes: Probes::new(),
@@ -165,16 +165,16 @@ impl Auth {
     }
 
     fn request_poll(&self) {
-        let mut wanted = self.wanted_as_of.lock();
-        *wanted = Instant::now();
+        let mut required = self.required_as_of.lock();
+        *required = Instant::now();
         self.poll_now.notify_one();
     }
 
     /// Waits until `look` finds something; it is called again after each update.
-    async fn wait_for<T>(&self, look: impl Fn() -> Option<T>) -> T {
+    async fn wait_for<T>(&self, check: impl Fn() -> Option<T>) -> T {
         let mut updates = self.updates.subscribe();
         loop {
-            if let Some(found) = look() {
+            if let Some(found) = check() {
                 return found;
             }
             // Cannot fail: `self` holds the sender.
@@ -256,11 +256,11 @@ pub(crate) async fn run(engine: Arc<Engine>) {
     let running = async {
         let mut mode = engine.mode();
         loop {
-            while mode != Mode::Forwarding {
-                mode = engine.mode_left(mode).await;
+            while mode != Mode::Authorizing {
+                mode = engine.wait_for_mode_change(mode).await;
             }
             tokio::select! {
-                now = engine.mode_left(mode) => mode = now,
+                now = engine.wait_for_mode_change(mode) => mode = now,
                 () = poll_policy(&engine) => {}
                 () = probe(&engine) => return,
             }
@@ -276,7 +276,7 @@ async fn poll_policy(engine: &Engine) {
     let mut interval = Duration::ZERO;
     loop {
         let before = auth.state.load_full();
-        let at_least = before.as_of.max(*auth.wanted_as_of.lock());
+        let at_least = before.as_of.max(*auth.required_as_of.lock());
         let sent = Instant::now();
         let request = PolicyRequest {
             known_version: before.version(),
@@ -329,7 +329,7 @@ async fn probe(engine: &Engine) {
         let asked = Asked::AsNode(engine.home.as_ref());
         let interval = engine.config.probe_interval;
         let probing = auth.probes.run(asked, interval, &stop, |outcome, _| {
-            outcome.iter().for_each(|probe| engine.answered(probe));
+            outcome.iter().for_each(|probe| engine.record_probe(probe));
         });
         tokio::select! {
             () = probing => return,

@@ -10,12 +10,12 @@ use std::{
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use meridian_home::{
-    Call, CallError, Facts, Home, Replies, Reply, StreamCall,
+    Call, CallError, ResponseHeader, Home, Replies, Reply, StreamCall,
     cluster::{Cluster, Credentials},
 };
 use meridian_keyspace::{Fingerprint, KeyScope, Revision, SharedKeyspace, WindowLimits};
 use meridian_revlog::topology::{Topology, Trust};
-use meridian_revlog::{Epoch, Feed};
+use meridian_revlog::{Epoch, Log};
 use meridian_runtime::{Level as ReachedLevel, TaskGroup};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -23,7 +23,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use crate::{
     auth::{self, Auth, AuthConfig},
     derived::Derived,
-    epoch::Succession,
+    epoch::EpochHistory,
     freshness::Freshness,
     keepalive::KeepAlives,
     metrics,
@@ -31,7 +31,7 @@ use crate::{
     probe::{Asked, Probe, Probes},
     replica,
     status::Leadership,
-    watch::WatchHub,
+    watch::Dispatcher,
 };
 
 /// Watches that the home serves at once because local history is too short for them: each is one
@@ -56,7 +56,7 @@ pub struct EngineConfig {
     pub progress_interval: Duration,
     /// Who this node is at a home with authentication enabled, for doors that have permissions of
     /// their own; none where no door has.
-    pub own: Option<Credentials>,
+    pub credentials: Option<Credentials>,
     /// Settings of local authorization.
     pub auth: AuthConfig,
     /// Verifies the topology records in the log and in snapshots.
@@ -79,7 +79,7 @@ impl EngineConfig {
             probe_interval: Duration::from_millis(100),
             no_leader_after: Duration::from_secs(3),
             progress_interval: Duration::from_secs(600),
-            own: None,
+            credentials: None,
             auth: AuthConfig::default(),
             trust: Trust::without_ca(),
             scope: KeyScope::default(),
@@ -96,14 +96,14 @@ pub enum Mode {
     Local,
     /// Authentication is enabled on the home: calls go there, except the reads and watches that
     /// [`auth`] permits locally.
-    Forwarding,
+    Authorizing,
 }
 
 /// The engine of one gateway.
 pub struct Engine {
     pub(crate) config: EngineConfig,
     pub(crate) home: Arc<dyn Home>,
-    pub(crate) feed: Arc<dyn Feed>,
+    pub(crate) log: Arc<dyn Log>,
     pub(crate) tasks: TaskGroup,
     /// The complete replica, and none before the first is.
     pub(crate) replica: ArcSwapOption<SharedKeyspace>,
@@ -121,7 +121,7 @@ pub struct Engine {
     fresh_as_of: AtomicU64,
     origin: Instant,
     pub(crate) leadership: Leadership,
-    pub(crate) watches: WatchHub,
+    pub(crate) watches: Dispatcher,
     /// Places for watches from before local history, which the home serves meanwhile.
     pub(crate) old_watches: Semaphore,
     keepalives: KeepAlives,
@@ -135,15 +135,15 @@ pub struct Engine {
     pub(crate) home_replaced: watch::Sender<u64>,
     /// The same count, for the hot path.
     pub(crate) replacements: AtomicU64,
-    regress: Mutex<Regress>,
+    regress: Mutex<RegressionDetector>,
     /// `mode` as a number, for the hot path: whether it is [`Mode::Local`].
     local: AtomicBool,
-    /// Whether `mode` is [`Mode::Forwarding`].
+    /// Whether `mode` is [`Mode::Authorizing`].
     forwarding: AtomicBool,
     /// Set while lost revisions are removed from the replica.
     pub(crate) rewinding: AtomicBool,
     /// The homes that were, and the newest epoch known: for the hot path, and to wait for.
-    pub(crate) succession: Succession,
+    pub(crate) succession: EpochHistory,
     pub(crate) epoch: AtomicU64,
     pub(crate) moves: watch::Sender<Epoch>,
     /// The record of the home that the replica's log carries.
@@ -163,17 +163,17 @@ impl Engine {
     pub fn start(
         config: EngineConfig,
         home: Arc<dyn Home>,
-        feed: Arc<dyn Feed>,
+        log: Arc<dyn Log>,
         tasks: &TaskGroup,
     ) -> Arc<Self> {
-        Self::start_deriving(config, home, feed, Vec::new(), tasks)
+        Self::start_with_derived(config, home, log, Vec::new(), tasks)
     }
 
     /// Starts an engine that keeps `derived` in step with its replica.
-    pub fn start_deriving(
+    pub fn start_with_derived(
         config: EngineConfig,
         home: Arc<dyn Home>,
-        feed: Arc<dyn Feed>,
+        log: Arc<dyn Log>,
         derived: Vec<Arc<dyn Derived>>,
         tasks: &TaskGroup,
     ) -> Arc<Self> {
@@ -181,12 +181,12 @@ impl Engine {
         let engine = Arc::new(Self {
             member_id: member_id_of(&config.node),
             keepalives: KeepAlives::new(Arc::clone(&home), &tasks),
-            watches: WatchHub::new(config.progress_interval),
+            watches: Dispatcher::new(config.progress_interval),
             old_watches: Semaphore::new(OLD_WATCHES_MAX),
-            own: Own::new(&home, config.own.clone()),
+            own: Own::new(&home, config.credentials.clone()),
             config,
             home,
-            feed,
+            log,
             replica: ArcSwapOption::empty(),
             snapshot_write: Mutex::new(None),
             reached: ArcSwap::from_pointee(ReachedLevel::new(0)),
@@ -207,7 +207,7 @@ impl Engine {
             local: AtomicBool::new(false),
             forwarding: AtomicBool::new(false),
             rewinding: AtomicBool::new(false),
-            succession: Succession::default(),
+            succession: EpochHistory::default(),
             epoch: AtomicU64::new(0),
             moves: watch::Sender::new(Epoch::ZERO),
             records: watch::Sender::new(None),
@@ -269,8 +269,8 @@ impl Engine {
 
     /// What a response header says now: the home cluster's id, this gateway's member id, the
     /// newest raft term seen, the replica's revision.
-    pub fn facts(&self) -> Facts {
-        Facts {
+    pub fn header(&self) -> ResponseHeader {
+        ResponseHeader {
             cluster_id: self.cluster_id.load(Ordering::Relaxed),
             member_id: self.member_id,
             raft_term: self.raft_term.load(Ordering::Relaxed),
@@ -289,7 +289,7 @@ impl Engine {
     }
 
     /// Waits until the mode is another than `mode`.
-    pub async fn mode_left(&self, mode: Mode) -> Mode {
+    pub async fn wait_for_mode_change(&self, mode: Mode) -> Mode {
         let mut changes = self.mode.subscribe();
         match changes.wait_for(|now| *now != mode).await {
             Ok(now) => *now,
@@ -356,7 +356,7 @@ impl Engine {
     }
 
     /// A client enabled authentication on the home through this gateway.
-    pub fn note_auth_changed(&self) {
+    pub fn note_auth_enabled(&self) {
         // Until the home says otherwise, nothing is shown from the replica.
         self.forward_all();
     }
@@ -365,16 +365,16 @@ impl Engine {
     /// says that authentication is off.
     pub(crate) fn forward_all(&self) {
         self.auth_generation.fetch_add(1, Ordering::SeqCst);
-        self.set_mode(|_| Some(Mode::Forwarding));
+        self.set_mode(|_| Some(Mode::Authorizing));
     }
 
     /// Takes in what the home said of authentication, unless that was asked for before the last
     /// reason to doubt it.
-    pub(crate) fn auth_is(&self, enabled: bool, asked_in: u64) {
+    pub(crate) fn auth_is(&self, enabled: bool, generation: u64) {
         self.set_mode(|_| {
-            let current = self.auth_generation.load(Ordering::SeqCst) == asked_in;
+            let current = self.auth_generation.load(Ordering::SeqCst) == generation;
             current.then(|| match (enabled, self.replica.load().is_some()) {
-                (true, _) => Mode::Forwarding,
+                (true, _) => Mode::Authorizing,
                 (false, true) => Mode::Local,
                 (false, false) => Mode::Starting,
             })
@@ -402,10 +402,10 @@ impl Engine {
     }
 
     /// The home has answered a linearizable question: what that says of it, and of the replica.
-    pub(crate) fn answered(&self, probe: &Probe) {
+    pub(crate) fn record_probe(&self, probe: &Probe) {
         self.note_probe(probe);
         let mut freshness = self.freshness.lock();
-        freshness.answered(probe.sent, probe.facts.revision);
+        freshness.answered(probe.sent, probe.header.revision);
         self.publish_freshness(&freshness);
     }
 
@@ -454,7 +454,7 @@ impl Engine {
             .swap(Arc::new(ReachedLevel::new(revision.get())));
         drop(stood);
         self.compacted.fetch_min(revision.get(), Ordering::SeqCst);
-        *self.regress.lock() = Regress::default();
+        *self.regress.lock() = RegressionDetector::default();
     }
 
     /// Takes the replica away because it is of a log that is lost; another follows.
@@ -473,7 +473,7 @@ impl Engine {
                 tracing::info!(from = ?*now, to = ?mode, "gateway mode changed");
                 *now = mode;
                 self.forwarding
-                    .store(mode == Mode::Forwarding, Ordering::SeqCst);
+                    .store(mode == Mode::Authorizing, Ordering::SeqCst);
                 self.local.store(mode == Mode::Local, Ordering::SeqCst);
                 // Until the home has taken this node's own login.
                 self.own.set_open(false);
@@ -497,32 +497,32 @@ impl Engine {
     /// Takes in who answered a probe; a home that is another cluster, or that has gone back
     /// behind the replica for good, has the replica rebuilt.
     pub(crate) fn note_probe(&self, probe: &Probe) {
-        let facts = &probe.facts;
-        let known = self.note_home(facts);
+        let header = &probe.header;
+        let known = self.note_home(header);
         let replica = self.replica.load();
         let regressed = match &*replica {
             Some(replica) => {
                 let mut regress = self.regress.lock();
-                regress.judge(Instant::now(), probe, replica.revision())
+                regress.observe(Instant::now(), probe, replica.revision())
             }
             None => false,
         };
-        if is_replaced(known, facts) || regressed {
-            self.forget_replica(known, facts);
+        if is_replaced(known, header) || regressed {
+            self.forget_replica(known, header);
         }
     }
 
     /// Takes in which cluster has answered; the one that did before, zero for none.
-    fn note_home(&self, facts: &Facts) -> u64 {
-        self.raft_term.fetch_max(facts.raft_term, Ordering::Relaxed);
-        self.cluster_id.swap(facts.cluster_id, Ordering::Relaxed)
+    fn note_home(&self, header: &ResponseHeader) -> u64 {
+        self.raft_term.fetch_max(header.raft_term, Ordering::Relaxed);
+        self.cluster_id.swap(header.cluster_id, Ordering::Relaxed)
     }
 
     /// Shows nothing of the home that was, cluster `known`: the replica is built anew.
-    fn forget_replica(&self, known: u64, facts: &Facts) {
+    fn forget_replica(&self, known: u64, header: &ResponseHeader) {
         tracing::error!(
-            replica = %self.revision(), home = %facts.revision,
-            cluster = format!("{:x}", facts.cluster_id), cluster_before = format!("{known:x}"),
+            replica = %self.revision(), home = %header.revision,
+            cluster = format!("{:x}", header.cluster_id), cluster_before = format!("{known:x}"),
             "the home is another cluster or went back in time; check what was restored there"
         );
         self.invalidate_replica();
@@ -531,7 +531,7 @@ impl Engine {
     /// Stops serving from the replica and makes the replica task build a new one.
     pub(crate) fn invalidate_replica(&self) {
         let mut regress = self.regress.lock();
-        *regress = Regress::default();
+        *regress = RegressionDetector::default();
         self.home_replaced.send_modify(|times| *times += 1);
         self.replica.store(None);
         self.replacements.fetch_add(1, Ordering::Release);
@@ -553,42 +553,42 @@ impl Engine {
 /// Tells a home that went back in time from one answer that is merely odd (etcd issue 20418: a
 /// paused member may answer old revisions for a moment).
 #[derive(Debug, Default)]
-struct Regress {
+struct RegressionDetector {
     /// The replica's revision at some moment before the last probes left.
-    before: Option<(Instant, Revision)>,
-    in_a_row: u32,
+    baseline: Option<(Instant, Revision)>,
+    consecutive: u32,
     /// When the first of these was judged.
     since: Option<Instant>,
 }
 
-impl Regress {
+impl RegressionDetector {
     /// Probes in a row, from different moments, that must be behind the replica.
-    const ENOUGH: u32 = 8;
+    const MIN_PROBES: u32 = 8;
 
     /// And for how long: beside the home eight probes are over in milliseconds, while a member
     /// that was paused takes up to an election time-out (1 s by default) to notice.
-    const LONG_ENOUGH: Duration = Duration::from_secs(2);
+    const MIN_DURATION: Duration = Duration::from_secs(2);
 
-    fn judge(&mut self, now: Instant, probe: &Probe, replica: Revision) -> bool {
-        let Some((at, revision)) = self.before.filter(|(at, _)| *at < probe.sent) else {
-            self.before.get_or_insert((now, replica));
+    fn observe(&mut self, now: Instant, probe: &Probe, replica: Revision) -> bool {
+        let Some((at, revision)) = self.baseline.filter(|(at, _)| *at < probe.sent) else {
+            self.baseline.get_or_insert((now, replica));
             return false;
         };
         debug_assert!(at < now);
-        self.before = Some((now, replica));
-        if probe.facts.revision >= revision {
-            (self.in_a_row, self.since) = (0, None);
+        self.baseline = Some((now, replica));
+        if probe.header.revision >= revision {
+            (self.consecutive, self.since) = (0, None);
             return false;
         }
-        self.in_a_row += 1;
+        self.consecutive += 1;
         let since = *self.since.get_or_insert(now);
-        self.in_a_row >= Self::ENOUGH && now - since >= Self::LONG_ENOUGH
+        self.consecutive >= Self::MIN_PROBES && now - since >= Self::MIN_DURATION
     }
 }
 
 /// Whether an answer is another cluster's than the one `known`.
-fn is_replaced(known: u64, facts: &Facts) -> bool {
-    known != 0 && known != facts.cluster_id
+fn is_replaced(known: u64, header: &ResponseHeader) -> bool {
+    known != 0 && known != header.cluster_id
 }
 
 /// The member id of a gateway: FNV-1a of its name, never zero.
@@ -606,16 +606,16 @@ async fn run_probes(engine: Arc<Engine>) {
         Asked::Anybody(engine.home.as_ref()),
         engine.config.probe_interval,
         &stop,
-        |outcome, took| match outcome {
+        |outcome, elapsed| match outcome {
             Ok(probe) => {
-                metrics::probe_answered(took);
-                engine.answered(probe);
+                metrics::probe_answered(elapsed);
+                engine.record_probe(probe);
                 engine.leadership.confirmed();
             }
             Err(error) => {
                 metrics::probe_failed();
                 engine.leadership.failed(error);
-                if error.means_auth_required() {
+                if error.is_auth_required() {
                     engine.forward_all();
                 }
             }

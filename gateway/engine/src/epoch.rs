@@ -10,21 +10,21 @@ use std::{sync::atomic::Ordering, time::Instant};
 
 use meridian_keyspace::Revision;
 use meridian_revlog::topology::Topology;
-use meridian_revlog::{Begun, Epoch, Epochs, Position};
+use meridian_revlog::{EpochStart, Epoch, Epochs, Position};
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
-use crate::{AdmitError, Engine, admission::WAIT_MAX};
+use crate::{AdmitError, Engine, admission::READ_TIMEOUT};
 
 /// The epoch that begins with the first record of all: nothing moved, so no position parts from it.
 const FIRST: Epoch = Epoch::new(1);
 
 /// Epochs that are remembered: as many as the record itself names, and more.
-const ERAS_MAX: usize = 64;
+const EPOCHS_MAX: usize = 64;
 
 /// One epoch of the home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Era {
+pub struct EpochBase {
     /// Its number.
     pub epoch: Epoch,
     /// Its first revision.
@@ -34,36 +34,36 @@ pub struct Era {
 /// A position that the home's succession has passed over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "meridian: {held} was lost: epoch {} began at revision {}; read again, then go on from there",
-    parted.epoch, parted.base
+    "meridian: {position} was lost: epoch {} began at revision {}; read again, then go on from there",
+    diverged_at.epoch, diverged_at.base
 )]
 pub struct LostPosition {
     /// The position.
-    pub held: Position,
+    pub position: Position,
     /// The later epoch that began lowest: what was held is good below its base.
-    pub parted: Era,
+    pub diverged_at: EpochBase,
 }
 
 /// What is known of the homes that were.
 #[derive(Debug, Default)]
-pub(crate) struct Succession(RwLock<Known>);
+pub(crate) struct EpochHistory(RwLock<Known>);
 
 #[derive(Debug, Default)]
 struct Known {
     /// Rising, each once.
-    eras: Vec<Era>,
+    starts: Vec<EpochBase>,
     /// Which of them goes on from which, as records tell it: two homes may both have gone on from one.
     epochs: Epochs,
 }
 
-impl Succession {
+impl EpochHistory {
     /// Takes in one epoch. An epoch that is known keeps its base: it is a fact of the log.
-    fn learn(&self, era: Era) {
-        let eras = &mut self.0.write().eras;
-        if let Err(at) = eras.binary_search_by_key(&era.epoch, |known| known.epoch) {
-            eras.insert(at, era);
-            if eras.len() > ERAS_MAX {
-                eras.remove(0);
+    fn insert(&self, epoch_start: EpochBase) {
+        let starts = &mut self.0.write().starts;
+        if let Err(at) = starts.binary_search_by_key(&epoch_start.epoch, |known| known.epoch) {
+            starts.insert(at, epoch_start);
+            if starts.len() > EPOCHS_MAX {
+                starts.remove(0);
             }
         }
     }
@@ -71,23 +71,23 @@ impl Succession {
     /// Takes in that each of a record's epochs goes on from the one before it.
     fn link(&self, record: &Topology) {
         let epochs = &mut self.0.write().epochs;
-        Begun::succession(record.bases()).for_each(|begun| epochs.know(begun));
+        EpochStart::succession(record.bases()).for_each(|begun| epochs.insert(begun));
     }
 
     /// Where the newest epoch's log parts from `held`, if it does: the epoch that began there.
-    fn parted(&self, held: Position) -> Option<Era> {
+    fn divergence(&self, position: Position) -> Option<EpochBase> {
         let known = self.0.read();
-        let now = known.eras.last()?.epoch;
-        let later = known.eras.iter().filter(|era| era.epoch > held.epoch);
-        match known.epochs.parted(held, now)? {
+        let now = known.starts.last()?.epoch;
+        let later = known.starts.iter().filter(|epoch_start| epoch_start.epoch > position.epoch);
+        match known.epochs.divergence(position, now)? {
             // No record has told how the two hang together: each later epoch is taken to be of one log.
             Revision::ZERO => later
-                .filter(|era| era.epoch > FIRST && era.base <= held.revision)
-                .min_by_key(|era| era.base)
+                .filter(|epoch_start| epoch_start.epoch > FIRST && epoch_start.base <= position.revision)
+                .min_by_key(|epoch_start| epoch_start.base)
                 .copied(),
             base => {
-                let begun = later.copied().find(|era| era.base == base);
-                Some(begun.unwrap_or(Era { epoch: now, base }))
+                let begun = later.copied().find(|epoch_start| epoch_start.base == base);
+                Some(begun.unwrap_or(EpochBase { epoch: now, base }))
             }
         }
     }
@@ -102,11 +102,11 @@ impl Engine {
 
     /// Takes in the home's succession, newest or not, in any order: replica, watches, reads and
     /// answers keep to it from here on.
-    pub fn succession_is(&self, eras: impl IntoIterator<Item = Era>) {
+    pub fn observe_epochs(&self, starts: impl IntoIterator<Item = EpochBase>) {
         let mut newest = self.epoch();
-        for era in eras {
-            self.succession.learn(era);
-            newest = newest.max(era.epoch);
+        for epoch_start in starts {
+            self.succession.insert(epoch_start);
+            newest = newest.max(epoch_start.epoch);
         }
         let before = self.epoch.fetch_max(newest.get(), Ordering::AcqRel);
         if before < newest.get() {
@@ -118,14 +118,14 @@ impl Engine {
     }
 
     /// Takes in a record of the home that was heard elsewhere than in the log: on a link, say.
-    pub fn hear(&self, record: &Topology) {
+    pub fn observe_topology(&self, record: &Topology) {
         self.succession.link(record);
-        self.succession_is(record::eras(record));
+        self.observe_epochs(record::starts(record));
     }
 
     /// The record of the home that the replica's own log carries, as it changes there; none before
     /// there is one.
-    pub fn records(&self) -> watch::Receiver<Option<Topology>> {
+    pub fn topology(&self) -> watch::Receiver<Option<Topology>> {
         self.records.subscribe()
     }
 
@@ -135,35 +135,35 @@ impl Engine {
     }
 
     /// Where the home's log parts from what is held, if it does.
-    pub fn parted(&self, held: Position) -> Option<LostPosition> {
-        let parted = self.succession.parted(held)?;
-        Some(LostPosition { held, parted })
+    pub fn find_lost(&self, position: Position) -> Option<LostPosition> {
+        let diverged = self.succession.divergence(position)?;
+        Some(LostPosition { position, diverged_at: diverged })
     }
 
     /// What is left of a floor: its revision, or the last one below where the home's log parts from it.
-    pub fn kept(&self, floor: Position) -> Revision {
-        let parted = self.succession.parted(floor);
-        parted.map_or(floor.revision, |era| era.base.previous())
+    pub fn surviving_revision(&self, floor: Position) -> Revision {
+        let diverged = self.succession.divergence(floor);
+        diverged.map_or(floor.revision, |epoch_start| epoch_start.base.previous())
     }
 
     /// Waits until an epoch that a client names is known here, at most until `deadline`.
     ///
     /// # Errors
     /// It is not known in time, or the position is lost.
-    pub async fn holds(&self, held: Position, deadline: Option<Instant>) -> Result<(), AdmitError> {
-        let limit = Instant::now() + WAIT_MAX;
+    pub async fn check_position(&self, position: Position, deadline: Option<Instant>) -> Result<(), AdmitError> {
+        let limit = Instant::now() + READ_TIMEOUT;
         let deadline = deadline.map_or(limit, |deadline| deadline.min(limit));
         let mut moves = self.moves.subscribe();
-        let known = moves.wait_for(|epoch| *epoch >= held.epoch);
-        if self.epoch() < held.epoch
+        let known = moves.wait_for(|epoch| *epoch >= position.epoch);
+        if self.epoch() < position.epoch
             && tokio::time::timeout_at(deadline.into(), known)
                 .await
                 .is_err()
         {
             let at = self.epoch();
-            return Err(AdmitError::EpochUnknown { at, held });
+            return Err(AdmitError::EpochUnknown { at, position });
         }
-        match self.parted(held) {
+        match self.find_lost(position) {
             None => Ok(()),
             Some(lost) => Err(lost.into()),
         }

@@ -7,7 +7,7 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream};
-use meridian_home::{CallError, Fate, Home, Method, Replies, StreamCall, keepalive};
+use meridian_home::{CallError, Outcome, Home, Method, Replies, StreamCall, keepalive};
 use meridian_keyspace::LeaseId;
 use meridian_runtime::TaskGroup;
 use tokio::{
@@ -23,17 +23,17 @@ pub use meridian_home::keepalive::Renewal;
 
 /// Streams to the home. It works through the requests of one stream one after another, so a few
 /// streams keep one slow renewal from holding up the rest.
-const LANES: usize = 4;
+const STREAMS: usize = 4;
 
 /// Renewals under way on one stream: a 100 B request and answer each.
-const UNDER_WAY_MAX: usize = 1024;
+const IN_FLIGHT_MAX: usize = 1024;
 
 /// A renewal that is not answered by then is given up, and its stream with it: etcd's own request
 /// time-out with default flags.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(7);
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A stream without renewals is closed after this.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Answer = oneshot::Sender<Result<Renewal, CallError>>;
 
@@ -57,8 +57,8 @@ pub struct KeepAlives {
 
 impl KeepAlives {
     pub(crate) fn new(home: Arc<dyn Home>, tasks: &TaskGroup) -> Self {
-        let lanes = (0..LANES).map(|n| {
-            let (wanted, queue) = mpsc::channel(UNDER_WAY_MAX);
+        let lanes = (0..STREAMS).map(|n| {
+            let (wanted, queue) = mpsc::channel(IN_FLIGHT_MAX);
             let (home, stop) = (Arc::clone(&home), tasks.token());
             tasks.spawn_permanent(format!("keepalive-{n}"), async move {
                 tokio::select! {
@@ -80,14 +80,14 @@ impl KeepAlives {
     pub async fn renew(&self, lease: LeaseId) -> Result<Renewal, CallError> {
         metrics::keepalive();
         let (answer, answered) = oneshot::channel();
-        let lane = &self.lanes[lease.get().rem_euclid(LANES as i64) as usize];
+        let lane = &self.lanes[lease.get().rem_euclid(STREAMS as i64) as usize];
         let renewed = async {
             lane.send(Wanted { lease, answer })
                 .await
                 .map_err(|_| lost("server stopped"))?;
             answered.await.map_err(|_| lost("server stopped"))?
         };
-        match tokio::time::timeout(ANSWER_DEADLINE, renewed).await {
+        match tokio::time::timeout(RENEWAL_TIMEOUT, renewed).await {
             Ok(outcome) => outcome,
             Err(_) => Err(lost("request timed out")),
         }
@@ -100,7 +100,7 @@ async fn run_lane(home: Arc<dyn Home>, mut queue: mpsc::Receiver<Wanted>, stop: 
         if first.is_given_up() {
             continue;
         }
-        let (requests, sent) = mpsc::channel(UNDER_WAY_MAX);
+        let (requests, sent) = mpsc::channel(IN_FLIGHT_MAX);
         let call = StreamCall {
             method: Method::LeaseKeepAlive,
             metadata: MetadataMap::new(),
@@ -115,7 +115,7 @@ async fn run_lane(home: Arc<dyn Home>, mut queue: mpsc::Receiver<Wanted>, stop: 
         };
         // The first request is on its way before the home answers: it may wait for one.
         lane.send(first).await;
-        match tokio::time::timeout(ANSWER_DEADLINE, home.stream(call)).await {
+        match tokio::time::timeout(RENEWAL_TIMEOUT, home.stream(call)).await {
             Ok(Ok(replies)) => lane.run(replies, &mut queue).await,
             Ok(Err(error)) => lane.fail(&error),
             Err(_) => lane.fail(&lost("request timed out")),
@@ -154,11 +154,11 @@ impl Lane {
     async fn run(&mut self, mut replies: Replies, queue: &mut mpsc::Receiver<Wanted>) {
         loop {
             let due = match self.waiting.front() {
-                Some((sent, _)) => *sent + ANSWER_DEADLINE,
-                None => Instant::now() + IDLE_MAX,
+                Some((sent, _)) => *sent + RENEWAL_TIMEOUT,
+                None => Instant::now() + IDLE_TIMEOUT,
             };
             tokio::select! {
-                wanted = queue.recv(), if self.waiting.len() < UNDER_WAY_MAX => match wanted {
+                wanted = queue.recv(), if self.waiting.len() < IN_FLIGHT_MAX => match wanted {
                     Some(wanted) => self.send(wanted).await,
                     None => return self.fail(&lost("server stopped")),
                 },
@@ -191,6 +191,6 @@ fn lost(what: &str) -> CallError {
     CallError::new(
         Code::Unavailable,
         format!("etcdserver: {what}"),
-        Fate::Unknown,
+        Outcome::Unknown,
     )
 }

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use meridian_home::{CallError, Facts};
+use meridian_home::{CallError, ResponseHeader};
 use meridian_keyspace::{Revision, SharedKeyspace};
 use meridian_revlog::{Epoch, Position};
 
@@ -23,7 +23,7 @@ pub enum Level {
 
 /// Where an admitted read is to be answered.
 #[derive(Clone, Debug)]
-pub enum Admitted {
+pub enum Admission {
     /// From the replica.
     Local(View),
     /// By the home: the replica is not complete, lags too far, or may not be shown
@@ -37,7 +37,7 @@ pub struct View {
     /// The replica; reads of it are at its current revision unless they name one.
     pub keyspace: Arc<SharedKeyspace>,
     /// What a response header says; `revision` is the replica's when the read was admitted.
-    pub facts: Facts,
+    pub header: ResponseHeader,
     /// Upper bound on the replica's age when the read was admitted.
     pub staleness: Duration,
 }
@@ -62,23 +62,23 @@ pub enum AdmitError {
     },
     /// The replica has not reached the revision in time.
     #[error(
-        "meridian: the replica is at revision {at}, short of the {wanted} this read must see; retry when the home is reachable"
+        "meridian: the replica is at revision {at}, short of the {required} this read must see; retry when the home is reachable"
     )]
     NotReached {
         /// Where it is.
         at: Revision,
         /// What was asked for.
-        wanted: Revision,
+        required: Revision,
     },
     /// The client names an epoch that this gateway has not heard of in time.
     #[error(
-        "meridian: this gateway follows epoch {at} and has not heard of that of {held}; retry when the home is reachable"
+        "meridian: this gateway follows epoch {at} and has not heard of that of {position}; retry when the home is reachable"
     )]
     EpochUnknown {
         /// The newest epoch known.
         at: Epoch,
         /// What was asked for.
-        held: Position,
+        position: Position,
     },
     /// What the read must see was lost when the home moved.
     #[error(transparent)]

@@ -113,14 +113,14 @@ pub(crate) fn log_opened() {
     counter!("meridian_replica_log_opened_total").increment(1);
 }
 
-pub(crate) fn bootstrapped(took: Duration) {
-    gauge!("meridian_replica_bootstrap_seconds").set(took.as_secs_f64());
+pub(crate) fn bootstrapped(elapsed: Duration) {
+    gauge!("meridian_replica_bootstrap_seconds").set(elapsed.as_secs_f64());
 }
 
-pub(crate) fn probe_answered(took: Duration) {
+pub(crate) fn probe_answered(elapsed: Duration) {
     let handles = handles();
     handles.probes.increment(1);
-    handles.probe_seconds.record(took.as_secs_f64());
+    handles.probe_seconds.record(elapsed.as_secs_f64());
 }
 
 pub(crate) fn probe_failed() {

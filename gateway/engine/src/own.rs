@@ -14,7 +14,7 @@ use std::{
 };
 
 use meridian_home::{
-    CallError, EtcdError, Fate, Home,
+    CallError, EtcdError, Outcome, Home,
     cluster::{Cluster, Credentials},
 };
 use meridian_keyspace::LeaseId;
@@ -76,14 +76,14 @@ impl Engine {
     ///
     /// # Errors
     /// As [`KeepAlives::renew`](crate::KeepAlives::renew).
-    pub async fn renew_own(&self, lease: LeaseId) -> Result<Renewal, CallError> {
+    pub async fn renew_as_node(&self, lease: LeaseId) -> Result<Renewal, CallError> {
         if self.serves_locally() {
             return self.keepalives().renew(lease).await;
         }
         // With the login, which the shared streams do not have.
         let leases = [lease];
         let renewed = self.own.cluster.lease_keep_alive(&leases);
-        let late = |what: &str| CallError::new(Code::Unavailable, what, Fate::Unknown);
+        let late = |what: &str| CallError::new(Code::Unavailable, what, Outcome::Unknown);
         let renewed = tokio::time::timeout(RENEWAL_DEADLINE, renewed).await;
         let renewed = renewed.map_err(|_| late("etcdserver: request timed out"))??;
         let first = renewed.into_iter().next();
@@ -98,7 +98,7 @@ pub(crate) async fn run(engine: Arc<Engine>) {
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            entered = modes.wait_for(|mode| *mode == Mode::Forwarding) => if entered.is_err() { return },
+            entered = modes.wait_for(|mode| *mode == Mode::Authorizing) => if entered.is_err() { return },
         }
         let own = &engine.own;
         let probing = own.probes.run(
@@ -107,7 +107,7 @@ pub(crate) async fn run(engine: Arc<Engine>) {
             &stop,
             |outcome, _| match outcome {
                 Ok(probe) => {
-                    engine.answered(probe);
+                    engine.record_probe(probe);
                     own.set_open(true);
                 }
                 Err(error) if is_refused(error) => own.set_open(false),
@@ -116,14 +116,14 @@ pub(crate) async fn run(engine: Arc<Engine>) {
         );
         tokio::select! {
             () = probing => {}
-            _ = engine.mode_left(Mode::Forwarding) => {}
+            _ = engine.wait_for_mode_change(Mode::Authorizing) => {}
         }
     }
 }
 
 /// Whether the home does not take the login (any more).
 fn is_refused(error: &CallError) -> bool {
-    error.means_auth_required() || error.message == EtcdError::AUTH_FAILED.message()
+    error.is_auth_required() || error.message == EtcdError::AUTH_FAILED.message()
 }
 
 #[cfg(test)]

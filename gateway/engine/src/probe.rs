@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use meridian_home::{CallError, Facts, Fate, Home, cluster::Cluster};
+use meridian_home::{CallError, ResponseHeader, Outcome, Home, cluster::Cluster};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -23,14 +23,14 @@ use crate::auth::UserProbeRequest;
 
 /// A probe that has no answer by then counts as failed: above the home's own bound on a read
 /// index (3 s), so that its error is seen rather than ours.
-const PROBE_DEADLINE: Duration = Duration::from_secs(4);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Probes under way at once. The pacer sends at most 15 in a round trip; a home that answers more
 /// slowly than usual gets no more than twice that.
 const IN_FLIGHT_MAX: usize = 32;
 
 /// Waits up to here are slept by a thread: as long as the timer may be late.
-const SLEPT_MAX: Duration = Duration::from_millis(2);
+const THREAD_SLEEP_MAX: Duration = Duration::from_millis(2);
 
 /// An answered probe.
 #[derive(Clone, Copy, Debug)]
@@ -38,10 +38,10 @@ pub(crate) struct Probe {
     /// When it left.
     pub(crate) sent: Instant,
     /// What the home answered.
-    pub(crate) facts: Facts,
+    pub(crate) header: ResponseHeader,
 }
 
-type Outcome = Result<Probe, CallError>;
+type ProbeResult = Result<Probe, CallError>;
 
 /// Whom probes ask.
 #[derive(Clone, Copy)]
@@ -57,7 +57,7 @@ pub(crate) enum Asked<'a> {
 }
 
 impl Asked<'_> {
-    async fn answer(self, urgency: Urgency) -> Result<Facts, CallError> {
+    async fn answer(self, urgency: Urgency) -> Result<ResponseHeader, CallError> {
         match (self, urgency) {
             (Self::Anybody(home), Urgency::Awaited) => home.read_index().await,
             (Self::Anybody(home), Urgency::Idle) => home.shared_read_index().await,
@@ -79,11 +79,11 @@ enum Urgency {
 }
 
 /// A probe's batch, what came back, how long it took, and who waited.
-type Answered = (Arc<Batch>, Outcome, Duration, Urgency);
+type Answered = (Arc<Batch>, ProbeResult, Duration, Urgency);
 
 /// The reads that wait for the same probe.
 struct Batch {
-    done: watch::Sender<Option<Outcome>>,
+    done: watch::Sender<Option<ProbeResult>>,
 }
 
 impl Batch {
@@ -97,21 +97,21 @@ impl Batch {
 /// Where reads join the next probe.
 pub(crate) struct Probes {
     next: Mutex<Arc<Batch>>,
-    wanted: Notify,
+    requested: Notify,
 }
 
 impl Probes {
     pub(crate) fn new() -> Self {
         Self {
             next: Mutex::new(Batch::new()),
-            wanted: Notify::new(),
+            requested: Notify::new(),
         }
     }
 
     /// Waits for the answer of a probe that leaves after this call began.
-    pub(crate) async fn join(&self) -> Outcome {
+    pub(crate) async fn join(&self) -> ProbeResult {
         let mut done = self.next.lock().done.subscribe();
-        self.wanted.notify_one();
+        self.requested.notify_one();
         match done.wait_for(Option::is_some).await {
             Ok(outcome) => outcome.clone().expect("waited for an outcome"),
             Err(_) => Err(stopping()),
@@ -125,26 +125,26 @@ impl Probes {
         home: Asked<'_>,
         interval: Duration,
         stop: &CancellationToken,
-        mut seen: impl FnMut(&Outcome, Duration),
+        mut seen: impl FnMut(&ProbeResult, Duration),
     ) {
         let mut pacer = Pacer::new(Instant::now());
-        let mut under_way = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         loop {
             let due = self.due(&mut pacer, interval);
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                Some(answered) = under_way.next(), if !under_way.is_empty() => {
-                    let (batch, outcome, took, urgency): Answered = answered;
+                Some(answered) = in_flight.next(), if !in_flight.is_empty() => {
+                    let (batch, outcome, elapsed, urgency): Answered = answered;
                     // A probe that shares its way with a region's waits for the others.
                     if outcome.is_ok() && urgency == Urgency::Awaited {
-                        pacer.measured(took);
+                        pacer.record_round_trip(elapsed);
                     }
-                    seen(&outcome, took);
+                    seen(&outcome, elapsed);
                     batch.done.send_replace(Some(outcome));
                 }
-                () = due, if under_way.len() < IN_FLIGHT_MAX => {
-                    under_way.push(self.depart(home, &mut pacer));
+                () = due, if in_flight.len() < IN_FLIGHT_MAX => {
+                    in_flight.push(self.depart(home, &mut pacer));
                 }
             }
         }
@@ -155,19 +155,19 @@ impl Probes {
     async fn due(&self, pacer: &mut Pacer, interval: Duration) {
         // A wish that an earlier probe has fulfilled may still be noted: it is no wish.
         while !self.has_waiting() {
-            let idle = match pacer.last_departure() {
+            let idle = match pacer.last_sent() {
                 Some(last) => last + interval,
                 // The first leaves at once.
                 None => return,
             };
             tokio::select! {
-                () = self.wanted.notified() => {}
+                () = self.requested.notified() => {}
                 () = tokio::time::sleep_until(idle.into()) => return,
             }
             // Let reads that arrived in the same moment join.
             tokio::task::yield_now().await;
         }
-        pause(pacer.wait(Instant::now())).await;
+        precise_sleep(pacer.delay(Instant::now())).await;
     }
 
     fn has_waiting(&self) -> bool {
@@ -186,11 +186,11 @@ impl Probes {
             _ => Urgency::Awaited,
         };
         let sent = Instant::now();
-        pacer.departed(sent);
+        pacer.record_sent(sent);
         async move {
-            let answer = tokio::time::timeout(PROBE_DEADLINE, home.answer(urgency)).await;
+            let answer = tokio::time::timeout(PROBE_TIMEOUT, home.answer(urgency)).await;
             let outcome = match answer {
-                Ok(Ok(facts)) => Ok(Probe { sent, facts }),
+                Ok(Ok(header)) => Ok(Probe { sent, header }),
                 Ok(Err(error)) => Err(error),
                 Err(_) => Err(unanswered()),
             };
@@ -201,10 +201,10 @@ impl Probes {
 
 /// Waits for some microseconds or milliseconds. The runtime's timer fires up to two milliseconds
 /// late, which is longer than a linger: short waits are slept by a thread of the blocking pool.
-async fn pause(wait: Duration) {
+async fn precise_sleep(wait: Duration) {
     if wait.is_zero() {
         tokio::task::yield_now().await;
-    } else if wait <= SLEPT_MAX {
+    } else if wait <= THREAD_SLEEP_MAX {
         let slept = tokio::task::spawn_blocking(move || std::thread::sleep(wait));
         // It cannot panic, and is not aborted: only the runtime's end cuts it short.
         let _ = slept.await;
@@ -217,7 +217,7 @@ fn unanswered() -> CallError {
     CallError::new(
         tonic::Code::Unavailable,
         "etcdserver: request timed out",
-        Fate::Unknown,
+        Outcome::Unknown,
     )
 }
 
@@ -225,7 +225,7 @@ fn stopping() -> CallError {
     CallError::new(
         tonic::Code::Unavailable,
         "etcdserver: server stopped",
-        Fate::NotSent,
+        Outcome::NotSent,
     )
 }
 

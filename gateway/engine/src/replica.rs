@@ -13,18 +13,18 @@ use std::{
 
 use futures_util::StreamExt;
 use meridian_keyspace::{Commit, Keyspace, Revision, SharedKeyspace};
-use meridian_revlog::{Continuity, FeedError, Verdict};
+use meridian_revlog::{Continuity, LogError, Verdict};
 use meridian_runtime::Backoff;
 use tokio::time::timeout;
 
 use crate::{
-    Engine, Era, Mode, metrics,
+    Engine, EpochBase, Mode, metrics,
     status::{BootstrapProgress, Outage},
 };
 
 /// Backoff between attempts to reach the source of the log.
-const RETRY_FIRST: Duration = Duration::from_millis(25);
-const RETRY_MAX: Duration = Duration::from_secs(2);
+const MIN_BACKOFF: Duration = Duration::from_millis(25);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// How often a bootstrap tells how far it is.
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
@@ -59,7 +59,7 @@ enum Rebuild {
     #[error("the home is another cluster or went back in time")]
     HomeReplaced,
     #[error("epoch {} began at revision {}, to where the replica cannot go back", .0.epoch, .0.base)]
-    Parted(Era),
+    Parted(EpochBase),
 }
 
 /// Which home a replica is of, counted by how often it was replaced.
@@ -76,7 +76,7 @@ pub(crate) async fn run(engine: Arc<Engine>) {
     let stop = engine.tasks.token();
     let auth = watch_auth(&engine);
     let live = async {
-        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         let mut origin = Origin::default();
         let mut outage = Outage::default();
         loop {
@@ -112,12 +112,12 @@ pub(crate) async fn run(engine: Arc<Engine>) {
 }
 
 /// Loads a snapshot and installs it, unless the home is replaced meanwhile.
-async fn bootstrap(engine: &Arc<Engine>, origin: Origin) -> Result<Arc<SharedKeyspace>, FeedError> {
-    let began = Instant::now();
-    let mut snapshot = in_time(engine.feed.snapshot()).await??;
+async fn bootstrap(engine: &Arc<Engine>, origin: Origin) -> Result<Arc<SharedKeyspace>, LogError> {
+    let started = Instant::now();
+    let mut snapshot = in_time(engine.log.snapshot()).await??;
     let (revision, keys_total) = (snapshot.revision, snapshot.keys_total);
     let mut records = Vec::new();
-    let mut told = began;
+    let mut told = started;
     while let Some(page) = in_time(snapshot.pages.next()).await? {
         records.extend(page?);
         if records.len() as u64 > keys_total {
@@ -134,7 +134,7 @@ async fn bootstrap(engine: &Arc<Engine>, origin: Origin) -> Result<Arc<SharedKey
                 keys_done = progress.keys_done,
                 keys_total,
                 keys_per_second =
-                    (progress.keys_done as f64 / began.elapsed().as_secs_f64()) as u64,
+                    (progress.keys_done as f64 / started.elapsed().as_secs_f64()) as u64,
                 "bootstrapping the replica"
             );
         }
@@ -142,7 +142,7 @@ async fn bootstrap(engine: &Arc<Engine>, origin: Origin) -> Result<Arc<SharedKey
     if records.len() as u64 != keys_total {
         let have = records.len();
         let text = format!("the snapshot at revision {revision} has {have} of {keys_total} keys");
-        return Err(FeedError::Unavailable(text));
+        return Err(LogError::Unavailable(text));
     }
     *engine.snapshot_write.lock() = identity::newest_write(revision, &records);
     let limits = engine.config.history;
@@ -158,15 +158,15 @@ async fn bootstrap(engine: &Arc<Engine>, origin: Origin) -> Result<Arc<SharedKey
     });
     let keyspace = built
         .await
-        .map_err(|e| FeedError::Unavailable(e.to_string()))?;
-    if !install(engine, &keyspace, began, origin) {
+        .map_err(|e| LogError::Unavailable(e.to_string()))?;
+    if !install(engine, &keyspace, started, origin) {
         let text = "the home was replaced during its snapshot";
-        return Err(FeedError::Unavailable(text.to_owned()));
+        return Err(LogError::Unavailable(text.to_owned()));
     }
     engine.leadership.set_bootstrap(None);
-    tracing::info!(%revision, keys = keys_total, took_ms = began.elapsed().as_millis() as u64,
+    tracing::info!(%revision, keys = keys_total, took_ms = started.elapsed().as_millis() as u64,
         "the replica is complete");
-    metrics::bootstrapped(began.elapsed());
+    metrics::bootstrapped(started.elapsed());
     Ok(keyspace)
 }
 
@@ -176,7 +176,7 @@ async fn bootstrap(engine: &Arc<Engine>, origin: Origin) -> Result<Arc<SharedKey
 fn install(
     engine: &Engine,
     keyspace: &Arc<SharedKeyspace>,
-    began: Instant,
+    started: Instant,
     origin: Origin,
 ) -> bool {
     let revision = keyspace.revision();
@@ -185,7 +185,7 @@ fn install(
     if !continues {
         engine.begin_anew();
     }
-    engine.freshness.lock().answered(began, revision);
+    engine.freshness.lock().answered(started, revision);
     if !engine.install(keyspace, origin.replaced) {
         return false;
     }
@@ -194,15 +194,15 @@ fn install(
     if continues {
         engine.watches.restart(revision);
     } else {
-        engine.watches.begin_anew(revision);
+        engine.watches.cancel_all(revision);
     }
     applied(engine, keyspace, revision);
     engine.replica_installed.notify_one();
     true
 }
 
-async fn in_time<T>(answer: impl Future<Output = T>) -> Result<T, FeedError> {
-    let late = |_| FeedError::Unavailable("the source of the log does not answer".to_owned());
+async fn in_time<T>(answer: impl Future<Output = T>) -> Result<T, LogError> {
+    let late = |_| LogError::Unavailable("the source of the log does not answer".to_owned());
     timeout(SOURCE_DEADLINE, answer).await.map_err(late)
 }
 
@@ -224,17 +224,17 @@ fn applied(engine: &Engine, keyspace: &SharedKeyspace, revision: Revision) {
 /// Applies the log until the replica cannot go on from where it stands.
 async fn follow(engine: &Arc<Engine>, keyspace: &Arc<SharedKeyspace>, replaced: u64) -> Rebuild {
     let mut replacements = engine.home_replaced.subscribe();
-    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
+    let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
     let held = moved::Held::of(engine, keyspace);
     let mut last = None;
     let mut logged = None;
     loop {
-        if let Some(era) = held.parted(engine, keyspace) {
-            if !moved::go_back(engine, keyspace, era).await {
-                return Rebuild::Parted(era);
+        if let Some(epoch_start) = held.diverged(engine, keyspace) {
+            if !moved::go_back(engine, keyspace, epoch_start).await {
+                return Rebuild::Parted(epoch_start);
             }
             // A source that gives the lost log again has not heard of the move.
-            if last.replace(era) == Some(era) {
+            if last.replace(epoch_start) == Some(epoch_start) {
                 tokio::time::sleep(backoff.next()).await;
             }
         }
@@ -246,12 +246,12 @@ async fn follow(engine: &Arc<Engine>, keyspace: &Arc<SharedKeyspace>, replaced: 
             _ = replacements.wait_for(|times| *times != replaced) => return Rebuild::HomeReplaced,
         };
         match ended {
-            FeedError::Compacted { compacted } => return Rebuild::Compacted(compacted),
-            FeedError::Parted { epoch, base } => {
-                let era = Era { epoch, base };
-                engine.succession_is([era]);
-                if held.parted(engine, keyspace).is_none() {
-                    return Rebuild::Parted(era);
+            LogError::Compacted { compacted } => return Rebuild::Compacted(compacted),
+            LogError::Diverged { epoch, base } => {
+                let epoch_start = EpochBase { epoch, base };
+                engine.observe_epochs([epoch_start]);
+                if held.diverged(engine, keyspace).is_none() {
+                    return Rebuild::Parted(epoch_start);
                 }
             }
             error => {
@@ -272,13 +272,13 @@ async fn follow_once(
     continuity: &mut Continuity,
     backoff: &mut Backoff,
     held: &moved::Held,
-) -> FeedError {
+) -> LogError {
     if let Some(write) = engine.last_write() {
-        match in_time(engine.feed.has_lost(&write)).await {
+        match in_time(engine.log.has_lost(&write)).await {
             Ok(Ok(false)) => {}
             Ok(Ok(true)) => {
                 engine.discard_replica();
-                return FeedError::Compacted {
+                return LogError::Compacted {
                     compacted: Revision::ZERO,
                 };
             }
@@ -286,7 +286,7 @@ async fn follow_once(
         }
     }
     let opening = engine
-        .feed
+        .log
         .follow_since(continuity.expected(), held.epoch());
     let mut batches = match in_time(opening).await {
         Ok(Ok(batches)) => batches,
@@ -299,7 +299,7 @@ async fn follow_once(
             match owed.replace(engine.freshness.lock().owed()) {
                 Some(Some(revision)) => {
                     let text = format!("the log is silent short of revision {revision}");
-                    return FeedError::Unavailable(text);
+                    return LogError::Unavailable(text);
                 }
                 Some(None) | None => continue,
             }
@@ -311,13 +311,13 @@ async fn follow_once(
                 backoff.reset();
                 if let Err(gap) = apply(engine, keyspace, continuity, commits, held).await {
                     metrics::gap();
-                    return FeedError::Unavailable(gap);
+                    return LogError::Unavailable(gap);
                 }
             }
             Err(error) => return error,
         }
     }
-    FeedError::Unavailable("the log ended".to_owned())
+    LogError::Unavailable("the log ended".to_owned())
 }
 
 /// Applies a batch; a gap is mended by following anew from the revision that is due.
@@ -358,8 +358,8 @@ async fn apply(
     Ok(())
 }
 
-fn denied(engine: &Engine, error: &FeedError) {
-    if matches!(error, FeedError::Denied(_)) {
+fn denied(engine: &Engine, error: &LogError) {
+    if matches!(error, LogError::Denied(_)) {
         engine.forward_all();
     }
 }
@@ -367,9 +367,9 @@ fn denied(engine: &Engine, error: &FeedError) {
 /// Lets the replica be shown only while the home says that authentication is off.
 async fn watch_auth(engine: &Arc<Engine>) {
     loop {
-        let asked_in = engine.auth_generation.load(Ordering::SeqCst);
+        let generation = engine.auth_generation.load(Ordering::SeqCst);
         if let Ok(Some(enabled)) = timeout(AUTH_DEADLINE, ask_auth(engine)).await {
-            engine.auth_is(enabled, asked_in);
+            engine.auth_is(enabled, generation);
         }
         let mode = engine.mode();
         let pause = if mode == Mode::Local {
@@ -380,7 +380,7 @@ async fn watch_auth(engine: &Arc<Engine>) {
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             () = engine.replica_installed.notified() => {}
-            _ = engine.mode_left(mode) => {}
+            _ = engine.wait_for_mode_change(mode) => {}
         }
     }
 }
@@ -399,6 +399,6 @@ async fn ask_auth(engine: &Engine) -> Option<bool> {
     }
     match engine.probes.join().await {
         Ok(_) => Some(false),
-        Err(error) => error.means_auth_required().then_some(true),
+        Err(error) => error.is_auth_required().then_some(true),
     }
 }

@@ -12,7 +12,7 @@ use std::{
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use meridian_home::{
-    Call, CallError, Commits, Description, EtcdError, Facts, Fate, FollowError, Home, Method,
+    Call, CallError, Commits, HomeStatus, EtcdError, ResponseHeader, Outcome, WatchError, Home, Method,
     RangeChanges, RangeProgress, Replies, Reply, Snapshot, StreamCall,
     keepalive::{self, Renewal},
 };
@@ -44,10 +44,10 @@ pub(crate) struct ScriptedHome {
     pub(crate) renewals: AtomicU64,
     /// Logs opened, and the last of them that has fallen silent.
     pub(crate) logs: AtomicU64,
-    pub(crate) logs_silent: AtomicU64,
+    pub(crate) logs_stalled: AtomicU64,
     /// Old watches opened, and whether they end at once.
-    pub(crate) old_watches: AtomicU64,
-    pub(crate) old_watches_end: AtomicBool,
+    pub(crate) remote_watches: AtomicU64,
+    pub(crate) remote_watches_end: AtomicBool,
     pub(crate) probe_delay: Duration,
     /// Commits to leave out of the log once, to make a gap.
     pub(crate) skip_once: AtomicU64,
@@ -74,9 +74,9 @@ impl ScriptedHome {
             streams: AtomicU64::new(0),
             renewals: AtomicU64::new(0),
             logs: AtomicU64::new(0),
-            logs_silent: AtomicU64::new(0),
-            old_watches: AtomicU64::new(0),
-            old_watches_end: AtomicBool::new(false),
+            logs_stalled: AtomicU64::new(0),
+            remote_watches: AtomicU64::new(0),
+            remote_watches_end: AtomicBool::new(false),
             probe_delay,
             skip_once: AtomicU64::new(0),
         })
@@ -138,7 +138,7 @@ impl ScriptedHome {
             Topology::parse(found.fields().value).ok()
         });
         let record = match before {
-            Some(before) => before.succeeded("ap", base, false),
+            Some(before) => before.successor("ap", base, false),
             None => Topology::first("eu", base, 1, BTreeMap::new()),
         };
         assert_eq!(
@@ -160,14 +160,14 @@ impl ScriptedHome {
 
     fn check_leader(&self) -> Result<(), CallError> {
         if self.leaderless.load(Ordering::SeqCst) {
-            return Err(CallError::refused(EtcdError::NO_LEADER.into()));
+            return Err(CallError::rejected(EtcdError::NO_LEADER.into()));
         }
         Ok(())
     }
 
-    fn facts(&self) -> Facts {
+    fn header(&self) -> ResponseHeader {
         let revision = self.keyspace.revision();
-        Facts {
+        ResponseHeader {
             cluster_id: self.cluster_id.load(Ordering::SeqCst),
             member_id: 9,
             raft_term: 3,
@@ -176,7 +176,7 @@ impl ScriptedHome {
     }
 
     /// The next changes from `from` on, when there are any.
-    async fn changes(self: &Arc<Self>, from: Revision) -> Result<Vec<Arc<Change>>, FollowError> {
+    async fn changes(self: &Arc<Self>, from: Revision) -> Result<Vec<Arc<Change>>, WatchError> {
         let (mut revision, mut up) = (self.revision.subscribe(), self.up.subscribe());
         tokio::select! {
             _ = revision.wait_for(|now| *now >= from.get()) => {}
@@ -185,7 +185,7 @@ impl ScriptedHome {
         self.check_up()?;
         self.keyspace.read(|k| {
             if from < k.compacted() {
-                return Err(FollowError::Compacted {
+                return Err(WatchError::Compacted {
                     compacted: k.compacted(),
                 });
             }
@@ -195,8 +195,8 @@ impl ScriptedHome {
 }
 
 /// An answer's header (field 1) with the cluster's id and a revision, both below 128.
-fn header(facts: Facts) -> Vec<u8> {
-    let (id, revision) = (facts.cluster_id as u8, facts.revision.get() as u8);
+fn header(header: ResponseHeader) -> Vec<u8> {
+    let (id, revision) = (header.cluster_id as u8, header.revision.get() as u8);
     vec![0x0a, 4, 0x08, id, 0x18, revision]
 }
 
@@ -204,7 +204,7 @@ fn down() -> CallError {
     CallError::new(
         Code::Unavailable,
         "there is no connection available",
-        Fate::NotSent,
+        Outcome::NotSent,
     )
 }
 
@@ -213,8 +213,8 @@ pub(crate) struct Handle(pub(crate) Arc<ScriptedHome>);
 
 #[async_trait]
 impl Home for Handle {
-    fn describe(&self) -> Description {
-        Description {
+    fn describe(&self) -> HomeStatus {
+        HomeStatus {
             kind: "scripted",
             replicated: false,
             version: None,
@@ -225,7 +225,7 @@ impl Home for Handle {
     /// This node's own login and what it asks with that, in etcd's bytes; all else is down.
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
         self.0.check_up()?;
-        let refused = |code, text| CallError::new(code, text, Fate::Refused);
+        let refused = |code, text| CallError::new(code, text, Outcome::Rejected);
         let message = match call.method {
             Method::AuthAuthenticate if self.0.login_refused.load(Ordering::SeqCst) => {
                 let text = "etcdserver: authentication failed, invalid user ID or password";
@@ -238,7 +238,7 @@ impl Home for Handle {
                 return Err(refused(Code::Unauthenticated, text));
             }
             Method::KvRange | Method::KvTxn if call.metadata.contains_key("token") => {
-                header(self.0.facts())
+                header(self.0.header())
             }
             _ => return Err(down()),
         };
@@ -257,14 +257,14 @@ impl Home for Handle {
             home.check_up()?;
             home.renewals.fetch_add(1, Ordering::SeqCst);
             let lease = keepalive::lease_of(&request)?;
-            let facts = Facts {
+            let header = ResponseHeader {
                 cluster_id: 7,
-                ..Facts::default()
+                ..ResponseHeader::default()
             };
-            Ok(keepalive::answer(&Renewal {
+            Ok(keepalive::response(&Renewal {
                 lease,
                 ttl: lease.get(),
-                facts,
+                header,
             }))
         });
         Ok(Replies {
@@ -273,48 +273,48 @@ impl Home for Handle {
         })
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
         self.0.probes.fetch_add(1, Ordering::SeqCst);
         self.0.check_up()?;
         self.0.check_leader()?;
         if self.0.auth.load(Ordering::SeqCst) {
             let text = "etcdserver: user name is empty";
-            return Err(CallError::new(Code::InvalidArgument, text, Fate::Refused));
+            return Err(CallError::new(Code::InvalidArgument, text, Outcome::Rejected));
         }
         tokio::time::sleep(self.0.probe_delay / 2).await;
-        let facts = self.0.facts();
+        let header = self.0.header();
         tokio::time::sleep(self.0.probe_delay / 2).await;
-        Ok(facts)
+        Ok(header)
     }
 
     async fn snapshot(&self) -> Result<Snapshot, CallError> {
         self.0.check_up()?;
         let mut records = Vec::new();
-        let facts = self.0.keyspace.read(|k| {
+        let header = self.0.keyspace.read(|k| {
             let query = meridian_keyspace::RangeQuery::of(meridian_keyspace::KeySpan::ALL);
             k.range(&query, &mut |record| records.push(record.clone()))
                 .unwrap();
-            Facts {
+            ResponseHeader {
                 revision: k.revision(),
-                ..Facts::default()
+                ..ResponseHeader::default()
             }
         });
         let keys_total = records.len() as u64;
         Ok(Snapshot {
-            facts,
+            header,
             keys_total,
             pages: stream::iter([Ok(records)]).boxed(),
         })
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
+    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
         self.0.check_up()?;
         let home = Arc::clone(&self.0);
         let log = 1 + home.logs.fetch_add(1, Ordering::SeqCst);
         Ok(
             stream::try_unfold((home, from), move |(home, from)| async move {
                 let changes = home.changes(from).await?;
-                if log <= home.logs_silent.load(Ordering::SeqCst) {
+                if log <= home.logs_stalled.load(Ordering::SeqCst) {
                     std::future::pending::<()>().await;
                 }
                 let next = changes.last().map_or(from, |c| c.revision.next());
@@ -329,14 +329,14 @@ impl Home for Handle {
         )
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         range: KeyRange,
         from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
+    ) -> Result<RangeChanges, WatchError> {
         self.0.check_up()?;
-        self.0.old_watches.fetch_add(1, Ordering::SeqCst);
-        if self.0.old_watches_end.load(Ordering::SeqCst) {
+        self.0.remote_watches.fetch_add(1, Ordering::SeqCst);
+        if self.0.remote_watches_end.load(Ordering::SeqCst) {
             return Ok(stream::empty().boxed());
         }
         let state = (Arc::clone(&self.0), range, from);
@@ -365,43 +365,43 @@ impl Home for Handle {
 }
 
 /// An engine over a scripted home, its replica complete.
-pub(crate) async fn engine_over(
+pub(crate) async fn ready_engine(
     home: &Arc<ScriptedHome>,
     change: impl FnOnce(&mut EngineConfig),
 ) -> (Arc<Engine>, TaskGroup) {
-    let (engine, tasks) = start_over(home, change);
+    let (engine, tasks) = start_engine(home, change);
     eventually("the replica is complete", || engine.mode() == Mode::Local).await;
     (engine, tasks)
 }
 
 /// An engine over a scripted home, just started.
-pub(crate) fn start_over(
+pub(crate) fn start_engine(
     home: &Arc<ScriptedHome>,
     change: impl FnOnce(&mut EngineConfig),
 ) -> (Arc<Engine>, TaskGroup) {
     let mut config = EngineConfig::new("node", "region");
     config.trust = crate::Trust::insecure();
     change(&mut config);
-    start_deriving(home, config, Vec::new())
+    start_with_derived(home, config, Vec::new())
 }
 
 /// The same, keeping something derived of its replica.
-pub(crate) fn start_deriving(
+pub(crate) fn start_with_derived(
     home: &Arc<ScriptedHome>,
     config: EngineConfig,
     derived: Vec<Arc<dyn Derived>>,
 ) -> (Arc<Engine>, TaskGroup) {
     let tasks = TaskGroup::root("test");
     let handle: Arc<dyn Home> = Arc::new(Handle(Arc::clone(home)));
-    let feed = Arc::new(HomeFeed(Arc::clone(&handle)));
-    let engine = Engine::start_deriving(config, handle, feed, derived, &tasks);
+    let log = Arc::new(HomeFeed(Arc::clone(&handle)));
+    let engine = Engine::start_with_derived(config, handle, log, derived, &tasks);
     (engine, tasks)
 }
 
 /// Waits until `holds`, checking at each turn of the runtime, for ten seconds.
-pub(crate) async fn eventually(what: &str, holds: impl Fn() -> bool) {
+pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let waited = tokio::time::timeout(Duration::from_secs(10), async {
-        while !holds() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use meridian_home::{CallError, Description};
+use meridian_home::{CallError, HomeStatus};
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -44,7 +44,7 @@ pub struct EngineStatus {
     /// Why the home is unavailable, if it is.
     pub home_error: Option<String>,
     /// The home.
-    pub home: Description,
+    pub home: HomeStatus,
     /// The home cluster's id, in hexadecimal as etcdctl prints it.
     pub cluster_id: String,
     /// Keys in the replica.
@@ -106,7 +106,7 @@ impl Engine {
             node: self.config.node.clone(),
             region: self.config.region.clone(),
             mode: match self.policy_age() {
-                Some(age) if age <= self.config.auth.max_age && self.shows(Reader::Authorized) => {
+                Some(age) if age <= self.config.auth.max_age && self.is_readable_by(Reader::Authorized) => {
                     "authorizing"
                 }
                 _ => mode_name(self.mode()),
@@ -118,7 +118,7 @@ impl Engine {
             home_has_leader: home_error.is_none(),
             home_error,
             home,
-            cluster_id: format!("{:x}", self.facts().cluster_id),
+            cluster_id: format!("{:x}", self.header().cluster_id),
             keys,
             replica_bytes: bytes,
             history_bytes: history,
@@ -143,14 +143,14 @@ impl Engine {
                     None => "the replica is not complete: waiting for the home".to_owned(),
                 },
             }),
-            Mode::Forwarding if self.policy_age().is_none() => {
+            Mode::Authorizing if self.policy_age().is_none() => {
                 let answers = self.has_leader() || self.leadership.refused_for_auth();
                 (!answers).then(|| "the home does not answer".to_owned())
             }
-            Mode::Forwarding if self.policy_age() > Some(self.config.auth.max_age) => {
+            Mode::Authorizing if self.policy_age() > Some(self.config.auth.max_age) => {
                 Some("the permissions are older than gateway.auth.max_age".to_owned())
             }
-            Mode::Local | Mode::Forwarding => match self.staleness() {
+            Mode::Local | Mode::Authorizing => match self.staleness() {
                 Some(age) if age <= staleness_max => None,
                 Some(age) => Some(format!(
                     "the replica is {} ms stale, over {} ms",
@@ -167,7 +167,7 @@ fn mode_name(mode: Mode) -> &'static str {
     match mode {
         Mode::Starting => "starting",
         Mode::Local => "local",
-        Mode::Forwarding => "forwarding",
+        Mode::Authorizing => "forwarding",
     }
 }
 
@@ -246,7 +246,7 @@ impl Leadership {
 
     /// A probe was not answered with a revision.
     pub(crate) fn failed(&self, error: &CallError) {
-        if error.means_auth_required() {
+        if error.is_auth_required() {
             // etcd asks its leader for the read index before it looks at who asks.
             *self.confirmed.lock() = Some(Instant::now());
             self.recovered();
@@ -267,20 +267,20 @@ impl Leadership {
         self.error
             .lock()
             .as_ref()
-            .is_some_and(|error| error.means_auth_required())
+            .is_some_and(|error| error.is_auth_required())
     }
 
     /// Whether a leader answered within `patience`, or there was no time to ask yet.
-    pub(crate) fn present(&self, patience: Duration) -> bool {
+    pub(crate) fn present(&self, timeout: Duration) -> bool {
         let since = self.confirmed.lock().unwrap_or(self.started);
-        since.elapsed() < patience
+        since.elapsed() < timeout
     }
 
-    pub(crate) async fn lost(&self, patience: Duration) {
+    pub(crate) async fn lost(&self, timeout: Duration) {
         // Every stream that asked for a leader waits here: it looks once per patience, and is not
         // woken by each of up to 200 confirmations a second.
-        while self.present(patience) {
-            let until = self.confirmed.lock().unwrap_or(self.started) + patience;
+        while self.present(timeout) {
+            let until = self.confirmed.lock().unwrap_or(self.started) + timeout;
             tokio::time::sleep_until(until.into()).await;
         }
     }

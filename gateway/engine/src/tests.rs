@@ -9,8 +9,8 @@ use meridian_keyspace::{KeyRange, LeaseId, Revision, WindowLimits};
 use meridian_revlog::{Epoch, Position};
 
 use crate::{
-    AdmitError, Admitted, Engine, Level, Mode,
-    scripted::{ScriptedHome, engine_over, eventually, start_over},
+    AdmitError, Admission, Engine, Level, Mode,
+    scripted::{ScriptedHome, ready_engine, eventually, start_engine},
     watch::{Cancellation, Delivery, Wanted, WatchDeliveries, WatchId, WatchSpec},
 };
 
@@ -41,29 +41,29 @@ fn at(epoch: u64, revision: Revision) -> Position {
 
 /// Collects events as `key@revision` until there are `count`.
 async fn events(deliveries: &mut WatchDeliveries, count: usize) -> Vec<String> {
-    let mut seen = Vec::new();
+    let mut received = Vec::new();
     let mut out = Vec::new();
-    while seen.len() < count {
+    while received.len() < count {
         out.clear();
         let next = tokio::time::timeout(Duration::from_secs(10), deliveries.next(&mut out)).await;
         assert!(
             next.is_ok(),
-            "only {} of {count} events: {seen:?}",
-            seen.len()
+            "only {} of {count} events: {received:?}",
+            received.len()
         );
         for delivery in &out {
-            let Delivery::Events { changes, pick, .. } = delivery else {
+            let Delivery::Events { changes, filter, .. } = delivery else {
                 continue;
             };
             for change in changes {
-                for event in change.events.iter().filter(|event| pick.wants(event)) {
+                for event in change.events.iter().filter(|event| filter.matches(event)) {
                     let key = String::from_utf8_lossy(event.record.key()).into_owned();
-                    seen.push(format!("{key}@{}", change.revision));
+                    received.push(format!("{key}@{}", change.revision));
                 }
             }
         }
     }
-    seen
+    received
 }
 
 async fn next_delivery(deliveries: &mut WatchDeliveries) -> Vec<Delivery> {
@@ -75,15 +75,15 @@ async fn next_delivery(deliveries: &mut WatchDeliveries) -> Vec<Delivery> {
 
 async fn read(engine: &Arc<Engine>, level: Level) -> Result<Revision, AdmitError> {
     match engine.admit(level, Revision::ZERO, None).await? {
-        Admitted::Local(view) => Ok(view.facts.revision),
-        Admitted::Forward => panic!("forwarded"),
+        Admission::Local(view) => Ok(view.header.revision),
+        Admission::Forward => panic!("forwarded"),
     }
 }
 
 #[tokio::test]
 async fn a_linearizable_read_sees_what_was_committed_before_it() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     for n in 0..50 {
         let written = home.commit(&[("a", &n.to_string())]);
         assert!(read(&engine, Level::Linearizable).await.unwrap() >= written);
@@ -93,7 +93,7 @@ async fn a_linearizable_read_sees_what_was_committed_before_it() {
 #[tokio::test]
 async fn a_thousand_linearizable_reads_share_few_probes() {
     let home = ScriptedHome::slow(Duration::from_millis(40));
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let before = home.probes.load(Ordering::SeqCst);
     let reads = (0..1000).map(|_| {
         let engine = Arc::clone(&engine);
@@ -107,9 +107,9 @@ async fn a_thousand_linearizable_reads_share_few_probes() {
 }
 
 #[tokio::test]
-async fn with_the_home_cut_off_only_serializable_and_fresh_enough_reads_are_served() {
+async fn unreachable_home_fails_only_reads_that_need_it() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let written = home.commit(&[("a", "1")]);
     eventually("the write has arrived", || engine.revision() == written).await;
     assert!(engine.staleness().is_some());
@@ -147,9 +147,9 @@ async fn with_the_home_cut_off_only_serializable_and_fresh_enough_reads_are_serv
 }
 
 #[tokio::test]
-async fn a_connection_never_goes_back() {
+async fn reads_are_monotonic_on_a_connection() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     home.set_up(false);
     assert!(engine.admit_now(&Level::Serializable, rev(2)).is_none());
     home.set_up(true);
@@ -158,18 +158,18 @@ async fn a_connection_never_goes_back() {
         .admit(Level::Serializable, floor, None)
         .await
         .unwrap();
-    let Admitted::Local(view) = admitted else {
+    let Admission::Local(view) = admitted else {
         panic!("forwarded")
     };
-    assert!(view.facts.revision >= floor);
+    assert!(view.header.revision >= floor);
 }
 
 #[tokio::test]
-async fn nothing_is_shown_while_the_home_wants_authentication() {
+async fn anonymous_reads_are_forwarded_while_auth_is_enabled() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     home.auth.store(true, Ordering::SeqCst);
-    eventually("forwarding", || engine.mode() == Mode::Forwarding).await;
+    eventually("forwarding", || engine.mode() == Mode::Authorizing).await;
     assert!(
         engine
             .admit_now(&Level::Serializable, Revision::ZERO)
@@ -179,17 +179,17 @@ async fn nothing_is_shown_while_the_home_wants_authentication() {
         .admit(Level::Serializable, Revision::ZERO, None)
         .await
         .unwrap();
-    assert!(matches!(admitted, Admitted::Forward));
+    assert!(matches!(admitted, Admission::Forward));
     home.auth.store(false, Ordering::SeqCst);
     eventually("local again", || engine.mode() == Mode::Local).await;
 }
 
 #[tokio::test]
-async fn a_change_of_authentication_shuts_the_replica_at_once() {
+async fn enabling_auth_stops_anonymous_reads_immediately() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
-    engine.note_auth_changed();
-    assert_eq!(engine.mode(), Mode::Forwarding);
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    engine.note_auth_enabled();
+    assert_eq!(engine.mode(), Mode::Authorizing);
     assert!(
         engine
             .admit_now(&Level::Serializable, Revision::ZERO)
@@ -200,7 +200,7 @@ async fn a_change_of_authentication_shuts_the_replica_at_once() {
 #[tokio::test]
 async fn a_watch_gets_each_matching_revision_once_from_its_start_on() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     for n in 0..10 {
         home.commit(&[("a", &n.to_string()), ("z", "1")]);
         home.commit(&[("z", "2")]);
@@ -214,18 +214,18 @@ async fn a_watch_gets_each_matching_revision_once_from_its_start_on() {
     for n in 0..10 {
         home.commit(&[("a", &n.to_string())]);
     }
-    let seen = events(&mut deliveries, 17).await;
-    let wanted: Vec<String> = (8..=31)
+    let received = events(&mut deliveries, 17).await;
+    let expected: Vec<String> = (8..=31)
         .filter(|r| *r > 21 || r % 2 == 0)
         .map(|r| format!("a@{r}"))
         .collect();
-    assert_eq!(seen, wanted);
+    assert_eq!(received, expected);
 }
 
 #[tokio::test]
-async fn a_watch_from_the_future_stays_silent_until_then() {
+async fn watch_can_start_at_a_future_revision() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let (control, mut deliveries) = engine.watches().open();
     control
         .create(prefix(5), Position::default())
@@ -244,7 +244,7 @@ async fn a_watch_older_than_local_history_is_handed_over_without_gap_or_duplicat
         home.commit(&[("a", &n.to_string())]);
         home.commit(&[("z", "1")]);
     }
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let (control, mut deliveries) = engine.watches().open();
     control
         .create(prefix(2), Position::default())
@@ -253,22 +253,22 @@ async fn a_watch_older_than_local_history_is_handed_over_without_gap_or_duplicat
     for n in 0..300 {
         home.commit(&[("a", &n.to_string())]);
     }
-    let seen = events(&mut deliveries, 600).await;
-    let wanted: Vec<String> = (2..=901)
+    let received = events(&mut deliveries, 600).await;
+    let expected: Vec<String> = (2..=901)
         .filter(|r| *r > 601 || r % 2 == 0)
         .map(|r| format!("a@{r}"))
         .collect();
-    assert_eq!(seen, wanted);
+    assert_eq!(received, expected);
 }
 
 #[tokio::test]
-async fn a_watch_below_the_home_s_compaction_is_canceled_with_the_compacted_revision() {
+async fn watch_at_a_compacted_revision_is_canceled() {
     let home = ScriptedHome::new();
     for n in 0..10 {
         home.commit(&[("a", &n.to_string())]);
     }
     home.keyspace.compact(rev(6));
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let (control, mut deliveries) = engine.watches().open();
     control
         .create(prefix(3), Position::default())
@@ -291,7 +291,7 @@ async fn a_watch_below_the_home_s_compaction_is_canceled_with_the_compacted_revi
 #[tokio::test]
 async fn a_stalled_stream_is_bounded_and_catches_up_from_history() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let (control, mut slow) = engine.watches().open();
     control
         .create(prefix(0), Position::default())
@@ -306,16 +306,16 @@ async fn a_stalled_stream_is_bounded_and_catches_up_from_history() {
     for _ in 0..200 {
         home.commit(&[("a", &value)]);
     }
-    let wanted: Vec<String> = (2..=201).map(|r| format!("a@{r}")).collect();
-    assert_eq!(events(&mut quick, 200).await, wanted);
+    let expected: Vec<String> = (2..=201).map(|r| format!("a@{r}")).collect();
+    assert_eq!(events(&mut quick, 200).await, expected);
     assert!(slow.queued_bytes() <= 5 << 20, "{}", slow.queued_bytes());
-    assert_eq!(events(&mut slow, 200).await, wanted);
+    assert_eq!(events(&mut slow, 200).await, expected);
 }
 
 #[tokio::test]
 async fn progress_comes_only_after_every_event_up_to_it() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let (control, mut deliveries) = engine.watches().open();
     control
         .create(prefix(0), Position::default())
@@ -344,10 +344,10 @@ async fn progress_comes_only_after_every_event_up_to_it() {
 }
 
 #[tokio::test]
-async fn a_replica_that_the_home_compacted_past_is_rebuilt_and_its_watches_learn_it() {
+async fn compaction_past_the_replica_rebuilds_it_and_cancels_watches() {
     let home = ScriptedHome::new();
     home.commit(&[("a", "1")]);
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let (control, mut deliveries) = engine.watches().open();
     control
         .create(prefix(0), Position::default())
@@ -372,13 +372,13 @@ async fn a_replica_that_the_home_compacted_past_is_rebuilt_and_its_watches_learn
 }
 
 #[tokio::test]
-async fn history_is_bounded_and_older_reads_say_so() {
+async fn history_is_bounded() {
     let home = ScriptedHome::new();
     let limits = WindowLimits {
         bytes: 1 << 20,
         revisions: 10,
     };
-    let (engine, _tasks) = engine_over(&home, |config| config.history = limits).await;
+    let (engine, _tasks) = ready_engine(&home, |config| config.history = limits).await;
     for n in 0..100 {
         home.commit(&[("a", &n.to_string())]);
     }
@@ -388,9 +388,9 @@ async fn history_is_bounded_and_older_reads_say_so() {
 }
 
 #[tokio::test]
-async fn a_gap_in_the_log_is_mended_by_reading_it_again() {
+async fn log_is_reopened_after_a_gap() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let (control, mut deliveries) = engine.watches().open();
     control
         .create(prefix(0), Position::default())
@@ -410,19 +410,19 @@ async fn a_gap_in_the_log_is_mended_by_reading_it_again() {
 }
 
 #[tokio::test]
-async fn a_log_that_falls_silent_is_opened_anew() {
+async fn stalled_log_is_reopened() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     eventually("followed", || home.logs.load(Ordering::SeqCst) == 1).await;
-    home.logs_silent.store(1, Ordering::SeqCst);
+    home.logs_stalled.store(1, Ordering::SeqCst);
     let written = home.commit(&[("a", "1")]);
     eventually("the write has arrived", || engine.revision() == written).await;
 }
 
 #[tokio::test]
-async fn a_home_that_became_another_cluster_is_served_from_its_own_beginning() {
+async fn replica_is_rebuilt_when_the_cluster_id_changes() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     for n in 0..20 {
         home.commit(&[("a", &n.to_string())]);
     }
@@ -438,7 +438,7 @@ async fn a_home_that_became_another_cluster_is_served_from_its_own_beginning() {
     ));
     home.replace();
     eventually("rebuilt", || {
-        engine.mode() == Mode::Local && engine.facts().cluster_id == 8
+        engine.mode() == Mode::Local && engine.header().cluster_id == 8
     })
     .await;
     assert_eq!(engine.revision(), rev(1));
@@ -455,29 +455,29 @@ async fn a_home_that_became_another_cluster_is_served_from_its_own_beginning() {
 }
 
 #[tokio::test]
-async fn a_replica_is_shown_only_once_its_cluster_is_known() {
+async fn replica_serves_only_after_the_cluster_id_is_known() {
     let home = ScriptedHome::slow(Duration::from_millis(50));
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
-    assert_eq!(engine.facts().cluster_id, 7);
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    assert_eq!(engine.header().cluster_id, 7);
 }
 
 #[tokio::test]
-async fn an_answer_from_before_authentication_was_changed_opens_nothing() {
+async fn outdated_auth_status_is_ignored() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
-    let asked_in = engine.auth_generation.load(Ordering::SeqCst);
-    engine.note_auth_changed();
-    engine.auth_is(false, asked_in);
-    assert_eq!(engine.mode(), Mode::Forwarding);
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let generation = engine.auth_generation.load(Ordering::SeqCst);
+    engine.note_auth_enabled();
+    engine.auth_is(false, generation);
+    assert_eq!(engine.mode(), Mode::Authorizing);
 }
 
 #[tokio::test]
-async fn a_member_that_does_not_know_of_authentication_yet_opens_nothing() {
+async fn auth_status_of_a_lagging_member_is_ignored() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     home.auth_hidden.store(true, Ordering::SeqCst);
     home.auth.store(true, Ordering::SeqCst);
-    eventually("forwarding", || engine.mode() == Mode::Forwarding).await;
+    eventually("forwarding", || engine.mode() == Mode::Authorizing).await;
     let changes = engine.mode.subscribe();
     // Long enough for the engine to reconsider its mode three times.
     let probes = home.probes.load(Ordering::SeqCst);
@@ -489,10 +489,10 @@ async fn a_member_that_does_not_know_of_authentication_yet_opens_nothing() {
 }
 
 #[tokio::test]
-async fn the_status_claims_no_leader_before_one_has_answered() {
+async fn status_reports_no_leader_before_the_first_probe() {
     let home = ScriptedHome::new();
     home.set_up(false);
-    let (engine, _tasks) = start_over(&home, |_| {});
+    let (engine, _tasks) = start_engine(&home, |_| {});
     assert!(engine.has_leader());
     assert!(!engine.status().home_has_leader);
     home.set_up(true);
@@ -500,10 +500,10 @@ async fn the_status_claims_no_leader_before_one_has_answered() {
 }
 
 #[tokio::test]
-async fn reads_that_shared_a_probe_leave_no_wish_for_another() {
+async fn concurrent_reads_send_exactly_one_probe() {
     let home = ScriptedHome::new();
     let long = Duration::from_secs(3600);
-    let (engine, _tasks) = engine_over(&home, |config| config.probe_interval = long).await;
+    let (engine, _tasks) = ready_engine(&home, |config| config.probe_interval = long).await;
     let before = home.probes.load(Ordering::SeqCst);
     for _ in 0..20 {
         let (one, other) = tokio::join!(
@@ -516,9 +516,9 @@ async fn reads_that_shared_a_probe_leave_no_wish_for_another() {
 }
 
 #[tokio::test]
-async fn a_compaction_ahead_of_the_replica_holds_when_the_replica_gets_there() {
+async fn compaction_ahead_of_the_replica_is_applied_later() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     engine.note_compaction(rev(10));
     for n in 0..12 {
         home.commit(&[("a", &n.to_string())]);
@@ -529,70 +529,70 @@ async fn a_compaction_ahead_of_the_replica_holds_when_the_replica_gets_there() {
 }
 
 #[tokio::test]
-async fn a_watch_for_what_comes_next_begins_after_what_its_connection_has_seen() {
+async fn watch_without_a_start_revision_begins_after_the_floor() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     home.set_up(false);
     home.commit(&[("a", "1")]);
-    let seen = home.commit(&[("a", "2")]);
+    let received = home.commit(&[("a", "2")]);
     let (control, mut deliveries) = engine.watches().open();
-    control.create(prefix(0), at(0, seen)).await.unwrap();
+    control.create(prefix(0), at(0, received)).await.unwrap();
     home.set_up(true);
     home.commit(&[("a", "3")]);
     assert_eq!(events(&mut deliveries, 1).await, ["a@4"]);
 }
 
 #[tokio::test]
-async fn an_old_watch_that_the_home_ends_is_taken_up_again_with_pauses() {
+async fn remote_watch_is_retried_with_backoff() {
     let home = ScriptedHome::new();
     for n in 0..5 {
         home.commit(&[("a", &n.to_string())]);
     }
-    home.old_watches_end.store(true, Ordering::SeqCst);
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    home.remote_watches_end.store(true, Ordering::SeqCst);
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let (control, mut deliveries) = engine.watches().open();
     control
         .create(prefix(2), Position::default())
         .await
         .unwrap();
-    let began = Instant::now();
+    let started = Instant::now();
     let reading = tokio::spawn(async move { events(&mut deliveries, 5).await });
-    eventually("taken up", || home.old_watches.load(Ordering::SeqCst) >= 3).await;
+    eventually("taken up", || home.remote_watches.load(Ordering::SeqCst) >= 3).await;
     // Half of 50 ms and half of 100 ms are the shortest pauses.
-    assert!(began.elapsed() >= Duration::from_millis(75));
-    home.old_watches_end.store(false, Ordering::SeqCst);
+    assert!(started.elapsed() >= Duration::from_millis(75));
+    home.remote_watches_end.store(false, Ordering::SeqCst);
     assert_eq!(reading.await.unwrap()[4], "a@6");
 }
 
 #[tokio::test]
-async fn an_old_watch_that_was_canceled_says_nothing_more_even_under_a_reused_id() {
+async fn canceled_remote_watch_sends_nothing_to_a_reused_id() {
     let home = ScriptedHome::new();
     // More than the queue holds, so the read is still in progress when it is canceled.
     for _ in 0..300 {
         home.commit(&[("a", &"v".repeat(32 << 10))]);
     }
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let (control, mut deliveries) = engine.watches().open();
     let id = Some(WatchId(5));
     let old = WatchSpec { id, ..prefix(2) };
     control.create(old, Position::default()).await.unwrap();
     // The created answer, and the hand-over to the home.
     next_delivery(&mut deliveries).await;
-    let opened = || home.old_watches.load(Ordering::SeqCst) == 1;
+    let opened = || home.remote_watches.load(Ordering::SeqCst) == 1;
     eventually("served by the home", opened).await;
     control.cancel(WatchId(5)).await.unwrap();
     let new = WatchSpec { id, ..prefix(0) };
     control.create(new, Position::default()).await.unwrap();
     // Events that were queued before the cancellation precede the new watcher's confirmation.
-    let mut seen = Vec::new();
-    while !seen
+    let mut received = Vec::new();
+    while !received
         .iter()
         .any(|delivery| matches!(delivery, Delivery::Created { .. }))
     {
-        deliveries.next(&mut seen).await;
+        deliveries.next(&mut received).await;
     }
     assert!(matches!(
-        seen[..],
+        received[..],
         [.., Delivery::Canceled { .. }, Delivery::Created { .. }]
     ));
     home.commit(&[("a", "new")]);
@@ -600,12 +600,12 @@ async fn an_old_watch_that_was_canceled_says_nothing_more_even_under_a_reused_id
 }
 
 #[tokio::test]
-async fn an_old_watch_with_large_values_waits_for_room_without_holding_the_thread() {
+async fn remote_watch_yields_while_its_queue_is_full() {
     let home = ScriptedHome::new();
     for size in [3 << 19, 3 << 20, 3 << 20, 3 << 20] {
         home.commit(&[("a", &"v".repeat(size))]);
     }
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let (control, mut deliveries) = engine.watches().open();
     control
         .create(prefix(2), Position::default())
@@ -620,12 +620,12 @@ async fn an_old_watch_with_large_values_waits_for_room_without_holding_the_threa
 }
 
 #[tokio::test]
-async fn old_watches_whose_clients_read_nothing_give_their_places_to_others() {
+async fn stalled_remote_watches_release_their_permits() {
     let home = ScriptedHome::new();
     for _ in 0..3 {
         home.commit(&[("a", &"v".repeat(3 << 20))]);
     }
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let mut stalled = Vec::new();
     for _ in 0..64 {
         let (control, mut deliveries) = engine.watches().open();
@@ -642,20 +642,20 @@ async fn old_watches_whose_clients_read_nothing_give_their_places_to_others() {
         .create(prefix(2), Position::default())
         .await
         .unwrap();
-    let wanted = ["a@2", "a@3", "a@4"];
-    assert_eq!(events(&mut deliveries, 3).await, wanted);
+    let expected = ["a@2", "a@3", "a@4"];
+    assert_eq!(events(&mut deliveries, 3).await, expected);
     for (_, mut deliveries) in stalled {
-        assert_eq!(events(&mut deliveries, 3).await, wanted);
+        assert_eq!(events(&mut deliveries, 3).await, expected);
     }
 }
 
 #[tokio::test]
-async fn progress_asked_of_an_old_watch_comes_when_it_is_here_without_another_event() {
+async fn progress_is_sent_when_a_remote_watch_catches_up() {
     let home = ScriptedHome::new();
     for n in 0..5 {
         home.commit(&[("z", &n.to_string())]);
     }
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let (control, mut deliveries) = engine.watches().open();
     control
         .create(prefix(2), Position::default())
@@ -671,9 +671,9 @@ async fn progress_asked_of_an_old_watch_comes_when_it_is_here_without_another_ev
 }
 
 #[tokio::test]
-async fn a_busy_stream_gets_its_progress_behind_the_events() {
+async fn progress_follows_queued_events() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let (control, mut deliveries) = engine.watches().open();
     control
         .create(prefix(0), Position::default())
@@ -683,35 +683,35 @@ async fn a_busy_stream_gets_its_progress_behind_the_events() {
     let written = home.commit(&[("a", "1")]);
     eventually("applied", || engine.revision() == written).await;
     control.progress();
-    let told = next_delivery(&mut deliveries).await;
+    let received = next_delivery(&mut deliveries).await;
     assert!(
         matches!(
-            told[..],
+            received[..],
             [
                 Delivery::Events { .. },
                 Delivery::Progress { id: None, revision }
             ] if revision == written
         ),
-        "{told:?}"
+        "{received:?}"
     );
 }
 
 #[tokio::test]
-async fn a_renewal_that_nobody_waits_for_is_not_sent() {
+async fn abandoned_renewal_is_not_sent() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let lease = LeaseId::new(5);
-    let mut given_up = Box::pin(engine.keepalives().renew(lease));
-    assert!(futures_util::poll!(&mut given_up).is_pending());
-    drop(given_up);
+    let mut abandoned = Box::pin(engine.keepalives().renew(lease));
+    assert!(futures_util::poll!(&mut abandoned).is_pending());
+    drop(abandoned);
     assert_eq!(engine.keepalives().renew(lease).await.unwrap().ttl, 5);
     assert_eq!(home.renewals.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
-async fn many_leases_are_renewed_over_few_streams_each_with_its_own_answer() {
+async fn renewals_share_a_few_streams() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let renewals = (1..=500).map(|lease| {
         let engine = Arc::clone(&engine);
         async move {
@@ -733,9 +733,9 @@ async fn many_leases_are_renewed_over_few_streams_each_with_its_own_answer() {
 }
 
 #[tokio::test]
-async fn a_renewal_is_answered_by_the_home_or_not_at_all() {
+async fn renewal_fails_while_the_home_is_down() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let lease = LeaseId::new(5);
     assert_eq!(engine.keepalives().renew(lease).await.unwrap().ttl, 5);
     home.set_up(false);
@@ -748,7 +748,7 @@ async fn a_renewal_is_answered_by_the_home_or_not_at_all() {
 async fn writes_wait_for_the_replica_again_once_it_has_the_overdue_write() {
     use futures_util::FutureExt;
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let overdue = engine.revision().next();
     let waits = |revision| engine.acknowledge(revision, None).now_or_never().is_none();
     engine.acknowledge(overdue, Some(Instant::now())).await;
@@ -764,7 +764,7 @@ async fn a_watch_whose_history_cannot_fit_the_limits_is_cancelled() {
     let home = ScriptedHome::new();
     let start = home.commit(&[("a", &"x".repeat(1 << 20))]);
     home.commit(&[("a", "small")]);
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let limit = Limit {
         per_client: 5 << 20,
         total: 5 << 20,
@@ -779,7 +779,7 @@ async fn a_watch_whose_history_cannot_fit_the_limits_is_cancelled() {
     loop {
         if let Some(Delivery::Canceled { reason, .. }) = next_delivery(&mut deliveries).await.pop()
         {
-            assert!(matches!(reason, Cancellation::Home(text) if text.contains("response_bytes")));
+            assert!(matches!(reason, Cancellation::Failed(text) if text.contains("response_bytes")));
             return;
         }
     }

@@ -16,9 +16,9 @@ use meridian_keyspace::{Change, KeyRange, KeySpan, Revision};
 use smallvec::SmallVec;
 use tokio::sync::SemaphorePermit;
 
-use crate::{Engine, Era};
+use crate::{Engine, EpochBase};
 
-pub(crate) use hub::{Tail, WatchHub};
+pub(crate) use hub::{LostTail, Dispatcher};
 pub use stream::{StreamClosed, WatchControl, WatchDeliveries};
 
 /// The watches of a gateway, as a door opens them.
@@ -48,7 +48,7 @@ impl Watches {
         &self.engine
     }
 
-    fn hub(&self) -> &WatchHub {
+    fn hub(&self) -> &Dispatcher {
         &self.engine.watches
     }
 
@@ -127,10 +127,10 @@ pub enum Delivery {
     Events {
         /// Its id.
         id: WatchId,
-        /// The changes; [`Pick`] picks the events that match.
+        /// The changes; [`EventFilter`] picks the events that match.
         changes: Changes,
         /// What to pick.
-        pick: Arc<Pick>,
+        filter: Arc<EventFilter>,
         /// The revision for the header: at least that of the last change.
         revision: Revision,
     },
@@ -145,7 +145,7 @@ pub enum Delivery {
 
 /// Which events of a change a watcher wants.
 #[derive(Clone, Debug)]
-pub struct Pick {
+pub struct EventFilter {
     /// The keys.
     pub range: KeyRange,
     /// Keys inside `range` whose events are not delivered.
@@ -156,9 +156,9 @@ pub struct Pick {
     pub deletes: Wanted,
 }
 
-impl Pick {
+impl EventFilter {
     /// Whether the watcher wants this event.
-    pub fn wants(&self, event: &meridian_keyspace::Event) -> bool {
+    pub fn matches(&self, event: &meridian_keyspace::Event) -> bool {
         let kind = if event.record.is_tombstone() {
             self.deletes
         } else {
@@ -171,8 +171,8 @@ impl Pick {
     }
 
     /// Whether the watcher wants any event of this change.
-    pub fn wants_any(&self, change: &Change) -> bool {
-        change.events.iter().any(|event| self.wants(event))
+    pub fn matches_any(&self, change: &Change) -> bool {
+        change.events.iter().any(|event| self.matches(event))
     }
 }
 
@@ -190,18 +190,18 @@ pub enum Rejection {
     /// The start revision is negative.
     NegativeStart,
     /// The home does not admit it, in these words.
-    ByHome(String),
+    Denied(String),
 }
 
 /// Why a watcher ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cancellation {
     /// The client asked for it.
-    Asked,
+    Requested,
     /// Revisions it still needs were compacted; the lowest that can be watched from.
     Compacted(Revision),
     /// The home ended the watch that it was being served from.
-    Home(String),
+    Failed(String),
     /// It has delivered revisions that are lost: the home is of this later epoch.
-    Lost(Era),
+    Lost(EpochBase),
 }

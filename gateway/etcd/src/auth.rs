@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use meridian_engine::{
-    Admitted, Level, Reader, View,
+    Admission, Level, Reader, View,
     auth::{Access, Credential, Identity, OPERATOR_ROLE, Permissions},
 };
 use meridian_etcd_api::{
@@ -24,7 +24,7 @@ use tokio::sync::SemaphorePermit;
 use tonic::Code;
 
 use crate::{
-    call::{Answered, Call},
+    call::{ForwardedReply, Call},
     failure::Failure,
     forward,
     wire::PREFIX_BYTES,
@@ -127,17 +127,17 @@ pub(crate) async fn admit(
     request: &impl ReadRequest,
     level: Level,
     floor: Revision,
-) -> Result<Admitted, Failure> {
-    let (engine, deadline) = (call.engine(), call.terms.deadline);
+) -> Result<Admission, Failure> {
+    let (engine, deadline) = (call.engine(), call.options.deadline);
     match credential {
         Credential::Token(token) => {
             let permitted = || (engine.permissions(credential)).filter(|u| request.is_permitted(u));
             let Some(user) = permitted() else {
-                return Ok(Admitted::Forward);
+                return Ok(Admission::Forward);
             };
             let admitted = engine.admit_with_token(&user, token, level, floor, deadline);
             let admitted = admitted.await?;
-            Ok(permitted().map_or(Admitted::Forward, |_| admitted))
+            Ok(permitted().map_or(Admission::Forward, |_| admitted))
         }
         Credential::CommonName(name) => {
             let check = || async {
@@ -149,12 +149,12 @@ pub(crate) async fn admit(
                 }
             };
             if !check().await? {
-                return Ok(Admitted::Forward);
+                return Ok(Admission::Forward);
             }
             let admitted = engine.admit_for(Reader::Authorized, level, floor, deadline);
             match (admitted.await?, check().await?) {
-                (_, false) => Ok(Admitted::Forward),
-                (Admitted::Forward, true) => {
+                (_, false) => Ok(Admission::Forward),
+                (Admission::Forward, true) => {
                     let text = "meridian: this gateway's replica is behind the home, and a client \
                                 certificate cannot be forwarded; retry, or use a token";
                     Err(Failure::new(Code::Unavailable, text))
@@ -171,7 +171,7 @@ async fn access(call: &Call<'_>, common_name: &str) -> Result<Access, Failure> {
     let text = "meridian: the home has not confirmed the permissions within gateway.auth.max_age; \
                 retry when the home is reachable";
     let expired = |_| Failure::new(Code::Unavailable, text);
-    call.in_time(async { confirmed.await.map_err(expired) })
+    call.with_deadline(async { confirmed.await.map_err(expired) })
         .await
 }
 
@@ -191,7 +191,7 @@ pub(crate) async fn is_operator(call: &Call<'_>) -> Result<bool, Failure> {
             }
             let home = call.engine().home().as_ref();
             let check = TokenCheck { home, token }.has_role_or_root(OPERATOR_ROLE);
-            call.in_time(async {
+            call.with_deadline(async {
                 let _slot = throttle(call).await;
                 Ok(check.await?)
             })
@@ -201,29 +201,29 @@ pub(crate) async fn is_operator(call: &Call<'_>) -> Result<bool, Failure> {
 }
 
 /// Forwards `Authenticate` and records which user the new token belongs to.
-pub(crate) async fn authenticate(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
+pub(crate) async fn authenticate(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
     let sent = Instant::now();
     let Ok(request) = AuthenticateRequest::decode(message.clone()) else {
         return forward::unary(call, message).await;
     };
     // Encoded again, so that etcd cannot read another name from crafted bytes than this gateway did.
-    let answered = forward::unary(call, request.encode_to_vec().into()).await?;
-    if let Ok(response) = AuthenticateResponse::decode(answered.frame.slice(PREFIX_BYTES..)) {
+    let reply = forward::unary(call, request.encode_to_vec().into()).await?;
+    if let Ok(response) = AuthenticateResponse::decode(reply.frame.slice(PREFIX_BYTES..)) {
         let token = response.token.as_bytes();
         call.engine().note_login(&request.name, token, sent);
     }
-    Ok(answered)
+    Ok(reply)
 }
 
 /// Forwards a change of users, roles or the authentication setting, which takes effect on this
 /// gateway before the client gets the response. Without a response, the next poll detects it.
-pub(crate) async fn change(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
-    let answered = forward::unary(call, message).await?;
+pub(crate) async fn change(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
+    let reply = forward::unary(call, message).await?;
     call.engine().note_policy_changed();
     if call.method == Method::AuthEnable {
-        call.engine().note_auth_changed();
-        let time_left = call.terms.deadline.map(|at| at - Instant::now());
+        call.engine().note_auth_enabled();
+        let time_left = call.options.deadline.map(|at| at - Instant::now());
         tokio::time::sleep(time_left.map_or(ENABLE_DELAY, |left| ENABLE_DELAY.min(left / 2))).await;
     }
-    Ok(answered)
+    Ok(reply)
 }

@@ -7,7 +7,7 @@
 //! changes its size, and both sides' header tables stay equal.
 //!
 //! Owns a pure machine, bytes in and bytes out, and the socket around it. Invariants: every byte
-//! leaves in order and unchanged but for those of such an authority; at most [`HELD_BYTES_MAX`] are
+//! leaves in order and unchanged but for those of such an authority; at most [`BUFFER_BYTES_MAX`] are
 //! kept back; what is not understood passes untouched, for HTTP/2 to judge. A gRPC connection has
 //! one authority: when the first is fine, nothing is looked at any more.
 
@@ -28,55 +28,55 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Bytes of a header block that are kept back until it is whole: one frame of the largest size that
 /// HTTP/2 takes here (16 KiB) and as much again in continuations. A larger one passes as it is.
-const HELD_BYTES_MAX: usize = 32 << 10;
+const BUFFER_BYTES_MAX: usize = 32 << 10;
 
 /// The machine for one connection's incoming bytes.
-pub(crate) struct Mender {
-    looking: Looking,
+pub(crate) struct Rewriter {
+    state: State,
     /// What arrived and was not taken.
     bytes: BytesMut,
     /// Of these, how many may leave. What follows begins with a frame.
     ready: usize,
     /// Bytes still to arrive that may leave unseen: the rest of a frame.
-    passing: usize,
+    skip: usize,
     /// Bytes that must be there before another look is of use.
-    wanted: usize,
+    needed: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Looking {
+enum State {
     /// At the preface, of which this much was seen.
     Preface(usize),
     /// At frames, the first header block still to come.
-    First,
+    FirstHeaders,
     /// At frames: this client's authority is a URL, and it says so again whenever its header table
     /// has forgotten.
-    All,
+    AllHeaders,
     /// No more.
-    Nothing,
+    Done,
 }
 
-impl Mender {
+impl Rewriter {
     /// At the beginning of a connection.
     pub(crate) fn new() -> Self {
         Self {
-            looking: Looking::Preface(0),
+            state: State::Preface(0),
             bytes: BytesMut::new(),
             ready: 0,
-            passing: 0,
-            wanted: FRAME_HEAD_BYTES,
+            skip: 0,
+            needed: FRAME_HEAD_BYTES,
         }
     }
 
     /// Takes what has arrived.
-    pub(crate) fn push(&mut self, arrived: &[u8]) {
-        self.bytes.extend_from_slice(arrived);
+    pub(crate) fn push(&mut self, input: &[u8]) {
+        self.bytes.extend_from_slice(input);
         while self.step() {}
     }
 
     /// Looks no more: whatever is kept back may leave.
-    pub(crate) fn end(&mut self) {
-        self.looking = Looking::Nothing;
+    pub(crate) fn finish(&mut self) {
+        self.state = State::Done;
         self.ready = self.bytes.len();
     }
 
@@ -86,7 +86,7 @@ impl Mender {
     }
 
     /// So much of [`Self::ready`] has left.
-    pub(crate) fn take(&mut self, len: usize) {
+    pub(crate) fn consume(&mut self, len: usize) {
         assert!(len <= self.ready, "only what is ready leaves");
         self.bytes.advance(len);
         self.ready -= len;
@@ -94,68 +94,68 @@ impl Mender {
 
     /// Whether everything has left and the rest of the connection need not come here.
     pub(crate) fn is_done(&self) -> bool {
-        self.looking == Looking::Nothing && self.bytes.is_empty()
+        self.state == State::Done && self.bytes.is_empty()
     }
 
     /// Looks at what is not ready; whether another look may tell more.
     fn step(&mut self) -> bool {
-        let passing = self.passing.min(self.bytes.len() - self.ready);
-        self.ready += passing;
-        self.passing -= passing;
-        match self.looking {
-            Looking::Preface(seen) => self.preface(seen),
-            Looking::First | Looking::All => self.frame(),
-            Looking::Nothing => {
-                self.end();
+        let skip = self.skip.min(self.bytes.len() - self.ready);
+        self.ready += skip;
+        self.skip -= skip;
+        match self.state {
+            State::Preface(seen) => self.preface(seen),
+            State::FirstHeaders | State::AllHeaders => self.frame(),
+            State::Done => {
+                self.finish();
                 false
             }
         }
     }
 
     fn preface(&mut self, seen: usize) -> bool {
-        let fresh = &self.bytes[self.ready..];
+        let pending = &self.bytes[self.ready..];
         let rest = &PREFACE[seen..];
-        let len = rest.len().min(fresh.len());
-        if fresh[..len] != rest[..len] {
-            self.end();
+        let len = rest.len().min(pending.len());
+        if pending[..len] != rest[..len] {
+            self.finish();
             return false;
         }
         self.ready += len;
-        self.looking = if len == rest.len() {
-            Looking::First
+        self.state = if len == rest.len() {
+            State::FirstHeaders
         } else {
-            Looking::Preface(seen + len)
+            State::Preface(seen + len)
         };
-        self.looking == Looking::First
+        self.state == State::FirstHeaders
     }
 
     fn frame(&mut self) -> bool {
-        let fresh = &mut self.bytes[self.ready..];
-        if fresh.len() < self.wanted {
+        let pending = &mut self.bytes[self.ready..];
+        if pending.len() < self.needed {
             return false;
         }
-        match frames::first(fresh) {
-            First::Other(len) => self.passing = len,
-            First::Part(wanted) if wanted <= HELD_BYTES_MAX => {
-                self.wanted = wanted;
+        match frames::first(pending) {
+            First::Other(len) => self.skip = len,
+            First::Part(needed) if needed <= BUFFER_BYTES_MAX => {
+                self.needed = needed;
                 return false;
             }
             First::Part(_) | First::Broken => {
-                self.end();
+                self.finish();
                 return false;
             }
             First::Block(block) => {
-                let mended = mend(fresh, &block.pieces);
-                self.passing = block.end;
-                self.looking = match (self.looking, mended) {
-                    (Looking::All, _) | (_, Mended::Yes) => Looking::All,
-                    (Looking::Preface(_) | Looking::First | Looking::Nothing, Mended::No) => {
-                        Looking::Nothing
+                let rewritten = rewrite(pending, &block.chunks);
+                self.skip = block.end;
+                self.state = match (self.state, rewritten) {
+                    (State::AllHeaders, _) | (_, Mended::Yes) => State::AllHeaders,
+                    (State::Preface(_) | State::FirstHeaders | State::Done, Mended::No) => {
+                        State::Done
                     }
                 };
             }
         }
-        self.wanted = FRAME_HEAD_BYTES;
+        self.needed = FRAME_HEAD_BYTES;
         true
     }
 }
@@ -169,22 +169,22 @@ enum Mended {
 
 /// Replaces the authority in the header block that lies in these pieces, if it needs that and there
 /// is a stand-in.
-fn mend(bytes: &mut [u8], pieces: &[Range<usize>]) -> Mended {
-    let mut whole: Vec<u8> = Vec::new();
-    for piece in pieces {
-        whole.extend_from_slice(&bytes[piece.clone()]);
+fn rewrite(bytes: &mut [u8], chunks: &[Range<usize>]) -> Mended {
+    let mut joined: Vec<u8> = Vec::new();
+    for chunk in chunks {
+        joined.extend_from_slice(&bytes[chunk.clone()]);
     }
-    let Some(literal) = block::authority(&whole) else {
+    let Some(literal) = block::authority(&joined) else {
         return Mended::No;
     };
-    let Some(stand_in) = literal.stand_in(&whole) else {
+    let Some(replacement) = literal.replacement(&joined) else {
         return Mended::No;
     };
-    whole[literal.place].copy_from_slice(&stand_in);
-    let mut rest = whole.as_slice();
-    for piece in pieces {
-        let (of_piece, after) = rest.split_at(piece.len());
-        bytes[piece.clone()].copy_from_slice(of_piece);
+    joined[literal.place].copy_from_slice(&replacement);
+    let mut rest = joined.as_slice();
+    for chunk in chunks {
+        let (part, after) = rest.split_at(chunk.len());
+        bytes[chunk.clone()].copy_from_slice(part);
         rest = after;
     }
     Mended::Yes

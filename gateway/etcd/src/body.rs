@@ -21,13 +21,13 @@ use crate::failure::Failure;
 pub(crate) type Frames = Pin<Box<dyn Stream<Item = Result<Bytes, Failure>> + Send>>;
 
 /// Bytes of a body that ends without trailers.
-pub(crate) type Pieces = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
+pub(crate) type Chunks = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const STATUS_OK: HeaderValue = HeaderValue::from_static("0");
 
 /// A response body.
-pub(crate) enum DoorBody {
+pub(crate) enum ResponseBody {
     /// Nothing (more).
     Empty,
     /// Plain bytes.
@@ -39,10 +39,10 @@ pub(crate) enum DoorBody {
     /// The messages of a streaming call, then its status.
     Stream(Frames),
     /// Pieces of a body without trailers.
-    Pieces(Pieces),
+    Chunks(Chunks),
 }
 
-impl Body for DoorBody {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -56,13 +56,13 @@ impl Body for DoorBody {
             Self::Message(frame) => (Frame::data(frame), Self::StatusOk),
             Self::StatusOk => (Frame::trailers(ok_trailers()), Self::Empty),
             Self::Stream(frames) => return self.poll_stream(frames, cx),
-            Self::Pieces(mut pieces) => match pieces.as_mut().poll_next(cx) {
+            Self::Chunks(mut chunks) => match chunks.as_mut().poll_next(cx) {
                 Poll::Pending => {
-                    *self = Self::Pieces(pieces);
+                    *self = Self::Chunks(chunks);
                     return Poll::Pending;
                 }
                 Poll::Ready(None) => return Poll::Ready(None),
-                Poll::Ready(Some(piece)) => (Frame::data(piece), Self::Pieces(pieces)),
+                Poll::Ready(Some(chunk)) => (Frame::data(chunk), Self::Chunks(chunks)),
             },
         };
         *self = next;
@@ -77,24 +77,24 @@ impl Body for DoorBody {
         match self {
             Self::Empty => SizeHint::with_exact(0),
             Self::Full(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Self::Message(_) | Self::StatusOk | Self::Stream(_) | Self::Pieces(_) => {
+            Self::Message(_) | Self::StatusOk | Self::Stream(_) | Self::Chunks(_) => {
                 SizeHint::default()
             }
         }
     }
 }
 
-impl meridian_runtime::limits::ResponseBody for DoorBody {
+impl meridian_runtime::limits::ResponseBody for ResponseBody {
     fn buffered_bytes(&self) -> Option<usize> {
         match self {
             Self::Empty | Self::StatusOk => Some(0),
             Self::Full(bytes) | Self::Message(bytes) => Some(bytes.len()),
-            Self::Stream(_) | Self::Pieces(_) => None,
+            Self::Stream(_) | Self::Chunks(_) => None,
         }
     }
 }
 
-impl DoorBody {
+impl ResponseBody {
     fn poll_stream(
         mut self: Pin<&mut Self>,
         mut frames: Frames,
@@ -106,9 +106,9 @@ impl DoorBody {
             return Poll::Pending;
         }
         let trailers = match ready!(polled) {
-            Some(Ok(piece)) => {
+            Some(Ok(chunk)) => {
                 *self = Self::Stream(frames);
-                return Poll::Ready(Some(Ok(Frame::data(piece))));
+                return Poll::Ready(Some(Ok(Frame::data(chunk))));
             }
             Some(Err(failure)) => {
                 let mut trailers = HeaderMap::new();

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use meridian_engine::{Engine, Epoch, LostPosition, Position};
 use meridian_etcd_api::{EtcdError, Method};
-use meridian_home::Facts;
+use meridian_home::ResponseHeader;
 use meridian_keyspace::Revision;
 use meridian_runtime::{TaskGroup, browser::BrowserPolicy, limits::Account};
 use tokio_util::sync::CancellationToken;
@@ -24,29 +24,29 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     ApiConfig, compaction,
     failure::Failure,
-    metadata::{LeaderWanted, ReadTerms, Terms},
-    metrics::Meters,
+    metadata::{LeaderWanted, ReadOptions, CallOptions},
+    metrics::FrontendMetrics,
     wire,
 };
 
 /// One call in so many is timed: a clock read and a histogram cost more than a cached get does.
-const TIMED_CALLS: u32 = 64;
+const LATENCY_SAMPLE_RATE: u32 = 64;
 
 /// What all connections of a door share.
-pub(crate) struct Door {
+pub(crate) struct Frontend {
     pub(crate) engine: Arc<Engine>,
     pub(crate) browsers: BrowserPolicy,
     /// The client URLs that member lists show.
     pub(crate) advertise: Vec<String>,
     pub(crate) api: ApiConfig,
-    pub(crate) compaction: compaction::Checks,
-    pub(crate) meters: Meters,
+    pub(crate) compaction: compaction::CompactionChecks,
+    pub(crate) metrics: FrontendMetrics,
     pub(crate) tasks: TaskGroup,
     /// Cancelled when the door drains: streams end then.
     pub(crate) draining: CancellationToken,
 }
 
-impl Door {
+impl Frontend {
     /// Waits for `work`, though not once the door drains.
     ///
     /// # Errors
@@ -64,7 +64,7 @@ impl Door {
 
 /// One client connection.
 pub(crate) struct Connection {
-    pub(crate) door: Arc<Door>,
+    pub(crate) frontend: Arc<Frontend>,
     /// The common name of the verified client certificate.
     pub(crate) common_name: Option<String>,
     pub(crate) account: Arc<Account>,
@@ -85,21 +85,21 @@ pub(crate) enum Floor {
 }
 
 impl Connection {
-    pub(crate) fn new(door: Arc<Door>, account: Arc<Account>) -> Self {
-        door.meters.connection_opened();
+    pub(crate) fn new(frontend: Arc<Frontend>, account: Arc<Account>) -> Self {
+        frontend.metrics.connection_opened();
         Self {
             common_name: None,
             floor: AtomicI64::new(0),
-            replacements: AtomicU64::new(door.engine.replacements()),
-            epoch: AtomicU64::new(door.engine.epoch().get()),
-            door,
+            replacements: AtomicU64::new(frontend.engine.replacements()),
+            epoch: AtomicU64::new(frontend.engine.epoch().get()),
+            frontend,
             account,
             calls: AtomicU32::new(0),
         }
     }
 
     pub(crate) fn engine(&self) -> &Arc<Engine> {
-        &self.door.engine
+        &self.frontend.engine
     }
 
     /// A restored home may never reach the old floor, and reads would wait for it in vain.
@@ -121,7 +121,7 @@ impl Connection {
         if epoch == now {
             return Floor::At(revision);
         }
-        match self.engine().parted(Position { epoch, revision }) {
+        match self.engine().find_lost(Position { epoch, revision }) {
             Some(lost) => Floor::Lost(lost),
             None => {
                 self.epoch.fetch_max(now.get(), Ordering::AcqRel);
@@ -131,19 +131,19 @@ impl Connection {
     }
 
     /// Its client is told what was lost: from here on it sees the log that goes on.
-    pub(crate) fn go_on_after(&self, lost: &LostPosition) {
-        let good = lost.parted.base.previous();
-        let seen = lost.held.revision.get();
+    pub(crate) fn reset_floor_after_loss(&self, lost: &LostPosition) {
+        let surviving = lost.diverged_at.base.previous();
+        let seen = lost.position.revision.get();
         // Another call may have told it already, and shown more.
         let _ = self
             .floor
-            .compare_exchange(seen, good.get(), Ordering::AcqRel, Ordering::Relaxed);
+            .compare_exchange(seen, surviving.get(), Ordering::AcqRel, Ordering::Relaxed);
         self.epoch
-            .fetch_max(lost.parted.epoch.get(), Ordering::AcqRel);
+            .fetch_max(lost.diverged_at.epoch.get(), Ordering::AcqRel);
     }
 
     /// An answer shows `revision`.
-    pub(crate) fn shown(&self, revision: Revision) {
+    pub(crate) fn raise_floor(&self, revision: Revision) {
         self.reset_floor_after_restore();
         let known = self.epoch.load(Ordering::Acquire) == self.engine().epoch().get();
         if !known && matches!(self.floor(), Floor::Lost(_)) {
@@ -157,15 +157,15 @@ impl Connection {
     }
 
     /// The time, if this call is one of those that are timed.
-    pub(crate) fn clock(&self) -> Option<Instant> {
+    pub(crate) fn sample_time(&self) -> Option<Instant> {
         let call = self.calls.fetch_add(1, Ordering::Relaxed);
-        call.is_multiple_of(TIMED_CALLS).then(Instant::now)
+        call.is_multiple_of(LATENCY_SAMPLE_RATE).then(Instant::now)
     }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.door.meters.connection_closed();
+        self.frontend.metrics.connection_closed();
     }
 }
 
@@ -174,7 +174,7 @@ impl Drop for Connection {
 pub(crate) struct Call<'a> {
     pub(crate) connection: &'a Arc<Connection>,
     pub(crate) method: Method,
-    pub(crate) terms: &'a Terms,
+    pub(crate) options: &'a CallOptions,
     pub(crate) headers: &'a HeaderMap,
 }
 
@@ -189,15 +189,15 @@ impl Call<'_> {
     }
 
     /// The terms of a read whose message says `serializable`.
-    pub(crate) fn read_terms(&self, serializable: bool) -> ReadTerms {
+    pub(crate) fn read_options(&self, serializable: bool) -> ReadOptions {
         match self.connection.floor() {
-            Floor::At(floor) => ReadTerms {
+            Floor::At(floor) => ReadOptions {
                 replica_is_late: self.engine().misses_acknowledged_write(),
-                ..self.terms.of_read(serializable, floor)
+                ..self.options.of_read(serializable, floor)
             },
-            Floor::Lost(lost) => ReadTerms {
+            Floor::Lost(lost) => ReadOptions {
                 lost: Some(lost),
-                ..self.terms.of_read(serializable, Revision::ZERO)
+                ..self.options.of_read(serializable, Revision::ZERO)
             },
         }
     }
@@ -206,11 +206,11 @@ impl Call<'_> {
     ///
     /// # Errors
     /// `context deadline exceeded`, `etcdserver: no leader`.
-    pub(crate) fn check_terms(&self) -> Result<(), Failure> {
-        if self.is_late() {
+    pub(crate) fn check_options(&self) -> Result<(), Failure> {
+        if self.is_past_deadline() {
             return Err(Failure::deadline());
         }
-        match self.terms.leader {
+        match self.options.leader {
             LeaderWanted::Yes if !self.engine().has_leader() => Err(EtcdError::NO_LEADER.into()),
             LeaderWanted::Yes | LeaderWanted::No => Ok(()),
         }
@@ -229,8 +229,8 @@ impl Call<'_> {
     }
 
     /// Whether the client's deadline has passed.
-    pub(crate) fn is_late(&self) -> bool {
-        self.terms
+    pub(crate) fn is_past_deadline(&self) -> bool {
+        self.options
             .deadline
             .is_some_and(|deadline| deadline <= Instant::now())
     }
@@ -239,11 +239,11 @@ impl Call<'_> {
     ///
     /// # Errors
     /// Those of `work`, or that the deadline has passed.
-    pub(crate) async fn in_time<T>(
+    pub(crate) async fn with_deadline<T>(
         &self,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        match self.terms.deadline {
+        match self.options.deadline {
             None => work.await,
             Some(deadline) => tokio::time::timeout_at(deadline.into(), work)
                 .await
@@ -254,20 +254,20 @@ impl Call<'_> {
 
 /// The answer to a unary call.
 #[derive(Debug)]
-pub(crate) struct Answered {
+pub(crate) struct ForwardedReply {
     /// The message with its gRPC prefix.
     pub(crate) frame: Bytes,
-    pub(crate) served: Served,
+    pub(crate) served_by: ServedBy,
 }
 
-impl Answered {
+impl ForwardedReply {
     /// Decodes the response.
     pub(crate) fn decode<M: prost::Message + Default>(&self) -> Result<M, Failure> {
         M::decode(self.frame.slice(wire::PREFIX_BYTES..)).map_err(|_| Failure::malformed_response())
     }
 
     /// Replaces the response.
-    pub(crate) fn with(self, message: &impl prost::Message) -> Self {
+    pub(crate) fn with_message(self, message: &impl prost::Message) -> Self {
         Self {
             frame: wire::framed(message),
             ..self
@@ -277,7 +277,7 @@ impl Answered {
 
 /// Who answered.
 #[derive(Debug)]
-pub(crate) enum Served {
+pub(crate) enum ServedBy {
     /// This gateway, from a replica so old.
     Local {
         /// None while it is not known.
@@ -291,9 +291,9 @@ pub(crate) enum Served {
 }
 
 /// A header's facts for an answer that does not meet the keyspace.
-pub(crate) fn without_revision(facts: Facts) -> Facts {
-    Facts {
+pub(crate) fn without_revision(header: ResponseHeader) -> ResponseHeader {
+    ResponseHeader {
         revision: Revision::ZERO,
-        ..facts
+        ..header
     }
 }

@@ -22,7 +22,7 @@ use prost::Message;
 
 use crate::{
     Peer,
-    call::{Answered, Call, Door, Served, without_revision},
+    call::{ForwardedReply, Call, Frontend, ServedBy, without_revision},
     failure::Failure,
     forward, wire,
 };
@@ -34,49 +34,49 @@ use crate::{
 pub(crate) async fn members_if_allowed(
     call: &Call<'_>,
     message: Bytes,
-) -> Result<Answered, Failure> {
+) -> Result<ForwardedReply, Failure> {
     let allowed = forward::unary(call, message).await?;
-    Ok(Answered {
-        served: allowed.served,
+    Ok(ForwardedReply {
+        served_by: allowed.served_by,
         ..members(call)
     })
 }
 
 /// Whether a client may see the member list is for the home to say.
 pub(crate) fn asks_home(call: &Call<'_>) -> bool {
-    call.engine().mode() == Mode::Forwarding
+    call.engine().mode() == Mode::Authorizing
 }
 
 /// The member list; its header has no revision, as etcd's has none.
-pub(crate) fn members(call: &Call<'_>) -> Answered {
-    let door = &call.connection.door;
-    let facts = without_revision(door.engine.facts());
+pub(crate) fn members(call: &Call<'_>) -> ForwardedReply {
+    let frontend = &call.connection.frontend;
+    let fields = without_revision(frontend.engine.header());
     let header = ResponseHeader {
-        cluster_id: facts.cluster_id,
-        member_id: facts.member_id,
-        revision: facts.revision.get(),
-        raft_term: facts.raft_term,
+        cluster_id: fields.cluster_id,
+        member_id: fields.member_id,
+        revision: fields.revision.get(),
+        raft_term: fields.raft_term,
     };
     let response = MemberListResponse {
         header: Some(header),
-        members: gateways(door),
+        members: gateways(frontend),
     };
-    let served = Served::Local {
-        staleness: door.engine.staleness(),
+    let served_by = ServedBy::Local {
+        staleness: frontend.engine.staleness(),
     };
-    Answered {
+    ForwardedReply {
         frame: wire::framed(&response),
-        served,
+        served_by,
     }
 }
 
 /// The region's gateways, this one included, sorted by id.
-fn gateways(door: &Door) -> Vec<Member> {
+fn gateways(frontend: &Frontend) -> Vec<Member> {
     let own = Peer {
-        name: door.engine.node().to_owned(),
-        urls: door.advertise.clone(),
+        name: frontend.engine.node().to_owned(),
+        urls: frontend.advertise.clone(),
     };
-    let peers = (door.api.peers)().into_iter().filter_map(|mut peer| {
+    let peers = (frontend.api.peers)().into_iter().filter_map(|mut peer| {
         peer.urls
             .retain(|url| own.urls.iter().any(|own| can_replace(url, own)));
         (!peer.urls.is_empty()).then_some(peer)
@@ -110,14 +110,14 @@ fn can_replace(url: &str, own: &str) -> bool {
 }
 
 /// The key that holds the name of the region's nominal leader. Only `MoveLeader` writes it.
-fn leader_key(door: &Door) -> String {
-    format!("meridian/v1/leader/{}", door.engine.region())
+fn leader_key(frontend: &Frontend) -> String {
+    format!("meridian/v1/leader/{}", frontend.engine.region())
 }
 
-fn leader(door: &Door) -> u64 {
-    let members = gateways(door);
-    let chosen = door.engine.replica().and_then(|replica| {
-        let key = leader_key(door);
+fn leader(frontend: &Frontend) -> u64 {
+    let members = gateways(frontend);
+    let chosen = frontend.engine.replica().and_then(|replica| {
+        let key = leader_key(frontend);
         let record = replica.read(|keyspace| keyspace.get(key.as_bytes()).cloned())?;
         members
             .iter()
@@ -127,19 +127,19 @@ fn leader(door: &Door) -> u64 {
 }
 
 /// Answers `Maintenance.Status`. The leader is zero while the home has none.
-pub(crate) async fn status(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
-    let answered = forward::unary(call, message).await?;
-    let mut status: StatusResponse = answered.decode()?;
+pub(crate) async fn status(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
+    let response = forward::unary(call, message).await?;
+    let mut status: StatusResponse = response.decode()?;
     if status.leader != 0 {
-        status.leader = leader(&call.connection.door);
+        status.leader = leader(&call.connection.frontend);
     }
     status.raft_term = call.engine().observe_term(status.raft_term);
     status.is_learner = false;
-    Ok(answered.with(&status))
+    Ok(response.with_message(&status))
 }
 
 /// Answers `Maintenance.MoveLeader`.
-pub(crate) async fn move_leader(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
+pub(crate) async fn move_leader(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
     let request =
         MoveLeaderRequest::decode(message.clone()).map_err(|error| Failure::unmarshal(&error))?;
     // The home checks the client's permission first, and then rejects a gateway's id.
@@ -150,18 +150,18 @@ pub(crate) async fn move_leader(call: &Call<'_>, message: Bytes) -> Result<Answe
         {
             failure
         }
-        outcome => return outcome,
+        result => return result,
     };
-    let door = &call.connection.door;
-    let target = gateways(door)
+    let frontend = &call.connection.frontend;
+    let target = gateways(frontend)
         .into_iter()
         .find(|member| member.id == request.target_id);
     let put = PutRequest {
-        key: leader_key(door).into(),
+        key: leader_key(frontend).into(),
         value: target.ok_or(rejected)?.name.into(),
         ..Default::default()
     };
-    let answered =
+    let response =
         forward::unary(&call.with_method(Method::KvPut), put.encode_to_vec().into()).await?;
-    Ok(answered.with(&MoveLeaderResponse::default()))
+    Ok(response.with_message(&MoveLeaderResponse::default()))
 }

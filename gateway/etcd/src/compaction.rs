@@ -20,7 +20,7 @@ use meridian_etcd_api::{
     EtcdError, Method,
     etcdserverpb::{RangeRequest, WatchRequest, watch_request::RequestUnion},
 };
-use meridian_home::{Call as HomeCall, CallError, FollowError};
+use meridian_home::{Call as HomeCall, CallError, WatchError};
 use meridian_keyspace::KeySpan;
 use parking_lot::Mutex;
 use prost::Message;
@@ -28,7 +28,7 @@ use tokio::time::{sleep, timeout};
 use tonic::metadata::MetadataMap;
 
 use crate::{
-    call::{Answered, Call, Door, Served},
+    call::{ForwardedReply, Call, Frontend, ServedBy},
     failure::Failure,
     metadata,
     stream::Requests,
@@ -46,7 +46,7 @@ const LOWEST_KEY: Bytes = Bytes::from_static(&[0]);
 
 /// The state of the periodic check.
 #[derive(Default)]
-pub(crate) struct Checks {
+pub(crate) struct CompactionChecks {
     needs_credentials: AtomicBool,
     last_by_client: Mutex<Option<Instant>>,
     /// Held while the compacted revision is looked up, which takes a new connection to etcd.
@@ -54,9 +54,9 @@ pub(crate) struct Checks {
 }
 
 /// Whether the calling client has to run the periodic check now.
-fn take_turn(door: &Door) -> bool {
-    let checks = &door.compaction;
-    if !checks.needs_credentials.load(Ordering::Relaxed) || !door.engine.has_leader() {
+fn take_turn(frontend: &Frontend) -> bool {
+    let checks = &frontend.compaction;
+    if !checks.needs_credentials.load(Ordering::Relaxed) || !frontend.engine.has_leader() {
         return false;
     }
     let mut last = checks.last_by_client.lock();
@@ -68,12 +68,12 @@ fn take_turn(door: &Door) -> bool {
 }
 
 /// Runs the periodic check until the port drains.
-pub(crate) async fn poll(door: Arc<Door>) {
+pub(crate) async fn poll(frontend: Arc<Frontend>) {
     let polling = async {
         loop {
-            let checked = check(&door, &LOWEST_KEY, MetadataMap::new(), true).await;
-            let rejected = checked.is_err_and(|error| error.means_auth_required());
-            door.compaction
+            let checked = check(&frontend, &LOWEST_KEY, MetadataMap::new(), true).await;
+            let rejected = checked.is_err_and(|error| error.is_auth_required());
+            frontend.compaction
                 .needs_credentials
                 .store(rejected, Ordering::Relaxed);
             sleep(if rejected {
@@ -84,7 +84,7 @@ pub(crate) async fn poll(door: Arc<Door>) {
             .await;
         }
     };
-    door.draining.run_until_cancelled(polling).await;
+    frontend.draining.run_until_cancelled(polling).await;
 }
 
 /// Runs a read of an explicit revision concurrently with [`refresh`]. Repeats the read if the replica
@@ -94,33 +94,33 @@ pub(crate) async fn checked<F>(
     key: &Bytes,
     serializable: bool,
     read: impl Fn() -> F,
-) -> Result<Answered, Failure>
+) -> Result<ForwardedReply, Failure>
 where
-    F: Future<Output = Result<Answered, Failure>>,
+    F: Future<Output = Result<ForwardedReply, Failure>>,
 {
-    let (compacted, answered) = join(refresh(call, key, serializable), read()).await;
-    match answered? {
-        Answered {
-            served: Served::Local { .. },
+    let (compacted, response) = join(refresh(call, key, serializable), read()).await;
+    match response? {
+        ForwardedReply {
+            served_by: ServedBy::Local { .. },
             ..
         } if compacted => read().await,
-        answered => Ok(answered),
+        response => Ok(response),
     }
 }
 
 /// Checks for a compaction if the read's level requires it. Returns whether there was a new one.
 pub(crate) async fn refresh(call: &Call<'_>, key: &Bytes, serializable: bool) -> bool {
-    let linearizable = call.read_terms(serializable).level == Level::Linearizable;
-    if !linearizable && !take_turn(&call.connection.door) {
+    let linearizable = call.read_options(serializable).level == Level::Linearizable;
+    if !linearizable && !take_turn(&call.connection.frontend) {
         return false;
     }
     let checking = check(
-        &call.connection.door,
+        &call.connection.frontend,
         key,
         metadata::to_home(call.headers),
         !linearizable,
     );
-    let checked = call.in_time(async {
+    let checked = call.with_deadline(async {
         let _slot = crate::auth::throttle(call).await;
         Ok(checking.await?)
     });
@@ -130,21 +130,21 @@ pub(crate) async fn refresh(call: &Call<'_>, key: &Bytes, serializable: bool) ->
 /// Runs the periodic check, if it is this client's turn, before each watch that starts in the past.
 pub(crate) fn before_watches(call: &Call<'_>, requests: Requests) -> Requests {
     let client = Arc::new((
-        Arc::clone(&call.connection.door),
+        Arc::clone(&call.connection.frontend),
         metadata::to_home(call.headers),
     ));
     let checked = requests.and_then(move |message| {
         let client = Arc::clone(&client);
         async move {
-            let (door, metadata) = &*client;
+            let (frontend, metadata) = &*client;
             if let Ok(request) = WatchRequest::decode(message.clone())
                 && let Some(RequestUnion::CreateRequest(create)) = request.request_union
-                && (1..door.engine.revision().get()).contains(&create.start_revision)
-                && take_turn(door)
+                && (1..frontend.engine.revision().get()).contains(&create.start_revision)
+                && take_turn(frontend)
             {
                 let key = create.key.max(LOWEST_KEY);
                 // If the check fails, the watch still gets complete history.
-                let _ = Box::pin(check(door, &key, metadata.clone(), true)).await;
+                let _ = Box::pin(check(frontend, &key, metadata.clone(), true)).await;
             }
             Ok(message)
         }
@@ -154,18 +154,18 @@ pub(crate) fn before_watches(call: &Call<'_>, requests: Requests) -> Requests {
 
 /// Compacts the replica as far as the home is compacted. Returns whether that removed any history.
 async fn check(
-    door: &Door,
+    frontend: &Frontend,
     key: &Bytes,
     metadata: MetadataMap,
     serializable: bool,
 ) -> Result<bool, CallError> {
-    let engine = &door.engine;
+    let engine = &frontend.engine;
     let Some(replica) = engine.replica() else {
         return Ok(false);
     };
     let oldest = replica.read(|keyspace| keyspace.floor());
     let home = || (engine.epoch(), *engine.home_replaced().borrow());
-    let asked = home();
+    let before = home();
     let read = RangeRequest {
         key: key.clone(),
         revision: oldest.get(),
@@ -178,30 +178,30 @@ async fn check(
         ..HomeCall::new(Method::KvRange, read.encode_to_vec().into())
     };
     let mut lookup = None;
-    let asking = async {
+    let checking = async {
         match engine.forward(read).await {
             Err(error) if error.message == EtcdError::COMPACTED.message() => {}
-            outcome => return outcome.map(drop).map_err(FollowError::Call),
+            result => return result.map(drop).map_err(WatchError::Call),
         }
-        lookup = Some(door.compaction.lookup.lock().await);
+        lookup = Some(frontend.compaction.lookup.lock().await);
         let compacted = replica.read(|keyspace| keyspace.compacted());
         if compacted > oldest {
-            return Err(FollowError::Compacted { compacted });
+            return Err(WatchError::Compacted { compacted });
         }
         // etcd names the compacted revision only when it cancels a watch.
         let mut changes = engine
             .home()
-            .follow_range(KeySpan::single(key).to_owned(), oldest)
+            .watch_range(KeySpan::single(key).to_owned(), oldest)
             .await?;
         while changes.try_next().await?.is_some() {}
         Ok(())
     };
-    let checked = match timeout(CHECK_TIMEOUT, asking).await {
-        Ok(Err(FollowError::Compacted { compacted })) if home() == asked => {
+    let checked = match timeout(CHECK_TIMEOUT, checking).await {
+        Ok(Err(WatchError::Compacted { compacted })) if home() == before => {
             engine.note_compaction(compacted);
             Ok(true)
         }
-        Ok(Err(FollowError::Call(error))) => Err(error),
+        Ok(Err(WatchError::Call(error))) => Err(error),
         Ok(_) | Err(_) => Ok(false),
     };
     drop(lookup);

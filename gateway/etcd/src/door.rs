@@ -26,10 +26,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     ApiConfig, authority,
-    body::DoorBody,
-    call::{Connection, Door},
+    body::ResponseBody,
+    call::{Connection, Frontend},
     compaction, grpc, json,
-    metrics::{DoorStatus, Meters},
+    metrics::{FrontendStatus, FrontendMetrics},
 };
 
 /// Calls at one time on one connection. A clientv3 puts all its watches on one connection: etcd's
@@ -57,10 +57,10 @@ const PING_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long an HTTP/1.1 client may take for a request's headers.
-const HEADER_DEADLINE: Duration = Duration::from_secs(30);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a door is told.
-pub struct DoorConfig {
+pub struct FrontendConfig {
     /// The limits on clients, shared with the other frontends.
     pub limiter: Arc<Limiter>,
     /// The port, bound already.
@@ -76,16 +76,16 @@ pub struct DoorConfig {
 }
 
 /// A door that is open.
-pub struct DoorHandle {
-    door: Arc<Door>,
+pub struct FrontendHandle {
+    frontend: Arc<Frontend>,
     acceptor: Acceptor,
     connections: Arc<Counters>,
     tasks: TaskGroup,
 }
 
 /// Opens the door.
-pub fn serve(config: DoorConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> DoorHandle {
-    let DoorConfig {
+pub fn serve(config: FrontendConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> FrontendHandle {
+    let FrontendConfig {
         limiter,
         listener,
         tls,
@@ -94,19 +94,19 @@ pub fn serve(config: DoorConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> Door
         api,
     } = config;
     let tasks = tasks.child("etcd-door");
-    let door = Arc::new(Door {
+    let frontend = Arc::new(Frontend {
         engine,
         browsers,
         advertise,
         api,
-        compaction: compaction::Checks::default(),
-        meters: Meters::new(),
+        compaction: compaction::CompactionChecks::default(),
+        metrics: FrontendMetrics::new(),
         tasks: tasks.child("calls"),
         draining: CancellationToken::new(),
     });
-    tasks.spawn("compactions", compaction::poll(Arc::clone(&door)));
+    tasks.spawn("compactions", compaction::poll(Arc::clone(&frontend)));
     let http = Arc::new(http());
-    let of_connections = Arc::clone(&door);
+    let of_connections = Arc::clone(&frontend);
     let acceptor = accept::serve_clients(
         "connections",
         listener,
@@ -118,24 +118,24 @@ pub fn serve(config: DoorConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> Door
         },
     );
     let connections = Arc::clone(acceptor.counters());
-    DoorHandle {
-        door,
+    FrontendHandle {
+        frontend,
         acceptor,
         connections,
         tasks,
     }
 }
 
-impl DoorHandle {
+impl FrontendHandle {
     /// The counters now.
-    pub fn status(&self) -> DoorStatus {
+    pub fn status(&self) -> FrontendStatus {
         self.reader().status()
     }
 
     /// A handle that reads the counters, and outlives the drain.
-    pub fn reader(&self) -> DoorReader {
-        DoorReader {
-            door: Arc::clone(&self.door),
+    pub fn reader(&self) -> StatusReader {
+        StatusReader {
+            frontend: Arc::clone(&self.frontend),
             connections: Arc::clone(&self.connections),
         }
     }
@@ -143,7 +143,7 @@ impl DoorHandle {
     /// Closes the port, ends the streams, lets calls in flight finish until `deadline` from now,
     /// and aborts the rest.
     pub async fn drain(self, deadline: Duration) -> StopReport {
-        self.door.draining.cancel();
+        self.frontend.draining.cancel();
         let report = self.acceptor.drain(deadline).await;
         // What the connections left behind: calls whose outcome the engine must learn of.
         let mut rest = self.tasks.stop(deadline).await;
@@ -155,18 +155,18 @@ impl DoorHandle {
 
 /// Reads a door's counters.
 #[derive(Clone)]
-pub struct DoorReader {
-    door: Arc<Door>,
+pub struct StatusReader {
+    frontend: Arc<Frontend>,
     connections: Arc<Counters>,
 }
 
-impl DoorReader {
+impl StatusReader {
     /// The counters now.
-    pub fn status(&self) -> DoorStatus {
-        DoorStatus {
+    pub fn status(&self) -> FrontendStatus {
+        FrontendStatus {
             connections: self.connections.open(),
             connections_refused: self.connections.refused(),
-            ..self.door.meters.status()
+            ..self.frontend.metrics.status()
         }
     }
 }
@@ -178,7 +178,7 @@ fn http() -> Http {
     builder
         .http1()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_DEADLINE)
+        .header_read_timeout(HEADER_TIMEOUT)
         // Otherwise a client that disconnects from a quiet watch or a lock would never be noticed.
         .half_close(false)
         .max_buf_size(HEADER_BYTES_MAX as usize)
@@ -213,13 +213,13 @@ async fn connect(
     } = accepted;
     tls::serve(tls.as_deref(), stream, |stream, common_name| {
         connection.common_name = common_name;
-        speak(stream, http, Arc::new(connection), draining)
+        serve_connection(stream, http, Arc::new(connection), draining)
     })
     .await;
 }
 
 /// Serves one connection until the client leaves or, once the door drains, its last call is done.
-async fn speak<S>(
+async fn serve_connection<S>(
     stream: S,
     http: Arc<Http>,
     connection: Arc<Connection>,
@@ -229,7 +229,7 @@ async fn speak<S>(
 {
     let service = service_fn(move |request| {
         let shared = Arc::clone(&connection);
-        let handle = move |request| answer(shared, request);
+        let handle = move |request| handle_request(shared, request);
         limits::serve(
             &connection.account,
             request,
@@ -254,16 +254,16 @@ async fn speak<S>(
 
 /// Not an `async fn`, so that the request is kept but once, in parts: the future of a call is moved
 /// several times before it runs.
-fn answer(
+fn handle_request(
     connection: Arc<Connection>,
     request: Request<Incoming>,
-) -> impl Future<Output = Response<DoorBody>> {
+) -> impl Future<Output = Response<ResponseBody>> {
     let (parts, body) = request.into_parts();
     async move {
         if grpc::is_grpc(parts.version, &parts.headers) {
-            grpc::answer(&connection, &parts, body).await
+            grpc::handle(&connection, &parts, body).await
         } else {
-            Box::pin(json::answer(connection, parts, body)).await
+            Box::pin(json::handle(connection, parts, body)).await
         }
     }
 }

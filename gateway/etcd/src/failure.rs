@@ -135,7 +135,7 @@ impl From<ReadError> for Unread {
         match error {
             ReadError::Compacted { compacted: _ } => Self::Failed(EtcdError::COMPACTED.into()),
             ReadError::Future { current: _ } => Self::Failed(EtcdError::FUTURE_REVISION.into()),
-            ReadError::Forgotten { floor: _ } => Self::AskHome,
+            ReadError::Evicted { floor: _ } => Self::AskHome,
         }
     }
 }

@@ -3,15 +3,15 @@
 //! Invariant: a call is sent at most once, whatever its outcome.
 
 use bytes::{Buf, Bytes};
-use meridian_etcd_api::{EtcdError, Method, etcdserverpb::ResponseHeader};
-use meridian_home::{Call as HomeCall, CallError, Facts, Replies, Reply, StreamCall};
+use meridian_etcd_api::{EtcdError, Method, etcdserverpb::ResponseHeader as WireHeader};
+use meridian_home::{Call as HomeCall, CallError, ResponseHeader, Replies, Reply, StreamCall};
 use meridian_keyspace::Revision;
 use meridian_runtime::limits::{self, Resource, ResponseKind};
 use prost::Message;
 use tokio::sync::oneshot;
 
 use crate::{
-    call::{Answered, Call, Connection, Served},
+    call::{ForwardedReply, Call, Connection, ServedBy},
     failure::Failure,
     metadata, read,
     stream::Requests,
@@ -22,9 +22,9 @@ use crate::{
 ///
 /// # Errors
 /// The home's, or a fault on the way.
-pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
-    let reply = call.in_time(send_within_limits(call, message)).await?;
-    Ok(answered(call, reply).await)
+pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
+    let reply = call.with_deadline(send_within_limits(call, message)).await?;
+    Ok(into_reply(call, reply).await)
 }
 
 async fn send_within_limits(call: &Call<'_>, message: Bytes) -> Result<Reply, Failure> {
@@ -40,7 +40,7 @@ async fn send_within_limits(call: &Call<'_>, message: Bytes) -> Result<Reply, Fa
     };
     let sent = std::pin::pin!(call.engine().forward(home_call(call, message)));
     match limits::meter_upstream(kind, sent).await {
-        Ok(outcome) => Ok(outcome?),
+        Ok(result) => Ok(result?),
         Err(exceeded) => Err(crate::limits::response_dropped(call.method, exceeded)),
     }
 }
@@ -49,7 +49,7 @@ async fn send_within_limits(call: &Call<'_>, message: Bytes) -> Result<Reply, Fa
 ///
 /// # Errors
 /// As [`unary`].
-pub(crate) async fn noted(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
+pub(crate) async fn noted(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
     let (tell, told) = oneshot::channel();
     let engine = call.engine().clone();
     let sent = home_call(call, message.clone());
@@ -59,10 +59,10 @@ pub(crate) async fn noted(call: &Call<'_>, message: Bytes) -> Result<Answered, F
         account.charge(Resource::HomeStreams, 1)?,
         account.charge(Resource::RequestBytes, message.len())?,
     );
-    call.connection.door.tasks.spawn("noted call", async move {
+    call.connection.frontend.tasks.spawn("noted call", async move {
         let _charges = charges;
-        let outcome = engine.forward(sent).await;
-        match &outcome {
+        let result = engine.forward(sent).await;
+        match &result {
             Ok(_) => note(&engine, &message),
             // Somebody else has compacted it: the same news.
             Err(error) if error.message == EtcdError::COMPACTED.message() => {
@@ -71,11 +71,11 @@ pub(crate) async fn noted(call: &Call<'_>, message: Bytes) -> Result<Answered, F
             Err(_) => {}
         }
         // The client may be gone.
-        let _ = tell.send(outcome);
+        let _ = tell.send(result);
     });
-    let outcome = call.in_time(async { Ok(told.await) }).await?;
-    let reply = outcome.unwrap_or_else(|_| Err(stopped()))?;
-    Ok(answered(call, reply).await)
+    let result = call.with_deadline(async { Ok(told.await) }).await?;
+    let reply = result.unwrap_or_else(|_| Err(stopped()))?;
+    Ok(into_reply(call, reply).await)
 }
 
 fn note(engine: &meridian_engine::Engine, compaction: &[u8]) {
@@ -86,7 +86,7 @@ fn note(engine: &meridian_engine::Engine, compaction: &[u8]) {
 }
 
 fn stopped() -> CallError {
-    CallError::refused(EtcdError::STOPPED.into())
+    CallError::rejected(EtcdError::STOPPED.into())
 }
 
 /// Opens a streaming call at home.
@@ -105,7 +105,7 @@ pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> Result<Replie
             .boxed(),
     };
     let opened = call.engine().forward_stream(sent);
-    call.in_time(async { opened.await.map_err(Failure::from) })
+    call.with_deadline(async { opened.await.map_err(Failure::from) })
         .await
 }
 
@@ -114,21 +114,21 @@ fn home_call(call: &Call<'_>, message: Bytes) -> HomeCall {
         method: call.method,
         metadata: metadata::to_home(call.headers),
         message,
-        deadline: call.terms.deadline,
+        deadline: call.options.deadline,
     }
 }
 
-async fn answered(call: &Call<'_>, reply: Reply) -> Answered {
+async fn into_reply(call: &Call<'_>, reply: Reply) -> ForwardedReply {
     if call.method.is_write()
         && let Some(revision) = header_revision(&reply.message)
     {
         call.engine()
-            .acknowledge(revision, call.terms.deadline)
+            .acknowledge(revision, call.options.deadline)
             .await;
     }
-    Answered {
+    ForwardedReply {
         frame: present(call.connection, &reply.message),
-        served: Served::Home {
+        served_by: ServedBy::Home {
             metadata: metadata::from_home(reply.metadata),
         },
     }
@@ -138,29 +138,29 @@ async fn answered(call: &Call<'_>, reply: Reply) -> Answered {
 pub(crate) fn present(connection: &Connection, message: &[u8]) -> Bytes {
     let mut body = message;
     let header = match field(&mut body) {
-        Some((1, Value::Slice(header))) => ResponseHeader::decode(header).ok(),
+        Some((1, Value::Slice(header))) => WireHeader::decode(header).ok(),
         Some(_) | None => None,
     };
     let Some(header) = header.filter(|header| header.member_id != 0) else {
         return wire::framed_bytes(message);
     };
     let engine = connection.engine();
-    let facts = Facts {
+    let fields = ResponseHeader {
         cluster_id: header.cluster_id,
-        member_id: engine.facts().member_id,
+        member_id: engine.header().member_id,
         raft_term: engine.observe_term(header.raft_term),
         revision: Revision::new(header.revision),
     };
-    connection.shown(facts.revision);
-    let mut answer = wire::Answer::with_capacity(body.len());
+    connection.raise_floor(fields.revision);
+    let mut answer = wire::ResponseBuilder::with_capacity(body.len());
     answer.body().extend_from_slice(body);
-    answer.finish(&facts)
+    answer.finish(&fields)
 }
 
 /// As [`present`], for a piece of a `RangeStream`, which wraps a range response.
 pub(crate) fn present_piece(connection: &Connection, message: &[u8]) -> Bytes {
     let inner = present(connection, slice_field(message, 1).unwrap_or_default());
-    read::piece(&inner[wire::PREFIX_BYTES..])
+    read::frame_chunk(&inner[wire::PREFIX_BYTES..])
 }
 
 /// The revision in an answer's header: field 3 of field 1, in every answer of etcd's.

@@ -23,7 +23,7 @@ pub(crate) struct Messages<B> {
     encoding: Encoding,
     limit: usize,
     /// What has arrived and was not handed out.
-    arrived: Bytes,
+    buffer: Bytes,
     state: Reading,
 }
 
@@ -43,7 +43,7 @@ where
             body,
             encoding,
             limit: MESSAGE_BYTES_MAX,
-            arrived: Bytes::new(),
+            buffer: Bytes::new(),
             state: Reading::Open,
         }
     }
@@ -57,7 +57,7 @@ where
     ///
     /// # Errors
     /// No message, or a broken one.
-    pub(crate) async fn only(&mut self) -> Result<Bytes, Failure> {
+    pub(crate) async fn single(&mut self) -> Result<Bytes, Failure> {
         let message = self.next().await?;
         let message = message.ok_or_else(|| Failure::new(Code::Unknown, "EOF"))?;
         while self.skip().await? {}
@@ -89,7 +89,7 @@ where
 
     /// Cuts a message off what has arrived, if it holds a whole one.
     fn take(&mut self) -> Result<Option<Bytes>, Failure> {
-        let Some(prefix) = self.arrived.first_chunk::<PREFIX_BYTES>() else {
+        let Some(prefix) = self.buffer.first_chunk::<PREFIX_BYTES>() else {
             return Ok(None);
         };
         let [flag, len @ ..] = *prefix;
@@ -100,14 +100,14 @@ where
             let text = format!("grpc: received message larger than max ({len} vs. {limit})");
             return Err(Failure::new(Code::ResourceExhausted, text));
         }
-        if self.arrived.len() < PREFIX_BYTES + len {
+        if self.buffer.len() < PREFIX_BYTES + len {
             return Ok(None);
         }
-        self.arrived.advance(PREFIX_BYTES);
-        let message = self.arrived.split_to(len);
-        if self.arrived.len() < len {
+        self.buffer.advance(PREFIX_BYTES);
+        let message = self.buffer.split_to(len);
+        if self.buffer.len() < len {
             // A short remainder must not keep the buffer of a large message alive.
-            self.arrived = Bytes::copy_from_slice(&self.arrived);
+            self.buffer = Bytes::copy_from_slice(&self.buffer);
         }
         match flag {
             0 => Ok(Some(message)),
@@ -117,30 +117,30 @@ where
 
     /// Adds the next piece of the body to what has arrived.
     async fn read_more(&mut self) -> Result<(), Failure> {
-        let Some(piece) = self.piece().await? else {
+        let Some(chunk) = self.next_chunk().await? else {
             self.state = Reading::Ended;
             return Ok(());
         };
-        meridian_runtime::limits::add_request_bytes(piece.len())?;
-        if self.arrived.is_empty() {
-            self.arrived = piece;
+        meridian_runtime::limits::add_request_bytes(chunk.len())?;
+        if self.buffer.is_empty() {
+            self.buffer = chunk;
             return Ok(());
         }
-        let before = std::mem::take(&mut self.arrived);
+        let before = std::mem::take(&mut self.buffer);
         let mut joined = before
             .try_into_mut()
             .unwrap_or_else(|shared| BytesMut::from(&shared[..]));
-        joined.extend_from_slice(&piece);
-        self.arrived = joined.freeze();
+        joined.extend_from_slice(&chunk);
+        self.buffer = joined.freeze();
         Ok(())
     }
 
     /// Reads and drops one piece; whether there was one.
     async fn skip(&mut self) -> Result<bool, Failure> {
-        Ok(self.state == Reading::Open && self.piece().await?.is_some())
+        Ok(self.state == Reading::Open && self.next_chunk().await?.is_some())
     }
 
-    async fn piece(&mut self) -> Result<Option<Bytes>, Failure> {
+    async fn next_chunk(&mut self) -> Result<Option<Bytes>, Failure> {
         if self.body.is_end_stream() {
             return Ok(None);
         }
@@ -150,8 +150,8 @@ where
                 None => return Ok(None),
                 Some(Err(_)) => return Err(Failure::new(Code::Cancelled, "context canceled")),
                 Some(Ok(frame)) => {
-                    if let Ok(piece) = frame.into_data() {
-                        return Ok(Some(piece));
+                    if let Ok(chunk) = frame.into_data() {
+                        return Ok(Some(chunk));
                     }
                 }
             }
@@ -159,7 +159,7 @@ where
     }
 
     fn ended(&mut self) -> Result<Option<Bytes>, Failure> {
-        let rest = self.arrived.len();
+        let rest = self.buffer.len();
         if rest == 0 {
             return Ok(None);
         }
@@ -173,7 +173,7 @@ where
 
     fn fail(&mut self, failure: Failure) -> Failure {
         self.state = Reading::Failed;
-        self.arrived = Bytes::new();
+        self.buffer = Bytes::new();
         failure
     }
 }

@@ -16,13 +16,13 @@ use meridian_etcd_api::{Method, Shape};
 use tonic::Code;
 
 use crate::{
-    body::DoorBody,
-    call::{Answered, Call, Connection, Served},
+    body::ResponseBody,
+    call::{ForwardedReply, Call, Connection, ServedBy},
     failure::Failure,
     frame::Messages,
     health,
-    metadata::Terms,
-    stream::{self, Opened, Requests},
+    metadata::CallOptions,
+    stream::{self, ReplyStream, Requests},
     unary,
 };
 
@@ -56,23 +56,23 @@ pub(crate) fn is_grpc(version: http::Version, headers: &HeaderMap) -> bool {
 }
 
 /// Answers one call.
-pub(crate) async fn answer<B>(
+pub(crate) async fn handle<B>(
     connection: &Arc<Connection>,
     parts: &Parts,
     body: B,
-) -> Response<DoorBody>
+) -> Response<ResponseBody>
 where
     B: Body<Data = Bytes> + Send + Unpin + 'static,
 {
     let before = connection.engine().epoch();
-    let outcome = match Method::from_path(parts.uri.path()) {
+    let result = match Method::from_path(parts.uri.path()) {
         Some(method) if parts.method == HttpMethod::POST => {
             serve(connection, method, parts, body).await
         }
         Some(_) | None => Box::pin(serve_other(connection, parts, body)).await,
     };
     let content_type = content_type(&parts.headers);
-    match outcome {
+    match result {
         Ok(mut response) => {
             let headers = response.headers_mut();
             headers.insert(header::CONTENT_TYPE, content_type);
@@ -88,22 +88,22 @@ async fn serve<B>(
     method: Method,
     parts: &Parts,
     body: B,
-) -> Result<Response<DoorBody>, Failure>
+) -> Result<Response<ResponseBody>, Failure>
 where
     B: Body<Data = Bytes> + Send + Unpin + 'static,
 {
-    let terms = Terms::of(&parts.headers)?;
+    let options = CallOptions::parse(&parts.headers)?;
     let call = Call {
         connection,
         method,
-        terms: &terms,
+        options: &options,
         headers: &parts.headers,
     };
-    let mut messages = Messages::new(body, terms.encoding);
+    let mut messages = Messages::new(body, options.encoding);
     match method.shape() {
         Shape::Unary => {
-            messages.set_limit(connection.door.api.max_message_bytes());
-            let message = messages.only().await?;
+            messages.set_limit(connection.frontend.api.max_message_bytes());
+            let message = messages.single().await?;
             Ok(one_message(unary::answer(&call, message).await?))
         }
         Shape::ServerStream | Shape::Bidi => {
@@ -113,9 +113,9 @@ where
     }
 }
 
-async fn open(call: &Call<'_>, requests: Requests) -> Result<Response<DoorBody>, Failure> {
-    let Opened { frames, served } = stream::open(call, requests).await?;
-    Ok(respond(served, DoorBody::Stream(frames)))
+async fn open(call: &Call<'_>, requests: Requests) -> Result<Response<ResponseBody>, Failure> {
+    let ReplyStream { frames, served_by } = stream::open(call, requests).await?;
+    Ok(respond(served_by, ResponseBody::Stream(frames)))
 }
 
 /// What is no method of etcd's: the health service, and what does not exist.
@@ -123,39 +123,39 @@ async fn serve_other<B>(
     connection: &Arc<Connection>,
     parts: &Parts,
     body: B,
-) -> Result<Response<DoorBody>, Failure>
+) -> Result<Response<ResponseBody>, Failure>
 where
     B: Body<Data = Bytes> + Send + Unpin + 'static,
 {
     if parts.method != HttpMethod::POST {
         return Ok(wrong_http_method(&parts.method));
     }
-    let terms = Terms::of(&parts.headers)?;
+    let options = CallOptions::parse(&parts.headers)?;
     let engine = connection.engine();
-    let door = &connection.door;
-    let mut messages = Messages::new(body, terms.encoding);
+    let frontend = &connection.frontend;
+    let mut messages = Messages::new(body, options.encoding);
     match parts.uri.path() {
         health::CHECK => {
-            let frame = health::check(engine, &messages.only().await?)?;
-            let served = Served::Local {
+            let frame = health::check(engine, &messages.single().await?)?;
+            let served_by = ServedBy::Local {
                 staleness: engine.staleness(),
             };
-            Ok(one_message(Answered { frame, served }))
+            Ok(one_message(ForwardedReply { frame, served_by }))
         }
         health::WATCH => {
-            let message = door.unless_draining(messages.only()).await?;
-            let frames = health::watch(engine, &door.draining, &message)?;
-            let served = Served::Local {
+            let message = frontend.unless_draining(messages.single()).await?;
+            let frames = health::watch(engine, &frontend.draining, &message)?;
+            let served_by = ServedBy::Local {
                 staleness: engine.staleness(),
             };
-            Ok(respond(served, DoorBody::Stream(frames)))
+            Ok(respond(served_by, ResponseBody::Stream(frames)))
         }
-        path => Err(unknown(path)),
+        path => Err(unknown_path(path)),
     }
 }
 
 /// grpc-go's words for a path that is nothing here.
-fn unknown(path: &str) -> Failure {
+fn unknown_path(path: &str) -> Failure {
     let Some((service, method)) = path
         .strip_prefix('/')
         .and_then(|name| name.rsplit_once('/'))
@@ -177,7 +177,7 @@ fn unknown(path: &str) -> Failure {
     Failure::new(Code::Unimplemented, text)
 }
 
-fn wrong_http_method(method: &HttpMethod) -> Response<DoorBody> {
+fn wrong_http_method(method: &HttpMethod) -> Response<ResponseBody> {
     let text = format!(
         "Received a HEADERS frame with :method {:?} which should be POST",
         method.as_str()
@@ -188,22 +188,22 @@ fn wrong_http_method(method: &HttpMethod) -> Response<DoorBody> {
     response
 }
 
-fn one_message(answered: Answered) -> Response<DoorBody> {
-    respond(answered.served, DoorBody::Message(answered.frame))
+fn one_message(response: ForwardedReply) -> Response<ResponseBody> {
+    respond(response.served_by, ResponseBody::Message(response.frame))
 }
 
-fn respond(served: Served, body: DoorBody) -> Response<DoorBody> {
+fn respond(served_by: ServedBy, body: ResponseBody) -> Response<ResponseBody> {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
-    match served {
-        Served::Local { staleness } => {
+    match served_by {
+        ServedBy::Local { staleness } => {
             headers.reserve(3);
             headers.insert(SERVED_BY, HeaderValue::from_static("local"));
             if let Some(age) = staleness {
                 headers.insert(STALENESS_MS, age_ms(age));
             }
         }
-        Served::Home { metadata } => {
+        ServedBy::Home { metadata } => {
             *headers = metadata;
             headers.insert(SERVED_BY, HeaderValue::from_static("home"));
         }
@@ -233,8 +233,8 @@ pub(crate) fn age_ms(age: std::time::Duration) -> HeaderValue {
     }
 }
 
-fn trailers_only(failure: &Failure, content_type: HeaderValue) -> Response<DoorBody> {
-    let mut response = Response::new(DoorBody::Empty);
+fn trailers_only(failure: &Failure, content_type: HeaderValue) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Empty);
     failure.write_to(response.headers_mut());
     response
         .headers_mut()

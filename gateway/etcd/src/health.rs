@@ -43,7 +43,7 @@ impl Status {
     fn of(mode: Mode) -> Self {
         match mode {
             Mode::Starting => Self::NotServing,
-            Mode::Local | Mode::Forwarding => Self::Serving,
+            Mode::Local | Mode::Authorizing => Self::Serving,
         }
     }
 
@@ -103,7 +103,7 @@ impl Watched {
             let mode = match self.told {
                 None => self.engine.mode(),
                 Some(_) if !self.known => std::future::pending().await,
-                Some((mode, _)) => self.engine.mode_left(mode).await,
+                Some((mode, _)) => self.engine.wait_for_mode_change(mode).await,
             };
             let status = if self.known {
                 Status::of(mode)

@@ -17,7 +17,7 @@ use http_body::Body;
 use meridian_etcd_api::Method;
 use meridian_runtime::browser::Verdict;
 
-use crate::{body::DoorBody, call::Connection};
+use crate::{body::ResponseBody, call::Connection};
 use dialect::Dialect;
 
 const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -26,29 +26,29 @@ const PROMETHEUS: HeaderValue =
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// Answers one request.
-pub(crate) async fn answer<B>(
+pub(crate) async fn handle<B>(
     connection: Arc<Connection>,
     parts: Parts,
     body: B,
-) -> Response<DoorBody>
+) -> Response<ResponseBody>
 where
     B: Body<Data = Bytes> + Send + Unpin + 'static,
 {
-    match connection.door.browsers.check(&parts) {
+    match connection.frontend.browsers.check(&parts) {
         Verdict::Allow(cors) => cors.apply(route(connection, parts, body).await),
-        Verdict::Respond(response) => response.map(DoorBody::Full),
+        Verdict::Respond(response) => response.map(ResponseBody::Full),
     }
 }
 
-async fn route<B>(connection: Arc<Connection>, parts: Parts, body: B) -> Response<DoorBody>
+async fn route<B>(connection: Arc<Connection>, parts: Parts, body: B) -> Response<ResponseBody>
 where
     B: Body<Data = Bytes> + Send + Unpin + 'static,
 {
     if parts.method == HttpMethod::OPTIONS {
-        return Response::new(DoorBody::Empty);
+        return Response::new(ResponseBody::Empty);
     }
     let version = connection.engine().home().describe().version;
-    let dialect = Dialect::of(version.as_deref());
+    let dialect = Dialect::for_version(version.as_deref());
     let path = parts.uri.path();
     if let Some(probe) = probe::Probe::of(path, dialect) {
         // A probe can wait, and an unread body would be buffered meanwhile.
@@ -60,7 +60,7 @@ where
         };
     }
     if path == "/metrics"
-        && let Some(metrics) = &connection.door.api.metrics
+        && let Some(metrics) = &connection.frontend.api.metrics
     {
         return respond(StatusCode::OK, PROMETHEUS, metrics.render().into());
     }
@@ -75,14 +75,14 @@ where
     };
     match Method::from_http_route(&format!("/v3/{rest}")) {
         None => dialect.not_found(),
-        Some(method) if !dialect.has_route_of(method) => dialect.not_found(),
+        Some(method) if !dialect.has_route(method) => dialect.not_found(),
         Some(_) if parts.method != HttpMethod::POST => dialect.wrong_method(),
         Some(method) => gateway::answer(connection, method, parts.headers, body, dialect).await,
     }
 }
 
 /// What Go's `http.Error` writes.
-fn plain(status: StatusCode, text: impl Into<Bytes>) -> Response<DoorBody> {
+fn plain(status: StatusCode, text: impl Into<Bytes>) -> Response<ResponseBody> {
     let mut response = respond(status, PLAIN, text.into());
     response.headers_mut().insert(
         header::X_CONTENT_TYPE_OPTIONS,
@@ -91,14 +91,14 @@ fn plain(status: StatusCode, text: impl Into<Bytes>) -> Response<DoorBody> {
     response
 }
 
-fn respond(status: StatusCode, kind: HeaderValue, body: Bytes) -> Response<DoorBody> {
-    let mut response = Response::new(DoorBody::Full(body));
+fn respond(status: StatusCode, content_type: HeaderValue, body: Bytes) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Full(body));
     *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     response
 }
 
-fn get_only() -> Response<DoorBody> {
+fn get_only() -> Response<ResponseBody> {
     let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
     response
         .headers_mut()

@@ -17,15 +17,15 @@ use tonic::Code;
 
 use crate::{
     body::Frames,
-    call::{Call, Served},
+    call::{Call, ServedBy},
     failure::Failure,
-    stream::{self as streams, Opened, Requests, Until},
+    stream::{self as streams, ReplyStream, Requests, Until},
     wire,
 };
 
 /// Renewals of one stream that wait for the home at one time; further requests are not read until
 /// one is answered. A client with 10,000 leases renews them within its TTL/3 at any round trip.
-const UNDER_WAY_MAX: usize = 256;
+const IN_FLIGHT_MAX: usize = 256;
 
 /// Memory of a renewal that waits for the home.
 const RENEWAL_BYTES: usize = 1024;
@@ -34,7 +34,7 @@ const RENEWAL_BYTES: usize = 1024;
 ///
 /// # Errors
 /// When it is carried home and the home refuses.
-pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<Opened, Failure> {
+pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<ReplyStream, Failure> {
     if call.engine().mode() != Mode::Local {
         return streams::tunnel(call, requests).await;
     }
@@ -46,21 +46,21 @@ pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<Opened, 
             let charge = account.charge(Resource::RequestBytes, RENEWAL_BYTES);
             renew(Arc::clone(&engine), request, charge)
         })
-        .buffered(UNDER_WAY_MAX)
+        .buffered(IN_FLIGHT_MAX)
         .map(move |answer| {
             let (revision, frame) = answer?;
-            connection.shown(revision);
+            connection.raise_floor(revision);
             Ok(frame)
         });
     let frames: Frames = Box::pin(answers);
-    let ending = streams::ending(call.connection, call.terms.leader);
+    let ending = streams::ending(call.connection, call.options.leader);
     let frames = Box::pin(Until {
         frames: Some(frames),
         ending,
     });
-    Ok(Opened {
+    Ok(ReplyStream {
         frames,
-        served: Served::Local {
+        served_by: ServedBy::Local {
             staleness: call.engine().staleness(),
         },
     })
@@ -75,17 +75,17 @@ async fn renew(
     let request = LeaseKeepAliveRequest::decode(request?).map_err(|error| unmarshal(&error))?;
     let renewal = engine.keepalives().renew(LeaseId::new(request.id)).await?;
     let header = ResponseHeader {
-        cluster_id: renewal.facts.cluster_id,
-        member_id: engine.facts().member_id,
-        revision: renewal.facts.revision.get(),
-        raft_term: engine.observe_term(renewal.facts.raft_term),
+        cluster_id: renewal.header.cluster_id,
+        member_id: engine.header().member_id,
+        revision: renewal.header.revision.get(),
+        raft_term: engine.observe_term(renewal.header.raft_term),
     };
     let answer = LeaseKeepAliveResponse {
         header: Some(header),
         id: request.id,
         ttl: renewal.ttl,
     };
-    Ok((renewal.facts.revision, wire::framed(&answer)))
+    Ok((renewal.header.revision, wire::framed(&answer)))
 }
 
 /// grpc-go's words for a broken message of a stream.

@@ -36,8 +36,8 @@ mod watch;
 mod wire;
 
 pub use config::{ApiConfig, Peer};
-pub use door::{DoorConfig, DoorHandle, DoorReader, serve};
-pub use metrics::{DoorStatus, describe_metrics};
+pub use door::{FrontendConfig, FrontendHandle, StatusReader, serve};
+pub use metrics::{FrontendStatus, describe_metrics};
 
 #[cfg(test)]
 mod tests;

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tonic::Code;
 
 use crate::{
-    body::{DoorBody, Frames},
+    body::{ResponseBody, Frames},
     call::Connection,
     failure::Failure,
     grpc,
@@ -31,9 +31,9 @@ impl From<LimitExceeded> for Failure {
 }
 
 /// The response to a request that is not started.
-pub(crate) fn rejection<B>(request: &Request<B>, exceeded: LimitExceeded) -> Response<DoorBody> {
+pub(crate) fn rejection<B>(request: &Request<B>, exceeded: LimitExceeded) -> Response<ResponseBody> {
     let failure = Failure::from(exceeded);
-    let mut response = Response::new(DoorBody::Empty);
+    let mut response = Response::new(ResponseBody::Empty);
     let content_type = if grpc::is_grpc(request.version(), request.headers()) {
         failure.write_to(response.headers_mut());
         "application/grpc"
@@ -42,7 +42,7 @@ pub(crate) fn rejection<B>(request: &Request<B>, exceeded: LimitExceeded) -> Res
         let (code, text) = (failure.code as i32, failure.message);
         let body = serde_json::json!({"error": text, "code": code, "message": text});
         *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
-        *response.body_mut() = DoorBody::Full(body.to_string().into());
+        *response.body_mut() = ResponseBody::Full(body.to_string().into());
         "application/json"
     };
     response
@@ -84,7 +84,7 @@ pub(crate) fn read_ahead(
     // The charge of each message bounds the queue.
     let (sender, mut receiver) = mpsc::channel(tokio::sync::Semaphore::MAX_PERMITS);
     let account = Arc::clone(&connection.account);
-    connection.door.tasks.spawn("read ahead", async move {
+    connection.frontend.tasks.spawn("read ahead", async move {
         loop {
             let message = tokio::select! {
                 () = sender.closed() => return,

@@ -19,7 +19,7 @@ const MAX_STALENESS: &str = "meridian-max-staleness";
 
 /// What all metadata of a call comes to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Terms {
+pub(crate) struct CallOptions {
     /// When the client stops waiting.
     pub(crate) deadline: Option<Instant>,
     /// Whether the call is to fail while the home has no leader.
@@ -59,7 +59,7 @@ struct Token {
 
 /// How fresh a read must be: its level, and the revision it must see whatever the level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ReadTerms {
+pub(crate) struct ReadOptions {
     pub(crate) level: Level,
     pub(crate) floor: Revision,
     /// A position that must be of the log that is followed.
@@ -70,39 +70,39 @@ pub(crate) struct ReadTerms {
     pub(crate) replica_is_late: bool,
 }
 
-impl ReadTerms {
+impl ReadOptions {
     /// Whether level and floor are all there is to judge.
     pub(crate) fn is_plain(&self) -> bool {
         self.held.is_none() && self.lost.is_none() && !self.replica_is_late
     }
 }
 
-impl Terms {
+impl CallOptions {
     /// Reads a call's headers.
     ///
     /// # Errors
     /// Metadata that cannot be understood, naming it and what would be right.
-    pub(crate) fn of(headers: &HeaderMap) -> Result<Self, Failure> {
-        let mut terms = Self::default();
+    pub(crate) fn parse(headers: &HeaderMap) -> Result<Self, Failure> {
+        let mut options = Self::default();
         for (name, value) in headers {
             match name.as_str() {
-                "grpc-timeout" => terms.deadline = Some(deadline(value)?),
-                "grpc-encoding" => terms.encoding = encoding(value)?,
-                "hasleader" if value == "true" => terms.leader = LeaderWanted::Yes,
+                "grpc-timeout" => options.deadline = Some(deadline(value)?),
+                "grpc-encoding" => options.encoding = encoding(value)?,
+                "hasleader" if value == "true" => options.leader = LeaderWanted::Yes,
                 "client-api-version" if std::str::from_utf8(value.as_bytes()).is_err() => {
                     return Err(EtcdError::INVALID_CLIENT_API_VERSION.into());
                 }
-                MIN_REVISION => terms.min_revision = Some(min_revision(value)?),
-                MAX_STALENESS => terms.max_staleness = Some(max_staleness(value)?),
+                MIN_REVISION => options.min_revision = Some(min_revision(value)?),
+                MAX_STALENESS => options.max_staleness = Some(max_staleness(value)?),
                 _ => {}
             }
         }
-        Ok(terms)
+        Ok(options)
     }
 
     /// The terms of a read whose message says `serializable`, on a connection that has seen
     /// `floor`. Metadata, if given, names the level; given both, the read keeps to both.
-    pub(crate) fn of_read(&self, serializable: bool, floor: Revision) -> ReadTerms {
+    pub(crate) fn of_read(&self, serializable: bool, floor: Revision) -> ReadOptions {
         let token = self.min_revision;
         let (level, floor) = match (token, self.max_staleness) {
             (None, None) if serializable => (Level::Serializable, floor),
@@ -116,7 +116,7 @@ impl Terms {
             let revision = token.revision;
             Some(Position { epoch, revision })
         });
-        ReadTerms {
+        ReadOptions {
             level,
             floor,
             held,
@@ -126,9 +126,9 @@ impl Terms {
     }
 }
 
-fn invalid(name: &str, value: &HeaderValue, wanted: &str) -> Failure {
+fn invalid(name: &str, value: &HeaderValue, expected: &str) -> Failure {
     let shown = String::from_utf8_lossy(value.as_bytes());
-    let text = format!("meridian: metadata {name}: {shown:?} is not {wanted}");
+    let text = format!("meridian: metadata {name}: {shown:?} is not {expected}");
     Failure::new(Code::InvalidArgument, text)
 }
 
@@ -144,8 +144,8 @@ fn min_revision(value: &HeaderValue) -> Result<Token, Failure> {
             revision: Revision::new(revision),
         })
     });
-    let wanted = "a revision, such as 1042, or EPOCH:REVISION, such as 3:1042";
-    token.ok_or_else(|| invalid(MIN_REVISION, value, wanted))
+    let expected = "a revision, such as 1042, or EPOCH:REVISION, such as 3:1042";
+    token.ok_or_else(|| invalid(MIN_REVISION, value, expected))
 }
 
 fn max_staleness(value: &HeaderValue) -> Result<Duration, Failure> {
@@ -205,7 +205,7 @@ fn deadline(value: &HeaderValue) -> Result<Instant, Failure> {
 pub(crate) fn to_home(headers: &HeaderMap) -> MetadataMap {
     let kept = headers
         .iter()
-        .filter(|(name, _)| !is_of_the_hop(name) && !is_ours(name));
+        .filter(|(name, _)| !is_hop_by_hop(name) && !is_ours(name));
     MetadataMap::from_headers(kept.map(|(k, v)| (k.clone(), v.clone())).collect())
 }
 
@@ -214,7 +214,7 @@ pub(crate) fn from_home(metadata: MetadataMap) -> HeaderMap {
     let mut headers = metadata.into_headers();
     let drop: Vec<_> = headers
         .keys()
-        .filter(|name| is_of_the_hop(name))
+        .filter(|name| is_hop_by_hop(name))
         .cloned()
         .collect();
     for name in drop {
@@ -223,7 +223,7 @@ pub(crate) fn from_home(metadata: MetadataMap) -> HeaderMap {
     headers
 }
 
-fn is_of_the_hop(name: &HeaderName) -> bool {
+fn is_hop_by_hop(name: &HeaderName) -> bool {
     let name = name.as_str();
     name.starts_with("grpc-")
         || matches!(

@@ -16,7 +16,7 @@ use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_hist
 use serde::Serialize;
 use tonic::Code;
 
-use crate::call::Served;
+use crate::call::ServedBy;
 
 const CALLS: &str = "meridian_etcd_calls_total";
 const SECONDS: &str = "meridian_etcd_call_seconds";
@@ -49,7 +49,7 @@ pub fn describe_metrics() {
 
 /// What `status` shows of a door; each but `connections` only rises.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct DoorStatus {
+pub struct FrontendStatus {
     /// Client connections open.
     pub connections: u64,
     /// Connections turned away because too many were open.
@@ -70,7 +70,7 @@ pub struct DoorStatus {
 
 /// One method's handles.
 #[derive(Default)]
-struct MethodMeters {
+struct MethodMetrics {
     local: OnceLock<Counter>,
     home: OnceLock<Counter>,
     failed: [OnceLock<Counter>; CODES],
@@ -79,8 +79,8 @@ struct MethodMeters {
 }
 
 /// The handles and counters of a door.
-pub(crate) struct Meters {
-    methods: Vec<MethodMeters>,
+pub(crate) struct FrontendMetrics {
+    methods: Vec<MethodMetrics>,
     reads_local: AtomicU64,
     reads_home: AtomicU64,
     writes: AtomicU64,
@@ -95,12 +95,12 @@ pub(crate) struct Meters {
     connections_closed: Counter,
 }
 
-impl Meters {
+impl FrontendMetrics {
     pub(crate) fn new() -> Self {
         Self {
             methods: Method::ALL
                 .iter()
-                .map(|_| MethodMeters::default())
+                .map(|_| MethodMetrics::default())
                 .collect(),
             reads_local: AtomicU64::new(0),
             reads_home: AtomicU64::new(0),
@@ -118,19 +118,19 @@ impl Meters {
     }
 
     /// A call went well.
-    pub(crate) fn answered(&self, method: Method, served: &Served) {
-        let meters = &self.methods[method as usize];
-        let (counter, label) = match served {
-            Served::Local { .. } => (&meters.local, "local"),
-            Served::Home { .. } => (&meters.home, "home"),
+    pub(crate) fn succeeded(&self, method: Method, served_by: &ServedBy) {
+        let metrics = &self.methods[method as usize];
+        let (counter, label) = match served_by {
+            ServedBy::Local { .. } => (&metrics.local, "local"),
+            ServedBy::Home { .. } => (&metrics.home, "home"),
         };
         counter
             .get_or_init(|| calls(method, label, Code::Ok))
             .increment(1);
-        let counted = match (served, method.effect()) {
-            (Served::Local { .. }, _) => &self.reads_local,
-            (Served::Home { .. }, Effect::Read) => &self.reads_home,
-            (Served::Home { .. }, Effect::Write | Effect::Token) => &self.writes,
+        let counted = match (served_by, method.effect()) {
+            (ServedBy::Local { .. }, _) => &self.reads_local,
+            (ServedBy::Home { .. }, Effect::Read) => &self.reads_home,
+            (ServedBy::Home { .. }, Effect::Write | Effect::Token) => &self.writes,
         };
         counted.fetch_add(1, Ordering::Relaxed);
     }
@@ -146,11 +146,11 @@ impl Meters {
 
     /// How long a call took; told for a sample of them.
     pub(crate) fn took(&self, method: Method, local: bool, time: Duration) {
-        let meters = &self.methods[method as usize];
+        let metrics = &self.methods[method as usize];
         let (histogram, label) = if local {
-            (&meters.local_seconds, "local")
+            (&metrics.local_seconds, "local")
         } else {
-            (&meters.home_seconds, "home")
+            (&metrics.home_seconds, "home")
         };
         histogram
             .get_or_init(|| histogram!(SECONDS, "method" => method.path(), "served_by" => label))
@@ -181,10 +181,10 @@ impl Meters {
     }
 
     /// What `status` shows; connections are the accept loop's to count.
-    pub(crate) fn status(&self) -> DoorStatus {
+    pub(crate) fn status(&self) -> FrontendStatus {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let closed = get(&self.streams_closed);
-        DoorStatus {
+        FrontendStatus {
             connections: 0,
             connections_refused: 0,
             reads_local: get(&self.reads_local),

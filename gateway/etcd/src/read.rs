@@ -9,7 +9,7 @@ mod stream;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use meridian_engine::{AdmitError, Admitted, Level, View};
+use meridian_engine::{AdmitError, Admission, Level, View};
 use meridian_etcd_api::etcdserverpb::RangeRequest;
 use meridian_keyspace::{KeySpan, Revision, shared::Step};
 use meridian_runtime::limits::{self, LimitExceeded, ResponseKind};
@@ -18,16 +18,16 @@ use tonic::Code;
 
 use crate::{
     auth::{self, ReadRequest},
-    call::{Answered, Call, Served},
+    call::{ForwardedReply, Call, ServedBy},
     compaction,
     failure::{Failure, Unread},
     frame::MESSAGE_BYTES_MAX,
-    metadata::ReadTerms,
+    metadata::ReadOptions,
     reserved, wire,
 };
 
 pub(crate) use query::{filter_of, limit_of, order_of, part_of, query_of, refusal, target_of};
-pub(crate) use stream::{open, piece};
+pub(crate) use stream::{open, frame_chunk};
 
 /// What a message may come to: the limit that etcd's server sends with (`math.MaxInt32`).
 pub(crate) const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
@@ -42,7 +42,7 @@ const SORT_STEP_BYTES: usize = 8 << 10;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Answers a `Range` of one key that may be read now.
-pub(crate) fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answered, Failure>> {
+pub(crate) fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<ForwardedReply, Failure>> {
     let request = match decode(message) {
         Ok(request) => request,
         Err(failure) => return Some(Err(failure)),
@@ -53,11 +53,11 @@ pub(crate) fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answere
     {
         return None;
     }
-    let terms = call.read_terms(request.serializable);
-    if !terms.is_plain() {
+    let options = call.read_options(request.serializable);
+    if !options.is_plain() {
         return None;
     }
-    let view = auth::admit_now(call, &request, &terms.level, terms.floor)?;
+    let view = auth::admit_now(call, &request, &options.level, options.floor)?;
     point(call, &view, &request.key).map(Ok)
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answere
 ///
 /// # Errors
 /// As etcd, and that the level asked for cannot be kept.
-pub(crate) async fn range(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
+pub(crate) async fn range(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
     let request = decode(&message)?;
     let hidden = reserved::check(call, &request.key, &request.range_end).await?;
     if message.len() > MESSAGE_BYTES_MAX {
@@ -89,21 +89,21 @@ async fn serve(
     call: &Call<'_>,
     request: &RangeRequest,
     hidden: Option<KeySpan<'static>>,
-) -> Result<Answered, Failure> {
-    let terms = call.read_terms(request.serializable);
-    let now = auth::admit_now(call, request, &terms.level, terms.floor);
-    let view = match now.filter(|_| terms.is_plain()) {
+) -> Result<ForwardedReply, Failure> {
+    let options = call.read_options(request.serializable);
+    let now = auth::admit_now(call, request, &options.level, options.floor);
+    let view = match now.filter(|_| options.is_plain()) {
         Some(view) => view,
-        None => match admit(call, terms, request).await? {
-            Admitted::Local(view) => view,
-            Admitted::Forward => {
+        None => match admit(call, options, request).await? {
+            Admission::Local(view) => view,
+            Admission::Forward => {
                 return Box::pin(reserved::forward_range(call, request, hidden)).await;
             }
         },
     };
     if query::is_point(request) {
         return match point(call, &view, &request.key) {
-            Some(answered) => Ok(answered),
+            Some(response) => Ok(response),
             None => Box::pin(reserved::forward_range(call, request, hidden)).await,
         };
     }
@@ -129,24 +129,24 @@ pub(crate) fn decode(message: &Bytes) -> Result<RangeRequest, Failure> {
 /// Why the level cannot be kept.
 pub(crate) async fn admit(
     call: &Call<'_>,
-    terms: ReadTerms,
+    options: ReadOptions,
     request: &impl ReadRequest,
-) -> Result<Admitted, Failure> {
-    let ReadTerms {
+) -> Result<Admission, Failure> {
+    let ReadOptions {
         level,
         floor,
         held,
         lost,
         replica_is_late,
-    } = terms;
+    } = options;
     if let Some(lost) = lost
         && level != Level::Linearizable
     {
-        call.connection.go_on_after(&lost);
+        call.connection.reset_floor_after_loss(&lost);
         return Err(AdmitError::from(lost).into());
     }
     let told = |error: AdmitError| {
-        if call.is_late() {
+        if call.is_past_deadline() {
             Failure::deadline()
         } else {
             error.into()
@@ -154,12 +154,12 @@ pub(crate) async fn admit(
     };
     let engine = call.engine();
     if let Some(held) = held {
-        let holds = engine.holds(held, call.terms.deadline).await;
+        let holds = engine.check_position(held, call.options.deadline).await;
         holds.map_err(told)?;
     }
     if replica_is_late && level != Level::Linearizable {
         let until = Instant::now() + CATCH_UP_TIMEOUT;
-        let until = call.terms.deadline.map_or(until, |at| at.min(until));
+        let until = call.options.deadline.map_or(until, |at| at.min(until));
         let level = Level::Linearizable;
         let admitted = match auth::credential(call) {
             None => engine.admit(level, floor, Some(until)).await.ok(),
@@ -177,32 +177,32 @@ pub(crate) async fn admit(
     }
     if let Some(credential) = auth::credential(call) {
         let admitted = Box::pin(auth::admit(call, credential, request, level, floor)).await;
-        return admitted.map_err(|failure| match call.is_late() {
+        return admitted.map_err(|failure| match call.is_past_deadline() {
             true => Failure::deadline(),
             false => failure,
         });
     }
-    let admitted = engine.admit(level, floor, call.terms.deadline).await;
+    let admitted = engine.admit(level, floor, call.options.deadline).await;
     admitted.map_err(told)
 }
 
 /// The record of one key; none if the replica has gone back behind the view since, because the home
 /// has moved.
-fn point(call: &Call<'_>, view: &View, key: &[u8]) -> Option<Answered> {
+fn point(call: &Call<'_>, view: &View, key: &[u8]) -> Option<ForwardedReply> {
     let mut answer = None;
     let revision = view
         .keyspace
         .get_into(key, |record| answer = Some(wire::range::point(record)));
     let answer = answer.expect("get_into calls its sink exactly once");
-    if revision < view.facts.revision {
+    if revision < view.header.revision {
         return None;
     }
-    let mut facts = view.facts;
-    facts.revision = revision;
-    call.connection.shown(revision);
-    Some(Answered {
-        frame: answer.finish(&facts),
-        served: local(view),
+    let mut header = view.header;
+    header.revision = revision;
+    call.connection.raise_floor(revision);
+    Some(ForwardedReply {
+        frame: answer.finish(&header),
+        served_by: local(view),
     })
 }
 
@@ -211,7 +211,7 @@ async fn scan(
     view: &View,
     request: &RangeRequest,
     hidden: Option<KeySpan<'static>>,
-) -> Result<Answered, Failure> {
+) -> Result<ForwardedReply, Failure> {
     // Ranges that do not fit the client's limit are served one at a time.
     let read = async {
         let mut read = frame(view, request, hidden).await;
@@ -220,12 +220,12 @@ async fn scan(
         }
         Ok(read.and_then(|fitted| fitted.map_err(|exceeded| Unread::Failed(exceeded.into()))))
     };
-    match call.in_time(read).await? {
+    match call.with_deadline(read).await? {
         Ok((frame, revision)) => {
-            call.connection.shown(revision);
-            Ok(Answered {
+            call.connection.raise_floor(revision);
+            Ok(ForwardedReply {
                 frame,
-                served: local(view),
+                served_by: local(view),
             })
         }
         Err(Unread::AskHome) => reserved::forward_range(call, request, hidden).await,
@@ -242,7 +242,7 @@ async fn frame(
     let part = part_of(request);
     let mut scan = view.keyspace.scan(query_of(request))?;
     scan.exclude(hidden);
-    let mut answer = wire::Answer::with_capacity(RANGE_BYTES);
+    let mut answer = wire::ResponseBuilder::with_capacity(RANGE_BYTES);
     let sorted = request.sort_order != 0 || request.sort_target != 0;
     let mut sort_bytes = 0;
     let found = loop {
@@ -264,12 +264,12 @@ async fn frame(
         }
         tokio::task::yield_now().await;
     };
-    if found.current < view.facts.revision {
+    if found.current < view.header.revision {
         // The home has moved since the view was given.
         return Err(Unread::AskHome);
     }
     Ok(Ok((
-        wire::range::finish(answer, &view.facts, &found),
+        wire::range::finish(answer, &view.header, &found),
         found.current,
     )))
 }
@@ -282,9 +282,9 @@ pub(crate) fn too_large(bytes: usize) -> Failure {
 }
 
 /// Who answered, for an answer from `view`.
-pub(crate) fn local(view: &View) -> Served {
+pub(crate) fn local(view: &View) -> ServedBy {
     let known = view.staleness != Duration::MAX;
-    Served::Local {
+    ServedBy::Local {
         staleness: known.then_some(view.staleness),
     }
 }

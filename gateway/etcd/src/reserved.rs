@@ -22,7 +22,7 @@ use prost::Message;
 
 use crate::{
     auth,
-    call::{Answered, Call},
+    call::{ForwardedReply, Call},
     failure::Failure,
     forward, txn, wire,
 };
@@ -103,7 +103,7 @@ impl Overlap {
 
 /// Whether the client may use the reserved keys.
 pub(crate) async fn is_operator(call: &Call<'_>) -> Result<bool, Failure> {
-    Ok(call.connection.door.api.expose_reserved_keys || auth::is_operator(call).await?)
+    Ok(call.connection.frontend.api.expose_reserved_keys || auth::is_operator(call).await?)
 }
 
 /// Denies access to a key range, or returns the keys to hide from it.
@@ -128,15 +128,15 @@ fn decode<M: Message + Default>(message: &mut Bytes) -> Result<M, Failure> {
 }
 
 /// Answers a `Txn`.
-pub(crate) async fn txn(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
+pub(crate) async fn txn(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
     let request = TxnRequest::decode(message).map_err(|error| Failure::unmarshal(&error))?;
     if Overlap::of_txn(&request).enforce(call).await?.is_none() {
         // Never the client's bytes. Unlike prost, etcd takes a `range_end` that is present but empty
         // for "no end", and does not merge a `oneof` member that occurs twice.
         return txn::answer(call, &request, request.encode_to_vec().into()).await;
     }
-    let (answered, response) = Box::pin(split::run(call, &request)).await?;
-    Ok(answered.with(&response))
+    let (reply, response) = Box::pin(split::run(call, &request)).await?;
+    Ok(reply.with_message(&response))
 }
 
 /// Forwards a `Range` that has passed [`check`].
@@ -144,7 +144,7 @@ pub(crate) async fn forward_range(
     call: &Call<'_>,
     request: &RangeRequest,
     hidden: Option<KeySpan<'static>>,
-) -> Result<Answered, Failure> {
+) -> Result<ForwardedReply, Failure> {
     let acknowledged = call.engine().acknowledged();
     // In a transaction a negative revision would not mean "the newest".
     let mut request = RangeRequest {
@@ -152,13 +152,13 @@ pub(crate) async fn forward_range(
         ..request.clone()
     };
     loop {
-        let answered = match hidden {
+        let reply = match hidden {
             None => forward::unary(call, request.encode_to_vec().into()).await?,
             Some(_) => Box::pin(as_txn(call, Request::RequestRange(request.clone()))).await?,
         };
-        let revision = forward::header_revision(&answered.frame[wire::PREFIX_BYTES..]);
+        let revision = forward::header_revision(&reply.frame[wire::PREFIX_BYTES..]);
         if !request.serializable || revision >= Some(acknowledged) {
-            return Ok(answered);
+            return Ok(reply);
         }
         // The member that answered lags behind the one that acknowledged a write.
         request.serializable = false;
@@ -166,7 +166,7 @@ pub(crate) async fn forward_range(
 }
 
 /// Forwards any unary call other than `Range` and `Txn`.
-pub(crate) async fn forward(call: &Call<'_>, mut message: Bytes) -> Result<Answered, Failure> {
+pub(crate) async fn forward(call: &Call<'_>, mut message: Bytes) -> Result<ForwardedReply, Failure> {
     match call.method {
         Method::KvDeleteRange => {
             let delete: DeleteRangeRequest = decode(&mut message)?;
@@ -214,35 +214,35 @@ pub(crate) async fn check_names(call: &Call<'_>, mut message: Bytes) -> Result<B
 }
 
 /// Runs a spanning read or delete as one transaction on the keys before and after the prefix.
-async fn as_txn(call: &Call<'_>, request: Request) -> Result<Answered, Failure> {
+async fn as_txn(call: &Call<'_>, request: Request) -> Result<ForwardedReply, Failure> {
     let txn = TxnRequest {
         success: vec![RequestOp {
             request: Some(request),
         }],
         ..Default::default()
     };
-    let (answered, mut response) = split::run(&call.with_method(Method::KvTxn), &txn).await?;
+    let (reply, mut response) = split::run(&call.with_method(Method::KvTxn), &txn).await?;
     match response.responses.pop().and_then(|op| op.response) {
         Some(Response::ResponseRange(mut range)) => {
             range.header = response.header;
-            Ok(answered.with(&range))
+            Ok(reply.with_message(&range))
         }
         Some(Response::ResponseDeleteRange(mut delete)) => {
             delete.header = response.header;
-            Ok(answered.with(&delete))
+            Ok(reply.with_message(&delete))
         }
         Some(_) | None => Err(Failure::malformed_response()),
     }
 }
 
-async fn time_to_live(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
-    let answered = forward::unary(call, message).await?;
-    let mut lease: LeaseTimeToLiveResponse = answered.decode()?;
+async fn time_to_live(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
+    let reply = forward::unary(call, message).await?;
+    let mut lease: LeaseTimeToLiveResponse = reply.decode()?;
     if !lease.keys.iter().any(|key| contains(key)) || is_operator(call).await? {
-        return Ok(answered);
+        return Ok(reply);
     }
     lease.keys.retain(|key| !contains(key));
-    Ok(answered.with(&lease))
+    Ok(reply.with_message(&lease))
 }
 
 /// Whether revoking a lease would delete reserved keys. The home is asked, because the replica may lag.
@@ -251,8 +251,8 @@ async fn holds_reserved_keys(call: &Call<'_>, id: i64) -> Result<bool, Failure> 
     let denied =
         match forward::unary(&call.with_method(Method::LeaseTimeToLive), request.into()).await {
             Err(failure) if failure.is(EtcdError::PERMISSION_DENIED) => failure,
-            outcome => {
-                let lease: LeaseTimeToLiveResponse = outcome?.decode()?;
+            result => {
+                let lease: LeaseTimeToLiveResponse = result?.decode()?;
                 return Ok(lease.keys.iter().any(|key| contains(key)));
             }
         };

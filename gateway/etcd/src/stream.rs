@@ -21,7 +21,7 @@ use tonic::Code;
 
 use crate::{
     body::Frames,
-    call::{Call, Connection, Served},
+    call::{Call, Connection, ServedBy},
     failure::Failure,
     forward,
     frame::Messages,
@@ -34,9 +34,9 @@ use crate::{
 pub(crate) type Requests = BoxStream<'static, Result<Bytes, Failure>>;
 
 /// A streaming call under way.
-pub(crate) struct Opened {
+pub(crate) struct ReplyStream {
     pub(crate) frames: Frames,
-    pub(crate) served: Served,
+    pub(crate) served_by: ServedBy,
 }
 
 /// Why a stream ends from our side; never, as long as all is well.
@@ -46,21 +46,21 @@ pub(crate) type Ending = Pin<Box<dyn Future<Output = Failure> + Send>>;
 ///
 /// # Errors
 /// What the client is told, before any message.
-pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<Opened, Failure> {
-    let door = &call.connection.door;
-    let meters = &door.meters;
-    let outcome = match call.check_terms() {
-        Ok(()) => door.unless_draining(route(call, requests)).await,
+pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<ReplyStream, Failure> {
+    let frontend = &call.connection.frontend;
+    let metrics = &frontend.metrics;
+    let result = match call.check_options() {
+        Ok(()) => frontend.unless_draining(route(call, requests)).await,
         Err(failure) => Err(failure),
     };
-    match &outcome {
-        Ok(opened) => meters.answered(call.method, &opened.served),
-        Err(failure) => meters.failed(call.method, failure.code),
+    match &result {
+        Ok(opened) => metrics.succeeded(call.method, &opened.served_by),
+        Err(failure) => metrics.failed(call.method, failure.code),
     }
-    outcome
+    result
 }
 
-async fn route(call: &Call<'_>, requests: Requests) -> Result<Opened, Failure> {
+async fn route(call: &Call<'_>, requests: Requests) -> Result<ReplyStream, Failure> {
     let requests = limits::read_ahead(call.connection, Resource::RequestBytes, requests);
     if call.method == Method::Watch {
         watch::open(call, requests).await
@@ -80,7 +80,7 @@ async fn route(call: &Call<'_>, requests: Requests) -> Result<Opened, Failure> {
 ///
 /// # Errors
 /// The home's, or a fault on the way.
-pub(crate) async fn tunnel(call: &Call<'_>, requests: Requests) -> Result<Opened, Failure> {
+pub(crate) async fn tunnel(call: &Call<'_>, requests: Requests) -> Result<ReplyStream, Failure> {
     // A download can be larger than memory, so its client sets the pace.
     let download = matches!(
         call.method,
@@ -108,13 +108,13 @@ pub(crate) async fn tunnel(call: &Call<'_>, requests: Requests) -> Result<Opened
         true => frames.boxed(),
         false => limits::read_ahead(call.connection, Resource::EventBytes, frames.boxed()),
     };
-    let ending = ending(call.connection, call.terms.leader);
-    Ok(Opened {
+    let ending = ending(call.connection, call.options.leader);
+    Ok(ReplyStream {
         frames: Box::pin(Until {
             frames: Some(frames),
             ending,
         }),
-        served: Served::Home {
+        served_by: ServedBy::Home {
             metadata: metadata::from_home(replies.metadata),
         },
     })
@@ -150,7 +150,7 @@ pub(crate) fn once(message: Bytes) -> Requests {
 
 /// What ends a stream that the home serves.
 pub(crate) fn ending(connection: &Arc<Connection>, leader: LeaderWanted) -> Ending {
-    let draining = connection.door.draining.clone();
+    let draining = connection.frontend.draining.clone();
     let engine = Arc::clone(connection.engine());
     Box::pin(async move {
         let leader_lost = async {

@@ -7,13 +7,13 @@ mod deadly;
 mod request;
 
 use bytes::Bytes;
-use meridian_engine::{Admitted, View};
+use meridian_engine::{Admission, View};
 use meridian_etcd_api::{EtcdError, etcdserverpb::TxnRequest};
-use meridian_keyspace::txn::{self, Txn, TxnError, TxnRefused};
+use meridian_keyspace::txn::{self, Txn, TxnError, InvalidTxn};
 use meridian_runtime::limits::{self, ResponseKind};
 
 use crate::{
-    call::{Answered, Call},
+    call::{ForwardedReply, Call},
     compaction,
     failure::{Failure, Unread},
     forward,
@@ -35,7 +35,7 @@ pub(crate) async fn answer(
     call: &Call<'_>,
     request: &TxnRequest,
     message: Bytes,
-) -> Result<Answered, Failure> {
+) -> Result<ForwardedReply, Failure> {
     let Some(range) = request::historical_read(request) else {
         return execute(call, request, message).await;
     };
@@ -53,14 +53,14 @@ async fn execute(
     call: &Call<'_>,
     request: &TxnRequest,
     message: Bytes,
-) -> Result<Answered, Failure> {
+) -> Result<ForwardedReply, Failure> {
     let txn = request::txn_of(request);
     if !txn.is_read_only() {
         return write(call, &txn, message).await;
     }
     match txn::check(&txn, OPS_MAX) {
         // The home may have a higher `--max-txn-ops`.
-        Err(TxnRefused::TooManyOps) => return write(call, &txn, message).await,
+        Err(InvalidTxn::TooManyOps) => return write(call, &txn, message).await,
         checked => checked.map_err(refused)?,
     }
     if !request::is_light(request)
@@ -69,15 +69,15 @@ async fn execute(
     {
         return forward::unary(call, message).await;
     }
-    let terms = call.read_terms(request::is_serializable(request));
-    match read::admit(call, terms, request).await? {
-        Admitted::Forward => forward::unary(call, message).await,
-        Admitted::Local(view) => match evaluate(&view, &txn, request) {
+    let options = call.read_options(request::is_serializable(request));
+    match read::admit(call, options, request).await? {
+        Admission::Forward => forward::unary(call, message).await,
+        Admission::Local(view) => match evaluate(&view, &txn, request) {
             Ok((frame, revision)) => {
-                call.connection.shown(revision);
-                Ok(Answered {
+                call.connection.raise_floor(revision);
+                Ok(ForwardedReply {
                     frame,
-                    served: read::local(&view),
+                    served_by: read::local(&view),
                 })
             }
             Err(Unread::AskHome) => forward::unary(call, message).await,
@@ -89,13 +89,13 @@ async fn execute(
 /// A transaction that may write goes home, unless it would kill it: etcd 3.4 dies of a sort target
 /// that it does not know, and every etcd of what [`deadly`] finds, which is refused as etcd refuses
 /// the same with a bounded delete.
-async fn write(call: &Call<'_>, txn: &Txn, message: Bytes) -> Result<Answered, Failure> {
-    let deadly = deadly::is_deadly(txn);
+async fn write(call: &Call<'_>, txn: &Txn, message: Bytes) -> Result<ForwardedReply, Failure> {
+    let deadly = deadly::crashes_etcd(txn);
     if deadly || request::has_unknown_sort(txn) {
         txn::check(txn, OPS_MAX).map_err(refused)?;
     }
     if deadly {
-        return Err(refused(TxnRefused::DuplicateKey));
+        return Err(refused(InvalidTxn::DuplicateKey));
     }
     forward::unary(call, message).await
 }
@@ -110,7 +110,7 @@ fn evaluate(
         .keyspace
         .read(|keyspace| (keyspace.evaluate(txn), keyspace.revision()));
     let evaluated = evaluated.map_err(unread)?;
-    if revision < view.facts.revision {
+    if revision < view.header.revision {
         // The home has moved since the view was given.
         return Err(Unread::AskHome);
     }
@@ -121,31 +121,31 @@ fn evaluate(
     // The records are copied twice: into the message, and into its encoding.
     limits::reserve_response(2 * bytes, ResponseKind::Other)
         .map_err(|exceeded| Unread::Failed(exceeded.into()))?;
-    let mut facts = view.facts;
-    facts.revision = revision;
+    let mut header = view.header;
+    header.revision = revision;
     Ok((
-        wire::framed(&answer::response(&facts, &evaluated, request)),
+        wire::framed(&answer::response(&header, &evaluated, request)),
         revision,
     ))
 }
 
 fn unread(error: TxnError) -> Unread {
     match error {
-        TxnError::Refused(refusal) => Unread::Failed(refused(refusal)),
+        TxnError::Invalid(refusal) => Unread::Failed(refused(refusal)),
         TxnError::Read(error) => error.into(),
         TxnError::LeaseNotFound => Unread::Failed(EtcdError::LEASE_NOT_FOUND.into()),
     }
 }
 
-fn refused(refusal: TxnRefused) -> Failure {
+fn refused(refusal: InvalidTxn) -> Failure {
     let error = match refusal {
-        TxnRefused::EmptyKey => EtcdError::EMPTY_KEY,
-        TxnRefused::TooManyOps => EtcdError::TOO_MANY_OPS,
-        TxnRefused::DuplicateKey => EtcdError::DUPLICATE_KEY,
-        TxnRefused::ValueProvided => EtcdError::VALUE_PROVIDED,
-        TxnRefused::LeaseProvided => EtcdError::LEASE_PROVIDED,
-        TxnRefused::KeyNotFound => EtcdError::KEY_NOT_FOUND,
-        TxnRefused::InvalidSort => EtcdError::INVALID_SORT_OPTION,
+        InvalidTxn::EmptyKey => EtcdError::EMPTY_KEY,
+        InvalidTxn::TooManyOps => EtcdError::TOO_MANY_OPS,
+        InvalidTxn::DuplicateKey => EtcdError::DUPLICATE_KEY,
+        InvalidTxn::ValueProvided => EtcdError::VALUE_PROVIDED,
+        InvalidTxn::LeaseProvided => EtcdError::LEASE_PROVIDED,
+        InvalidTxn::KeyNotFound => EtcdError::KEY_NOT_FOUND,
+        InvalidTxn::InvalidSort => EtcdError::INVALID_SORT_OPTION,
     };
     error.into()
 }

@@ -5,7 +5,7 @@ use meridian_etcd_api::Method;
 
 use crate::{
     auth,
-    call::{Answered, Call, Served},
+    call::{ForwardedReply, Call, ServedBy},
     cluster,
     failure::Failure,
     forward, read, reserved,
@@ -39,44 +39,44 @@ enum Handling {
 ///
 /// # Errors
 /// What the client is told.
-pub(crate) async fn answer(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
-    let started = call.connection.clock();
-    let outcome = match at_once(call, &message) {
-        Some(outcome) => outcome,
+pub(crate) async fn answer(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
+    let started = call.connection.sample_time();
+    let result = match at_once(call, &message) {
+        Some(result) => result,
         None => Box::pin(handle(call, message)).await,
     };
-    let outcome = outcome.and_then(|answered| {
-        crate::limits::reserve_response(call.method, answered.frame.len())?;
-        Ok(answered)
+    let result = result.and_then(|response| {
+        crate::limits::reserve_response(call.method, response.frame.len())?;
+        Ok(response)
     });
-    let meters = &call.connection.door.meters;
-    match &outcome {
-        Ok(answered) => meters.answered(call.method, &answered.served),
-        Err(failure) => meters.failed(call.method, failure.code),
+    let metrics = &call.connection.frontend.metrics;
+    match &result {
+        Ok(response) => metrics.succeeded(call.method, &response.served_by),
+        Err(failure) => metrics.failed(call.method, failure.code),
     }
     if let Some(started) = started {
         let local = matches!(
-            &outcome,
-            Ok(Answered {
-                served: Served::Local { .. },
+            &result,
+            Ok(ForwardedReply {
+                served_by: ServedBy::Local { .. },
                 ..
             })
         );
-        meters.took(call.method, local, started.elapsed());
+        metrics.took(call.method, local, started.elapsed());
     }
-    outcome
+    result
 }
 
 /// The answer to a call that need not wait for anything: most calls, so their futures hold no more
 /// than they need.
-fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answered, Failure>> {
+fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<ForwardedReply, Failure>> {
     // Before the scope check, which decodes the message.
     if call.method == Method::KvTxn
         && let Err(failure) = crate::limits::charge_txn(message)
     {
         return Some(Err(failure));
     }
-    if let Err(failure) = call.check_terms().and_then(|()| call.check_scope(message)) {
+    if let Err(failure) = call.check_options().and_then(|()| call.check_scope(message)) {
         return Some(Err(failure));
     }
     match handling(call.method) {
@@ -93,7 +93,7 @@ fn at_once(call: &Call<'_>, message: &Bytes) -> Option<Result<Answered, Failure>
     }
 }
 
-async fn handle(call: &Call<'_>, message: Bytes) -> Result<Answered, Failure> {
+async fn handle(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
     match handling(call.method) {
         Handling::Range => read::range(call, message).await,
         Handling::Txn => Box::pin(reserved::txn(call, message)).await,

@@ -8,7 +8,7 @@ pub(crate) mod range;
 pub(crate) mod watch;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use meridian_home::Facts;
+use meridian_home::ResponseHeader;
 
 /// gRPC's message prefix: one byte of flags, four of length.
 pub(crate) const PREFIX_BYTES: usize = 5;
@@ -18,22 +18,22 @@ const VARINT_BYTES_MAX: usize = 10;
 
 /// Room left in front of a message for what is known last: the prefix, the header field's tag and
 /// length (2), and the header's four numbers with their tags.
-const ROOM_BYTES: usize = PREFIX_BYTES + 2 + 4 * (1 + VARINT_BYTES_MAX);
+const HEADROOM_BYTES: usize = PREFIX_BYTES + 2 + 4 * (1 + VARINT_BYTES_MAX);
 
 /// Field 1 of every answer: the header.
 const TAG_HEADER: u8 = 0x0a;
 
 /// One answer that opens with a header, written in one pass: the body first, the header and the
 /// prefix into the room before it when the revision and the length are known.
-pub(crate) struct Answer {
+pub(crate) struct ResponseBuilder {
     bytes: BytesMut,
 }
 
-impl Answer {
+impl ResponseBuilder {
     /// Room for a body of about `body_bytes`.
     pub(crate) fn with_capacity(body_bytes: usize) -> Self {
-        let mut bytes = BytesMut::with_capacity(ROOM_BYTES + body_bytes);
-        bytes.put_bytes(0, ROOM_BYTES);
+        let mut bytes = BytesMut::with_capacity(HEADROOM_BYTES + body_bytes);
+        bytes.put_bytes(0, HEADROOM_BYTES);
         Self { bytes }
     }
 
@@ -44,20 +44,20 @@ impl Answer {
 
     /// Bytes of body written so far.
     pub(crate) fn body_bytes(&self) -> usize {
-        self.bytes.len() - ROOM_BYTES
+        self.bytes.len() - HEADROOM_BYTES
     }
 
     /// The body alone: a message without a header or a prefix.
     pub(crate) fn into_body(mut self) -> Bytes {
-        self.bytes.advance(ROOM_BYTES);
+        self.bytes.advance(HEADROOM_BYTES);
         self.bytes.freeze()
     }
 
     /// The framed message.
-    pub(crate) fn finish(mut self, facts: &Facts) -> Bytes {
-        let header = Header::of(facts);
-        let message_start = ROOM_BYTES - header.len();
-        self.bytes[message_start..ROOM_BYTES].copy_from_slice(header.as_slice());
+    pub(crate) fn finish(mut self, facts: &ResponseHeader) -> Bytes {
+        let encoded = EncodedHeader::new(facts);
+        let message_start = HEADROOM_BYTES - encoded.len();
+        self.bytes[message_start..HEADROOM_BYTES].copy_from_slice(encoded.as_slice());
         let start = message_start - PREFIX_BYTES;
         write_prefix(&mut self.bytes[start..]);
         self.bytes.advance(start);
@@ -65,27 +65,27 @@ impl Answer {
     }
 }
 
-/// The encoded header field, tag and length included; at most [`ROOM_BYTES`] less the prefix.
+/// The encoded header field, tag and length included; at most [`HEADROOM_BYTES`] less the prefix.
 #[derive(Clone, Copy)]
-pub(crate) struct Header {
-    bytes: [u8; ROOM_BYTES],
+pub(crate) struct EncodedHeader {
+    bytes: [u8; HEADROOM_BYTES],
     len: usize,
 }
 
-impl Header {
-    pub(crate) fn of(facts: &Facts) -> Self {
-        let mut header = Self {
-            bytes: [0; ROOM_BYTES],
+impl EncodedHeader {
+    pub(crate) fn new(facts: &ResponseHeader) -> Self {
+        let mut encoded = Self {
+            bytes: [0; HEADROOM_BYTES],
             len: 2,
         };
-        header.put(0x08, facts.cluster_id);
-        header.put(0x10, facts.member_id);
-        header.put(0x18, facts.revision.get() as u64);
-        header.put(0x20, facts.raft_term);
-        header.bytes[0] = TAG_HEADER;
+        encoded.put(0x08, facts.cluster_id);
+        encoded.put(0x10, facts.member_id);
+        encoded.put(0x18, facts.revision.get() as u64);
+        encoded.put(0x20, facts.raft_term);
+        encoded.bytes[0] = TAG_HEADER;
         // At most 44, so one byte of length.
-        header.bytes[1] = (header.len - 2) as u8;
-        header
+        encoded.bytes[1] = (encoded.len - 2) as u8;
+        encoded
     }
 
     pub(crate) fn as_slice(&self) -> &[u8] {

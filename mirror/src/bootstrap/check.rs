@@ -7,7 +7,7 @@ use std::fmt;
 
 use futures_util::{StreamExt, stream};
 use meridian_home::{
-    CallError, Facts,
+    CallError, ResponseHeader,
     cluster::{Cluster, is_compacted},
 };
 use meridian_keyspace::{KeyRange, Record, Revision};
@@ -23,13 +23,13 @@ const COMPARED_AT_ONCE: usize = 8;
 
 /// A standby from whose revision the mirror may go on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Start {
+pub struct CheckedStandby {
     /// The standby's revision: the mirror goes on with the next.
     pub revision: Revision,
     /// The home's, as it was checked.
-    pub home: Facts,
+    pub home: ResponseHeader,
     /// The standby's, as it was checked.
-    pub standby: Facts,
+    pub standby: ResponseHeader,
     /// Keys compared.
     pub sampled: usize,
 }
@@ -65,7 +65,7 @@ pub struct Difference {
 
 /// Why the mirror cannot go on from where the standby is.
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum CheckError {
     /// One of them cannot be asked; it may be asked again.
     #[error("the {side} cannot be asked")]
     Call {
@@ -121,7 +121,7 @@ pub enum Refusal {
     #[error(
         "the standby's endpoints lead to the home itself (cluster {cluster_id:x}, member {member_id:x}): name the standby's; if it is another cluster with the same ids, restore it with an --initial-cluster-token of its own"
     )]
-    Same {
+    SameCluster {
         /// The cluster's id.
         cluster_id: u64,
         /// The member's.
@@ -129,7 +129,7 @@ pub enum Refusal {
     },
 }
 
-impl Refusal {
+impl CheckError {
     /// Whether asking again does not help: the standby must be begun anew (or the endpoints mended).
     pub fn needs_operator(&self) -> bool {
         match self {
@@ -138,7 +138,7 @@ impl Refusal {
             | Self::Compacted { .. }
             | Self::Count { .. }
             | Self::Differs { .. }
-            | Self::Same { .. } => true,
+            | Self::SameCluster { .. } => true,
         }
     }
 }
@@ -147,8 +147,8 @@ impl Refusal {
 /// history goes on from it.
 ///
 /// # Errors
-/// [`Refusal`].
-pub async fn check(source: &Source, standby: &Standby) -> Result<Start, Refusal> {
+/// [`CheckError`].
+pub async fn check(source: &Source, standby: &Standby) -> Result<CheckedStandby, CheckError> {
     let (home, standby) = (&source.home, &standby.cluster);
     // The standby first: whatever is replayed meanwhile, the home is not behind what was seen.
     let (behind, _) = of(Side::Standby, standby.get(reserved::GUARD).await)?;
@@ -156,21 +156,21 @@ pub async fn check(source: &Source, standby: &Standby) -> Result<Start, Refusal>
     let at = behind.revision;
     different_clusters(home, ahead, behind).await?;
     if at > ahead.revision {
-        return Err(Refusal::Ahead {
+        return Err(CheckError::Ahead {
             home: ahead.revision,
             standby: at,
         });
     }
     let readable = home.count(&reserved_keys(), Some(at)).await;
     if readable.as_ref().is_err_and(is_compacted) {
-        return Err(Refusal::Compacted {
+        return Err(CheckError::Compacted {
             home: ahead.revision,
             standby: at,
         });
     }
     same_count(home, standby, at).await?;
     let sampled = same_keys(home, standby, at).await?;
-    Ok(Start {
+    Ok(CheckedStandby {
         revision: at,
         home: ahead,
         standby: behind,
@@ -180,7 +180,7 @@ pub async fn check(source: &Source, standby: &Standby) -> Result<Start, Refusal>
 
 /// Whichever member of the home answered, the standby's must be none of them. Cluster ids tell nothing: a
 /// home may go by that of the one before it.
-async fn different_clusters(home: &Cluster, ahead: Facts, behind: Facts) -> Result<(), Refusal> {
+async fn different_clusters(home: &Cluster, ahead: ResponseHeader, behind: ResponseHeader) -> Result<(), CheckError> {
     // A copied embedded home has the ids of the one that it was copied from.
     if home.home().describe().kind != "etcd" {
         return Ok(());
@@ -188,7 +188,7 @@ async fn different_clusters(home: &Cluster, ahead: Facts, behind: Facts) -> Resu
     let members = of(Side::Home, home.members().await)?;
     let mut ids = members.iter().map(|member| member.id);
     if behind.member_id == ahead.member_id || ids.any(|id| id == behind.member_id) {
-        return Err(Refusal::Same {
+        return Err(CheckError::SameCluster {
             cluster_id: behind.cluster_id,
             member_id: behind.member_id,
         });
@@ -196,11 +196,11 @@ async fn different_clusters(home: &Cluster, ahead: Facts, behind: Facts) -> Resu
     Ok(())
 }
 
-async fn same_count(home: &Cluster, standby: &Cluster, at: Revision) -> Result<(), Refusal> {
+async fn same_count(home: &Cluster, standby: &Cluster, at: Revision) -> Result<(), CheckError> {
     let home = of(Side::Home, users_keys(home, at).await)?;
     let standby = of(Side::Standby, users_keys(standby, at).await)?;
     if home != standby {
-        return Err(Refusal::Count { at, home, standby });
+        return Err(CheckError::Count { at, home, standby });
     }
     Ok(())
 }
@@ -212,7 +212,7 @@ async fn users_keys(cluster: &Cluster, at: Revision) -> Result<i64, CallError> {
 }
 
 /// Compares the sample; how many keys it had.
-async fn same_keys(home: &Cluster, standby: &Cluster, at: Revision) -> Result<usize, Refusal> {
+async fn same_keys(home: &Cluster, standby: &Cluster, at: Revision) -> Result<usize, CheckError> {
     let mut keys = of(
         Side::Standby,
         sample::keys(standby, at, SAMPLE_KEYS_MAX).await,
@@ -233,21 +233,21 @@ async fn compare(
     standby: &Cluster,
     at: Revision,
     key: Vec<u8>,
-) -> Result<(), Refusal> {
+) -> Result<(), CheckError> {
     let (home, standby) = tokio::join!(sample::one(home, at, &key), sample::one(standby, at, &key));
     let (home, standby) = (of(Side::Home, home)?, of(Side::Standby, standby)?);
     if home == standby {
         return Ok(());
     }
     let difference = Difference { key, home, standby };
-    Err(Refusal::Differs {
+    Err(CheckError::Differs {
         at,
         difference: Box::new(difference),
     })
 }
 
-fn of<T>(side: Side, answer: Result<T, CallError>) -> Result<T, Refusal> {
-    answer.map_err(|source| Refusal::Call { side, source })
+fn of<T>(side: Side, answer: Result<T, CallError>) -> Result<T, CheckError> {
+    answer.map_err(|source| CheckError::Call { side, source })
 }
 
 fn reserved_keys() -> KeyRange {

@@ -43,7 +43,7 @@ pub enum BootstrapError {
     #[error(
         "only some of the members are restored here, and all must begin from the same file: run this once without --data-dir and --only, which fetches it; copy {0} to the machine of each member, and name it there with --snapshot"
     )]
-    Part(PathBuf),
+    PartialRestore(PathBuf),
     /// A copied file that is not of this home.
     #[error(
         "{0} is at revision {1}, which the home has not reached: it is no snapshot of this home; fetch one without --snapshot, and copy it to the machine of each member"
@@ -66,7 +66,7 @@ pub enum BootstrapError {
     #[error(
         "{dir} has {free} bytes free and {wanted} are needed; make room, or name another place with --to or --data-dir"
     )]
-    NoRoom {
+    NoSpace {
         /// Where.
         dir: PathBuf,
         /// What is needed.
@@ -78,7 +78,7 @@ pub enum BootstrapError {
     #[error(
         "the snapshot was cut off again and again: {0}; run it again when the way is better, it goes on"
     )]
-    Cut(String),
+    Interrupted(String),
     /// It cannot be had.
     #[error("the snapshot is refused: {0}; once that is mended, run this again")]
     Refused(String),

@@ -19,7 +19,7 @@ use super::{
     BootstrapError, Progress,
     contents::{self, Contents},
     sink::{self, Sink, Written},
-    source::{Broken, Download, HASH_BYTES, Rest, Snapshots},
+    source::{DownloadError, Download, HASH_BYTES, ResumePoint, SnapshotSource},
     state::{Files, Phase, State},
 };
 use crate::leases::Hold;
@@ -44,7 +44,7 @@ const SPARE_BYTES: u64 = 64 << 20;
 
 /// A snapshot that is ready to be restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ready {
+pub struct SnapshotInfo {
     /// The revision that a standby made of it has.
     pub revision: Revision,
     /// Leases in it.
@@ -61,10 +61,10 @@ pub struct Ready {
 pub(super) async fn fetch(
     files: &Files,
     mut state: State,
-    snapshots: &dyn Snapshots,
+    snapshots: &dyn SnapshotSource,
     hold: Hold,
     progress: &dyn Progress,
-) -> Result<(State, Ready), BootstrapError> {
+) -> Result<(State, SnapshotInfo), BootstrapError> {
     if state.phase == Phase::Downloading {
         state = download(files, state, snapshots, progress).await?;
     }
@@ -81,7 +81,7 @@ pub(super) async fn fetch(
         fs::rename(&part, ready).map_err(|error| BootstrapError::io(ready, error))?;
     }
     let found = look(ready).await?;
-    let ready = Ready {
+    let ready = SnapshotInfo {
         revision: found.revision,
         leases: found.leases,
         hold: found.hold.ok_or(BootstrapError::NoHold)?,
@@ -113,7 +113,7 @@ async fn look(path: &Path) -> Result<Contents, BootstrapError> {
 async fn download(
     files: &Files,
     mut state: State,
-    snapshots: &dyn Snapshots,
+    snapshots: &dyn SnapshotSource,
     progress: &dyn Progress,
 ) -> Result<State, BootstrapError> {
     let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
@@ -122,9 +122,9 @@ async fn download(
         let here = fs::metadata(files.part()).map_or(0, |part| part.len());
         // The last bytes are asked for once more, so that there is always something to ask for.
         let offset = here.min(state.size.saturating_sub(HASH_BYTES));
-        let rest = state.id.map(|id| Rest { id, offset });
+        let rest = state.id.map(|id| ResumePoint { id, offset });
         let opened = timeout(OPEN_DEADLINE, snapshots.open(rest)).await;
-        let why = match opened.unwrap_or_else(|_| Err(Broken::Cut("no answer".to_owned()))) {
+        let why = match opened.unwrap_or_else(|_| Err(DownloadError::Interrupted("no answer".to_owned()))) {
             Ok(download) => {
                 if download.offset == 0 {
                     // One that was cut before its first byte is no other.
@@ -147,12 +147,12 @@ async fn download(
                 }
                 why
             }
-            Err(Broken::Refused(why)) => return Err(BootstrapError::Refused(why)),
-            Err(Broken::Cut(why)) => why,
+            Err(DownloadError::Refused(why)) => return Err(BootstrapError::Refused(why)),
+            Err(DownloadError::Interrupted(why)) => why,
         };
         fruitless += 1;
         if fruitless > FRUITLESS_MAX || anew >= ANEW_MAX {
-            return Err(BootstrapError::Cut(why));
+            return Err(BootstrapError::Interrupted(why));
         }
         progress.note(&format!("cut off ({why}); going on"));
         backoff.pause().await;
@@ -185,8 +185,8 @@ async fn take(
                 sink.push(&part).await;
                 progress.bytes(at.min(size), size);
             }
-            Ok(Some(Err(Broken::Cut(why)))) => break why,
-            Ok(Some(Err(Broken::Refused(why)))) => {
+            Ok(Some(Err(DownloadError::Interrupted(why)))) => break why,
+            Ok(Some(Err(DownloadError::Refused(why)))) => {
                 sink.settle().await?;
                 return Err(BootstrapError::Refused(why));
             }

@@ -14,7 +14,7 @@ use meridian_home::{
 use meridian_keyspace::{KeyRange, Revision};
 
 use super::{
-    BootstrapError, Commands, Here, Member, Progress, Ready, Snapshots, Tool, contents, fetch,
+    BootstrapError, Commands, LocalMembers, Member, Progress, SnapshotInfo, SnapshotSource, Tool, contents, fetch,
     restore,
     restore::Layout,
     room,
@@ -28,7 +28,7 @@ const IDLE_MAX: Duration = Duration::from_secs(3600);
 
 /// What is asked for.
 #[derive(Clone, Debug)]
-pub struct Wanted {
+pub struct BootstrapOptions {
     /// Where the snapshot is kept.
     pub file: PathBuf,
     /// For how long leases outlive a mirror that is down.
@@ -36,7 +36,7 @@ pub struct Wanted {
     /// The standby's members.
     pub members: Vec<Member>,
     /// Those on this machine; none: commands are told for all.
-    pub here: Option<Here>,
+    pub local: Option<LocalMembers>,
     /// The start of the standby's `--initial-cluster-token`; the snapshot's checksum is appended.
     pub token: String,
     /// The client URLs that the mirror is configured with; used for the members in their order if
@@ -52,7 +52,7 @@ pub struct Wanted {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fetch {
     /// Unless an interrupted run has left one that can be used.
-    Needed,
+    IfNeeded,
     /// In any case.
     Fresh,
     /// Never: the file was made ready on another machine, and copied here.
@@ -61,7 +61,7 @@ pub enum Fetch {
 
 /// What will be done.
 pub struct Plan {
-    wanted: Wanted,
+    wanted: BootstrapOptions,
     files: Files,
     /// Of an earlier run: gone on with, or removed.
     left: Option<State>,
@@ -71,7 +71,7 @@ pub struct Plan {
     /// What restores; none when nothing is restored here.
     pub tool: Option<Tool>,
     /// What an earlier run has left, in words.
-    pub goes_on: Option<String>,
+    pub resume_note: Option<String>,
     /// Directories that will be made.
     pub data_dirs: Vec<PathBuf>,
     /// Of those, the ones that an earlier run has made, and that nobody has used: they are removed first.
@@ -80,9 +80,9 @@ pub struct Plan {
 
 /// What was done.
 #[derive(Clone, Debug)]
-pub struct Done {
+pub struct Bootstrapped {
     /// The snapshot.
-    pub ready: Ready,
+    pub ready: SnapshotInfo,
     /// Where it is.
     pub file: PathBuf,
     /// Directories that were made of it.
@@ -91,7 +91,7 @@ pub struct Done {
     pub commands: Vec<Commands>,
 }
 
-impl Done {
+impl Bootstrapped {
     /// What to know before the mirror is started, if the home has forgotten meanwhile what follows the
     /// snapshot. A home that does not answer now may have, too.
     pub async fn warning(&self, home: &Cluster) -> Option<String> {
@@ -108,7 +108,7 @@ impl Done {
     }
 }
 
-impl Wanted {
+impl BootstrapOptions {
     /// Looks at the home, the disk and what an earlier run has left. Changes nothing but taking the
     /// file's lock.
     ///
@@ -128,7 +128,7 @@ impl Wanted {
         let is_ready = state.as_ref().is_some_and(|s| s.phase == Phase::Ready);
         // It may be another than that of an earlier run.
         if self.fetch == Fetch::Copied && (self.file.is_file() || !is_ready) {
-            let copied = fetch::adopt(&self.file, status.facts.cluster_id).await?;
+            let copied = fetch::adopt(&self.file, status.header.cluster_id).await?;
             state = Some(copied.after(state));
         }
         if state.is_none() && self.file.exists() {
@@ -136,7 +136,7 @@ impl Wanted {
         }
         let usable = match (&state, self.fetch) {
             (None, _) | (_, Fetch::Fresh) => false,
-            (Some(state), Fetch::Needed) => {
+            (Some(state), Fetch::IfNeeded) => {
                 state.epoch == epoch
                     && self.continues(state)
                     && usable(&files, state, home, &status).await?
@@ -144,16 +144,16 @@ impl Wanted {
             (Some(_), Fetch::Copied) => self.is_behind(&files, &status)?,
         };
         if !usable && self.layout().is_part() {
-            return Err(BootstrapError::Part(self.file));
+            return Err(BootstrapError::PartialRestore(self.file));
         }
         let (missing, replaced) = self.data_dirs(state.as_ref(), usable)?;
         if let Some(state) = state.as_ref().filter(|_| usable) {
             goes_on = Some(match self.fetch {
                 Fetch::Copied => "the snapshot is the one that was copied here".to_owned(),
-                Fetch::Needed | Fetch::Fresh => told(&files, state),
+                Fetch::IfNeeded | Fetch::Fresh => told(&files, state),
             });
         }
-        let tool = match self.here {
+        let tool = match self.local {
             Some(_) => Some(Tool::find(self.tool.as_deref(), &status.version).await?),
             None => None,
         };
@@ -162,7 +162,7 @@ impl Wanted {
         Ok(Plan {
             left: state,
             epoch,
-            goes_on,
+            resume_note: goes_on,
             data_dirs: [missing, replaced.clone()].concat(),
             replaced,
             tool,
@@ -191,7 +191,7 @@ impl Wanted {
     /// there on is not asked: the log that a hub keeps may have it, and all members must begin from this.
     fn is_behind(&self, files: &Files, status: &MemberStatus) -> Result<bool, BootstrapError> {
         let revision = revision_of(files.ready(), &files.part())?;
-        match revision > status.facts.revision {
+        match revision > status.header.revision {
             true => Err(BootstrapError::Ahead(self.file.clone(), revision)),
             false => Ok(true),
         }
@@ -200,7 +200,7 @@ impl Wanted {
     fn layout(&self) -> Layout<'_> {
         Layout {
             members: &self.members,
-            here: self.here.as_ref(),
+            here: self.local.as_ref(),
             token: &self.token,
             client_urls: &self.client_urls,
         }
@@ -246,7 +246,7 @@ async fn usable(
     home: &Cluster,
     status: &MemberStatus,
 ) -> Result<bool, BootstrapError> {
-    if state.cluster_id != status.facts.cluster_id || files.idle() > IDLE_MAX {
+    if state.cluster_id != status.header.cluster_id || files.idle() > IDLE_MAX {
         return Ok(false);
     }
     let revision = match (state.phase, state.id) {
@@ -257,7 +257,7 @@ async fn usable(
             Err(error) => return Err(error),
         },
     };
-    Ok(revision <= status.facts.revision && remembers(home, revision).await?)
+    Ok(revision <= status.header.revision && remembers(home, revision).await?)
 }
 
 /// Whether the home still has the history from there on.
@@ -327,9 +327,9 @@ impl Plan {
     /// [`BootstrapError`]; it can be run again.
     pub async fn run(
         self,
-        snapshots: &dyn Snapshots,
+        snapshots: &dyn SnapshotSource,
         progress: &dyn Progress,
-    ) -> Result<Done, BootstrapError> {
+    ) -> Result<Bootstrapped, BootstrapError> {
         let Self {
             wanted,
             files,
@@ -337,11 +337,11 @@ impl Plan {
             epoch,
             home,
             tool,
-            goes_on,
+            resume_note: goes_on,
             data_dirs: _,
             replaced,
         } = self;
-        let mut state = State::new(None, 0, home.facts.cluster_id);
+        let mut state = State::new(None, 0, home.header.cluster_id);
         if let Some(mut left) = left {
             restore::take_back(&files, &mut left, &replaced)?;
             match &goes_on {
@@ -376,7 +376,7 @@ impl Plan {
         let path = tool.map_or_else(|| default_tool(&home.version), |tool| tool.path);
         let restored: Vec<PathBuf> = state.restored.into_keys().collect();
         let commands = layout.commands(&path, files.ready(), &restored, quota(&home));
-        Ok(Done {
+        Ok(Bootstrapped {
             ready,
             file: wanted.file.clone(),
             restored: layout.local().map(|(_, dir)| dir).collect(),

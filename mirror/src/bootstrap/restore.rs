@@ -43,13 +43,13 @@ pub struct Member {
 pub enum MemberError {
     /// Not of the form.
     #[error("\"{0}\" is no member; write name=http://host:port, the peer URL of that member")]
-    Form(String),
+    Malformed(String),
     /// None.
     #[error("no members are named; name each with --member name=http://host:port")]
     None,
     /// Twice.
     #[error("two members are named \"{0}\" or have its URL; each needs its own")]
-    Twice(String),
+    Duplicate(String),
     /// Not among them.
     #[error("member \"{0}\" is not among the members")]
     Unknown(String),
@@ -70,7 +70,7 @@ impl FromStr for Member {
                 && !name.trim_matches('.').is_empty()
                 && port.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
         });
-        let (name, url) = parsed.ok_or_else(|| MemberError::Form(text.to_owned()))?;
+        let (name, url) = parsed.ok_or_else(|| MemberError::Malformed(text.to_owned()))?;
         Ok(Self {
             name: name.to_owned(),
             peer_url: url.to_owned(),
@@ -80,7 +80,7 @@ impl FromStr for Member {
 
 /// Which members live on this machine, and where.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Here {
+pub struct LocalMembers {
     /// The data directory of a lone member; that of several is `<dir>/<name>`.
     pub data_dir: PathBuf,
     /// Their names; empty: all.
@@ -101,7 +101,7 @@ pub struct Commands {
 /// The standby that is made.
 pub(super) struct Layout<'a> {
     pub(super) members: &'a [Member],
-    pub(super) here: Option<&'a Here>,
+    pub(super) here: Option<&'a LocalMembers>,
     pub(super) token: &'a str,
     /// Where the mirror will look for the members, in their order.
     pub(super) client_urls: &'a [String],
@@ -118,7 +118,7 @@ impl Layout<'_> {
                 .iter()
                 .any(|other| other.name == member.name || other.peer_url == member.peer_url)
             {
-                return Err(MemberError::Twice(member.name.clone()));
+                return Err(MemberError::Duplicate(member.name.clone()));
             }
         }
         let only = self.here.map_or(&[][..], |here| &here.only[..]);
@@ -205,8 +205,8 @@ impl Layout<'_> {
             let restore = [vec![tool.display().to_string()], arguments].concat();
             Commands {
                 member: member.name.clone(),
-                restore: (!restored.contains(&dir)).then(|| shell(&restore)),
-                start: shell(&self.start(member, &dir, quota)),
+                restore: (!restored.contains(&dir)).then(|| shell_command(&restore)),
+                start: shell_command(&self.start(member, &dir, quota)),
             }
         };
         self.members.iter().map(one).collect()
@@ -351,7 +351,7 @@ pub(super) fn clear(files: &Files, state: &mut State) -> Result<(), BootstrapErr
 }
 
 /// What restores the snapshot in `file` into `dir`, for a lone member called "drill".
-pub(crate) fn beside_snapshot_arguments(file: &Path, peer_url: &str, dir: &Path) -> Vec<String> {
+pub(crate) fn drill_restore_arguments(file: &Path, peer_url: &str, dir: &Path) -> Vec<String> {
     let member = Member {
         name: "drill".to_owned(),
         peer_url: peer_url.to_owned(),
@@ -366,7 +366,7 @@ pub(crate) fn beside_snapshot_arguments(file: &Path, peer_url: &str, dir: &Path)
 }
 
 /// A command line that a shell takes as these words.
-pub(crate) fn shell(words: &[String]) -> String {
+pub(crate) fn shell_command(words: &[String]) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
     let quoted = words.iter().map(|word| match word.chars().all(plain) {
         true if !word.is_empty() => word.clone(),

@@ -14,7 +14,7 @@ pub(super) fn free(dir: &Path) -> Result<u64, BootstrapError> {
 pub(super) fn ensure(dir: &Path, wanted: u64) -> Result<(), BootstrapError> {
     let free = free(dir)?;
     if free < wanted {
-        return Err(BootstrapError::NoRoom {
+        return Err(BootstrapError::NoSpace {
             dir: dir.to_owned(),
             wanted,
             free,

@@ -9,7 +9,7 @@ use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, stream};
 use meridian_home::{
     CallError,
-    cluster::{Cluster, SnapshotBytes},
+    cluster::{Cluster, SnapshotDownload},
 };
 
 /// etcd appends the SHA-256 of the database.
@@ -17,7 +17,7 @@ pub(super) const HASH_BYTES: u64 = 32;
 
 /// The rest of a snapshot that was begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rest {
+pub struct ResumePoint {
     /// Which.
     pub id: u64,
     /// Bytes that are here.
@@ -33,15 +33,15 @@ pub struct Download {
     /// Bytes of the whole, with the hash at its end.
     pub size: u64,
     /// The bytes.
-    pub bytes: BoxStream<'static, Result<Bytes, Broken>>,
+    pub bytes: BoxStream<'static, Result<Bytes, DownloadError>>,
 }
 
 /// Why it is not (further) to be had.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum Broken {
+pub enum DownloadError {
     /// The way or the other side failed; asking again may help.
     #[error("{0}")]
-    Cut(String),
+    Interrupted(String),
     /// It was refused; asking again does not help.
     #[error("{0}")]
     Refused(String),
@@ -49,23 +49,23 @@ pub enum Broken {
 
 /// Gives snapshots of the home.
 #[async_trait]
-pub trait Snapshots: Send + Sync {
+pub trait SnapshotSource: Send + Sync {
     /// The rest of one if that is still to be had, else a new one from its begin.
     ///
     /// # Errors
-    /// [`Broken`], here or later in the bytes.
-    async fn open(&self, rest: Option<Rest>) -> Result<Download, Broken>;
+    /// [`DownloadError`], here or later in the bytes.
+    async fn open(&self, rest: Option<ResumePoint>) -> Result<Download, DownloadError>;
 }
 
 /// Straight from etcd, which keeps nothing: a cut one is begun again.
-pub struct Straight(pub Cluster);
+pub struct DirectSnapshots(pub Cluster);
 
 #[async_trait]
-impl Snapshots for Straight {
-    async fn open(&self, _rest: Option<Rest>) -> Result<Download, Broken> {
+impl SnapshotSource for DirectSnapshots {
+    async fn open(&self, _rest: Option<ResumePoint>) -> Result<Download, DownloadError> {
         let mut parts = self.0.snapshot().await.map_err(broken)?;
         let first = parts.next().await.map_err(broken)?;
-        let first = first.ok_or_else(|| Broken::Cut("it ended before it began".to_owned()))?;
+        let first = first.ok_or_else(|| DownloadError::Interrupted("it ended before it began".to_owned()))?;
         let size = first.remaining + first.bytes.len() as u64 + HASH_BYTES;
         let begin = stream::iter([Ok(first.bytes)]);
         Ok(Download {
@@ -77,17 +77,17 @@ impl Snapshots for Straight {
     }
 }
 
-async fn next(mut parts: SnapshotBytes) -> Option<(Result<Bytes, Broken>, SnapshotBytes)> {
+async fn next(mut parts: SnapshotDownload) -> Option<(Result<Bytes, DownloadError>, SnapshotDownload)> {
     let part = parts.next().await.transpose()?;
     let bytes = part.map(|part| part.bytes).map_err(broken);
     Some((bytes, parts))
 }
 
-fn broken(error: CallError) -> Broken {
-    use meridian_home::Fate;
-    match error.fate {
-        Fate::NotSent | Fate::Unknown => Broken::Cut(error.message),
-        Fate::Refused if error.code == tonic::Code::Unavailable => Broken::Cut(error.message),
-        Fate::Refused => Broken::Refused(error.message),
+fn broken(error: CallError) -> DownloadError {
+    use meridian_home::Outcome;
+    match error.outcome {
+        Outcome::NotSent | Outcome::Unknown => DownloadError::Interrupted(error.message),
+        Outcome::Rejected if error.code == tonic::Code::Unavailable => DownloadError::Interrupted(error.message),
+        Outcome::Rejected => DownloadError::Refused(error.message),
     }
 }

@@ -24,19 +24,19 @@ use tokio::{
 };
 
 use super::DrillError;
-use crate::bootstrap::{Tool, beside_snapshot_arguments};
+use crate::bootstrap::{Tool, drill_restore_arguments};
 
 /// etcd opens 8 GiB, the most that is advised, in less.
-const SERVES_WITHIN: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Between two looks at whether it serves.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long it has to end after it was asked to.
-const ENDS_WITHIN: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What is kept of its log for an error.
-const TOLD_BYTES_MAX: usize = 1500;
+const LOG_TAIL_BYTES: usize = 1500;
 
 /// A directory for one drill; removed when this is dropped.
 pub(super) struct Scratch {
@@ -53,7 +53,7 @@ pub(super) struct Etcd {
 }
 
 impl Scratch {
-    pub(super) fn make(dir: &Path) -> Result<Self, DrillError> {
+    pub(super) fn create(dir: &Path) -> Result<Self, DrillError> {
         let disk = |source| DrillError::Disk {
             path: dir.to_owned(),
             source,
@@ -84,12 +84,12 @@ impl Scratch {
     /// Makes a data directory of the snapshot.
     pub(super) async fn restore(&self, tool: &Tool) -> Result<(), DrillError> {
         let snapshot = self.snapshot();
-        let arguments = beside_snapshot_arguments(&snapshot, &self.peer_url(), &self.data());
-        let held = fs::File::open(&snapshot).map_err(|source| DrillError::Disk {
+        let arguments = drill_restore_arguments(&snapshot, &self.peer_url(), &self.data());
+        let file = fs::File::open(&snapshot).map_err(|source| DrillError::Disk {
             path: snapshot,
             source,
         })?;
-        Ok(tool.run(&arguments, held).await?)
+        Ok(tool.run(&arguments, file).await?)
     }
 
     /// Starts etcd over it, and waits until it serves; with the users of `standby`, whose copy it is.
@@ -104,22 +104,22 @@ impl Scratch {
         let url = format!("http://127.0.0.1:{}", self.ports[0]);
         let home = RemoteHome::connect(RemoteConfig::of([url]), &tasks)
             .map_err(|error| DrillError::Scratch(error.to_string()))?;
-        let cluster = standby.over(home as Arc<dyn Home>);
-        let until = Instant::now() + SERVES_WITHIN;
+        let cluster = standby.with_home(home as Arc<dyn Home>);
+        let until = Instant::now() + START_TIMEOUT;
         loop {
             if cluster.read_index().await.is_ok() {
                 return Ok((Etcd { child, tasks }, cluster));
             }
             let ended = child.try_wait().ok().flatten();
             if ended.is_some() || Instant::now() > until {
-                let told = fs::read_to_string(&log).unwrap_or_default();
-                let from = told.ceil_char_boundary(told.len().saturating_sub(TOLD_BYTES_MAX));
+                let output = fs::read_to_string(&log).unwrap_or_default();
+                let from = output.ceil_char_boundary(output.len().saturating_sub(LOG_TAIL_BYTES));
                 return Err(DrillError::Scratch(format!(
                     "it said: {}",
-                    told[from..].trim()
+                    output[from..].trim()
                 )));
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -185,7 +185,7 @@ impl Drop for Scratch {
 impl Etcd {
     /// Ends it.
     pub(super) async fn stop(mut self) {
-        self.tasks.stop(ENDS_WITHIN).await;
+        self.tasks.stop(STOP_TIMEOUT).await;
         // Nothing in it is to last, so it need not end in order.
         if let Err(error) = self.child.kill().await {
             tracing::warn!(%error, "the drill's etcd does not end");

@@ -53,7 +53,7 @@ fn a_directory_that_holds_something_is_no_scratch() {
     let dir = tempfile::tempdir().expect("a folder");
     let file = dir.path().join("somebody's");
     std::fs::write(&file, "data").expect("it can be written");
-    let refused = Scratch::make(dir.path()).err();
+    let refused = Scratch::create(dir.path()).err();
     assert!(
         matches!(refused, Some(DrillError::NotEmpty(_))),
         "{refused:?}"
@@ -65,6 +65,6 @@ fn a_directory_that_holds_something_is_no_scratch() {
 fn a_scratch_goes_with_its_drill() {
     let dir = tempfile::tempdir().expect("a folder");
     let scratch = dir.path().join("scratch");
-    drop(Scratch::make(&scratch).expect("it can be made"));
+    drop(Scratch::create(&scratch).expect("it can be made"));
     assert!(!scratch.exists() && dir.path().exists());
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_home::{CallError, Facts, Fate};
+use meridian_home::{CallError, ResponseHeader, Outcome};
 use meridian_keyspace::{LeaseId, Revision};
 use tonic::Code;
 
@@ -19,7 +19,7 @@ pub(crate) async fn since<F>(
     mut list: impl FnMut() -> F,
 ) -> Result<Vec<LeaseId>, CallError>
 where
-    F: Future<Output = Result<(Facts, Vec<LeaseId>), CallError>>,
+    F: Future<Output = Result<(ResponseHeader, Vec<LeaseId>), CallError>>,
 {
     let mut told = BTreeMap::new();
     for _ in 0..LISTS_MAX {
@@ -30,7 +30,7 @@ where
         }
     }
     let text = "the members' lists of leases are old";
-    Err(CallError::new(Code::Unavailable, text, Fate::Refused))
+    Err(CallError::new(Code::Unavailable, text, Outcome::Rejected))
 }
 
 #[cfg(test)]
@@ -42,10 +42,10 @@ mod tests {
         let mut turns = (1..).zip(revisions).cycle();
         let list = || {
             let (member, revision) = turns.next().unwrap();
-            let facts = Facts {
+            let facts = ResponseHeader {
                 member_id: member,
                 revision: Revision::new(*revision),
-                ..Facts::default()
+                ..ResponseHeader::default()
             };
             std::future::ready(Ok((facts, vec![LeaseId::new(member.cast_signed())])))
         };

@@ -6,7 +6,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use meridian_home::{
-    CallError, Fate,
+    CallError, Outcome,
     cluster::{Cluster, is_lease_present},
 };
 use meridian_keyspace::LeaseId;
@@ -20,7 +20,7 @@ pub const MARKER: LeaseId = LeaseId::new(0x6d65_7269_6469_616e);
 
 /// The same for what logical mirrors copy into a running cluster: that is no standby by it, and may have one
 /// of its own. "mirrored" in ASCII.
-pub const COPY_MARKER: LeaseId = LeaseId::new(0x6d69_7272_6f72_6564);
+pub const LOGICAL_MARKER: LeaseId = LeaseId::new(0x6d69_7272_6f72_6564);
 
 /// On top of the hold in the marker's TTL, 31 years: it outlives any mirror.
 const MARKER_BASE_S: i64 = 1_000_000_000;
@@ -89,23 +89,23 @@ pub fn hold_of_marker(granted: i64) -> Hold {
 }
 
 /// The hold in force on a standby, if it has a marker.
-pub(crate) async fn hold_in_force(standby: &Cluster) -> Result<Option<Hold>, CallError> {
+pub(crate) async fn current_hold(standby: &Cluster) -> Result<Option<Hold>, CallError> {
     hold_by(standby, MARKER).await
 }
 
 /// The hold in force on a cluster for what logical mirrors copy into it, if one did. The first of them left
 /// the marker of a standby.
 pub(crate) async fn hold_of_copies(cluster: &Cluster) -> Result<Option<Hold>, CallError> {
-    match hold_by(cluster, COPY_MARKER).await? {
+    match hold_by(cluster, LOGICAL_MARKER).await? {
         Some(hold) => Ok(Some(hold)),
-        None => hold_in_force(cluster).await,
+        None => current_hold(cluster).await,
     }
 }
 
 /// Revokes a marker that someone granted at the home. It would set the hold, or expire and stop the
 /// mirror, once that cluster is a standby.
 pub(crate) async fn revoke_forged_marker(home: &Cluster) -> Result<(), CallError> {
-    if hold_in_force(home).await?.is_some() {
+    if current_hold(home).await?.is_some() {
         crate::reserved::report_ignored(b"marker lease", "it was granted at the home");
         home.lease_revoke(MARKER).await?;
     }
@@ -122,7 +122,7 @@ impl LeaseKeeper {
     fn marker(&self) -> LeaseId {
         match self.logical_name() {
             None => MARKER,
-            Some(_) => COPY_MARKER,
+            Some(_) => LOGICAL_MARKER,
         }
     }
 
@@ -168,11 +168,11 @@ async fn mark(keeper: &LeaseKeeper) -> Result<Hold, CallError> {
     let standby = &keeper.standby;
     if !keeper.is_admitted() {
         let told = "the standby has no marker lease and has not been checked yet";
-        return Err(CallError::new(Code::Unavailable, told, Fate::Refused));
+        return Err(CallError::new(Code::Unavailable, told, Outcome::Rejected));
     }
     let before = match keeper.logical_name() {
         None => None,
-        Some(_) => hold_in_force(standby).await?,
+        Some(_) => current_hold(standby).await?,
     };
     let (marker, hold) = (keeper.marker(), before.unwrap_or(keeper.wanted));
     match standby.lease_grant(marker, marker_ttl(hold)).await {
@@ -206,11 +206,11 @@ fn unclear(error: PromoteError) -> CallError {
     match error {
         PromoteError::Call(error) | PromoteError::Limits(error) => error,
         PromoteError::NoMarker
-        | PromoteError::Already
+        | PromoteError::AlreadyPromoted
         | PromoteError::Removed
         | PromoteError::Contested(_)
         | PromoteError::Busy(_) => {
-            CallError::new(Code::FailedPrecondition, error.to_string(), Fate::Refused)
+            CallError::new(Code::FailedPrecondition, error.to_string(), Outcome::Rejected)
         }
     }
 }
@@ -229,7 +229,7 @@ pub(super) async fn keep(keeper: &LeaseKeeper) -> Result<(), CallError> {
     }
     if keeper.marker_missed.fetch_add(1, Ordering::AcqRel) + 1 < MISSED_MAX {
         let told = "the standby does not know the marker lease";
-        return Err(CallError::new(Code::Unavailable, told, Fate::Refused));
+        return Err(CallError::new(Code::Unavailable, told, Outcome::Rejected));
     }
     Err(promoted(keeper))
 }

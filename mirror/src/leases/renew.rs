@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures_util::StreamExt;
-use meridian_home::{CallError, Fate, cluster::Cluster, keepalive::Renewal};
+use meridian_home::{CallError, Outcome, cluster::Cluster, keepalive::Renewal};
 use meridian_keyspace::LeaseId;
 use meridian_runtime::Backoff;
 use tokio::time::{sleep, timeout};
@@ -88,7 +88,7 @@ pub(super) async fn renew(standby: &Cluster, batch: &[LeaseId]) -> Result<Vec<Re
     let renewing = standby.lease_keep_alive(batch);
     let Ok(answered) = timeout(BATCH_DEADLINE, renewing).await else {
         let told = "lease renewals were not answered in time";
-        return Err(CallError::new(Code::DeadlineExceeded, told, Fate::Unknown));
+        return Err(CallError::new(Code::DeadlineExceeded, told, Outcome::Unknown));
     };
     answered
 }

@@ -105,8 +105,8 @@ impl Checkpoint {
     }
 
     /// Where it says the mirror is.
-    pub fn place(&self) -> Place {
-        Place {
+    pub fn position(&self) -> Position {
+        Position {
             revision: Revision::new(self.home_revision),
             part: self.part,
         }
@@ -115,7 +115,7 @@ impl Checkpoint {
 
 /// Where a mirror is in the home's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct Position {
     /// Everything up to this revision.
     pub revision: Revision,
     /// And so many mirrored operations of the next.

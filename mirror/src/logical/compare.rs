@@ -6,7 +6,7 @@
 
 use std::{cmp::Ordering, collections::VecDeque};
 
-use meridian_home::cluster::FoldOp;
+use meridian_home::cluster::WriteOp;
 use meridian_keyspace::Record;
 
 use super::{Rules, gather::put};
@@ -17,11 +17,11 @@ pub(super) enum Planned {
     /// Nothing.
     Equal,
     /// The standby lacks it.
-    Create(FoldOp),
+    Create(WriteOp),
     /// Its value or lease differs.
-    Change(FoldOp),
+    Change(WriteOp),
     /// The home does not have it.
-    Delete(FoldOp),
+    Delete(WriteOp),
 }
 
 /// Whether a step could be made.
@@ -121,7 +121,7 @@ impl Column {
         };
         if rules.owner(extra.key()) == Some(self.rule) {
             let key = extra.key().to_vec().into();
-            plan.push(Planned::Delete(FoldOp::Delete { key }));
+            plan.push(Planned::Delete(WriteOp::Delete { key }));
         }
     }
 }

@@ -13,9 +13,9 @@ use std::{
 };
 
 use futures_util::StreamExt;
-use meridian_home::{Facts, cluster::FoldOp};
+use meridian_home::{ResponseHeader, cluster::WriteOp};
 use meridian_keyspace::Record;
-use meridian_revlog::FeedSnapshot;
+use meridian_revlog::LogSnapshot;
 use meridian_revlog::topology::Trust;
 
 use super::{
@@ -24,11 +24,11 @@ use super::{
 use crate::status::State;
 
 /// Copies; when it returns, the checkpoint says `following`.
-pub(super) async fn run(context: &Arc<Context>, seat: &mut Seat, home: &Facts) -> Result<(), Stop> {
-    context.board.state(State::Copying, "");
-    let snapshot = context.source.feed.snapshot().await;
+pub(super) async fn run(context: &Arc<Context>, seat: &mut Seat, home: &ResponseHeader) -> Result<(), Stop> {
+    context.board.set_state(State::Copying, "");
+    let snapshot = context.source.log.snapshot().await;
     let snapshot = snapshot.map_err(|error| Stop::Later(format!("no snapshot: {error}")))?;
-    context.board.home_at(snapshot.revision);
+    context.board.set_home_revision(snapshot.revision);
     // Asked at once: a home that is restored meanwhile may come to have another one there.
     let commit = history::commit_at(context, snapshot.revision, None).await?;
     let mut next = Checkpoint {
@@ -53,7 +53,7 @@ pub(super) async fn run(context: &Arc<Context>, seat: &mut Seat, home: &Facts) -
             done = seat.done() => {
                 done?;
                 let told = format!("{} keys of up to {keys_total} are there", next.keys);
-                context.board.state(State::Copying, told);
+                context.board.set_state(State::Copying, told);
             }
             step = steps.next(), if !is_over && batch.has_room() => match step {
                 Some(step) => next.keys += batch.add(step?),
@@ -69,7 +69,7 @@ pub(super) async fn run(context: &Arc<Context>, seat: &mut Seat, home: &Facts) -
 
 /// The snapshot, and the epoch that it is of once all its pages were read: the record of it is a key in
 /// it.
-fn with_epoch(mut snapshot: FeedSnapshot, trust: Trust) -> (FeedSnapshot, Arc<AtomicU64>) {
+fn with_epoch(mut snapshot: LogSnapshot, trust: Trust) -> (LogSnapshot, Arc<AtomicU64>) {
     let epoch = Arc::new(AtomicU64::default());
     let seen = epoch.clone();
     let look = move |page: &Result<Vec<Record>, _>| {
@@ -87,7 +87,7 @@ fn with_epoch(mut snapshot: FeedSnapshot, trust: Trust) -> (FeedSnapshot, Arc<At
 /// Planned operations that are not written yet.
 struct Batch {
     limits: Limits,
-    ops: VecDeque<FoldOp>,
+    ops: VecDeque<WriteOp>,
     bytes: usize,
 }
 
@@ -125,7 +125,7 @@ impl Batch {
     }
 
     /// As much as one fold holds, one operation at least.
-    fn take(&mut self) -> Vec<FoldOp> {
+    fn take(&mut self) -> Vec<WriteOp> {
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while let Some(op) = self.ops.front() {
             let is_over = bytes + op.bytes() > self.limits.bytes;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use futures_util::StreamExt;
-use meridian_home::cluster::FoldOp;
+use meridian_home::cluster::WriteOp;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     Source, Standby,
-    status::{Board, Mode},
+    status::{StatusTracker, Mode},
 };
 
 /// Keys that are named, of each kind.
@@ -26,7 +26,7 @@ const NAMED_MAX: usize = 20;
 
 /// Keys to which something would be done.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Touched {
+pub struct AffectedKeys {
     /// How many.
     pub count: u64,
     /// The first of them, by their names on the standby.
@@ -46,11 +46,11 @@ pub struct DryRun {
     /// Keys that are equal already.
     pub equal: u64,
     /// Keys that the standby lacks.
-    pub created: Touched,
+    pub created: AffectedKeys,
     /// Keys of another value or lease.
-    pub changed: Touched,
+    pub changed: AffectedKeys,
     /// Keys that the home does not have.
-    pub deleted: Touched,
+    pub deleted: AffectedKeys,
     /// Bytes of what would be written.
     pub bytes: u64,
 }
@@ -64,7 +64,7 @@ pub async fn dry_run(
     source: Source,
     standby: Standby,
 ) -> Result<DryRun, String> {
-    let board = Board::new(config.name.clone(), Mode::Logical);
+    let board = StatusTracker::new(config.name.clone(), Mode::Logical);
     let ground = Arc::new(Ground::new(config, source, standby, board));
     let mut seen = DryRun::default();
     match place(&ground).await {
@@ -73,7 +73,7 @@ pub async fn dry_run(
         Err(Stop::Later(told) | Stop::TooLarge(told)) => return Err(told),
         Err(Stop::Gone) => {}
     }
-    let snapshot = ground.source.feed.snapshot().await;
+    let snapshot = ground.source.log.snapshot().await;
     let snapshot = snapshot.map_err(|error| format!("no snapshot: {error}"))?;
     seen.home_revision = snapshot.revision.get();
     let mut steps = walk(ground, snapshot);
@@ -125,7 +125,7 @@ impl DryRun {
             Planned::Change(op) => (&mut self.changed, op),
             Planned::Delete(op) => (&mut self.deleted, op),
         };
-        self.bytes += FoldOp::bytes(&op) as u64;
+        self.bytes += WriteOp::bytes(&op) as u64;
         touched.count += 1;
         if touched.first.len() < NAMED_MAX {
             touched.first.push(op.key().escape_ascii().to_string());

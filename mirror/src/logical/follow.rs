@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::StreamExt;
 use meridian_keyspace::Commit;
-use meridian_revlog::{Epoch, FeedError};
+use meridian_revlog::{Epoch, LogError};
 
 use super::{Checkpoint, Context, Gather, Stop, start, writer::Seat};
 use crate::status::State;
@@ -29,15 +29,15 @@ pub(super) async fn run(
     seat: &mut Seat,
     stale_after: Duration,
 ) -> Result<(), Stop> {
-    let place = seat.checkpoint.place();
+    let place = seat.checkpoint.position();
     let epoch = Epoch::new(seat.checkpoint.epoch.unwrap_or_default());
     let from = place.revision.next();
-    let mut log = match context.source.feed.follow_since(from, epoch).await {
+    let mut log = match context.source.log.follow_since(from, epoch).await {
         Ok(log) => log,
         Err(error) => return ended(context, error),
     };
-    context.board.standby_at(place.revision, seat.at);
-    context.board.state(State::Following, "");
+    context.board.set_standby_revision(place.revision, seat.at);
+    context.board.set_state(State::Following, "");
     let mut follower = Follower {
         gather: Gather::new(
             context.config.rules.clone(),
@@ -76,21 +76,21 @@ pub(super) async fn run(
     }
 }
 
-fn ended(context: &Context, error: FeedError) -> Result<(), Stop> {
+fn ended(context: &Context, error: LogError) -> Result<(), Stop> {
     match error {
-        FeedError::Compacted { compacted } => {
+        LogError::Compacted { compacted } => {
             let told = format!("the home's history is compacted up to revision {compacted}");
             tracing::warn!(mirror = %context.config.name, "{told}: comparing");
-            context.board.state(State::Copying, told);
+            context.board.set_state(State::Copying, told);
             Ok(())
         }
-        FeedError::Parted { .. } => {
+        LogError::Diverged { .. } => {
             tracing::warn!(mirror = %context.config.name, "{error}: comparing");
-            context.board.state(State::Copying, error.to_string());
+            context.board.set_state(State::Copying, error.to_string());
             Ok(())
         }
-        FeedError::Denied(told) => Err(Stop::Later(format!("the home refuses the log: {told}"))),
-        FeedError::Unavailable(told) => Err(Stop::Later(format!("the log broke off: {told}"))),
+        LogError::Denied(told) => Err(Stop::Later(format!("the home refuses the log: {told}"))),
+        LogError::Unavailable(told) => Err(Stop::Later(format!("the log broke off: {told}"))),
     }
 }
 
@@ -105,7 +105,7 @@ struct Follower<'a> {
 impl Follower<'_> {
     fn take(&mut self, batch: Vec<Commit>) -> Result<(), Stop> {
         if let Some(last) = batch.last() {
-            self.context.board.home_at(last.revision);
+            self.context.board.set_home_revision(last.revision);
         }
         let taken = self.gather.take(batch);
         taken.map_err(|gap| Stop::Later(format!("the log has a gap: {gap}")))?;
@@ -132,7 +132,7 @@ impl Follower<'_> {
     /// Whether a checkpoint should be written though nothing is folded.
     fn is_due(&self) -> bool {
         let age = self.seat.since.elapsed();
-        let has_moved = self.gather.place() != self.seat.checkpoint.place();
+        let has_moved = self.gather.place() != self.seat.checkpoint.position();
         let sign_of_life = (self.stale_after / 4).clamp(CHECKPOINT_EVERY, SIGN_OF_LIFE_EVERY);
         (has_moved && age >= CHECKPOINT_EVERY) || age >= sign_of_life
     }
@@ -146,7 +146,7 @@ impl Follower<'_> {
     fn show(&self) {
         if self.is_drained() {
             let place = self.gather.place();
-            self.context.board.standby_at(place.revision, self.seat.at);
+            self.context.board.set_standby_revision(place.revision, self.seat.at);
         }
     }
 

@@ -1,7 +1,7 @@
 //! Gathers revisions of the log into folds: of each key the last write alone.
 //!
 //! Invariant: a fold holds whole revisions, in order and without a gap, each key once; a revision
-//! that does not fit into one request is cut, and [`Place::part`] says where. The same log and the
+//! that does not fit into one request is cut, and [`Position::part`] says where. The same log and the
 //! same place give the same operations. Pure; bounded by [`Limits`] and the batches given.
 
 use std::{
@@ -10,12 +10,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_home::cluster::{FOLD_OPS_MAX, FoldOp};
+use meridian_home::cluster::{WRITE_OPS_MAX, WriteOp};
 use meridian_keyspace::{Commit, Record};
 use meridian_revlog::topology::Trust;
 use meridian_revlog::{Continuity, Gap, Verdict};
 
-use super::{Place, Rules, history};
+use super::{Position, Rules, history};
 
 /// etcd's default `--max-request-bytes`.
 pub const REQUEST_BYTES: usize = 1536 * 1024;
@@ -76,15 +76,15 @@ impl Limits {
 /// Operations in a fold: etcd 3.4.23 and 3.6.16 took most in folds of so many (20 ms each, for
 /// which their other callers wait), and a tenth less in larger ones (tests/logical/measure.rs).
 const OPS: usize = 2048;
-const _: () = assert!(OPS <= FOLD_OPS_MAX);
+const _: () = assert!(OPS <= WRITE_OPS_MAX);
 
 /// Operations for one fold, and where the mirror is after it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Gathered {
     /// Each key once.
-    pub ops: Vec<FoldOp>,
+    pub ops: Vec<WriteOp>,
     /// After it.
-    pub place: Place,
+    pub place: Position,
     /// Keys that come into being, less those that go.
     pub keys: i64,
     /// What tells the place's revision from another of its number, unless it was there before.
@@ -102,10 +102,10 @@ pub struct Gather {
     queue: VecDeque<Commit>,
     /// Taken from the queue and not in the fold yet.
     waiting: Option<Mapped>,
-    ops: Vec<FoldOp>,
+    ops: Vec<WriteOp>,
     index: HashMap<Bytes, usize>,
     bytes: usize,
-    place: Place,
+    place: Position,
     keys: i64,
     /// The place's revision, once it was taken from the log.
     last: Option<Commit>,
@@ -116,13 +116,13 @@ pub struct Gather {
 /// What of a revision is mirrored.
 struct Mapped {
     commit: Commit,
-    ops: VecDeque<(FoldOp, i64)>,
+    ops: VecDeque<(WriteOp, i64)>,
     bytes: usize,
 }
 
 impl Gather {
     /// Begins after `place`.
-    pub fn new(rules: Arc<Rules>, limits: Limits, place: Place, trust: Trust) -> Self {
+    pub fn new(rules: Arc<Rules>, limits: Limits, place: Position, trust: Trust) -> Self {
         Self {
             rules,
             limits,
@@ -166,7 +166,7 @@ impl Gather {
     }
 
     /// Where the mirror is after the fold as gathered.
-    pub fn place(&self) -> Place {
+    pub fn place(&self) -> Position {
         self.place
     }
 
@@ -235,7 +235,7 @@ impl Gather {
 
     /// All of a revision is in the fold.
     fn pass(&mut self, commit: Commit) {
-        self.place = Place {
+        self.place = Position {
             revision: commit.revision,
             part: 0,
         };
@@ -264,7 +264,7 @@ impl Gather {
         Some(mapped)
     }
 
-    fn put(&mut self, op: FoldOp, keys: i64) {
+    fn put(&mut self, op: WriteOp, keys: i64) {
         self.keys += keys;
         self.bytes += op.bytes();
         match self.index.entry(op.key().clone()) {
@@ -282,19 +282,19 @@ impl Gather {
 
 /// The operation that repeats a record on the standby, and by how much it changes the number of
 /// keys; none for a key that is not mirrored.
-fn map(rules: &Rules, record: &Record) -> Option<(FoldOp, i64)> {
+fn map(rules: &Rules, record: &Record) -> Option<(WriteOp, i64)> {
     let (_, target) = rules.target(record.key())?;
     if record.is_tombstone() {
-        return Some((FoldOp::Delete { key: target.into() }, -1));
+        return Some((WriteOp::Delete { key: target.into() }, -1));
     }
     let is_new = record.fields().version == 1;
     Some((put(target, record), i64::from(is_new)))
 }
 
 /// The put that gives `target` the value and the lease of a record.
-pub(super) fn put(target: Vec<u8>, record: &Record) -> FoldOp {
+pub(super) fn put(target: Vec<u8>, record: &Record) -> WriteOp {
     let fields = record.fields();
-    FoldOp::Put {
+    WriteOp::Put {
         key: target.into(),
         value: Bytes::copy_from_slice(fields.value),
         lease: fields.lease,

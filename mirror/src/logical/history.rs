@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{Context as Digest, SHA256};
 use futures_util::StreamExt;
-use meridian_home::Facts;
+use meridian_home::ResponseHeader;
 use meridian_keyspace::{Commit, Record, Revision};
 use meridian_revlog::topology::{KEY, Trust};
-use meridian_revlog::{Epoch, FeedError};
+use meridian_revlog::{Epoch, LogError};
 use tokio::time::timeout;
 
 use super::{Checkpoint, Ground, Phase, Stop};
@@ -48,7 +48,7 @@ pub(super) enum Log {
 pub(super) async fn judge(
     ground: &Ground,
     checkpoint: &Checkpoint,
-    home: &Facts,
+    home: &ResponseHeader,
 ) -> Result<Log, Stop> {
     let at = Revision::new(checkpoint.home_revision);
     let how = if let Some(how) = not_counted_on(at, home.revision) {
@@ -93,7 +93,7 @@ pub(super) async fn commit_at(
         return Ok(None);
     }
     let reading = async {
-        let feed = &ground.source.feed;
+        let feed = &ground.source.log;
         let mut log = match epoch {
             Some(epoch) => feed.follow_since(at, Epoch::new(epoch)).await?,
             None => feed.follow(at).await?,
@@ -105,8 +105,8 @@ pub(super) async fn commit_at(
             let first = batch.and_then(|batch| batch.into_iter().next());
             Ok(first.filter(|c| c.revision == at).map(|c| digest(&c)))
         }
-        Ok(Err(FeedError::Compacted { .. } | FeedError::Parted { .. })) | Err(_) => Ok(None),
-        Ok(Err(error @ (FeedError::Denied(_) | FeedError::Unavailable(_)))) => {
+        Ok(Err(LogError::Compacted { .. } | LogError::Diverged { .. })) | Err(_) => Ok(None),
+        Ok(Err(error @ (LogError::Denied(_) | LogError::Unavailable(_)))) => {
             Err(Stop::Later(format!("the log cannot be read: {error}")))
         }
     }

@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use meridian_home::Facts;
+use meridian_home::ResponseHeader;
 use meridian_keyspace::{KeyRange, Record, Revision};
 
 use super::{
@@ -66,14 +66,14 @@ fn keep_leases(context: &Context, own: &Result<Option<Record>, Stop>) {
             context.leases.admit_under(&targets);
         }
         // The standby is the home, or the copy was promoted.
-        Err(Stop::Refused(_)) => context.leases.let_go(),
+        Err(Stop::Refused(_)) => context.leases.release_all(),
         Ok(None) | Err(Stop::Gone | Stop::TooLarge(_) | Stop::Later(_)) => {}
     }
 }
 
 /// This mirror's checkpoint, after it is sure that the standby is another cluster than the home, if that
 /// answers, and that what was copied there is the mirror's still.
-pub(super) async fn look(ground: &Ground, home: Option<&Facts>) -> Result<Option<Record>, Stop> {
+pub(super) async fn look(ground: &Ground, home: Option<&ResponseHeader>) -> Result<Option<Record>, Stop> {
     let ask = || ground.standby.cluster.get(&ground.key);
     let (standby, own) = ground.persist(Phase::Copying, ask).await;
     let id = home.map_or(0, |home| home.cluster_id);
@@ -150,7 +150,7 @@ pub(super) fn readable(ground: &Ground, record: &Record) -> Result<Checkpoint, L
 
 /// The checkpoint to go on from: by following where that is possible, else by comparing. Whether the
 /// home's log goes on from it is for whoever has the seat to find out.
-async fn go_on(ground: &Ground, home: &Facts, record: &Record) -> Result<Checkpoint, LogicalError> {
+async fn go_on(ground: &Ground, home: &ResponseHeader, record: &Record) -> Result<Checkpoint, LogicalError> {
     let mut checkpoint = readable(ground, record)?;
     same_home(ground, &checkpoint, home)?;
     if let Some(reason) = must_compare(&checkpoint, stale_after(ground).await) {
@@ -168,7 +168,7 @@ async fn go_on(ground: &Ground, home: &Facts, record: &Record) -> Result<Checkpo
 pub(super) fn same_home(
     ground: &Ground,
     checkpoint: &Checkpoint,
-    home: &Facts,
+    home: &ResponseHeader,
 ) -> Result<(), LogicalError> {
     let (was, is) = (&checkpoint.home_cluster, id_text(home.cluster_id));
     if !is_known(home.cluster_id) || *was == is {
@@ -204,7 +204,7 @@ pub(super) fn must_compare(checkpoint: &Checkpoint, stale_after: Duration) -> Op
 }
 
 /// The home's identity and revision.
-pub(super) async fn home(ground: &Ground) -> Result<Facts, Stop> {
+pub(super) async fn home(ground: &Ground) -> Result<ResponseHeader, Stop> {
     let home = &ground.source.home;
     home.read_index()
         .await

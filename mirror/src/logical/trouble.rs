@@ -2,7 +2,7 @@
 //!
 //! Invariant: whatever an operator must change is named with its flag. Pure.
 
-use meridian_home::{CallError, EtcdError, Fate};
+use meridian_home::{CallError, EtcdError, Outcome};
 
 use crate::status::State;
 
@@ -48,7 +48,7 @@ impl Trouble {
                  with a higher --quota-backend-bytes, then disarm the alarm (etcdctl alarm disarm)"
                     .into(),
             )
-        } else if error.means_auth_required() || is(EtcdError::PERMISSION_DENIED) {
+        } else if error.is_auth_required() || is(EtcdError::PERMISSION_DENIED) {
             Self::Blocked(format!(
                 "the standby refuses the mirror's user ({told}): give it read and write on the \
                  rules' targets and on meridian/v1/mirror/"
@@ -71,9 +71,9 @@ impl Trouble {
 /// Whether a failed fold may be committed all the same, now or later. etcd tells its own
 /// time-outs as refusals, so only what never left is sure.
 pub(super) fn is_open(error: &CallError) -> bool {
-    match error.fate {
-        Fate::NotSent => false,
-        Fate::Refused | Fate::Unknown => true,
+    match error.outcome {
+        Outcome::NotSent => false,
+        Outcome::Rejected | Outcome::Unknown => true,
     }
 }
 

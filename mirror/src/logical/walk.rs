@@ -8,7 +8,7 @@ use std::{collections::VecDeque, sync::Arc};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, stream};
 use meridian_keyspace::{KeyRange, Record};
-use meridian_revlog::{FeedPages, FeedSnapshot};
+use meridian_revlog::{SnapshotPages, LogSnapshot};
 
 use super::{
     Ground, Stop,
@@ -23,7 +23,7 @@ const PAGE_KEYS_MAX: i64 = 4096;
 /// The walk's steps, in key order within each rule; a few thousand at a time at most.
 pub(super) fn walk(
     ground: Arc<Ground>,
-    snapshot: FeedSnapshot,
+    snapshot: LogSnapshot,
 ) -> BoxStream<'static, Result<Vec<Planned>, Stop>> {
     let walk = Walk {
         column: Column::new(0, &ground.config.rules),
@@ -44,7 +44,7 @@ pub(super) fn walk(
 struct Walk {
     ground: Arc<Ground>,
     /// None at the snapshot's end.
-    pages: Option<FeedPages>,
+    pages: Option<SnapshotPages>,
     /// What of a page is mirrored and was not compared yet: the rule, the target, the record.
     met: VecDeque<(usize, Vec<u8>, Record)>,
     column: Column,

@@ -13,7 +13,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use meridian_home::{
     CallError,
-    cluster::{Fold, FoldOp, Folded},
+    cluster::{CheckpointedWrite, WriteOp, CheckpointResult},
 };
 use meridian_keyspace::{LeaseId, Record, Revision};
 use meridian_runtime::Backoff;
@@ -68,7 +68,7 @@ impl Seat {
     }
 
     /// Starts a fold; the checkpoint's bookkeeping (writer, count, time, revision) is done here.
-    pub(super) fn start(&mut self, ops: Vec<FoldOp>, mut next: Checkpoint) {
+    pub(super) fn start(&mut self, ops: Vec<WriteOp>, mut next: Checkpoint) {
         assert!(self.is_idle(), "one fold is in flight at a time");
         next.fold = self.checkpoint.fold + 1;
         next.standby_revision = self.at.get();
@@ -96,7 +96,7 @@ impl Seat {
         (self.checkpoint, self.at) = (checkpoint, at);
         if self.checkpoint.phase == Phase::Following {
             let mirrored = Revision::new(self.checkpoint.home_revision);
-            self.context.board.standby_at(mirrored, at);
+            self.context.board.set_standby_revision(mirrored, at);
         }
         Ok(())
     }
@@ -115,10 +115,10 @@ pub(super) async fn write(
     context: &Context,
     next: &Checkpoint,
     after: Revision,
-    ops: Vec<FoldOp>,
+    ops: Vec<WriteOp>,
 ) -> Outcome {
     let leases = leases_of(&ops);
-    let fold = Fold {
+    let fold = CheckpointedWrite {
         checkpoint: context.key.clone(),
         after,
         value: next.value().into(),
@@ -127,19 +127,19 @@ pub(super) async fn write(
     let mut patience = Patience::new(context, next.phase);
     loop {
         let error = match try_once(context, &fold, &leases).await {
-            Ok(Folded::Done(facts)) => {
+            Ok(CheckpointResult::Committed(facts)) => {
                 patience.over();
                 count(&fold);
                 return Outcome::Written(facts.revision);
             }
             // The checkpoint moved on: by this fold, if an attempt before was said to have failed.
-            Ok(Folded::Lost { found, .. }) => {
+            Ok(CheckpointResult::Conflict { found, .. }) => {
                 patience.over();
                 return judge(context, next, found);
             }
             Err(error) => error,
         };
-        let request_bytes = fold.ops.iter().map(FoldOp::bytes).sum();
+        let request_bytes = fold.ops.iter().map(WriteOp::bytes).sum();
         let trouble = Trouble::of(&error, request_bytes);
         match &trouble {
             Trouble::LeaseGone => leases.iter().for_each(|id| context.leases.forget(*id)),
@@ -159,11 +159,11 @@ pub(super) async fn write(
     }
 }
 
-async fn try_once(context: &Context, fold: &Fold, leases: &[LeaseId]) -> Result<Folded, CallError> {
+async fn try_once(context: &Context, fold: &CheckpointedWrite, leases: &[LeaseId]) -> Result<CheckpointResult, CallError> {
     if !leases.is_empty() {
         context.leases.ensure(leases).await?;
     }
-    context.standby.cluster.fold(fold).await
+    context.standby.cluster.write_checkpointed(fold).await
 }
 
 /// Whether the checkpoint found is the one that this very fold wrote.
@@ -196,10 +196,10 @@ fn lost(context: &Context, found: Option<Record>) -> Stop {
     Stop::Refused(refused)
 }
 
-fn leases_of(ops: &[FoldOp]) -> Vec<LeaseId> {
-    let lease = |op: &FoldOp| match op {
-        FoldOp::Put { lease, .. } if !lease.is_none() => Some(*lease),
-        FoldOp::Put { .. } | FoldOp::Delete { .. } | FoldOp::DeleteRange { .. } => None,
+fn leases_of(ops: &[WriteOp]) -> Vec<LeaseId> {
+    let lease = |op: &WriteOp| match op {
+        WriteOp::Put { lease, .. } if !lease.is_none() => Some(*lease),
+        WriteOp::Put { .. } | WriteOp::Delete { .. } | WriteOp::DeleteRange { .. } => None,
     };
     let distinct: BTreeSet<LeaseId> = ops.iter().filter_map(lease).collect();
     distinct.into_iter().collect()
@@ -217,7 +217,7 @@ pub(super) fn describe_metrics() {
     );
 }
 
-fn count(fold: &Fold) {
+fn count(fold: &CheckpointedWrite) {
     metrics::counter!("meridian_mirror_folds_total").increment(1);
     metrics::counter!("meridian_mirror_fold_operations_total").increment(fold.ops.len() as u64);
 }
@@ -244,7 +244,7 @@ impl<'a> Patience<'a> {
     /// Shows the trouble and waits a little.
     pub(super) async fn pause(&mut self, trouble: &Trouble) {
         let (state, reason) = trouble.state();
-        self.ground.board.state(state, reason);
+        self.ground.board.set_state(state, reason);
         self.is_shown = true;
         self.backoff.pause().await;
     }
@@ -255,8 +255,8 @@ impl<'a> Patience<'a> {
             return;
         }
         match self.phase {
-            Phase::Copying => self.ground.board.state(State::Copying, ""),
-            Phase::Following => self.ground.board.state(State::Following, ""),
+            Phase::Copying => self.ground.board.set_state(State::Copying, ""),
+            Phase::Following => self.ground.board.set_state(State::Following, ""),
         }
     }
 }

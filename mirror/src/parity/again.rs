@@ -10,7 +10,7 @@
 use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
-use meridian_home::cluster::FoldOp;
+use meridian_home::cluster::WriteOp;
 use meridian_keyspace::Record;
 
 use super::plan::op;
@@ -25,7 +25,7 @@ pub(super) fn writes_again(records: &[Record]) -> bool {
 }
 
 /// The operations of such a revision.
-pub(super) fn ops(records: &[Record]) -> Vec<FoldOp> {
+pub(super) fn ops(records: &[Record]) -> Vec<WriteOp> {
     let puts = puts(records);
     let mut ops = Vec::with_capacity(records.len() + 1);
     let mut place = 0;
@@ -35,7 +35,7 @@ pub(super) fn ops(records: &[Record]) -> Vec<FoldOp> {
             ops.push(op(record));
             continue;
         }
-        ops.push(FoldOp::DeleteRange {
+        ops.push(WriteOp::DeleteRange {
             key: Bytes::copy_from_slice(record.key()),
             end: Bytes::from_static(UNBOUNDED),
         });

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use meridian_home::{
     CallError,
-    cluster::{Cluster, FoldOp},
+    cluster::{Cluster, WriteOp},
 };
 use meridian_keyspace::KeyRange;
 
@@ -25,7 +25,7 @@ const COUNTS_MAX: usize = 512;
 
 /// The same operations with deletes gathered where that can be shown; the standby must be at the
 /// revision before them, with nothing under way to it.
-pub(super) async fn coalesce(standby: &Cluster, ops: &[FoldOp]) -> Result<Vec<FoldOp>, CallError> {
+pub(super) async fn coalesce(standby: &Cluster, ops: &[WriteOp]) -> Result<Vec<WriteOp>, CallError> {
     let puts = puts(ops);
     let mut gathered = Vec::new();
     let mut counts = COUNTS_MAX;
@@ -44,9 +44,9 @@ pub(super) async fn coalesce(standby: &Cluster, ops: &[FoldOp]) -> Result<Vec<Fo
 }
 
 /// The keys that are put: etcd refuses a transaction that also deletes a range over one.
-fn puts(ops: &[FoldOp]) -> BTreeSet<&Bytes> {
-    let put = ops.iter().filter(|op| matches!(op, FoldOp::Put { .. }));
-    put.map(FoldOp::key).collect()
+fn puts(ops: &[WriteOp]) -> BTreeSet<&Bytes> {
+    let put = ops.iter().filter(|op| matches!(op, WriteOp::Put { .. }));
+    put.map(WriteOp::key).collect()
 }
 
 fn covers(puts: &BTreeSet<&Bytes>, (key, end): &(Bytes, Bytes)) -> bool {
@@ -54,10 +54,10 @@ fn covers(puts: &BTreeSet<&Bytes>, (key, end): &(Bytes, Bytes)) -> bool {
 }
 
 /// How many deletes of ascending keys stand at the front, up to where the guard would lie between.
-fn run(ops: &[FoldOp]) -> usize {
+fn run(ops: &[WriteOp]) -> usize {
     let keys = ops.iter().map_while(|op| match op {
-        FoldOp::Delete { key } => Some(key),
-        FoldOp::Put { .. } | FoldOp::DeleteRange { .. } => None,
+        WriteOp::Delete { key } => Some(key),
+        WriteOp::Put { .. } | WriteOp::DeleteRange { .. } => None,
     });
     let mut before: Option<&Bytes> = None;
     let mut count = 0;
@@ -77,9 +77,9 @@ fn run(ops: &[FoldOp]) -> usize {
 /// Gathers one run, in halves where the whole cannot be shown.
 async fn gather(
     standby: &Cluster,
-    (run, puts): (&[FoldOp], &BTreeSet<&Bytes>),
+    (run, puts): (&[WriteOp], &BTreeSet<&Bytes>),
     counts: &mut usize,
-    gathered: &mut Vec<FoldOp>,
+    gathered: &mut Vec<WriteOp>,
 ) -> Result<(), CallError> {
     let mut parts = vec![run];
     while let Some(part) = parts.pop() {
@@ -96,7 +96,7 @@ async fn gather(
         *counts -= 1;
         let range = KeyRange::from_wire(&key, &end);
         if standby.count(&range, None).await? == part.len() as i64 {
-            gathered.push(FoldOp::DeleteRange { key, end });
+            gathered.push(WriteOp::DeleteRange { key, end });
         } else {
             let (left, right) = part.split_at(part.len() / 2);
             parts.extend([right, left]);
@@ -106,7 +106,7 @@ async fn gather(
 }
 
 /// From the first key to just behind the last.
-fn bounds(run: &[FoldOp]) -> (Bytes, Bytes) {
+fn bounds(run: &[WriteOp]) -> (Bytes, Bytes) {
     let first = run.first().expect("a run has operations").key().clone();
     let last = run.last().expect("a run has operations").key();
     let mut end = Vec::with_capacity(last.len() + 1);

@@ -1,6 +1,6 @@
 //! The guard: a key of the mirror's own whose state tells which revision the standby is at.
 //!
-//! Invariant: what [`Guard::expects`] asks for is so at one revision of a mirrored standby and at no
+//! Invariant: what [`Guard::conditions`] asks for is so at one revision of a mirrored standby and at no
 //! other. Every mirrored revision puts the guard, so its mod_revision is the revision, and its
 //! version counts the mirrored ones: after a foreign write, which moves the revision and not the
 //! version, no step fits any more. Two revisions of the home's delete the guard, and put a key that
@@ -10,7 +10,7 @@
 //! with it, since after a failover the lost home may have written another at the same revision. Pure.
 
 use bytes::Bytes;
-use meridian_home::cluster::Expect;
+use meridian_home::cluster::ExpectedKey;
 use meridian_keyspace::{Commit, Record, Revision};
 use meridian_revlog::topology::KEY as RECORD;
 
@@ -29,9 +29,9 @@ pub(crate) struct Guard {
     /// The mark's mod_revision; zero when there is none.
     pub(crate) mark: Revision,
     /// The mod_revision of the record of where the home is; zero when there is none.
-    pub(crate) record: Revision,
+    pub(crate) topology: Revision,
     /// Its value.
-    pub(crate) told: Bytes,
+    pub(crate) topology_value: Bytes,
 }
 
 impl Guard {
@@ -47,8 +47,8 @@ impl Guard {
             is_inherited: guard
                 .is_some_and(|guard| guard.mod_revision() != at || miscounted(guard).is_some()),
             mark: mark.map_or(Revision::ZERO, Record::mod_revision),
-            record: record.map_or(Revision::ZERO, Record::mod_revision),
-            told: record.map(value).unwrap_or_default(),
+            topology: record.map_or(Revision::ZERO, Record::mod_revision),
+            topology_value: record.map(value).unwrap_or_default(),
         }
     }
 
@@ -71,8 +71,8 @@ impl Guard {
     }
 
     /// What the step that follows asks for.
-    pub(crate) fn expects(&self) -> Vec<Expect> {
-        let expect = |key: &'static [u8], mod_revision, version| Expect {
+    pub(crate) fn conditions(&self) -> Vec<ExpectedKey> {
+        let expect = |key: &'static [u8], mod_revision, version| ExpectedKey {
             key: Bytes::from_static(key),
             mod_revision,
             version,
@@ -80,10 +80,10 @@ impl Guard {
         };
         let mut expects = vec![expect(GUARD, self.mod_revision, Some(self.version))];
         if self.mod_revision == Revision::ZERO {
-            let is_there = self.record > Revision::ZERO;
-            expects.push(Expect {
-                value: is_there.then(|| self.told.clone()),
-                ..expect(RECORD, self.record, None)
+            let is_there = self.topology > Revision::ZERO;
+            expects.push(ExpectedKey {
+                value: is_there.then(|| self.topology_value.clone()),
+                ..expect(RECORD, self.topology, None)
             });
             expects.push(expect(MARK, self.mark, None));
         }
@@ -96,7 +96,7 @@ impl Guard {
         let (record, told) = match last_write(commit, RECORD) {
             Some(gone) if gone.is_tombstone() => (Revision::ZERO, Bytes::new()),
             Some(put) => (at, value(put)),
-            None => (self.record, self.told.clone()),
+            None => (self.topology, self.topology_value.clone()),
         };
         // A delete without an upper bound removes the guard too, and it is created again.
         let is_recreated = again::emptied_from(&commit.records).is_some_and(|from| from <= GUARD);
@@ -109,13 +109,13 @@ impl Guard {
                 Some(_) => at,
                 None => self.mark,
             },
-            record,
-            told,
+            topology: record,
+            topology_value: told,
         };
         // The standby may only be without a guard in a state that it has never had before: with a
         // new record, with a new mark, or for the first time. Otherwise an earlier step would match.
         let is_deleted = last_write(commit, GUARD).is_some_and(Record::is_tombstone);
-        match next.record == at || (is_deleted && (next.mark == at || self.is_inherited)) {
+        match next.topology == at || (is_deleted && (next.mark == at || self.is_inherited)) {
             true => next.absent(),
             false => next,
         }

@@ -8,14 +8,14 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::BoxStream};
 use meridian_keyspace::{Commit, Revision};
-use meridian_revlog::{Continuity, FeedError, Verdict};
+use meridian_revlog::{Continuity, LogError, Verdict};
 use meridian_runtime::TaskGroup;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     time::timeout,
 };
 
-use crate::{Source, status::Board};
+use crate::{Source, status::StatusTracker};
 
 /// Bytes read ahead of the queue, and batches: under a steady load a batch is one revision, and a
 /// volley wants many. A batch larger than all of it waits until nothing else is ahead.
@@ -32,18 +32,18 @@ pub(super) struct Intake {
 }
 
 /// A batch, and the room that it takes until it is taken.
-type Arrived = Result<(Vec<Commit>, OwnedSemaphorePermit), FeedError>;
+type Arrived = Result<(Vec<Commit>, OwnedSemaphorePermit), LogError>;
 
 impl Intake {
     /// Reads from `from` on; the task ends with this intake or with `tasks`.
     pub(super) async fn open(
         source: &Source,
         from: Revision,
-        board: Board,
+        board: StatusTracker,
         tasks: &TaskGroup,
-    ) -> Result<Self, FeedError> {
-        let opened = timeout(OPENED, source.feed.follow(from)).await;
-        let silent = || FeedError::Unavailable("the home's log did not open in time".to_owned());
+    ) -> Result<Self, LogError> {
+        let opened = timeout(OPENED, source.log.follow(from)).await;
+        let silent = || LogError::Unavailable("the home's log did not open in time".to_owned());
         let stream = opened.map_err(|_| silent())??;
         let (sender, batches) = mpsc::channel(AHEAD_BATCHES);
         tasks.spawn("intake", read(stream, sender, board));
@@ -54,8 +54,8 @@ impl Intake {
     }
 
     /// The next revisions; waits for them. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Result<Vec<Commit>, FeedError> {
-        let ended = || FeedError::Unavailable("the home's log has ended".to_owned());
+    pub(super) async fn next(&mut self) -> Result<Vec<Commit>, LogError> {
+        let ended = || LogError::Unavailable("the home's log has ended".to_owned());
         loop {
             let (commits, _room) = self.batches.recv().await.ok_or_else(ended)??;
             let new = unseen(&mut self.continuity, commits)?;
@@ -66,7 +66,7 @@ impl Intake {
     }
 
     /// The next revisions, if some have come already.
-    pub(super) fn try_next(&mut self) -> Result<Option<Vec<Commit>>, FeedError> {
+    pub(super) fn try_next(&mut self) -> Result<Option<Vec<Commit>>, LogError> {
         match self.batches.try_recv() {
             Ok(arrived) => unseen(&mut self.continuity, arrived?.0).map(Some),
             Err(_) => Ok(None),
@@ -75,11 +75,11 @@ impl Intake {
 }
 
 /// Those of a batch that have not come before.
-fn unseen(continuity: &mut Continuity, commits: Vec<Commit>) -> Result<Vec<Commit>, FeedError> {
+fn unseen(continuity: &mut Continuity, commits: Vec<Commit>) -> Result<Vec<Commit>, LogError> {
     let mut new = Vec::with_capacity(commits.len());
     for commit in commits {
         let verdict = continuity.admit(commit.revision);
-        match verdict.map_err(|gap| FeedError::Unavailable(format!("the home's log: {gap}")))? {
+        match verdict.map_err(|gap| LogError::Unavailable(format!("the home's log: {gap}")))? {
             Verdict::Next => new.push(commit),
             Verdict::Duplicate => {}
         }
@@ -88,9 +88,9 @@ fn unseen(continuity: &mut Continuity, commits: Vec<Commit>) -> Result<Vec<Commi
 }
 
 async fn read(
-    mut stream: BoxStream<'static, Result<Vec<Commit>, FeedError>>,
+    mut stream: BoxStream<'static, Result<Vec<Commit>, LogError>>,
     batches: mpsc::Sender<Arrived>,
-    board: Board,
+    board: StatusTracker,
 ) {
     let room = Arc::new(Semaphore::new(AHEAD_BYTES));
     loop {
@@ -102,7 +102,7 @@ async fn read(
         let arrived = match batch {
             Ok(commits) => {
                 if let Some(last) = commits.last() {
-                    board.home_at(last.revision);
+                    board.set_home_revision(last.revision);
                 }
                 let Some(room) = take(&room, &commits, &batches).await else {
                     return;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use meridian_home::{
-    Facts,
-    cluster::{Cluster, PassOn, PassOnError},
+    ResponseHeader,
+    cluster::{Cluster, Proposer, ProposerError},
 };
 use tokio::time::{Instant, timeout};
 
@@ -24,7 +24,7 @@ const AGAIN: Duration = Duration::from_secs(10);
 /// The chosen member.
 pub(super) struct Lane {
     member: Cluster,
-    pass_on: Option<PassOn>,
+    pass_on: Option<Proposer>,
     chosen: Instant,
 }
 
@@ -47,12 +47,12 @@ impl Lane {
         }
     }
 
-    async fn of(parts: &Parts, member: &Cluster, facts: Option<Facts>) -> Self {
+    async fn of(parts: &Parts, member: &Cluster, facts: Option<ResponseHeader>) -> Self {
         let pass_on = match facts {
-            Some(facts) => timeout(ASKED, member.pass_on(facts)).await.ok(),
+            Some(facts) => timeout(ASKED, member.proposer(facts)).await.ok(),
             None => None,
         };
-        if let Some(Err(why @ (PassOnError::NoUser | PassOnError::NoUserRevision))) = &pass_on {
+        if let Some(Err(why @ (ProposerError::NoUser | ProposerError::NoUserRevision))) = &pass_on {
             parts.no_rows.call_once(|| {
                 tracing::warn!(
                     "the standby takes no revisions in a row, which is slower: {why}; a mirror that is known by \
@@ -78,14 +78,14 @@ impl Lane {
     }
 
     /// The way for revisions in a row, if there is one.
-    pub(super) fn pass_on(&self) -> Option<&PassOn> {
+    pub(super) fn pass_on(&self) -> Option<&Proposer> {
         self.pass_on.as_ref()
     }
 }
 
 /// Who a member is and whether it leads; none if it does not answer.
-async fn status(member: &Cluster) -> Option<(&Cluster, Facts, bool)> {
+async fn status(member: &Cluster) -> Option<(&Cluster, ResponseHeader, bool)> {
     let status = timeout(ASKED, member.status()).await.ok()?.ok()?;
-    let leads = status.leader == Some(status.facts.member_id);
-    Some((member, status.facts, leads))
+    let leads = status.leader == Some(status.header.member_id);
+    Some((member, status.header, leads))
 }

@@ -5,7 +5,7 @@
 //! but each place within it is the same; what becomes of the guard comes last. Pure.
 
 use bytes::Bytes;
-use meridian_home::cluster::{FoldOp, Step};
+use meridian_home::cluster::{WriteOp, Step};
 use meridian_keyspace::{Commit, LeaseId, Record, Revision};
 
 use super::{again, guard::Guard};
@@ -22,7 +22,7 @@ const PLAIN_BYTES: usize = 256 << 10;
 
 /// A revision, ready to be sent.
 #[derive(Clone, Debug)]
-pub(crate) struct Planned {
+pub(crate) struct PlannedRevision {
     pub(crate) revision: Revision,
     pub(crate) step: Step,
     /// The guard once it is taken.
@@ -35,11 +35,11 @@ pub(crate) struct Planned {
     writes_again: bool,
 }
 
-impl Planned {
+impl PlannedRevision {
     /// The step for `commit` on a standby whose guard is `before`.
     pub(crate) fn new(commit: &Commit, before: &Guard) -> Self {
         let writes_again = again::writes_again(&commit.records);
-        let mut ops: Vec<FoldOp> = match writes_again {
+        let mut ops: Vec<WriteOp> = match writes_again {
             true => again::ops(&commit.records),
             false => commit.records.iter().map(op).collect(),
         };
@@ -53,9 +53,9 @@ impl Planned {
         write_guard(&mut ops, after.mod_revision != Revision::ZERO);
         Self {
             revision: commit.revision,
-            bytes: ops.iter().map(FoldOp::bytes).sum(),
+            bytes: ops.iter().map(WriteOp::bytes).sum(),
             step: Step {
-                expect: before.expects(),
+                expect: before.conditions(),
                 ops,
             },
             after,
@@ -78,41 +78,41 @@ impl Planned {
 
 /// Makes `ops` put the guard, or delete it, exactly once. If the home did the same, its operation
 /// keeps its place, so that `verify --hashkv` finds equal histories.
-fn write_guard(ops: &mut Vec<FoldOp>, puts: bool) {
+fn write_guard(ops: &mut Vec<WriteOp>, puts: bool) {
     // A range delete can remove the guard after the home's put.
     let may_keep = !ops
         .iter()
-        .any(|op| matches!(op, FoldOp::DeleteRange { .. }));
+        .any(|op| matches!(op, WriteOp::DeleteRange { .. }));
     let mut is_written = false;
     ops.retain(|op| match op {
-        FoldOp::Put { key, .. } | FoldOp::Delete { key } if key == GUARD => {
+        WriteOp::Put { key, .. } | WriteOp::Delete { key } if key == GUARD => {
             may_keep
-                && matches!(op, FoldOp::Put { .. }) == puts
+                && matches!(op, WriteOp::Put { .. }) == puts
                 && !std::mem::replace(&mut is_written, true)
         }
-        FoldOp::Put { .. } | FoldOp::Delete { .. } | FoldOp::DeleteRange { .. } => true,
+        WriteOp::Put { .. } | WriteOp::Delete { .. } | WriteOp::DeleteRange { .. } => true,
     });
     if is_written {
         return;
     }
     let key = Bytes::from_static(GUARD);
     ops.push(match puts {
-        true => FoldOp::Put {
+        true => WriteOp::Put {
             key,
             value: Bytes::new(),
             lease: LeaseId::NONE,
         },
-        false => FoldOp::Delete { key },
+        false => WriteOp::Delete { key },
     });
 }
 
-pub(super) fn op(record: &Record) -> FoldOp {
+pub(super) fn op(record: &Record) -> WriteOp {
     let fields = record.fields();
     let key = Bytes::copy_from_slice(fields.key);
     if record.is_tombstone() {
-        return FoldOp::Delete { key };
+        return WriteOp::Delete { key };
     }
-    FoldOp::Put {
+    WriteOp::Put {
         key,
         value: Bytes::copy_from_slice(fields.value),
         lease: fields.lease,
@@ -127,9 +127,9 @@ pub(super) fn op(record: &Record) -> FoldOp {
 /// key goes below one that puts it; two steps that each would have to be below the other do not
 /// stand together.
 pub(crate) fn together<'a>(
-    centre: &'a Planned,
-    others: impl IntoIterator<Item = &'a Planned>,
-) -> Vec<&'a Planned> {
+    centre: &'a PlannedRevision,
+    others: impl IntoIterator<Item = &'a PlannedRevision>,
+) -> Vec<&'a PlannedRevision> {
     let mut chain = vec![centre];
     if !centre.is_small() {
         return chain;
@@ -150,17 +150,17 @@ pub(crate) fn together<'a>(
 }
 
 /// Whether `below` may not be nested below `above`.
-fn clash(above: &Planned, below: &Planned) -> bool {
+fn clash(above: &PlannedRevision, below: &PlannedRevision) -> bool {
     let deleted = above.step.ops.iter().filter_map(|op| match op {
-        FoldOp::Delete { key } | FoldOp::DeleteRange { key, .. } => Some(key),
-        FoldOp::Put { .. } => None,
+        WriteOp::Delete { key } | WriteOp::DeleteRange { key, .. } => Some(key),
+        WriteOp::Put { .. } => None,
     });
     let mut deleted = deleted.peekable();
     deleted.peek().is_some()
         && deleted.any(|deleted| {
             below.step.ops.iter().any(|op| match op {
-                FoldOp::Put { key, .. } => key == deleted,
-                FoldOp::Delete { .. } | FoldOp::DeleteRange { .. } => false,
+                WriteOp::Put { key, .. } => key == deleted,
+                WriteOp::Delete { .. } | WriteOp::DeleteRange { .. } => false,
             })
         })
 }

@@ -3,7 +3,7 @@
 //! Owns the reading of etcd's error texts. Whatever it is, what the standby is at is read before
 //! the next step is sent, so nothing here decides over correctness.
 
-use meridian_home::{CallError, Fate, cluster};
+use meridian_home::{CallError, Outcome, cluster};
 
 /// Why a step was not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,13 +27,13 @@ pub(super) enum Refusal {
 impl Refusal {
     pub(super) fn of(error: &CallError) -> Self {
         let text = error.message.as_str();
-        if error.means_auth_required() || text.contains("permission denied") {
+        if error.is_auth_required() || text.contains("permission denied") {
             return Self::Denied;
         }
         if cluster::is_lease_missing(error) {
             return Self::LeaseMissing;
         }
-        if error.fate != Fate::Refused {
+        if error.outcome != Outcome::Rejected {
             return Self::Member;
         }
         // The second text is gRPC's own limit, which etcd sets 512 KiB above the flag.

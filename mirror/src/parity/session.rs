@@ -13,7 +13,7 @@ mod stop;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use meridian_home::cluster::{FOLD_OPS_MAX, FoldOp, Step};
+use meridian_home::cluster::{WRITE_OPS_MAX, WriteOp, Step};
 use meridian_keyspace::{Commit, Revision};
 use meridian_revlog::topology::Topology;
 use meridian_runtime::{Backoff, TaskGroup};
@@ -21,13 +21,13 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    coalesce, guard::Guard, handed, intake::Intake, lane::Lane, plan::Planned, refusal::Refusal,
+    coalesce, guard::Guard, handed, intake::Intake, lane::Lane, plan::PlannedRevision, refusal::Refusal,
     start, volley,
 };
 use crate::{
     Source, Standby,
     leases::{self, LeaseKeeper},
-    status::{Board, State},
+    status::{StatusTracker, State},
 };
 use ended::Ended;
 use judge::silent;
@@ -72,7 +72,7 @@ pub(crate) struct Parts {
     pub(crate) source: Source,
     pub(crate) standby: Standby,
     pub(crate) leases: Arc<LeaseKeeper>,
-    pub(crate) board: Board,
+    pub(crate) board: StatusTracker,
     pub(crate) tasks: TaskGroup,
     /// Nothing more is to be sent.
     pub(crate) quiesce: CancellationToken,
@@ -102,16 +102,16 @@ pub(crate) async fn run(parts: Parts) {
                 if begun.elapsed() > PAUSE.1 {
                     backoff.reset();
                 }
-                parts.board.state(State::Waiting, why);
+                parts.board.set_state(State::Waiting, why);
                 parts.unless_quiet(backoff.pause()).await;
             }
             Stop::Operator(state, mut why) => {
                 diverged = state == State::Diverged;
                 if diverged {
-                    parts.leases.leave_to_others();
+                    parts.leases.mark_diverged();
                     why.push_str(IN_USE);
                 }
-                parts.board.state(state, why);
+                parts.board.set_state(state, why);
                 parts.unless_quiet(sleep(OPERATOR)).await;
             }
             Stop::Outrun(why) => {
@@ -120,8 +120,8 @@ pub(crate) async fn run(parts: Parts) {
                 parts.unless_quiet(sleep(OPERATOR)).await;
             }
             Stop::Home(why) => {
-                parts.leases.let_go();
-                parts.board.state(State::NeedsBootstrap, why);
+                parts.leases.release_all();
+                parts.board.set_state(State::NeedsBootstrap, why);
                 parts.unless_quiet(sleep(OPERATOR)).await;
             }
         }
@@ -136,7 +136,7 @@ async fn unless_promoted(parts: &Parts, stop: Stop) -> Stop {
     ) {
         let check = leases::is_promoted(&parts.standby.cluster, None);
         if let Some(Ok(true)) = parts.unless_quiet(check).await {
-            parts.leases.leave_to_others();
+            parts.leases.mark_diverged();
             return promoted();
         }
     }
@@ -165,7 +165,7 @@ async fn session(parts: &Parts, tasks: &TaskGroup, has_passed: &mut bool) -> Sto
     parts.board.set_standby_id(begun.cluster_id);
     parts.leases.admit();
     let board = parts.board.clone();
-    board.standby_at(begun.revision, begun.revision);
+    board.set_standby_revision(begun.revision, begun.revision);
     let from = begun.revision.next();
     let opened = Intake::open(&parts.source, from, board, tasks);
     let intake = match parts.unless_quiet(opened).await {
@@ -211,7 +211,7 @@ struct Replay<'a> {
     /// What the last of the queue, or else the revision that the standby is at, says of where the home
     /// is.
     told: Option<Topology>,
-    queue: VecDeque<Planned>,
+    queue: VecDeque<PlannedRevision>,
     queued: usize,
     /// The next revision goes by itself, without alternatives.
     alone: bool,
@@ -231,7 +231,7 @@ impl Replay<'_> {
     async fn run(mut self) -> Result<std::convert::Infallible, Stop> {
         // What is blocked says so until something has got through.
         if self.parts.board.status().state != State::Blocked {
-            self.parts.board.state(State::Following, "");
+            self.parts.board.set_state(State::Following, "");
         }
         loop {
             if self.lane.is_old() {
@@ -296,16 +296,16 @@ impl Replay<'_> {
             return;
         }
         if let Some(why) = self.handed_over() {
-            board.state(State::Waiting, why);
+            board.set_state(State::Waiting, why);
         } else if board.behind_for() < STALLED {
-            board.state(State::Following, "");
+            board.set_state(State::Following, "");
         } else {
             let home = seen.home_revision;
             let why = format!(
                 "the home is at revision {home}, and its log has told of none after {} yet",
                 self.at
             );
-            board.state(State::Waiting, why);
+            board.set_state(State::Waiting, why);
         }
     }
 
@@ -325,7 +325,7 @@ impl Replay<'_> {
     /// queued already goes first.
     fn enqueue(&mut self, commits: &[Commit]) {
         for commit in commits {
-            let planned = Planned::new(commit, &self.last);
+            let planned = PlannedRevision::new(commit, &self.last);
             let topology = handed::told(commit, &self.parts.source.trust);
             if !handed::may_follow(self.told.as_ref(), topology.as_ref()) {
                 self.ended = self.handed_over().map(Stop::Again);
@@ -358,7 +358,7 @@ impl Replay<'_> {
             true => (State::Blocked, FULL.to_owned()),
             false => (State::Waiting, format!("a lease for the standby: {error}")),
         };
-        self.parts.board.state(state, why);
+        self.parts.board.set_state(state, why);
         self.retries.pause().await;
         Ok(false)
     }
@@ -403,8 +403,8 @@ impl Replay<'_> {
     /// standby answered.
     async fn gather_front(&mut self) -> Result<bool, Stop> {
         let front = &self.queue[0];
-        let is_beyond = front.step.ops.len() > FOLD_OPS_MAX || front.bytes > volley::BYTES;
-        let deletes = |op: &FoldOp| matches!(op, FoldOp::Delete { .. });
+        let is_beyond = front.step.ops.len() > WRITE_OPS_MAX || front.bytes > volley::BYTES;
+        let deletes = |op: &WriteOp| matches!(op, WriteOp::Delete { .. });
         if !is_beyond || front.step.ops.iter().filter(|op| deletes(op)).count() < 2 {
             return Ok(true);
         }
@@ -416,7 +416,7 @@ impl Replay<'_> {
         };
         let front = &mut self.queue[0];
         self.queued -= front.bytes;
-        front.bytes = ops.iter().map(FoldOp::bytes).sum();
+        front.bytes = ops.iter().map(WriteOp::bytes).sum();
         self.queued += front.bytes;
         front.step.ops = ops;
         Ok(true)
@@ -440,7 +440,7 @@ impl Replay<'_> {
         match ended.failure {
             Some((revision, error)) => self.judge(revision, &error, sent_alone).await,
             None => {
-                self.parts.board.state(State::Following, "");
+                self.parts.board.set_state(State::Following, "");
                 Ok(())
             }
         }
@@ -458,7 +458,7 @@ impl Replay<'_> {
             self.at = front.revision;
             self.guard = front.after;
         }
-        self.parts.board.standby_at(self.at, self.at);
+        self.parts.board.set_standby_revision(self.at, self.at);
     }
 
     /// Lets the keeper revoke leases that the home no longer has.

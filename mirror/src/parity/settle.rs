@@ -14,7 +14,7 @@ use crate::reserved::{GUARD, MARK};
 
 /// What was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Settled {
+pub(crate) struct StandbyState {
     /// The standby's revision.
     pub(crate) revision: Revision,
     /// The standby's cluster id.
@@ -29,20 +29,20 @@ pub(crate) struct Settled {
 
 /// Reads the guard, the mark and the topology key at one revision. Each is read by itself, because
 /// anyone can fill the range between them.
-pub(super) async fn read(standby: &Cluster) -> Result<Settled, CallError> {
+pub(super) async fn read(standby: &Cluster) -> Result<StandbyState, CallError> {
     Ok(read_with_record(standby).await?.0)
 }
 
 /// The same, and the record itself.
 pub(crate) async fn read_with_record(
     standby: &Cluster,
-) -> Result<(Settled, Option<Record>), CallError> {
+) -> Result<(StandbyState, Option<Record>), CallError> {
     let (header, guard) = standby.get(GUARD).await?;
     let (at, guard) = (header.revision, guard.as_ref());
     let (mark, record) =
         tokio::try_join!(read_at(standby, MARK, at), read_at(standby, RECORD, at))?;
     let last = record.as_ref().filter(|record| record.mod_revision() == at);
-    let settled = Settled {
+    let settled = StandbyState {
         revision: at,
         cluster_id: header.cluster_id,
         guard: Guard::read(guard, (mark.as_ref(), record.as_ref()), at),

@@ -17,11 +17,11 @@ use tokio::time::timeout;
 use super::{
     foreign,
     session::Stop,
-    settle::{self, Settled},
+    settle::{self, StandbyState},
 };
 use crate::{
     Source, Standby,
-    bootstrap::{self, Refusal},
+    bootstrap::{self, CheckError},
     reserved::{self, GUARD},
     status::State,
 };
@@ -37,7 +37,7 @@ const HELD: Duration = Duration::from_secs(2);
 
 /// The state to go on from. What a mirror has written is looked at first: the check can only tell
 /// that a standby is no restore.
-pub(super) async fn begin(source: &Source, standby: &Standby) -> Result<Settled, Stop> {
+pub(super) async fn begin(source: &Source, standby: &Standby) -> Result<StandbyState, Stop> {
     let read = settle::read_with_record(&standby.cluster).await;
     let (seen, record) = read.map_err(Stop::standby)?;
     let record = record.and_then(|stored| source.trust.read_key(&stored));
@@ -65,10 +65,10 @@ pub(super) async fn begin(source: &Source, standby: &Standby) -> Result<Settled,
 async fn unless_told(
     source: &Source,
     standby: &Standby,
-    seen: &Settled,
-    refusal: Refusal,
+    seen: &StandbyState,
+    refusal: CheckError,
 ) -> Result<(), Stop> {
-    let is_compacted = matches!(refusal, Refusal::Compacted { .. });
+    let is_compacted = matches!(refusal, CheckError::Compacted { .. });
     if is_compacted && !may_be_written_to(seen) {
         match same_commit(source, standby, seen.revision).await? {
             Compared::Equal => return Ok(()),
@@ -83,14 +83,14 @@ async fn unless_told(
 }
 
 /// Whether others than mirrors may have written the standby since it was restored, as far as it tells.
-fn may_be_written_to(seen: &Settled) -> bool {
+fn may_be_written_to(seen: &StandbyState) -> bool {
     !is_mirrors(seen) && seen.guard.mod_revision != Revision::ZERO
 }
 
 /// The same while the home is being moved, as far as the standby knows: once it is handed over it
 /// answers no call, and goes on only when a standby has its last revisions. Then it is enough that a
 /// mirror made the standby's last revision, and that the home's log has the same.
-async fn within_a_move(source: &Source, standby: &Standby, seen: Settled) -> Result<Settled, Stop> {
+async fn within_a_move(source: &Source, standby: &Standby, seen: StandbyState) -> Result<StandbyState, Stop> {
     match timeout(HELD, bootstrap::check(source, standby)).await {
         Ok(Err(refusal)) if refusal.needs_operator() => {
             unless_told(source, standby, &seen, refusal).await?;
@@ -112,8 +112,8 @@ async fn within_a_move(source: &Source, standby: &Standby, seen: Settled) -> Res
 }
 
 /// Whether a mirror made the last revision, and all since its guard began to count.
-fn is_mirrors(seen: &Settled) -> bool {
-    let Settled {
+fn is_mirrors(seen: &StandbyState) -> bool {
+    let StandbyState {
         revision,
         guard,
         told,
@@ -126,15 +126,15 @@ fn is_mirrors(seen: &Settled) -> bool {
 
 /// Why it cannot be begun: what a mirror has written before and is not the home's any more has
 /// diverged, whatever the check found first.
-async fn refused(source: &Source, standby: &Standby, refusal: Refusal) -> Stop {
+async fn refused(source: &Source, standby: &Standby, refusal: CheckError) -> Stop {
     if !refusal.needs_operator() {
         return Stop::Again(told(&refusal));
     }
     let needs_bootstrap = Stop::Operator(State::NeedsBootstrap, refusal.to_string());
     match refusal {
-        Refusal::Same { .. } => Stop::Home(refusal.to_string()),
-        Refusal::Call { .. } | Refusal::Compacted { .. } => needs_bootstrap,
-        Refusal::Ahead { .. } | Refusal::Count { .. } | Refusal::Differs { .. } => {
+        CheckError::SameCluster { .. } => Stop::Home(refusal.to_string()),
+        CheckError::Call { .. } | CheckError::Compacted { .. } => needs_bootstrap,
+        CheckError::Ahead { .. } | CheckError::Count { .. } | CheckError::Differs { .. } => {
             match mirrored_since(source, standby).await {
                 Ok(Some(since)) => diverged(standby, since, &refusal).await,
                 Ok(None) => needs_bootstrap,
@@ -154,7 +154,7 @@ async fn mirrored_since(source: &Source, standby: &Standby) -> Result<Option<Rev
         .map(|guard| guard.fields().create_revision))
 }
 
-async fn diverged(standby: &Standby, since: Revision, refusal: &Refusal) -> Stop {
+async fn diverged(standby: &Standby, since: Revision, refusal: &CheckError) -> Stop {
     let first = foreign::first(standby, since).await;
     Stop::Operator(
         State::Diverged,
@@ -174,7 +174,7 @@ fn told(error: &dyn std::error::Error) -> String {
 
 /// Whether the last revision is one that came with a restore: then the guard is what the home's
 /// was there.
-async fn restored(source: &Source, standby: &Standby, seen: &Settled) -> Result<(), Stop> {
+async fn restored(source: &Source, standby: &Standby, seen: &StandbyState) -> Result<(), Stop> {
     let at = seen.revision;
     match record(&source.home, at).await {
         Ok(home) if seen.guard.is(home.as_ref()) => return Ok(()),
@@ -199,7 +199,7 @@ async fn restored(source: &Source, standby: &Standby, seen: &Settled) -> Result<
 async fn counted_at_home(
     source: &Source,
     standby: &Standby,
-    (seen, since): (&Settled, Revision),
+    (seen, since): (&StandbyState, Revision),
 ) -> Result<(), Stop> {
     match record(&source.home, seen.revision).await {
         Ok(Some(home)) if home.fields().create_revision == since => return Ok(()),
@@ -265,7 +265,7 @@ async fn same_commit(source: &Source, standby: &Standby, at: Revision) -> Result
 }
 
 async fn of_feed(source: &Source, at: Revision) -> Option<Commit> {
-    let mut stream = source.feed.follow(at).await.ok()?;
+    let mut stream = source.log.follow(at).await.ok()?;
     let first = stream.next().await?.ok()?.into_iter().next()?;
     Some(first).filter(|commit| commit.revision == at)
 }

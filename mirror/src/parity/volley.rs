@@ -12,7 +12,7 @@
 
 use std::collections::VecDeque;
 
-use super::plan::{Planned, together};
+use super::plan::{PlannedRevision, together};
 
 /// Transactions in one volley: enough that etcd commits many with one write to disk, few enough
 /// that a volley that begins badly costs little (measured, decision 0008).
@@ -55,7 +55,7 @@ impl Width {
 
 /// The transactions to send, in order; each is its steps, as they are to be nested. The first of
 /// `queue` is what the standby takes next. Never empty unless the queue is.
-pub(crate) fn compose(queue: &VecDeque<Planned>, width: Width) -> Vec<Vec<&Planned>> {
+pub(crate) fn compose(queue: &VecDeque<PlannedRevision>, width: Width) -> Vec<Vec<&PlannedRevision>> {
     let mut bytes = 0;
     let mut volley = Vec::new();
     for (place, centre) in queue.iter().enumerate().take(width.0) {
@@ -72,9 +72,9 @@ pub(crate) fn compose(queue: &VecDeque<Planned>, width: Width) -> Vec<Vec<&Plann
 
 /// How many of `queue` go in a row, the first being what the standby takes next. The members' port does not
 /// look at limits and at what cannot stand together, so what may meet them goes to the client port, by itself.
-pub(super) fn row(queue: &VecDeque<Planned>) -> usize {
+pub(super) fn row(queue: &VecDeque<PlannedRevision>) -> usize {
     let mut bytes = 0;
-    let fits = |planned: &&Planned| {
+    let fits = |planned: &&PlannedRevision| {
         bytes += planned.bytes;
         bytes <= BYTES && planned.is_plain()
     };

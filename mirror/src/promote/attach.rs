@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt};
 use meridian_home::cluster::{
-    Cluster, KeyIs, LeaseChange, LeaseMove, Note, RangeRead, is_lease_missing, is_lease_present,
+    Cluster, KeyCondition, LeaseChange, LeaseMove, MoveMarker, RangeRead, is_lease_missing, is_lease_present,
 };
 use meridian_keyspace::Revision;
 use meridian_runtime::Backoff;
@@ -72,8 +72,8 @@ async fn attach(
 ) -> Result<(), PromoteError> {
     let changes = changes(record, written);
     let keys = changes.len();
-    let note = Note::Remove { key, written };
-    let moved = LeaseMove { note, changes };
+    let note = MoveMarker::Remove { key, written };
+    let moved = LeaseMove { marker: note, changes };
     let mut attempts = 0;
     loop {
         promoted.leases += grant_all((standby, kept), record, intent.hold()).await?;
@@ -81,7 +81,7 @@ async fn attach(
         match settled(|| standby.move_leases(&moved)).await {
             Ok(Some(done)) => {
                 promoted.keys += done.keys as u64;
-                promoted.keys_left += keys.saturating_sub(done.keys) as u64;
+                promoted.keys_skipped += keys.saturating_sub(done.keys) as u64;
                 return Ok(());
             }
             // Done before, and the answer lost; or by a promotion that runs beside this one.
@@ -95,7 +95,7 @@ async fn attach(
 fn changes(record: &Record, written: Revision) -> Vec<LeaseChange> {
     let of = |lease: &LeaseRecord, key: &Vec<u8>| LeaseChange {
         key: key.clone(),
-        only_if: KeyIs::WrittenAt(written),
+        only_if: KeyCondition::ModifiedAt(written),
         lease: lease.id,
     };
     let leases = record.leases.iter();

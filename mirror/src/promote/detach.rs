@@ -6,11 +6,11 @@
 use std::collections::HashSet;
 
 use futures_util::StreamExt;
-use meridian_home::cluster::{Cluster, KeyIs, LeaseChange, LeaseMove, LeaseState, Note, RangeRead};
+use meridian_home::cluster::{Cluster, KeyCondition, LeaseChange, LeaseMove, LeaseState, MoveMarker, RangeRead};
 use meridian_keyspace::LeaseId;
 
 use super::{
-    Intent, Part, Progress, PromoteError, PromoteOptions, Promoted, Step,
+    Intent, LogicalScope, Progress, PromoteError, PromoteOptions, Promoted, Step,
     record::{self, Filling, Record},
     retry::settled,
 };
@@ -36,7 +36,7 @@ pub(super) async fn run(
         .buffered(AT_ONCE);
     let mut done = 0;
     let is_unheld = |id: LeaseId, lease: &LeaseState| {
-        let unheld = options.unheld.get(&id);
+        let unheld = options.without_hold.get(&id);
         unheld.is_some_and(|ttl| *ttl == lease.granted_ttl)
     };
     while let Some(answer) = asked.next().await {
@@ -50,14 +50,14 @@ pub(super) async fn run(
         }
         let told = beside.and_then(noted);
         match told.or_else(|| original_ttl(lease.granted_ttl, intent.hold())) {
-            Some(ttl) if is_wanted(&lease, options.part.as_ref()) && !is_unheld(id, &lease) => {
+            Some(ttl) if is_wanted(&lease, options.logical.as_ref()) && !is_unheld(id, &lease) => {
                 notes.extend(told.map(|_| note_of(id)));
                 let here = told.map(|_| lease.granted_ttl);
                 for full in filling.take((id, ttl, here), lease.keys) {
                     next = detach((standby, intent), next, &full).await?;
                 }
             }
-            Some(_) | None => promoted.leases_left += 1,
+            Some(_) | None => promoted.leases_skipped += 1,
         }
         progress(Progress {
             step: Step::Detaching,
@@ -98,8 +98,8 @@ async fn ask(
     Ok((id, lease, note.map(|note| note.granted_ttl)))
 }
 
-fn is_wanted(lease: &LeaseState, part: Option<&Part>) -> bool {
-    let Some(Part { within, .. }) = part else {
+fn is_wanted(lease: &LeaseState, part: Option<&LogicalScope>) -> bool {
+    let Some(LogicalScope { within, .. }) = part else {
         return true;
     };
     let is_within = |key: &Vec<u8>| within.iter().any(|range| range.contains(key));
@@ -132,7 +132,7 @@ async fn detach(
         let key = record::key(intent.key(), number);
         number += 1;
         let moved = LeaseMove {
-            note: Note::Put {
+            marker: MoveMarker::Put {
                 key: key.clone(),
                 value: value.clone(),
             },
@@ -152,7 +152,7 @@ async fn detach(
 fn changes(record: &Record) -> Vec<LeaseChange> {
     let of = |id: LeaseId, key: &Vec<u8>| LeaseChange {
         key: key.clone(),
-        only_if: KeyIs::HeldBy(id),
+        only_if: KeyCondition::HasLease(id),
         lease: LeaseId::NONE,
     };
     let leases = record.leases.iter();

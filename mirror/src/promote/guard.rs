@@ -5,7 +5,7 @@
 //! transactions asks for its revision, or that it is not there.
 
 use bytes::Bytes;
-use meridian_home::cluster::{Cluster, Expect, FoldOp, Step};
+use meridian_home::cluster::{Cluster, ExpectedKey, WriteOp, Step};
 use meridian_keyspace::{LeaseId, Revision};
 
 use super::{PromoteError, retry::settled};
@@ -21,13 +21,13 @@ pub(super) async fn shut(standby: &Cluster) -> Result<(), PromoteError> {
         });
         let key = Bytes::from_static(GUARD);
         let again = Step {
-            expect: vec![Expect {
+            expect: vec![ExpectedKey {
                 key: key.clone(),
                 mod_revision: written,
                 version: None,
                 value: None,
             }],
-            ops: vec![FoldOp::Put {
+            ops: vec![WriteOp::Put {
                 key,
                 value: value.into(),
                 lease: LeaseId::NONE,

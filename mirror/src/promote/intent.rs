@@ -5,13 +5,13 @@
 //! goes on at its stage. It names its cluster, for it may come to others by a snapshot or a mirror:
 //! there it means nothing.
 
-use meridian_home::cluster::{Cluster, FoldOp, LeaseMove, Note, RangeRead, is_lease_missing};
+use meridian_home::cluster::{Cluster, WriteOp, LeaseMove, MoveMarker, RangeRead, is_lease_missing};
 use meridian_keyspace::{KeyRange, LeaseId, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::{PromoteError, PromoteOptions, record, retry::settled};
 use crate::{
-    leases::{self, COPY_MARKER, Hold, MARKER},
+    leases::{self, LOGICAL_MARKER, Hold, MARKER},
     reserved::{self, MARKER_CHECK, PROMOTION},
 };
 
@@ -60,7 +60,7 @@ impl Intent {
         standby: &Cluster,
         options: &PromoteOptions,
     ) -> Result<Self, PromoteError> {
-        let name = options.part.as_ref().map(|part| part.mirror.as_bytes());
+        let name = options.logical.as_ref().map(|part| part.mirror.as_bytes());
         let key = name.map_or(PROMOTION.to_vec(), reserved::promotion_of);
         if name.is_none() {
             discard_mirrored(standby).await?;
@@ -75,12 +75,12 @@ impl Intent {
             Found::Foreign(written) => write_first(standby, options, (key, Some(written))).await?,
         };
         if intent.stage() == Stage::Done {
-            return Err(PromoteError::Already);
+            return Err(PromoteError::AlreadyPromoted);
         }
         if let Some(name) = name {
             // Others tell their hold by it, too.
             if !has_others(standby, name).await? {
-                settled(|| standby.lease_revoke(COPY_MARKER)).await?;
+                settled(|| standby.lease_revoke(LOGICAL_MARKER)).await?;
                 settled(|| standby.lease_revoke(MARKER)).await?;
             }
         } else {
@@ -121,7 +121,7 @@ impl Intent {
     /// Whether a lease only tells the hold. That of logical mirrors into a home is on its standby, too, and
     /// is promoted there as any other.
     pub(super) fn is_marker(&self, id: LeaseId) -> bool {
-        id == MARKER || (id == COPY_MARKER && self.key != PROMOTION)
+        id == MARKER || (id == LOGICAL_MARKER && self.key != PROMOTION)
     }
 }
 
@@ -140,7 +140,7 @@ async fn discard_mirrored(standby: &Cluster) -> Result<(), PromoteError> {
     if page.records.is_empty() {
         return Ok(());
     }
-    let Some(hold) = settled(|| leases::hold_in_force(standby)).await? else {
+    let Some(hold) = settled(|| leases::current_hold(standby)).await? else {
         return Ok(());
     };
     // The key of a home that was itself promoted is expected here.
@@ -148,17 +148,17 @@ async fn discard_mirrored(standby: &Cluster) -> Result<(), PromoteError> {
         reserved::report_ignored(PROMOTION, "no promotion has started on this standby");
     }
     let start = Told {
-        cluster_id: page.facts.cluster_id,
+        cluster_id: page.header.cluster_id,
         hold_s: hold.seconds(),
         stage: Stage::Detaching,
     };
-    let put = |key: &'static [u8], value: Vec<u8>, lease| FoldOp::Put {
+    let put = |key: &'static [u8], value: Vec<u8>, lease| WriteOp::Put {
         key: key.into(),
         value: value.into(),
         lease,
     };
     let ops = [
-        FoldOp::DeleteRange {
+        WriteOp::DeleteRange {
             key: first.into(),
             end: end.into(),
         },
@@ -200,12 +200,12 @@ pub(super) async fn forget(cluster: &Cluster) -> Result<(), PromoteError> {
     if intent.stage() != Stage::Done {
         return Ok(());
     }
-    let note = Note::Remove {
+    let note = MoveMarker::Remove {
         key: PROMOTION.to_vec(),
         written: intent.written,
     };
     let changes = Vec::new();
-    let removed = LeaseMove { note, changes };
+    let removed = LeaseMove { marker: note, changes };
     settled(|| cluster.move_leases(&removed)).await?;
     Ok(())
 }
@@ -257,8 +257,8 @@ async fn write_first(
     options: &PromoteOptions,
     (key, over): (Vec<u8>, Option<Revision>),
 ) -> Result<Intent, PromoteError> {
-    let marked = match options.part {
-        None => settled(|| leases::hold_in_force(standby)).await?,
+    let marked = match options.logical {
+        None => settled(|| leases::current_hold(standby)).await?,
         Some(_) => settled(|| leases::hold_of_copies(standby)).await?,
     };
     let hold = marked.or(options.hold.map(Hold::of));
@@ -280,18 +280,18 @@ async fn write(
 ) -> Result<Intent, PromoteError> {
     let value = record::encode(&told);
     let note = match over {
-        None => Note::Put {
+        None => MoveMarker::Put {
             key: key.clone(),
             value,
         },
-        Some(written) => Note::Replace {
+        Some(written) => MoveMarker::Replace {
             key: key.clone(),
             value,
             written,
         },
     };
     let changes = Vec::new();
-    let written = LeaseMove { note, changes };
+    let written = LeaseMove { marker: note, changes };
     settled(|| standby.move_leases(&written)).await?;
     match find(standby, &key).await? {
         Found::Own(intent) => Ok(intent),

@@ -2,7 +2,7 @@
 //!
 //! Invariant: it goes in a revision of its own, and only as it was read.
 
-use meridian_home::cluster::{Cluster, LeaseMove, Note};
+use meridian_home::cluster::{Cluster, LeaseMove, MoveMarker};
 use meridian_revlog::topology::KEY;
 
 use super::{PromoteError, retry::settled};
@@ -17,12 +17,12 @@ pub(super) async fn forget(standby: &Cluster) -> Result<bool, PromoteError> {
             return Ok(was_there);
         };
         was_there = true;
-        let note = Note::Remove {
+        let note = MoveMarker::Remove {
             key: KEY.to_vec(),
             written: found.mod_revision(),
         };
         let changes = Vec::new();
-        let removed = LeaseMove { note, changes };
+        let removed = LeaseMove { marker: note, changes };
         settled(|| standby.move_leases(&removed)).await?;
     }
 }

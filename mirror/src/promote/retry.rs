@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use meridian_home::{CallError, Fate};
+use meridian_home::{CallError, Outcome};
 use meridian_runtime::Backoff;
 use tonic::Code;
 
@@ -29,8 +29,8 @@ where
 }
 
 fn may_pass(error: &CallError) -> bool {
-    match error.fate {
-        Fate::NotSent | Fate::Unknown => true,
-        Fate::Refused => error.code == Code::Unavailable,
+    match error.outcome {
+        Outcome::NotSent | Outcome::Unknown => true,
+        Outcome::Rejected => error.code == Code::Unavailable,
     }
 }

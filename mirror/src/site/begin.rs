@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use crate::site::machine::{Event, Site, SiteFacts, Stage};
-use meridian_revlog::topology::Posture;
+use crate::site::machine::{Event, Machine, MachineConfig, Stage};
+use meridian_revlog::topology::Role;
 use meridian_runtime::{Backoff, TaskGroup};
 use tokio::{
     sync::{Notify, mpsc, watch},
@@ -13,22 +13,22 @@ use tokio::{
 };
 
 use super::{
-    Parts, SiteConfig, SiteHandle, SiteHub,
+    Context, SiteConfig, SiteHandle, SiteHub,
     checks::{self, Loss},
     driver::{Asked, Driver, Input, Work},
     fit::{self, Members, Proof},
-    journal::{Lines, Progress},
+    journal::{Reporter, Progress},
     lockout::Lockout,
     own, promotion_cost,
-    role::{Role, Running, Worker},
+    role::{Job, MirrorView, Worker},
     state::{StateError, StateFile},
-    status::Seen,
+    status::Snapshot,
 };
 use crate::{Standby, leases};
 
 /// Inputs that wait for the driver, which waits for nothing itself: one for each task of its own, and
 /// positions of a mirror, which wait for room.
-const INPUTS: usize = 64;
+const INPUTS_MAX: usize = 64;
 
 /// Between tries to read the record.
 const PAUSE: (std::time::Duration, std::time::Duration) = (
@@ -41,10 +41,10 @@ const PAUSE: (std::time::Duration, std::time::Duration) = (
 pub enum SiteError {
     /// Its region is not among those that can be home.
     #[error("the region {0} is none of the sites that can be the home")]
-    NoSite(String),
+    UnknownRegion(String),
     /// Nor is the first home.
     #[error("the first home, {0}, is none of the sites that can be the home")]
-    NoHome(String),
+    UnknownFirstHome(String),
     /// Its state cannot be used.
     #[error(transparent)]
     State(#[from] StateError),
@@ -53,84 +53,84 @@ pub enum SiteError {
 pub(super) fn start(
     config: SiteConfig,
     hub: Arc<dyn SiteHub>,
-    own: Standby,
+    local: Standby,
     tasks: &TaskGroup,
 ) -> Result<SiteHandle, SiteError> {
     if !config.sites.contains_key(&config.region) {
-        return Err(SiteError::NoSite(config.region));
+        return Err(SiteError::UnknownRegion(config.region));
     }
     if !config.sites.contains_key(&config.first_home) {
-        return Err(SiteError::NoHome(config.first_home));
+        return Err(SiteError::UnknownFirstHome(config.first_home));
     }
     let state = StateFile::open(&config.state_dir)?;
     state.verify(&config.trust);
     // A hub that is told nothing leads.
-    hub.stand(&Posture::Unknown);
+    hub.set_role(&Role::Unknown);
     let tasks = tasks.child("site");
     let proof = Proof::open(&config.state_dir);
-    let lockout = Lockout::new(config.lockout.then(|| own.cluster.clone()));
-    let parts = Arc::new(Parts {
+    let lockout = Lockout::new(config.lockout.then(|| local.cluster.clone()));
+    let cx = Arc::new(Context {
         config,
         hub,
-        own,
+        local,
         state,
-        mirror: Running::default(),
+        mirror: MirrorView::default(),
         lockout,
         members: Members::default(),
-        proof,
+        verification: proof,
     });
-    let (inputs, received) = mpsc::channel(INPUTS);
-    let first = Seen {
+    let (inputs, received) = mpsc::channel(INPUTS_MAX);
+    let first = Snapshot {
         stage: Stage::Reading,
-        epoch: parts.state.epoch(),
+        epoch: cx.state.epoch(),
         record: None,
-        posture: Posture::Unknown,
+        role: Role::Unknown,
         moving: None,
         problem: None,
     };
-    let (told, seen) = watch::channel(first);
-    let (role, roles) = watch::channel(Role::Nothing);
+    let (forwarded, seen) = watch::channel(first);
+    let (role, roles) = watch::channel(Job::Idle);
     let reads = Arc::new(Notify::new());
     spawn(
         &tasks,
         "read",
-        read(parts.clone(), reads.clone(), inputs.clone()),
+        read(cx.clone(), reads.clone(), inputs.clone()),
     );
-    spawn(&tasks, "watch", watch_record(parts.clone(), reads.clone()));
-    spawn(&tasks, "fit", fit::keep(parts.clone()));
-    spawn(&tasks, "members", fit::monitor(parts.clone()));
+    spawn(&tasks, "watch", watch_record(cx.clone(), reads.clone()));
+    spawn(&tasks, "fit", fit::keep(cx.clone()));
+    spawn(&tasks, "members", fit::monitor(cx.clone()));
     spawn(
         &tasks,
         "promotion-cost",
-        promotion_cost::monitor(parts.clone()),
+        promotion_cost::monitor(cx.clone()),
     );
-    spawn(&tasks, "heard", hear(parts.clone(), inputs.clone()));
-    let of_role = parts.clone();
+    spawn(&tasks, "heard", forward_peer_records(cx.clone(), inputs.clone()));
+    let of_role = cx.clone();
     spawn(&tasks, "lockout", async move {
-        of_role.lockout.keep().await;
+        of_role.lockout.run().await;
     });
     let worker = Worker {
-        parts: parts.clone(),
-        role: roles,
+        cx: cx.clone(),
+        job: roles,
         inputs: inputs.clone(),
         tasks: tasks.clone(),
         mirror: None,
-        admitted: None,
+        checked_against: None,
         saved_tail: None,
     };
     spawn(&tasks, "role", worker.run());
-    let facts = SiteFacts {
-        region: parts.config.region.clone(),
-        configured_home: parts.config.first_home.clone(),
+    let facts = MachineConfig {
+        region: cx.config.region.clone(),
+        configured_home: cx.config.first_home.clone(),
         cluster_id: 0,
-        sites: parts.config.sites.clone(),
+        sites: cx.config.sites.clone(),
     };
     let driver = Driver {
-        site: Site::new(facts),
-        parts: parts.clone(),
+        site: Machine::new(facts),
+        cx: cx.clone(),
         inputs: received,
         send: inputs.clone(),
-        seen: told,
+        seen: forwarded,
         role,
         reads,
         tasks: tasks.clone(),
@@ -138,9 +138,9 @@ pub(super) fn start(
     };
     spawn(&tasks, "driver", driver.run());
     Ok(SiteHandle {
-        parts,
+        cx,
         inputs,
-        seen,
+        snapshot: seen,
         tasks,
     })
 }
@@ -154,16 +154,16 @@ fn spawn(tasks: &TaskGroup, name: &'static str, work: impl Future<Output = ()> +
 }
 
 /// Reads the record whenever it is wanted; says so when it cannot, and tries on.
-async fn read(parts: Arc<Parts>, wanted: Arc<Notify>, inputs: mpsc::Sender<Input>) {
+async fn read(cx: Arc<Context>, requests: Arc<Notify>, inputs: mpsc::Sender<Input>) {
     loop {
-        wanted.notified().await;
+        requests.notified().await;
         let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
         loop {
-            let read = parts.read_own().await;
-            if let Ok(own) = &read
-                && let Some(handed) = parts.overwritten_hand_over(own).await
+            let read = cx.read_local().await;
+            if let Ok(local) = &read
+                && let Some(handed) = cx.overwritten_hand_over(local).await
             {
-                let _ = inputs.send(Input::Event(Event::Heard(handed))).await;
+                let _ = inputs.send(Input::Event(Event::PeerRecord(handed))).await;
             }
             let is_read = read.is_ok();
             if inputs.send(Input::Read(read)).await.is_err() {
@@ -177,37 +177,37 @@ async fn read(parts: Arc<Parts>, wanted: Arc<Notify>, inputs: mpsc::Sender<Input
     }
 }
 
-async fn watch_record(parts: Arc<Parts>, reads: Arc<Notify>) {
-    own::watch(&parts.own.cluster, || reads.notify_one()).await;
+async fn watch_record(cx: Arc<Context>, reads: Arc<Notify>) {
+    own::watch(&cx.local.cluster, || reads.notify_one()).await;
 }
 
 /// Tells the driver each record that is heard, and when the other sites have answered, or were waited
 /// for long enough. A record alone is no answer: this region's own nodes tell the one that was.
-async fn hear(parts: Arc<Parts>, inputs: mpsc::Sender<Input>) {
-    let (mut heard, mut answered) = (parts.hub.heard(), parts.hub.answered());
-    let sites = parts.config.sites.keys();
-    let others: Vec<&String> = sites.filter(|of| **of != parts.config.region).collect();
-    let (mut is_asked, mut is_over, mut told) = (false, false, None);
-    let mut waited = std::pin::pin!(sleep(parts.config.peer_wait));
+async fn forward_peer_records(cx: Arc<Context>, inputs: mpsc::Sender<Input>) {
+    let (mut records, mut responded) = (cx.hub.newest_record(), cx.hub.responded_sites());
+    let sites = cx.config.sites.keys();
+    let others: Vec<&String> = sites.filter(|of| **of != cx.config.region).collect();
+    let (mut is_reported, mut timed_out, mut forwarded) = (false, false, None);
+    let mut peer_timeout = std::pin::pin!(sleep(cx.config.peer_wait));
     loop {
         // Read first: what they have said was heard before they count.
         let has_all = {
-            let answered = answered.borrow_and_update();
-            others.iter().all(|other| answered.contains(*other))
+            let responded = responded.borrow_and_update();
+            others.iter().all(|other| responded.contains(*other))
         };
-        let record = heard.borrow_and_update().clone();
-        if let Some(record) = record.filter(|record| told.as_ref() != Some(record)) {
-            told = Some(record.clone());
-            let _ = inputs.send(Input::Event(Event::Heard(record))).await;
+        let record = records.borrow_and_update().clone();
+        if let Some(record) = record.filter(|record| forwarded.as_ref() != Some(record)) {
+            forwarded = Some(record.clone());
+            let _ = inputs.send(Input::Event(Event::PeerRecord(record))).await;
         }
-        if !is_asked && (has_all || is_over) {
-            is_asked = true;
-            let _ = inputs.send(Input::Event(Event::PeersAsked)).await;
+        if !is_reported && (has_all || timed_out) {
+            is_reported = true;
+            let _ = inputs.send(Input::Event(Event::PeersQueried)).await;
         }
         tokio::select! {
-            Ok(()) = heard.changed() => {}
-            Ok(()) = answered.changed() => {}
-            () = &mut waited, if !is_over => is_over = true,
+            Ok(()) = records.changed() => {}
+            Ok(()) = responded.changed() => {}
+            () = &mut peer_timeout, if !timed_out => timed_out = true,
             else => std::future::pending().await,
         }
     }
@@ -239,8 +239,8 @@ pub(super) fn begin(
     begin: MoveRequest,
     dry_run: bool,
 ) -> mpsc::Receiver<Progress> {
-    let (lines, read) = Lines::new();
-    let (parts, seen) = (site.parts.clone(), site.seen.clone());
+    let (lines, read) = Reporter::new();
+    let (cx, seen) = (site.cx.clone(), site.snapshot.clone());
     let inputs = site.inputs.clone();
     let tasks = site.tasks.clone();
     let token = tasks.token();
@@ -253,8 +253,8 @@ pub(super) fn begin(
                     max_pause,
                     allow_direct_writes,
                 } => {
-                    let max_pause = max_pause.unwrap_or(parts.config.max_pause);
-                    checks::switchover(&parts, &seen, (&to, max_pause), allow_direct_writes, &lines)
+                    let max_pause = max_pause.unwrap_or(cx.config.max_pause);
+                    checks::switchover(&cx, &seen, (&to, max_pause), allow_direct_writes, &lines)
                         .await
                         .map(|cost| Asked::Switchover {
                             to,
@@ -264,14 +264,14 @@ pub(super) fn begin(
                         })
                 }
                 MoveRequest::Failover { accept_loss, force } => {
-                    checks::failover(&parts, &seen, (accept_loss, dry_run), force, &lines)
+                    checks::failover(&cx, &seen, (accept_loss, dry_run), force, &lines)
                         .await
                         .map(|()| Asked::Failover { id })
                 }
             };
             match checked {
                 Err(refused) => {
-                    lines.failed(refused.why, refused.what_to_do);
+                    lines.failed(refused.reason, refused.fix);
                 }
                 Ok(_) if dry_run => {
                     lines.done("all checks passed; nothing was changed", None, None);
@@ -279,8 +279,8 @@ pub(super) fn begin(
                 Ok(asked) => {
                     if let Asked::Switchover { max_pause, .. } = &asked {
                         // If the cluster does not answer, the fence fails and reports it.
-                        let _ = own::within(leases::revoke_forged_marker(&parts.own.cluster)).await;
-                        parts.hub.may_pause(*max_pause);
+                        let _ = own::with_timeout(leases::revoke_forged_marker(&cx.local.cluster)).await;
+                        cx.hub.announce_pause(*max_pause);
                     }
                     let _ = inputs.send(Input::Begin(asked, lines)).await;
                 }

@@ -9,75 +9,75 @@ use std::time::{Duration, SystemTime};
 
 use crate::site::machine::Stage;
 use meridian_keyspace::Revision;
-use meridian_revlog::topology::{Phase, Posture, Topology};
+use meridian_revlog::topology::{Phase, Role, Topology};
 use tokio::{sync::watch, time::timeout};
 
 use super::{
-    Parts,
+    Context,
     fit::{self, Candidate},
-    journal::{Lines, MoveStep},
+    journal::{Reporter, MoveStep},
     own,
     promotion_cost::{self, PromotionCost},
-    status::Seen,
+    status::Snapshot,
 };
-use loss::Lacking;
+use loss::PossibleLoss;
 
 pub use loss::Loss;
 
 /// How long the own cluster may take to tell its revision.
-const ANSWERED: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a failover waits for the home to confirm that it has a quorum.
-const HOME_PROBE: Duration = Duration::from_millis(1500);
+const HOME_PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The mirror polls the home every second. After this long without a response no probe is needed.
-const HOME_SILENT: Duration = Duration::from_secs(10);
+const HOME_DOWN_AFTER: Duration = Duration::from_secs(10);
 
 /// How long counting the leased keys may take.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Revisions that a mirror is sure to bring over in a second of the pause: a third of what one
 /// transaction at a time has been measured to do.
-const PER_SECOND: u64 = 500;
+const CATCH_UP_PER_SECOND: u64 = 500;
 
 /// Why a move is not begun.
 pub(super) struct Refused {
-    pub(super) why: String,
-    pub(super) what_to_do: String,
+    pub(super) reason: String,
+    pub(super) fix: String,
 }
 
-pub(super) fn refused(why: impl Into<String>, what_to_do: impl Into<String>) -> Refused {
+pub(super) fn refused(reason: impl Into<String>, fix: impl Into<String>) -> Refused {
     Refused {
-        why: why.into(),
-        what_to_do: what_to_do.into(),
+        reason: reason.into(),
+        fix: fix.into(),
     }
 }
 
 /// Whether the home can be moved from here to `to`.
 pub(super) async fn switchover(
-    parts: &Parts,
-    seen: &watch::Receiver<Seen>,
+    cx: &Context,
+    snapshot: &watch::Receiver<Snapshot>,
     (to, max_pause): (&str, Duration),
     allow_direct_writes: bool,
-    lines: &Lines,
+    lines: &Reporter,
 ) -> Result<PromotionCost, Refused> {
-    let seen = seen.borrow().clone();
-    let region = &parts.config.region;
+    let snapshot = snapshot.borrow().clone();
+    let region = &cx.config.region;
     let check = |text: String| {
         lines.step(MoveStep::Check, text);
     };
-    leads(region, &seen)?;
-    check(format!("{region} is home, with epoch {}", seen.epoch));
-    let lockout = parts.lockout.check().await;
-    let lockout = lockout.map_err(|why| {
-        let what_to_do = "see that this site's cluster has authentication on and that [home] user has \
+    leads(region, &snapshot)?;
+    check(format!("{region} is home, with epoch {}", snapshot.epoch));
+    let lockout = cx.lockout.check().await;
+    let lockout = lockout.map_err(|reason| {
+        let fix = "see that this site's cluster has authentication on and that [home] user has \
                           the role root, or set move.lockout = false";
-        refused(why, what_to_do)
+        refused(reason, fix)
     })?;
     lockout.into_iter().for_each(&check);
-    let sites = seen
+    let sites = snapshot
         .newest()
-        .map_or(&parts.config.sites, |record| &record.sites);
+        .map_or(&cx.config.sites, |record| &record.sites);
     if to == region {
         return Err(refused(
             format!("{to} is home already"),
@@ -92,32 +92,32 @@ pub(super) async fn switchover(
         ));
     }
     check(format!("{to} is a site"));
-    fit::refresh(parts).await;
-    is_writable(parts)?;
+    fit::refresh(cx).await;
+    is_writable(cx)?;
     check(format!(
         "{region}'s etcd has no alarm and is within its quota"
     ));
-    let base = seen.record.as_ref().map_or(0, |record| record.base);
-    check(direct::check(parts, base, allow_direct_writes).await?);
-    let per_lease = fits(parts, to, &check).await?;
-    let there = *parts.hub.mirrored(to).borrow();
-    let Some(there) = there.filter(|there| there.get() > 0) else {
+    let base = snapshot.record.as_ref().map_or(0, |record| record.base);
+    check(direct::check_direct_writes(cx, base, allow_direct_writes).await?);
+    let per_lease = fits(cx, to, &check).await?;
+    let standby = *cx.hub.standby_position(to).borrow();
+    let Some(standby) = standby.filter(|standby| standby.get() > 0) else {
         return Err(refused(
             format!("no mirror of {to} says how far it is"),
             format!("see that the site of {to} runs, is linked to this one, and mirrors"),
         ));
     };
-    let here = timeout(ANSWERED, own::revision(&parts.own.cluster)).await;
-    let here = match here {
-        Ok(Ok(here)) => here,
+    let home = timeout(CALL_TIMEOUT, own::revision(&cx.local.cluster)).await;
+    let home = match home {
+        Ok(Ok(home)) => home,
         Ok(Err(error)) => return Err(own_silent(error.to_string())),
         Err(_) => return Err(own_silent("no answer in time".to_owned())),
     };
-    let lag = here.get().saturating_sub(there.get()).max(0).unsigned_abs();
+    let lag = home.get().saturating_sub(standby.get()).max(0).unsigned_abs();
     check(format!(
-        "the mirror of {to} is at revision {there}, {lag} behind {here}"
+        "the mirror of {to} is at revision {standby}, {lag} behind {home}"
     ));
-    let lag_max = PER_SECOND.saturating_mul(max_pause.as_secs().max(1));
+    let lag_max = CATCH_UP_PER_SECOND.saturating_mul(max_pause.as_secs().max(1));
     if lag > lag_max {
         return Err(refused(
             format!(
@@ -127,9 +127,9 @@ pub(super) async fn switchover(
         ));
     }
     let counting = async {
-        let (_, leases) = parts.own.cluster.leases().await?;
+        let (_, leases) = cx.local.cluster.leases().await?;
         let count = leases.len();
-        promotion_cost::count_keys(&parts.own.cluster, leases)
+        promotion_cost::count_keys(&cx.local.cluster, leases)
             .await
             .map(|keys| (count, keys))
     };
@@ -161,53 +161,53 @@ pub(super) async fn switchover(
     Ok(cost)
 }
 
-fn is_writable(parts: &Parts) -> Result<(), Refused> {
-    let (members, disk) = (parts.members.seen(), parts.members.disk_problem());
-    fit::unwritable(&parts.config.region, &members, disk.as_deref()).map_or(Ok(()), Err)
+fn is_writable(cx: &Context) -> Result<(), Refused> {
+    let (members, disk) = (cx.members.seen(), cx.members.disk_problem());
+    fit::check_writable(&cx.config.region, &members, disk.as_deref()).map_or(Ok(()), Err)
 }
 
 /// Whether the home completes a linearizable read now.
-async fn home_responds(parts: &Parts) -> bool {
-    if parts.mirror.unheard_for() > Some(HOME_SILENT) {
+async fn home_responds(cx: &Context) -> bool {
+    if cx.mirror.no_contact_for() > Some(HOME_DOWN_AFTER) {
         return false;
     }
-    let response = timeout(HOME_PROBE, parts.hub.source().home.read_index()).await;
+    let response = timeout(HOME_PROBE_TIMEOUT, cx.hub.source().home.read_index()).await;
     response.is_ok_and(|response| {
         response
             .err()
-            .is_none_or(|error| error.means_auth_required())
+            .is_none_or(|error| error.is_auth_required())
     })
 }
 
 /// Checks that the target's etcd can be the home. Returns its measured time per lease.
 async fn fits(
-    parts: &Parts,
+    cx: &Context,
     to: &str,
     check: &impl Fn(String),
 ) -> Result<Option<Duration>, Refused> {
-    let (told, home_auth) = tokio::join!(parts.hub.fitness(to), fit::auth(parts));
+    let (message, home_auth) = tokio::join!(cx.hub.fitness(to), fit::auth(cx));
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let (lines, unfit) = fit::candidate(&Candidate {
         region: to,
-        told: told.as_ref(),
-        home: &parts.members.seen(),
+        message: message.as_ref(),
+        home: &cx.members.seen(),
         home_auth,
         now: since.map_or(0, |since| since.as_secs()),
     });
     lines.into_iter().for_each(check);
-    unfit.map_or(Ok(told.and_then(|told| told.per_lease)), Err)
+    unfit.map_or(Ok(message.and_then(|message| message.per_lease)), Err)
 }
 
-fn own_silent(why: String) -> Refused {
+fn own_silent(reason: String) -> Refused {
     refused(
-        format!("this site's own cluster: {why}"),
+        format!("this site's own cluster: {reason}"),
         "see that it answers, then ask again",
     )
 }
 
-fn leads(region: &str, seen: &Seen) -> Result<(), Refused> {
-    match (&seen.stage, &seen.posture) {
-        (Stage::Leading, Posture::Leading(record)) => match &record.phase {
+fn leads(region: &str, snapshot: &Snapshot) -> Result<(), Refused> {
+    match (&snapshot.stage, &snapshot.role) {
+        (Stage::Leading, Role::Leading(record)) => match &record.phase {
             Phase::Open => Ok(()),
             Phase::Fenced { to, .. } | Phase::Handed { to, .. } => Err(refused(
                 format!("a move to {to} is under way"),
@@ -218,7 +218,7 @@ fn leads(region: &str, seen: &Seen) -> Result<(), Refused> {
             "a move is under way, or the record is being written",
             "look at the status, and ask again when it has ended",
         )),
-        (_, Posture::StandingBy(record) | Posture::Holding(record)) => Err(refused(
+        (_, Role::Standby(record) | Role::Paused(record)) => Err(refused(
             format!(
                 "{region} is not home; {} is, with epoch {}",
                 record.home, record.epoch
@@ -234,30 +234,30 @@ fn leads(region: &str, seen: &Seen) -> Result<(), Refused> {
 
 /// Whether the home can be taken to here, with no more loss than is accepted.
 pub(super) async fn failover(
-    parts: &Parts,
-    seen: &watch::Receiver<Seen>,
+    cx: &Context,
+    snapshot: &watch::Receiver<Snapshot>,
     (accept_loss, dry_run): (Option<Loss>, bool),
     force: bool,
-    lines: &Lines,
+    lines: &Reporter,
 ) -> Result<(), Refused> {
-    let seen = seen.borrow().clone();
-    let region = &parts.config.region;
+    let snapshot = snapshot.borrow().clone();
+    let region = &cx.config.region;
     let check = |text: String| {
         lines.step(MoveStep::Check, text);
     };
-    let own = follows(parts, &seen).await?;
-    is_copy(parts).await?;
-    let newest = seen.newest().unwrap_or(&own).clone();
+    let local = follows(cx, &snapshot).await?;
+    is_copy(cx).await?;
+    let newest = snapshot.newest().unwrap_or(&local).clone();
     check(format!(
         "{region} stands by; {} is home, with epoch {}",
         newest.home, newest.epoch
     ));
-    is_writable(parts)?;
-    let is_reachable = home_responds(parts).await;
+    is_writable(cx)?;
+    let is_reachable = home_responds(cx).await;
     if !is_reachable {
-        let age = parts
+        let age = cx
             .mirror
-            .unheard_for()
+            .no_contact_for()
             .map(|age| format!("; last response {age:.1?} ago"));
         check(format!(
             "{} does not respond{}",
@@ -267,26 +267,26 @@ pub(super) async fn failover(
     }
     // It waits for whoever is silent, the home among them; a real failover has no time for that.
     if dry_run {
-        let told = fit::look(parts, is_reachable).await;
-        told.into_iter().for_each(check);
+        let message = fit::look(cx, is_reachable).await;
+        message.into_iter().for_each(check);
     }
-    fit::unguarded(parts).into_iter().for_each(check);
-    let known = seen.epoch.max(newest.epoch);
-    if known > own.epoch {
-        let why = format!(
+    fit::unguarded(cx).into_iter().for_each(check);
+    let known = snapshot.epoch.max(newest.epoch);
+    if known > local.epoch {
+        let reason = format!(
             "this site has heard of epoch {known}, and its cluster is of epoch {}",
-            own.epoch
+            local.epoch
         );
         if is_reachable || accept_loss != Some(Loss::Any) {
             return Err(refused(
-                why,
+                reason,
                 "ask a site that has that epoch; if all of them are lost, accept any loss",
             ));
         }
-        check(format!("{why}: all of that epoch is lost"));
+        check(format!("{reason}: all of that epoch is lost"));
         return Ok(());
     }
-    if is_handed_to(&own, region) {
+    if is_handed_to(&local, region) {
         check("the home was handed over to this site: nothing is lost".to_owned());
         return Ok(());
     }
@@ -300,24 +300,24 @@ pub(super) async fn failover(
                 "wait until it has ended or is undone; it takes seconds",
             ));
         }
-        let why = format!("the home, {}, responds and has a quorum", newest.home);
+        let reason = format!("the home, {}, responds and has a quorum", newest.home);
         if !force {
             return Err(refused(
-                why,
+                reason,
                 format!(
                     "run `meridian move switchover --to {region}` against its hub, which loses no write. If \
                      that is impossible, repeat this command with --force"
                 ),
             ));
         }
-        check(format!("{why}; continuing because of --force"));
+        check(format!("{reason}; continuing because of --force"));
     }
-    loss(parts, accept_loss, &check)
+    loss(cx, accept_loss, &check)
 }
 
-async fn follows(parts: &Parts, seen: &Seen) -> Result<Topology, Refused> {
-    let region = &parts.config.region;
-    if let Some(parted) = parts.mirror.parted() {
+async fn follows(cx: &Context, snapshot: &Snapshot) -> Result<Topology, Refused> {
+    let region = &cx.config.region;
+    if let Some(parted) = cx.mirror.divergence() {
         return Err(refused(
             format!(
                 "this site's cluster has parted from the home at revision {}",
@@ -329,16 +329,16 @@ async fn follows(parts: &Parts, seen: &Seen) -> Result<Topology, Refused> {
     }
     // The record may be deleted, forged, or signed with a certificate that is revoked by now. The
     // cluster is still a copy if a mirror has brought it into the newest epoch.
-    let mut is_copy = parts.mirror.position().get() > 0;
-    if let (false, None, Some(newest)) = (is_copy, &seen.record, seen.newest()) {
-        let cluster = &parts.own.cluster;
+    let mut is_copy = cx.mirror.position().get() > 0;
+    if let (false, None, Some(newest)) = (is_copy, &snapshot.record, snapshot.newest()) {
+        let cluster = &cx.local.cluster;
         let (revision, is_standby) =
             tokio::try_join!(own::revision(cluster), own::is_standby(cluster))
                 .map_err(|error| own_silent(error.to_string()))?;
         is_copy = is_standby && revision.get() >= newest.base;
     }
-    let known = seen.newest().filter(|_| is_copy);
-    match (&seen.stage, seen.record.as_ref().or(known)) {
+    let known = snapshot.newest().filter(|_| is_copy);
+    match (&snapshot.stage, snapshot.record.as_ref().or(known)) {
         (Stage::Following, Some(record)) => Ok(record.clone()),
         (Stage::Following, None) => Err(refused(
             "this site's cluster has no record of where the home is: it is no copy of the home's",
@@ -363,42 +363,42 @@ fn is_handed_to(record: &Topology, region: &str) -> bool {
 }
 
 /// Whether this cluster is a prefix of what the home was: of another one nobody could tell what is lost.
-async fn is_copy(parts: &Parts) -> Result<(), Refused> {
+async fn is_copy(cx: &Context) -> Result<(), Refused> {
     const ANEW: &str = "fail over to another site, or bring back the home; begin this one anew with `meridian \
                         mirror bootstrap`";
-    if let Some(why) = parts.no_copy() {
+    if let Some(reason) = cx.mismatch() {
         return Err(refused(
-            format!("this site's cluster is no copy of the home: {why}"),
+            format!("this site's cluster is no copy of the home: {reason}"),
             ANEW,
         ));
     }
-    if parts.mirror.position() > Revision::ZERO {
+    if cx.mirror.position() > Revision::ZERO {
         return Ok(());
     }
     // The mirror has not compared them since this process began, and may have nobody to compare with.
-    let own = timeout(ANSWERED, parts.read_own()).await;
-    let own = own
+    let local = timeout(CALL_TIMEOUT, cx.read_local()).await;
+    let local = local
         .map_err(|_| own_silent("no answer in time".to_owned()))?
         .map_err(|error| own_silent(error.to_string()))?;
-    match own.foreign_since() {
+    match local.foreign_since() {
         None => Ok(()),
         Some(since) => Err(refused(
             format!(
                 "this site's cluster is no copy of the home: a mirror brought it to revision {since}, and \
                  somebody else to {}",
-                own.revision
+                local.revision
             ),
             ANEW,
         )),
     }
 }
 
-fn loss(parts: &Parts, accepted: Option<Loss>, check: &dyn Fn(String)) -> Result<(), Refused> {
-    let lacking = Lacking {
-        revisions: parts.mirror.lag_heard(),
-        unheard: parts.mirror.unheard_for(),
-        since: parts.mirror.incomplete_for(),
+fn loss(cx: &Context, accepted: Option<Loss>, check: &dyn Fn(String)) -> Result<(), Refused> {
+    let lacking = PossibleLoss {
+        revisions: cx.mirror.last_known_lag(),
+        no_contact_for: cx.mirror.no_contact_for(),
+        since: cx.mirror.incomplete_for(),
     };
-    check(lacking.told());
-    lacking.judge(accepted)
+    check(lacking.describe());
+    lacking.check(accepted)
 }

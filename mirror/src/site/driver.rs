@@ -11,10 +11,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::site::machine::{Command, Event, Site, Stage, Wrote};
-use meridian_home::{CallError, Fate};
+use crate::site::machine::{Command, Event, Machine, Stage, WriteOutcome};
+use meridian_home::{CallError, Outcome};
 use meridian_keyspace::Revision;
-use meridian_revlog::topology::{KeyVersion, Phase, Posture, Topology};
+use meridian_revlog::topology::{KeyVersion, Phase, Role, Topology};
 use meridian_runtime::{Backoff, TaskGroup};
 use tokio::{
     sync::{Notify, mpsc, watch},
@@ -23,15 +23,15 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Holding, Parts, TAKEN,
+    WritePause, Context, TAKEOVER_TIMEOUT,
     drain::{self, Drain},
-    journal::{Journal, Lines, MoveKind},
+    journal::{Journal, Reporter, MoveKind},
     lockout,
-    own::{self, NoRecord, Own},
+    own::{self, NoRecord, LocalState},
     promotion_cost::PromotionCost,
-    role::Role,
+    role::Job,
     signing,
-    status::Seen,
+    status::Snapshot,
 };
 use crate::{parity::guard::Guard, promote::Promoted};
 
@@ -50,17 +50,17 @@ pub(super) enum Input {
     /// Something the machine is to know.
     Event(Event),
     /// The record was read, or cannot be.
-    Read(Result<Own, NoRecord>),
+    Read(Result<LocalState, NoRecord>),
     /// A write of the record has ended, and what the cluster said if it was not taken.
-    Wrote(Wrote, Option<String>),
+    Wrote(WriteOutcome, Option<String>),
     /// The leases of a new home have their own time.
     Promoted(Promoted),
     /// The epoch could not be kept.
     NotKept(String),
     /// What the drain of this number has found.
-    Drain(u64, drain::Told),
+    Drain(u64, drain::DrainEvent),
     /// A move that was checked begins.
-    Begin(Asked, Lines),
+    Begin(Asked, Reporter),
 }
 
 /// A move that an operator has asked for.
@@ -78,12 +78,12 @@ pub(super) enum Asked {
 
 /// The driver of one site.
 pub(super) struct Driver {
-    pub(super) parts: Arc<Parts>,
-    pub(super) site: Site,
+    pub(super) cx: Arc<Context>,
+    pub(super) site: Machine,
     pub(super) inputs: mpsc::Receiver<Input>,
     pub(super) send: mpsc::Sender<Input>,
-    pub(super) seen: watch::Sender<Seen>,
-    pub(super) role: watch::Sender<Role>,
+    pub(super) seen: watch::Sender<Snapshot>,
+    pub(super) role: watch::Sender<Job>,
     pub(super) reads: Arc<Notify>,
     pub(super) tasks: TaskGroup,
     pub(super) work: Work,
@@ -93,10 +93,10 @@ pub(super) struct Driver {
 pub(super) struct Work {
     /// The guard as last read.
     guard: Option<Guard>,
-    posture: Posture,
+    role: Role,
     /// Whether clients wait for the write of a fence.
     is_fencing: bool,
-    holding: Option<Arc<dyn Holding>>,
+    holding: Option<Arc<dyn WritePause>>,
     draining: CancellationToken,
     drains: u64,
     roles: u64,
@@ -112,7 +112,7 @@ pub(super) struct Work {
     pauses: Backoff,
     journal: Option<Journal>,
     /// Why the machine is about to undo a move.
-    why: Option<String>,
+    reason: Option<String>,
     /// When the command of the move under way stops waiting for it.
     taken_by: Option<Instant>,
     problem: Option<String>,
@@ -122,7 +122,7 @@ impl Work {
     pub(super) fn new() -> Self {
         Self {
             guard: None,
-            posture: Posture::Unknown,
+            role: Role::Unknown,
             is_fencing: false,
             holding: None,
             draining: CancellationToken::new(),
@@ -134,7 +134,7 @@ impl Work {
             due: None,
             pauses: Backoff::new(PAUSE.0, PAUSE.1),
             journal: None,
-            why: None,
+            reason: None,
             taken_by: None,
             problem: None,
         }
@@ -144,9 +144,9 @@ impl Work {
 impl Driver {
     /// Drives until nobody sends any more.
     pub(super) async fn run(mut self) {
-        let (epoch, known) = (self.parts.state.epoch(), self.parts.state.record());
+        let (epoch, known) = (self.cx.state.epoch(), self.cx.state.record());
         // Its own cluster may be silent for long yet, and a former home that asks meanwhile would lead again.
-        known.iter().for_each(|known| self.parts.hub.hear(known));
+        known.iter().for_each(|known| self.cx.hub.broadcast(known));
         self.apply(Event::Started(epoch, known));
         self.publish();
         let mut signature_checks = interval(SIGNATURE_CHECK);
@@ -161,7 +161,7 @@ impl Driver {
             tokio::select! {
                 // The drain has the same deadline, but does not run while the fence is being written.
                 () = sleep_until(self.work.pause_ends.into()), if self.work.is_fencing => {
-                    self.work.why = Some("this site's etcd did not store the fence within the pause".to_owned());
+                    self.work.reason = Some("this site's etcd did not store the fence within the pause".to_owned());
                     self.work.is_fencing = false;
                     self.apply(Event::PauseOver);
                 }
@@ -178,18 +178,18 @@ impl Driver {
 
     /// After a certificate rotation, the home signs its record again and every site stores it.
     fn refresh_signature(&mut self) {
-        let Some(record) = of(&self.work.posture).cloned() else {
+        let Some(record) = of(&self.work.role).cloned() else {
             return;
         };
-        if self.site.stage() == Stage::Leading && self.parts.config.trust.has_other_signer(&record)
+        if self.site.stage() == Stage::Leading && self.cx.config.trust.has_other_signer(&record)
         {
             self.apply(Event::CertificateChanged);
-        } else if record.epoch == self.parts.state.epoch()
-            && self.parts.state.is_older_than(&record)
+        } else if record.epoch == self.cx.state.epoch()
+            && self.cx.state.is_older_than(&record)
         {
-            let state = self.parts.state.clone();
+            let state = self.cx.state.clone();
             self.tasks.spawn("persist", async move {
-                if let Err(error) = state.keep_seen(record).await {
+                if let Err(error) = state.save_record(record).await {
                     tracing::warn!(%error, "cannot update the state file");
                 }
             });
@@ -200,14 +200,14 @@ impl Driver {
         match input {
             Input::Event(event) => self.apply(event),
             Input::Read(read) => self.read(read),
-            Input::Wrote(outcome, told) => self.wrote(outcome, told),
+            Input::Wrote(outcome, message) => self.wrote(outcome, message),
             Input::Promoted(promoted) => {
                 self.tell_promoted(promoted);
                 self.store_promoted();
                 self.apply(Event::Promoted);
             }
-            Input::NotKept(why) => self.work.problem = Some(why),
-            Input::Drain(number, told) if number == self.work.drains => self.drained(told),
+            Input::NotKept(reason) => self.work.problem = Some(reason),
+            Input::Drain(number, message) if number == self.work.drains => self.drained(message),
             Input::Drain(..) => {}
             Input::Begin(asked, lines) => self.begin(asked, lines),
         }
@@ -224,65 +224,65 @@ impl Driver {
         self.tell(&before);
     }
 
-    fn read(&mut self, read: Result<Own, NoRecord>) {
+    fn read(&mut self, read: Result<LocalState, NoRecord>) {
         match read {
-            Ok(own) => {
+            Ok(local) => {
                 self.work.problem = None;
-                self.site.is_of(own.cluster_id);
-                self.parts.proof.board().set_standby_id(own.cluster_id);
-                self.work.guard = Some(own.guard);
-                self.apply(Event::Read(own.record, own.revision));
+                self.site.set_cluster_id(local.cluster_id);
+                self.cx.verification.board().set_standby_id(local.cluster_id);
+                self.work.guard = Some(local.guard);
+                self.apply(Event::Read(local.record, local.revision));
                 // Two sites that ask each other get an answer, though neither knows yet how it stands.
                 if self.site.stage() == Stage::Asking
                     && let Some(record) = self.site.record()
                 {
-                    self.parts.hub.tell(record);
+                    self.cx.hub.advertise(record);
                 }
             }
             Err(error) => {
-                let told = error.to_string();
-                if self.work.problem.as_ref() != Some(&told) {
-                    tracing::warn!("{told}");
+                let message = error.to_string();
+                if self.work.problem.as_ref() != Some(&message) {
+                    tracing::warn!("{message}");
                 }
-                self.work.problem = Some(told);
+                self.work.problem = Some(message);
                 self.apply(Event::ReadFailed);
             }
         }
     }
 
-    fn wrote(&mut self, outcome: Wrote, told: Option<String>) {
+    fn wrote(&mut self, outcome: WriteOutcome, message: Option<String>) {
         self.work.is_fencing = false;
         let last_error = self.work.write_error.take();
         match outcome {
-            Wrote::Taken(_) => self.work.pauses.reset(),
-            Wrote::Refused => self.work.why = Some("the record is not what it was".to_owned()),
-            Wrote::Rejected | Wrote::Unknown => {
-                let error = told.unwrap_or_default();
+            WriteOutcome::Applied(_) => self.work.pauses.reset(),
+            WriteOutcome::Conflict => self.work.reason = Some("the record is not what it was".to_owned()),
+            WriteOutcome::Rejected | WriteOutcome::Unknown => {
+                let error = message.unwrap_or_default();
                 let error =
                     format!("cannot write the topology record to this site's etcd: {error}");
                 if last_error.as_ref() != Some(&error) {
                     tracing::warn!(?outcome, "{error}");
                 }
-                self.work.why = Some(error.clone());
+                self.work.reason = Some(error.clone());
                 self.work.write_error = Some(error);
             }
         }
         self.apply(Event::Wrote(outcome));
     }
 
-    fn drained(&mut self, told: drain::Told) {
-        self.tell_drain(&told);
-        match told {
-            drain::Told::Drained { at, leases: _ } => self.apply(Event::Drained(at)),
-            drain::Told::Mirrored(at) => self.apply(Event::Mirrored(at)),
-            drain::Told::Over(why) => {
-                self.work.why = Some(why);
+    fn drained(&mut self, message: drain::DrainEvent) {
+        self.tell_drain(&message);
+        match message {
+            drain::DrainEvent::Drained { at, leases: _ } => self.apply(Event::Drained(at)),
+            drain::DrainEvent::Mirrored(at) => self.apply(Event::Mirrored(at)),
+            drain::DrainEvent::Failed(reason) => {
+                self.work.reason = Some(reason);
                 self.apply(Event::PauseOver);
             }
         }
     }
 
-    fn begin(&mut self, asked: Asked, lines: Lines) {
+    fn begin(&mut self, asked: Asked, lines: Reporter) {
         let is_busy = self
             .work
             .journal
@@ -293,25 +293,25 @@ impl Driver {
             Asked::Failover { .. } => Stage::Following,
         };
         if is_busy || self.site.stage() != wanted {
-            let why = "something else has begun at this site meanwhile";
-            lines.failed(why, "look at its status, and ask again");
+            let reason = "something else has begun at this site meanwhile";
+            lines.failed(reason, "look at its status, and ask again");
             return;
         }
-        if let Some(record) = of(&self.work.posture) {
-            let home = self.parts.config.region.clone();
+        if let Some(record) = of(&self.work.role) {
+            let home = self.cx.config.region.clone();
             let trial = Topology {
                 home,
                 ..record.clone()
             };
-            if let Err(why) = self.parts.config.trust.sign(trial, KeyVersion::default()) {
+            if let Err(reason) = self.cx.config.trust.sign(trial, KeyVersion::default()) {
                 lines.failed(
-                    signing::cannot_sign(&why),
+                    signing::cannot_sign(&reason),
                     "install a valid hub certificate",
                 );
                 return;
             }
         }
-        self.work.why = None;
+        self.work.reason = None;
         let event = match asked {
             Asked::Switchover {
                 to,
@@ -320,7 +320,7 @@ impl Driver {
                 cost,
             } => {
                 self.work.pause_ends = Instant::now() + max_pause;
-                self.work.taken_by = Some(self.work.pause_ends + TAKEN);
+                self.work.taken_by = Some(self.work.pause_ends + TAKEOVER_TIMEOUT);
                 self.work.is_fencing = true;
                 self.work.cost = cost;
                 self.work.due = None;
@@ -328,8 +328,8 @@ impl Driver {
                 Event::Switchover { to, id }
             }
             Asked::Failover { id } => {
-                self.work.taken_by = Some(Instant::now() + TAKEN);
-                let here = &self.parts.config.region;
+                self.work.taken_by = Some(Instant::now() + TAKEOVER_TIMEOUT);
+                let here = &self.cx.config.region;
                 self.work.journal = Some(Journal::new(MoveKind::Failover, here, &id, lines));
                 Event::Failover
             }
@@ -343,28 +343,28 @@ impl Driver {
             Command::Write {
                 record,
                 expect,
-                takes,
+                takes_over: takes,
             } => self.write(record, expect, takes),
             Command::Persist(record) => self.persist(record),
-            Command::Stand(posture) => self.stand(posture),
+            Command::SetRole(role) => self.stand(role),
             Command::Drain => self.drain(),
             Command::StartMirror => {
-                let newest = of(&self.work.posture).cloned().map(Box::new);
-                self.play(Role::Copy(newest));
+                let newest = of(&self.work.role).cloned().map(Box::new);
+                self.play(Job::Mirror(newest));
             }
             Command::StopMirror => {
                 self.work.roles += 1;
-                let region = &self.parts.config.region;
+                let region = &self.cx.config.region;
                 let phase = self.site.record().map(|record| &record.phase);
-                self.play(Role::Stopped {
-                    turn: self.work.roles,
-                    is_heir: matches!(phase, Some(Phase::Handed { to, .. }) if to == region),
+                self.play(Job::StopMirror {
+                    attempt: self.work.roles,
+                    is_successor: matches!(phase, Some(Phase::Handed { to, .. }) if to == region),
                 });
             }
             Command::Promote => {
-                self.parts.lockout.may_open();
+                self.cx.lockout.allow_unlock();
                 self.work.roles += 1;
-                self.play(Role::Home(self.work.roles, self.promotion_start()));
+                self.play(Job::Promote(self.work.roles, self.promotion_start()));
             }
         }
     }
@@ -374,7 +374,7 @@ impl Driver {
         let record = self
             .site
             .record()
-            .filter(|record| record.epoch != self.parts.state.promoted());
+            .filter(|record| record.epoch != self.cx.state.promoted());
         Revision::new(record.map_or(i64::MAX, |record| match &record.signature {
             // The first epoch has base 1, whenever it started.
             Some(signature) if record.epoch == 1 => signature.key.create_revision,
@@ -390,15 +390,15 @@ impl Driver {
         else {
             return;
         };
-        let (state, epoch) = (self.parts.state.clone(), record.epoch);
+        let (state, epoch) = (self.cx.state.clone(), record.epoch);
         self.tasks.spawn("persist", async move {
-            if let Err(error) = state.keep_promoted(epoch).await {
+            if let Err(error) = state.save_promoted(epoch).await {
                 tracing::warn!(%error, "cannot update the state file");
             }
         });
     }
 
-    fn play(&self, role: Role) {
+    fn play(&self, role: Job) {
         self.role.send_if_modified(|now| {
             let is_new = *now != role;
             *now = role;
@@ -407,15 +407,15 @@ impl Driver {
     }
 
     fn write(&mut self, record: Topology, expect: Revision, takes: bool) {
-        let cluster = self.parts.own.cluster.clone();
+        let cluster = self.cx.local.cluster.clone();
         // It was read before it is compared with: the machine takes nothing that it has not read.
         let guard = self.work.guard.clone().filter(|_| takes);
         let send = self.send.clone();
         let pause = self.work.pauses.next();
-        let (parts, region) = (self.parts.clone(), &self.parts.config.region);
+        let (cx, region) = (self.cx.clone(), &self.cx.config.region);
         let reopens = lockout::reopens(&record, region, takes);
         if reopens {
-            parts.lockout.may_open();
+            cx.lockout.allow_unlock();
         }
         let pause_ends = self.work.pause_ends;
         self.tasks.spawn("write", async move {
@@ -423,34 +423,34 @@ impl Driver {
             let prepared = tokio::select! {
                 biased;
                 // A fence or hand-over that has not been sent by the end of the pause is never sent.
-                () = sleep_until(pause_ends.into()), if !is_open => Err(CallError::deadline_passed(Fate::NotSent)),
-                prepared = signing::prepare(&parts, record, expect, takes) => prepared,
+                () = sleep_until(pause_ends.into()), if !is_open => Err(CallError::deadline_exceeded(Outcome::NotSent)),
+                prepared = signing::prepare(&cx, record, expect, takes) => prepared,
             };
             let (outcome, error) = match prepared {
                 Ok(Some((record, expect))) => {
                     let _ = send.send(Input::Event(Event::Signed(record.clone()))).await;
                     own::write(&cluster, &record, expect, guard.as_ref()).await
                 }
-                Ok(None) => (Wrote::Refused, None),
-                Err(error) => (Wrote::Rejected, Some(error)),
+                Ok(None) => (WriteOutcome::Conflict, None),
+                Err(error) => (WriteOutcome::Rejected, Some(error)),
             };
             // Only an open record is retried. Clients wait for the outcome of the others.
             if error.is_some() && is_open {
                 sleep(pause).await;
             }
-            if reopens && matches!(outcome, Wrote::Taken(_)) {
-                parts.lockout.open().await;
+            if reopens && matches!(outcome, WriteOutcome::Applied(_)) {
+                cx.lockout.unlock().await;
             }
-            let told = error.map(|error| error.to_string());
-            let _ = send.send(Input::Wrote(outcome, told)).await;
+            let message = error.map(|error| error.to_string());
+            let _ = send.send(Input::Wrote(outcome, message)).await;
         });
     }
 
     fn persist(&self, record: Topology) {
-        let (state, send) = (self.parts.state.clone(), self.send.clone());
+        let (state, send) = (self.cx.state.clone(), self.send.clone());
         self.tasks.spawn("persist", async move {
             let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
-            while let Err(error) = state.keep_seen(record.clone()).await {
+            while let Err(error) = state.save_record(record.clone()).await {
                 tracing::error!(%error, "the epoch cannot be kept, and this site does not lead before it is");
                 let _ = send.send(Input::NotKept(error.to_string())).await;
                 backoff.pause().await;
@@ -459,43 +459,43 @@ impl Driver {
         });
     }
 
-    fn stand(&mut self, mut posture: Posture) {
+    fn stand(&mut self, mut role: Role) {
         // Nodes receive a fence, and its rollback, before it is written to etcd.
-        if let Posture::Holding(record) | Posture::Leading(record) = &mut posture
+        if let Role::Paused(record) | Role::Leading(record) = &mut role
             && record.signature.is_none()
             && let Ok(signed) = self
-                .parts
+                .cx
                 .config
                 .trust
                 .sign(record.clone(), KeyVersion::default())
         {
             *record = signed;
         }
-        self.parts.hub.stand(&posture);
-        self.parts.lockout.stands(&posture);
-        if let Some(record) = of(&posture) {
-            self.parts.hub.hear(record);
+        self.cx.hub.set_role(&role);
+        self.cx.lockout.set_role(&role);
+        if let Some(record) = of(&role) {
+            self.cx.hub.broadcast(record);
         }
-        match posture {
+        match role {
             // Only now: a write that waited finds the hub standing as it is to.
-            Posture::Leading(_) | Posture::StandingBy(_) => {
+            Role::Leading(_) | Role::Standby(_) => {
                 self.work.draining.cancel();
                 self.work.holding = None;
             }
-            Posture::Holding(_) | Posture::Unknown => {}
+            Role::Paused(_) | Role::Unknown => {}
         }
-        self.work.posture = posture;
+        self.work.role = role;
     }
 
     fn drain(&mut self) {
         self.work.draining.cancel();
         self.work.draining = self.tasks.token().child_token();
         self.work.drains += 1;
-        let holding: Arc<dyn Holding> = Arc::from(self.parts.hub.hold());
+        let holding: Arc<dyn WritePause> = Arc::from(self.cx.hub.pause_writes());
         self.work.holding = Some(holding.clone());
         let drain = Drain {
-            parts: self.parts.clone(),
-            holding,
+            cx: self.cx.clone(),
+            pause: holding,
             inputs: self.send.clone(),
             number: self.work.drains,
         };
@@ -509,8 +509,8 @@ impl Driver {
         self.tasks.spawn("drain", async move {
             let work = async {
                 match to {
-                    Some(to) => drain.until(deadline, to, cost).await,
-                    None => drain.run_out().await,
+                    Some(to) => drain.run_switchover(deadline, to, cost).await,
+                    None => drain.run_demotion().await,
                 }
             };
             token.run_until_cancelled(work).await;
@@ -519,17 +519,17 @@ impl Driver {
 
     fn publish(&self) {
         let lacks_record = self.site.stage() == Stage::Following
-            && self.site.seen() > 0
-            && self.work.posture == Posture::Unknown;
+            && self.site.epoch() > 0
+            && self.work.role == Role::Unknown;
         let no_record = lacks_record.then(|| NO_RECORD.to_owned());
         if lacks_record && self.work.problem.is_none() && self.seen.borrow().problem != no_record {
             tracing::warn!("{NO_RECORD}");
         }
-        self.seen.send_replace(Seen {
+        self.seen.send_replace(Snapshot {
             stage: self.site.stage(),
-            epoch: self.site.seen(),
+            epoch: self.site.epoch(),
             record: self.site.record().cloned(),
-            posture: self.work.posture.clone(),
+            role: self.work.role.clone(),
             moving: self.work.journal.as_ref().map(|j| j.seen().clone()),
             problem: self
                 .work
@@ -542,11 +542,11 @@ impl Driver {
 }
 
 /// The record of a posture.
-fn of(posture: &Posture) -> Option<&Topology> {
-    match posture {
-        Posture::Leading(record) | Posture::Holding(record) | Posture::StandingBy(record) => {
+fn of(role: &Role) -> Option<&Topology> {
+    match role {
+        Role::Leading(record) | Role::Paused(record) | Role::Standby(record) => {
             Some(record)
         }
-        Posture::Unknown => None,
+        Role::Unknown => None,
     }
 }

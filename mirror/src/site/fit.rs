@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::Parts;
-use crate::status::VerifySeen;
+use super::Context;
+use crate::status::VerifySummary;
 
-pub(super) use judge::{Candidate, candidate, unwritable};
+pub(super) use judge::{Candidate, candidate, check_writable};
 pub(super) use proof::Proof;
 
 /// How long a member, and the home, may take to tell.
@@ -38,9 +38,9 @@ const SOON: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fitness {
     /// Each member, or why it did not answer.
-    pub members: Vec<Result<MemberFit, String>>,
+    pub members: Vec<Result<MemberHealth, String>>,
     /// The last proof that it equals the home; none since it was begun.
-    pub verified: Option<VerifySeen>,
+    pub verified: Option<VerifySummary>,
     /// Whether it has authentication on; none where that is not known.
     #[serde(default)]
     pub auth: Option<bool>,
@@ -54,7 +54,7 @@ pub struct Fitness {
 
 /// One member, as it told itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberFit {
+pub struct MemberHealth {
     /// The etcd version it runs.
     pub version: String,
     /// Bytes of its database file.
@@ -67,10 +67,10 @@ pub struct MemberFit {
     pub errors: Vec<String>,
 }
 
-impl From<MemberStatus> for MemberFit {
+impl From<MemberStatus> for MemberHealth {
     fn from(member: MemberStatus) -> Self {
         let MemberStatus {
-            facts: _,
+            header: _,
             version,
             db_size,
             db_in_use,
@@ -97,7 +97,7 @@ pub(super) struct Members(Mutex<Looked>);
 
 #[derive(Default)]
 struct Looked {
-    members: Vec<Result<MemberFit, String>>,
+    members: Vec<Result<MemberHealth, String>>,
     auth: Option<bool>,
     /// Whether the home had authentication on when it last said so.
     home_auth: Option<bool>,
@@ -118,7 +118,7 @@ impl Members {
         self.0.lock().disk_problem.clone()
     }
 
-    pub(super) fn seen(&self) -> Vec<Result<MemberFit, String>> {
+    pub(super) fn seen(&self) -> Vec<Result<MemberHealth, String>> {
         self.0.lock().members.clone()
     }
 
@@ -129,26 +129,26 @@ impl Members {
 }
 
 /// Refreshes the members' status and saves the last verification, until dropped.
-pub(super) async fn monitor(parts: Arc<Parts>) {
+pub(super) async fn monitor(cx: Arc<Context>) {
     loop {
-        refresh(&parts).await;
-        if parts.mirror.parted().is_some() || parts.no_copy().is_some() {
-            parts.proof.board().drop_proof();
+        refresh(&cx).await;
+        if cx.mirror.divergence().is_some() || cx.mismatch().is_some() {
+            cx.verification.board().discard_verification();
         }
-        parts.proof.keep().await;
+        cx.verification.keep().await;
         sleep(MONITOR_INTERVAL).await;
     }
 }
 
 /// Reads the status of the members and the state directory now.
-pub(super) async fn refresh(parts: &Parts) {
-    let dir = parts.config.state_dir.clone();
+pub(super) async fn refresh(cx: &Context) {
+    let dir = cx.config.state_dir.clone();
     let disk = tokio::task::spawn_blocking(move || {
         let error = check_disk(&dir).err()?;
         Some(format!("{} (move.state_dir): {error}", dir.display()))
     });
-    let (members, disk) = tokio::join!(own(parts), timeout(ANSWERED, disk));
-    let mut looked = parts.members.0.lock();
+    let (members, disk) = tokio::join!(local(cx), timeout(ANSWERED, disk));
+    let mut looked = cx.members.0.lock();
     looked.members = members;
     looked.disk_problem = match disk {
         Ok(Ok(problem)) => problem,
@@ -166,17 +166,17 @@ fn check_disk(dir: &Path) -> std::io::Result<()> {
 }
 
 /// Tracks whether this cluster and the home have authentication enabled, until dropped.
-pub(super) async fn keep(parts: Arc<Parts>) {
+pub(super) async fn keep(cx: Arc<Context>) {
     loop {
-        let (auth, home_auth) = tokio::join!(auth(&parts), home_auth(&parts));
+        let (auth, home_auth) = tokio::join!(auth(&cx), home_auth(&cx));
         {
-            let mut looked = parts.members.0.lock();
+            let mut looked = cx.members.0.lock();
             looked.auth = auth;
             looked.home_auth = home_auth.or(looked.home_auth);
         }
         // The home is asked as soon as it can be: it may be gone when its users matter.
         let asked = async {
-            while parts.members.0.lock().home_auth.is_some() || parts.mirror.lag().is_none() {
+            while cx.members.0.lock().home_auth.is_some() || cx.mirror.lag().is_none() {
                 sleep(SOON).await;
             }
             sleep(SOON).await;
@@ -186,46 +186,46 @@ pub(super) async fn keep(parts: Arc<Parts>) {
 }
 
 /// What there is to say of the own members before they become the home.
-pub(super) async fn look(parts: &Parts, is_home_there: bool) -> Vec<String> {
+pub(super) async fn look(cx: &Context, is_home_there: bool) -> Vec<String> {
     let home = async {
         match is_home_there {
-            true => asked(&parts.hub.source().home).await.ok(),
+            true => asked(&cx.hub.source().home).await.ok(),
             false => None,
         }
     };
-    let (own, home) = tokio::join!(own(parts), home);
-    judge::lines(&parts.config.region, &own, home.as_ref())
+    let (own, home) = tokio::join!(local(cx), home);
+    judge::lines(&cx.config.region, &own, home.as_ref())
 }
 
 /// What there is to say of who may use the own cluster before it becomes the home, as both were last seen.
-pub(super) fn unguarded(parts: &Parts) -> Option<String> {
-    let looked = parts.members.0.lock();
-    judge::unguarded(&parts.config.region, looked.auth, looked.home_auth)
+pub(super) fn unguarded(cx: &Context) -> Option<String> {
+    let looked = cx.members.0.lock();
+    judge::auth_warning(&cx.config.region, looked.auth, looked.home_auth)
 }
 
 /// Whether the own cluster has authentication on; none if it does not say.
-pub(super) async fn auth(parts: &Parts) -> Option<bool> {
-    auth_of(&parts.own.cluster).await
+pub(super) async fn auth(cx: &Context) -> Option<bool> {
+    auth_of(&cx.local.cluster).await
 }
 
 /// The same of the home, while it is another.
-async fn home_auth(parts: &Parts) -> Option<bool> {
-    parts.mirror.lag()?;
-    auth_of(&parts.hub.source().home).await
+async fn home_auth(cx: &Context) -> Option<bool> {
+    cx.mirror.lag()?;
+    auth_of(&cx.hub.source().home).await
 }
 
 async fn auth_of(cluster: &Cluster) -> Option<bool> {
-    let told = timeout(ANSWERED, cluster.home().auth_enabled()).await;
-    told.ok()?.ok()
+    let message = timeout(ANSWERED, cluster.home().auth_enabled()).await;
+    message.ok()?.ok()
 }
 
-async fn own(parts: &Parts) -> Vec<Result<MemberFit, String>> {
-    join_all(parts.own.members.iter().map(asked)).await
+async fn local(cx: &Context) -> Vec<Result<MemberHealth, String>> {
+    join_all(cx.local.members.iter().map(asked)).await
 }
 
-async fn asked(cluster: &Cluster) -> Result<MemberFit, String> {
+async fn asked(cluster: &Cluster) -> Result<MemberHealth, String> {
     match timeout(ANSWERED, cluster.status()).await {
-        Ok(told) => told.map(MemberFit::from).map_err(|error| error.to_string()),
+        Ok(message) => message.map(MemberHealth::from).map_err(|error| error.to_string()),
         Err(_) => Err("no answer in time".to_owned()),
     }
 }

@@ -4,7 +4,7 @@ use crate::site::machine::Stage;
 use meridian_keyspace::Revision;
 
 use super::SiteHandle;
-use crate::status::{Board, MirrorStatus, Mode, State};
+use crate::status::{StatusTracker, MirrorStatus, Mode, State};
 
 impl SiteHandle {
     /// The state of this site's cluster as a standby, even while no mirror runs. `None` on the home.
@@ -14,8 +14,8 @@ impl SiteHandle {
             return None;
         }
         let mut status = site.mirror.unwrap_or_else(|| MirrorStatus {
-            last_verify: self.parts.proof.last(),
-            ..Board::new(&self.parts.config.name, Mode::Parity).status()
+            last_verify: self.cx.verification.last(),
+            ..StatusTracker::new(&self.cx.config.name, Mode::Parity).status()
         });
         if let Some(diverged) = site.parted {
             status.state = State::Diverged;
@@ -26,7 +26,7 @@ impl SiteHandle {
             );
             status.mirrored_revision = diverged.base - 1;
             status.standby_revision = diverged.last;
-        } else if let Some(reason) = self.parts.no_copy()
+        } else if let Some(reason) = self.cx.mismatch()
             && !status.state.needs_operator()
         {
             // Found before a restart; the mirror cannot check it again while the home is down.
@@ -51,9 +51,9 @@ impl SiteHandle {
         if site.stage != Stage::Leading {
             return problems;
         }
-        let standbys = self.parts.config.sites.keys();
+        let standbys = self.cx.config.sites.keys();
         for region in standbys.filter(|region| **region != site.region) {
-            let problem = match *self.parts.hub.mirrored(region).borrow() {
+            let problem = match *self.cx.hub.standby_position(region).borrow() {
                 None => "is not connected",
                 Some(Revision::ZERO) => "has no usable copy",
                 Some(_) => continue,

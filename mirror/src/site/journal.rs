@@ -88,7 +88,7 @@ pub enum Progress {
 
 /// A step that was made.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct StepSeen {
+pub struct StepRecord {
     /// Which.
     pub step: MoveStep,
     /// In a sentence.
@@ -99,7 +99,7 @@ pub struct StepSeen {
 
 /// The move under way, or the last one.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct MoveSeen {
+pub struct MoveStatus {
     /// Which kind.
     pub kind: MoveKind,
     /// The region that is to be home.
@@ -109,27 +109,27 @@ pub struct MoveSeen {
     /// When it began, in seconds since 1970.
     pub begun_unix: u64,
     /// What was done.
-    pub steps: Vec<StepSeen>,
+    pub steps: Vec<StepRecord>,
     /// How it ended; none while it is under way.
     pub ended: Option<Progress>,
 }
 
 /// Where the lines of one move go.
 #[derive(Clone)]
-pub(super) struct Lines {
+pub(super) struct Reporter {
     begun: Instant,
     lines: mpsc::Sender<Progress>,
 }
 
-impl Lines {
+impl Reporter {
     pub(super) fn new() -> (Self, mpsc::Receiver<Progress>) {
         let (lines, read) = mpsc::channel(LINES);
         let begun = Instant::now();
         (Self { begun, lines }, read)
     }
 
-    pub(super) fn step(&self, step: MoveStep, text: impl Into<String>) -> StepSeen {
-        let seen = StepSeen {
+    pub(super) fn step(&self, step: MoveStep, text: impl Into<String>) -> StepRecord {
+        let seen = StepRecord {
             step,
             text: text.into(),
             elapsed_ms: self.elapsed_ms(),
@@ -189,17 +189,17 @@ fn millis(time: Duration) -> u64 {
 
 /// One move from when it has begun.
 pub(super) struct Journal {
-    lines: Lines,
-    seen: MoveSeen,
+    lines: Reporter,
+    seen: MoveStatus,
     /// Since when writes wait.
     paused: Option<Instant>,
     pause: Option<Duration>,
 }
 
 impl Journal {
-    pub(super) fn new(kind: MoveKind, to: &str, id: &str, lines: Lines) -> Self {
+    pub(super) fn new(kind: MoveKind, to: &str, id: &str, lines: Reporter) -> Self {
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        let seen = MoveSeen {
+        let seen = MoveStatus {
             kind,
             to: to.to_owned(),
             id: id.to_owned(),
@@ -215,7 +215,7 @@ impl Journal {
         }
     }
 
-    pub(super) fn seen(&self) -> &MoveSeen {
+    pub(super) fn seen(&self) -> &MoveStatus {
         &self.seen
     }
 

@@ -13,10 +13,10 @@ use std::{
 };
 
 use meridian_home::{
-    CallError, Fate,
+    CallError, Outcome,
     cluster::{Access, Cluster, Permission},
 };
-use meridian_revlog::topology::{Phase, Posture, Topology};
+use meridian_revlog::topology::{Phase, Role, Topology};
 use meridian_runtime::Backoff;
 use tokio::{
     sync::watch,
@@ -25,130 +25,130 @@ use tokio::{
 use tonic::Code;
 
 /// The role.
-pub const DIRECT: &str = "meridian-direct";
+pub const DIRECT_ROLE: &str = "meridian-direct";
 
 /// How long one call may take: etcd gives up on a proposal after 7 s.
 const ANSWERED: Duration = Duration::from_secs(8);
 
 /// How long a site that is about to lead waits for its direct clients to be let in, and one that is to
 /// mirror for them to be out. It goes on without: what was not done is tried on.
-const SOON: Duration = Duration::from_secs(2);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often the role is looked at again: others may change it too.
-const LOOKED_AT: Duration = Duration::from_secs(30);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long a permission may be given after its caller was told nothing: twice what a member waits with a
 /// proposal for a leader. One that reached a leader earlier is ordered before what is acknowledged since.
-const IN_DOUBT: Duration = Duration::from_secs(15);
+const LATE_GRANT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Between tries.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(3));
 
 /// What the role is to be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Want {
+enum Target {
     /// As it is: nobody knows yet how the site stands.
-    AsItIs,
+    Unchanged,
     /// One that reads and writes everything.
-    Open,
+    Unlocked,
     /// One that writes nothing.
-    Shut,
+    Locked,
 }
 
 /// What was asked for last.
 #[derive(Clone, Copy, Debug)]
-struct Wanted {
+struct Request {
     number: u64,
-    want: Want,
+    target: Target,
     /// Whether it may be opened, when what comes before is done.
-    may_open: bool,
+    may_unlock: bool,
 }
 
 /// What came of it.
 #[derive(Clone, Debug)]
-struct Done {
+struct Applied {
     number: u64,
-    want: Want,
+    target: Target,
     outcome: Result<(), String>,
 }
 
 /// The role of a site's direct clients; of a site without lockout, nothing at all.
 pub(super) struct Lockout {
     cluster: Option<Cluster>,
-    wanted: watch::Sender<Wanted>,
-    done: watch::Sender<Done>,
+    requested: watch::Sender<Request>,
+    applied: watch::Sender<Applied>,
 }
 
 impl Lockout {
     /// Of this cluster, or of none: then everything is as it is to be.
     pub(super) fn new(cluster: Option<Cluster>) -> Self {
-        let (number, want) = (0, Want::AsItIs);
+        let (number, target) = (0, Target::Unchanged);
         Self {
             cluster,
-            wanted: watch::Sender::new(Wanted {
+            requested: watch::Sender::new(Request {
                 number,
-                want,
-                may_open: false,
+                target,
+                may_unlock: false,
             }),
-            done: watch::Sender::new(Done {
+            applied: watch::Sender::new(Applied {
                 number,
-                want,
+                target,
                 outcome: Ok(()),
             }),
         }
     }
 
     /// The site has become home, or is it again, as soon as something that is under way is done.
-    pub(super) fn may_open(&self) {
-        self.wanted.send_if_modified(|now| {
-            now.may_open = true;
+    pub(super) fn allow_unlock(&self) {
+        self.requested.send_if_modified(|now| {
+            now.may_unlock = true;
             false
         });
     }
 
     /// That is done: direct clients are let in, unless the driver has said something else since. Returns
     /// when they are, or are not soon.
-    pub(super) async fn open(&self) {
-        let number = self.want(Want::Open, |now| now.may_open);
+    pub(super) async fn unlock(&self) {
+        let number = self.request_if(Target::Unlocked, |now| now.may_unlock);
         if let Some(number) = number.filter(|_| self.cluster.is_some()) {
-            let _ = timeout(SOON, self.done(number)).await;
+            let _ = timeout(APPLY_TIMEOUT, self.wait_applied(number)).await;
         }
     }
 
     /// The hub has been told how to stand.
-    pub(super) fn stands(&self, posture: &Posture) {
-        match posture {
-            Posture::Leading(_) => self.want(Want::Open, |now| now.want != Want::Open),
-            Posture::StandingBy(_) => self.want(Want::Shut, |now| now.want != Want::Shut),
+    pub(super) fn set_role(&self, role: &Role) {
+        match role {
+            Role::Leading(_) => self.request_if(Target::Unlocked, |now| now.target != Target::Unlocked),
+            Role::Standby(_) => self.request_if(Target::Locked, |now| now.target != Target::Locked),
             // It was not written otherwise; after a restart nobody has said so yet.
-            Posture::Holding(record) if matches!(record.phase, Phase::Handed { .. }) => {
-                self.want(Want::Shut, |now| now.want != Want::Shut)
+            Role::Paused(record) if matches!(record.phase, Phase::Handed { .. }) => {
+                self.request_if(Target::Locked, |now| now.target != Target::Locked)
             }
-            Posture::Holding(_) | Posture::Unknown => None,
+            Role::Paused(_) | Role::Unknown => None,
         };
     }
 
     /// Locks direct clients out, for a fence; when this returns, nothing that they write is taken.
-    pub(super) async fn shut(&self, deadline: Instant) -> Result<(), String> {
+    pub(super) async fn lock(&self, deadline: Instant) -> Result<(), String> {
         if self.cluster.is_none() {
             return Ok(());
         }
-        let Some(number) = self.want(Want::Shut, |_| true) else {
+        let Some(number) = self.request_if(Target::Locked, |_| true) else {
             return Ok(());
         };
-        let done = timeout_at(deadline.into(), self.done(number)).await;
-        let done = done.map_err(|_| "no answer within the pause".to_owned())?;
-        if done.want != Want::Shut {
+        let applied = timeout_at(deadline.into(), self.wait_applied(number)).await;
+        let applied = applied.map_err(|_| "no answer within the pause".to_owned())?;
+        if applied.target != Target::Locked {
             return Err("this site leads again".to_owned());
         }
-        done.outcome
+        applied.outcome
     }
 
     /// Returns when direct clients are locked out of a cluster that stands by, or are not soon.
-    pub(super) async fn shut_soon(&self) {
-        let number = self.wanted.borrow().number;
+    pub(super) async fn settle(&self) {
+        let number = self.requested.borrow().number;
         if self.cluster.is_some() {
-            let _ = timeout(SOON, self.done(number)).await;
+            let _ = timeout(APPLY_TIMEOUT, self.wait_applied(number)).await;
         }
     }
 
@@ -157,78 +157,78 @@ impl Lockout {
         let Some(cluster) = &self.cluster else {
             return Ok(None);
         };
-        is_enforced(cluster).await?;
-        within(cluster.role(DIRECT)).await.map_err(told)?;
+        require_auth(cluster).await?;
+        within(cluster.role(DIRECT_ROLE)).await.map_err(describe)?;
         Ok(Some(format!(
-            "users of the role {DIRECT} will be locked out of this site's cluster"
+            "users of the role {DIRECT_ROLE} will be locked out of this site's cluster"
         )))
     }
 
     /// What cannot be done at the moment, and why.
     pub(super) fn problem(&self) -> Option<String> {
-        self.done.borrow().outcome.clone().err()
+        self.applied.borrow().outcome.clone().err()
     }
 
     /// Does what is asked for, and sees that it stays so.
-    pub(super) async fn keep(&self) {
+    pub(super) async fn run(&self) {
         let Some(cluster) = &self.cluster else {
             return std::future::pending().await;
         };
-        let mut wanted = self.wanted.subscribe();
+        let mut requested = self.requested.subscribe();
         let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
         // Until when a permission may be given that nobody was told of.
         let mut in_doubt = None;
         loop {
-            let Wanted { number, want, .. } = *wanted.borrow_and_update();
-            let outcome = match want {
-                Want::AsItIs => Ok(()),
-                Want::Open => open(cluster, &mut in_doubt).await,
-                Want::Shut => shut(cluster, in_doubt).await,
+            let Request { number, target, .. } = *requested.borrow_and_update();
+            let outcome = match target {
+                Target::Unchanged => Ok(()),
+                Target::Unlocked => grant_writes(cluster, &mut in_doubt).await,
+                Target::Locked => revoke_writes(cluster, in_doubt).await,
             };
-            let again = match &outcome {
+            let delay = match &outcome {
                 Ok(()) => {
                     backoff.reset();
-                    LOOKED_AT
+                    RECHECK_INTERVAL
                 }
                 Err(_) => backoff.next(),
             };
-            self.tell(Done {
+            self.publish(Applied {
                 number,
-                want,
+                target,
                 outcome,
             });
-            let _ = timeout(again, wanted.changed()).await;
+            let _ = timeout(delay, requested.changed()).await;
         }
     }
 
-    fn tell(&self, done: Done) {
-        let before = self.done.send_replace(done.clone());
-        match (&done.outcome, done.want) {
-            (Err(why), _) if before.outcome.as_ref().err() != Some(why) => {
-                tracing::error!("{why}");
+    fn publish(&self, applied: Applied) {
+        let before = self.applied.send_replace(applied.clone());
+        match (&applied.outcome, applied.target) {
+            (Err(reason), _) if before.outcome.as_ref().err() != Some(reason) => {
+                tracing::error!("{reason}");
             }
-            (Ok(()), Want::Open) if before.want != Want::Open || before.outcome.is_err() => {
-                tracing::info!("users of the role {DIRECT} may write to this site's cluster");
+            (Ok(()), Target::Unlocked) if before.target != Target::Unlocked || before.outcome.is_err() => {
+                tracing::info!("users of the role {DIRECT_ROLE} may write to this site's cluster");
             }
-            (Ok(()), Want::Shut) if before.want != Want::Shut || before.outcome.is_err() => {
-                tracing::info!("users of the role {DIRECT} are locked out of this site's cluster");
+            (Ok(()), Target::Locked) if before.target != Target::Locked || before.outcome.is_err() => {
+                tracing::info!("users of the role {DIRECT_ROLE} are locked out of this site's cluster");
             }
             _ => {}
         }
     }
 
     /// Asks for something if it is to be; its number.
-    fn want(&self, want: Want, is_to_be: impl FnOnce(&Wanted) -> bool) -> Option<u64> {
+    fn request_if(&self, request_if: Target, condition: impl FnOnce(&Request) -> bool) -> Option<u64> {
         let mut number = None;
-        self.wanted.send_if_modified(|now| {
-            if !is_to_be(now) {
+        self.requested.send_if_modified(|now| {
+            if !condition(now) {
                 return false;
             }
-            *now = Wanted {
+            *now = Request {
                 number: now.number + 1,
-                want,
+                target: request_if,
                 // What was said to be under way is done, or is of no account any more.
-                may_open: false,
+                may_unlock: false,
             };
             number = Some(now.number);
             true
@@ -236,11 +236,11 @@ impl Lockout {
         number
     }
 
-    async fn done(&self, number: u64) -> Done {
-        let mut done = self.done.subscribe();
-        let found = done.wait_for(|done| done.number >= number).await;
+    async fn wait_applied(&self, number: u64) -> Applied {
+        let mut applied = self.applied.subscribe();
+        let found = applied.wait_for(|applied| applied.number >= number).await;
         // It is told by the same that waits.
-        found.map_or_else(|_| self.done.borrow().clone(), |done| done.clone())
+        found.map_or_else(|_| self.applied.borrow().clone(), |applied| applied.clone())
     }
 }
 
@@ -249,39 +249,39 @@ pub(super) fn reopens(record: &Topology, region: &str, takes: bool) -> bool {
     !takes && record.phase == Phase::Open && record.home == region
 }
 
-async fn open(cluster: &Cluster, in_doubt: &mut Option<Instant>) -> Result<(), String> {
-    is_enforced(cluster).await?;
-    let everything = Permission::of_everything();
-    if role(cluster).await?.contains(&everything) {
+async fn grant_writes(cluster: &Cluster, in_doubt: &mut Option<Instant>) -> Result<(), String> {
+    require_auth(cluster).await?;
+    let everything = Permission::all_keys();
+    if ensure_role(cluster).await?.contains(&everything) {
         return Ok(());
     }
-    let given = within(cluster.role_grant(DIRECT, &everything)).await;
-    if given.as_ref().is_err_and(|error| !error.is_final()) {
-        *in_doubt = Some(Instant::now() + IN_DOUBT);
+    let granted = within(cluster.role_grant(DIRECT_ROLE, &everything)).await;
+    if granted.as_ref().is_err_and(|error| !error.is_final()) {
+        *in_doubt = Some(Instant::now() + LATE_GRANT_TIMEOUT);
     }
-    given.map_err(told)
+    granted.map_err(describe)
 }
 
-async fn shut(cluster: &Cluster, in_doubt: Option<Instant>) -> Result<(), String> {
-    is_enforced(cluster).await?;
+async fn revoke_writes(cluster: &Cluster, in_doubt: Option<Instant>) -> Result<(), String> {
+    require_auth(cluster).await?;
     // What an operator lets it read, it may read on.
-    let permissions = role(cluster).await?;
+    let permissions = ensure_role(cluster).await?;
     for permission in permissions.iter().filter(|one| one.access != Access::Read) {
-        let revoked = within(cluster.role_revoke(DIRECT, permission)).await;
-        revoked.map_err(told)?;
+        let revoked = within(cluster.role_revoke(DIRECT_ROLE, permission)).await;
+        revoked.map_err(describe)?;
     }
     let left = in_doubt.and_then(|until| until.checked_duration_since(Instant::now()));
     match left {
         None => Ok(()),
         Some(left) => Err(format!(
-            "the role {DIRECT} may be given a permission yet that this site's cluster did not \
+            "the role {DIRECT_ROLE} may be given a permission yet that this site's cluster did not \
              acknowledge; in {} s it cannot any more",
             left.as_secs() + 1
         )),
     }
 }
 
-async fn is_enforced(cluster: &Cluster) -> Result<(), String> {
+async fn require_auth(cluster: &Cluster) -> Result<(), String> {
     match within(cluster.home().auth_enabled()).await {
         Ok(true) => Ok(()),
         Ok(false) => Err(
@@ -289,33 +289,33 @@ async fn is_enforced(cluster: &Cluster) -> Result<(), String> {
              reaches it can write to it"
                 .to_owned(),
         ),
-        Err(error) => Err(told(error)),
+        Err(error) => Err(describe(error)),
     }
 }
 
 /// The role's permissions; it is made if it is missing.
-async fn role(cluster: &Cluster) -> Result<BTreeSet<Permission>, String> {
-    if let Some(permissions) = within(cluster.role(DIRECT)).await.map_err(told)? {
+async fn ensure_role(cluster: &Cluster) -> Result<BTreeSet<Permission>, String> {
+    if let Some(permissions) = within(cluster.role(DIRECT_ROLE)).await.map_err(describe)? {
         return Ok(permissions);
     }
-    within(cluster.role_add(DIRECT)).await.map_err(told)?;
+    within(cluster.role_add(DIRECT_ROLE)).await.map_err(describe)?;
     Ok(BTreeSet::new())
 }
 
-fn told(error: CallError) -> String {
+fn describe(error: CallError) -> String {
     let error = match error.code {
         Code::PermissionDenied => {
             format!("{error}; move.lockout needs a user in [home] that has the role root")
         }
         _ => error.to_string(),
     };
-    format!("the role {DIRECT} of this site's own cluster: {error}")
+    format!("the role {DIRECT_ROLE} of this site's own cluster: {error}")
 }
 
 async fn within<T>(call: impl Future<Output = Result<T, CallError>>) -> Result<T, CallError> {
     timeout(ANSWERED, call)
         .await
-        .unwrap_or_else(|_| Err(CallError::deadline_passed(Fate::Unknown)))
+        .unwrap_or_else(|_| Err(CallError::deadline_exceeded(Outcome::Unknown)))
 }
 
 #[cfg(test)]

@@ -18,10 +18,10 @@ use meridian_runtime::TaskGroup;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::mpsc, time::timeout};
 
-use super::{Parts, own, status::Parted};
+use super::{Context, own, status::Divergence};
 use history::History;
 pub(super) use kept::Cursor;
-use kept::Kept;
+use kept::FileReader;
 
 /// Pages that wait to be read.
 const PAGES: usize = 2;
@@ -30,13 +30,13 @@ const PAGES: usize = 2;
 const PAGE_REVISIONS: usize = 256;
 
 /// Keys looked up at the home at one time.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// How often a promotion writes a leased key.
 const PROMOTION_PUTS: i64 = 2;
 
 /// How long the own cluster may take to tell the next revisions, and the home to tell a key.
-const ANSWERED: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A revision that is lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,7 +70,7 @@ pub struct LostKey {
 pub enum LostTailError {
     /// There is none: the cluster has not parted from the home, as far as is known here.
     #[error("this site's cluster has not parted from the home: there is no lost tail")]
-    None,
+    NotDiverged,
     /// It has not parted, and somebody else has written to it.
     #[error("this site's cluster has revisions that no home made: {0}")]
     Foreign(String),
@@ -87,14 +87,14 @@ pub enum LostTailError {
     },
     /// Its own cluster did not answer.
     #[error("this site's own cluster: {0}")]
-    Own(String),
+    Cluster(String),
     /// The file that it is kept in.
-    #[error("the lost tail in {path}: {why}")]
+    #[error("the lost tail in {path}: {reason}")]
     Disk {
         /// Which.
         path: PathBuf,
         /// What is wrong.
-        why: String,
+        reason: String,
     },
     /// The file has reached its size limit.
     #[error("{0} has reached its size limit; further lost writes are not saved")]
@@ -119,9 +119,9 @@ pub enum LostTailError {
 
 impl LostTailError {
     /// What an operator does about it.
-    pub fn what_to_do(&self) -> &'static str {
+    pub fn fix(&self) -> &'static str {
         match self {
-            Self::None => "ask the hub of the site that was home before the failover",
+            Self::NotDiverged => "ask the hub of the site that was home before the failover",
             Self::Foreign(_) => {
                 "what they wrote is here alone: read it with etcdctl if it is wanted, before the cluster is \
                  begun anew"
@@ -137,7 +137,7 @@ impl LostTailError {
                 "if the home was restored from a backup, this cluster may have newer writes: keep its data directory"
             }
             Self::NoTopology => "check the links to the other sites, then retry",
-            Self::Own(_) => "start this site's etcd with its old data directory, then retry",
+            Self::Cluster(_) => "start this site's etcd with its old data directory, then retry",
             Self::Disk { .. } => {
                 "make room in move.state_dir, or let this node read and write there; it is tried again \
                  by itself"
@@ -149,7 +149,7 @@ impl LostTailError {
 /// A lost tail, in pages.
 pub struct LostTail {
     /// From which revision to which.
-    pub parted: Parted,
+    pub divergence: Divergence,
     pages: mpsc::Receiver<Result<Vec<LostRevision>, LostTailError>>,
 }
 
@@ -163,35 +163,35 @@ impl LostTail {
     }
 }
 
-pub(super) async fn open(parts: &Arc<Parts>, tasks: &TaskGroup) -> Result<LostTail, LostTailError> {
-    let (parted, tail) = Tail::open(parts).await?;
+pub(super) async fn open(cx: &Arc<Context>, tasks: &TaskGroup) -> Result<LostTail, LostTailError> {
+    let (divergence, tail) = Tail::open(cx).await?;
     let (send, pages) = mpsc::channel(PAGES);
     let reading = Reading {
-        home: parts.hub.source().home,
-        base: Revision::new(parted.base),
+        home: cx.hub.source().home,
+        base: Revision::new(divergence.base),
         send,
     };
     let token = tasks.token();
     tasks.spawn("lost tail", async move {
         token.run_until_cancelled(reading.run(tail)).await;
     });
-    Ok(LostTail { parted, pages })
+    Ok(LostTail { divergence, pages })
 }
 
 /// Appends the lost revisions that are not saved yet to the file. `end` caches the end of the file.
-pub(super) async fn keep(
-    parts: &Parts,
-    parted: &Parted,
+pub(super) async fn save(
+    cx: &Context,
+    divergence: &Divergence,
     end: &mut Option<Cursor>,
 ) -> Result<(), LostTailError> {
-    let start = Cursor::start(&parts.config.state_dir, Revision::new(parted.base));
+    let start = Cursor::start(&cx.config.state_dir, Revision::new(divergence.base));
     let cursor = match end.take() {
         Some(cached) if cached.path == start.path && cached.path.exists() => cached,
         Some(_) | None => start.seek_end().await?,
     };
-    let last = Revision::new(parted.last);
+    let last = Revision::new(divergence.last);
     end.insert(cursor)
-        .append(&parts.own.cluster, last, kept::BYTES_MAX)
+        .append(&cx.local.cluster, last, kept::FILE_BYTES_MAX)
         .await
 }
 
@@ -199,7 +199,7 @@ pub(super) async fn keep(
 /// without an error only if it has returned every revision up to the cluster's current one.
 struct Tail {
     cluster: Cluster,
-    kept: Option<Kept>,
+    file: Option<FileReader>,
     history: Option<History>,
     /// The cluster's revision, or why it cannot be read.
     last: Result<Revision, String>,
@@ -208,40 +208,40 @@ struct Tail {
 }
 
 impl Tail {
-    async fn open(parts: &Parts) -> Result<(Parted, Self), LostTailError> {
-        let cluster = &parts.own.cluster;
-        let known = parts.hub.heard().borrow().clone();
+    async fn open(cx: &Context) -> Result<(Divergence, Self), LostTailError> {
+        let cluster = &cx.local.cluster;
+        let known = cx.hub.newest_record().borrow().clone();
         let newest = known.ok_or(LostTailError::NoTopology)?;
-        let own = parts.read_for_lost_writes(Some(&newest)).await;
-        let (parted, last) = match own {
-            Ok(own) => {
-                let record = own.record.as_ref().map(|(record, _)| record);
-                let parted = Parted::of(record, own.revision, &newest);
+        let local = cx.read_for_lost_writes(Some(&newest)).await;
+        let (divergence, last) = match local {
+            Ok(local) => {
+                let record = local.record.as_ref().map(|(record, _)| record);
+                let divergence = Divergence::of(record, local.revision, &newest);
                 (
-                    parted.ok_or_else(|| no_lost_tail_error(parts, &own))?,
-                    Ok(own.revision),
+                    divergence.ok_or_else(|| no_lost_tail_error(cx, &local))?,
+                    Ok(local.revision),
                 )
             }
             // It may have been stopped for a rebuild.
-            Err(error) => match parts.mirror.parted() {
-                Some(parted) => (parted, Err(error.to_string())),
-                None => return Err(LostTailError::Own(error.to_string())),
+            Err(error) => match cx.mirror.divergence() {
+                Some(divergence) => (divergence, Err(error.to_string())),
+                None => return Err(LostTailError::Cluster(error.to_string())),
             },
         };
-        let base = Revision::new(parted.base);
+        let base = Revision::new(divergence.base);
         let history = match last {
             Ok(last) => History::open(cluster, (base, last)).await.ok(),
             Err(_) => None,
         };
-        let kept = match history {
+        let file = match history {
             Some(_) => None,
-            None => Kept::open(Cursor::start(&parts.config.state_dir, base)).await?,
+            None => FileReader::open(Cursor::start(&cx.config.state_dir, base)).await?,
         };
         Ok((
-            parted,
+            divergence,
             Self {
                 cluster: cluster.clone(),
-                kept,
+                file,
                 history,
                 last,
                 base,
@@ -251,17 +251,17 @@ impl Tail {
     }
 
     async fn next(&mut self) -> Result<Option<Vec<LostRevision>>, LostTailError> {
-        if let Some(kept) = &mut self.kept
-            && let Some(page) = kept.next().await?
+        if let Some(file) = &mut self.file
+            && let Some(page) = file.next().await?
         {
             self.listed += page.len() as i64;
             return Ok(Some(page));
         }
-        let last = self.last.clone().map_err(LostTailError::Own)?;
+        let last = self.last.clone().map_err(LostTailError::Cluster)?;
         let history = match &mut self.history {
             Some(history) => history,
             None => {
-                let from = self.kept.take().map_or(self.base, |kept| kept.cursor.next);
+                let from = self.file.take().map_or(self.base, |file| file.cursor.next);
                 self.history
                     .insert(History::open_remaining(&self.cluster, (from, last)).await?)
             }
@@ -279,21 +279,21 @@ impl Tail {
 }
 
 /// Distinguishes a cluster without lost writes from a standby that a client has written to.
-fn no_lost_tail_error(parts: &Parts, own: &own::Own) -> LostTailError {
-    let state = parts.mirror.status().map(|mirror| mirror.state);
-    if state == Some(crate::status::State::NeedsBootstrap) && parts.no_copy().is_none() {
+fn no_lost_tail_error(cx: &Context, local: &own::LocalState) -> LostTailError {
+    let state = cx.mirror.status().map(|mirror| mirror.state);
+    if state == Some(crate::status::State::NeedsBootstrap) && cx.mismatch().is_none() {
         return LostTailError::NotComparable;
     }
-    let unnoticed = own.foreign_since().map(|mirrored| {
+    let unnoticed = local.foreign_since().map(|mirrored| {
         format!(
             "revisions {} to {} were written directly",
             mirrored.next(),
-            own.revision
+            local.revision
         )
     });
     unnoticed
-        .or_else(|| parts.no_copy())
-        .map_or(LostTailError::None, LostTailError::Foreign)
+        .or_else(|| cx.mismatch())
+        .map_or(LostTailError::NotDiverged, LostTailError::Foreign)
 }
 
 struct Reading {
@@ -323,7 +323,7 @@ impl Reading {
         for lost in page {
             let keys = stream::iter(lost.keys)
                 .map(|key| self.key(key))
-                .buffered(AT_ONCE)
+                .buffered(CONCURRENCY)
                 .collect()
                 .await;
             compared.push(LostRevision { keys, ..lost });
@@ -340,8 +340,8 @@ impl Reading {
 
     /// Whether the home has written a key since the two parted: what it has, beside what it had then.
     async fn is_overwritten(&self, key: &[u8]) -> Result<bool, CallError> {
-        let silent = |_| CallError::deadline_passed(meridian_home::Fate::Unknown);
-        let (_, now) = timeout(ANSWERED, self.home.get(key))
+        let silent = |_| CallError::deadline_exceeded(meridian_home::Outcome::Unknown);
+        let (_, now) = timeout(READ_TIMEOUT, self.home.get(key))
             .await
             .map_err(silent)??;
         // A promotion writes leased keys alone.
@@ -354,7 +354,7 @@ impl Reading {
             at: Some(self.base.previous()),
             ..meridian_home::cluster::RangeRead::of(KeyRange::from_wire(key, &[]))
         };
-        let then = timeout(ANSWERED, self.home.range(before))
+        let then = timeout(READ_TIMEOUT, self.home.range(before))
             .await
             .map_err(silent)??;
         Ok(match (then.records.first(), &now) {

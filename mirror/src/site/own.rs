@@ -7,12 +7,12 @@
 
 use std::time::Duration;
 
-use crate::site::machine::Wrote;
+use crate::site::machine::WriteOutcome;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use meridian_home::{
-    CallError, FollowError,
-    cluster::{Cluster, Expect, FoldOp, Step},
+    CallError, WatchError,
+    cluster::{Cluster, ExpectedKey, WriteOp, Step},
 };
 use meridian_keyspace::{KeyRange, LeaseId, Revision};
 use meridian_revlog::topology::{KEY, KeyVersion, Topology, Trust, Validity};
@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// How long one call may take: etcd gives up on a proposal after 7 s.
-const ANSWERED: Duration = Duration::from_secs(8);
+const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Between tries to read, and to watch.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
@@ -35,7 +35,7 @@ const SEARCHED_REVISIONS: i64 = 1_000;
 
 /// The site's own cluster as it was at one revision.
 #[derive(Clone, Debug)]
-pub(super) struct Own {
+pub(super) struct LocalState {
     /// The record, and when it was written.
     pub(super) record: Option<(Topology, Revision)>,
     /// The cluster's revision.
@@ -46,7 +46,7 @@ pub(super) struct Own {
     pub(super) guard: Guard,
 }
 
-impl Own {
+impl LocalState {
     /// The last revision that a mirror made, if somebody else has made those that follow it.
     pub(super) fn foreign_since(&self) -> Option<Revision> {
         let mirrored = self.guard.mod_revision;
@@ -60,11 +60,11 @@ impl Own {
 pub(super) struct NoRecord(#[from] CallError);
 
 /// Reads the cluster of the site in `region`. A record that is not authentic counts as absent.
-pub(super) async fn read(own: &Cluster, trust: &Trust, region: &str) -> Result<Own, NoRecord> {
-    let (settled, record) = within(settle::read_with_record(own)).await?;
+pub(super) async fn read(cluster: &Cluster, trust: &Trust, region: &str) -> Result<LocalState, NoRecord> {
+    let (settled, record) = with_timeout(settle::read_with_record(cluster)).await?;
     let record = record
         .and_then(|stored| Some((trust.read_own_key(&stored, region)?, stored.mod_revision())));
-    Ok(Own {
+    Ok(LocalState {
         record,
         revision: settled.revision,
         cluster_id: settled.cluster_id,
@@ -73,37 +73,37 @@ pub(super) async fn read(own: &Cluster, trust: &Trust, region: &str) -> Result<O
 }
 
 /// Whether a mirror or a bootstrap has left its marker lease on the cluster.
-pub(super) async fn is_standby(own: &Cluster) -> Result<bool, CallError> {
-    Ok(within(crate::leases::hold_in_force(own)).await?.is_some())
+pub(super) async fn is_standby(cluster: &Cluster) -> Result<bool, CallError> {
+    Ok(with_timeout(crate::leases::current_hold(cluster)).await?.is_some())
 }
 
-impl super::Parts {
+impl super::Context {
     /// Like `read_own`, for finding lost writes. If a former home's record is deleted or forged, it is
     /// reconstructed from `newest`, so that its lost writes are not hidden.
     pub(super) async fn read_for_lost_writes(
         &self,
         newest: Option<&Topology>,
-    ) -> Result<Own, NoRecord> {
-        let mut own = self.read_own().await?;
+    ) -> Result<LocalState, NoRecord> {
+        let mut local = self.read_local().await?;
         let led = self.state.promoted();
         let successor = newest.filter(|newest| newest.succession.iter().any(|of| of.epoch == led));
-        if let (None, Some(successor)) = (&own.record, successor)
-            && !is_standby(&self.own.cluster).await?
+        if let (None, Some(successor)) = (&local.record, successor)
+            && !is_standby(&self.local.cluster).await?
         {
             // Only the succession is compared.
             let mut record = successor.unsigned();
             record.succession.retain(|of| of.epoch <= led);
-            own.record = Some((record, Revision::ZERO));
+            local.record = Some((record, Revision::ZERO));
         }
-        Ok(own)
+        Ok(local)
     }
 
     /// Searches etcd's history for a hand-over by this site that was deleted or overwritten before
     /// the site stored it. The target has seen that hand-over, so this site must not lead again.
-    pub(super) async fn overwritten_hand_over(&self, own: &Own) -> Option<Topology> {
-        let (cluster, region) = (&self.own.cluster, &self.config.region);
+    pub(super) async fn overwritten_hand_over(&self, local: &LocalState) -> Option<Topology> {
+        let (cluster, region) = (&self.local.cluster, &self.config.region);
         let led =
-            (self.state.record()).filter(|stored| own.record.is_none() && stored.leads(region))?;
+            (self.state.record()).filter(|stored| local.record.is_none() && stored.leads(region))?;
         let hand_over = |event: &meridian_keyspace::Event| {
             let record = Topology::parse(event.record.fields().value).ok()?;
             let counts = record.epoch == led.epoch
@@ -120,12 +120,12 @@ impl super::Parts {
             let oldest = cluster.compacted_revision().await.ok()?.next();
             // Revision 1 is the empty cluster.
             let from = oldest.max(Revision::new(
-                (own.revision.get() - SEARCHED_REVISIONS).max(2),
+                (local.revision.get() - SEARCHED_REVISIONS).max(2),
             ));
             let key = KeyRange::from_wire(KEY, &[]);
-            let mut history = cluster.home().follow_range(key, from).await.ok()?;
+            let mut history = cluster.home().watch_range(key, from).await.ok()?;
             let mut searched = from.previous();
-            while searched < own.revision {
+            while searched < local.revision {
                 let progress = history.next().await?.ok()?;
                 let mut events = progress.changes.iter().flat_map(|change| &change.events);
                 if let Some(record) = events.find_map(hand_over) {
@@ -135,81 +135,81 @@ impl super::Parts {
             }
             None
         };
-        timeout(ANSWERED, search).await.ok()?
+        timeout(CALL_TIMEOUT, search).await.ok()?
     }
 
     /// Reads this site's cluster.
-    pub(super) async fn read_own(&self) -> Result<Own, NoRecord> {
-        read(&self.own.cluster, &self.config.trust, &self.config.region).await
+    pub(super) async fn read_local(&self) -> Result<LocalState, NoRecord> {
+        read(&self.local.cluster, &self.config.trust, &self.config.region).await
     }
 }
 
 /// The cluster's revision, linearizable.
-pub(super) async fn revision(own: &Cluster) -> Result<Revision, CallError> {
-    Ok(within(own.read_index()).await?.revision)
+pub(super) async fn revision(cluster: &Cluster) -> Result<Revision, CallError> {
+    Ok(with_timeout(cluster.read_index()).await?.revision)
 }
 
 /// Writes a record over the one written at `expect`; `takes` is the mirror's guard as last read, for
 /// one that takes the home, so that nothing that the mirror has sent is taken before or after it.
 pub(super) async fn write(
-    own: &Cluster,
+    cluster: &Cluster,
     record: &Topology,
     expect: Revision,
     takes: Option<&Guard>,
-) -> (Wrote, Option<CallError>) {
+) -> (WriteOutcome, Option<CallError>) {
     let key = Bytes::from_static(KEY);
-    let is_as_read = Expect {
+    let unchanged = ExpectedKey {
         key: key.clone(),
         mod_revision: expect,
         version: None,
         value: None,
     };
-    let guard = takes.map(Guard::expects).unwrap_or_default();
+    let guard = takes.map(Guard::conditions).unwrap_or_default();
     let step = Step {
-        expect: [vec![is_as_read], guard].concat(),
+        expect: [vec![unchanged], guard].concat(),
         ops: vec![
-            FoldOp::Put {
+            WriteOp::Put {
                 key,
                 value: record.to_bytes().into(),
                 lease: LeaseId::NONE,
             },
-            FoldOp::Delete {
+            WriteOp::Delete {
                 key: Bytes::from_static(GUARD),
             },
         ],
     };
-    match within(own.step(&[&step])).await {
-        Ok(stepped) if stepped.taken.is_some() => (Wrote::Taken(stepped.facts.revision), None),
-        Ok(_) => (Wrote::Refused, None),
-        Err(error) if is_rejection(own, &error, expect).await => (Wrote::Rejected, Some(error)),
+    match with_timeout(cluster.step(&[&step])).await {
+        Ok(stepped) if stepped.taken.is_some() => (WriteOutcome::Applied(stepped.header.revision), None),
+        Ok(_) => (WriteOutcome::Conflict, None),
+        Err(error) if is_rejection(cluster, &error, expect).await => (WriteOutcome::Rejected, Some(error)),
         // Whatever the cluster says of it, what is there is read before anything else.
-        Err(error) => (Wrote::Unknown, Some(error)),
+        Err(error) => (WriteOutcome::Unknown, Some(error)),
     }
 }
 
 /// Whether a failed write of the record was not applied and never will be.
-async fn is_rejection(own: &Cluster, error: &CallError, expect: Revision) -> bool {
-    if error.fate == meridian_home::Fate::NotSent {
+async fn is_rejection(cluster: &Cluster, error: &CallError, expect: Revision) -> bool {
+    if error.outcome == meridian_home::Outcome::NotSent {
         return true;
     }
     error.is_final()
-        && within(own.get(KEY)).await.is_ok_and(|(_, record)| {
+        && with_timeout(cluster.get(KEY)).await.is_ok_and(|(_, record)| {
             record.map_or(Revision::ZERO, |record| record.mod_revision()) == expect
         })
 }
 
 /// Calls `changed` after each change of the record, and after each doubt whether there was one; from
 /// the cluster's revision on. Ends when it is dropped.
-pub(super) async fn watch(own: &Cluster, changed: impl Fn()) {
+pub(super) async fn watch(cluster: &Cluster, changed: impl Fn()) {
     let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
     loop {
-        let Ok(at) = revision(own).await else {
+        let Ok(at) = revision(cluster).await else {
             backoff.pause().await;
             continue;
         };
         // What came before the watch begins.
         changed();
-        if let Err(error) = watch_from(own, at.next(), (&changed, &mut backoff)).await {
+        if let Err(error) = watch_from(cluster, at.next(), (&changed, &mut backoff)).await {
             tracing::debug!(%error, "the record's watch ended, another is opened");
         }
         backoff.pause().await;
@@ -217,12 +217,12 @@ pub(super) async fn watch(own: &Cluster, changed: impl Fn()) {
 }
 
 async fn watch_from(
-    own: &Cluster,
+    cluster: &Cluster,
     from: Revision,
     (changed, backoff): (&impl Fn(), &mut Backoff),
-) -> Result<(), FollowError> {
+) -> Result<(), WatchError> {
     let key = KeyRange::from_wire(KEY, &[]);
-    let opened = timeout(ANSWERED, own.home().follow_range(key, from)).await;
+    let opened = timeout(CALL_TIMEOUT, cluster.home().watch_range(key, from)).await;
     let mut changes = opened.unwrap_or_else(|_| Err(silent().into()))?;
     while let Some(progress) = changes.next().await {
         backoff.reset();
@@ -233,16 +233,16 @@ async fn watch_from(
     Ok(())
 }
 
-pub(super) async fn within<T>(
+pub(super) async fn with_timeout<T>(
     call: impl Future<Output = Result<T, CallError>>,
 ) -> Result<T, CallError> {
-    timeout(ANSWERED, call)
+    timeout(CALL_TIMEOUT, call)
         .await
         .unwrap_or_else(|_| Err(silent()))
 }
 
 fn silent() -> CallError {
-    CallError::deadline_passed(meridian_home::Fate::Unknown)
+    CallError::deadline_exceeded(meridian_home::Outcome::Unknown)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use meridian_home::{CallError, cluster::Cluster};
 use meridian_keyspace::{LeaseId, Revision};
 use tokio::time::sleep;
 
-use super::Parts;
+use super::Context;
 use crate::leases::{Hold, standby_ttl};
 
 /// Leases in one measurement. A standby that has fewer is not measured.
@@ -64,11 +64,11 @@ pub(super) async fn count_keys(
 }
 
 /// Measures the site's cluster periodically while it is a standby.
-pub(super) async fn monitor(parts: Arc<Parts>) {
-    let cluster = &parts.own.cluster;
+pub(super) async fn monitor(cx: Arc<Context>) {
+    let cluster = &cx.local.cluster;
     loop {
         sleep(POLL_INTERVAL).await;
-        if parts.mirror.position() == Revision::ZERO
+        if cx.mirror.position() == Revision::ZERO
             || !cluster
                 .leases()
                 .await
@@ -76,8 +76,8 @@ pub(super) async fn monitor(parts: Arc<Parts>) {
         {
             continue;
         }
-        let measured = measure(cluster, Hold::of(parts.config.lease_hold)).await;
-        parts.members.set_per_lease(measured.ok());
+        let measured = measure(cluster, Hold::of(cx.config.lease_hold)).await;
+        cx.members.set_per_lease(measured.ok());
         sleep(MEASURE_INTERVAL).await;
     }
 }

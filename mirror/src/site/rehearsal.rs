@@ -44,12 +44,12 @@ impl From<NoRecord> for NotRehearsed {
 /// # Errors
 /// [`NotRehearsed`]
 pub async fn rehearsal(
-    own: &Cluster,
+    local: &Cluster,
     trust: &Trust,
     region: &str,
     state_dir: &Path,
 ) -> Result<PromoteOptions, NotRehearsed> {
-    let (record, _) = own::read(own, trust, region)
+    let (record, _) = own::read(local, trust, region)
         .await?
         .record
         .ok_or(NotRehearsed::NoCopy)?;
@@ -62,7 +62,7 @@ pub async fn rehearsal(
         false => std::collections::BTreeMap::new(),
     };
     Ok(PromoteOptions {
-        unheld,
+        without_hold: unheld,
         ..PromoteOptions::default()
     })
 }

@@ -11,7 +11,7 @@ use meridian_revlog::topology::{EPOCH_MAX, KEY, KeyVersion, Phase, Rejection, To
 
 use super::{
     SiteConfig,
-    own::{is_standby, within},
+    own::{is_standby, with_timeout},
     signing::cannot_sign,
     state::{StateError, StateFile},
 };
@@ -59,10 +59,10 @@ impl Repair {
     ///
     /// # Errors
     /// [`RepairError`].
-    pub async fn plan(config: &SiteConfig, own: &Cluster, home: &str) -> Result<Self, RepairError> {
+    pub async fn plan(config: &SiteConfig, cluster: &Cluster, home: &str) -> Result<Self, RepairError> {
         let SiteConfig { region, trust, .. } = config;
         let state = StateFile::open_for_repair(&config.state_dir)?;
-        let mut records = history(own).await?;
+        let mut records = history(cluster).await?;
         records.extend(state.record());
         records.retain(|record| record.epoch.max(record.turn) < EPOCH_MAX);
         records.sort_by_key(|record| std::cmp::Reverse(record.order()));
@@ -90,18 +90,18 @@ impl Repair {
                         "an unverified record of epoch {epoch} makes {other:?} the home"
                     ));
                 }
-                if is_standby(own).await? {
+                if is_standby(cluster).await? {
                     warnings.push("this site's cluster has a standby's marker lease".to_owned());
                 }
                 let record = match records.iter().find(|record| record.home == home) {
-                    Some(record) => record.at(Phase::Open),
+                    Some(record) => record.with_phase(Phase::Open),
                     None => {
                         warnings.push(
                             "no usable record is left, so epochs restart at 1 and clients may see \
                              a new cluster id: repair every site and restart every gateway"
                                 .to_owned(),
                         );
-                        let cluster_id = within(own.read_index()).await?.cluster_id;
+                        let cluster_id = with_timeout(cluster.read_index()).await?.cluster_id;
                         Topology::first(home, Revision::new(1), cluster_id, config.sites.clone())
                     }
                 };
@@ -133,11 +133,11 @@ fn home_of(record: &Topology) -> &str {
 }
 
 /// The well-formed values of the topology key, back to its last deletion or compaction.
-async fn history(own: &Cluster) -> Result<Vec<Topology>, CallError> {
+async fn history(cluster: &Cluster) -> Result<Vec<Topology>, CallError> {
     let mut read = RangeRead::of(KeyRange::from_wire(KEY, &[]));
     let mut records = Vec::new();
     for _ in 0..HISTORY_MAX {
-        let page = match within(own.range(read.clone())).await {
+        let page = match with_timeout(cluster.range(read.clone())).await {
             Err(error) if is_compacted(&error) => break,
             page => page?,
         };

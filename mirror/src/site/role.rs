@@ -22,12 +22,12 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Parts, driver::Input, lost, status::Parted};
+use super::{Context, driver::Input, lost, status::Divergence};
 use crate::{
     Mirror, MirrorConfig, MirrorMode,
     leases::{self, Hold},
     promote::{self, PromoteError, PromoteOptions, Promoted},
-    status::{Board, MirrorStatus, State},
+    status::{StatusTracker, MirrorStatus, State},
 };
 
 /// Between tries.
@@ -35,70 +35,70 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_s
 
 /// All leases of a cluster are renewed within this time, or it is tried again: ten seconds of a
 /// hundred thousand.
-const RENEWED: Duration = Duration::from_secs(10);
+const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Between two renewals of leases that no mirror holds yet: a third of the shortest, within these.
-const KEPT: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+const RENEW_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 
 /// So often they are renewed once the mirror holds them: it looks at them every two seconds.
-const KEPT_BESIDE: u32 = 3;
+const OVERLAPPING_RENEWALS: u32 = 3;
 
 /// The hub is told of a new position at once, and then not again for this long.
-const TOLD: Duration = Duration::from_millis(2);
+const POSITION_REPORT_INTERVAL: Duration = Duration::from_millis(2);
 
 /// How often a cluster that has parted is looked at again.
-const LOOKED_AT: Duration = Duration::from_secs(1);
+const DIVERGED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the cluster is to be.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Role {
+pub(super) enum Job {
     /// As it is.
-    Nothing,
+    Idle,
     /// Mirrored into, from the home of the newest record.
-    Copy(Option<Box<Topology>>),
+    Mirror(Option<Box<Topology>>),
     /// Left alone; the number tells one time from another. The home may have been handed over to it.
-    Stopped { turn: u64, is_heir: bool },
+    StopMirror { attempt: u64, is_successor: bool },
     /// A home. The number distinguishes attempts; the revision is [`PromoteOptions::resume_from`].
-    Home(u64, Revision),
+    Promote(u64, Revision),
 }
 
-impl Parts {
+impl Context {
     /// Why the site's own cluster is no copy of the home, as its mirror finds now or found before there was
     /// nothing to compare with.
-    pub(super) fn no_copy(&self) -> Option<String> {
-        let board = self.mirror.board();
-        let found = board.as_ref().and_then(Board::no_copy);
-        match board {
+    pub(super) fn mismatch(&self) -> Option<String> {
+        let tracker = self.mirror.tracker();
+        let found = tracker.as_ref().and_then(StatusTracker::mismatch_reason);
+        match tracker {
             Some(_) if found.is_some() => found,
             Some(_) if self.mirror.position() > Revision::ZERO => None,
-            Some(_) | None => self.state.no_copy(),
+            Some(_) | None => self.state.mismatch(),
         }
     }
 }
 
 /// The mirror as the rest of the site sees it.
 #[derive(Default)]
-pub(super) struct Running(Mutex<View>);
+pub(super) struct MirrorView(Mutex<MirrorState>);
 
 #[derive(Default)]
-struct View {
-    board: Option<Board>,
-    parted: Option<Parted>,
+struct MirrorState {
+    tracker: Option<StatusTracker>,
+    divergence: Option<Divergence>,
     problem: Option<String>,
 }
 
-impl Running {
+impl MirrorView {
     pub(super) fn status(&self) -> Option<MirrorStatus> {
-        self.board().map(|board| board.status())
+        self.tracker().map(|tracker| tracker.status())
     }
 
-    fn board(&self) -> Option<Board> {
-        self.0.lock().board.clone()
+    fn tracker(&self) -> Option<StatusTracker> {
+        self.0.lock().tracker.clone()
     }
 
     pub(super) fn position(&self) -> Revision {
-        self.board()
-            .map_or(Revision::ZERO, |board| *board.position().borrow())
+        self.tracker()
+            .map_or(Revision::ZERO, |tracker| *tracker.position().borrow())
     }
 
     /// Revisions that the cluster lacks, while the home answers.
@@ -109,123 +109,123 @@ impl Running {
     }
 
     /// Revisions that the cluster lacks of those that were heard of, whether the home answers or not.
-    pub(super) fn lag_heard(&self) -> Option<u64> {
+    pub(super) fn last_known_lag(&self) -> Option<u64> {
         let status = self.status()?;
         (status.home_revision > 0).then(|| status.lag_revisions.unsigned_abs())
     }
 
     /// For how long the home has told nobody here where it is.
-    pub(super) fn unheard_for(&self) -> Option<Duration> {
-        self.board()?.unheard_for()
+    pub(super) fn no_contact_for(&self) -> Option<Duration> {
+        self.tracker()?.since_last_contact()
     }
 
     pub(super) fn incomplete_for(&self) -> Option<Duration> {
-        self.board()?.incomplete_for()
+        self.tracker()?.incomplete_for()
     }
 
-    pub(super) fn parted(&self) -> Option<Parted> {
-        self.0.lock().parted.clone()
+    pub(super) fn divergence(&self) -> Option<Divergence> {
+        self.0.lock().divergence.clone()
     }
 
     pub(super) fn problem(&self) -> Option<String> {
         self.0.lock().problem.clone()
     }
 
-    fn is_problem(&self, what: impl Into<Option<String>>) {
-        let what = what.into();
+    fn set_problem(&self, problem: impl Into<Option<String>>) {
+        let problem = problem.into();
         let mut view = self.0.lock();
-        if let Some(told) = what
+        if let Some(message) = problem
             .as_ref()
-            .filter(|told| view.problem.as_ref() != Some(told))
+            .filter(|message| view.problem.as_ref() != Some(message))
         {
-            tracing::warn!("{told}");
+            tracing::warn!("{message}");
         }
-        view.problem = what;
+        view.problem = problem;
     }
 
-    fn has_parted(&self, parted: Option<Parted>) {
+    fn set_divergence(&self, divergence: Option<Divergence>) {
         let mut view = self.0.lock();
-        if let Some(now) = parted
+        if let Some(now) = divergence
             .as_ref()
-            .filter(|now| view.parted.as_ref().is_none_or(|old| old.base != now.base))
+            .filter(|now| view.divergence.as_ref().is_none_or(|old| old.base != now.base))
         {
             tracing::error!("{}", told::parted(now));
-            view.board = None;
+            view.tracker = None;
         }
-        view.parted = parted;
+        view.divergence = divergence;
     }
 }
 
 /// Gives the cluster its role until it is stopped.
 pub(super) struct Worker {
-    pub(super) parts: Arc<Parts>,
-    pub(super) role: watch::Receiver<Role>,
+    pub(super) cx: Arc<Context>,
+    pub(super) job: watch::Receiver<Job>,
     pub(super) inputs: mpsc::Sender<Input>,
     pub(super) tasks: TaskGroup,
     pub(super) mirror: Option<(Mirror, CancellationToken)>,
     /// The newest record for which it was found not to have parted.
-    pub(super) admitted: Option<Option<Box<Topology>>>,
+    pub(super) checked_against: Option<Option<Box<Topology>>>,
     /// The end of the lost tail file.
     pub(super) saved_tail: Option<lost::Cursor>,
 }
 
 impl Worker {
     pub(super) async fn run(mut self) {
-        let mut changes = self.role.clone();
+        let mut changes = self.job.clone();
         loop {
-            let role = changes.borrow_and_update().clone();
+            let job = changes.borrow_and_update().clone();
             // Not left half done, whatever else is said meanwhile.
-            self.stop_for(&role).await;
+            self.stop_mirror_for(&job).await;
             let is_done = tokio::select! {
-                () = self.take_on(role.clone()) => true,
+                () = self.perform(job.clone()) => true,
                 _ = changes.changed() => false,
             };
-            self.stop_for(&role).await;
+            self.stop_mirror_for(&job).await;
             if is_done {
-                self.rest(&mut changes).await;
+                self.wait_for_next_job(&mut changes).await;
             }
         }
     }
 
     /// Until something else is said; a cluster that has parted may be begun anew meanwhile.
-    async fn rest(&self, changes: &mut watch::Receiver<Role>) {
-        if self.parts.mirror.parted().is_some() {
-            let _ = timeout(LOOKED_AT, changes.changed()).await;
+    async fn wait_for_next_job(&self, changes: &mut watch::Receiver<Job>) {
+        if self.cx.mirror.divergence().is_some() {
+            let _ = timeout(DIVERGED_POLL_INTERVAL, changes.changed()).await;
         } else if changes.changed().await.is_err() {
             // The driver is gone only when all ends.
             std::future::pending().await
         }
     }
 
-    async fn stop_for(&mut self, role: &Role) {
-        let has_parted = self.parts.mirror.parted().is_some();
-        let may_run = match role {
-            Role::Nothing => !has_parted,
-            Role::Copy(newest) => {
-                let admitted = self.admitted.as_ref().map(Option::as_deref);
-                !has_parted && !admitted.is_some_and(|since| has_lost(since, newest.as_deref()))
+    async fn stop_mirror_for(&mut self, job: &Job) {
+        let has_diverged = self.cx.mirror.divergence().is_some();
+        let may_run = match job {
+            Job::Idle => !has_diverged,
+            Job::Mirror(newest) => {
+                let checked_against = self.checked_against.as_ref().map(Option::as_deref);
+                !has_diverged && !checked_against.is_some_and(|since| has_failed_over(since, newest.as_deref()))
             }
-            Role::Stopped { .. } | Role::Home(..) => false,
+            Job::StopMirror { .. } | Job::Promote(..) => false,
         };
         if may_run {
             return;
         }
-        self.admitted = None;
-        if let Some((mirror, telling)) = self.mirror.take() {
-            match role {
-                Role::Stopped { is_heir: true, .. } => mirror.stop_as_heir().await,
+        self.checked_against = None;
+        if let Some((mirror, helpers)) = self.mirror.take() {
+            match job {
+                Job::StopMirror { is_successor: true, .. } => mirror.stop_as_successor().await,
                 _ => mirror.stop().await,
             }
-            telling.cancel();
+            helpers.cancel();
         }
     }
 
-    async fn take_on(&mut self, role: Role) {
-        match role {
-            Role::Nothing => {}
-            Role::Copy(newest) => self.copy(newest).await,
-            Role::Stopped { .. } => self.tell(Event::MirrorStopped).await,
-            Role::Home(_, resume_from) => {
+    async fn perform(&mut self, job: Job) {
+        match job {
+            Job::Idle => {}
+            Job::Mirror(newest) => self.ensure_mirror(newest).await,
+            Job::StopMirror { .. } => self.tell(Event::MirrorStopped).await,
+            Job::Promote(_, resume_from) => {
                 let promoted = self.promote(resume_from).await;
                 let _ = self.inputs.send(Input::Promoted(promoted)).await;
             }
@@ -237,114 +237,114 @@ impl Worker {
         let _ = self.inputs.send(Input::Event(event)).await;
     }
 
-    async fn copy(&mut self, newest: Option<Box<Topology>>) {
+    async fn ensure_mirror(&mut self, newest: Option<Box<Topology>>) {
         let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
-        while self.admitted.as_ref() != Some(&newest) {
-            match self.has_parted(newest.as_deref()).await {
+        while self.checked_against.as_ref() != Some(&newest) {
+            match self.find_divergence(newest.as_deref()).await {
                 Ok(None) => {
-                    self.parts.mirror.has_parted(None);
+                    self.cx.mirror.set_divergence(None);
                     if self.mirror.is_none() {
-                        let unheld = match self.note_unheld().await {
+                        let unheld = match self.save_unheld().await {
                             Ok(unheld) => unheld,
-                            Err(why) => {
-                                self.parts.mirror.is_problem(why);
+                            Err(reason) => {
+                                self.cx.mirror.set_problem(reason);
                                 backoff.pause().await;
                                 continue;
                             }
                         };
-                        self.parts.lockout.shut_soon().await;
-                        let telling = self.start();
-                        if let Some(pace) = unheld {
-                            let keeping = keep_unheld(self.parts.own.cluster.clone(), pace);
+                        self.cx.lockout.settle().await;
+                        let helpers = self.start_mirror();
+                        if let Some(interval) = unheld {
+                            let keeping = renew_unheld(self.cx.local.cluster.clone(), interval);
                             self.tasks.spawn("unheld", async move {
-                                telling.run_until_cancelled(keeping).await;
+                                helpers.run_until_cancelled(keeping).await;
                             });
                         }
                     }
-                    self.parts.mirror.is_problem(None);
-                    self.admitted = Some(newest);
+                    self.cx.mirror.set_problem(None);
+                    self.checked_against = Some(newest);
                     return;
                 }
-                Ok(Some(parted)) => {
-                    self.parts.mirror.has_parted(Some(parted.clone()));
-                    let kept = lost::keep(&self.parts, &parted, &mut self.saved_tail).await;
-                    let problem = kept.map_err(|error| format!("{error}; {}", error.what_to_do()));
-                    self.parts.mirror.is_problem(problem.err());
+                Ok(Some(divergence)) => {
+                    self.cx.mirror.set_divergence(Some(divergence.clone()));
+                    let saved = lost::save(&self.cx, &divergence, &mut self.saved_tail).await;
+                    let problem = saved.map_err(|error| format!("{error}; {}", error.fix()));
+                    self.cx.mirror.set_problem(problem.err());
                     return;
                 }
-                Err(why) => self.parts.mirror.is_problem(why),
+                Err(reason) => self.cx.mirror.set_problem(reason),
             }
             backoff.pause().await;
         }
     }
 
-    async fn has_parted(&self, newest: Option<&Topology>) -> Result<Option<Parted>, String> {
-        let own = self.parts.read_for_lost_writes(newest).await;
-        let own = own.map_err(|error| error.to_string())?;
-        let record = own.record.as_ref().map(|(record, _)| record);
-        Ok(newest.and_then(|newest| Parted::of(record, own.revision, newest)))
+    async fn find_divergence(&self, newest: Option<&Topology>) -> Result<Option<Divergence>, String> {
+        let local = self.cx.read_for_lost_writes(newest).await;
+        let local = local.map_err(|error| error.to_string())?;
+        let record = local.record.as_ref().map(|(record, _)| record);
+        Ok(newest.and_then(|newest| Divergence::of(record, local.revision, newest)))
     }
 
     /// Renews the leases of a cluster that was the home, and notes which of them would be taken for
     /// ones with a hold. How often they are to be renewed; none where a mirror holds them.
-    async fn note_unheld(&self) -> Result<Option<Duration>, String> {
-        let cluster = &self.parts.own.cluster;
-        let told = |error| format!("the leases of the site's own cluster: {error}");
-        if leases::hold_in_force(cluster)
+    async fn save_unheld(&self) -> Result<Option<Duration>, String> {
+        let cluster = &self.cx.local.cluster;
+        let message = |error| format!("the leases of the site's own cluster: {error}");
+        if leases::current_hold(cluster)
             .await
-            .map_err(told)?
+            .map_err(message)?
             .is_some()
         {
             return Ok(None);
         }
-        let renewed = timeout(RENEWED, leases::renew_all(cluster)).await;
+        let renewed = timeout(RENEW_TIMEOUT, leases::renew_all(cluster)).await;
         let renewed = renewed
             .map_err(|_| "the leases of the site's own cluster are not renewed in time".to_owned())?
-            .map_err(told)?;
-        let hold = Hold::of(self.parts.config.lease_hold);
+            .map_err(message)?;
+        let hold = Hold::of(self.cx.config.lease_hold);
         let shortest = renewed.iter().map(|(_, ttl)| ttl.unsigned_abs()).min();
         let long = renewed.into_iter().filter(|(_, ttl)| *ttl > hold.seconds());
         let unheld: BTreeMap<LeaseId, i64> = long.collect();
-        let kept = self.parts.state.keep_unheld(unheld).await;
-        kept.map_err(|error| error.to_string())?;
-        let pace = |ttl| (Duration::from_secs(ttl) / 3).clamp(KEPT.0, KEPT.1);
-        Ok(shortest.map(pace))
+        let saved = self.cx.state.save_unheld(unheld).await;
+        saved.map_err(|error| error.to_string())?;
+        let interval = |ttl| (Duration::from_secs(ttl) / 3).clamp(RENEW_INTERVAL_RANGE.0, RENEW_INTERVAL_RANGE.1);
+        Ok(shortest.map(interval))
     }
 
     /// Starts the mirror; what is returned ends with it.
-    fn start(&mut self) -> CancellationToken {
+    fn start_mirror(&mut self) -> CancellationToken {
         let config = MirrorConfig {
-            name: self.parts.config.name.clone(),
+            name: self.cx.config.name.clone(),
             mode: MirrorMode::Parity,
-            lease_hold: self.parts.config.lease_hold,
+            lease_hold: self.cx.config.lease_hold,
         };
-        let source = self.parts.hub.source();
-        let mirror = Mirror::start(config, source, self.parts.own.clone(), &self.tasks);
-        let telling = self.tasks.token().child_token();
-        let board = mirror.board().clone();
-        let tell = tell_position(board.position(), self.parts.clone());
-        let token = telling.clone();
+        let source = self.cx.hub.source();
+        let mirror = Mirror::start(config, source, self.cx.local.clone(), &self.tasks);
+        let helpers = self.tasks.token().child_token();
+        let tracker = mirror.tracker().clone();
+        let tell = report_position(tracker.position(), self.cx.clone());
+        let token = helpers.clone();
         self.tasks.spawn("position", async move {
             token.run_until_cancelled(tell).await;
         });
-        let (parts, token) = (self.parts.clone(), telling.clone());
+        let (cx, token) = (self.cx.clone(), helpers.clone());
         self.tasks.spawn("judged", async move {
-            let keeping = judged::keep(&parts.state, || parts.no_copy());
+            let keeping = judged::keep(&cx.state, || cx.mismatch());
             token.run_until_cancelled(keeping).await;
         });
-        self.parts.mirror.0.lock().board = Some(board);
-        self.mirror = Some((mirror, telling.clone()));
-        telling
+        self.cx.mirror.0.lock().tracker = Some(tracker);
+        self.mirror = Some((mirror, helpers.clone()));
+        helpers
     }
 
     /// Until the leases have their own time, all of it.
     async fn promote(&self, resume_from: Revision) -> Promoted {
         // A full database, say, may fail every try for longer than a lease has.
-        let cluster = &self.parts.own.cluster;
-        let promoted = promote::renewing(cluster, self.promote_leases(resume_from)).await;
-        self.parts.lockout.open().await;
-        let mut view = self.parts.mirror.0.lock();
-        *view = View::default();
+        let cluster = &self.cx.local.cluster;
+        let promoted = promote::while_renewing(cluster, self.promote_leases(resume_from)).await;
+        self.cx.lockout.unlock().await;
+        let mut view = self.cx.mirror.0.lock();
+        *view = MirrorState::default();
         promoted
     }
 
@@ -352,10 +352,10 @@ impl Worker {
     async fn promote_leases(&self, resume_from: Revision) -> Promoted {
         let mut all = Promoted::default();
         let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
-        let cluster = &self.parts.own.cluster;
+        let cluster = &self.cx.local.cluster;
         let options = PromoteOptions {
-            unheld: self.parts.state.unheld(),
-            is_shut: true,
+            without_hold: self.cx.state.unheld(),
+            is_fenced: true,
             resume_from,
             ..PromoteOptions::default()
         };
@@ -364,18 +364,18 @@ impl Worker {
                 Ok(promoted) => {
                     all.leases += promoted.leases;
                     all.keys += promoted.keys;
-                    promote::forget(cluster).await
+                    promote::clear_completed(cluster).await
                 }
                 // No mirror has left its leases here.
-                Err(PromoteError::NoMarker | PromoteError::Already) => {
-                    promote::forget(cluster).await
+                Err(PromoteError::NoMarker | PromoteError::AlreadyPromoted) => {
+                    promote::clear_completed(cluster).await
                 }
                 Err(error) => Err(error),
             };
             match promoted {
                 Ok(()) => return all,
                 Err(error) => {
-                    self.parts.mirror.is_problem(told::unpromoted(&error));
+                    self.cx.mirror.set_problem(told::unpromoted(&error));
                     backoff.pause().await;
                 }
             }
@@ -384,7 +384,7 @@ impl Worker {
 }
 
 /// Whether what a mirror that was begun by the record `since` has on its way may be lost by the newest.
-fn has_lost(since: Option<&Topology>, newest: Option<&Topology>) -> bool {
+fn has_failed_over(since: Option<&Topology>, newest: Option<&Topology>) -> bool {
     let since = since.map_or(0, |since| since.epoch);
     let mut epochs = newest.iter().flat_map(|newest| &newest.succession);
     epochs.any(|of| of.epoch > since && of.lossy)
@@ -392,14 +392,14 @@ fn has_lost(since: Option<&Topology>, newest: Option<&Topology>) -> bool {
 
 /// Renews the leases of a cluster that was the home until its mirror does, which begins when the next
 /// home answers. One that ran out before would delete its keys here alone, and part the two.
-async fn keep_unheld(cluster: Cluster, pace: Duration) {
-    let mut left = KEPT_BESIDE;
+async fn renew_unheld(cluster: Cluster, interval: Duration) {
+    let mut left = OVERLAPPING_RENEWALS;
     while left > 0 {
-        sleep(pace).await;
-        let held = leases::hold_in_force(&cluster).await;
+        sleep(interval).await;
+        let held = leases::current_hold(&cluster).await;
         left -= u32::from(matches!(held, Ok(Some(_))));
         if !matches!(
-            timeout(RENEWED, leases::renew_all(&cluster)).await,
+            timeout(RENEW_TIMEOUT, leases::renew_all(&cluster)).await,
             Ok(Ok(_))
         ) {
             tracing::warn!(
@@ -409,10 +409,10 @@ async fn keep_unheld(cluster: Cluster, pace: Duration) {
     }
 }
 
-async fn tell_position(mut position: watch::Receiver<Revision>, parts: Arc<Parts>) {
+async fn report_position(mut position: watch::Receiver<Revision>, cx: Arc<Context>) {
     while position.changed().await.is_ok() {
-        parts.hub.mirror_moved();
-        sleep(TOLD).await;
+        cx.hub.report_position();
+        sleep(POSITION_REPORT_INTERVAL).await;
     }
 }
 

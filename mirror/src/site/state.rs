@@ -33,7 +33,7 @@ const VERSION: u32 = 1;
 /// What is in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Kept {
+struct Contents {
     v: u32,
     /// The highest epoch.
     epoch: u64,
@@ -51,14 +51,14 @@ struct Kept {
     promoted: u64,
 }
 
-impl Kept {
+impl Contents {
     /// Within an epoch, a later open record replaces this one: it may have a newer certificate. So does
     /// a hand-over: a former home must not lead again if the record in its cluster becomes unusable.
     fn is_older_than(&self, record: &Topology) -> bool {
         let is_later = self
             .record
             .as_ref()
-            .is_none_or(|kept| record.supersedes(kept));
+            .is_none_or(|contents| record.supersedes(contents));
         record.epoch > self.epoch
             || (record.epoch == self.epoch
                 && !matches!(record.phase, Phase::Fenced { .. })
@@ -79,13 +79,13 @@ pub enum StateError {
     },
     /// It is not what a site writes.
     #[error(
-        "the state file {path} cannot be read: {why}. Restore it, or run `meridian move repair`"
+        "the state file {path} cannot be read: {reason}. Restore it, or run `meridian move repair`"
     )]
     Unreadable {
         /// The file.
         path: PathBuf,
         /// What is wrong with it.
-        why: String,
+        reason: String,
     },
 }
 
@@ -93,7 +93,7 @@ pub enum StateError {
 #[derive(Clone, Debug)]
 pub(super) struct StateFile {
     dir: PathBuf,
-    kept: Arc<Mutex<Kept>>,
+    contents: Arc<Mutex<Contents>>,
 }
 
 impl StateFile {
@@ -105,17 +105,17 @@ impl StateFile {
             source,
         };
         fs::create_dir_all(dir).map_err(io)?;
-        let kept = match fs::read(&path) {
+        let contents = match fs::read(&path) {
             Ok(bytes) => parse(&path, &bytes)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Kept {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Contents {
                 v: VERSION,
-                ..Kept::default()
+                ..Contents::default()
             },
             Err(error) => return Err(io(error)),
         };
         Ok(Self {
             dir: dir.to_owned(),
-            kept: Arc::new(Mutex::new(kept)),
+            contents: Arc::new(Mutex::new(contents)),
         })
     }
 
@@ -124,7 +124,7 @@ impl StateFile {
         match Self::open(dir) {
             Err(StateError::Unreadable { .. }) => Ok(Self {
                 dir: dir.to_owned(),
-                kept: Arc::default(),
+                contents: Arc::default(),
             }),
             opened => opened,
         }
@@ -138,11 +138,11 @@ impl StateFile {
             let written = tokio::fs::write(&path, bytes).await;
             written.map_err(|source| StateError::Io { path, source })?;
         }
-        self.change(move |kept| {
-            kept.v = VERSION;
-            kept.promoted = 0;
-            kept.epoch = record.as_ref().map_or(1, |record| record.epoch);
-            kept.record = record;
+        self.update(move |contents| {
+            contents.v = VERSION;
+            contents.promoted = 0;
+            contents.epoch = record.as_ref().map_or(1, |record| record.epoch);
+            contents.record = record;
         })
         .await
     }
@@ -150,99 +150,99 @@ impl StateFile {
     /// Drops a record that is not authentic. A plausible epoch stays as a lower bound: it cannot
     /// make the site lead, and without it a former home could lead again.
     pub(super) fn verify(&self, trust: &Trust) {
-        let mut kept = self.kept.lock();
-        kept.record = kept
+        let mut contents = self.contents.lock();
+        contents.record = contents
             .record
             .take()
             .and_then(|record| trust.read_state(record));
-        match &kept.record {
-            Some(record) => kept.epoch = record.epoch,
-            None if kept.epoch > EPOCH_MAX => kept.epoch = 1,
+        match &contents.record {
+            Some(record) => contents.epoch = record.epoch,
+            None if contents.epoch > EPOCH_MAX => contents.epoch = 1,
             None => {}
         }
     }
 
-    /// Whether [`StateFile::keep_seen`] would store `record`.
+    /// Whether [`StateFile::save_record`] would store `record`.
     pub(super) fn is_older_than(&self, record: &Topology) -> bool {
-        self.kept.lock().is_older_than(record)
+        self.contents.lock().is_older_than(record)
     }
 
     /// The highest epoch.
     pub(super) fn epoch(&self) -> u64 {
-        self.kept.lock().epoch
+        self.contents.lock().epoch
     }
 
     /// The record that told of it.
     pub(super) fn record(&self) -> Option<Topology> {
-        self.kept.lock().record.clone()
+        self.contents.lock().record.clone()
     }
 
     /// Why the site's cluster is no copy of the home; none if no mirror has found that, or one has begun
     /// anew since.
-    pub(super) fn no_copy(&self) -> Option<String> {
-        self.kept.lock().no_copy.clone()
+    pub(super) fn mismatch(&self) -> Option<String> {
+        self.contents.lock().no_copy.clone()
     }
 
     /// Leases without a hold, and their TTL in seconds.
     pub(super) fn unheld(&self) -> BTreeMap<LeaseId, i64> {
-        let kept = self.kept.lock();
-        let unheld = kept.unheld.iter();
+        let contents = self.contents.lock();
+        let unheld = contents.unheld.iter();
         unheld.map(|(id, ttl)| (LeaseId::new(*id), *ttl)).collect()
     }
 
     /// Keeps an epoch and its record; a lower one than it has changes nothing. When this returns it is
     /// on the disk.
-    pub(super) async fn keep_seen(&self, record: Topology) -> Result<(), StateError> {
-        self.change(move |kept| {
-            if kept.is_older_than(&record) {
-                kept.epoch = record.epoch;
-                kept.record = Some(record);
+    pub(super) async fn save_record(&self, record: Topology) -> Result<(), StateError> {
+        self.update(move |contents| {
+            if contents.is_older_than(&record) {
+                contents.epoch = record.epoch;
+                contents.record = Some(record);
             }
         })
         .await
     }
 
     /// Keeps whether the cluster is a copy: when there is no home to compare with, nobody can tell anew.
-    pub(super) async fn keep_no_copy(&self, why: Option<String>) -> Result<(), StateError> {
-        self.change(move |kept| kept.no_copy = why).await
+    pub(super) async fn save_mismatch(&self, reason: Option<String>) -> Result<(), StateError> {
+        self.update(move |contents| contents.no_copy = reason).await
     }
 
     /// The last epoch in which this site finished a promotion.
     pub(super) fn promoted(&self) -> u64 {
-        self.kept.lock().promoted
+        self.contents.lock().promoted
     }
 
     /// Stores that the promotion of `epoch` is finished.
-    pub(super) async fn keep_promoted(&self, epoch: u64) -> Result<(), StateError> {
-        self.change(move |kept| kept.promoted = epoch).await
+    pub(super) async fn save_promoted(&self, epoch: u64) -> Result<(), StateError> {
+        self.update(move |contents| contents.promoted = epoch).await
     }
 
     /// Keeps which leases have no hold.
-    pub(super) async fn keep_unheld(
+    pub(super) async fn save_unheld(
         &self,
         unheld: BTreeMap<LeaseId, i64>,
     ) -> Result<(), StateError> {
         let unheld = unheld.iter().map(|(id, ttl)| (id.get(), *ttl)).collect();
-        self.change(move |kept| kept.unheld = unheld).await
+        self.update(move |contents| contents.unheld = unheld).await
     }
 
-    async fn change(
+    async fn update(
         &self,
-        change: impl FnOnce(&mut Kept) + Send + 'static,
+        change: impl FnOnce(&mut Contents) + Send + 'static,
     ) -> Result<(), StateError> {
         let file = self.clone();
         let changing = tokio::task::spawn_blocking(move || {
             // For as long as it is written: what is written last is what was changed last.
-            let mut kept = file.kept.lock();
-            let mut next = kept.clone();
+            let mut contents = file.contents.lock();
+            let mut next = contents.clone();
             change(&mut next);
-            if next == *kept && file.dir.join(FILE).exists() {
+            if next == *contents && file.dir.join(FILE).exists() {
                 return Ok(());
             }
             let source = write(&file.dir, &next);
             let path = file.dir.join(FILE);
             source.map_err(|source| StateError::Io { path, source })?;
-            *kept = next;
+            *contents = next;
             Ok(())
         });
         changing.await.unwrap_or_else(|_| {
@@ -253,20 +253,20 @@ impl StateFile {
     }
 }
 
-fn parse(path: &Path, bytes: &[u8]) -> Result<Kept, StateError> {
-    let unreadable = |why: String| StateError::Unreadable {
+fn parse(path: &Path, bytes: &[u8]) -> Result<Contents, StateError> {
+    let unreadable = |reason: String| StateError::Unreadable {
         path: path.to_owned(),
-        why,
+        reason,
     };
-    let kept: Kept = serde_json::from_slice(bytes).map_err(|e| unreadable(e.to_string()))?;
-    match kept.v {
-        VERSION => Ok(kept),
+    let contents: Contents = serde_json::from_slice(bytes).map_err(|e| unreadable(e.to_string()))?;
+    match contents.v {
+        VERSION => Ok(contents),
         other => Err(unreadable(format!("version {other}, of a later release"))),
     }
 }
 
-fn write(dir: &Path, kept: &Kept) -> io::Result<()> {
-    let bytes = serde_json::to_vec(kept)?;
+fn write(dir: &Path, contents: &Contents) -> io::Result<()> {
+    let bytes = serde_json::to_vec(contents)?;
     let new = dir.join(NEW);
     let mut file = File::create(&new)?;
     file.write_all(&bytes)?;

@@ -4,15 +4,15 @@
 
 use crate::site::machine::Stage;
 use meridian_keyspace::Revision;
-use meridian_revlog::topology::{Posture, Topology};
+use meridian_revlog::topology::{Role, Topology};
 use serde::{Deserialize, Serialize};
 
-use super::{Parts, journal::MoveSeen};
+use super::{Context, journal::MoveStatus};
 use crate::status::MirrorStatus;
 
 /// That a site's cluster has what the home, which is another since, has not.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Parted {
+pub struct Divergence {
     /// The epoch of the home that it has parted from.
     pub epoch: u64,
     /// The first revision that is this cluster's alone.
@@ -21,10 +21,10 @@ pub struct Parted {
     pub last: i64,
 }
 
-impl Parted {
+impl Divergence {
     /// Whether a cluster with this record and revision has parted from the home of `newest`.
-    pub(super) fn of(own: Option<&Topology>, at: Revision, newest: &Topology) -> Option<Self> {
-        let base = newest.parted_at(own?)?;
+    pub(super) fn of(local: Option<&Topology>, at: Revision, newest: &Topology) -> Option<Self> {
+        let base = newest.divergence(local?)?;
         (at >= base).then_some(Self {
             epoch: newest.epoch,
             base: base.get(),
@@ -57,55 +57,55 @@ pub struct SiteStatus {
     /// Its mirror; none while none is at work.
     pub mirror: Option<MirrorStatus>,
     /// What its cluster has alone: then nothing is mirrored into it until it is begun anew.
-    pub parted: Option<Parted>,
+    pub parted: Option<Divergence>,
     /// The move under way, or the last one that this process has made.
-    pub moving: Option<MoveSeen>,
+    pub moving: Option<MoveStatus>,
     /// What it cannot do at the moment, and why.
     pub problem: Option<String>,
 }
 
 /// What the driver tells after each event.
 #[derive(Clone, Debug)]
-pub(super) struct Seen {
+pub(super) struct Snapshot {
     pub(super) stage: Stage,
     pub(super) epoch: u64,
     pub(super) record: Option<Topology>,
-    pub(super) posture: Posture,
-    pub(super) moving: Option<MoveSeen>,
+    pub(super) role: Role,
+    pub(super) moving: Option<MoveStatus>,
     pub(super) problem: Option<String>,
 }
 
-impl Seen {
+impl Snapshot {
     /// The record that the site goes by.
     pub(super) fn newest(&self) -> Option<&Topology> {
-        match &self.posture {
-            Posture::Leading(record) | Posture::Holding(record) | Posture::StandingBy(record) => {
+        match &self.role {
+            Role::Leading(record) | Role::Paused(record) | Role::Standby(record) => {
                 Some(record)
             }
-            Posture::Unknown => None,
+            Role::Unknown => None,
         }
     }
 }
 
-pub(super) fn told(parts: &Parts, seen: &Seen) -> SiteStatus {
-    let mirror = parts.mirror.status().map(|mirror| MirrorStatus {
-        last_verify: parts.proof.last(),
+pub(super) fn message(cx: &Context, snapshot: &Snapshot) -> SiteStatus {
+    let mirror = cx.mirror.status().map(|mirror| MirrorStatus {
+        last_verify: cx.verification.last(),
         ..mirror
     });
     SiteStatus {
-        region: parts.config.region.clone(),
-        stage: seen.stage,
-        home: seen.newest().map(|record| record.home.clone()),
-        epoch: seen.epoch,
-        record: seen.record.clone(),
-        position: parts.mirror.position().get(),
-        lag: parts.mirror.lag(),
-        incomplete_seconds: parts.mirror.incomplete_for().map(|time| time.as_secs_f64()),
+        region: cx.config.region.clone(),
+        stage: snapshot.stage,
+        home: snapshot.newest().map(|record| record.home.clone()),
+        epoch: snapshot.epoch,
+        record: snapshot.record.clone(),
+        position: cx.mirror.position().get(),
+        lag: cx.mirror.lag(),
+        incomplete_seconds: cx.mirror.incomplete_for().map(|time| time.as_secs_f64()),
         mirror,
-        parted: parts.mirror.parted(),
-        moving: seen.moving.clone(),
-        problem: (seen.problem.clone())
-            .or_else(|| parts.mirror.problem())
-            .or_else(|| parts.lockout.problem()),
+        parted: cx.mirror.divergence(),
+        moving: snapshot.moving.clone(),
+        problem: (snapshot.problem.clone())
+            .or_else(|| cx.mirror.problem())
+            .or_else(|| cx.lockout.problem()),
     }
 }

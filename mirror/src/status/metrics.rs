@@ -5,7 +5,7 @@
 
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 
-use super::{Board, HoldSeen, MirrorStatus, Mode, State, VerifySeen, VerifyVerdict};
+use super::{StatusTracker, CompactionStatus, MirrorStatus, Mode, State, VerifySummary, VerifyVerdict};
 
 const STATES: [(State, &str); 7] = [
     (State::Starting, "starting"),
@@ -147,12 +147,12 @@ pub fn publish(status: &MirrorStatus) {
 pub fn publish_inactive() {
     publish(&MirrorStatus {
         lag_seconds: Some(0.0),
-        ..Board::new("", Mode::Parity).status()
+        ..StatusTracker::new("", Mode::Parity).status()
     });
     gauge!("meridian_mirror_state", "state" => "starting").set(0.0);
 }
 
-fn publish_verify(seen: Option<&VerifySeen>) {
+fn publish_verify(seen: Option<&VerifySummary>) {
     let (at, differences) = seen.map_or((0, 0), |seen| (seen.at_unix, seen.differences));
     gauge!("meridian_mirror_verified_timestamp_seconds").set(at as f64);
     gauge!("meridian_mirror_verified_differences").set(differences as f64);
@@ -160,8 +160,8 @@ fn publish_verify(seen: Option<&VerifySeen>) {
     gauge!("meridian_mirror_verified_equal").set(truth(is_equal));
 }
 
-fn publish_hold(hold: &HoldSeen) {
-    let HoldSeen {
+fn publish_hold(hold: &CompactionStatus) {
+    let CompactionStatus {
         home_compacted,
         standby_compacted,
         warning,

@@ -8,15 +8,15 @@ fn revision(number: i64) -> Revision {
 
 #[test]
 fn the_time_of_a_lag_is_not_known_before_the_standby_was_level_once() {
-    let board = Board::new("m", Mode::Parity);
+    let board = StatusTracker::new("m", Mode::Parity);
     assert_eq!(board.status().lag_seconds, None);
-    board.standby_at(revision(100), revision(100));
-    board.home_was_at(revision(900), Instant::now());
+    board.set_standby_revision(revision(100), revision(100));
+    board.record_home_probe(revision(900), Instant::now());
     assert_eq!(board.status().lag_revisions, 800);
     assert_eq!(board.status().lag_seconds, None);
-    board.standby_at(revision(900), revision(900));
+    board.set_standby_revision(revision(900), revision(900));
     assert_eq!(board.status().lag_seconds, Some(0.0));
-    board.home_at(revision(901));
+    board.set_home_revision(revision(901));
     assert!(board.status().lag_seconds.is_some());
     assert!(board.behind_for() < STALE);
 }
@@ -26,12 +26,12 @@ const STALE: Duration = Duration::from_secs(600);
 
 #[test]
 fn revisions_in_flight_are_not_a_backlog_until_they_are_old() {
-    let board = Board::new("m", Mode::Parity);
-    board.state(State::Following, "");
-    board.standby_at(revision(100), revision(100));
+    let board = StatusTracker::new("m", Mode::Parity);
+    board.set_state(State::Following, "");
+    board.set_standby_revision(revision(100), revision(100));
     let now = Instant::now();
-    board.home_was_at(revision(100), now);
-    board.home_at(revision(105));
+    board.record_home_probe(revision(100), now);
+    board.set_home_revision(revision(105));
     let mut seen = board.0.lock();
     seen.refresh(now);
     assert_eq!(seen.status.eta_seconds, Some(0.0));

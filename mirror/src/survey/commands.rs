@@ -4,18 +4,18 @@
 //! its log, or a restore of its database file into a new directory, which leaves the old one as it
 //! is. Pure.
 
-use meridian_home::cluster::MemberSeen;
+use meridian_home::cluster::MemberInfo;
 use serde::Serialize;
 
-use super::Seen;
-use crate::bootstrap::shell;
+use super::MemberState;
+use crate::bootstrap::shell_command;
 
 /// Stands where only the operator knows the word.
 const DATA_DIR: &str = "DATA_DIR";
 
 /// A way to rebuild, with its commands in order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Way {
+pub struct Procedure {
     /// What it does, in a sentence.
     pub what: String,
     /// Command lines, or what to do by hand (those begin with `#`).
@@ -26,30 +26,30 @@ pub struct Way {
 #[derive(Clone, Copy, Debug)]
 pub struct Rebuild<'a> {
     /// What it told.
-    pub seen: &'a Seen,
+    pub state: &'a MemberState,
     /// How the cluster knows it; none if nobody told.
-    pub member: Option<&'a MemberSeen>,
+    pub member: Option<&'a MemberInfo>,
     /// Its data directory; `DATA_DIR` is shown where it is not known.
     pub data_dir: Option<&'a str>,
 }
 
 impl Rebuild<'_> {
     /// Both ways.
-    pub fn ways(&self) -> [Way; 2] {
+    pub fn procedures(&self) -> [Procedure; 2] {
         [self.force(), self.restore()]
     }
 
-    fn force(&self) -> Way {
+    fn force(&self) -> Procedure {
         let name = self.name();
         let mut start = self.flags("etcd", self.data_dir());
         start.push("--force-new-cluster".to_owned());
-        Way {
+        Procedure {
             what: format!(
                 "Go on with {name} alone, from its own data directory: it keeps every entry that it knows as committed"
             ),
             commands: vec![
                 "# stop etcd on every survivor, and keep a copy of each data directory".to_owned(),
-                shell(&start),
+                shell_command(&start),
                 "# with the flags that it has now besides; when it serves, start it again without --force-new-cluster".to_owned(),
                 format!(
                     "etcdctl --endpoints={} member add NAME --peer-urls=URL   # for each other, with an empty data directory",
@@ -59,7 +59,7 @@ impl Rebuild<'_> {
         }
     }
 
-    fn restore(&self) -> Way {
+    fn restore(&self) -> Procedure {
         let (name, dir) = (self.name(), self.data_dir());
         let new = format!("{dir}.rebuilt");
         let mut restore: Vec<String> = self.tool().iter().map(ToString::to_string).collect();
@@ -71,14 +71,14 @@ impl Rebuild<'_> {
             "--skip-hash-check".to_owned(),
         ]);
         restore.extend(self.cluster_flags(&new));
-        Way {
+        Procedure {
             what: format!(
                 "Restore the database of {name} into a new directory; the old one stays. Stop etcd with SIGTERM first, or what it applied in its last 100 ms may be missing"
             ),
             commands: vec![
                 "# stop etcd on every survivor".to_owned(),
-                shell(&restore),
-                shell(&self.flags("etcd", &new)),
+                shell_command(&restore),
+                shell_command(&self.flags("etcd", &new)),
                 "# with the flags that it has now besides; then add the other members".to_owned(),
             ],
         }
@@ -86,7 +86,7 @@ impl Rebuild<'_> {
 
     /// 3.4 has no etcdutl.
     fn tool(&self) -> &'static [&'static str] {
-        match self.seen.version.starts_with("3.4.") {
+        match self.state.version.starts_with("3.4.") {
             true => &["env", "ETCDCTL_API=3", "etcdctl"],
             false => &["etcdutl"],
         }
@@ -95,7 +95,7 @@ impl Rebuild<'_> {
     fn name(&self) -> String {
         match self.member {
             Some(member) if !member.name.is_empty() => member.name.clone(),
-            Some(_) | None => format!("{:x}", self.seen.member_id),
+            Some(_) | None => format!("{:x}", self.state.member_id),
         }
     }
 

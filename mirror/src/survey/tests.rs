@@ -3,8 +3,8 @@
 
 use super::*;
 
-fn seen(member_id: u64, committed: u64, revision: i64) -> Seen {
-    Seen {
+fn state(member_id: u64, committed: u64, revision: i64) -> MemberState {
+    MemberState {
         cluster_id: 7,
         member_id,
         version: "3.6.16".to_owned(),
@@ -20,8 +20,8 @@ fn seen(member_id: u64, committed: u64, revision: i64) -> Seen {
     }
 }
 
-fn member(id: u64) -> MemberSeen {
-    MemberSeen {
+fn member(id: u64) -> MemberInfo {
+    MemberInfo {
         id,
         name: format!("m{id}"),
         peer_urls: vec![format!("http://10.0.0.{id}:2380")],
@@ -30,21 +30,21 @@ fn member(id: u64) -> MemberSeen {
     }
 }
 
-fn survey(answers: Vec<Result<Seen, String>>) -> Survey {
-    let asked = answers
+fn survey(answers: Vec<Result<MemberState, String>>) -> Survey {
+    let probes = answers
         .into_iter()
         .enumerate()
-        .map(|(place, answer)| Asked {
+        .map(|(place, answer)| Probe {
             endpoint: format!("e{place}"),
             answer,
         });
     Survey {
-        asked: asked.collect(),
+        probes: probes.collect(),
         members: (1..=4).map(member).collect(),
     }
 }
 
-fn lost(survey: &Survey, standby: Option<i64>) -> Lost {
+fn lost(survey: &Survey, standby: Option<i64>) -> QuorumLoss {
     match survey.verdict(standby.map(Revision::new)) {
         Ok(Verdict::Lost(lost)) => lost,
         other => panic!("{other:?}"),
@@ -52,11 +52,11 @@ fn lost(survey: &Survey, standby: Option<i64>) -> Lost {
 }
 
 #[test]
-fn who_knows_most_as_committed_is_the_newest_whatever_its_term() {
+fn highest_commit_index_wins_regardless_of_term() {
     let survey = survey(vec![
-        Ok(seen(1, 100, 90)),
+        Ok(state(1, 100, 90)),
         Err("no connection".to_owned()),
-        Ok(seen(3, 104, 93)),
+        Ok(state(3, 104, 93)),
     ]);
     let lost = lost(&survey, Some(91));
     assert_eq!((lost.voters, lost.quorum, lost.answered), (4, 3, 2));
@@ -72,19 +72,19 @@ fn who_knows_most_as_committed_is_the_newest_whatever_its_term() {
 
 #[test]
 fn a_standby_can_be_ahead_of_every_survivor() {
-    let survey = survey(vec![Ok(seen(1, 100, 90))]);
+    let survey = survey(vec![Ok(state(1, 100, 90))]);
     assert_eq!(lost(&survey, Some(95)).standby_lacks, Some(-5));
     assert_eq!(lost(&survey, None).standby_lacks, None);
 }
 
 #[test]
-fn of_equals_the_first_is_named_and_none_that_has_no_vote() {
-    let mut learner = seen(1, 100, 90);
+fn ties_go_to_the_first_voter() {
+    let mut learner = state(1, 100, 90);
     learner.is_learner = true;
     let survey = survey(vec![
         Ok(learner),
-        Ok(seen(2, 100, 90)),
-        Ok(seen(3, 100, 90)),
+        Ok(state(2, 100, 90)),
+        Ok(state(3, 100, 90)),
     ]);
     let lost = lost(&survey, None);
     assert_eq!((lost.newest, lost.answered), (1, 2));
@@ -92,58 +92,58 @@ fn of_equals_the_first_is_named_and_none_that_has_no_vote() {
 
 #[test]
 fn one_member_named_by_two_urls_counts_once() {
-    let survey = survey(vec![Ok(seen(1, 100, 90)), Ok(seen(1, 100, 90))]);
+    let survey = survey(vec![Ok(state(1, 100, 90)), Ok(state(1, 100, 90))]);
     let lost = lost(&survey, None);
     assert_eq!((lost.answered, lost.behind.len()), (1, 0));
 }
 
 #[test]
-fn a_cluster_with_a_member_that_answers_linearizable_reads_serves() {
-    let remembers = Seen {
+fn only_a_linearizable_read_proves_a_quorum() {
+    let remembers = MemberState {
         leader: Some(2),
-        ..seen(1, 100, 90)
+        ..state(1, 100, 90)
     };
     // A leader that is only remembered, by a member or by itself, is none.
-    let deposed = Seen {
+    let deposed = MemberState {
         leader: Some(2),
-        ..seen(2, 100, 90)
+        ..state(2, 100, 90)
     };
     let lost_it = survey(vec![Ok(remembers.clone()), Ok(deposed)]);
     assert_eq!(lost(&lost_it, None).newest, 0);
-    let serves = Seen {
+    let serves = MemberState {
         serves: true,
         ..remembers
     };
-    let verdict = survey(vec![Ok(seen(3, 100, 90)), Ok(serves)]).verdict(None);
+    let verdict = survey(vec![Ok(state(3, 100, 90)), Ok(serves)]).verdict(None);
     assert_eq!(verdict, Ok(Verdict::Serving { leader: Some(2) }));
 }
 
 #[test]
-fn silence_and_two_clusters_are_no_survey() {
+fn no_response_and_mixed_clusters_are_errors() {
     let silent = survey(vec![Err("refused".to_owned())]);
-    assert_eq!(silent.verdict(None), Err(SurveyError::Silent));
-    let other = Seen {
+    assert_eq!(silent.verdict(None), Err(SurveyError::NoResponse));
+    let other = MemberState {
         cluster_id: 8,
-        ..seen(2, 100, 90)
+        ..state(2, 100, 90)
     };
-    let mixed = survey(vec![Ok(seen(1, 100, 90)), Ok(other)]);
-    let told = mixed.verdict(None).expect_err("two clusters").to_string();
+    let mixed = survey(vec![Ok(state(1, 100, 90)), Ok(other)]);
+    let message = mixed.verdict(None).expect_err("two clusters").to_string();
     assert!(
-        told.contains("e0 is of cluster 7, e1 of cluster 8"),
-        "{told}"
+        message.contains("e0 is of cluster 7, e1 of cluster 8"),
+        "{message}"
     );
 }
 
 #[test]
-fn the_commands_are_those_of_the_survivors_version() {
-    let (member, mut seen) = (member(3), seen(3, 104, 93));
-    let rebuild = |seen: &Seen| {
+fn commands_match_the_etcd_version() {
+    let (member, mut seen) = (member(3), state(3, 104, 93));
+    let rebuild = |seen: &MemberState| {
         let rebuild = Rebuild {
-            seen,
+            state: seen,
             member: Some(&member),
             data_dir: Some("/var/lib/etcd"),
         };
-        rebuild.ways().map(|way| way.commands.join("\n"))
+        rebuild.procedures().map(|procedure| procedure.commands.join("\n"))
     };
     let [force, restore] = rebuild(&seen);
     let start = "etcd --name=m3 --data-dir=/var/lib/etcd --initial-cluster=m3=http://10.0.0.3:2380 \

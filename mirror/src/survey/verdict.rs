@@ -6,7 +6,7 @@
 use meridian_keyspace::Revision;
 use serde::Serialize;
 
-use super::{Asked, Seen, Survey};
+use super::{Probe, MemberState, Survey};
 
 /// What a survey comes to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -19,12 +19,12 @@ pub enum Verdict {
         leader: Option<u64>,
     },
     /// No survivor does.
-    Lost(Lost),
+    Lost(QuorumLoss),
 }
 
 /// A cluster without a quorum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Lost {
+pub struct QuorumLoss {
     /// Members that have a vote, dead ones too; zero if nobody told.
     pub voters: usize,
     /// Votes that a leader needs; zero if nobody told.
@@ -58,12 +58,12 @@ pub enum SurveyError {
     #[error(
         "no endpoint answered; see that the survivors' etcd processes run, and name their client URLs"
     )]
-    Silent,
+    NoResponse,
     /// The endpoints are of several clusters.
     #[error(
         "{one} is of cluster {one_id:x}, {other} of cluster {other_id:x}; name endpoints of one cluster"
     )]
-    Mixed {
+    MixedClusters {
         /// An endpoint.
         one: String,
         /// Its cluster.
@@ -81,54 +81,54 @@ impl Survey {
     /// # Errors
     /// [`SurveyError`]
     pub fn verdict(&self, standby: Option<Revision>) -> Result<Verdict, SurveyError> {
-        let answered: Vec<(usize, &Asked, &Seen)> = self
-            .asked
+        let answered: Vec<(usize, &Probe, &MemberState)> = self
+            .probes
             .iter()
             .enumerate()
-            .filter_map(|(place, asked)| Some((place, asked, asked.answer.as_ref().ok()?)))
+            .filter_map(|(place, probe)| Some((place, probe, probe.answer.as_ref().ok()?)))
             .collect();
-        let (_, first, of_first) = answered.first().ok_or(SurveyError::Silent)?;
-        if let Some((_, other, seen)) = answered
+        let (_, first, first_state) = answered.first().ok_or(SurveyError::NoResponse)?;
+        if let Some((_, other, state)) = answered
             .iter()
-            .find(|(_, _, seen)| seen.cluster_id != of_first.cluster_id)
+            .find(|(_, _, state)| state.cluster_id != first_state.cluster_id)
         {
-            return Err(SurveyError::Mixed {
+            return Err(SurveyError::MixedClusters {
                 one: first.endpoint.clone(),
-                one_id: of_first.cluster_id,
+                one_id: first_state.cluster_id,
                 other: other.endpoint.clone(),
-                other_id: seen.cluster_id,
+                other_id: state.cluster_id,
             });
         }
-        if let Some((_, _, serving)) = answered.iter().find(|(_, _, seen)| seen.serves) {
+        if let Some((_, _, serving)) = answered.iter().find(|(_, _, state)| state.serves) {
             let leader = serving.leader;
             return Ok(Verdict::Serving { leader });
         }
-        let &(newest, _, of_newest) = answered
+        let &(newest, _, newest_state) = answered
             .iter()
-            .max_by_key(|(place, _, seen)| {
+            .max_by_key(|(place, _, state)| {
                 // Of equals the first that was named, and none that would have to be promoted.
-                let reach = (seen.committed, seen.applied, !seen.is_learner);
+                let reach = (state.committed, state.applied, !state.is_learner);
                 (reach, std::cmp::Reverse(*place))
             })
-            .ok_or(SurveyError::Silent)?;
+            .ok_or(SurveyError::NoResponse)?;
         let voters = self.members.iter().filter(|member| !member.is_learner);
         let voters = voters.count();
-        Ok(Verdict::Lost(Lost {
+        Ok(Verdict::Lost(QuorumLoss {
             voters,
             quorum: if voters == 0 { 0 } else { voters / 2 + 1 },
             answered: count_voters(&answered),
             newest,
-            behind: behind(&answered, newest, of_newest),
-            standby_lacks: standby.map(|at| of_newest.revision - at.get()),
+            behind: behind(&answered, newest, newest_state),
+            standby_lacks: standby.map(|at| newest_state.revision - at.get()),
         }))
     }
 }
 
-fn count_voters(answered: &[(usize, &Asked, &Seen)]) -> usize {
+fn count_voters(answered: &[(usize, &Probe, &MemberState)]) -> usize {
     let mut ids: Vec<u64> = answered
         .iter()
-        .filter(|(_, _, seen)| !seen.is_learner)
-        .map(|(_, _, seen)| seen.member_id)
+        .filter(|(_, _, state)| !state.is_learner)
+        .map(|(_, _, state)| state.member_id)
         .collect();
     ids.sort_unstable();
     // One member may have been named by two of its URLs.
@@ -136,15 +136,15 @@ fn count_voters(answered: &[(usize, &Asked, &Seen)]) -> usize {
     ids.len()
 }
 
-fn behind(answered: &[(usize, &Asked, &Seen)], newest: usize, of_newest: &Seen) -> Vec<Behind> {
+fn behind(answered: &[(usize, &Probe, &MemberState)], newest: usize, newest_state: &MemberState) -> Vec<Behind> {
     let others = answered
         .iter()
-        .filter(|(place, _, seen)| *place != newest && seen.member_id != of_newest.member_id);
+        .filter(|(place, _, state)| *place != newest && state.member_id != newest_state.member_id);
     others
-        .map(|(place, _, seen)| Behind {
+        .map(|(place, _, state)| Behind {
             place: *place,
-            entries: of_newest.committed.saturating_sub(seen.committed),
-            revisions: of_newest.revision - seen.revision,
+            entries: newest_state.committed.saturating_sub(state.committed),
+            revisions: newest_state.revision - state.revision,
         })
         .collect()
 }

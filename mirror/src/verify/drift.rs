@@ -11,12 +11,12 @@ use std::{
 use meridian_home::cluster::{AuthInventory, Cluster};
 use serde::{Deserialize, Serialize};
 
-use super::Place;
+use super::Side;
 
 /// What was seen of users and roles.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "auth")]
-pub enum AuthSeen {
+pub enum AuthComparison {
     /// Not looked at.
     NotCompared,
     /// Both could be read; each line is one thing that differs.
@@ -31,7 +31,7 @@ pub enum AuthSeen {
     /// One could not be read.
     Unread {
         /// Which.
-        place: Place,
+        place: Side,
         /// Why, and what to do.
         reason: String,
     },
@@ -41,18 +41,18 @@ pub enum AuthSeen {
 const DRIFT_MAX: usize = 200;
 
 /// Reads and compares.
-pub(super) async fn compare(home: &Cluster, standby: &Cluster) -> AuthSeen {
+pub(super) async fn compare(home: &Cluster, standby: &Cluster) -> AuthComparison {
     let (home, standby) = tokio::join!(home.auth_inventory(), standby.auth_inventory());
-    let unread = |place: Place, error: &dyn Display| AuthSeen::Unread {
+    let unread = |place: Side, error: &dyn Display| AuthComparison::Unread {
         place,
         reason: format!(
             "{error}; where authentication is enabled, give the mirror a user with the role root"
         ),
     };
     match (home, standby) {
-        (Err(error), _) => unread(Place::Home, &error),
-        (_, Err(error)) => unread(Place::Standby, &error),
-        (Ok(home), Ok(standby)) => AuthSeen::Compared {
+        (Err(error), _) => unread(Side::Home, &error),
+        (_, Err(error)) => unread(Side::Standby, &error),
+        (Ok(home), Ok(standby)) => AuthComparison::Compared {
             home_users: home.users.len() as u64,
             standby_users: standby.users.len() as u64,
             drift: drift(&home, &standby),
@@ -98,14 +98,14 @@ fn maps<T: Ord + Display>(
             lines.push(format!("{owner} {name} is on the home alone"));
             continue;
         };
-        let of = |what: &T, place: Place| {
+        let of = |what: &T, place: Side| {
             format!("{owner} {name} has {owned} {what} on the {place} alone")
         };
-        lines.extend(on_home.difference(on_standby).map(|t| of(t, Place::Home)));
+        lines.extend(on_home.difference(on_standby).map(|t| of(t, Side::Home)));
         lines.extend(
             on_standby
                 .difference(on_home)
-                .map(|t| of(t, Place::Standby)),
+                .map(|t| of(t, Side::Standby)),
         );
     }
     let extra = standby.keys().filter(|name| !home.contains_key(*name));

@@ -18,7 +18,7 @@ mod verdict;
 use std::time::Duration;
 
 use meridian_home::{
-    CallError, Fate,
+    CallError, Outcome,
     cluster::{Cluster, is_compacted},
 };
 use meridian_keyspace::Revision;
@@ -26,7 +26,7 @@ use meridian_runtime::Backoff;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{Place, Progress, VerifyError, Watcher, revisions};
+use super::{Side, Progress, VerifyError, OnProgress, revisions};
 use guard::Pin;
 
 pub use verdict::HashVerdict;
@@ -50,7 +50,7 @@ pub struct HashMembers {
 /// How the proof went.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "hashkv")]
-pub enum HashSeen {
+pub enum HashComparison {
     /// It was not asked for.
     NotAsked,
     /// It could not be made.
@@ -87,7 +87,7 @@ pub struct HashReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberHash {
     /// Whose member.
-    pub place: Place,
+    pub place: Side,
     /// Its id, hexadecimal.
     pub member: String,
     /// The etcd that it runs.
@@ -98,7 +98,7 @@ pub struct MemberHash {
     pub compact_revision: i64,
 }
 
-impl HashSeen {
+impl HashComparison {
     pub(super) fn failed(error: &VerifyError) -> Self {
         let source = std::error::Error::source(error).map(|source| format!(": {source}"));
         Self::Failed {
@@ -136,7 +136,7 @@ impl HashReport {
     /// Whether every member that can be named has answered: through a link, the home's cannot be
     /// named one by one.
     fn is_whole(&self) -> bool {
-        let standby = self.members.iter().filter(|m| m.place == Place::Standby);
+        let standby = self.members.iter().filter(|m| m.place == Side::Standby);
         self.silent.is_empty() && standby.count() as u64 >= self.standby_members
     }
 
@@ -144,9 +144,9 @@ impl HashReport {
         let asked = |place| self.members.iter().filter(|m| m.place == place).count();
         let of = format!(
             "{} of {} members of the home, {} of {} of the standby",
-            asked(Place::Home),
+            asked(Side::Home),
             self.home_members,
-            asked(Place::Standby),
+            asked(Side::Standby),
             self.standby_members,
         );
         let verdict = self.verdict.told(&self.members);
@@ -172,7 +172,7 @@ pub async fn prove(
     standby: &Cluster,
     members: &HashMembers,
     patience: Duration,
-    progress: Watcher<'_>,
+    progress: OnProgress<'_>,
 ) -> Result<HashReport, VerifyError> {
     let mut attempt = 1;
     loop {
@@ -192,7 +192,7 @@ pub async fn prove(
 fn is_worth_another(error: &VerifyError) -> bool {
     match error {
         VerifyError::Compacted { .. } => true,
-        VerifyError::Call { source, .. } => source.fate != Fate::Refused,
+        VerifyError::Call { source, .. } => source.outcome != Outcome::Rejected,
         VerifyError::StandbyAhead { .. }
         | VerifyError::StandbyBehind { .. }
         | VerifyError::NoCheckpoint { .. }
@@ -205,7 +205,7 @@ async fn prove_once(
     standby: &Cluster,
     members: &HashMembers,
     patience: Duration,
-    progress: Watcher<'_>,
+    progress: OnProgress<'_>,
 ) -> Result<HashReport, VerifyError> {
     let tell = |step: String| progress(Progress::Hash(step));
     let Pin { compact, hash: at } = guard::write(home).await?;
@@ -216,15 +216,15 @@ async fn prove_once(
     guard::check(home, standby, at).await?;
     tell(format!("both are compacted at revision {compact}"));
     tokio::try_join!(
-        compact_at(Place::Home, home, compact),
-        compact_at(Place::Standby, standby, compact)
+        compact_at(Side::Home, home, compact),
+        compact_at(Side::Standby, standby, compact)
     )?;
     let pin = Pin { compact, hash: at };
     let mut hashes = Vec::new();
     let mut silent = Vec::new();
     for (place, clusters) in [
-        (Place::Home, &members.home),
-        (Place::Standby, &members.standby),
+        (Side::Home, &members.home),
+        (Side::Standby, &members.standby),
     ] {
         for cluster in clusters {
             match ask(place, cluster, pin, patience).await {
@@ -249,8 +249,8 @@ async fn report(
     silent: Vec<String>,
 ) -> Result<HashReport, VerifyError> {
     let at = pin.hash;
-    let (home_members, home_command) = command(Place::Home, home, at).await?;
-    let (standby_members, standby_command) = command(Place::Standby, standby, at).await?;
+    let (home_members, home_command) = command(Side::Home, home, at).await?;
+    let (standby_members, standby_command) = command(Side::Standby, standby, at).await?;
     Ok(HashReport {
         revision: at.get(),
         compacted: pin.compact.get(),
@@ -266,7 +266,7 @@ async fn report(
     })
 }
 
-async fn compact_at(place: Place, cluster: &Cluster, at: Revision) -> Result<(), VerifyError> {
+async fn compact_at(place: Side, cluster: &Cluster, at: Revision) -> Result<(), VerifyError> {
     match cluster.compact(at, true).await {
         Ok(_) => Ok(()),
         // At this revision already, or later: the members' answers will tell.
@@ -277,7 +277,7 @@ async fn compact_at(place: Place, cluster: &Cluster, at: Revision) -> Result<(),
 
 /// A member's hash, as soon as it has compacted.
 async fn ask(
-    place: Place,
+    place: Side,
     member: &Cluster,
     pin: Pin,
     patience: Duration,
@@ -292,7 +292,7 @@ async fn ask(
                 let status = status.map_err(|e| VerifyError::call(place, "ask its version", e))?;
                 return Ok(MemberHash {
                     place,
-                    member: format!("{:x}", told.facts.member_id),
+                    member: format!("{:x}", told.header.member_id),
                     version: status.version,
                     hash: told.hash,
                     compact_revision: told.compact_revision.get(),
@@ -315,7 +315,7 @@ async fn ask(
     }
 }
 
-fn gone_or_failed(place: Place, at: Revision, what: &'static str, error: CallError) -> VerifyError {
+fn gone_or_failed(place: Side, at: Revision, what: &'static str, error: CallError) -> VerifyError {
     if is_compacted(&error) {
         VerifyError::compacted(place, at)
     } else {
@@ -326,15 +326,15 @@ fn gone_or_failed(place: Place, at: Revision, what: &'static str, error: CallErr
 fn silence(cluster: &Cluster, error: &VerifyError) -> String {
     let endpoints = cluster.home().describe().endpoints;
     let urls: Vec<String> = endpoints.into_iter().map(|e| e.url).collect();
-    match HashSeen::failed(error) {
-        HashSeen::Failed { reason } => format!("{}: {reason}", urls.join(",")),
-        HashSeen::NotAsked | HashSeen::Compared(_) => unreachable!("an error is a failure"),
+    match HashComparison::failed(error) {
+        HashComparison::Failed { reason } => format!("{}: {reason}", urls.join(",")),
+        HashComparison::NotAsked | HashComparison::Compared(_) => unreachable!("an error is a failure"),
     }
 }
 
 /// How many members there are, and what to type, where they can be reached.
 async fn command(
-    place: Place,
+    place: Side,
     cluster: &Cluster,
     at: Revision,
 ) -> Result<(u64, Option<String>), VerifyError> {

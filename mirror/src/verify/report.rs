@@ -8,7 +8,7 @@ use std::fmt;
 use meridian_keyspace::{Record, Revision};
 use serde::{Deserialize, Serialize};
 
-use super::{drift::AuthSeen, hashkv::HashSeen};
+use super::{drift::AuthComparison, hashkv::HashComparison};
 use crate::status::VerifyVerdict;
 
 /// One verification.
@@ -33,9 +33,9 @@ pub struct Report {
     /// The first of them, in key order.
     pub differences: Vec<Difference>,
     /// Users, roles and permissions.
-    pub auth: AuthSeen,
+    pub auth: AuthComparison,
     /// The proof by etcd's own hash, if it was asked for.
-    pub hashkv: HashSeen,
+    pub hashkv: HashComparison,
     /// How often it began again because history was compacted meanwhile.
     pub began_again: u32,
     /// How long it took.

@@ -10,7 +10,7 @@ use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::Backoff;
 use tokio::time::Instant;
 
-use super::{Options, Place, Subject, VerifyError};
+use super::{Options, Side, Subject, VerifyError};
 use crate::{
     logical::{Checkpoint, Phase},
     reserved,
@@ -42,12 +42,12 @@ impl Revisions {
     ) -> Result<Self, VerifyError> {
         let (at_home, at_standby) = match subject {
             Subject::Parity => {
-                let newest = newest(Place::Standby, standby).await?;
+                let newest = newest(Side::Standby, standby).await?;
                 (newest, newest)
             }
             Subject::Logical { name, rules: _ } => checkpoint(standby, name).await?,
         };
-        let home_newest = newest(Place::Home, home).await?;
+        let home_newest = newest(Side::Home, home).await?;
         if at_home > home_newest {
             return Err(VerifyError::StandbyAhead {
                 standby: at_home,
@@ -81,7 +81,7 @@ impl Revisions {
             if now.home > self.home && now.standby > self.standby {
                 return Ok(now);
             }
-            if since.elapsed() >= options.patience {
+            if since.elapsed() >= options.timeout {
                 return Err(VerifyError::StandbyBehind {
                     standby: now.standby,
                     wanted: self.standby.next(),
@@ -102,7 +102,7 @@ pub(super) async fn reach(
     let since = Instant::now();
     let mut backoff = Backoff::new(LOOK_PAUSE.0, LOOK_PAUSE.1);
     loop {
-        let now = newest(Place::Standby, standby).await?;
+        let now = newest(Side::Standby, standby).await?;
         if now >= wanted {
             return Ok(());
         }
@@ -118,7 +118,7 @@ pub(super) async fn reach(
 }
 
 /// A cluster's linearizable revision.
-async fn newest(place: Place, cluster: &Cluster) -> Result<Revision, VerifyError> {
+async fn newest(place: Side, cluster: &Cluster) -> Result<Revision, VerifyError> {
     match cluster.get(reserved::GUARD).await {
         Ok((facts, _)) => Ok(facts.revision),
         Err(error) => Err(VerifyError::call(place, "read its revision", error)),
@@ -138,7 +138,7 @@ async fn checkpoint(standby: &Cluster, name: &str) -> Result<(Revision, Revision
     loop {
         let read = standby.get(&key).await;
         let (_, record) =
-            read.map_err(|e| VerifyError::call(Place::Standby, "read the checkpoint", e))?;
+            read.map_err(|e| VerifyError::call(Side::Standby, "read the checkpoint", e))?;
         let record = record.ok_or_else(|| without("the standby has no checkpoint of this name"))?;
         let told = Checkpoint::read(&record).map_err(|error| without(&error.to_string()))?;
         match told.phase {

@@ -7,7 +7,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use meridian_home::{
-    CallError, Fate,
+    CallError, Outcome,
     cluster::{Cluster, KeyScan, is_compacted},
 };
 use meridian_keyspace::{Record, Revision};
@@ -15,7 +15,7 @@ use meridian_runtime::Backoff;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    Place, VerifyError,
+    Side, VerifyError,
     compare::Chunk,
     keys::{Section, Subject, range_of},
 };
@@ -44,8 +44,8 @@ impl<'a> Walk<'a> {
         Self {
             subject,
             section,
-            home: Reader::new(Place::Home, home, &section.home, home_at),
-            standby: Reader::new(Place::Standby, standby, &section.standby, standby_at),
+            home: Reader::new(Side::Home, home, &section.home, home_at),
+            standby: Reader::new(Side::Standby, standby, &section.standby, standby_at),
         }
     }
 
@@ -73,7 +73,7 @@ impl<'a> Walk<'a> {
 
 /// One side of it.
 struct Reader {
-    place: Place,
+    place: Side,
     scan: KeyScan,
     prefix_len: usize,
     at: Revision,
@@ -83,7 +83,7 @@ struct Reader {
 }
 
 impl Reader {
-    fn new(place: Place, cluster: &Cluster, prefix: &[u8], at: Revision) -> Self {
+    fn new(place: Side, cluster: &Cluster, prefix: &[u8], at: Revision) -> Self {
         Self {
             place,
             scan: cluster.scan(&range_of(prefix), at),
@@ -125,12 +125,12 @@ impl Reader {
             let error = match timeout_at(until, self.scan.next_page()).await {
                 Ok(Ok(page)) => return Ok(page),
                 Ok(Err(error)) => error,
-                Err(_) => CallError::deadline_passed(Fate::Unknown),
+                Err(_) => CallError::deadline_exceeded(Outcome::Unknown),
             };
             if is_compacted(&error) {
                 return Err(VerifyError::compacted(self.place, self.at));
             }
-            let is_final = error.fate == Fate::Refused && !is_passing(&error);
+            let is_final = error.outcome == Outcome::Rejected && !is_passing(&error);
             if is_final || Instant::now() >= until {
                 return Err(VerifyError::call(self.place, "read its keys", error));
             }

@@ -41,13 +41,13 @@ async fn a_gibibyte_is_fetched_in_little_memory() {
     let at = calls.cluster.get(b"x").await.unwrap().0.revision;
     let members = members(1);
     let mut wanted = wanted(dir.path(), &release, &members);
-    let here = wanted.here.take();
+    let here = wanted.local.take();
     let began = Instant::now();
     let done = bootstrap(wanted.clone(), &calls.cluster).await.unwrap();
     let (took, size) = (began.elapsed(), done.ready.size);
     let rate = size as f64 / took.as_secs_f64() / 1e6;
     eprintln!("fetched {size} bytes, held and hashed, in {took:?}: {rate:.0} MB/s");
-    wanted.here = here;
+    wanted.local = here;
     let began = Instant::now();
     bootstrap(wanted, &calls.cluster).await.unwrap();
     eprintln!(

@@ -1,6 +1,6 @@
 //! What is there already: data directories, files, other processes, earlier runs.
 
-use meridian_home::Presented;
+use meridian_home::VirtualCluster;
 
 use super::*;
 
@@ -26,7 +26,7 @@ async fn what_is_not_ours_is_refused_by_name_and_left_alone() {
     let plan = wanted().plan(&calls.cluster).await.unwrap();
     let refused = wanted().plan(&calls.cluster).await.err().unwrap();
     assert!(matches!(refused, BootstrapError::Busy(_)), "{refused:?}");
-    plan.run(&Straight(calls.cluster.clone()), &Told)
+    plan.run(&DirectSnapshots(calls.cluster.clone()), &Told)
         .await
         .unwrap();
     // The same once more: it is done, and tells what is left to do.
@@ -52,8 +52,8 @@ async fn without_a_directory_the_commands_are_told_and_work() {
         let leases = fill(&home, &calls).await;
         let at = calls.cluster.get(b"x").await.unwrap().0.revision;
         let members = members(3);
-        let wanted = Wanted {
-            here: None,
+        let wanted = BootstrapOptions {
+            local: None,
             ..wanted(dir.path(), &release, &members)
         };
         let done = bootstrap(wanted, &calls.cluster).await.unwrap();
@@ -104,9 +104,9 @@ async fn members_on_several_machines_begin_from_one_file() {
     let (dir, home, calls) = begun(&release).await;
     home.ctl(&["put", "k", "v"]);
     let members = members(2);
-    let on = |machine: &str, fetch| Wanted {
+    let on = |machine: &str, fetch| BootstrapOptions {
         file: dir.path().join(machine).join("home.db"),
-        here: Some(Here {
+        local: Some(LocalMembers {
             data_dir: dir.path().join(machine),
             only: vec![members[0].name.clone()],
         }),
@@ -116,14 +116,14 @@ async fn members_on_several_machines_begin_from_one_file() {
     for machine in ["one", "two"] {
         std::fs::create_dir(dir.path().join(machine)).unwrap();
     }
-    let refused = bootstrap(on("one", Fetch::Needed), &calls.cluster).await;
+    let refused = bootstrap(on("one", Fetch::IfNeeded), &calls.cluster).await;
     assert!(
-        matches!(refused, Err(BootstrapError::Part(_))),
+        matches!(refused, Err(BootstrapError::PartialRestore(_))),
         "{refused:?}"
     );
-    let whole = Wanted {
-        here: None,
-        ..on("one", Fetch::Needed)
+    let whole = BootstrapOptions {
+        local: None,
+        ..on("one", Fetch::IfNeeded)
     };
     let fetched = bootstrap(whole, &calls.cluster).await.unwrap();
     home.ctl(&["put", "k", "later"]);
@@ -134,7 +134,7 @@ async fn members_on_several_machines_begin_from_one_file() {
     assert_eq!(done.restored.len(), 1);
     // A copy that is not whole is none.
     std::fs::write(dir.path().join("cut.db"), b"x").unwrap();
-    let cut = Wanted {
+    let cut = BootstrapOptions {
         file: dir.path().join("cut.db"),
         ..on("one", Fetch::Copied)
     };
@@ -157,7 +157,7 @@ async fn a_home_is_no_standby_of_its_own_whichever_member_is_named() {
     home.ctl(&["put", "k", "v"]);
     let one = &calls.members[0];
     // A home that has moved goes by the cluster id of the one before it.
-    let moved = Presented::new(one.home().clone());
+    let moved = VirtualCluster::new(one.home().clone());
     moved.set_cluster_id(7);
     for source in [source(one), source(&Cluster::new(Arc::new(moved), None))] {
         for member in &calls.members {
@@ -166,7 +166,7 @@ async fn a_home_is_no_standby_of_its_own_whichever_member_is_named() {
                 members: vec![member.clone()],
             };
             let refused = check(&source, &itself).await;
-            assert!(matches!(refused, Err(Refusal::Same { .. })), "{refused:?}");
+            assert!(matches!(refused, Err(CheckError::SameCluster { .. })), "{refused:?}");
         }
     }
     calls.stop().await;

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use meridian_mirror::bootstrap::{Broken, Download, Rest, Snapshots};
+use meridian_mirror::bootstrap::{DownloadError, Download, ResumePoint, SnapshotSource};
 
 use super::*;
 
@@ -19,8 +19,8 @@ struct Cutting {
 }
 
 #[async_trait::async_trait]
-impl Snapshots for Cutting {
-    async fn open(&self, rest: Option<Rest>) -> Result<Download, Broken> {
+impl SnapshotSource for Cutting {
+    async fn open(&self, rest: Option<ResumePoint>) -> Result<Download, DownloadError> {
         let opened = self.opened.fetch_add(1, Ordering::Relaxed);
         let id = 1 + (opened >= self.forgets_after) as u64;
         let offset = rest
@@ -30,7 +30,7 @@ impl Snapshots for Cutting {
         let to = self.whole.len().min(from + self.bytes_each);
         self.sent.fetch_add((to - from) as u64, Ordering::Relaxed);
         let part = self.whole.slice(from..to);
-        let parts: Vec<Result<Bytes, Broken>> = part
+        let parts: Vec<Result<Bytes, DownloadError>> = part
             .chunks(10_000)
             .map(|chunk| Ok(Bytes::copy_from_slice(chunk)))
             .collect();
@@ -70,7 +70,7 @@ impl World {
         })
     }
 
-    async fn run(&self, snapshots: &Cutting) -> Result<Done, BootstrapError> {
+    async fn run(&self, snapshots: &Cutting) -> Result<Bootstrapped, BootstrapError> {
         let wanted = wanted(self.dir.path(), &self.release, &members(1));
         let plan = wanted.plan(&self.calls.cluster).await?;
         plan.run(snapshots, &Told).await
@@ -135,11 +135,11 @@ async fn damaged_bytes_are_not_restored() {
 struct Ending<'a>(&'a Cutting, usize);
 
 #[async_trait::async_trait]
-impl Snapshots for Ending<'_> {
-    async fn open(&self, rest: Option<Rest>) -> Result<Download, Broken> {
+impl SnapshotSource for Ending<'_> {
+    async fn open(&self, rest: Option<ResumePoint>) -> Result<Download, DownloadError> {
         match self.0.opened.load(Ordering::Relaxed) < self.1 {
             true => self.0.open(rest).await,
-            false => Err(Broken::Refused("it is enough".to_owned())),
+            false => Err(DownloadError::Refused("it is enough".to_owned())),
         }
     }
 }
@@ -199,10 +199,10 @@ async fn an_interrupted_download_is_not_resumed_after_the_home_has_moved() {
         .run(&Ending(&snapshots, 1), &Told)
         .await
         .unwrap_err();
-    assert!(plan().await.goes_on.is_some());
+    assert!(plan().await.resume_note.is_some());
     world
         .home
         .ctl(&["put", "meridian/v1/topology", r#"{"epoch":2}"#]);
-    assert!(plan().await.goes_on.is_none());
+    assert!(plan().await.resume_note.is_none());
     world.calls.stop().await;
 }

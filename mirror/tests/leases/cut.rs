@@ -8,7 +8,7 @@ use std::sync::{
 
 use async_trait::async_trait;
 use meridian_home::{
-    Call, CallError, Commits, Description, Facts, Fate, FollowError, Home, RangeChanges, Replies,
+    Call, CallError, Commits, HomeStatus, ResponseHeader, Outcome, WatchError, Home, RangeChanges, Replies,
     Reply, Snapshot, StreamCall, cluster::Cluster,
 };
 use meridian_keyspace::{KeyRange, Revision};
@@ -54,12 +54,12 @@ pub(super) fn away(home: &Arc<dyn Home>, left: Arc<AtomicU32>) -> Cluster {
 
 fn gone() -> CallError {
     // A refusal, so that nobody tries again.
-    CallError::new(Code::Internal, "cut", Fate::Refused)
+    CallError::new(Code::Internal, "cut", Outcome::Rejected)
 }
 
 #[async_trait]
 impl Home for Cut {
-    fn describe(&self) -> Description {
+    fn describe(&self) -> HomeStatus {
         self.home.describe()
     }
 
@@ -90,7 +90,7 @@ impl Home for Cut {
         self.home.stream(call).await
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
         self.home.read_index().await
     }
 
@@ -98,16 +98,16 @@ impl Home for Cut {
         self.home.snapshot().await
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
+    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
         self.home.follow(from).await
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         range: KeyRange,
         from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
-        self.home.follow_range(range, from).await
+    ) -> Result<RangeChanges, WatchError> {
+        self.home.watch_range(range, from).await
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use meridian_keyspace::LeaseId;
-use meridian_mirror::leases::{COPY_MARKER, LeaseKeeper, MARKER, hold_of_marker};
+use meridian_mirror::leases::{LOGICAL_MARKER, LeaseKeeper, MARKER, hold_of_marker};
 use meridian_runtime::TaskGroup;
 
 use super::clusters::{LIMIT, Served, binaries, eventually, put};
@@ -190,7 +190,7 @@ async fn leases_of_those_who_write_to_a_standby_themselves_are_theirs_again() {
         keeper.held() == 2
     })
     .await;
-    keeper.leave_to_others();
+    keeper.mark_diverged();
     eventually("the lock of a client that is gone is free", async || {
         !standby.has("lock").await
     })
@@ -230,7 +230,7 @@ async fn a_logical_mirror_leaves_the_leases_of_others_alone() {
             None,
             "it is no standby by it"
         );
-        let marker = standby.granted(COPY_MARKER.get()).await.unwrap();
+        let marker = standby.granted(LOGICAL_MARKER.get()).await.unwrap();
         assert_eq!(hold_of_marker(marker).seconds(), 100);
         assert!(tasks.stop(LIMIT).await.is_clean());
     }

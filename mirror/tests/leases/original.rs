@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use meridian_keyspace::{KeyRange, LeaseId};
 use meridian_mirror::{
     leases::{Hold, LeaseKeeper, MARKER, marker_ttl},
-    promote::{self, Part, PromoteOptions},
+    promote::{self, LogicalScope, PromoteOptions},
 };
 use meridian_runtime::TaskGroup;
 use tokio::sync::watch;
@@ -32,7 +32,7 @@ async fn leases_that_have_their_own_time_are_kept_until_the_last_has() {
     let each = standbys().await.into_iter().map(async |standby| {
         for part in [
             None,
-            Some(Part {
+            Some(LogicalScope {
                 mirror: "one".to_owned(),
                 within: vec![all.clone()],
             }),
@@ -49,7 +49,7 @@ async fn leases_that_have_their_own_time_are_kept_until_the_last_has() {
             let (open, until) = watch::channel(false);
             let slow = cut::held(&standby.home, r#""stage":"done""#, until);
             let options = PromoteOptions {
-                part,
+                logical: part,
                 ..PromoteOptions::default()
             };
             let waiting = async {
@@ -120,7 +120,7 @@ async fn a_lease_that_was_granted_anew_meanwhile_gets_its_new_time() {
         assert!(tasks.stop(LIMIT).await.is_clean());
         let promoted = run(&standby.cluster).await.unwrap();
         assert_eq!(
-            (promoted.leases, promoted.keys, promoted.leases_left),
+            (promoted.leases, promoted.keys, promoted.leases_skipped),
             (2, 2, 0)
         );
         assert_eq!(

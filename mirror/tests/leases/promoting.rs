@@ -7,11 +7,11 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use meridian_home::cluster::{Cluster, Expect, FoldOp, RangeRead, Step as Guarded};
+use meridian_home::cluster::{Cluster, ExpectedKey, WriteOp, RangeRead, Step as Guarded};
 use meridian_keyspace::{KeyRange, LeaseId, Revision};
 use meridian_mirror::{
-    leases::{COPY_MARKER, Hold, LeaseKeeper, MARKER, marker_ttl},
-    promote::{self, Part, Progress, PromoteError, PromoteOptions, Promoted, Step},
+    leases::{LOGICAL_MARKER, Hold, LeaseKeeper, MARKER, marker_ttl},
+    promote::{self, LogicalScope, Progress, PromoteError, PromoteOptions, Promoted, Step},
     reserved,
 };
 use meridian_revlog::topology::{KEY, Topology};
@@ -51,7 +51,7 @@ async fn run_part(
     within: &[KeyRange],
 ) -> Result<Promoted, PromoteError> {
     let options = PromoteOptions {
-        part: Some(Part {
+        logical: Some(LogicalScope {
             mirror: mirror.to_owned(),
             within: within.to_vec(),
         }),
@@ -121,9 +121,9 @@ async fn leases_get_their_original_time_and_keys_keep_them() {
         let told = Promoted {
             leases: 4,
             keys: 4,
-            keys_left: 0,
-            leases_left: 1,
-            has_moved: false,
+            keys_skipped: 0,
+            leases_skipped: 1,
+            topology_removed: false,
         };
         assert_eq!(promoted, told);
         assert_promoted(&standby).await;
@@ -137,7 +137,7 @@ async fn leases_get_their_original_time_and_keys_keep_them() {
         );
         // Once more: there is nothing to promote.
         let again = run(&standby.cluster).await;
-        assert!(matches!(again, Err(PromoteError::Already)), "{again:?}");
+        assert!(matches!(again, Err(PromoteError::AlreadyPromoted)), "{again:?}");
         assert_promoted(&standby).await;
         // Nor is it mirrored to.
         let tasks = TaskGroup::root("mirror");
@@ -161,7 +161,7 @@ async fn a_promotion_that_is_cut_off_anywhere_goes_on_when_run_again() {
                 break;
             }
             match run(&standby.cluster).await {
-                Ok(_) | Err(PromoteError::Already) => assert_promoted(&standby).await,
+                Ok(_) | Err(PromoteError::AlreadyPromoted) => assert_promoted(&standby).await,
                 Err(error) => panic!("cut after {calls} calls: {error}"),
             }
             for lease in 1..=4 {
@@ -194,7 +194,7 @@ async fn a_key_that_someone_writes_meanwhile_stays_as_it_was_written() {
         standby.put("a", "a client's", 30).await;
         standby.delete("c").await;
         let promoted = run(&standby.cluster).await.unwrap();
-        assert_eq!((promoted.keys, promoted.keys_left), (2, 2));
+        assert_eq!((promoted.keys, promoted.keys_skipped), (2, 2));
         assert_eq!(standby.granted(30).await, Some(500));
         let mut left = expected();
         left[0] = ("a".into(), "a client's".into(), 30);
@@ -289,13 +289,13 @@ async fn what_the_mirror_had_sent_is_refused_after_it() {
 /// A mirror's transaction that deletes a key, behind the guard as written then.
 fn sent(guard: Revision) -> Guarded {
     Guarded {
-        expect: vec![Expect {
+        expect: vec![ExpectedKey {
             key: reserved::GUARD.into(),
             mod_revision: guard,
             version: None,
             value: None,
         }],
-        ops: vec![FoldOp::Delete {
+        ops: vec![WriteOp::Delete {
             key: b"plain".as_slice().into(),
         }],
     }
@@ -327,7 +327,7 @@ async fn a_logical_mirrors_leases_are_told_from_others_by_their_keys() {
             KeyRange::from_wire(b"d", &[]),
         ];
         let promoted = run_part(&standby.cluster, "one", &within).await.unwrap();
-        assert_eq!((promoted.leases, promoted.leases_left), (2, 2));
+        assert_eq!((promoted.leases, promoted.leases_skipped), (2, 2));
         for (lease, ttl) in [(1, 100 + HOLD), (2, 100), (3, 100), (4, 100 + HOLD)] {
             assert_eq!(standby.granted(lease).await, Some(ttl), "lease {lease}");
         }
@@ -372,15 +372,15 @@ async fn a_lease_without_a_hold_keeps_its_time_and_a_cluster_may_be_promoted_aga
         standby.grant(9, 2 * HOLD).await;
         standby.put("own", "o", 9).await;
         let options = PromoteOptions {
-            unheld: [(LeaseId::new(9), 2 * HOLD)].into(),
+            without_hold: [(LeaseId::new(9), 2 * HOLD)].into(),
             ..PromoteOptions::default()
         };
         let promoted = promote::run(&standby.cluster, &options, &|_| {}).await;
-        assert_eq!(promoted.unwrap().leases_left, 1);
+        assert_eq!(promoted.unwrap().leases_skipped, 1);
         assert_eq!(standby.granted(9).await, Some(2 * HOLD));
         let again = run(&standby.cluster).await;
-        assert!(matches!(again, Err(PromoteError::Already)), "{again:?}");
-        promote::forget(&standby.cluster).await.unwrap();
+        assert!(matches!(again, Err(PromoteError::AlreadyPromoted)), "{again:?}");
+        promote::clear_completed(&standby.cluster).await.unwrap();
         let (_, note) = standby.cluster.get(reserved::PROMOTION).await.unwrap();
         assert_eq!(note, None);
         let again = run(&standby.cluster).await;
@@ -390,7 +390,7 @@ async fn a_lease_without_a_hold_keeps_its_time_and_a_cluster_may_be_promoted_aga
             .await;
         let again = run(&standby.cluster).await.unwrap();
         // The first promotion gave the others 100 s, which no hold is on.
-        assert_eq!((again.leases, again.leases_left), (1, 4));
+        assert_eq!((again.leases, again.leases_skipped), (1, 4));
         assert_eq!(standby.granted(9).await, Some(HOLD));
     }
 }
@@ -422,7 +422,7 @@ async fn a_logical_mirror_is_promoted_beside_others_that_go_on() {
     // The other keeps its leases, and is granted new ones.
     two.ensure(&[LeaseId::new(3)]).await.unwrap();
     assert_eq!(standby.granted(3).await, Some(700));
-    assert!(standby.lease(COPY_MARKER.get()).await.is_some() && !two.was_promoted());
+    assert!(standby.lease(LOGICAL_MARKER.get()).await.is_some() && !two.was_promoted());
     let promoted = run_part(&standby.cluster, "two", &within("b/", "b0")).await;
     assert_eq!(promoted.unwrap().leases, 1);
     assert_eq!(
@@ -430,7 +430,7 @@ async fn a_logical_mirror_is_promoted_beside_others_that_go_on() {
         (Some(100), Some(100))
     );
     assert_eq!(
-        standby.lease(COPY_MARKER.get()).await,
+        standby.lease(LOGICAL_MARKER.get()).await,
         None,
         "nobody needs it"
     );
@@ -443,7 +443,7 @@ async fn the_record_of_where_the_home_was_goes_with_a_standbys_promotion_alone()
     let record = String::from_utf8(home.to_bytes()).unwrap();
     let key = std::str::from_utf8(KEY).unwrap();
     let site = PromoteOptions {
-        is_shut: true,
+        is_fenced: true,
         ..PromoteOptions::default()
     };
     for (options, goes) in [(PromoteOptions::default(), true), (site, false)] {
@@ -451,7 +451,7 @@ async fn the_record_of_where_the_home_was_goes_with_a_standbys_promotion_alone()
         mirrored(&standby).await;
         standby.put(key, &record, 0).await;
         let promoted = promote::run(&standby.cluster, &options, &|_| {}).await;
-        assert_eq!(promoted.unwrap().has_moved, goes);
+        assert_eq!(promoted.unwrap().topology_removed, goes);
         assert_eq!(standby.has(key).await, !goes);
     }
     let standby = Served::embedded().await;

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use meridian_home::cluster::{FoldOp, Step};
+use meridian_home::cluster::{WriteOp, Step};
 use meridian_mirror::{
-    leases::{COPY_MARKER, Hold, marker_ttl},
+    leases::{LOGICAL_MARKER, Hold, marker_ttl},
     logical::LogicalConfig,
     status::State,
 };
@@ -193,7 +193,7 @@ async fn a_standby_that_was_away_for_longer_than_leases_are_held_is_compared() {
     world.home.put("app/1", "v").await;
     mirror.shows(State::Waiting).await;
     // As when its lease ends there.
-    let gone = FoldOp::Delete {
+    let gone = WriteOp::Delete {
         key: "copy/0".into(),
     };
     let step = Step {
@@ -219,7 +219,7 @@ async fn the_hold_that_leases_were_granted_with_counts_not_a_longer_one_that_is_
     let marked = world
         .standby
         .cluster
-        .lease_grant(COPY_MARKER, marker_ttl(hold));
+        .lease_grant(LOGICAL_MARKER, marker_ttl(hold));
     marked.await.unwrap();
     let rules = rules(&[("app/", "copy/")], &[]);
     let mirror = world.mirror("one", rules.clone());

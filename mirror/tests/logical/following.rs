@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meridian_home::cluster::FoldOp;
+use meridian_home::cluster::WriteOp;
 use meridian_keyspace::LeaseId;
 
 use super::{
@@ -14,7 +14,7 @@ use super::{
 async fn act(home: &Side, step: usize) {
     let key = |n: usize| format!("{}/{}", ["app", "other"][n % 2], n % 23);
     let value = vec![b'v'; fastrand::usize(0..200)];
-    let mut ops: Vec<FoldOp> = vec![];
+    let mut ops: Vec<WriteOp> = vec![];
     for n in 0..fastrand::usize(1..12) {
         let key = key(step + 7 * n);
         if ops.iter().any(|op| op.key() == key.as_bytes()) {
@@ -120,7 +120,7 @@ async fn a_revision_larger_than_a_request_is_cut_and_all_of_it_arrives() {
         world.home.put("largest", &"v".repeat(1_400_000)).await;
         world.equal(&mirror, &rules, &[]).await;
         // One request at the home, 28,000 events here.
-        let all = FoldOp::DeleteRange {
+        let all = WriteOp::DeleteRange {
             key: "k".into(),
             end: "l".into(),
         };

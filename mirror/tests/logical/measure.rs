@@ -57,7 +57,7 @@ async fn revisions_per_second_by_size_of_the_fold() {
             let start = Instant::now();
             let source = Source {
                 trust: meridian_revlog::topology::Trust::insecure(),
-                feed: Arc::new(Recorded(commits.clone())),
+                log: Arc::new(Recorded(commits.clone())),
                 ..world.source()
             };
             let mirror = world.mirror_from(config, source);
@@ -78,7 +78,7 @@ async fn revisions_per_second_by_size_of_the_fold() {
 /// The home's whole log.
 async fn recorded(world: &World) -> Vec<Commit> {
     let now = world.home.revision().await;
-    let mut log = world.source().feed.follow(Revision::new(2)).await.unwrap();
+    let mut log = world.source().log.follow(Revision::new(2)).await.unwrap();
     let mut commits: Vec<Commit> = vec![];
     while commits.last().is_none_or(|last| last.revision < now) {
         commits.extend(log.next().await.unwrap().unwrap());

@@ -4,7 +4,7 @@ use meridian_keyspace::{KeyRange, LeaseId};
 use meridian_mirror::{
     Mirror, MirrorConfig, MirrorMode, Source, Standby,
     logical::{self, LogicalConfig, LogicalError, Rules},
-    promote::{self, Part, PromoteOptions},
+    promote::{self, LogicalScope, PromoteOptions},
     reserved,
     status::State,
 };
@@ -15,7 +15,7 @@ use super::world::{HOLD, LIMIT, Side, World, eventually, put_with, rules};
 /// Promotes what mirror `one` copied to `b/`.
 async fn promote_copy(world: &World) {
     let options = PromoteOptions {
-        part: Some(Part {
+        logical: Some(LogicalScope {
             mirror: "one".to_owned(),
             within: vec![KeyRange::from_wire(b"b/", b"b0")],
         }),

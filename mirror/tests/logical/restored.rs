@@ -73,7 +73,7 @@ async fn after_a_failover_with_a_loss_the_standby_is_compared() {
     let first = Topology::first("us", Revision::new(2), 1, BTreeMap::new());
     let world = fallen_back(&rules, Some(&first)).await;
     // The next home took over at the revision after the backup's last.
-    let next = first.succeeded("eu", Revision::new(8), true);
+    let next = first.successor("eu", Revision::new(8), true);
     tell(&world.home, &next).await;
     let mirror = world.mirror("one", rules.clone());
     world.equal(&mirror, &rules, &[]).await;

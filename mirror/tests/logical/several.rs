@@ -5,7 +5,7 @@ use std::time::Duration;
 use meridian_keyspace::LeaseId;
 use meridian_mirror::{
     Mirror, MirrorConfig, MirrorMode,
-    leases::COPY_MARKER,
+    leases::LOGICAL_MARKER,
     logical::{self, LogicalError},
     reserved,
     status::State,
@@ -144,7 +144,7 @@ async fn a_cluster_is_not_mirrored_into_itself() {
     for binary in binaries() {
         let mut world = World::start(&binary, 1).await;
         world.standby.cluster = world.home.cluster.clone();
-        let (lease, marker) = (LeaseId::new(7), COPY_MARKER);
+        let (lease, marker) = (LeaseId::new(7), LOGICAL_MARKER);
         world.home.cluster.lease_grant(lease, 3).await.unwrap();
         world.home.write(vec![put_with("a/1", b"v", 7)]).await;
         let tasks = TaskGroup::root("mirror");

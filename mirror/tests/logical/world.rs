@@ -12,8 +12,8 @@ use bytes::Bytes;
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
 use meridian_home::{
-    CallError, FollowError, Home,
-    cluster::{Cluster, FoldOp, RangeRead, Step},
+    CallError, WatchError, Home,
+    cluster::{Cluster, WriteOp, RangeRead, Step},
     embedded::{EmbeddedConfig, EmbeddedHome},
     remote::{RemoteConfig, RemoteHome},
 };
@@ -23,9 +23,9 @@ use meridian_mirror::{
     leases::LeaseKeeper,
     logical::{self, Checkpoint, LogicalConfig, LogicalError, Rule, Rules},
     reserved,
-    status::{Board, Mode, State},
+    status::{StatusTracker, Mode, State},
 };
-use meridian_revlog::{Feed, FeedError, FeedSnapshot};
+use meridian_revlog::{Log, LogError, LogSnapshot};
 use meridian_runtime::TaskGroup;
 use tempfile::TempDir;
 
@@ -47,11 +47,11 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 struct HomeFeed(Arc<dyn Home>);
 
 #[async_trait]
-impl Feed for HomeFeed {
-    async fn snapshot(&self) -> Result<FeedSnapshot, FeedError> {
+impl Log for HomeFeed {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
         let snapshot = self.0.snapshot().await.map_err(failed)?;
-        Ok(FeedSnapshot {
-            revision: snapshot.facts.revision,
+        Ok(LogSnapshot {
+            revision: snapshot.header.revision,
             keys_total: snapshot.keys_total,
             pages: snapshot.pages.map(|page| page.map_err(failed)).boxed(),
         })
@@ -60,10 +60,10 @@ impl Feed for HomeFeed {
     async fn follow(
         &self,
         from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, FeedError>>, FeedError> {
+    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
         let map = |error| match error {
-            FollowError::Compacted { compacted } => FeedError::Compacted { compacted },
-            FollowError::Call(call) => failed(call),
+            WatchError::Compacted { compacted } => LogError::Compacted { compacted },
+            WatchError::Call(call) => failed(call),
         };
         let commits = self.0.follow(from).await.map_err(map)?;
         Ok(commits.map(move |batch| batch.map_err(map)).boxed())
@@ -75,15 +75,15 @@ impl Feed for HomeFeed {
 pub(super) struct Recorded(pub(super) Vec<Commit>);
 
 #[async_trait]
-impl Feed for Recorded {
-    async fn snapshot(&self) -> Result<FeedSnapshot, FeedError> {
-        Err(FeedError::Unavailable("only the log is recorded".into()))
+impl Log for Recorded {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        Err(LogError::Unavailable("only the log is recorded".into()))
     }
 
     async fn follow(
         &self,
         from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, FeedError>>, FeedError> {
+    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
         let rest = self.0.iter().filter(|commit| commit.revision >= from);
         let rest: Vec<Commit> = rest.cloned().collect();
         let batches: Vec<_> = rest.chunks(500).map(|b| Ok(b.to_vec())).collect();
@@ -93,8 +93,8 @@ impl Feed for Recorded {
     }
 }
 
-fn failed(error: CallError) -> FeedError {
-    FeedError::Unavailable(error.message)
+fn failed(error: CallError) -> LogError {
+    LogError::Unavailable(error.message)
 }
 
 /// One cluster.
@@ -176,10 +176,10 @@ impl Side {
     }
 
     /// One Txn; its revision.
-    pub(super) async fn write(&self, ops: Vec<FoldOp>) -> Revision {
+    pub(super) async fn write(&self, ops: Vec<WriteOp>) -> Revision {
         let expect = vec![];
         let stepped = self.cluster.step(&[&Step { expect, ops }]).await.unwrap();
-        stepped.facts.revision
+        stepped.header.revision
     }
 
     pub(super) async fn put(&self, key: &str, value: &str) -> Revision {
@@ -212,7 +212,7 @@ impl Side {
                 ..RangeRead::of(KeyRange::from_wire(&from, &[0]))
             };
             let page = self.cluster.range(read).await.unwrap();
-            at = at.or(Some(page.facts.revision));
+            at = at.or(Some(page.header.revision));
             all.extend(page.records);
             if !page.more {
                 all.retain(|record| !record.key().starts_with(reserved::PREFIX));
@@ -227,20 +227,20 @@ impl Side {
     }
 }
 
-pub(super) fn put(key: &str, value: &[u8]) -> FoldOp {
+pub(super) fn put(key: &str, value: &[u8]) -> WriteOp {
     put_with(key, value, 0)
 }
 
-pub(super) fn put_with(key: &str, value: &[u8], lease: i64) -> FoldOp {
-    FoldOp::Put {
+pub(super) fn put_with(key: &str, value: &[u8], lease: i64) -> WriteOp {
+    WriteOp::Put {
         key: Bytes::copy_from_slice(key.as_bytes()),
         value: Bytes::copy_from_slice(value),
         lease: LeaseId::new(lease),
     }
 }
 
-pub(super) fn delete(key: &str) -> FoldOp {
-    FoldOp::Delete {
+pub(super) fn delete(key: &str) -> WriteOp {
+    WriteOp::Delete {
         key: Bytes::copy_from_slice(key.as_bytes()),
     }
 }
@@ -280,7 +280,7 @@ impl World {
     pub(super) fn source(&self) -> Source {
         Source {
             trust: meridian_revlog::topology::Trust::insecure(),
-            feed: Arc::new(HomeFeed(self.home.cluster.home().clone())),
+            log: Arc::new(HomeFeed(self.home.cluster.home().clone())),
             home: self.home.cluster.clone(),
         }
     }
@@ -305,7 +305,7 @@ impl World {
     }
 
     pub(super) fn mirror_from(&self, config: LogicalConfig, source: Source) -> Mirror {
-        let board = Board::new(config.name.clone(), Mode::Logical);
+        let board = StatusTracker::new(config.name.clone(), Mode::Logical);
         let tasks = TaskGroup::root("mirror");
         let standby = self.target();
         let clusters = (source.home.clone(), standby.cluster.clone());
@@ -362,7 +362,7 @@ impl World {
 
 /// A running mirror; killed when dropped.
 pub(super) struct Mirror {
-    pub(super) board: Board,
+    pub(super) board: StatusTracker,
     tasks: TaskGroup,
     running: tokio::task::JoinHandle<LogicalError>,
 }

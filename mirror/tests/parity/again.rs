@@ -1,31 +1,31 @@
 //! Revisions that write a key twice, as the two kinds of transaction that etcd takes make them.
 
 use bytes::Bytes;
-use meridian_home::cluster::{Cluster, FoldOp, Step};
+use meridian_home::cluster::{Cluster, WriteOp, Step};
 use meridian_keyspace::LeaseId;
 
 use super::{etcd, pair::Pair, stores::are_equal};
 
-fn put(key: &'static str) -> FoldOp {
-    FoldOp::Put {
+fn put(key: &'static str) -> WriteOp {
+    WriteOp::Put {
         key: key.into(),
         value: "v".into(),
         lease: LeaseId::NONE,
     }
 }
 
-fn delete(key: &'static str) -> FoldOp {
-    FoldOp::Delete { key: key.into() }
+fn delete(key: &'static str) -> WriteOp {
+    WriteOp::Delete { key: key.into() }
 }
 
-fn delete_from(key: &'static str) -> FoldOp {
-    FoldOp::DeleteRange {
+fn delete_from(key: &'static str) -> WriteOp {
+    WriteOp::DeleteRange {
         key: key.into(),
         end: Bytes::from_static(b"\0"),
     }
 }
 
-async fn write(home: &Cluster, ops: Vec<FoldOp>) {
+async fn write(home: &Cluster, ops: Vec<WriteOp>) {
     let step = Step {
         expect: Vec::new(),
         ops,

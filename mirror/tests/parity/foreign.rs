@@ -1,7 +1,7 @@
 //! What others write on the standby is found, told in full, and nothing is written after it.
 
 use bytes::Bytes;
-use meridian_home::cluster::{Cluster, FoldOp, Step};
+use meridian_home::cluster::{Cluster, WriteOp, Step};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_mirror::{
     leases::{Hold, MARKER, marker_ttl},
@@ -20,13 +20,13 @@ const WATCHED: std::time::Duration = std::time::Duration::from_secs(8);
 async fn put(cluster: &Cluster, key: &str) -> Revision {
     let step = Step {
         expect: Vec::new(),
-        ops: vec![FoldOp::Put {
+        ops: vec![WriteOp::Put {
             key: Bytes::copy_from_slice(key.as_bytes()),
             value: Bytes::from_static(b"v"),
             lease: LeaseId::NONE,
         }],
     };
-    cluster.step(&[&step]).await.unwrap().facts.revision
+    cluster.step(&[&step]).await.unwrap().header.revision
 }
 
 /// Says DIVERGED, and which revision is foreign, of which key.
@@ -161,7 +161,7 @@ async fn reserved_keys_that_are_removed_at_the_home_are_not_foreign() {
         pair.level(&mirror).await;
         let step = Step {
             expect: Vec::new(),
-            ops: keys.into_iter().map(|key| FoldOp::Delete { key }).collect(),
+            ops: keys.into_iter().map(|key| WriteOp::Delete { key }).collect(),
         };
         pair.home.step(&[&step]).await.unwrap();
         pair.level(&mirror).await;

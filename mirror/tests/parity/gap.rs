@@ -11,7 +11,7 @@ use futures_util::{StreamExt, stream};
 use meridian_home::{Home, cluster::Cluster};
 use meridian_keyspace::{Commit, Revision};
 use meridian_mirror::status::State;
-use meridian_revlog::{Feed, FeedError, FeedSnapshot};
+use meridian_revlog::{Log, LogError, LogSnapshot};
 use tokio::time::timeout;
 
 use super::{
@@ -24,15 +24,15 @@ use super::{
 struct Kept(Vec<Commit>);
 
 #[async_trait]
-impl Feed for Kept {
-    async fn snapshot(&self) -> Result<FeedSnapshot, FeedError> {
-        Err(FeedError::Unavailable("parity takes none".to_owned()))
+impl Log for Kept {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        Err(LogError::Unavailable("parity takes none".to_owned()))
     }
 
     async fn follow(
         &self,
         from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, FeedError>>, FeedError> {
+    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
         let rest = self.0.iter().filter(|commit| commit.revision >= from);
         let rest = Ok(rest.cloned().collect());
         Ok(stream::iter([rest]).chain(stream::pending()).boxed())
@@ -96,16 +96,16 @@ struct Ending {
 }
 
 #[async_trait]
-impl Feed for Ending {
-    async fn snapshot(&self) -> Result<FeedSnapshot, FeedError> {
-        Err(FeedError::Unavailable("parity takes none".to_owned()))
+impl Log for Ending {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        Err(LogError::Unavailable("parity takes none".to_owned()))
     }
 
     async fn follow(
         &self,
         from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, FeedError>>, FeedError> {
-        let lost = |_| FeedError::Unavailable("the home is lost".to_owned());
+    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
+        let lost = |_| LogError::Unavailable("the home is lost".to_owned());
         if self.is_lost.load(Ordering::Relaxed) {
             return Err(lost(()));
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_home::cluster::{Cluster, FoldOp};
+use meridian_home::cluster::{Cluster, WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_mirror::{reserved::GUARD, status::State};
 use meridian_revlog::topology::{KEY, Phase, Topology};
@@ -13,13 +13,13 @@ use super::{
 };
 
 async fn put(cluster: &Cluster, key: &[u8], value: Vec<u8>) -> Revision {
-    let put = FoldOp::Put {
+    let put = WriteOp::Put {
         key: key.to_vec().into(),
         value: value.into(),
         lease: LeaseId::NONE,
     };
     let done = cluster.transact(&[], &[put]).await;
-    done.unwrap().facts.revision
+    done.unwrap().header.revision
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -38,7 +38,7 @@ async fn what_a_home_writes_after_it_was_handed_over_is_not_mirrored() {
         "it counts anew"
     );
     let (to, id) = ("eu".to_owned(), "m1".to_owned());
-    let handed = first.at(Phase::Handed { to, id });
+    let handed = first.with_phase(Phase::Handed { to, id });
     let last = put(&pair.home, KEY, handed.to_bytes()).await;
     put(&pair.home, b"a", b"expired".to_vec()).await;
     put(&pair.home, b"b", b"foreign".to_vec()).await;
@@ -70,8 +70,8 @@ async fn records_one_after_another_are_taken_once_each_whatever_becomes_of_their
             }
             let (to, id) = ("eu".to_owned(), "m1".to_owned());
             record = match record.phase {
-                Phase::Open => record.at(Phase::Fenced { to, id }),
-                Phase::Fenced { .. } | Phase::Handed { .. } => record.at(Phase::Open),
+                Phase::Open => record.with_phase(Phase::Fenced { to, id }),
+                Phase::Fenced { .. } | Phase::Handed { .. } => record.with_phase(Phase::Open),
             };
         }
         let mirror = pair.mirror("m");

@@ -14,7 +14,7 @@ use std::{
 
 use async_trait::async_trait;
 use meridian_home::{
-    Call, CallError, Commits, Description, Facts, FollowError, Home, Method, RangeChanges, Replies,
+    Call, CallError, Commits, HomeStatus, ResponseHeader, WatchError, Home, Method, RangeChanges, Replies,
     Reply, Snapshot, StreamCall,
 };
 use meridian_keyspace::{KeyRange, Revision};
@@ -181,7 +181,7 @@ impl Hostile {
 
 #[async_trait]
 impl Home for Hostile {
-    fn describe(&self) -> Description {
+    fn describe(&self) -> HomeStatus {
         self.inner.describe()
     }
 
@@ -199,7 +199,7 @@ impl Home for Hostile {
         self.inner.stream(call).await
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
         self.inner.read_index().await
     }
 
@@ -207,16 +207,16 @@ impl Home for Hostile {
         self.inner.snapshot().await
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
+    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
         self.inner.follow(from).await
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         range: KeyRange,
         from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
-        self.inner.follow_range(range, from).await
+    ) -> Result<RangeChanges, WatchError> {
+        self.inner.watch_range(range, from).await
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {

@@ -1,7 +1,7 @@
 //! Operations of a home: all kinds of which a revision can be made.
 
 use bytes::Bytes;
-use meridian_home::cluster::{Cluster, FoldOp, Step};
+use meridian_home::cluster::{Cluster, WriteOp, Step};
 use meridian_keyspace::LeaseId;
 use proptest::{collection::vec, prelude::*};
 
@@ -82,21 +82,21 @@ pub(super) fn operations(most: usize) -> impl Strategy<Value = Vec<Operation>> {
     vec(operation(), 1..most)
 }
 
-fn put(key: &[u8], value: &[u8], lease: Option<i64>) -> FoldOp {
-    FoldOp::Put {
+fn put(key: &[u8], value: &[u8], lease: Option<i64>) -> WriteOp {
+    WriteOp::Put {
         key: Bytes::copy_from_slice(key),
         value: Bytes::copy_from_slice(value),
         lease: lease.map_or(LeaseId::NONE, LeaseId::new),
     }
 }
 
-fn delete(key: &[u8]) -> FoldOp {
-    FoldOp::Delete {
+fn delete(key: &[u8]) -> WriteOp {
+    WriteOp::Delete {
         key: Bytes::copy_from_slice(key),
     }
 }
 
-async fn write(home: &Cluster, ops: Vec<FoldOp>) {
+async fn write(home: &Cluster, ops: Vec<WriteOp>) {
     let step = Step {
         expect: Vec::new(),
         ops,
@@ -121,7 +121,7 @@ impl Operation {
             Self::Again(parts, from) => write(home, again(parts, *from)).await,
             Self::Range(from, to) => {
                 let (from, to) = (KEYS[*from.min(to)], KEYS[*from.max(to)]);
-                let range = FoldOp::DeleteRange {
+                let range = WriteOp::DeleteRange {
                     key: Bytes::from_static(from.min(to)),
                     end: Bytes::from_static(from.max(to)),
                 };
@@ -133,7 +133,7 @@ impl Operation {
                 write(home, puts.collect()).await;
             }
             Self::Clear => {
-                let range = FoldOp::DeleteRange {
+                let range = WriteOp::DeleteRange {
                     key: Bytes::from_static(b"many/"),
                     end: Bytes::from_static(b"many0"),
                 };
@@ -147,7 +147,7 @@ impl Operation {
 }
 
 /// Each key once.
-fn several(parts: &[(usize, Option<Vec<u8>>)]) -> Vec<FoldOp> {
+fn several(parts: &[(usize, Option<Vec<u8>>)]) -> Vec<WriteOp> {
     let mut seen = Vec::new();
     let mut ops = Vec::new();
     for (key, value) in parts {
@@ -164,12 +164,12 @@ fn several(parts: &[(usize, Option<Vec<u8>>)]) -> Vec<FoldOp> {
 }
 
 /// What etcd takes: each key is put once, and after its delete only if that had no upper bound.
-fn again(parts: &[(usize, Option<Vec<u8>>)], from: Option<usize>) -> Vec<FoldOp> {
+fn again(parts: &[(usize, Option<Vec<u8>>)], from: Option<usize>) -> Vec<WriteOp> {
     let (mut put_before, mut deleted) = (Vec::new(), Vec::new());
     let mut ops = Vec::new();
     for (place, (key, value)) in parts.iter().enumerate() {
         if let Some(from) = from.filter(|_| place == parts.len() / 2) {
-            ops.push(FoldOp::DeleteRange {
+            ops.push(WriteOp::DeleteRange {
                 key: Bytes::from_static(KEYS[from]),
                 end: Bytes::from_static(b"\0"),
             });

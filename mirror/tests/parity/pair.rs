@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
 use meridian_home::{
-    FollowError, Home,
+    WatchError, Home,
     cluster::Cluster,
     embedded::{EmbeddedConfig, EmbeddedHome},
     remote::{PeerPort, RemoteConfig, RemoteHome},
@@ -20,7 +20,7 @@ use meridian_mirror::{
     Mirror, MirrorConfig, MirrorMode, Source, Standby,
     status::{MirrorStatus, State},
 };
-use meridian_revlog::{Feed, FeedError, FeedSnapshot};
+use meridian_revlog::{Log, LogError, LogSnapshot};
 use meridian_runtime::TaskGroup;
 use tempfile::TempDir;
 
@@ -36,24 +36,24 @@ pub(super) const LOOK: Duration = Duration::from_millis(5);
 struct Straight(Arc<dyn Home>);
 
 #[async_trait]
-impl Feed for Straight {
-    async fn snapshot(&self) -> Result<FeedSnapshot, FeedError> {
-        Err(FeedError::Unavailable("parity takes none".to_owned()))
+impl Log for Straight {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        Err(LogError::Unavailable("parity takes none".to_owned()))
     }
 
     async fn follow(
         &self,
         from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, FeedError>>, FeedError> {
+    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
         let commits = self.0.follow(from).await.map_err(failed)?;
         Ok(commits.map(|batch| batch.map_err(failed)).boxed())
     }
 }
 
-fn failed(error: FollowError) -> FeedError {
+fn failed(error: WatchError) -> LogError {
     match error {
-        FollowError::Compacted { compacted } => FeedError::Compacted { compacted },
-        FollowError::Call(error) => FeedError::Unavailable(error.to_string()),
+        WatchError::Compacted { compacted } => LogError::Compacted { compacted },
+        WatchError::Call(error) => LogError::Unavailable(error.to_string()),
     }
 }
 
@@ -152,7 +152,7 @@ impl Pair {
     }
 
     /// One that gets the log from elsewhere.
-    pub(super) fn mirror_by(&self, name: &str, feed: Arc<dyn Feed>) -> Running {
+    pub(super) fn mirror_by(&self, name: &str, feed: Arc<dyn Log>) -> Running {
         let tasks = self.tasks.child(name);
         let config = MirrorConfig {
             name: name.to_owned(),
@@ -161,7 +161,7 @@ impl Pair {
         };
         let source = Source {
             trust: meridian_revlog::topology::Trust::insecure(),
-            feed,
+            log: feed,
             home: self.home.clone(),
         };
         let cluster = Cluster::new(self.way.clone(), None);

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use meridian_home::cluster::FoldOp;
+use meridian_home::cluster::WriteOp;
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_mirror::site::machine::Stage;
 use meridian_mirror::{
     site::{Loss, LostKey, LostRevision, LostTailError, MoveRequest, Progress},
     status::State,
 };
-use meridian_revlog::topology::Posture;
+use meridian_revlog::topology::Role;
 
-use super::world::{EU, LIMIT, US, World, is_at, last, put, record};
+use super::world::{EU, TIMEOUT, US, World, is_at, finish, put, record};
 
 /// The epochs that a failover at `us` and at `eu` begins after switchovers alone.
-const TAKEN: [u64; 2] = [10_100, 10_000];
+const FAILOVER_EPOCH: [u64; 2] = [10_100, 10_000];
 
 fn lost(revision: Revision, keys: Vec<LostKey>) -> LostRevision {
     LostRevision {
@@ -44,29 +44,29 @@ async fn tail(world: &World, at: usize) -> Vec<LostRevision> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failover_tells_its_lost_tail_and_the_old_home_stands_down() {
+async fn former_home_steps_down_and_lists_its_lost_writes() {
     let Some(world) = World::running().await else {
         return;
     };
     for (at, name) in ["a", "b", "c"].into_iter().enumerate() {
         world.write(name, &format!("{at}")).await;
     }
-    world.level(US).await;
-    let knows = || world.status(EU).incomplete_seconds.is_some();
-    world.eventually("eu has known to have all", knows).await;
+    world.assert_parity(US).await;
+    let caught_up = || world.status(EU).incomplete_seconds.is_some();
+    world.eventually("eu has known to have all", caught_up).await;
     world.link(false);
     // Acknowledged by a home that nobody hears any more.
     let us = &world.sides[US].cluster;
     let first = put(us, "a", "lost", LeaseId::NONE).await;
     let both = [
-        FoldOp::Put {
+        WriteOp::Put {
             key: "d".into(),
             value: "new".into(),
             lease: LeaseId::NONE,
         },
-        FoldOp::Delete { key: "b".into() },
+        WriteOp::Delete { key: "b".into() },
     ];
-    let second = us.transact(&[], &both).await.unwrap().facts.revision;
+    let second = us.transact(&[], &both).await.unwrap().header.revision;
     let third = put(us, "c", "lost too", LeaseId::NONE).await;
     let expected = |a| {
         vec![
@@ -82,21 +82,21 @@ async fn a_failover_tells_its_lost_tail_and_the_old_home_stands_down() {
         ]
     };
     world.kill(US).await;
-    let (_, refused) = last(world.site(EU).failover(None, false)).await;
+    let (_, refused) = finish(world.site(EU).failover(None, false)).await;
     assert!(matches!(&refused, Progress::Failed { .. }), "{refused:?}");
     let little = Some(Loss::Age(Duration::from_nanos(1)));
-    let (_, refused) = last(world.site(EU).failover(little, false)).await;
+    let (_, refused) = finish(world.site(EU).failover(little, false)).await;
     assert!(matches!(&refused, Progress::Failed { .. }), "{refused:?}");
-    let (steps, ended) = last(
+    let (steps, outcome) = finish(
         world
             .site(EU)
             .failover(Some(Loss::Age(Duration::from_secs(60))), false),
     )
     .await;
-    let Progress::Done { epoch, base, .. } = &ended else {
-        panic!("{ended:?} {steps:?}");
+    let Progress::Done { epoch, base, .. } = &outcome else {
+        panic!("{outcome:?} {steps:?}");
     };
-    assert_eq!((*epoch, *base), (Some(TAKEN[EU]), Some(first.get())));
+    assert_eq!((*epoch, *base), (Some(FAILOVER_EPOCH[EU]), Some(first.get())));
     let now = world.leads(EU).await;
     assert!(now.is_lossy());
     world.write("a", "here").await;
@@ -105,31 +105,31 @@ async fn a_failover_tells_its_lost_tail_and_the_old_home_stands_down() {
     world.start(US);
     world.leads(US).await;
     world.link(true);
-    let stands = || matches!(&*world.sides[US].hub.posture.borrow(), Posture::StandingBy(r) if r.epoch == TAKEN[EU]);
-    world.eventually("us stands down", stands).await;
+    let is_standby = || matches!(&*world.sides[US].hub.role.borrow(), Role::Standby(r) if r.epoch == FAILOVER_EPOCH[EU]);
+    world.eventually("us stands down", is_standby).await;
     world
         .eventually("us has parted", || world.status(US).parted.is_some())
         .await;
-    let told = tail(&world, US).await;
+    let reported = tail(&world, US).await;
     // It led for itself in between, and wrote nothing.
-    assert_eq!(told, expected(true));
+    assert_eq!(reported, expected(true));
     assert_eq!(world.status(US).position, 0);
     // After a restart it asks first, and never leads where it is answered.
     world.kill(US).await;
     world.link(false);
-    world.sides[US].hub.forgets();
-    world.sides[US].hub.stood.lock().clear();
+    world.sides[US].hub.clear_records();
+    world.sides[US].hub.roles.lock().clear();
     let at = world.revision(US).await;
     std::fs::remove_file(world.sides[US].state.path().join("site.json")).unwrap();
-    *world.peer_wait.lock() = LIMIT;
+    *world.peer_wait.lock() = TIMEOUT;
     world.start(US);
     world
         .eventually("us asks", || is_at(&world, US, Stage::Asking))
         .await;
     // A gateway of its own region still has the old record: that is nobody's answer.
-    world.sides[US].hub.hears(&record(us).await.0);
+    world.sides[US].hub.receive(&record(us).await.0);
     world.revision(US).await;
-    assert!(is_at(&world, US, Stage::Asking), "{}", world.told());
+    assert!(is_at(&world, US, Stage::Asking), "{}", world.describe());
     world.link(true);
     world
         .eventually("us follows", || is_at(&world, US, Stage::Following))
@@ -137,12 +137,12 @@ async fn a_failover_tells_its_lost_tail_and_the_old_home_stands_down() {
     world
         .eventually("us has parted", || world.status(US).parted.is_some())
         .await;
-    let stood = world.sides[US].hub.stood.lock().clone();
+    let roles = world.sides[US].hub.roles.lock().clone();
     assert!(
-        !stood
+        !roles
             .iter()
-            .any(|p| matches!(p, Posture::Leading(_) | Posture::Holding(_))),
-        "{stood:?}"
+            .any(|p| matches!(p, Role::Leading(_) | Role::Paused(_))),
+        "{roles:?}"
     );
     assert_eq!(
         world.revision(US).await,
@@ -151,17 +151,17 @@ async fn a_failover_tells_its_lost_tail_and_the_old_home_stands_down() {
     );
     assert_eq!(tail(&world, US).await, expected(true));
     // Its etcd forgets it, and the site does not.
-    let kept = format!("lost-tail-{first}.jsonl");
-    let kept = world.sides[US].state.path().join(kept);
-    let is_saved = || std::fs::read_to_string(&kept).is_ok_and(|text| text.lines().count() == 3);
+    let saved = format!("lost-tail-{first}.jsonl");
+    let saved = world.sides[US].state.path().join(saved);
+    let is_saved = || std::fs::read_to_string(&saved).is_ok_and(|text| text.lines().count() == 3);
     world.eventually("the tail is saved", is_saved).await;
     world.sides[US].cluster.compact(at, true).await.unwrap();
     assert_eq!(tail(&world, US).await, expected(true));
     assert!(matches!(
         world.site(EU).lost_tail().await,
-        Err(LostTailError::None)
+        Err(LostTailError::NotDiverged)
     ));
-    let (_, refused) = last(world.site(US).failover(Some(Loss::Revisions(1000)), false)).await;
+    let (_, refused) = finish(world.site(US).failover(Some(Loss::Revisions(1000)), false)).await;
     assert!(
         matches!(&refused, Progress::Failed { why, .. } if why.contains("parted")),
         "{refused:?}"
@@ -170,45 +170,45 @@ async fn a_failover_tells_its_lost_tail_and_the_old_home_stands_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_home_whose_epoch_was_left_without_a_lost_revision_follows_at_once() {
+async fn former_home_without_lost_writes_becomes_a_standby() {
     let Some(world) = World::running().await else {
         return;
     };
     world.write("a", "1").await;
-    world.level(US).await;
-    let knows = || world.status(EU).incomplete_seconds.is_some();
-    world.eventually("eu has known to have all", knows).await;
+    world.assert_parity(US).await;
+    let caught_up = || world.status(EU).incomplete_seconds.is_some();
+    world.eventually("eu has known to have all", caught_up).await;
     world.kill(US).await;
     world.link(false);
-    let nothing_heard_of = Some(Loss::Both(0, LIMIT));
-    let (_, ended) = last(world.site(EU).failover(nothing_heard_of, false)).await;
-    assert!(matches!(&ended, Progress::Done { .. }), "{ended:?}");
+    let no_known_loss = Some(Loss::Both(0, TIMEOUT));
+    let (_, outcome) = finish(world.site(EU).failover(no_known_loss, false)).await;
+    assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
     world.leads(EU).await;
     world.write("b", "2").await;
     world.link(true);
     world.start(US);
-    world.level(EU).await;
+    world.assert_parity(EU).await;
     assert_eq!(world.status(US).parted, None);
     let (now, _) = record(&world.sides[US].cluster).await;
-    assert_eq!((now.epoch, now.home.as_str()), (TAKEN[EU], "eu"));
-    let ended = world.switchover(EU, US).await;
-    assert!(matches!(&ended, Progress::Done { .. }), "{ended:?}");
+    assert_eq!((now.epoch, now.home.as_str()), (FAILOVER_EPOCH[EU], "eu"));
+    let outcome = world.switchover(EU, US).await;
+    assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
     world.leads(US).await;
-    world.level(US).await;
+    world.assert_parity(US).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_expires_on_an_old_home_after_the_hand_over_parts_it_and_comes_to_nobody() {
+async fn standby_with_a_foreign_write_cannot_become_the_home() {
     let Some(world) = World::running().await else {
         return;
     };
     world.write("a", "1").await;
-    world.level(US).await;
-    let ended = world.switchover(US, EU).await;
-    assert!(matches!(&ended, Progress::Done { .. }), "{ended:?}");
+    world.assert_parity(US).await;
+    let outcome = world.switchover(US, EU).await;
+    assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
     world.leads(EU).await;
-    world.level(EU).await;
+    world.assert_parity(EU).await;
     // Its mirror is ended, and somebody writes on the old home.
     world.kill(US).await;
     put(&world.sides[US].cluster, "foreign", "x", LeaseId::NONE).await;
@@ -223,48 +223,48 @@ async fn what_expires_on_an_old_home_after_the_hand_over_parts_it_and_comes_to_n
         .await;
     let at = world.revision(US).await;
     assert_eq!(world.status(US).position, 0);
-    let (_, ended) = last(world.site(EU).switchover("us", false, None)).await;
-    assert!(matches!(&ended, Progress::Failed { .. }), "{ended:?}");
+    let (_, outcome) = finish(world.site(EU).switchover("us", false, None)).await;
+    assert!(matches!(&outcome, Progress::Failed { .. }), "{outcome:?}");
     assert_eq!(world.revision(US).await, at);
     // Nor may it take the home, whatever loss is accepted: nobody could tell what that is. It knows that
     // after a restart as well, when there is no home to compare with.
     world.kill(EU).await;
     world.link(false);
-    not_taken(&world).await;
+    assert_failover_refused(&world).await;
     let state = world.sides[US].state.path().join("site.json");
     let is_kept =
-        || std::fs::read_to_string(&state).is_ok_and(|kept| kept.contains(r#""no_copy":""#));
+        || std::fs::read_to_string(&state).is_ok_and(|saved| saved.contains(r#""no_copy":""#));
     world.eventually("us keeps that", is_kept).await;
     world.kill(US).await;
     world.start(US);
     world
         .eventually("us follows", || is_at(&world, US, Stage::Following))
         .await;
-    not_taken(&world).await;
+    assert_failover_refused(&world).await;
     assert_eq!(world.revision(US).await, at);
     world.stop().await;
 }
 
 /// A failover at us is refused, as its cluster has what no mirror made.
-async fn not_taken(world: &World) {
-    let (_, ended) = last(world.site(US).failover(Some(Loss::Any), false)).await;
+async fn assert_failover_refused(world: &World) {
+    let (_, outcome) = finish(world.site(US).failover(Some(Loss::Any), false)).await;
     assert!(
-        matches!(&ended, Progress::Failed { why, .. } if why.contains("no copy of the home")),
-        "{ended:?}"
+        matches!(&outcome, Progress::Failed { why, .. } if why.contains("no copy of the home")),
+        "{outcome:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_home_that_is_lost_right_after_it_was_taken_can_be_taken_back() {
+async fn failover_right_after_a_switchover() {
     let Some(world) = World::running().await else {
         return;
     };
     world.write("a", "1").await;
-    world.level(US).await;
+    world.assert_parity(US).await;
     // Nothing of the new epoch comes over: the mirror of the old home does not get to it.
-    world.sides[EU].hub.is_mute.send_replace(true);
-    let ended = world.switchover(US, EU).await;
-    assert!(matches!(&ended, Progress::Done { .. }), "{ended:?}");
+    world.sides[EU].hub.blocks_data.send_replace(true);
+    let outcome = world.switchover(US, EU).await;
+    assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
     world.leads(EU).await;
     world.write("a", "2").await;
     let (own, _) = record(&world.sides[US].cluster).await;
@@ -272,43 +272,43 @@ async fn a_home_that_is_lost_right_after_it_was_taken_can_be_taken_back() {
     world.kill(EU).await;
     world.link(false);
     let all = Some(Loss::Revisions(u64::MAX));
-    let (_, refused) = last(world.site(US).failover(all, false)).await;
+    let (_, refused) = finish(world.site(US).failover(all, false)).await;
     assert!(
         matches!(&refused, Progress::Failed { why, .. } if why.contains("epoch 2")),
         "{refused:?}"
     );
-    let (steps, ended) = last(world.site(US).failover(Some(Loss::Any), false)).await;
+    let (steps, outcome) = finish(world.site(US).failover(Some(Loss::Any), false)).await;
     assert!(
-        matches!(&ended, Progress::Done { .. }),
-        "{ended:?} {steps:?}"
+        matches!(&outcome, Progress::Done { .. }),
+        "{outcome:?} {steps:?}"
     );
     let now = world.leads(US).await;
-    assert_eq!(now.epoch, TAKEN[US]);
+    assert_eq!(now.epoch, FAILOVER_EPOCH[US]);
     world.write("a", "3").await;
     // The other comes back, stands down, and tells what it had alone: the record, the leases' part, "a".
-    world.sides[EU].hub.is_mute.send_replace(false);
+    world.sides[EU].hub.blocks_data.send_replace(false);
     world.start(EU);
     world.link(true);
     world
         .eventually("eu has parted", || world.status(EU).parted.is_some())
         .await;
-    let told = tail(&world, EU).await;
-    let values: Vec<_> = told.iter().flat_map(|lost| &lost.keys).collect();
+    let reported = tail(&world, EU).await;
+    let values: Vec<_> = reported.iter().flat_map(|lost| &lost.keys).collect();
     let of_a: Vec<_> = values.iter().filter(|one| one.key == b"a").collect();
-    assert_eq!(of_a.len(), 1, "{told:?}");
+    assert_eq!(of_a.len(), 1, "{reported:?}");
     assert_eq!(of_a[0].new_value.as_deref(), Some(b"2".as_slice()));
-    assert_eq!(told[0].revision, now.base);
+    assert_eq!(reported[0].revision, now.base);
     assert!(world.sides[EU].hub.leads().is_none());
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_site_that_the_home_has_only_outrun_can_take_it() {
+async fn standby_behind_the_compaction_can_take_over() {
     let Some(world) = World::running().await else {
         return;
     };
     world.write("a", "1").await;
-    let had = world.level(US).await;
+    let had = world.assert_parity(US).await;
     world.kill(EU).await;
     for value in ["2", "3"] {
         world.write("a", value).await;
@@ -327,7 +327,7 @@ async fn a_site_that_the_home_has_only_outrun_can_take_it() {
         accept_loss: all,
         force: true,
     };
-    let (_, could) = last(world.site(EU).begin(forced, true)).await;
+    let (_, could) = finish(world.site(EU).begin(forced, true)).await;
     assert!(matches!(&could, Progress::Done { .. }), "{could:?}");
     // Nor is it kept for a restart without a home.
     world.kill(US).await;
@@ -337,44 +337,44 @@ async fn a_site_that_the_home_has_only_outrun_can_take_it() {
     world
         .eventually("eu follows", || is_at(&world, EU, Stage::Following))
         .await;
-    let (steps, ended) = last(world.site(EU).failover(all, false)).await;
+    let (steps, outcome) = finish(world.site(EU).failover(all, false)).await;
     assert!(
-        matches!(&ended, Progress::Done { .. }),
-        "{ended:?} {steps:?}"
+        matches!(&outcome, Progress::Done { .. }),
+        "{outcome:?} {steps:?}"
     );
     assert_eq!(world.leads(EU).await.base, had.next().get());
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_third_site_that_is_ahead_of_the_next_home_finds_that_it_has_parted() {
+async fn standby_ahead_of_the_new_home_detects_divergence() {
     let Some(world) = World::running().await else {
         return;
     };
     for value in ["1", "2", "3"] {
         world.write("a", value).await;
     }
-    let at = world.level(US).await;
+    let at = world.assert_parity(US).await;
     let (first, _) = record(&world.sides[EU].cluster).await;
     // Another site had less when it took the home.
-    let next = first.succeeded("ap", at.previous(), true);
-    world.sides[EU].hub.hears(&next);
+    let next = first.successor("ap", at.previous(), true);
+    world.sides[EU].hub.receive(&next);
     world
         .eventually("eu has parted", || world.status(EU).parted.is_some())
         .await;
-    let parted = world.status(EU).parted.unwrap();
+    let divergence = world.status(EU).parted.unwrap();
     assert_eq!(
-        (parted.epoch, parted.base, parted.last),
+        (divergence.epoch, divergence.base, divergence.last),
         (next.epoch, next.base, at.get())
     );
-    let kept = format!("lost-tail-{}.jsonl", next.base);
-    let kept = world.sides[EU].state.path().join(kept);
-    world.eventually("the tail is kept", || kept.exists()).await;
+    let saved = format!("lost-tail-{}.jsonl", next.base);
+    let saved = world.sides[EU].state.path().join(saved);
+    world.eventually("the tail is kept", || saved.exists()).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leased_key_that_the_next_home_has_only_promoted_is_not_told_as_overwritten() {
+async fn promotion_does_not_count_as_overwriting_a_lost_key() {
     let Some(world) = World::running().await else {
         return;
     };
@@ -383,14 +383,14 @@ async fn a_leased_key_that_the_next_home_has_only_promoted_is_not_told_as_overwr
     for name in ["idle", "busy"] {
         put(us, name, "x", lease).await;
     }
-    world.level(US).await;
+    world.assert_parity(US).await;
     world.link(false);
     for name in ["idle", "busy"] {
         put(us, name, "lost", lease).await;
     }
     world.kill(US).await;
-    let (_, ended) = last(world.site(EU).failover(Some(Loss::Any), false)).await;
-    assert!(matches!(&ended, Progress::Done { .. }), "{ended:?}");
+    let (_, outcome) = finish(world.site(EU).failover(Some(Loss::Any), false)).await;
+    assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
     world.leads(EU).await;
     put(&world.sides[EU].cluster, "busy", "y", lease).await;
     world.link(true);
@@ -398,11 +398,11 @@ async fn a_leased_key_that_the_next_home_has_only_promoted_is_not_told_as_overwr
     world
         .eventually("us has parted", || world.status(US).parted.is_some())
         .await;
-    let told = tail(&world, US).await;
-    let told: Vec<_> = told.into_iter().flat_map(|lost| lost.keys).collect();
+    let reported = tail(&world, US).await;
+    let reported: Vec<_> = reported.into_iter().flat_map(|lost| lost.keys).collect();
     let change = (Some("x"), Some("lost"));
     assert_eq!(
-        told,
+        reported,
         [key("idle", change, false), key("busy", change, true)]
     );
     world.stop().await;

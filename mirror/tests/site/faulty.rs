@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use meridian_home::{
-    Call, CallError, Commits, Description, Facts, FollowError, Home, RangeChanges, Replies, Reply,
+    Call, CallError, Commits, HomeStatus, ResponseHeader, WatchError, Home, RangeChanges, Replies, Reply,
     Snapshot, StreamCall,
 };
 use meridian_keyspace::{KeyRange, Revision};
@@ -27,7 +27,7 @@ pub(super) struct Faulty<F>(pub(super) Arc<dyn Home>, pub(super) Arc<F>);
 
 #[async_trait]
 impl<F: Fault> Home for Faulty<F> {
-    fn describe(&self) -> Description {
+    fn describe(&self) -> HomeStatus {
         self.0.describe()
     }
 
@@ -50,7 +50,7 @@ impl<F: Fault> Home for Faulty<F> {
         }
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
         self.0.read_index().await
     }
 
@@ -58,16 +58,16 @@ impl<F: Fault> Home for Faulty<F> {
         self.0.snapshot().await
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
+    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
         self.0.follow(from).await
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         range: KeyRange,
         from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
-        self.0.follow_range(range, from).await
+    ) -> Result<RangeChanges, WatchError> {
+        self.0.watch_range(range, from).await
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {

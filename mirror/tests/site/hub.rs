@@ -20,16 +20,16 @@ use meridian_home::{
 use meridian_keyspace::Revision;
 use meridian_mirror::{
     Source,
-    site::{Fitness, Holding, SiteHandle, SiteHub},
+    site::{Fitness, WritePause, SiteHandle, SiteHub},
 };
-use meridian_revlog::topology::{Phase, Posture, Topology};
+use meridian_revlog::topology::{Phase, Role, Topology};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout_at};
 
 use super::link::{Link, Straight};
 
 /// What two hubs have in common: the link between them.
-pub(super) struct Wire {
+pub(super) struct Network {
     pub(super) is_up: watch::Sender<bool>,
     /// It once was down: then a failover may have made a second home.
     pub(super) was_cut: watch::Sender<bool>,
@@ -38,61 +38,61 @@ pub(super) struct Wire {
 /// One hub.
 pub(super) struct FakeHub {
     pub(super) region: &'static str,
-    pub(super) posture: watch::Sender<Posture>,
+    pub(super) role: watch::Sender<Role>,
     /// Every posture it was ever told, for tests that ask whether it led.
-    pub(super) stood: Mutex<Vec<Posture>>,
-    heard: watch::Sender<Option<Topology>>,
+    pub(super) roles: Mutex<Vec<Role>>,
+    newest: watch::Sender<Option<Topology>>,
     /// Whether its own site has said who leads, so that it can be asked.
-    is_told: AtomicBool,
+    has_role: AtomicBool,
     /// The other, once it has answered.
-    answered: watch::Sender<BTreeSet<String>>,
-    holds: watch::Sender<usize>,
-    under_way: watch::Sender<usize>,
+    responded: watch::Sender<BTreeSet<String>>,
+    pauses: watch::Sender<usize>,
+    in_flight: watch::Sender<usize>,
     waiting: AtomicUsize,
     /// How far the other site's mirror says to be.
     mirrored: watch::Sender<Option<Revision>>,
     /// Whether its log is there for nodes elsewhere, over a link that is up.
-    serves: watch::Sender<bool>,
+    serves_log: watch::Sender<bool>,
     /// Whether calls are answered there too: what is handed over answers none.
-    answers: watch::Sender<bool>,
-    wire: Arc<Wire>,
+    serves_calls: watch::Sender<bool>,
+    network: Arc<Network>,
     own: Arc<dyn Home>,
     /// Who this process is at both homes.
-    at_home: Option<Credentials>,
+    credentials: Option<Credentials>,
     peer: OnceLock<Arc<FakeHub>>,
     pub(super) site: Mutex<Option<SiteHandle>>,
     /// The other's word of its mirror is not passed on.
-    pub(super) is_deaf: watch::Sender<bool>,
+    pub(super) hides_position: watch::Sender<bool>,
     /// Its log and its calls do not come over the link, though its word does.
-    pub(super) is_mute: watch::Sender<bool>,
+    pub(super) blocks_data: watch::Sender<bool>,
 }
 
 impl FakeHub {
     pub(super) fn new(
         region: &'static str,
-        (own, at_home): (Arc<dyn Home>, Option<Credentials>),
-        wire: Arc<Wire>,
+        (own, credentials): (Arc<dyn Home>, Option<Credentials>),
+        network: Arc<Network>,
     ) -> Arc<Self> {
         Arc::new(Self {
             region,
-            posture: watch::Sender::new(Posture::Unknown),
-            stood: Mutex::new(Vec::new()),
-            heard: watch::Sender::new(None),
-            is_told: false.into(),
-            answered: watch::Sender::default(),
-            holds: watch::Sender::new(0),
-            under_way: watch::Sender::new(0),
+            role: watch::Sender::new(Role::Unknown),
+            roles: Mutex::new(Vec::new()),
+            newest: watch::Sender::new(None),
+            has_role: false.into(),
+            responded: watch::Sender::default(),
+            pauses: watch::Sender::new(0),
+            in_flight: watch::Sender::new(0),
             waiting: AtomicUsize::new(0),
             mirrored: watch::Sender::new(None),
-            serves: watch::Sender::new(false),
-            answers: watch::Sender::new(false),
-            wire,
+            serves_log: watch::Sender::new(false),
+            serves_calls: watch::Sender::new(false),
+            network,
             own,
-            at_home,
+            credentials,
             peer: OnceLock::new(),
             site: Mutex::new(None),
-            is_deaf: watch::Sender::new(false),
-            is_mute: watch::Sender::new(false),
+            hides_position: watch::Sender::new(false),
+            blocks_data: watch::Sender::new(false),
         })
     }
 
@@ -105,68 +105,68 @@ impl FakeHub {
         self.peer.get().unwrap()
     }
 
-    fn look(&self) {
-        let (serves, answers) = match &*self.posture.borrow() {
-            Posture::Leading(_) => (true, true),
-            Posture::Holding(record) => (true, !matches!(record.phase, Phase::Handed { .. })),
-            Posture::StandingBy(_) | Posture::Unknown => (false, false),
+    fn update_access(&self) {
+        let (serves_log, serves_calls) = match &*self.role.borrow() {
+            Role::Leading(_) => (true, true),
+            Role::Paused(record) => (true, !matches!(record.phase, Phase::Handed { .. })),
+            Role::Standby(_) | Role::Unknown => (false, false),
         };
-        let is_open = *self.wire.is_up.borrow() && !*self.is_mute.borrow();
+        let is_open = *self.network.is_up.borrow() && !*self.blocks_data.borrow();
         let set = |of: &watch::Sender<bool>, is: bool| {
             of.send_if_modified(|now| std::mem::replace(now, is) != is);
         };
-        set(&self.serves, serves && is_open);
-        set(&self.answers, answers && is_open);
+        set(&self.serves_log, serves_log && is_open);
+        set(&self.serves_calls, serves_calls && is_open);
     }
 
     /// The link came up, or went down.
     pub(super) fn link_changed(&self) {
-        self.look();
-        if !*self.wire.is_up.borrow() {
+        self.update_access();
+        if !*self.network.is_up.borrow() {
             self.mirrored.send_replace(None);
             return;
         }
-        self.tell_position();
-        let known = self.heard.borrow().clone();
+        self.report_position();
+        let known = self.newest.borrow().clone();
         if let Some(known) = known {
-            self.peer().take(&known);
+            self.peer().store(&known);
         }
-        self.answer();
+        self.respond();
     }
 
     /// Answers the other, if it is asked and can say who leads.
-    fn answer(&self) {
-        if *self.wire.is_up.borrow() && self.is_told.load(Ordering::Acquire) {
-            let answered = &self.peer().answered;
+    fn respond(&self) {
+        if *self.network.is_up.borrow() && self.has_role.load(Ordering::Acquire) {
+            let answered = &self.peer().responded;
             answered.send_if_modified(|known| known.insert(self.region.to_owned()));
         }
     }
 
     /// Its own site tells a record, which goes on to the other.
-    fn passes_on(&self, record: &Topology) {
-        self.take(record);
-        if *self.wire.is_up.borrow() {
-            self.peer().take(record);
+    fn broadcast(&self, record: &Topology) {
+        self.store(record);
+        if *self.network.is_up.borrow() {
+            self.peer().store(record);
         }
     }
 
     /// Its own site says who leads.
-    fn says(&self, record: &Topology) {
-        self.passes_on(record);
-        self.is_told.store(true, Ordering::Release);
-        self.answer();
+    fn advertise(&self, record: &Topology) {
+        self.broadcast(record);
+        self.has_role.store(true, Ordering::Release);
+        self.respond();
     }
 
-    fn tell_position(&self) {
+    fn report_position(&self) {
         let position = self.site.lock().as_ref().map(SiteHandle::position);
         let position = position.filter(|position| position.get() > 0);
-        if *self.wire.is_up.borrow() && !*self.is_deaf.borrow() {
+        if *self.network.is_up.borrow() && !*self.hides_position.borrow() {
             self.peer().mirrored.send_replace(position);
         }
     }
 
-    fn take(&self, record: &Topology) -> bool {
-        self.heard.send_if_modified(|now| {
+    fn store(&self, record: &Topology) -> bool {
+        self.newest.send_if_modified(|now| {
             let is_newer = now.as_ref().is_none_or(|now| record.supersedes(now));
             if is_newer {
                 *now = Some(record.clone());
@@ -176,41 +176,41 @@ impl FakeHub {
     }
 
     /// The process ends: nothing it has heard is known to it any more.
-    pub(super) fn ended(&self) {
+    pub(super) fn crash(&self) {
         *self.site.lock() = None;
-        self.posture.send_replace(Posture::Unknown);
-        self.heard.send_replace(None);
-        self.is_told.store(false, Ordering::Release);
-        self.answered.send_replace(BTreeSet::new());
-        self.look();
+        self.role.send_replace(Role::Unknown);
+        self.newest.send_replace(None);
+        self.has_role.store(false, Ordering::Release);
+        self.responded.send_replace(BTreeSet::new());
+        self.update_access();
         self.peer().mirrored.send_replace(None);
-        let known = self.peer().heard.borrow().clone();
-        if let Some(known) = known.filter(|_| *self.wire.is_up.borrow()) {
-            self.take(&known);
+        let known = self.peer().newest.borrow().clone();
+        if let Some(known) = known.filter(|_| *self.network.is_up.borrow()) {
+            self.store(&known);
         }
-        self.peer().answer();
+        self.peer().respond();
     }
 
     /// A node of its own region tells it a record.
-    pub(super) fn hears(&self, record: &Topology) {
-        self.take(record);
+    pub(super) fn receive(&self, record: &Topology) {
+        self.store(record);
     }
 
     /// The other site's mirror is said to be at a revision, as a word that was long on its way.
-    pub(super) fn hears_of_mirror(&self, at: Revision) {
+    pub(super) fn set_standby_position(&self, at: Revision) {
         self.mirrored.send_replace(Some(at));
     }
 
     /// A process that has ended and is asked by nobody has heard nothing.
-    pub(super) fn forgets(&self) {
-        self.heard.send_replace(None);
-        self.answered.send_replace(BTreeSet::new());
+    pub(super) fn clear_records(&self) {
+        self.newest.send_replace(None);
+        self.responded.send_replace(BTreeSet::new());
     }
 
     pub(super) fn leads(&self) -> Option<Topology> {
-        match &*self.posture.borrow() {
-            Posture::Leading(record) => Some(record.clone()),
-            Posture::Holding(_) | Posture::StandingBy(_) | Posture::Unknown => None,
+        match &*self.role.borrow() {
+            Role::Leading(record) => Some(record.clone()),
+            Role::Paused(_) | Role::Standby(_) | Role::Unknown => None,
         }
     }
 
@@ -218,10 +218,10 @@ impl FakeHub {
     pub(super) fn enter(self: &Arc<Self>) -> Option<Writing> {
         let mut is_in = false;
         // Under one lock, as a hub's state is.
-        self.holds.send_if_modified(|holds| {
-            is_in = *holds == 0 && self.leads().is_some();
+        self.pauses.send_if_modified(|pauses| {
+            is_in = *pauses == 0 && self.leads().is_some();
             if is_in {
-                self.under_way.send_modify(|writes| *writes += 1);
+                self.in_flight.send_modify(|writes| *writes += 1);
             }
             false
         });
@@ -241,22 +241,22 @@ pub(super) struct Writing(Arc<FakeHub>);
 
 impl Drop for Writing {
     fn drop(&mut self) {
-        self.0.under_way.send_modify(|writes| *writes -= 1);
+        self.0.in_flight.send_modify(|writes| *writes -= 1);
     }
 }
 
-struct Held(Arc<FakeHub>);
+struct Pause(Arc<FakeHub>);
 
 #[async_trait]
-impl Holding for Held {
+impl WritePause for Pause {
     async fn drained(&self, deadline: Instant) -> bool {
-        let mut under_way = self.0.under_way.subscribe();
-        let drained = under_way.wait_for(|writes| *writes == 0);
+        let mut in_flight = self.0.in_flight.subscribe();
+        let drained = in_flight.wait_for(|writes| *writes == 0);
         timeout_at(deadline.into(), drained).await.is_ok()
     }
 
-    fn under_way(&self) -> usize {
-        *self.0.under_way.borrow()
+    fn in_flight(&self) -> usize {
+        *self.0.in_flight.borrow()
     }
 
     fn waiting(&self) -> usize {
@@ -264,67 +264,67 @@ impl Holding for Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for Pause {
     fn drop(&mut self) {
-        self.0.holds.send_modify(|holds| *holds -= 1);
+        self.0.pauses.send_modify(|pauses| *pauses -= 1);
     }
 }
 
 /// What the driver is given: the hub behind a handle, as it keeps it.
-pub(super) struct Given(pub(super) Arc<FakeHub>);
+pub(super) struct HubHandle(pub(super) Arc<FakeHub>);
 
 #[async_trait]
-impl SiteHub for Given {
-    fn stand(&self, posture: &Posture) {
+impl SiteHub for HubHandle {
+    fn set_role(&self, role: &Role) {
         let hub = &self.0;
-        if let Posture::Leading(record) = posture {
-            let heard = hub.heard.borrow().as_ref().map_or(0, |heard| heard.epoch);
+        if let Role::Leading(record) = role {
+            let newest = hub.newest.borrow().as_ref().map_or(0, |newest| newest.epoch);
             assert!(
-                record.epoch >= heard,
-                "{} leads below epoch {heard}",
+                record.epoch >= newest,
+                "{} leads below epoch {newest}",
                 hub.region
             );
-            let is_cut = *hub.wire.was_cut.borrow();
+            let is_cut = *hub.network.was_cut.borrow();
             assert!(is_cut || hub.peer().leads().is_none(), "two homes");
         }
-        hub.stood.lock().push(posture.clone());
-        hub.holds.send_if_modified(|_| {
-            hub.posture.send_replace(posture.clone());
+        hub.roles.lock().push(role.clone());
+        hub.pauses.send_if_modified(|_| {
+            hub.role.send_replace(role.clone());
             false
         });
-        hub.look();
-        match posture {
-            Posture::Leading(record) | Posture::Holding(record) | Posture::StandingBy(record) => {
-                hub.says(record);
+        hub.update_access();
+        match role {
+            Role::Leading(record) | Role::Paused(record) | Role::Standby(record) => {
+                hub.advertise(record);
             }
-            Posture::Unknown => {}
+            Role::Unknown => {}
         }
     }
 
-    fn hear(&self, record: &Topology) {
-        self.0.passes_on(record);
+    fn broadcast(&self, record: &Topology) {
+        self.0.broadcast(record);
     }
 
-    fn tell(&self, record: &Topology) {
-        self.0.says(record);
+    fn advertise(&self, record: &Topology) {
+        self.0.advertise(record);
     }
 
-    fn answered(&self) -> watch::Receiver<BTreeSet<String>> {
-        self.0.answered.subscribe()
+    fn responded_sites(&self) -> watch::Receiver<BTreeSet<String>> {
+        self.0.responded.subscribe()
     }
 
-    fn heard(&self) -> watch::Receiver<Option<Topology>> {
-        self.0.heard.subscribe()
+    fn newest_record(&self) -> watch::Receiver<Option<Topology>> {
+        self.0.newest.subscribe()
     }
 
-    fn may_pause(&self, _pause: Duration) {}
+    fn announce_pause(&self, _pause: Duration) {}
 
-    fn hold(&self) -> Box<dyn Holding> {
-        self.0.holds.send_modify(|holds| *holds += 1);
-        Box::new(Held(self.0.clone()))
+    fn pause_writes(&self) -> Box<dyn WritePause> {
+        self.0.pauses.send_modify(|pauses| *pauses += 1);
+        Box::new(Pause(self.0.clone()))
     }
 
-    fn mirrored(&self, region: &str) -> watch::Receiver<Option<Revision>> {
+    fn standby_position(&self, region: &str) -> watch::Receiver<Option<Revision>> {
         match region == self.0.peer().region {
             true => self.0.mirrored.subscribe(),
             false => watch::channel(None).1,
@@ -332,7 +332,7 @@ impl SiteHub for Given {
     }
 
     async fn fitness(&self, _region: &str) -> Option<Fitness> {
-        let is_up = *self.0.wire.is_up.borrow();
+        let is_up = *self.0.network.is_up.borrow();
         let site = self.0.peer().site.lock().clone();
         site.filter(|_| is_up).map(|site| site.fitness())
     }
@@ -351,14 +351,14 @@ impl SiteHub for Given {
         };
         Source {
             trust: meridian_revlog::topology::Trust::insecure(),
-            home: Cluster::new(link(&peer.answers), self.0.at_home.clone()),
-            feed: Arc::new(Straight {
-                link: link(&peer.serves),
+            home: Cluster::new(link(&peer.serves_calls), self.0.credentials.clone()),
+            log: Arc::new(Straight {
+                link: link(&peer.serves_log),
             }),
         }
     }
 
-    fn mirror_moved(&self) {
-        self.0.tell_position();
+    fn report_position(&self) {
+        self.0.report_position();
     }
 }

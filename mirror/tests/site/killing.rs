@@ -4,9 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use meridian_mirror::site::Progress;
 use meridian_mirror::site::machine::Stage;
-use meridian_revlog::topology::{Phase, Posture};
+use meridian_revlog::topology::{Phase, Role};
 
-use super::world::{EU, LIMIT, US, World, Writers, is_at, last};
+use super::world::{EU, TIMEOUT, US, World, Writers, is_at, finish};
 
 /// How many moves are disturbed; `SITE_ROUNDS` makes it longer.
 fn rounds() -> u32 {
@@ -24,61 +24,61 @@ async fn home(world: &World) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_driver_that_is_ended_in_the_pause_undoes_the_move_when_it_starts_again() {
+async fn restart_during_the_pause_rolls_back() {
     let Some(world) = World::running().await else {
         return;
     };
-    world.sides[EU].hub.is_deaf.send_replace(true);
-    let _lines = world.site(US).switchover("eu", false, Some(LIMIT));
+    world.sides[EU].hub.hides_position.send_replace(true);
+    let _lines = world.site(US).switchover("eu", false, Some(TIMEOUT));
     world
         .eventually("the pause", || is_at(&world, US, Stage::Draining))
         .await;
     world.kill(US).await;
-    world.sides[EU].hub.is_deaf.send_replace(false);
+    world.sides[EU].hub.hides_position.send_replace(false);
     world.start(US);
     let again = world.leads(US).await;
     assert_eq!((again.epoch, again.turn), (1, 2));
     world.write("a", "1").await;
-    world.level(US).await;
+    world.assert_parity(US).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_that_begins_anew_while_a_home_is_handed_over_to_it_takes_it() {
+async fn successor_takes_over_after_a_restart() {
     let Some(world) = World::running().await else {
         return;
     };
     for write in ["before", "the fence"] {
         world.write("a", write).await;
     }
-    world.sides[EU].hub.is_deaf.send_replace(true);
-    let lines = world.site(US).switchover("eu", false, Some(LIMIT));
+    world.sides[EU].hub.hides_position.send_replace(true);
+    let lines = world.site(US).switchover("eu", false, Some(TIMEOUT));
     world
         .eventually("the pause", || is_at(&world, US, Stage::Draining))
         .await;
-    world.level_soon(US).await;
+    world.wait_caught_up(US).await;
     let at = world.site(EU).position();
     world.kill(EU).await;
-    world.sides[US].hub.hears_of_mirror(at);
+    world.sides[US].hub.set_standby_position(at);
     let us = &world.sides[US].hub;
-    let is_handed = || match &*us.posture.borrow() {
-        Posture::Holding(record) => matches!(record.phase, Phase::Handed { .. }),
-        Posture::Leading(_) | Posture::StandingBy(_) | Posture::Unknown => false,
+    let is_handed = || match &*us.role.borrow() {
+        Role::Paused(record) => matches!(record.phase, Phase::Handed { .. }),
+        Role::Leading(_) | Role::Standby(_) | Role::Unknown => false,
     };
     world.eventually("it is handed over", is_handed).await;
-    world.sides[EU].hub.is_deaf.send_replace(false);
+    world.sides[EU].hub.hides_position.send_replace(false);
     world.start(EU);
     let now = world.leads(EU).await;
     assert_eq!((now.epoch, now.is_lossy()), (2, false));
-    let (_, ended) = last(lines).await;
-    assert!(matches!(ended, Progress::Done { .. }), "{ended:?}");
+    let (_, outcome) = finish(lines).await;
+    assert!(matches!(outcome, Progress::Done { .. }), "{outcome:?}");
     world.write("b", "1").await;
-    world.level(EU).await;
+    world.assert_parity(EU).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wherever_drivers_are_ended_a_move_is_made_or_undone_and_nothing_is_lost() {
+async fn random_crashes_during_switchovers_lose_nothing() {
     let Some(world) = World::running().await else {
         return;
     };
@@ -89,7 +89,7 @@ async fn wherever_drivers_are_ended_a_move_is_made_or_undone_and_nothing_is_lost
     let mut random = fastrand::Rng::with_seed(seed);
     for _ in 0..rounds() {
         let from = home(&world).await;
-        world.level_soon(from).await;
+        world.wait_caught_up(from).await;
         let before = writers.acked();
         let _lines = world
             .site(from)
@@ -110,7 +110,7 @@ async fn wherever_drivers_are_ended_a_move_is_made_or_undone_and_nothing_is_lost
     let at = home(&world).await;
     let acked = writers.end(&world.sides[at].cluster).await;
     eprintln!("{acked} writes, epoch {}", world.status(at).epoch);
-    world.level(at).await;
+    world.assert_parity(at).await;
     Arc::into_inner(world).unwrap().stop().await;
 }
 
@@ -124,7 +124,7 @@ async fn a_site_whose_state_cannot_be_read_does_not_start() {
     assert!(path.exists());
     std::fs::write(&path, b"{\"v\":1").unwrap();
     let refused = world.try_start(US);
-    let told = refused.err().unwrap().to_string();
-    assert!(told.contains("site.json"), "{told}");
+    let reported = refused.err().unwrap().to_string();
+    assert!(reported.contains("site.json"), "{reported}");
     world.stop().await;
 }

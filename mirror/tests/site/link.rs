@@ -6,11 +6,11 @@ use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, future, stream};
 use meridian_home::{
-    Call, CallError, Commits, Description, Facts, FollowError, Home, RangeChanges, Replies, Reply,
+    Call, CallError, Commits, HomeStatus, ResponseHeader, WatchError, Home, RangeChanges, Replies, Reply,
     Snapshot, StreamCall,
 };
 use meridian_keyspace::{Commit, KeyRange, Revision};
-use meridian_revlog::{Feed, FeedError, FeedSnapshot};
+use meridian_revlog::{Log, LogError, LogSnapshot};
 use tokio::sync::watch;
 
 /// A home behind a link.
@@ -36,8 +36,8 @@ impl Link {
 
     fn until_cut<T: Send + 'static>(
         &self,
-        items: BoxStream<'static, Result<T, FollowError>>,
-    ) -> BoxStream<'static, Result<T, FollowError>> {
+        items: BoxStream<'static, Result<T, WatchError>>,
+    ) -> BoxStream<'static, Result<T, WatchError>> {
         let mut is_open = self.is_open.clone();
         let cut = async move {
             let _ = is_open.wait_for(|is_open| !is_open).await;
@@ -52,7 +52,7 @@ impl Link {
 
 #[async_trait]
 impl Home for Link {
-    fn describe(&self) -> Description {
+    fn describe(&self) -> HomeStatus {
         self.home.describe()
     }
 
@@ -64,7 +64,7 @@ impl Home for Link {
         self.over(self.home.stream(call)).await
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
         self.over(self.home.read_index()).await
     }
 
@@ -72,22 +72,22 @@ impl Home for Link {
         self.over(self.home.snapshot()).await
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
+    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
         if !*self.is_open.borrow() {
             return Err(CallError::no_connection().into());
         }
         Ok(self.until_cut(self.home.follow(from).await?))
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         range: KeyRange,
         from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
+    ) -> Result<RangeChanges, WatchError> {
         if !*self.is_open.borrow() {
             return Err(CallError::no_connection().into());
         }
-        Ok(self.until_cut(self.home.follow_range(range, from).await?))
+        Ok(self.until_cut(self.home.watch_range(range, from).await?))
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {
@@ -101,23 +101,23 @@ pub(super) struct Straight {
 }
 
 #[async_trait]
-impl Feed for Straight {
-    async fn snapshot(&self) -> Result<FeedSnapshot, FeedError> {
-        Err(FeedError::Unavailable("parity takes none".to_owned()))
+impl Log for Straight {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        Err(LogError::Unavailable("parity takes none".to_owned()))
     }
 
     async fn follow(
         &self,
         from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, FeedError>>, FeedError> {
+    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
         let commits = self.link.follow(from).await.map_err(failed)?;
         Ok(commits.map(|batch| batch.map_err(failed)).boxed())
     }
 }
 
-fn failed(error: FollowError) -> FeedError {
+fn failed(error: WatchError) -> LogError {
     match error {
-        FollowError::Compacted { compacted } => FeedError::Compacted { compacted },
-        FollowError::Call(error) => FeedError::Unavailable(error.to_string()),
+        WatchError::Compacted { compacted } => LogError::Compacted { compacted },
+        WatchError::Call(error) => LogError::Unavailable(error.to_string()),
     }
 }

@@ -11,16 +11,16 @@ use std::{
 use meridian_home::cluster::{Cluster, Credentials};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_mirror::site::machine::Stage;
-use meridian_mirror::site::{DIRECT, Progress};
+use meridian_mirror::site::{DIRECT_ROLE, Progress};
 
 use super::{
     etcd::Etcd,
     faulty::{Fault, Faulty},
-    world::{EU, LIMIT, US, World, commits, is_at, last, try_put},
+    world::{EU, TIMEOUT, US, World, commits, is_at, finish, try_put},
 };
 
 /// How often a level is looked at.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 fn user(name: &str) -> Credentials {
     Credentials {
@@ -37,10 +37,10 @@ pub(super) fn enable(etcd: &Etcd, root: &Credentials) {
     etcd.etcdctl(&["role", "add", "root"]);
     etcd.etcdctl(&["user", "add", &named(name, &root.password)]);
     etcd.etcdctl(&["user", "grant-role", name, "root"]);
-    etcd.etcdctl(&["role", "add", DIRECT]);
-    etcd.etcdctl(&["role", "grant-permission", DIRECT, "readwrite", "a", "z"]);
+    etcd.etcdctl(&["role", "add", DIRECT_ROLE]);
+    etcd.etcdctl(&["role", "grant-permission", DIRECT_ROLE, "readwrite", "a", "z"]);
     etcd.etcdctl(&["user", "add", &named("app", &app.password)]);
-    etcd.etcdctl(&["user", "grant-role", "app", DIRECT]);
+    etcd.etcdctl(&["user", "grant-role", "app", DIRECT_ROLE]);
     etcd.etcdctl(&["auth", "enable"]);
 }
 
@@ -50,9 +50,9 @@ async fn running() -> Option<(World, [Cluster; 2])> {
     world.start(US);
     world.start(EU);
     world.leads(US).await;
-    world.level(US).await;
+    world.assert_parity(US).await;
     let direct = [US, EU].map(|at| world.as_user(at, user("app")));
-    is_shut(&world, EU).await;
+    wait_locked(&world, EU).await;
     Some((world, direct))
 }
 
@@ -62,51 +62,51 @@ async fn write(direct: &Cluster, key: &str) -> Result<Revision, String> {
     put.map_err(|error| error.message)
 }
 
-async fn is_refused(direct: &Cluster) {
-    let told = write(direct, "refused").await;
+async fn assert_denied(direct: &Cluster) {
+    let reported = write(direct, "refused").await;
     assert!(
-        matches!(&told, Err(why) if why.contains("permission denied")),
-        "{told:?}"
+        matches!(&reported, Err(why) if why.contains("permission denied")),
+        "{reported:?}"
     );
 }
 
 /// Waits until the role has no permission at a cluster.
-async fn is_shut(world: &World, at: usize) {
-    let deadline = Instant::now() + LIMIT;
+async fn wait_locked(world: &World, at: usize) {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let role = world.sides[at].cluster.role(DIRECT).await.unwrap();
+        let role = world.sides[at].cluster.role(DIRECT_ROLE).await.unwrap();
         if role
             .as_ref()
             .is_some_and(|permissions| permissions.is_empty())
         {
             return;
         }
-        assert!(Instant::now() < deadline, "{role:?}: {}", world.told());
-        tokio::time::sleep(LOOK).await;
+        assert!(Instant::now() < deadline, "{role:?}: {}", world.describe());
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn is_done(ended: &Progress) -> bool {
-    matches!(ended, Progress::Done { .. })
+fn is_done(outcome: &Progress) -> bool {
+    matches!(outcome, Progress::Done { .. })
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_direct_client_writes_where_the_home_is_and_nowhere_else() {
+async fn direct_clients_can_write_only_at_the_home() {
     let Some((world, direct)) = running().await else {
         return;
     };
-    is_refused(&direct[EU]).await;
+    assert_denied(&direct[EU]).await;
     for (from, to) in [(US, EU), (EU, US)] {
         write(&direct[from], "before").await.unwrap();
         let stop = Arc::new(AtomicBool::new(false));
-        let writing = tokio::spawn(on_and_on(direct[from].clone(), stop.clone()));
-        let ended = world.switchover(from, to).await;
-        assert!(is_done(&ended), "{ended:?}");
+        let writing = tokio::spawn(write_until_stopped(direct[from].clone(), stop.clone()));
+        let outcome = world.switchover(from, to).await;
+        assert!(is_done(&outcome), "{outcome:?}");
         let base = Revision::new(world.leads(to).await.base);
         // At once: it is let in before the hub leads.
         let first = write(&direct[to], "after").await.unwrap();
         assert!(first > base, "{first}, {base}");
-        is_refused(&direct[from]).await;
+        assert_denied(&direct[from]).await;
         stop.store(true, Ordering::Release);
         let acked = writing.await.unwrap();
         assert!(!acked.is_empty());
@@ -118,7 +118,7 @@ async fn a_direct_client_writes_where_the_home_is_and_nowhere_else() {
             let (_, records) = wrote.unwrap();
             assert!(records[0].key().starts_with(b"on-"), "{records:?}");
         }
-        world.level(to).await;
+        world.assert_parity(to).await;
     }
     let none = |at: usize| world.status(at).problem.is_none();
     world
@@ -128,7 +128,7 @@ async fn a_direct_client_writes_where_the_home_is_and_nowhere_else() {
 }
 
 /// Writes until it is stopped; the revisions that were acknowledged.
-async fn on_and_on(direct: Cluster, stop: Arc<AtomicBool>) -> Vec<Revision> {
+async fn write_until_stopped(direct: Cluster, stop: Arc<AtomicBool>) -> Vec<Revision> {
     let mut acked = Vec::new();
     for number in 0.. {
         if stop.load(Ordering::Acquire) {
@@ -137,99 +137,99 @@ async fn on_and_on(direct: Cluster, stop: Arc<AtomicBool>) -> Vec<Revision> {
         if let Ok(at) = write(&direct, &format!("on-{number}")).await {
             acked.push(at);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     acked
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_switchover_that_is_undone_lets_direct_clients_in_again() {
+async fn rollback_unlocks_direct_clients() {
     let Some((world, direct)) = running().await else {
         return;
     };
-    world.sides[EU].hub.is_deaf.send_replace(true);
+    world.sides[EU].hub.hides_position.send_replace(true);
     write(&direct[US], "before").await.unwrap();
     let lines = world
         .site(US)
         .switchover("eu", false, Some(Duration::from_secs(4)));
-    is_shut(&world, US).await;
-    is_refused(&direct[US]).await;
-    let (_, ended) = last(lines).await;
+    wait_locked(&world, US).await;
+    assert_denied(&direct[US]).await;
+    let (_, outcome) = finish(lines).await;
     assert!(
-        matches!(&ended, Progress::Failed { why, .. } if why.contains("the mirror of eu was at")),
-        "{ended:?}"
+        matches!(&outcome, Progress::Failed { why, .. } if why.contains("the mirror of eu was at")),
+        "{outcome:?}"
     );
     write(&direct[US], "after").await.unwrap();
-    is_refused(&direct[EU]).await;
+    assert_denied(&direct[EU]).await;
     // One that is not even undone, because the hub has ended: the next one does it.
-    let lines = world.site(US).switchover("eu", false, Some(LIMIT));
-    is_shut(&world, US).await;
+    let lines = world.site(US).switchover("eu", false, Some(TIMEOUT));
+    wait_locked(&world, US).await;
     world.kill(US).await;
     drop(lines);
-    is_refused(&direct[US]).await;
+    assert_denied(&direct[US]).await;
     world.start(US);
     world.leads(US).await;
     write(&direct[US], "later").await.unwrap();
-    world.level(US).await;
+    world.assert_parity(US).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fence_that_cannot_lock_them_out_is_undone_and_says_why() {
+async fn failed_lockout_rolls_back() {
     let Some((world, _)) = running().await else {
         return;
     };
     let off = ["--user", "root:secret", "auth", "disable"];
-    let under_way = world.sides[US].hub.enter().unwrap();
-    let lines = world.site(US).switchover("eu", false, Some(LIMIT));
+    let in_flight = world.sides[US].hub.enter().unwrap();
+    let lines = world.site(US).switchover("eu", false, Some(TIMEOUT));
     world
         .eventually("the pause", || is_at(&world, US, Stage::Draining))
         .await;
     world.sides[US].etcd.etcdctl(&off);
-    drop(under_way);
-    let (_, ended) = last(lines).await;
-    let is_told = |why: &str| why.contains("authentication off");
+    drop(in_flight);
+    let (_, outcome) = finish(lines).await;
+    let is_reported = |why: &str| why.contains("authentication off");
     assert!(
-        matches!(&ended, Progress::Failed { why, .. } if is_told(why)),
-        "{ended:?}"
+        matches!(&outcome, Progress::Failed { why, .. } if is_reported(why)),
+        "{outcome:?}"
     );
     world.leads(US).await;
-    let tells = || world.status(US).problem.is_some_and(|why| is_told(&why));
-    world.eventually("the status says so", tells).await;
+    let reports = || world.status(US).problem.is_some_and(|why| is_reported(&why));
+    world.eventually("the status says so", reports).await;
     // That it is undone is told before the record says so, too.
-    let until = Instant::now() + LIMIT;
-    let ended = loop {
-        let (_, ended) = last(world.site(US).switchover("eu", true, None)).await;
-        let is_early = matches!(&ended, Progress::Failed { why, .. } if why.contains("under way"));
+    let until = Instant::now() + TIMEOUT;
+    let outcome = loop {
+        let (_, outcome) = finish(world.site(US).switchover("eu", true, None)).await;
+        let is_early = matches!(&outcome, Progress::Failed { why, .. } if why.contains("under way"));
         if !is_early || Instant::now() > until {
-            break ended;
+            break outcome;
         }
     };
     assert!(
-        matches!(&ended, Progress::Failed { why, .. } if is_told(why)),
-        "{ended:?}"
+        matches!(&outcome, Progress::Failed { why, .. } if is_reported(why)),
+        "{outcome:?}"
     );
     world.write("goes", "on").await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_permission_that_may_be_given_yet_undoes_a_switchover() {
+async fn grant_with_unknown_outcome_rolls_back() {
     let Some(mut world) = World::of(Some(user("root"))).await else {
         return;
     };
     let us = &mut world.sides[US].cluster;
-    let unanswered = Arc::new(Unanswered(AtomicBool::new(true)));
+    let unanswered = Arc::new(LostGrantResponse(AtomicBool::new(true)));
     let home = Faulty(us.home().clone(), unanswered);
     *us = Cluster::new(Arc::new(home), Some(user("root")));
     world.start(US);
     world.start(EU);
     world.leads(US).await;
-    world.level_soon(US).await;
-    let ended = world.switchover(US, EU).await;
+    world.wait_caught_up(US).await;
+    let outcome = world.switchover(US, EU).await;
     assert!(
-        matches!(&ended, Progress::Failed { why, .. } if why.contains("may be given")),
-        "{ended:?}"
+        matches!(&outcome, Progress::Failed { why, .. } if why.contains("may be given")),
+        "{outcome:?}"
     );
     let direct = world.as_user(US, user("app"));
     write(&direct, "after").await.unwrap();
@@ -237,27 +237,27 @@ async fn a_permission_that_may_be_given_yet_undoes_a_switchover() {
 }
 
 /// The answer to the first permission that is given gets lost.
-struct Unanswered(AtomicBool);
+struct LostGrantResponse(AtomicBool);
 
-impl Fault for Unanswered {
+impl Fault for LostGrantResponse {
     fn loses(&self, method: &str) -> bool {
         method == "AuthRoleGrantPermission" && self.0.swap(false, Ordering::AcqRel)
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_home_with_authentication_does_not_go_where_it_is_off() {
+async fn switchover_to_a_site_without_authentication_is_refused() {
     let Some((world, _)) = running().await else {
         return;
     };
     let eu = &world.sides[EU].etcd;
     eu.etcdctl(&["--user", "root:secret", "auth", "disable"]);
-    let is_told = || world.site(EU).fitness().auth == Some(false);
-    world.eventually("eu tells that it is off", is_told).await;
-    let ended = world.switchover(US, EU).await;
+    let is_reported = || world.site(EU).fitness().auth == Some(false);
+    world.eventually("eu tells that it is off", is_reported).await;
+    let outcome = world.switchover(US, EU).await;
     assert!(
-        matches!(&ended, Progress::Failed { why, .. } if why.contains("authentication off")),
-        "{ended:?}"
+        matches!(&outcome, Progress::Failed { why, .. } if why.contains("authentication off")),
+        "{outcome:?}"
     );
     assert!(world.sides[US].hub.leads().is_some());
     world.stop().await;

@@ -2,16 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use meridian_home::cluster::FoldOp;
+use meridian_home::cluster::WriteOp;
 use meridian_keyspace::LeaseId;
 use meridian_mirror::site::machine::Stage;
 use meridian_mirror::{
     promote,
     site::{MoveStep, Progress},
 };
-use meridian_revlog::topology::{KEY, Phase, Posture};
+use meridian_revlog::topology::{KEY, Phase, Role};
 
-use super::world::{EU, LIMIT, US, World, Writers, is_at, last, put, record};
+use super::world::{EU, TIMEOUT, US, World, Writers, is_at, finish, put, record};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_home_writes_the_first_record_and_the_other_follows() {
@@ -24,12 +24,12 @@ async fn the_first_home_writes_the_first_record_and_the_other_follows() {
     assert_eq!((first.epoch, first.home.as_str()), (1, "us"));
     assert_ne!(first.cluster_id, 0);
     world.write("a", "1").await;
-    let at = world.level(US).await;
+    let at = world.assert_parity(US).await;
     let (there, _) = record(&world.sides[EU].cluster).await;
     assert_eq!(there, first);
-    let stands =
-        || matches!(&*world.sides[EU].hub.posture.borrow(), Posture::StandingBy(r) if *r == first);
-    world.eventually("eu stands by", stands).await;
+    let is_standby =
+        || matches!(&*world.sides[EU].hub.role.borrow(), Role::Standby(r) if *r == first);
+    world.eventually("eu stands by", is_standby).await;
     let status = world.status(EU);
     assert_eq!(
         (status.stage, status.position),
@@ -61,12 +61,12 @@ async fn the_home_moves_there_and_back_under_writes_and_nothing_is_lost() {
         let before = writers.acked();
         // A machine that is shared may take its time with what was written before the fence.
         let region = ["us", "eu"][to];
-        let (_, ended) = last(world.site(from).switchover(region, false, Some(LIMIT))).await;
+        let (_, outcome) = finish(world.site(from).switchover(region, false, Some(TIMEOUT))).await;
         let Progress::Done {
             epoch: began, base, ..
-        } = &ended
+        } = &outcome
         else {
-            panic!("{ended:?}");
+            panic!("{outcome:?}");
         };
         let steps = world.status(from).moving.unwrap().steps;
         let renewed = steps
@@ -75,7 +75,7 @@ async fn the_home_moves_there_and_back_under_writes_and_nothing_is_lost() {
         assert!(renewed, "{steps:?}");
         epoch += 1;
         assert_eq!(*began, Some(epoch));
-        eprintln!("switchover in {ended:?}");
+        eprintln!("switchover in {outcome:?}");
         let now = world.leads(to).await;
         assert_eq!((now.epoch, Some(now.base)), (epoch, *base));
         let (there, at) = record(&world.sides[to].cluster).await;
@@ -83,10 +83,10 @@ async fn the_home_moves_there_and_back_under_writes_and_nothing_is_lost() {
         world
             .eventually("writes go on", || writers.acked() > before + 200)
             .await;
-        world.level_soon(to).await;
+        world.wait_caught_up(to).await;
     }
     let acked = writers.end(&world.sides[EU].cluster).await;
-    world.level(EU).await;
+    world.assert_parity(EU).await;
     assert!(acked > 600, "{acked}");
     // What a mirror granted has its own time again, and is what the first home granted.
     let leases = [US, EU].map(|at| world.sides[at].cluster.clone());
@@ -99,24 +99,24 @@ async fn the_home_moves_there_and_back_under_writes_and_nothing_is_lost() {
             .unwrap()
             .is_some()
     );
-    assert!(promote::forget(&leases[EU]).await.is_ok());
+    assert!(promote::clear_completed(&leases[EU]).await.is_ok());
     Arc::into_inner(world).unwrap().stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_move_whose_mirror_does_not_come_along_is_undone_and_heard_so() {
+async fn switchover_rolls_back_if_the_standby_does_not_catch_up() {
     let Some(world) = World::running().await else {
         return;
     };
-    world.sides[EU].hub.is_deaf.send_replace(true);
+    world.sides[EU].hub.hides_position.send_replace(true);
     let pause = Some(Duration::from_millis(700));
     let lines = world.site(US).switchover("eu", false, pause);
-    let (steps, ended) = last(lines).await;
+    let (steps, outcome) = finish(lines).await;
     let Progress::Failed {
         why, what_to_do, ..
-    } = &ended
+    } = &outcome
     else {
-        panic!("{ended:?}");
+        panic!("{outcome:?}");
     };
     assert!(why.contains("the mirror of eu was at revision"), "{why}");
     assert!(what_to_do.contains("us is home as before"), "{what_to_do}");
@@ -130,27 +130,27 @@ async fn a_move_whose_mirror_does_not_come_along_is_undone_and_heard_so() {
         (1, 2, &Phase::Open)
     );
     world.write("after", "1").await;
-    world.level(US).await;
-    let hears =
-        || matches!(&*world.sides[EU].hub.posture.borrow(), Posture::StandingBy(r) if *r == again);
-    world.eventually("eu hears that it was undone", hears).await;
+    world.assert_parity(US).await;
+    let has_record =
+        || matches!(&*world.sides[EU].hub.role.borrow(), Role::Standby(r) if *r == again);
+    world.eventually("eu hears that it was undone", has_record).await;
     let moving = world.status(US).moving.unwrap();
     assert!(
         moving.steps.iter().any(|made| made.step == MoveStep::Undo),
         "{moving:?}"
     );
     // And the next one goes well.
-    world.sides[EU].hub.is_deaf.send_replace(false);
+    world.sides[EU].hub.hides_position.send_replace(false);
     world.write("after", "2").await;
-    let ended = world.switchover(US, EU).await;
-    assert!(matches!(ended, Progress::Done { .. }), "{ended:?}");
+    let outcome = world.switchover(US, EU).await;
+    assert!(matches!(outcome, Progress::Done { .. }), "{outcome:?}");
     world.leads(EU).await;
-    world.level(EU).await;
+    world.assert_parity(EU).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_moved_is_refused_and_a_dry_run_changes_nothing() {
+async fn refused_moves_and_dry_runs_change_nothing() {
     let Some(world) = World::running().await else {
         return;
     };
@@ -160,41 +160,41 @@ async fn what_cannot_be_moved_is_refused_and_a_dry_run_changes_nothing() {
         (US, "ap", "none of the sites"),
         (EU, "us", "eu is not home; us is"),
     ] {
-        let (_, ended) = last(world.site(from).switchover(to, false, None)).await;
-        let Progress::Failed { why, .. } = &ended else {
-            panic!("{ended:?}");
+        let (_, outcome) = finish(world.site(from).switchover(to, false, None)).await;
+        let Progress::Failed { why, .. } = &outcome else {
+            panic!("{outcome:?}");
         };
         assert!(why.contains(because), "{why}");
     }
-    let (steps, ended) = last(world.site(US).switchover("eu", true, None)).await;
+    let (steps, outcome) = finish(world.site(US).switchover("eu", true, None)).await;
     assert!(
-        matches!(ended, Progress::Done { epoch: None, .. }),
-        "{ended:?}"
+        matches!(outcome, Progress::Done { epoch: None, .. }),
+        "{outcome:?}"
     );
     assert!(steps.len() >= 4, "{steps:?}");
-    let (_, ended) = last(world.site(EU).failover(None, true)).await;
+    let (_, outcome) = finish(world.site(EU).failover(None, true)).await;
     assert!(
-        matches!(&ended, Progress::Failed { why, .. } if why.contains("has a quorum")),
-        "{ended:?}"
+        matches!(&outcome, Progress::Failed { why, .. } if why.contains("has a quorum")),
+        "{outcome:?}"
     );
     world.kill(EU).await;
-    let (_, ended) = last(world.site(US).switchover("eu", false, None)).await;
+    let (_, outcome) = finish(world.site(US).switchover("eu", false, None)).await;
     assert!(
-        matches!(&ended, Progress::Failed { why, .. } if why.contains("no mirror of eu")),
-        "{ended:?}"
+        matches!(&outcome, Progress::Failed { why, .. } if why.contains("no mirror of eu")),
+        "{outcome:?}"
     );
     assert_eq!(world.revision(US).await, at);
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_deletes_every_key_moves_nothing() {
+async fn deleted_record_is_rewritten() {
     let Some(world) = World::running().await else {
         return;
     };
     let us = &world.sides[US].cluster;
     let (first, at) = record(us).await;
-    let delete = FoldOp::Delete { key: KEY.into() };
+    let delete = WriteOp::Delete { key: KEY.into() };
     us.transact(&[], std::slice::from_ref(&delete))
         .await
         .unwrap();
@@ -209,18 +209,18 @@ async fn a_client_that_deletes_every_key_moves_nothing() {
     assert_eq!((again.epoch, again.base), (first.epoch, first.base));
     assert!(written > at);
     world.write("a", "1").await;
-    world.level(US).await;
+    world.assert_parity(US).await;
     // Deleted while its hub is down.
     world.kill(US).await;
     us.transact(&[], &[delete]).await.unwrap();
     world.start(US);
     world.leads(US).await;
     world.write("a", "2").await;
-    world.level(US).await;
-    let ended = world.switchover(US, EU).await;
-    assert!(matches!(&ended, Progress::Done { .. }), "{ended:?}");
+    world.assert_parity(US).await;
+    let outcome = world.switchover(US, EU).await;
+    assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
     world.leads(EU).await;
-    world.level(EU).await;
+    world.assert_parity(EU).await;
     world.stop().await;
 }
 
@@ -232,17 +232,17 @@ async fn the_old_homes_leases_are_renewed_until_the_next_home_answers() {
     let (us, lease) = (&world.sides[US].cluster, LeaseId::new(4711));
     let granted = us.lease_grant(lease, 9).await.unwrap();
     put(us, "leased", "x", lease).await;
-    world.level_soon(US).await;
+    world.wait_caught_up(US).await;
     // The other takes its time with the home: nobody there does, for now.
-    world.sides[EU].hub.is_deaf.send_replace(true);
-    let _lines = world.site(US).switchover("eu", false, Some(LIMIT));
+    world.sides[EU].hub.hides_position.send_replace(true);
+    let _lines = world.site(US).switchover("eu", false, Some(TIMEOUT));
     world
         .eventually("the pause", || is_at(&world, US, Stage::Draining))
         .await;
-    world.level_soon(US).await;
+    world.wait_caught_up(US).await;
     let at = world.site(EU).position();
     world.kill(EU).await;
-    world.sides[US].hub.hears_of_mirror(at);
+    world.sides[US].hub.set_standby_position(at);
     world
         .eventually("it is handed over", || is_at(&world, US, Stage::Following))
         .await;
@@ -254,15 +254,15 @@ async fn the_old_homes_leases_are_renewed_until_the_next_home_answers() {
         least = lease.remaining_ttl;
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    world.sides[EU].hub.is_deaf.send_replace(false);
+    world.sides[EU].hub.hides_position.send_replace(false);
     world.start(EU);
     world.leads(EU).await;
-    world.level(EU).await;
+    world.assert_parity(EU).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_site_that_is_added_later_is_in_the_record_once_the_homes_hub_has_started_again() {
+async fn added_site_is_recorded_when_the_home_restarts() {
     let Some(world) = World::running().await else {
         return;
     };
@@ -273,36 +273,36 @@ async fn a_site_that_is_added_later_is_in_the_record_once_the_homes_hub_has_star
     let now = world.leads(US).await;
     assert_eq!((now.epoch, now.base), (first.epoch, first.base));
     assert!(now.sites.contains_key("ap"), "{now:?}");
-    let hears =
-        || matches!(&*world.sides[EU].hub.posture.borrow(), Posture::StandingBy(r) if *r == now);
-    world.eventually("eu hears of it", hears).await;
-    let (_, refused) = last(world.site(US).switchover("ap", true, None)).await;
+    let has_record =
+        || matches!(&*world.sides[EU].hub.role.borrow(), Role::Standby(r) if *r == now);
+    world.eventually("eu hears of it", has_record).await;
+    let (_, refused) = finish(world.site(US).switchover("ap", true, None)).await;
     let Progress::Failed { why, .. } = &refused else {
         panic!("{refused:?}");
     };
     assert!(why.contains("no mirror of ap"), "{why}");
     world.write("a", "1").await;
-    world.level(US).await;
+    world.assert_parity(US).await;
     // What eu was told of sites when it started is what it writes as it takes the home.
-    let ended = world.switchover(US, EU).await;
-    assert!(matches!(&ended, Progress::Done { .. }), "{ended:?}");
+    let outcome = world.switchover(US, EU).await;
+    assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
     assert_eq!(world.leads(EU).await.sites, first.sites);
-    world.level(EU).await;
+    world.assert_parity(EU).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hub_that_starts_while_its_own_cluster_is_down_stands_by_the_home() {
+async fn hub_starts_as_a_standby_while_its_etcd_is_down() {
     let Some(mut world) = World::running().await else {
         return;
     };
     world.write("a", "1").await;
-    world.level(US).await;
+    world.assert_parity(US).await;
     world.kill(EU).await;
     world.sides[EU].etcd.end();
     world.start(EU);
-    let stands = || matches!(&*world.sides[EU].hub.posture.borrow(), Posture::StandingBy(r) if r.home == "us");
-    world.eventually("eu stands by", stands).await;
-    assert!(is_at(&world, EU, Stage::Reading), "{}", world.told());
+    let is_standby = || matches!(&*world.sides[EU].hub.role.borrow(), Role::Standby(r) if r.home == "us");
+    world.eventually("eu stands by", is_standby).await;
+    assert!(is_at(&world, EU, Stage::Reading), "{}", world.describe());
     world.stop().await;
 }

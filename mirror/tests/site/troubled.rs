@@ -5,15 +5,15 @@ use std::sync::{
     atomic::{AtomicBool, AtomicUsize, Ordering},
 };
 
-use meridian_home::{CallError, EtcdError, Fate, cluster::Cluster};
+use meridian_home::{CallError, EtcdError, Outcome, cluster::Cluster};
 use meridian_keyspace::LeaseId;
 use meridian_mirror::site::machine::Stage;
 use meridian_mirror::site::{Loss, Progress};
-use meridian_revlog::topology::Posture;
+use meridian_revlog::topology::Role;
 
 use super::{
     faulty::{Fault, Faulty},
-    world::{EU, US, World, is_at, last, put},
+    world::{EU, US, World, is_at, finish, put},
 };
 
 /// Two sites at work; the calls of that at `eu` to its own cluster go by `fault`.
@@ -24,48 +24,48 @@ async fn with(fault: &Arc<impl Fault>) -> Option<World> {
     world.start(US);
     world.start(EU);
     world.leads(US).await;
-    world.level(US).await;
+    world.assert_parity(US).await;
     Some(world)
 }
 
 /// Answers nothing while this is so.
 #[derive(Default)]
-struct Silent(AtomicBool);
+struct Unreachable(AtomicBool);
 
-impl Fault for Silent {
+impl Fault for Unreachable {
     fn refuses(&self, _method: &str) -> Option<CallError> {
-        let is_silent = self.0.load(Ordering::Acquire);
-        is_silent.then(CallError::no_connection)
+        let is_down = self.0.load(Ordering::Acquire);
+        is_down.then(CallError::no_connection)
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_former_home_hears_of_the_next_while_the_etcd_of_that_is_silent() {
-    let silent = Arc::<Silent>::default();
-    let Some(world) = with(&silent).await else {
+async fn former_home_steps_down_while_the_new_homes_etcd_is_down() {
+    let unreachable = Arc::<Unreachable>::default();
+    let Some(world) = with(&unreachable).await else {
         return;
     };
     world.kill(US).await;
     world.link(false);
-    world.sides[US].hub.forgets();
-    let (_, ended) = last(world.site(EU).failover(Some(Loss::Any), false)).await;
-    assert!(matches!(&ended, Progress::Done { .. }), "{ended:?}");
+    world.sides[US].hub.clear_records();
+    let (_, outcome) = finish(world.site(EU).failover(Some(Loss::Any), false)).await;
+    assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
     let taken = world.leads(EU).await;
     // Both start again, and only the former home can read its record.
     world.kill(EU).await;
-    silent.0.store(true, Ordering::Release);
+    unreachable.0.store(true, Ordering::Release);
     world.link(true);
-    world.sides[US].hub.stood.lock().clear();
+    world.sides[US].hub.roles.lock().clear();
     world.start(EU);
     world.start(US);
     world
         .eventually("us follows", || is_at(&world, US, Stage::Following))
         .await;
-    let stood = world.sides[US].hub.stood.lock().clone();
-    let leads = |posture: &Posture| matches!(posture, Posture::Leading(_) | Posture::Holding(_));
-    assert!(!stood.iter().any(leads), "{stood:?}");
+    let roles = world.sides[US].hub.roles.lock().clone();
+    let leads = |role: &Role| matches!(role, Role::Leading(_) | Role::Paused(_));
+    assert!(!roles.iter().any(leads), "{roles:?}");
     assert!(world.sides[EU].hub.leads().is_none(), "it knows no more");
-    silent.0.store(false, Ordering::Release);
+    unreachable.0.store(false, Ordering::Release);
     assert_eq!(world.leads(EU).await, taken);
     world.stop().await;
 }
@@ -89,7 +89,7 @@ impl Fault for Busy {
             "LeaseRevoke" if self.is_busy.load(Ordering::Acquire) => {
                 self.refused.fetch_add(1, Ordering::AcqRel);
                 let busy = EtcdError::TOO_MANY_REQUESTS;
-                Some(CallError::new(busy.code(), busy.message(), Fate::Refused))
+                Some(CallError::new(busy.code(), busy.message(), Outcome::Rejected))
             }
             _ => None,
         }
@@ -97,7 +97,7 @@ impl Fault for Busy {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leases_are_renewed_while_every_try_to_promote_them_fails() {
+async fn leases_are_renewed_while_promotion_keeps_failing() {
     let busy = Arc::<Busy>::default();
     let Some(world) = with(&busy).await else {
         return;
@@ -105,7 +105,7 @@ async fn leases_are_renewed_while_every_try_to_promote_them_fails() {
     let (us, lease) = (&world.sides[US].cluster, LeaseId::new(4711));
     us.lease_grant(lease, 900).await.unwrap();
     put(us, "leased", "x", lease).await;
-    world.level(US).await;
+    world.assert_parity(US).await;
     busy.is_busy.store(true, Ordering::Release);
     let renewed = async {
         let is_renewed = || {
@@ -115,8 +115,8 @@ async fn leases_are_renewed_while_every_try_to_promote_them_fails() {
         world.eventually("leases are renewed", is_renewed).await;
         busy.is_busy.store(false, Ordering::Release);
     };
-    let (ended, ()) = tokio::join!(world.switchover(US, EU), renewed);
-    assert!(matches!(&ended, Progress::Done { .. }), "{ended:?}");
+    let (outcome, ()) = tokio::join!(world.switchover(US, EU), renewed);
+    assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
     world.leads(EU).await;
     let there = world.sides[EU].cluster.lease_time_to_live(lease, true);
     let there = there.await.unwrap().unwrap();

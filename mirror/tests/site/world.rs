@@ -12,7 +12,7 @@ use std::{
 use futures_util::StreamExt;
 use meridian_home::{
     CallError, Home,
-    cluster::{Cluster, Credentials, FoldOp, RangeRead},
+    cluster::{Cluster, Credentials, WriteOp, RangeRead},
     remote::{RemoteConfig, RemoteHome},
 };
 use meridian_keyspace::{Commit, KeyRange, LeaseId, Record, Revision};
@@ -33,17 +33,17 @@ use tokio::{
 
 use super::{
     etcd::{Etcd, binary},
-    hub::{FakeHub, Given, Wire},
+    hub::{FakeHub, HubHandle, Network},
 };
 
 /// No wait of a test is longer.
-pub(super) const LIMIT: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often a level is looked at.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Between two writes of one client: a mirror in a build without optimization keeps up with a few.
-const PACE: Duration = Duration::from_millis(8);
+const WRITE_INTERVAL: Duration = Duration::from_millis(8);
 
 pub(super) const US: usize = 0;
 pub(super) const EU: usize = 1;
@@ -69,7 +69,7 @@ pub(super) struct World {
     pub(super) sites: Mutex<Vec<&'static str>>,
     /// Who the drivers are, and the clients of their hubs: nobody where authentication is off.
     user: Option<Credentials>,
-    wire: Arc<Wire>,
+    network: Arc<Network>,
     tasks: TaskGroup,
 }
 
@@ -83,13 +83,13 @@ impl World {
     pub(super) async fn of(user: Option<Credentials>) -> Option<Self> {
         let binary = binary()?;
         let tasks = TaskGroup::root("world");
-        let wire = Arc::new(Wire {
+        let network = Arc::new(Network {
             is_up: watch::Sender::new(true),
             was_cut: watch::Sender::new(false),
         });
         let sides = [
-            side((&binary, user.as_ref()), NAMES[US], &wire, &tasks).await,
-            side((&binary, user.as_ref()), NAMES[EU], &wire, &tasks).await,
+            side((&binary, user.as_ref()), NAMES[US], &network, &tasks).await,
+            side((&binary, user.as_ref()), NAMES[EU], &network, &tasks).await,
         ];
         FakeHub::pair(&sides[US].hub, &sides[EU].hub);
         let peer_wait = Mutex::new(Duration::from_millis(300));
@@ -98,7 +98,7 @@ impl World {
             peer_wait,
             sites: Mutex::new(NAMES.to_vec()),
             user,
-            wire,
+            network,
             tasks,
         })
     }
@@ -109,7 +109,7 @@ impl World {
         world.start(US);
         world.start(EU);
         world.leads(US).await;
-        world.level(US).await;
+        world.assert_parity(US).await;
         Some(world)
     }
 
@@ -136,7 +136,7 @@ impl World {
     pub(super) fn try_start(&self, at: usize) -> Result<(), SiteError> {
         let side = &self.sides[at];
         let tasks = self.tasks.child(NAMES[at]);
-        let hub = Arc::new(Given(side.hub.clone()));
+        let hub = Arc::new(HubHandle(side.hub.clone()));
         let own = Standby {
             members: vec![side.cluster.clone()],
             cluster: side.cluster.clone(),
@@ -153,12 +153,12 @@ impl World {
         if let Some((_, tasks)) = running {
             tasks.stop(Duration::ZERO).await;
         }
-        self.sides[at].hub.ended();
+        self.sides[at].hub.crash();
     }
 
     pub(super) fn link(&self, is_up: bool) {
-        self.wire.is_up.send_replace(is_up);
-        self.wire.was_cut.send_modify(|was| *was |= !is_up);
+        self.network.is_up.send_replace(is_up);
+        self.network.was_cut.send_modify(|was| *was |= !is_up);
         self.sides.iter().for_each(|side| side.hub.link_changed());
     }
 
@@ -171,19 +171,19 @@ impl World {
         self.site(at).status()
     }
 
-    pub(super) fn told(&self) -> String {
-        let told = |side: &Side| match &*side.running.lock() {
-            Some((handle, _)) => format!("{:?} {:?}\n", side.hub.posture.borrow(), handle.status()),
+    pub(super) fn describe(&self) -> String {
+        let describe = |side: &Side| match &*side.running.lock() {
+            Some((handle, _)) => format!("{:?} {:?}\n", side.hub.role.borrow(), handle.status()),
             None => "ended\n".to_owned(),
         };
-        self.sides.iter().map(told).collect()
+        self.sides.iter().map(describe).collect()
     }
 
-    pub(super) async fn eventually(&self, what: &str, mut is_so: impl FnMut() -> bool) {
-        let deadline = Instant::now() + LIMIT;
-        while !is_so() {
-            assert!(Instant::now() < deadline, "{what}: {}", self.told());
-            tokio::time::sleep(LOOK).await;
+    pub(super) async fn eventually(&self, what: &str, mut condition: impl FnMut() -> bool) {
+        let deadline = Instant::now() + TIMEOUT;
+        while !condition() {
+            assert!(Instant::now() < deadline, "{what}: {}", self.describe());
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -208,18 +208,18 @@ impl World {
     }
 
     /// Waits until the other site has what `home` has now.
-    pub(super) async fn level_soon(&self, home: usize) {
+    pub(super) async fn wait_caught_up(&self, home: usize) {
         let at = self.revision(home).await;
-        let is_level = || self.site(1 - home).position() >= at;
-        self.eventually("the other site is level", is_level).await;
+        let caught_up = || self.site(1 - home).position() >= at;
+        self.eventually("the other site is level", caught_up).await;
     }
 
     /// Waits until the other site has all that `home` has, and compares them whole.
-    pub(super) async fn level(&self, home: usize) -> Revision {
+    pub(super) async fn assert_parity(&self, home: usize) -> Revision {
         let other = 1 - home;
         let at = self.revision(home).await;
-        let is_level = || self.site(other).position() >= at;
-        self.eventually("the other site is level", is_level).await;
+        let caught_up = || self.site(other).position() >= at;
+        self.eventually("the other site is level", caught_up).await;
         let (one, two) = (&self.sides[home].cluster, &self.sides[other].cluster);
         assert_eq!(records(one, at).await, records(two, at).await);
         let (ours, theirs) = (commits(one, at).await, commits(two, at).await);
@@ -237,7 +237,7 @@ impl World {
 
     /// A client's write: waits until a hub lets it in.
     async fn try_write(&self, key: &str, value: &str) -> Result<Revision, CallError> {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + TIMEOUT;
         self.sides.iter().for_each(|side| side.hub.waits(true));
         let (side, _writing) = loop {
             let entered = self
@@ -247,7 +247,7 @@ impl World {
             if let Some(entered) = entered {
                 break entered;
             }
-            assert!(Instant::now() < deadline, "a write waits: {}", self.told());
+            assert!(Instant::now() < deadline, "a write waits: {}", self.describe());
             tokio::time::sleep(Duration::from_millis(1)).await;
         };
         self.sides.iter().for_each(|side| side.hub.waits(false));
@@ -256,22 +256,22 @@ impl World {
 
     /// Moves the home; how it ended.
     pub(super) async fn switchover(&self, from: usize, to: usize) -> Progress {
-        last(self.site(from).switchover(NAMES[to], false, None))
+        finish(self.site(from).switchover(NAMES[to], false, None))
             .await
             .1
     }
 
     pub(super) async fn stop(self) {
-        let report = self.tasks.stop(LIMIT).await;
+        let report = self.tasks.stop(TIMEOUT).await;
         assert!(report.is_clean(), "{report:?}");
     }
 }
 
 /// All lines of a move: the steps, and how it ended.
-pub(super) async fn last(mut lines: mpsc::Receiver<Progress>) -> (Vec<String>, Progress) {
+pub(super) async fn finish(mut lines: mpsc::Receiver<Progress>) -> (Vec<String>, Progress) {
     let mut steps = Vec::new();
     loop {
-        match timeout(LIMIT, lines.recv()).await.unwrap().unwrap() {
+        match timeout(TIMEOUT, lines.recv()).await.unwrap().unwrap() {
             Progress::Step { text, .. } => steps.push(text),
             end @ (Progress::Done { .. } | Progress::Failed { .. }) => return (steps, end),
         }
@@ -281,7 +281,7 @@ pub(super) async fn last(mut lines: mpsc::Receiver<Progress>) -> (Vec<String>, P
 async fn side(
     (binary, user): (&Path, Option<&Credentials>),
     region: &'static str,
-    wire: &Arc<Wire>,
+    network: &Arc<Network>,
     tasks: &TaskGroup,
 ) -> Side {
     let etcd = Etcd::start(&binary.to_owned());
@@ -290,10 +290,10 @@ async fn side(
         ..RemoteConfig::of(std::slice::from_ref(&etcd.url))
     };
     let home = RemoteHome::connect(config, tasks).unwrap();
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + TIMEOUT;
     while let Err(error) = home.read_index().await {
         assert!(Instant::now() < deadline, "{error}");
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     if let Some(user) = user {
         super::lockout::enable(&etcd, user);
@@ -304,7 +304,7 @@ async fn side(
     Side {
         clients: Cluster::new(clients, user.cloned()),
         cluster: Cluster::new(home.clone(), user.cloned()),
-        hub: FakeHub::new(region, (home, user.cloned()), wire.clone()),
+        hub: FakeHub::new(region, (home, user.cloned()), network.clone()),
         state: TempDir::new().unwrap(),
         running: Mutex::new(None),
         etcd,
@@ -321,12 +321,12 @@ pub(super) async fn try_put(
     value: &str,
     lease: LeaseId,
 ) -> Result<Revision, CallError> {
-    let put = FoldOp::Put {
+    let put = WriteOp::Put {
         key: key.to_owned().into(),
         value: value.to_owned().into(),
         lease,
     };
-    Ok(cluster.transact(&[], &[put]).await?.facts.revision)
+    Ok(cluster.transact(&[], &[put]).await?.header.revision)
 }
 
 pub(super) async fn revision(cluster: &Cluster) -> Revision {
@@ -349,7 +349,7 @@ pub(super) async fn commits(cluster: &Cluster, until: Revision) -> Vec<(Revision
     let mut seen: Vec<Commit> = Vec::new();
     let mut stream = cluster.home().follow(Revision::new(2)).await.unwrap();
     while seen.last().is_none_or(|last| last.revision < until) {
-        let batch = timeout(LIMIT, stream.next()).await.unwrap();
+        let batch = timeout(TIMEOUT, stream.next()).await.unwrap();
         seen.extend(batch.unwrap().unwrap());
     }
     seen.retain(|commit| commit.revision <= until);
@@ -385,7 +385,7 @@ impl Writers {
             let (writes, acked) = (writes.clone(), acked.clone());
             tokio::spawn(async move {
                 while !stop.load(Ordering::Acquire) {
-                    tokio::time::sleep(PACE).await;
+                    tokio::time::sleep(WRITE_INTERVAL).await;
                     let number = writes.fetch_add(1, Ordering::AcqRel);
                     let key = format!("k{:02}", number % 50);
                     let value = format!("v{number}");
@@ -422,16 +422,16 @@ impl Writers {
             commits(cluster, at).await.into_iter().collect();
         let acked = std::mem::take(&mut *self.acked.lock());
         for (write, at) in &acked {
-            let told = written
+            let reported = written
                 .get(at)
-                .map(|records| records.iter().map(said).collect::<Vec<_>>());
-            assert_eq!(told, Some(vec![write.clone()]), "at revision {at}");
+                .map(|records| records.iter().map(key_value).collect::<Vec<_>>());
+            assert_eq!(reported, Some(vec![write.clone()]), "at revision {at}");
         }
         acked.len()
     }
 }
 
-fn said(record: &Record) -> String {
+fn key_value(record: &Record) -> String {
     let fields = record.fields();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     format!("{}={}", text(fields.key), text(fields.value))

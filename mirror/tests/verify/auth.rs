@@ -1,6 +1,6 @@
 //! Drift of users and roles between real clusters, with and without authentication.
 
-use meridian_mirror::verify::{AuthSeen, Options, Subject, run};
+use meridian_mirror::verify::{AuthComparison, Options, Subject, run};
 
 use super::{
     etcd::binaries,
@@ -29,7 +29,7 @@ async fn users_roles_and_permissions_that_differ_are_reported() {
             .await
             .unwrap();
         assert!(report.is_proven(), "drift is no difference: {report:#?}");
-        let AuthSeen::Compared { drift, .. } = &report.auth else {
+        let AuthComparison::Compared { drift, .. } = &report.auth else {
             panic!("{:?}", report.auth);
         };
         let expected = [

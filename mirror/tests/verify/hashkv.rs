@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use meridian_home::cluster::{Cluster, Fold, FoldOp};
+use meridian_home::cluster::{Cluster, CheckpointedWrite, WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_mirror::verify::{
-    HashMembers, HashReport, HashSeen, HashVerdict, Options, Subject, run,
+    HashMembers, HashReport, HashComparison, HashVerdict, Options, Subject, run,
 };
 use meridian_runtime::TaskGroup;
 
@@ -15,10 +15,10 @@ use super::{
     replay::{Plant, faithful},
 };
 
-fn hashes(seen: &HashSeen) -> &HashReport {
+fn hashes(seen: &HashComparison) -> &HashReport {
     match seen {
-        HashSeen::Compared(report) => report,
-        HashSeen::NotAsked | HashSeen::Failed { .. } => panic!("{seen:?}"),
+        HashComparison::Compared(report) => report,
+        HashComparison::NotAsked | HashComparison::Failed { .. } => panic!("{seen:?}"),
     }
 }
 
@@ -84,24 +84,24 @@ async fn two_versions_are_equal_or_said_to_be_incomparable() {
     reason = "it is one of the plants, of which others shorten the list"
 )]
 /// The order of operations within a revision, which no key shows and the hash does.
-fn reversed(ops: &mut Vec<FoldOp>) {
+fn reversed(ops: &mut Vec<WriteOp>) {
     ops.reverse();
 }
 
 /// Two keys in one revision, written by a transaction of the home.
 async fn two_at_once(pair: &Pair) {
-    let key = |key: &'static [u8]| FoldOp::Put {
+    let key = |key: &'static [u8]| WriteOp::Put {
         key: key.into(),
         value: "v".into(),
         lease: LeaseId::NONE,
     };
-    let fold = Fold {
+    let fold = CheckpointedWrite {
         checkpoint: "/third".into(),
         after: Revision::ZERO,
         value: "v".into(),
         ops: vec![key(b"/first"), key(b"/second")],
     };
-    pair.home.fold(&fold).await.unwrap();
+    pair.home.write_checkpointed(&fold).await.unwrap();
 }
 
 async fn check_order(plant: Plant, expected: HashVerdict) {
@@ -146,7 +146,7 @@ async fn without_a_mirror_that_follows_it_says_what_is_missing() {
         standby: vec![standby.clone()],
     };
     let options = Options {
-        patience: std::time::Duration::from_millis(300),
+        timeout: std::time::Duration::from_millis(300),
         hashkv: Some(members),
         ..Options::of(Subject::Parity)
     };

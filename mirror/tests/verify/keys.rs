@@ -10,10 +10,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_home::cluster::FoldOp;
+use meridian_home::cluster::WriteOp;
 use meridian_keyspace::LeaseId;
 use meridian_mirror::verify::{
-    Difference, Fault, Options, Place, Progress, Subject, VerifyError, continuous, run,
+    Difference, Fault, Options, Side, Progress, Subject, VerifyError, continuous, run,
 };
 
 use super::{
@@ -67,28 +67,28 @@ async fn a_standby_that_follows_is_equal_while_writes_go_on() {
 }
 
 /// What each key below suffers on its way to the standby.
-fn plant(ops: &mut Vec<FoldOp>) {
-    let key = |op: &FoldOp| op.key().to_vec();
+fn plant(ops: &mut Vec<WriteOp>) {
+    let key = |op: &WriteOp| op.key().to_vec();
     if ops.iter().any(|op| op.key() == "/two/missing") {
         ops.retain(|op| op.key() != "/two/missing");
     }
     for op in ops.iter_mut() {
         match (key(op).as_slice(), op) {
-            (b"/byte", FoldOp::Put { value, .. }) => *value = Bytes::from_static(b"abcXe"),
-            (b"/lease", FoldOp::Put { lease, .. }) => *lease = LeaseId::new(LEASES[1]),
-            (b"/other-name", FoldOp::Put { key, .. }) => *key = Bytes::from_static(b"/wrong-name"),
+            (b"/byte", WriteOp::Put { value, .. }) => *value = Bytes::from_static(b"abcXe"),
+            (b"/lease", WriteOp::Put { lease, .. }) => *lease = LeaseId::new(LEASES[1]),
+            (b"/other-name", WriteOp::Put { key, .. }) => *key = Bytes::from_static(b"/wrong-name"),
             // The second of three puts of /version arrives under another name, which is deleted
             // with the third.
-            (b"/version", FoldOp::Put { key, value, .. }) if value == "2" => {
+            (b"/version", WriteOp::Put { key, value, .. }) if value == "2" => {
                 *key = Bytes::from_static(b"/elsewhere");
             }
             (_, _) => {}
         }
     }
-    let is_third = |op: &FoldOp| matches!(op, FoldOp::Put { key, value, .. } if key == "/version" && value == "3");
+    let is_third = |op: &WriteOp| matches!(op, WriteOp::Put { key, value, .. } if key == "/version" && value == "3");
     if ops.iter().any(is_third) {
         let key = Bytes::from_static(b"/elsewhere");
-        ops.push(FoldOp::Delete { key });
+        ops.push(WriteOp::Delete { key });
     }
 }
 
@@ -160,7 +160,7 @@ async fn a_compaction_under_it_makes_it_begin_again() {
             matches!(
                 p,
                 Progress::BeginsAgain {
-                    place: Place::Home,
+                    place: Side::Home,
                     ..
                 }
             )

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use meridian_home::cluster::{Cluster, Fold, FoldOp};
+use meridian_home::cluster::{Cluster, CheckpointedWrite, WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_mirror::{
     reserved,
@@ -31,8 +31,8 @@ impl Rules for Rename {
     }
 }
 
-fn copied(key: &str, value: &str, lease: i64) -> FoldOp {
-    FoldOp::Put {
+fn copied(key: &str, value: &str, lease: i64) -> WriteOp {
+    WriteOp::Put {
         key: key.to_owned().into(),
         value: value.to_owned().into(),
         lease: LeaseId::new(lease),
@@ -40,7 +40,7 @@ fn copied(key: &str, value: &str, lease: i64) -> FoldOp {
 }
 
 /// Writes the copies and a checkpoint for the home's revision.
-async fn copy(standby: &Cluster, home: Revision, phase: &str, ops: Vec<FoldOp>) {
+async fn copy(standby: &Cluster, home: Revision, phase: &str, ops: Vec<WriteOp>) {
     let checkpoint = reserved::checkpoint("m");
     let after = standby.get(&checkpoint).await.unwrap().1;
     let value = format!(
@@ -48,13 +48,13 @@ async fn copy(standby: &Cluster, home: Revision, phase: &str, ops: Vec<FoldOp>) 
         "phase":"{phase}","rules":[],"targets":[],"home_cluster":"1","writer":"w","fold":1,
         "at_unix":1}}"#
     );
-    let fold = Fold {
+    let fold = CheckpointedWrite {
         checkpoint: checkpoint.into(),
         after: after.map_or(Revision::ZERO, |record| record.mod_revision()),
         value: value.into(),
         ops,
     };
-    standby.fold(&fold).await.unwrap();
+    standby.write_checkpointed(&fold).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

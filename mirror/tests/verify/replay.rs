@@ -2,16 +2,16 @@
 //! writes the guard, and builds on the guard as the one before left it. Faults are planted here.
 
 use futures_util::StreamExt;
-use meridian_home::cluster::{Cluster, Expect, Fold, FoldOp, Folded, Step};
+use meridian_home::cluster::{Cluster, ExpectedKey, CheckpointedWrite, WriteOp, CheckpointResult, Step};
 use meridian_keyspace::{Commit, Record, Revision};
 use meridian_mirror::reserved::GUARD;
 use meridian_runtime::TaskGroup;
 
 /// Changes what the standby gets of a revision.
-pub(super) type Plant = fn(&mut Vec<FoldOp>);
+pub(super) type Plant = fn(&mut Vec<WriteOp>);
 
 /// Nothing is planted.
-pub(super) fn faithful(_: &mut Vec<FoldOp>) {}
+pub(super) fn faithful(_: &mut Vec<WriteOp>) {}
 
 /// Follows `home` from where `standby` is, until `tasks` stop.
 pub(super) async fn start(home: &Cluster, standby: &Cluster, plant: Plant, tasks: &TaskGroup) {
@@ -66,7 +66,7 @@ impl Follower {
 
     /// As it stands: the one revision that does not put the guard.
     async fn delete_guard(&self, commit: &Commit) -> Revision {
-        let expect = Expect {
+        let expect = ExpectedKey {
             key: GUARD.into(),
             mod_revision: self.guard,
             version: None,
@@ -78,33 +78,33 @@ impl Follower {
         };
         let done = self.standby.step(&[&step]).await.unwrap();
         assert_eq!(done.taken, Some(0));
-        done.facts.revision
+        done.header.revision
     }
 
     async fn fold(&self, commit: &Commit, value: &[u8]) -> Revision {
         let others = commit.records.iter().filter(|r| r.key() != GUARD);
-        let mut ops: Vec<FoldOp> = others.map(op).collect();
+        let mut ops: Vec<WriteOp> = others.map(op).collect();
         (self.plant)(&mut ops);
-        let fold = Fold {
+        let fold = CheckpointedWrite {
             checkpoint: GUARD.into(),
             after: self.guard,
             value: value.to_vec().into(),
             ops,
         };
-        match self.standby.fold(&fold).await.unwrap() {
-            Folded::Done(facts) => facts.revision,
-            lost @ Folded::Lost { .. } => panic!("{lost:?}"),
+        match self.standby.write_checkpointed(&fold).await.unwrap() {
+            CheckpointResult::Committed(facts) => facts.revision,
+            lost @ CheckpointResult::Conflict { .. } => panic!("{lost:?}"),
         }
     }
 }
 
-fn op(record: &Record) -> FoldOp {
+fn op(record: &Record) -> WriteOp {
     let key = record.key().to_vec().into();
     if record.is_tombstone() {
-        return FoldOp::Delete { key };
+        return WriteOp::Delete { key };
     }
     let fields = record.fields();
-    FoldOp::Put {
+    WriteOp::Put {
         key,
         value: fields.value.to_vec().into(),
         lease: fields.lease,

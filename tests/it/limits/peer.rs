@@ -9,7 +9,7 @@ use h2::{
     client::{ResponseFuture, SendRequest},
 };
 use meridian_etcd_api::Method;
-use meridian_tests::wait::{SOON, within};
+use meridian_tests::wait::{TIMEOUT, within};
 use prost::Message;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -46,7 +46,7 @@ pub(super) async fn http(
 /// Reads the status code of an HTTP/1.1 response, and nothing more.
 pub(super) async fn status(stream: &mut TcpStream) -> Result<u16> {
     let mut line = [0; 12];
-    within(SOON, "a status line", stream.read_exact(&mut line)).await??;
+    within(TIMEOUT, "a status line", stream.read_exact(&mut line)).await??;
     Ok(std::str::from_utf8(&line[9..])?.parse()?)
 }
 
@@ -115,7 +115,7 @@ impl StalledClient {
     pub(super) async fn errors(&mut self) -> Result<Vec<String>> {
         let mut errors = Vec::new();
         for response in self.pending.drain(..) {
-            let (head, body) = within(SOON, "response headers", response)
+            let (head, body) = within(TIMEOUT, "response headers", response)
                 .await??
                 .into_parts();
             if let Some(code) = head.headers.get("grpc-status") {

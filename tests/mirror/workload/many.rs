@@ -32,7 +32,7 @@ impl Writer {
             for first in (0..MANY).step_by(TXN as usize) {
                 let puts = (first..first + TXN).map(|n| ask::op_put(many(n), "m"));
                 let client = self.client();
-                let txn = client.txn(ask::all_of(puts.collect()));
+                let txn = client.txn(ask::txn(puts.collect()));
                 match tokio::time::timeout(PATIENCE, txn).await {
                     Ok(Ok(_)) => drop(self.done.fetch_add(1, Ordering::Relaxed)),
                     Ok(Err(_)) | Err(_) => self.turn += 1,
@@ -53,7 +53,7 @@ impl Writer {
                     range(many(stays + 1), many(MANY)),
                 ],
             };
-            drop(self.client().txn(ask::all_of(ops)).await);
+            drop(self.client().txn(ask::txn(ops)).await);
         }
     }
 }

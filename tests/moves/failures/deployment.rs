@@ -6,14 +6,14 @@ use anyhow::{Result, ensure};
 use meridian_tests::{
     ask,
     client::Client,
-    cluster::{Cluster, ClusterPlan},
+    cluster::{Cluster, EtcdConfig},
     gateway::{Gateway, GatewayPlan},
-    link::{Machine, Node, NodePlan, Place, Site, SitePlan},
+    link::{NodeProcess, Node, NodePlan, PreparedSite, Site, SitePlan},
     pki::Authority,
     plain_http,
     release::Release,
     standby,
-    wait::{SOON, eventually, within},
+    wait::{TIMEOUT, eventually, within},
     wan::{Conditions, UdpWan, Wan},
 };
 use tempfile::TempDir;
@@ -42,9 +42,9 @@ pub(super) struct Deployment {
 }
 
 /// The plan of every etcd cluster.
-pub(super) fn cluster_plan(members: usize) -> Result<ClusterPlan> {
+pub(super) fn cluster_plan(members: usize) -> Result<EtcdConfig> {
     // etcd's default timing, so that elections take as long as in production.
-    Ok(ClusterPlan::new(Release::newest()?, members)
+    Ok(EtcdConfig::new(Release::newest()?, members)
         .flag("--max-request-bytes=1577000")
         .flag("--heartbeat-interval=100")
         .flag("--election-timeout=1000"))
@@ -67,7 +67,7 @@ pub(super) async fn problems(admin: SocketAddr) -> Result<Vec<String>> {
 
 /// Like [`eventually`], but slowly enough for many scenarios to share a machine.
 pub(super) async fn poll(what: &str, check: impl AsyncFn() -> Result<()>) -> Result<()> {
-    eventually(SOON, what, || async {
+    eventually(TIMEOUT, what, || async {
         let result = check().await;
         if result.is_err() {
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -97,7 +97,7 @@ impl Deployment {
         let standby = standby::restored(&home, &plan(&[Target::StandbyQuorum])?).await?;
         let leader = home.leader().await?;
         let direct = match scenario.steps.contains(&Step::Restore(Target::Home)) {
-            true => Some(Gateway::start(&GatewayPlan::before(home.endpoints())).await?),
+            true => Some(Gateway::start(&GatewayPlan::new(home.endpoints())).await?),
             false => None,
         };
         let prefix = format!("meridian-{}-", scenario.name.replace('/', "-"));
@@ -106,14 +106,14 @@ impl Deployment {
         let authority = Authority::new(dir.path(), "link-ca")?;
         let between = Conditions::default();
         let places = vec![
-            Place::of("us", home, between, 1)?,
-            Place::of("eu", standby, between, 2)?,
+            PreparedSite::new("us", home, between, 1)?,
+            PreparedSite::new("eu", standby, between, 2)?,
         ];
         let plan = SitePlan {
             first: "us".to_owned(),
             home: String::new(),
-            moving: "lease_hold = \"10m\"".to_owned(),
-            between,
+            move_lines: "lease_hold = \"10m\"".to_owned(),
+            conditions: between,
         };
         let mut this = Self {
             sites: Site::launch(places, &plan, &authority, dir.path())?,
@@ -141,7 +141,7 @@ impl Deployment {
     /// Starts another gateway in `ap`.
     pub(super) fn add_node(&mut self) -> Result<()> {
         let hubs: Vec<_> = self.sites.iter().map(|site| site.wan.address()).collect();
-        let plan = NodePlan::of("ap", &format!("gw-{}", self.nodes.len()));
+        let plan = NodePlan::new("ap", &format!("gw-{}", self.nodes.len()));
         self.nodes.push(Node::launch(
             &plan,
             &hubs,
@@ -152,7 +152,7 @@ impl Deployment {
     }
 
     /// The Meridian process that is, or is next to, `target`.
-    pub(super) fn machine(&mut self, target: Target) -> &mut Machine {
+    pub(super) fn machine(&mut self, target: Target) -> &mut NodeProcess {
         match target {
             Target::Delegate => &mut self.nodes[0].machine,
             Target::Gateway => &mut self.nodes[1].machine,
@@ -160,7 +160,7 @@ impl Deployment {
         }
     }
 
-    pub(super) fn machines(&self) -> impl Iterator<Item = &Machine> {
+    pub(super) fn machines(&self) -> impl Iterator<Item = &NodeProcess> {
         let sites = self.sites.iter().map(|site| &site.machine);
         sites.chain(self.nodes.iter().map(|node| &node.machine))
     }
@@ -192,7 +192,7 @@ impl Deployment {
 
     /// The current home and the current standby.
     pub(super) async fn roles(&self) -> Result<(&Site, &Site)> {
-        let home = usize::from(self.sites[1].standing().await?["stage"] == "leading");
+        let home = usize::from(self.sites[1].status().await?["stage"] == "leading");
         Ok((&self.sites[home], &self.sites[1 - home]))
     }
 

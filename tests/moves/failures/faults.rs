@@ -245,8 +245,8 @@ impl Deployment {
                     })
                     .await?;
             }
-            (Fault::CutInbound, _) => self.etcd_paths[0].set_ways(path(active), path(false)),
-            (Fault::CutOutbound, _) => self.etcd_paths[0].set_ways(path(false), path(active)),
+            (Fault::CutInbound, _) => self.etcd_paths[0].set_directions(path(active), path(false)),
+            (Fault::CutOutbound, _) => self.etcd_paths[0].set_directions(path(false), path(active)),
             (Fault::Clock(_), _) => bail!("libfaketime cannot change etcd's clock"),
         }
         Ok(())
@@ -257,20 +257,20 @@ impl Deployment {
         let own = self.machine(target).udp_addresses();
         if target == Target::Link {
             for address in self.sites[1].machine.udp_addresses() {
-                self.sites[0].wan.sever_ways(address, inbound, outbound);
+                self.sites[0].wan.sever_directions(address, inbound, outbound);
             }
         }
         for forwarder in self.forwarders() {
             if target != Target::Link && own.contains(&forwarder.far()) {
-                forwarder.set_ways(path(inbound), path(outbound));
+                forwarder.set_directions(path(inbound), path(outbound));
             }
             for address in &own {
-                forwarder.sever_ways(*address, outbound, inbound);
+                forwarder.sever_directions(*address, outbound, inbound);
             }
         }
     }
 }
 
 fn path(is_cut: bool) -> Conditions {
-    Conditions::default().behind(if is_cut { Gate::Blackhole } else { Gate::Open })
+    Conditions::default().with_gate(if is_cut { Gate::Blackhole } else { Gate::Open })
 }

@@ -13,9 +13,9 @@ use meridian_etcd_api::etcdserverpb::RangeRequest;
 use meridian_tests::{
     ask,
     client::Client,
-    regions::{Follower, compare, truth},
+    regions::{Watcher, compare, home_events},
     sites,
-    wait::{SOON, answered},
+    wait::{TIMEOUT, retry_unavailable},
 };
 use tokio::{
     task::JoinSet,
@@ -29,7 +29,7 @@ use crate::load::PREFIX;
 const PACE: Duration = Duration::from_millis(250);
 
 /// The clients' request timeout.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Request {
@@ -105,7 +105,7 @@ impl fmt::Display for Journal {
 pub(super) struct Observer {
     journal: Journal,
     tasks: JoinSet<()>,
-    watch: Follower,
+    watch: Watcher,
     watch_start: i64,
     /// The connection of the serializable reads.
     reader: Client,
@@ -118,11 +118,11 @@ impl Observer {
         loses_writes: bool,
     ) -> Result<Self> {
         let url = deployment.nodes[1].endpoint();
-        let watch_start = sites::at(&deployment.sites[0].cluster).await? + 1;
+        let watch_start = sites::cluster_revision(&deployment.sites[0].cluster).await? + 1;
         let watch = match loses_writes {
             // A gateway can only cancel a watch that is open.
-            true => Follower::on_one_stream("the watch", &url, PREFIX, watch_start),
-            false => Follower::start("the watch", &url, PREFIX, watch_start),
+            true => Watcher::on_one_stream("the watch", &url, PREFIX, watch_start),
+            false => Watcher::start("the watch", &url, PREFIX, watch_start),
         };
         let mut tasks = JoinSet::new();
         for request in [Request::Write, Request::LinearizableRead] {
@@ -163,7 +163,7 @@ impl Observer {
             serializable: true,
             ..ask::get("first")
         };
-        answered(|| self.reader.range(read.clone())).await?;
+        retry_unavailable(|| self.reader.range(read.clone())).await?;
         let home = deployment.roles().await?.0.cluster.connect(0)?;
         let stored = home.range(ask::list(&PREFIX.into())).await?.kvs;
         let mut lost = self.journal.lock().acknowledged.clone();
@@ -172,8 +172,8 @@ impl Observer {
             .note(format!("{} acknowledged writes lost", lost.len()));
         ensure!(lost.is_empty() != loses_writes, "lost writes: {lost:?}");
         let last = stored.iter().map(|kv| kv.mod_revision).max().unwrap_or(0);
-        let caught_up = self.watch.sees(last, SOON).await;
-        let events = self.watch.end().await;
+        let caught_up = self.watch.wait_for(last, TIMEOUT).await;
+        let events = self.watch.stop().await;
         if loses_writes {
             let end = events
                 .map(|events| events.len())
@@ -188,7 +188,7 @@ impl Observer {
         compare(
             "the watch",
             &events?,
-            &truth(&home, PREFIX, self.watch_start, last).await?,
+            &home_events(&home, PREFIX, self.watch_start, last).await?,
         )?;
         caught_up.map(drop)
     }
@@ -212,7 +212,7 @@ async fn send(request: Request, client: Client, journal: Journal) {
                 .await
                 .map(drop)
         };
-        let error = match timeout(TIMEOUT, call).await {
+        let error = match timeout(REQUEST_TIMEOUT, call).await {
             Ok(result) => result.err().map(|status| format!("{:?}", status.code())),
             Err(_) => Some("timeout".to_owned()),
         };

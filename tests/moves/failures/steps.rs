@@ -10,7 +10,7 @@ use meridian_tests::{
     plain_http,
     release::Release,
     standby,
-    wait::{SOON, within},
+    wait::{TIMEOUT, within},
 };
 use rustix::process::Signal;
 use tokio::process::Command;
@@ -200,7 +200,7 @@ impl Deployment {
         };
         signal(Signal::STOP)?;
         let cluster = &mut self.sites[target.site()].cluster;
-        cluster.recovered(0).await?;
+        cluster.wait_healthy(0).await?;
         let client = cluster.connect(0)?;
         for n in 0..100 {
             client.put(ask::put(format!("direct/{n}"), "")).await?;
@@ -214,7 +214,7 @@ impl Deployment {
         let mut mirror =
             Mirror::prepare(&MirrorPlan::new("copy"), home, &standby, self.dir.path()).await?;
         mirror.machine.launch()?;
-        mirror.comes_to("following", SOON).await?;
+        mirror.wait_for_state("following", TIMEOUT).await?;
         journal.wait_for_writes().await?;
         let command = format!(
             "mirror promote --config {}",
@@ -227,7 +227,7 @@ impl Deployment {
         mirror.machine.kill();
         ensure!(meridian(&command, journal).await?.0, "the promotion failed");
         mirror.machine.launch()?;
-        let reason = mirror.comes_to("needs-bootstrap", SOON).await?["reason"].to_string();
+        let reason = mirror.wait_for_state("needs-bootstrap", TIMEOUT).await?["reason"].to_string();
         ensure!(reason.contains("has been promoted"), "{reason}");
         Ok(())
     }
@@ -242,7 +242,7 @@ async fn meridian(arguments: &str, journal: &Journal) -> Result<(bool, String)> 
         "PATH",
         format!("{}:{}", tools.display(), std::env::var("PATH")?),
     );
-    let output = within(SOON, arguments, command.output()).await??;
+    let output = within(TIMEOUT, arguments, command.output()).await??;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     journal.note(format!("{}\n{}", output.status, text.trim_end()).replace('\n', "\n        | "));
     Ok((output.status.success(), text))

@@ -14,27 +14,27 @@ use super::Client;
 /// Who calls, and by which token.
 #[derive(Clone, Debug)]
 pub(super) struct Login {
-    who: AuthenticateRequest,
+    credentials: AuthenticateRequest,
     token: Arc<Mutex<Option<AsciiMetadataValue>>>,
 }
 
 impl Login {
     /// The login of `http://NAME:PASSWORD@HOST`, and the URL without it.
-    pub(super) fn of(url: &str) -> (String, Option<Self>) {
-        let parted = url.split_once("://").and_then(|(scheme, rest)| {
-            let (who, host) = rest.rsplit_once('@')?;
-            let (name, password) = who.split_once(':')?;
+    pub(super) fn from_url(url: &str) -> (String, Option<Self>) {
+        let parts = url.split_once("://").and_then(|(scheme, rest)| {
+            let (credentials, host) = rest.rsplit_once('@')?;
+            let (name, password) = credentials.split_once(':')?;
             Some((format!("{scheme}://{host}"), name, password))
         });
-        let Some((url, name, password)) = parted else {
+        let Some((url, name, password)) = parts else {
             return (url.to_owned(), None);
         };
-        let who = AuthenticateRequest {
+        let credentials = AuthenticateRequest {
             name: name.to_owned(),
             password: password.to_owned(),
         };
         let token = Arc::default();
-        (url, Some(Self { who, token }))
+        (url, Some(Self { credentials, token }))
     }
 
     pub(super) fn token(&self) -> Option<AsciiMetadataValue> {
@@ -46,7 +46,7 @@ impl Login {
     pub(super) async fn renew(&self, client: &Client) -> Result<(), Status> {
         let codec = ProstCodec::<AuthenticateRequest, AuthenticateResponse>::default();
         let path = "/etcdserverpb.Auth/Authenticate";
-        let answer = client.unary_coded(path, self.who.clone(), codec).await;
+        let answer = client.unary_with_codec(path, self.credentials.clone(), codec).await;
         let token = answer.map(Response::into_inner)?.token;
         let token = AsciiMetadataValue::try_from(token);
         let token = token.map_err(|error| Status::internal(error.to_string()))?;
@@ -56,7 +56,7 @@ impl Login {
 }
 
 /// Whether a call was refused for its token, and not made.
-pub(super) fn is_stale(status: &Status) -> bool {
+pub(super) fn is_token_error(status: &Status) -> bool {
     let stale = [
         EtcdError::USER_EMPTY,
         EtcdError::INVALID_AUTH_TOKEN,

@@ -6,7 +6,7 @@ use crate::{pki::Identity, release::Release, target::PROGRESS_INTERVAL};
 
 /// What to start.
 #[derive(Clone, Debug)]
-pub struct ClusterPlan {
+pub struct EtcdConfig {
     /// Which etcd.
     pub release: &'static Release,
     /// One or three.
@@ -14,12 +14,12 @@ pub struct ClusterPlan {
     /// Further flags for every member.
     pub flags: Vec<String>,
     /// TLS towards clients.
-    pub tls: Option<ClusterTls>,
+    pub tls: Option<EtcdTls>,
 }
 
 /// TLS of a cluster that wants certificates of its clients.
 #[derive(Clone, Debug)]
-pub struct ClusterTls {
+pub struct EtcdTls {
     /// Whom both sides trust.
     pub ca: PathBuf,
     /// What members show.
@@ -28,7 +28,7 @@ pub struct ClusterTls {
     pub client: Identity,
 }
 
-impl ClusterPlan {
+impl EtcdConfig {
     /// A cluster of `members` with nothing unusual about it.
     #[must_use]
     pub fn new(release: &'static Release, members: usize) -> Self {
@@ -48,7 +48,7 @@ impl ClusterPlan {
     }
 }
 
-impl ClusterTls {
+impl EtcdTls {
     pub(super) fn arguments(&self) -> [String; 4] {
         [
             "--client-cert-auth".to_owned(),

@@ -10,7 +10,7 @@ use crate::{
     client::Client,
     ports,
     process::Process,
-    wait::{SOON, eventually},
+    wait::{TIMEOUT, eventually},
 };
 
 /// A running `meridian dev`.
@@ -61,7 +61,7 @@ impl Dev {
                 args,
                 dir,
             };
-            match dev.serves().await {
+            match dev.ready().await {
                 Ok(()) => return Ok(dev),
                 Err(_) if ports::clashed(&dev.process.log()) => {}
                 Err(refusal) => return Err(refusal.context(dev.process.log_tail())),
@@ -74,10 +74,10 @@ impl Dev {
     ///
     /// # Errors
     /// When they do not.
-    pub async fn serves(&mut self) -> Result<()> {
+    pub async fn ready(&mut self) -> Result<()> {
         for address in [self.us, self.eu] {
-            eventually(SOON, "a region of meridian dev serves", || {
-                let ended = self.process.ended();
+            eventually(TIMEOUT, "a region of meridian dev serves", || {
+                let ended = self.process.exit_status();
                 async move {
                     // Waiting is in vain then; the log tells why.
                     if ended?.is_some() {

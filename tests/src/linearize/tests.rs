@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn op(called: Moment, returned: Moment, action: Action) -> Operation {
+fn op(called: Timestamp, returned: Timestamp, action: Action) -> Operation {
     Operation {
         action,
         called,
@@ -10,7 +10,7 @@ fn op(called: Moment, returned: Moment, action: Action) -> Operation {
     }
 }
 
-fn unknown(called: Moment, action: Action) -> Operation {
+fn unknown(called: Timestamp, action: Action) -> Operation {
     Operation {
         action,
         called,
@@ -22,7 +22,7 @@ fn swap(expected: Option<Value>, new: Value, held: impl Into<Option<bool>>) -> A
     Action::Swap {
         expected,
         new,
-        held: held.into(),
+        succeeded: held.into(),
     }
 }
 

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Result, bail};
 
-use super::Machine;
+use super::NodeProcess;
 use crate::{
     pki::{Authority, Identity, NodeCertificate},
     ports,
@@ -36,7 +36,7 @@ pub struct HubPlan {
 impl HubPlan {
     /// The only hub of region `us`, before `home`.
     #[must_use]
-    pub fn before(home: Vec<String>) -> Self {
+    pub fn new(home: Vec<String>) -> Self {
         Self {
             region: "us".to_owned(),
             name: "hub-0".to_owned(),
@@ -52,7 +52,7 @@ impl HubPlan {
 #[derive(Debug)]
 pub struct Hub {
     /// The process.
-    pub machine: Machine,
+    pub machine: NodeProcess,
     /// UDP: where it serves regions.
     pub listen: SocketAddr,
 }
@@ -63,14 +63,14 @@ impl Hub {
     /// # Errors
     /// When it does not come up.
     pub async fn start(plan: &HubPlan, authority: &Authority, dir: &Path) -> Result<Self> {
-        let certificate = NodeCertificate::of_hub(&plan.region, &plan.name);
+        let certificate = NodeCertificate::hub(&plan.region, &plan.name);
         let identity = authority.issue_node(&certificate)?;
         for _ in 0..START_TRIES {
             let [mut listen, admin] = ports::free::<2>()?;
             listen.set_ip(plan.address);
             let config = plan.config([listen, admin], &authority.file(), &identity);
             let who = (plan.region.as_str(), plan.name.as_str());
-            let machine = Machine::start(who, admin, &config, dir)?;
+            let machine = NodeProcess::start(who, admin, &config, dir)?;
             let mut hub = Self { machine, listen };
             match hub.machine.ready().await {
                 Ok(()) => return Ok(hub),

@@ -16,15 +16,15 @@ use crate::{
     gateway::binary,
     plain_http, ports,
     process::Process,
-    wait::{SOON, eventually, within},
+    wait::{TIMEOUT, eventually, within},
 };
 
 /// A status comes from memory: later than this, the process is not well, or frozen.
-const STATUS_PATIENCE: Duration = Duration::from_secs(10);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `meridian run` on one configuration file.
 #[derive(Debug)]
-pub struct Machine {
+pub struct NodeProcess {
     /// `region/name`.
     pub name: String,
     /// Its admin port.
@@ -37,7 +37,7 @@ pub struct Machine {
     is_stopping: bool,
 }
 
-impl Machine {
+impl NodeProcess {
     /// Writes the configuration and starts it.
     pub(super) fn start(
         who: (&str, &str),
@@ -83,14 +83,14 @@ impl Machine {
     /// When the process cannot be started.
     pub fn launch(&mut self) -> Result<()> {
         if self.process.is_none() {
-            let words = ["run", "--config"].map(str::to_owned);
-            let words = words.into_iter().chain([self.file.display().to_string()]);
+            let args = ["run", "--config"].map(str::to_owned);
+            let args = args.into_iter().chain([self.file.display().to_string()]);
             let env: Vec<_> = self
                 .env
                 .iter()
                 .map(|(name, value)| (*name, value.as_str()))
                 .collect();
-            let process = Process::start(&self.name, &binary(), words, &env, &self.log)?;
+            let process = Process::start(&self.name, &binary(), args, &env, &self.log)?;
             self.process = Some(process);
         }
         Ok(())
@@ -134,7 +134,7 @@ impl Machine {
         if self.is_stopping
             && let Some(mut process) = self.process.take()
         {
-            process.ends(SOON).await?;
+            process.wait_exit(TIMEOUT).await?;
         }
         self.is_stopping = false;
         Ok(())
@@ -166,20 +166,20 @@ impl Machine {
     /// When it ends or does not say so; its last log lines are part of the error.
     pub async fn ready(&mut self) -> Result<()> {
         let (admin, what) = (self.admin, format!("{} is ready", self.name));
-        let ready = eventually(SOON, &what, || {
-            let ended = self.process.as_mut().map(Process::ended);
+        let ready = eventually(TIMEOUT, &what, || {
+            let ended = self.process.as_mut().map(Process::exit_status);
             async move {
                 if !matches!(ended, Some(Ok(None))) {
                     return Ok(Err(anyhow!("it ended")));
                 }
                 let answer = within(
-                    STATUS_PATIENCE,
+                    STATUS_TIMEOUT,
                     "/readyz",
                     plain_http::get(admin, "/readyz"),
                 );
                 let answer = answer.await??;
-                let said = String::from_utf8_lossy(&answer.body);
-                ensure!(answer.status.is_success(), "{} {said:?}", answer.status);
+                let output = String::from_utf8_lossy(&answer.body);
+                ensure!(answer.status.is_success(), "{} {output:?}", answer.status);
                 anyhow::Ok(Ok(()))
             }
         });
@@ -190,7 +190,7 @@ impl Machine {
 
     /// Whether it has ended by itself.
     pub fn has_ended(&mut self) -> bool {
-        let ended = self.process.as_mut().map(Process::ended);
+        let ended = self.process.as_mut().map(Process::exit_status);
         matches!(ended, Some(Ok(Some(_))))
     }
 
@@ -200,7 +200,7 @@ impl Machine {
     /// When it does not answer.
     pub async fn status(&self) -> Result<Value> {
         let answer = plain_http::get(self.admin, "/status.json");
-        within(STATUS_PATIENCE, "a status", answer).await??.json()
+        within(STATUS_TIMEOUT, "a status", answer).await??.json()
     }
 
     /// What `/status.json` says of its link.

@@ -8,12 +8,12 @@ use std::{
 
 use anyhow::{Context, Result};
 
-use super::{Machine, hub::window};
+use super::{NodeProcess, hub::window};
 use crate::{
     client::Client,
     pki::{Authority, Identity, NodeCertificate},
     ports, users,
-    wan::{Conditions, Gate, Load, UdpWan},
+    wan::{Conditions, Gate, Volume, UdpWan},
 };
 
 /// What to start.
@@ -32,7 +32,7 @@ pub struct NodePlan {
     /// Lines added to `[gateway.replica]`.
     pub replica: String,
     /// What its ways over the WAN are like, each direction.
-    pub between: Conditions,
+    pub conditions: Conditions,
     /// Its own address, if it goes to the hubs straight from there, without an emulator.
     pub direct: Option<IpAddr>,
     /// Where the chances of its ways come from.
@@ -42,7 +42,7 @@ pub struct NodePlan {
 impl NodePlan {
     /// An ordinary one.
     #[must_use]
-    pub fn of(region: &str, name: &str) -> Self {
+    pub fn new(region: &str, name: &str) -> Self {
         Self {
             region: region.to_owned(),
             name: name.to_owned(),
@@ -50,7 +50,7 @@ impl NodePlan {
             window_bytes: None,
             etcd: String::new(),
             replica: String::new(),
-            between: Conditions::default(),
+            conditions: Conditions::default(),
             direct: None,
             seed: 0,
         }
@@ -61,7 +61,7 @@ impl NodePlan {
 #[derive(Debug)]
 pub struct Node {
     /// The process.
-    pub machine: Machine,
+    pub machine: NodeProcess,
     /// Its region.
     pub region: String,
     /// Its name.
@@ -74,7 +74,7 @@ pub struct Node {
     pub wans: Vec<UdpWan>,
     /// The way of other members to it.
     pub lan: UdpWan,
-    between: Conditions,
+    conditions: Conditions,
     has_users: bool,
 }
 
@@ -93,7 +93,7 @@ impl Node {
             Some(_) => plan.clone(),
             None => NodePlan {
                 identity: Some(
-                    authority.issue_node(&NodeCertificate::of(&plan.region, &plan.name))?,
+                    authority.issue_node(&NodeCertificate::node(&plan.region, &plan.name))?,
                 ),
                 ..plan.clone()
             },
@@ -118,11 +118,11 @@ impl Node {
         let emulated: &[SocketAddr] = if plan.direct.is_some() { &[] } else { hubs };
         for (hub, seed) in emulated.iter().zip(plan.seed..) {
             let wan = UdpWan::start(*hub, seed)?;
-            wan.set(plan.between);
+            wan.set(plan.conditions);
             wans.push(wan);
         }
         let lan = UdpWan::start(listen, !plan.seed)?;
-        let places = Places {
+        let addresses = Addresses {
             client,
             admin,
             listen,
@@ -136,17 +136,17 @@ impl Node {
                 None => wans.iter().map(|wan| wan.address().to_string()).collect(),
             },
         };
-        let config = plan.config(&places, ca, identity);
+        let config = plan.config(&addresses, ca, identity);
         let who = (plan.region.as_str(), plan.name.as_str());
         Ok(Self {
-            machine: Machine::start(who, admin, &config, dir)?,
+            machine: NodeProcess::start(who, admin, &config, dir)?,
             region: plan.region.clone(),
             name: plan.name.clone(),
             client,
             listen,
             wans,
             lan,
-            between: plan.between,
+            conditions: plan.conditions,
             has_users: false,
         })
     }
@@ -160,7 +160,7 @@ impl Node {
     }
 
     /// Clients of it are root at its home from now on.
-    pub fn now_has_users(&mut self) {
+    pub fn log_in_as_root(&mut self) {
         self.has_users = true;
     }
 
@@ -180,29 +180,29 @@ impl Node {
     }
 
     /// Changes its ways to all hubs, each direction.
-    pub fn set_wan(&mut self, between: Conditions) {
-        self.between = between;
-        self.wans.iter().for_each(|wan| wan.set(between));
+    pub fn set_wan(&mut self, conditions: Conditions) {
+        self.conditions = conditions;
+        self.wans.iter().for_each(|wan| wan.set(conditions));
     }
 
     /// What its ways to the hubs were made to be like.
     #[must_use]
-    pub fn between(&self) -> Conditions {
-        self.between
+    pub fn conditions(&self) -> Conditions {
+        self.conditions
     }
 
     /// What hubs have sent it over the WAN, and it them.
     #[must_use]
-    pub fn wan_load(&self) -> (Load, Load) {
-        let sum = |loads: Vec<Load>| loads.into_iter().fold(Load::default(), |a, b| a + b);
+    pub fn wan_load(&self) -> (Volume, Volume) {
+        let sum = |loads: Vec<Volume>| loads.into_iter().fold(Volume::default(), |a, b| a + b);
         (
-            sum(self.wans.iter().map(|wan| wan.back().sent).collect()),
-            sum(self.wans.iter().map(|wan| wan.there().sent).collect()),
+            sum(self.wans.iter().map(|wan| wan.reverse().sent).collect()),
+            sum(self.wans.iter().map(|wan| wan.forward().sent).collect()),
         )
     }
 }
 
-struct Places {
+struct Addresses {
     client: SocketAddr,
     admin: SocketAddr,
     listen: SocketAddr,
@@ -211,7 +211,7 @@ struct Places {
 }
 
 impl NodePlan {
-    fn config(&self, at: &Places, ca: &Path, own: &Identity) -> String {
+    fn config(&self, at: &Addresses, ca: &Path, own: &Identity) -> String {
         format!(
             "[node]\nname = \"{}\"\nregion = \"{}\"\n\n\
              [link]\nhubs = {:?}\nlisten = \"{}\"\nadvertise = \"{}\"\n\

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use super::Machine;
+use super::NodeProcess;
 use crate::{
     cluster::Cluster,
     gateway::binary,
@@ -22,16 +22,16 @@ use crate::{
 };
 
 /// A move's document comes from memory: later than this, the process is not well, or frozen.
-const STATUS_PATIENCE: Duration = Duration::from_secs(10);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The longest a move is waited for: its own bounds are shorter.
-const MOVE_PATIENCE: Duration = Duration::from_secs(90);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A site and its cluster.
 #[derive(Debug)]
 pub struct Site {
     /// The hub's process.
-    pub machine: Machine,
+    pub machine: NodeProcess,
     /// Its region.
     pub region: String,
     /// Its own cluster.
@@ -51,43 +51,43 @@ pub struct SitePlan {
     /// Lines added to `[home]`.
     pub home: String,
     /// Lines added to `[move]`.
-    pub moving: String,
+    pub move_lines: String,
     /// What everybody's way to its hub is like, each direction.
-    pub between: Conditions,
+    pub conditions: Conditions,
 }
 
 /// What `meridian move …`, or another command, came to.
 #[derive(Debug)]
-pub struct Moved {
+pub struct CommandOutput {
     /// Whether it says that it went well.
-    pub well: bool,
+    pub success: bool,
     /// What it said, and complained of.
-    pub said: String,
+    pub output: String,
 }
 
 /// A site whose process is not made yet: its ports are known, so that all can be told of all.
 #[derive(Debug)]
-pub struct Place {
+pub struct PreparedSite {
     region: String,
     cluster: Cluster,
     wan: UdpWan,
-    at: [SocketAddr; 4],
+    ports: [SocketAddr; 4],
 }
 
-impl Place {
+impl PreparedSite {
     /// Ports for the site of `cluster`.
     ///
     /// # Errors
     /// When none is free.
-    pub fn of(region: &str, cluster: Cluster, between: Conditions, seed: u64) -> Result<Self> {
-        let at = ports::free::<4>()?;
-        let wan = UdpWan::start(at[0], seed)?;
-        wan.set(between);
+    pub fn new(region: &str, cluster: Cluster, conditions: Conditions, seed: u64) -> Result<Self> {
+        let ports = ports::free::<4>()?;
+        let wan = UdpWan::start(ports[0], seed)?;
+        wan.set(conditions);
         Ok(Self {
             region: region.to_owned(),
             cluster,
             wan,
-            at,
+            ports,
         })
     }
 
@@ -104,22 +104,22 @@ impl Site {
     /// # Errors
     /// When one cannot be started.
     pub fn launch(
-        places: Vec<Place>,
+        places: Vec<PreparedSite>,
         plan: &SitePlan,
         authority: &Authority,
         dir: &Path,
     ) -> Result<Vec<Self>> {
         let hubs: BTreeMap<String, SocketAddr> = places
             .iter()
-            .map(|place| (place.region.clone(), place.hub()))
+            .map(|prepared| (prepared.region.clone(), prepared.hub()))
             .collect();
-        let site = |place: Place| {
-            let region = place.region.clone();
-            let identity = authority.issue_node(&NodeCertificate::of_hub(&region, "hub-0"))?;
+        let site = |prepared: PreparedSite| {
+            let region = prepared.region.clone();
+            let identity = authority.issue_node(&NodeCertificate::hub(&region, "hub-0"))?;
             let sites = hubs
                 .iter()
                 .map(|(name, hub)| format!("{name} = [\"{hub}\"]\n"));
-            let [listen, node, client, admin] = place.at;
+            let [listen, node, client, admin] = prepared.ports;
             let state: PathBuf = dir.join(format!("{region}-state"));
             let config = format!(
                 "[node]\nname = \"hub-0\"\nregion = \"{region}\"\n\n\
@@ -129,23 +129,23 @@ impl Site {
                  [move]\nfirst = \"{}\"\nstate_dir = {state:?}\nlisten = \"{node}\"\n\
                  peer_wait = \"1s\"\n{}\n\n[move.sites]\n{}\n\
                  [admin]\nlisten = \"{admin}\"\n\n[log]\nformat = \"text\"\nlevel = \"info\"\n",
-                place.cluster.endpoints(),
+                prepared.cluster.endpoints(),
                 plan.home,
                 authority.file(),
                 identity.cert,
                 identity.key,
                 plan.first,
-                plan.moving,
+                plan.move_lines,
                 sites.collect::<String>(),
             );
-            let mut machine = Machine::prepare((&region, "hub-0"), admin, &config, dir)?;
+            let mut machine = NodeProcess::prepare((&region, "hub-0"), admin, &config, dir)?;
             machine.launch()?;
             Ok(Self {
                 machine,
                 region,
-                cluster: place.cluster,
+                cluster: prepared.cluster,
                 listen,
-                wan: place.wan,
+                wan: prepared.wan,
                 client,
             })
         };
@@ -167,9 +167,9 @@ impl Site {
     ///
     /// # Errors
     /// When it does not answer.
-    pub async fn standing(&self) -> Result<Value> {
+    pub async fn status(&self) -> Result<Value> {
         let answer = plain_http::get(self.machine.admin, "/move.json");
-        within(STATUS_PATIENCE, "a site's standing", answer)
+        within(STATUS_TIMEOUT, "a site's standing", answer)
             .await??
             .json()
             .and_then(crate::expect::exact_numbers)
@@ -179,11 +179,11 @@ impl Site {
     ///
     /// # Errors
     /// When it does not come to it by the deadline.
-    pub async fn comes_to(&self, stage: &str, deadline: Duration) -> Result<()> {
+    pub async fn wait_for_stage(&self, stage: &str, deadline: Duration) -> Result<()> {
         let what = format!("{} is {stage}", self.region);
         eventually(deadline, &what, || async {
-            let standing = self.standing().await?;
-            ensure!(standing["stage"] == stage, "{standing}");
+            let status = self.status().await?;
+            ensure!(status["stage"] == stage, "{status}");
             anyhow::Ok(())
         })
         .await
@@ -194,26 +194,26 @@ impl Site {
     ///
     /// # Errors
     /// When it cannot be run, or does not end.
-    pub async fn moves(&self, words: &[&str]) -> Result<Moved> {
-        self.ran(&[&["move"][..], words].concat()).await
+    pub async fn run_move(&self, args: &[&str]) -> Result<CommandOutput> {
+        self.run(&[&["move"][..], args].concat()).await
     }
 
     /// Runs `meridian mirror verify`, asking this site.
     ///
     /// # Errors
     /// When it cannot be run, or does not end.
-    pub async fn verified(&self) -> Result<Moved> {
-        self.ran(&["mirror", "verify"]).await
+    pub async fn run_verify(&self) -> Result<CommandOutput> {
+        self.run(&["mirror", "verify"]).await
     }
 
-    async fn ran(&self, words: &[&str]) -> Result<Moved> {
-        let mut command = self.command(words);
-        let ran = within(MOVE_PATIENCE, "meridian", command.output()).await?;
-        let ran = ran.context("start meridian")?;
-        let said = [ran.stdout, ran.stderr].map(|said| String::from_utf8_lossy(&said).into_owned());
-        Ok(Moved {
-            well: ran.status.success(),
-            said: said.concat(),
+    async fn run(&self, args: &[&str]) -> Result<CommandOutput> {
+        let mut command = self.command(args);
+        let run = within(COMMAND_TIMEOUT, "meridian", command.output()).await?;
+        let run = run.context("start meridian")?;
+        let output = [run.stdout, run.stderr].map(|output| String::from_utf8_lossy(&output).into_owned());
+        Ok(CommandOutput {
+            success: run.status.success(),
+            output: output.concat(),
         })
     }
 }
@@ -223,16 +223,16 @@ impl Site {
     ///
     /// # Errors
     /// When it cannot be run.
-    pub fn begin_move(&self, words: &[&str]) -> Result<tokio::process::Child> {
-        let mut command = self.command(&[&["move"][..], words].concat());
+    pub fn spawn_move(&self, args: &[&str]) -> Result<tokio::process::Child> {
+        let mut command = self.command(&[&["move"][..], args].concat());
         command.stdout(Stdio::null()).stderr(Stdio::null());
         command.spawn().context("start meridian move")
     }
 
-    fn command(&self, words: &[&str]) -> tokio::process::Command {
+    fn command(&self, args: &[&str]) -> tokio::process::Command {
         let mut command = tokio::process::Command::new(binary());
         command
-            .args(words)
+            .args(args)
             .arg("--admin")
             .arg(format!("http://{}", self.machine.admin))
             .stdin(Stdio::null())
@@ -241,13 +241,13 @@ impl Site {
     }
 }
 
-impl Moved {
+impl CommandOutput {
     /// What it said, if it went well.
     ///
     /// # Errors
     /// What it said, if it did not.
-    pub fn well(self) -> Result<String> {
-        ensure!(self.well, "meridian move failed:\n{}", self.said);
-        Ok(self.said)
+    pub fn expect_success(self) -> Result<String> {
+        ensure!(self.success, "meridian move failed:\n{}", self.output);
+        Ok(self.output)
     }
 }

@@ -10,21 +10,21 @@ use std::{
 
 use anyhow::{Result, ensure};
 
-use super::Cable;
-use crate::wait::{SOON, eventually};
+use super::VethPair;
+use crate::wait::{TIMEOUT, eventually};
 
 #[tokio::test]
 async fn datagrams_over_the_cable_are_counted() -> Result<()> {
-    let Some(cable) = Cable::lay()? else {
+    let Some(cable) = VethPair::create()? else {
         return Ok(());
     };
     let (near, far) = (cable.near.address, cable.far.address);
     let arrived = Arc::new(AtomicBool::new(false));
-    let before = cable.far.carried()?;
+    let before = cable.far.stats()?;
     let tell = arrived.clone();
     let received = cable.far.inside(move || async move {
         let socket = UdpSocket::bind((far, 7_379))?;
-        socket.set_read_timeout(Some(SOON))?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
         for _ in 0..5 {
             ensure!(socket.recv(&mut [0; 2_000])? == 100, "another datagram");
         }
@@ -33,7 +33,7 @@ async fn datagrams_over_the_cable_are_counted() -> Result<()> {
     });
     let sent = cable.near.inside(move || async move {
         let socket = UdpSocket::bind((near, 0))?;
-        eventually(SOON, "datagrams arrive", || async {
+        eventually(TIMEOUT, "datagrams arrive", || async {
             socket.send_to(&[0; 100], (far, 7_379))?;
             ensure!(arrived.load(Ordering::Relaxed), "none has arrived");
             anyhow::Ok(())
@@ -42,7 +42,7 @@ async fn datagrams_over_the_cable_are_counted() -> Result<()> {
     });
     let (received, sent) = tokio::join!(received, sent);
     received.and(sent)?;
-    let after = cable.far.carried()?;
+    let after = cable.far.stats()?;
     // Ethernet 14, IP 20, UDP 8, payload 100.
     let bytes = after.received_bytes - before.received_bytes;
     ensure!(bytes >= 5 * 142, "{before:?} {after:?}");

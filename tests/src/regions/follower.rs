@@ -24,31 +24,31 @@ use tokio::{sync::watch, task::JoinHandle};
 use crate::{
     client::Client,
     expect,
-    wait::{SOON, within},
-    watching::{self, Watching},
+    wait::{TIMEOUT, within},
+    watching::{self, WatchStream},
 };
 
 /// A stream that has been silent so long is opened anew: longer than any fault holds one back.
-const SILENCE: Duration = Duration::from_secs(6);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A stream that does not stand after so long is opened anew.
-const OPENING: Duration = Duration::from_secs(10);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Between two tries to open a stream.
-const AGAIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// How often a watcher looks whether it should end.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// An event as it was seen: its revision, and a digest of all of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sighting {
+pub struct EventDigest {
     /// The revision of the event.
     pub revision: i64,
     digest: u64,
 }
 
-impl Sighting {
+impl EventDigest {
     fn of(event: &Event) -> Self {
         let mut digest = DefaultHasher::new();
         event.encode_to_vec().hash(&mut digest);
@@ -61,61 +61,61 @@ impl Sighting {
 
 /// A watcher at work.
 #[derive(Debug)]
-pub struct Follower {
+pub struct Watcher {
     /// Whom it watches.
     pub name: String,
-    at: watch::Receiver<i64>,
-    over: Arc<AtomicBool>,
-    task: JoinHandle<Result<Vec<Sighting>>>,
+    latest: watch::Receiver<i64>,
+    stopped: Arc<AtomicBool>,
+    task: JoinHandle<Result<Vec<EventDigest>>>,
 }
 
-impl Follower {
+impl Watcher {
     /// Watches all keys that begin with `prefix` at `url`, from revision `from` on.
     #[must_use]
     pub fn start(name: &str, url: &str, prefix: &str, from: i64) -> Self {
-        Self::on(Streams::AsNeeded, (name, url), prefix, from)
+        Self::spawn(Streams::AsNeeded, (name, url), prefix, from)
     }
 
     /// The same over one stream, whose end is an error.
     #[must_use]
     pub fn on_one_stream(name: &str, url: &str, prefix: &str, from: i64) -> Self {
-        Self::on(Streams::One, (name, url), prefix, from)
+        Self::spawn(Streams::One, (name, url), prefix, from)
     }
 
-    fn on(streams: Streams, (name, url): (&str, &str), prefix: &str, from: i64) -> Self {
-        let (progress, at) = watch::channel(from - 1);
-        let over = Arc::new(AtomicBool::new(false));
-        let following = Following {
+    fn spawn(streams: Streams, (name, url): (&str, &str), prefix: &str, from: i64) -> Self {
+        let (progress, latest) = watch::channel(from - 1);
+        let stopped = Arc::new(AtomicBool::new(false));
+        let task = WatchTask {
             url: url.to_owned(),
             prefix: Bytes::from(prefix.to_owned()),
             progress,
             streams,
-            over: over.clone(),
+            stopped: stopped.clone(),
         };
         Self {
             name: name.to_owned(),
-            at,
-            over,
-            task: tokio::spawn(following.follow()),
+            latest,
+            stopped,
+            task: tokio::spawn(task.follow()),
         }
     }
 
     /// The newest revision it has seen.
     #[must_use]
-    pub fn at(&self) -> i64 {
-        *self.at.borrow()
+    pub fn revision(&self) -> i64 {
+        *self.latest.borrow()
     }
 
     /// Waits until it has seen `revision`; when that was, at the latest.
     ///
     /// # Errors
     /// When it sees nothing new for `patience`, or has ended with an error.
-    pub async fn sees(&self, revision: i64, patience: Duration) -> Result<Instant> {
-        let mut at = self.at.clone();
+    pub async fn wait_for(&self, revision: i64, timeout: Duration) -> Result<Instant> {
+        let mut latest = self.latest.clone();
         let what = format!("{} sees revision {revision}", self.name);
-        while *at.borrow_and_update() < revision {
-            let seen = within(patience, &what, at.changed()).await;
-            let seen = seen.with_context(|| format!("it is at {}", self.at()))?;
+        while *latest.borrow_and_update() < revision {
+            let seen = within(timeout, &what, latest.changed()).await;
+            let seen = seen.with_context(|| format!("it is at {}", self.revision()))?;
             ensure!(seen.is_ok(), "{what}: its watcher has ended");
         }
         Ok(Instant::now())
@@ -125,9 +125,9 @@ impl Follower {
     ///
     /// # Errors
     /// What went wrong with it.
-    pub async fn end(self) -> Result<Vec<Sighting>> {
-        self.over.store(true, Ordering::Relaxed);
-        let ended = within(SOON, "a watcher ends", self.task).await?;
+    pub async fn stop(self) -> Result<Vec<EventDigest>> {
+        self.stopped.store(true, Ordering::Relaxed);
+        let ended = within(TIMEOUT, "a watcher ends", self.task).await?;
         ended?.with_context(|| self.name)
     }
 
@@ -142,14 +142,14 @@ impl Follower {
 ///
 /// # Errors
 /// When the home does not show it.
-pub async fn truth(home: &Client, prefix: &str, from: i64, until: i64) -> Result<Vec<Sighting>> {
-    let mut seen: Vec<Sighting> = Vec::new();
-    let request = begin(&Bytes::from(prefix.to_owned()), from);
-    let (mut watching, _) = Watching::start(home, request).await?;
+pub async fn home_events(home: &Client, prefix: &str, from: i64, until: i64) -> Result<Vec<EventDigest>> {
+    let mut seen: Vec<EventDigest> = Vec::new();
+    let request = watch_request(&Bytes::from(prefix.to_owned()), from);
+    let (mut watching, _) = WatchStream::start(home, request).await?;
     while seen.last().is_none_or(|last| last.revision < until) {
-        note(&watching.batch().await?, &mut seen)?;
+        record(&watching.batch().await?, &mut seen)?;
     }
-    seen.retain(|sighting| sighting.revision <= until);
+    seen.retain(|event| event.revision <= until);
     Ok(seen)
 }
 
@@ -157,14 +157,14 @@ pub async fn truth(home: &Client, prefix: &str, from: i64, until: i64) -> Result
 ///
 /// # Errors
 /// The first difference.
-pub fn compare(name: &str, seen: &[Sighting], truth: &[Sighting]) -> Result<()> {
-    let until = truth.last().map_or(0, |last| last.revision);
-    let mut seen = seen.iter().filter(|sighting| sighting.revision <= until);
-    for happened in truth {
+pub fn compare(name: &str, seen: &[EventDigest], history: &[EventDigest]) -> Result<()> {
+    let until = history.last().map_or(0, |last| last.revision);
+    let mut seen = seen.iter().filter(|event| event.revision <= until);
+    for expected in history {
         match seen.next() {
-            Some(sighting) if sighting == happened => {}
-            Some(sighting) => bail!("{name} saw {sighting:?} where {happened:?} happened"),
-            None => bail!("{name} did not see revision {}", happened.revision),
+            Some(event) if event == expected => {}
+            Some(event) => bail!("{name} saw {event:?} where {expected:?} happened"),
+            None => bail!("{name} did not see revision {}", expected.revision),
         }
     }
     let more = seen.count();
@@ -172,7 +172,7 @@ pub fn compare(name: &str, seen: &[Sighting], truth: &[Sighting]) -> Result<()> 
     Ok(())
 }
 
-fn begin(prefix: &Bytes, start_revision: i64) -> WatchCreateRequest {
+fn watch_request(prefix: &Bytes, start_revision: i64) -> WatchCreateRequest {
     WatchCreateRequest {
         start_revision,
         prev_kv: true,
@@ -180,11 +180,11 @@ fn begin(prefix: &Bytes, start_revision: i64) -> WatchCreateRequest {
     }
 }
 
-fn note(answer: &WatchResponse, seen: &mut Vec<Sighting>) -> Result<()> {
+fn record(answer: &WatchResponse, seen: &mut Vec<EventDigest>) -> Result<()> {
     ensure!(!answer.canceled, "cancelled: {answer:?}");
     let before = seen.last().map_or(0, |last| last.revision);
-    let new: Vec<Sighting> = answer.events.iter().map(Sighting::of).collect();
-    let in_order = new.is_sorted_by_key(|sighting| sighting.revision);
+    let new: Vec<EventDigest> = answer.events.iter().map(EventDigest::of).collect();
+    let in_order = new.is_sorted_by_key(|event| event.revision);
     ensure!(in_order, "out of order: {new:?}");
     if let (Some(first), Some(last)) = (new.first(), new.last()) {
         ensure!(first.revision > before, "{} after {before}", first.revision);
@@ -206,38 +206,38 @@ enum Streams {
     One,
 }
 
-struct Following {
+struct WatchTask {
     url: String,
     prefix: Bytes,
     progress: watch::Sender<i64>,
     streams: Streams,
-    over: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
 }
 
-impl Following {
-    async fn follow(self) -> Result<Vec<Sighting>> {
+impl WatchTask {
+    async fn follow(self) -> Result<Vec<EventDigest>> {
         let mut seen = Vec::new();
-        while !self.over.load(Ordering::Relaxed) {
+        while !self.stopped.load(Ordering::Relaxed) {
             let next = *self.progress.borrow() + 1;
             let client = Client::connect(&self.url)?;
             // A node that is away is tried again; one that is there must go on from `next`.
-            let opening = Watching::start(&client, begin(&self.prefix, next));
-            match within(OPENING, "a stream", opening).await {
-                Ok(Ok((watching, _))) => self.take(watching, &mut seen).await?,
-                Ok(Err(_)) | Err(_) => tokio::time::sleep(AGAIN).await,
+            let opening = WatchStream::start(&client, watch_request(&self.prefix, next));
+            match within(OPEN_TIMEOUT, "a stream", opening).await {
+                Ok(Ok((watching, _))) => self.receive(watching, &mut seen).await?,
+                Ok(Err(_)) | Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         }
         Ok(seen)
     }
 
-    async fn take(&self, mut watching: Watching, seen: &mut Vec<Sighting>) -> Result<()> {
-        let mut heard = Instant::now();
-        let is_silent = |heard: Instant| heard.elapsed() >= SILENCE && self.streams != Streams::One;
-        while !self.over.load(Ordering::Relaxed) && !is_silent(heard) {
-            match tokio::time::timeout(LOOK_EVERY, watching.stream.next_within(SILENCE)).await {
+    async fn receive(&self, mut watching: WatchStream, seen: &mut Vec<EventDigest>) -> Result<()> {
+        let mut last_response = Instant::now();
+        let is_silent = |last_response: Instant| last_response.elapsed() >= IDLE_TIMEOUT && self.streams != Streams::One;
+        while !self.stopped.load(Ordering::Relaxed) && !is_silent(last_response) {
+            match tokio::time::timeout(POLL_INTERVAL, watching.stream.next_within(IDLE_TIMEOUT)).await {
                 Ok(Ok(answer)) => {
-                    note(&answer, seen)?;
-                    heard = Instant::now();
+                    record(&answer, seen)?;
+                    last_response = Instant::now();
                     if let Some(last) = seen.last() {
                         self.progress.send_replace(last.revision);
                     }

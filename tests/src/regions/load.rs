@@ -21,7 +21,7 @@ use tokio::{task::JoinHandle, time::MissedTickBehavior};
 use crate::{
     ask,
     client::Client,
-    wait::{SOON, eventually, within},
+    wait::{TIMEOUT, eventually, within},
 };
 
 /// What all keys written begin with.
@@ -31,7 +31,7 @@ pub const PREFIX: &str = "load/";
 const KEYS: u64 = 300;
 
 /// One write is given up after this long and its outcome unknown; the next goes to another member.
-const PATIENCE: Duration = Duration::from_secs(1);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Leases live longer than any run of minutes: they end when revoked.
 const TTL_SECONDS: i64 = 3_600;
@@ -39,7 +39,7 @@ const TTL_SECONDS: i64 = 3_600;
 /// Writers at work.
 #[derive(Debug)]
 pub struct Load {
-    over: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
     task: JoinHandle<Result<()>>,
 }
@@ -50,22 +50,22 @@ impl Load {
     /// # Errors
     /// Never in practice.
     pub fn start(urls: &[String], writes_per_second: u32, seed: u64) -> Result<Self> {
-        let (over, done) = (
+        let (stopped, done) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicU64::new(0)),
         );
         let clients = urls.iter().map(|url| Client::connect(url));
         let writer = Writer {
             clients: clients.collect::<Result<_>>()?,
-            turn: 0,
-            chances: fastrand::Rng::with_seed(seed),
+            member: 0,
+            rng: fastrand::Rng::with_seed(seed),
             leases: Vec::new(),
-            over: over.clone(),
+            stopped: stopped.clone(),
             done: done.clone(),
         };
         let every = Duration::from_secs(1) / writes_per_second.max(1);
-        let task = tokio::spawn(writer.work(every));
-        Ok(Self { over, done, task })
+        let task = tokio::spawn(writer.run(every));
+        Ok(Self { stopped, done, task })
     }
 
     /// How many writes were acknowledged.
@@ -78,9 +78,9 @@ impl Load {
     ///
     /// # Errors
     /// When the writer has failed.
-    pub async fn end(self) -> Result<u64> {
-        self.over.store(true, Ordering::Relaxed);
-        within(SOON, "the writer ends", self.task).await???;
+    pub async fn stop(self) -> Result<u64> {
+        self.stopped.store(true, Ordering::Relaxed);
+        within(TIMEOUT, "the writer ends", self.task).await???;
         Ok(self.done.load(Ordering::Relaxed))
     }
 
@@ -89,7 +89,7 @@ impl Load {
     /// # Errors
     /// When no member takes it for long.
     pub async fn mark(urls: &[String]) -> Result<i64> {
-        eventually(SOON, "the home takes a write", || async {
+        eventually(TIMEOUT, "the home takes a write", || async {
             let mut refusal = None;
             for url in urls {
                 let client = Client::connect(url)?;
@@ -108,37 +108,37 @@ impl Load {
 
 struct Writer {
     clients: Vec<Client>,
-    turn: usize,
-    chances: fastrand::Rng,
+    member: usize,
+    rng: fastrand::Rng,
     leases: Vec<i64>,
-    over: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
 }
 
 impl Writer {
-    async fn work(mut self, every: Duration) -> Result<()> {
+    async fn run(mut self, every: Duration) -> Result<()> {
         let mut clock = tokio::time::interval(every);
         // Behind after an election, it does not make up for it in a flood.
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while !self.over.load(Ordering::Relaxed) {
+        while !self.stopped.load(Ordering::Relaxed) {
             clock.tick().await;
-            let written = tokio::time::timeout(PATIENCE, self.write()).await;
+            let written = tokio::time::timeout(WRITE_TIMEOUT, self.write()).await;
             if matches!(written, Ok(Ok(()))) {
                 self.done.fetch_add(1, Ordering::Relaxed);
             } else {
-                self.turn += 1;
+                self.member += 1;
             }
         }
         Ok(())
     }
 
     fn key(&mut self) -> Bytes {
-        format!("{PREFIX}{:04}", self.chances.u64(..KEYS)).into()
+        format!("{PREFIX}{:04}", self.rng.u64(..KEYS)).into()
     }
 
     fn put(&mut self, lease: i64) -> PutRequest {
-        let len = if self.chances.u8(..) < 8 { 20_000 } else { 150 };
-        let value: Bytes = std::iter::repeat_with(|| self.chances.alphanumeric() as u8)
+        let len = if self.rng.u8(..) < 8 { 20_000 } else { 150 };
+        let value: Bytes = std::iter::repeat_with(|| self.rng.alphanumeric() as u8)
             .take(len)
             .collect();
         PutRequest {
@@ -150,25 +150,25 @@ impl Writer {
     }
 
     async fn write(&mut self) -> Result<()> {
-        let client = self.clients[self.turn % self.clients.len()].clone();
-        match self.chances.u8(..100) {
+        let client = self.clients[self.member % self.clients.len()].clone();
+        match self.rng.u8(..100) {
             0..70 => drop(client.put(self.put(0)).await?),
             70..80 => drop(client.delete(ask::delete(self.key())).await?),
             80..81 => {
-                let prefix = format!("{PREFIX}{:03}", self.chances.u64(..KEYS / 10));
+                let prefix = format!("{PREFIX}{:03}", self.rng.u64(..KEYS / 10));
                 drop(client.delete(ask::delete_all(&prefix.into())).await?);
             }
-            81..92 => drop(client.txn(self.several()).await?),
-            92..97 => self.leased(&client).await?,
+            81..92 => drop(client.txn(self.multi_key_txn()).await?),
+            92..97 => self.put_with_lease(&client).await?,
             _ => self.revoke(&client).await?,
         }
         Ok(())
     }
 
     /// A transaction of several keys, of which each is written once.
-    fn several(&mut self) -> TxnRequest {
-        let first = self.chances.u64(..KEYS);
-        let puts = (0..self.chances.u64(2..12)).map(|n| {
+    fn multi_key_txn(&mut self) -> TxnRequest {
+        let first = self.rng.u64(..KEYS);
+        let puts = (0..self.rng.u64(2..12)).map(|n| {
             let put = self.put(0);
             let key = format!("{PREFIX}{:04}", (first + n) % KEYS).into();
             RequestOp {
@@ -181,7 +181,7 @@ impl Writer {
         }
     }
 
-    async fn leased(&mut self, client: &Client) -> Result<()> {
+    async fn put_with_lease(&mut self, client: &Client) -> Result<()> {
         let grant = LeaseGrantRequest {
             ttl: TTL_SECONDS,
             id: 0,

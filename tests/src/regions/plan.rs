@@ -20,7 +20,7 @@ pub struct RegionsPlan {
     /// Regions and how many nodes each has.
     pub regions: Vec<(String, usize)>,
     /// The WAN between each node and each hub, each direction.
-    pub between: Conditions,
+    pub conditions: Conditions,
     /// Bytes of every window, if not the default.
     pub window_bytes: Option<u64>,
     /// Lines added to every node's `[gateway.etcd]`.
@@ -34,7 +34,7 @@ impl RegionsPlan {
     ///
     /// # Errors
     /// When no etcd is installed.
-    pub fn of(regions: &[(&str, usize)]) -> Result<Self> {
+    pub fn new(regions: &[(&str, usize)]) -> Result<Self> {
         Ok(Self {
             release: Release::newest()?,
             members: 1,
@@ -44,7 +44,7 @@ impl RegionsPlan {
                 .iter()
                 .map(|(name, nodes)| ((*name).to_owned(), *nodes))
                 .collect(),
-            between: Conditions::half_of(Duration::from_millis(10)),
+            conditions: Conditions::half_of(Duration::from_millis(10)),
             window_bytes: None,
             etcd: String::new(),
             seed: 1,
@@ -59,8 +59,8 @@ impl RegionsPlan {
 
     /// The same over a WAN like this, each direction.
     #[must_use]
-    pub fn over(self, between: Conditions) -> Self {
-        Self { between, ..self }
+    pub fn with_wan(self, conditions: Conditions) -> Self {
+        Self { conditions, ..self }
     }
 
     /// The same with windows of this size.

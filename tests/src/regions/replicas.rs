@@ -9,7 +9,7 @@ use meridian_etcd_api::{
 };
 
 use super::Regions;
-use crate::{ask, client::Client, expect, wait::SOON};
+use crate::{ask, client::Client, expect, wait::TIMEOUT};
 
 /// Every node holds what the home holds: value, create and mod revision, version and lease of every key.
 /// Nothing may be written meanwhile. Gives the number of keys and the revision.
@@ -21,43 +21,43 @@ pub async fn compare_replicas(regions: &Regions, deadline: Duration) -> Result<(
     let mut tries = 0;
     loop {
         tries += 1;
-        let truth = all(&home, RangeRequest::default()).await?;
-        let revision = expect::revision(truth.header.as_ref())?;
-        let told = all_hold(regions, &truth, revision, deadline).await;
+        let expected = read_all(&home, RangeRequest::default()).await?;
+        let revision = expect::revision(expected.header.as_ref())?;
+        let result = compare_nodes(regions, &expected, revision, deadline).await;
         let now = home.range(ask::get("any")).await?;
         // A write that its client had given up may have been made only now.
         let has_changed = expect::revision(now.header.as_ref())? != revision;
-        if told.is_ok() || !has_changed || tries == 3 {
-            return told.map(|()| (truth.kvs.len(), revision));
+        if result.is_ok() || !has_changed || tries == 3 {
+            return result.map(|()| (expected.kvs.len(), revision));
         }
     }
 }
 
-async fn all_hold(
+async fn compare_nodes(
     regions: &Regions,
-    truth: &RangeResponse,
+    expected: &RangeResponse,
     revision: i64,
     deadline: Duration,
 ) -> Result<()> {
     for (n, node) in regions.nodes.iter().enumerate() {
-        regions.reaches(n, revision, deadline.max(SOON)).await?;
+        regions.wait_for_revision(n, revision, deadline.max(TIMEOUT)).await?;
         let local = RangeRequest {
             serializable: true,
             ..Default::default()
         };
-        let replica = all(&node.connect()?, local).await?;
+        let replica = read_all(&node.connect()?, local).await?;
         let at = expect::revision(replica.header.as_ref())?;
         ensure!(
             at == revision,
             "{} is at {at}, not {revision}",
             node.machine.name
         );
-        same(&replica.kvs, &truth.kvs).with_context(|| node.machine.name.clone())?;
+        same(&replica.kvs, &expected.kvs).with_context(|| node.machine.name.clone())?;
     }
     Ok(())
 }
 
-async fn all(client: &Client, request: RangeRequest) -> Result<RangeResponse> {
+async fn read_all(client: &Client, request: RangeRequest) -> Result<RangeResponse> {
     // From the first key to the last.
     let request = RangeRequest {
         key: vec![0].into(),
@@ -67,16 +67,16 @@ async fn all(client: &Client, request: RangeRequest) -> Result<RangeResponse> {
     Ok(client.range(request).await?)
 }
 
-fn same(replica: &[KeyValue], truth: &[KeyValue]) -> Result<()> {
-    for (ours, theirs) in replica.iter().zip(truth) {
+fn same(replica: &[KeyValue], expected: &[KeyValue]) -> Result<()> {
+    for (ours, theirs) in replica.iter().zip(expected) {
         if ours != theirs {
-            bail!("it holds {}, the home {}", shown(ours), shown(theirs));
+            bail!("it holds {}, the home {}", describe(ours), describe(theirs));
         }
     }
-    expect::same("keys", replica.len(), truth.len())
+    expect::same("keys", replica.len(), expected.len())
 }
 
-fn shown(kv: &KeyValue) -> String {
+fn describe(kv: &KeyValue) -> String {
     format!(
         "{:?} created {} modified {} version {} lease {} of {} bytes",
         kv.key,

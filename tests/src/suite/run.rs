@@ -11,7 +11,7 @@ use futures_util::{StreamExt, stream};
 
 use super::{Case, Choice, Difference, Ground, Scene, Skipped};
 use crate::{
-    target::{Kind, REPLAYS, Target, Wish, tells_of_a_lost_hub},
+    target::{Kind, RETRIES, Target, Wish, is_hub_lost},
     wait::within,
 };
 
@@ -149,7 +149,7 @@ async fn play(
     differences: &'static [Difference],
 ) -> (Case, Outcome) {
     let mut result = play_once(case, kind, target).await;
-    for _ in 0..REPLAYS {
+    for _ in 0..RETRIES {
         if !lost_its_hub(kind, &result) {
             break;
         }
@@ -183,7 +183,7 @@ async fn play_once(case: Case, kind: Kind, target: Arc<Target>) -> Result<()> {
 
 fn lost_its_hub(kind: Kind, result: &Result<()>) -> bool {
     match kind {
-        Kind::Region(_) => result.as_ref().is_err_and(tells_of_a_lost_hub),
+        Kind::Region(_) => result.as_ref().is_err_and(is_hub_lost),
         Kind::Etcd(_) | Kind::Gateway(_) | Kind::DevUs | Kind::DevEu => false,
     }
 }

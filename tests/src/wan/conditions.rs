@@ -45,18 +45,18 @@ impl Conditions {
 
     /// The same, losing this share of packets.
     #[must_use]
-    pub fn losing(self, loss: f64) -> Self {
+    pub fn with_loss(self, loss: f64) -> Self {
         Self { loss, ..self }
     }
 
     /// The same behind this gate.
     #[must_use]
-    pub fn behind(self, gate: Gate) -> Self {
+    pub fn with_gate(self, gate: Gate) -> Self {
         Self { gate, ..self }
     }
 
     /// Whether all packets that come together also leave together, if they are not lost.
-    pub(super) fn keeps_trains(&self) -> bool {
+    pub(super) fn preserves_batches(&self) -> bool {
         self.jitter.is_zero()
             && self.reorder <= 0.0
             && self.duplicate <= 0.0
@@ -66,9 +66,9 @@ impl Conditions {
 
 /// The usual kinds, the same both ways.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Weather {
+pub enum Network {
     /// As loopback is.
-    Clear,
+    Normal,
     /// Every byte takes this long, each way.
     Delay(Duration),
     /// At most this many bytes a second, each way; of TCP for each connection.
@@ -79,18 +79,18 @@ pub enum Weather {
     Cut,
 }
 
-impl From<Weather> for Conditions {
-    fn from(weather: Weather) -> Self {
+impl From<Network> for Conditions {
+    fn from(network: Network) -> Self {
         let clear = Self::default();
-        match weather {
-            Weather::Clear => clear,
-            Weather::Delay(delay) => Self { delay, ..clear },
-            Weather::Slow(bytes) => Self {
+        match network {
+            Network::Normal => clear,
+            Network::Delay(delay) => Self { delay, ..clear },
+            Network::Slow(bytes) => Self {
                 bytes_per_second: Some(u64::try_from(bytes).unwrap_or(u64::MAX)),
                 ..clear
             },
-            Weather::Blackhole => clear.behind(Gate::Blackhole),
-            Weather::Cut => clear.behind(Gate::Cut),
+            Network::Blackhole => clear.with_gate(Gate::Blackhole),
+            Network::Cut => clear.with_gate(Gate::Cut),
         }
     }
 }

@@ -16,7 +16,7 @@ pub(super) const TCP_SEGMENT: u64 = 1_448;
 
 /// Packets and bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Load {
+pub struct Volume {
     /// Datagrams; of TCP, the segments that the bytes fill (acknowledgements are not seen and not counted).
     pub packets: u64,
     /// Payload bytes.
@@ -25,7 +25,7 @@ pub struct Load {
     pub wire_bytes: u64,
 }
 
-impl Add for Load {
+impl Add for Volume {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
@@ -37,7 +37,7 @@ impl Add for Load {
     }
 }
 
-impl Sub for Load {
+impl Sub for Volume {
     type Output = Self;
 
     fn sub(self, earlier: Self) -> Self {
@@ -53,11 +53,11 @@ impl Sub for Load {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// What was put on the way.
-    pub sent: Load,
+    pub sent: Volume,
     /// What of it never arrives: lost by chance, over the bandwidth, cut.
-    pub lost: Load,
+    pub lost: Volume,
     /// What was handed out at the other end, duplicates included.
-    pub delivered: Load,
+    pub delivered: Volume,
 }
 
 #[derive(Debug, Default)]
@@ -73,10 +73,10 @@ impl Count {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    fn load(&self, headers: u64) -> Load {
+    fn load(&self, headers: u64) -> Volume {
         let packets = self.packets.load(Ordering::Relaxed);
         let bytes = self.bytes.load(Ordering::Relaxed);
-        Load {
+        Volume {
             packets,
             bytes,
             wire_bytes: bytes + packets * headers,

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use super::conditions::{Conditions, Gate};
 
 /// What a router before a slow line keeps waiting, in time on that line; what comes on top is dropped.
-const BUFFER: Duration = Duration::from_millis(250);
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// A packet that is overtaken arrives this much later: several packets' time on any line worth testing.
-const OVERTAKEN_BY: Duration = Duration::from_millis(3);
+const REORDER_DELAY: Duration = Duration::from_millis(3);
 
 /// What becomes of one packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Passage {
+pub(super) enum Delivery {
     /// It does not arrive.
     Lost,
     /// It arrives then.
@@ -25,70 +25,70 @@ pub(super) enum Passage {
 
 /// One way.
 #[derive(Debug)]
-pub(super) struct Line {
-    chances: fastrand::Rng,
+pub(super) struct PathModel {
+    rng: fastrand::Rng,
     /// When the last byte of what was let on it so far has left the slow part.
     free_at: Option<Instant>,
     /// When the last packet in order arrives.
     last_due: Option<Instant>,
 }
 
-impl Line {
+impl PathModel {
     pub(super) fn new(seed: u64) -> Self {
         Self {
-            chances: fastrand::Rng::with_seed(seed),
+            rng: fastrand::Rng::with_seed(seed),
             free_at: None,
             last_due: None,
         }
     }
 
     /// Lets one datagram of `bytes` on the way.
-    pub(super) fn pass(&mut self, now: Instant, bytes: usize, is: &Conditions) -> Passage {
-        if is.gate != Gate::Open || self.happens(is.loss) {
-            return Passage::Lost;
+    pub(super) fn schedule(&mut self, now: Instant, bytes: usize, conditions: &Conditions) -> Delivery {
+        if conditions.gate != Gate::Open || self.happens(conditions.loss) {
+            return Delivery::Lost;
         }
-        let Some(sent) = self.through_the_narrows(now, bytes, is) else {
-            return Passage::Lost;
+        let Some(sent) = self.transmit(now, bytes, conditions) else {
+            return Delivery::Lost;
         };
-        let due = self.arrival(sent, is);
-        if self.happens(is.duplicate) {
-            return Passage::Twice(due, due);
+        let due = self.arrival(sent, conditions);
+        if self.happens(conditions.duplicate) {
+            return Delivery::Twice(due, due);
         }
-        if self.happens(is.reorder) {
-            return Passage::Once(due + OVERTAKEN_BY);
+        if self.happens(conditions.reorder) {
+            return Delivery::Once(due + REORDER_DELAY);
         }
         self.last_due = Some(due);
-        Passage::Once(due)
+        Delivery::Once(due)
     }
 
     /// Whether one of a train of packets that arrive at one time is lost.
-    pub(super) fn loses(&mut self, is: &Conditions) -> bool {
-        is.gate != Gate::Open || self.happens(is.loss)
+    pub(super) fn loses(&mut self, conditions: &Conditions) -> bool {
+        conditions.gate != Gate::Open || self.happens(conditions.loss)
     }
 
     /// When what is sent at `sent` arrives, if nothing happens to it.
-    pub(super) fn arrival(&mut self, sent: Instant, is: &Conditions) -> Instant {
-        let jitter = if is.jitter.is_zero() {
+    pub(super) fn arrival(&mut self, sent: Instant, conditions: &Conditions) -> Instant {
+        let jitter = if conditions.jitter.is_zero() {
             Duration::ZERO
         } else {
-            is.jitter.mul_f64(self.chances.f64())
+            conditions.jitter.mul_f64(self.rng.f64())
         };
-        let due = sent + is.delay + jitter;
+        let due = sent + conditions.delay + jitter;
         self.last_due.map_or(due, |last| due.max(last))
     }
 
     /// When a packet has left the slow part; `None` when too many wait before it.
-    fn through_the_narrows(
+    fn transmit(
         &mut self,
         now: Instant,
         bytes: usize,
-        is: &Conditions,
+        conditions: &Conditions,
     ) -> Option<Instant> {
-        let Some(rate) = is.bytes_per_second else {
+        let Some(rate) = conditions.bytes_per_second else {
             return Some(now);
         };
         let start = self.free_at.map_or(now, |free| free.max(now));
-        if start - now > BUFFER {
+        if start - now > QUEUE_DELAY_MAX {
             return None;
         }
         let left = start + Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64);
@@ -96,7 +96,7 @@ impl Line {
         Some(left)
     }
 
-    pub(super) fn happens(&mut self, share: f64) -> bool {
-        share > 0.0 && self.chances.f64() < share
+    pub(super) fn happens(&mut self, fraction: f64) -> bool {
+        fraction > 0.0 && self.rng.f64() < fraction
     }
 }

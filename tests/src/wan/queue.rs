@@ -11,37 +11,37 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{counters::Counters, line::Line, udp::Socket};
+use super::{counters::Counters, line::PathModel, udp::Socket};
 
 /// Bytes under way on one way: 1 Gbit/s for 400 ms, above every delay tested.
-const UNDER_WAY_BYTES_MAX: usize = 50 << 20;
+const IN_FLIGHT_BYTES_MAX: usize = 50 << 20;
 
 /// How often the thread looks whether it should end, when nothing is due.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A datagram, or a train of them with one arrival and one destination.
 #[derive(Debug)]
-pub(super) struct Parcel {
+pub(super) struct Packet {
     pub(super) socket: Arc<Socket>,
     pub(super) to: SocketAddr,
     pub(super) bytes: Vec<u8>,
     /// Length of each datagram of the train; the last may be shorter.
     pub(super) stride: usize,
     pub(super) packets: u64,
-    pub(super) mark: Option<quinn_udp::EcnCodepoint>,
+    pub(super) ecn: Option<quinn_udp::EcnCodepoint>,
 }
 
 #[derive(Debug)]
 struct Due {
     at: Instant,
     /// What came first goes first among those due at one time.
-    turn: u64,
-    parcel: Parcel,
+    sequence: u64,
+    packet: Packet,
 }
 
 impl PartialEq for Due {
     fn eq(&self, other: &Self) -> bool {
-        self.turn == other.turn
+        self.sequence == other.sequence
     }
 }
 
@@ -55,111 +55,111 @@ impl PartialOrd for Due {
 
 impl Ord for Due {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.at, self.turn).cmp(&(other.at, other.turn))
+        (self.at, self.sequence).cmp(&(other.at, other.sequence))
     }
 }
 
 /// What is under way, with the line it is on.
 #[derive(Debug)]
-pub(super) struct UnderWay {
-    pub(super) line: Line,
+pub(super) struct InFlight {
+    pub(super) line: PathModel,
     heap: BinaryHeap<Reverse<Due>>,
     bytes: usize,
-    turn: u64,
-    over: bool,
+    sequence: u64,
+    stopped: bool,
 }
 
-impl UnderWay {
+impl InFlight {
     /// Takes a parcel that arrives `at`; gives it back when too much is under way.
-    pub(super) fn push(&mut self, at: Instant, parcel: Parcel) -> Result<(), Parcel> {
-        if self.bytes + parcel.bytes.len() > UNDER_WAY_BYTES_MAX {
-            return Err(parcel);
+    pub(super) fn push(&mut self, at: Instant, packet: Packet) -> Result<(), Packet> {
+        if self.bytes + packet.bytes.len() > IN_FLIGHT_BYTES_MAX {
+            return Err(packet);
         }
-        self.bytes += parcel.bytes.len();
-        self.turn += 1;
-        let turn = self.turn;
-        self.heap.push(Reverse(Due { at, turn, parcel }));
+        self.bytes += packet.bytes.len();
+        self.sequence += 1;
+        let sequence = self.sequence;
+        self.heap.push(Reverse(Due { at, sequence, packet }));
         Ok(())
     }
 
-    fn take_due(&mut self, now: Instant) -> Option<Parcel> {
+    fn take_due(&mut self, now: Instant) -> Option<Packet> {
         if self.heap.peek()?.0.at > now {
             return None;
         }
         let Reverse(due) = self.heap.pop()?;
-        self.bytes -= due.parcel.bytes.len();
-        Some(due.parcel)
+        self.bytes -= due.packet.bytes.len();
+        Some(due.packet)
     }
 }
 
 /// The queue of one way.
 #[derive(Debug)]
 pub(super) struct Queue {
-    under_way: Mutex<UnderWay>,
+    in_flight: Mutex<InFlight>,
     changed: Condvar,
 }
 
 impl Queue {
     pub(super) fn new(seed: u64) -> Self {
         Self {
-            under_way: Mutex::new(UnderWay {
-                line: Line::new(seed),
+            in_flight: Mutex::new(InFlight {
+                line: PathModel::new(seed),
                 heap: BinaryHeap::new(),
                 bytes: 0,
-                turn: 0,
-                over: false,
+                sequence: 0,
+                stopped: false,
             }),
             changed: Condvar::new(),
         }
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, UnderWay> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, InFlight> {
         // No panic happens under the lock; if one did, the test has failed anyway.
-        self.under_way
+        self.in_flight
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Tells the handing-out thread that something was pushed.
-    pub(super) fn pushed(&self) {
+    pub(super) fn wake(&self) {
         self.changed.notify_one();
     }
 
     /// Ends the handing-out thread.
-    pub(super) fn end(&self) {
-        self.lock().over = true;
+    pub(super) fn stop(&self) {
+        self.lock().stopped = true;
         self.changed.notify_all();
     }
 
     /// Hands out what is due until the end; nothing while `is_cut`.
-    pub(super) fn hand_out(&self, counters: &Counters, is_cut: impl Fn() -> bool) {
-        while let Some(parcel) = self.next() {
+    pub(super) fn deliver_loop(&self, counters: &Counters, is_cut: impl Fn() -> bool) {
+        while let Some(packet) = self.next() {
             if is_cut() {
-                counters.lost(parcel.packets, parcel.bytes.len());
+                counters.lost(packet.packets, packet.bytes.len());
             } else {
-                parcel.socket.send(&parcel);
-                counters.delivered(parcel.packets, parcel.bytes.len());
+                packet.socket.send(&packet);
+                counters.delivered(packet.packets, packet.bytes.len());
             }
         }
     }
 
-    fn next(&self) -> Option<Parcel> {
-        let mut under_way = self.lock();
+    fn next(&self) -> Option<Packet> {
+        let mut in_flight = self.lock();
         loop {
-            if under_way.over {
+            if in_flight.stopped {
                 return None;
             }
             let now = Instant::now();
-            if let Some(parcel) = under_way.take_due(now) {
-                return Some(parcel);
+            if let Some(packet) = in_flight.take_due(now) {
+                return Some(packet);
             }
-            let wait = under_way
+            let wait = in_flight
                 .heap
                 .peek()
-                .map_or(LOOK_EVERY, |Reverse(due)| due.at - now);
-            under_way = self
+                .map_or(POLL_INTERVAL, |Reverse(due)| due.at - now);
+            in_flight = self
                 .changed
-                .wait_timeout(under_way, wait.min(LOOK_EVERY))
+                .wait_timeout(in_flight, wait.min(POLL_INTERVAL))
                 .unwrap_or_else(PoisonError::into_inner)
                 .0;
         }

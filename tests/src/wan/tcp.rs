@@ -22,16 +22,16 @@ use tokio::{
 };
 
 use super::{
-    BACK, Conditions, Gate, THERE, Traffic, Ways,
+    REVERSE, Conditions, Gate, FORWARD, Traffic, Directions,
     counters::{Counters, TCP_SEGMENT},
-    line::Line,
+    line::PathModel,
 };
 
 /// Bytes read at once.
 const CHUNK_BYTES: usize = 16 * 1024;
 
 /// Chunks under way in one direction on loopback as it is: 4 MiB.
-const CHUNKS_KEPT: usize = 256;
+const BUFFER_CHUNKS: usize = 256;
 
 /// And this many more for each millisecond of delay: 125 kB, what 1 Gbit/s brings in that time.
 const CHUNKS_PER_MS: usize = 8;
@@ -43,7 +43,7 @@ const MATHIS: f64 = 1.22;
 #[derive(Debug)]
 pub struct Wan {
     address: SocketAddr,
-    ways: watch::Sender<Ways>,
+    directions: watch::Sender<Directions>,
     counters: Arc<[Counters; 2]>,
     accepting: JoinHandle<()>,
 }
@@ -66,17 +66,17 @@ impl Wan {
             .await
             .context("bind the proxy")?;
         let address = listener.local_addr().context("read the bound port")?;
-        let (ways, seen) = watch::channel([Conditions::default(); 2]);
+        let (directions, seen) = watch::channel([Conditions::default(); 2]);
         let counters = Arc::new([Counters::tcp(), Counters::tcp()]);
         let proxy = Proxy {
             far,
-            ways: seen,
+            directions: seen,
             counters: counters.clone(),
         };
         let accepting = tokio::spawn(proxy.accept(listener, seed));
         Ok(Self {
             address,
-            ways,
+            directions,
             counters,
             accepting,
         })
@@ -97,44 +97,44 @@ impl Wan {
     /// Changes both ways, for open connections too.
     pub fn set(&self, both: impl Into<Conditions>) {
         let both = both.into();
-        self.ways.send_replace([both, both]);
+        self.directions.send_replace([both, both]);
     }
 
     /// Changes each way, for open connections too.
-    pub fn set_ways(&self, there: Conditions, back: Conditions) {
-        self.ways.send_replace([there, back]);
+    pub fn set_directions(&self, forward: Conditions, reverse: Conditions) {
+        self.directions.send_replace([forward, reverse]);
     }
 
     /// What went there so far.
     #[must_use]
-    pub fn there(&self) -> Traffic {
-        self.counters[THERE].traffic()
+    pub fn forward(&self) -> Traffic {
+        self.counters[FORWARD].traffic()
     }
 
     /// What came back so far.
     #[must_use]
-    pub fn back(&self) -> Traffic {
-        self.counters[BACK].traffic()
+    pub fn reverse(&self) -> Traffic {
+        self.counters[REVERSE].traffic()
     }
 }
 
 impl Drop for Wan {
     fn drop(&mut self) {
-        let cut = Conditions::default().behind(Gate::Cut);
-        self.ways.send_replace([cut, cut]);
+        let cut = Conditions::default().with_gate(Gate::Cut);
+        self.directions.send_replace([cut, cut]);
         self.accepting.abort();
     }
 }
 
-fn is_cut(ways: &Ways) -> bool {
-    ways.iter().any(|way| way.gate == Gate::Cut)
+fn is_cut(directions: &Directions) -> bool {
+    directions.iter().any(|direction| direction.gate == Gate::Cut)
 }
 
 /// What the connections of one proxy share.
 #[derive(Clone, Debug)]
 struct Proxy {
     far: SocketAddr,
-    ways: watch::Receiver<Ways>,
+    directions: watch::Receiver<Directions>,
     counters: Arc<[Counters; 2]>,
 }
 
@@ -145,13 +145,13 @@ impl Proxy {
             let Ok((near, _)) = listener.accept().await else {
                 return;
             };
-            if !is_cut(&self.ways.borrow()) {
-                tokio::spawn(self.clone().carry(near, [seeds.u64(..), seeds.u64(..)]));
+            if !is_cut(&self.directions.borrow()) {
+                tokio::spawn(self.clone().serve(near, [seeds.u64(..), seeds.u64(..)]));
             }
         }
     }
 
-    async fn carry(self, near: TcpStream, seeds: [u64; 2]) {
+    async fn serve(self, near: TcpStream, seeds: [u64; 2]) {
         let Ok(far) = TcpStream::connect(self.far).await else {
             return;
         };
@@ -159,87 +159,87 @@ impl Proxy {
         drop((near.set_nodelay(true), far.set_nodelay(true)));
         let (near_in, near_out) = near.into_split();
         let (far_in, far_out) = far.into_split();
-        let (there, back) = (
-            self.pump(THERE, seeds[THERE], near_in, far_out),
-            self.pump(BACK, seeds[BACK], far_in, near_out),
+        let (forward, reverse) = (
+            self.pump(FORWARD, seeds[FORWARD], near_in, far_out),
+            self.pump(REVERSE, seeds[REVERSE], far_in, near_out),
         );
-        let mut ways = self.ways.clone();
+        let mut directions = self.directions.clone();
         tokio::select! {
-            ((), ()) = async { tokio::join!(there, back) } => {}
-            _ = ways.wait_for(is_cut) => {}
+            ((), ()) = async { tokio::join!(forward, reverse) } => {}
+            _ = directions.wait_for(is_cut) => {}
         }
     }
 
     async fn pump(
         &self,
-        way: usize,
+        direction: usize,
         seed: u64,
         from: impl AsyncRead + Unpin,
         to: impl AsyncWrite + Unpin,
     ) {
-        let delay_ms = usize::try_from(self.ways.borrow()[way].delay.as_millis()).unwrap_or(0);
-        let (sender, receiver) = mpsc::channel(CHUNKS_KEPT + delay_ms * CHUNKS_PER_MS);
+        let delay_ms = usize::try_from(self.directions.borrow()[direction].delay.as_millis()).unwrap_or(0);
+        let (sender, receiver) = mpsc::channel(BUFFER_CHUNKS + delay_ms * CHUNKS_PER_MS);
         tokio::join!(
-            self.take_in(way, Line::new(seed), from, sender),
-            self.give_out(way, to, receiver)
+            self.receive_loop(direction, PathModel::new(seed), from, sender),
+            self.deliver_loop(direction, to, receiver)
         );
     }
 
-    async fn take_in(
+    async fn receive_loop(
         &self,
-        way: usize,
-        mut line: Line,
+        direction: usize,
+        mut line: PathModel,
         mut from: impl AsyncRead + Unpin,
         to: mpsc::Sender<Chunk>,
     ) {
-        let mut room = BytesMut::new();
+        let mut buffer = BytesMut::new();
         loop {
-            room.reserve(CHUNK_BYTES);
-            let Ok(1..) = from.read_buf(&mut room).await else {
+            buffer.reserve(CHUNK_BYTES);
+            let Ok(1..) = from.read_buf(&mut buffer).await else {
                 return;
             };
-            let bytes = room.split().freeze();
-            self.counters[way].sent(segments(bytes.len()), bytes.len());
-            let ways = *self.ways.borrow();
-            let due = line.arrival(Instant::now(), &ways[way]);
-            let held = retransmitted(&mut line, segments(bytes.len()), way, &ways);
-            if to.send(Chunk { due, held, bytes }).await.is_err() {
+            let bytes = buffer.split().freeze();
+            self.counters[direction].sent(segments(bytes.len()), bytes.len());
+            let directions = *self.directions.borrow();
+            let due = line.arrival(Instant::now(), &directions[direction]);
+            let stall = retransmission_delay(&mut line, segments(bytes.len()), direction, &directions);
+            if to.send(Chunk { due, stall, bytes }).await.is_err() {
                 return;
             }
         }
     }
 
-    async fn give_out(
+    async fn deliver_loop(
         &self,
-        way: usize,
+        direction: usize,
         mut to: impl AsyncWrite + Unpin,
         mut from: mpsc::Receiver<Chunk>,
     ) {
-        let mut ways = self.ways.clone();
+        let mut directions = self.directions.clone();
         // What leaves the narrow part leaves it one after the other.
         let mut free_at = Instant::now();
         while let Some(chunk) = from.recv().await {
             sleep_until(chunk.due.into()).await;
             // Its sender is gone only when the proxy is, and then the connection is, too.
-            let was_shut = ways.borrow()[way].gate == Gate::Blackhole;
-            let open = ways.wait_for(|ways| ways[way].gate != Gate::Blackhole);
+            let was_shut = directions.borrow()[direction].gate == Gate::Blackhole;
+            let open = directions.wait_for(|directions| directions[direction].gate != Gate::Blackhole);
             let Ok(now) = open.await.map(|now| *now) else {
                 return;
             };
             if was_shut {
                 free_at = free_at.max(Instant::now());
             }
-            if let Some(rate) = rate(way, &now) {
-                let share = Duration::from_secs_f64(chunk.bytes.len() as f64 / rate);
+            if let Some(rate) = rate(direction, &now) {
+                let fraction = Duration::from_secs_f64(chunk.bytes.len() as f64 / rate);
                 // From when it was due, not from now: the timer counts whole milliseconds, and a chunk
                 // of a hundred bytes must not take one.
-                free_at = free_at.max(chunk.due) + share;
+                free_at = free_at.max(chunk.due) + fraction;
                 sleep_until(free_at.into()).await;
             }
             // What is lost is sent again at once, whatever else was: two losses of one flight cost one
             // round trip, not two.
-            sleep_until((chunk.due + chunk.held).into()).await;
-            self.counters[way].delivered(segments(chunk.bytes.len()), chunk.bytes.len());
+            sleep_until((chunk.due + chunk.stall).into()).await;
+            self.counters[direction].delivered(segments(chunk.bytes.len()), chunk.bytes.len());
             if to.write_all(&chunk.bytes).await.is_err() {
                 return;
             }
@@ -251,7 +251,7 @@ impl Proxy {
 struct Chunk {
     due: Instant,
     /// How long it holds what comes behind it.
-    held: Duration,
+    stall: Duration,
     bytes: Bytes,
 }
 
@@ -261,24 +261,24 @@ fn segments(bytes: usize) -> u64 {
         .div_ceil(TCP_SEGMENT)
 }
 
-fn round_trip(ways: &Ways) -> Duration {
-    ways.iter().map(|way| way.delay).sum()
+fn round_trip(directions: &Directions) -> Duration {
+    directions.iter().map(|direction| direction.delay).sum()
 }
 
 /// How long these segments hold their connection: a round trip, if one of them is lost.
-fn retransmitted(line: &mut Line, segments: u64, way: usize, ways: &Ways) -> Duration {
-    let lost = (0..segments).any(|_| line.happens(ways[way].loss));
+fn retransmission_delay(line: &mut PathModel, segments: u64, direction: usize, directions: &Directions) -> Duration {
+    let lost = (0..segments).any(|_| line.happens(directions[direction].loss));
     if lost {
-        round_trip(ways)
+        round_trip(directions)
     } else {
         Duration::ZERO
     }
 }
 
 /// Bytes a second of a connection: what the line lets through, and what loss leaves of it.
-fn rate(way: usize, ways: &Ways) -> Option<f64> {
-    let line = ways[way].bytes_per_second.map(|rate| rate.max(1) as f64);
-    let (loss, seconds) = (ways[way].loss, round_trip(ways).as_secs_f64());
+fn rate(direction: usize, directions: &Directions) -> Option<f64> {
+    let line = directions[direction].bytes_per_second.map(|rate| rate.max(1) as f64);
+    let (loss, seconds) = (directions[direction].loss, round_trip(directions).as_secs_f64());
     if loss <= 0.0 || seconds <= 0.0 {
         return line;
     }

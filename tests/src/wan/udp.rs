@@ -19,15 +19,15 @@ use anyhow::{Context, Result};
 use tokio::sync::watch;
 
 use super::{
-    BACK, Conditions, Gate, THERE, Traffic, Ways,
+    REVERSE, Conditions, Gate, FORWARD, Traffic, Directions,
     counters::Counters,
-    line::Passage,
-    queue::{Parcel, Queue, UnderWay},
+    line::Delivery,
+    queue::{Packet, Queue, InFlight},
 };
 use session::Sessions;
 use severed::Severed;
 pub(super) use socket::Socket;
-use socket::{Arrived, Room};
+use socket::{Batch, ReceiveBuffer};
 
 /// A forwarder on its own port, in front of one address.
 #[derive(Debug)]
@@ -41,12 +41,12 @@ pub struct UdpWan {
 struct Shared {
     far: SocketAddr,
     near: Arc<Socket>,
-    ways: watch::Sender<Ways>,
+    directions: watch::Sender<Directions>,
     queues: [Queue; 2],
     counters: [Counters; 2],
     sessions: Sessions,
     severed: [Severed; 2],
-    over: AtomicBool,
+    stopped: AtomicBool,
 }
 
 impl UdpWan {
@@ -60,20 +60,20 @@ impl UdpWan {
         let shared = Arc::new(Shared {
             far,
             near,
-            ways: watch::Sender::new([Conditions::default(); 2]),
+            directions: watch::Sender::new([Conditions::default(); 2]),
             // Two streams of chances of one seed.
             queues: [Queue::new(seed), Queue::new(!seed)],
             counters: [Counters::udp(), Counters::udp()],
             sessions: Sessions::default(),
             severed: Default::default(),
-            over: AtomicBool::new(false),
+            stopped: AtomicBool::new(false),
         });
-        for way in [THERE, BACK] {
+        for direction in [FORWARD, REVERSE] {
             let shared = shared.clone();
-            spawn("wan-out", move || shared.hand_out(way))?;
+            spawn("wan-out", move || shared.deliver_loop(direction))?;
         }
         let taking = shared.clone();
-        spawn("wan-in", move || taking.take_in())?;
+        spawn("wan-in", move || taking.receive_loop())?;
         Ok(Self { address, shared })
     }
 
@@ -92,47 +92,47 @@ impl UdpWan {
     /// Changes both ways.
     pub fn set(&self, both: impl Into<Conditions>) {
         let both = both.into();
-        self.shared.ways.send_replace([both, both]);
+        self.shared.directions.send_replace([both, both]);
     }
 
     /// Changes each way.
-    pub fn set_ways(&self, there: Conditions, back: Conditions) {
-        self.shared.ways.send_replace([there, back]);
+    pub fn set_directions(&self, forward: Conditions, reverse: Conditions) {
+        self.shared.directions.send_replace([forward, reverse]);
     }
 
     /// Opens or shuts both ways, and leaves them else as they are.
     pub fn gate(&self, gate: Gate) {
         self.shared
-            .ways
-            .send_modify(|ways| *ways = ways.map(|way| way.behind(gate)));
+            .directions
+            .send_modify(|directions| *directions = directions.map(|direction| direction.with_gate(gate)));
     }
 
     /// Carries nothing more for the client of this address, either way; others are not touched.
     pub fn sever(&self, client: SocketAddr) {
-        self.sever_ways(client, true, true);
+        self.sever_directions(client, true, true);
     }
 
     /// Carries for it again.
     pub fn rejoin(&self, client: SocketAddr) {
-        self.sever_ways(client, false, false);
+        self.sever_directions(client, false, false);
     }
 
     /// Sets, for each direction, whether this client's datagrams are dropped.
-    pub fn sever_ways(&self, client: SocketAddr, there: bool, back: bool) {
-        self.shared.severed[THERE].set(client, there);
-        self.shared.severed[BACK].set(client, back);
+    pub fn sever_directions(&self, client: SocketAddr, forward: bool, reverse: bool) {
+        self.shared.severed[FORWARD].set(client, forward);
+        self.shared.severed[REVERSE].set(client, reverse);
     }
 
     /// What went there so far.
     #[must_use]
-    pub fn there(&self) -> Traffic {
-        self.shared.counters[THERE].traffic()
+    pub fn forward(&self) -> Traffic {
+        self.shared.counters[FORWARD].traffic()
     }
 
     /// What came back so far.
     #[must_use]
-    pub fn back(&self) -> Traffic {
-        self.shared.counters[BACK].traffic()
+    pub fn reverse(&self) -> Traffic {
+        self.shared.counters[REVERSE].traffic()
     }
 
     /// How many clients it forwards for.
@@ -144,8 +144,8 @@ impl UdpWan {
 
 impl Drop for UdpWan {
     fn drop(&mut self) {
-        self.shared.over.store(true, Ordering::Release);
-        self.shared.queues.iter().for_each(Queue::end);
+        self.shared.stopped.store(true, Ordering::Release);
+        self.shared.queues.iter().for_each(Queue::stop);
     }
 }
 
@@ -155,33 +155,33 @@ pub(super) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<
 }
 
 impl Shared {
-    fn is_over(&self) -> bool {
-        self.over.load(Ordering::Acquire)
+    fn is_stopped(&self) -> bool {
+        self.stopped.load(Ordering::Acquire)
     }
 
-    fn hand_out(&self, way: usize) {
-        let is_cut = || self.ways.borrow()[way].gate == Gate::Cut;
-        self.queues[way].hand_out(&self.counters[way], is_cut);
+    fn deliver_loop(&self, direction: usize) {
+        let is_cut = || self.directions.borrow()[direction].gate == Gate::Cut;
+        self.queues[direction].deliver_loop(&self.counters[direction], is_cut);
     }
 
     /// The near end: what clients send.
-    fn take_in(self: &Arc<Self>) {
-        let mut room = Room::default();
-        while !self.is_over() {
-            let Some(arrived) = self.near.receive(&mut room) else {
+    fn receive_loop(self: &Arc<Self>) {
+        let mut buffer = ReceiveBuffer::default();
+        while !self.is_stopped() {
+            let Some(arrived) = self.near.receive(&mut buffer) else {
                 continue;
             };
-            if self.severed[THERE].has(arrived.from) {
-                self.lose(THERE, &arrived);
+            if self.severed[FORWARD].has(arrived.from) {
+                self.lose(FORWARD, &arrived);
                 continue;
             }
             // Without a session there is no socket to go on from: too many clients, and so lost.
             let Some(session) = self.sessions.of(arrived.from, || self.open(arrived.from)) else {
-                self.lose(THERE, &arrived);
+                self.lose(FORWARD, &arrived);
                 continue;
             };
             session.touch();
-            self.carry(THERE, &arrived, session.far(), self.far);
+            self.forward(FORWARD, &arrived, session.far(), self.far);
         }
     }
 
@@ -189,99 +189,99 @@ impl Shared {
     fn open(self: &Arc<Self>, client: SocketAddr) -> Result<Arc<Socket>> {
         let far = Arc::new(Socket::bind()?);
         let (shared, reading) = (self.clone(), far.clone());
-        spawn("wan-back", move || shared.take_back(client, &reading))?;
+        spawn("wan-back", move || shared.reply_loop(client, &reading))?;
         Ok(far)
     }
 
     /// The far end: what comes back for `client`, until it has been quiet for long.
-    fn take_back(&self, client: SocketAddr, far: &Arc<Socket>) {
-        let mut room = Room::default();
-        while !self.is_over() && !self.sessions.forget_if_quiet(client) {
-            let Some(arrived) = far.receive(&mut room) else {
+    fn reply_loop(&self, client: SocketAddr, far: &Arc<Socket>) {
+        let mut buffer = ReceiveBuffer::default();
+        while !self.is_stopped() && !self.sessions.forget_if_quiet(client) {
+            let Some(arrived) = far.receive(&mut buffer) else {
                 continue;
             };
-            if self.severed[BACK].has(client) {
-                self.lose(BACK, &arrived);
+            if self.severed[REVERSE].has(client) {
+                self.lose(REVERSE, &arrived);
             } else if arrived.from == self.far {
                 self.sessions.touch(client);
-                self.carry(BACK, &arrived, &self.near, client);
+                self.forward(REVERSE, &arrived, &self.near, client);
             }
         }
     }
 
-    fn lose(&self, way: usize, train: &Arrived<'_>) {
-        self.counters[way].sent(train.packets(), train.bytes.len());
-        self.counters[way].lost(train.packets(), train.bytes.len());
+    fn lose(&self, direction: usize, batch: &Batch<'_>) {
+        self.counters[direction].sent(batch.packets(), batch.bytes.len());
+        self.counters[direction].lost(batch.packets(), batch.bytes.len());
     }
 
     /// Puts a train on a way.
-    fn carry(&self, way: usize, train: &Arrived<'_>, socket: &Arc<Socket>, to: SocketAddr) {
-        let is = self.ways.borrow()[way];
-        self.counters[way].sent(train.packets(), train.bytes.len());
-        let parcel = |bytes: Vec<u8>| Parcel {
-            packets: train.packets_in(bytes.len()),
+    fn forward(&self, direction: usize, batch: &Batch<'_>, socket: &Arc<Socket>, to: SocketAddr) {
+        let conditions = self.directions.borrow()[direction];
+        self.counters[direction].sent(batch.packets(), batch.bytes.len());
+        let packet = |bytes: Vec<u8>| Packet {
+            packets: batch.packets_in(bytes.len()),
             socket: socket.clone(),
             to,
             bytes,
-            stride: train.stride,
-            mark: train.mark,
+            stride: batch.stride,
+            ecn: batch.ecn,
         };
-        let queue = &self.queues[way];
-        let mut under_way = queue.lock();
-        if is.keeps_trains() {
-            self.carry_together(way, &mut under_way, &is, train, parcel);
+        let queue = &self.queues[direction];
+        let mut in_flight = queue.lock();
+        if conditions.preserves_batches() {
+            self.forward_batch(direction, &mut in_flight, &conditions, batch, packet);
         } else {
-            for datagram in train.datagrams() {
-                self.carry_one(way, &mut under_way, &is, datagram, parcel);
+            for datagram in batch.datagrams() {
+                self.forward_one(direction, &mut in_flight, &conditions, datagram, packet);
             }
         }
-        drop(under_way);
-        queue.pushed();
+        drop(in_flight);
+        queue.wake();
     }
 
-    fn carry_together(
+    fn forward_batch(
         &self,
-        way: usize,
-        under_way: &mut UnderWay,
-        is: &Conditions,
-        train: &Arrived<'_>,
-        parcel: impl Fn(Vec<u8>) -> Parcel,
+        direction: usize,
+        in_flight: &mut InFlight,
+        conditions: &Conditions,
+        batch: &Batch<'_>,
+        packet: impl Fn(Vec<u8>) -> Packet,
     ) {
-        let mut left = Vec::with_capacity(train.bytes.len());
-        for datagram in train.datagrams() {
-            if under_way.line.loses(is) {
-                self.counters[way].lost(1, datagram.len());
+        let mut left = Vec::with_capacity(batch.bytes.len());
+        for datagram in batch.datagrams() {
+            if in_flight.line.loses(conditions) {
+                self.counters[direction].lost(1, datagram.len());
             } else {
                 left.extend_from_slice(datagram);
             }
         }
         if !left.is_empty() {
-            let due = under_way.line.arrival(Instant::now(), is);
-            self.push(way, under_way, due, parcel(left));
+            let due = in_flight.line.arrival(Instant::now(), conditions);
+            self.push(direction, in_flight, due, packet(left));
         }
     }
 
-    fn carry_one(
+    fn forward_one(
         &self,
-        way: usize,
-        under_way: &mut UnderWay,
-        is: &Conditions,
+        direction: usize,
+        in_flight: &mut InFlight,
+        conditions: &Conditions,
         datagram: &[u8],
-        parcel: impl Fn(Vec<u8>) -> Parcel,
+        packet: impl Fn(Vec<u8>) -> Packet,
     ) {
-        match under_way.line.pass(Instant::now(), datagram.len(), is) {
-            Passage::Lost => self.counters[way].lost(1, datagram.len()),
-            Passage::Once(due) => self.push(way, under_way, due, parcel(datagram.to_vec())),
-            Passage::Twice(due, again) => {
-                self.push(way, under_way, due, parcel(datagram.to_vec()));
-                self.push(way, under_way, again, parcel(datagram.to_vec()));
+        match in_flight.line.schedule(Instant::now(), datagram.len(), conditions) {
+            Delivery::Lost => self.counters[direction].lost(1, datagram.len()),
+            Delivery::Once(due) => self.push(direction, in_flight, due, packet(datagram.to_vec())),
+            Delivery::Twice(due, again) => {
+                self.push(direction, in_flight, due, packet(datagram.to_vec()));
+                self.push(direction, in_flight, again, packet(datagram.to_vec()));
             }
         }
     }
 
-    fn push(&self, way: usize, under_way: &mut UnderWay, due: Instant, parcel: Parcel) {
-        if let Err(parcel) = under_way.push(due, parcel) {
-            self.counters[way].lost(parcel.packets, parcel.bytes.len());
+    fn push(&self, direction: usize, in_flight: &mut InFlight, due: Instant, packet: Packet) {
+        if let Err(packet) = in_flight.push(due, packet) {
+            self.counters[direction].lost(packet.packets, packet.bytes.len());
         }
     }
 }

@@ -105,7 +105,7 @@ impl Way {
                 urls(wire.addresses())
             )),
             Self::Link(link) => {
-                let certificate = NodeCertificate::of(STANDBY_REGION, name);
+                let certificate = NodeCertificate::node(STANDBY_REGION, name);
                 let tls = tls(&link.authority, &certificate)?;
                 let [listen] = ports::free::<1>()?;
                 let hubs = link.address;
@@ -132,7 +132,7 @@ impl Link {
         let authority = Authority::new(&folder, "ca")?;
         let certificate = NodeCertificate {
             is_hub: true,
-            ..NodeCertificate::of(HOME_REGION, "hub-1")
+            ..NodeCertificate::node(HOME_REGION, "hub-1")
         };
         let tls = tls(&authority, &certificate)?;
         let wire = Wire::to(home, Duration::ZERO)?;

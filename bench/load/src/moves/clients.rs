@@ -14,7 +14,7 @@ use meridian_tests::{
     client::Client,
     sites::Sites,
     wait::{eventually, within},
-    watching::{self, Watching},
+    watching::{self, WatchStream},
 };
 use tokio::task::JoinHandle;
 
@@ -117,7 +117,7 @@ pub(super) async fn first_write(url: &str, deadline: Duration) -> anyhow::Result
 
 /// Many watches of one key, opened once and never again.
 pub(super) struct Crowd {
-    streams: Vec<Watching>,
+    streams: Vec<WatchStream>,
     watches: usize,
 }
 
@@ -128,7 +128,7 @@ impl Crowd {
         let mut left = watches;
         while left > 0 {
             let client = Client::connect(url)?;
-            let mut stream = Watching::open(&client);
+            let mut stream = WatchStream::open(&client);
             for _ in 0..left.min(WATCHES) {
                 stream.created(watching::of_key(WATCHED)).await?;
             }

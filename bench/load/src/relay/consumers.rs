@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::Context;
-use meridian_tests::wan::{Conditions, Load, UdpWan, Wan};
+use meridian_tests::wan::{Conditions, Volume, UdpWan, Wan};
 use serde::Serialize;
 
 use super::{
@@ -103,14 +103,14 @@ impl Outcome {
 /// Whose counters and clocks are read.
 struct Meters<'a> {
     /// From the home, to the home.
-    wire: &'a dyn Fn() -> [Load; 2],
+    wire: &'a dyn Fn() -> [Volume; 2],
     hub: Option<ProcessId>,
     home: ProcessId,
 }
 
 #[derive(Clone, Copy)]
 struct Reading {
-    wire: [Load; 2],
+    wire: [Volume; 2],
     hub: Duration,
     home: Duration,
     at: Instant,
@@ -256,7 +256,7 @@ async fn members(stage: &mut Stage, consumers: usize) -> anyhow::Result<Outcome>
     stage.say(format_args!("{who}: settled"));
 
     let watchers = Watchers { doors, feeds };
-    let wire = || [wan.back().sent, wan.there().sent];
+    let wire = || [wan.reverse().sent, wan.forward().sent];
     let meters = Meters {
         wire: &wire,
         hub: Some(hub.id()),
@@ -308,7 +308,7 @@ async fn behind(stage: &mut Stage, peer: Peer, consumers: usize) -> anyhow::Resu
         doors,
         feeds: Vec::new(),
     };
-    let wire = || [wan.back().sent, wan.there().sent];
+    let wire = || [wan.reverse().sent, wan.forward().sent];
     let meters = Meters {
         wire: &wire,
         hub: None,

@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use meridian_delegate::{
-    Endpoint, Kind, Link,
+    Endpoint, StreamKind, Link,
     link::wire::{LogReply, Subscribe},
 };
 use meridian_revlog::{Batch, FrameReader};
@@ -197,7 +197,7 @@ impl Crowd {
             joining.spawn(async move {
                 let name = node_name(REGION, "gw-0");
                 let link = endpoint.connect_node(&address, &name).await?;
-                let (mut send, mut recv) = link.open(Kind::Log).await?;
+                let (mut send, mut recv) = link.open(StreamKind::Log).await?;
                 let subscribe = Subscribe {
                     from,
                     ..Subscribe::default()
@@ -263,7 +263,7 @@ impl Seen {
     }
 }
 
-async fn read(mut recv: meridian_delegate::link::Recv, subscriber: &Subscriber, seen: &Seen) {
+async fn read(mut recv: meridian_delegate::link::RecvStream, subscriber: &Subscriber, seen: &Seen) {
     let mut frames = FrameReader::new();
     while let Ok(Some(chunk)) = recv.chunk().await {
         frames.push(chunk);

@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use meridian_delegate::{LinkConfig, LinkStatus, Node, NodeConfig, NodeName, link::WINDOW_BYTES};
-use meridian_revlog::Feed;
+use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
 use meridian_tests::{
     pki::{Authority, Identity, NodeCertificate},
@@ -64,7 +64,7 @@ impl Ground {
     pub(super) fn link(&self, name: &NodeName, is_hub: bool) -> anyhow::Result<LinkConfig> {
         let Identity { cert, key } = self.authority.issue_node(&NodeCertificate {
             is_hub,
-            ..NodeCertificate::of(&name.region, &name.name)
+            ..NodeCertificate::node(&name.region, &name.name)
         })?;
         Ok(LinkConfig {
             crl: None,
@@ -210,8 +210,8 @@ pub(super) struct Inside {
 
 impl Inside {
     /// The feed of each.
-    pub(super) fn feeds(&self) -> impl Iterator<Item = Arc<dyn Feed>> {
-        self.nodes.iter().map(Node::feed)
+    pub(super) fn feeds(&self) -> impl Iterator<Item = Arc<dyn Log>> {
+        self.nodes.iter().map(Node::log)
     }
 
     /// How each stands.

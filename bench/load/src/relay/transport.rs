@@ -13,11 +13,11 @@ use std::{
 
 use anyhow::Context;
 use bytes::Bytes;
-use meridian_delegate::{Endpoint, Kind};
+use meridian_delegate::{Endpoint, StreamKind};
 use meridian_keyspace::{Commit, LeaseId, Record, Revision, record::Fields};
 use meridian_revlog::{Encoder, EncoderConfig, Epoch, FrameReader, GroupId};
 use meridian_runtime::{TaskGroup, tls};
-use meridian_tests::wan::{Conditions, Load, UdpWan, Wan};
+use meridian_tests::wan::{Conditions, Volume, UdpWan, Wan};
 use rustls_pki_types::ServerName;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -76,7 +76,7 @@ pub(super) async fn measure(stage: &mut Stage, report: &mut Report) -> anyhow::R
             if stage.options.quick && (round_trip != 80 || loss == 0.001) {
                 continue;
             }
-            let weather = Conditions::half_of(Duration::from_millis(round_trip)).losing(loss);
+            let weather = Conditions::half_of(Duration::from_millis(round_trip)).with_loss(loss);
             let where_ = format!("RTT {round_trip} ms, loss {} %", loss * 100.0);
             let quic = carried(stage, Carrier::Quic, weather, &where_).await?;
             let tcp = carried(stage, Carrier::TlsOverTcp, weather, &where_).await?;
@@ -155,10 +155,10 @@ impl Drop for Wire {
 
 impl Wire {
     fn load(&self) -> u64 {
-        let both = |there: Load, back: Load| there.wire_bytes + back.wire_bytes;
+        let both = |there: Volume, back: Volume| there.wire_bytes + back.wire_bytes;
         match &self.emulator {
-            Emulator::Udp(wan) => both(wan.there().sent, wan.back().sent),
-            Emulator::Tcp(wan) => both(wan.there().sent, wan.back().sent),
+            Emulator::Udp(wan) => both(wan.forward().sent, wan.reverse().sent),
+            Emulator::Tcp(wan) => both(wan.forward().sent, wan.reverse().sent),
         }
     }
 
@@ -187,7 +187,7 @@ impl Wire {
         let address = wan.address().to_string();
         let opened = async {
             let link = node_end.connect_hub(&address).await?;
-            let (mut send, recv) = link.open(Kind::Log).await?;
+            let (mut send, recv) = link.open(StreamKind::Log).await?;
             send.open_and_finish().await?;
             anyhow::Ok((link, recv))
         };

@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use h2::SendStream;
 use meridian_etcd_api::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request};
 use meridian_keyspace::Revision;
-use meridian_revlog::Feed;
+use meridian_revlog::Log;
 use tokio::{
     task::{AbortHandle, JoinSet},
     time::{Duration, timeout},
@@ -147,7 +147,7 @@ pub(super) struct FeedWatch {
 
 impl FeedWatch {
     /// Reads from `from` on.
-    pub(super) fn open(feed: Arc<dyn Feed>, from: i64, times: Arc<Times>) -> Self {
+    pub(super) fn open(feed: Arc<dyn Log>, from: i64, times: Arc<Times>) -> Self {
         let broken = Arc::<AtomicU64>::default();
         let (noting, counting) = (Arc::clone(&times), Arc::clone(&broken));
         let reading = tokio::spawn(async move {

@@ -15,10 +15,10 @@ use meridian_delegate::{Congestion, HubConfig, LinkConfig, NodeConfig, NodeName}
 use meridian_home::Home;
 use meridian_runtime::TaskGroup;
 
-use super::path::Path;
+use super::path::DelayProxy;
 use crate::{
-    pki::{Existing, Folder, NODE_DAYS, NodeFiles, Right, Subject},
-    wire::Way,
+    pki::{Existing, CaDirectory, NODE_DAYS, NodeFiles, Privilege, Subject},
+    wire::Upstream,
 };
 
 /// Coded log that a region keeps: as a node's default.
@@ -29,41 +29,41 @@ const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCA
 
 /// Makes the links of regions.
 pub(super) struct Links {
-    folder: Folder,
+    folder: CaDirectory,
     tasks: TaskGroup,
 }
 
 impl Links {
     /// Founds an authority in `dir`.
     pub(super) fn found(dir: &FilePath, tasks: TaskGroup) -> Result<Self> {
-        let folder = Folder::found(&dir.join("pki"), Existing::Replace)?;
+        let folder = CaDirectory::create(&dir.join("pki"), Existing::Replace)?;
         Ok(Self { folder, tasks })
     }
 
     /// The hub of the region beside `home`.
-    pub(super) fn hub(&self, region: &str, home: Arc<dyn Home>) -> Result<Way> {
-        let (me, link) = self.identity(region, Right::Hub)?;
+    pub(super) fn hub(&self, region: &str, home: Arc<dyn Home>) -> Result<Upstream> {
+        let (me, link) = self.identity(region, Privilege::Hub)?;
         let config = HubConfig {
             me,
             listen: ANY_PORT,
             link,
             window_bytes: WINDOW_BYTES,
         };
-        Way::hub(config, home, &self.tasks).context("start the hub")
+        Upstream::hub(config, home, &self.tasks).context("start the hub")
     }
 
     /// A region that is `round_trip` away from `hub`.
     pub(super) async fn region(
         &self,
         region: &str,
-        hub: &Way,
+        hub: &Upstream,
         round_trip: Duration,
-    ) -> Result<Way> {
-        let Way::Hub(hub) = hub else {
+    ) -> Result<Upstream> {
+        let Upstream::Hub(hub) = hub else {
             anyhow::bail!("only a hub can be linked to");
         };
-        let (me, link) = self.identity(region, Right::Node)?;
-        let path = Path::open(hub.local_addr(), round_trip / 2, &self.tasks);
+        let (me, link) = self.identity(region, Privilege::Node)?;
+        let path = DelayProxy::open(hub.local_addr(), round_trip / 2, &self.tasks);
         let path = path.await.context("open the emulated path")?;
         let config = NodeConfig {
             me,
@@ -73,24 +73,24 @@ impl Links {
             link,
             window_bytes: WINDOW_BYTES,
         };
-        let way = Way::linked(config, &self.tasks).context("start the link")?;
-        if let Way::Linked(node) = &way {
+        let way = Upstream::linked(config, &self.tasks).context("start the link")?;
+        if let Upstream::Linked(node) = &way {
             // Other regions measure as far to here as the hub is.
-            let path = Path::open(node.local_addr(), round_trip / 2, &self.tasks);
+            let path = DelayProxy::open(node.local_addr(), round_trip / 2, &self.tasks);
             let path = path.await.context("open the emulated path")?;
-            node.measure_at(path.address().to_string());
+            node.set_rtt_address(path.address().to_string());
         }
         Ok(way)
     }
 
-    fn identity(&self, region: &str, right: Right) -> Result<(NodeName, LinkConfig)> {
+    fn identity(&self, region: &str, right: Privilege) -> Result<(NodeName, LinkConfig)> {
         let node = NodeName {
             region: region.to_owned(),
             name: format!("dev-{region}"),
         };
         let subject = Subject {
             node: node.clone(),
-            right,
+            privilege: right,
             days: NODE_DAYS,
         };
         let NodeFiles { ca, cert, key } = self.folder.issue(&subject, Existing::Replace)?;

@@ -43,14 +43,14 @@ impl Live {
     }
 
     /// Writes log lines beside the live ones.
-    pub(super) fn beside(&self) -> Beside {
-        Beside {
+    pub(super) fn log_writer(&self) -> LogWriter {
+        LogWriter {
             screen: self.screen.clone(),
         }
     }
 
     /// Shows a text above the live lines.
-    pub(super) fn say(&self, text: &str) {
+    pub(super) fn print(&self, text: &str) {
         match &self.screen {
             Some(screen) => screen.suspend(|| show(text)),
             None => show(text),
@@ -98,11 +98,11 @@ impl Live {
 
 /// Makes writers for log lines on standard error.
 #[derive(Clone)]
-pub(super) struct Beside {
+pub(super) struct LogWriter {
     screen: Option<MultiProgress>,
 }
 
-impl<'a> MakeWriter<'a> for Beside {
+impl<'a> MakeWriter<'a> for LogWriter {
     type Writer = Self;
 
     fn make_writer(&'a self) -> Self {
@@ -110,7 +110,7 @@ impl<'a> MakeWriter<'a> for Beside {
     }
 }
 
-impl Write for Beside {
+impl Write for LogWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match &self.screen {
             Some(screen) => screen.suspend(|| io::stderr().write(bytes)),
@@ -151,18 +151,18 @@ impl<'a> Meter<'a> {
     }
 
     fn line(&mut self) -> String {
-        let (door, engine) = (self.region.view().door(), self.region.view().engine());
-        let door = door.unwrap_or_default();
-        let (now, reads) = (Instant::now(), door.reads_local + door.reads_home);
+        let (frontend, engine) = (self.region.view().etcd(), self.region.view().engine());
+        let frontend = frontend.unwrap_or_default();
+        let (now, reads) = (Instant::now(), frontend.reads_local + frontend.reads_home);
         let elapsed = now.duration_since(self.at);
         let sample = Sample {
             revision: engine.revision().get(),
             staleness: engine.staleness(),
             reads_per_second: rate(reads - self.reads, elapsed),
-            writes_per_second: rate(door.writes - self.writes, elapsed),
-            connections: door.connections,
+            writes_per_second: rate(frontend.writes - self.writes, elapsed),
+            connections: frontend.connections,
         };
-        (self.at, self.reads, self.writes) = (now, reads, door.writes);
+        (self.at, self.reads, self.writes) = (now, reads, frontend.writes);
         render(self.region.name, &sample)
     }
 }

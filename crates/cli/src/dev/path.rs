@@ -21,27 +21,27 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 const DATAGRAM_BYTES_MAX: usize = 1500 - 20 - 8;
 
 /// 1 Gbit/s × 250 ms are 31 MB, in full datagrams; more waits for nobody.
-const LINE_DATAGRAMS_MAX: usize = 31_250_000 / DATAGRAM_BYTES_MAX;
+const QUEUE_DATAGRAMS_MAX: usize = 31_250_000 / DATAGRAM_BYTES_MAX;
 
 /// The nodes of `meridian dev`, through several restarts of theirs.
 const CLIENTS_MAX: usize = 64;
 
 /// A client that was silent for so long is gone: links are kept alive every few seconds.
-const CLIENT_IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often the silent are looked for.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A socket that cannot be read for now is asked again after this.
-const RETRY_AFTER: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// An open path.
 #[derive(Debug)]
-pub(super) struct Path {
+pub(super) struct DelayProxy {
     address: SocketAddr,
 }
 
-impl Path {
+impl DelayProxy {
     /// Opens a path to `to` on a free port of the same address family's loopback; it lasts as long
     /// as `tasks`.
     ///
@@ -49,10 +49,10 @@ impl Path {
     /// The system's, when there is no port.
     pub(super) async fn open(
         to: SocketAddr,
-        one_way: Duration,
+        delay: Duration,
         tasks: &TaskGroup,
     ) -> io::Result<Self> {
-        Self::between(loopback(to), to, one_way, tasks).await
+        Self::between(loopback(to), to, delay, tasks).await
     }
 
     /// The same, beginning at `front`.
@@ -62,20 +62,20 @@ impl Path {
     pub(super) async fn between(
         front: SocketAddr,
         to: SocketAddr,
-        one_way: Duration,
+        delay: Duration,
         tasks: &TaskGroup,
     ) -> io::Result<Self> {
         let front = Arc::new(UdpSocket::bind(front).await?);
         let address = front.local_addr()?;
-        let far = Far {
+        let forwarder = Forwarder {
             front,
             to,
-            one_way,
+            delay,
             tasks: tasks.clone(),
         };
         let token = tasks.token();
         tasks.spawn_permanent("path", async move {
-            token.run_until_cancelled(carry(far)).await;
+            token.run_until_cancelled(forward(forwarder)).await;
         });
         Ok(Self { address })
     }
@@ -87,17 +87,17 @@ impl Path {
 }
 
 /// What all clients of a path share.
-struct Far {
+struct Forwarder {
     front: Arc<UdpSocket>,
     to: SocketAddr,
-    one_way: Duration,
+    delay: Duration,
     tasks: TaskGroup,
 }
 
 /// One client's way.
 struct Client {
-    line: mpsc::Sender<Late>,
-    heard: Instant,
+    queue: mpsc::Sender<Datagram>,
+    last_active: Instant,
     /// Ends its tasks.
     _end: DropGuard,
 }
@@ -109,58 +109,58 @@ enum Outlet {
 }
 
 /// A datagram on its way.
-struct Late {
+struct Datagram {
     due: Instant,
     bytes: Box<[u8]>,
 }
 
-async fn carry(far: Far) {
+async fn forward(forwarder: Forwarder) {
     let mut clients: HashMap<SocketAddr, Client> = HashMap::new();
     let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
     sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
     loop {
         let received = tokio::select! {
-            received = far.front.recv_from(&mut buffer) => received,
+            received = forwarder.front.recv_from(&mut buffer) => received,
             _ = sweeps.tick() => {
-                clients.retain(|_, client| client.heard.elapsed() < CLIENT_IDLE);
+                clients.retain(|_, client| client.last_active.elapsed() < IDLE_TIMEOUT);
                 continue;
             }
         };
         let Ok((bytes, from)) = received else {
-            tokio::time::sleep(RETRY_AFTER).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
         if !clients.contains_key(&from)
             && clients.len() < CLIENTS_MAX
-            && let Ok(client) = far.welcome(from).await
+            && let Ok(client) = forwarder.connect(from).await
         {
             clients.insert(from, client);
         }
         if let Some(client) = clients.get_mut(&from) {
-            client.heard = Instant::now();
-            enqueue(&client.line, &buffer[..bytes], far.one_way);
+            client.last_active = Instant::now();
+            enqueue(&client.queue, &buffer[..bytes], forwarder.delay);
         }
     }
 }
 
-impl Far {
+impl Forwarder {
     /// Opens the way of a new client.
-    async fn welcome(&self, client: SocketAddr) -> io::Result<Client> {
+    async fn connect(&self, client: SocketAddr) -> io::Result<Client> {
         let back = Arc::new(UdpSocket::bind(loopback(self.to)).await?);
         back.connect(self.to).await?;
-        let (line, there) = mpsc::channel(LINE_DATAGRAMS_MAX);
-        let (back_line, here) = mpsc::channel(LINE_DATAGRAMS_MAX);
+        let (queue, outbound) = mpsc::channel(QUEUE_DATAGRAMS_MAX);
+        let (back_queue, inbound) = mpsc::channel(QUEUE_DATAGRAMS_MAX);
         let end = self.tasks.token().child_token();
 
         let target = Outlet::Target(back.clone());
-        self.start("there", &end, deliver(there, target));
+        self.start("there", &end, deliver(outbound, target));
         let outlet = Outlet::Client(self.front.clone(), client);
-        self.start("here", &end, deliver(here, outlet));
-        self.start("answers", &end, collect(back, back_line, self.one_way));
+        self.start("here", &end, deliver(inbound, outlet));
+        self.start("answers", &end, collect(back, back_queue, self.delay));
         Ok(Client {
-            line,
-            heard: Instant::now(),
+            queue,
+            last_active: Instant::now(),
             _end: end.drop_guard(),
         })
     }
@@ -179,33 +179,33 @@ impl Far {
 }
 
 /// Takes the target's answers, for ever.
-async fn collect(back: Arc<UdpSocket>, line: mpsc::Sender<Late>, one_way: Duration) {
+async fn collect(back: Arc<UdpSocket>, queue: mpsc::Sender<Datagram>, delay: Duration) {
     let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
     loop {
         match back.recv(&mut buffer).await {
-            Ok(bytes) => enqueue(&line, &buffer[..bytes], one_way),
+            Ok(bytes) => enqueue(&queue, &buffer[..bytes], delay),
             // The target is away for now: that it refused an earlier datagram is told here.
-            Err(_) => tokio::time::sleep(RETRY_AFTER).await,
+            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
     }
 }
 
 /// Puts a datagram on its way, unless it is too large for one or there are too many.
-fn enqueue(line: &mpsc::Sender<Late>, bytes: &[u8], one_way: Duration) {
+fn enqueue(queue: &mpsc::Sender<Datagram>, bytes: &[u8], delay: Duration) {
     if bytes.len() > DATAGRAM_BYTES_MAX {
         return;
     }
-    let late = Late {
-        due: Instant::now() + one_way,
+    let datagram = Datagram {
+        due: Instant::now() + delay,
         bytes: bytes.into(),
     };
     // A full line loses it.
-    let _ = line.try_send(late);
+    let _ = queue.try_send(datagram);
 }
 
 /// Hands each datagram over when it is due; what the system refuses is lost.
-async fn deliver(mut line: mpsc::Receiver<Late>, outlet: Outlet) {
-    while let Some(Late { due, bytes }) = line.recv().await {
+async fn deliver(mut queue: mpsc::Receiver<Datagram>, outlet: Outlet) {
+    while let Some(Datagram { due, bytes }) = queue.recv().await {
         tokio::time::sleep_until(due).await;
         let _ = match &outlet {
             Outlet::Target(back) => back.send(&bytes).await,

@@ -17,7 +17,7 @@ use meridian_runtime::{
 use tokio::net::TcpListener;
 
 use crate::wire::{
-    ConsulPlan, ConsulPorts, DoorPlan, Gateway, GatewayPlan, GatewayView, MirrorView, Way, named,
+    ConsulPlan, ConsulPorts, EtcdPlan, Gateway, GatewayPlan, GatewayView, MirrorView, Upstream, named,
 };
 
 /// A replica within this staleness is ready: many times the probe's interval and the round trip.
@@ -220,7 +220,7 @@ pub(super) struct RegionPlan {
     pub(super) name: &'static str,
     pub(super) ports: Ports,
     /// Its way to the home and the log.
-    pub(super) way: Way,
+    pub(super) upstream: Upstream,
     /// How often quiet watches are told how far they have come.
     pub(super) progress_interval: Duration,
     /// The mirror beside it, if this is the standby's region.
@@ -241,7 +241,7 @@ impl Region {
         let RegionPlan {
             name,
             ports,
-            way,
+            upstream,
             progress_interval,
             mirror,
         } = plan;
@@ -258,7 +258,7 @@ impl Region {
                 progress_interval,
                 ..EngineConfig::new(format!("dev-{name}"), name)
             },
-            door: Some(DoorPlan {
+            etcd: Some(EtcdPlan {
                 listener: etcd,
                 tls: None,
                 browsers: Default::default(),
@@ -273,7 +273,7 @@ impl Region {
             moving: None,
             ready_staleness: READY_STALENESS,
         };
-        let gateway = Gateway::start(plan, way, &root.child(name))?;
+        let gateway = Gateway::start(plan, upstream, &root.child(name))?;
         let routes = gateway.view().routes(metrics.clone());
         let admin = admin::serve(Listener::Tcp(admin), Access::default(), routes)
             .context("start an admin port")?;

@@ -12,7 +12,7 @@ use meridian_home::Home;
 use meridian_mirror::{MirrorConfig, MirrorMode};
 use meridian_runtime::TaskGroup;
 
-use crate::wire::{Ends, MirrorPlan, MirrorView, Verification, Way, source, standby_of};
+use crate::wire::{MirrorEnds, MirrorPlan, MirrorView, Verification, Upstream, source, standby_of};
 
 /// As long as a mirror's by default.
 const LEASE_HOLD: Duration = Duration::from_secs(3600);
@@ -23,8 +23,8 @@ pub(super) fn folder(dir: &Path) -> PathBuf {
 }
 
 /// Starts the mirror of `standby`, which follows the home over `way`.
-pub(super) fn mirror(way: &Way, standby: Arc<dyn Home>, tasks: &TaskGroup) -> MirrorView {
-    let ends = Ends {
+pub(super) fn mirror(way: &Upstream, standby: Arc<dyn Home>, tasks: &TaskGroup) -> MirrorView {
+    let ends = MirrorEnds {
         source: source(way, None),
         standby: standby_of(standby),
     };

@@ -16,24 +16,24 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::{
-    Outcome,
+    Exit,
     moving::lines::Line,
     show,
     signals::Signals,
     status::fetch,
-    wire::{self, AskedMove, ROOM_STOP},
+    wire::{self, AskedMove, COMPONENT_STOP_TIMEOUT},
 };
 use clients::{Watch, Writer, put};
 use world::{REGIONS, World};
 
 /// A step that takes longer has gone wrong: all together take less than a minute.
-const PATIENCE: Duration = Duration::from_secs(30);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often something is looked at again.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a writer writes before something happens to it, for the screen.
-const SCENE: Duration = Duration::from_secs(1);
+const WARM_UP: Duration = Duration::from_secs(1);
 
 /// Where sites are in [`REGIONS`].
 const US: usize = 0;
@@ -41,9 +41,9 @@ const EU: usize = 1;
 const AP: usize = 2;
 
 /// Plays it.
-pub(super) async fn run(round_trip: Duration) -> Result<Outcome> {
+pub(super) async fn run(round_trip: Duration) -> Result<Exit> {
     let mut signals = Signals::listen()?;
-    let began = Instant::now();
+    let start = Instant::now();
     let dir = tempfile::Builder::new()
         .prefix("meridian-tour-")
         .tempdir()
@@ -51,20 +51,20 @@ pub(super) async fn run(round_trip: Duration) -> Result<Outcome> {
     let root = TaskGroup::root("tour");
     let metrics = Metrics::install("tour", "tour")?;
     wire::describe_metrics();
-    let played = tokio::select! {
-        played = play(dir.path().to_owned(), round_trip, metrics, &root) => played,
+    let result = tokio::select! {
+        result = play(dir.path().to_owned(), round_trip, metrics, &root) => result,
         _ = signals.next() => {
             show("stopped");
-            return Ok(Outcome::CutShort);
+            return Ok(Exit::Interrupted);
         }
     };
-    root.stop(ROOM_STOP).await;
-    played?;
+    root.stop(COMPONENT_STOP_TIMEOUT).await;
+    result?;
     show(&format!(
         "\nThat was it, in {:.0} s. `meridian move --help` has the commands; docs/moving.md what they promise.",
-        began.elapsed().as_secs_f64()
+        start.elapsed().as_secs_f64()
     ));
-    Ok(Outcome::Well)
+    Ok(Exit::Success)
 }
 
 async fn play(
@@ -78,18 +78,18 @@ async fn play(
         "Three regions, {apart} apart, each with a cluster of its own. us is home; eu and ap follow it, revision by revision."
     ));
     let mut world = World::start(dir, round_trip, metrics, root).await?;
-    let told = story(&mut world).await;
+    let result = steps(&mut world).await;
     world.stop().await;
-    told
+    result
 }
 
-async fn story(world: &mut World) -> Result<()> {
-    settled(world, US, &[EU, AP]).await?;
+async fn steps(world: &mut World) -> Result<()> {
+    wait_settled(world, US, &[EU, AP]).await?;
     writes_and_watches(world).await?;
-    let mut writer = Writer::start(world.sites[AP].at_gateway()?);
+    let mut writer = Writer::start(world.sites[AP].gateway_client()?);
     switchover(world, &mut writer).await?;
     let lost = cut_and_fail_over(world, &mut writer).await?;
-    back_again(world, lost).await?;
+    return_of_old_home(world, lost).await?;
     rebuild(world).await?;
     let written = writer.end().await?;
     all_equal(world, written).await
@@ -97,23 +97,23 @@ async fn story(world: &mut World) -> Result<()> {
 
 async fn writes_and_watches(world: &World) -> Result<()> {
     show("\n1. A write in one region, watches in the others");
-    let eu = Watch::of(&world.sites[EU].at_gateway()?, "greeting").await?;
-    let ap = Watch::of(&world.sites[AP].at_gateway()?, "greeting").await?;
-    let (asked, client) = (Instant::now(), world.sites[US].at_gateway()?);
+    let eu = Watch::of(&world.sites[EU].gateway_client()?, "greeting").await?;
+    let ap = Watch::of(&world.sites[AP].gateway_client()?, "greeting").await?;
+    let (start, client) = (Instant::now(), world.sites[US].gateway_client()?);
     let revision = put(&client, "greeting", "hello").await?;
     show(&format!(
         "   us   put greeting=hello: revision {revision}, {} ms",
-        ms(asked)
+        ms(start)
     ));
     for (name, mut watch) in [("eu", eu), ("ap", ap)] {
-        let (at, value) = watch.next(PATIENCE).await?;
+        let (at, value) = watch.next(STEP_TIMEOUT).await?;
         ensure!(
             at == revision && value == "hello",
             "{name} saw {value} at {at}"
         );
         show(&format!(
             "   {name}   its watch saw {value}: revision {at}, {} ms after the put began",
-            ms(asked)
+            ms(start)
         ));
     }
     Ok(())
@@ -121,20 +121,20 @@ async fn writes_and_watches(world: &World) -> Result<()> {
 
 async fn switchover(world: &mut World, writer: &mut Writer) -> Result<()> {
     show("\n2. Planned: the home goes from us to eu, while a client in ap writes all the time");
-    let mut watch = Watch::of(&world.sites[US].at_gateway()?, writer.key()).await?;
-    sleep(SCENE).await;
+    let mut watch = Watch::of(&world.sites[US].gateway_client()?, writer.key()).await?;
+    sleep(WARM_UP).await;
     writer.longest();
-    let asked = AskedMove::Switchover {
+    let request = AskedMove::Switchover {
         to: REGIONS[EU].to_owned(),
         max_pause: None,
         allow_direct_writes: false,
         dry_run: false,
     };
-    ask(world, US, &asked).await?;
-    settled(world, EU, &[US, AP]).await?;
+    run_move(world, US, &request).await?;
+    wait_settled(world, EU, &[US, AP]).await?;
     let after = writer.written();
-    writer.reaches(after + 1, PATIENCE).await?;
-    let seen = watch.in_a_row(after + 1, PATIENCE).await?;
+    writer.wait_for(after + 1, STEP_TIMEOUT).await?;
+    let seen = watch.count_consecutive(after + 1, STEP_TIMEOUT).await?;
     show(&format!(
         "   ap   {} writes, {} refused; the longest took {} ms",
         writer.written(),
@@ -152,45 +152,45 @@ async fn cut_and_fail_over(world: &mut World, writer: &mut Writer) -> Result<u64
         "\n3. Unplanned: eu's hub is gone; its cluster takes two more writes that nobody hears of",
     );
     world.sites[EU].stop_hub().await;
-    let client = world.sites[EU].at_cluster()?;
+    let client = world.sites[EU].cluster_client()?;
     let mut newest = Revision::ZERO;
     for (key, value) in [("greeting", "only eu has this"), ("orphan", "and this")] {
         let revision = put(&client, key, value).await?;
         newest = revision;
         show(&format!("   eu   put {key}={value:?}: revision {revision}"));
     }
-    let asked = AskedMove::Failover {
+    let request = AskedMove::Failover {
         to: REGIONS[AP].to_owned(),
         accept_loss: Some(crate::moving::loss::parse("1h").map_err(anyhow::Error::msg)?),
         force: false,
         dry_run: false,
     };
-    let began = Instant::now();
-    ask(world, AP, &asked).await?;
+    let start = Instant::now();
+    run_move(world, AP, &request).await?;
     let after = writer.written();
-    writer.reaches(after + 1, PATIENCE).await?;
+    writer.wait_for(after + 1, STEP_TIMEOUT).await?;
     show(&format!(
         "   ap   writes go on {} ms after the command",
-        ms(began)
+        ms(start)
     ));
     // A write of the client in ap may be among them, which eu took as its hub went.
-    let standing = fetch::get(&world.sites[AP].admin, "/move.json").await?;
-    let standing: Value = serde_json::from_str(&standing)?;
-    let base = standing["record"]["base"].as_i64();
+    let status = fetch::get(&world.sites[AP].admin, "/move.json").await?;
+    let status: Value = serde_json::from_str(&status)?;
+    let base = status["record"]["base"].as_i64();
     Ok((newest.get() + 1 - base.context("where the epoch of ap began")?).unsigned_abs())
 }
 
-async fn back_again(world: &mut World, lost: u64) -> Result<()> {
+async fn return_of_old_home(world: &mut World, lost: u64) -> Result<()> {
     show(
         "\n4. eu is back: it hears that the home has moved before it answers anybody, and tells what it alone has",
     );
     world.start_hub(EU).await?;
-    stage_of(world, EU, "following").await?;
-    let client = world.sites[EU].at_gateway()?;
+    wait_for_stage(world, EU, "following").await?;
+    let client = world.sites[EU].gateway_client()?;
     let (_, found) = client.get(b"orphan").await?;
     ensure!(found.is_none(), "a lost write is served");
     show("   eu   get orphan through its gateway: not there");
-    let revisions = ask(world, EU, &AskedMove::LostTail).await?;
+    let revisions = run_move(world, EU, &AskedMove::LostTail).await?;
     ensure!(
         revisions == lost,
         "{revisions} revisions are told, {lost} were lost"
@@ -200,27 +200,27 @@ async fn back_again(world: &mut World, lost: u64) -> Result<()> {
 
 async fn rebuild(world: &mut World) -> Result<()> {
     show("\n5. eu's cluster begins anew, empty, and follows ap");
-    world.sites[EU].begin_anew().await?;
+    world.sites[EU].reset_cluster().await?;
     world.start_hub(EU).await?;
-    let began = Instant::now();
-    settled(world, AP, &[US, EU]).await?;
+    let start = Instant::now();
+    wait_settled(world, AP, &[US, EU]).await?;
     show(&format!(
         "   eu   has all of it again, {} ms after its hub started",
-        ms(began)
+        ms(start)
     ));
     Ok(())
 }
 
 async fn all_equal(world: &World, written: u64) -> Result<()> {
-    let at = world.sites[AP].at_cluster()?.read_index().await?.revision;
+    let at = world.sites[AP].cluster_client()?.read_index().await?.revision;
     let mut all = Vec::new();
     for site in &world.sites {
-        reaches(site, at).await?;
+        wait_for_revision(site, at).await?;
         let read = RangeRead {
             at: Some(at),
             ..RangeRead::of(KeyRange::from_wire(&[0], &[0]))
         };
-        let records = site.at_cluster()?.range(read).await?.records;
+        let records = site.cluster_client()?.range(read).await?.records;
         // What mirrors keep for themselves is theirs.
         let own = |key: &[u8]| key.starts_with(b"meridian/v1/mirror/");
         let records = records.into_iter().filter(|record| !own(record.key()));
@@ -237,63 +237,63 @@ async fn all_equal(world: &World, written: u64) -> Result<()> {
     Ok(())
 }
 
-async fn reaches(site: &world::Site, revision: Revision) -> Result<()> {
-    let client = site.at_cluster()?;
+async fn wait_for_revision(site: &world::Site, revision: Revision) -> Result<()> {
+    let client = site.cluster_client()?;
     let reaching = async {
         while client.read_index().await?.revision < revision {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         anyhow::Ok(())
     };
-    let reached = tokio::time::timeout(PATIENCE, reaching).await;
+    let reached = tokio::time::timeout(STEP_TIMEOUT, reaching).await;
     reached.with_context(|| format!("{} does not reach revision {revision}", site.region))?
 }
 
 /// Waits until one site leads and these follow, with mirrors that do.
-async fn settled(world: &World, home: usize, others: &[usize]) -> Result<()> {
-    stage_of(world, home, "leading").await?;
+async fn wait_settled(world: &World, home: usize, others: &[usize]) -> Result<()> {
+    wait_for_stage(world, home, "leading").await?;
     for other in others {
         let site = &world.sites[*other];
-        until(site, "its mirror follows", |standing| {
-            standing["stage"] == "following"
-                && standing["mirror"]["state"] == "following"
-                && standing["position"].as_i64() > Some(0)
+        wait_until(site, "its mirror follows", |status| {
+            status["stage"] == "following"
+                && status["mirror"]["state"] == "following"
+                && status["position"].as_i64() > Some(0)
         })
         .await?;
     }
     Ok(())
 }
 
-async fn stage_of(world: &World, site: usize, stage: &str) -> Result<()> {
-    until(&world.sites[site], stage, |standing| {
-        standing["stage"] == stage
+async fn wait_for_stage(world: &World, site: usize, stage: &str) -> Result<()> {
+    wait_until(&world.sites[site], stage, |status| {
+        status["stage"] == stage
     })
     .await
 }
 
-async fn until(site: &world::Site, what: &str, holds: impl Fn(&Value) -> bool) -> Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+async fn wait_until(site: &world::Site, what: &str, holds: impl Fn(&Value) -> bool) -> Result<()> {
+    let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
-        let told = fetch::get(&site.admin, "/move.json").await;
-        let standing = told.ok().and_then(|text| serde_json::from_str(&text).ok());
-        let standing: Value = standing.unwrap_or_default();
-        if holds(&standing) {
+        let result = fetch::get(&site.admin, "/move.json").await;
+        let status = result.ok().and_then(|text| serde_json::from_str(&text).ok());
+        let status: Value = status.unwrap_or_default();
+        if holds(&status) {
             return Ok(());
         }
         ensure!(
             Instant::now() < deadline,
-            "{}: not in time: {what}; {standing}",
+            "{}: not in time: {what}; {status}",
             site.region
         );
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Asks a site's hub as `meridian move` does, and shows what it says; the lost revisions told.
-async fn ask(world: &World, site: usize, asked: &AskedMove) -> Result<u64> {
+async fn run_move(world: &World, site: usize, request: &AskedMove) -> Result<u64> {
     let site = &world.sites[site];
-    let path = format!("/move?{}", asked.query());
-    show(&format!("   $ meridian move {}", asked.words()));
+    let path = format!("/move?{}", request.query());
+    show(&format!("   $ meridian move {}", request.words()));
     let (mut lost, mut failed) = (0, None);
     let mut each = |text: &str| {
         let line: Line = serde_json::from_str(text)?;

@@ -9,12 +9,12 @@ use anyhow::{Context, Result};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_conf::{Cluster, Conf};
-use meridian_mirror::bootstrap::{Commands, Done, Fetch, Here, Member, Plan, Progress, Wanted};
+use meridian_mirror::bootstrap::{Commands, Bootstrapped, Fetch, LocalMembers, Member, Plan, Progress, BootstrapOptions};
 use meridian_runtime::TaskGroup;
 
 use crate::{
-    Outcome, config, runtime, show,
-    wire::{ROOM_STOP, Visit},
+    Exit, config, runtime, show,
+    wire::{COMPONENT_STOP_TIMEOUT, HomeClient},
 };
 
 /// Options of `mirror bootstrap`.
@@ -70,9 +70,9 @@ pub(crate) struct Options {
     pub(crate) dry_run: bool,
 }
 
-pub(crate) fn execute(options: &Options) -> Result<Outcome> {
+pub(crate) fn execute(options: &Options) -> Result<Exit> {
     let Some(conf) = config::read(&options.config) else {
-        return Ok(Outcome::Misconfigured);
+        return Ok(Exit::InvalidConfig);
     };
     let target = Target::of(&conf).with_context(|| {
         let file = options.config.display();
@@ -82,7 +82,7 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
     runtime.block_on(async {
         let tasks = TaskGroup::root("bootstrap");
         let ended = run(options, &conf, &target, &tasks).await;
-        tasks.stop(ROOM_STOP).await;
+        tasks.stop(COMPONENT_STOP_TIMEOUT).await;
         ended
     })
 }
@@ -129,13 +129,13 @@ pub(crate) async fn run(
     conf: &Conf,
     target: &Target,
     tasks: &TaskGroup,
-) -> Result<Outcome> {
-    let visit = Visit::open(conf, tasks)?;
+) -> Result<Exit> {
+    let visit = HomeClient::open(conf, tasks)?;
     let wanted = wanted(options, target);
     let plan = wanted.clone().plan(&visit.home).await?;
     if options.dry_run {
         show(&foreseen(&plan, &wanted));
-        return Ok(Outcome::Well);
+        return Ok(Exit::Success);
     }
     let seen = Seen::new();
     let done = plan.run(visit.snapshots.as_ref(), &seen).await;
@@ -145,10 +145,10 @@ pub(crate) async fn run(
     if let Some(warning) = done.warning(&visit.home).await {
         show(&format!("warning: {warning}"));
     }
-    Ok(Outcome::Well)
+    Ok(Exit::Success)
 }
 
-fn wanted(options: &Options, target: &Target) -> Wanted {
+fn wanted(options: &Options, target: &Target) -> BootstrapOptions {
     let name = format!("meridian-{}.snapshot.db", target.name);
     let beside = options.data_dir.as_ref().and_then(|dir| dir.parent());
     let named = options.snapshot.as_ref().or(options.to.as_ref());
@@ -156,11 +156,11 @@ fn wanted(options: &Options, target: &Target) -> Wanted {
         Some(parent) => parent.join(&name),
         None => PathBuf::from(&name),
     });
-    Wanted {
+    BootstrapOptions {
         file,
         hold: target.hold,
         members: options.member.clone(),
-        here: options.data_dir.clone().map(|data_dir| Here {
+        local: options.data_dir.clone().map(|data_dir| LocalMembers {
             data_dir,
             only: options.only.clone(),
         }),
@@ -173,19 +173,19 @@ fn wanted(options: &Options, target: &Target) -> Wanted {
         fetch: match (&options.snapshot, options.fresh) {
             (Some(_), _) => Fetch::Copied,
             (None, true) => Fetch::Fresh,
-            (None, false) => Fetch::Needed,
+            (None, false) => Fetch::IfNeeded,
         },
     }
 }
 
 /// What would be done.
-fn foreseen(plan: &Plan, wanted: &Wanted) -> String {
+fn foreseen(plan: &Plan, wanted: &BootstrapOptions) -> String {
     let home = &plan.home;
     let mut lines = vec![
         format!(
             "home: etcd {}, revision {}, database {}",
             home.version,
-            home.facts.revision,
+            home.header.revision,
             indicatif::HumanBytes(home.db_size.unsigned_abs())
         ),
         format!(
@@ -194,7 +194,7 @@ fn foreseen(plan: &Plan, wanted: &Wanted) -> String {
             humantime::format_duration(wanted.hold)
         ),
     ];
-    lines.extend(plan.goes_on.clone());
+    lines.extend(plan.resume_note.clone());
     if let Some(tool) = &plan.tool {
         let (path, version) = (tool.path.display(), &tool.version);
         lines.push(format!("restores with: {path} {version}"));
@@ -213,8 +213,8 @@ fn foreseen(plan: &Plan, wanted: &Wanted) -> String {
 }
 
 /// What was done, and how the mirror goes on.
-fn told(done: &Done, config: &Path, named_in: &str) -> String {
-    let Done {
+fn told(done: &Bootstrapped, config: &Path, named_in: &str) -> String {
+    let Bootstrapped {
         ready,
         file,
         restored,

@@ -10,27 +10,27 @@ use anyhow::{Context, Result, anyhow, bail};
 use meridian_conf::Conf;
 use meridian_mirror::{
     MirrorMode, Source, Standby,
-    bootstrap::{self, Start},
-    logical::{self, DryRun, LogicalConfig, Touched},
+    bootstrap::{self, CheckedStandby},
+    logical::{self, DryRun, LogicalConfig, AffectedKeys},
 };
 use meridian_runtime::TaskGroup;
 
 use pages::Pages;
 
 use crate::{
-    Outcome, show,
-    wire::{self, ROOM_STOP, Visit},
+    Exit, show,
+    wire::{self, COMPONENT_STOP_TIMEOUT, HomeClient},
 };
 
 /// Says what the mirror of `conf` would do.
-pub(crate) async fn show_start(conf: &Conf) -> Result<Outcome> {
+pub(crate) async fn show_start(conf: &Conf) -> Result<Exit> {
     let Some(mirror) = conf.roles.mirror() else {
         bail!("this configuration has no [mirror], and only its start can be foreseen");
     };
     let tasks = TaskGroup::root("dry-run");
-    let Visit { home, .. } = Visit::open(conf, &tasks)?;
+    let HomeClient { home, .. } = HomeClient::open(conf, &tasks)?;
     let source = Source {
-        feed: Arc::new(Pages(home.clone())),
+        log: Arc::new(Pages(home.clone())),
         home,
         trust: wire::trust(conf)?,
     };
@@ -39,16 +39,16 @@ pub(crate) async fn show_start(conf: &Conf) -> Result<Outcome> {
         MirrorMode::Parity => of_parity(&source, &standby).await,
         MirrorMode::Logical(config) => of_logical(config, source, standby).await,
     };
-    tasks.stop(ROOM_STOP).await;
+    tasks.stop(COMPONENT_STOP_TIMEOUT).await;
     let (outcome, text) = seen?;
     show(&text);
     Ok(outcome)
 }
 
-async fn of_parity(source: &Source, standby: &Standby) -> Result<(Outcome, String)> {
+async fn of_parity(source: &Source, standby: &Standby) -> Result<(Exit, String)> {
     match bootstrap::check(source, standby).await {
         Ok(start) => {
-            let Start {
+            let CheckedStandby {
                 revision,
                 home,
                 standby: _,
@@ -59,10 +59,10 @@ async fn of_parity(source: &Source, standby: &Standby) -> Result<(Outcome, Strin
                  on after revision {revision}; the home is at {}",
                 home.revision
             );
-            Ok((Outcome::Well, told))
+            Ok((Exit::Success, told))
         }
         Err(refusal) if refusal.needs_operator() => {
-            Ok((Outcome::Failed, format!("it would not begin: {refusal}")))
+            Ok((Exit::Failure, format!("it would not begin: {refusal}")))
         }
         Err(refusal) => Err(refusal.into()),
     }
@@ -72,12 +72,12 @@ async fn of_logical(
     config: LogicalConfig,
     source: Source,
     standby: Standby,
-) -> Result<(Outcome, String)> {
+) -> Result<(Exit, String)> {
     let seen = logical::dry_run(config, source, standby).await;
     let seen = seen.map_err(|error| anyhow!(error))?;
     let outcome = match &seen.refused {
-        Some(_) => Outcome::Failed,
-        None => Outcome::Well,
+        Some(_) => Exit::Failure,
+        None => Exit::Success,
     };
     Ok((outcome, told(&seen)))
 }
@@ -112,8 +112,8 @@ fn told(seen: &DryRun) -> String {
     text + &format!("  {bytes} bytes would be written")
 }
 
-fn list(text: &mut String, touched: &Touched, what: &str) {
-    let Touched { count, first } = touched;
+fn list(text: &mut String, touched: &AffectedKeys, what: &str) {
+    let AffectedKeys { count, first } = touched;
     // Writing to a String cannot fail.
     let _ = writeln!(text, "  {count} keys {what}");
     for key in first {

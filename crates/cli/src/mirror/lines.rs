@@ -2,7 +2,7 @@
 //! command that asked for it.
 
 use meridian_keyspace::Revision;
-use meridian_mirror::verify::{Place, Progress, Report, VerifyError};
+use meridian_mirror::verify::{Side, Progress, Report, VerifyError};
 use serde::{Deserialize, Serialize};
 
 /// One line.
@@ -19,7 +19,7 @@ pub(crate) enum Line {
     /// So much is compared.
     Compared { keys: u64, differences: u64 },
     /// History was compacted under it.
-    BeginsAgain { place: Place, revision: i64 },
+    BeginsAgain { place: Side, revision: i64 },
     /// A step of the proof by etcd's hash.
     Hash { step: String },
     /// It has ended: equal or different.

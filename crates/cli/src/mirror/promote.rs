@@ -10,9 +10,9 @@ use meridian_runtime::TaskGroup;
 
 use super::status::PATH;
 use crate::{
-    Outcome, config, runtime, show,
+    Exit, config, runtime, show,
     status::fetch,
-    wire::{self, ROOM_STOP},
+    wire::{self, COMPONENT_STOP_TIMEOUT},
 };
 
 /// Options of `mirror promote`.
@@ -30,9 +30,9 @@ pub(crate) struct Options {
     hold: Option<Duration>,
 }
 
-pub(crate) fn execute(options: &Options) -> Result<Outcome> {
+pub(crate) fn execute(options: &Options) -> Result<Exit> {
     let Some(conf) = config::read(&options.config) else {
-        return Ok(Outcome::Misconfigured);
+        return Ok(Exit::InvalidConfig);
     };
     let Some(mirror) = conf.roles.mirror() else {
         bail!(
@@ -42,7 +42,7 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
     };
     let asked = PromoteOptions {
         hold: options.hold,
-        part: wire::part(mirror)?,
+        logical: wire::part(mirror)?,
         ..PromoteOptions::default()
     };
     let runtime = runtime().context("start the runtime")?;
@@ -60,11 +60,11 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
         let bar = ProgressBar::new(0).with_style(style());
         let promoted = promote::run(&standby.cluster, &asked, &|seen| draw(&bar, seen)).await;
         bar.finish_and_clear();
-        tasks.stop(ROOM_STOP).await;
+        tasks.stop(COMPONENT_STOP_TIMEOUT).await;
         promoted.map_err(anyhow::Error::from)
     })?;
     show(&told(&promoted));
-    Ok(Outcome::Well)
+    Ok(Exit::Success)
 }
 
 fn style() -> ProgressStyle {
@@ -86,9 +86,9 @@ fn told(promoted: &Promoted) -> String {
     let Promoted {
         leases,
         keys,
-        keys_left,
-        leases_left,
-        has_moved,
+        keys_skipped: keys_left,
+        leases_skipped: leases_left,
+        topology_removed: has_moved,
     } = promoted;
     let mut lines = vec![format!(
         "promoted: {leases} leases have their own time again, with {keys} keys"

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use meridian_conf::Conf;
-use meridian_mirror::status::{Board, Mode};
+use meridian_mirror::status::{StatusTracker, Mode};
 use meridian_runtime::TaskGroup;
 
 use super::{
@@ -17,9 +17,9 @@ use super::{
     verify::{self, Sight},
 };
 use crate::{
-    Outcome, config, runtime, show,
+    Exit, config, runtime, show,
     status::fetch,
-    wire::{self, Asked, NO_HASHKV, ROOM_STOP, Verification, Visit},
+    wire::{self, VerifyRequest, NO_HASHKV, COMPONENT_STOP_TIMEOUT, Verification, HomeClient},
 };
 
 /// Options of `mirror verify`.
@@ -55,15 +55,15 @@ pub(crate) struct Options {
     json: bool,
 }
 
-pub(crate) fn execute(options: &Options) -> Result<Outcome> {
-    let asked = Asked {
+pub(crate) fn execute(options: &Options) -> Result<Exit> {
+    let asked = VerifyRequest {
         hashkv: options.hashkv,
         continuous: options.continuous,
     };
     let conf = match &options.config {
         Some(file) => match config::read(file) {
             Some(conf) => Some(conf),
-            None => return Ok(Outcome::Misconfigured),
+            None => return Ok(Exit::InvalidConfig),
         },
         None => None,
     };
@@ -85,7 +85,7 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
 }
 
 /// Asks the node at `admin`.
-async fn ask(admin: &fetch::AdminClient, asked: Asked, reader: &mut Reader) -> Result<()> {
+async fn ask(admin: &fetch::AdminClient, asked: VerifyRequest, reader: &mut Reader) -> Result<()> {
     let path = format!("/mirror/verify?{}", asked.query());
     fetch::lines(admin, &path, &mut |line| reader.take(line)).await
 }
@@ -94,7 +94,7 @@ async fn ask(admin: &fetch::AdminClient, asked: Asked, reader: &mut Reader) -> R
 async fn ask_or_read(
     admin: &fetch::AdminClient,
     conf: &Conf,
-    asked: Asked,
+    asked: VerifyRequest,
     reader: &mut Reader,
 ) -> Result<()> {
     if conf.roles.mirror().is_none() && conf.roles.moving().is_none() {
@@ -109,21 +109,21 @@ async fn ask_or_read(
     }
     let tasks = TaskGroup::root("verify");
     let verification = verification(conf, asked, &tasks)?;
-    let board = Board::new(conf.node.name.clone(), Mode::Parity);
-    let mut lines = verification.begin(asked, &board, &tasks);
+    let board = StatusTracker::new(conf.node.name.clone(), Mode::Parity);
+    let mut lines = verification.start(asked, &board, &tasks);
     while let Some(line) = lines.recv().await {
         reader.take(line.trim_end())?;
     }
-    tasks.stop(ROOM_STOP).await;
+    tasks.stop(COMPONENT_STOP_TIMEOUT).await;
     Ok(())
 }
 
 /// Of a node that does not run, from here.
-fn verification(conf: &Conf, asked: Asked, tasks: &TaskGroup) -> Result<Verification> {
-    let Visit { home, .. } = Visit::open(conf, tasks)?;
+fn verification(conf: &Conf, asked: VerifyRequest, tasks: &TaskGroup) -> Result<Verification> {
+    let HomeClient { home, .. } = HomeClient::open(conf, tasks)?;
     if let Some(mirror) = conf.roles.mirror() {
         let standby = wire::standby(&mirror.standby, tasks).context("use [mirror.standby]")?;
-        let at_home = (conf.roles.home(), wire::at_home(conf)?);
+        let at_home = (conf.roles.home(), wire::home_login(conf)?);
         return Verification::new(mirror, at_home, &home, &standby);
     }
     if asked.hashkv {
@@ -139,7 +139,7 @@ struct Reader {
     json: bool,
     continuous: bool,
     /// The last end; none before the first.
-    ended: Option<Outcome>,
+    ended: Option<Exit>,
     failed: Option<String>,
 }
 
@@ -169,10 +169,10 @@ impl Reader {
                 // One that was different stays so, whatever comes after it.
                 let outcome = verify::outcome(&report);
                 self.ended = match self.ended {
-                    Some(Outcome::Failed) => Some(Outcome::Failed),
+                    Some(Exit::Failure) => Some(Exit::Failure),
                     Some(_) | None => Some(outcome),
                 };
-                let is_short = self.continuous && outcome == Outcome::Well;
+                let is_short = self.continuous && outcome == Exit::Success;
                 show(&match (self.json, is_short) {
                     (true, _) => serde_json::to_string(&report).context("write the report")?,
                     (false, true) => report.result(),
@@ -189,7 +189,7 @@ impl Reader {
         Ok(())
     }
 
-    fn outcome(self) -> Result<Outcome> {
+    fn outcome(self) -> Result<Exit> {
         self.sight.clear();
         match (self.failed, self.ended) {
             (Some(reason), _) => bail!("{reason}"),

@@ -12,7 +12,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_mirror::status::MirrorStatus;
 
-use crate::{Outcome, show, status::fetch};
+use crate::{Exit, show, status::fetch};
 
 /// A second is how fast a person reads a changing page.
 const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub(crate) struct Options {
     json: bool,
 }
 
-pub(crate) fn execute(options: &Options) -> Result<Outcome> {
+pub(crate) fn execute(options: &Options) -> Result<Exit> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -50,11 +50,11 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
 }
 
 /// An operator has to act: exit code 1, so that scripts see it.
-fn outcome(document: &str) -> Outcome {
+fn outcome(document: &str) -> Exit {
     let status = serde_json::from_str::<MirrorStatus>(document);
     match status.is_ok_and(|status| status.state.needs_operator()) {
-        true => Outcome::Failed,
-        false => Outcome::Well,
+        true => Exit::Failure,
+        false => Exit::Success,
     }
 }
 
@@ -71,7 +71,7 @@ fn shown(options: &Options, document: &str) -> Result<String> {
 }
 
 /// Shows it until Ctrl-C. A node that does not answer for a while is told of and asked again.
-async fn watch(options: &Options, first: String) -> Result<Outcome> {
+async fn watch(options: &Options, first: String) -> Result<Exit> {
     let bar = (io::stdout().is_terminal() && !options.json).then(redrawn);
     let mut ticks = tokio::time::interval(REDRAW_INTERVAL);
     ticks.tick().await;
@@ -99,7 +99,7 @@ async fn watch(options: &Options, first: String) -> Result<Outcome> {
     if let Some(bar) = bar {
         bar.abandon();
     }
-    Ok(Outcome::Well)
+    Ok(Exit::Success)
 }
 
 fn redrawn() -> ProgressBar {

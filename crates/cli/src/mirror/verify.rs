@@ -6,9 +6,9 @@
 use std::fmt::Write;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use meridian_mirror::verify::{AuthSeen, HashReport, HashSeen, Progress, Report};
+use meridian_mirror::verify::{AuthComparison, HashReport, HashComparison, Progress, Report};
 
-use crate::Outcome;
+use crate::Exit;
 
 /// Progress on a terminal; nothing where there is none.
 pub(crate) struct Sight {
@@ -68,11 +68,11 @@ fn style(template: &str) -> ProgressStyle {
 }
 
 /// Proven is well; different and undecided are not.
-pub(crate) fn outcome(report: &Report) -> Outcome {
+pub(crate) fn outcome(report: &Report) -> Exit {
     if report.is_proven() {
-        Outcome::Well
+        Exit::Success
     } else {
-        Outcome::Failed
+        Exit::Failure
     }
 }
 
@@ -90,8 +90,8 @@ pub(crate) fn text(report: &Report) -> String {
     }
     auth(&mut text, &report.auth);
     match &report.hashkv {
-        HashSeen::NotAsked | HashSeen::Failed { .. } => {}
-        HashSeen::Compared(hashes) => members(&mut text, hashes),
+        HashComparison::NotAsked | HashComparison::Failed { .. } => {}
+        HashComparison::Compared(hashes) => members(&mut text, hashes),
     }
     let again = match report.began_again {
         0 => String::new(),
@@ -120,10 +120,10 @@ fn sides(report: &Report) -> String {
     (home + &standby).trim_end().to_owned()
 }
 
-fn auth(text: &mut String, seen: &AuthSeen) {
+fn auth(text: &mut String, seen: &AuthComparison) {
     match seen {
-        AuthSeen::NotCompared => {}
-        AuthSeen::Compared {
+        AuthComparison::NotCompared => {}
+        AuthComparison::Compared {
             home_users,
             standby_users: _,
             drift,
@@ -131,7 +131,7 @@ fn auth(text: &mut String, seen: &AuthSeen) {
             text,
             &format!("users and roles are the same ({home_users} users); passwords cannot be read"),
         ),
-        AuthSeen::Compared { drift, .. } => {
+        AuthComparison::Compared { drift, .. } => {
             push(
                 text,
                 "users and roles differ; they are not mirrored, so make them equal by hand:",
@@ -140,7 +140,7 @@ fn auth(text: &mut String, seen: &AuthSeen) {
                 push(text, &format!("  {line}"));
             }
         }
-        AuthSeen::Unread { place, reason } => push(
+        AuthComparison::Unread { place, reason } => push(
             text,
             &format!("users and roles of the {place} could not be read: {reason}"),
         ),

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 
 use super::lines::Line;
-use crate::{Outcome, complain, show, status::fetch, wire::AskedMove as Asked};
+use crate::{Exit, show_error, show, status::fetch, wire::AskedMove as MoveQuery};
 
 /// Which hub is asked.
 #[derive(Args)]
@@ -20,9 +20,9 @@ impl At {
     /// Asks, and hands over each line until the one that ends it.
     pub(super) fn each(
         &self,
-        asked: &Asked,
+        asked: &MoveQuery,
         each: &mut (dyn FnMut(Line) -> Result<()> + Send),
-    ) -> Result<Outcome> {
+    ) -> Result<Exit> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -50,11 +50,11 @@ impl At {
     }
 
     /// Asks, and shows each line.
-    pub(super) fn shown(&self, asked: &Asked) -> Result<Outcome> {
+    pub(super) fn shown(&self, asked: &MoveQuery) -> Result<Exit> {
         self.each(asked, &mut |line| {
             match line.text_for_people() {
                 Ok(text) => show(&text),
-                Err(why) => complain(&why),
+                Err(why) => show_error(&why),
             }
             Ok(())
         })

@@ -15,8 +15,8 @@ use meridian_mirror::{
 use meridian_runtime::TaskGroup;
 
 use crate::{
-    Outcome, config, runtime, show,
-    wire::{self, ROOM_STOP},
+    Exit, config, runtime, show,
+    wire::{self, COMPONENT_STOP_TIMEOUT},
 };
 
 /// Options of `move drill`.
@@ -55,9 +55,9 @@ pub(crate) struct Options {
     json: bool,
 }
 
-pub(crate) fn execute(options: &Options) -> Result<Outcome> {
+pub(crate) fn execute(options: &Options) -> Result<Exit> {
     let Some(conf) = config::read(&options.config) else {
-        return Ok(Outcome::Misconfigured);
+        return Ok(Exit::InvalidConfig);
     };
     let runtime = runtime().context("start the runtime")?;
     runtime.block_on(async {
@@ -67,12 +67,12 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
             // What is dropped here takes its scratch and its etcd with it.
             _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("stopped; the scratch is removed")),
         };
-        tasks.stop(ROOM_STOP).await;
+        tasks.stop(COMPONENT_STOP_TIMEOUT).await;
         ended
     })
 }
 
-async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Outcome> {
+async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
     let Rehearsed {
         standby,
         promote,
@@ -101,7 +101,7 @@ async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Outcom
         Err(_) if options.json => {}
         Err(why) => show(&format!("not kept: {why}")),
     }
-    Ok(Outcome::Well)
+    Ok(Exit::Success)
 }
 
 /// What takes over.
@@ -121,7 +121,7 @@ impl Rehearsed {
                 standby: wire::standby(&mirror.standby, tasks).context("use [mirror.standby]")?,
                 promote: PromoteOptions {
                     hold: options.hold,
-                    part: wire::part(mirror)?,
+                    logical: wire::part(mirror)?,
                     ..PromoteOptions::default()
                 },
                 record: record.ok_or("mirror.drill_record names no file"),

@@ -5,7 +5,7 @@ use clap::Args;
 use meridian_mirror::site::Loss;
 
 use super::{ask::At, loss};
-use crate::{Outcome, wire::AskedMove as Asked};
+use crate::{Exit, wire::AskedMove as MoveQuery};
 
 /// Options of `move failover`.
 #[derive(Args)]
@@ -44,7 +44,7 @@ pub(crate) struct Options {
     at: At,
 }
 
-pub(crate) fn execute(options: Options) -> Result<Outcome> {
+pub(crate) fn execute(options: Options) -> Result<Exit> {
     let Options {
         to,
         accept_loss,
@@ -52,7 +52,7 @@ pub(crate) fn execute(options: Options) -> Result<Outcome> {
         dry_run,
         at,
     } = options;
-    at.shown(&Asked::Failover {
+    at.shown(&MoveQuery::Failover {
         to,
         accept_loss,
         force,

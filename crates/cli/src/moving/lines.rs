@@ -7,7 +7,7 @@ use meridian_mirror::site::{LostKey, LostRevision, MoveStep, Progress, SiteHandl
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use crate::Outcome;
+use crate::Exit;
 
 /// One line.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -78,10 +78,10 @@ impl Line {
     }
 
     /// How it ended, if this line ends it.
-    pub(crate) fn outcome(&self) -> Option<Outcome> {
+    pub(crate) fn outcome(&self) -> Option<Exit> {
         match self {
-            Self::Done { .. } | Self::End { .. } => Some(Outcome::Well),
-            Self::Failed { .. } => Some(Outcome::Failed),
+            Self::Done { .. } | Self::End { .. } => Some(Exit::Success),
+            Self::Failed { .. } => Some(Exit::Failure),
             Self::Step { .. } | Self::Lost(_) => None,
         }
     }
@@ -145,14 +145,14 @@ fn bytes(bytes: &[u8]) -> String {
 }
 
 /// Tells a site's lost tail, line by line.
-pub(crate) async fn tail_lines(site: &SiteHandle, say: &mpsc::Sender<String>) {
+pub(crate) async fn tail_lines(site: &SiteHandle, output: &mpsc::Sender<String>) {
     let mut end = (0_u64, 0_u64);
     let told: Result<(), _> = async {
         let mut tail = site.lost_tail().await?;
         while let Some(page) = tail.next().await? {
             for revision in page {
                 end = (end.0 + 1, end.1 + revision.keys.len() as u64);
-                if say.send(Line::Lost(revision).text()).await.is_err() {
+                if output.send(Line::Lost(revision).text()).await.is_err() {
                     break;
                 }
             }
@@ -161,17 +161,17 @@ pub(crate) async fn tail_lines(site: &SiteHandle, say: &mpsc::Sender<String>) {
     }
     .await;
     let last = match told {
-        Ok(()) | Err(meridian_mirror::site::LostTailError::None) => Line::End {
+        Ok(()) | Err(meridian_mirror::site::LostTailError::NotDiverged) => Line::End {
             revisions: end.0,
             keys: end.1,
         },
         Err(error) => Line::Failed {
             why: format!("the list is incomplete: {error}"),
-            what_to_do: error.what_to_do().to_owned(),
+            what_to_do: error.fix().to_owned(),
         },
     };
     // If nobody reads it, nobody can be told.
-    let _ = say.send(last.text()).await;
+    let _ = output.send(last.text()).await;
 }
 
 #[cfg(test)]

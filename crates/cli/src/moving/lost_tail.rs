@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 
 use super::{ask::At, lines::Line};
-use crate::{Outcome, complain, show, wire::AskedMove as Asked};
+use crate::{Exit, show_error, show, wire::AskedMove as MoveQuery};
 
 /// Options of `move lost-tail`.
 #[derive(Args)]
@@ -45,7 +45,7 @@ fn create_private(path: &Path) -> std::io::Result<File> {
     Ok(file)
 }
 
-pub(crate) fn execute(options: &Options) -> Result<Outcome> {
+pub(crate) fn execute(options: &Options) -> Result<Exit> {
     let Options { at, export } = options;
     let mut file = export
         .as_ref()
@@ -60,7 +60,7 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
         admin: at.admin.clone(),
         json: false,
     };
-    let outcome = plain.each(&Asked::LostTail, &mut |line| {
+    let outcome = plain.each(&MoveQuery::LostTail, &mut |line| {
         if let Line::Lost(lost) = &line {
             let text = serde_json::to_string(lost).context("write a revision")?;
             if let Some(file) = &mut file {
@@ -74,7 +74,7 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
         match line.text_for_people() {
             Ok(_) if json => {}
             Ok(text) => show(&text),
-            Err(why) => complain(&why),
+            Err(why) => show_error(&why),
         }
         Ok(())
     })?;

@@ -6,11 +6,11 @@ use meridian_runtime::TaskGroup;
 
 use super::{ask::At, lines::Line};
 use crate::{
-    Outcome, config,
+    Exit, config,
     mirror::bootstrap::{self, Target},
     runtime, show,
     status::fetch,
-    wire::{AskedMove as Asked, ROOM_STOP},
+    wire::{AskedMove as MoveQuery, COMPONENT_STOP_TIMEOUT},
 };
 
 /// Options of `move rebuild`.
@@ -38,10 +38,10 @@ pub(crate) struct Options {
     admin: fetch::AdminClient,
 }
 
-pub(crate) fn execute(options: &Options) -> Result<Outcome> {
+pub(crate) fn execute(options: &Options) -> Result<Exit> {
     let file = options.bootstrap.config.display();
     let Some(conf) = config::read(&options.bootstrap.config) else {
-        return Ok(Outcome::Misconfigured);
+        return Ok(Exit::InvalidConfig);
     };
     let (Some(_), Some(target)) = (conf.roles.moving(), Target::of(&conf)) else {
         bail!("{file} has no [move]; give the file of the site's hub");
@@ -49,7 +49,7 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
     let admin = options.admin.or_configured(&conf.admin)?;
     let at = At { admin, json: false };
     let (mut revisions, mut failed) = (0_u64, None);
-    let told = at.each(&Asked::LostTail, &mut |line| {
+    let told = at.each(&MoveQuery::LostTail, &mut |line| {
         match line {
             Line::Lost(_) => revisions += 1,
             Line::Failed { why, what_to_do } => failed = Some(format!("{why}; {what_to_do}")),
@@ -73,13 +73,13 @@ pub(crate) fn execute(options: &Options) -> Result<Outcome> {
     show(&discarded);
     if !options.discard && !options.bootstrap.dry_run {
         show("nothing was done: say --discard to go on");
-        return Ok(Outcome::Failed);
+        return Ok(Exit::Failure);
     }
     let runtime = runtime().context("start the runtime")?;
     runtime.block_on(async {
         let tasks = TaskGroup::root("rebuild");
         let ended = bootstrap::run(&options.bootstrap, &conf, &target, &tasks).await;
-        tasks.stop(ROOM_STOP).await;
+        tasks.stop(COMPONENT_STOP_TIMEOUT).await;
         ended
     })
 }

@@ -9,8 +9,8 @@ use meridian_mirror::site::Repair;
 use meridian_runtime::TaskGroup;
 
 use crate::{
-    Outcome, config, runtime, show,
-    wire::{self, ROOM_STOP},
+    Exit, config, runtime, show,
+    wire::{self, COMPONENT_STOP_TIMEOUT},
 };
 
 /// Options of `move repair`.
@@ -37,19 +37,19 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn execute(options: &Options) -> Result<Outcome> {
+pub(crate) fn execute(options: &Options) -> Result<Exit> {
     let Some(conf) = config::read(&options.config) else {
-        return Ok(Outcome::Misconfigured);
+        return Ok(Exit::InvalidConfig);
     };
     runtime().context("start the runtime")?.block_on(async {
         let tasks = TaskGroup::root("repair");
         let outcome = repair(options, &conf, &tasks).await;
-        tasks.stop(ROOM_STOP).await;
+        tasks.stop(COMPONENT_STOP_TIMEOUT).await;
         outcome
     })
 }
 
-async fn repair(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Outcome> {
+async fn repair(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
     let (Roles::Hub { hub, .. }, Some(moving), Some(own)) = (
         &conf.roles,
         conf.roles.moving(),
@@ -79,7 +79,7 @@ async fn repair(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Out
     }
     if !options.yes {
         show("Nothing was changed. Stop the hub and add --yes to apply the plan.");
-        return Ok(Outcome::Well);
+        return Ok(Exit::Success);
     }
     // A running hub would overwrite the state file. Holding its port also keeps it from starting.
     let _port = UdpSocket::bind(hub.listen).map_err(|error| {
@@ -90,5 +90,5 @@ async fn repair(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Out
     })?;
     plan.apply().await?;
     show("The state file is repaired. Start the hub.");
-    Ok(Outcome::Well)
+    Ok(Exit::Success)
 }

@@ -17,11 +17,11 @@ use meridian_home::{
     remote::{RemoteConfig, RemoteHome, RemoteTls},
 };
 use meridian_keyspace::Revision;
-use meridian_mirror::survey::{self, Changed, Lost, Rebuild, Survey, Verdict};
+use meridian_mirror::survey::{self, Changed, QuorumLoss, Rebuild, Survey, Verdict};
 use meridian_runtime::{TaskGroup, tls::Identity};
 use serde::Serialize;
 
-use crate::{Outcome, runtime, show, wire::ROOM_STOP};
+use crate::{Exit, runtime, show, wire::COMPONENT_STOP_TIMEOUT};
 use takeover::Elsewhere;
 
 /// Options of `move survey`.
@@ -66,7 +66,7 @@ pub(crate) struct Options {
 /// All that was found out.
 #[derive(Serialize)]
 struct Report<'a> {
-    asked: &'a [survey::Asked],
+    asked: &'a [survey::Probe],
     #[serde(flatten)]
     verdict: &'a Verdict,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -79,23 +79,23 @@ struct Report<'a> {
     changed: Option<Result<Changed, String>>,
     /// How to make a cluster of the newest survivor again.
     #[serde(skip_serializing_if = "Option::is_none")]
-    rebuild: Option<[survey::Way; 2]>,
+    rebuild: Option<[survey::Procedure; 2]>,
     /// How to let another cluster take over.
     #[serde(skip_serializing_if = "Option::is_none")]
     takeover: Option<Vec<String>>,
 }
 
-pub(crate) fn execute(options: &Options) -> Result<Outcome> {
+pub(crate) fn execute(options: &Options) -> Result<Exit> {
     let runtime = runtime().context("start the runtime")?;
     runtime.block_on(async {
         let tasks = TaskGroup::root("survey");
         let ended = run(options, &tasks).await;
-        tasks.stop(ROOM_STOP).await;
+        tasks.stop(COMPONENT_STOP_TIMEOUT).await;
         ended
     })
 }
 
-async fn run(options: &Options, tasks: &TaskGroup) -> Result<Outcome> {
+async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
     let survivors: Vec<(String, Cluster)> = options
         .endpoints
         .iter()
@@ -104,7 +104,7 @@ async fn run(options: &Options, tasks: &TaskGroup) -> Result<Outcome> {
             anyhow::Ok((name.clone(), cluster(options, [name], tasks)?))
         })
         .collect::<Result<_>>()?;
-    let (surveyed, standby) = tokio::join!(survey::ask(&survivors), standby(options, tasks));
+    let (surveyed, standby) = tokio::join!(survey::run(&survivors), standby(options, tasks));
     let (standby_revision, standby_error) = match standby {
         Ok(revision) => (revision, None),
         Err(error) => (None, Some(format!("{error:#}"))),
@@ -112,14 +112,14 @@ async fn run(options: &Options, tasks: &TaskGroup) -> Result<Outcome> {
     let verdict = surveyed.verdict(standby_revision)?;
     let (mut changed, mut rebuild, mut takeover) = (None, None, None);
     if let Verdict::Lost(lost) = &verdict {
-        rebuild = ways(options, &surveyed, lost);
+        rebuild = procedures(options, &surveyed, lost);
         takeover = Some(Elsewhere::of(&survivors[lost.newest].1).await.commands());
         if let (Some(revision), Some(1..)) = (standby_revision, lost.standby_lacks) {
             changed = Some(survey::changed_since(&survivors[lost.newest].1, revision).await);
         }
     }
     let report = Report {
-        asked: &surveyed.asked,
+        asked: &surveyed.probes,
         verdict: &verdict,
         standby_revision: standby_revision.map(Revision::get),
         standby_error,
@@ -132,20 +132,20 @@ async fn run(options: &Options, tasks: &TaskGroup) -> Result<Outcome> {
         false => show(page::of(&report).trim_end()),
     }
     Ok(match verdict {
-        Verdict::Serving { .. } => Outcome::Well,
-        Verdict::Lost(_) => Outcome::Failed,
+        Verdict::Serving { .. } => Exit::Success,
+        Verdict::Lost(_) => Exit::Failure,
     })
 }
 
-fn ways(options: &Options, surveyed: &Survey, lost: &Lost) -> Option<[survey::Way; 2]> {
-    let seen = surveyed.asked[lost.newest].answer.as_ref().ok()?;
+fn procedures(options: &Options, surveyed: &Survey, lost: &QuorumLoss) -> Option<[survey::Procedure; 2]> {
+    let state = surveyed.probes[lost.newest].answer.as_ref().ok()?;
     let mut members = surveyed.members.iter();
     let rebuild = Rebuild {
-        seen,
-        member: members.find(|member| member.id == seen.member_id),
+        state,
+        member: members.find(|member| member.id == state.member_id),
         data_dir: options.data_dir.as_deref(),
     };
-    Some(rebuild.ways())
+    Some(rebuild.procedures())
 }
 
 /// The standby's revision; none where no standby was named.
@@ -156,9 +156,9 @@ async fn standby(options: &Options, tasks: &TaskGroup) -> Result<Option<Revision
         None if options.standby.is_empty() => Ok(None),
         None => {
             let urls = options.standby.iter().map(ToString::to_string);
-            let facts = cluster(options, urls, tasks)?.home().read_index().await;
-            let facts = facts.context("ask the standby for its revision")?;
-            Ok(Some(facts.revision))
+            let header = cluster(options, urls, tasks)?.home().read_index().await;
+            let header = header.context("ask the standby for its revision")?;
+            Ok(Some(header.revision))
         }
     }
 }

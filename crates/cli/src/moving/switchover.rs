@@ -6,7 +6,7 @@ use anyhow::Result;
 use clap::Args;
 
 use super::ask::At;
-use crate::{Outcome, wire::AskedMove as Asked};
+use crate::{Exit, wire::AskedMove as MoveQuery};
 
 /// Options of `move switchover`.
 #[derive(Args)]
@@ -39,7 +39,7 @@ pub(crate) struct Options {
     at: At,
 }
 
-pub(crate) fn execute(options: Options) -> Result<Outcome> {
+pub(crate) fn execute(options: Options) -> Result<Exit> {
     let Options {
         to,
         max_pause,
@@ -47,7 +47,7 @@ pub(crate) fn execute(options: Options) -> Result<Outcome> {
         dry_run,
         at,
     } = options;
-    at.shown(&Asked::Switchover {
+    at.shown(&MoveQuery::Switchover {
         to,
         max_pause,
         allow_direct_writes,

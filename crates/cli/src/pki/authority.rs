@@ -36,7 +36,7 @@ const HUB_SERVER_NAME: &str = "hub.meridian.internal";
 
 /// What a node may be.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Right {
+pub(crate) enum Privilege {
     /// A gateway, a delegate.
     Node,
     /// A gateway that may access only keys with these prefixes.
@@ -49,7 +49,7 @@ pub(crate) enum Right {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Subject {
     pub(crate) node: NodeName,
-    pub(crate) right: Right,
+    pub(crate) privilege: Privilege,
     /// For how long it is good.
     pub(crate) days: u32,
 }
@@ -67,7 +67,7 @@ pub(super) struct Authority {
 
 impl Authority {
     /// A new one, with its certificate and key.
-    pub(super) fn found() -> Result<(Self, Issued)> {
+    pub(super) fn create() -> Result<(Self, Issued)> {
         let key = new_key()?;
         let params = authority_params()?;
         let cert = params
@@ -81,7 +81,7 @@ impl Authority {
         Ok((Self { issuer }, issued))
     }
 
-    /// The one that [`Authority::found`] made.
+    /// The one that [`Authority::create`] made.
     pub(super) fn open(files: &Issued) -> Result<Self> {
         let key = KeyPair::from_pem(&files.key).context("read the authority's key")?;
         let cert = CertificateDer::from_pem_slice(files.cert.as_bytes())
@@ -153,7 +153,7 @@ impl Authority {
 
     /// A certificate for a node, with a new key.
     pub(super) fn issue(&self, subject: &Subject) -> Result<Issued> {
-        let Subject { node, right, days } = subject;
+        let Subject { node, privilege, days } = subject;
         let key = new_key()?;
         let mut params = params(&node.to_string(), *days)?;
         let uri = format!("meridian://{}/{}", node.region, node.name);
@@ -161,9 +161,9 @@ impl Authority {
             SanType::URI(uri.try_into().context("name the node")?),
             SanType::DnsName(NODE_SERVER_NAME.try_into().context("name the node")?),
         ];
-        match right {
-            Right::Node => {}
-            Right::Restricted(prefixes) => {
+        match privilege {
+            Privilege::Node => {}
+            Privilege::Restricted(prefixes) => {
                 for prefix in prefixes {
                     let uri = prefix_uri(prefix.as_bytes())
                         .try_into()
@@ -171,7 +171,7 @@ impl Authority {
                     params.subject_alt_names.push(SanType::URI(uri));
                 }
             }
-            Right::Hub => params.subject_alt_names.push(SanType::DnsName(
+            Privilege::Hub => params.subject_alt_names.push(SanType::DnsName(
                 HUB_SERVER_NAME.try_into().context("name the hub")?,
             )),
         }

@@ -48,13 +48,13 @@ pub(crate) struct NodeFiles {
 }
 
 /// The folder of an authority that can sign.
-pub(crate) struct Folder {
+pub(crate) struct CaDirectory {
     dir: PathBuf,
     authority: Authority,
 }
 
-impl Folder {
-    /// Refuses if something is in the way of [`Folder::found`] and of the certificates of `nodes`.
+impl CaDirectory {
+    /// Refuses if something is in the way of [`CaDirectory::create`] and of the certificates of `nodes`.
     pub(super) fn check_free(dir: &Path, nodes: &[Subject], existing: Existing) -> Result<()> {
         let nodes = nodes.iter().map(|subject| files_of(dir, subject));
         let all = nodes.flat_map(|files| [files.cert, files.key]);
@@ -66,9 +66,9 @@ impl Folder {
     ///
     /// # Errors
     /// If there is one and it may not be replaced; if `dir` cannot be written.
-    pub(crate) fn found(dir: &Path, existing: Existing) -> Result<Self> {
+    pub(crate) fn create(dir: &Path, existing: Existing) -> Result<Self> {
         refuse_existing([ca(dir), ca_key(dir)], existing)?;
-        let (authority, files) = Authority::found()?;
+        let (authority, files) = Authority::create()?;
         write_pair(&ca(dir), &ca_key(dir), &files, existing)?;
         let empty = authority.revocation_list(None, None)?;
         write(&crl(dir), &empty, CERT_MODE, Existing::Replace)?;
@@ -166,29 +166,29 @@ fn refuse_existing(paths: impl IntoIterator<Item = PathBuf>, existing: Existing)
         Existing::Replace => return Ok(()),
         Existing::Keep => {}
     }
-    let there: Vec<String> = paths
+    let conflicts: Vec<String> = paths
         .into_iter()
         .filter(|path| path.symlink_metadata().is_ok())
         .map(|path| path.display().to_string())
         .collect();
-    if there.is_empty() {
+    if conflicts.is_empty() {
         return Ok(());
     }
-    bail!("there already: {}; --force overwrites", there.join(", "))
+    bail!("there already: {}; --force overwrites", conflicts.join(", "))
 }
 
 fn read(path: &Path) -> Result<String> {
-    let wrong = || format!("read {}", path.display());
-    let bytes = fs::metadata(path).with_context(wrong)?.len();
+    let context = || format!("read {}", path.display());
+    let bytes = fs::metadata(path).with_context(context)?.len();
     if bytes > FILE_BYTES_MAX {
         bail!("{} is no PEM file: it has {bytes} bytes", path.display());
     }
-    fs::read_to_string(path).with_context(wrong)
+    fs::read_to_string(path).with_context(context)
 }
 
 fn write_pair(cert: &Path, key: &Path, issued: &Issued, existing: Existing) -> Result<()> {
-    if let Some(folder) = cert.parent() {
-        fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
+    if let Some(parent) = cert.parent() {
+        fs::create_dir_all(parent).with_context(|| format!("make {}", parent.display()))?;
     }
     write(key, &issued.key, KEY_MODE, existing)?;
     write(cert, &issued.cert, CERT_MODE, existing)

@@ -22,7 +22,7 @@ use super::*;
 fn hub() -> Subject {
     Subject {
         node: node_name("us/hub-1").unwrap(),
-        right: Right::Hub,
+        privilege: Privilege::Hub,
         days: 30,
     }
 }
@@ -30,7 +30,7 @@ fn hub() -> Subject {
 fn gateway() -> Subject {
     Subject {
         node: node_name("eu/gateway-1").unwrap(),
-        right: Right::Node,
+        privilege: Privilege::Node,
         days: 30,
     }
 }
@@ -51,24 +51,24 @@ fn in_days(days: u64) -> UnixTime {
 }
 
 /// Whether who trusts `ca` would take `shown` for the server `name`, some days from now.
-fn serves(ca: &Path, shown: &Path, name: &'static str, days: u64) -> bool {
+fn serves(ca: &Path, leaf: &Path, name: &'static str, days: u64) -> bool {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier = WebPkiServerVerifier::builder_with_provider(roots(ca), provider)
         .build()
         .unwrap();
     let name = ServerName::try_from(name).unwrap();
     verifier
-        .verify_server_cert(&cert(shown), &[], &name, &[], in_days(days))
+        .verify_server_cert(&cert(leaf), &[], &name, &[], in_days(days))
         .is_ok()
 }
 
 /// Whether who trusts `ca` would admit `shown` as a client.
-fn admits(ca: &Path, shown: &Path) -> bool {
+fn admits(ca: &Path, leaf: &Path) -> bool {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots(ca), provider)
         .build()
         .unwrap();
-    let verified = verifier.verify_client_cert(&cert(shown), &[], UnixTime::now());
+    let verified = verifier.verify_client_cert(&cert(leaf), &[], UnixTime::now());
     verified.is_ok()
 }
 
@@ -78,11 +78,11 @@ fn contains(path: &Path, text: &str) -> bool {
 }
 
 #[test]
-fn certificates_are_good_for_what_a_node_may_be() {
+fn only_hub_certificates_have_the_hub_name() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = Folder::found(dir.path(), Existing::Keep).unwrap();
-    let hub = folder.issue(&hub(), Existing::Keep).unwrap();
-    let gateway = folder.issue(&gateway(), Existing::Keep).unwrap();
+    let ca = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
+    let hub = ca.issue(&hub(), Existing::Keep).unwrap();
+    let gateway = ca.issue(&gateway(), Existing::Keep).unwrap();
     for (files, uri) in [
         (&hub, "meridian://us/hub-1"),
         (&gateway, "meridian://eu/gateway-1"),
@@ -101,21 +101,21 @@ fn certificates_are_good_for_what_a_node_may_be() {
 }
 
 #[test]
-fn certificates_end_when_they_say() {
+fn certificates_expire() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = Folder::found(dir.path(), Existing::Keep).unwrap();
-    let files = folder.issue(&gateway(), Existing::Keep).unwrap();
+    let ca = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
+    let files = ca.issue(&gateway(), Existing::Keep).unwrap();
     let name = "node.meridian.internal";
     assert!(serves(&files.ca, &files.cert, name, 29));
     assert!(!serves(&files.ca, &files.cert, name, 31));
 }
 
 #[test]
-fn another_authority_vouches_for_nobody_here() {
+fn other_ca_rejects_the_certificate() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let [one, other] = dirs
         .each_ref()
-        .map(|dir| Folder::found(dir.path(), Existing::Keep).unwrap());
+        .map(|dir| CaDirectory::create(dir.path(), Existing::Keep).unwrap());
     let files = one.issue(&gateway(), Existing::Keep).unwrap();
     assert!(!admits(&other.ca(), &files.cert));
 }
@@ -123,9 +123,9 @@ fn another_authority_vouches_for_nobody_here() {
 #[test]
 fn an_authority_that_was_opened_again_signs_as_before() {
     let dir = tempfile::tempdir().unwrap();
-    let first = Folder::found(dir.path(), Existing::Keep).unwrap();
+    let first = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
     let before = first.issue(&hub(), Existing::Keep).unwrap();
-    let again = Folder::open(dir.path()).unwrap();
+    let again = CaDirectory::open(dir.path()).unwrap();
     let after = again.issue(&gateway(), Existing::Keep).unwrap();
     assert!(admits(&before.ca, &after.cert));
     meridian_runtime::tls::server_config(&after.cert, &after.key, Some(&after.ca)).unwrap();
@@ -134,22 +134,22 @@ fn an_authority_that_was_opened_again_signs_as_before() {
 #[test]
 fn only_the_owner_reads_keys() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = Folder::found(dir.path(), Existing::Keep).unwrap();
-    let files = folder.issue(&hub(), Existing::Keep).unwrap();
-    let again = folder.issue(&hub(), Existing::Replace).unwrap();
+    let ca = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
+    let files = ca.issue(&hub(), Existing::Keep).unwrap();
+    let again = ca.issue(&hub(), Existing::Replace).unwrap();
     assert_eq!(files, again);
-    for key in [folder.ca_key(), files.key] {
+    for key in [ca.ca_key(), files.key] {
         let mode = fs::metadata(&key).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "{}", key.display());
     }
 }
 
 #[test]
-fn nothing_is_overwritten_unless_told_to() {
+fn files_are_overwritten_only_with_force() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = Folder::found(dir.path(), Existing::Keep).unwrap();
-    let files = folder.issue(&hub(), Existing::Keep).unwrap();
-    let all = [folder.ca(), folder.ca_key(), files.cert, files.key];
+    let ca = CaDirectory::create(dir.path(), Existing::Keep).unwrap();
+    let files = ca.issue(&hub(), Existing::Keep).unwrap();
+    let all = [ca.ca(), ca.ca_key(), files.cert, files.key];
     let read = || all.each_ref().map(|path| fs::read(path).unwrap());
     let before = read();
 
@@ -165,7 +165,7 @@ fn nothing_is_overwritten_unless_told_to() {
         assert!(text.contains(path.to_str().unwrap()), "{text}");
     }
     assert!(text.contains("--force overwrites"), "{text}");
-    assert!(folder.issue(&hub(), Existing::Keep).is_err());
+    assert!(ca.issue(&hub(), Existing::Keep).is_err());
     assert_eq!(read(), before);
     assert!(
         !dir.path().join("eu").exists(),
@@ -192,24 +192,24 @@ fn nothing_is_overwritten_unless_told_to() {
 fn an_authority_with_the_key_of_another_is_refused() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     for dir in &dirs {
-        Folder::found(dir.path(), Existing::Keep).unwrap();
+        CaDirectory::create(dir.path(), Existing::Keep).unwrap();
     }
     let [one, other] = &dirs;
     fs::copy(one.path().join("ca.key"), other.path().join("ca.key")).unwrap();
-    let error = format!("{:#}", Folder::open(other.path()).err().unwrap());
+    let error = format!("{:#}", CaDirectory::open(other.path()).err().unwrap());
     assert!(error.contains("is not that of its certificate"), "{error}");
     assert!(error.contains("pki init --force"), "{error}");
 }
 
 #[test]
-fn a_folder_without_authority_says_how_to_get_one() {
+fn missing_ca_suggests_pki_init() {
     let dir = tempfile::tempdir().unwrap();
-    let error = format!("{:#}", Folder::open(dir.path()).err().unwrap());
+    let error = format!("{:#}", CaDirectory::open(dir.path()).err().unwrap());
     assert!(error.contains("`meridian pki init` makes one"), "{error}");
 }
 
 #[test]
-fn the_page_has_lines_to_paste() {
+fn init_prints_the_link_section() {
     let dir = tempfile::tempdir().unwrap();
     let page = init(Init {
         dir: dir.path().to_owned(),
@@ -219,7 +219,7 @@ fn the_page_has_lines_to_paste() {
     })
     .unwrap();
     let at = dir.path().display();
-    for wanted in [
+    for expected in [
         format!("wrote {at}/us/h.crt   us/h, may be a hub, good for 365 days\n"),
         format!("wrote {at}/eu/a.crt   eu/a, good for 365 days\n"),
         format!(
@@ -228,7 +228,7 @@ fn the_page_has_lines_to_paste() {
         ),
         "[link]\nhubs = [\"127.0.0.1:7379\"]".to_owned(),
     ] {
-        assert!(page.contains(&wanted), "{wanted:?} is not in\n{page}");
+        assert!(page.contains(&expected), "{expected:?} is not in\n{page}");
     }
     assert_eq!(page.matches("us/h.crt   ").count(), 1, "{page}");
 }
@@ -239,7 +239,7 @@ fn the_examples_run_as_they_stand_after_init() {
     let examples = root.path().join("conf/examples");
     fs::create_dir_all(&examples).unwrap();
     init(Init {
-        dir: root.path().join(FOLDER),
+        dir: root.path().join(DEFAULT_DIR),
         nodes: vec![],
         hubs: vec![],
         force: false,

@@ -7,12 +7,12 @@ use serde_json::value::RawValue;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct AllNodes {
     /// Every node that the gatherer knows of.
-    pub(crate) nodes: Vec<NodeAnswer>,
+    pub(crate) nodes: Vec<NodeResponse>,
 }
 
 /// One node's own document, or why there is none.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct NodeAnswer {
+pub(crate) struct NodeResponse {
     pub(crate) region: String,
     pub(crate) node: String,
     /// Its `/status.json`, as it gave it.
@@ -23,11 +23,11 @@ pub(crate) struct NodeAnswer {
     pub(crate) missing: Option<String>,
 }
 
-impl NodeAnswer {
+impl NodeResponse {
     /// What `region/node` answered: its document, or why there is none. A document that is no JSON
     /// counts as none.
-    pub(crate) fn new(region: String, node: String, answer: Result<String, String>) -> Self {
-        let status = answer.and_then(|document| {
+    pub(crate) fn new(region: String, node: String, response: Result<String, String>) -> Self {
+        let status = response.and_then(|document| {
             RawValue::from_string(document).map_err(|error| format!("it sent no JSON: {error}"))
         });
         let (status, missing) = match status {

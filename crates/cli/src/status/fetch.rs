@@ -15,15 +15,15 @@ pub(crate) use client::AdminClient;
 use client::Channel;
 
 /// A node answers in milliseconds; one that hangs is not waited for.
-const DEADLINE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A node's status is a few kilobytes; a thousand nodes make a few megabytes.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// It took the connection, or not even that, and said nothing: it may be running all the same.
 #[derive(Debug, thiserror::Error)]
-#[error("no answer within {} s", DEADLINE.as_secs())]
-pub(crate) struct Silent;
+#[error("no answer within {} s", TIMEOUT.as_secs())]
+pub(crate) struct TimedOut;
 
 /// The node may be running, but the credentials or TLS settings are missing or wrong.
 #[derive(Debug, thiserror::Error)]
@@ -34,37 +34,37 @@ pub(crate) struct Silent;
 pub(crate) struct Denied;
 
 /// Returns the document at `path`.
-pub(crate) async fn get(at: &AdminClient, path: &str) -> Result<String> {
-    let request = async { exchange(at.connect().await?, Method::GET, path, text).await };
-    let answer = tokio::time::timeout(DEADLINE, request).await;
-    answer
-        .unwrap_or_else(|_| Err(Silent.into()))
+pub(crate) async fn get(admin: &AdminClient, path: &str) -> Result<String> {
+    let request = async { exchange(admin.connect().await?, Method::GET, path, text).await };
+    let response = tokio::time::timeout(TIMEOUT, request).await;
+    response
+        .unwrap_or_else(|_| Err(TimedOut.into()))
         .map_err(|error| {
             let hint = match error.is::<Denied>() {
                 true => "",
                 false => "; is the node running, and is this its [admin] listen?",
             };
-            error.context(format!("cannot ask {at}{hint}"))
+            error.context(format!("cannot ask {admin}{hint}"))
         })
 }
 
 /// Starts the action at `path` and passes each line of its output to `each`.
 pub(crate) async fn lines(
-    at: &AdminClient,
+    admin: &AdminClient,
     path: &str,
     each: &mut (dyn FnMut(&str) -> Result<()> + Send),
 ) -> Result<()> {
-    let context = || format!("ask {at}");
-    let channel = tokio::time::timeout(DEADLINE, at.connect()).await;
+    let context = || format!("ask {admin}");
+    let channel = tokio::time::timeout(TIMEOUT, admin.connect()).await;
     let channel = channel
-        .unwrap_or_else(|_| Err(Silent.into()))
+        .unwrap_or_else(|_| Err(TimedOut.into()))
         .with_context(context)?;
     let read = |mut body: Incoming| async move {
-        let mut waiting = Vec::new();
+        let mut buffer = Vec::new();
         while let Some(frame) = body.frame().await {
             if let Ok(bytes) = frame.context("the node closed the connection")?.into_data() {
-                waiting.extend_from_slice(&bytes);
-                take_lines(&mut waiting, each)?;
+                buffer.extend_from_slice(&bytes);
+                take_lines(&mut buffer, each)?;
             }
         }
         Ok(())
@@ -76,15 +76,15 @@ pub(crate) async fn lines(
 
 /// Hands over the lines that are whole.
 fn take_lines(
-    waiting: &mut Vec<u8>,
+    buffer: &mut Vec<u8>,
     each: &mut (dyn FnMut(&str) -> Result<()> + Send),
 ) -> Result<()> {
-    while let Some(end) = waiting.iter().position(|byte| *byte == b'\n') {
-        let line: Vec<u8> = waiting.drain(..=end).collect();
+    while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+        let line: Vec<u8> = buffer.drain(..=end).collect();
         each(std::str::from_utf8(&line[..end]).context("the answer is not text")?)?;
     }
-    if waiting.len() > ANSWER_BYTES_MAX {
-        bail!("a line of its answer is longer than {ANSWER_BYTES_MAX} bytes");
+    if buffer.len() > RESPONSE_BYTES_MAX {
+        bail!("a line of its answer is longer than {RESPONSE_BYTES_MAX} bytes");
     }
     Ok(())
 }
@@ -135,7 +135,7 @@ async fn exchange<T, F: Future<Output = Result<T>>>(
 }
 
 async fn text(body: Incoming) -> Result<String> {
-    let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
     let body = body
         .map_err(|error| anyhow!(error))
         .context("read the response")?;
@@ -148,5 +148,5 @@ struct NoResponse;
 
 /// Whether the node may be running although a request failed with `error`.
 pub(crate) fn is_inconclusive(error: &anyhow::Error) -> bool {
-    error.is::<Silent>() || error.is::<Denied>() || error.is::<NoResponse>()
+    error.is::<TimedOut>() || error.is::<Denied>() || error.is::<NoResponse>()
 }

@@ -4,7 +4,7 @@ use anyhow::Result;
 use meridian_mirror::status::{MirrorStatus, State};
 
 use super::{
-    all::{AllNodes, NodeAnswer},
+    all::{AllNodes, NodeResponse},
     link::{LinkStatus, PeerStatus},
     seen::Seen,
     units::{bytes, millis},
@@ -35,7 +35,7 @@ pub(super) fn of(document: &str) -> Result<String> {
 }
 
 fn render(all: &AllNodes) -> String {
-    let mut nodes: Vec<&NodeAnswer> = all.nodes.iter().collect();
+    let mut nodes: Vec<&NodeResponse> = all.nodes.iter().collect();
     nodes.sort_by_key(|answer| (&answer.region, &answer.node));
     let lines: Vec<Line> = nodes.into_iter().map(line_of).collect();
     let mut widths = HEADS.map(str::len);
@@ -72,8 +72,8 @@ impl Line {
     }
 }
 
-fn line_of(answer: &NodeAnswer) -> Line {
-    let NodeAnswer {
+fn line_of(answer: &NodeResponse) -> Line {
+    let NodeResponse {
         region,
         node,
         status,
@@ -139,7 +139,7 @@ fn lag(link: &LinkStatus) -> String {
 fn of_mirror(mirror: &MirrorStatus) -> String {
     match mirror.state {
         State::Following => format!("{} behind", mirror.lag_revisions),
-        state => page::name(state).to_owned(),
+        state => page::state_name(state).to_owned(),
     }
 }
 

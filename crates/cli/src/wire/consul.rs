@@ -13,11 +13,11 @@ use anyhow::{Context, Result, anyhow};
 use meridian_conf::{Consul, ConsulChecks, ConsulQuery, ConsulZone, Roles, Secret, StaleRegions};
 use meridian_engine::{Derived, Engine, Reader};
 use meridian_gateway_consul::{
-    CheckRules, DoorConfig, DoorHandle, Settings,
+    CheckRules, FrontendConfig, FrontendHandle, Settings,
     catalog::Catalog,
-    dns::{DnsServer, Ports as DnsPorts, Resolvers, Times, TlsPort, Zone, ZoneConfig},
-    query::Policy,
-    rtt::{Ranging, Regions, RegionsConfig},
+    dns::{DnsServer, Ports as DnsPorts, Resolvers, Ttls, TlsPort, Zone, ZoneConfig},
+    query::StalePolicy,
+    rtt::{RttSource, Regions, RegionsConfig},
 };
 use meridian_runtime::{
     TaskGroup, accept,
@@ -26,10 +26,10 @@ use meridian_runtime::{
 };
 use tokio::net::TcpListener;
 
-use super::{bytes_bound, listener, named};
+use super::{to_usize, listener, named};
 
 /// How long another DNS server may take to answer for a name of another domain: Consul's default.
-const RECURSOR_PATIENCE: Duration = Duration::from_secs(2);
+const RECURSOR_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Its ports, open.
 pub(crate) struct ConsulPorts {
@@ -220,8 +220,8 @@ impl ConsulPlan {
 }
 
 /// The open door.
-pub(crate) struct ConsulDoor {
-    pub(crate) http: DoorHandle,
+pub(crate) struct ConsulFrontend {
+    pub(crate) http: FrontendHandle,
     pub(crate) dns: Option<SocketAddr>,
 }
 
@@ -233,14 +233,14 @@ pub(crate) fn derived(catalog: Option<&Arc<Catalog>>) -> Vec<Arc<dyn Derived>> {
         .collect()
 }
 
-impl ConsulDoor {
+impl ConsulFrontend {
     /// Opens it before an engine that keeps `catalog`.
     pub(crate) fn open(
         plan: ConsulPlan,
         catalog: Arc<Catalog>,
         engine: &Arc<Engine>,
         limiter: &Arc<Limiter>,
-        ranging: Arc<dyn Ranging>,
+        rtt: Arc<dyn RttSource>,
         tasks: &TaskGroup,
     ) -> Result<Self> {
         let ConsulPlan {
@@ -250,11 +250,11 @@ impl ConsulDoor {
             query,
             zone,
         } = plan;
-        let ages = Arc::downgrade(engine);
+        let weak_engine = Arc::downgrade(engine);
         // As it is in keys.
         let region = engine.region().to_lowercase();
         let regions = Regions::new(regions_config(&query), &region, move || {
-            ages.upgrade().and_then(|engine| engine.staleness())
+            weak_engine.upgrade().and_then(|engine| engine.staleness())
         });
         let zone = ZoneConfig {
             domains: [settings.domain.clone()]
@@ -269,11 +269,11 @@ impl ConsulDoor {
         let ready = move || {
             readiness
                 .upgrade()
-                .is_some_and(|engine| engine.shows(Reader::OfDoor))
+                .is_some_and(|engine| engine.is_readable_by(Reader::Node))
         };
         let zone = Zone::new(zone, Arc::clone(&catalog), Arc::clone(&regions), ready);
         let zone = zone.map_err(|error| anyhow!("gateway.consul.domain: {error}"))?;
-        let resolvers = Resolvers::new(&recursors, RECURSOR_PATIENCE);
+        let resolvers = Resolvers::new(&recursors, RECURSOR_TIMEOUT);
         let ConsulPorts {
             http, dns, dns_tls, ..
         } = ports;
@@ -283,11 +283,11 @@ impl ConsulDoor {
             .checks
             .protected
             .extend(dns.map(|dns| dns.to_string()));
-        let config = DoorConfig {
+        let config = FrontendConfig {
             limiter: Arc::clone(limiter),
             listener: http,
             settings,
-            ranging,
+            rtt,
         };
         let http =
             meridian_gateway_consul::serve(config, Arc::clone(engine), catalog, regions, tasks);
@@ -306,9 +306,9 @@ fn regions_config(query: &ConsulQuery) -> RegionsConfig {
     RegionsConfig {
         staleness_max: *staleness_max,
         policy: match stale_regions {
-            StaleRegions::Last => Policy::Last,
-            StaleRegions::Skip => Policy::Skip,
-            StaleRegions::Serve => Policy::Serve,
+            StaleRegions::Last => StalePolicy::Last,
+            StaleRegions::Skip => StalePolicy::Skip,
+            StaleRegions::Serve => StalePolicy::Serve,
         },
     }
 }
@@ -327,13 +327,13 @@ fn zone_config(zone: &ConsulZone, region: &str, agent: &str) -> ZoneConfig {
     let services = service_ttl.iter().map(|ttl| (ttl.service.clone(), ttl.ttl));
     ZoneConfig {
         only_passing: *only_passing,
-        times: Times {
+        times: Ttls {
             node: *node_ttl,
             services: services.collect(),
-            ..Times::default()
+            ..Ttls::default()
         },
-        udp_answer_limit: bytes_bound(*udp_answer_limit),
-        a_record_limit: bytes_bound(*a_record_limit),
+        udp_answer_limit: to_usize(*udp_answer_limit),
+        a_record_limit: to_usize(*a_record_limit),
         truncate: *truncate,
         node_meta_txt: *node_meta_txt,
         ..ZoneConfig::new(region, agent)

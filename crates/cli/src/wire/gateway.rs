@@ -13,10 +13,10 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use meridian_delegate::{LinkStatus, NodeDocument, Role};
+use meridian_delegate::{LinkStatus, NodeDocument, LinkRole};
 use meridian_engine::{Engine, EngineConfig};
-use meridian_gateway_consul::{DoorHandle as ConsulHandle, DoorReader as ConsulReader};
-use meridian_gateway_etcd::{ApiConfig, DoorConfig, DoorHandle, DoorReader, DoorStatus};
+use meridian_gateway_consul::{FrontendHandle as ConsulHandle, FrontendReader as ConsulReader};
+use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle, StatusReader, FrontendStatus};
 use meridian_mirror::status::MirrorStatus;
 use meridian_runtime::{
     TaskGroup,
@@ -28,26 +28,26 @@ use meridian_runtime::{
 };
 use tokio::net::TcpListener;
 
-use crate::status::all::{AllNodes, NodeAnswer};
+use crate::status::all::{AllNodes, NodeResponse};
 
 use super::{
-    ConsulDoor, ConsulPlan, MirrorView, MoveView, ROOM_STOP, Way,
+    ConsulFrontend, ConsulPlan, MirrorView, MoveView, COMPONENT_STOP_TIMEOUT, Upstream,
     consul::derived,
     follow::follow,
     problems,
-    report::{ConsulReport, NodeStatus, all_ended, with_links},
+    report::{ConsulReport, NodeStatus, all_ended, with_link_advice},
 };
 
 /// How often the demo catalog is tried, and the pause between: a replica is complete by then.
 const DEMO_ATTEMPTS: u32 = 60;
-const DEMO_PAUSE: Duration = Duration::from_millis(500);
+const DEMO_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// What a gateway is made from.
 pub(crate) struct GatewayPlan {
     pub(crate) engine: EngineConfig,
     pub(crate) limits: ClientLimits,
     /// None for a hub that has no door: its replica serves joiners alone.
-    pub(crate) door: Option<DoorPlan>,
+    pub(crate) etcd: Option<EtcdPlan>,
     /// Its Consul door, if it has one.
     pub(crate) consul: Option<ConsulPlan>,
     /// The mirror beside it, if there is one.
@@ -59,7 +59,7 @@ pub(crate) struct GatewayPlan {
 }
 
 /// What its door is made from.
-pub(crate) struct DoorPlan {
+pub(crate) struct EtcdPlan {
     pub(crate) listener: TcpListener,
     pub(crate) tls: Option<Arc<ReloadableServer>>,
     pub(crate) browsers: BrowserPolicy,
@@ -72,7 +72,7 @@ pub(crate) struct DoorPlan {
 /// A running gateway.
 pub(crate) struct Gateway {
     view: GatewayView,
-    door: Option<DoorHandle>,
+    etcd: Option<FrontendHandle>,
     consul: Option<ConsulHandle>,
     core: TaskGroup,
 }
@@ -82,8 +82,8 @@ pub(crate) struct Gateway {
 pub(crate) struct GatewayView {
     engine: Arc<Engine>,
     limiter: Arc<Limiter>,
-    way: Way,
-    door: Option<(DoorReader, SocketAddr)>,
+    upstream: Upstream,
+    etcd: Option<(StatusReader, SocketAddr)>,
     consul: Option<ConsulView>,
     mirror: Option<MirrorView>,
     moving: Option<MoveView>,
@@ -102,11 +102,11 @@ struct ConsulView {
 
 impl Gateway {
     /// Starts the engine, at the end of `way`, and the door before it.
-    pub(crate) fn start(plan: GatewayPlan, way: Way, tasks: &TaskGroup) -> Result<Self> {
+    pub(crate) fn start(plan: GatewayPlan, upstream: Upstream, tasks: &TaskGroup) -> Result<Self> {
         let GatewayPlan {
             limits,
             engine,
-            door,
+            etcd,
             consul,
             mirror,
             moving,
@@ -116,25 +116,25 @@ impl Gateway {
         let catalog = consul.as_ref().map(ConsulPlan::catalog);
         let derived = derived(catalog.as_ref());
         let engine = EngineConfig {
-            trust: way.trust(),
+            trust: upstream.trust(),
             ..engine
         };
-        let engine = Engine::start_deriving(engine, way.home(), way.feed(), derived, &core);
-        way.serve_from(&engine, &core);
-        follow(&way, &engine, &core);
+        let engine = Engine::start_with_derived(engine, upstream.home(), upstream.log(), derived, &core);
+        upstream.serve_from(&engine, &core);
+        follow(&upstream, &engine, &core);
         let limiter = Limiter::new(limits.fit_to_process());
-        let door = door
-            .map(|plan| open_door(plan, &engine, &limiter, &way, tasks))
+        let etcd = etcd
+            .map(|plan| start_etcd(plan, &engine, &limiter, &upstream, tasks))
             .transpose()?;
         let consul = consul.zip(catalog).map(|(plan, catalog)| {
-            ConsulDoor::open(plan, catalog, &engine, &limiter, way.ranging(), tasks)
+            ConsulFrontend::open(plan, catalog, &engine, &limiter, upstream.rtt(), tasks)
         });
         let consul = consul.transpose()?;
         let view = GatewayView {
             limiter,
             engine,
-            way,
-            door: door.as_ref().map(|(door, listen)| (door.reader(), *listen)),
+            upstream,
+            etcd: etcd.as_ref().map(|(etcd, listen)| (etcd.reader(), *listen)),
             consul: consul.as_ref().map(|consul| ConsulView {
                 reader: consul.http.reader(),
                 http: consul.http.listen(),
@@ -148,13 +148,13 @@ impl Gateway {
         };
         // The way holds this for good, and the view holds the way: it is to hold no view itself.
         if let Some(mirror) = view.mirror.clone() {
-            view.way.set_mirror(Arc::new(move || mirror.position()));
+            view.upstream.set_mirror(Arc::new(move || mirror.position()));
         }
-        let (seen, way) = (view.clone(), view.way.clone());
-        way.set_status(Arc::new(move || seen.status().to_json()));
+        let (seen, upstream) = (view.clone(), view.upstream.clone());
+        upstream.set_status(Arc::new(move || seen.status().to_json()));
         Ok(Self {
             view,
-            door: door.map(|(door, _)| door),
+            etcd: etcd.map(|(etcd, _)| etcd),
             consul: consul.map(|consul| consul.http),
             core,
         })
@@ -169,7 +169,7 @@ impl Gateway {
     pub(crate) async fn stop(self, drain: Duration) -> bool {
         let Self {
             view,
-            door,
+            etcd: door,
             consul,
             core,
         } = self;
@@ -188,8 +188,8 @@ impl Gateway {
         };
         let (etcd, consul) = tokio::join!(etcd, consul);
         // After the frontends, whose calls also go through the hub.
-        view.way.drain(drain).await;
-        let engine = all_ended("engine", &core.stop(ROOM_STOP).await);
+        view.upstream.drain(drain).await;
+        let engine = all_ended("engine", &core.stop(COMPONENT_STOP_TIMEOUT).await);
         etcd && consul && engine
     }
 }
@@ -197,7 +197,7 @@ impl Gateway {
 impl GatewayView {
     /// Where its door listens, if it has one.
     pub(crate) fn listen(&self) -> Option<SocketAddr> {
-        self.door.as_ref().map(|(_, listen)| *listen)
+        self.etcd.as_ref().map(|(_, listen)| *listen)
     }
 
     /// Where Consul's HTTP and DNS are, if it has that door.
@@ -213,7 +213,7 @@ impl GatewayView {
                 Ok(()) => return,
                 Err(error) => tracing::debug!(error, "cannot register the demo catalog yet"),
             }
-            tokio::time::sleep(DEMO_PAUSE).await;
+            tokio::time::sleep(DEMO_RETRY_DELAY).await;
         }
         tracing::warn!("the demo catalog could not be registered");
     }
@@ -222,13 +222,13 @@ impl GatewayView {
         &self.engine
     }
 
-    pub(crate) fn door(&self) -> Option<DoorStatus> {
-        self.door.as_ref().map(|(door, _)| door.status())
+    pub(crate) fn etcd(&self) -> Option<FrontendStatus> {
+        self.etcd.as_ref().map(|(etcd, _)| etcd.status())
     }
 
     /// How its links stand, if it has any.
     pub(crate) fn link(&self) -> Option<LinkStatus> {
-        let status = self.way.status()?;
+        let status = self.upstream.status()?;
         let lag_ms = self.engine.staleness().map(|age| age.as_millis() as u64);
         Some(LinkStatus { lag_ms, ..status })
     }
@@ -237,12 +237,12 @@ impl GatewayView {
     pub(crate) fn not_ready(&self) -> Option<String> {
         match self.stopping.load(Ordering::Relaxed) {
             true => Some("stopping".to_owned()),
-            false => match (&self.door, &self.mirror) {
+            false => match (&self.etcd, &self.mirror) {
                 // Nobody is served here: the node is as ready as its standby.
                 (None, Some(mirror)) => mirror.not_ready(),
                 (Some(_), Some(_) | None) | (None, None) => {
                     let why = self.engine.not_ready(self.ready_staleness)?;
-                    Some(with_links(why, self.way.status().as_ref()))
+                    Some(with_link_advice(why, self.upstream.status().as_ref()))
                 }
             },
         }
@@ -251,7 +251,7 @@ impl GatewayView {
     /// What the admin port answers for it.
     pub(crate) fn routes(&self, metrics: Metrics) -> Routes {
         let (ready, status, health) = (self.clone(), self.clone(), self.clone());
-        let (counted, moves) = (self.mirror.clone(), self.moving.clone());
+        let (mirror, moves) = (self.mirror.clone(), self.moving.clone());
         let (all, runtime) = (self.clone(), tokio::runtime::Handle::current());
         let limiter = Arc::clone(&self.limiter);
         Routes {
@@ -260,9 +260,9 @@ impl GatewayView {
                 Some(why) => Readiness::NotReady(why),
             }),
             metrics: Box::new(move || {
-                counted.iter().for_each(MirrorView::publish_metrics);
+                mirror.iter().for_each(MirrorView::publish_metrics);
                 moves.iter().for_each(MoveView::publish_metrics);
-                metrics::gauge!(problems::METRIC).set(health.problems().len() as f64);
+                metrics::gauge!(problems::PROBLEMS_METRIC).set(health.problems().len() as f64);
                 limiter.publish_metrics();
                 metrics.render()
             }),
@@ -281,17 +281,17 @@ impl GatewayView {
 
     /// Every node's status, as the hub gathers it; of a node that has no links, its own.
     async fn gather(&self) -> Result<String, String> {
-        let nodes = match self.way.status_all().await? {
+        let nodes = match self.upstream.status_all().await? {
             Some(documents) => documents
                 .into_iter()
-                .map(|NodeDocument { node, answer }| {
-                    NodeAnswer::new(node.region, node.name, answer)
+                .map(|NodeDocument { node, document: answer }| {
+                    NodeResponse::new(node.region, node.name, answer)
                 })
                 .collect(),
             None => {
                 let status = self.status();
                 let (region, node) = (status.engine.region.clone(), status.engine.node.clone());
-                vec![NodeAnswer::new(region, node, Ok(status.to_json()))]
+                vec![NodeResponse::new(region, node, Ok(status.to_json()))]
             }
         };
         Ok(AllNodes { nodes }.to_json())
@@ -304,14 +304,14 @@ impl GatewayView {
     }
 
     fn problems(&self) -> Vec<String> {
-        let link = self.way.status();
-        let lacks_hub = link.is_some_and(|link| link.role != Role::Hub && link.hub.is_none());
-        let mut all = problems::of_home(&self.engine, lacks_hub);
-        all.extend(self.mirror_status().iter().flat_map(problems::of_mirror));
-        if let Way::Site(site) = &self.way
+        let link = self.upstream.status();
+        let lacks_hub = link.is_some_and(|link| link.role != LinkRole::Hub && link.hub.is_none());
+        let mut all = problems::home_problems(&self.engine, lacks_hub);
+        all.extend(self.mirror_status().iter().flat_map(problems::mirror_problems));
+        if let Upstream::Site(site) = &self.upstream
             && !site.leads()
         {
-            all.extend(problems::of_members("local etcd", &site.cluster.describe()));
+            all.extend(problems::member_problems("local etcd", &site.cluster.describe()));
         }
         all.extend(self.moving.iter().flat_map(MoveView::problems));
         all
@@ -319,10 +319,10 @@ impl GatewayView {
 
     fn status(&self) -> NodeStatus {
         let not_ready = self.not_ready();
-        let door = self.door();
+        let etcd = self.etcd();
         NodeStatus {
             version: env!("CARGO_PKG_VERSION"),
-            role: match (&door, &self.mirror) {
+            role: match (&etcd, &self.mirror) {
                 (Some(_), _) => "gateway",
                 (None, Some(_)) => "mirror",
                 (None, None) => "hub",
@@ -333,8 +333,8 @@ impl GatewayView {
             problems: self.problems(),
             listen: self.listen(),
             engine: self.engine.status(),
-            connections: door.as_ref().map_or(0, |door| door.connections),
-            door,
+            connections: etcd.as_ref().map_or(0, |etcd| etcd.connections),
+            door: etcd,
             consul: self.consul.as_ref().map(|consul| ConsulReport {
                 http: consul.http,
                 dns: consul.dns,
@@ -348,25 +348,25 @@ impl GatewayView {
     }
 }
 
-fn open_door(
-    plan: DoorPlan,
+fn start_etcd(
+    plan: EtcdPlan,
     engine: &Arc<Engine>,
     limiter: &Arc<Limiter>,
-    way: &Way,
+    upstream: &Upstream,
     tasks: &TaskGroup,
-) -> Result<(DoorHandle, SocketAddr)> {
-    let DoorPlan {
+) -> Result<(FrontendHandle, SocketAddr)> {
+    let EtcdPlan {
         listener,
         tls,
         browsers,
         advertise,
         mut api,
     } = plan;
-    way.advertise_gateway(&advertise);
-    let (configured, way) = (api.peers, way.clone());
-    api.peers = Arc::new(move || [configured(), way.region_gateways()].concat());
+    upstream.advertise_gateway(&advertise);
+    let (configured, upstream) = (api.peers, upstream.clone());
+    api.peers = Arc::new(move || [configured(), upstream.region_gateways()].concat());
     let listen = listener.local_addr().context("look at the open port")?;
-    let config = DoorConfig {
+    let config = FrontendConfig {
         limiter: Arc::clone(limiter),
         listener,
         tls,
@@ -374,6 +374,6 @@ fn open_door(
         advertise,
         api,
     };
-    let door = meridian_gateway_etcd::serve(config, Arc::clone(engine), tasks);
-    Ok((door, listen))
+    let etcd = meridian_gateway_etcd::serve(config, Arc::clone(engine), tasks);
+    Ok((etcd, listen))
 }

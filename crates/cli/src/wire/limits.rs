@@ -3,7 +3,7 @@
 use meridian_conf::Conf;
 use meridian_runtime::limits::{ClientLimits, Limit, Resource};
 
-use super::bytes_bound;
+use super::to_usize;
 
 pub(super) fn client_limits(conf: &Conf) -> ClientLimits {
     let mut limits = ClientLimits::default();
@@ -20,7 +20,7 @@ pub(super) fn client_limits(conf: &Conf) -> ClientLimits {
         (Resource::ResponseBytes, configured.response_bytes),
         (Resource::EventBytes, configured.event_bytes),
     ] {
-        let (per_client, total) = (bytes_bound(limit.per_client), bytes_bound(limit.total));
+        let (per_client, total) = (to_usize(limit.per_client), to_usize(limit.total));
         limits = limits.with(resource, Limit { per_client, total });
     }
     limits

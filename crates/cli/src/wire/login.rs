@@ -14,24 +14,24 @@ const PASSWORD_BYTES_MAX: u64 = 4096;
 
 /// Who the mirror of `conf`, and a command beside it, is at the home: `[mirror.home]` says, and `[home]`
 /// where it does not.
-pub(crate) fn at_home(conf: &Conf) -> Result<Option<Credentials>> {
+pub(crate) fn home_login(conf: &Conf) -> Result<Option<Credentials>> {
     let of_mirror = conf.roles.mirror().and_then(|mirror| mirror.home.as_ref());
     let of_node = || conf.roles.home().and_then(|home| home.login.as_ref());
-    optional(of_mirror.or_else(of_node)).context("log in at the home")
+    read_login(of_mirror.or_else(of_node)).context("log in at the home")
 }
 
 /// The etcd user of the Consul frontend: its own, or that of `[home]` if its clients need a token.
-pub(super) fn of_consul(conf: &Conf) -> Result<Option<Credentials>> {
+pub(super) fn consul_login(conf: &Conf) -> Result<Option<Credentials>> {
     let Some(consul) = conf.roles.gateway().and_then(|g| g.consul.as_ref()) else {
         return Ok(None);
     };
     let of_node = conf.roles.home().and_then(|home| home.login.as_ref());
     let of_node = of_node.filter(|_| !consul.tokens.is_empty());
-    optional(consul.login.as_ref().or(of_node)).context("read the Consul frontend's login")
+    read_login(consul.login.as_ref().or(of_node)).context("read the Consul frontend's login")
 }
 
 /// Reports a configuration in which Consul clients without a token would act as the node's user.
-pub(super) fn lent_to_consul(conf: &Conf) -> Option<String> {
+pub(super) fn consul_login_problem(conf: &Conf) -> Option<String> {
     let consul = conf.roles.gateway()?.consul.as_ref()?;
     let user = &conf.roles.home()?.login.as_ref()?.user;
     let is_open = consul.allow_open && consul.tokens.is_empty();
@@ -51,7 +51,7 @@ pub(super) fn forwards_clients(conf: &Conf) -> bool {
 }
 
 /// Reports a certificate with which etcd clients without a token would act as the node's user.
-pub(super) fn lent_certificate(conf: &Conf) -> Option<String> {
+pub(super) fn certificate_problem(conf: &Conf) -> Option<String> {
     let home = conf.roles.home().filter(|_| forwards_clients(conf))?;
     let uses_tls = home.endpoints.iter().any(|e| e.scheme() == Scheme::Https);
     let files = super::remote_tls(home.tls.as_ref().filter(|_| uses_tls)?);
@@ -60,13 +60,13 @@ pub(super) fn lent_certificate(conf: &Conf) -> Option<String> {
 }
 
 /// The credentials of a login, if there is one.
-pub(super) fn optional(login: Option<&Login>) -> Result<Option<Credentials>> {
+pub(super) fn read_login(login: Option<&Login>) -> Result<Option<Credentials>> {
     login.map(credentials).transpose()
 }
 
 /// What is wrong with the password file of the login that `table` has.
-pub(super) fn problem(table: &str, login: Option<&Login>) -> Option<String> {
-    let error = optional(login).err()?;
+pub(super) fn login_problem(table: &str, login: Option<&Login>) -> Option<String> {
+    let error = read_login(login).err()?;
     Some(format!("{table}.password_file: {error:#}"))
 }
 

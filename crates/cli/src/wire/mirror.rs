@@ -21,14 +21,14 @@ use meridian_mirror::{
 };
 use meridian_runtime::{TaskGroup, admin::MirrorRoutes};
 
-use super::{Ends, Way};
+use super::{MirrorEnds, Upstream};
 pub(crate) use config::of as mirror_config;
-pub(crate) use verification::{Asked, Verification};
+pub(crate) use verification::{VerifyRequest, Verification};
 
 /// What a mirror is made from.
 pub(crate) struct MirrorPlan {
     pub(crate) config: MirrorConfig,
-    pub(crate) ends: Ends,
+    pub(crate) ends: MirrorEnds,
     pub(crate) verification: Verification,
     /// Where the last drill is kept.
     pub(crate) drill_record: Option<PathBuf>,
@@ -47,17 +47,17 @@ impl MirrorPlan {
     /// The plan for a configuration, over `way`; `home` where this node goes to it straight, and who it is there.
     pub(crate) fn new(
         mirror: &MirrorConf,
-        (home, at_home): (Option<&ClusterConf>, Option<Credentials>),
-        way: &Way,
+        (home, home_login): (Option<&ClusterConf>, Option<Credentials>),
+        upstream: &Upstream,
         tasks: &TaskGroup,
     ) -> Result<Self> {
-        let ends = Ends::open(mirror, (way, at_home.clone()), tasks)?;
+        let ends = MirrorEnds::open(mirror, (upstream, home_login.clone()), tasks)?;
         Ok(Self {
             config: config::of(mirror)?,
             drill_record: mirror.drill_record.clone(),
             verification: Verification::new(
                 mirror,
-                (home, at_home),
+                (home, home_login),
                 &ends.source.home,
                 &ends.standby,
             )?,
@@ -79,7 +79,7 @@ impl MirrorView {
     pub(crate) fn start(plan: MirrorPlan, tasks: &TaskGroup) -> Self {
         let MirrorPlan {
             config,
-            ends: Ends { source, standby },
+            ends: MirrorEnds { source, standby },
             verification,
             drill_record,
         } = plan;
@@ -136,19 +136,19 @@ impl MirrorView {
 
     /// What the admin port answers for it.
     pub(crate) fn routes(&self) -> MirrorRoutes {
-        let (seen, asked) = (self.clone(), self.clone());
+        let (view, verifier) = (self.clone(), self.clone());
         let runtime = tokio::runtime::Handle::current();
         MirrorRoutes {
             status: Box::new(move || {
-                serde_json::to_string_pretty(&seen.status())
+                serde_json::to_string_pretty(&view.status())
                     .expect("a status has text keys and plain values only")
             }),
             verify: Box::new(move |query| {
-                let options: Asked = query.parse()?;
+                let options: VerifyRequest = query.parse()?;
                 // The admin port's own runtime only carries the lines.
                 let _entered = runtime.enter();
-                let board = asked.mirror.board();
-                Ok(asked.verification.begin(options, board, &asked.tasks))
+                let status = verifier.mirror.tracker();
+                Ok(verifier.verification.start(options, status, &verifier.tasks))
             }),
         }
     }

@@ -4,23 +4,23 @@
 //! standby, and an operator must see that.
 
 use meridian_engine::Engine;
-use meridian_home::Description;
+use meridian_home::HomeStatus;
 use meridian_mirror::status::{MirrorStatus, State, VerifyVerdict};
 use meridian_revlog::topology::Phase;
 
-use crate::mirror::status::page::state_of;
+use crate::mirror::status::page::describe_state;
 
 /// The gauge that counts them.
-pub(super) const METRIC: &str = "meridian_problems";
+pub(super) const PROBLEMS_METRIC: &str = "meridian_problems";
 
 /// Problems of the home, as seen from this node.
-pub(super) fn of_home(engine: &Engine, lacks_hub: bool) -> Vec<String> {
+pub(super) fn home_problems(engine: &Engine, lacks_hub: bool) -> Vec<String> {
     let status = engine.status();
     let Some(error) = &status.home_error else {
-        return of_members("home", &status.home);
+        return member_problems("home", &status.home);
     };
     let is_moving = engine
-        .records()
+        .topology()
         .borrow()
         .as_ref()
         .is_some_and(|record| record.phase != Phase::Open);
@@ -33,7 +33,7 @@ pub(super) fn of_home(engine: &Engine, lacks_hub: bool) -> Vec<String> {
 }
 
 /// One problem for each unhealthy member of the cluster with this `role`.
-pub(super) fn of_members(role: &str, cluster: &Description) -> Vec<String> {
+pub(super) fn member_problems(role: &str, cluster: &HomeStatus) -> Vec<String> {
     let unhealthy = cluster.endpoints.iter().filter(|member| !member.healthy);
     unhealthy
         .map(|member| {
@@ -44,10 +44,10 @@ pub(super) fn of_members(role: &str, cluster: &Description) -> Vec<String> {
 }
 
 /// Problems of a mirror.
-pub(super) fn of_mirror(mirror: &MirrorStatus) -> Vec<String> {
+pub(super) fn mirror_problems(mirror: &MirrorStatus) -> Vec<String> {
     let mut problems = Vec::new();
     if mirror.state != State::Following {
-        problems.push(format!("mirror {}", state_of(mirror.state, &mirror.reason)));
+        problems.push(format!("mirror {}", describe_state(mirror.state, &mirror.reason)));
     }
     if let Some(verified) = &mirror.last_verify
         && verified.verdict == VerifyVerdict::Different

@@ -6,43 +6,43 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use meridian_delegate::{LinkStatus, Node, NodeName};
-use meridian_gateway_consul::rtt::{NoRanging, Ranging, Station};
+use meridian_gateway_consul::rtt::{NoRttSource, RttSource, RttTarget};
 
-use super::Way;
+use super::Upstream;
 
-impl Way {
+impl Upstream {
     /// What measures the way to other regions.
-    pub(crate) fn ranging(&self) -> Arc<dyn Ranging> {
+    pub(crate) fn rtt(&self) -> Arc<dyn RttSource> {
         match self {
-            Self::Straight(_) => Arc::new(NoRanging),
+            Self::Direct(_) => Arc::new(NoRttSource),
             Self::Hub(..) | Self::Linked(_) | Self::Site(_) => Arc::new(LinkRanging(self.clone())),
         }
     }
 }
 
-struct LinkRanging(Way);
+struct LinkRanging(Upstream);
 
 impl LinkRanging {
     fn node(&self) -> Option<&Node> {
         match &self.0 {
-            Way::Linked(node) => Some(node),
-            Way::Site(site) => Some(&site.node),
-            Way::Straight(_) | Way::Hub(..) => None,
+            Upstream::Linked(node) => Some(node),
+            Upstream::Site(site) => Some(&site.node),
+            Upstream::Direct(_) | Upstream::Hub(..) => None,
         }
     }
 }
 
-impl Ranging for LinkRanging {
+impl RttSource for LinkRanging {
     fn address(&self) -> Option<String> {
         match &self.0 {
-            Way::Linked(node) => Some(node.measured_at().to_owned()),
-            Way::Site(site) => Some(site.node.measured_at().to_owned()),
+            Upstream::Linked(node) => Some(node.rtt_address().to_owned()),
+            Upstream::Site(site) => Some(site.node.rtt_address().to_owned()),
             // Whoever is not of a hub's region is linked to it anyway.
-            Way::Straight(_) | Way::Hub(..) => None,
+            Upstream::Direct(_) | Upstream::Hub(..) => None,
         }
     }
 
-    fn aim(&self, stations: &[Station]) {
+    fn set_targets(&self, stations: &[RttTarget]) {
         let Some(node) = self.node() else {
             return;
         };
@@ -53,7 +53,7 @@ impl Ranging for LinkRanging {
             };
             (name, station.address.clone())
         });
-        node.ranging().aim(targets.collect());
+        node.rtt_monitor().set_targets(targets.collect());
     }
 
     fn measured(&self) -> BTreeMap<Arc<str>, Duration> {
@@ -62,14 +62,14 @@ impl Ranging for LinkRanging {
             let least: &mut Duration = measured.entry(Arc::from(region)).or_insert(rtt);
             *least = rtt.min(*least);
         };
-        for peer in self.0.status().iter().flat_map(LinkStatus::wide) {
+        for peer in self.0.status().iter().flat_map(LinkStatus::wan_peers) {
             let region = peer.peer.split('/').next().unwrap_or_default();
             if let Ok(rtt) = Duration::try_from_secs_f64(peer.rtt_ms / 1e3) {
                 add(region, rtt);
             }
         }
         if let Some(node) = self.node() {
-            for (name, rtt) in node.ranging().measured() {
+            for (name, rtt) in node.rtt_monitor().measured() {
                 add(&name.region, rtt);
             }
         }

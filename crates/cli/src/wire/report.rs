@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use meridian_delegate::{LinkStatus, Role};
+use meridian_delegate::{LinkStatus, LinkRole};
 use meridian_engine::EngineStatus;
-use meridian_gateway_consul::DoorStatus as ConsulStatus;
-use meridian_gateway_etcd::DoorStatus;
+use meridian_gateway_consul::FrontendStatus as ConsulStatus;
+use meridian_gateway_etcd::FrontendStatus;
 use meridian_mirror::{site::Fitness, status::MirrorStatus};
 use meridian_revlog::topology::RejectedRecords;
 use meridian_runtime::StopReport;
@@ -30,7 +30,7 @@ pub(super) struct NodeStatus {
     #[serde(flatten)]
     pub(super) engine: EngineStatus,
     /// The etcd door's counters.
-    pub(super) door: Option<DoorStatus>,
+    pub(super) door: Option<FrontendStatus>,
     /// The Consul door, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) consul: Option<ConsulReport>,
@@ -64,10 +64,10 @@ impl NodeStatus {
 }
 
 /// Why a node is not ready, with what is to be done about it where its links have a part in it.
-pub(super) fn with_links(why: String, link: Option<&LinkStatus>) -> String {
+pub(super) fn with_link_advice(why: String, link: Option<&LinkStatus>) -> String {
     match link {
         Some(LinkStatus {
-            role: Role::Delegate | Role::Member,
+            role: LinkRole::Delegate | LinkRole::Member,
             hub: None,
             ..
         }) => format!(

@@ -18,7 +18,7 @@ use std::{
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use meridian_conf::{Cluster as ClusterConf, Conf, Hub as HubConf, Link, Move};
-use meridian_delegate::{Held, Hub, HubConfig, LinkStatus, Node, NodeConfig, NodeName};
+use meridian_delegate::{WritePause, Hub, HubConfig, LinkStatus, Node, NodeConfig, NodeName};
 use meridian_home::{
     DirectWrite, Home,
     cluster::{Cluster, Credentials},
@@ -26,17 +26,17 @@ use meridian_home::{
 use meridian_keyspace::Revision;
 use meridian_mirror::{
     Source, Standby,
-    site::{Fitness, Holding, SiteConfig, SiteHandle, SiteHub},
+    site::{Fitness, WritePause as SitePause, SiteConfig, SiteHandle, SiteHub},
 };
-use meridian_revlog::Feed;
-use meridian_revlog::topology::{Posture, Topology, Trust};
+use meridian_revlog::Log;
+use meridian_revlog::topology::{Role, Topology, Trust};
 use meridian_runtime::TaskGroup;
 use serde::Deserialize;
 use tokio::{sync::watch, time::timeout};
 
-use super::{bytes_bound, follow, login, standby, way};
-use feed::{Place, SiteFeed};
-pub(crate) use moves::{Asked, MoveView, NO_HASHKV, describe_metrics};
+use super::{to_usize, follow, login, standby, way};
+use feed::{HomeLocation, SiteLog};
+pub(crate) use moves::{MoveQuery, MoveView, NO_HASHKV, describe_metrics};
 
 /// The hub and the node of a site.
 pub(crate) struct Site {
@@ -44,10 +44,10 @@ pub(crate) struct Site {
     pub(crate) node: Arc<Node>,
     /// The site's own etcd cluster.
     pub(super) cluster: Arc<dyn Home>,
-    at_home: Option<Credentials>,
-    place: watch::Sender<Place>,
-    heard: watch::Sender<Option<Topology>>,
-    answered: watch::Sender<BTreeSet<String>>,
+    home_login: Option<Credentials>,
+    location: watch::Sender<HomeLocation>,
+    newest_record: watch::Sender<Option<Topology>>,
+    responding_regions: watch::Sender<BTreeSet<String>>,
 }
 
 /// What a site is made from.
@@ -69,7 +69,7 @@ impl Site {
             link,
             moving,
         } = plan;
-        let window_bytes = bytes_bound(link.window.bytes);
+        let window_bytes = to_usize(link.window.bytes);
         let hub_config = HubConfig {
             me: me.clone(),
             listen: hub.listen,
@@ -86,11 +86,11 @@ impl Site {
             link: way::link_config(link),
             window_bytes,
         };
-        let cluster = Cluster::new(Arc::clone(&home), login::optional(conf.login.as_ref())?);
-        let record = timeout(sole_hub::PROBE_TIMEOUT, follow::record_at(&cluster)).await;
+        let cluster = Cluster::new(Arc::clone(&home), login::read_login(conf.login.as_ref())?);
+        let record = timeout(sole_hub::PROBE_TIMEOUT, follow::read_record(&cluster)).await;
         let record = record.ok().and_then(Result::ok).flatten();
         let hub = Arc::new(Hub::start(hub_config, home, tasks).context("open [hub]")?);
-        hub.set_posture(&Posture::Unknown);
+        hub.set_role(&Role::Unknown);
         let record = record.and_then(|stored| hub.trust().read_key(&stored));
         let addresses = hubs_of(moving).remove(&region).unwrap_or_default();
         sole_hub::enforce(Arc::clone(&hub), region, addresses, record, tasks).await?;
@@ -102,20 +102,20 @@ impl Site {
             hub,
             node: Arc::new(node),
             cluster: Arc::clone(cluster.home()),
-            at_home: login::optional(conf.login.as_ref())?,
-            place: watch::Sender::new(Place::Unknown),
-            heard: watch::Sender::new(None),
-            answered: watch::Sender::default(),
+            home_login: login::read_login(conf.login.as_ref())?,
+            location: watch::Sender::new(HomeLocation::Unknown),
+            newest_record: watch::Sender::new(None),
+            responding_regions: watch::Sender::default(),
         });
-        let (telling, stop) = (Arc::clone(&site), tasks.token());
+        let (sharing, stop) = (Arc::clone(&site), tasks.token());
         tasks.spawn_permanent("records", async move {
-            stop.run_until_cancelled(telling.tell_each_other()).await;
+            stop.run_until_cancelled(sharing.share_records()).await;
         });
         Ok(site)
     }
 
     /// Begins to move the home, under `tasks`.
-    pub(super) fn begin(self: &Arc<Self>, conf: &Conf, tasks: &TaskGroup) -> Result<SiteHandle> {
+    pub(super) fn start_driver(self: &Arc<Self>, conf: &Conf, tasks: &TaskGroup) -> Result<SiteHandle> {
         let (home, moving) = (conf.roles.home(), conf.roles.moving());
         let (Some(home), Some(moving)) = (home, moving) else {
             anyhow::bail!("a site has [home] and [move]");
@@ -136,14 +136,14 @@ impl Site {
     }
 
     /// The log, from wherever the home is.
-    pub(super) fn feed(&self) -> Arc<dyn Feed> {
-        let (own, elsewhere) = (self.hub.feed(), self.node.feed());
-        Arc::new(SiteFeed::new(own, elsewhere, self.place.subscribe()))
+    pub(super) fn log(&self) -> Arc<dyn Log> {
+        let (own, elsewhere) = (self.hub.log(), self.node.log());
+        Arc::new(SiteLog::new(own, elsewhere, self.location.subscribe()))
     }
 
     /// Whether this site's own cluster is the home.
     pub(super) fn leads(&self) -> bool {
-        *self.place.borrow() == Place::Here
+        *self.location.borrow() == HomeLocation::Here
     }
 
     /// How the links stand: those of the hub while it leads, else those of the node.
@@ -159,21 +159,21 @@ impl Site {
 
     /// The newest record that hub or node has heard.
     pub(super) fn topologies(&self) -> watch::Receiver<Option<Topology>> {
-        self.heard.subscribe()
+        self.newest_record.subscribe()
     }
 
     /// What one of the two hears, the other is told.
-    async fn tell_each_other(&self) {
+    async fn share_records(&self) {
         let (mut hub, mut node) = (self.hub.topologies(), self.node.topologies());
-        let mut answered = self.node.answered();
+        let mut answered = self.node.confirmed_regions();
         loop {
             // Read first, and told last: what they have said is heard before they count.
             let regions = answered.borrow_and_update().clone();
             let heard = [&mut hub, &mut node].map(|of| of.borrow_and_update().clone());
             for record in heard.iter().flatten() {
-                self.hear(record);
+                self.broadcast(record);
             }
-            self.answered.send_if_modified(|now| {
+            self.responding_regions.send_if_modified(|now| {
                 let has_more = *now != regions;
                 *now = regions;
                 has_more
@@ -227,30 +227,30 @@ fn hubs_of(moving: &Move) -> std::collections::BTreeMap<String, Vec<String>> {
 
 /// What a site's node says in its status of the cluster beside it; the rest of that is for others.
 #[derive(Deserialize)]
-struct OfSite {
+struct SiteReport {
     fitness: Option<Fitness>,
 }
 
 #[async_trait]
 impl SiteHub for Site {
-    fn stand(&self, posture: &Posture) {
-        let place = match posture {
-            Posture::Leading(_) | Posture::Holding(_) => Place::Here,
-            Posture::StandingBy(_) => Place::Elsewhere,
-            Posture::Unknown => Place::Unknown,
+    fn set_role(&self, role: &Role) {
+        let location = match role {
+            Role::Leading(_) | Role::Paused(_) => HomeLocation::Here,
+            Role::Standby(_) => HomeLocation::Elsewhere,
+            Role::Unknown => HomeLocation::Unknown,
         };
-        self.hub.set_posture(posture);
-        self.place.send_if_modified(|now| {
-            let changed = *now != place;
-            *now = place;
+        self.hub.set_role(role);
+        self.location.send_if_modified(|now| {
+            let changed = *now != location;
+            *now = location;
             changed
         });
     }
 
-    fn hear(&self, record: &Topology) {
-        self.hub.hear(record);
-        self.node.hear(record);
-        self.heard.send_if_modified(|newest| {
+    fn broadcast(&self, record: &Topology) {
+        self.hub.observe_topology(record);
+        self.node.observe_topology(record);
+        self.newest_record.send_if_modified(|newest| {
             let is_newer = newest.as_ref().is_none_or(|now| record.supersedes(now));
             if is_newer {
                 *newest = Some(record.clone());
@@ -259,28 +259,28 @@ impl SiteHub for Site {
         });
     }
 
-    fn tell(&self, record: &Topology) {
-        self.hub.tell(record);
+    fn advertise(&self, record: &Topology) {
+        self.hub.confirm_topology(record);
     }
 
-    fn heard(&self) -> watch::Receiver<Option<Topology>> {
-        self.heard.subscribe()
+    fn newest_record(&self) -> watch::Receiver<Option<Topology>> {
+        self.newest_record.subscribe()
     }
 
-    fn answered(&self) -> watch::Receiver<BTreeSet<String>> {
-        self.answered.subscribe()
+    fn responded_sites(&self) -> watch::Receiver<BTreeSet<String>> {
+        self.responding_regions.subscribe()
     }
 
-    fn may_pause(&self, pause: Duration) {
-        self.hub.may_pause(pause);
+    fn announce_pause(&self, pause: Duration) {
+        self.hub.expect_pause(pause);
     }
 
-    fn hold(&self) -> Box<dyn Holding> {
-        Box::new(Holds(self.hub.hold()))
+    fn pause_writes(&self) -> Box<dyn SitePause> {
+        Box::new(HubWritePause(self.hub.pause_writes()))
     }
 
-    fn mirrored(&self, region: &str) -> watch::Receiver<Option<Revision>> {
-        self.hub.mirrored(region)
+    fn standby_position(&self, region: &str) -> watch::Receiver<Option<Revision>> {
+        self.hub.site_mirror_position(region)
     }
 
     async fn fitness(&self, region: &str) -> Option<Fitness> {
@@ -288,11 +288,11 @@ impl SiteHub for Site {
         let there = all
             .into_iter()
             .filter(|one| one.node.region == region && self.hub.has_hub_right(&one.node));
-        let mut told = there.filter_map(|one| {
-            let document: OfSite = serde_json::from_str(&one.answer.ok()?).ok()?;
+        let mut reports = there.filter_map(|one| {
+            let document: SiteReport = serde_json::from_str(&one.document.ok()?).ok()?;
             document.fitness
         });
-        told.next()
+        reports.next()
     }
 
     async fn direct_writes(&self) -> Vec<DirectWrite> {
@@ -301,27 +301,27 @@ impl SiteHub for Site {
 
     fn source(&self) -> Source {
         Source {
-            feed: self.node.feed(),
-            home: Cluster::new(self.node.home(), self.at_home.clone()),
+            log: self.node.log(),
+            home: Cluster::new(self.node.home(), self.home_login.clone()),
             trust: self.hub.trust().clone(),
         }
     }
 
-    fn mirror_moved(&self) {
-        self.node.mirror_moved();
+    fn report_position(&self) {
+        self.node.mirror_advanced();
     }
 }
 
-struct Holds(Held);
+struct HubWritePause(WritePause);
 
 #[async_trait]
-impl Holding for Holds {
+impl SitePause for HubWritePause {
     async fn drained(&self, deadline: Instant) -> bool {
         self.0.drained(deadline).await
     }
 
-    fn under_way(&self) -> usize {
-        self.0.under_way()
+    fn in_flight(&self) -> usize {
+        self.0.in_flight()
     }
 
     fn waiting(&self) -> usize {

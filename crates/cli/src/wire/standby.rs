@@ -18,42 +18,42 @@ use meridian_home::{
 use meridian_mirror::{
     Source, Standby,
     logical::{Rule, Rules},
-    promote::Part,
+    promote::LogicalScope,
 };
 use meridian_runtime::TaskGroup;
 
-use super::{Way, login, remote_config, remote_tls};
+use super::{Upstream, login, remote_config, remote_tls};
 
 /// A lane is one connection: what is sent on it arrives in order.
 const LANE_CONNECTIONS: usize = 1;
 
 /// Both ends of a mirror. Cloning shares their connections.
 #[derive(Clone)]
-pub(crate) struct Ends {
+pub(crate) struct MirrorEnds {
     pub(crate) source: Source,
     pub(crate) standby: Standby,
 }
 
-impl Ends {
+impl MirrorEnds {
     /// Connects a mirror whose log and home come over `way`, as this user at the home.
     pub(crate) fn open(
         mirror: &MirrorConf,
-        (way, at_home): (&Way, Option<Credentials>),
+        (upstream, home_login): (&Upstream, Option<Credentials>),
         tasks: &TaskGroup,
     ) -> Result<Self> {
         Ok(Self {
-            source: source(way, at_home),
+            source: source(upstream, home_login),
             standby: standby(&mirror.standby, tasks).context("use [mirror.standby]")?,
         })
     }
 }
 
 /// The log and the home, as `way` leads to them.
-pub(crate) fn source(way: &Way, at_home: Option<Credentials>) -> Source {
+pub(crate) fn source(upstream: &Upstream, home_login: Option<Credentials>) -> Source {
     Source {
-        feed: way.feed(),
-        home: Cluster::new(way.home(), at_home),
-        trust: way.trust(),
+        log: upstream.log(),
+        home: Cluster::new(upstream.home(), home_login),
+        trust: upstream.trust(),
     }
 }
 
@@ -86,7 +86,7 @@ pub(super) fn of_cluster(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Sta
         let home = RemoteHome::connect(config, tasks)?;
         Ok(Cluster::new(home, credentials))
     };
-    let one = |(place, endpoint): (usize, &meridian_conf::Endpoint)| {
+    let one = |(index, endpoint): (usize, &meridian_conf::Endpoint)| {
         let alone = ClusterConf {
             endpoints: vec![endpoint.clone()],
             ..cluster.clone()
@@ -99,7 +99,7 @@ pub(super) fn of_cluster(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Sta
             return Ok(member);
         };
         let tls = peers.tls.as_ref().map(remote_tls);
-        let port = PeerPort::new(&peers.endpoints[place].to_string(), tls, tasks);
+        let port = PeerPort::new(&peers.endpoints[index].to_string(), tls, tasks);
         Ok(member.with_peer_port(port.context("use its peers")?))
     };
     let members = cluster.endpoints.iter().enumerate().map(one);
@@ -118,8 +118,8 @@ pub(super) fn problems(mirror: &MirrorConf) -> Vec<String> {
             error.map(|error| format!("mirror.logical: {error:#}"))
         }
     };
-    let standby = login::problem("mirror.standby", mirror.standby.cluster.login.as_ref());
-    let home = login::problem("mirror.home", mirror.home.as_ref());
+    let standby = login::login_problem("mirror.standby", mirror.standby.cluster.login.as_ref());
+    let home = login::login_problem("mirror.home", mirror.home.as_ref());
     rules.into_iter().chain(standby).chain(home).collect()
 }
 
@@ -138,13 +138,13 @@ pub(super) fn rules(rules: &[MirrorRule], exclude: &[String]) -> Result<Rules> {
 }
 
 /// What of the standby is a logical mirror's; none of a mirror at parity, whose all of it is.
-pub(crate) fn part(mirror: &MirrorConf) -> Result<Option<Part>> {
+pub(crate) fn part(mirror: &MirrorConf) -> Result<Option<LogicalScope>> {
     match &mirror.mode {
         MirrorMode::Parity => Ok(None),
         MirrorMode::Logical { logical } => {
             let rules = rules(&logical.rules, &logical.exclude)?;
-            let within = (0..rules.len()).map(|place| rules.target_range(place));
-            Ok(Some(Part {
+            let within = (0..rules.len()).map(|index| rules.target_range(index));
+            Ok(Some(LogicalScope {
                 mirror: mirror.name.clone(),
                 within: within.collect(),
             }))

@@ -9,29 +9,29 @@ use anyhow::{Context, Result};
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use meridian_conf::{Conf, Link, Roles};
-use meridian_delegate::{NodeName, SpoolError, SpoolRest, Visitor};
+use meridian_delegate::{NodeName, SpoolError, SpoolOffset, PeerClient};
 use meridian_home::{
     Home,
     cluster::{Cluster, Credentials},
     remote::RemoteHome,
 };
-use meridian_mirror::bootstrap::{Broken, Download, Rest, Snapshots, Straight};
+use meridian_mirror::bootstrap::{DownloadError, Download, ResumePoint, SnapshotSource, DirectSnapshots};
 use meridian_runtime::TaskGroup;
 
 use super::{login, remote_config, site::hubs_elsewhere, way::link_config};
 
 /// The home, as a visitor has it.
-pub(crate) struct Visit {
+pub(crate) struct HomeClient {
     /// For calls.
     pub(crate) home: Cluster,
     /// Its database.
-    pub(crate) snapshots: Box<dyn Snapshots>,
+    pub(crate) snapshots: Box<dyn SnapshotSource>,
 }
 
-impl Visit {
+impl HomeClient {
     /// Goes the way that a node of `conf` goes: straight, or to its hubs.
     pub(crate) fn open(conf: &Conf, tasks: &TaskGroup) -> Result<Self> {
-        let at_home = login::at_home(conf)?;
+        let home_login = login::home_login(conf)?;
         let me = NodeName {
             region: conf.node.region.clone(),
             name: conf.node.name.clone(),
@@ -44,23 +44,23 @@ impl Visit {
                 ..
             } => {
                 let hubs = hubs_elsewhere(moving, &me.region);
-                Self::linked(link, (&me, hubs), at_home, tasks).context("open [link]")
+                Self::linked(link, (&me, hubs), home_login, tasks).context("open [link]")
             }
-            Roles::Straight { home, .. }
+            Roles::Direct { home, .. }
             | Roles::Hub {
                 home, moving: None, ..
             } => {
                 let config = remote_config(home).context("use [home]")?;
                 let home = RemoteHome::connect(config, tasks).context("use [home]")?;
-                let home = Cluster::new(home as Arc<dyn Home>, at_home);
+                let home = Cluster::new(home as Arc<dyn Home>, home_login);
                 Ok(Self {
-                    snapshots: Box::new(Straight(home.clone())),
+                    snapshots: Box::new(DirectSnapshots(home.clone())),
                     home,
                 })
             }
             Roles::Region { link, uplink, .. } => {
                 let hubs = uplink.hubs.iter().map(ToString::to_string).collect();
-                Self::linked(link, (&me, hubs), at_home, tasks).context("open [link]")
+                Self::linked(link, (&me, hubs), home_login, tasks).context("open [link]")
             }
         }
     }
@@ -68,27 +68,27 @@ impl Visit {
     fn linked(
         link: &Link,
         (me, hubs): (&NodeName, Vec<String>),
-        at_home: Option<Credentials>,
+        home_login: Option<Credentials>,
         tasks: &TaskGroup,
     ) -> Result<Self> {
-        let visitor = Visitor::open(&link_config(link), me, hubs, tasks)?;
-        let home = Cluster::new(visitor.home(tasks), at_home);
+        let peer = PeerClient::open(&link_config(link), me, hubs, tasks)?;
+        let home = Cluster::new(peer.home(tasks), home_login);
         Ok(Self {
-            snapshots: Box::new(Spooling(visitor, home.clone())),
+            snapshots: Box::new(HubSnapshots(peer, home.clone())),
             home,
         })
     }
 }
 
 /// A hub keeps it, so that its rest can be asked for.
-struct Spooling(Arc<Visitor>, Cluster);
+struct HubSnapshots(Arc<PeerClient>, Cluster);
 
 #[async_trait]
-impl Snapshots for Spooling {
-    async fn open(&self, rest: Option<Rest>) -> Result<Download, Broken> {
-        let rest = rest.map(|Rest { id, offset }| SpoolRest { id, offset });
+impl SnapshotSource for HubSnapshots {
+    async fn open(&self, rest: Option<ResumePoint>) -> Result<Download, DownloadError> {
+        let rest = rest.map(|ResumePoint { id, offset }| SpoolOffset { id, offset });
         let login = self.1.login_metadata().await;
-        let login = login.map_err(|error| Broken::Cut(error.to_string()))?;
+        let login = login.map_err(|error| DownloadError::Interrupted(error.to_string()))?;
         let spooled = self.0.spool_as(rest, &login).await;
         let spooled = spooled.map_err(broken)?;
         Ok(Download {
@@ -100,9 +100,9 @@ impl Snapshots for Spooling {
     }
 }
 
-fn broken(error: SpoolError) -> Broken {
+fn broken(error: SpoolError) -> DownloadError {
     match error {
-        SpoolError::Cut(why) => Broken::Cut(why),
-        SpoolError::Refused(why) => Broken::Refused(why),
+        SpoolError::Interrupted(why) => DownloadError::Interrupted(why),
+        SpoolError::Rejected(why) => DownloadError::Refused(why),
     }
 }

@@ -20,19 +20,19 @@ use meridian_home::{
 };
 use meridian_keyspace::{Fingerprint, Revision, SharedKeyspace};
 use meridian_revlog::topology::Trust;
-use meridian_revlog::{Epoch, Feed};
+use meridian_revlog::{Epoch, Log};
 use meridian_runtime::TaskGroup;
 
 use super::{
-    bytes_bound, follow, login, remote_config,
+    to_usize, follow, login, remote_config,
     site::{Site, SitePlan},
 };
 
 /// How a node comes to the home and to the log.
 #[derive(Clone)]
-pub(crate) enum Way {
+pub(crate) enum Upstream {
     /// Straight to the home.
-    Straight(Arc<dyn Home>),
+    Direct(Arc<dyn Home>),
     /// Straight to the home, and others come through this node.
     Hub(Arc<Hub>),
     /// Through hubs.
@@ -41,7 +41,7 @@ pub(crate) enum Way {
     Site(Arc<Site>),
 }
 
-impl Way {
+impl Upstream {
     /// Opens the way that `conf` says. A hub that is no site asks the home first whether it has moved,
     /// so that all it ever answers is of that epoch.
     pub(super) async fn open(conf: &Conf, tasks: &TaskGroup) -> Result<Self> {
@@ -50,7 +50,7 @@ impl Way {
             name: conf.node.name.clone(),
         };
         match &conf.roles {
-            Roles::Straight { home, duty: _ } => Ok(Self::Straight(remote(conf, home, tasks)?)),
+            Roles::Direct { home, duty: _ } => Ok(Self::Direct(remote(conf, home, tasks)?)),
             Roles::Hub {
                 home,
                 hub,
@@ -74,22 +74,22 @@ impl Way {
                 gateway: _,
                 moving: None,
             } => {
-                let credentials = login::optional(home.login.as_ref())?;
+                let credentials = login::read_login(home.login.as_ref())?;
                 let home = remote(conf, home, tasks)?;
-                let asked = HomeCluster::new(Arc::clone(&home), credentials);
-                let first = follow::record_at(&asked).await;
+                let request = HomeCluster::new(Arc::clone(&home), credentials);
+                let first = follow::read_record(&request).await;
                 let region = me.region.clone();
                 let config = HubConfig {
                     me,
                     listen: hub.listen,
                     link: link_config(link),
-                    window_bytes: bytes_bound(link.window.bytes),
+                    window_bytes: to_usize(link.window.bytes),
                 };
-                let way = Self::hub(config, home, tasks).context("open [hub]")?;
-                if let Self::Hub(hub) = &way {
-                    follow::begin((hub, &region), (asked, first), tasks);
+                let upstream = Self::hub(config, home, tasks).context("open [hub]")?;
+                if let Self::Hub(hub) = &upstream {
+                    follow::begin((hub, &region), (request, first), tasks);
                 }
-                Ok(way)
+                Ok(upstream)
             }
             Roles::Region {
                 link,
@@ -102,7 +102,7 @@ impl Way {
                     listen: uplink.listen,
                     advertise: uplink.advertise.as_ref().map(ToString::to_string),
                     link: link_config(link),
-                    window_bytes: bytes_bound(link.window.bytes),
+                    window_bytes: to_usize(link.window.bytes),
                 };
                 Self::linked(config, tasks).context("open [link]")
             }
@@ -127,7 +127,7 @@ impl Way {
     /// Lets the calls that other nodes have open at this process's hub finish, for up to `limit`.
     pub(crate) async fn drain(&self, limit: Duration) {
         match self {
-            Self::Straight(_) | Self::Linked(_) => {}
+            Self::Direct(_) | Self::Linked(_) => {}
             Self::Hub(hub) => hub.drain(limit).await,
             Self::Site(site) => site.hub.drain(limit).await,
         }
@@ -136,7 +136,7 @@ impl Way {
     /// The home, for calls.
     pub(crate) fn home(&self) -> Arc<dyn Home> {
         match self {
-            Self::Straight(home) => Arc::clone(home),
+            Self::Direct(home) => Arc::clone(home),
             Self::Hub(hub) => hub.home(),
             Self::Linked(node) => node.home(),
             Self::Site(site) => site.home(),
@@ -146,7 +146,7 @@ impl Way {
     /// The verifier of topology records.
     pub(crate) fn trust(&self) -> Trust {
         match self {
-            Self::Straight(_) => Trust::without_ca(),
+            Self::Direct(_) => Trust::without_ca(),
             Self::Hub(hub) => hub.trust().clone(),
             Self::Linked(node) => node.trust().clone(),
             Self::Site(site) => site.hub.trust().clone(),
@@ -154,12 +154,12 @@ impl Way {
     }
 
     /// The log.
-    pub(crate) fn feed(&self) -> Arc<dyn Feed> {
+    pub(crate) fn log(&self) -> Arc<dyn Log> {
         match self {
-            Self::Straight(home) => Arc::new(HomeFeed(Arc::clone(home))),
-            Self::Hub(hub) => hub.feed(),
-            Self::Linked(node) => node.feed(),
-            Self::Site(site) => site.feed(),
+            Self::Direct(home) => Arc::new(HomeFeed(Arc::clone(home))),
+            Self::Hub(hub) => hub.log(),
+            Self::Linked(node) => node.log(),
+            Self::Site(site) => site.log(),
         }
     }
 
@@ -167,7 +167,7 @@ impl Way {
     pub(crate) fn serve_from(&self, engine: &Arc<Engine>, tasks: &TaskGroup) {
         let replica = Arc::new(EngineReplica(Arc::clone(engine)));
         match self {
-            Self::Straight(_) => return,
+            Self::Direct(_) => return,
             Self::Hub(hub) => hub.set_replica(replica),
             Self::Linked(node) => node.set_replica(replica),
             Self::Site(site) => {
@@ -176,7 +176,7 @@ impl Way {
                 site.node.set_replica(replica);
             }
         }
-        let (way, mut replaced, stop) = (self.clone(), engine.home_replaced(), tasks.token());
+        let (upstream, mut replaced, stop) = (self.clone(), engine.home_replaced(), tasks.token());
         tasks.spawn("home-replaced", async move {
             loop {
                 tokio::select! {
@@ -185,8 +185,8 @@ impl Way {
                     },
                     () = stop.cancelled() => return,
                 }
-                match &way {
-                    Self::Straight(_) => {}
+                match &upstream {
+                    Self::Direct(_) => {}
                     Self::Hub(hub) => hub.home_replaced(),
                     Self::Linked(node) => node.home_replaced(),
                     Self::Site(site) => {
@@ -201,7 +201,7 @@ impl Way {
     /// Says what this process answers to peers that ask for its status.
     pub(crate) fn set_status(&self, status: Arc<dyn Fn() -> String + Send + Sync>) {
         match self {
-            Self::Straight(_) => {}
+            Self::Direct(_) => {}
             Self::Hub(hub) => hub.set_status(status),
             Self::Linked(node) => node.set_status(status),
             Self::Site(site) => {
@@ -214,7 +214,7 @@ impl Way {
     /// Says to the hub how far this process's mirror is.
     pub(crate) fn set_mirror(&self, position: Arc<dyn Fn() -> Revision + Send + Sync>) {
         match self {
-            Self::Straight(_) | Self::Hub(..) | Self::Site(_) => {}
+            Self::Direct(_) | Self::Hub(..) | Self::Site(_) => {}
             Self::Linked(node) => node.set_mirror(position),
         }
     }
@@ -222,7 +222,7 @@ impl Way {
     /// Advertises this process's etcd client URLs to the gateways of its region.
     pub(crate) fn advertise_gateway(&self, urls: &[String]) {
         match self {
-            Self::Straight(_) => {}
+            Self::Direct(_) => {}
             Self::Hub(hub) => hub.advertise_gateway(urls),
             Self::Linked(node) => node.advertise_gateway(urls),
             Self::Site(site) => {
@@ -235,7 +235,7 @@ impl Way {
     /// The gateways of this region that are linked to the same hub.
     pub(crate) fn region_gateways(&self) -> Vec<Peer> {
         let gateways = match self {
-            Self::Straight(_) => Vec::new(),
+            Self::Direct(_) => Vec::new(),
             Self::Hub(hub) => hub.region_gateways(),
             Self::Linked(node) => node.region_gateways(),
             Self::Site(site) if site.leads() => site.hub.region_gateways(),
@@ -253,7 +253,7 @@ impl Way {
     /// How its links stand, if it has any.
     pub(crate) fn status(&self) -> Option<LinkStatus> {
         match self {
-            Self::Straight(_) => None,
+            Self::Direct(_) => None,
             Self::Hub(hub) => Some(hub.status()),
             Self::Linked(node) => Some(node.status()),
             Self::Site(site) => Some(site.status()),
@@ -263,7 +263,7 @@ impl Way {
     /// Every node's status, through the hub; none if this node has no links.
     pub(crate) async fn status_all(&self) -> Result<Option<Vec<NodeDocument>>, String> {
         match self {
-            Self::Straight(_) => Ok(None),
+            Self::Direct(_) => Ok(None),
             Self::Hub(hub) => Ok(Some(hub.status_all().await)),
             Self::Linked(node) => node.status_all().await.map(Some),
             Self::Site(site) => match site.leads() {

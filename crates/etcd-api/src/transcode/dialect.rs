@@ -48,15 +48,15 @@ pub(super) fn normalize(
 ) -> Result<(), JsonError> {
     match value {
         Value::Object(fields) => {
-            fields.retain(|name, value| !value.is_null() && counts(value, name, method, dialect));
+            fields.retain(|name, value| !value.is_null() && retain_known_enums(value, name, method, dialect));
             for (name, value) in fields {
-                let outcome = match value {
+                let result = match value {
                     Value::String(text) if bytes_fields(method).contains(&name.as_str()) => {
                         canonicalize(text, dialect)
                     }
                     _ => normalize(value, method, dialect),
                 };
-                outcome.map_err(|error| error.within(name))?;
+                result.map_err(|error| error.within(name))?;
             }
             Ok(())
         }
@@ -87,21 +87,21 @@ pub(super) fn bytes_fields(method: Method) -> &'static [&'static str] {
 }
 
 /// Whether a field counts; of a list, takes out the items that do not.
-fn counts(value: &mut Value, field: &str, method: Method, dialect: Dialect) -> bool {
-    let exists = match (dialect, names(method, field)) {
+fn retain_known_enums(value: &mut Value, field: &str, method: Method, dialect: Dialect) -> bool {
+    let exists = match (dialect, enum_validator(method, field)) {
         (Dialect::Strict, _) | (Dialect::Lenient, None) => return true,
         (Dialect::Lenient, Some(exists)) => exists,
     };
-    let item_counts = |value: &Value| value.as_str().is_none_or(exists);
+    let is_known = |value: &Value| value.as_str().is_none_or(exists);
     if let Value::Array(items) = value {
-        items.retain(item_counts);
+        items.retain(is_known);
         return true;
     }
-    item_counts(value)
+    is_known(value)
 }
 
 /// Of an enum field in a method's request, in both spellings: whether its enum has a name.
-pub(super) fn names(method: Method, field: &str) -> Option<fn(&str) -> bool> {
+pub(super) fn enum_validator(method: Method, field: &str) -> Option<fn(&str) -> bool> {
     Some(match field {
         "sort_order" | "sortOrder" => |name| SortOrder::from_str_name(name).is_some(),
         "sort_target" | "sortTarget" => |name| SortTarget::from_str_name(name).is_some(),
@@ -121,14 +121,14 @@ pub(super) fn names(method: Method, field: &str) -> Option<fn(&str) -> bool> {
 /// Go's readings of base64: line breaks ignored, and no care for the bits that the last character has too
 /// many. pbjson is wider in some ways and narrower in others, hence the detour.
 fn canonicalize(text: &mut String, dialect: Dialect) -> Result<(), JsonError> {
-    let (engine, wanted) = match dialect {
+    let (engine, expected) = match dialect {
         Dialect::Strict => (STANDARD_PADDED, "standard base64 with padding"),
-        Dialect::Lenient => (lenient(text), "base64"),
+        Dialect::Lenient => (detect_encoding(text), "base64"),
     };
     text.retain(|character| !matches!(character, '\r' | '\n'));
     let bytes = engine
         .decode(text.as_bytes())
-        .map_err(|error| JsonError::new(format_args!("not {wanted}: {error}")))?;
+        .map_err(|error| JsonError::new(format_args!("not {expected}: {error}")))?;
     text.clear();
     CANONICAL.encode_string(bytes, text);
     Ok(())
@@ -136,20 +136,20 @@ fn canonicalize(text: &mut String, dialect: Dialect) -> Result<(), JsonError> {
 
 /// protojson chooses by what it sees: URL-safe if it holds one of that alphabet's own characters, padded if
 /// the length, line breaks included, is that of padded text.
-fn lenient(text: &str) -> GeneralPurpose {
+fn detect_encoding(text: &str) -> GeneralPurpose {
     let url_safe = text.contains(['-', '_']);
     let padded = text.len().is_multiple_of(4);
     match (url_safe, padded) {
         (false, true) => STANDARD_PADDED,
-        (false, false) => STANDARD_BARE,
+        (false, false) => STANDARD_UNPADDED,
         (true, true) => URL_SAFE_PADDED,
-        (true, false) => URL_SAFE_BARE,
+        (true, false) => URL_SAFE_UNPADDED,
     }
 }
 
 const PADDED: GeneralPurposeConfig = PAD.with_decode_allow_trailing_bits(true);
-const BARE: GeneralPurposeConfig = NO_PAD.with_decode_allow_trailing_bits(true);
+const UNPADDED: GeneralPurposeConfig = NO_PAD.with_decode_allow_trailing_bits(true);
 const STANDARD_PADDED: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, PADDED);
-const STANDARD_BARE: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, BARE);
+const STANDARD_UNPADDED: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, UNPADDED);
 const URL_SAFE_PADDED: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, PADDED);
-const URL_SAFE_BARE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, BARE);
+const URL_SAFE_UNPADDED: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, UNPADDED);

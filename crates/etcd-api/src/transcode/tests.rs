@@ -26,7 +26,7 @@ fn request_in<M: Message + Default>(dialect: Dialect, method: Method, body: &str
     M::decode(bytes).expect("we encoded it")
 }
 
-fn refusal(method: Method, body: &str) -> JsonError {
+fn error_for(method: Method, body: &str) -> JsonError {
     request_from_json(method, body.as_bytes(), Dialect::Strict).expect_err(body)
 }
 
@@ -59,7 +59,7 @@ const HEADER: &str =
     r#""header":{"cluster_id":"7","member_id":"8","revision":"5","raft_term":"2"}"#;
 
 #[test]
-fn range_response_has_etcds_shape() {
+fn range_response_matches_etcd() {
     let message = etcdserverpb::RangeResponse {
         header: header(5),
         kvs: vec![key_value()],
@@ -109,7 +109,7 @@ fn txn_response_spells_its_oneof_in_snake_case() {
 }
 
 #[test]
-fn watch_response_names_deletions_only() {
+fn event_type_is_written_only_for_deletes() {
     let put = Event {
         r#type: EventType::Put.into(),
         kv: Some(key_value()),
@@ -141,7 +141,7 @@ fn watch_response_names_deletions_only() {
 
 /// 3.4.23.
 #[test]
-fn capitals_are_etcds() {
+fn field_capitalization_matches_etcd() {
     let lease = etcdserverpb::LeaseTimeToLiveResponse {
         header: None,
         id: 77,
@@ -183,7 +183,7 @@ fn capitals_are_etcds() {
 }
 
 #[test]
-fn status_and_hash_responses_have_etcds_shape() {
+fn status_and_hash_responses_match_etcd() {
     let status = etcdserverpb::StatusResponse {
         version: "3.6.0".into(),
         db_size: 1,
@@ -237,7 +237,7 @@ fn response_with_a_nameless_enum_number_is_refused() {
 
 /// 3.4.23.
 #[test]
-fn nothing_is_the_empty_request() {
+fn empty_body_is_the_default_request() {
     for body in ["", "  \n", "{}", "null"] {
         for &method in Method::ALL {
             assert!(
@@ -286,7 +286,7 @@ fn enums_are_accepted_by_name_and_number() {
         assert_eq!(range.sort_order(), SortOrder::Descend);
     }
     assert_eq!(
-        refusal(Method::KvRange, r#"{"sort_order":"descend"}"#).field(),
+        error_for(Method::KvRange, r#"{"sort_order":"descend"}"#).field(),
         Some("sort_order")
     );
 }
@@ -336,7 +336,7 @@ fn watch_request_is_accepted() {
 
 /// 3.4.23.
 #[test]
-fn unknown_fields_nulls_and_what_follows_are_ignored() {
+fn unknown_fields_nulls_and_trailing_text_are_ignored() {
     let put: etcdserverpb::PutRequest = request(
         Method::KvPut,
         r#"{"key":"Zm9v","value":null,"lease":null,"wish":{"key":[1]},"prevKv":true} trailing"#,
@@ -361,13 +361,13 @@ fn base64_is_read_as_go_reads_it() {
         assert_eq!(&put.key[..], bytes, "{text}");
     }
     for text in ["Zm9", "Zm-_", "Zm8", "-_-_", "Zm9v=", "Zm 9v"] {
-        let error = refusal(Method::KvPut, &format!(r#"{{"key":"{text}"}}"#));
+        let error = error_for(Method::KvPut, &format!(r#"{{"key":"{text}"}}"#));
         assert_eq!(error.field(), Some("key"), "{text}");
     }
 }
 
 #[test]
-fn url_safe_base64_is_refused_wherever_bytes_stand() {
+fn url_safe_base64_is_rejected_in_all_bytes_fields() {
     for (method, body, field) in [
         (
             Method::KvTxn,
@@ -392,13 +392,13 @@ fn url_safe_base64_is_refused_wherever_bytes_stand() {
             "perm.key",
         ),
     ] {
-        assert_eq!(refusal(method, body).field(), Some(field), "{body}");
+        assert_eq!(error_for(method, body).field(), Some(field), "{body}");
     }
 }
 
 /// 3.6.16.
 #[test]
-fn since_3_6_base64_may_be_url_safe_and_bare() {
+fn since_3_6_base64_may_be_url_safe_and_unpadded() {
     for (text, bytes) in [
         ("Zm8=", &b"fo"[..]),
         ("Zm8", b"fo"),
@@ -423,7 +423,7 @@ fn since_3_6_base64_may_be_url_safe_and_bare() {
 
 /// 3.6.16.
 #[test]
-fn since_3_6_an_unknown_enum_name_is_as_if_it_were_not_there() {
+fn since_3_6_unknown_enum_names_are_ignored() {
     let range: RangeRequest = request_in(
         Dialect::Lenient,
         Method::KvRange,
@@ -450,13 +450,13 @@ fn since_3_6_an_unknown_enum_name_is_as_if_it_were_not_there() {
         assert_eq!(error.expect_err(body).field(), Some("sort_order"));
     }
     for body in [r#"{"sort_order":"SIDEWAYS"}"#, r#"{"sort_order":"2"}"#] {
-        assert_eq!(refusal(Method::KvRange, body).field(), Some("sort_order"));
+        assert_eq!(error_for(Method::KvRange, body).field(), Some("sort_order"));
     }
 }
 
 #[test]
 fn errors_name_the_field() {
-    let error = refusal(
+    let error = error_for(
         Method::KvTxn,
         r#"{"success":[{"request_put":{"key":"Zm9v","lease":"x"}}]}"#,
     );
@@ -464,25 +464,25 @@ fn errors_name_the_field() {
         error.to_string(),
         "success[0].request_put.lease: invalid digit found in string"
     );
-    assert_eq!(refusal(Method::KvPut, r#"{"key":7}"#).field(), Some("key"));
+    assert_eq!(error_for(Method::KvPut, r#"{"key":7}"#).field(), Some("key"));
     assert_eq!(
-        refusal(Method::KvPut, r#"{"prev_kv":"true"}"#).field(),
+        error_for(Method::KvPut, r#"{"prev_kv":"true"}"#).field(),
         Some("prev_kv")
     );
     assert_eq!(
-        refusal(Method::KvPut, r#"{"lease":1.5}"#).field(),
+        error_for(Method::KvPut, r#"{"lease":1.5}"#).field(),
         Some("lease")
     );
-    assert_eq!(refusal(Method::KvPut, r#"{"key":"Zm9v""#).field(), None);
-    assert_eq!(refusal(Method::KvPut, "[]").field(), None);
-    assert_eq!(refusal(Method::KvPut, "7").field(), None);
+    assert_eq!(error_for(Method::KvPut, r#"{"key":"Zm9v""#).field(), None);
+    assert_eq!(error_for(Method::KvPut, "[]").field(), None);
+    assert_eq!(error_for(Method::KvPut, "7").field(), None);
 }
 
 /// Deep nesting is refused, not overflowed.
 #[test]
 fn nesting_is_bounded() {
     let body = r#"{"success":[{"request_txn":"#.repeat(100_000);
-    assert_eq!(refusal(Method::KvTxn, &body).field(), None);
+    assert_eq!(error_for(Method::KvTxn, &body).field(), None);
 }
 
 macro_rules! request_types {
@@ -495,7 +495,7 @@ macro_rules! request_types {
 /// Within the messages a request can hold, a name is of type `bytes`, or an enum with these names, exactly
 /// when the tables say so.
 #[test]
-fn the_tables_of_fields_are_what_the_protos_say() {
+fn field_tables_match_the_protos() {
     let bytes: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
     let files = FileDescriptorSet::decode(bytes)
         .expect("build.rs wrote it")
@@ -506,13 +506,13 @@ fn the_tables_of_fields_are_what_the_protos_say() {
         while let Some(name) = open.pop() {
             for field in &message(&files, &name).expect("declared").field {
                 for spelling in [field.name(), field.json_name()] {
-                    let tabled = dialect::bytes_fields(method).contains(&spelling);
-                    assert_eq!(field.r#type() == Type::Bytes, tabled, "{name}.{spelling}");
+                    let listed = dialect::bytes_fields(method).contains(&spelling);
+                    assert_eq!(field.r#type() == Type::Bytes, listed, "{name}.{spelling}");
                     let declared = match field.r#type() {
                         Type::Enum => enum_names(&files, field.type_name()),
                         _ => vec![],
                     };
-                    let exists = dialect::names(method, spelling);
+                    let exists = dialect::enum_validator(method, spelling);
                     assert_eq!(declared.is_empty(), exists.is_none(), "{name}.{spelling}");
                     if let Some(exists) = exists {
                         assert!(declared.iter().all(|name| exists(name)) && !exists("NOPE"));

@@ -20,10 +20,10 @@ use meridian_etcd_api::{
 use tonic::Code;
 
 use super::Cluster;
-use crate::{CallError, Fate};
+use crate::{CallError, Outcome};
 
 /// Users or roles that are read concurrently.
-const CALLS_AT_ONCE: usize = 64;
+const CONCURRENT_CALLS: usize = 64;
 
 /// Users and roles of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -87,14 +87,14 @@ impl Cluster {
             .call(Method::AuthUserList, &AuthUserListRequest {})
             .await;
         let users: AuthUserListResponse = match listed {
-            Err(error) if keeps_no_users(&error) => return Ok(AuthInventory::default()),
+            Err(error) if is_unimplemented(&error) => return Ok(AuthInventory::default()),
             listed => listed?,
         };
         let mut inventory = AuthInventory {
             enabled,
             ..AuthInventory::default()
         };
-        for names in users.users.chunks(CALLS_AT_ONCE) {
+        for names in users.users.chunks(CONCURRENT_CALLS) {
             let calls: Vec<_> = names.iter().map(|name| self.user_roles(name)).collect();
             for (name, roles) in names.iter().zip(try_join_all(calls).await?) {
                 inventory.users.extend(Some(name.clone()).zip(roles));
@@ -102,7 +102,7 @@ impl Cluster {
         }
         let request = AuthRoleListRequest {};
         let roles: AuthRoleListResponse = self.call(Method::AuthRoleList, &request).await?;
-        for names in roles.roles.chunks(CALLS_AT_ONCE) {
+        for names in roles.roles.chunks(CONCURRENT_CALLS) {
             let calls: Vec<_> = names.iter().map(|n| self.role_permissions(n)).collect();
             for (name, permissions) in names.iter().zip(try_join_all(calls).await?) {
                 inventory.roles.extend(Some(name.clone()).zip(permissions));
@@ -114,8 +114,8 @@ impl Cluster {
     /// None when it was removed after it was listed.
     async fn user_roles(&self, name: &str) -> Result<Option<BTreeSet<String>>, CallError> {
         let request = AuthUserGetRequest { name: name.into() };
-        let answer = self.call(Method::AuthUserGet, &request).await;
-        let user: Option<AuthUserGetResponse> = present(answer, EtcdError::USER_NOT_FOUND)?;
+        let response = self.call(Method::AuthUserGet, &request).await;
+        let user: Option<AuthUserGetResponse> = ignore_error(response, EtcdError::USER_NOT_FOUND)?;
         Ok(user.map(|user| user.roles.into_iter().collect()))
     }
 
@@ -124,35 +124,35 @@ impl Cluster {
         role: &str,
     ) -> Result<Option<BTreeSet<Permission>>, CallError> {
         let request = AuthRoleGetRequest { role: role.into() };
-        let answer = self.call(Method::AuthRoleGet, &request).await;
-        let role: Option<AuthRoleGetResponse> = present(answer, EtcdError::ROLE_NOT_FOUND)?;
+        let response = self.call(Method::AuthRoleGet, &request).await;
+        let role: Option<AuthRoleGetResponse> = ignore_error(response, EtcdError::ROLE_NOT_FOUND)?;
         Ok(role.map(|role| role.perm.into_iter().map(permission).collect()))
     }
 }
 
-fn permission(told: authpb::Permission) -> Permission {
-    let access = match told.perm_type() {
+fn permission(raw: authpb::Permission) -> Permission {
+    let access = match raw.perm_type() {
         Type::Read => Access::Read,
         Type::Write => Access::Write,
         Type::Readwrite => Access::ReadWrite,
     };
     Permission {
         access,
-        key: told.key.into(),
-        range_end: told.range_end.into(),
+        key: raw.key.into(),
+        range_end: raw.range_end.into(),
     }
 }
 
-fn keeps_no_users(error: &CallError) -> bool {
-    error.fate == Fate::Refused && error.code == Code::Unimplemented
+fn is_unimplemented(error: &CallError) -> bool {
+    error.outcome == Outcome::Rejected && error.code == Code::Unimplemented
 }
 
-pub(super) fn present<T>(
-    answer: Result<T, CallError>,
-    missing: EtcdError,
+pub(super) fn ignore_error<T>(
+    response: Result<T, CallError>,
+    ignored: EtcdError,
 ) -> Result<Option<T>, CallError> {
-    match answer {
-        Err(error) if error.fate == Fate::Refused && error.message == missing.message() => Ok(None),
-        answer => answer.map(Some),
+    match response {
+        Err(error) if error.outcome == Outcome::Rejected && error.message == ignored.message() => Ok(None),
+        response => response.map(Some),
     }
 }

@@ -13,17 +13,17 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use super::{Cluster, RangeRead, is_compacted};
-use crate::{CallError, Fate, FollowError};
+use crate::{CallError, Outcome, WatchError};
 
 /// A key that nobody writes: the watch of it carries nothing.
-const NEVER_WRITTEN: &[u8] = b"meridian/v1/never-written";
+const UNUSED_KEY: &[u8] = b"meridian/v1/never-written";
 
 /// The first revision that a cluster can have compacted: a new one is at 1.
-const FIRST: Revision = Revision::new(1);
+const FIRST_REVISION: Revision = Revision::new(1);
 
 /// etcd looks at watches of the past ten times a second and is asked for progress five times; the
 /// longest way there and back takes half a second. More is a cluster that is not well.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
+const COMPACTED_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Cluster {
     /// The revision up to which the cluster has compacted its history; zero if it never has.
@@ -31,17 +31,17 @@ impl Cluster {
     /// # Errors
     /// As for [`Home::read_index`](crate::Home::read_index).
     pub async fn compacted_revision(&self) -> Result<Revision, CallError> {
-        let asked = timeout(ANSWER_DEADLINE, self.ask_both_ways()).await;
-        asked.unwrap_or_else(|_| {
-            let told = "the cluster does not say how far it has compacted";
-            Err(CallError::new(Code::Unavailable, told, Fate::Refused))
+        let result = timeout(COMPACTED_TIMEOUT, self.find_compacted_revision()).await;
+        result.unwrap_or_else(|_| {
+            let message = "the cluster does not say how far it has compacted";
+            Err(CallError::new(Code::Unavailable, message, Outcome::Rejected))
         })
     }
 
-    async fn ask_both_ways(&self) -> Result<Revision, CallError> {
-        let key = KeySpan::single(NEVER_WRITTEN).to_owned();
+    async fn find_compacted_revision(&self) -> Result<Revision, CallError> {
+        let key = KeySpan::single(UNUSED_KEY).to_owned();
         let first = RangeRead {
-            at: Some(FIRST),
+            at: Some(FIRST_REVISION),
             keys_only: true,
             serializable: true,
             ..RangeRead::of(key.clone())
@@ -51,18 +51,18 @@ impl Cluster {
             Err(error) if is_compacted(&error) => {}
             Err(error) => return Err(error),
         }
-        let mut changes = match self.home.follow_range(key, FIRST).await {
+        let mut changes = match self.home.watch_range(key, FIRST_REVISION).await {
             Ok(changes) => changes,
-            Err(FollowError::Compacted { compacted }) => return named(compacted),
-            Err(FollowError::Call(error)) => return Err(error),
+            Err(WatchError::Compacted { compacted }) => return named(compacted),
+            Err(WatchError::Call(error)) => return Err(error),
         };
         loop {
             match changes.next().await {
                 // Its confirmation says nothing of the history: etcd looks at that afterwards.
-                Some(Ok(progress)) if progress.complete_to < FIRST => {}
+                Some(Ok(progress)) if progress.complete_to < FIRST_REVISION => {}
                 Some(Ok(_)) => return Ok(Revision::ZERO),
-                Some(Err(FollowError::Compacted { compacted })) => return named(compacted),
-                Some(Err(FollowError::Call(error))) => return Err(error),
+                Some(Err(WatchError::Compacted { compacted })) => return named(compacted),
+                Some(Err(WatchError::Call(error))) => return Err(error),
                 None => return Err(CallError::connection_lost()),
             }
         }
@@ -73,8 +73,8 @@ fn named(compacted: Revision) -> Result<Revision, CallError> {
     if compacted > Revision::ZERO {
         return Ok(compacted);
     }
-    let told = "the cluster has compacted its history and does not say how far";
-    Err(CallError::new(Code::Internal, told, Fate::Refused))
+    let message = "the cluster has compacted its history and does not say how far";
+    Err(CallError::new(Code::Internal, message, Outcome::Rejected))
 }
 
 #[cfg(test)]

@@ -17,19 +17,19 @@ use meridian_etcd_api::{
 use meridian_keyspace::LeaseId;
 use tonic::Code;
 
-use super::{Cluster, facts};
+use super::{Cluster, parse_header};
 use crate::{
-    CallError, Facts, Fate, StreamCall,
+    CallError, ResponseHeader, Outcome, StreamCall,
     keepalive::{self, Renewal},
 };
 
-pub use moved::{KeyIs, LeaseChange, LeaseMove, MOVE_KEYS_MAX, Moved, Note};
+pub use moved::{KeyCondition, LeaseChange, LeaseMove, MOVE_KEYS_MAX, LeaseMoveResult, MoveMarker};
 
 /// A lease as its cluster tells it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseState {
     /// Who answered, and the revision it was at.
-    pub facts: Facts,
+    pub header: ResponseHeader,
     /// Seconds it was granted for.
     pub granted_ttl: i64,
     /// Seconds it has left.
@@ -52,7 +52,7 @@ impl Cluster {
         if granted.error.is_empty() {
             return Ok(granted.ttl);
         }
-        Err(CallError::new(Code::Unknown, granted.error, Fate::Refused))
+        Err(CallError::new(Code::Unknown, granted.error, Outcome::Rejected))
     }
 
     /// A lease as its leader knows it, with its keys where they are wanted; none when there is no
@@ -69,21 +69,21 @@ impl Cluster {
             id: id.get(),
             keys: with_keys,
         };
-        let told = self.call(Method::LeaseTimeToLive, &request).await;
-        let told: LeaseTimeToLiveResponse = match told {
+        let response = self.call(Method::LeaseTimeToLive, &request).await;
+        let response: LeaseTimeToLiveResponse = match response {
             Err(error) if is_lease_missing(&error) => return Ok(None),
-            told => told?,
+            response => response?,
         };
         // A lease that ran out but is still there answers with no time left and what it was
         // granted; one that is not there has neither.
-        if told.ttl < 0 && told.granted_ttl == 0 {
+        if response.ttl < 0 && response.granted_ttl == 0 {
             return Ok(None);
         }
         Ok(Some(LeaseState {
-            facts: facts(told.header.as_ref()),
-            granted_ttl: told.granted_ttl,
-            remaining_ttl: told.ttl,
-            keys: told.keys.into_iter().map(Into::into).collect(),
+            header: parse_header(response.header.as_ref()),
+            granted_ttl: response.granted_ttl,
+            remaining_ttl: response.ttl,
+            keys: response.keys.into_iter().map(Into::into).collect(),
         }))
     }
 
@@ -91,11 +91,11 @@ impl Cluster {
     ///
     /// # Errors
     /// A fault on the way.
-    pub async fn leases(&self) -> Result<(Facts, Vec<LeaseId>), CallError> {
+    pub async fn leases(&self) -> Result<(ResponseHeader, Vec<LeaseId>), CallError> {
         let request = LeaseLeasesRequest {};
-        let told: LeaseLeasesResponse = self.call(Method::LeaseLeases, &request).await?;
-        let ids = told.leases.iter().map(|lease| LeaseId::new(lease.id));
-        Ok((facts(told.header.as_ref()), ids.collect()))
+        let response: LeaseLeasesResponse = self.call(Method::LeaseLeases, &request).await?;
+        let ids = response.leases.iter().map(|lease| LeaseId::new(lease.id));
+        Ok((parse_header(response.header.as_ref()), ids.collect()))
     }
 
     /// Ends a lease, and deletes its keys with it; whether it was there.
@@ -125,15 +125,15 @@ impl Cluster {
         };
         let mut replies = match self.home().stream(call).await {
             Ok(replies) => replies.messages,
-            Err(error) => return Err(self.noted(error)),
+            Err(error) => return Err(self.check_token(error)),
         };
         let mut renewals = Vec::with_capacity(ids.len());
         while renewals.len() < ids.len() {
             let Some(reply) = replies.next().await else {
-                let told = "the cluster ended a lease stream before it had answered";
-                return Err(CallError::new(Code::Unavailable, told, Fate::Unknown));
+                let message = "the cluster ended a lease stream before it had answered";
+                return Err(CallError::new(Code::Unavailable, message, Outcome::Unknown));
             };
-            let reply = reply.map_err(|error| self.noted(error))?;
+            let reply = reply.map_err(|error| self.check_token(error))?;
             renewals.push(keepalive::renewal(&reply)?);
         }
         Ok(renewals)
@@ -142,10 +142,10 @@ impl Cluster {
 
 /// Whether a call was refused because its lease is not there.
 pub fn is_lease_missing(error: &CallError) -> bool {
-    error.fate == Fate::Refused && error.message == EtcdError::LEASE_NOT_FOUND.message()
+    error.outcome == Outcome::Rejected && error.message == EtcdError::LEASE_NOT_FOUND.message()
 }
 
 /// Whether a grant was refused because the id is in use.
 pub fn is_lease_present(error: &CallError) -> bool {
-    error.fate == Fate::Refused && error.message == EtcdError::LEASE_EXISTS.message()
+    error.outcome == Outcome::Rejected && error.message == EtcdError::LEASE_EXISTS.message()
 }

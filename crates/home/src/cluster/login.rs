@@ -18,7 +18,7 @@ use tonic::{
 };
 
 use super::decode;
-use crate::{Call, CallError, Fate, Reply};
+use crate::{Call, CallError, Outcome, Reply};
 
 /// The metadata key by which etcd takes a token (clientv3 sends it as `token`).
 const TOKEN: &str = "token";
@@ -66,7 +66,7 @@ impl Login {
     }
 
     /// The next call logs in again.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn invalidate(&self) {
         self.is_stale
             .store(true, std::sync::atomic::Ordering::Release);
     }
@@ -110,10 +110,10 @@ impl Login {
             }
             Err(error) => return Err(error),
         };
-        let answer: AuthenticateResponse = decode(reply.message)?;
-        let token = answer.token.parse().map_err(|_| {
+        let response: AuthenticateResponse = decode(reply.message)?;
+        let token = response.token.parse().map_err(|_| {
             let told = "the cluster's token is no header value";
-            CallError::new(Code::Internal, told, Fate::Refused)
+            CallError::new(Code::Internal, told, Outcome::Rejected)
         })?;
         Ok(Some(token))
     }
@@ -121,8 +121,8 @@ impl Login {
 
 /// Whether a call was refused because its token is none (any more): it expired, the member was
 /// restarted, or authentication was enabled after the login.
-pub(crate) fn is_stale(error: &CallError) -> bool {
-    error.fate == Fate::Refused
+pub(crate) fn is_token_rejected(error: &CallError) -> bool {
+    error.outcome == Outcome::Rejected
         && (error.code == Code::Unauthenticated
             || error.message == EtcdError::INVALID_AUTH_TOKEN.message()
             || error.message == EtcdError::AUTH_OLD_REVISION.message()

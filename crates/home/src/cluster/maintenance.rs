@@ -20,18 +20,18 @@ use prost::Message;
 use tokio::time::timeout;
 use tonic::{Code, metadata::MetadataMap};
 
-use super::{Cluster, decode, facts, login};
-use crate::{Call, CallError, Facts, Fate, Replies, StreamCall};
+use super::{Cluster, decode, parse_header, login};
+use crate::{Call, CallError, ResponseHeader, Outcome, Replies, StreamCall};
 
 /// How long a snapshot may stand still: etcd reads its file meanwhile, 32 KiB at a time, and a
 /// member whose disk gives nothing for so long is not one to wait for.
-const PART_DEADLINE: Duration = Duration::from_secs(30);
+const SNAPSHOT_PART_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One member, as it told itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
     /// Who answered, and the revision it is at.
-    pub facts: Facts,
+    pub header: ResponseHeader,
     /// The etcd version it runs.
     pub version: String,
     /// Bytes of its database file.
@@ -56,7 +56,7 @@ pub struct MemberStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKv {
     /// Who answered.
-    pub facts: Facts,
+    pub header: ResponseHeader,
     /// The hash.
     pub hash: u32,
     /// The revision it is of; zero where the member did not say (before 3.6).
@@ -67,7 +67,7 @@ pub struct HashKv {
 
 /// One member of a cluster, as the cluster knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberSeen {
+pub struct MemberInfo {
     /// Its id.
     pub id: u64,
     /// Its name; empty before it has started.
@@ -92,12 +92,12 @@ pub struct SnapshotPart {
 }
 
 /// A snapshot of the database on its way here: the file, and the SHA-256 of it (32 bytes).
-pub struct SnapshotBytes {
+pub struct SnapshotDownload {
     replies: Replies,
     first: Option<Result<Bytes, CallError>>,
 }
 
-impl SnapshotBytes {
+impl SnapshotDownload {
     /// The next part; none after the last. Cancel-safe.
     ///
     /// # Errors
@@ -106,7 +106,7 @@ impl SnapshotBytes {
     pub async fn next(&mut self) -> Result<Option<SnapshotPart>, CallError> {
         let message = match self.first.take() {
             Some(first) => Some(first),
-            None => timely(self.replies.messages.next()).await?,
+            None => with_timeout(self.replies.messages.next()).await?,
         };
         let Some(message) = message else {
             return Ok(None);
@@ -126,18 +126,18 @@ impl SnapshotBytes {
 }
 
 impl MemberStatus {
-    fn of(answer: StatusResponse) -> Self {
+    fn of(response: StatusResponse) -> Self {
         Self {
-            facts: facts(answer.header.as_ref()),
-            version: answer.version,
-            db_size: answer.db_size,
-            db_in_use: answer.db_size_in_use,
-            db_quota: (answer.db_size_quota > 0).then_some(answer.db_size_quota),
-            leader: (answer.leader != 0).then_some(answer.leader),
-            is_learner: answer.is_learner,
-            raft_index: answer.raft_index,
-            raft_applied: answer.raft_applied_index,
-            errors: answer.errors,
+            header: parse_header(response.header.as_ref()),
+            version: response.version,
+            db_size: response.db_size,
+            db_in_use: response.db_size_in_use,
+            db_quota: (response.db_size_quota > 0).then_some(response.db_size_quota),
+            leader: (response.leader != 0).then_some(response.leader),
+            is_learner: response.is_learner,
+            raft_index: response.raft_index,
+            raft_applied: response.raft_applied_index,
+            errors: response.errors,
         }
     }
 }
@@ -148,8 +148,8 @@ impl Cluster {
     /// # Errors
     /// The cluster's refusal, or a fault on the way.
     pub async fn status(&self) -> Result<MemberStatus, CallError> {
-        let asked = self.call(Method::MaintenanceStatus, &StatusRequest {});
-        Ok(MemberStatus::of(asked.await?))
+        let result = self.call(Method::MaintenanceStatus, &StatusRequest {});
+        Ok(MemberStatus::of(result.await?))
     }
 
     /// The same, asked with somebody else's credentials.
@@ -173,12 +173,12 @@ impl Cluster {
     /// The revision is compacted or not there yet; a fault on the way.
     pub async fn hash_kv(&self, at: Revision) -> Result<HashKv, CallError> {
         let request = HashKvRequest { revision: at.get() };
-        let answer: HashKvResponse = self.call(Method::MaintenanceHashKv, &request).await?;
+        let response: HashKvResponse = self.call(Method::MaintenanceHashKv, &request).await?;
         Ok(HashKv {
-            facts: facts(answer.header.as_ref()),
-            hash: answer.hash,
-            hash_revision: Revision::new(answer.hash_revision),
-            compact_revision: Revision::new(answer.compact_revision),
+            header: parse_header(response.header.as_ref()),
+            hash: response.hash,
+            hash_revision: Revision::new(response.hash_revision),
+            compact_revision: Revision::new(response.compact_revision),
         })
     }
 
@@ -187,46 +187,46 @@ impl Cluster {
     ///
     /// # Errors
     /// It is compacted already, or `at` is not there yet; a fault on the way.
-    pub async fn compact(&self, at: Revision, physical: bool) -> Result<Facts, CallError> {
+    pub async fn compact(&self, at: Revision, physical: bool) -> Result<ResponseHeader, CallError> {
         let request = CompactionRequest {
             revision: at.get(),
             physical,
         };
-        let answer: CompactionResponse = self.call(Method::KvCompact, &request).await?;
-        Ok(facts(answer.header.as_ref()))
+        let response: CompactionResponse = self.call(Method::KvCompact, &request).await?;
+        Ok(parse_header(response.header.as_ref()))
     }
 
     /// The members.
     ///
     /// # Errors
     /// The cluster's refusal, or a fault on the way.
-    pub async fn members(&self) -> Result<Vec<MemberSeen>, CallError> {
-        self.members_as(true).await
+    pub async fn members(&self) -> Result<Vec<MemberInfo>, CallError> {
+        self.list_members(true).await
     }
 
     /// The members as the one that answers knows them, whether it has a leader or not.
     ///
     /// # Errors
     /// A fault on the way.
-    pub async fn members_as_known(&self) -> Result<Vec<MemberSeen>, CallError> {
-        self.members_as(false).await
+    pub async fn members_serializable(&self) -> Result<Vec<MemberInfo>, CallError> {
+        self.list_members(false).await
     }
 
-    async fn members_as(&self, linearizable: bool) -> Result<Vec<MemberSeen>, CallError> {
+    async fn list_members(&self, linearizable: bool) -> Result<Vec<MemberInfo>, CallError> {
         let request = MemberListRequest { linearizable };
-        let answer: MemberListResponse = self.call(Method::ClusterMemberList, &request).await?;
-        Ok(answer.members.into_iter().map(member).collect())
+        let response: MemberListResponse = self.call(Method::ClusterMemberList, &request).await?;
+        Ok(response.members.into_iter().map(member).collect())
     }
 
     /// The database of the member that answers, as it is now.
     ///
     /// # Errors
     /// The cluster's refusal, or a fault on the way.
-    pub async fn snapshot(&self) -> Result<SnapshotBytes, CallError> {
+    pub async fn snapshot(&self) -> Result<SnapshotDownload, CallError> {
         let opened = self.snapshot_as(self.metadata().await?).await?;
         match (&self.login, &opened.first) {
-            (Some(login), Some(Err(error))) if login::is_stale(error) => {
-                login.forget();
+            (Some(login), Some(Err(error))) if login::is_token_rejected(error) => {
+                login.invalidate();
                 self.snapshot_as(self.metadata().await?).await
             }
             (Some(_) | None, Some(_) | None) => Ok(opened),
@@ -237,34 +237,34 @@ impl Cluster {
     ///
     /// # Errors
     /// As for [`Cluster::snapshot`].
-    pub async fn snapshot_as(&self, metadata: MetadataMap) -> Result<SnapshotBytes, CallError> {
+    pub async fn snapshot_as(&self, metadata: MetadataMap) -> Result<SnapshotDownload, CallError> {
         let request = Bytes::from(SnapshotRequest {}.encode_to_vec());
         let call = StreamCall {
             method: Method::MaintenanceSnapshot,
             metadata,
             requests: futures_util::stream::iter([request]).boxed(),
         };
-        let mut replies = timely(self.home().stream(call).map(Some))
+        let mut replies = with_timeout(self.home().stream(call).map(Some))
             .await?
             .expect("it is always some")?;
-        let first = timely(replies.messages.next()).await?;
-        Ok(SnapshotBytes { replies, first })
+        let first = with_timeout(replies.messages.next()).await?;
+        Ok(SnapshotDownload { replies, first })
     }
 }
 
-async fn timely<T>(next: impl Future<Output = Option<T>>) -> Result<Option<T>, CallError> {
-    timeout(PART_DEADLINE, next).await.map_err(|_| {
-        let told = format!("the snapshot stands still: nothing came for {PART_DEADLINE:?}");
-        CallError::new(Code::DeadlineExceeded, told, Fate::Unknown)
+async fn with_timeout<T>(next: impl Future<Output = Option<T>>) -> Result<Option<T>, CallError> {
+    timeout(SNAPSHOT_PART_TIMEOUT, next).await.map_err(|_| {
+        let message = format!("the snapshot stands still: nothing came for {SNAPSHOT_PART_TIMEOUT:?}");
+        CallError::new(Code::DeadlineExceeded, message, Outcome::Unknown)
     })
 }
 
-fn member(told: Member) -> MemberSeen {
-    MemberSeen {
-        id: told.id,
-        name: told.name,
-        peer_urls: told.peer_ur_ls,
-        client_urls: told.client_ur_ls,
-        is_learner: told.is_learner,
+fn member(message: Member) -> MemberInfo {
+    MemberInfo {
+        id: message.id,
+        name: message.name,
+        peer_urls: message.peer_ur_ls,
+        client_urls: message.client_ur_ls,
+        is_learner: message.is_learner,
     }
 }

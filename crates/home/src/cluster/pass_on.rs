@@ -17,13 +17,13 @@ use tonic::Code;
 
 use super::{Cluster, Step, txn};
 use crate::{
-    CallError, Facts,
+    CallError, ResponseHeader,
     remote::{EndpointUrl, PeerPort, PeerPortError},
 };
 
 /// Why writes cannot be passed on.
 #[derive(Debug, thiserror::Error)]
-pub enum PassOnError {
+pub enum ProposerError {
     /// There is no peer port.
     #[error("no peer port is named")]
     NoPort,
@@ -41,14 +41,14 @@ pub enum PassOnError {
 }
 
 /// One member, ready to be passed writes.
-pub struct PassOn {
+pub struct Proposer {
     port: Arc<PeerPort>,
-    to: Facts,
+    member: ResponseHeader,
     header: RequestHeader,
 }
 
 impl Cluster {
-    /// The same calls, and `port` for [`Cluster::pass_on`]. It must be of the member that answers them.
+    /// The same calls, and `port` for [`Cluster::proposer`]. It must be of the member that answers them.
     #[must_use]
     pub fn with_peer_port(self, port: Arc<PeerPort>) -> Self {
         Self {
@@ -61,31 +61,31 @@ impl Cluster {
     /// long as users and roles stay as they are.
     ///
     /// # Errors
-    /// [`PassOnError`].
-    pub async fn pass_on(&self, to: Facts) -> Result<PassOn, PassOnError> {
-        let port = self.peer_port.clone().ok_or(PassOnError::NoPort)?;
-        let header = self.passed_as().await?;
-        Ok(PassOn { port, to, header })
+    /// [`ProposerError`].
+    pub async fn proposer(&self, member: ResponseHeader) -> Result<Proposer, ProposerError> {
+        let port = self.peer_port.clone().ok_or(ProposerError::NoPort)?;
+        let header = self.proposal_header().await?;
+        Ok(Proposer { port, member, header })
     }
 
-    async fn passed_as(&self) -> Result<RequestHeader, PassOnError> {
+    async fn proposal_header(&self) -> Result<RequestHeader, ProposerError> {
         if !self.home.auth_enabled().await? {
             return Ok(RequestHeader::default());
         }
-        let login = self.login.as_ref().ok_or(PassOnError::NoUser)?;
+        let login = self.login.as_ref().ok_or(ProposerError::NoUser)?;
         match self.call(Method::AuthStatus, &AuthStatusRequest {}).await {
             Ok(AuthStatusResponse { auth_revision, .. }) => Ok(RequestHeader {
                 username: login.user().to_owned(),
                 auth_revision,
                 ..RequestHeader::default()
             }),
-            Err(error) if error.code == Code::Unimplemented => Err(PassOnError::NoUserRevision),
+            Err(error) if error.code == Code::Unimplemented => Err(ProposerError::NoUserRevision),
             Err(error) => Err(error.into()),
         }
     }
 }
 
-impl PassOn {
+impl Proposer {
     /// Hands `steps` over, to be taken one after another, each if its expectations hold then. Whoever calls
     /// the member's client port after that, comes after them.
     ///
@@ -94,7 +94,7 @@ impl PassOn {
     pub async fn steps(&self, steps: &[&Step]) -> Result<(), PeerPortError> {
         let entry = |step: &&Step| {
             let request = InternalRaftRequest {
-                txn: Some(txn::request(&[step])),
+                txn: Some(txn::steps_request(&[step])),
                 header: Some(self.header.clone()),
             };
             Bytes::from(request.encode_to_vec())
@@ -103,7 +103,7 @@ impl PassOn {
             return Ok(());
         }
         let entries = steps.iter().map(entry).collect();
-        self.port.pass_on(&self.to, entries).await
+        self.port.propose(&self.member, entries).await
     }
 
     /// Where they go.

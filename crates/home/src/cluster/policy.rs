@@ -10,8 +10,8 @@ use prost::Message;
 use tokio::sync::Mutex;
 use tonic::Code;
 
-use super::{Access, AuthInventory, Cluster, TokenCheck, facts};
-use crate::{CallError, Fate};
+use super::{Access, AuthInventory, Cluster, TokenCheck, parse_header};
+use crate::{CallError, Outcome};
 
 /// Attempts to read users and roles without a concurrent change.
 const READ_ATTEMPTS: usize = 4;
@@ -156,15 +156,15 @@ async fn read(cluster: &Cluster, cached: Option<&CachedPolicy>) -> Result<Cached
         });
     }
     let text = "users or roles changed during each attempt to read them";
-    Err(CallError::new(Code::Unavailable, text, Fate::Refused))
+    Err(CallError::new(Code::Unavailable, text, Outcome::Rejected))
 }
 
 async fn auth_revision(cluster: &Cluster) -> Result<Option<AuthRevision>, CallError> {
     let status = cluster.call::<AuthStatusResponse>(Method::AuthStatus, &AuthStatusRequest {});
     let status = tokio::time::timeout(STATUS_TIMEOUT, status).await;
-    match status.map_err(|_| CallError::deadline_passed(Fate::Unknown))? {
+    match status.map_err(|_| CallError::deadline_exceeded(Outcome::Unknown))? {
         Ok(status) if status.enabled => {
-            let cluster_id = facts(status.header.as_ref()).cluster_id;
+            let cluster_id = parse_header(status.header.as_ref()).cluster_id;
             Ok(Some((cluster_id, status.auth_revision)))
         }
         Ok(_) => Err(not_enabled()),
@@ -174,7 +174,7 @@ async fn auth_revision(cluster: &Cluster) -> Result<Option<AuthRevision>, CallEr
 }
 
 fn not_enabled() -> CallError {
-    CallError::refused(EtcdError::AUTH_NOT_ENABLED.into())
+    CallError::rejected(EtcdError::AUTH_NOT_ENABLED.into())
 }
 
 impl CachedPolicy {
@@ -227,15 +227,15 @@ struct TestToken {
 impl TokenTtl {
     async fn measure(&mut self, cluster: &Cluster) {
         if self.next_step.is_none_or(|due| due <= Instant::now()) {
-            let pause = self.step(cluster).await.unwrap_or(MEASUREMENT_PAUSE);
-            self.next_step = Some(Instant::now() + pause);
+            let delay = self.step(cluster).await.unwrap_or(MEASUREMENT_PAUSE);
+            self.next_step = Some(Instant::now() + delay);
         }
     }
 
     /// Returns the next idle time, or none when the measurement has ended.
     async fn step(&mut self, cluster: &Cluster) -> Option<Duration> {
         let Some(mut test) = self.test.take() else {
-            let second_login = cluster.over(cluster.home().clone());
+            let second_login = cluster.with_home(cluster.home().clone());
             let metadata = second_login.metadata().await.ok()?;
             let token = metadata.get("token")?.as_bytes().to_vec();
             // A JWT has three parts and states its own expiry.

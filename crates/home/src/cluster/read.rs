@@ -13,8 +13,8 @@ use meridian_etcd_api::{
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, record::Fields};
 use tonic::Code;
 
-use super::{Cluster, facts};
-use crate::{CallError, Facts, Fate};
+use super::{Cluster, parse_header};
+use crate::{CallError, ResponseHeader, Outcome};
 
 pub use scan::KeyScan;
 
@@ -50,7 +50,7 @@ impl RangeRead {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangePage {
     /// Who answered, and the revision it was at.
-    pub facts: Facts,
+    pub header: ResponseHeader,
     /// In key order.
     pub records: Vec<Record>,
     /// Whether the limit left some out.
@@ -84,11 +84,11 @@ impl Cluster {
     ///
     /// # Errors
     /// As for [`Cluster::range`].
-    pub async fn get(&self, key: &[u8]) -> Result<(Facts, Option<Record>), CallError> {
+    pub async fn get(&self, key: &[u8]) -> Result<(ResponseHeader, Option<Record>), CallError> {
         let page = self
             .range(RangeRead::of(KeyRange::from_wire(key, &[])))
             .await?;
-        Ok((page.facts, page.records.into_iter().next()))
+        Ok((page.header, page.records.into_iter().next()))
     }
 
     /// The keys that were written after `revision` and are there, without their values, `limit` of
@@ -134,35 +134,35 @@ impl Cluster {
             count_only: true,
             ..Default::default()
         };
-        let answer: RangeResponse = self.call(Method::KvRange, &request).await?;
-        Ok(answer.count)
+        let response: RangeResponse = self.call(Method::KvRange, &request).await?;
+        Ok(response.count)
     }
 }
 
 /// Whether a read was refused because its revision has been compacted away.
 pub fn is_compacted(error: &CallError) -> bool {
-    error.fate == Fate::Refused && error.message == EtcdError::COMPACTED.message()
+    error.outcome == Outcome::Rejected && error.message == EtcdError::COMPACTED.message()
 }
 
 /// Whether a read was refused because the cluster does not have its revision yet.
 pub fn is_future(error: &CallError) -> bool {
-    error.fate == Fate::Refused && error.message == EtcdError::FUTURE_REVISION.message()
+    error.outcome == Outcome::Rejected && error.message == EtcdError::FUTURE_REVISION.message()
 }
 
-fn page(answer: RangeResponse) -> Result<RangePage, CallError> {
-    let records: Result<Vec<Record>, CallError> = answer.kvs.iter().map(record).collect();
+fn page(response: RangeResponse) -> Result<RangePage, CallError> {
+    let records: Result<Vec<Record>, CallError> = response.kvs.iter().map(record).collect();
     Ok(RangePage {
-        facts: facts(answer.header.as_ref()),
+        header: parse_header(response.header.as_ref()),
         records: records?,
-        more: answer.more,
-        count: answer.count,
+        more: response.more,
+        count: response.count,
     })
 }
 
 pub(super) fn record(kv: &KeyValue) -> Result<Record, CallError> {
     if kv.key.is_empty() {
-        let told = "the cluster's answer has a record without a key";
-        return Err(CallError::new(Code::Internal, told, Fate::Unknown));
+        let response = "the cluster's answer has a record without a key";
+        return Err(CallError::new(Code::Internal, response, Outcome::Unknown));
     }
     Ok(Record::new(Fields {
         key: &kv.key,

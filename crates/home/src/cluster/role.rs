@@ -17,12 +17,12 @@ use meridian_etcd_api::{
     },
 };
 
-use super::{Access, Cluster, Permission, auth::present};
+use super::{Access, Cluster, Permission, auth::ignore_error};
 use crate::CallError;
 
 impl Permission {
     /// Reads and writes of every key.
-    pub fn of_everything() -> Self {
+    pub fn all_keys() -> Self {
         Self {
             access: Access::ReadWrite,
             key: vec![0],
@@ -46,8 +46,8 @@ impl Cluster {
     /// A user that may not; a fault on the way, and then it may be made yet.
     pub async fn role_add(&self, name: &str) -> Result<(), CallError> {
         let request = AuthRoleAddRequest { name: name.into() };
-        let answer = self.call(Method::AuthRoleAdd, &request).await;
-        let _: Option<AuthRoleAddResponse> = present(answer, EtcdError::ROLE_EXISTS)?;
+        let response = self.call(Method::AuthRoleAdd, &request).await;
+        let _: Option<AuthRoleAddResponse> = ignore_error(response, EtcdError::ROLE_EXISTS)?;
         Ok(())
     }
 
@@ -84,9 +84,9 @@ impl Cluster {
             key: permission.key.clone().into(),
             range_end: permission.range_end.clone().into(),
         };
-        let answer = self.call(Method::AuthRoleRevokePermission, &request).await;
+        let response = self.call(Method::AuthRoleRevokePermission, &request).await;
         let _: Option<AuthRoleRevokePermissionResponse> =
-            present(answer, EtcdError::PERMISSION_NOT_GRANTED)?;
+            ignore_error(response, EtcdError::PERMISSION_NOT_GRANTED)?;
         Ok(())
     }
 }

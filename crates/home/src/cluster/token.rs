@@ -12,8 +12,8 @@ use meridian_etcd_api::{
 use prost::Message;
 use tonic::{Code, metadata::AsciiMetadataValue};
 
-use super::{ReadRange, decode, facts};
-use crate::{Call, CallError, Facts, Home, Reply};
+use super::{ReadRange, decode, parse_header};
+use crate::{Call, CallError, ResponseHeader, Home, Reply};
 
 /// etcd holds a call whose token names a future raft index until the call's deadline.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,7 +50,7 @@ impl TokenCheck<'_> {
     ///
     /// # Errors
     /// etcd's refusal, or a transport error.
-    pub async fn read_index(self, ranges: &[ReadRange]) -> Result<Facts, CallError> {
+    pub async fn read_index(self, ranges: &[ReadRange]) -> Result<ResponseHeader, CallError> {
         let read = |range: &ReadRange| RequestOp {
             request: Some(Request::RequestRange(RangeRequest {
                 key: range.key.clone().into(),
@@ -63,7 +63,7 @@ impl TokenCheck<'_> {
             ..Default::default()
         };
         let response: TxnResponse = decode(self.call(Method::KvTxn, request).await?.message)?;
-        Ok(facts(response.header.as_ref()))
+        Ok(parse_header(response.header.as_ref()))
     }
 
     /// Whether the token belongs to the user `name`, or to any user with the role `root`.
@@ -90,7 +90,7 @@ impl TokenCheck<'_> {
 
     async fn call(self, method: Method, request: impl Message) -> Result<Reply, CallError> {
         let token = AsciiMetadataValue::try_from(self.token)
-            .map_err(|_| CallError::refused(EtcdError::INVALID_AUTH_TOKEN.into()))?;
+            .map_err(|_| CallError::rejected(EtcdError::INVALID_AUTH_TOKEN.into()))?;
         let mut call = Call::new(method, request.encode_to_vec().into());
         call.metadata.insert("token", token);
         call.deadline = Some(Instant::now() + TIMEOUT);

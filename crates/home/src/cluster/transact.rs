@@ -14,10 +14,10 @@ use meridian_etcd_api::{
 use meridian_keyspace::Revision;
 
 use super::{
-    Cluster, facts,
-    fold::{FoldOp, leaves},
+    Cluster, parse_header,
+    fold::{WriteOp, leaves},
 };
-use crate::{CallError, Facts};
+use crate::{CallError, ResponseHeader};
 
 /// Guards, and operations, that one transaction may have with etcd's default flags.
 pub const TRANSACT_MAX: usize = 128;
@@ -45,11 +45,11 @@ pub enum Guard {
 
 /// What became of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Transacted {
+pub struct AppliedTxn {
     /// Who answered; the revision is that of the writes, or the one at which a guard failed.
-    pub facts: Facts,
+    pub header: ResponseHeader,
     /// Whether the guards held.
-    pub held: bool,
+    pub succeeded: bool,
 }
 
 impl Cluster {
@@ -61,17 +61,17 @@ impl Cluster {
     pub async fn transact(
         &self,
         guards: &[Guard],
-        ops: &[FoldOp],
-    ) -> Result<Transacted, CallError> {
+        ops: &[WriteOp],
+    ) -> Result<AppliedTxn, CallError> {
         let request = TxnRequest {
             compare: guards.iter().map(compare).collect(),
             success: leaves(ops),
             failure: Vec::new(),
         };
-        let answer: TxnResponse = self.call(Method::KvTxn, &request).await?;
-        Ok(Transacted {
-            facts: facts(answer.header.as_ref()),
-            held: answer.succeeded,
+        let response: TxnResponse = self.call(Method::KvTxn, &request).await?;
+        Ok(AppliedTxn {
+            header: parse_header(response.header.as_ref()),
+            succeeded: response.succeeded,
         })
     }
 }

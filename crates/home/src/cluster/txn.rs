@@ -17,14 +17,14 @@ use meridian_etcd_api::{
 use meridian_keyspace::Revision;
 
 use super::{
-    Cluster, facts,
-    fold::{FoldOp, operations},
+    Cluster, parse_header,
+    fold::{WriteOp, operations},
 };
-use crate::{CallError, Facts};
+use crate::{CallError, ResponseHeader};
 
 /// What must be so of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Expect {
+pub struct ExpectedKey {
     /// The key.
     pub key: Bytes,
     /// Its mod_revision; zero for a key that is not there.
@@ -39,17 +39,17 @@ pub struct Expect {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     /// All of these hold, or the step is not taken.
-    pub expect: Vec<Expect>,
+    pub expect: Vec<ExpectedKey>,
     /// The writes, in their order.
-    pub ops: Vec<FoldOp>,
+    pub ops: Vec<WriteOp>,
 }
 
 /// What became of a call with several steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stepped {
+pub struct StepResult {
     /// Who answered; the revision is the step's own if one was taken, else the one at which none
     /// could be.
-    pub facts: Facts,
+    pub header: ResponseHeader,
     /// Which step was taken, by its place in the call.
     pub taken: Option<usize>,
 }
@@ -60,17 +60,17 @@ impl Cluster {
     /// # Errors
     /// The cluster's refusal, or a fault on the way after which the step may be taken, even later:
     /// what the guards are made of tells.
-    pub async fn step(&self, steps: &[&Step]) -> Result<Stepped, CallError> {
-        let answer: TxnResponse = self.call(Method::KvTxn, &request(steps)).await?;
-        Ok(Stepped {
-            facts: facts(answer.header.as_ref()),
-            taken: taken(&answer),
+    pub async fn step(&self, steps: &[&Step]) -> Result<StepResult, CallError> {
+        let response: TxnResponse = self.call(Method::KvTxn, &steps_request(steps)).await?;
+        Ok(StepResult {
+            header: parse_header(response.header.as_ref()),
+            taken: taken(&response),
         })
     }
 }
 
 /// The Txn that takes the first of `steps` whose expectations hold.
-pub(super) fn request(steps: &[&Step]) -> TxnRequest {
+pub(super) fn steps_request(steps: &[&Step]) -> TxnRequest {
     let mut inner: Option<TxnRequest> = None;
     for step in steps.iter().rev() {
         let failure = inner.take().map(|txn| RequestOp {
@@ -85,7 +85,7 @@ pub(super) fn request(steps: &[&Step]) -> TxnRequest {
     inner.unwrap_or_default()
 }
 
-fn compares(expect: &Expect) -> impl Iterator<Item = Compare> {
+fn compares(expect: &ExpectedKey) -> impl Iterator<Item = Compare> {
     let compare = |target: CompareTarget, value| Compare {
         result: CompareResult::Equal.into(),
         target: target.into(),
@@ -105,8 +105,8 @@ fn compares(expect: &Expect) -> impl Iterator<Item = Compare> {
     .flatten()
 }
 
-fn taken(answer: &TxnResponse) -> Option<usize> {
-    let mut at = answer;
+fn taken(response: &TxnResponse) -> Option<usize> {
+    let mut at = response;
     let mut depth = 0;
     while !at.succeeded {
         let nested = at.responses.first().and_then(|op| op.response.as_ref());

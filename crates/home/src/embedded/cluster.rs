@@ -13,7 +13,7 @@ use crate::CallError;
 pub(super) fn member_list(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let pb::MemberListRequest { linearizable: _ } = decode(message)?;
     let member = pb::Member {
-        id: node.published.identity.member_id,
+        id: node.committed.identity.member_id,
         name: node.name.clone(),
         peer_ur_ls: Vec::new(),
         client_ur_ls: node.client_urls.clone(),
@@ -28,32 +28,32 @@ pub(super) fn member_list(node: &Node, message: Bytes) -> Result<Bytes, CallErro
 
 pub(super) fn member_add(message: Bytes) -> Result<Bytes, CallError> {
     let _: pb::MemberAddRequest = decode(message)?;
-    Err(no_members())
+    Err(fixed_membership())
 }
 
 pub(super) fn member_remove(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::MemberRemoveRequest = decode(message)?;
-    Err(known(node, request.id).err().unwrap_or_else(no_members))
+    Err(check_member(node, request.id).err().unwrap_or_else(fixed_membership))
 }
 
 pub(super) fn member_update(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::MemberUpdateRequest = decode(message)?;
-    Err(known(node, request.id).err().unwrap_or_else(no_members))
+    Err(check_member(node, request.id).err().unwrap_or_else(fixed_membership))
 }
 
 pub(super) fn member_promote(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::MemberPromoteRequest = decode(message)?;
-    known(node, request.id)?;
+    check_member(node, request.id)?;
     Err(refuse::with(EtcdError::MEMBER_NOT_LEARNER))
 }
 
-fn known(node: &Node, id: u64) -> Result<(), CallError> {
-    if id == node.published.identity.member_id {
+fn check_member(node: &Node, id: u64) -> Result<(), CallError> {
+    if id == node.committed.identity.member_id {
         return Ok(());
     }
     Err(refuse::with(EtcdError::MEMBER_NOT_FOUND))
 }
 
-fn no_members() -> CallError {
+fn fixed_membership() -> CallError {
     refuse::unsupported("its membership cannot change")
 }

@@ -19,7 +19,7 @@ use redb::{Database, ReadableDatabase, TableDefinition, WriteTransaction};
 
 pub(super) use self::{
     codec::StoredCommit,
-    recover::{Identity, Recovered, forget_identity},
+    recover::{Identity, Recovered, clear_identity},
 };
 
 /// Revision to encoded commit.
@@ -68,7 +68,7 @@ pub(super) struct Disk {
 
 /// One change to what is stored.
 #[derive(Clone, Debug)]
-pub(super) enum Step {
+pub(super) enum Mutation {
     Commit(Arc<Change>),
     Grant { id: LeaseId, ttl_secs: i64 },
     Revoke(LeaseId),
@@ -78,13 +78,13 @@ pub(super) enum Step {
 impl Disk {
     /// Makes the steps durable, in one transaction with one sync. `index` is the position of the
     /// last of them in the order of all steps.
-    pub(super) fn commit(&mut self, steps: &[Step], index: u64) -> Result<(), redb::Error> {
+    pub(super) fn commit(&mut self, mutations: &[Mutation], index: u64) -> Result<(), redb::Error> {
         let transaction = self.begin()?;
-        let written = write_steps(&transaction, steps, index)?;
+        let written = write_mutations(&transaction, mutations, index)?;
         transaction.commit()?;
         self.stored_bytes += written;
-        for step in steps {
-            if let Step::Compact(revision) = step {
+        for mutation in mutations {
+            if let Mutation::Compact(revision) = mutation {
                 self.compacted = *revision;
             }
         }
@@ -116,14 +116,14 @@ impl Disk {
     /// order.
     pub(super) fn base_records(
         &self,
-        each: &mut dyn FnMut(u32, Record),
+        visit: &mut dyn FnMut(u32, Record),
     ) -> Result<(), redb::Error> {
         use redb::ReadableTable;
         let transaction = self.database.begin_read()?;
         for row in transaction.open_table(BASE)?.iter()? {
             let (_, value) = row?;
-            let (place, record) = codec::decode_base(value.value()).map_err(codec::corrupted)?;
-            each(place, record);
+            let (sub_revision, record) = codec::decode_base(value.value()).map_err(codec::corrupted)?;
+            visit(sub_revision, record);
         }
         Ok(())
     }
@@ -131,14 +131,14 @@ impl Disk {
     /// Calls `each` for each commit of the log, in order.
     pub(super) fn log_commits(
         &self,
-        each: &mut dyn FnMut(StoredCommit),
+        visit: &mut dyn FnMut(StoredCommit),
     ) -> Result<(), redb::Error> {
         use redb::ReadableTable;
         let transaction = self.database.begin_read()?;
         for row in transaction.open_table(LOG)?.iter()? {
             let (revision, bytes) = row?;
             let commit = codec::decode_commit(revision.value(), bytes.value());
-            each(commit.map_err(codec::corrupted)?);
+            visit(commit.map_err(codec::corrupted)?);
         }
         Ok(())
     }
@@ -177,29 +177,29 @@ impl Disk {
 }
 
 /// Answers the bytes that the steps added to the log.
-fn write_steps(
+fn write_mutations(
     transaction: &WriteTransaction,
-    steps: &[Step],
+    mutations: &[Mutation],
     index: u64,
 ) -> Result<u64, redb::Error> {
     let mut log = transaction.open_table(LOG)?;
     let mut leases = transaction.open_table(LEASES)?;
     let mut meta = transaction.open_table(META)?;
     let mut written = 0;
-    for step in steps {
-        match step {
-            Step::Commit(change) => {
+    for mutation in mutations {
+        match mutation {
+            Mutation::Commit(change) => {
                 let bytes = codec::encode_commit(change);
                 log.insert(change.revision.get(), bytes.as_slice())?;
                 written += log_bytes(bytes.len());
             }
-            Step::Grant { id, ttl_secs } => {
+            Mutation::Grant { id, ttl_secs } => {
                 leases.insert(id.get(), ttl_secs)?;
             }
-            Step::Revoke(id) => {
+            Mutation::Revoke(id) => {
                 leases.remove(id.get())?;
             }
-            Step::Compact(revision) => {
+            Mutation::Compact(revision) => {
                 meta.insert(META_COMPACTED, revision)?;
             }
         }

@@ -23,7 +23,7 @@ pub(super) async fn campaign(node: &Arc<Node>, message: Bytes) -> Result<Bytes, 
     let lease = queue::session(node, request.lease).await?;
     let candidate = Candidate::enter(node, &request.name, lease, request.value.clone()).await?;
     let is_other = |found: &Record| found.fields().value != &request.value[..];
-    if candidate.found.as_ref().is_some_and(is_other) {
+    if candidate.existing.as_ref().is_some_and(is_other) {
         let key = candidate.key.clone();
         let put = PutOp {
             key,
@@ -41,7 +41,7 @@ pub(super) async fn campaign(node: &Arc<Node>, message: Bytes) -> Result<Bytes, 
         lease: candidate.lease.get(),
     };
     let header = node.header_at(candidate.entered);
-    candidate.stay();
+    candidate.keep();
     Ok(encode(&epb::CampaignResponse {
         header,
         leader: Some(leader),

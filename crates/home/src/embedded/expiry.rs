@@ -11,16 +11,16 @@ use tokio::time::sleep_until;
 use super::{job::Job, node::Node};
 
 /// Leases in one job: each is a revision of its own, so that this many take some milliseconds.
-const LEASES_AT_ONCE: usize = 512;
+const EXPIRY_BATCH: usize = 512;
 
-pub(super) async fn run(node: Arc<Node>) {
+pub(super) async fn expire_leases(node: Arc<Node>) {
     let stop = node.tasks.token();
     loop {
         let expired = next_expired(&node);
         if !expired.is_empty() {
             // The writer ends only with the process; what was not revoked is revoked after a start.
             if node
-                .submit(1, |answer| Job::Expire(expired, answer))
+                .submit(1, |reply| Job::Expire(expired, reply))
                 .await
                 .is_err()
             {
@@ -29,25 +29,25 @@ pub(super) async fn run(node: Arc<Node>) {
             continue;
         }
         tokio::select! {
-            () = until_next(&node) => {}
-            () = node.published.lease_granted.notified() => {}
+            () = sleep_until_next_expiry(&node) => {}
+            () = node.committed.lease_granted.notified() => {}
             () = stop.cancelled() => return,
         }
     }
 }
 
 fn next_expired(node: &Node) -> Vec<LeaseId> {
-    let now = node.published.lease_clock();
-    let mut expired = node.published.leases.lock().expired(now);
-    expired.truncate(LEASES_AT_ONCE);
+    let now = node.committed.lease_clock();
+    let mut expired = node.committed.leases.lock().expired(now);
+    expired.truncate(EXPIRY_BATCH);
     expired
 }
 
 /// Ends when the lease that runs out first, as of now, has run out. A renewal only makes it later.
-async fn until_next(node: &Node) {
-    let next = node.published.leases.lock().next_expiry();
+async fn sleep_until_next_expiry(node: &Node) {
+    let next = node.committed.leases.lock().next_expiry();
     match next {
-        Some(at) => sleep_until(node.published.instant_of(at)).await,
+        Some(at) => sleep_until(node.committed.instant_of(at)).await,
         None => std::future::pending().await,
     }
 }

@@ -20,10 +20,10 @@ use super::{
 const TABLE: &[u8] = b"key";
 
 /// A revision and a place in it.
-type Place = (i64, u32);
+type RowKey = (i64, u32);
 
 /// Hashes the keyspace as of `revision`; zero for `current`.
-pub(super) fn of_keys(
+pub(super) fn hash_kv(
     disk: &Disk,
     revision: i64,
     current: Revision,
@@ -41,7 +41,7 @@ pub(super) fn of_keys(
         revision
     };
     let mut history = History::new(compacted, hash_revision);
-    disk.base_records(&mut |place, record| history.put(place, record))?;
+    disk.base_records(&mut |sub_revision, record| history.put(sub_revision, record))?;
     disk.log_commits(&mut |commit| history.commit(commit))?;
     Ok(Ok(KvHash {
         hash: history.hash(),
@@ -56,13 +56,13 @@ struct History {
     compacted: i64,
     until: i64,
     /// Per key its newest row up to `until`, if it lives.
-    newest: HashMap<Vec<u8>, Place>,
+    newest: HashMap<Vec<u8>, RowKey>,
     /// Rows up to the compacted revision that were newest there, by place.
-    past: BTreeMap<Place, Record>,
+    past: BTreeMap<RowKey, Record>,
     /// Where each key of `past` is.
-    past_of: HashMap<Vec<u8>, Place>,
+    past_by_key: HashMap<Vec<u8>, RowKey>,
     /// Rows after it.
-    recent: Vec<(Place, Record)>,
+    recent: Vec<(RowKey, Record)>,
 }
 
 impl History {
@@ -72,25 +72,25 @@ impl History {
             until,
             newest: HashMap::new(),
             past: BTreeMap::new(),
-            past_of: HashMap::new(),
+            past_by_key: HashMap::new(),
             recent: Vec::new(),
         }
     }
 
     fn commit(&mut self, commit: StoredCommit) {
-        for (place, record) in (0u32..).zip(commit.records) {
-            self.put(place, record);
+        for (sub_revision, record) in (0u32..).zip(commit.records) {
+            self.put(sub_revision, record);
         }
     }
 
-    fn put(&mut self, place: u32, record: Record) {
-        let at = (record.mod_revision().get(), place);
+    fn put(&mut self, sub_revision: u32, record: Record) {
+        let at = (record.mod_revision().get(), sub_revision);
         if at.0 > self.until {
             return;
         }
         let key = record.key().to_vec();
         if at.0 <= self.compacted
-            && let Some(replaced) = self.past_of.remove(&key)
+            && let Some(replaced) = self.past_by_key.remove(&key)
         {
             self.past.remove(&replaced);
         }
@@ -103,7 +103,7 @@ impl History {
             self.recent.push((at, record));
         } else if !record.is_tombstone() {
             self.past.insert(at, record);
-            self.past_of.insert(key, at);
+            self.past_by_key.insert(key, at);
         }
     }
 
@@ -123,11 +123,11 @@ impl History {
     }
 }
 
-fn append_row(sum: u32, (revision, place): Place, record: &Record) -> u32 {
+fn append_row(sum: u32, (revision, sub_revision): RowKey, record: &Record) -> u32 {
     let mut key = Vec::with_capacity(18);
     key.extend_from_slice(&revision.to_be_bytes());
     key.push(b'_');
-    key.extend_from_slice(&u64::from(place).to_be_bytes());
+    key.extend_from_slice(&u64::from(sub_revision).to_be_bytes());
     if record.is_tombstone() {
         key.push(b't');
         let bare = Record::tombstone(record.key(), Revision::ZERO);

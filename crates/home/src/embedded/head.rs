@@ -12,9 +12,9 @@ use meridian_keyspace::{
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    disk::Step,
-    job::{Granted, TxnDone},
-    published::follow_change,
+    disk::Mutation,
+    job::{Granted, AppliedTxn},
+    published::update_attachments,
     refuse,
 };
 
@@ -26,20 +26,20 @@ const TTL_SECS_MAX: i64 = 9_000_000_000;
 /// Time stands still here: only which leases exist matters.
 const NO_TIME: Duration = Duration::ZERO;
 
-pub(super) struct Head {
+pub(super) struct PendingState {
     keyspace: Keyspace,
     leases: Leases,
     compacted: i64,
-    steps: Vec<Step>,
+    mutations: Vec<Mutation>,
 }
 
-impl Head {
+impl PendingState {
     pub(super) fn new(keyspace: Keyspace, leases: Leases, compacted: i64) -> Self {
         Self {
             keyspace,
             leases,
             compacted,
-            steps: Vec::new(),
+            mutations: Vec::new(),
         }
     }
 
@@ -48,33 +48,33 @@ impl Head {
     }
 
     /// The steps since the last call, in order.
-    pub(super) fn take_steps(&mut self) -> Vec<Step> {
-        std::mem::take(&mut self.steps)
+    pub(super) fn take_mutations(&mut self) -> Vec<Mutation> {
+        std::mem::take(&mut self.mutations)
     }
 
     /// One operation outside any transaction. A put's lease is looked at before its key, as etcd
     /// does; inside a transaction it is the other way round.
-    pub(super) fn single(&mut self, op: Op) -> Result<TxnDone, EtcdError> {
+    pub(super) fn single(&mut self, op: Op) -> Result<AppliedTxn, EtcdError> {
         if let Op::Put(put) = &op
             && !put.lease.is_none()
             && !self.leases.exists(put.lease)
         {
             return Err(EtcdError::LEASE_NOT_FOUND);
         }
-        self.transact(&alone(op))
+        self.transact(&single_op(op))
     }
 
-    pub(super) fn transact(&mut self, txn: &Txn) -> Result<TxnDone, EtcdError> {
+    pub(super) fn transact(&mut self, txn: &Txn) -> Result<AppliedTxn, EtcdError> {
         let leases = &self.leases;
         let (answer, change) = self
             .keyspace
             .transact(txn, &|id| leases.exists(id))
             .map_err(refuse::txn)?;
         if let Some(change) = change {
-            self.keep(change);
+            self.record(change);
         }
-        Ok(TxnDone {
-            answer,
+        Ok(AppliedTxn {
+            response: answer,
             revision: self.revision(),
         })
     }
@@ -88,7 +88,7 @@ impl Head {
         }
         self.compacted = revision;
         self.keyspace.compact(Revision::new(revision));
-        self.steps.push(Step::Compact(revision));
+        self.mutations.push(Mutation::Compact(revision));
         Ok(self.revision())
     }
 
@@ -102,7 +102,7 @@ impl Head {
         self.leases
             .grant(id, ttl_secs, NO_TIME)
             .map_err(|_| EtcdError::LEASE_EXISTS)?;
-        self.steps.push(Step::Grant { id, ttl_secs });
+        self.mutations.push(Mutation::Grant { id, ttl_secs });
         Ok(Granted {
             id,
             ttl_secs,
@@ -128,7 +128,7 @@ impl Head {
         };
         self.transact(&txn)?;
         self.leases.revoke(id);
-        self.steps.push(Step::Revoke(id));
+        self.mutations.push(Mutation::Revoke(id));
         Ok(self.revision())
     }
 
@@ -141,9 +141,9 @@ impl Head {
         Ok(self.revision())
     }
 
-    fn keep(&mut self, change: Arc<Change>) {
-        follow_change(&mut self.leases, &change);
-        self.steps.push(Step::Commit(change));
+    fn record(&mut self, change: Arc<Change>) {
+        update_attachments(&mut self.leases, &change);
+        self.mutations.push(Mutation::Commit(change));
     }
 
     fn free_id(&self) -> LeaseId {
@@ -154,7 +154,7 @@ impl Head {
 }
 
 /// The transaction that does just `op`.
-pub(super) fn alone(op: Op) -> Txn {
+pub(super) fn single_op(op: Op) -> Txn {
     Txn {
         compare: Vec::new(),
         success: vec![op],

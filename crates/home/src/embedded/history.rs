@@ -8,66 +8,66 @@ use std::sync::Arc;
 use futures_util::{StreamExt, stream};
 use meridian_keyspace::{Change, Commit, Event, KeyRange, Revision};
 
-use super::{disk::FIRST_REVISION, node::Node, pages::Pages, published::Published, refuse};
-use crate::{CallError, Commits, FollowError, RangeChanges, RangeProgress, Snapshot};
+use super::{disk::FIRST_REVISION, node::Node, pages::Pages, published::CommittedState, refuse};
+use crate::{CallError, Commits, WatchError, RangeChanges, RangeProgress, Snapshot};
 
 /// One piece at most, unless a single change is larger: some 100 microseconds under the read lock
 /// and a few MiB in flight per reader.
-const PIECE_CHANGES: usize = 256;
-const PIECE_BYTES: usize = 1 << 20;
+const BATCH_CHANGES: usize = 256;
+const BATCH_BYTES: usize = 1 << 20;
 
 /// The history wanted was compacted up to here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Gone {
+pub(super) struct Compacted {
     pub(super) compacted: Revision,
 }
 
-impl From<Gone> for FollowError {
-    fn from(gone: Gone) -> Self {
+impl From<Compacted> for WatchError {
+    fn from(error: Compacted) -> Self {
         Self::Compacted {
-            compacted: gone.compacted,
+            compacted: error.compacted,
         }
     }
 }
 
 /// The changes from `from` on that are there now.
-pub(super) fn available(published: &Published, from: Revision) -> Result<Vec<Arc<Change>>, Gone> {
-    published.keyspace.read(|keyspace| {
+pub(super) fn available(committed: &CommittedState, from: Revision) -> Result<Vec<Arc<Change>>, Compacted> {
+    committed.keyspace.read(|keyspace| {
         let compacted = keyspace.compacted();
         let from_change = from.max(Revision::new(FIRST_REVISION).next());
         if from < compacted || from_change < keyspace.first_change() {
-            return Err(Gone { compacted });
+            return Err(Compacted { compacted });
         }
         let mut bytes = 0;
-        let piece = keyspace
+        let batch = keyspace
             .changes(from_change)
-            .take(PIECE_CHANGES)
+            .take(BATCH_CHANGES)
             .take_while(|change| {
-                let room = bytes == 0 || bytes + change.bytes() <= PIECE_BYTES;
+                let fits = bytes == 0 || bytes + change.bytes() <= BATCH_BYTES;
                 bytes += change.bytes();
-                room
+                fits
             });
-        Ok(piece.cloned().collect())
+        Ok(batch.cloned().collect())
     })
 }
 
 /// The changes from `from` on, waiting until there is one.
-pub(super) async fn next(published: &Published, from: Revision) -> Result<Vec<Arc<Change>>, Gone> {
+pub(super) async fn next(committed: &CommittedState, from: Revision) -> Result<Vec<Arc<Change>>, Compacted> {
     loop {
-        let changes = available(published, from)?;
+        let changes = available(committed, from)?;
         if !changes.is_empty() {
             return Ok(changes);
         }
-        published
-            .wait_for(from.max(published.keyspace.revision().next()))
+        committed
+            .wait_for(from.max(committed.keyspace.revision().next()))
             .await;
     }
 }
 
 /// Every commit from `from` on.
-pub(super) fn follow(node: &Arc<Node>, from: Revision) -> Result<Commits, FollowError> {
-    available(&node.published, from)?;
-    let pieces = pieces(node, from, |changes| {
+pub(super) fn follow(node: &Arc<Node>, from: Revision) -> Result<Commits, WatchError> {
+    available(&node.committed, from)?;
+    let pieces = batches(node, from, |changes| {
         changes
             .iter()
             .map(|change| commit_of(change))
@@ -77,41 +77,41 @@ pub(super) fn follow(node: &Arc<Node>, from: Revision) -> Result<Commits, Follow
 }
 
 /// The changes of one range from `from` on.
-pub(super) fn follow_range(
+pub(super) fn watch_range(
     node: &Arc<Node>,
     range: KeyRange,
     from: Revision,
-) -> Result<RangeChanges, FollowError> {
-    available(&node.published, from)?;
-    let pieces = pieces(node, from, move |changes| RangeProgress {
+) -> Result<RangeChanges, WatchError> {
+    available(&node.committed, from)?;
+    let pieces = batches(node, from, move |changes| RangeProgress {
         complete_to: changes.last().expect("a piece is not empty").revision,
         changes: changes
             .iter()
-            .filter_map(|change| within(change, &range))
+            .filter_map(|change| filter_change(change, &range))
             .collect(),
     });
     Ok(pieces.boxed())
 }
 
-fn pieces<T: Send + 'static>(
+fn batches<T: Send + 'static>(
     node: &Arc<Node>,
     from: Revision,
-    piece: impl Fn(Vec<Arc<Change>>) -> T + Send + 'static,
-) -> impl futures_core::Stream<Item = Result<T, FollowError>> + Send + 'static {
+    batch: impl Fn(Vec<Arc<Change>>) -> T + Send + 'static,
+) -> impl futures_core::Stream<Item = Result<T, WatchError>> + Send + 'static {
     let node = Arc::clone(node);
-    stream::unfold(Some((node, from, piece)), |state| async move {
-        let (node, from, piece) = state?;
-        match next(&node.published, from).await {
+    stream::unfold(Some((node, from, batch)), |state| async move {
+        let (node, from, batch) = state?;
+        match next(&node.committed, from).await {
             Ok(changes) => {
                 let from = changes
                     .last()
                     .expect("a piece is not empty")
                     .revision
                     .next();
-                let item = piece(changes);
-                Some((Ok(item), Some((node, from, piece))))
+                let item = batch(changes);
+                Some((Ok(item), Some((node, from, batch))))
             }
-            Err(gone) => Some((Err(gone.into()), None)),
+            Err(error) => Some((Err(error.into()), None)),
         }
     })
 }
@@ -129,7 +129,7 @@ fn commit_of(change: &Change) -> Commit {
 }
 
 /// The events of a change in one range; none if it has none there.
-fn within(change: &Change, range: &KeyRange) -> Option<Change> {
+fn filter_change(change: &Change, range: &KeyRange) -> Option<Change> {
     let events: Box<[Event]> = change
         .events
         .iter()
@@ -144,7 +144,7 @@ fn within(change: &Change, range: &KeyRange) -> Option<Change> {
 
 /// The whole keyspace as of now.
 pub(super) fn snapshot(node: &Arc<Node>) -> Result<Snapshot, CallError> {
-    let keyspace = &node.published.keyspace;
+    let keyspace = &node.committed.keyspace;
     let refused = |error| refuse::with(refuse::read(error));
     // The number of keys is that of the pages' revision: retried while a commit comes between.
     let (pages, keys_total) = loop {
@@ -154,16 +154,16 @@ pub(super) fn snapshot(node: &Arc<Node>) -> Result<Snapshot, CallError> {
             break (pages, keys as u64);
         }
     };
-    let facts = node.published.facts_at(pages.revision());
+    let header = node.committed.header_at(pages.revision());
     let pages = stream::unfold(Some(pages), |pages| async move {
         let mut pages = pages?;
-        let (records, answer) = pages.next();
+        let (records, response) = pages.next();
         tokio::task::yield_now().await;
-        Some((records, answer.is_none().then_some(pages)))
+        Some((records, response.is_none().then_some(pages)))
     });
     let pages = pages.filter(|records| std::future::ready(!records.is_empty()));
     Ok(Snapshot {
-        facts,
+        header,
         keys_total,
         pages: pages.map(Ok).boxed(),
     })

@@ -6,47 +6,47 @@
 use meridian_etcd_api::EtcdError;
 use meridian_keyspace::{
     LeaseId, Revision,
-    txn::{Op, Txn, TxnAnswer},
+    txn::{Op, Txn, TxnResult},
 };
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 /// Where an answer goes.
-pub(super) type Answer<T> = oneshot::Sender<Result<T, EtcdError>>;
+pub(super) type Responder<T> = oneshot::Sender<Result<T, EtcdError>>;
 
 /// One task for the writer.
 pub(super) enum Job {
     /// One operation outside any transaction.
-    Single(Op, Answer<TxnDone>),
-    Txn(Txn, Answer<TxnDone>),
+    Single(Op, Responder<AppliedTxn>),
+    Txn(Txn, Responder<AppliedTxn>),
     Compact {
         revision: i64,
         physical: bool,
-        answer: Answer<Revision>,
+        response: Responder<Revision>,
     },
     Grant {
         id: LeaseId,
         ttl_secs: i64,
-        answer: Answer<Granted>,
+        response: Responder<Granted>,
     },
-    Revoke(LeaseId, Answer<Revision>),
+    Revoke(LeaseId, Responder<Revision>),
     /// Revokes those that are still there.
-    Expire(Vec<LeaseId>, Answer<Revision>),
+    Expire(Vec<LeaseId>, Responder<Revision>),
     Disk(DiskJob),
 }
 
 /// What needs the file to itself.
 pub(super) enum DiskJob {
-    Hash(Answer<(u32, Revision)>),
+    Hash(Responder<(u32, Revision)>),
     HashKv {
         revision: i64,
-        answer: Answer<KvHash>,
+        response: Responder<KvHash>,
     },
-    Defragment(Answer<()>),
+    Defragment(Responder<()>),
 }
 
 #[derive(Debug)]
-pub(super) struct TxnDone {
-    pub(super) answer: TxnAnswer,
+pub(super) struct AppliedTxn {
+    pub(super) response: TxnResult,
     /// The keyspace's revision after it.
     pub(super) revision: Revision,
 }

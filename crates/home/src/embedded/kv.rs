@@ -6,14 +6,14 @@
 use bytes::Bytes;
 use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
 use meridian_keyspace::{
-    RangeAnswer, Record,
+    RangeSummary, Record,
     shared::Step,
-    txn::{self, Op, OpAnswer},
+    txn::{self, Op, OpResult},
 };
 use prost::Message;
 
 use super::{
-    head::alone,
+    head::single_op,
     job::Job,
     node::{Node, TXN_OPS_MAX, check_size, decode, encode},
     refuse, wire,
@@ -23,22 +23,22 @@ use crate::CallError;
 pub(super) async fn range(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::RangeRequest = decode(message)?;
     Ok(encode(
-        &range_of(node, &request).await.map_err(refuse::with)?,
+        &read_range(node, &request).await.map_err(refuse::with)?,
     ))
 }
 
 /// A range read of what is published, in chunks.
-pub(super) async fn range_of(
+pub(super) async fn read_range(
     node: &Node,
     request: &pb::RangeRequest,
 ) -> Result<pb::RangeResponse, EtcdError> {
     let query = wire::range_query(request)?;
-    let mut scan = node.published.keyspace.scan(query).map_err(refuse::read)?;
+    let mut scan = node.committed.keyspace.scan(query).map_err(refuse::read)?;
     let mut kvs = Vec::new();
     loop {
         match scan.step(&mut |record| kvs.push(wire::key_value(record, request.keys_only))) {
             Step::More => tokio::task::yield_now().await,
-            Step::Done(RangeAnswer {
+            Step::Done(RangeSummary {
                 current,
                 count,
                 more,
@@ -56,11 +56,11 @@ pub(super) async fn range_of(
 
 pub(super) async fn put(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::PutRequest = decode(message)?;
-    let (answer, header) = one_op(node, wire::put_op(&request), request.encoded_len()).await?;
-    let OpAnswer::Put {
+    let (response, header) = execute_single(node, wire::put_op(&request), request.encoded_len()).await?;
+    let OpResult::Put {
         revision: _,
         previous,
-    } = answer
+    } = response
     else {
         unreachable!("a put is answered as a put")
     };
@@ -70,20 +70,20 @@ pub(super) async fn put(node: &Node, message: Bytes) -> Result<Bytes, CallError>
 
 pub(super) async fn delete_range(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::DeleteRangeRequest = decode(message)?;
-    Ok(encode(&delete_of(node, &request).await?))
+    Ok(encode(&delete(node, &request).await?))
 }
 
 /// A delete through the writer.
-pub(super) async fn delete_of(
+pub(super) async fn delete(
     node: &Node,
     request: &pb::DeleteRangeRequest,
 ) -> Result<pb::DeleteRangeResponse, CallError> {
-    let (answer, header) = one_op(node, wire::delete_op(request), request.encoded_len()).await?;
-    let OpAnswer::Delete {
+    let (response, header) = execute_single(node, wire::delete_op(request), request.encoded_len()).await?;
+    let OpResult::Delete {
         revision: _,
         deleted,
         previous,
-    } = answer
+    } = response
     else {
         unreachable!("a delete is answered as a delete")
     };
@@ -99,34 +99,34 @@ pub(super) async fn delete_of(
 }
 
 /// Does one operation outside any transaction.
-async fn one_op(
+async fn execute_single(
     node: &Node,
     op: Op,
     encoded: usize,
-) -> Result<(OpAnswer, Option<pb::ResponseHeader>), CallError> {
-    let mut txn = alone(op);
+) -> Result<(OpResult, Option<pb::ResponseHeader>), CallError> {
+    let mut txn = single_op(op);
     txn::check(&txn, TXN_OPS_MAX).map_err(|refused| refuse::with(refuse::check(refused)))?;
     check_size(encoded).map_err(refuse::with)?;
     let op = txn.success.pop().expect("`alone` put it there");
     let done = node
-        .submit(encoded, |answer| Job::Single(op, answer))
+        .submit(encoded, |response| Job::Single(op, response))
         .await?;
     let mut done = done.map_err(refuse::with)?;
-    let answer = done
-        .answer
-        .answers
+    let response = done
+        .response
+        .results
         .pop()
         .expect("one operation has one answer");
-    Ok((answer, node.header_at(done.revision)))
+    Ok((response, node.header_at(done.revision)))
 }
 
 pub(super) async fn txn(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::TxnRequest = decode(message)?;
-    Ok(encode(&txn_of(node, &request).await?))
+    Ok(encode(&execute_txn(node, &request).await?))
 }
 
 /// A transaction: from what is published if it only reads, else through the writer.
-pub(super) async fn txn_of(
+pub(super) async fn execute_txn(
     node: &Node,
     request: &pb::TxnRequest,
 ) -> Result<pb::TxnResponse, CallError> {
@@ -134,19 +134,19 @@ pub(super) async fn txn_of(
     txn::check(&txn, TXN_OPS_MAX).map_err(|refused| refuse::with(refuse::check(refused)))?;
     if txn.is_read_only() {
         let read = node
-            .published
+            .committed
             .keyspace
             .read(|keyspace| (keyspace.evaluate(&txn), keyspace.revision()));
-        let answer = read.0.map_err(|error| refuse::with(refuse::txn(error)))?;
-        return Ok(wire::txn_response(request, answer, node.header_at(read.1)));
+        let response = read.0.map_err(|error| refuse::with(refuse::txn(error)))?;
+        return Ok(wire::txn_response(request, response, node.header_at(read.1)));
     }
     let encoded = request.encoded_len();
     check_size(encoded).map_err(refuse::with)?;
-    let done = node.submit(encoded, |answer| Job::Txn(txn, answer)).await?;
+    let done = node.submit(encoded, |response| Job::Txn(txn, response)).await?;
     let done = done.map_err(refuse::with)?;
     Ok(wire::txn_response(
         request,
-        done.answer,
+        done.response,
         node.header_at(done.revision),
     ))
 }
@@ -154,10 +154,10 @@ pub(super) async fn txn_of(
 pub(super) async fn compact(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let pb::CompactionRequest { revision, physical } = decode(message)?;
     let done = node
-        .submit(1, |answer| Job::Compact {
+        .submit(1, |response| Job::Compact {
             revision,
             physical,
-            answer,
+            response,
         })
         .await?;
     let revision = done.map_err(refuse::with)?;
@@ -169,7 +169,7 @@ pub(super) async fn compact(node: &Node, message: Bytes) -> Result<Bytes, CallEr
 /// The live record of a key, as published.
 pub(super) fn get(node: &Node, key: &[u8]) -> Option<Record> {
     let mut found = None;
-    node.published
+    node.committed
         .keyspace
         .get_into(key, |record| found = record.cloned());
     found

@@ -24,7 +24,7 @@ pub(super) async fn grant(node: &Node, message: Bytes) -> Result<Bytes, CallErro
         id,
         ttl_secs,
         revision,
-    } = grant_of(node, LeaseId::new(request.id), request.ttl).await?;
+    } = grant_lease(node, LeaseId::new(request.id), request.ttl).await?;
     Ok(encode(&pb::LeaseGrantResponse {
         header: node.header_at(revision),
         id: id.get(),
@@ -34,16 +34,16 @@ pub(super) async fn grant(node: &Node, message: Bytes) -> Result<Bytes, CallErro
 }
 
 /// Grants a lease; id zero takes a free one.
-pub(super) async fn grant_of(
+pub(super) async fn grant_lease(
     node: &Node,
     id: LeaseId,
     ttl_secs: i64,
 ) -> Result<Granted, CallError> {
     let done = node
-        .submit(1, |answer| Job::Grant {
+        .submit(1, |response| Job::Grant {
             id,
             ttl_secs,
-            answer,
+            response,
         })
         .await?;
     done.map_err(refuse::with)
@@ -52,7 +52,7 @@ pub(super) async fn grant_of(
 pub(super) async fn revoke(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::LeaseRevokeRequest = decode(message)?;
     let id = LeaseId::new(request.id);
-    let done = node.submit(1, |answer| Job::Revoke(id, answer)).await?;
+    let done = node.submit(1, |response| Job::Revoke(id, response)).await?;
     let revision = done.map_err(refuse::with)?;
     Ok(encode(&pb::LeaseRevokeResponse {
         header: node.header_at(revision),
@@ -63,9 +63,9 @@ pub(super) fn time_to_live(node: &Node, message: Bytes) -> Result<Bytes, CallErr
     let request: pb::LeaseTimeToLiveRequest = decode(message)?;
     let id = LeaseId::new(request.id);
     let header = node.header();
-    let leases = node.published.leases.lock();
-    let (Some(left), Some(granted_ttl)) = (
-        leases.remaining(id, node.published.lease_clock()),
+    let leases = node.committed.leases.lock();
+    let (Some(remaining), Some(granted_ttl)) = (
+        leases.remaining(id, node.committed.lease_clock()),
         leases.granted(id),
     ) else {
         let missing = pb::LeaseTimeToLiveResponse {
@@ -81,7 +81,7 @@ pub(super) fn time_to_live(node: &Node, message: Bytes) -> Result<Bytes, CallErr
         .filter(|_| request.keys)
         .map(Bytes::copy_from_slice)
         .collect();
-    let ttl = i64::try_from(left.as_secs()).unwrap_or(i64::MAX);
+    let ttl = i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX);
     Ok(encode(&pb::LeaseTimeToLiveResponse {
         header,
         id: request.id,
@@ -93,7 +93,7 @@ pub(super) fn time_to_live(node: &Node, message: Bytes) -> Result<Bytes, CallErr
 
 pub(super) fn leases(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let pb::LeaseLeasesRequest {} = decode(message)?;
-    let leases = node.published.leases.lock();
+    let leases = node.committed.leases.lock();
     let leases = leases
         .ids()
         .map(|id| pb::LeaseStatus { id: id.get() })
@@ -121,6 +121,6 @@ pub(super) fn keep_alive(node: &Arc<Node>, call: StreamCall) -> Replies {
 
 /// Renews a lease; answers its TTL, or zero if it is not there (any more).
 pub(super) fn renew(node: &Node, id: LeaseId) -> i64 {
-    let now = node.published.lease_clock();
-    node.published.leases.lock().renew(id, now).unwrap_or(0)
+    let now = node.committed.lease_clock();
+    node.committed.leases.lock().renew(id, now).unwrap_or(0)
 }

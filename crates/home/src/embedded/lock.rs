@@ -21,14 +21,14 @@ pub(super) async fn lock(node: &Arc<Node>, message: Bytes) -> Result<Bytes, Call
     let candidate = Candidate::enter(node, &request.name, lease, Bytes::new()).await?;
     let mut revision = candidate.entered;
     if candidate.wait_turn().await? {
-        revision = node.published.keyspace.revision();
+        revision = node.committed.keyspace.revision();
         if kv::get(node, &candidate.key).is_none() {
-            candidate.stay();
+            candidate.keep();
             return Err(queue::session_expired());
         }
     }
     let key = candidate.key.clone();
-    candidate.stay();
+    candidate.keep();
     Ok(encode(&v3lockpb::LockResponse {
         header: node.header_at(revision),
         key,
@@ -41,7 +41,7 @@ pub(super) async fn unlock(node: &Node, message: Bytes) -> Result<Bytes, CallErr
         key: request.key,
         ..Default::default()
     };
-    let deleted = kv::delete_of(node, &delete)
+    let deleted = kv::delete(node, &delete)
         .await
         .map_err(refuse::hide_code)?;
     Ok(encode(&v3lockpb::UnlockResponse {

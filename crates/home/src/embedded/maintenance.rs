@@ -23,21 +23,21 @@ const STORAGE_VERSION: &str = "3.6.0";
 
 pub(super) fn status(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let pb::StatusRequest {} = decode(message)?;
-    let published = &node.published;
-    let index = published.index.load(Ordering::Acquire);
+    let committed = &node.committed;
+    let index = committed.index.load(Ordering::Acquire);
     let bytes = |counter: &std::sync::atomic::AtomicU64| {
         i64::try_from(counter.load(Ordering::Relaxed)).unwrap_or(i64::MAX)
     };
     Ok(encode(&pb::StatusResponse {
         header: node.header(),
         version: COMPATIBLE_VERSION.to_owned(),
-        db_size: bytes(&published.file_bytes),
-        leader: published.identity.member_id,
+        db_size: bytes(&committed.file_bytes),
+        leader: committed.identity.member_id,
         raft_index: index,
-        raft_term: published.identity.raft_term,
+        raft_term: committed.identity.raft_term,
         raft_applied_index: index,
         errors: Vec::new(),
-        db_size_in_use: bytes(&published.stored_bytes),
+        db_size_in_use: bytes(&committed.stored_bytes),
         is_learner: false,
         storage_version: STORAGE_VERSION.to_owned(),
         // There is no quota here; zero says so.
@@ -66,7 +66,7 @@ pub(super) fn alarm(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
 pub(super) async fn defragment(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let pb::DefragmentRequest {} = decode(message)?;
     let done = node
-        .submit(1, |answer| Job::Disk(DiskJob::Defragment(answer)))
+        .submit(1, |response| Job::Disk(DiskJob::Defragment(response)))
         .await?;
     done.map_err(refuse::with)?;
     // etcd gives it no header.
@@ -76,7 +76,7 @@ pub(super) async fn defragment(node: &Node, message: Bytes) -> Result<Bytes, Cal
 pub(super) async fn hash(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let pb::HashRequest {} = decode(message)?;
     let done = node
-        .submit(1, |answer| Job::Disk(DiskJob::Hash(answer)))
+        .submit(1, |response| Job::Disk(DiskJob::Hash(response)))
         .await?;
     let (hash, revision) = done.map_err(refuse::with)?;
     Ok(encode(&pb::HashResponse {
@@ -87,7 +87,7 @@ pub(super) async fn hash(node: &Node, message: Bytes) -> Result<Bytes, CallError
 
 pub(super) async fn hash_kv(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let pb::HashKvRequest { revision } = decode(message)?;
-    let job = |answer| Job::Disk(DiskJob::HashKv { revision, answer });
+    let job = |response| Job::Disk(DiskJob::HashKv { revision, response });
     let KvHash {
         hash,
         compacted,
@@ -112,7 +112,7 @@ pub(super) fn snapshot(message: Bytes) -> Result<Replies, CallError> {
 /// To itself, leadership moves at once; there is nobody else.
 pub(super) fn move_leader(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::MoveLeaderRequest = decode(message)?;
-    if request.target_id != node.published.identity.member_id {
+    if request.target_id != node.committed.identity.member_id {
         return Err(refuse::with(EtcdError::BAD_LEADER_TRANSFEREE));
     }
     Ok(encode(&pb::MoveLeaderResponse { header: None }))

@@ -14,11 +14,11 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tonic::Code;
 
 use super::{
-    job::{Answer, Job, Queued},
-    published::Published,
+    job::{Responder, Job, Queued},
+    published::CommittedState,
     refuse,
 };
-use crate::{CallError, Fate};
+use crate::{CallError, Outcome};
 
 /// etcd's default for `--max-request-bytes`: what a proposal may have.
 pub(super) const REQUEST_BYTES_MAX: usize = 3 << 19;
@@ -41,7 +41,7 @@ pub(super) const QUEUE_BYTES: usize = 48 * REQUEST_BYTES_MAX;
 pub(super) struct Node {
     pub(super) name: String,
     pub(super) client_urls: Vec<String>,
-    pub(super) published: Arc<Published>,
+    pub(super) committed: Arc<CommittedState>,
     pub(super) tasks: TaskGroup,
     pub(super) jobs: mpsc::Sender<Queued>,
     pub(super) queue_bytes: Arc<Semaphore>,
@@ -53,16 +53,16 @@ impl Node {
     pub(super) async fn submit<T>(
         &self,
         bytes: usize,
-        job: impl FnOnce(Answer<T>) -> Job,
+        job: impl FnOnce(Responder<T>) -> Job,
     ) -> Result<Result<T, EtcdError>, CallError> {
-        let (answer, done) = oneshot::channel();
+        let (response, done) = oneshot::channel();
         let bytes = u32::try_from(bytes.clamp(1, QUEUE_BYTES)).expect("the bound is below 4 GiB");
         let permit = Arc::clone(&self.queue_bytes)
             .acquire_many_owned(bytes)
             .await;
         let permit = permit.expect("nobody closes the semaphore");
         let queued = Queued {
-            job: job(answer),
+            job: job(response),
             _bytes: permit,
         };
         if self.jobs.send(queued).await.is_err() {
@@ -70,23 +70,23 @@ impl Node {
             return Err(CallError::new(
                 stopped.code(),
                 stopped.message(),
-                Fate::NotSent,
+                Outcome::NotSent,
             ));
         }
         done.await.map_err(|_| refuse::stopped())
     }
 
     pub(super) fn header(&self) -> Option<pb::ResponseHeader> {
-        self.header_at(self.published.keyspace.revision())
+        self.header_at(self.committed.keyspace.revision())
     }
 
     pub(super) fn header_at(&self, revision: Revision) -> Option<pb::ResponseHeader> {
-        let facts = self.published.facts_at(revision);
+        let header = self.committed.header_at(revision);
         Some(pb::ResponseHeader {
-            cluster_id: facts.cluster_id,
-            member_id: facts.member_id,
-            revision: facts.revision.get(),
-            raft_term: facts.raft_term,
+            cluster_id: header.cluster_id,
+            member_id: header.member_id,
+            revision: header.revision.get(),
+            raft_term: header.raft_term,
         })
     }
 }
@@ -98,11 +98,11 @@ pub(super) fn decode<M: Message + Default>(message: Bytes) -> Result<M, CallErro
             "grpc: received message larger than max ({} vs. {MESSAGE_BYTES_MAX})",
             message.len()
         );
-        return Err(CallError::new(Code::ResourceExhausted, text, Fate::Refused));
+        return Err(CallError::new(Code::ResourceExhausted, text, Outcome::Rejected));
     }
     M::decode(message).map_err(|error| {
         let text = format!("grpc: error unmarshalling request: {error}");
-        CallError::new(Code::Internal, text, Fate::Refused)
+        CallError::new(Code::Internal, text, Outcome::Rejected)
     })
 }
 

@@ -14,9 +14,9 @@ use tokio::sync::Semaphore;
 use super::{
     OpenError,
     disk::{self, Disk, Identity, Recovered},
-    head::Head,
+    head::PendingState,
     node::{Node, QUEUE_BYTES},
-    published::{self, Published},
+    published::{self, CommittedState},
     writer,
 };
 
@@ -116,14 +116,14 @@ pub(super) fn start(
         keyspace,
         leases,
     } = opened;
-    let head = Head::new(head, leases.clone(), disk.compacted());
+    let head = PendingState::new(head, leases.clone(), disk.compacted());
     let keyspace = Arc::new(SharedKeyspace::new(keyspace));
-    let published = Arc::new(Published::new(identity, keyspace, leases, index));
-    let jobs = writer::start(head, disk, Arc::clone(&published), tasks);
+    let committed = Arc::new(CommittedState::new(identity, keyspace, leases, index));
+    let jobs = writer::start(head, disk, Arc::clone(&committed), tasks);
     Node {
         name,
         client_urls,
-        published,
+        committed,
         tasks: tasks.clone(),
         jobs,
         queue_bytes: Arc::new(Semaphore::new(QUEUE_BYTES)),

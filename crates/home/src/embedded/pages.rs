@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use meridian_keyspace::{
-    RangeAnswer, ReadError, Record, Revision, SharedKeyspace,
+    RangeSummary, ReadError, Record, Revision, SharedKeyspace,
     query::RangeQuery,
     shared::{Scan, Step},
 };
@@ -32,11 +32,11 @@ impl Pages {
     }
 
     /// The next page; it is the last one if it comes with the answer.
-    pub(super) fn next(&mut self) -> (Vec<Record>, Option<RangeAnswer>) {
+    pub(super) fn next(&mut self) -> (Vec<Record>, Option<RangeSummary>) {
         let mut records = Vec::new();
         match self.scan.step(&mut |record| records.push(record.clone())) {
             Step::More => (records, None),
-            Step::Done(answer) => (records, Some(answer)),
+            Step::Done(response) => (records, Some(response)),
         }
     }
 }

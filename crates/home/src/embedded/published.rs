@@ -17,10 +17,10 @@ use meridian_runtime::Level;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use super::disk::{Identity, Step};
-use crate::Facts;
+use super::disk::{Identity, Mutation};
+use crate::ResponseHeader;
 
-pub(super) struct Published {
+pub(super) struct CommittedState {
     pub(super) identity: Identity,
     pub(super) keyspace: Arc<SharedKeyspace>,
     pub(super) leases: Mutex<Leases>,
@@ -38,7 +38,7 @@ pub(super) struct Published {
     pub(super) commits: AtomicU64,
 }
 
-impl Published {
+impl CommittedState {
     /// What was recovered; leases have their full TTL from now on.
     pub(super) fn new(
         identity: Identity,
@@ -71,20 +71,20 @@ impl Published {
     pub(super) fn instant_of(&self, at: Duration) -> Instant {
         self.started
             .checked_add(at)
-            .unwrap_or_else(|| self.started + FAR)
+            .unwrap_or_else(|| self.started + LONG_TIMEOUT)
     }
 
-    pub(super) fn facts(&self) -> Facts {
-        self.facts_at(self.keyspace.revision())
+    pub(super) fn header(&self) -> ResponseHeader {
+        self.header_at(self.keyspace.revision())
     }
 
-    pub(super) fn facts_at(&self, revision: Revision) -> Facts {
+    pub(super) fn header_at(&self, revision: Revision) -> ResponseHeader {
         let Identity {
             cluster_id,
             member_id,
             raft_term,
         } = self.identity;
-        Facts {
+        ResponseHeader {
             cluster_id,
             member_id,
             raft_term,
@@ -93,25 +93,25 @@ impl Published {
     }
 
     /// Lets readers see steps that are now durable.
-    pub(super) fn publish(&self, steps: &[Step], index: u64) {
-        for step in steps {
-            match step {
-                Step::Commit(change) => {
+    pub(super) fn publish(&self, mutations: &[Mutation], index: u64) {
+        for mutation in mutations {
+            match mutation {
+                Mutation::Commit(change) => {
                     self.keyspace
                         .apply(commit_of(change))
                         .expect("the writer publishes revisions in order");
-                    follow_change(&mut self.leases.lock(), change);
+                    update_attachments(&mut self.leases.lock(), change);
                 }
-                Step::Grant { id, ttl_secs } => {
+                Mutation::Grant { id, ttl_secs } => {
                     let now = self.lease_clock();
                     let granted = self.leases.lock().grant(*id, *ttl_secs, now);
                     granted.expect("the writer grants free ids only");
                     self.lease_granted.notify_one();
                 }
-                Step::Revoke(id) => {
+                Mutation::Revoke(id) => {
                     self.leases.lock().revoke(*id);
                 }
-                Step::Compact(revision) => self.keyspace.compact(Revision::new(*revision)),
+                Mutation::Compact(revision) => self.keyspace.compact(Revision::new(*revision)),
             }
         }
         self.index.store(index, Ordering::Release);
@@ -121,10 +121,10 @@ impl Published {
     }
 
     /// Waits until the published revision is at or above `mark`, however long it takes.
-    pub(super) async fn wait_for(&self, mark: Revision) {
+    pub(super) async fn wait_for(&self, revision: Revision) {
         while self
             .reached
-            .reached(mark.get(), Instant::now() + FAR)
+            .reached(revision.get(), Instant::now() + LONG_TIMEOUT)
             .await
             .is_err()
         {}
@@ -132,10 +132,10 @@ impl Published {
 }
 
 /// A deadline that only bounds one wait of a loop.
-const FAR: Duration = Duration::from_secs(3600);
+const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Attaches and detaches keys as the change says.
-pub(super) fn follow_change(leases: &mut Leases, change: &Change) {
+pub(super) fn update_attachments(leases: &mut Leases, change: &Change) {
     for event in &change.events {
         let fields = event.record.fields();
         if fields.lease.is_none() {

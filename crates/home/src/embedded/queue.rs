@@ -11,14 +11,14 @@ use meridian_keyspace::{
     KeyRange, LeaseId, RangeQuery, Record, Revision, SortOrder, SortTarget,
     shared::Step,
     txn::{
-        Compare, CompareResult, CompareTarget, DeleteOp, Op, OpAnswer, PutOp, RangeOp, Txn, check,
+        Compare, CompareResult, CompareTarget, DeleteOp, Op, OpResult, PutOp, RangeOp, Txn, check,
     },
 };
 
 use tokio::sync::oneshot;
 
 use super::{
-    job::{Job, TxnDone},
+    job::{Job, AppliedTxn},
     lease,
     node::{Node, TXN_OPS_MAX, check_size},
     refuse,
@@ -31,7 +31,7 @@ const SESSION_TTL_SECS: i64 = 60;
 /// The lease that a caller's keys hang on: its own, renewed now, or a new one.
 pub(super) async fn session(node: &Node, lease: i64) -> Result<LeaseId, CallError> {
     if lease == 0 {
-        let granted = lease::grant_of(node, LeaseId::NONE, SESSION_TTL_SECS).await;
+        let granted = lease::grant_lease(node, LeaseId::NONE, SESSION_TTL_SECS).await;
         return granted.map(|granted| granted.id).map_err(refuse::hide_code);
     }
     let lease = LeaseId::new(lease);
@@ -47,7 +47,7 @@ pub(super) fn prefix(name: &[u8]) -> KeyRange {
     KeyRange::from_wire(&start, &end)
 }
 
-/// A candidate that stands in the queue. Dropped before [`Candidate::stay`], it is withdrawn.
+/// A candidate that stands in the queue. Dropped before [`Candidate::keep`], it is withdrawn.
 pub(super) struct Candidate {
     node: Arc<Node>,
     prefix: KeyRange,
@@ -58,8 +58,8 @@ pub(super) struct Candidate {
     /// The revision of the answer with which it entered.
     pub(super) entered: Revision,
     /// The record that stood there already, if the lease had a candidate.
-    pub(super) found: Option<Record>,
-    stays: bool,
+    pub(super) existing: Option<Record>,
+    is_kept: bool,
 }
 
 impl Candidate {
@@ -99,12 +99,12 @@ impl Candidate {
             failure: vec![Op::Range(RangeOp::of(KeyRange::from_wire(&key, &[])))],
         };
         let mut done = run(&node, txn).await?;
-        let found = match done.answer.answers.pop() {
-            Some(OpAnswer::Range {
+        let found = match done.response.results.pop() {
+            Some(OpResult::Range {
                 mut records,
-                answer: _,
+                summary: _,
             }) => records.pop(),
-            Some(OpAnswer::Put { .. } | OpAnswer::Delete { .. } | OpAnswer::Txn(_)) | None => None,
+            Some(OpResult::Put { .. } | OpResult::Delete { .. } | OpResult::Txn(_)) | None => None,
         };
         let entered = done.revision;
         let created = found
@@ -117,8 +117,8 @@ impl Candidate {
             lease,
             created,
             entered,
-            found,
-            stays: false,
+            existing: found,
+            is_kept: false,
         })
     }
 
@@ -129,14 +129,14 @@ impl Candidate {
         let mut waited = false;
         while let Some(ahead) = self.last_created(before).await? {
             waited = true;
-            self.wait_gone(ahead.key(), before).await;
+            self.wait_for_deletion(ahead.key(), before).await;
         }
         Ok(waited)
     }
 
     /// Leaves the candidate in the queue.
-    pub(super) fn stay(mut self) {
-        self.stays = true;
+    pub(super) fn keep(mut self) {
+        self.is_kept = true;
     }
 
     /// The candidate created last, at or before `until`.
@@ -149,21 +149,21 @@ impl Candidate {
         first(&self.node, query).await
     }
 
-    async fn wait_gone(&self, key: &[u8], until: Revision) {
+    async fn wait_for_deletion(&self, key: &[u8], until: Revision) {
         loop {
-            let seen = self.node.published.keyspace.revision();
+            let observed = self.node.committed.keyspace.revision();
             let current = super::kv::get(&self.node, key);
             if current.is_none_or(|record| record.fields().create_revision > until) {
                 return;
             }
-            self.node.published.wait_for(seen.next()).await;
+            self.node.committed.wait_for(observed.next()).await;
         }
     }
 }
 
 impl Drop for Candidate {
     fn drop(&mut self) {
-        if self.stays {
+        if self.is_kept {
             return;
         }
         let (node, key, created) = (Arc::clone(&self.node), self.key.clone(), self.created);
@@ -184,7 +184,7 @@ pub(super) async fn holder(node: &Node, prefix: &KeyRange) -> Result<Option<Reco
 }
 
 async fn first(node: &Node, query: RangeQuery<'_>) -> Result<Option<Record>, CallError> {
-    let scan = node.published.keyspace.scan(query);
+    let scan = node.committed.keyspace.scan(query);
     let mut scan = scan.map_err(|error| refuse::without_code(refuse::read(error)))?;
     let mut found = None;
     while scan.step(&mut |record| found = Some(record.clone())) == Step::More {
@@ -207,7 +207,7 @@ pub(super) async fn put_if_created_at(
     };
     run(node, txn)
         .await
-        .map(|done| (done.answer.succeeded, done.revision))
+        .map(|done| (done.response.succeeded, done.revision))
 }
 
 /// Deletes the key if it is still the one created at `created`.
@@ -231,11 +231,11 @@ pub(super) async fn delete_if_created_at(
 
 /// Runs a transaction through the writer; etcd's errors come without their code, as these services
 /// pass them on.
-async fn run(node: &Node, txn: Txn) -> Result<TxnDone, CallError> {
+async fn run(node: &Node, txn: Txn) -> Result<AppliedTxn, CallError> {
     check(&txn, TXN_OPS_MAX).map_err(|refused| refuse::without_code(refuse::check(refused)))?;
     let bytes = txn.success.iter().map(payload).sum();
     check_size(bytes).map_err(refuse::without_code)?;
-    node.submit(bytes, |answer| Job::Txn(txn, answer))
+    node.submit(bytes, |response| Job::Txn(txn, response))
         .await?
         .map_err(refuse::without_code)
 }
@@ -243,7 +243,7 @@ async fn run(node: &Node, txn: Txn) -> Result<TxnDone, CallError> {
 fn payload(op: &Op) -> usize {
     match op {
         Op::Put(put) => put.key.len() + put.value.len(),
-        Op::Range(_) | Op::Delete(_) | Op::Txn(_) | Op::Refused(_) => 1,
+        Op::Range(_) | Op::Delete(_) | Op::Txn(_) | Op::Invalid(_) => 1,
     }
 }
 

@@ -16,18 +16,18 @@ use super::{
     node::{Node, decode, encode},
     refuse, wire,
 };
-use crate::{CallError, Fate, Replies};
+use crate::{CallError, Outcome, Replies};
 
 pub(super) fn open(node: &Arc<Node>, message: Bytes) -> Result<Replies, CallError> {
     let mut request: pb::RangeRequest = decode(message)?;
     let query = wire::range_query(&request).map_err(refuse::with)?;
-    if !query.is_natural() {
+    if !query.is_plain_scan() {
         let text = "range stream does not support custom sort orders or revision filters; \
                     use Range";
-        return Err(CallError::new(Code::Unimplemented, text, Fate::Refused));
+        return Err(CallError::new(Code::Unimplemented, text, Outcome::Rejected));
     }
     let scan = node
-        .published
+        .committed
         .keyspace
         .scan(query)
         .map_err(refuse::read)
@@ -101,7 +101,7 @@ impl Chunks {
         query.revision = Some(self.at);
         let mut scan = self
             .node
-            .published
+            .committed
             .keyspace
             .scan(query)
             .map_err(refuse::read)?;
@@ -121,14 +121,14 @@ impl Chunks {
         query.count_only = true;
         let mut scan = self
             .node
-            .published
+            .committed
             .keyspace
             .scan(query)
             .map_err(refuse::read)?;
         loop {
             match scan.step(&mut |_| {}) {
                 Step::More => tokio::task::yield_now().await,
-                Step::Done(answer) => return Ok(answer.count),
+                Step::Done(response) => return Ok(response.count),
             }
         }
     }

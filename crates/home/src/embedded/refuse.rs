@@ -6,15 +6,15 @@
 use meridian_etcd_api::EtcdError;
 use meridian_keyspace::{
     ReadError,
-    txn::{TxnError, TxnRefused},
+    txn::{TxnError, InvalidTxn},
 };
 use tonic::Code;
 
-use crate::{CallError, Fate};
+use crate::{CallError, Outcome};
 
 /// etcd's own error as a call's outcome.
 pub(super) fn with(error: EtcdError) -> CallError {
-    CallError::new(error.code(), error.message(), Fate::Refused)
+    CallError::new(error.code(), error.message(), Outcome::Rejected)
 }
 
 /// An etcd error as the Lock and Election services pass it on: the text, and no code.
@@ -24,15 +24,15 @@ pub(super) fn without_code(error: EtcdError) -> CallError {
 
 /// A refusal as those services pass it on; a fault on the way keeps its code.
 pub(super) fn hide_code(error: CallError) -> CallError {
-    match error.fate {
-        Fate::Refused => unknown(&error.message),
-        Fate::NotSent | Fate::Unknown => error,
+    match error.outcome {
+        Outcome::Rejected => unknown(&error.message),
+        Outcome::NotSent | Outcome::Unknown => error,
     }
 }
 
 /// A text that etcd answers without a code.
 pub(super) fn unknown(text: &str) -> CallError {
-    CallError::new(Code::Unknown, text, Fate::Refused)
+    CallError::new(Code::Unknown, text, Outcome::Rejected)
 }
 
 /// What this home cannot do.
@@ -41,38 +41,38 @@ pub(super) fn unsupported(what: &str) -> CallError {
         "meridian: {what}: the embedded home is one unreplicated node for development; \
          use an etcd cluster as the home for this"
     );
-    CallError::new(Code::Unimplemented, text, Fate::Refused)
+    CallError::new(Code::Unimplemented, text, Outcome::Rejected)
 }
 
 /// The writer ended before it answered.
 pub(super) fn stopped() -> CallError {
     let stopped = EtcdError::STOPPED;
-    CallError::new(stopped.code(), stopped.message(), Fate::Unknown)
+    CallError::new(stopped.code(), stopped.message(), Outcome::Unknown)
 }
 
 pub(super) fn read(error: ReadError) -> EtcdError {
     match error {
-        ReadError::Compacted { .. } | ReadError::Forgotten { .. } => EtcdError::COMPACTED,
+        ReadError::Compacted { .. } | ReadError::Evicted { .. } => EtcdError::COMPACTED,
         ReadError::Future { .. } => EtcdError::FUTURE_REVISION,
     }
 }
 
 pub(super) fn txn(error: TxnError) -> EtcdError {
     match error {
-        TxnError::Refused(refused) => check(refused),
+        TxnError::Invalid(refused) => check(refused),
         TxnError::Read(error) => read(error),
         TxnError::LeaseNotFound => EtcdError::LEASE_NOT_FOUND,
     }
 }
 
-pub(super) fn check(refused: TxnRefused) -> EtcdError {
+pub(super) fn check(refused: InvalidTxn) -> EtcdError {
     match refused {
-        TxnRefused::EmptyKey => EtcdError::EMPTY_KEY,
-        TxnRefused::TooManyOps => EtcdError::TOO_MANY_OPS,
-        TxnRefused::DuplicateKey => EtcdError::DUPLICATE_KEY,
-        TxnRefused::ValueProvided => EtcdError::VALUE_PROVIDED,
-        TxnRefused::LeaseProvided => EtcdError::LEASE_PROVIDED,
-        TxnRefused::KeyNotFound => EtcdError::KEY_NOT_FOUND,
-        TxnRefused::InvalidSort => EtcdError::INVALID_SORT_OPTION,
+        InvalidTxn::EmptyKey => EtcdError::EMPTY_KEY,
+        InvalidTxn::TooManyOps => EtcdError::TOO_MANY_OPS,
+        InvalidTxn::DuplicateKey => EtcdError::DUPLICATE_KEY,
+        InvalidTxn::ValueProvided => EtcdError::VALUE_PROVIDED,
+        InvalidTxn::LeaseProvided => EtcdError::LEASE_PROVIDED,
+        InvalidTxn::KeyNotFound => EtcdError::KEY_NOT_FOUND,
+        InvalidTxn::InvalidSort => EtcdError::INVALID_SORT_OPTION,
     }
 }

@@ -52,7 +52,7 @@ pub fn restore(from: &Path, to: &Path) -> Result<(), RestoreError> {
     fs::create_dir_all(to)
         .and_then(|()| fs::copy(&source, &part))
         .map_err(failed)?;
-    disk::forget_identity(&part).map_err(|source| RestoreError::Storage {
+    disk::clear_identity(&part).map_err(|source| RestoreError::Storage {
         path: part.clone(),
         source: Box::new(source),
     })?;

@@ -9,7 +9,7 @@ use tonic::Code;
 use super::{
     auth, cluster, election, kv, lease, lock, maintenance, node::Node, range_stream, watch,
 };
-use crate::{CallError, Fate, Method, Replies, StreamCall};
+use crate::{CallError, Outcome, Method, Replies, StreamCall};
 
 pub(super) async fn unary(
     node: &Arc<Node>,
@@ -65,7 +65,7 @@ pub(super) async fn unary(
         | Method::Watch
         | Method::LeaseKeepAlive
         | Method::MaintenanceSnapshot
-        | Method::ElectionObserve => Err(wrong_shape(method)),
+        | Method::ElectionObserve => Err(wrong_call_type(method)),
     }
 }
 
@@ -74,26 +74,26 @@ pub(super) async fn stream(node: &Arc<Node>, mut call: StreamCall) -> Result<Rep
     match method {
         Method::Watch => Ok(watch::open(node, call)),
         Method::LeaseKeepAlive => Ok(lease::keep_alive(node, call)),
-        Method::KvRangeStream => range_stream::open(node, only(&mut call).await?),
-        Method::MaintenanceSnapshot => maintenance::snapshot(only(&mut call).await?),
-        Method::ElectionObserve => election::observe(node, only(&mut call).await?),
-        _ => Err(wrong_shape(method)),
+        Method::KvRangeStream => range_stream::open(node, single_request(&mut call).await?),
+        Method::MaintenanceSnapshot => maintenance::snapshot(single_request(&mut call).await?),
+        Method::ElectionObserve => election::observe(node, single_request(&mut call).await?),
+        _ => Err(wrong_call_type(method)),
     }
 }
 
 /// The one request of a call that streams its answers only.
-async fn only(call: &mut StreamCall) -> Result<Bytes, CallError> {
+async fn single_request(call: &mut StreamCall) -> Result<Bytes, CallError> {
     call.requests.next().await.ok_or_else(|| {
         CallError::new(
             Code::Internal,
             "the call ended before its request",
-            Fate::Refused,
+            Outcome::Rejected,
         )
     })
 }
 
 /// A caller of ours mixed the two up.
-fn wrong_shape(method: Method) -> CallError {
+fn wrong_call_type(method: Method) -> CallError {
     let text = format!("{} was called in the wrong shape", method.path());
-    CallError::new(Code::Internal, text, Fate::Refused)
+    CallError::new(Code::Internal, text, Outcome::Rejected)
 }

@@ -18,10 +18,10 @@ use prost::Message;
 use tempfile::TempDir;
 
 use super::{EmbeddedConfig, EmbeddedHome};
-use crate::{Call, CallError, Fate, Home, Method, StreamCall};
+use crate::{Call, CallError, Outcome, Home, Method, StreamCall};
 
 /// What a step of a test may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A home in a directory that ends with it.
 struct Fixture {
@@ -45,7 +45,7 @@ impl Fixture {
     async fn restart(self) -> Self {
         let Self { home, tasks, dir } = self;
         drop(home);
-        assert!(tasks.stop(PATIENCE).await.is_clean());
+        assert!(tasks.stop(TIMEOUT).await.is_clean());
         Self::in_dir(dir)
     }
 
@@ -55,11 +55,11 @@ impl Fixture {
         request: impl Message,
     ) -> Result<A, CallError> {
         let call = Call::new(method, request.encode_to_vec().into());
-        let reply = tokio::time::timeout(PATIENCE, self.home.unary(call)).await;
+        let reply = tokio::time::timeout(TIMEOUT, self.home.unary(call)).await;
         Ok(A::decode(reply.expect("an answer in time")?.message).unwrap())
     }
 
-    async fn refused(&self, method: Method, request: impl Message, error: EtcdError) {
+    async fn assert_rejected(&self, method: Method, request: impl Message, error: EtcdError) {
         let refused = self
             .call::<pb::PutResponse>(method, request)
             .await
@@ -68,7 +68,7 @@ impl Fixture {
             (refused.code, refused.message.as_str()),
             (error.code(), error.message())
         );
-        assert_eq!(refused.fate, Fate::Refused);
+        assert_eq!(refused.outcome, Outcome::Rejected);
     }
 
     async fn put(&self, key: &str, value: &str) -> i64 {
@@ -154,7 +154,7 @@ impl Fixture {
     }
 
     fn revision(&self) -> i64 {
-        self.home.node.published.keyspace.revision().get()
+        self.home.node.committed.keyspace.revision().get()
     }
 }
 
@@ -206,6 +206,6 @@ fn put_op(key: &str, value: &str) -> pb::RequestOp {
 /// The next reply of a stream, in time.
 async fn next<A: Message + Default>(replies: &mut crate::Replies) -> A {
     use futures_util::StreamExt;
-    let reply = tokio::time::timeout(PATIENCE, replies.messages.next()).await;
+    let reply = tokio::time::timeout(TIMEOUT, replies.messages.next()).await;
     A::decode(reply.expect("a reply in time").expect("a reply").unwrap()).unwrap()
 }

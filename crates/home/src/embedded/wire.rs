@@ -10,9 +10,9 @@ use bytes::Bytes;
 use futures_core::Stream;
 use meridian_etcd_api::{EtcdError, etcdserverpb as pb, mvccpb};
 use meridian_keyspace::{
-    Event, KeyRange, KeySpan, LeaseId, RangeAnswer, RangeQuery, Record, Revision, RevisionFilter,
+    Event, KeyRange, KeySpan, LeaseId, RangeSummary, RangeQuery, Record, Revision, RevisionFilter,
     SortOrder, SortTarget,
-    txn::{DeleteOp, Op, OpAnswer, PutOp, RangeOp, Txn, TxnAnswer, TxnRefused},
+    txn::{DeleteOp, Op, OpResult, PutOp, RangeOp, Txn, TxnResult, InvalidTxn},
 };
 use pb::{request_op::Request, response_op::Response};
 use tonic::metadata::MetadataMap;
@@ -41,10 +41,10 @@ pub(super) fn range_query(request: &pb::RangeRequest) -> Result<RangeQuery<'_>, 
 fn range_op(request: &pb::RangeRequest) -> Op {
     let Some((sort_target, sort_order)) = sorting(request) else {
         let empty = request.key.is_empty();
-        return Op::Refused(if empty {
-            TxnRefused::EmptyKey
+        return Op::Invalid(if empty {
+            InvalidTxn::EmptyKey
         } else {
-            TxnRefused::InvalidSort
+            InvalidTxn::InvalidSort
         });
     };
     Op::Range(RangeOp {
@@ -121,7 +121,7 @@ fn op(op: &pb::RequestOp) -> Op {
         Some(Request::RequestPut(request)) => put_op(request),
         Some(Request::RequestDeleteRange(request)) => delete_op(request),
         Some(Request::RequestTxn(request)) => Op::Txn(txn(request)),
-        None => Op::Refused(TxnRefused::KeyNotFound),
+        None => Op::Invalid(InvalidTxn::KeyNotFound),
     }
 }
 
@@ -129,10 +129,10 @@ fn op(op: &pb::RequestOp) -> Op {
 /// revision, those of nested transactions nothing, as etcd's do.
 pub(super) fn txn_response(
     request: &pb::TxnRequest,
-    answer: TxnAnswer,
+    response: TxnResult,
     header: Option<pb::ResponseHeader>,
 ) -> pb::TxnResponse {
-    let TxnAnswer { succeeded, answers } = answer;
+    let TxnResult { succeeded, results: answers } = response;
     let ops = if succeeded {
         &request.success
     } else {
@@ -141,7 +141,7 @@ pub(super) fn txn_response(
     let responses = ops
         .iter()
         .zip(answers)
-        .map(|(op, answer)| response_op(op, answer))
+        .map(|(op, response)| response_op(op, response))
         .collect();
     pb::TxnResponse {
         header,
@@ -150,16 +150,16 @@ pub(super) fn txn_response(
     }
 }
 
-fn response_op(op: &pb::RequestOp, answer: OpAnswer) -> pb::ResponseOp {
+fn response_op(op: &pb::RequestOp, answer: OpResult) -> pb::ResponseOp {
     let response = match answer {
-        OpAnswer::Range { records, answer } => {
+        OpResult::Range { records, summary: answer } => {
             let keys_only =
                 matches!(&op.request, Some(Request::RequestRange(range)) if range.keys_only);
             let kvs = records
                 .iter()
                 .map(|record| key_value(record, keys_only))
                 .collect();
-            let RangeAnswer {
+            let RangeSummary {
                 current,
                 count,
                 more,
@@ -171,14 +171,14 @@ fn response_op(op: &pb::RequestOp, answer: OpAnswer) -> pb::ResponseOp {
                 count,
             })
         }
-        OpAnswer::Put { revision, previous } => {
+        OpResult::Put { revision, previous } => {
             let prev_kv = previous.map(|record| key_value(&record, false));
             Response::ResponsePut(pb::PutResponse {
                 header: bare(revision),
                 prev_kv,
             })
         }
-        OpAnswer::Delete {
+        OpResult::Delete {
             revision,
             deleted,
             previous,
@@ -194,7 +194,7 @@ fn response_op(op: &pb::RequestOp, answer: OpAnswer) -> pb::ResponseOp {
                 prev_kvs,
             })
         }
-        OpAnswer::Txn(answer) => {
+        OpResult::Txn(answer) => {
             let Some(Request::RequestTxn(request)) = &op.request else {
                 unreachable!("a transaction answers a transaction")
             };

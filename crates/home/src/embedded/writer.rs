@@ -13,12 +13,12 @@ use meridian_runtime::TaskGroup;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use self::batch::Batches;
+use self::batch::Writer;
 use super::{
     disk::Disk,
-    head::Head,
+    head::PendingState,
     job::{Job, Queued},
-    published::Published,
+    published::CommittedState,
 };
 
 /// Jobs that wait at most; their payload is bounded in bytes by the node.
@@ -29,21 +29,21 @@ const BATCH_JOBS: usize = 1024;
 
 /// Starts the writer.
 pub(super) fn start(
-    head: Head,
+    head: PendingState,
     disk: Disk,
-    published: Arc<Published>,
+    committed: Arc<CommittedState>,
     tasks: &TaskGroup,
 ) -> mpsc::Sender<Queued> {
     let (sender, jobs) = mpsc::channel(QUEUE_JOBS);
-    let batches = Batches::new(head, disk, published);
-    tasks.spawn_permanent("writer", run(batches, jobs, tasks.token()));
+    let writer = Writer::new(head, disk, committed);
+    tasks.spawn_permanent("writer", run(writer, jobs, tasks.token()));
     sender
 }
 
-async fn run(mut batches: Batches, mut jobs: mpsc::Receiver<Queued>, stop: CancellationToken) {
+async fn run(mut writer: Writer, mut jobs: mpsc::Receiver<Queued>, stop: CancellationToken) {
     loop {
         let mut batch = Vec::new();
-        if batches.has_background_work() {
+        if writer.has_background_work() {
             take_waiting(&mut jobs, &mut batch);
         } else {
             tokio::select! {
@@ -61,8 +61,8 @@ async fn run(mut batches: Batches, mut jobs: mpsc::Receiver<Queued>, stop: Cance
                 return;
             }
         }
-        match work_through(batches, batch).await {
-            Some(left) => batches = left,
+        match process_batch(writer, batch).await {
+            Some(returned) => writer = returned,
             None => return,
         }
     }
@@ -76,13 +76,13 @@ fn take_waiting(jobs: &mut mpsc::Receiver<Queued>, batch: &mut Vec<Queued>) {
 }
 
 /// Does one batch on a thread that may block. Nothing comes back if the disk failed.
-async fn work_through(mut batches: Batches, batch: Vec<Queued>) -> Option<Batches> {
+async fn process_batch(mut writer: Writer, batch: Vec<Queued>) -> Option<Writer> {
     let work = tokio::task::spawn_blocking(move || {
         let jobs: Vec<Job> = batch.into_iter().map(|queued| queued.job).collect();
-        batches.process(jobs).map(|()| batches)
+        writer.process(jobs).map(|()| writer)
     });
     match work.await {
-        Ok(Ok(batches)) => Some(batches),
+        Ok(Ok(writer)) => Some(writer),
         Ok(Err(error)) => {
             tracing::error!(%error, "the embedded home cannot write its file; stopping");
             None

@@ -44,7 +44,7 @@ fn with_number(
     };
     let known = within(message, &header, tag);
     let stated = match &known {
-        Some(place) => decode_varint(&mut message.get(place.clone())?).ok()?,
+        Some(index) => decode_varint(&mut message.get(index.clone())?).ok()?,
         None => 0,
     };
     let number = change(stated);
@@ -54,7 +54,7 @@ fn with_number(
     let mut out = BytesMut::with_capacity(message.len() + 4 * VARINT_BYTES_MAX);
     let mut new_header = BytesMut::with_capacity(header.len() + 2 * VARINT_BYTES_MAX);
     let (before, after) = match known {
-        Some(place) => (header.start..place.start, place.end..header.end),
+        Some(index) => (header.start..index.start, index.end..header.end),
         // A header without one: it goes first.
         None => (header.start..header.start, header.clone()),
     };
@@ -79,16 +79,16 @@ fn with_number(
 fn replace(
     out: &mut BytesMut,
     message: &[u8],
-    whole: Range<usize>,
+    complete: Range<usize>,
     old: &Range<usize>,
     new: &[u8],
 ) {
     // The length stands right before the field's bytes.
     let length_bytes = length_bytes_before(message, old);
-    out.put_slice(&message[whole.start..old.start - length_bytes]);
+    out.put_slice(&message[complete.start..old.start - length_bytes]);
     encode_varint(new.len() as u64, out);
     out.put_slice(new);
-    out.put_slice(&message[old.end..whole.end]);
+    out.put_slice(&message[old.end..complete.end]);
 }
 
 /// How many bytes the length in front of a field takes; it need not be the shortest form.
@@ -114,7 +114,7 @@ fn within(message: &[u8], part: &Range<usize>, tag: u64) -> Option<Range<usize>>
 }
 
 /// Where the value of the first field with this tag lies, without tag and length.
-pub(super) fn field(message: &[u8], wanted: u64) -> Option<Range<usize>> {
+pub(super) fn field(message: &[u8], requested: u64) -> Option<Range<usize>> {
     let mut rest = message;
     while !rest.is_empty() {
         let tag = decode_varint(&mut rest).ok()?;
@@ -132,7 +132,7 @@ pub(super) fn field(message: &[u8], wanted: u64) -> Option<Range<usize>> {
             5 => skip(message, &mut rest, 4)?,
             _ => return None,
         };
-        if tag == wanted {
+        if tag == requested {
             return Some(value);
         }
     }

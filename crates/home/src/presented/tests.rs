@@ -56,7 +56,7 @@ fn only_the_cluster_id_differs() {
 }
 
 #[test]
-fn an_answer_that_is_right_or_has_no_header_is_left_alone() {
+fn response_is_not_copied_if_nothing_changes() {
     assert_eq!(top(&bytes_of(&range(VIRTUAL)), VIRTUAL), None);
     let headless = RangeResponse {
         header: None,
@@ -64,15 +64,15 @@ fn an_answer_that_is_right_or_has_no_header_is_left_alone() {
     };
     assert_eq!(top(&bytes_of(&headless), VIRTUAL), None);
     assert_eq!(top(&Bytes::new(), VIRTUAL), None);
-    let (id, message) = (AtomicU64::new(OWN), bytes_of(&range(1)));
-    let passed = present(message.clone(), &id, 0, HeaderAt::Top);
+    let (id, message) = (AtomicU64::new(UNSET), bytes_of(&range(1)));
+    let passed = rewrite_response(message.clone(), &id, 0, HeaderAt::Top);
     assert_eq!(
         passed.as_ptr(),
         message.as_ptr(),
         "the same bytes, not a copy"
     );
     id.store(1, Ordering::Relaxed);
-    let passed = present(message.clone(), &id, 0, HeaderAt::Top);
+    let passed = rewrite_response(message.clone(), &id, 0, HeaderAt::Top);
     assert_eq!(
         passed.as_ptr(),
         message.as_ptr(),
@@ -81,7 +81,7 @@ fn an_answer_that_is_right_or_has_no_header_is_left_alone() {
 }
 
 #[test]
-fn a_range_stream_s_header_lies_one_deeper() {
+fn nested_range_stream_header_is_rewritten() {
     let wrapped = |id| RangeStreamResponse {
         range_response: Some(range(id)),
     };
@@ -96,20 +96,20 @@ fn legal_but_unusual_encodings_keep_their_other_bytes() {
     let before = [0xc2, 0x0c, 0x02, 0xaa, 0xbb];
     let header = [0x10, 0x09, 0x08, 0x05, 0x7d, 1, 2, 3, 4];
     let after = [0x12, 0x01, 0x61];
-    let whole = |header: &[u8], length: &[u8]| {
+    let complete = |header: &[u8], length: &[u8]| {
         let tag: &[u8] = &[0x0a];
         Bytes::from([&before, tag, length, header, &after].concat())
     };
-    let patched = top(&whole(&header, &[0x89, 0x00]), 300).unwrap();
+    let patched = top(&complete(&header, &[0x89, 0x00]), 300).unwrap();
     let expected = [0x10, 0x09, 0x08, 0xac, 0x02, 0x7d, 1, 2, 3, 4];
-    assert_eq!(patched, whole(&expected, &[0x0a]));
+    assert_eq!(patched, complete(&expected, &[0x0a]));
 }
 
 /// The id in the next watch answer.
 async fn watched(replies: &mut Replies) -> u64 {
-    let answer = replies.messages.next().await.unwrap().unwrap();
-    let answer = WatchResponse::decode(answer).unwrap();
-    answer.header.unwrap().cluster_id
+    let response = replies.messages.next().await.unwrap().unwrap();
+    let response = WatchResponse::decode(response).unwrap();
+    response.header.unwrap().cluster_id
 }
 
 #[tokio::test]
@@ -122,7 +122,7 @@ async fn calls_streams_and_read_indices_carry_the_id_from_when_it_is_set() {
         client_urls: Vec::new(),
     };
     let home = EmbeddedHome::open(config, &tasks).unwrap();
-    let home = Presented::new(home as Arc<dyn Home>);
+    let home = VirtualCluster::new(home as Arc<dyn Home>);
     let own = home.read_index().await.unwrap();
     let watch = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
@@ -147,14 +147,14 @@ async fn calls_streams_and_read_indices_carry_the_id_from_when_it_is_set() {
     let put = Call::new(Method::KvPut, bytes_of(&put));
     let reply = home.unary(put).await.unwrap();
     assert!(!reply.metadata.contains_key(EPOCH));
-    let answer = PutResponse::decode(reply.message).unwrap();
+    let response = PutResponse::decode(reply.message).unwrap();
     home.set_epoch(3);
-    assert_eq!(answer.header.unwrap().cluster_id, VIRTUAL);
+    assert_eq!(response.header.unwrap().cluster_id, VIRTUAL);
     assert_eq!(watched(&mut replies).await, VIRTUAL);
-    let seen = home.read_index().await.unwrap();
-    assert_eq!((seen.cluster_id, seen.member_id), (VIRTUAL, own.member_id));
+    let observed = home.read_index().await.unwrap();
+    assert_eq!((observed.cluster_id, observed.member_id), (VIRTUAL, own.member_id));
     let snapshot = home.snapshot().await.unwrap();
-    assert_eq!(snapshot.facts.cluster_id, VIRTUAL);
+    assert_eq!(snapshot.header.cluster_id, VIRTUAL);
     let read = RangeRequest {
         key: b"a".to_vec().into(),
         ..RangeRequest::default()
@@ -162,9 +162,9 @@ async fn calls_streams_and_read_indices_carry_the_id_from_when_it_is_set() {
     let read = Call::new(Method::KvRange, bytes_of(&read));
     let reply = home.unary(read).await.unwrap();
     assert_eq!(reply.metadata.get(EPOCH).unwrap(), "3");
-    let answer = RangeResponse::decode(reply.message).unwrap();
+    let response = RangeResponse::decode(reply.message).unwrap();
     assert_eq!(
-        (answer.header.unwrap().cluster_id, answer.count),
+        (response.header.unwrap().cluster_id, response.count),
         (VIRTUAL, 1)
     );
 }
@@ -180,11 +180,11 @@ proptest! {
     }
 
     #[test]
-    fn any_answer_reads_as_it_did_but_for_the_id(from in any::<u64>(), to in 1u64.., value in prop::collection::vec(any::<u8>(), 0..300)) {
-        let mut answer = range(from);
-        answer.kvs[0].value = value.into();
-        let patched = top(&bytes_of(&answer), to).unwrap_or_else(|| bytes_of(&answer));
-        answer.header = Some(header(to));
-        prop_assert_eq!(RangeResponse::decode(patched).unwrap(), answer);
+    fn rewrite_changes_only_the_id(from in any::<u64>(), to in 1u64.., value in prop::collection::vec(any::<u8>(), 0..300)) {
+        let mut response = range(from);
+        response.kvs[0].value = value.into();
+        let patched = top(&bytes_of(&response), to).unwrap_or_else(|| bytes_of(&response));
+        response.header = Some(header(to));
+        prop_assert_eq!(RangeResponse::decode(patched).unwrap(), response);
     }
 }

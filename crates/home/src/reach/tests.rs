@@ -30,28 +30,28 @@ fn txn(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> TxnRequest {
     }
 }
 
-fn reach(method: Method, message: &impl Message) -> Reach {
-    Reach::of(&Call::new(method, message.encode_to_vec().into()))
+fn reach(method: Method, message: &impl Message) -> CallClass {
+    CallClass::of(&Call::new(method, message.encode_to_vec().into()))
 }
 
 #[test]
 fn a_transaction_reads_if_all_of_it_does() {
     let nested = |txn| op(Request::RequestTxn(txn));
     let of = |success, failure| reach(Method::KvTxn, &txn(success, failure));
-    assert_eq!(of(vec![get()], vec![]), Reach::Reads);
-    assert_eq!(of(vec![], vec![]), Reach::Reads);
+    assert_eq!(of(vec![get()], vec![]), CallClass::Reads);
+    assert_eq!(of(vec![], vec![]), CallClass::Reads);
     assert_eq!(
         of(vec![nested(txn(vec![get()], vec![]))], vec![]),
-        Reach::Reads
+        CallClass::Reads
     );
-    assert_eq!(of(vec![get()], vec![put()]), Reach::Writes);
+    assert_eq!(of(vec![get()], vec![put()]), CallClass::Writes);
     assert_eq!(
         of(vec![nested(txn(vec![], vec![put()]))], vec![]),
-        Reach::Writes
+        CallClass::Writes
     );
-    assert_eq!(of(vec![RequestOp::default()], vec![]), Reach::Writes);
+    assert_eq!(of(vec![RequestOp::default()], vec![]), CallClass::Writes);
     let bytes = Bytes::from_static(b"\xff");
-    assert_eq!(Reach::of(&Call::new(Method::KvTxn, bytes)), Reach::Writes);
+    assert_eq!(CallClass::of(&Call::new(Method::KvTxn, bytes)), CallClass::Writes);
 }
 
 #[test]
@@ -60,20 +60,20 @@ fn locks_and_campaigns_wait_with_or_without_a_lease() {
         name: Bytes::from_static(b"l"),
         lease,
     };
-    assert_eq!(reach(Method::LockLock, &lock(7)), Reach::Waits);
-    assert_eq!(reach(Method::LockLock, &lock(0)), Reach::Waits);
+    assert_eq!(reach(Method::LockLock, &lock(7)), CallClass::Waits);
+    assert_eq!(reach(Method::LockLock, &lock(0)), CallClass::Waits);
     let campaign = v3electionpb::CampaignRequest {
         lease: 7,
         ..Default::default()
     };
-    assert_eq!(reach(Method::ElectionCampaign, &campaign), Reach::Waits);
+    assert_eq!(reach(Method::ElectionCampaign, &campaign), CallClass::Waits);
 }
 
 #[test]
 fn no_method_that_may_write_a_revision_counts_as_a_read() {
     for method in Method::ALL {
-        let reach = Reach::of_method(*method);
-        let reads = matches!(reach, Reach::Reads | Reach::Leases);
+        let reach = CallClass::of_method(*method);
+        let reads = matches!(reach, CallClass::Reads | CallClass::Leases);
         assert_eq!(reads, method.is_repeatable(), "{method:?}");
     }
     for method in [
@@ -82,6 +82,6 @@ fn no_method_that_may_write_a_revision_counts_as_a_read() {
         Method::LeaseRevoke,
         Method::KvCompact,
     ] {
-        assert_eq!(Reach::of_method(method), Reach::Writes);
+        assert_eq!(CallClass::of_method(method), CallClass::Writes);
     }
 }

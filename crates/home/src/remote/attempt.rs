@@ -17,12 +17,12 @@ use tonic::{
 use super::{
     channel::Client,
     codec::RawCodec,
-    fault::{self, Fault},
+    fault::{self, TransportError},
 };
 use crate::{CallError, Reply};
 
 /// What we call ourselves towards the home.
-const AGENT: &str = concat!("meridian/", env!("CARGO_PKG_VERSION"));
+const USER_AGENT: &str = concat!("meridian/", env!("CARGO_PKG_VERSION"));
 
 /// A call as it is sent.
 pub(super) struct Attempt {
@@ -35,7 +35,7 @@ pub(super) struct Attempt {
 }
 
 /// A failure, with the fault of the way if that was it.
-pub(super) type Failure = (CallError, Option<Fault>);
+pub(super) type Failure = (CallError, Option<TransportError>);
 
 /// Sends a unary call. Not cancel-safe: when dropped, its outcome is unknown.
 pub(super) async fn unary(client: &Client, attempt: Attempt) -> Result<Reply, Failure> {
@@ -75,7 +75,7 @@ fn request<T>(metadata: MetadataMap, message: T, timeout: Option<Duration>) -> R
     *request.metadata_mut() = metadata;
     request
         .metadata_mut()
-        .insert("user-agent", MetadataValue::from_static(AGENT));
+        .insert("user-agent", MetadataValue::from_static(USER_AGENT));
     if let Some(timeout) = timeout {
         request.set_timeout(timeout);
     }

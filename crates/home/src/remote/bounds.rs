@@ -17,7 +17,7 @@ pub(super) const LONG_CALL_TIMEOUT: Duration = Duration::from_secs(400);
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pauses between dials of one endpoint.
-pub(super) const DIAL_PAUSE: (Duration, Duration) =
+pub(super) const DIAL_BACKOFF: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(3));
 
 /// HTTP/2 pings on a connection with calls under way. etcd answers more than two pings within its
@@ -28,37 +28,37 @@ pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often each connection asks for the member's status, and how long the member has: Status
 /// touches neither disk nor Raft, so a healthy member answers within milliseconds. A member that
 /// hangs is noticed within the sum of both.
-pub(super) const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
-pub(super) const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Unanswered surveys in a row after which a connection is given up.
-pub(super) const SURVEYS_MISSED_MAX: u32 = 3;
+pub(super) const HEALTH_CHECK_FAILURES_MAX: u32 = 3;
 
 /// How long new calls avoid an endpoint that failed one: longer than a survey's interval and its
 /// answer, so that a member that stays without leader, or silent, stays avoided.
-pub(super) const ASIDE: Duration = Duration::from_secs(6);
+pub(super) const EJECTION_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// An endpoint that left an ordinary call unanswered for this long is set aside; less time says
 /// nothing. An etcd that is well answers in milliseconds, a busy one in tenths of a second.
-pub(super) const SILENCE: Duration = Duration::from_secs(1);
+pub(super) const SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A read index, over all endpoints, and at one of them: three members get their turn.
 pub(super) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(3);
-pub(super) const READ_INDEX_ATTEMPT: Duration = Duration::from_secs(1);
+pub(super) const READ_INDEX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A page of a snapshot: 16 MiB at 1 MB/s, and etcd's own limit on a request.
 pub(super) const PAGE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// For a member to take in what is passed on to it: it does so without asking another, and has a mebibyte to
 /// read.
-pub(super) const PASS_ON_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// For a connection to it, from beside it.
 pub(super) const PEER_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection to a peer port that was used longer ago is opened anew: etcd closes those on which nothing comes
 /// for 5 s.
-pub(super) const PEER_IDLE_MAX: Duration = Duration::from_secs(4);
+pub(super) const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long opening a watch may take, up to its created answer.
 pub(super) const WATCH_OPEN_TIMEOUT: Duration = Duration::from_secs(7);
@@ -67,12 +67,12 @@ pub(super) const WATCH_OPEN_TIMEOUT: Duration = Duration::from_secs(7);
 pub(super) const READ_ATTEMPTS_MAX: u32 = 4;
 
 /// Pauses between sendings of one call.
-pub(super) const RESEND_PAUSE: (Duration, Duration) =
+pub(super) const RETRY_BACKOFF: (Duration, Duration) =
     (Duration::from_millis(10), Duration::from_millis(250));
 
 /// How long an answer may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Patience {
+pub(super) enum TimeoutClass {
     /// As long as an ordinary call.
     Ordinary,
     /// As long as work on the whole store.
@@ -81,7 +81,7 @@ pub(super) enum Patience {
     Endless,
 }
 
-impl Patience {
+impl TimeoutClass {
     /// What a method's answer deserves. Most methods are ordinary, so only the others are named.
     pub(super) const fn of(method: Method) -> Self {
         match method {

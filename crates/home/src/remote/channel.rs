@@ -1,6 +1,6 @@
 //! One HTTP/2 connection as the service that tonic's client drives.
 //!
-//! Owns the step from hyper's errors to a [`Fault`], for a call's start and for its body, and the
+//! Owns the step from hyper's errors to a [`TransportError`], for a call's start and for its body, and the
 //! check that the answer is gRPC at all. Knows no endpoint and resends nothing.
 
 use std::{
@@ -16,7 +16,7 @@ use hyper::{body::Incoming, client::conn::http2::SendRequest};
 use tonic::client::Grpc;
 use tower_service::Service;
 
-use super::fault::Fault;
+use super::fault::TransportError;
 
 /// What every gRPC answer's content type begins with, whatever its message encoding.
 const GRPC: &[u8] = b"application/grpc";
@@ -52,10 +52,10 @@ impl Channel {
 
 impl Service<Request<tonic::body::Body>> for Channel {
     type Response = Response<ReplyBody>;
-    type Error = Fault;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Fault>> + Send>>;
+    type Error = TransportError;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, TransportError>> + Send>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Fault>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), TransportError>> {
         // hyper queues until the peer has room; the callers' admission bounds the queue.
         Poll::Ready(Ok(()))
     }
@@ -66,15 +66,15 @@ impl Service<Request<tonic::body::Body>> for Channel {
             match answer.await {
                 Ok(response) => accept(response),
                 Err(error) if error.message().is_some() => {
-                    Err(Fault::of_returned(&error.into_error()))
+                    Err(TransportError::of_returned(&error.into_error()))
                 }
-                Err(error) => Err(Fault::of_sent(&error.into_error())),
+                Err(error) => Err(TransportError::of_sent(&error.into_error())),
             }
         })
     }
 }
 
-fn accept(response: Response<Incoming>) -> Result<Response<ReplyBody>, Fault> {
+fn accept(response: Response<Incoming>) -> Result<Response<ReplyBody>, TransportError> {
     let is_grpc = response.status() == StatusCode::OK
         && response
             .headers()
@@ -83,27 +83,27 @@ fn accept(response: Response<Incoming>) -> Result<Response<ReplyBody>, Fault> {
     if is_grpc {
         Ok(response.map(ReplyBody))
     } else {
-        Err(Fault::NotGrpc(response.status()))
+        Err(TransportError::NotGrpc(response.status()))
     }
 }
 
-/// A reply's body, failing with a [`Fault`].
+/// A reply's body, failing with a [`TransportError`].
 pub(super) struct ReplyBody(Incoming);
 
 impl Body for ReplyBody {
     type Data = Bytes;
-    type Error = Fault;
+    type Error = TransportError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, TransportError>>> {
         let frame = ready!(Pin::new(&mut self.0).poll_frame(context));
         if let Some(Ok(frame)) = &frame {
             meridian_runtime::limits::note_upstream_bytes(frame.data_ref().map_or(0, Bytes::len));
         }
         // Part of the answer has arrived, so whatever fails now, the call was processed.
-        Poll::Ready(frame.map(|frame| frame.map_err(|e| Fault::Lost(e.to_string()))))
+        Poll::Ready(frame.map(|frame| frame.map_err(|e| TransportError::Lost(e.to_string()))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -70,7 +70,7 @@ pub(super) struct Dialed {
 }
 
 /// Plain, or over TLS.
-pub(super) type Opened = Either<TcpStream, TlsStream<TcpStream>>;
+pub(super) type Socket = Either<TcpStream, TlsStream<TcpStream>>;
 
 /// Moves a connection's calls until it ends; dropping it lets those under way finish.
 pub(super) type Driver = std::pin::Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>;
@@ -116,7 +116,7 @@ impl Dialer {
     }
 
     /// A connection on which nothing has been said but TLS's greetings.
-    pub(super) async fn open(&self) -> Result<Opened, DialError> {
+    pub(super) async fn open(&self) -> Result<Socket, DialError> {
         let tcp = TcpStream::connect((self.url.host(), self.url.port()))
             .await
             .map_err(DialError::Connect)?;

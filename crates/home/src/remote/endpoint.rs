@@ -24,11 +24,11 @@ pub(super) struct Endpoint {
     pub(super) dialer: Dialer,
     connections: Box<[Mutex<Option<Connection>>]>,
     next: AtomicUsize,
-    born: Instant,
+    created: Instant,
     /// Milliseconds after `born` until which new calls avoid it.
-    aside_until: AtomicU64,
+    ejected_until: AtomicU64,
     is_leader: AtomicBool,
-    seen: Mutex<Seen>,
+    state: Mutex<MemberState>,
 }
 
 /// A connection that can take calls.
@@ -40,7 +40,7 @@ pub(super) struct Connection {
 
 /// What was last seen of the member.
 #[derive(Default)]
-struct Seen {
+struct MemberState {
     version: Option<(String, Option<Version>)>,
     warning: Option<String>,
     last_error: Option<String>,
@@ -56,10 +56,10 @@ impl Endpoint {
             dialer,
             connections: (0..connections.max(1)).map(|_| Mutex::new(None)).collect(),
             next: AtomicUsize::new(0),
-            born: Instant::now(),
-            aside_until: AtomicU64::new(0),
+            created: Instant::now(),
+            ejected_until: AtomicU64::new(0),
             is_leader: AtomicBool::new(false),
-            seen: Mutex::new(Seen::default()),
+            state: Mutex::new(MemberState::default()),
         }
     }
 
@@ -86,35 +86,35 @@ impl Endpoint {
     }
 
     /// Offers a connection for calls, until the answer is dropped.
-    pub(super) fn offer(&self, place: usize, connection: Connection) -> Offer<'_> {
-        *self.connections[place].lock() = Some(connection);
-        Offer {
+    pub(super) fn register(&self, index: usize, connection: Connection) -> Registration<'_> {
+        *self.connections[index].lock() = Some(connection);
+        Registration {
             endpoint: self,
-            place,
+            index,
         }
     }
 
     /// Lets new calls avoid it for `time`.
-    pub(super) fn set_aside(&self, time: Duration, why: impl Into<String>) {
-        let until = self.born.elapsed() + time;
-        self.aside_until.fetch_max(millis(until), Ordering::Relaxed);
-        self.note_error(why);
+    pub(super) fn eject(&self, time: Duration, reason: impl Into<String>) {
+        let until = self.created.elapsed() + time;
+        self.ejected_until.fetch_max(millis(until), Ordering::Relaxed);
+        self.set_error(reason);
     }
 
     /// How long new calls still avoid it; zero if they do not.
-    pub(super) fn aside_for(&self) -> Duration {
-        let until = self.aside_until.load(Ordering::Relaxed);
-        Duration::from_millis(until.saturating_sub(millis(self.born.elapsed())))
+    pub(super) fn ejected_for(&self) -> Duration {
+        let until = self.ejected_until.load(Ordering::Relaxed);
+        Duration::from_millis(until.saturating_sub(millis(self.created.elapsed())))
     }
 
     /// Notes what was wrong.
-    pub(super) fn note_error(&self, what: impl Into<String>) {
-        self.seen.lock().last_error = Some(what.into());
+    pub(super) fn set_error(&self, error: impl Into<String>) {
+        self.state.lock().last_error = Some(error.into());
     }
 
     /// Stores the errors from the member's status response.
-    pub(super) fn note_alarms(&self, errors: &[String]) {
-        self.seen.lock().alarms = (!errors.is_empty()).then(|| errors.join("; ").trim().to_owned());
+    pub(super) fn set_alarms(&self, errors: &[String]) {
+        self.state.lock().alarms = (!errors.is_empty()).then(|| errors.join("; ").trim().to_owned());
     }
 
     /// Whether its member said last that it leads.
@@ -123,14 +123,14 @@ impl Endpoint {
     }
 
     /// Notes whether its member leads.
-    pub(super) fn note_leader(&self, leads: bool) {
+    pub(super) fn set_leader(&self, leads: bool) {
         self.is_leader.store(leads, Ordering::Relaxed);
     }
 
     /// Notes the version that the member told; warns of its faults when it is news.
-    pub(super) fn note_version(&self, text: &str) {
-        let mut seen = self.seen.lock();
-        if seen
+    pub(super) fn set_version(&self, text: &str) {
+        let mut state = self.state.lock();
+        if state
             .version
             .as_ref()
             .is_some_and(|(known, _)| known == text)
@@ -138,24 +138,24 @@ impl Endpoint {
             return;
         }
         let parsed: Option<Version> = text.parse().ok();
-        seen.warning = match parsed {
+        state.warning = match parsed {
             Some(version) => version::warning(version),
             None => Some(format!(
                 "tells {text:?} as its version, which is not one of etcd"
             )),
         };
-        if let Some(warning) = &seen.warning {
+        if let Some(warning) = &state.warning {
             tracing::warn!(endpoint = %self.url, "{warning}");
         } else {
             tracing::info!(endpoint = %self.url, version = text, "etcd version");
         }
-        seen.version = Some((text.to_owned(), parsed));
+        state.version = Some((text.to_owned(), parsed));
     }
 
     /// The version that the member told last, if it is one.
     pub(super) fn version(&self) -> Option<(Version, String)> {
-        let seen = self.seen.lock();
-        seen.version
+        let state = self.state.lock();
+        state.version
             .as_ref()
             .and_then(|(text, parsed)| parsed.map(|v| (v, text.clone())))
     }
@@ -163,30 +163,30 @@ impl Endpoint {
     /// For `status`.
     pub(super) fn status(&self) -> EndpointStatus {
         let connected = self.connections.iter().any(|c| c.lock().is_some());
-        let usable = connected && self.aside_for().is_zero();
-        let seen = self.seen.lock();
+        let usable = connected && self.ejected_for().is_zero();
+        let state = self.state.lock();
         EndpointStatus {
             url: self.url.to_string(),
-            version: seen.version.as_ref().map(|(text, _)| text.clone()),
-            healthy: usable && seen.alarms.is_none(),
+            version: state.version.as_ref().map(|(text, _)| text.clone()),
+            healthy: usable && state.alarms.is_none(),
             last_error: match usable {
-                true => seen.alarms.clone(),
-                false => seen.last_error.clone(),
+                true => state.alarms.clone(),
+                false => state.last_error.clone(),
             },
-            warning: seen.warning.clone(),
+            warning: state.warning.clone(),
         }
     }
 }
 
 /// Keeps a connection on offer.
-pub(super) struct Offer<'a> {
+pub(super) struct Registration<'a> {
     endpoint: &'a Endpoint,
-    place: usize,
+    index: usize,
 }
 
-impl Drop for Offer<'_> {
+impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        *self.endpoint.connections[self.place].lock() = None;
+        *self.endpoint.connections[self.index].lock() = None;
     }
 }
 

@@ -16,31 +16,31 @@ use tonic::{Code, metadata::MetadataMap};
 
 use super::{
     attempt::{self, Attempt, Failure},
-    bounds::{ASIDE, LONG_CALL_TIMEOUT, Patience, READ_ATTEMPTS_MAX, RESEND_PAUSE, SILENCE},
+    bounds::{EJECTION_TIMEOUT, LONG_CALL_TIMEOUT, TimeoutClass, READ_ATTEMPTS_MAX, RETRY_BACKOFF, SLOW_CALL_TIMEOUT},
     endpoint::Endpoint,
     fault, headers, metrics,
-    pool::{Chosen, Pool, Route},
+    pool::{Target, Pool, Route},
 };
-use crate::{Call, CallError, Fate, Reply};
+use crate::{Call, CallError, Outcome, Reply};
 
 /// When a call's waits end.
 #[derive(Clone, Copy)]
-struct Limits {
+struct Deadlines {
     /// The client's own deadline.
     client: Option<Instant>,
     /// A connection must be there by then.
     connect_by: Instant,
     /// The answer must be there by then; none for calls that wait for another client.
-    answer_by: Option<Instant>,
+    respond_by: Option<Instant>,
 }
 
-impl Limits {
+impl Deadlines {
     fn of(call: &Call, call_timeout: Duration) -> Self {
         let now = Instant::now();
-        let ours = match Patience::of(call.method) {
-            Patience::Ordinary => Some(now + call_timeout),
-            Patience::Long => Some(now + LONG_CALL_TIMEOUT.max(call_timeout)),
-            Patience::Endless => None,
+        let default = match TimeoutClass::of(call.method) {
+            TimeoutClass::Ordinary => Some(now + call_timeout),
+            TimeoutClass::Long => Some(now + LONG_CALL_TIMEOUT.max(call_timeout)),
+            TimeoutClass::Endless => None,
         };
         let connect_by = now + call_timeout;
         Self {
@@ -48,23 +48,23 @@ impl Limits {
             connect_by: call
                 .deadline
                 .map_or(connect_by, |client| client.min(connect_by)),
-            answer_by: call.deadline.or(ours),
+            respond_by: call.deadline.or(default),
         }
     }
 
     /// What the client is told when no endpoint could be reached in time.
     fn unreachable(&self) -> CallError {
         match self.client {
-            Some(client) if client <= Instant::now() => fault::deadline_passed(Fate::NotSent),
+            Some(client) if client <= Instant::now() => fault::deadline_passed(Outcome::NotSent),
             Some(_) | None => fault::no_connection(),
         }
     }
 
     /// What the client is told when no answer came in time.
-    fn unanswered(&self) -> CallError {
+    fn timed_out(&self) -> CallError {
         match self.client {
-            Some(_) => fault::deadline_passed(Fate::Unknown),
-            None => fault::no_answer(),
+            Some(_) => fault::deadline_passed(Outcome::Unknown),
+            None => fault::timed_out(),
         }
     }
 }
@@ -78,7 +78,7 @@ pub(super) async fn unary(
     let method = call.method;
     let result = match method {
         Method::MaintenanceDefragment => Box::pin(defragment(pool, call, call_timeout)).await,
-        _ => carry(pool, call, call_timeout).await,
+        _ => send_with_retries(pool, call, call_timeout).await,
     };
     metrics::call_ended(method, &result);
     result
@@ -93,7 +93,7 @@ async fn defragment(pool: &Pool, call: Call, call_timeout: Duration) -> Result<R
                 "meridian: cannot defragment the home cluster: {} is unreachable. Restore it, or run the command against etcd directly",
                 endpoint.url()
             );
-            CallError::new(Code::FailedPrecondition, text, Fate::Refused)
+            CallError::new(Code::FailedPrecondition, text, Outcome::Rejected)
         })
     };
     let metadata = headers::forwarded(&call.metadata);
@@ -102,14 +102,14 @@ async fn defragment(pool: &Pool, call: Call, call_timeout: Duration) -> Result<R
         for other in pool.endpoints() {
             connected(other)?;
         }
-        let chosen = Chosen {
+        let target = Target {
             endpoint: Arc::clone(endpoint),
             connection: connected(endpoint)?,
         };
-        let limits = Limits::of(&call, call_timeout);
-        let attempt = prepare(call.method, &metadata, &call.message, &limits)?;
+        let deadlines = Deadlines::of(&call, call_timeout);
+        let attempt = prepare(call.method, &metadata, &call.message, &deadlines)?;
         last = Some(
-            send(&chosen, attempt, &limits)
+            send(&target, attempt, &deadlines)
                 .await
                 .map_err(|(error, _)| error)?,
         );
@@ -117,8 +117,8 @@ async fn defragment(pool: &Pool, call: Call, call_timeout: Duration) -> Result<R
     last.ok_or_else(fault::no_connection)
 }
 
-async fn carry(pool: &Pool, call: Call, call_timeout: Duration) -> Result<Reply, CallError> {
-    let limits = Limits::of(&call, call_timeout);
+async fn send_with_retries(pool: &Pool, call: Call, call_timeout: Duration) -> Result<Reply, CallError> {
+    let deadlines = Deadlines::of(&call, call_timeout);
     let Call {
         method,
         metadata,
@@ -126,35 +126,35 @@ async fn carry(pool: &Pool, call: Call, call_timeout: Duration) -> Result<Reply,
         deadline: _,
     } = call;
     let metadata = headers::forwarded(&metadata);
-    let mut backoff = Backoff::new(RESEND_PAUSE.0, RESEND_PAUSE.1);
+    let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
     let mut failed_at: Option<Arc<Endpoint>> = None;
-    let mut left = 0;
+    let mut sent = 0;
     loop {
-        let chosen = pool
-            .choose(route(method), failed_at.as_ref(), limits.connect_by)
+        let target = pool
+            .choose(route(method), failed_at.as_ref(), deadlines.connect_by)
             .await;
-        let Some(chosen) = chosen else {
-            return Err(limits.unreachable());
+        let Some(target) = target else {
+            return Err(deadlines.unreachable());
         };
-        let attempt = prepare(method, &metadata, &message, &limits)?;
-        let (error, _) = match send(&chosen, attempt, &limits).await {
+        let attempt = prepare(method, &metadata, &message, &deadlines)?;
+        let (error, _) = match send(&target, attempt, &deadlines).await {
             Ok(reply) => return Ok(reply),
             Err(failure) => failure,
         };
-        left += u32::from(error.fate != Fate::NotSent);
-        if !may_resend(method, &error, left) || !limits.leave_time() {
+        sent += u32::from(error.outcome != Outcome::NotSent);
+        if !may_retry(method, &error, sent) || !deadlines.has_time_left() {
             return Err(error);
         }
         metrics::resent(method);
-        failed_at = Some(chosen.endpoint);
+        failed_at = Some(target.endpoint);
         backoff.pause().await;
     }
 }
 
-impl Limits {
-    fn leave_time(&self) -> bool {
+impl Deadlines {
+    fn has_time_left(&self) -> bool {
         let now = Instant::now();
-        now < self.connect_by && self.answer_by.is_none_or(|by| now < by)
+        now < self.connect_by && self.respond_by.is_none_or(|deadline| now < deadline)
     }
 }
 
@@ -162,7 +162,7 @@ fn route(method: Method) -> Route {
     match method {
         // Only the leader can hand its office over.
         Method::MaintenanceMoveLeader => Route::Leader,
-        _ => Route::Turn,
+        _ => Route::RoundRobin,
     }
 }
 
@@ -170,13 +170,13 @@ fn prepare(
     method: Method,
     metadata: &MetadataMap,
     message: &bytes::Bytes,
-    limits: &Limits,
+    deadlines: &Deadlines,
 ) -> Result<Attempt, CallError> {
-    let timeout = limits
+    let timeout = deadlines
         .client
         .map(|at| at.saturating_duration_since(Instant::now()));
     if timeout.is_some_and(|timeout| timeout.is_zero()) {
-        return Err(fault::deadline_passed(Fate::NotSent));
+        return Err(fault::deadline_passed(Outcome::NotSent));
     }
     Ok(Attempt {
         method,
@@ -186,44 +186,44 @@ fn prepare(
     })
 }
 
-async fn send(chosen: &Chosen, attempt: Attempt, limits: &Limits) -> Result<Reply, Failure> {
-    let begun = Instant::now();
-    let is_ordinary = Patience::of(attempt.method) == Patience::Ordinary;
-    let answer = attempt::unary(&chosen.connection.client, attempt);
-    let outcome = match limits.answer_by {
-        None => answer.await,
-        Some(by) => match timeout_at(by.into(), answer).await {
+async fn send(target: &Target, attempt: Attempt, deadlines: &Deadlines) -> Result<Reply, Failure> {
+    let started = Instant::now();
+    let is_ordinary = TimeoutClass::of(attempt.method) == TimeoutClass::Ordinary;
+    let response = attempt::unary(&target.connection.client, attempt);
+    let outcome = match deadlines.respond_by {
+        None => response.await,
+        Some(deadline) => match timeout_at(deadline.into(), response).await {
             Ok(outcome) => outcome,
             Err(_) => {
-                if is_ordinary && begun.elapsed() >= SILENCE {
-                    chosen
+                if is_ordinary && started.elapsed() >= SLOW_CALL_TIMEOUT {
+                    target
                         .endpoint
-                        .set_aside(ASIDE, "a call was not answered in time");
+                        .eject(EJECTION_TIMEOUT, "a call was not answered in time");
                 }
-                return Err((limits.unanswered(), None));
+                return Err((deadlines.timed_out(), None));
             }
         },
     };
-    if let Err((error, fault)) = &outcome {
-        blame(&chosen.endpoint, error, fault.as_ref());
+    if let Err((error, transport_error)) = &outcome {
+        eject_if_unhealthy(&target.endpoint, error, transport_error.as_ref());
     }
     outcome
 }
 
 /// Sets an endpoint aside if a failure says that another would do better.
-pub(super) fn blame(endpoint: &Endpoint, error: &CallError, fault: Option<&fault::Fault>) {
-    match fault {
-        Some(fault) => endpoint.set_aside(RESEND_PAUSE.1, fault.to_string()),
-        None if fault::blames_member(error) => endpoint.set_aside(ASIDE, &*error.message),
+pub(super) fn eject_if_unhealthy(endpoint: &Endpoint, error: &CallError, transport_error: Option<&fault::TransportError>) {
+    match transport_error {
+        Some(transport_error) => endpoint.eject(RETRY_BACKOFF.1, transport_error.to_string()),
+        None if fault::is_member_unhealthy(error) => endpoint.eject(EJECTION_TIMEOUT, &*error.message),
         None => {}
     }
 }
 
-fn may_resend(method: Method, error: &CallError, left: u32) -> bool {
-    match error.fate {
-        Fate::NotSent => true,
-        Fate::Refused | Fate::Unknown => {
-            method.is_repeatable() && error.code == Code::Unavailable && left < READ_ATTEMPTS_MAX
+fn may_retry(method: Method, error: &CallError, sent: u32) -> bool {
+    match error.outcome {
+        Outcome::NotSent => true,
+        Outcome::Rejected | Outcome::Unknown => {
+            method.is_repeatable() && error.code == Code::Unavailable && sent < READ_ATTEMPTS_MAX
         }
     }
 }

@@ -1,6 +1,6 @@
 //! A call that the way to the home failed: what is known of it, and what its client is told.
 //!
-//! Owns the judgement on which the promise "never sent twice" rests. [`Fault::NotSent`] is said in
+//! Owns the judgement on which the promise "never sent twice" rests. [`TransportError::NotSent`] is said in
 //! three cases only: hyper gave the whole request back; the peer reset the stream with
 //! `REFUSED_STREAM`; the peer's GOAWAY left the stream out. In the last two the peer vouches that
 //! it did not process the call (RFC 9113, 8.7). h2 hands a stream the remote GOAWAY as its error
@@ -12,11 +12,11 @@ use http::StatusCode;
 use meridian_etcd_api::EtcdError;
 use tonic::{Code, Status};
 
-use crate::{CallError, Fate};
+use crate::{CallError, Outcome};
 
 /// The way to the home failed a call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Fault {
+pub(super) enum TransportError {
     /// The home has not seen, or vouches not to have processed, the call.
     #[error("not sent: {0}")]
     NotSent(String),
@@ -30,10 +30,10 @@ pub(super) enum Fault {
     NotGrpc(StatusCode),
 }
 
-impl Fault {
+impl TransportError {
     /// What an error of a call that left says.
     pub(super) fn of_sent(error: &hyper::Error) -> Self {
-        let text = chain(error);
+        let text = error_chain(error);
         let h2 = error
             .source()
             .and_then(|source| source.downcast_ref::<h2::Error>());
@@ -46,7 +46,7 @@ impl Fault {
 
     /// What an error of a call that hyper gave back says.
     pub(super) fn of_returned(error: &hyper::Error) -> Self {
-        Self::NotSent(chain(error))
+        Self::NotSent(error_chain(error))
     }
 
     /// What the client is told.
@@ -54,7 +54,7 @@ impl Fault {
         match self {
             Self::NotSent(_) => no_connection(),
             Self::Lost(_) => CallError::connection_lost(),
-            Self::NotGrpc(_) => CallError::new(Code::Unavailable, self.to_string(), Fate::Unknown),
+            Self::NotGrpc(_) => CallError::new(Code::Unavailable, self.to_string(), Outcome::Unknown),
         }
     }
 }
@@ -65,30 +65,30 @@ pub(super) fn no_connection() -> CallError {
 }
 
 /// The home did not answer in time, by our bound; etcd says the same by its own.
-pub(super) fn no_answer() -> CallError {
+pub(super) fn timed_out() -> CallError {
     unknown(EtcdError::TIMEOUT)
 }
 
 /// The client's deadline passed while the call was under way.
-pub(super) fn deadline_passed(fate: Fate) -> CallError {
-    CallError::deadline_passed(fate)
+pub(super) fn deadline_passed(outcome: Outcome) -> CallError {
+    CallError::deadline_exceeded(outcome)
 }
 
-/// A gRPC outcome as tonic reports it: the home's own answer unless a [`Fault`] caused it.
-pub(super) fn call_error(status: Status) -> (CallError, Option<Fault>) {
+/// A gRPC outcome as tonic reports it: the home's own answer unless a [`TransportError`] caused it.
+pub(super) fn call_error(status: Status) -> (CallError, Option<TransportError>) {
     match status
         .source()
-        .and_then(|source| source.downcast_ref::<Fault>())
+        .and_then(|source| source.downcast_ref::<TransportError>())
     {
-        Some(fault) => (fault.to_call_error(), Some(fault.clone())),
-        None => (CallError::refused(status), None),
+        Some(transport_error) => (transport_error.to_call_error(), Some(transport_error.clone())),
+        None => (CallError::rejected(status), None),
     }
 }
 
 /// Whether the home's refusal says that this member cannot serve now, though another may.
-pub(super) fn blames_member(error: &CallError) -> bool {
+pub(super) fn is_member_unhealthy(error: &CallError) -> bool {
     let known = EtcdError::from_message(&error.message);
-    error.fate == Fate::Refused
+    error.outcome == Outcome::Rejected
         && known.is_some_and(|known| {
             [
                 EtcdError::NO_LEADER,
@@ -106,7 +106,7 @@ pub(super) fn blames_member(error: &CallError) -> bool {
 }
 
 fn unknown(error: EtcdError) -> CallError {
-    CallError::new(error.code(), error.message(), Fate::Unknown)
+    CallError::new(error.code(), error.message(), Outcome::Unknown)
 }
 
 fn was_not_processed(error: &h2::Error) -> bool {
@@ -114,7 +114,7 @@ fn was_not_processed(error: &h2::Error) -> bool {
     error.is_remote() && (refused || error.is_go_away())
 }
 
-fn chain(error: &hyper::Error) -> String {
+fn error_chain(error: &hyper::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

@@ -19,7 +19,7 @@ use meridian_runtime::TaskGroup;
 use tonic::Code;
 
 use super::{
-    own::Own,
+    own::NodeClient,
     pool::Pool,
     probe::LOWEST_KEY,
     streams::Pace,
@@ -27,35 +27,35 @@ use super::{
     watch::{HomeWatch, Progress, is_too_large},
     wire::WatchBatch,
 };
-use crate::{CallError, Commits, EtcdError, Fate, FollowError, RangeChanges, RangeProgress};
-use ahead::{Ahead, SEGMENT};
-use drained::Drained;
+use crate::{CallError, Commits, EtcdError, Outcome, WatchError, RangeChanges, RangeProgress};
+use ahead::{CatchUp, SEGMENT_REVISIONS};
+use drained::BufferedWatch;
 
 /// How often the watch of a range asks how far it has come: its reader waits for that to hand
 /// itself over to a replica's history, so it is asked often, and not for long.
-const PROGRESS_PAUSE: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long history is read from a member without a leader before another member is tried.
-const LEADERLESS_WATCH: Duration = Duration::from_secs(5);
+const LEADERLESS_WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// So many revisions are read by one watch where some were too large for more.
-const PLAIN: i64 = 16 * SEGMENT;
+const SINGLE_WATCH_REVISIONS: i64 = 16 * SEGMENT_REVISIONS;
 
 /// Every commit from `from` on.
 pub(super) async fn follow(
-    own: &Own,
+    client: &NodeClient,
     tasks: &TaskGroup,
     from: Revision,
-) -> Result<Commits, FollowError> {
-    let mut follower = Follower {
-        own: own.clone(),
+) -> Result<Commits, WatchError> {
+    let mut follower = LogReader {
+        client: client.clone(),
         tasks: tasks.clone(),
         reader: Reader::None,
-        position: Position {
-            due: from,
+        sequencer: Sequencer {
+            expected: from,
             gaps: Gaps::Forbidden,
         },
-        plain_to: None,
+        single_watch_until: None,
     };
     follower.reader = follower.open().await?;
     Ok(stream::unfold(Some(follower), |follower| async {
@@ -69,13 +69,13 @@ pub(super) async fn follow(
 }
 
 /// Follows the whole keyspace.
-struct Follower {
-    own: Own,
+struct LogReader {
+    client: NodeClient,
     tasks: TaskGroup,
     reader: Reader,
-    position: Position,
+    sequencer: Sequencer,
     /// Up to here its revisions are read by one watch: some were found too large for more.
-    plain_to: Option<Revision>,
+    single_watch_until: Option<Revision>,
 }
 
 /// Where its commits come from.
@@ -83,17 +83,17 @@ enum Reader {
     /// Nowhere: a watch is to be opened.
     None,
     /// The home is far ahead.
-    Ahead(Box<Ahead>),
+    Parallel(Box<CatchUp>),
     /// One watch.
-    Plain(Drained),
+    Single(BufferedWatch),
 }
 
-impl Follower {
+impl LogReader {
     /// The next commits; never none.
-    async fn next(&mut self) -> Result<Vec<Commit>, FollowError> {
+    async fn next(&mut self) -> Result<Vec<Commit>, WatchError> {
         loop {
-            let due = self.position.due;
-            if self.plain_to.take_if(|to| due >= *to).is_some() {
+            let expected = self.sequencer.expected;
+            if self.single_watch_until.take_if(|to| expected >= *to).is_some() {
                 self.reader = Reader::None;
             }
             let commits = match &mut self.reader {
@@ -101,27 +101,27 @@ impl Follower {
                     self.reader = self.open().await?;
                     continue;
                 }
-                Reader::Ahead(ahead) => match ahead.next().await {
+                Reader::Parallel(ahead) => match ahead.next().await {
                     Some(Ok(commits)) => {
-                        self.position.due = after(&commits).unwrap_or(due);
+                        self.sequencer.expected = after(&commits).unwrap_or(expected);
                         commits
                     }
                     Some(Err(error)) if is_too_large(&error) => {
-                        self.plain_to = Some(Revision::new(due.get() + PLAIN));
+                        self.single_watch_until = Some(Revision::new(expected.get() + SINGLE_WATCH_REVISIONS));
                         self.reader = Reader::None;
                         continue;
                     }
                     // A plain watch says what is wrong, if it is still so.
                     Some(Err(_)) | None => {
                         let watch = self.watch().await?;
-                        self.reader = Reader::Plain(Drained::begin(watch, &self.tasks));
+                        self.reader = Reader::Single(BufferedWatch::start(watch, &self.tasks));
                         continue;
                     }
                 },
-                Reader::Plain(watch) => match watch.next().await {
+                Reader::Single(watch) => match watch.next().await {
                     Some(batch) => {
-                        let groups = self.position.groups(batch?.events)?;
-                        groups.into_iter().map(Group::into_commit).collect()
+                        let groups = self.sequencer.groups(batch?.events)?;
+                        groups.into_iter().map(RevisionEvents::into_commit).collect()
                     }
                     // Meanwhile the home may be far ahead again.
                     None => {
@@ -137,19 +137,19 @@ impl Follower {
     }
 
     /// What reads from where this one stands.
-    async fn open(&self) -> Result<Reader, FollowError> {
+    async fn open(&self) -> Result<Reader, WatchError> {
         let watch = self.watch().await?;
-        let (from, to) = (self.position.due, watch.head());
-        let ahead = Ahead::begin(&self.own, &self.tasks, from, to);
+        let (from, to) = (self.sequencer.expected, watch.head());
+        let ahead = CatchUp::start(&self.client, &self.tasks, from, to);
         Ok(match ahead {
-            Some(ahead) if self.plain_to.is_none() => Reader::Ahead(Box::new(ahead)),
-            Some(_) | None => Reader::Plain(Drained::begin(watch, &self.tasks)),
+            Some(ahead) if self.single_watch_until.is_none() => Reader::Parallel(Box::new(ahead)),
+            Some(_) | None => Reader::Single(BufferedWatch::start(watch, &self.tasks)),
         })
     }
 
-    async fn watch(&self) -> Result<HomeWatch, FollowError> {
-        let create = everything(self.position.due);
-        HomeWatch::open(&self.own, create, Progress::NotAsked, Pace::Node).await
+    async fn watch(&self) -> Result<HomeWatch, WatchError> {
+        let create = all_keys(self.sequencer.expected);
+        HomeWatch::open(&self.client, create, Progress::Never, Pace::Node).await
     }
 }
 
@@ -159,34 +159,34 @@ fn after(commits: &[Commit]) -> Option<Revision> {
 }
 
 /// The changes of `range` from `from` on, and how far they are complete.
-pub(super) async fn follow_range(
-    own: &Own,
+pub(super) async fn watch_range(
+    client: &NodeClient,
     range: KeyRange,
     from: Revision,
-) -> Result<RangeChanges, FollowError> {
-    match watch_range(own, range.clone(), from).await {
+) -> Result<RangeChanges, WatchError> {
+    match open_range(client, range.clone(), from).await {
         // Committed history needs no leader. But the member may be partitioned and never catch up.
-        Err(FollowError::Call(error)) if error.message == EtcdError::NO_LEADER.message() => {
-            let changes = watch_range(&own.without_leader(), range, from).await?;
-            let changes = changes.take_until(tokio::time::sleep(LEADERLESS_WATCH));
+        Err(WatchError::Call(error)) if error.message == EtcdError::NO_LEADER.message() => {
+            let changes = open_range(&client.without_leader(), range, from).await?;
+            let changes = changes.take_until(tokio::time::sleep(LEADERLESS_WATCH_TIMEOUT));
             Ok(changes.chain(stream::iter([Err(error.into())])).boxed())
         }
         opened => opened,
     }
 }
 
-async fn watch_range(
-    own: &Own,
+async fn open_range(
+    client: &NodeClient,
     range: KeyRange,
     from: Revision,
-) -> Result<RangeChanges, FollowError> {
-    let follower = if progress_is_trusted(&own.pool) {
-        let ask = Progress::Every(PROGRESS_PAUSE);
-        let watch = HomeWatch::open(own, one_range(&range, from), ask, Pace::Client).await?;
+) -> Result<RangeChanges, WatchError> {
+    let follower = if progress_is_trusted(&client.pool) {
+        let ask = Progress::Every(PROGRESS_INTERVAL);
+        let watch = HomeWatch::open(client, one_range(&range, from), ask, Pace::Client).await?;
         RangeFollower {
             watch,
-            position: Position {
-                due: from,
+            sequencer: Sequencer {
+                expected: from,
                 gaps: Gaps::Allowed,
             },
             filter: None,
@@ -194,17 +194,17 @@ async fn watch_range(
     } else {
         let create = WatchCreateRequest {
             prev_kv: true,
-            ..everything(from)
+            ..all_keys(from)
         };
-        let watch = HomeWatch::open(own, create, Progress::NotAsked, Pace::Client).await?;
-        let position = Position {
+        let watch = HomeWatch::open(client, create, Progress::Never, Pace::Client).await?;
+        let sequencer = Sequencer {
             // Revision 1 is the empty keyspace and has no events.
-            due: from.max(Revision::new(2)),
+            expected: from.max(Revision::new(2)),
             gaps: Gaps::Forbidden,
         };
         RangeFollower {
             watch,
-            position,
+            sequencer,
             filter: Some(range),
         }
     };
@@ -227,7 +227,7 @@ fn progress_is_trusted(pool: &Pool) -> bool {
     })
 }
 
-fn everything(from: Revision) -> WatchCreateRequest {
+fn all_keys(from: Revision) -> WatchCreateRequest {
     WatchCreateRequest {
         key: Bytes::from_static(LOWEST_KEY),
         range_end: Bytes::from_static(LOWEST_KEY),
@@ -251,20 +251,20 @@ fn one_range(range: &KeyRange, from: Revision) -> WatchCreateRequest {
 /// Follows one range, through a watch of it or of everything.
 struct RangeFollower {
     watch: HomeWatch,
-    position: Position,
+    sequencer: Sequencer,
     /// What to keep, if everything is watched.
     filter: Option<KeyRange>,
 }
 
 impl RangeFollower {
-    async fn next(&mut self) -> Result<RangeProgress, FollowError> {
+    async fn next(&mut self) -> Result<RangeProgress, WatchError> {
         loop {
             let batch = self.watch.next().await?;
-            let before = self.position.due;
+            let before = self.sequencer.expected;
             let is_confirmation = batch.created;
             let changes = self.changes(batch)?;
-            if is_confirmation || !changes.is_empty() || self.position.due > before {
-                let complete_to = self.position.due.previous();
+            if is_confirmation || !changes.is_empty() || self.sequencer.expected > before {
+                let complete_to = self.sequencer.expected.previous();
                 return Ok(RangeProgress {
                     changes,
                     complete_to,
@@ -273,11 +273,11 @@ impl RangeFollower {
         }
     }
 
-    fn changes(&mut self, batch: WatchBatch) -> Result<Vec<Change>, FollowError> {
+    fn changes(&mut self, batch: WatchBatch) -> Result<Vec<Change>, WatchError> {
         if self.filter.is_none() && batch.is_progress() {
-            self.position.due = self.position.due.max(batch.facts.revision.next());
+            self.sequencer.expected = self.sequencer.expected.max(batch.header.revision.next());
         }
-        let groups = self.position.groups(batch.events)?;
+        let groups = self.sequencer.groups(batch.events)?;
         let filter = self.filter.as_ref();
         Ok(groups
             .into_iter()
@@ -287,9 +287,9 @@ impl RangeFollower {
 }
 
 /// Where the reader of a watch stands.
-struct Position {
+struct Sequencer {
     /// No revision below this one is owed.
-    due: Revision,
+    expected: Revision,
     gaps: Gaps,
 }
 
@@ -303,41 +303,41 @@ enum Gaps {
 }
 
 /// The events of one revision.
-struct Group {
+struct RevisionEvents {
     revision: Revision,
     events: Vec<Event>,
 }
 
-impl Position {
+impl Sequencer {
     /// The revisions among `events` that have not come before. etcd repeats revisions after some
     /// of its faults (issues 15271, 20221): a repetition is dropped, a gap is an error.
-    fn groups(&mut self, events: Vec<Event>) -> Result<Vec<Group>, FollowError> {
-        let mut groups: Vec<Group> = Vec::new();
+    fn groups(&mut self, events: Vec<Event>) -> Result<Vec<RevisionEvents>, WatchError> {
+        let mut groups: Vec<RevisionEvents> = Vec::new();
         for event in events {
             let revision = event.record.mod_revision();
             match groups.last_mut() {
                 Some(last) if last.revision == revision => last.events.push(event),
-                Some(_) | None if revision < self.due => {}
+                Some(_) | None if revision < self.expected => {}
                 Some(_) | None => groups.push(self.begin(revision, event)?),
             }
         }
         Ok(groups)
     }
 
-    fn begin(&mut self, revision: Revision, event: Event) -> Result<Group, FollowError> {
-        if revision > self.due && self.gaps == Gaps::Forbidden {
-            let text = format!("the home's watch skipped from {} to {revision}", self.due);
-            return Err(CallError::new(Code::DataLoss, text, Fate::Refused).into());
+    fn begin(&mut self, revision: Revision, event: Event) -> Result<RevisionEvents, WatchError> {
+        if revision > self.expected && self.gaps == Gaps::Forbidden {
+            let text = format!("the home's watch skipped from {} to {revision}", self.expected);
+            return Err(CallError::new(Code::DataLoss, text, Outcome::Rejected).into());
         }
-        self.due = revision.next();
-        Ok(Group {
+        self.expected = revision.next();
+        Ok(RevisionEvents {
             revision,
             events: vec![event],
         })
     }
 }
 
-impl Group {
+impl RevisionEvents {
     fn into_commit(self) -> Commit {
         let records = self.events.into_iter().map(|event| event.record).collect();
         Commit {

@@ -7,11 +7,11 @@ use http::{HeaderMap, HeaderName};
 use tonic::metadata::MetadataMap;
 
 /// Metadata of ours begins so.
-const OURS: &str = "meridian-";
+const MERIDIAN_PREFIX: &str = "meridian-";
 
 /// Headers of one hop (RFC 9110, 7.6.1; RFC 9113, 8.2.2) and gRPC's own, which are said anew on
 /// the next hop: encoding, timeout, agent.
-const OF_ONE_HOP: [&str; 17] = [
+const HOP_BY_HOP: [&str; 17] = [
     "accept-encoding",
     "connection",
     "content-encoding",
@@ -47,7 +47,7 @@ pub(super) fn forwarded(metadata: &MetadataMap) -> MetadataMap {
 
 fn is_forwarded(name: &HeaderName) -> bool {
     let name = name.as_str();
-    !name.starts_with(OURS) && OF_ONE_HOP.binary_search(&name).is_err()
+    !name.starts_with(MERIDIAN_PREFIX) && HOP_BY_HOP.binary_search(&name).is_err()
 }
 
 #[cfg(test)]

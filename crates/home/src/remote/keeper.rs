@@ -15,21 +15,21 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     attempt::{self, Attempt},
-    bounds::{ASIDE, DIAL_PAUSE, SURVEY_INTERVAL, SURVEY_TIMEOUT, SURVEYS_MISSED_MAX},
+    bounds::{EJECTION_TIMEOUT, DIAL_BACKOFF, HEALTH_CHECK_INTERVAL, HEALTH_CHECK_TIMEOUT, HEALTH_CHECK_FAILURES_MAX},
     channel::Client,
     dial::{Dialed, Dialer},
     endpoint::{Connection, Endpoint},
     metrics::{self, OpenConnection},
     pool::Pool,
 };
-use crate::{CallError, Fate};
+use crate::{CallError, Outcome};
 
 /// Keeps one connection open.
-pub(super) struct Keeper {
+pub(super) struct Connector {
     pub(super) pool: Arc<Pool>,
     pub(super) endpoint: Arc<Endpoint>,
     /// Which of the endpoint's connections.
-    pub(super) place: usize,
+    pub(super) index: usize,
     pub(super) dialer: Dialer,
 }
 
@@ -40,32 +40,32 @@ enum Ended {
     Closed,
     #[error("the connection failed: {0}")]
     Failed(hyper::Error),
-    #[error("the member did not answer {SURVEYS_MISSED_MAX} status calls in a row")]
+    #[error("the member did not answer {HEALTH_CHECK_FAILURES_MAX} status calls in a row")]
     Silent,
     #[error("the member did not answer its first status call: {0}")]
     NeverAnswered(String),
 }
 
-impl Keeper {
+impl Connector {
     /// Runs until `stop`.
     pub(super) async fn run(self, stop: CancellationToken) {
         // A token that is cancelled drops the connection; calls under way still finish.
-        stop.run_until_cancelled(self.keep()).await;
+        stop.run_until_cancelled(self.reconnect_forever()).await;
     }
 
-    async fn keep(&self) {
-        let mut backoff = Backoff::new(DIAL_PAUSE.0, DIAL_PAUSE.1);
+    async fn reconnect_forever(&self) {
+        let mut backoff = Backoff::new(DIAL_BACKOFF.0, DIAL_BACKOFF.1);
         loop {
             match self.dialer.dial().await {
                 Ok(dialed) => {
                     let ended = self.serve(dialed, &mut backoff).await;
                     tracing::debug!(endpoint = %self.endpoint.url(), "{ended}");
-                    self.endpoint.note_error(ended.to_string());
+                    self.endpoint.set_error(ended.to_string());
                 }
                 Err(error) => {
                     metrics::dial_failed();
                     tracing::debug!(endpoint = %self.endpoint.url(), "{error}");
-                    self.endpoint.note_error(error.to_string());
+                    self.endpoint.set_error(error.to_string());
                 }
             }
             backoff.pause().await;
@@ -82,27 +82,27 @@ impl Keeper {
         let connection = Connection { client, channel };
         tokio::select! {
             end = driver => end.map_or_else(Ended::Failed, |()| Ended::Closed),
-            ended = self.watch_over(connection, backoff) => ended,
+            ended = self.monitor(connection, backoff) => ended,
         }
     }
 
-    async fn watch_over(&self, connection: Connection, backoff: &mut Backoff) -> Ended {
+    async fn monitor(&self, connection: Connection, backoff: &mut Backoff) -> Ended {
         let client = connection.client.clone();
-        if let Err(error) = self.survey(&client).await {
+        if let Err(error) = self.check_health(&client).await {
             return Ended::NeverAnswered(error);
         }
         backoff.reset();
         let _open = OpenConnection::opened();
-        let _offer = self.endpoint.offer(self.place, connection);
-        self.pool.note_arrival();
+        let _registration = self.endpoint.register(self.index, connection);
+        self.pool.notify_connected();
         let mut missed = 0;
-        while missed < SURVEYS_MISSED_MAX {
-            sleep(SURVEY_INTERVAL).await;
-            match self.survey(&client).await {
+        while missed < HEALTH_CHECK_FAILURES_MAX {
+            sleep(HEALTH_CHECK_INTERVAL).await;
+            match self.check_health(&client).await {
                 Ok(()) => missed = 0,
                 Err(error) => {
                     missed += 1;
-                    self.endpoint.set_aside(ASIDE, error);
+                    self.endpoint.eject(EJECTION_TIMEOUT, error);
                 }
             }
         }
@@ -110,45 +110,45 @@ impl Keeper {
     }
 
     /// Asks the member how it is; any answer of its own counts as one.
-    async fn survey(&self, client: &Client) -> Result<(), String> {
+    async fn check_health(&self, client: &Client) -> Result<(), String> {
         let attempt = Attempt {
             method: Method::MaintenanceStatus,
             metadata: tonic::metadata::MetadataMap::new(),
             message: Bytes::new(),
             timeout: None,
         };
-        match timeout(SURVEY_TIMEOUT, attempt::unary(client, attempt)).await {
-            Err(_) => Err(format!("no status within {} s", SURVEY_TIMEOUT.as_secs())),
-            Ok(Ok(reply)) => self.note_status(&reply.message),
-            Ok(Err((error, None))) if error.fate == Fate::Refused => {
+        match timeout(HEALTH_CHECK_TIMEOUT, attempt::unary(client, attempt)).await {
+            Err(_) => Err(format!("no status within {} s", HEALTH_CHECK_TIMEOUT.as_secs())),
+            Ok(Ok(reply)) => self.record_status(&reply.message),
+            Ok(Err((error, None))) if error.outcome == Outcome::Rejected => {
                 self.note_refusal(&error);
                 Ok(())
             }
-            Ok(Err((error, fault))) => {
-                Err(fault.map_or_else(|| error.to_string(), |fault| fault.to_string()))
+            Ok(Err((error, transport_error))) => {
+                Err(transport_error.map_or_else(|| error.to_string(), |transport_error| transport_error.to_string()))
             }
         }
     }
 
-    fn note_status(&self, message: &Bytes) -> Result<(), String> {
+    fn record_status(&self, message: &Bytes) -> Result<(), String> {
         let status = StatusResponse::decode(message.clone())
             .map_err(|e| format!("its status is not etcd's: {e}"))?;
-        self.endpoint.note_version(&status.version);
-        self.endpoint.note_alarms(&status.errors);
+        self.endpoint.set_version(&status.version);
+        self.endpoint.set_alarms(&status.errors);
         let member = status.header.map_or(0, |header| header.member_id);
         self.endpoint
-            .note_leader(status.leader != 0 && status.leader == member);
+            .set_leader(status.leader != 0 && status.leader == member);
         if status.leader == 0 {
-            self.endpoint.set_aside(ASIDE, "the member has no leader");
+            self.endpoint.eject(EJECTION_TIMEOUT, "the member has no leader");
         } else if status.is_learner {
             self.endpoint
-                .set_aside(ASIDE, "the member is a learner, which serves no calls");
+                .eject(EJECTION_TIMEOUT, "the member is a learner, which serves no calls");
         }
         Ok(())
     }
 
     fn note_refusal(&self, error: &CallError) {
         self.endpoint
-            .note_error(format!("status refused: {}", error.message));
+            .set_error(format!("status refused: {}", error.message));
     }
 }

@@ -5,7 +5,7 @@ use std::{sync::OnceLock, time::Duration};
 use meridian_etcd_api::Method;
 use metrics::{Counter, Unit, counter, describe_counter, describe_histogram, histogram};
 
-use crate::{CallError, Fate};
+use crate::{CallError, Outcome};
 
 const CALLS: &str = "meridian_home_calls_total";
 const RESENDS: &str = "meridian_home_resends_total";
@@ -91,10 +91,10 @@ impl Drop for OpenConnection {
 fn outcome<T>(result: &Result<T, CallError>) -> usize {
     match result {
         Ok(_) => 0,
-        Err(error) => match error.fate {
-            Fate::NotSent => 1,
-            Fate::Refused => 2,
-            Fate::Unknown => 3,
+        Err(error) => match error.outcome {
+            Outcome::NotSent => 1,
+            Outcome::Rejected => 2,
+            Outcome::Unknown => 3,
         },
     }
 }

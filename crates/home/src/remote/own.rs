@@ -1,7 +1,7 @@
 //! What Meridian's own calls to the home carry, apart from those of its clients.
 //!
 //! Invariant: the token goes with the log, with snapshots and with read indexes that were asked for as
-//! [`Own::read_index`], and with nothing that a client sent or that tells whether authentication is on.
+//! [`NodeClient::read_index`], and with nothing that a client sent or that tells whether authentication is on.
 
 use std::{
     sync::Arc,
@@ -18,28 +18,28 @@ use super::{
     bounds::READ_INDEX_TIMEOUT,
     exchange,
     pool::Pool,
-    probe::{self, broken, lowest_key_count, with_leader},
+    probe::{self, malformed, lowest_key_count, with_leader},
     wire,
 };
 use crate::{
-    Call, CallError, Facts, FollowError,
-    cluster::{Credentials, Login, is_compacted, is_future, is_stale},
+    Call, CallError, ResponseHeader, WatchError,
+    cluster::{Credentials, Login, is_compacted, is_future, is_token_rejected},
 };
 
 /// How long a revision must stay missing before it counts as lost. A member that was paused may
 /// serve an old revision for up to an election timeout (etcd issue 20418).
-const MISSING_GRACE: Duration = Duration::from_secs(2);
+const MISSING_REVISION_DELAY: Duration = Duration::from_secs(2);
 
 /// The endpoints, and who Meridian is there. Cloning shares the login.
 #[derive(Clone)]
-pub(super) struct Own {
+pub(super) struct NodeClient {
     pub(super) pool: Arc<Pool>,
     pub(super) call_timeout: Duration,
     pub(super) login: Option<Arc<Login>>,
     requires_leader: bool,
 }
 
-impl Own {
+impl NodeClient {
     pub(super) fn new(
         pool: Arc<Pool>,
         call_timeout: Duration,
@@ -77,21 +77,21 @@ impl Own {
     }
 
     /// Whether it is worth asking again: a token was refused, and the next is another.
-    pub(super) fn may_ask_again(&self, error: &CallError) -> bool {
-        let login = self.login.as_ref().filter(|_| is_stale(error));
-        login.inspect(|login| login.forget()).is_some()
+    pub(super) fn refresh_token(&self, error: &CallError) -> bool {
+        let login = self.login.as_ref().filter(|_| is_token_rejected(error));
+        login.inspect(|login| login.invalidate()).is_some()
     }
 
     /// The same of a watch.
-    pub(super) fn may_follow_again(&self, error: &FollowError) -> bool {
-        matches!(error, FollowError::Call(error) if self.may_ask_again(error))
+    pub(super) fn may_follow_again(&self, error: &WatchError) -> bool {
+        matches!(error, WatchError::Call(error) if self.refresh_token(error))
     }
 
     /// One own call; a token that is no longer taken is renewed once.
     pub(super) async fn unary(&self, call: Call) -> Result<Bytes, CallError> {
         match self.unary_once(call.clone()).await {
-            Err(error) if self.may_ask_again(&error) => self.unary_once(call).await,
-            answer => answer,
+            Err(error) if self.refresh_token(&error) => self.unary_once(call).await,
+            response => response,
         }
     }
 
@@ -116,12 +116,12 @@ impl Own {
         };
         let mut response = read().await;
         if response.as_ref().is_err_and(is_future) {
-            tokio::time::sleep(MISSING_GRACE).await;
+            tokio::time::sleep(MISSING_REVISION_DELAY).await;
             response = read().await;
         }
         match response {
             Ok(response) => {
-                let page = wire::range_page(&response).map_err(broken)?;
+                let page = wire::range_page(&response).map_err(malformed)?;
                 Ok(!write.matches(page.records.first()))
             }
             Err(error) if is_future(&error) => Ok(true),
@@ -131,16 +131,16 @@ impl Own {
     }
 
     /// The home's linearizable revision, asked as Meridian's user where it has one.
-    pub(super) async fn read_index(&self) -> Result<Facts, CallError> {
+    pub(super) async fn read_index(&self) -> Result<ResponseHeader, CallError> {
         if self.login.is_none() {
             return probe::read_index(&self.pool).await;
         }
         let message = Bytes::from(lowest_key_count().encode_to_vec());
         let mut call = Call::new(Method::KvRange, message);
         call.deadline = Some(Instant::now() + READ_INDEX_TIMEOUT);
-        let answer = self.unary(call).await?;
-        wire::range_page(&answer)
-            .map(|page| page.facts)
-            .map_err(broken)
+        let response = self.unary(call).await?;
+        wire::range_page(&response)
+            .map(|page| page.header)
+            .map_err(malformed)
     }
 }

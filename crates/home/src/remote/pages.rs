@@ -18,13 +18,13 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
     bounds::PAGE_TIMEOUT,
-    own::Own,
-    probe::broken,
+    own::NodeClient,
+    probe::malformed,
     wire::{self, RangePage},
 };
 use crate::{
     Call, CallError, Snapshot,
-    stride::{Stride, Then, Told},
+    stride::{PageCursor, NextPage, PageSummary},
 };
 
 /// Keys of the first page, from which the size of a record is learnt: 1.5 MiB each, the most that
@@ -41,16 +41,16 @@ const PAGE_KEYS_MAX: i64 = 50_000;
 const PAGES_AHEAD: usize = 1;
 
 /// Begins a snapshot.
-pub(super) async fn snapshot(own: &Own, tasks: &TaskGroup) -> Result<Snapshot, CallError> {
-    own.read_index().await?;
-    let mut reader = Reader::new(own.clone());
+pub(super) async fn snapshot(client: &NodeClient, tasks: &TaskGroup) -> Result<Snapshot, CallError> {
+    client.read_index().await?;
+    let mut reader = Reader::new(client.clone());
     let (first, then) = reader.next_page().await?;
     // The first page's range is the whole keyspace, so its count is too.
-    let (facts, keys_total) = (first.facts, u64::try_from(first.count).unwrap_or(0));
+    let (header, keys_total) = (first.header, u64::try_from(first.count).unwrap_or(0));
     let (pages, queue) = mpsc::channel(PAGES_AHEAD);
     tasks.spawn("home-snapshot", reader.send_pages(first, then, pages));
     Ok(Snapshot {
-        facts,
+        header,
         keys_total,
         pages: ReceiverStream::new(queue).boxed(),
     })
@@ -58,18 +58,18 @@ pub(super) async fn snapshot(own: &Own, tasks: &TaskGroup) -> Result<Snapshot, C
 
 /// Reads the keyspace from the lowest key on.
 struct Reader {
-    own: Own,
-    stride: Stride,
+    client: NodeClient,
+    stride: PageCursor,
     /// What pages are pinned to; none before the first.
     revision: Option<Revision>,
     page_keys: i64,
 }
 
 impl Reader {
-    fn new(own: Own) -> Self {
-        let stride = Stride::all();
+    fn new(client: NodeClient) -> Self {
+        let stride = PageCursor::all();
         Self {
-            own,
+            client,
             stride,
             revision: None,
             page_keys: FIRST_PAGE_KEYS,
@@ -80,7 +80,7 @@ impl Reader {
     async fn send_pages(
         mut self,
         first: RangePage,
-        mut then: Then,
+        mut then: NextPage,
         pages: mpsc::Sender<Result<Vec<Record>, CallError>>,
     ) {
         let mut records = first.records;
@@ -88,7 +88,7 @@ impl Reader {
             if !records.is_empty() && pages.send(Ok(records)).await.is_err() {
                 return;
             }
-            if then == Then::Nothing {
+            if then == NextPage::Done {
                 return;
             }
             let next = tokio::select! {
@@ -106,16 +106,16 @@ impl Reader {
         }
     }
 
-    async fn next_page(&mut self) -> Result<(RangePage, Then), CallError> {
+    async fn next_page(&mut self) -> Result<(RangePage, NextPage), CallError> {
         let message = Bytes::from(self.request().encode_to_vec());
         let mut call = Call::new(Method::KvRange, message);
-        call.deadline = Some(Instant::now() + PAGE_TIMEOUT.max(self.own.call_timeout));
-        let answer = self.own.unary(call).await?;
-        let page = wire::range_page(&answer).map_err(broken)?;
-        self.revision.get_or_insert(page.facts.revision);
-        let then = self.stride.pass(told(&page, self.page_keys));
+        call.deadline = Some(Instant::now() + PAGE_TIMEOUT.max(self.client.call_timeout));
+        let response = self.client.unary(call).await?;
+        let page = wire::range_page(&response).map_err(malformed)?;
+        self.revision.get_or_insert(page.header.revision);
+        let then = self.stride.advance(page_summary(&page, self.page_keys));
         if !page.records.is_empty() {
-            self.page_keys = keys_of(answer.len(), page.records.len());
+            self.page_keys = next_page_keys(response.len(), page.records.len());
         }
         Ok((page, then))
     }
@@ -131,9 +131,9 @@ impl Reader {
     }
 }
 
-fn told(page: &RangePage, limit: i64) -> Told<'_> {
+fn page_summary(page: &RangePage, limit: i64) -> PageSummary<'_> {
     let ends = page.records.first().zip(page.records.last());
-    Told {
+    PageSummary {
         ends: ends.map(|(first, last)| (first.key(), last.key())),
         keys: i64::try_from(page.records.len()).unwrap_or(i64::MAX),
         limit,
@@ -143,7 +143,7 @@ fn told(page: &RangePage, limit: i64) -> Told<'_> {
 }
 
 /// How many keys the next page should have, after one of `keys` keys in `bytes` bytes.
-fn keys_of(bytes: usize, keys: usize) -> i64 {
+fn next_page_keys(bytes: usize, keys: usize) -> i64 {
     let record_bytes = bytes / keys.max(1);
     let keys = i64::try_from(PAGE_BYTES / record_bytes.max(1)).unwrap_or(PAGE_KEYS_MAX);
     keys.clamp(1, PAGE_KEYS_MAX)

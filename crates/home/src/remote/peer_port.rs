@@ -22,11 +22,11 @@ use tokio::{
 
 use super::{
     EndpointUrl, RemoteConfigError, RemoteTls,
-    bounds::{PASS_ON_TIMEOUT, PEER_DIAL_TIMEOUT, PEER_IDLE_MAX},
+    bounds::{PROPOSAL_TIMEOUT, PEER_DIAL_TIMEOUT, PEER_IDLE_TIMEOUT},
     dial::Dialer,
     dialers,
 };
-use crate::Facts;
+use crate::ResponseHeader;
 
 /// Where a member takes messages.
 const PATH: &str = "/raft";
@@ -47,18 +47,18 @@ const REASON_BYTES_MAX: usize = 4 << 10;
 pub enum PeerPortError {
     /// There is no way to it.
     #[error("{0}")]
-    Away(String),
+    Unreachable(String),
     /// It answered, and not with yes.
     #[error("it answers {status}: {reason}")]
-    Refused {
+    Rejected {
         /// The HTTP status.
         status: u16,
         /// In its own words.
         reason: String,
     },
     /// It does not answer.
-    #[error("no answer within {} s", PASS_ON_TIMEOUT.as_secs())]
-    Silent,
+    #[error("no answer within {} s", PROPOSAL_TIMEOUT.as_secs())]
+    TimedOut,
 }
 
 /// One member's peer port.
@@ -67,10 +67,10 @@ pub struct PeerPort {
     dialer: Dialer,
     tasks: TaskGroup,
     /// The connection, once there is one. Held while a message is under way.
-    kept: Mutex<Option<Kept>>,
+    idle: Mutex<Option<IdleConnection>>,
 }
 
-struct Kept {
+struct IdleConnection {
     sender: SendRequest<Full<Bytes>>,
     used: Instant,
 }
@@ -91,7 +91,7 @@ impl PeerPort {
             url,
             dialer,
             tasks: tasks.child("peer-port"),
-            kept: Mutex::new(None),
+            idle: Mutex::new(None),
         }))
     }
 
@@ -105,46 +105,46 @@ impl PeerPort {
     ///
     /// # Errors
     /// [`PeerPortError`].
-    pub(crate) async fn pass_on(&self, to: &Facts, data: Vec<Bytes>) -> Result<(), PeerPortError> {
+    pub(crate) async fn propose(&self, member: &ResponseHeader, data: Vec<Bytes>) -> Result<(), PeerPortError> {
         let message = Message {
             r#type: MessageType::MsgProp.into(),
-            to: to.member_id,
+            to: member.member_id,
             entries: data.into_iter().map(|data| Entry { data }).collect(),
         };
         let request = Request::post(PATH)
             .header(header::HOST, self.authority())
             .header(header::CONTENT_TYPE, "application/protobuf")
-            .header(CLUSTER_ID, format!("{:x}", to.cluster_id))
+            .header(CLUSTER_ID, format!("{:x}", member.cluster_id))
             .header(VERSION.0, VERSION.1)
             .header(CLUSTER_VERSION_MIN.0, CLUSTER_VERSION_MIN.1)
             .body(Full::new(Bytes::from(message.encode_to_vec())))
             .expect("names and values are plain text");
-        let mut kept = self.kept.lock().await;
+        let mut idle = self.idle.lock().await;
         // What fails, or is given up, leaves no connection behind.
-        let mut sender = match kept
+        let mut sender = match idle
             .take()
-            .filter(|kept| kept.used.elapsed() < PEER_IDLE_MAX)
+            .filter(|idle| idle.used.elapsed() < PEER_IDLE_TIMEOUT)
         {
-            Some(kept) => kept.sender,
+            Some(idle) => idle.sender,
             None => self.connect().await?,
         };
         // One that was closed meanwhile says so here, before anything is sent on it.
         if sender.ready().await.is_err() {
             sender = self.connect().await?;
         }
-        let exchange = timeout(PASS_ON_TIMEOUT, exchange(&mut sender, request));
-        exchange.await.unwrap_or(Err(PeerPortError::Silent))?;
+        let exchange = timeout(PROPOSAL_TIMEOUT, exchange(&mut sender, request));
+        exchange.await.unwrap_or(Err(PeerPortError::TimedOut))?;
         let used = Instant::now();
-        *kept = Some(Kept { sender, used });
+        *idle = Some(IdleConnection { sender, used });
         Ok(())
     }
 
     async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, PeerPortError> {
         let opened = timeout(PEER_DIAL_TIMEOUT, self.dialer.open()).await;
         let opened = opened
-            .map_err(|_| away("it cannot be reached"))?
-            .map_err(away)?;
-        let (sender, connection) = http1::handshake(TokioIo::new(opened)).await.map_err(away)?;
+            .map_err(|_| unreachable("it cannot be reached"))?
+            .map_err(unreachable)?;
+        let (sender, connection) = http1::handshake(TokioIo::new(opened)).await.map_err(unreachable)?;
         let stop = self.tasks.token();
         self.tasks.spawn("connection", async move {
             stop.run_until_cancelled(connection).await;
@@ -165,21 +165,21 @@ async fn exchange(
     sender: &mut SendRequest<Full<Bytes>>,
     request: Request<Full<Bytes>>,
 ) -> Result<(), PeerPortError> {
-    let answer = sender.send_request(request).await.map_err(away)?;
-    let status = answer.status();
-    let body = Limited::new(answer.into_body(), REASON_BYTES_MAX)
+    let response = sender.send_request(request).await.map_err(unreachable)?;
+    let status = response.status();
+    let body = Limited::new(response.into_body(), REASON_BYTES_MAX)
         .collect()
         .await;
     if status == StatusCode::NO_CONTENT {
         return Ok(());
     }
     let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-    Err(PeerPortError::Refused {
+    Err(PeerPortError::Rejected {
         status: status.as_u16(),
         reason: String::from_utf8_lossy(&body).trim().to_owned(),
     })
 }
 
-fn away(error: impl std::fmt::Display) -> PeerPortError {
-    PeerPortError::Away(error.to_string())
+fn unreachable(error: impl std::fmt::Display) -> PeerPortError {
+    PeerPortError::Unreachable(error.to_string())
 }

@@ -22,22 +22,22 @@ pub(super) struct Pool {
     round: AtomicUsize,
     for_streams: AtomicUsize,
     /// Counts connections that became usable.
-    arrivals: watch::Sender<u64>,
+    connected: watch::Sender<u64>,
 }
 
 /// What a call wants of its endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
     /// Any; they take turns.
-    Turn,
+    RoundRobin,
     /// The one that streams go to.
-    Steady,
+    Sticky,
     /// The leader, where it is known.
     Leader,
 }
 
 /// An endpoint chosen, with a connection to it.
-pub(super) struct Chosen {
+pub(super) struct Target {
     pub(super) endpoint: Arc<Endpoint>,
     pub(super) connection: Connection,
 }
@@ -49,7 +49,7 @@ impl Pool {
             endpoints,
             round: AtomicUsize::new(0),
             for_streams: AtomicUsize::new(0),
-            arrivals: watch::Sender::new(0),
+            connected: watch::Sender::new(0),
         }
     }
 
@@ -58,8 +58,8 @@ impl Pool {
     }
 
     /// Wakes the calls that wait for a connection.
-    pub(super) fn note_arrival(&self) {
-        self.arrivals.send_modify(|count| *count += 1);
+    pub(super) fn notify_connected(&self) {
+        self.connected.send_modify(|count| *count += 1);
     }
 
     /// An endpoint for a call, other than `not` if there is a choice; waits for one to be
@@ -67,71 +67,71 @@ impl Pool {
     pub(super) async fn choose(
         &self,
         route: Route,
-        not: Option<&Arc<Endpoint>>,
-        by: Instant,
-    ) -> Option<Chosen> {
-        if let Some(chosen) = self.try_choose(route, not) {
-            return Some(chosen);
+        avoid: Option<&Arc<Endpoint>>,
+        deadline: Instant,
+    ) -> Option<Target> {
+        if let Some(target) = self.try_choose(route, avoid) {
+            return Some(target);
         }
-        let mut arrivals = self.arrivals.subscribe();
+        let mut connected = self.connected.subscribe();
         loop {
-            arrivals.borrow_and_update();
-            if let Some(chosen) = self.try_choose(route, not) {
-                return Some(chosen);
+            connected.borrow_and_update();
+            if let Some(target) = self.try_choose(route, avoid) {
+                return Some(target);
             }
             // The sender lives as long as the pool, so an end can only be the deadline.
-            timeout_at(by.into(), arrivals.changed()).await.ok()?.ok()?;
+            timeout_at(deadline.into(), connected.changed()).await.ok()?.ok()?;
         }
     }
 
-    fn try_choose(&self, route: Route, not: Option<&Arc<Endpoint>>) -> Option<Chosen> {
+    fn try_choose(&self, route: Route, avoid: Option<&Arc<Endpoint>>) -> Option<Target> {
         let preferred = match route {
-            Route::Turn => None,
-            Route::Steady => Some(self.for_streams.load(Ordering::Relaxed)),
+            Route::RoundRobin => None,
+            Route::Sticky => Some(self.for_streams.load(Ordering::Relaxed)),
             Route::Leader => self.endpoints.iter().position(|e| e.is_leader()),
         };
         let first = preferred.unwrap_or_else(|| self.round.fetch_add(1, Ordering::Relaxed));
-        let (place, connection) = self.well(first, not).or_else(|| self.least_bad(not))?;
-        if route == Route::Steady {
-            self.for_streams.store(place, Ordering::Relaxed);
+        let (index, connection) = self.first_healthy(first, avoid).or_else(|| self.least_bad(avoid))?;
+        if route == Route::Sticky {
+            self.for_streams.store(index, Ordering::Relaxed);
         }
-        Some(Chosen {
-            endpoint: self.endpoints[place].clone(),
+        Some(Target {
+            endpoint: self.endpoints[index].clone(),
             connection,
         })
     }
 
     /// The first endpoint from `first` on that is connected and not set aside.
-    fn well(&self, first: usize, not: Option<&Arc<Endpoint>>) -> Option<(usize, Connection)> {
+    fn first_healthy(&self, first: usize, avoid: Option<&Arc<Endpoint>>) -> Option<(usize, Connection)> {
         let count = self.endpoints.len();
         (0..count)
             .map(|i| first.wrapping_add(i) % count)
-            .find_map(|place| {
-                let endpoint = &self.endpoints[place];
-                let avoided = is(endpoint, not) || !endpoint.aside_for().is_zero();
+            .find_map(|index| {
+                let endpoint = &self.endpoints[index];
+                let avoided = is(endpoint, avoid) || !endpoint.ejected_for().is_zero();
                 if avoided {
                     None
                 } else {
-                    Some((place, endpoint.connection()?))
+                    Some((index, endpoint.connection()?))
                 }
             })
     }
 
     /// The connected endpoint that comes back soonest, one other than `not` before it.
-    fn least_bad(&self, not: Option<&Arc<Endpoint>>) -> Option<(usize, Connection)> {
+    fn least_bad(&self, avoid: Option<&Arc<Endpoint>>) -> Option<(usize, Connection)> {
         let connected = self
             .endpoints
             .iter()
             .enumerate()
-            .filter_map(|(place, endpoint)| {
+            .filter_map(|(index, endpoint)| {
                 Some((
-                    is(endpoint, not),
-                    endpoint.aside_for(),
-                    place,
+                    is(endpoint, avoid),
+                    endpoint.ejected_for(),
+                    index,
                     endpoint.connection()?,
                 ))
             });
-        let best = connected.min_by_key(|(is_not, aside_for, _, _)| (*is_not, *aside_for))?;
+        let best = connected.min_by_key(|(is_avoided, ejected_for, _, _)| (*is_avoided, *ejected_for))?;
         Some((best.2, best.3))
     }
 }

@@ -19,14 +19,14 @@ use tonic::{
 
 use super::{
     attempt::{self, Attempt},
-    bounds::{ASIDE, READ_INDEX_ATTEMPT, READ_INDEX_TIMEOUT},
+    bounds::{EJECTION_TIMEOUT, READ_INDEX_ATTEMPT_TIMEOUT, READ_INDEX_TIMEOUT},
     endpoint::Endpoint,
-    exchange::{self, blame},
+    exchange::{self, eject_if_unhealthy},
     fault, metrics,
-    pool::{Chosen, Pool, Route},
+    pool::{Target, Pool, Route},
     wire,
 };
-use crate::{Call, CallError, Facts, Fate};
+use crate::{Call, CallError, ResponseHeader, Outcome};
 
 /// The lowest key, and with it as the range's end too, all keys.
 pub(super) const LOWEST_KEY: &[u8] = &[0];
@@ -39,33 +39,33 @@ pub(super) fn with_leader() -> MetadataMap {
 }
 
 /// The home's linearizable revision, from whichever endpoint tells it first in turn.
-pub(super) async fn read_index(pool: &Pool) -> Result<Facts, CallError> {
-    let begun = Instant::now();
-    let result = try_read_index(pool, begun + READ_INDEX_TIMEOUT).await;
-    metrics::read_index_ended(&result, begun.elapsed());
+pub(super) async fn read_index(pool: &Pool) -> Result<ResponseHeader, CallError> {
+    let started = Instant::now();
+    let result = try_read_index(pool, started + READ_INDEX_TIMEOUT).await;
+    metrics::read_index_ended(&result, started.elapsed());
     result
 }
 
-async fn try_read_index(pool: &Pool, by: Instant) -> Result<Facts, CallError> {
+async fn try_read_index(pool: &Pool, deadline: Instant) -> Result<ResponseHeader, CallError> {
     let message = Bytes::from(lowest_key_count().encode_to_vec());
     let mut failed: Option<(Arc<Endpoint>, CallError)> = None;
     loop {
-        let not = failed.as_ref().map(|(endpoint, _)| endpoint);
-        let Some(chosen) = pool.choose(Route::Turn, not, by).await else {
+        let avoid = failed.as_ref().map(|(endpoint, _)| endpoint);
+        let Some(target) = pool.choose(Route::RoundRobin, avoid, deadline).await else {
             return Err(failed.map_or_else(fault::no_connection, |(_, error)| error));
         };
-        match ask(&chosen, message.clone(), by).await {
-            Ok(facts) => return Ok(facts),
-            Err(error) if error.means_auth_required() || Instant::now() >= by => return Err(error),
-            Err(error) => failed = Some((chosen.endpoint, error)),
+        match read_index_at(&target, message.clone(), deadline).await {
+            Ok(header) => return Ok(header),
+            Err(error) if error.is_auth_required() || Instant::now() >= deadline => return Err(error),
+            Err(error) => failed = Some((target.endpoint, error)),
         }
         // An endpoint that refuses at once must not be asked in a tight loop.
-        tokio::time::sleep(PAUSE.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
+        tokio::time::sleep(READ_INDEX_RETRY_DELAY.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
     }
 }
 
 /// Between two endpoints: three members and back again fit some thirty times into the deadline.
-const PAUSE: Duration = Duration::from_millis(30);
+const READ_INDEX_RETRY_DELAY: Duration = Duration::from_millis(30);
 
 /// The cheapest linearizable question: how many keys are named by one zero byte.
 pub(super) fn lowest_key_count() -> pb::RangeRequest {
@@ -77,27 +77,27 @@ pub(super) fn lowest_key_count() -> pb::RangeRequest {
     }
 }
 
-async fn ask(chosen: &Chosen, message: Bytes, by: Instant) -> Result<Facts, CallError> {
-    let by = by.min(Instant::now() + READ_INDEX_ATTEMPT);
+async fn read_index_at(target: &Target, message: Bytes, deadline: Instant) -> Result<ResponseHeader, CallError> {
+    let deadline = deadline.min(Instant::now() + READ_INDEX_ATTEMPT_TIMEOUT);
     let attempt = Attempt {
         method: Method::KvRange,
         metadata: with_leader(),
         message,
         timeout: None,
     };
-    let answer = attempt::unary(&chosen.connection.client, attempt);
-    let Ok(outcome) = timeout_at(by.into(), answer).await else {
-        chosen
+    let response = attempt::unary(&target.connection.client, attempt);
+    let Ok(outcome) = timeout_at(deadline.into(), response).await else {
+        target
             .endpoint
-            .set_aside(ASIDE, "a read index was not answered in time");
-        return Err(fault::no_answer());
+            .eject(EJECTION_TIMEOUT, "a read index was not answered in time");
+        return Err(fault::timed_out());
     };
     match outcome {
         Ok(reply) => wire::range_page(&reply.message)
-            .map(|page| page.facts)
-            .map_err(broken),
-        Err((error, fault)) => {
-            blame(&chosen.endpoint, &error, fault.as_ref());
+            .map(|page| page.header)
+            .map_err(malformed),
+        Err((error, transport_error)) => {
+            eject_if_unhealthy(&target.endpoint, &error, transport_error.as_ref());
             Err(error)
         }
     }
@@ -114,8 +114,8 @@ pub(super) async fn auth_enabled(pool: &Pool, call_timeout: Duration) -> Result<
     match exchange::unary(pool, status, call_timeout).await {
         Ok(reply) => pb::AuthStatusResponse::decode(reply.message)
             .map(|status| status.enabled)
-            .map_err(|e| broken(e.to_string())),
-        Err(error) if error.means_auth_required() => Ok(true),
+            .map_err(|e| malformed(e.to_string())),
+        Err(error) if error.is_auth_required() => Ok(true),
         Err(error) if error.code == Code::Unimplemented => deduce_auth(pool).await,
         Err(error) => Err(error),
     }
@@ -124,12 +124,12 @@ pub(super) async fn auth_enabled(pool: &Pool, call_timeout: Duration) -> Result<
 async fn deduce_auth(pool: &Pool) -> Result<bool, CallError> {
     match read_index(pool).await {
         Ok(_) => Ok(false),
-        Err(error) if error.means_auth_required() => Ok(true),
+        Err(error) if error.is_auth_required() => Ok(true),
         Err(error) => Err(error),
     }
 }
 
 /// An answer that cannot be read.
-pub(super) fn broken(what: impl ToString) -> CallError {
-    CallError::new(Code::Internal, what.to_string(), Fate::Refused)
+pub(super) fn malformed(what: impl ToString) -> CallError {
+    CallError::new(Code::Internal, what.to_string(), Outcome::Rejected)
 }

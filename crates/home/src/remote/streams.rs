@@ -23,14 +23,14 @@ use parking_lot::Mutex;
 
 use super::{
     attempt,
-    bounds::RESEND_PAUSE,
+    bounds::RETRY_BACKOFF,
     dial::Driver,
     endpoint::Endpoint,
-    exchange::blame,
+    exchange::eject_if_unhealthy,
     fault, headers, metrics,
     pool::{Pool, Route},
 };
-use crate::{CallError, Fate, Replies, StreamCall};
+use crate::{CallError, Outcome, Replies, StreamCall};
 
 /// Receive window of a client's watch of old history: 20 MB/s at a round trip of 100 ms.
 const CLIENT_WATCH_WINDOW_BYTES: u32 = 2 << 20;
@@ -88,16 +88,16 @@ async fn try_open(
     let connect_by = Instant::now() + call_timeout;
     let metadata = headers::forwarded(&metadata);
     let requests = Requests::new(requests);
-    let mut backoff = Backoff::new(RESEND_PAUSE.0, RESEND_PAUSE.1);
+    let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
     let mut failed_at: Option<Arc<Endpoint>> = None;
     loop {
-        let chosen = pool
-            .choose(Route::Steady, failed_at.as_ref(), connect_by)
+        let target = pool
+            .choose(Route::Sticky, failed_at.as_ref(), connect_by)
             .await;
-        let chosen = chosen.ok_or_else(fault::no_connection)?;
+        let target = target.ok_or_else(fault::no_connection)?;
         let (client, driver): (_, Driver) = match pace {
             Pace::Client => {
-                let mut dialer = chosen.endpoint.dialer.clone();
+                let mut dialer = target.endpoint.dialer.clone();
                 if method == Method::Watch {
                     dialer.set_stream_window(CLIENT_WATCH_WINDOW_BYTES);
                 }
@@ -105,7 +105,7 @@ async fn try_open(
                 let dialed = dialed.map_err(|_| fault::no_connection())?;
                 (dialed.client, dialed.driver)
             }
-            Pace::Node => (chosen.connection.client, Box::pin(std::future::pending())),
+            Pace::Node => (target.connection.client, Box::pin(std::future::pending())),
         };
         let client = client.max_decoding_message_size(message_bytes_max);
         let mut opening = std::pin::pin!(attempt::streaming(
@@ -119,66 +119,66 @@ async fn try_open(
             opened = &mut opening => opened,
             _ = driver => opening.await,
         };
-        let (error, fault) = match opened {
+        let (error, transport_error) = match opened {
             Ok((metadata, replies)) => {
                 return Ok(Replies {
                     metadata,
-                    messages: tell_faults(replies, chosen.endpoint),
+                    messages: map_errors(replies, target.endpoint),
                 });
             }
             Err(failure) => failure,
         };
-        blame(&chosen.endpoint, &error, fault.as_ref());
-        let again = error.fate == Fate::NotSent && !requests.were_taken();
-        if !again || Instant::now() >= connect_by {
+        eject_if_unhealthy(&target.endpoint, &error, transport_error.as_ref());
+        let may_retry = error.outcome == Outcome::NotSent && !requests.were_taken();
+        if !may_retry || Instant::now() >= connect_by {
             return Err(error);
         }
         metrics::resent(method);
-        failed_at = Some(chosen.endpoint);
+        failed_at = Some(target.endpoint);
         backoff.pause().await;
     }
 }
 
 /// The replies, with failures told as the client is to see them; ends after the first.
-fn tell_faults(
+fn map_errors(
     replies: impl Stream<Item = Result<Bytes, tonic::Status>> + Send + 'static,
     endpoint: Arc<Endpoint>,
 ) -> BoxStream<'static, Result<Bytes, CallError>> {
-    let told = replies.map(move |reply| {
+    let mapped = replies.map(move |reply| {
         reply.map_err(|status| {
-            let (error, fault) = fault::call_error(status);
-            blame(&endpoint, &error, fault.as_ref());
+            let (error, transport_error) = fault::call_error(status);
+            eject_if_unhealthy(&endpoint, &error, transport_error.as_ref());
             error
         })
     });
-    told.boxed()
+    mapped.boxed()
 }
 
 /// A client's requests, which can be lent to one connection after another until one is taken.
 #[derive(Clone)]
 struct Requests {
-    lent: Arc<Lent>,
+    shared: Arc<SharedRequests>,
 }
 
-struct Lent {
+struct SharedRequests {
     requests: Mutex<BoxStream<'static, Bytes>>,
     taken: AtomicBool,
 }
 
 impl Requests {
     fn new(requests: BoxStream<'static, Bytes>) -> Self {
-        let lent = Lent {
+        let shared = SharedRequests {
             requests: Mutex::new(requests),
             taken: AtomicBool::new(false),
         };
         Self {
-            lent: Arc::new(lent),
+            shared: Arc::new(shared),
         }
     }
 
     /// Whether a request, or their end, has gone to a connection.
     fn were_taken(&self) -> bool {
-        self.lent.taken.load(Ordering::SeqCst)
+        self.shared.taken.load(Ordering::SeqCst)
     }
 }
 
@@ -187,9 +187,9 @@ impl Stream for Requests {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         // One connection at a time polls, so the lock is free.
-        let next = self.lent.requests.lock().poll_next_unpin(context);
+        let next = self.shared.requests.lock().poll_next_unpin(context);
         if next.is_ready() {
-            self.lent.taken.store(true, Ordering::SeqCst);
+            self.shared.taken.store(true, Ordering::SeqCst);
         }
         next
     }

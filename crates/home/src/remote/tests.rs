@@ -14,14 +14,14 @@ use meridian_etcd_api::{EtcdError, Method};
 use tonic::{Code, metadata::MetadataMap};
 
 use self::{
-    cut::{Cut, Forge},
-    member::{Act, Member},
+    cut::{GoAwayProxy, GoAway},
+    member::{Behavior, Member},
 };
 use super::{bounds::READ_ATTEMPTS_MAX, *};
-use crate::Fate;
+use crate::Outcome;
 
 /// Far more than any call here needs; a test that gets here has failed.
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct TestHome {
     home: Arc<RemoteHome>,
@@ -32,7 +32,7 @@ impl TestHome {
     /// Connected to all endpoints.
     async fn of(endpoints: impl IntoIterator<Item = String>) -> Self {
         let home = Self::unconnected(endpoints);
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + TIMEOUT;
         while home
             .home
             .describe()
@@ -62,23 +62,23 @@ impl TestHome {
 
     async fn call(&self, method: Method) -> Result<Reply, CallError> {
         let call = Call::new(method, Bytes::from_static(b"request"));
-        tokio::time::timeout(LIMIT, self.home.unary(call))
+        tokio::time::timeout(TIMEOUT, self.home.unary(call))
             .await
             .unwrap()
     }
 
     async fn stop(self) {
-        assert!(self.tasks.stop(LIMIT).await.is_clean());
+        assert!(self.tasks.stop(TIMEOUT).await.is_clean());
     }
 }
 
-fn told(error: &CallError) -> (Code, &str, Fate) {
-    (error.code, &error.message, error.fate)
+fn summary(error: &CallError) -> (Code, &str, Outcome) {
+    (error.code, &error.message, error.outcome)
 }
 
 #[tokio::test]
 async fn bytes_go_both_ways_untouched() {
-    let member = Member::start(Act::Answer).await;
+    let member = Member::start(Behavior::Answer).await;
     let home = TestHome::of([member.url()]).await;
     let reply = home.call(Method::KvPut).await.unwrap();
     assert_eq!(reply.message, "answer to request");
@@ -88,29 +88,29 @@ async fn bytes_go_both_ways_untouched() {
 
 #[tokio::test]
 async fn a_refused_stream_is_sent_to_the_next_endpoint_even_for_a_write() {
-    let refusing = Member::start(Act::RefuseStream).await;
-    let well = Member::start(Act::Answer).await;
-    let home = TestHome::of([refusing.url(), well.url()]).await;
+    let refusing = Member::start(Behavior::RefuseStream).await;
+    let healthy = Member::start(Behavior::Answer).await;
+    let home = TestHome::of([refusing.url(), healthy.url()]).await;
     for _ in 0..6 {
         home.call(Method::KvPut).await.unwrap();
     }
     assert!(refusing.calls() >= 1);
-    assert_eq!(well.calls(), 6);
+    assert_eq!(healthy.calls(), 6);
     home.stop().await;
 }
 
 #[tokio::test]
 async fn a_write_in_flight_when_the_connection_dies_is_never_sent_again() {
-    let dying = Member::start(Act::DropConnection).await;
-    let well = Member::start(Act::Answer).await;
-    let home = TestHome::of([dying.url(), well.url()]).await;
+    let dying = Member::start(Behavior::DropConnection).await;
+    let healthy = Member::start(Behavior::Answer).await;
+    let home = TestHome::of([dying.url(), healthy.url()]).await;
     let (mut lost, mut answered) = (0, 0);
     while lost == 0 {
         match home.call(Method::KvPut).await {
             Ok(_) => answered += 1,
             Err(error) => {
                 let text = EtcdError::TIMEOUT_DUE_TO_CONNECTION_LOST.message();
-                assert_eq!(told(&error), (Code::Unavailable, text, Fate::Unknown));
+                assert_eq!(summary(&error), (Code::Unavailable, text, Outcome::Unknown));
                 lost += 1;
             }
         }
@@ -119,15 +119,15 @@ async fn a_write_in_flight_when_the_connection_dies_is_never_sent_again() {
             "calls take turns, so one of two meets the dying member"
         );
     }
-    assert_eq!((dying.calls(), well.calls()), (1, answered));
+    assert_eq!((dying.calls(), healthy.calls()), (1, answered));
     home.stop().await;
 }
 
 #[tokio::test]
 async fn a_read_in_flight_when_the_connection_dies_is_answered_by_another_endpoint() {
-    let dying = Member::start(Act::DropConnection).await;
-    let well = Member::start(Act::Answer).await;
-    let home = TestHome::of([dying.url(), well.url()]).await;
+    let dying = Member::start(Behavior::DropConnection).await;
+    let healthy = Member::start(Behavior::Answer).await;
+    let home = TestHome::of([dying.url(), healthy.url()]).await;
     while dying.calls() == 0 {
         home.call(Method::KvRange).await.unwrap();
     }
@@ -136,29 +136,29 @@ async fn a_read_in_flight_when_the_connection_dies_is_answered_by_another_endpoi
 
 #[tokio::test]
 async fn an_unavailable_read_is_repeated_a_bounded_number_of_times() {
-    let member = Member::start(Act::Refuse(EtcdError::LEADER_CHANGED)).await;
+    let member = Member::start(Behavior::Refuse(EtcdError::LEADER_CHANGED)).await;
     let home = TestHome::of([member.url()]).await;
     let error = home.call(Method::KvRange).await.unwrap_err();
     let text = EtcdError::LEADER_CHANGED.message();
-    assert_eq!(told(&error), (Code::Unavailable, text, Fate::Refused));
+    assert_eq!(summary(&error), (Code::Unavailable, text, Outcome::Rejected));
     assert_eq!(member.calls(), READ_ATTEMPTS_MAX as usize);
     home.stop().await;
 }
 
 #[tokio::test]
-async fn an_unavailable_write_is_told_as_it_is() {
-    let member = Member::start(Act::Refuse(EtcdError::NO_LEADER)).await;
+async fn unavailable_write_is_not_retried() {
+    let member = Member::start(Behavior::Refuse(EtcdError::NO_LEADER)).await;
     let home = TestHome::of([member.url()]).await;
     let error = home.call(Method::KvTxn).await.unwrap_err();
     let text = EtcdError::NO_LEADER.message();
-    assert_eq!(told(&error), (Code::Unavailable, text, Fate::Refused));
+    assert_eq!(summary(&error), (Code::Unavailable, text, Outcome::Rejected));
     assert_eq!(member.calls(), 1);
     home.stop().await;
 }
 
 #[tokio::test]
-async fn a_refusal_keeps_its_metadata_and_sets_nothing_aside() {
-    let member = Member::start(Act::Refuse(EtcdError::EMPTY_KEY)).await;
+async fn rejection_keeps_metadata_and_ejects_nothing() {
+    let member = Member::start(Behavior::Refuse(EtcdError::EMPTY_KEY)).await;
     let home = TestHome::of([member.url()]).await;
     let error = home.call(Method::KvPut).await.unwrap_err();
     assert_eq!(error.metadata.get("x-answer").unwrap(), "no");
@@ -167,10 +167,10 @@ async fn a_refusal_keeps_its_metadata_and_sets_nothing_aside() {
 }
 
 #[tokio::test]
-async fn an_endpoint_without_leader_gets_no_calls_while_another_is_well() {
-    let leaderless = Member::start(Act::Refuse(EtcdError::NO_LEADER)).await;
-    let well = Member::start(Act::Answer).await;
-    let home = TestHome::of([leaderless.url(), well.url()]).await;
+async fn leaderless_endpoint_is_ejected() {
+    let leaderless = Member::start(Behavior::Refuse(EtcdError::NO_LEADER)).await;
+    let healthy = Member::start(Behavior::Answer).await;
+    let home = TestHome::of([leaderless.url(), healthy.url()]).await;
     for _ in 0..10 {
         let _ = home.call(Method::KvPut).await;
     }
@@ -187,28 +187,28 @@ async fn an_endpoint_without_leader_gets_no_calls_while_another_is_well() {
 #[tokio::test]
 async fn a_member_that_says_it_has_no_leader_is_avoided_from_the_start() {
     let leaderless = Member::start_without_leader().await;
-    let well = Member::start(Act::Answer).await;
-    let home = TestHome::of([leaderless.url(), well.url()]).await;
+    let healthy = Member::start(Behavior::Answer).await;
+    let home = TestHome::of([leaderless.url(), healthy.url()]).await;
     for _ in 0..4 {
         home.call(Method::KvPut).await.unwrap();
     }
-    assert_eq!((leaderless.calls(), well.calls()), (0, 4));
+    assert_eq!((leaderless.calls(), healthy.calls()), (0, 4));
     home.stop().await;
 }
 
 #[tokio::test]
-async fn no_endpoint_in_time_is_told_in_the_words_that_make_a_resend_safe() {
+async fn connect_timeout_returns_etcds_retryable_error() {
     let home = TestHome::unconnected(["http://127.0.0.1:1".to_owned()]);
     let error = home.call(Method::KvPut).await.unwrap_err();
-    let words = "there is no connection available";
-    assert_eq!(told(&error), (Code::Unavailable, words, Fate::NotSent));
+    let text = "there is no connection available";
+    assert_eq!(summary(&error), (Code::Unavailable, text, Outcome::NotSent));
     let call = StreamCall {
         method: Method::Watch,
         metadata: MetadataMap::new(),
         requests: stream::pending().boxed(),
     };
     let error = home.home.stream(call).await.err().unwrap();
-    assert_eq!(told(&error), (Code::Unavailable, words, Fate::NotSent));
+    assert_eq!(summary(&error), (Code::Unavailable, text, Outcome::NotSent));
     assert!(
         home.home.describe().endpoints[0]
             .last_error
@@ -220,8 +220,8 @@ async fn no_endpoint_in_time_is_told_in_the_words_that_make_a_resend_safe() {
 }
 
 #[tokio::test]
-async fn the_clients_deadline_is_carried_and_kept() {
-    let member = Member::start(Act::Hang).await;
+async fn client_deadline_is_forwarded_and_enforced() {
+    let member = Member::start(Behavior::Hang).await;
     let home = TestHome::of([member.url()]).await;
     let mut call = Call::new(Method::KvPut, Bytes::new());
     call.metadata.insert("token", "t".parse().unwrap());
@@ -230,8 +230,8 @@ async fn the_clients_deadline_is_carried_and_kept() {
     call.deadline = Some(Instant::now() + Duration::from_millis(300));
     let error = home.home.unary(call).await.unwrap_err();
     assert_eq!(
-        (error.code, error.fate),
-        (Code::DeadlineExceeded, Fate::Unknown)
+        (error.code, error.outcome),
+        (Code::DeadlineExceeded, Outcome::Unknown)
     );
     let headers = member.last_headers();
     assert!(headers.contains_key("grpc-timeout"));
@@ -245,64 +245,64 @@ async fn the_clients_deadline_is_carried_and_kept() {
 }
 
 #[tokio::test]
-async fn a_call_without_deadline_is_bounded_by_ours() {
-    let member = Member::start(Act::Hang).await;
+async fn call_without_deadline_gets_the_default_timeout() {
+    let member = Member::start(Behavior::Hang).await;
     let home = TestHome::of([member.url()]).await;
     let error = home.call(Method::KvPut).await.unwrap_err();
     let text = EtcdError::TIMEOUT.message();
-    assert_eq!(told(&error), (Code::Unavailable, text, Fate::Unknown));
+    assert_eq!(summary(&error), (Code::Unavailable, text, Outcome::Unknown));
     home.stop().await;
 }
 
 #[tokio::test]
-async fn what_is_not_grpc_is_named() {
-    let member = Member::start(Act::Http503).await;
+async fn non_grpc_response_reports_the_http_status() {
+    let member = Member::start(Behavior::Http503).await;
     let home = TestHome::of([member.url()]).await;
     let error = home.call(Method::KvPut).await.unwrap_err();
-    assert_eq!((error.code, error.fate), (Code::Unavailable, Fate::Unknown));
+    assert_eq!((error.code, error.outcome), (Code::Unavailable, Outcome::Unknown));
     assert!(error.message.contains("HTTP 503"), "{error}");
     home.stop().await;
 }
 
 #[tokio::test]
-async fn a_goaway_that_leaves_the_call_out_makes_it_unsent() {
-    let behind = Member::start(Act::Answer).await;
-    let cut = Cut::before(&behind).await;
-    let well = Member::start(Act::Answer).await;
-    let home = TestHome::of([cut.url(), well.url()]).await;
-    cut.on_next_request(Forge::GoAwayLeavingOut);
+async fn call_excluded_by_goaway_is_retried() {
+    let behind = Member::start(Behavior::Answer).await;
+    let proxy = GoAwayProxy::before(&behind).await;
+    let healthy = Member::start(Behavior::Answer).await;
+    let home = TestHome::of([proxy.url(), healthy.url()]).await;
+    proxy.on_next_request(GoAway::ExcludingCall);
     for _ in 0..4 {
         home.call(Method::KvPut).await.unwrap();
     }
-    assert!(cut.has_struck());
-    assert_eq!(well.calls() + behind.calls(), 4);
+    assert!(proxy.has_fired());
+    assert_eq!(healthy.calls() + behind.calls(), 4);
     home.stop().await;
 }
 
 #[tokio::test]
-async fn a_goaway_that_takes_the_call_in_and_then_silence_leaves_it_unknown() {
-    let behind = Member::start(Act::Answer).await;
-    let cut = Cut::before(&behind).await;
-    let home = TestHome::of([cut.url()]).await;
-    cut.on_next_request(Forge::GoAwayTakingIn);
+async fn call_included_in_goaway_has_unknown_outcome() {
+    let behind = Member::start(Behavior::Answer).await;
+    let proxy = GoAwayProxy::before(&behind).await;
+    let home = TestHome::of([proxy.url()]).await;
+    proxy.on_next_request(GoAway::IncludingCall);
     let error = home.call(Method::KvPut).await.unwrap_err();
     let text = EtcdError::TIMEOUT_DUE_TO_CONNECTION_LOST.message();
-    assert_eq!(told(&error), (Code::Unavailable, text, Fate::Unknown));
-    assert!(cut.has_struck());
+    assert_eq!(summary(&error), (Code::Unavailable, text, Outcome::Unknown));
+    assert!(proxy.has_fired());
     home.stop().await;
 }
 
 #[tokio::test]
 async fn a_stream_whose_requests_were_not_taken_moves_to_another_endpoint() {
-    let refusing = Member::start(Act::RefuseStream).await;
-    let well = Member::start(Act::Answer).await;
-    let home = TestHome::of([refusing.url(), well.url()]).await;
+    let refusing = Member::start(Behavior::RefuseStream).await;
+    let healthy = Member::start(Behavior::Answer).await;
+    let home = TestHome::of([refusing.url(), healthy.url()]).await;
     let call = StreamCall {
         method: Method::Watch,
         metadata: MetadataMap::new(),
         requests: stream::pending().boxed(),
     };
-    let opened = tokio::time::timeout(LIMIT, home.home.stream(call))
+    let opened = tokio::time::timeout(TIMEOUT, home.home.stream(call))
         .await
         .unwrap();
     let mut replies = opened.unwrap();
@@ -310,27 +310,27 @@ async fn a_stream_whose_requests_were_not_taken_moves_to_another_endpoint() {
         replies.messages.next().await.unwrap().unwrap(),
         "answer to "
     );
-    assert_eq!(well.calls(), 1);
+    assert_eq!(healthy.calls(), 1);
     home.stop().await;
 }
 
 #[tokio::test]
 async fn a_read_index_asks_the_next_endpoint_when_one_is_silent() {
-    let silent = Member::start(Act::Hang).await;
-    let well = Member::start(Act::Range { revision: 41 }).await;
-    let home = TestHome::of([silent.url(), well.url()]).await;
+    let silent = Member::start(Behavior::Hang).await;
+    let healthy = Member::start(Behavior::Range { revision: 41 }).await;
+    let home = TestHome::of([silent.url(), healthy.url()]).await;
     for _ in 0..3 {
-        let facts = home.home.read_index().await.unwrap();
-        assert_eq!(facts.revision, Revision::new(41));
+        let header = home.home.read_index().await.unwrap();
+        assert_eq!(header.revision, Revision::new(41));
     }
     assert!(silent.calls() <= 1, "silence sets it aside");
-    assert_eq!(well.last_headers()["hasleader"], "true");
+    assert_eq!(healthy.last_headers()["hasleader"], "true");
     home.stop().await;
 }
 
 #[tokio::test]
-async fn authentication_is_told_by_a_refusal_too() {
-    let member = Member::start(Act::Refuse(EtcdError::USER_EMPTY)).await;
+async fn rejection_shows_that_auth_is_enabled() {
+    let member = Member::start(Behavior::Refuse(EtcdError::USER_EMPTY)).await;
     let home = TestHome::of([member.url()]).await;
     assert!(home.home.auth_enabled().await.unwrap());
     assert!(
@@ -338,14 +338,14 @@ async fn authentication_is_told_by_a_refusal_too() {
             .read_index()
             .await
             .unwrap_err()
-            .means_auth_required()
+            .is_auth_required()
     );
     home.stop().await;
 }
 
 #[tokio::test]
-async fn versions_are_told_with_their_faults() {
-    let member = Member::start(Act::Answer).await;
+async fn status_warns_about_buggy_versions() {
+    let member = Member::start(Behavior::Answer).await;
     let home = TestHome::of([member.url()]).await;
     let description = home.home.describe();
     assert_eq!((description.kind, description.replicated), ("etcd", true));
@@ -361,7 +361,7 @@ async fn versions_are_told_with_their_faults() {
 }
 
 #[tokio::test]
-async fn a_configuration_that_describes_no_home_is_refused() {
+async fn invalid_endpoints_are_rejected() {
     let tasks = TaskGroup::root("test");
     let none = RemoteHome::connect(RemoteConfig::of([""; 0]), &tasks)
         .err()
@@ -374,5 +374,5 @@ async fn a_configuration_that_describes_no_home_is_refused() {
         bare.to_string()
             .contains("write it as http://127.0.0.1:2379")
     );
-    assert!(tasks.stop(LIMIT).await.is_clean());
+    assert!(tasks.stop(TIMEOUT).await.is_clean());
 }

@@ -85,31 +85,31 @@ impl FromStr for EndpointUrl {
         let (scheme, rest) = match text.split_once("://") {
             Some(("http", rest)) => (Scheme::Http, rest),
             Some(("https", rest)) => (Scheme::Https, rest),
-            Some(_) => return Err(refuse(text, "has a scheme that is not http or https")),
-            None => return Err(refuse(text, "has no scheme")),
+            Some(_) => return Err(invalid(text, "has a scheme that is not http or https")),
+            None => return Err(invalid(text, "has no scheme")),
         };
         let authority = rest.strip_suffix('/').unwrap_or(rest);
         if authority.contains(['/', '?', '#']) {
-            return Err(refuse(text, "has a path, which an etcd endpoint has not"));
+            return Err(invalid(text, "has a path, which an etcd endpoint has not"));
         }
         if authority.contains('@') {
-            return Err(refuse(
+            return Err(invalid(
                 text,
                 "has a user, which etcd takes by its own Authenticate call",
             ));
         }
         let parsed: http::uri::Authority = authority
             .parse()
-            .map_err(|_| refuse(text, "has no valid host and port"))?;
+            .map_err(|_| invalid(text, "has no valid host and port"))?;
         let port = parsed.port_u16().filter(|port| *port != 0);
-        let port = port.ok_or_else(|| refuse(text, "has no port"))?;
+        let port = port.ok_or_else(|| invalid(text, "has no port"))?;
         let host = parsed
             .host()
             .trim_start_matches('[')
             .trim_end_matches(']')
             .to_owned();
         if host.is_empty() {
-            return Err(refuse(text, "has no host"));
+            return Err(invalid(text, "has no host"));
         }
         Ok(Self {
             text: text.to_owned(),
@@ -126,7 +126,7 @@ impl fmt::Display for EndpointUrl {
     }
 }
 
-fn refuse(text: &str, reason: &'static str) -> UrlError {
+fn invalid(text: &str, reason: &'static str) -> UrlError {
     UrlError {
         text: text.to_owned(),
         reason,
@@ -144,17 +144,17 @@ fn example(text: &str) -> String {
     } else {
         "http"
     };
-    let mended = [
+    let fixed = [
         format!("{scheme}://{bare}"),
         format!("{scheme}://{bare}:2379"),
     ];
-    let is_right = |url: &&String| {
+    let is_valid = |url: &&String| {
         url.parse::<http::Uri>()
             .is_ok_and(|u| u.port_u16().is_some())
     };
-    mended
+    fixed
         .iter()
-        .find(is_right)
+        .find(is_valid)
         .cloned()
         .unwrap_or_else(|| "http://127.0.0.1:2379".to_owned())
 }

@@ -60,37 +60,37 @@ impl fmt::Display for Version {
 }
 
 /// A fault of etcd, from its first release of each line on until the one that mends it.
-struct Fault {
-    what: &'static str,
+struct KnownBug {
+    description: &'static str,
     lines: &'static [(Version, Version)],
 }
 
 /// From the changelogs; per line the first faulty release and the first mended one.
-const FAULTS: [Fault; 4] = [
-    Fault {
-        what: "progress notifications may overtake events (etcd issue 15220)",
+const KNOWN_BUGS: [KnownBug; 4] = [
+    KnownBug {
+        description: "progress notifications may overtake events (etcd issue 15220)",
         lines: &[
             (Version::new(3, 4, 0), Version::new(3, 4, 25)),
             (Version::new(3, 5, 0), Version::new(3, 5, 8)),
         ],
     },
-    Fault {
-        what: "idle watches get no progress notifications (etcd issue 17507)",
+    KnownBug {
+        description: "idle watches get no progress notifications (etcd issue 17507)",
         lines: &[
             (Version::new(3, 4, 0), Version::new(3, 4, 31)),
             (Version::new(3, 5, 0), Version::new(3, 5, 13)),
         ],
     },
-    Fault {
-        what: "a watch from a future revision delivers older events (etcd issue 20221)",
+    KnownBug {
+        description: "a watch from a future revision delivers older events (etcd issue 20221)",
         lines: &[
             (Version::new(3, 4, 0), Version::new(3, 4, 38)),
             (Version::new(3, 5, 0), Version::new(3, 5, 22)),
             (Version::new(3, 6, 0), Version::new(3, 6, 2)),
         ],
     },
-    Fault {
-        what: "linearizable reads may be stale after a process was paused (etcd issue 20418)",
+    KnownBug {
+        description: "linearizable reads may be stale after a process was paused (etcd issue 20418)",
         lines: &[
             (Version::new(3, 4, 20), Version::new(3, 4, 42)),
             (Version::new(3, 5, 0), Version::new(3, 5, 28)),
@@ -109,37 +109,37 @@ pub fn warning(version: Version) -> Option<String> {
             "etcd {version} is older than {OLDEST}, the oldest supported"
         ));
     }
-    let mut faults = Vec::new();
-    let mut mended = version;
-    for fault in &FAULTS {
-        for (first, fixed) in fault.lines {
+    let mut bugs = Vec::new();
+    let mut upgrade = version;
+    for bug in &KNOWN_BUGS {
+        for (first, fixed) in bug.lines {
             if version.is_line_of(*first) && (*first..*fixed).contains(&version) {
-                faults.push(format!("{}, mended in {fixed}", fault.what));
-                mended = mended.max(*fixed);
+                bugs.push(format!("{}, mended in {fixed}", bug.description));
+                upgrade = upgrade.max(*fixed);
             }
         }
     }
-    if faults.is_empty() {
+    if bugs.is_empty() {
         return None;
     }
     Some(format!(
-        "etcd {version} has known faults: {}; upgrade to {mended}",
-        faults.join("; ")
+        "etcd {version} has known faults: {}; upgrade to {upgrade}",
+        bugs.join("; ")
     ))
 }
 
 /// The releases from which on a watch's progress answers are in order with its events (issue
 /// 15220) and not left out (issue 17507), per line; later lines are born well.
-const PROGRESS_MENDED: [Version; 2] = [Version::new(3, 4, 31), Version::new(3, 5, 13)];
+const PROGRESS_FIXED: [Version; 2] = [Version::new(3, 4, 31), Version::new(3, 5, 13)];
 
 /// Whether a progress answer of this version proves that no event before it is owed.
 pub fn progress_is_trusted(version: Version) -> bool {
-    match PROGRESS_MENDED
+    match PROGRESS_FIXED
         .iter()
-        .find(|mended| version.is_line_of(**mended))
+        .find(|upgrade| version.is_line_of(**upgrade))
     {
-        Some(mended) => version >= *mended,
-        None => version > PROGRESS_MENDED[1],
+        Some(upgrade) => version >= *upgrade,
+        None => version > PROGRESS_FIXED[1],
     }
 }
 

@@ -20,12 +20,12 @@ use tonic::Code;
 use super::{
     bounds::WATCH_OPEN_TIMEOUT,
     fault,
-    own::Own,
-    probe::broken,
+    own::NodeClient,
+    probe::malformed,
     streams::{self, Pace},
     wire::{self, WatchBatch},
 };
-use crate::{CallError, Fate, FollowError, Replies, StreamCall};
+use crate::{CallError, Outcome, WatchError, Replies, StreamCall};
 
 /// An open watch.
 pub(super) struct HomeWatch {
@@ -39,7 +39,7 @@ pub(super) struct HomeWatch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
     /// Not at all.
-    NotAsked,
+    Never,
     /// Again and again, with this pause.
     Every(Duration),
 }
@@ -47,59 +47,59 @@ pub(super) enum Progress {
 impl HomeWatch {
     /// Opens a watch; returns when the home has confirmed it.
     pub(super) async fn open(
-        own: &Own,
+        client: &NodeClient,
         create: WatchCreateRequest,
         progress: Progress,
         pace: Pace,
-    ) -> Result<Self, FollowError> {
-        Self::open_as(own, create, (progress, usize::MAX, pace)).await
+    ) -> Result<Self, WatchError> {
+        Self::open_as(client, create, (progress, usize::MAX, pace)).await
     }
 
     /// One that ends at an answer of more bytes than this, and does not read it ([`is_too_large`]).
     pub(super) async fn open_within(
-        own: &Own,
+        client: &NodeClient,
         create: WatchCreateRequest,
-        answer_bytes_max: usize,
-    ) -> Result<Self, FollowError> {
+        response_bytes_max: usize,
+    ) -> Result<Self, WatchError> {
         Self::open_as(
-            own,
+            client,
             create,
-            (Progress::NotAsked, answer_bytes_max, Pace::Node),
+            (Progress::Never, response_bytes_max, Pace::Node),
         )
         .await
     }
 
     async fn open_as(
-        own: &Own,
+        client: &NodeClient,
         create: WatchCreateRequest,
         how: (Progress, usize, Pace),
-    ) -> Result<Self, FollowError> {
-        match Self::open_once(own, create.clone(), how).await {
-            Err(error) if own.may_follow_again(&error) => Self::open_once(own, create, how).await,
+    ) -> Result<Self, WatchError> {
+        match Self::open_once(client, create.clone(), how).await {
+            Err(error) if client.may_follow_again(&error) => Self::open_once(client, create, how).await,
             opened => opened,
         }
     }
 
     async fn open_once(
-        own: &Own,
+        client: &NodeClient,
         create: WatchCreateRequest,
-        (progress, answer_bytes_max, pace): (Progress, usize, Pace),
-    ) -> Result<Self, FollowError> {
+        (progress, response_bytes_max, pace): (Progress, usize, Pace),
+    ) -> Result<Self, WatchError> {
         let create = stream::once(std::future::ready(request(RequestUnion::CreateRequest(
             create,
         ))));
         let requests = match progress {
-            Progress::NotAsked => create.chain(stream::pending()).boxed(),
-            Progress::Every(pause) => create.chain(progress_requests(pause)).boxed(),
+            Progress::Never => create.chain(stream::pending()).boxed(),
+            Progress::Every(delay) => create.chain(progress_requests(delay)).boxed(),
         };
         let opening = async {
             let call = StreamCall {
                 method: Method::Watch,
-                metadata: own.metadata().await?,
+                metadata: client.metadata().await?,
                 requests,
             };
             let opened =
-                streams::open_within(&own.pool, call, own.call_timeout, answer_bytes_max, pace);
+                streams::open_within(&client.pool, call, client.call_timeout, response_bytes_max, pace);
             let replies = opened.await?;
             let mut watch = Self {
                 replies,
@@ -108,18 +108,18 @@ impl HomeWatch {
             watch.first = Some(watch.next().await?);
             Ok(watch)
         };
-        let opened = timeout(WATCH_OPEN_TIMEOUT + own.call_timeout, opening).await;
-        opened.unwrap_or_else(|_| Err(fault::no_answer().into()))
+        let opened = timeout(WATCH_OPEN_TIMEOUT + client.call_timeout, opening).await;
+        opened.unwrap_or_else(|_| Err(fault::timed_out().into()))
     }
 
     /// The home's revision when it confirmed the watch; zero once that has been read.
     pub(super) fn head(&self) -> Revision {
         let first = self.first.as_ref();
-        first.map_or(Revision::ZERO, |first| first.facts.revision)
+        first.map_or(Revision::ZERO, |first| first.header.revision)
     }
 
     /// The next answer. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Result<WatchBatch, FollowError> {
+    pub(super) async fn next(&mut self) -> Result<WatchBatch, WatchError> {
         if let Some(first) = self.first.take() {
             return Ok(first);
         }
@@ -129,7 +129,7 @@ impl HomeWatch {
             .next()
             .await
             .unwrap_or_else(|| Err(ended()))?;
-        let batch = wire::watch_batch(&message).map_err(broken)?;
+        let batch = wire::watch_batch(&message).map_err(malformed)?;
         if batch.canceled {
             Err(canceled(&batch))
         } else {
@@ -139,13 +139,13 @@ impl HomeWatch {
 }
 
 /// Whether a watch ended at an answer larger than it may read.
-pub(super) fn is_too_large(error: &FollowError) -> bool {
-    matches!(error, FollowError::Call(error) if error.code == Code::OutOfRange)
+pub(super) fn is_too_large(error: &WatchError) -> bool {
+    matches!(error, WatchError::Call(error) if error.code == Code::OutOfRange)
 }
 
-fn progress_requests(pause: Duration) -> impl Stream<Item = Bytes> {
+fn progress_requests(delay: Duration) -> impl Stream<Item = Bytes> {
     stream::unfold((), move |()| async move {
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
         Some((
             request(RequestUnion::ProgressRequest(WatchProgressRequest {})),
             (),
@@ -162,9 +162,9 @@ fn request(union: RequestUnion) -> Bytes {
     )
 }
 
-fn canceled(batch: &WatchBatch) -> FollowError {
+fn canceled(batch: &WatchBatch) -> WatchError {
     if batch.compacted > Revision::ZERO {
-        return FollowError::Compacted {
+        return WatchError::Compacted {
             compacted: batch.compacted,
         };
     }
@@ -174,7 +174,7 @@ fn canceled(batch: &WatchBatch) -> FollowError {
     };
     let known = EtcdError::from_message(reason);
     let code = known.map_or(Code::Cancelled, EtcdError::code);
-    CallError::new(code, reason, Fate::Refused).into()
+    CallError::new(code, reason, Outcome::Rejected).into()
 }
 
 /// What etcd says of who may not watch it says as Go prints a status: the text is behind the code.
@@ -185,7 +185,7 @@ fn without_status(reason: &str) -> &str {
 }
 
 fn ended() -> CallError {
-    CallError::new(Code::Unavailable, "the home ended the watch", Fate::Refused)
+    CallError::new(Code::Unavailable, "the home ended the watch", Outcome::Rejected)
 }
 
 #[cfg(test)]

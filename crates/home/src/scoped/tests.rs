@@ -57,7 +57,7 @@ async fn no_kind_of_call_reaches_keys_outside_the_scope() {
         let watched = first_reply(Method::Watch, watch.encode_to_vec()).await;
         assert_eq!(watched.is_err_and(is_denied), outside, "{range:?}");
 
-        let history = home.follow_range(
+        let history = home.watch_range(
             KeyRange::from_wire(&range.key, &range.range_end),
             Revision::new(1),
         );

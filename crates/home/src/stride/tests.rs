@@ -16,20 +16,20 @@ struct Cost {
 
 /// Reads all of `keys` as etcd answers, and checks that each came once and in order.
 fn read(keys: &BTreeSet<Vec<u8>>, limit: usize) -> Cost {
-    walk(keys, limit, Stride::all())
+    walk(keys, limit, PageCursor::all())
 }
 
 /// The same from `stride` on; `keys` are those it should come to, among others.
-fn walk(keys: &BTreeSet<Vec<u8>>, limit: usize, mut stride: Stride) -> Cost {
-    let bound = stride.bound.clone();
-    let first = stride.key.clone();
+fn walk(keys: &BTreeSet<Vec<u8>>, limit: usize, mut cursor: PageCursor) -> Cost {
+    let scan_end = cursor.scan_end.clone();
+    let first = cursor.key.clone();
     let mut cost = Cost {
         pages: 0,
         counted: 0,
     };
-    let mut seen: Vec<Vec<u8>> = Vec::new();
+    let mut observed: Vec<Vec<u8>> = Vec::new();
     loop {
-        let (key, end) = (stride.key().to_vec(), stride.range_end().to_vec());
+        let (key, end) = (cursor.key().to_vec(), cursor.range_end().to_vec());
         assert!(end == LOWEST || key < end, "{key:?} {end:?}");
         let end = if end == LOWEST {
             Unbounded
@@ -40,8 +40,8 @@ fn walk(keys: &BTreeSet<Vec<u8>>, limit: usize, mut stride: Stride) -> Cost {
         cost.pages += 1;
         cost.counted += range.len();
         let page = &range[..range.len().min(limit)];
-        seen.extend(page.iter().map(|key| (*key).clone()));
-        let told = Told {
+        observed.extend(page.iter().map(|key| (*key).clone()));
+        let summary = PageSummary {
             ends: page
                 .first()
                 .zip(page.last())
@@ -51,14 +51,14 @@ fn walk(keys: &BTreeSet<Vec<u8>>, limit: usize, mut stride: Stride) -> Cost {
             count: range.len() as i64,
             more: page.len() < range.len(),
         };
-        if stride.pass(told) == Then::Nothing {
+        if cursor.advance(summary) == NextPage::Done {
             break;
         }
         assert!(cost.pages < 10 * keys.len() + 100, "it does not end");
     }
-    let end = bound.map_or(Unbounded, Excluded);
+    let end = scan_end.map_or(Unbounded, Excluded);
     assert!(
-        seen.iter().eq(keys.range((Included(first), end))),
+        observed.iter().eq(keys.range((Included(first), end))),
         "a key came twice or not at all"
     );
     cost
@@ -91,7 +91,7 @@ fn keys_in_namespaces_cost_a_few_counts_each() {
 }
 
 #[test]
-fn one_heavy_prefix_among_many_light_ones_is_no_trap() {
+fn skewed_prefixes_cost_a_few_counts_each() {
     let light = (0..2_000).map(|i| format!("{:x}/{i}", i * 7919));
     let heavy = (0..50_000).map(|i| format!("7/heavy/{i}"));
     check(&named(light.chain(heavy)), 200, 900, 12);
@@ -120,16 +120,16 @@ fn random_bytes_of_any_length_come_once_each() {
 }
 
 #[test]
-fn a_walk_with_a_bound_ends_before_it() {
+fn scan_stops_at_the_range_end() {
     let keys = named((0..20_000).map(|i| format!("/{}/{i:06}", ["a", "b", "c"][i % 3])));
-    for (first, bound) in [
+    for (first, scan_end) in [
         ("/b/", "/b0"),
         ("/", "/b/010000"),
         ("/b/5", "/d"),
         ("/x", "/y"),
     ] {
-        let stride = Stride::between(first.as_bytes(), Some(bound.into()));
-        let cost = walk(&keys, 100, stride);
+        let cursor = PageCursor::between(first.as_bytes(), Some(scan_end.into()));
+        let cost = walk(&keys, 100, cursor);
         assert!(cost.pages <= 300, "{cost:?}");
     }
 }

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use meridian_etcd_api::etcdserverpb as pb;
-use meridian_home::{Call, Fate, Home, Method};
+use meridian_home::{Call, Outcome, Home, Method};
 use meridian_keyspace::Revision;
 use prost::Message;
 use tokio::time::timeout;
 
-use super::etcd::{LIMIT, TestHome, binaries, put, start};
+use super::etcd::{TIMEOUT, TestHome, binaries, put, start};
 
 fn short_put(i: usize) -> Call {
     let message = put(&format!("k{i}"), "v").encode_to_vec();
@@ -32,7 +32,7 @@ async fn a_paused_member_fails_a_few_calls_and_then_none() {
             match home.home.unary(short_put(sent)).await {
                 Ok(_) => in_a_row += 1,
                 Err(error) => {
-                    assert_ne!(error.fate, Fate::NotSent, "{error}");
+                    assert_ne!(error.outcome, Outcome::NotSent, "{error}");
                     (failed, in_a_row) = (failed + 1, 0);
                 }
             }
@@ -62,31 +62,31 @@ async fn reads_do_not_notice_a_killed_member() {
                 key: Bytes::from("k"),
                 ..Default::default()
             };
-            let answer: pb::RangeResponse = home.call(Method::KvRange, &range).await.unwrap();
-            assert_eq!(answer.kvs.len(), 1);
+            let response: pb::RangeResponse = home.call(Method::KvRange, &range).await.unwrap();
+            assert_eq!(response.kvs.len(), 1);
         }
         home.stop().await;
     }
 }
 
 #[tokio::test]
-async fn a_follower_whose_member_dies_goes_on_from_its_position_at_another() {
+async fn log_resumes_on_another_member() {
     for binary in binaries() {
         let mut members = start(&binary, 3);
         let home = TestHome::of(&members).await;
         home.put("k", "0").await.unwrap();
         // Streams go to the first endpoint while it is well.
         let mut commits = home.home.follow(Revision::new(2)).await.unwrap();
-        let first = timeout(LIMIT, commits.next())
+        let first = timeout(TIMEOUT, commits.next())
             .await
             .unwrap()
             .unwrap()
             .unwrap();
         assert_eq!(first.len(), 1);
         members[0].kill();
-        let end = timeout(LIMIT, commits.next()).await.unwrap().unwrap();
+        let end = timeout(TIMEOUT, commits.next()).await.unwrap().unwrap();
         assert!(end.is_err());
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + TIMEOUT;
         let last = loop {
             match home.put("k", "1").await {
                 Ok(revision) => break revision,
@@ -94,16 +94,16 @@ async fn a_follower_whose_member_dies_goes_on_from_its_position_at_another() {
             }
         };
         let mut commits = home.home.follow(Revision::new(3)).await.unwrap();
-        let mut due = 3;
-        while due <= last {
-            for commit in timeout(LIMIT, commits.next())
+        let mut expected = 3;
+        while expected <= last {
+            for commit in timeout(TIMEOUT, commits.next())
                 .await
                 .unwrap()
                 .unwrap()
                 .unwrap()
             {
-                assert_eq!(commit.revision, Revision::new(due));
-                due += 1;
+                assert_eq!(commit.revision, Revision::new(expected));
+                expected += 1;
             }
         }
         home.stop().await;
@@ -111,17 +111,17 @@ async fn a_follower_whose_member_dies_goes_on_from_its_position_at_another() {
 }
 
 #[tokio::test]
-async fn without_a_quorum_a_read_index_fails_within_its_bound() {
+async fn read_index_times_out_without_quorum() {
     for binary in binaries() {
         let mut members = start(&binary, 3);
         let home = TestHome::of(&members).await;
         members[0].kill();
         members[1].kill();
-        let begun = Instant::now();
+        let started = Instant::now();
         let error = home.home.read_index().await.unwrap_err();
         assert_eq!(error.code, tonic::Code::Unavailable, "{error}");
         // Its own bound is 4 s, and that of other calls 10.
-        assert!(begun.elapsed() < Duration::from_secs(9));
+        assert!(started.elapsed() < Duration::from_secs(9));
         home.stop().await;
     }
 }

@@ -19,7 +19,7 @@ use prost::Message;
 use tempfile::TempDir;
 
 /// No wait of a test is longer.
-pub(super) const LIMIT: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Every etcd that is here; says so if there is none.
 pub(super) fn binaries() -> Vec<PathBuf> {
@@ -165,7 +165,7 @@ impl TestHome {
             ..RemoteConfig::of(urls)
         };
         let home = RemoteHome::connect(config, &tasks).unwrap();
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let all_told = home
                 .describe()
@@ -187,7 +187,7 @@ impl TestHome {
         request: &impl Message,
     ) -> Result<A, CallError> {
         let call = Call::new(method, Bytes::from(request.encode_to_vec()));
-        let reply = tokio::time::timeout(LIMIT, self.home.unary(call))
+        let reply = tokio::time::timeout(TIMEOUT, self.home.unary(call))
             .await
             .unwrap()?;
         Ok(A::decode(reply.message).unwrap())
@@ -195,12 +195,12 @@ impl TestHome {
 
     /// Puts a key; the revision it was given.
     pub(super) async fn put(&self, key: &str, value: &str) -> Result<i64, CallError> {
-        let answer: pb::PutResponse = self.call(Method::KvPut, &put(key, value)).await?;
-        Ok(answer.header.unwrap().revision)
+        let response: pb::PutResponse = self.call(Method::KvPut, &put(key, value)).await?;
+        Ok(response.header.unwrap().revision)
     }
 
     pub(super) async fn stop(self) {
-        assert!(self.tasks.stop(LIMIT).await.is_clean());
+        assert!(self.tasks.stop(TIMEOUT).await.is_clean());
     }
 }
 

@@ -43,16 +43,16 @@ async fn a_million_keys_are_read_quickly() {
     for binary in binaries() {
         let members = start(&binary, 1);
         let home = TestHome::of(&members).await;
-        let begun = Instant::now();
+        let started = Instant::now();
         let fills = stream::iter(0..KEYS / KEYS_PER_TXN).map(|i| home.home.unary(fill(i)));
         let mut fills = fills.buffer_unordered(32);
         while let Some(filled) = fills.next().await {
             filled.unwrap();
         }
         drop(fills);
-        println!("{}: filled in {:.1?}", binary.display(), begun.elapsed());
+        println!("{}: filled in {:.1?}", binary.display(), started.elapsed());
         for _ in 0..3 {
-            let begun = Instant::now();
+            let started = Instant::now();
             let cpu = [
                 cpu_seconds(members[0].pid()),
                 cpu_seconds(std::process::id()),
@@ -71,7 +71,7 @@ async fn a_million_keys_are_read_quickly() {
             assert_eq!(keys, KEYS);
             println!(
                 "{keys} keys, {bytes} bytes, {pages} pages in {:.2?}; CPU: etcd {:.2} s, we {:.2} s",
-                begun.elapsed(),
+                started.elapsed(),
                 cpu_seconds(members[0].pid()) - cpu[0],
                 cpu_seconds(std::process::id()) - cpu[1],
             );
@@ -120,7 +120,7 @@ async fn a_history_of_small_and_then_large_values_is_read_in_little_memory() {
                 .fold(last, async |a, b| a.max(b))
                 .await;
         }
-        let (before, begun) = (peak_bytes(), Instant::now());
+        let (before, started) = (peak_bytes(), Instant::now());
         let mut commits = home.home.follow(Revision::new(2)).await.unwrap();
         let (mut due, mut part) = (2, Instant::now());
         while due <= last {
@@ -136,7 +136,7 @@ async fn a_history_of_small_and_then_large_values_is_read_in_little_memory() {
         println!(
             "{}: {last} revisions in {:.1?}; peak {} MiB, {} before",
             binary.display(),
-            begun.elapsed(),
+            started.elapsed(),
             peak_bytes() >> 20,
             before >> 20
         );

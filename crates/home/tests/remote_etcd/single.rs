@@ -6,8 +6,8 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
 use meridian_home::{
-    Call, Commits, Fate, FollowError, Home, Method, RangeChanges,
-    cluster::{Cluster, Credentials, PassOnError},
+    Call, Commits, Outcome, WatchError, Home, Method, RangeChanges,
+    cluster::{Cluster, Credentials, ProposerError},
     remote::{PeerPort, RemoteConfig, RemoteHome},
 };
 use meridian_keyspace::{Commit, KeyRange, Revision};
@@ -15,7 +15,7 @@ use meridian_runtime::TaskGroup;
 use prost::Message;
 use tokio::time::timeout;
 
-use super::etcd::{LIMIT, Member, TestHome, binaries, put, start};
+use super::etcd::{TIMEOUT, Member, TestHome, binaries, put, start};
 
 /// As `revision: key=value ...`, a deleted key with a minus.
 fn show(commit: &Commit) -> String {
@@ -37,7 +37,7 @@ fn show(commit: &Commit) -> String {
 async fn next(commits: &mut Commits, count: usize) -> Vec<Commit> {
     let mut all = Vec::new();
     while all.len() < count {
-        let batch = timeout(LIMIT, commits.next()).await.unwrap().unwrap();
+        let batch = timeout(TIMEOUT, commits.next()).await.unwrap().unwrap();
         all.extend(batch.unwrap());
     }
     all
@@ -47,7 +47,7 @@ async fn next(commits: &mut Commits, count: usize) -> Vec<Commit> {
 async fn until(changes: &mut RangeChanges, revision: i64) -> Vec<String> {
     let mut all = Vec::new();
     loop {
-        let step = timeout(LIMIT, changes.next())
+        let step = timeout(TIMEOUT, changes.next())
             .await
             .unwrap()
             .unwrap()
@@ -76,16 +76,16 @@ async fn calls_and_refusals_come_through_untouched() {
         let members = start(&binary, 1);
         let home = TestHome::of(&members).await;
         let revision = home.put("a", "1").await.unwrap();
-        let facts = home.home.read_index().await.unwrap();
-        assert_eq!(facts.revision, Revision::new(revision));
-        assert!(facts.cluster_id != 0 && facts.member_id != 0 && facts.raft_term != 0);
+        let header = home.home.read_index().await.unwrap();
+        assert_eq!(header.revision, Revision::new(revision));
+        assert!(header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0);
         let error = home.put("", "1").await.unwrap_err();
         let expected = EtcdError::EMPTY_KEY;
         assert_eq!(
             (error.code, &*error.message),
             (expected.code(), expected.message())
         );
-        assert_eq!(error.fate, Fate::Refused);
+        assert_eq!(error.outcome, Outcome::Rejected);
         home.stop().await;
     }
 }
@@ -104,9 +104,9 @@ async fn a_snapshot_is_the_whole_keyspace_at_one_revision() {
         }
         let snapshot = home.home.snapshot().await.unwrap();
         home.put("later", "x").await.unwrap();
-        assert_eq!(snapshot.facts.revision, Revision::new(401));
+        assert_eq!(snapshot.header.revision, Revision::new(401));
         assert_eq!(snapshot.keys_total, 400);
-        let pages: Vec<_> = timeout(LIMIT, snapshot.pages.collect()).await.unwrap();
+        let pages: Vec<_> = timeout(TIMEOUT, snapshot.pages.collect()).await.unwrap();
         assert!(pages.len() > 2);
         let mut found = Vec::new();
         for record in pages.into_iter().flat_map(Result::unwrap) {
@@ -126,10 +126,10 @@ async fn an_empty_keyspace_has_a_snapshot_of_nothing() {
         let home = TestHome::of(&members).await;
         let snapshot = home.home.snapshot().await.unwrap();
         assert_eq!(
-            (snapshot.facts.revision, snapshot.keys_total),
+            (snapshot.header.revision, snapshot.keys_total),
             (Revision::new(1), 0)
         );
-        let pages: Vec<_> = timeout(LIMIT, snapshot.pages.collect()).await.unwrap();
+        let pages: Vec<_> = timeout(TIMEOUT, snapshot.pages.collect()).await.unwrap();
         assert!(pages.into_iter().flat_map(Result::unwrap).next().is_none());
         home.stop().await;
     }
@@ -166,7 +166,7 @@ async fn commits_are_whole_and_contiguous_from_the_wanted_revision_on() {
 }
 
 #[tokio::test]
-async fn a_range_is_followed_with_what_it_replaced_and_how_far_it_is_complete() {
+async fn watch_range_reports_previous_values_and_progress() {
     for binary in binaries() {
         let members = start(&binary, 1);
         let home = TestHome::of(&members).await;
@@ -176,7 +176,7 @@ async fn a_range_is_followed_with_what_it_replaced_and_how_far_it_is_complete() 
         let range = KeyRange::from_wire(b"a", b"b");
         let mut changes = home
             .home
-            .follow_range(range, Revision::new(2))
+            .watch_range(range, Revision::new(2))
             .await
             .unwrap();
         let shown = until(&mut changes, 5).await;
@@ -201,7 +201,7 @@ async fn a_compacted_revision_cannot_be_followed() {
         };
         let _: pb::CompactionResponse = home.call(Method::KvCompact, &compact).await.unwrap();
         let error = match home.home.follow(Revision::new(2)).await {
-            Ok(mut commits) => timeout(LIMIT, commits.next())
+            Ok(mut commits) => timeout(TIMEOUT, commits.next())
                 .await
                 .unwrap()
                 .unwrap()
@@ -209,7 +209,7 @@ async fn a_compacted_revision_cannot_be_followed() {
                 .unwrap(),
             Err(error) => error,
         };
-        let FollowError::Compacted { compacted } = error else {
+        let WatchError::Compacted { compacted } = error else {
             panic!("{error}")
         };
         assert_eq!(compacted, Revision::new(5));
@@ -230,8 +230,8 @@ async fn a_node_with_a_user_reads_the_log(members: &[Member]) {
         ..RemoteConfig::of(members.iter().map(|member| member.url.clone()))
     };
     let home = RemoteHome::connect(config("secret"), &tasks).unwrap();
-    let facts = home.own_read_index().await.unwrap();
-    assert!(facts.revision >= Revision::new(1));
+    let header = home.own_read_index().await.unwrap();
+    assert!(header.revision >= Revision::new(1));
     let mut snapshot = home.snapshot().await.unwrap();
     assert!(snapshot.pages.next().await.is_none_or(|page| page.is_ok()));
     let cluster = Cluster::new(
@@ -241,7 +241,7 @@ async fn a_node_with_a_user_reads_the_log(members: &[Member]) {
             password: "secret".to_owned(),
         }),
     );
-    let mut commits = home.follow(facts.revision.next()).await.unwrap();
+    let mut commits = home.follow(header.revision.next()).await.unwrap();
     let before = cluster.read_index().await.unwrap().revision;
     let login = cluster.login_metadata().await.unwrap();
     let message = Bytes::from(put("by", "user").encode_to_vec());
@@ -252,23 +252,23 @@ async fn a_node_with_a_user_reads_the_log(members: &[Member]) {
     home.unary(call).await.unwrap();
     assert_eq!(next(&mut commits, 1).await[0].revision, before.next());
     // A client's call and the probe of the gateways stay without it.
-    assert!(home.read_index().await.unwrap_err().means_auth_required());
+    assert!(home.read_index().await.unwrap_err().is_auth_required());
     assert!(home.auth_enabled().await.unwrap());
     let message = Bytes::from(put("by", "nobody").encode_to_vec());
     assert!(home.unary(Call::new(Method::KvPut, message)).await.is_err());
     // A write that is passed on needs a name, which a certificate's would not have.
     let port = PeerPort::new("http://127.0.0.1:1", None, &tasks).unwrap();
     let nobody = Cluster::new(home.clone(), None).with_peer_port(port.clone());
-    let refused = nobody.pass_on(facts).await.err();
-    assert!(matches!(refused, Some(PassOnError::NoUser)), "{refused:?}");
-    let named = cluster.with_peer_port(port).pass_on(facts).await.err();
+    let refused = nobody.proposer(header).await.err();
+    assert!(matches!(refused, Some(ProposerError::NoUser)), "{refused:?}");
+    let named = cluster.with_peer_port(port).proposer(header).await.err();
     assert!(
-        matches!(named, None | Some(PassOnError::NoUserRevision)),
+        matches!(named, None | Some(ProposerError::NoUserRevision)),
         "{named:?}"
     );
     let wrong = RemoteHome::connect(config("guessed"), &tasks).unwrap();
     assert!(wrong.follow(Revision::new(1)).await.is_err());
-    assert!(tasks.stop(LIMIT).await.is_clean());
+    assert!(tasks.stop(TIMEOUT).await.is_clean());
 }
 
 #[tokio::test]
@@ -297,10 +297,10 @@ async fn authentication_is_noticed_with_and_without_auth_status() {
                 .read_index()
                 .await
                 .unwrap_err()
-                .means_auth_required()
+                .is_auth_required()
         );
         let error = home.home.snapshot().await.err().unwrap();
-        assert!(error.means_auth_required(), "{error}");
+        assert!(error.is_auth_required(), "{error}");
         a_node_with_a_user_reads_the_log(&members).await;
         home.stop().await;
     }
@@ -318,14 +318,14 @@ async fn fill(home: &TestHome, revisions: i64, value: &str) -> i64 {
 }
 
 /// Writes `revisions` puts and reads them all and one more from the first on.
-async fn a_long_history_is_whole(home: &TestHome, revisions: i64, value: &str) {
+async fn check_long_history(home: &TestHome, revisions: i64, value: &str) {
     let first = fill(home, revisions, value).await;
     let mut commits = home.home.follow(Revision::new(first)).await.unwrap();
     let live = home.put("live", "now").await.unwrap();
     assert_eq!(live, first + revisions);
     let all = next(&mut commits, usize::try_from(revisions).unwrap() + 1).await;
-    let told: Vec<i64> = all.iter().map(|commit| commit.revision.get()).collect();
-    assert_eq!(told, (first..=live).collect::<Vec<_>>());
+    let received: Vec<i64> = all.iter().map(|commit| commit.revision.get()).collect();
+    assert_eq!(received, (first..=live).collect::<Vec<_>>());
     assert!(all.iter().all(|commit| commit.records.len() == 1));
     assert_eq!(show(all.last().unwrap()), format!("{live}: live=now"));
 }
@@ -336,8 +336,8 @@ async fn a_history_far_behind_is_read_whole_and_in_order() {
         let members = start(&binary, 1);
         let home = TestHome::of(&members).await;
         // Ten whole segments and a part; then large values, which no segment holds a thousand of.
-        a_long_history_is_whole(&home, 10_321, "v").await;
-        a_long_history_is_whole(&home, 5_000, &"v".repeat(12_000)).await;
+        check_long_history(&home, 10_321, "v").await;
+        check_long_history(&home, 5_000, &"v".repeat(12_000)).await;
         home.stop().await;
     }
 }
@@ -354,8 +354,8 @@ async fn large_values_amid_a_history_of_small_ones_are_read_whole_and_in_order()
         let last = fill(&home, 9_000, "v").await + 8_999;
         let mut commits = home.home.follow(Revision::new(first)).await.unwrap();
         let all = next(&mut commits, usize::try_from(last - first).unwrap() + 1).await;
-        let told = all.iter().map(|commit| commit.revision.get());
-        assert!(told.eq(first..=last), "not each once and in order");
+        let received = all.iter().map(|commit| commit.revision.get());
+        assert!(received.eq(first..=last), "not each once and in order");
         home.stop().await;
     }
 }
@@ -364,12 +364,12 @@ async fn large_values_amid_a_history_of_small_ones_are_read_whole_and_in_order()
 const IDLE_READERS: usize = 8;
 
 /// Readers that stand still from `first` on while 6,000 more puts (18 MB) are made; all is read in the end.
-async fn readers_that_stand_still_hold_up_no_call(home: &TestHome, first: i64, value: &str) {
+async fn check_idle_readers(home: &TestHome, first: i64, value: &str) {
     let mut readers = Vec::new();
     for _ in 0..IDLE_READERS {
         let mut commits = home.home.follow(Revision::new(first)).await.unwrap();
-        let begun = next(&mut commits, 1).await;
-        readers.push((commits, begun));
+        let started = next(&mut commits, 1).await;
+        readers.push((commits, started));
     }
     let mut last = 0;
     for n in 0..6_000 {
@@ -388,25 +388,25 @@ async fn readers_that_stand_still_hold_up_no_call(home: &TestHome, first: i64, v
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_of_a_long_history_that_stand_still_hold_up_no_call() {
+async fn idle_history_readers_do_not_block_calls() {
     for binary in binaries() {
         let members = start(&binary, 1);
         let home = TestHome::of(&members).await;
         let value = "v".repeat(3_000);
         let first = fill(&home, 10_000, &value).await;
-        readers_that_stand_still_hold_up_no_call(&home, first, &value).await;
+        check_idle_readers(&home, first, &value).await;
         home.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_of_what_is_new_that_stand_still_hold_up_no_call() {
+async fn idle_live_readers_do_not_block_calls() {
     for binary in binaries() {
         let members = start(&binary, 1);
         let home = TestHome::of(&members).await;
         let value = "v".repeat(3_000);
         let first = home.put("first", &value).await.unwrap();
-        readers_that_stand_still_hold_up_no_call(&home, first, &value).await;
+        check_idle_readers(&home, first, &value).await;
         home.stop().await;
     }
 }

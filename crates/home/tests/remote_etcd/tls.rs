@@ -11,7 +11,7 @@ use meridian_runtime::{TaskGroup, tls::Identity};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tempfile::TempDir;
 
-use super::etcd::{LIMIT, TestHome, binaries, start_with};
+use super::etcd::{TIMEOUT, TestHome, binaries, start_with};
 
 type Authority = CertifiedIssuer<'static, KeyPair>;
 
@@ -40,7 +40,7 @@ fn issue(dir: &Path, authority: &Authority, name: &str) -> Identity {
 }
 
 #[tokio::test]
-async fn a_member_that_wants_certificates_on_both_sides_is_spoken_to() {
+async fn mutual_tls_works() {
     for binary in binaries() {
         let dir = TempDir::new().unwrap();
         let authority = authority(dir.path());
@@ -84,12 +84,12 @@ async fn without_a_certificate(url: &str, ca: std::path::PathBuf) {
         &tasks,
     )
     .unwrap();
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + TIMEOUT;
     while home.describe().endpoints[0].last_error.is_none() {
         assert!(Instant::now() < deadline);
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
     let status = &home.describe().endpoints[0];
     assert!(!status.healthy);
-    assert!(tasks.stop(LIMIT).await.is_clean());
+    assert!(tasks.stop(TIMEOUT).await.is_clean());
 }

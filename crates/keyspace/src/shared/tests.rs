@@ -22,7 +22,7 @@ fn rev(number: i64) -> Revision {
 struct Running<'q> {
     scan: Scan<'q>,
     got: Vec<Record>,
-    expected: (Vec<Record>, RangeAnswer),
+    expected: (Vec<Record>, RangeSummary),
 }
 
 impl Running<'_> {
@@ -116,7 +116,7 @@ proptest! {
 fn a_finished_scan_says_so_again_and_an_unreadable_one_never_begins() {
     let shared = Arc::new(SharedKeyspace::new(Keyspace::new(WindowLimits::UNLIMITED)));
     let mut scan = shared.scan(RangeQuery::of(KeySpan::ALL)).unwrap();
-    let done = Step::Done(RangeAnswer {
+    let done = Step::Done(RangeSummary {
         current: rev(1),
         count: 0,
         more: false,
@@ -281,7 +281,7 @@ proptest! {
         let mut done = running.step();
         after.iter().for_each(|txn| transact(&shared, &mut model, txn));
         if let Some(deeper) = Some(pinned.previous()).filter(|at| *at >= rev(1)) {
-            prop_assert_eq!(shared.rewind(deeper), Err(CannotRewind::Read { pinned }));
+            prop_assert_eq!(shared.rewind(deeper), Err(RewindError::Pinned { pinned }));
         }
         let from = shared.revision();
         prop_assert_eq!(shared.rewind(to), Ok(Rewound { from, to }));

@@ -20,22 +20,22 @@ pub struct Rewound {
 
 /// Why there is no going back to a revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CannotRewind {
+pub enum RewindError {
     /// It has not been reached yet.
     #[error("revision {current} is the newest")]
-    Ahead {
+    Future {
         /// The newest revision.
         current: Revision,
     },
     /// What a key was before it is no longer known.
     #[error("history reaches back to revision {floor} only")]
-    Forgotten {
+    Evicted {
         /// The lowest revision that can be gone back to.
         floor: Revision,
     },
     /// Somebody is reading what would be taken back.
     #[error("revision {pinned} is being read")]
-    Read {
+    Pinned {
         /// The newest revision that is being read.
         pinned: Revision,
     },
@@ -45,8 +45,8 @@ impl Keyspace {
     /// Takes back every revision after `to`.
     ///
     /// # Errors
-    /// [`CannotRewind`]; nothing has changed then.
-    pub fn rewind(&mut self, to: Revision) -> Result<Rewound, CannotRewind> {
+    /// [`RewindError`]; nothing has changed then.
+    pub fn rewind(&mut self, to: Revision) -> Result<Rewound, RewindError> {
         let from = self.revision;
         self.check_rewind(to)?;
         self.rewind_some(to, usize::MAX);
@@ -57,13 +57,13 @@ impl Keyspace {
     ///
     /// # Errors
     /// Why not.
-    pub(crate) fn check_rewind(&mut self, to: Revision) -> Result<(), CannotRewind> {
+    pub(crate) fn check_rewind(&mut self, to: Revision) -> Result<(), RewindError> {
         let (current, floor) = (self.revision, self.floor());
         let newest_read = self.pins.get_mut().keys().next_back().copied();
         match newest_read {
-            _ if to > current => Err(CannotRewind::Ahead { current }),
-            _ if to < floor => Err(CannotRewind::Forgotten { floor }),
-            Some(pinned) if pinned > to => Err(CannotRewind::Read { pinned }),
+            _ if to > current => Err(RewindError::Future { current }),
+            _ if to < floor => Err(RewindError::Evicted { floor }),
+            Some(pinned) if pinned > to => Err(RewindError::Pinned { pinned }),
             Some(_) | None => Ok(()),
         }
     }

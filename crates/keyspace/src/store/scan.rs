@@ -12,7 +12,7 @@ use super::{
     node::Leaf,
     order::{self, Collected},
 };
-use crate::{KeySpan, RangeAnswer, RangeQuery, ReadError, Record, Revision, SpanEnd};
+use crate::{KeySpan, RangeSummary, RangeQuery, ReadError, Record, Revision, SpanEnd};
 
 /// What one step may do.
 #[derive(Clone, Copy, Debug)]
@@ -116,10 +116,10 @@ impl<'q> RangeScan<'q> {
     }
 
     /// The answer, once all keys are done, and the records if they had to be sorted.
-    pub(crate) fn finish(&mut self) -> (RangeAnswer, Collected) {
+    pub(crate) fn finish(&mut self) -> (RangeSummary, Collected) {
         let limit = self.query.limit;
         let more = limit > 0 && self.taken > limit;
-        let answer = RangeAnswer {
+        let answer = RangeSummary {
             current: self.current,
             count: self.count,
             more,

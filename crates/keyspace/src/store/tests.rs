@@ -448,7 +448,7 @@ fn check_range(keyspace: &Keyspace, model: &Model, op: &RangeOp) {
             compacted: keyspace.compacted(),
         })
     } else if at < keyspace.floor() {
-        Err(ReadError::Forgotten {
+        Err(ReadError::Evicted {
             floor: keyspace.floor(),
         })
     } else {

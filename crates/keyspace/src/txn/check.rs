@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::{DeleteOp, Op, PutOp, Txn, TxnRefused};
+use super::{DeleteOp, Op, PutOp, Txn, InvalidTxn};
 use crate::{KeyRange, KeySpan, SpanEnd};
 
 /// Checks a transaction: number of operations, empty keys, contradictory puts, and keys that it
@@ -14,7 +14,7 @@ use crate::{KeyRange, KeySpan, SpanEnd};
 ///
 /// # Errors
 /// The first fault in etcd's order.
-pub fn check(txn: &Txn, max_ops: usize) -> Result<(), TxnRefused> {
+pub fn check(txn: &Txn, max_ops: usize) -> Result<(), InvalidTxn> {
     check_ops(txn, max_ops)?;
     // Afterwards, so that the work is bounded by `max_ops`.
     check_writes(&txn.success)?;
@@ -22,13 +22,13 @@ pub fn check(txn: &Txn, max_ops: usize) -> Result<(), TxnRefused> {
     Ok(())
 }
 
-fn check_ops(txn: &Txn, max_ops: usize) -> Result<(), TxnRefused> {
+fn check_ops(txn: &Txn, max_ops: usize) -> Result<(), InvalidTxn> {
     let ops = txn
         .compare
         .len()
         .max(txn.success.len())
         .max(txn.failure.len());
-    let left = max_ops.checked_sub(ops).ok_or(TxnRefused::TooManyOps)?;
+    let left = max_ops.checked_sub(ops).ok_or(InvalidTxn::TooManyOps)?;
     txn.compare
         .iter()
         .try_for_each(|compare| check_range(&compare.range))?;
@@ -40,25 +40,25 @@ fn check_ops(txn: &Txn, max_ops: usize) -> Result<(), TxnRefused> {
             Op::Put(op) => check_put(op),
             Op::Delete(op) => check_range(&op.range),
             Op::Txn(txn) => check_ops(txn, left),
-            Op::Refused(refused) => Err(*refused),
+            Op::Invalid(refused) => Err(*refused),
         })
 }
 
-fn check_range(range: &KeyRange) -> Result<(), TxnRefused> {
+fn check_range(range: &KeyRange) -> Result<(), InvalidTxn> {
     if range.span().start.is_empty() {
-        Err(TxnRefused::EmptyKey)
+        Err(InvalidTxn::EmptyKey)
     } else {
         Ok(())
     }
 }
 
-fn check_put(op: &PutOp) -> Result<(), TxnRefused> {
+fn check_put(op: &PutOp) -> Result<(), InvalidTxn> {
     if op.key.is_empty() {
-        Err(TxnRefused::EmptyKey)
+        Err(InvalidTxn::EmptyKey)
     } else if op.ignore_value && !op.value.is_empty() {
-        Err(TxnRefused::ValueProvided)
+        Err(InvalidTxn::ValueProvided)
     } else if op.ignore_lease && !op.lease.is_none() {
-        Err(TxnRefused::LeaseProvided)
+        Err(InvalidTxn::LeaseProvided)
     } else {
         Ok(())
     }
@@ -72,9 +72,9 @@ struct Writes<'a> {
 }
 
 impl<'a> Writes<'a> {
-    fn check(&self, key: &[u8]) -> Result<(), TxnRefused> {
+    fn check(&self, key: &[u8]) -> Result<(), InvalidTxn> {
         if self.puts.contains(key) || self.deletes.contains(key) {
-            Err(TxnRefused::DuplicateKey)
+            Err(InvalidTxn::DuplicateKey)
         } else {
             Ok(())
         }
@@ -83,7 +83,7 @@ impl<'a> Writes<'a> {
     /// Adds what a nested transaction may write: one of two lists, which may put the same keys.
     /// Its deletes do not meet the puts before it: etcd lets a later transaction delete what an
     /// earlier one put.
-    fn add_nested(&mut self, success: Self, failure: Self) -> Result<(), TxnRefused> {
+    fn add_nested(&mut self, success: Self, failure: Self) -> Result<(), InvalidTxn> {
         success
             .puts
             .iter()
@@ -99,7 +99,7 @@ impl<'a> Writes<'a> {
 
 /// Refuses a key that is put twice, or both put and deleted, where etcd does: this level's deletes
 /// first, then the nested transactions one after another, then this level's puts.
-fn check_writes(ops: &[Op]) -> Result<Writes<'_>, TxnRefused> {
+fn check_writes(ops: &[Op]) -> Result<Writes<'_>, InvalidTxn> {
     let mut writes = Writes::default();
     for op in ops {
         if let Op::Delete(DeleteOp { range, prev_kv: _ }) = op {

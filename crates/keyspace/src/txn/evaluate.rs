@@ -6,8 +6,8 @@
 use std::cmp::Ordering;
 
 use super::{
-    Compare, CompareResult, CompareTarget, DeleteOp, Op, OpAnswer, PutOp, RangeOp, Txn, TxnAnswer,
-    TxnError, TxnRefused, staged::Staged,
+    Compare, CompareResult, CompareTarget, DeleteOp, Op, OpResult, PutOp, RangeOp, Txn, TxnResult,
+    TxnError, InvalidTxn, staged::Staged,
 };
 use crate::{Commit, Keyspace, LeaseId, ReadError, Record, Revision, record::Fields};
 
@@ -17,7 +17,7 @@ pub(super) fn plan(
     keyspace: &Keyspace,
     txn: &Txn,
     lease_exists: LeaseExists<'_>,
-) -> Result<(TxnAnswer, Option<Commit>), TxnError> {
+) -> Result<(TxnResult, Option<Commit>), TxnError> {
     let mut staged = Staged::new(keyspace);
     let answer = run(&mut staged, txn, lease_exists)?;
     Ok((answer, staged.into_commit()))
@@ -27,7 +27,7 @@ fn run(
     staged: &mut Staged<'_>,
     txn: &Txn,
     lease_exists: LeaseExists<'_>,
-) -> Result<TxnAnswer, TxnError> {
+) -> Result<TxnResult, TxnError> {
     let succeeded = txn
         .compare
         .iter()
@@ -41,12 +41,12 @@ fn run(
         Op::Range(op) => range(staged, op),
         Op::Put(op) => put(staged, op, lease_exists),
         Op::Delete(op) => Ok(delete(staged, op)),
-        Op::Txn(txn) => run(staged, txn, lease_exists).map(OpAnswer::Txn),
-        Op::Refused(refused) => Err((*refused).into()),
+        Op::Txn(txn) => run(staged, txn, lease_exists).map(OpResult::Txn),
+        Op::Invalid(refused) => Err((*refused).into()),
     });
-    Ok(TxnAnswer {
+    Ok(TxnResult {
         succeeded,
-        answers: answers.collect::<Result<_, _>>()?,
+        results: answers.collect::<Result<_, _>>()?,
     })
 }
 
@@ -81,11 +81,11 @@ fn fulfils(fields: Fields<'_>, compare: &Compare) -> bool {
     }
 }
 
-fn range(staged: &Staged<'_>, op: &RangeOp) -> Result<OpAnswer, TxnError> {
+fn range(staged: &Staged<'_>, op: &RangeOp) -> Result<OpResult, TxnError> {
     let mut query = op.query();
     query.revision = readable(staged.base(), op.revision)?;
     let (records, answer) = staged.range(&query)?;
-    Ok(OpAnswer::Range { records, answer })
+    Ok(OpResult::Range { records, summary: answer })
 }
 
 /// etcd's check of a range's revision before a transaction runs: the transaction's own revision is
@@ -111,7 +111,7 @@ fn put(
     staged: &mut Staged<'_>,
     op: &PutOp,
     lease_exists: LeaseExists<'_>,
-) -> Result<OpAnswer, TxnError> {
+) -> Result<OpResult, TxnError> {
     let PutOp {
         key,
         value,
@@ -122,7 +122,7 @@ fn put(
     } = op;
     let keeps = *ignore_value || *ignore_lease;
     if keeps && staged.base().get(key).is_none() {
-        return Err(TxnRefused::KeyNotFound.into());
+        return Err(InvalidTxn::KeyNotFound.into());
     }
     if !lease.is_none() && !lease_exists(*lease) {
         return Err(TxnError::LeaseNotFound);
@@ -131,7 +131,7 @@ fn put(
     let kept = previous.as_ref().map(Record::fields);
     if keeps && kept.is_none() {
         // The transaction itself has deleted the key before.
-        return Err(TxnRefused::KeyNotFound.into());
+        return Err(InvalidTxn::KeyNotFound.into());
     }
     let kept = kept.unwrap_or_default();
     staged.put(Fields {
@@ -140,17 +140,17 @@ fn put(
         lease: if *ignore_lease { kept.lease } else { *lease },
         ..Fields::default()
     });
-    Ok(OpAnswer::Put {
+    Ok(OpResult::Put {
         revision: staged.revision(),
         previous: previous.filter(|_| *prev_kv),
     })
 }
 
-fn delete(staged: &mut Staged<'_>, op: &DeleteOp) -> OpAnswer {
+fn delete(staged: &mut Staged<'_>, op: &DeleteOp) -> OpResult {
     let DeleteOp { range, prev_kv } = op;
     let live = staged.live(&range.span());
     live.iter().for_each(|record| staged.delete(record.key()));
-    OpAnswer::Delete {
+    OpResult::Delete {
         revision: staged.revision(),
         deleted: live.len() as i64,
         previous: if *prev_kv { live } else { Vec::new() },

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, ops::Bound};
 
 use crate::{
-    Commit, KeySpan, Keyspace, RangeAnswer, RangeQuery, ReadError, Record, Revision, SpanEnd,
+    Commit, KeySpan, Keyspace, RangeSummary, RangeQuery, ReadError, Record, Revision, SpanEnd,
     record::Fields, store::order,
 };
 
@@ -55,7 +55,7 @@ impl<'k> Staged<'k> {
     pub(super) fn range(
         &self,
         query: &RangeQuery<'_>,
-    ) -> Result<(Vec<Record>, RangeAnswer), ReadError> {
+    ) -> Result<(Vec<Record>, RangeSummary), ReadError> {
         if query.revision.is_some() || self.written.is_empty() {
             let mut records = Vec::new();
             let answer = self
@@ -63,7 +63,7 @@ impl<'k> Staged<'k> {
                 .range(query, &mut |record| records.push(record.clone()))?;
             return Ok((
                 records,
-                RangeAnswer {
+                RangeSummary {
                     current: self.revision(),
                     ..answer
                 },
@@ -147,7 +147,7 @@ fn arrange(
     live: Vec<Record>,
     query: &RangeQuery<'_>,
     current: Revision,
-) -> (Vec<Record>, RangeAnswer) {
+) -> (Vec<Record>, RangeSummary) {
     let count = live.len() as i64;
     let passing = live
         .into_iter()
@@ -156,7 +156,7 @@ fn arrange(
     let more = query.limit > 0 && taken.len() > query.limit;
     (
         order::sort(taken, query),
-        RangeAnswer {
+        RangeSummary {
             current,
             count,
             more,

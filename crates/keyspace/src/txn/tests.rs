@@ -98,27 +98,27 @@ fn show_all(records: &[Record]) -> String {
     records.iter().map(show).collect::<Vec<_>>().join(" ")
 }
 
-fn show_answer(answer: &OpAnswer) -> String {
+fn show_answer(answer: &OpResult) -> String {
     match answer {
-        OpAnswer::Range { records, answer } => {
+        OpResult::Range { records, summary: answer } => {
             format!("[{}]@{}", show_all(records), answer.current)
         }
-        OpAnswer::Put { revision, previous } => format!(
+        OpResult::Put { revision, previous } => format!(
             "put({})@{revision}",
             previous.as_ref().map(show).unwrap_or_default()
         ),
-        OpAnswer::Delete {
+        OpResult::Delete {
             revision,
             deleted,
             previous,
         } => format!("del {deleted}({})@{revision}", show_all(previous)),
-        OpAnswer::Txn(answer) => format!("{}{{{}}}", answer.succeeded, show_answers(answer)),
+        OpResult::Txn(answer) => format!("{}{{{}}}", answer.succeeded, show_answers(answer)),
     }
 }
 
-fn show_answers(answer: &TxnAnswer) -> String {
+fn show_answers(answer: &TxnResult) -> String {
     answer
-        .answers
+        .results
         .iter()
         .map(show_answer)
         .collect::<Vec<_>>()
@@ -374,7 +374,7 @@ fn one_key_may_change_twice_in_a_revision_where_etcd_lets_it() {
     );
 }
 
-fn check_refused(txn: &Txn, max_ops: usize, expected: Result<(), TxnRefused>) {
+fn check_refused(txn: &Txn, max_ops: usize, expected: Result<(), InvalidTxn>) {
     assert_eq!(check(txn, max_ops), expected, "{txn:?}");
     let failure = Txn {
         compare: Vec::new(),
@@ -390,7 +390,7 @@ fn check_refused(txn: &Txn, max_ops: usize, expected: Result<(), TxnRefused>) {
 
 #[test]
 fn keys_written_twice_are_refused_where_etcd_refuses_them() {
-    let dup = Err(TxnRefused::DuplicateKey);
+    let dup = Err(InvalidTxn::DuplicateKey);
     let check = |ops: Vec<Op>, expected| check_refused(&txn(ops), 128, expected);
     check(vec![put("a", ""), put("b", "")], Ok(()));
     check(vec![put("a", ""), put("a", "")], dup);
@@ -455,7 +455,7 @@ fn keys_written_twice_are_refused_where_etcd_refuses_them() {
 
 #[test]
 fn operations_count_along_the_nesting_path() {
-    let many = Err(TxnRefused::TooManyOps);
+    let many = Err(InvalidTxn::TooManyOps);
     let gets = |n: usize| vec![get("a", ""); n];
     check_refused(&txn(gets(4)), 4, Ok(()));
     check_refused(&txn(gets(5)), 4, many);
@@ -484,35 +484,35 @@ fn the_first_fault_in_etcds_order_is_reported() {
         })
     };
     let check = |ops: Vec<Op>, expected| check_refused(&txn(ops), 9, Err(expected));
-    check(vec![put("", "")], TxnRefused::EmptyKey);
-    check(vec![get("", "\0")], TxnRefused::EmptyKey);
-    check(vec![delete("", "\0")], TxnRefused::EmptyKey);
-    check(vec![keep("v", 1)], TxnRefused::ValueProvided);
-    check(vec![keep("", 1)], TxnRefused::LeaseProvided);
+    check(vec![put("", "")], InvalidTxn::EmptyKey);
+    check(vec![get("", "\0")], InvalidTxn::EmptyKey);
+    check(vec![delete("", "\0")], InvalidTxn::EmptyKey);
+    check(vec![keep("v", 1)], InvalidTxn::ValueProvided);
+    check(vec![keep("", 1)], InvalidTxn::LeaseProvided);
     check(
-        vec![Op::Refused(TxnRefused::KeyNotFound), put("", "")],
-        TxnRefused::KeyNotFound,
+        vec![Op::Invalid(InvalidTxn::KeyNotFound), put("", "")],
+        InvalidTxn::KeyNotFound,
     );
     check(
         vec![
-            nested(vec![Op::Refused(TxnRefused::InvalidSort)]),
+            nested(vec![Op::Invalid(InvalidTxn::InvalidSort)]),
             put("", ""),
         ],
-        TxnRefused::InvalidSort,
+        InvalidTxn::InvalidSort,
     );
     // Twice the same key is looked for when all else is right.
     check(
         vec![put("a", ""), put("a", ""), put("", "")],
-        TxnRefused::EmptyKey,
+        InvalidTxn::EmptyKey,
     );
-    check(vec![put("", ""); 10], TxnRefused::TooManyOps);
+    check(vec![put("", ""); 10], InvalidTxn::TooManyOps);
     let empty = compare("", "", CompareTarget::Mod(0), CompareResult::Equal);
     let txn = Txn {
         compare: vec![empty],
         success: vec![keep("v", 1)],
         failure: vec![],
     };
-    assert_eq!(super::check(&txn, 9), Err(TxnRefused::EmptyKey));
+    assert_eq!(super::check(&txn, 9), Err(InvalidTxn::EmptyKey));
 }
 
 #[test]

@@ -18,7 +18,7 @@ const START: [u8; 8] = [7; 8];
 const MAX: u64 = i64::MAX as u64;
 
 #[test]
-fn a_header_that_cannot_be_true_is_refused_whatever_its_checksum() {
+fn inconsistent_headers_are_rejected() {
     let start = FLAG_START | 2;
     let wrong = [
         (start | 0x80, [0, 5, 0, 1], 9, "unknown flags"),
@@ -61,7 +61,7 @@ fn a_header_that_cannot_be_true_is_refused_whatever_its_checksum() {
 }
 
 #[test]
-fn a_batch_comes_back_as_it_was_sealed() {
+fn batch_round_trips() {
     for codec in [Codec::None, Codec::Zstd, Codec::Continuous] {
         let mut encoder = encoder(codec, 40);
         for batch in [

@@ -14,7 +14,7 @@ fn body(numbers: &[u64]) -> Result<(Vec<Change>, Revision), ChangesError> {
 }
 
 #[test]
-fn an_empty_list_says_up_to_where() {
+fn empty_list_carries_its_revision() {
     let frame = encode_changes(&[], rev(7));
     assert_eq!(decode_changes(&frame), Ok((Vec::new(), rev(7))));
     assert_eq!(
@@ -53,7 +53,7 @@ fn changes_out_of_order_are_a_broken_invariant() {
 
 proptest! {
     #[test]
-    fn changes_come_back(log in any_commits(20), steps in 1..50_i64, with: u64) {
+    fn changes_round_trip(log in any_commits(20), steps in 1..50_i64, with: u64) {
         let first = log[0].revision.get();
         let change = |(index, commit): (usize, &meridian_keyspace::Commit)| {
             // Only some of the revisions, as a range sees them.

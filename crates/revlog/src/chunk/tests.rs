@@ -8,11 +8,11 @@ use crate::{
     zstandard,
 };
 
-fn sealed(count: u64, raw_len: u64, coded: &[u8]) -> Bytes {
+fn sealed(count: u64, raw_len: u64, compressed: &[u8]) -> Bytes {
     let mut head = Vec::new();
     put_varint(&mut head, count);
     put_varint(&mut head, raw_len);
-    frame::seal(Kind::CHUNK, 0, &head, coded)
+    frame::seal(Kind::CHUNK, 0, &head, compressed)
 }
 
 #[test]
@@ -27,7 +27,7 @@ fn a_claimed_count_or_length_allocates_nothing() {
 }
 
 #[test]
-fn a_wrong_chunk_does_not_spoil_the_next() {
+fn decoder_recovers_after_a_corrupt_chunk() {
     let (mut encoder, mut decoder) = (ChunkEncoder::new(), ChunkDecoder::new());
     let records = [put(b"k", b"v", rev(3))];
     let good = encoder.encode(&records);
@@ -42,7 +42,7 @@ fn a_wrong_chunk_does_not_spoil_the_next() {
 }
 
 #[test]
-fn records_are_cut_at_the_aim_and_one_is_never_split() {
+fn chunks_end_at_record_boundaries() {
     let big = put(b"big", &vec![1; CHUNK_RAW_BYTES], rev(2));
     let small = put(b"small", b"v", rev(2));
     assert_eq!(
@@ -56,7 +56,7 @@ fn records_are_cut_at_the_aim_and_one_is_never_split() {
 
 proptest! {
     #[test]
-    fn records_come_back_through_a_cut_stream(log in any_commits(30), cut in 1..50_usize) {
+    fn records_round_trip_through_a_fragmented_stream(log in any_commits(30), cut in 1..50_usize) {
         let (mut encoder, mut decoder) = (ChunkEncoder::new(), ChunkDecoder::new());
         let (mut reader, mut back) = (ChunkReader::new(), Vec::new());
         let stream: Vec<u8> = log.iter().flat_map(|c| encoder.encode(&c.records)).collect();

@@ -5,18 +5,18 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     Encoder, EncoderConfig, GroupId,
-    batch::Head,
+    batch::BatchHeader,
     sample::{any_commits, codecs, commits, config, encoder, group},
 };
 
 fn hostile(raw_len: u64, codec: Codec, payload: &[u8]) -> Batch {
-    let head = Head {
+    let head = BatchHeader {
         epoch: Epoch::ZERO,
         first: Revision::new(1),
         last: Revision::new(1),
         events: 1,
         codec,
-        member: Member::Start(GroupId::new(1)),
+        membership: GroupMembership::Start(GroupId::new(1)),
         raw_len,
     };
     let batch = Batch::seal(head, payload, &mut Vec::new());
@@ -49,7 +49,7 @@ fn a_skipped_batch_is_context_for_the_next() {
 }
 
 #[test]
-fn after_a_wrong_payload_only_a_start_follows() {
+fn corrupt_payload_requires_a_new_group() {
     let batches = group(1, 1..=3, 1);
     let mut decoder = Decoder::new();
     decoder.decode(&batches[0]).unwrap();
@@ -66,10 +66,10 @@ fn after_a_wrong_payload_only_a_start_follows() {
 #[test]
 fn a_claimed_length_allocates_nothing() {
     let max = crate::RAW_BYTES_MAX as u64;
-    let coded = encoder(Codec::Zstd, 1).encode(&commits(1..=1));
+    let compressed = encoder(Codec::Zstd, 1).encode(&commits(1..=1));
     let mut decoder = Decoder::new();
-    for raw_len in [max, coded.raw_len() + 1, coded.raw_len() - 1] {
-        let error = decoder.decode(&hostile(raw_len, Codec::Zstd, coded.payload()));
+    for raw_len in [max, compressed.raw_len() + 1, compressed.raw_len() - 1] {
+        let error = decoder.decode(&hostile(raw_len, Codec::Zstd, compressed.payload()));
         assert!(
             matches!(error, Err(BatchError::Compression { .. })),
             "{error:?}"
@@ -79,7 +79,7 @@ fn a_claimed_length_allocates_nothing() {
 }
 
 #[test]
-fn a_payload_that_blows_up_is_cut_off_at_its_claimed_length() {
+fn decompression_bomb_stops_at_the_declared_length() {
     let mut decoder = Decoder::new();
     let mut compressor = crate::zstandard::Compressor::new(3, 0);
     let mut bomb = Vec::new();
@@ -93,7 +93,7 @@ fn a_payload_that_blows_up_is_cut_off_at_its_claimed_length() {
 }
 
 #[test]
-fn a_window_above_the_bound_is_refused() {
+fn oversized_zstd_window_is_rejected() {
     // A zstd frame header with a window of 64 MiB (exponent 16 over 2^10), then one raw block.
     let payload = [0x28, 0xb5, 0x2f, 0xfd, 0x00, 16 << 3, 0x01, 0x00, 0x00];
     let error = Decoder::new().decode(&hostile(10, Codec::Continuous, &payload));
@@ -111,7 +111,7 @@ fn encoder_and_decoder_can_move_between_threads() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
-    fn commits_come_back_whatever_the_codec_the_batches_and_the_groups(
+    fn commits_round_trip(
         log in any_commits(60),
         codec in codecs(),
         cuts in proptest::collection::vec(1..7_usize, 60),

@@ -34,7 +34,7 @@ fn without_a_context_each_batch_is_a_group() {
 }
 
 #[test]
-fn commits_are_cut_at_the_aim_and_never_to_nothing() {
+fn batches_respect_the_target_size_and_are_never_empty() {
     let mut log = commits(1..=3);
     assert_eq!(batch_commits(&log), 3);
     let big = vec![0; BATCH_RAW_BYTES];
@@ -51,12 +51,12 @@ fn a_gap_between_commits_is_a_broken_invariant() {
 }
 
 #[test]
-fn buffers_blown_up_by_one_batch_are_given_back() {
+fn buffers_shrink_after_a_large_batch() {
     let mut encoder = encoder(Codec::Continuous, 0);
     let mut big = commit(1);
     big.records[0] = crate::sample::put(b"k", &vec![7; 3 * SCRATCH_BYTES_MAX], big.revision);
     let batch = encoder.encode(&[big]);
     assert!(batch.frame().len() < 10_000);
     assert!(encoder.raw.capacity() <= SCRATCH_BYTES_MAX);
-    assert!(encoder.coded.capacity() <= SCRATCH_BYTES_MAX);
+    assert!(encoder.compressed.capacity() <= SCRATCH_BYTES_MAX);
 }

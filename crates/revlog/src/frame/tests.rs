@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[test]
-fn a_length_above_the_bound_is_refused_from_the_first_bytes_on() {
+fn oversized_frame_is_rejected_by_its_prefix() {
     for rest in [CHUNK_BYTES_MAX as u64, u64::MAX, u64::MAX - 3] {
         let mut bytes = b"mC\x01\x00".to_vec();
         put_varint(&mut bytes, rest);
@@ -34,7 +34,7 @@ fn an_unknown_version_is_named() {
 
 proptest! {
     #[test]
-    fn a_frame_opens_as_it_was_sealed_and_no_other_does(
+    fn frame_round_trips_and_corruption_is_detected(
         flags: u8,
         head in proptest::collection::vec(any::<u8>(), 0..20),
         payload in proptest::collection::vec(any::<u8>(), 0..300),

@@ -9,7 +9,7 @@ use crate::{
 };
 
 #[test]
-fn a_frame_that_lies_whole_in_a_chunk_is_not_copied() {
+fn contiguous_frame_is_not_copied() {
     let batches = group(1, 1..=3, 1);
     let stream: Vec<u8> = batches.iter().flat_map(|b| b.frame().to_vec()).collect();
     let stream = Bytes::from(stream);
@@ -34,12 +34,12 @@ fn a_claimed_length_allocates_as_bytes_arrive() {
         reader.push(Bytes::from_static(&[0; 1000]));
         assert_eq!(reader.next(), Ok(None));
     }
-    assert!(reader.splitter.begun.capacity() <= AHEAD_BYTES_MAX);
+    assert!(reader.splitter.partial.capacity() <= PREALLOCATE_BYTES_MAX);
     assert_eq!(reader.buffered(), 4008);
 }
 
 #[test]
-fn an_error_stays_and_what_comes_later_is_not_kept() {
+fn errors_are_permanent() {
     let mut reader = FrameReader::new();
     reader.push(Bytes::from_static(b"mX\x01\x00\x05"));
     let error = reader.next().unwrap_err();
@@ -54,7 +54,7 @@ fn an_error_stays_and_what_comes_later_is_not_kept() {
 
 proptest! {
     #[test]
-    fn batches_come_out_whole_however_the_stream_is_cut(
+    fn batches_survive_any_fragmentation(
         log in any_commits(12),
         codec in codecs(),
         cuts in proptest::collection::vec(1..90_usize, 1..40),

@@ -25,10 +25,10 @@ pub const RECORD_BYTES_MAX: usize = 64 << 10;
 pub const SUCCESSION_MAX: usize = 32;
 
 /// Numbers that a failover leaves for the switchovers after it.
-const HANDED_MAX: u64 = 100;
+const EPOCHS_PER_SLOT: u64 = 100;
 
 /// Regions whose failovers have numbers of their own: three times as many as a record has room for.
-const PLACES_MAX: u64 = 100;
+const SLOTS_MAX: u64 = 100;
 
 /// An epoch of the home, and where it began.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -99,21 +99,21 @@ pub struct Topology {
 
 /// How a hub is told to stand.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Posture {
+pub enum Role {
     /// Its region is home.
     Leading(Topology),
     /// Its region is home, and about to be no more: writes wait, and all calls once it is handed over;
     /// its log is served.
-    Holding(Topology),
+    Paused(Topology),
     /// Another region is home.
-    StandingBy(Topology),
+    Standby(Topology),
     /// Nobody knows yet: it serves nobody.
     Unknown,
 }
 
 /// Why bytes are no record.
 #[derive(Debug, thiserror::Error)]
-pub enum NoTopology {
+pub enum TopologyError {
     /// There are too many.
     #[error("a record of {0} bytes, where {RECORD_BYTES_MAX} are allowed")]
     TooLong(usize),
@@ -125,7 +125,7 @@ pub enum NoTopology {
     Version(u32),
     /// Its parts do not fit together.
     #[error("a record that cannot be: {0}")]
-    Odd(&'static str),
+    Invalid(&'static str),
 }
 
 const fn version() -> u32 {
@@ -159,12 +159,12 @@ impl Topology {
 
     /// The record of the epoch that a home begins that was handed this one; or, `lossy`, of one that
     /// takes it without being told, and may lose revisions of it.
-    pub fn succeeded(&self, home: &str, base: Revision, lossy: bool) -> Self {
-        self.succeeded_above(self.epoch, home, base, lossy)
+    pub fn successor(&self, home: &str, base: Revision, lossy: bool) -> Self {
+        self.successor_above(self.epoch, home, base, lossy)
     }
 
     /// The same, above an epoch of which nothing is here.
-    pub fn succeeded_above(&self, epoch: u64, home: &str, base: Revision, lossy: bool) -> Self {
+    pub fn successor_above(&self, epoch: u64, home: &str, base: Revision, lossy: bool) -> Self {
         let mut next = Self {
             epoch: self.epoch_above(epoch, home, lossy),
             home: home.to_owned(),
@@ -174,8 +174,8 @@ impl Topology {
             ..self.unsigned()
         };
         next.succession.push(next.entry(lossy));
-        let beyond = next.succession.len().saturating_sub(SUCCESSION_MAX);
-        next.succession.drain(..beyond);
+        let excess = next.succession.len().saturating_sub(SUCCESSION_MAX);
+        next.succession.drain(..excess);
         next
     }
 
@@ -183,22 +183,22 @@ impl Topology {
     /// is of the next ten thousand, in the hundred of its region: above each switchover that was missed,
     /// and never that of another region, which takes the home at the same time.
     fn epoch_above(&self, epoch: u64, home: &str, lossy: bool) -> u64 {
-        const TAKEN: u64 = HANDED_MAX * PLACES_MAX;
+        const EPOCHS_PER_FAILOVER: u64 = EPOCHS_PER_SLOT * SLOTS_MAX;
         let next = epoch.saturating_add(1);
-        if !lossy && !next.is_multiple_of(HANDED_MAX) {
+        if !lossy && !next.is_multiple_of(EPOCHS_PER_SLOT) {
             return next;
         }
-        let taken = (epoch / TAKEN).saturating_add(1).saturating_mul(TAKEN);
-        taken.saturating_add(self.place(home) * HANDED_MAX)
+        let block = (epoch / EPOCHS_PER_FAILOVER).saturating_add(1).saturating_mul(EPOCHS_PER_FAILOVER);
+        block.saturating_add(self.slot(home) * EPOCHS_PER_SLOT)
     }
 
-    fn place(&self, region: &str) -> u64 {
-        let places = self.all_places();
-        let place = places.iter().position(|known| known == region);
-        place.unwrap_or(places.len()) as u64 % PLACES_MAX
+    fn slot(&self, region: &str) -> u64 {
+        let places = self.slots();
+        let slot = places.iter().position(|known| known == region);
+        slot.unwrap_or(places.len()) as u64 % SLOTS_MAX
     }
 
-    fn all_places(&self) -> Vec<String> {
+    fn slots(&self) -> Vec<String> {
         match self.places.is_empty() {
             true => self.sites.keys().cloned().collect(),
             false => self.places.clone(),
@@ -208,7 +208,7 @@ impl Topology {
     /// The record with other sites. Who has a place keeps it, though it is no site any more: a record
     /// from before may be about.
     pub fn with_sites(&self, sites: &BTreeMap<String, Vec<String>>) -> Self {
-        let mut places = self.all_places();
+        let mut places = self.slots();
         let new = sites.keys().filter(|region| !places.contains(region));
         places.extend(new.cloned().collect::<Vec<_>>());
         if places.iter().eq(sites.keys()) {
@@ -223,7 +223,7 @@ impl Topology {
 
     /// This epoch's record in its next phase: a fence and its undoing are a turn each, what was fenced
     /// is handed over in the same one.
-    pub fn at(&self, phase: Phase) -> Self {
+    pub fn with_phase(&self, phase: Phase) -> Self {
         let turn = match phase {
             Phase::Open | Phase::Fenced { .. } => self.turn.saturating_add(1),
             Phase::Handed { .. } => self.turn,
@@ -255,23 +255,23 @@ impl Topology {
     /// Parses a record without verifying it. Use [`Trust`](super::Trust) before acting on one.
     ///
     /// # Errors
-    /// [`NoTopology`].
-    pub fn parse(bytes: &[u8]) -> Result<Self, NoTopology> {
+    /// [`TopologyError`].
+    pub fn parse(bytes: &[u8]) -> Result<Self, TopologyError> {
         if bytes.len() > RECORD_BYTES_MAX {
-            return Err(NoTopology::TooLong(bytes.len()));
+            return Err(TopologyError::TooLong(bytes.len()));
         }
         let record: Self = serde_json::from_slice(bytes)?;
         if record.v != VERSION {
-            return Err(NoTopology::Version(record.v));
+            return Err(TopologyError::Version(record.v));
         }
-        match record.oddity() {
-            Some(odd) => Err(NoTopology::Odd(odd)),
+        match record.inconsistency() {
+            Some(reason) => Err(TopologyError::Invalid(reason)),
             None => Ok(record),
         }
     }
 
-    fn oddity(&self) -> Option<&'static str> {
-        let rises = |pair: &[Succession]| pair[0].epoch < pair[1].epoch;
+    fn inconsistency(&self) -> Option<&'static str> {
+        let increases = |pair: &[Succession]| pair[0].epoch < pair[1].epoch;
         let last = self.succession.last().map_or(0, |last| last.epoch);
         let is_positive = |entry: &Succession| entry.epoch > 0 && entry.base > 0;
         match &self.phase {
@@ -279,7 +279,7 @@ impl Topology {
             _ if self.home.is_empty() => Some("a home without a name"),
             _ if self.succession.len() > SUCCESSION_MAX => Some("more epochs than it may go back"),
             _ if !self.succession.iter().all(is_positive) => Some("an epoch or a base below 1"),
-            _ if !self.succession.windows(2).all(rises) => Some("epochs that do not rise"),
+            _ if !self.succession.windows(2).all(increases) => Some("epochs that do not rise"),
             _ if last > self.epoch => Some("a succession beyond its epoch"),
             Phase::Fenced { to, .. } | Phase::Handed { to, .. } if *to == self.home => {
                 Some("a move to where the home is")
@@ -310,7 +310,7 @@ impl Topology {
 
     /// The first revision at which a cluster whose newest record is `own` need not have what the home
     /// of this one has; none if this epoch is one that the cluster has followed.
-    pub fn parted_at(&self, own: &Self) -> Option<Revision> {
+    pub fn divergence(&self, own: &Self) -> Option<Revision> {
         let is_one = |a: &Succession, b: &Succession| {
             (a.epoch, a.base, &a.home) == (b.epoch, b.base, &b.home)
         };

@@ -10,7 +10,7 @@ use meridian_keyspace::{Record, Revision};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{NoTopology, Topology};
+use super::{TopologyError, Topology};
 
 /// The highest epoch or turn. Neither counter can overflow from here.
 pub const EPOCH_MAX: u64 = 1 << 48;
@@ -125,7 +125,7 @@ pub trait Keyring: Send + Sync {
 pub enum Rejection {
     /// The bytes are not a record.
     #[error("it is malformed: {0}")]
-    Malformed(#[from] NoTopology),
+    Malformed(#[from] TopologyError),
     /// It has no signature.
     #[error("it is not signed")]
     Unsigned,

@@ -10,7 +10,7 @@ use super::Cursor;
 use crate::{Batch, Codec, GroupId};
 
 /// What a batch costs while it is held: small ones cost about as much in memory as on the wire.
-pub(super) fn held_bytes(batch: &Batch) -> usize {
+pub(super) fn memory_bytes(batch: &Batch) -> usize {
     size_of::<Batch>() + batch.frame().len()
 }
 
@@ -27,7 +27,7 @@ impl Group {
         Self {
             serial,
             id,
-            bytes: held_bytes(&start),
+            bytes: memory_bytes(&start),
             batches: vec![start],
         }
     }
@@ -75,7 +75,7 @@ impl Group {
     }
 
     pub(super) fn push(&mut self, batch: Batch) {
-        self.bytes += held_bytes(&batch);
+        self.bytes += memory_bytes(&batch);
         self.batches.push(batch);
     }
 

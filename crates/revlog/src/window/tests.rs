@@ -42,7 +42,7 @@ fn read_from(window: &Window, from: i64) -> Vec<Batch> {
 }
 
 #[test]
-fn before_it_is_positioned_it_takes_and_gives_nothing() {
+fn unpositioned_window_rejects_push_and_seek() {
     let mut window = Window::new(PLENTY);
     let start = group(1, 1..=1, 1).remove(0);
     assert_eq!(window.push(start), Err(PushError::Unpositioned));
@@ -57,8 +57,8 @@ fn before_it_is_positioned_it_takes_and_gives_nothing() {
 fn a_gap_is_refused_and_named() {
     let mut window = window_at(4);
     let wrong = group(1, 6..=6, 1).remove(0);
-    let (due, first) = (rev(5), rev(6));
-    assert_eq!(window.push(wrong), Err(PushError::Gap { due, first }));
+    let (expected, first) = (rev(5), rev(6));
+    assert_eq!(window.push(wrong), Err(PushError::Gap { expected, first }));
     assert_eq!(window.at(), Some(at(4)));
 }
 
@@ -72,16 +72,16 @@ fn of_epoch(epoch: u64, id: u64, revisions: std::ops::RangeInclusive<i64>) -> Ba
 }
 
 #[test]
-fn an_epoch_goes_on_from_what_is_below_its_base() {
+fn new_epoch_continues_a_position_before_its_base() {
     let mut window = Window::new(PLENTY);
     window.position(Position {
         epoch: Epoch::new(1),
         revision: rev(4),
     });
-    window.know(Begun {
+    window.add_epoch(EpochStart {
         epoch: Epoch::new(2),
         base: rev(7),
-        after: Epoch::new(1),
+        parent: Epoch::new(1),
     });
     push_all(&mut window, &[of_epoch(1, 1, 5..=5), of_epoch(2, 2, 6..=6)]);
     assert_eq!(window.at().unwrap().epoch, Epoch::new(2));
@@ -96,17 +96,17 @@ fn an_epoch_goes_on_from_what_is_below_its_base() {
 }
 
 #[test]
-fn an_epoch_does_not_go_on_from_what_is_past_its_base() {
+fn new_epoch_is_rejected_after_its_base() {
     let mut window = Window::new(PLENTY);
     let at = Position {
         epoch: Epoch::new(1),
         revision: rev(7),
     };
     window.position(at);
-    window.know(Begun {
+    window.add_epoch(EpochStart {
         epoch: Epoch::new(2),
         base: rev(7),
-        after: Epoch::new(1),
+        parent: Epoch::new(1),
     });
     let (found, now) = (Epoch::new(2), Epoch::new(1));
     let newer = window.push(of_epoch(2, 2, 8..=8));
@@ -135,7 +135,7 @@ fn epochs_are_never_mixed() {
 }
 
 #[test]
-fn what_is_sent_again_is_dropped_and_the_stream_goes_on() {
+fn duplicates_are_dropped() {
     let batches = group(1, 5..=9, 1);
     let mut window = window_at(4);
     push_all(&mut window, &batches[..3]);
@@ -181,7 +181,7 @@ fn a_missing_batch_of_context_is_not_aligned() {
 }
 
 #[test]
-fn a_group_left_behind_is_given_up_so_that_no_reader_meets_a_gap() {
+fn abandoned_group_is_evicted() {
     let mut window = window_at(79);
     push_all(&mut window, &group(1, 80..=100, 3));
     push_all(&mut window, &group(2, 60..=70, 3));
@@ -190,14 +190,14 @@ fn a_group_left_behind_is_given_up_so_that_no_reader_meets_a_gap() {
     let mut before = window.seek(rev(85), None).unwrap();
     read(&window, &mut inside);
     push_all(&mut window, &group(3, 95..=103, 3));
-    assert_eq!(window.read(&mut inside, 1, &mut Vec::new()), Err(Lost));
+    assert_eq!(window.read(&mut inside, 1, &mut Vec::new()), Err(CursorEvicted));
     let first = rev(80);
     assert_eq!(window.seek(rev(65), None), Err(SeekError::Before { first }));
     assert_eq!(read(&window, &mut before).last().unwrap().last(), rev(103));
 }
 
 #[test]
-fn the_latest_group_that_holds_it_is_read_from() {
+fn seek_prefers_the_newest_group() {
     let mut window = window_at(0);
     let (first, second) = (group(1, 1..=20, 2), group(2, 11..=30, 2));
     push_all(&mut window, &first);
@@ -207,7 +207,7 @@ fn the_latest_group_that_holds_it_is_read_from() {
     assert_eq!(read_from(&window, 31), second);
     assert_eq!(
         window.seek(rev(32), None),
-        Err(SeekError::Ahead { due: rev(31) })
+        Err(SeekError::Ahead { expected: rev(31) })
     );
 }
 
@@ -226,7 +226,7 @@ fn while_a_newer_group_catches_up_the_older_one_is_read() {
 }
 
 #[test]
-fn a_resume_is_sent_nothing_twice() {
+fn resume_skips_received_batches() {
     let batches = group(9, 1..=8, 1);
     let mut window = window_at(0);
     push_all(&mut window, &batches);
@@ -263,7 +263,7 @@ fn without_contexts_a_reader_at_the_end_needs_nothing() {
 }
 
 #[test]
-fn an_empty_window_is_read_from_what_is_due_only() {
+fn empty_window_seeks_only_to_the_next_revision() {
     let mut window = window_at(4);
     let mut cursor = window.seek(rev(5), None).unwrap();
     assert_eq!(
@@ -272,21 +272,21 @@ fn an_empty_window_is_read_from_what_is_due_only() {
     );
     assert_eq!(
         window.seek(rev(6), None),
-        Err(SeekError::Ahead { due: rev(5) })
+        Err(SeekError::Ahead { expected: rev(5) })
     );
     let batches = group(1, 5..=6, 1);
     push_all(&mut window, &batches);
     assert_eq!(read(&window, &mut cursor), batches);
     window.position(at(9));
-    assert_eq!(window.read(&mut cursor, 1, &mut Vec::new()), Err(Lost));
+    assert_eq!(window.read(&mut cursor, 1, &mut Vec::new()), Err(CursorEvicted));
 }
 
 #[test]
-fn whole_groups_are_evicted_and_who_had_read_them_goes_on() {
+fn eviction_invalidates_only_unfinished_cursors() {
     let groups: Vec<_> = (0..4)
         .map(|n| group(n, n as i64 * 10 + 1..=n as i64 * 10 + 10, 2))
         .collect();
-    let bytes = |batches: &[Batch]| batches.iter().map(group::held_bytes).sum::<usize>();
+    let bytes = |batches: &[Batch]| batches.iter().map(group::memory_bytes).sum::<usize>();
     let mut window = Window::new(bytes(&groups[0]) + bytes(&groups[1]) + 8);
     window.position(at(0));
     push_all(&mut window, &groups[0]);
@@ -296,7 +296,7 @@ fn whole_groups_are_evicted_and_who_had_read_them_goes_on() {
     push_all(&mut window, &groups[1]);
     push_all(&mut window, &groups[2][..1]);
     assert_eq!(window.bytes(), bytes(&groups[1]) + bytes(&groups[2][..1]));
-    assert_eq!(window.read(&mut slow, 1, &mut Vec::new()), Err(Lost));
+    assert_eq!(window.read(&mut slow, 1, &mut Vec::new()), Err(CursorEvicted));
     assert_eq!(
         read(&window, &mut quick),
         [&groups[1][..], &groups[2][..1]].concat()
@@ -361,18 +361,18 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 struct Source {
     encoder: Encoder,
-    due: i64,
+    expected: i64,
 }
 
 /// One that reads the window, as a member does: into a window of its own and through a decoder.
-struct Taker {
+struct Subscriber {
     cursor: Cursor,
     window: Window,
     decoder: Decoder,
     applied: i64,
 }
 
-impl Taker {
+impl Subscriber {
     fn join(upstream: &Window, applied: i64) -> Option<Self> {
         let cursor = upstream.seek(rev(applied + 1), None).ok()?;
         let window = window_at(applied);
@@ -416,7 +416,7 @@ impl Taker {
 struct World {
     window: Window,
     sources: Vec<Source>,
-    takers: Vec<Taker>,
+    subscribers: Vec<Subscriber>,
 }
 
 impl World {
@@ -427,14 +427,14 @@ impl World {
                 ..config(codec)
             };
             let encoder = Encoder::new(config, GroupId::new(number << 32 | number << 8));
-            Source { encoder, due: 31 }
+            Source { encoder, expected: 31 }
         };
         let mut window = Window::new(limit_bytes);
         window.position(at(30));
         Self {
             window,
             sources: (0..3).map(source).collect(),
-            takers: Vec::new(),
+            subscribers: Vec::new(),
         }
     }
 
@@ -443,9 +443,9 @@ impl World {
     }
 
     fn encode(&mut self, source: usize, count: i64) -> Batch {
-        let Source { encoder, due } = &mut self.sources[source];
-        let batch = encoder.encode(&commits(*due..=*due + count - 1));
-        *due += count;
+        let Source { encoder, expected } = &mut self.sources[source];
+        let batch = encoder.encode(&commits(*expected..=*expected + count - 1));
+        *expected += count;
         batch
     }
 
@@ -463,19 +463,19 @@ impl World {
             }
             Step::Rewind(source, back) => {
                 self.sources[source].encoder.restart();
-                self.sources[source].due = (before + 1 - back).max(1);
+                self.sources[source].expected = (before + 1 - back).max(1);
             }
-            Step::Join(back) => self.takers.extend(Taker::join(&self.window, before - back)),
-            Step::Read(taker, bytes) => {
-                if let Some(taker) = self.takers.get_mut(taker) {
-                    taker.read(&self.window, bytes);
+            Step::Join(back) => self.subscribers.extend(Subscriber::join(&self.window, before - back)),
+            Step::Read(subscriber, bytes) => {
+                if let Some(subscriber) = self.subscribers.get_mut(subscriber) {
+                    subscriber.read(&self.window, bytes);
                 }
             }
-            Step::Resume(taker) => {
-                if let Some(taker) = self.takers.get_mut(taker) {
-                    let have = taker.window.tail();
-                    if let Ok(cursor) = self.window.seek(rev(taker.applied + 1), have) {
-                        taker.cursor = cursor;
+            Step::Resume(subscriber) => {
+                if let Some(subscriber) = self.subscribers.get_mut(subscriber) {
+                    let have = subscriber.window.tail();
+                    if let Ok(cursor) = self.window.seek(rev(subscriber.applied + 1), have) {
+                        subscriber.cursor = cursor;
                     }
                 }
             }
@@ -500,12 +500,12 @@ proptest! {
         // A newest group that has not caught up yet may be all there is for a reader.
         let caught_up = world.window.groups.back().is_none_or(|group| group.last() == rev(world.now()));
         let now = world.now();
-        let World { window, takers, .. } = &mut world;
-        for taker in takers {
-            let reachable = window.seek(rev(taker.applied + 1), None).is_ok();
+        let World { window, subscribers, .. } = &mut world;
+        for subscriber in subscribers {
+            let reachable = window.seek(rev(subscriber.applied + 1), None).is_ok();
             // A batch at a time, so that there are as many reads as there can be.
-            (0..1000).for_each(|_| taker.read(window, 1));
-            prop_assert!(!(reachable && caught_up) || taker.applied == now);
+            (0..1000).for_each(|_| subscriber.read(window, 1));
+            prop_assert!(!(reachable && caught_up) || subscriber.applied == now);
         }
     }
 }

@@ -14,12 +14,12 @@ use meridian_revlog::{
 use crate::log::{changes, commits};
 
 /// The file's bytes. `now` is what this build makes.
-fn golden(name: &str, now: &[u8]) -> Bytes {
+fn golden(name: &str, current: &[u8]) -> Bytes {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("golden")
         .join(name);
     if env::var_os("MERIDIAN_WRITE_GOLDEN").is_some() {
-        fs::write(&path, now).unwrap();
+        fs::write(&path, current).unwrap();
     }
     fs::read(path).unwrap().into()
 }
@@ -33,23 +33,23 @@ fn encoder(codec: Codec) -> Encoder {
 }
 
 #[test]
-fn an_uncoded_batch_is_byte_for_byte_the_same() {
-    let now = encoder(Codec::None).encode(&commits());
-    let then = golden("batch-none-v1.bin", now.frame());
-    assert_eq!(now.frame(), &then);
-    let batch = Batch::parse(then).unwrap();
+fn uncompressed_batch_is_byte_for_byte_the_same() {
+    let current = encoder(Codec::None).encode(&commits());
+    let stored = golden("batch-none-v1.bin", current.frame());
+    assert_eq!(current.frame(), &stored);
+    let batch = Batch::parse(stored).unwrap();
     assert_eq!(Decoder::new().decode(&batch), Ok(commits()));
 }
 
 #[test]
-fn compressed_batches_of_then_are_read_now() {
+fn stored_compressed_batches_decode() {
     for (codec, name) in [(Codec::Zstd, "zstd"), (Codec::Continuous, "continuous")] {
         let (mut encoder, mut decoder) = (encoder(codec), Decoder::new());
         for (number, commits) in commits().chunks(2).enumerate() {
-            let now = encoder.encode(commits);
+            let current = encoder.encode(commits);
             let name = format!("batch-{name}-{number}-v1.bin");
-            let then = Batch::parse(golden(&name, now.frame())).unwrap();
-            assert_eq!(decoder.decode(&then).as_deref(), Ok(commits));
+            let stored = Batch::parse(golden(&name, current.frame())).unwrap();
+            assert_eq!(decoder.decode(&stored).as_deref(), Ok(commits));
             let head = |b: &Batch| {
                 (
                     b.epoch(),
@@ -60,24 +60,24 @@ fn compressed_batches_of_then_are_read_now() {
                     b.raw_len(),
                 )
             };
-            assert_eq!(head(&then), head(&now));
+            assert_eq!(head(&stored), head(&current));
         }
     }
 }
 
 #[test]
-fn a_chunk_of_then_is_read_now() {
+fn stored_chunk_decodes() {
     let records: Vec<_> = commits().into_iter().flat_map(|c| c.records).collect();
-    let now = ChunkEncoder::new().encode(&records);
-    let then = golden("chunk-v1.bin", &now);
-    assert_eq!(ChunkDecoder::new().decode(&then), Ok(records));
+    let current = ChunkEncoder::new().encode(&records);
+    let stored = golden("chunk-v1.bin", &current);
+    assert_eq!(ChunkDecoder::new().decode(&stored), Ok(records));
 }
 
 #[test]
 fn a_list_of_changes_is_byte_for_byte_the_same() {
     let complete_to = Revision::new(1009);
-    let now = encode_changes(&changes(), complete_to);
-    let then = golden("changes-v1.bin", &now);
-    assert_eq!(now, then);
-    assert_eq!(decode_changes(&then), Ok((changes(), complete_to)));
+    let current = encode_changes(&changes(), complete_to);
+    let stored = golden("changes-v1.bin", &current);
+    assert_eq!(current, stored);
+    assert_eq!(decode_changes(&stored), Ok((changes(), complete_to)));
 }

@@ -9,7 +9,7 @@ use tokio::{
 use super::*;
 use crate::limits::{ClientLimits, Limit, Resource};
 
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn any_port() -> TcpListener {
     bind("127.0.0.1:0".parse().unwrap()).unwrap()
@@ -48,20 +48,20 @@ async fn echo(mut connection: Connection) {
     }
 }
 
-async fn eventually(what: &str, holds: impl Fn() -> bool) {
+async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let poll = async {
-        while !holds() {
+        while !condition() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(SOON, poll)
+    timeout(TIMEOUT, poll)
         .await
         .unwrap_or_else(|_| panic!("not in time: {what}"));
 }
 
 async fn read_byte(stream: &mut TcpStream) -> Option<u8> {
     let mut byte = [0];
-    match timeout(SOON, stream.read(&mut byte)).await.unwrap() {
+    match timeout(TIMEOUT, stream.read(&mut byte)).await.unwrap() {
         Ok(1..) => Some(byte[0]),
         Ok(0) | Err(_) => None,
     }
@@ -87,11 +87,11 @@ async fn connections_are_served_and_counted() {
         counters.open() == 0
     })
     .await;
-    assert!(root.stop(SOON).await.is_clean());
+    assert!(root.stop(TIMEOUT).await.is_clean());
 }
 
 #[tokio::test]
-async fn one_connection_too_many_is_closed() {
+async fn connection_over_the_limit_is_closed() {
     let root = TaskGroup::root("test");
     let listener = any_port();
     let address = listener.local_addr().unwrap();
@@ -123,7 +123,7 @@ async fn draining_closes_the_port_and_lets_connections_finish() {
     let mut client = TcpStream::connect(address).await.unwrap();
     eventually("it is open", || counters.open() == 1).await;
 
-    assert!(acceptor.drain(SOON).await.is_clean());
+    assert!(acceptor.drain(TIMEOUT).await.is_clean());
     assert_eq!(read_byte(&mut client).await, Some(b'!'));
     assert!(TcpStream::connect(address).await.is_err());
     assert_eq!(root.failure(), None);
@@ -134,11 +134,11 @@ async fn a_connection_that_does_not_finish_is_aborted_at_the_deadline() {
     let root = TaskGroup::root("test");
     let listener = any_port();
     let address = listener.local_addr().unwrap();
-    let deaf = |connection: Connection| async move {
+    let ignores_drain = |connection: Connection| async move {
         let _open = connection;
         std::future::pending::<()>().await;
     };
-    let acceptor = serve(listener, 8, &root, deaf);
+    let acceptor = serve(listener, 8, &root, ignores_drain);
     let counters = acceptor.counters().clone();
     let mut client = TcpStream::connect(address).await.unwrap();
     eventually("it is open", || counters.open() == 1).await;
@@ -149,7 +149,7 @@ async fn a_connection_that_does_not_finish_is_aborted_at_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_busy_port_is_refused_with_what_to_do() {
+async fn bind_error_for_a_busy_port_suggests_a_fix() {
     let holder = any_port();
     let taken = holder.local_addr().unwrap();
     let refused = bind(taken).unwrap_err();
@@ -164,5 +164,5 @@ async fn a_busy_port_is_refused_with_what_to_do() {
 #[tokio::test]
 async fn an_address_of_another_machine_is_refused_with_what_to_do() {
     let refused = bind("192.0.2.1:0".parse().unwrap()).unwrap_err();
-    assert!(matches!(refused, BindError::NotOurs(_)), "{refused}");
+    assert!(matches!(refused, BindError::NotLocal(_)), "{refused}");
 }

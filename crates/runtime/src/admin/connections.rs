@@ -6,26 +6,26 @@ use std::{collections::HashMap, io, net::IpAddr, sync::Arc, time::Duration};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
-use super::{Served, lines::UnderWay, serve_connection};
+use super::{State, lines::Streaming, serve_connection};
 use crate::TaskGroup;
 
 /// Open connections per listener.
 pub(super) const CONNECTIONS_MAX: usize = 128;
 
 /// The pause after a failed accept, which usually means that no file descriptor is left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 struct OpenConnection {
     /// `None` on the Unix socket.
     peer: Option<IpAddr>,
-    action: UnderWay,
+    action: Streaming,
     closed: CancellationToken,
 }
 
 /// Serves the connections that `accept` returns, until the future is dropped.
 pub(super) async fn listen<S>(
     accept: impl AsyncFn() -> io::Result<(S, Option<IpAddr>)>,
-    served: &Arc<Served>,
+    served: &Arc<State>,
     tasks: &TaskGroup,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -34,14 +34,14 @@ pub(super) async fn listen<S>(
     loop {
         let Ok((stream, peer)) = accept().await else {
             evict(&mut open);
-            tokio::time::sleep(ACCEPT_PAUSE).await;
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
             continue;
         };
         open.retain(|connection| !connection.closed.is_cancelled());
         if open.len() >= CONNECTIONS_MAX {
             evict(&mut open);
         }
-        let (action, closed) = (UnderWay::default(), CancellationToken::new());
+        let (action, closed) = (Streaming::default(), CancellationToken::new());
         let serving = serve_connection(stream, peer, Arc::clone(served), action.clone());
         open.push(OpenConnection {
             peer,

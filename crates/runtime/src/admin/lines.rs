@@ -23,9 +23,9 @@ pub type Lines = mpsc::Receiver<String>;
 
 /// Whether a connection's answer is under way.
 #[derive(Clone, Debug, Default)]
-pub(super) struct UnderWay(Arc<AtomicBool>);
+pub(super) struct Streaming(Arc<AtomicBool>);
 
-impl UnderWay {
+impl Streaming {
     pub(super) fn get(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
@@ -34,17 +34,17 @@ impl UnderWay {
 /// The body of such an answer.
 pub(super) struct LineBody {
     lines: Lines,
-    under_way: UnderWay,
-    _turn: OwnedSemaphorePermit,
+    streaming: Streaming,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl LineBody {
-    pub(super) fn new(lines: Lines, under_way: UnderWay, turn: OwnedSemaphorePermit) -> Self {
-        under_way.0.store(true, Ordering::Relaxed);
+    pub(super) fn new(lines: Lines, streaming: Streaming, permit: OwnedSemaphorePermit) -> Self {
+        streaming.0.store(true, Ordering::Relaxed);
         Self {
             lines,
-            under_way,
-            _turn: turn,
+            streaming,
+            _permit: permit,
         }
     }
 }
@@ -64,6 +64,6 @@ impl Body for LineBody {
 
 impl Drop for LineBody {
     fn drop(&mut self) {
-        self.under_way.0.store(false, Ordering::Relaxed);
+        self.streaming.0.store(false, Ordering::Relaxed);
     }
 }

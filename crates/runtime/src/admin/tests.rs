@@ -17,14 +17,14 @@ fn start(ready: Arc<AtomicBool>) -> AdminServer {
 
 fn start_with(
     ready: Arc<AtomicBool>,
-    status_all: Box<dyn Fn() -> Gathering + Send + Sync>,
+    status_all: Box<dyn Fn() -> StatusFuture + Send + Sync>,
 ) -> AdminServer {
-    start_whole(ready, status_all, (None, None))
+    start_with_routes(ready, status_all, (None, None))
 }
 
-fn start_whole(
+fn start_with_routes(
     ready: Arc<AtomicBool>,
-    status_all: Box<dyn Fn() -> Gathering + Send + Sync>,
+    status_all: Box<dyn Fn() -> StatusFuture + Send + Sync>,
     (mirror, moving): (Option<MirrorRoutes>, Option<MoveRoutes>),
 ) -> AdminServer {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -52,32 +52,32 @@ fn as_operator(admin: &AdminServer, request: &str) -> String {
     format!("{request} HTTP/1.1\r\nauthorization: Bearer {token}\r\n\r\n")
 }
 
-fn ask(admin: &AdminServer, request: &str) -> String {
+fn send_as_operator(admin: &AdminServer, request: &str) -> String {
     send(admin, &as_operator(admin, request))
 }
 
 fn send(admin: &AdminServer, request: &str) -> String {
     let mut stream = TcpStream::connect(admin.address().unwrap()).unwrap();
     stream
-        .set_read_timeout(Some(CONNECTION_DEADLINE * 2))
+        .set_read_timeout(Some(CONNECTION_TIMEOUT * 2))
         .unwrap();
     stream.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
 }
 
 fn check(admin: &AdminServer, request: &str, status: u16, end: &str) {
-    let answer = ask(admin, request);
+    let response = send_as_operator(admin, request);
     assert!(
-        answer.starts_with(&format!("HTTP/1.1 {status} ")),
-        "{request}: {answer}"
+        response.starts_with(&format!("HTTP/1.1 {status} ")),
+        "{request}: {response}"
     );
-    assert!(answer.ends_with(end), "{request}: {answer}");
+    assert!(response.ends_with(end), "{request}: {response}");
 }
 
 #[test]
-fn every_route_answers() {
+fn all_routes_respond() {
     let ready = Arc::new(AtomicBool::new(false));
     let admin = start(ready.clone());
     check(&admin, "GET /healthz", 200, "\r\n\r\nok\n");
@@ -92,11 +92,11 @@ fn every_route_answers() {
 }
 
 #[test]
-fn anything_else_is_refused_with_what_there_is() {
+fn unknown_routes_and_methods_list_the_valid_ones() {
     let admin = start(Arc::default());
     check(&admin, "GET /nothing", 404, ROUTES);
     check(&admin, "POST /healthz", 405, "only GET and HEAD\n");
-    assert!(ask(&admin, "DELETE /metrics").contains("allow: GET, HEAD"));
+    assert!(send_as_operator(&admin, "DELETE /metrics").contains("allow: GET, HEAD"));
     admin.stop();
 }
 
@@ -109,11 +109,11 @@ fn a_stop_closes_the_port() {
 }
 
 #[test]
-fn why_nothing_can_be_gathered_is_told() {
-    let why = || Err("no hub can be reached".to_owned());
+fn status_all_reports_its_error() {
+    let error = || Err("no hub can be reached".to_owned());
     let admin = start_with(
         Arc::default(),
-        Box::new(move || Box::pin(async move { why() })),
+        Box::new(move || Box::pin(async move { error() })),
     );
     let end = "\r\n\r\nno hub can be reached\n";
     check(&admin, "GET /status-all.json", 503, end);
@@ -121,22 +121,22 @@ fn why_nothing_can_be_gathered_is_told() {
 }
 
 #[test]
-fn gathering_has_an_end_and_holds_up_no_probe() {
-    let (begun, seen) = std::sync::mpsc::channel();
+fn status_all_times_out_and_does_not_block_probes() {
+    let (started, seen) = std::sync::mpsc::channel();
     let admin = start_with(
         Arc::default(),
         Box::new(move || {
-            begun.send(()).unwrap();
+            started.send(()).unwrap();
             Box::pin(std::future::pending())
         }),
     );
     std::thread::scope(|threads| {
-        for _ in 0..GATHERINGS_MAX {
+        for _ in 0..STATUS_ALL_MAX {
             let end = "ask a node of another region\n";
             threads.spawn(|| check(&admin, "GET /status-all.json", 503, end));
         }
-        for _ in 0..GATHERINGS_MAX {
-            seen.recv_timeout(CONNECTION_DEADLINE).unwrap();
+        for _ in 0..STATUS_ALL_MAX {
+            seen.recv_timeout(CONNECTION_TIMEOUT).unwrap();
         }
         check(&admin, "GET /healthz", 200, "\r\n\r\nok\n");
         let end = "others are asking all nodes already; ask again\n";
@@ -147,7 +147,7 @@ fn gathering_has_an_end_and_holds_up_no_probe() {
 
 /// A node whose verification says two lines, the second when the test lets it.
 fn start_mirror() -> (AdminServer, tokio::sync::mpsc::Sender<String>) {
-    let (say, lines) = tokio::sync::mpsc::channel(8);
+    let (output, lines) = tokio::sync::mpsc::channel(8);
     let lines = parking_lot::Mutex::new(Some(lines));
     let mirror = MirrorRoutes {
         status: Box::new(|| "{\"name\":\"us-to-ap\"}".to_owned()),
@@ -156,39 +156,39 @@ fn start_mirror() -> (AdminServer, tokio::sync::mpsc::Sender<String>) {
             other => Err(format!("no such option: {other}")),
         }),
     };
-    let nodes = || Box::pin(async { Ok(String::new()) }) as Gathering;
+    let nodes = || Box::pin(async { Ok(String::new()) }) as StatusFuture;
     let moving = MoveRoutes {
         status: Box::new(|| "{\"epoch\":1}".to_owned()),
         act: Box::new(|query| Err(format!("{query:?} moves nothing"))),
     };
-    let admin = start_whole(
+    let admin = start_with_routes(
         Arc::default(),
         Box::new(nodes),
         (Some(mirror), Some(moving)),
     );
-    (admin, say)
+    (admin, output)
 }
 
 const VERIFY: &str = "POST /mirror/verify";
 
 #[test]
-fn a_mirror_is_shown_where_there_is_one() {
+fn mirror_routes_exist_only_with_a_mirror() {
     let admin = start(Arc::default());
     check(&admin, "GET /mirror.json", 404, "has [mirror]\n");
     check(&admin, "POST /mirror/verify", 405, "only GET and HEAD\n");
     admin.stop();
-    let (admin, _say) = start_mirror();
+    let (admin, _output) = start_mirror();
     check(&admin, "GET /mirror.json", 200, "{\"name\":\"us-to-ap\"}");
     admin.stop();
 }
 
 #[test]
-fn the_home_is_moved_where_there_is_a_site() {
+fn move_routes_exist_only_on_a_site() {
     let admin = start(Arc::default());
     check(&admin, "GET /move.json", 404, "has [move]\n");
     check(&admin, "POST /move?to=ap", 405, "only GET and HEAD\n");
     admin.stop();
-    let (admin, _say) = start_mirror();
+    let (admin, _output) = start_mirror();
     check(&admin, "GET /move.json", 200, "{\"epoch\":1}");
     check(&admin, "GET /move", 405, "only POST\n");
     check(&admin, "POST /move?away", 400, "\"away\" moves nothing\n");
@@ -196,15 +196,15 @@ fn the_home_is_moved_where_there_is_a_site() {
 }
 
 #[test]
-fn a_verification_is_told_line_by_line_and_one_at_a_time() {
-    let (admin, say) = start_mirror();
+fn verifications_stream_their_output_and_run_one_at_a_time() {
+    let (admin, output) = start_mirror();
     let mut stream = TcpStream::connect(admin.address().unwrap()).unwrap();
-    let patience = Some(CONNECTION_DEADLINE * 2);
-    stream.set_read_timeout(patience).unwrap();
+    let timeout = Some(CONNECTION_TIMEOUT * 2);
+    stream.set_read_timeout(timeout).unwrap();
     stream
         .write_all(as_operator(&admin, VERIFY).as_bytes())
         .unwrap();
-    say.blocking_send("first\n".to_owned()).unwrap();
+    output.blocking_send("first\n".to_owned()).unwrap();
     let mut seen = Vec::new();
     while !seen.ends_with(b"first\n\r\n") {
         let mut byte = [0];
@@ -217,8 +217,8 @@ fn a_verification_is_told_line_by_line_and_one_at_a_time() {
         .collect();
     check(&admin, "GET /healthz", 200, "ok\n");
     check(&admin, VERIFY, 409, "has ended\n");
-    say.blocking_send("last\n".to_owned()).unwrap();
-    drop(say);
+    output.blocking_send("last\n".to_owned()).unwrap();
+    drop(output);
     let mut rest = String::new();
     stream.read_to_string(&mut rest).unwrap();
     assert!(
@@ -230,7 +230,7 @@ fn a_verification_is_told_line_by_line_and_one_at_a_time() {
 
 #[test]
 fn every_request_except_a_read_needs_an_operator() {
-    let (admin, _say) = start_mirror();
+    let (admin, _output) = start_mirror();
     let token = &admin.socket.as_ref().unwrap().token;
     for request in [
         VERIFY,
@@ -246,10 +246,10 @@ fn every_request_except_a_read_needs_an_operator() {
             &format!("authorization: Bearer {token}0"),
             &format!("authorization: Basic {token}"),
         ] {
-            let answer = send(&admin, &format!("{request} HTTP/1.1\r\n{header}\r\n\r\n"));
+            let response = send(&admin, &format!("{request} HTTP/1.1\r\n{header}\r\n\r\n"));
             assert!(
-                answer.starts_with("HTTP/1.1 401"),
-                "{request} {header}: {answer}"
+                response.starts_with("HTTP/1.1 401"),
+                "{request} {header}: {response}"
             );
         }
     }
@@ -264,18 +264,18 @@ fn every_request_except_a_read_needs_an_operator() {
 }
 
 #[test]
-fn whoever_makes_lines_sees_that_nobody_reads_them() {
-    let (admin, say) = start_mirror();
+fn client_disconnect_closes_the_output_channel() {
+    let (admin, output) = start_mirror();
     let mut stream = TcpStream::connect(admin.address().unwrap()).unwrap();
     stream
         .write_all(as_operator(&admin, VERIFY).as_bytes())
         .unwrap();
-    say.blocking_send("first\n".to_owned()).unwrap();
+    output.blocking_send("first\n".to_owned()).unwrap();
     stream.read_exact(&mut [0; 64]).unwrap();
     drop(stream);
-    let gone = || say.blocking_send("more\n".to_owned()).is_err();
-    let deadline = std::time::Instant::now() + CONNECTION_DEADLINE * 2;
-    while !gone() {
+    let is_closed = || output.blocking_send("more\n".to_owned()).is_err();
+    let deadline = std::time::Instant::now() + CONNECTION_TIMEOUT * 2;
+    while !is_closed() {
         assert!(std::time::Instant::now() < deadline, "still reading");
     }
     admin.stop();

@@ -5,31 +5,31 @@ use std::{sync::Arc, time::Duration};
 
 use super::*;
 
-fn soon() -> Instant {
+fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(5)
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_mark_already_reached_is_answered_at_once() {
+async fn wait_for_a_reached_target_returns_immediately() {
     let level = Level::new(7);
     assert_eq!(level.reached(7, Instant::now()).await, Ok(7));
     assert_eq!(level.waits(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_level_never_falls() {
+async fn level_never_decreases() {
     let level = Level::new(7);
     level.set(3);
     assert_eq!(level.get(), 7);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deadline_tells_how_far_it_came_and_leaves_no_wait_behind() {
+async fn timeout_reports_the_current_value_and_removes_the_waiter() {
     let level = Level::new(1);
     level.set(2);
-    let refused = level.reached(9, soon()).await.unwrap_err();
+    let error = level.reached(9, deadline()).await.unwrap_err();
     assert_eq!(
-        refused,
+        error,
         NotReached {
             wanted: 9,
             reached: 2
@@ -39,13 +39,13 @@ async fn a_deadline_tells_how_far_it_came_and_leaves_no_wait_behind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rise_wakes_the_waits_it_satisfies_and_no_other() {
+async fn increase_wakes_only_satisfied_waiters() {
     let level = Arc::new(Level::new(0));
     let mut waits = Vec::new();
-    for mark in 1..=1000 {
+    for target in 1..=1000 {
         let level = level.clone();
         waits.push(tokio::spawn(
-            async move { level.reached(mark, soon()).await },
+            async move { level.reached(target, deadline()).await },
         ));
     }
     while level.waits() < 1000 {
@@ -63,9 +63,9 @@ async fn a_rise_wakes_the_waits_it_satisfies_and_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_wait_is_forgotten() {
+async fn dropped_wait_is_removed() {
     let level = Level::new(0);
-    let dropped = tokio::time::timeout(Duration::from_millis(1), level.reached(1, soon())).await;
+    let dropped = tokio::time::timeout(Duration::from_millis(1), level.reached(1, deadline())).await;
     assert!(dropped.is_err());
     assert_eq!(level.waits(), 0);
 }
@@ -74,10 +74,10 @@ async fn a_dropped_wait_is_forgotten() {
 async fn no_wake_is_lost_between_threads() {
     let level = Arc::new(Level::new(0));
     let mut waits = Vec::new();
-    for mark in 1..=2000 {
+    for target in 1..=2000 {
         let level = level.clone();
         waits.push(tokio::spawn(
-            async move { level.reached(mark, soon()).await },
+            async move { level.reached(target, deadline()).await },
         ));
     }
     let raise = level.clone();

@@ -133,8 +133,8 @@ pub(super) fn enlist(group: &Arc<Group>, name: Cow<'static, str>, kind: Kind) ->
         abort: None,
     };
     group.root.tasks.lock().insert(id, entry);
-    for group in group.line() {
-        group.at_work.send_modify(|tasks| *tasks += 1);
+    for group in group.ancestors() {
+        group.task_count.send_modify(|tasks| *tasks += 1);
     }
     Running {
         id,
@@ -172,8 +172,8 @@ impl Drop for Running {
                 kind,
             });
         }
-        for group in self.group.line() {
-            group.at_work.send_modify(|tasks| *tasks -= 1);
+        for group in self.group.ancestors() {
+            group.task_count.send_modify(|tasks| *tasks -= 1);
         }
     }
 }

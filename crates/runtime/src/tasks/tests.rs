@@ -3,51 +3,51 @@
 
 use super::*;
 
-const DEADLINE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Ends when told to.
-fn patient(group: &TaskGroup) -> impl Future<Output = ()> + Send + 'static {
+fn until_cancelled(group: &TaskGroup) -> impl Future<Output = ()> + Send + 'static {
     let token = group.token();
     async move { token.cancelled().await }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_lets_tasks_of_the_whole_subtree_end() {
+async fn stop_waits_for_the_whole_subtree() {
     let root = TaskGroup::root("node");
-    let doors = root.child("doors");
-    let etcd = doors.child("etcd");
-    doors.spawn("a", patient(&doors));
-    etcd.spawn_permanent("b", patient(&etcd));
-    root.spawn("c", patient(&root));
-    assert_eq!((root.at_work(), doors.at_work(), etcd.at_work()), (3, 2, 1));
+    let frontends = root.child("doors");
+    let etcd = frontends.child("etcd");
+    frontends.spawn("a", until_cancelled(&frontends));
+    etcd.spawn_permanent("b", until_cancelled(&etcd));
+    root.spawn("c", until_cancelled(&root));
+    assert_eq!((root.task_count(), frontends.task_count(), etcd.task_count()), (3, 2, 1));
 
-    assert!(doors.stop(DEADLINE).await.is_clean());
-    assert_eq!((root.at_work(), etcd.at_work()), (1, 0));
+    assert!(frontends.stop(TIMEOUT).await.is_clean());
+    assert_eq!((root.task_count(), etcd.task_count()), (1, 0));
     assert_eq!(root.failure(), None);
     assert!(!root.token().is_cancelled());
-    assert!(root.stop(DEADLINE).await.is_clean());
+    assert!(root.stop(TIMEOUT).await.is_clean());
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_does_not_end_by_the_deadline_is_aborted_and_named() {
+async fn tasks_are_aborted_and_reported_after_the_timeout() {
     let root = TaskGroup::root("node");
-    let doors = root.child("doors");
-    doors.spawn("deaf", std::future::pending());
-    doors.spawn_permanent("deaf too", std::future::pending());
-    let report = root.clone().stop(DEADLINE).await;
+    let frontends = root.child("doors");
+    frontends.spawn("deaf", std::future::pending());
+    frontends.spawn_permanent("deaf too", std::future::pending());
+    let report = root.clone().stop(TIMEOUT).await;
     assert_eq!(report.aborted, ["node/doors/deaf", "node/doors/deaf too"]);
     assert_eq!(report.stuck, Vec::<String>::new());
-    assert_eq!((root.at_work(), root.failure()), (0, None));
+    assert_eq!((root.task_count(), root.failure()), (0, None));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_stopped_group_starts_nothing() {
     let root = TaskGroup::root("node");
-    let doors = root.child("doors");
-    doors.clone().stop(DEADLINE).await;
-    doors.spawn("late", std::future::pending());
-    doors.child("etcd").spawn("later", std::future::pending());
-    assert_eq!(root.at_work(), 0);
+    let frontends = root.child("doors");
+    frontends.clone().stop(TIMEOUT).await;
+    frontends.spawn("late", std::future::pending());
+    frontends.child("etcd").spawn("later", std::future::pending());
+    assert_eq!(root.task_count(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -63,10 +63,10 @@ async fn a_permanent_task_that_ends_is_a_failure_of_the_tree() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_permanent_task_may_end_once_it_is_told_to() {
+async fn permanent_task_may_end_after_cancellation() {
     let root = TaskGroup::root("node");
-    root.spawn_permanent("apply", patient(&root));
-    assert!(root.clone().stop(DEADLINE).await.is_clean());
+    root.spawn_permanent("apply", until_cancelled(&root));
+    assert!(root.clone().stop(TIMEOUT).await.is_clean());
     assert_eq!(root.failure(), None);
 }
 
@@ -87,7 +87,7 @@ async fn a_panic_is_a_failure_and_cancels_the_root_when_nobody_handles_it() {
 async fn a_handled_failure_leaves_the_stop_order_to_the_handler() {
     let root = TaskGroup::root("node");
     let engine = root.child("engine");
-    engine.spawn("wait", patient(&engine));
+    engine.spawn("wait", until_cancelled(&engine));
     let (failure, ()) = tokio::join!(root.failed(), async {
         root.spawn("bad", async { panic!("expected in this test") });
     });

@@ -20,7 +20,7 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
     const REMEDY: &str = "give a PEM file with -----BEGIN CERTIFICATE----- blocks";
     let text = contents(path)?;
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
-    let chain = parsed.map_err(|e| TlsError::new(path, broken(&e), REMEDY))?;
+    let chain = parsed.map_err(|e| TlsError::new(path, malformed(&e), REMEDY))?;
     if chain.is_empty() {
         return Err(TlsError::new(path, "has no certificate in it", REMEDY));
     }
@@ -38,7 +38,7 @@ pub fn revocation_lists(
     const REMEDY: &str = "use a PEM file with -----BEGIN X509 CRL----- blocks";
     let text = contents(path)?;
     let parsed: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&text).collect();
-    let mut lists = parsed.map_err(|e| TlsError::new(path, broken(&e), REMEDY))?;
+    let mut lists = parsed.map_err(|e| TlsError::new(path, malformed(&e), REMEDY))?;
     if lists.is_empty() {
         return Err(TlsError::new(path, "contains no revocation list", REMEDY));
     }
@@ -68,7 +68,7 @@ pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
         ),
         other => TlsError::new(
             path,
-            broken(&other),
+            malformed(&other),
             "give a PEM file with a -----BEGIN PRIVATE KEY----- block",
         ),
     })
@@ -79,17 +79,17 @@ fn is_encrypted(text: &[u8]) -> bool {
     text.windows(MARK.len()).any(|window| window == MARK)
 }
 
-fn broken(error: &pem::Error) -> String {
+fn malformed(error: &pem::Error) -> String {
     format!("is not well-formed PEM ({error})")
 }
 
 fn contents(path: &Path) -> Result<Vec<u8>, TlsError> {
     const REMEDY: &str = "name a file that exists and that this user may read";
-    let refused = |e: std::io::Error| TlsError::new(path, format!("cannot be read ({e})"), REMEDY);
-    let bytes = std::fs::metadata(path).map_err(refused)?.len();
+    let unreadable = |e: std::io::Error| TlsError::new(path, format!("cannot be read ({e})"), REMEDY);
+    let bytes = std::fs::metadata(path).map_err(unreadable)?.len();
     if bytes > FILE_BYTES_MAX {
         let problem = format!("has {bytes} bytes, more than the {FILE_BYTES_MAX} allowed");
         return Err(TlsError::new(path, problem, "give a PEM file"));
     }
-    std::fs::read(path).map_err(refused)
+    std::fs::read(path).map_err(unreadable)
 }

@@ -1,6 +1,6 @@
 //! A value made from files, made again when one of them changes.
 //!
-//! The files are checked when the value is requested, at most once per [`LOOK_INTERVAL`], and
+//! The files are checked when the value is requested, at most once per [`RELOAD_INTERVAL`], and
 //! periodically by the expiry monitor. If they cannot be loaded, the previous value stays in use.
 
 use std::{
@@ -19,16 +19,16 @@ use super::{
 
 /// Files are looked at no more often than this: three `stat` calls in two seconds are nothing,
 /// and a rotation is taken up within two seconds of the next connection.
-pub(super) const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
-type Make<T> = Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>;
+type Loader<T> = Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>;
 
 /// A value kept up with its files; share it by `Arc`.
 pub struct Reloading<T>(Arc<Shared<T>>);
 
 struct Shared<T> {
     files: Vec<PathBuf>,
-    make: Make<T>,
+    load: Loader<T>,
     state: Mutex<State<T>>,
 }
 
@@ -37,8 +37,8 @@ struct State<T> {
     /// Of the certificates in `value`, which may be older than the files.
     expiries: Expiries,
     /// What the files looked like when they were last read, well or not.
-    seen: Stamps,
-    looked_at: Instant,
+    loaded_stamps: Stamps,
+    checked_at: Instant,
 }
 
 /// Per file: when it was modified and how long it is; nothing if it is not there.
@@ -51,18 +51,18 @@ impl<T: Send + Sync + 'static> Reloading<T> {
     /// What `make` says the first time; later it is logged, and the last good value kept.
     pub fn new(
         files: Vec<PathBuf>,
-        make: impl Fn() -> Result<T, TlsError> + Send + Sync + 'static,
+        load: impl Fn() -> Result<T, TlsError> + Send + Sync + 'static,
     ) -> Result<Self, TlsError> {
-        let seen = stamps(&files);
+        let loaded_stamps = stamps(&files);
         let state = State {
-            value: Arc::new(make()?),
+            value: Arc::new(load()?),
             expiries: expiry::read(&files),
-            seen,
-            looked_at: Instant::now(),
+            loaded_stamps,
+            checked_at: Instant::now(),
         };
         let shared = Arc::new(Shared {
             files,
-            make: Box::new(make),
+            load: Box::new(load),
             state: Mutex::new(state),
         });
         expiry::register(Arc::<Shared<T>>::downgrade(&shared));
@@ -89,21 +89,21 @@ impl<T: Send + Sync> expiry::Source for Shared<T> {
 impl<T> Shared<T> {
     fn refresh(&self, now: Instant) -> MutexGuard<'_, State<T>> {
         let mut state = self.state.lock();
-        if now.saturating_duration_since(state.looked_at) >= LOOK_INTERVAL {
-            state.looked_at = now;
-            self.look(&mut state);
+        if now.saturating_duration_since(state.checked_at) >= RELOAD_INTERVAL {
+            state.checked_at = now;
+            self.reload_if_changed(&mut state);
         }
         state
     }
 
-    fn look(&self, state: &mut State<T>) {
+    fn reload_if_changed(&self, state: &mut State<T>) {
         let stamps = stamps(&self.files);
-        if stamps == state.seen {
+        if stamps == state.loaded_stamps {
             return;
         }
         // Stamps are taken before reading: a file changed while we read looks changed again.
-        state.seen = stamps;
-        match (self.make)() {
+        state.loaded_stamps = stamps;
+        match (self.load)() {
             Ok(value) => {
                 state.value = Arc::new(value);
                 state.expiries = expiry::read(&self.files);

@@ -20,7 +20,7 @@ use tokio_util::either::Either;
 
 use super::{
     Identity, Reloading, TlsError, authorities, common_name, mismatch, pem, provider,
-    reload::LOOK_INTERVAL,
+    reload::RELOAD_INTERVAL,
 };
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -108,7 +108,7 @@ impl ReloadableServer {
         // As in etcd, expiry alone does not close a connection.
         let connected = UnixTime::now();
         loop {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(RELOAD_INTERVAL).await;
             let current = self.0.current();
             if !Arc::ptr_eq(&current, &checked)
                 && let Err(error) = current

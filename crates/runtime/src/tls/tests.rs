@@ -42,7 +42,7 @@ fn write_authority(dir: &TempDir, authority: &Authority, name: &str) -> PathBuf 
 }
 
 /// A handshake between the two; the certificate the client saw and the protocol agreed on.
-async fn shake(
+async fn handshake(
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 ) -> std::io::Result<(Vec<u8>, Vec<u8>)> {
@@ -53,9 +53,9 @@ async fn shake(
         TlsConnector::from(client).connect(name, near)
     );
     let (accepted, connected) = (accepted?, connected?);
-    let shown = connected.get_ref().1.peer_certificates().unwrap()[0].to_vec();
+    let certificate = connected.get_ref().1.peer_certificates().unwrap()[0].to_vec();
     Ok((
-        shown,
+        certificate,
         accepted.get_ref().1.alpn_protocol().unwrap().to_vec(),
     ))
 }
@@ -67,12 +67,12 @@ async fn a_client_that_trusts_the_authority_connects_and_speaks_h2() {
     let id = issue(&dir, &issuer, "server");
     let server = server_config(&id.cert, &id.key, None).unwrap();
     let client = client_config(Some(&ca), None).unwrap();
-    let (_, protocol) = shake(server.current(), client.current()).await.unwrap();
+    let (_, protocol) = handshake(server.current(), client.current()).await.unwrap();
     assert_eq!(protocol, b"h2");
 
-    let stranger = write_authority(&dir, &authority(), "stranger.crt");
-    let client = client_config(Some(&stranger), None).unwrap();
-    assert!(shake(server.current(), client.current()).await.is_err());
+    let other_ca = write_authority(&dir, &authority(), "stranger.crt");
+    let client = client_config(Some(&other_ca), None).unwrap();
+    assert!(handshake(server.current(), client.current()).await.is_err());
 }
 
 #[tokio::test]
@@ -82,27 +82,27 @@ async fn a_server_with_a_client_authority_admits_only_its_clients() {
     let id = issue(&dir, &issuer, "server");
     let server = server_config(&id.cert, &id.key, Some(&ca)).unwrap();
     let known = client_config(Some(&ca), Some(issue(&dir, &issuer, "client"))).unwrap();
-    assert!(shake(server.current(), known.current()).await.is_ok());
-    let nameless = client_config(Some(&ca), None).unwrap();
-    assert!(shake(server.current(), nameless.current()).await.is_err());
+    assert!(handshake(server.current(), known.current()).await.is_ok());
+    let anonymous = client_config(Some(&ca), None).unwrap();
+    assert!(handshake(server.current(), anonymous.current()).await.is_err());
 }
 
 #[tokio::test]
-async fn a_rotation_is_taken_up_and_a_broken_one_is_not() {
+async fn rotated_files_are_loaded_unless_invalid() {
     let (dir, issuer) = (TempDir::new().unwrap(), authority());
     let ca = write_authority(&dir, &issuer, "ca.crt");
     let id = issue(&dir, &issuer, "server");
     let server = server_config(&id.cert, &id.key, None).unwrap();
     let client = client_config(Some(&ca), None).unwrap();
     let now = Instant::now();
-    let (first, _) = shake(server.current_at(now), client.current())
+    let (first, _) = handshake(server.current_at(now), client.current())
         .await
         .unwrap();
 
     // Different lengths, so that the change shows even on a file system with coarse times.
     fs::write(&id.cert, "half a certificate").unwrap();
     let later = now + Duration::from_secs(10);
-    let (kept, _) = shake(server.current_at(later), client.current())
+    let (kept, _) = handshake(server.current_at(later), client.current())
         .await
         .unwrap();
     assert_eq!(first, kept);
@@ -111,14 +111,14 @@ async fn a_rotation_is_taken_up_and_a_broken_one_is_not() {
     fs::copy(&renewed.cert, &id.cert).unwrap();
     fs::copy(&renewed.key, &id.key).unwrap();
     let later = later + Duration::from_secs(10);
-    let (second, _) = shake(server.current_at(later), client.current())
+    let (second, _) = handshake(server.current_at(later), client.current())
         .await
         .unwrap();
     assert_ne!(first, second);
 }
 
-fn check<T: std::fmt::Debug>(made: Result<T, TlsError>, file: &Path, problem: &str) {
-    let error = made.unwrap_err();
+fn check<T: std::fmt::Debug>(result: Result<T, TlsError>, file: &Path, problem: &str) {
+    let error = result.unwrap_err();
     let text = error.to_string();
     assert_eq!(error.path, file, "{text}");
     assert!(text.starts_with(&format!("{}: ", file.display())), "{text}");

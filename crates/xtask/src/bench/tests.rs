@@ -23,7 +23,7 @@ fn the_json_file_is_named_from_where_one_stands() {
         json: Some("out.json".into()),
         more: vec!["--rounds=1".to_owned()],
     };
-    let typed = process::typed(&command(
+    let typed = process::command_line(&command(
         &workspace,
         &BENCHES[0],
         &options,

@@ -22,7 +22,7 @@ fn seed_and_time_reach_the_test_of_each_campaign() {
     for campaign in [&FAULTS, &MIRROR_FAULTS, &MOVES] {
         let mut command = command(&workspace, campaign, 12, 3);
         command.envs(campaign.turns[1].iter().copied());
-        let typed = process::typed(&command);
+        let typed = process::command_line(&command);
         let (variable, value) = campaign.turns[1][0];
         let turn = format!("{variable}={value} ");
         let test = format!("--test {}", campaign.test);

@@ -2,7 +2,7 @@
 
 use std::{process::Command, time::Duration};
 
-use super::{Overdue, output, run, run_within, typed};
+use super::{OnTimeout, output, run, run_within, command_line};
 
 #[test]
 fn a_failure_names_the_command_and_its_complaint() {
@@ -27,7 +27,7 @@ fn a_program_beyond_its_limit_is_ended() {
     let error = run_within(
         Command::new("sleep").arg("600"),
         Duration::from_millis(1),
-        Overdue::End,
+        OnTimeout::Kill,
     )
     .unwrap_err();
     assert!(
@@ -43,5 +43,5 @@ fn what_was_set_in_the_environment_is_typed_too() {
         .env("MERIDIAN_SEED", "7")
         .env_remove("HOME")
         .args(["test", "a b"]);
-    assert_eq!(typed(&command), "MERIDIAN_SEED=7 cargo test 'a b'");
+    assert_eq!(command_line(&command), "MERIDIAN_SEED=7 cargo test 'a b'");
 }

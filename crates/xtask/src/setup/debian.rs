@@ -15,7 +15,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 use super::Outcome;
-use crate::process::{self, Overdue};
+use crate::process::{self, OnTimeout};
 
 /// 40 MB over a slow line, twice.
 const APT_LIMIT: Duration = Duration::from_secs(10 * 60);
@@ -80,7 +80,7 @@ impl Debian {
                 .args(["-y", "--no-install-recommends"])
                 .args(PACKAGES);
         }
-        process::run_within(&mut command, APT_LIMIT, Overdue::End)
+        process::run_within(&mut command, APT_LIMIT, OnTimeout::Kill)
     }
 }
 

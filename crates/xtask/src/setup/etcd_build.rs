@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 use super::{Outcome, found::Etcd, put};
-use crate::process::{self, Overdue};
+use crate::process::{self, OnTimeout};
 
 const VERSION: &str = "3.6.16";
 
@@ -123,5 +123,5 @@ fn run(go: &Path, module: &Path, arguments: &[&str]) -> Result<()> {
         .current_dir(module)
         .env("CGO_ENABLED", "0")
         .args(arguments);
-    process::run_within(&mut command, GO_LIMIT, Overdue::End)
+    process::run_within(&mut command, GO_LIMIT, OnTimeout::Kill)
 }

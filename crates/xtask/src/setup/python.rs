@@ -8,7 +8,7 @@ use std::{path::Path, process::Command, time::Duration};
 use anyhow::{Context, Result};
 
 use super::{Outcome, put};
-use crate::process::{self, Overdue};
+use crate::process::{self, OnTimeout};
 
 /// etcd3 0.12.0 carries messages generated for protobuf 3, which later ones refuse; 3.20.3 also runs, in
 /// its pure form, on Pythons newer than itself.
@@ -59,5 +59,5 @@ fn imports(venv: &Path) -> Result<()> {
 }
 
 fn run(command: &mut Command) -> Result<()> {
-    process::run_within(command, PIP_LIMIT, Overdue::End)
+    process::run_within(command, PIP_LIMIT, OnTimeout::Kill)
 }

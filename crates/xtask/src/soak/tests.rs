@@ -18,7 +18,7 @@ fn a_failure_prints_the_seed_and_the_command() {
 
 #[test]
 fn the_seed_reaches_the_test() {
-    let typed = process::typed(&command(&Workspace::open().unwrap(), "histories", 12));
+    let typed = process::command_line(&command(&Workspace::open().unwrap(), "histories", 12));
     assert!(typed.contains("MERIDIAN_SEED=12 "), "{typed}");
     assert!(
         typed.ends_with("cargo test --workspace --locked --test histories"),

@@ -13,7 +13,7 @@ use futures_core::Stream;
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::super::flow::Flow;
+use super::super::flow::FlowControl;
 use crate::link::wire::Failure;
 
 /// Where messages are put.
@@ -28,12 +28,12 @@ enum Arrival {
 /// What has arrived, in order; ends after a failure. Dropping it drops the call.
 pub(in super::super) struct Messages {
     arrivals: mpsc::UnboundedReceiver<Arrival>,
-    flow: Arc<Flow>,
+    flow: Arc<FlowControl>,
     ended: bool,
     _call: Option<DropGuard>,
 }
 
-pub(super) fn arrivals(flow: Arc<Flow>) -> (Arrivals, Messages) {
+pub(super) fn arrivals(flow: Arc<FlowControl>) -> (Arrivals, Messages) {
     let (sender, arrivals) = mpsc::unbounded_channel();
     let messages = Messages {
         arrivals,
@@ -76,7 +76,7 @@ impl Stream for Messages {
         }
         Poll::Ready(match ready!(self.arrivals.poll_recv(context)) {
             Some(Arrival::Message(bytes)) => {
-                self.flow.read(bytes.len());
+                self.flow.on_read(bytes.len());
                 Some(Ok(bytes))
             }
             Some(Arrival::Failure(failure)) => {

@@ -9,37 +9,37 @@ use super::*;
 
 #[derive(Default)]
 struct Counting {
-    left: AtomicI64,
+    sent: AtomicI64,
     takes: Duration,
 }
 
 #[async_trait]
 impl Probe for Counting {
-    async fn probe(&self) -> Result<Facts, CallError> {
-        let number = self.left.fetch_add(1, Ordering::SeqCst) + 1;
+    async fn probe(&self) -> Result<ResponseHeader, CallError> {
+        let number = self.sent.fetch_add(1, Ordering::SeqCst) + 1;
         tokio::time::sleep(self.takes).await;
-        Ok(Facts {
+        Ok(ResponseHeader {
             revision: Revision::new(number),
-            ..Facts::default()
+            ..ResponseHeader::default()
         })
     }
 }
 
-fn shared(takes: Duration) -> (Arc<Counting>, Arc<Shared>) {
+fn batcher(takes: Duration) -> (Arc<Counting>, Arc<ReadIndexBatcher>) {
     let counting = Arc::new(Counting {
         takes,
         ..Counting::default()
     });
     let tasks = TaskGroup::root("test");
-    let shared = Shared::paced(counting.clone(), REGION_PACE, &tasks);
-    (counting, shared)
+    let batcher = ReadIndexBatcher::paced(counting.clone(), REGION_PROBE_INTERVAL, &tasks);
+    (counting, batcher)
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_region_probes_once_in_an_interval_however_many_ask() {
-    let (counting, shared) = shared(Duration::from_millis(250));
-    let begun = Instant::now();
-    let asks = (0..500).map(|number| {
+async fn region_sends_one_probe_per_interval() {
+    let (counting, shared) = batcher(Duration::from_millis(250));
+    let started = Instant::now();
+    let requests = (0..500).map(|number| {
         let shared = shared.clone();
         tokio::spawn(async move {
             tokio::time::sleep(Duration::from_millis(2 * number)).await;
@@ -48,27 +48,27 @@ async fn a_region_probes_once_in_an_interval_however_many_ask() {
             before.elapsed()
         })
     });
-    let asks: Vec<_> = asks.collect();
-    for asked in asks {
-        let waited = asked.await.unwrap();
+    let requests: Vec<_> = requests.collect();
+    for request in requests {
+        let waited = request.await.unwrap();
         // The interval and the probe itself.
         assert!(waited <= Duration::from_millis(355), "{waited:?}");
     }
-    let intervals = begun.elapsed().as_millis() / REGION_PACE.as_millis() + 1;
-    let left = counting.left.load(Ordering::SeqCst);
+    let intervals = started.elapsed().as_millis() / REGION_PROBE_INTERVAL.as_millis() + 1;
+    let sent = counting.sent.load(Ordering::SeqCst);
     assert!(
-        u128::try_from(left).unwrap() <= intervals,
-        "{left} probes in {intervals} intervals"
+        u128::try_from(sent).unwrap() <= intervals,
+        "{sent} probes in {intervals} intervals"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_is_of_a_probe_that_left_after_the_request() {
-    let (counting, shared) = shared(Duration::from_millis(80));
+async fn probe_is_sent_after_the_request_that_it_answers() {
+    let (counting, shared) = batcher(Duration::from_millis(80));
     for _ in 0..20 {
-        let left_before = counting.left.load(Ordering::SeqCst);
-        let facts = shared.read_index().await.unwrap();
-        assert!(facts.revision.get() > left_before);
+        let sent_before = counting.sent.load(Ordering::SeqCst);
+        let header = shared.read_index().await.unwrap();
+        assert!(header.revision.get() > sent_before);
         assert_eq!(shared.waiting(), 0);
     }
 }

@@ -9,7 +9,7 @@ use prost::Message;
 use tempfile::TempDir;
 
 use super::{super::LinkHome, world::connect, *};
-use crate::{link::WINDOW_BYTES, testing::Pair};
+use crate::{link::WINDOW_BYTES, testing::LinkPair};
 
 /// What `etcdserverpb.PutRequest` has of interest here.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -34,7 +34,7 @@ struct Kv {
     value: Bytes,
 }
 
-async fn open(dir: &TempDir) -> (Pair, Arc<LinkHome>) {
+async fn open(dir: &TempDir) -> (LinkPair, Arc<LinkHome>) {
     let tasks = meridian_runtime::TaskGroup::root("home");
     let config = EmbeddedConfig {
         dir: dir.path().to_owned(),
@@ -74,20 +74,20 @@ async fn what_is_written_over_the_link_is_read_over_it() {
 }
 
 #[tokio::test]
-async fn the_changes_of_a_range_come_over_the_link() {
+async fn range_changes_are_forwarded() {
     let dir = TempDir::new().unwrap();
     let (_pair, home) = open(&dir).await;
     let from = home.read_index().await.unwrap().revision.next();
     put(&home, "a", "1").await;
     put(&home, "x", "not of the range").await;
     let range = KeyRange::from_wire(b"a", b"b");
-    let mut changes = home.follow_range(range, from).await.unwrap();
+    let mut changes = home.watch_range(range, from).await.unwrap();
     put(&home, "a", "2").await;
     let until = home.read_index().await.unwrap().revision;
     let mut events = Vec::new();
     let mut complete_to = Revision::ZERO;
     while complete_to < until {
-        let step = timeout(SOON, changes.next()).await.unwrap();
+        let step = timeout(TIMEOUT, changes.next()).await.unwrap();
         let step = step.unwrap().unwrap();
         complete_to = step.complete_to;
         events.extend(step.changes.into_iter().flat_map(|change| change.events));
@@ -106,6 +106,6 @@ async fn the_log_and_its_errors_come_from_the_feed() {
     assert_eq!(error.code, Code::Unavailable);
     let error = home.follow(Revision::new(2)).await.map(drop).unwrap_err();
     assert!(
-        matches!(error, meridian_home::FollowError::Compacted { compacted } if compacted.get() == 3)
+        matches!(error, meridian_home::WatchError::Compacted { compacted } if compacted.get() == 3)
     );
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    link::{Kind, Parts, wire::CallHead},
+    link::{StreamKind, FrameBuffer, wire::CallHead},
     testing::mutate,
 };
 
@@ -11,17 +11,17 @@ fn put() -> Call {
 }
 
 #[tokio::test]
-async fn a_write_cut_in_flight_is_unknown_and_is_never_sent_again() {
-    let world = World::new().await;
-    let home = world.home.clone();
+async fn interrupted_write_has_unknown_outcome_and_is_not_retried() {
+    let fixture = Fixture::new().await;
+    let home = fixture.home.clone();
     let call = tokio::spawn(async move { home.unary(put()).await });
-    eventually(|| world.scripted.count(Method::KvPut) == 1).await;
+    eventually(|| fixture.scripted.count(Method::KvPut) == 1).await;
     // There is another link at once, to tempt it.
-    let next = world.reconnect().await;
-    world.links.hub.send_replace(Some(next));
-    world.pair.accepted.close("cut");
-    let error = timeout(SOON, call).await.unwrap().unwrap().unwrap_err();
-    assert_eq!(error.fate, Fate::Unknown);
+    let next = fixture.reconnect().await;
+    fixture.links.hub.send_replace(Some(next));
+    fixture.pair.accepted.close("cut");
+    let error = timeout(TIMEOUT, call).await.unwrap().unwrap().unwrap_err();
+    assert_eq!(error.outcome, Outcome::Unknown);
     assert_eq!(error.code, Code::Unavailable);
     assert_eq!(
         error.message,
@@ -29,124 +29,124 @@ async fn a_write_cut_in_flight_is_unknown_and_is_never_sent_again() {
     );
     // The next link works, and the write did not go over it.
     let call = Call::new(Method::KvRange, Bytes::new());
-    world.home.unary(call).await.unwrap();
-    assert_eq!(world.scripted.count(Method::KvPut), 1);
-    eventually(|| world.scripted.dropped() == 1).await;
+    fixture.home.unary(call).await.unwrap();
+    assert_eq!(fixture.scripted.count(Method::KvPut), 1);
+    eventually(|| fixture.scripted.dropped() == 1).await;
 }
 
 #[tokio::test]
-async fn a_read_cut_in_flight_is_sent_again() {
-    let world = World::new().await;
-    world
+async fn interrupted_read_is_retried() {
+    let fixture = Fixture::new().await;
+    fixture
         .scripted
         .hangs
         .store(1, std::sync::atomic::Ordering::SeqCst);
-    let home = world.home.clone();
+    let home = fixture.home.clone();
     let read = Call::new(Method::KvRange, Bytes::from_static(b"a read"));
     let call = tokio::spawn(async move { home.unary(read).await });
-    eventually(|| world.scripted.count(Method::KvRange) == 1).await;
-    let next = world.reconnect().await;
-    world.links.hub.send_replace(Some(next));
-    world.pair.accepted.close("cut");
-    let reply = timeout(SOON, call).await.unwrap().unwrap().unwrap();
+    eventually(|| fixture.scripted.count(Method::KvRange) == 1).await;
+    let next = fixture.reconnect().await;
+    fixture.links.hub.send_replace(Some(next));
+    fixture.pair.accepted.close("cut");
+    let reply = timeout(TIMEOUT, call).await.unwrap().unwrap().unwrap();
     assert_eq!(reply.message, "a read");
-    assert_eq!(world.scripted.count(Method::KvRange), 2);
+    assert_eq!(fixture.scripted.count(Method::KvRange), 2);
 }
 
 #[tokio::test]
-async fn without_a_link_a_call_waits_for_one_and_was_not_sent() {
-    let world = World::new().await;
-    world.links.hub.send_replace(None);
+async fn call_waits_for_a_link_and_fails_as_not_sent() {
+    let fixture = Fixture::new().await;
+    fixture.links.hub.send_replace(None);
     let call = Call {
         deadline: Some(Instant::now() + Duration::from_millis(100)),
         ..put()
     };
-    let error = world.home.unary(call).await.unwrap_err();
-    assert_eq!(error.fate, Fate::NotSent);
+    let error = fixture.home.unary(call).await.unwrap_err();
+    assert_eq!(error.outcome, Outcome::NotSent);
     assert_eq!(error.code, Code::DeadlineExceeded);
 
-    let home = world.home.clone();
+    let home = fixture.home.clone();
     let read = Call::new(Method::KvRange, Bytes::new());
     let waiting = tokio::spawn(async move { home.unary(read).await });
-    world.links.hub.send_replace(Some(world.reconnect().await));
-    timeout(SOON, waiting).await.unwrap().unwrap().unwrap();
-    assert_eq!(world.scripted.count(Method::KvPut), 0);
+    fixture.links.hub.send_replace(Some(fixture.reconnect().await));
+    timeout(TIMEOUT, waiting).await.unwrap().unwrap().unwrap();
+    assert_eq!(fixture.scripted.count(Method::KvPut), 0);
 }
 
 #[tokio::test]
-async fn a_dead_link_opens_no_stream_so_nothing_was_sent() {
-    let world = World::new().await;
-    world.pair.link.close("dead");
-    let begun = Instant::now();
-    let error = world.home.unary(put()).await.unwrap_err();
-    assert_eq!(error.fate, Fate::NotSent);
+async fn call_on_closed_link_fails_as_not_sent() {
+    let fixture = Fixture::new().await;
+    fixture.pair.link.close("dead");
+    let started = Instant::now();
+    let error = fixture.home.unary(put()).await.unwrap_err();
+    assert_eq!(error.outcome, Outcome::NotSent);
     assert_eq!(error.code, Code::Unavailable);
     assert_eq!(error.message, "there is no connection available");
-    assert!(begun.elapsed() < Duration::from_secs(10));
-    assert_eq!(world.scripted.count(Method::KvPut), 0);
+    assert!(started.elapsed() < Duration::from_secs(10));
+    assert_eq!(fixture.scripted.count(Method::KvPut), 0);
 }
 
 #[tokio::test]
-async fn a_deadline_that_passes_drops_the_call_at_the_home() {
-    let world = World::new().await;
+async fn expired_deadline_cancels_the_call_at_the_home() {
+    let fixture = Fixture::new().await;
     let call = Call {
         deadline: Some(Instant::now() + Duration::from_millis(200)),
         ..put()
     };
-    let error = world.home.unary(call).await.unwrap_err();
+    let error = fixture.home.unary(call).await.unwrap_err();
     assert_eq!(error.code, Code::DeadlineExceeded);
     assert_eq!(error.message, "etcdserver: context deadline exceeded");
-    assert_eq!(error.fate, Fate::Unknown);
-    eventually(|| world.scripted.dropped() == 1).await;
+    assert_eq!(error.outcome, Outcome::Unknown);
+    eventually(|| fixture.scripted.dropped() == 1).await;
 }
 
 #[tokio::test]
-async fn a_dropped_call_is_dropped_at_the_home() {
-    let world = World::new().await;
-    let home = world.home.clone();
+async fn dropped_call_is_cancelled_at_the_home() {
+    let fixture = Fixture::new().await;
+    let home = fixture.home.clone();
     let call = tokio::spawn(async move { home.unary(put()).await });
-    eventually(|| world.scripted.count(Method::KvPut) == 1).await;
+    eventually(|| fixture.scripted.count(Method::KvPut) == 1).await;
     call.abort();
-    eventually(|| world.scripted.dropped() == 1).await;
+    eventually(|| fixture.scripted.dropped() == 1).await;
 }
 
 #[tokio::test]
-async fn a_method_that_the_hub_does_not_know_was_not_sent() {
-    let world = World::new().await;
-    let (mut send, mut recv) = world.raw(Kind::UnaryCall).await;
+async fn unknown_method_fails_as_not_sent() {
+    let fixture = Fixture::new().await;
+    let (mut send, mut recv) = fixture.raw(StreamKind::UnaryCall).await;
     let head = CallHead {
         method: "/etcdserverpb.KV/Later".to_owned(),
         ..CallHead::default()
     };
     send.message(&head).await.unwrap();
     send.frame(Bytes::new()).await.unwrap();
-    let answer: crate::link::wire::CallAnswer = recv.message().await.unwrap();
+    let answer: crate::link::wire::CallResponse = recv.message().await.unwrap();
     let Some(crate::link::wire::answer::Body::Failure(failure)) = answer.body else {
         panic!("it is refused");
     };
     assert_eq!(failure.code, Code::Unimplemented as i32);
-    assert_eq!(failure.fate, 1);
+    assert_eq!(failure.outcome, 1);
 }
 
 #[tokio::test]
-async fn what_is_no_call_is_given_up_and_harms_nobody() {
-    let world = World::new().await;
-    for kind in Kind::ALL {
-        let (mut send, mut recv) = world.raw(kind).await;
+async fn garbage_streams_do_not_affect_other_calls() {
+    let fixture = Fixture::new().await;
+    for kind in StreamKind::ALL {
+        let (mut send, mut recv) = fixture.raw(kind).await;
         let mut junk = [Bytes::from(noise(u64::from(kind.byte()), 3_000))];
         // The hub may have given it up already.
         let _ = send.chunks(&mut junk).await;
         let _ = send.open_and_finish().await;
         let end = async { while let Ok(Some(_)) = recv.chunk().await {} };
-        timeout(SOON, end).await.unwrap();
+        timeout(TIMEOUT, end).await.unwrap();
     }
     let call = Call::new(Method::KvRange, Bytes::new());
-    world.home.unary(call).await.unwrap();
+    fixture.home.unary(call).await.unwrap();
 }
 
 #[tokio::test]
-async fn mutated_calls_harm_nobody() {
-    let world = World::new().await;
+async fn mutated_calls_do_not_affect_other_calls() {
+    let fixture = Fixture::new().await;
     let head = CallHead {
         method: Method::Watch.path().to_owned(),
         metadata: super::super::convert::entries(&metadata()),
@@ -154,7 +154,7 @@ async fn mutated_calls_harm_nobody() {
     };
     let frames = |tag: &[u8]| -> Vec<u8> {
         let tagged = Bytes::from([tag, b"\x12key".as_slice()].concat());
-        let parts = Parts::new()
+        let parts = FrameBuffer::new()
             .message(&head)
             .frame(tagged.clone())
             .frame(tagged);
@@ -172,15 +172,15 @@ async fn mutated_calls_harm_nobody() {
         streams.push(Bytes::copy_from_slice(bytes))
     });
     for (number, bytes) in streams.into_iter().enumerate() {
-        let kind = [Kind::UnaryCall, Kind::StreamingCall, Kind::FollowRange][number % 3];
-        let (mut send, recv) = world.raw(kind).await;
+        let kind = [StreamKind::UnaryCall, StreamKind::StreamingCall, StreamKind::FollowRange][number % 3];
+        let (mut send, recv) = fixture.raw(kind).await;
         // The hub may have given it up already.
         let _ = send.chunks(&mut [bytes]).await;
         send.finish();
         drop(recv);
     }
     let call = Call::new(Method::KvRange, Bytes::new());
-    timeout(SOON, world.home.unary(call))
+    timeout(TIMEOUT, fixture.home.unary(call))
         .await
         .unwrap()
         .unwrap();

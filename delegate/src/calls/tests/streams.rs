@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use futures_util::{StreamExt, stream};
-use meridian_home::{FollowError, Replies, StreamCall};
+use meridian_home::{WatchError, Replies, StreamCall};
 use meridian_keyspace::KeyRange;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -22,10 +22,10 @@ fn call(
 }
 
 #[tokio::test]
-async fn messages_pass_both_ways_as_they_come() {
-    let world = World::new().await;
+async fn stream_forwards_messages_in_both_directions() {
+    let fixture = Fixture::new().await;
     let (requests, receiver) = mpsc::channel(4);
-    let opened = world
+    let opened = fixture
         .home
         .stream(call(Method::Watch, ReceiverStream::new(receiver)));
     let Replies {
@@ -36,21 +36,21 @@ async fn messages_pass_both_ways_as_they_come() {
     for len in [0, 1, 5_000, 3 << 20] {
         let request = Bytes::from(noise(2, len));
         requests.send(request.clone()).await.unwrap();
-        let reply = timeout(SOON, messages.next()).await.unwrap();
+        let reply = timeout(TIMEOUT, messages.next()).await.unwrap();
         assert_eq!(reply.unwrap().unwrap(), request);
     }
     // The end of the requests is the end of this call, and it is a good one.
     drop(requests);
-    assert!(timeout(SOON, messages.next()).await.unwrap().is_none());
+    assert!(timeout(TIMEOUT, messages.next()).await.unwrap().is_none());
 }
 
 #[tokio::test]
-async fn much_passes_both_ways_within_the_credit() {
-    let world = World::new().await;
+async fn stream_transfers_more_than_its_initial_credit() {
+    let fixture = Fixture::new().await;
     let total = 40;
     let requests = stream::iter((0..total).map(|seed| Bytes::from(noise(seed, 200 << 10))));
-    let opened = world.home.stream(call(Method::Watch, requests)).await;
-    let replies: Vec<_> = timeout(SOON, opened.unwrap().messages.collect())
+    let opened = fixture.home.stream(call(Method::Watch, requests)).await;
+    let replies: Vec<_> = timeout(TIMEOUT, opened.unwrap().messages.collect())
         .await
         .unwrap();
     assert_eq!(replies.len() as u64, total);
@@ -61,11 +61,11 @@ async fn much_passes_both_ways_within_the_credit() {
 
 #[tokio::test]
 async fn an_error_after_messages_is_the_last_item() {
-    let world = World::new().await;
-    let opened = world
+    let fixture = Fixture::new().await;
+    let opened = fixture
         .home
         .stream(call(Method::ElectionObserve, stream::pending()));
-    let items: Vec<_> = timeout(SOON, opened.await.unwrap().messages.collect())
+    let items: Vec<_> = timeout(TIMEOUT, opened.await.unwrap().messages.collect())
         .await
         .unwrap();
     assert_eq!(items.len(), 3);
@@ -73,69 +73,69 @@ async fn an_error_after_messages_is_the_last_item() {
     let error = items[2].as_ref().unwrap_err();
     assert_eq!(error.code, Code::FailedPrecondition);
     assert_eq!(error.metadata.as_ref(), metadata().as_ref());
-    assert_eq!(error.fate, Fate::Refused);
+    assert_eq!(error.outcome, Outcome::Rejected);
 }
 
 #[tokio::test]
-async fn a_stream_that_is_refused_says_why() {
-    let world = World::new().await;
-    let opened = world
+async fn rejected_stream_returns_the_error() {
+    let fixture = Fixture::new().await;
+    let opened = fixture
         .home
         .stream(call(Method::MaintenanceSnapshot, stream::empty()));
-    let error = timeout(SOON, opened).await.unwrap().map(drop).unwrap_err();
+    let error = timeout(TIMEOUT, opened).await.unwrap().map(drop).unwrap_err();
     assert_eq!(error.message, "etcdserver: user name already exists");
 }
 
 #[tokio::test]
-async fn a_dropped_stream_is_dropped_at_the_home() {
-    let world = World::new().await;
-    let opened = world.home.stream(call(Method::Watch, stream::pending()));
+async fn dropped_stream_is_cancelled_at_the_home() {
+    let fixture = Fixture::new().await;
+    let opened = fixture.home.stream(call(Method::Watch, stream::pending()));
     let replies = opened.await.unwrap();
     drop(replies);
-    eventually(|| world.scripted.dropped() == 1).await;
+    eventually(|| fixture.scripted.dropped() == 1).await;
 }
 
 #[tokio::test]
-async fn a_stream_cut_in_flight_ends_with_what_etcd_says_of_a_lost_connection() {
-    let world = World::new().await;
-    let opened = world.home.stream(call(Method::Watch, stream::pending()));
+async fn interrupted_stream_fails_with_connection_lost() {
+    let fixture = Fixture::new().await;
+    let opened = fixture.home.stream(call(Method::Watch, stream::pending()));
     let mut messages = opened.await.unwrap().messages;
-    world.pair.accepted.close("cut");
-    let error = timeout(SOON, messages.next()).await.unwrap();
+    fixture.pair.accepted.close("cut");
+    let error = timeout(TIMEOUT, messages.next()).await.unwrap();
     let error = error.unwrap().unwrap_err();
-    assert_eq!(error.fate, Fate::Unknown);
+    assert_eq!(error.outcome, Outcome::Unknown);
     assert_eq!(error.code, Code::Unavailable);
     assert!(messages.next().await.is_none());
-    eventually(|| world.scripted.dropped() == 1).await;
+    eventually(|| fixture.scripted.dropped() == 1).await;
 }
 
 #[tokio::test]
-async fn streams_that_are_not_read_are_bounded_and_hold_up_nobody() {
+async fn unread_streams_are_bounded_and_do_not_block_other_calls() {
     // More is unread in all than the whole link may have on its way.
     const STREAMS: usize = 20;
-    let world = World::with_window(1 << 20).await;
+    let fixture = Fixture::with_window(1 << 20).await;
     let mut unread = Vec::new();
     for _ in 0..STREAMS {
-        let opened = world
+        let opened = fixture
             .home
             .stream(call(Method::KvRangeStream, stream::pending()));
-        unread.push(timeout(SOON, opened).await.unwrap().unwrap());
+        unread.push(timeout(TIMEOUT, opened).await.unwrap().unwrap());
     }
     let per_stream = (1 << 20) / FLOOD_BYTES + 2;
     let full = (1 << 20) / FLOOD_BYTES;
-    eventually(|| world.scripted.flooded.load(Ordering::SeqCst) >= STREAMS * full).await;
+    eventually(|| fixture.scripted.flooded.load(Ordering::SeqCst) >= STREAMS * full).await;
     for _ in 0..20 {
         let read = Call::new(Method::KvRange, Bytes::from_static(b"passes"));
-        timeout(SOON, world.home.unary(read))
+        timeout(TIMEOUT, fixture.home.unary(read))
             .await
             .unwrap()
             .unwrap();
-        timeout(SOON, world.home.read_index())
+        timeout(TIMEOUT, fixture.home.read_index())
             .await
             .unwrap()
             .unwrap();
     }
-    let flooded = world.scripted.flooded.load(Ordering::SeqCst);
+    let flooded = fixture.scripted.flooded.load(Ordering::SeqCst);
     assert!(
         flooded <= STREAMS * per_stream,
         "{flooded} messages for nobody"
@@ -143,48 +143,48 @@ async fn streams_that_are_not_read_are_bounded_and_hold_up_nobody() {
     // Who reads again gets more.
     let mut messages = unread.pop().unwrap().messages;
     for _ in 0..3 * full {
-        let message = timeout(SOON, messages.next()).await.unwrap().unwrap();
+        let message = timeout(TIMEOUT, messages.next()).await.unwrap().unwrap();
         assert_eq!(message.unwrap().len(), FLOOD_BYTES);
     }
 }
 
 #[tokio::test]
-async fn compacted_history_of_a_range_is_told_with_its_revision() {
-    let world = World::new().await;
+async fn compacted_range_reports_the_compaction_revision() {
+    let fixture = Fixture::new().await;
     let range = KeyRange::from_wire(b"a", b"b");
-    let followed = world.home.follow_range(range, Revision::new(5)).await;
+    let followed = fixture.home.watch_range(range, Revision::new(5)).await;
     let error = followed.map(drop).unwrap_err();
-    assert!(matches!(error, FollowError::Compacted { compacted } if compacted.get() == 6));
+    assert!(matches!(error, WatchError::Compacted { compacted } if compacted.get() == 6));
 }
 
 #[tokio::test]
 async fn an_unread_stream_on_a_shared_connection_is_read_and_then_cancelled() {
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     let open = |method| {
-        world
+        fixture
             .home
             .stream(call(method, stream::iter([Bytes::from_static(b"x")])))
     };
     let _unread = open(Method::LeaseKeepAlive).await.unwrap();
-    eventually(|| world.scripted.dropped() == 1).await;
+    eventually(|| fixture.scripted.dropped() == 1).await;
     let mut other = open(Method::Watch).await.unwrap().messages;
     assert_eq!(other.next().await.unwrap().unwrap(), "x");
 }
 
 #[tokio::test]
 async fn a_write_cannot_be_held_open_as_a_stream() {
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     for method in [Method::KvPut, Method::KvTxn, Method::LeaseGrant] {
-        let opened = world.home.stream(call(method, stream::pending())).await;
+        let opened = fixture.home.stream(call(method, stream::pending())).await;
         assert_eq!(opened.map(drop).unwrap_err().code, Code::Unimplemented);
     }
 }
 
 #[tokio::test]
 async fn a_peer_gets_a_limited_number_of_connections_to_etcd() {
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     let download = || {
-        world
+        fixture
             .home
             .stream(call(Method::KvRangeStream, stream::pending()))
     };
@@ -198,14 +198,14 @@ async fn a_peer_gets_a_limited_number_of_connections_to_etcd() {
     };
     assert!(error.message.contains("too many"), "{error}");
     open.pop();
-    eventually(|| world.scripted.dropped() == 1).await;
+    eventually(|| fixture.scripted.dropped() == 1).await;
     download().await.unwrap();
 
     let mut open = Vec::new();
     let range = KeyRange::from_wire(b"a", b"b");
-    while let Ok(changes) = world
+    while let Ok(changes) = fixture
         .home
-        .follow_range(range.clone(), Revision::new(100))
+        .watch_range(range.clone(), Revision::new(100))
         .await
     {
         open.push(changes);

@@ -12,19 +12,19 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use meridian_home::{
-    Call, CallError, Commits, Description, EndpointStatus, EtcdError, Facts, Fate, FollowError,
+    Call, CallError, Commits, HomeStatus, EndpointStatus, EtcdError, ResponseHeader, Outcome, WatchError,
     Home, Method, RangeChanges, Replies, Reply, Snapshot, StreamCall,
 };
 use meridian_keyspace::{Commit, KeyRange, Revision};
-use meridian_revlog::{Feed, FeedError, FeedSnapshot};
+use meridian_revlog::{Log, LogError, LogSnapshot};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-use super::super::{LinkHome, Links, Shared, serve};
+use super::super::{LinkHome, LinkProvider, ReadIndexBatcher, serve};
 use crate::{
-    link::{Kind, Link, WINDOW_BYTES},
-    testing::{Office, Pair, Port, SOON, node},
+    link::{StreamKind, Link, WINDOW_BYTES},
+    testing::{CertKind, LinkPair, TestEndpoint, TIMEOUT, node},
 };
 
 /// The size of what the flood is made of.
@@ -44,7 +44,7 @@ pub(super) async fn eventually(holds: impl Fn() -> bool) {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
     };
-    let held = tokio::time::timeout(SOON, held).await;
+    let held = tokio::time::timeout(TIMEOUT, held).await;
     held.expect("it holds in the end");
 }
 
@@ -64,7 +64,7 @@ impl TestLinks {
 }
 
 #[async_trait]
-impl Links for TestLinks {
+impl LinkProvider for TestLinks {
     async fn hub(&self, deadline: Instant) -> Result<Link, CallError> {
         let mut hub = self.hub.subscribe();
         let found = hub.wait_for(|link| link.is_some());
@@ -83,33 +83,33 @@ impl Links for TestLinks {
 pub(super) struct NoFeed;
 
 #[async_trait]
-impl Feed for NoFeed {
-    async fn snapshot(&self) -> Result<FeedSnapshot, FeedError> {
-        Err(FeedError::Unavailable("nothing here".to_owned()))
+impl Log for NoFeed {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        Err(LogError::Unavailable("nothing here".to_owned()))
     }
 
     async fn follow(
         &self,
         _from: Revision,
-    ) -> Result<futures_core::stream::BoxStream<'static, Result<Vec<Commit>, FeedError>>, FeedError>
+    ) -> Result<futures_core::stream::BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError>
     {
-        Err(FeedError::Compacted {
+        Err(LogError::Compacted {
             compacted: Revision::new(3),
         })
     }
 }
 
 /// Counts how many calls were dropped before their end.
-pub(super) struct Dropped(Arc<AtomicUsize>);
+pub(super) struct DropCounter(Arc<AtomicUsize>);
 
-impl Drop for Dropped {
+impl Drop for DropCounter {
     fn drop(&mut self) {
         self.0.fetch_add(1, Ordering::SeqCst);
     }
 }
 
 /// A home that does as it is told, by method.
-pub(super) struct Scripted {
+pub(super) struct ScriptedHome {
     pub(super) calls: Mutex<Vec<Call>>,
     pub(super) dropped: Arc<AtomicUsize>,
     pub(super) flooded: Arc<AtomicUsize>,
@@ -121,7 +121,7 @@ pub(super) struct Scripted {
     pub(super) hangs: AtomicUsize,
 }
 
-impl Scripted {
+impl ScriptedHome {
     pub(super) const CLUSTER: u64 = 0xc1;
 
     fn new() -> Arc<Self> {
@@ -163,23 +163,23 @@ impl Scripted {
     }
 
     fn refusal() -> CallError {
-        let told = EtcdError::USER_EXISTS;
+        let error = EtcdError::USER_EXISTS;
         CallError {
             metadata: metadata(),
-            ..CallError::new(told.code(), told.message(), Fate::Refused)
+            ..CallError::new(error.code(), error.message(), Outcome::Rejected)
         }
     }
 
     async fn hang(&self) -> ! {
-        let _dropped = Dropped(self.dropped.clone());
+        let _dropped = DropCounter(self.dropped.clone());
         std::future::pending().await
     }
 }
 
 #[async_trait]
-impl Home for Scripted {
-    fn describe(&self) -> Description {
-        Description {
+impl Home for ScriptedHome {
+    fn describe(&self) -> HomeStatus {
+        HomeStatus {
             kind: "etcd",
             replicated: true,
             version: Some("3.9.9".to_owned()),
@@ -218,7 +218,7 @@ impl Home for Scripted {
             metadata,
             requests,
         } = call;
-        let dropped = Dropped(self.dropped.clone());
+        let dropped = DropCounter(self.dropped.clone());
         let messages = match method {
             // Echoes until the requests end.
             Method::Watch => requests
@@ -250,16 +250,16 @@ impl Home for Scripted {
         Ok(Replies { metadata, messages })
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
         self.probes.fetch_add(1, Ordering::SeqCst);
         if self.denies.load(Ordering::SeqCst) {
-            let told = EtcdError::USER_EMPTY;
-            return Err(CallError::new(told.code(), told.message(), Fate::Refused));
+            let error = EtcdError::USER_EMPTY;
+            return Err(CallError::new(error.code(), error.message(), Outcome::Rejected));
         }
         let revision = Revision::new(self.revision.load(Ordering::SeqCst));
         let mut open = self.open.subscribe();
         let _ = open.wait_for(|open| *open).await;
-        Ok(Facts {
+        Ok(ResponseHeader {
             cluster_id: Self::CLUSTER,
             member_id: 2,
             raft_term: 3,
@@ -271,19 +271,19 @@ impl Home for Scripted {
         Err(Self::refusal())
     }
 
-    async fn follow(&self, _from: Revision) -> Result<Commits, FollowError> {
+    async fn follow(&self, _from: Revision) -> Result<Commits, WatchError> {
         Err(Self::refusal().into())
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         _range: KeyRange,
         from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
+    ) -> Result<RangeChanges, WatchError> {
         if from.get() >= 100 {
             return Ok(stream::pending().boxed());
         }
-        Err(FollowError::Compacted {
+        Err(WatchError::Compacted {
             compacted: from.next(),
         })
     }
@@ -294,58 +294,58 @@ impl Home for Scripted {
 }
 
 /// A hub that serves a home, and a node that uses it.
-pub(super) struct World {
-    pub(super) scripted: Arc<Scripted>,
+pub(super) struct Fixture {
+    pub(super) scripted: Arc<ScriptedHome>,
     pub(super) home: Arc<LinkHome>,
     pub(super) links: Arc<TestLinks>,
-    pub(super) shared: Arc<Shared>,
-    pub(super) pair: Pair,
+    pub(super) batcher: Arc<ReadIndexBatcher>,
+    pub(super) pair: LinkPair,
 }
 
 /// Serves every call that comes over `link`.
-pub(super) fn serve_all(port: &Port, link: Link, home: Arc<dyn Home>, shared: Arc<Shared>) {
+pub(super) fn serve_all(port: &TestEndpoint, link: Link, home: Arc<dyn Home>, batcher: Arc<ReadIndexBatcher>) {
     let tasks = port.tasks.clone();
     port.tasks.spawn("calls", async move {
         while let Some((kind, send, recv)) = link.accept().await {
-            let (home, shared) = (home.clone(), shared.clone());
+            let (home, batcher) = (home.clone(), batcher.clone());
             tasks.spawn("call", async move {
-                serve(kind, send, recv, home, &shared).await;
+                serve(kind, send, recv, home, &batcher).await;
             });
         }
     });
 }
 
-impl World {
+impl Fixture {
     pub(super) async fn new() -> Self {
         Self::with_window(WINDOW_BYTES).await
     }
 
     pub(super) async fn with_window(window_bytes: u64) -> Self {
-        let scripted = Scripted::new();
-        let (pair, links, home, shared) = connect(scripted.clone(), window_bytes).await;
+        let scripted = ScriptedHome::new();
+        let (pair, links, home, batcher) = connect(scripted.clone(), window_bytes).await;
         Self {
             scripted,
             home,
             links,
-            shared,
+            batcher,
             pair,
         }
     }
 
     /// Another link between the same two, served like the first.
     pub(super) async fn reconnect(&self) -> Link {
-        let Pair { hub, node, .. } = &self.pair;
+        let LinkPair { hub, node, .. } = &self.pair;
         let link = node.endpoint.connect_hub(&hub.address).await.unwrap();
         let accepted = hub.accept().await;
-        serve_all(hub, accepted, self.scripted.clone(), self.shared.clone());
+        serve_all(hub, accepted, self.scripted.clone(), self.batcher.clone());
         link
     }
 
     /// A member that has this world's node as its delegate.
-    pub(super) async fn member(&self) -> (Arc<LinkHome>, Port) {
+    pub(super) async fn member(&self) -> (Arc<LinkHome>, TestEndpoint) {
         let name = node("eu", "gw-2");
-        let config = self.pair.authority.issue(&name, Office::Member);
-        let port = Port::open(&config, &name);
+        let config = self.pair.authority.issue(&name, CertKind::Member);
+        let port = TestEndpoint::open(&config, &name);
         let delegate = &self.pair.node;
         let expected = node("eu", "gw-1");
         let to_delegate = port.endpoint.connect_node(&delegate.address, &expected);
@@ -359,7 +359,7 @@ impl World {
     }
 
     /// Opens a stream of its own on the node's link.
-    pub(super) async fn raw(&self, kind: Kind) -> (crate::link::Send, crate::link::Recv) {
+    pub(super) async fn raw(&self, kind: StreamKind) -> (crate::link::SendStream, crate::link::RecvStream) {
         self.pair.link.open(kind).await.unwrap()
     }
 }
@@ -368,11 +368,11 @@ impl World {
 pub(super) async fn connect(
     home: Arc<dyn Home>,
     window_bytes: u64,
-) -> (Pair, Arc<TestLinks>, Arc<LinkHome>, Arc<Shared>) {
-    let pair = Pair::with_window(window_bytes).await;
-    let shared = Shared::of_home(home.clone(), &pair.hub.tasks);
-    serve_all(&pair.hub, pair.accepted.clone(), home, shared.clone());
+) -> (LinkPair, Arc<TestLinks>, Arc<LinkHome>, Arc<ReadIndexBatcher>) {
+    let pair = LinkPair::with_window(window_bytes).await;
+    let batcher = ReadIndexBatcher::of_home(home.clone(), &pair.hub.tasks);
+    serve_all(&pair.hub, pair.accepted.clone(), home, batcher.clone());
     let links = TestLinks::new(Some(pair.link.clone()));
     let home = LinkHome::new(links.clone(), Arc::new(NoFeed), &pair.node.tasks);
-    (pair, links, home, shared)
+    (pair, links, home, batcher)
 }

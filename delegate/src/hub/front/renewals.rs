@@ -10,176 +10,176 @@ use std::{collections::VecDeque, sync::Arc};
 use bytes::Bytes;
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
-use meridian_home::{CallError, Home, Reach, Replies, StreamCall};
+use meridian_home::{CallError, Home, CallClass, Replies, StreamCall};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 
-use super::{Entered, Front, Permit, Standing, Tokens, metrics};
+use super::{Route, RoutedHome, Permit, Admission, TokenChecker, metrics};
 
 /// Renewals that are asked and not answered; then no more are read. 100 bytes each.
-const UNDER_WAY_MAX: usize = 2048;
+const IN_FLIGHT_MAX: usize = 2048;
 
 /// Answers that wait for their reader.
-const ANSWERS_MAX: usize = 64;
+const RESPONSES_MAX: usize = 64;
 
 /// Opens the stream; it runs until its answers are dropped, or its home ends it.
-pub(super) fn carry(front: &Front, call: StreamCall) -> Replies {
-    let (answers, reader) = mpsc::channel(ANSWERS_MAX);
-    let carrier = Carrier {
+pub(super) fn carry(front: &RoutedHome, call: StreamCall) -> Replies {
+    let (responses, reader) = mpsc::channel(RESPONSES_MAX);
+    let proxy = KeepAliveProxy {
         home: Arc::clone(&front.home),
-        standing: Arc::clone(&front.standing),
+        admission: Arc::clone(&front.admission),
         tokens: Arc::clone(&front.tokens),
         metadata: call.metadata,
         requests: Some(call.requests),
         method: call.method,
-        under_way: VecDeque::new(),
-        answers,
+        in_flight: VecDeque::new(),
+        responses,
     };
     let tasks = &front.tasks;
-    tasks.spawn("renewals", crate::until(tasks.token(), carrier.run()));
+    tasks.spawn("renewals", crate::until(tasks.token(), proxy.run()));
     Replies {
         metadata: MetadataMap::new(),
         messages: Box::pin(ReceiverStream::new(reader)),
     }
 }
 
-struct Carrier {
+struct KeepAliveProxy {
     home: Arc<dyn Home>,
-    standing: Arc<Standing>,
-    tokens: Arc<Tokens>,
+    admission: Arc<Admission>,
+    tokens: Arc<TokenChecker>,
     metadata: MetadataMap,
     method: meridian_home::Method,
     /// None once the client has no more.
     requests: Option<BoxStream<'static, Bytes>>,
-    under_way: VecDeque<Bytes>,
-    answers: mpsc::Sender<Result<Bytes, CallError>>,
+    in_flight: VecDeque<Bytes>,
+    responses: mpsc::Sender<Result<Bytes, CallError>>,
 }
 
 /// How one opening of the stream ended.
-enum Ended {
+enum StreamEnd {
     /// The home has moved: open it there.
     Moved,
     /// All is said.
-    Over,
+    Finished,
     Failed(CallError),
 }
 
-impl Carrier {
+impl KeepAliveProxy {
     async fn run(mut self) {
-        let answers = self.answers.clone();
+        let responses = self.responses.clone();
         loop {
             let ended = tokio::select! {
-                ended = self.open() => ended,
-                () = answers.closed() => return,
+                ended = self.connect() => ended,
+                () = responses.closed() => return,
             };
             match ended {
-                Ended::Moved => {}
-                Ended::Over => return,
-                Ended::Failed(error) => {
+                StreamEnd::Moved => {}
+                StreamEnd::Finished => return,
+                StreamEnd::Failed(error) => {
                     // Who has gone away needs no answer.
-                    let _ = self.answers.send(Err(error)).await;
+                    let _ = self.responses.send(Err(error)).await;
                     return;
                 }
             }
         }
     }
 
-    async fn open(&mut self) -> Ended {
-        let (asked, asking) = mpsc::channel(UNDER_WAY_MAX);
-        for request in &self.under_way {
+    async fn connect(&mut self) -> StreamEnd {
+        let (upstream, receiver) = mpsc::channel(IN_FLIGHT_MAX);
+        for request in &self.in_flight {
             // There is room for all that can be under way.
-            let _ = asked.try_send(request.clone());
+            let _ = upstream.try_send(request.clone());
         }
         let call = StreamCall {
             method: self.method,
             metadata: self.metadata.clone(),
-            requests: ReceiverStream::new(asking).boxed(),
+            requests: ReceiverStream::new(receiver).boxed(),
         };
-        let mut asked = Some(asked).filter(|_| self.requests.is_some());
+        let mut upstream = Some(upstream).filter(|_| self.requests.is_some());
         // A renewal writes no revision: it goes on while writes wait.
-        let (opened, mut permit) = match self.standing.enter(Reach::Reads, 0, None).await {
-            Ok(Entered::Here(permit)) => {
+        let (opened, mut permit) = match self.admission.admit(CallClass::Reads, 0, None).await {
+            Ok(Route::Local(permit)) => {
                 let home = Arc::clone(&self.home);
-                if self.tokens.are_doubtful(&self.metadata)
+                if self.tokens.may_be_from_former_home(&self.metadata)
                     && let Err(error) = self.tokens.check(&*home, &self.metadata).await
                 {
-                    return Ended::Failed(error);
+                    return StreamEnd::Failed(error);
                 }
-                (self.opened(&*home, call, &mut asked).await, Some(permit))
+                (self.open_stream(&*home, call, &mut upstream).await, Some(permit))
             }
-            Ok(Entered::Up(home)) => {
+            Ok(Route::Forward(home)) => {
                 metrics::call_passed_on();
-                (self.opened(&*home, call, &mut asked).await, None)
+                (self.open_stream(&*home, call, &mut upstream).await, None)
             }
-            Err(error) => return Ended::Failed(error),
+            Err(error) => return StreamEnd::Failed(error),
         };
         match opened {
-            Ok(replies) => self.pass(asked, replies, &mut permit).await,
-            Err(_) if permit.as_ref().is_some_and(Permit::is_revoked) => Ended::Moved,
-            Err(error) => Ended::Failed(error),
+            Ok(replies) => self.relay(upstream, replies, &mut permit).await,
+            Err(_) if permit.as_ref().is_some_and(Permit::is_revoked) => StreamEnd::Moved,
+            Err(error) => StreamEnd::Failed(error),
         }
     }
 
     /// Opens the stream. A home may open it with its first answer only, so renewals are asked meanwhile.
-    async fn opened(
+    async fn open_stream(
         &mut self,
         home: &dyn Home,
         call: StreamCall,
-        asked: &mut Option<mpsc::Sender<Bytes>>,
+        upstream: &mut Option<mpsc::Sender<Bytes>>,
     ) -> Result<Replies, CallError> {
         let mut opening = home.stream(call);
         loop {
-            let has_room = self.under_way.len() < UNDER_WAY_MAX;
+            let has_capacity = self.in_flight.len() < IN_FLIGHT_MAX;
             tokio::select! {
                 biased;
                 opened = &mut opening => return opened,
-                request = next(&mut self.requests), if has_room && asked.is_some() => {
-                    self.ask(request, asked);
+                request = next(&mut self.requests), if has_capacity && upstream.is_some() => {
+                    self.forward(request, upstream);
                 }
             }
         }
     }
 
-    fn ask(&mut self, request: Option<Bytes>, asked: &mut Option<mpsc::Sender<Bytes>>) {
+    fn forward(&mut self, request: Option<Bytes>, upstream: &mut Option<mpsc::Sender<Bytes>>) {
         match request {
             Some(request) => {
-                self.under_way.push_back(request.clone());
-                if let Some(asked) = asked {
+                self.in_flight.push_back(request.clone());
+                if let Some(upstream) = upstream {
                     // The home has ended the stream: it says why.
-                    let _ = asked.try_send(request);
+                    let _ = upstream.try_send(request);
                 }
             }
             None => {
                 self.requests = None;
-                *asked = None;
+                *upstream = None;
             }
         }
     }
 
-    async fn pass(
+    async fn relay(
         &mut self,
-        mut asked: Option<mpsc::Sender<Bytes>>,
+        mut upstream: Option<mpsc::Sender<Bytes>>,
         mut replies: Replies,
         permit: &mut Option<Permit>,
-    ) -> Ended {
+    ) -> StreamEnd {
         loop {
-            let has_room = self.under_way.len() < UNDER_WAY_MAX;
+            let has_capacity = self.in_flight.len() < IN_FLIGHT_MAX;
             tokio::select! {
                 biased;
-                () = moves(&self.standing, permit) => return Ended::Moved,
+                () = home_moved(&self.admission, permit) => return StreamEnd::Moved,
                 reply = replies.messages.next() => match reply {
                     Some(Ok(reply)) => {
-                        self.under_way.pop_front();
-                        if self.answers.send(Ok(reply)).await.is_err() {
-                            return Ended::Over;
+                        self.in_flight.pop_front();
+                        if self.responses.send(Ok(reply)).await.is_err() {
+                            return StreamEnd::Finished;
                         }
                     }
-                    Some(Err(error)) => return Ended::Failed(error),
-                    None => return Ended::Over,
+                    Some(Err(error)) => return StreamEnd::Failed(error),
+                    None => return StreamEnd::Finished,
                 },
-                request = next(&mut self.requests), if has_room && asked.is_some() => {
-                    self.ask(request, &mut asked);
+                request = next(&mut self.requests), if has_capacity && upstream.is_some() => {
+                    self.forward(request, &mut upstream);
                 }
             }
         }
@@ -192,9 +192,9 @@ async fn next(requests: &mut Option<BoxStream<'static, Bytes>>) -> Option<Bytes>
 
 /// Waits until the stream is at the wrong home: this hub's, which leads no more, or another's, where
 /// this hub's leads by now.
-async fn moves(standing: &Standing, permit: &mut Option<Permit>) {
+async fn home_moved(admission: &Admission, permit: &mut Option<Permit>) {
     match permit {
         Some(permit) => permit.revoked().await,
-        None => standing.serves_again().await,
+        None => admission.serving().await,
     }
 }

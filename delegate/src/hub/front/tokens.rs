@@ -17,58 +17,58 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
-use super::Standing;
+use super::Admission;
 
 /// Where clients put their token: those of gRPC, and those of JSON.
-const NAMES: [&str; 2] = ["token", "authorization"];
+const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
 
 /// How long the home may take to look at a token: a hundred times what it does. One that is refused though it is good
 /// costs its client a login. Tests have less time.
-const LOOKED_AT: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 300 });
+const PROBE_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 300 });
 
 /// A token that no cluster gives.
-const NONE: &str = "meridian-asks";
+const INVALID_TOKEN: &str = "meridian-asks";
 
 /// What is known of the tokens of one hub's home.
-pub(super) struct Tokens {
-    standing: Arc<Standing>,
-    reached: Mutex<Reached>,
+pub(super) struct TokenChecker {
+    admission: Arc<Admission>,
+    applied: Mutex<AppliedIndex>,
 }
 
 /// The home of this epoch has come to this raft index. That of a later one may have been built anew, and begin low.
 #[derive(Clone, Copy, Default)]
-struct Reached {
+struct AppliedIndex {
     epoch: Epoch,
     index: u64,
 }
 
 /// What becomes of a question that needs no token, and goes with one.
 #[derive(PartialEq, Eq)]
-enum Answer {
-    Given,
-    Refused,
+enum ProbeResult {
+    Accepted,
+    Rejected,
     /// None in time.
-    Missing,
+    TimedOut,
 }
 
-impl Tokens {
-    pub(super) fn new(standing: Arc<Standing>) -> Self {
+impl TokenChecker {
+    pub(super) fn new(admission: Arc<Admission>) -> Self {
         Self {
-            standing,
-            reached: Mutex::default(),
+            admission,
+            applied: Mutex::default(),
         }
     }
 
     /// Whether the home may have to wait for the token in a call's metadata.
-    pub(super) fn are_doubtful(&self, metadata: &MetadataMap) -> bool {
-        self.standing.has_moved()
-            && index_of(metadata).is_some_and(|index| !self.has_reached(index))
+    pub(super) fn may_be_from_former_home(&self, metadata: &MetadataMap) -> bool {
+        self.admission.has_moved()
+            && index_of(metadata).is_some_and(|index| !self.is_applied(index))
     }
 
     /// Whether the first home of several sites may have to wait for the token: a client can make one up.
     pub(super) fn may_block_first_move(&self, metadata: &MetadataMap) -> bool {
         index_of(metadata)
-            .is_some_and(|index| self.standing.epoch() == Epoch::new(1) && !self.has_reached(index))
+            .is_some_and(|index| self.admission.epoch() == Epoch::new(1) && !self.is_applied(index))
     }
 
     /// Lets `home` wait for the token of a write in a read, which a switchover does not wait for.
@@ -83,16 +83,16 @@ impl Tokens {
         };
         let invalid = EtcdError::INVALID_AUTH_TOKEN.message();
         match home.unary(read).await {
-            Ok(_) => self.reaches(Epoch::new(1), index_of(&write.metadata).unwrap_or_default()),
+            Ok(_) => self.record_applied(Epoch::new(1), index_of(&write.metadata).unwrap_or_default()),
             Err(error) if !error.is_final() || error.message == invalid => return Err(error),
             Err(_) => {}
         }
         Ok(())
     }
 
-    fn has_reached(&self, index: u64) -> bool {
-        let reached = *self.reached.lock();
-        reached.epoch == self.standing.epoch() && index <= reached.index
+    fn is_applied(&self, index: u64) -> bool {
+        let applied = *self.applied.lock();
+        applied.epoch == self.admission.epoch() && index <= applied.index
     }
 
     /// Has `home` look at that token, with questions that change nothing.
@@ -104,53 +104,53 @@ impl Tokens {
         home: &dyn Home,
         metadata: &MetadataMap,
     ) -> Result<(), CallError> {
-        let epoch = self.standing.epoch();
+        let epoch = self.admission.epoch();
         // One that looks at no token answers whatever its index is.
-        if !looks_at_tokens(home).await {
+        if !validates_tokens(home).await {
             return Ok(());
         }
-        if ask(home, token_of(metadata)).await != Answer::Missing {
-            self.reaches(epoch, index_of(metadata).unwrap_or_default());
+        if probe(home, token_of(metadata)).await != ProbeResult::TimedOut {
+            self.record_applied(epoch, index_of(metadata).unwrap_or_default());
             return Ok(());
         }
         // A home that answers nobody is slow, or away.
-        if !looks_at_tokens(home).await {
+        if !validates_tokens(home).await {
             return Ok(());
         }
-        Err(CallError::refused(EtcdError::INVALID_AUTH_TOKEN.into()))
+        Err(CallError::rejected(EtcdError::INVALID_AUTH_TOKEN.into()))
     }
 
-    fn reaches(&self, epoch: Epoch, index: u64) {
-        let mut reached = self.reached.lock();
-        if reached.epoch < epoch {
-            *reached = Reached { epoch, index };
-        } else if reached.epoch == epoch {
-            reached.index = reached.index.max(index);
+    fn record_applied(&self, epoch: Epoch, index: u64) {
+        let mut applied = self.applied.lock();
+        if applied.epoch < epoch {
+            *applied = AppliedIndex { epoch, index };
+        } else if applied.epoch == epoch {
+            applied.index = applied.index.max(index);
         }
     }
 }
 
 /// Whether the home answers, and looks at tokens: with authentication disabled etcd 3.4 does, 3.6 does not.
-async fn looks_at_tokens(home: &dyn Home) -> bool {
-    ask(home, Some(AsciiMetadataValue::from_static(NONE))).await == Answer::Refused
+async fn validates_tokens(home: &dyn Home) -> bool {
+    probe(home, Some(AsciiMetadataValue::from_static(INVALID_TOKEN))).await == ProbeResult::Rejected
 }
 
 /// What the home says to a transaction of nothing.
-async fn ask(home: &dyn Home, token: Option<AsciiMetadataValue>) -> Answer {
+async fn probe(home: &dyn Home, token: Option<AsciiMetadataValue>) -> ProbeResult {
     let mut call = Call::new(Method::KvTxn, Bytes::new());
     if let Some(token) = token {
-        call.metadata.insert(NAMES[0], token);
+        call.metadata.insert(TOKEN_KEYS[0], token);
     }
-    call.deadline = Some(Instant::now() + LOOKED_AT);
-    match timeout(LOOKED_AT, home.unary(call)).await {
-        Ok(Ok(_)) => Answer::Given,
-        Ok(Err(error)) if !error.will_pass() => Answer::Refused,
-        Ok(Err(_)) | Err(_) => Answer::Missing,
+    call.deadline = Some(Instant::now() + PROBE_TIMEOUT);
+    match timeout(PROBE_TIMEOUT, home.unary(call)).await {
+        Ok(Ok(_)) => ProbeResult::Accepted,
+        Ok(Err(error)) if !error.is_transient() => ProbeResult::Rejected,
+        Ok(Err(_)) | Err(_) => ProbeResult::TimedOut,
     }
 }
 
 fn token_of(metadata: &MetadataMap) -> Option<AsciiMetadataValue> {
-    NAMES.iter().find_map(|name| metadata.get(*name)).cloned()
+    TOKEN_KEYS.iter().find_map(|name| metadata.get(*name)).cloned()
 }
 
 /// The raft index that a simple token names; other kinds name none.

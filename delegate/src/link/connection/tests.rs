@@ -3,44 +3,44 @@
 use tokio::time::timeout;
 
 use super::*;
-use crate::testing::{Pair, SOON};
+use crate::testing::{LinkPair, TIMEOUT};
 
 #[tokio::test]
-async fn a_stream_whose_first_byte_is_missing_holds_up_none_after_it() {
-    let pair = Pair::new().await;
+async fn stream_without_first_byte_does_not_block_later_streams() {
+    let pair = LinkPair::new().await;
     // To the other end it is open as soon as a later one is.
     let (mut silent, _recv) = pair.link.inner.connection.open_bi().await.unwrap();
-    let (mut send, _recv) = pair.link.open(Kind::Control).await.unwrap();
+    let (mut send, _recv) = pair.link.open(StreamKind::Control).await.unwrap();
     send.chunks(&mut []).await.unwrap();
-    let accepted = timeout(SOON, pair.accepted.accept()).await.unwrap();
-    assert_eq!(accepted.unwrap().0, Kind::Control);
-    silent.write_all(&[Kind::Log.byte()]).await.unwrap();
-    let accepted = timeout(SOON, pair.accepted.accept()).await.unwrap();
-    assert_eq!(accepted.unwrap().0, Kind::Log);
+    let accepted = timeout(TIMEOUT, pair.accepted.accept()).await.unwrap();
+    assert_eq!(accepted.unwrap().0, StreamKind::Control);
+    silent.write_all(&[StreamKind::Log.byte()]).await.unwrap();
+    let accepted = timeout(TIMEOUT, pair.accepted.accept()).await.unwrap();
+    assert_eq!(accepted.unwrap().0, StreamKind::Log);
 }
 
 #[tokio::test]
-async fn a_kind_of_a_later_release_is_given_up() {
-    let pair = Pair::new().await;
+async fn unknown_stream_kind_is_reset() {
+    let pair = LinkPair::new().await;
     let (mut send, mut recv) = pair.link.inner.connection.open_bi().await.unwrap();
     send.write_all(&[99, 1, 2, 3]).await.unwrap();
     let accepting = tokio::spawn({
         let accepted = pair.accepted.clone();
         async move { accepted.accept().await.map(|(kind, _, _)| kind) }
     });
-    let read = timeout(SOON, recv.read_chunk(10, true)).await.unwrap();
+    let read = timeout(TIMEOUT, recv.read_chunk(10, true)).await.unwrap();
     assert!(
         matches!(read, Err(quinn::ReadError::Reset(UNKNOWN_KIND))),
         "{read:?}"
     );
-    let (mut send, _recv) = pair.link.open(Kind::Status).await.unwrap();
+    let (mut send, _recv) = pair.link.open(StreamKind::Status).await.unwrap();
     send.open_and_finish().await.unwrap();
-    let kind = timeout(SOON, accepting).await.unwrap().unwrap();
-    assert_eq!(kind, Some(Kind::Status));
+    let kind = timeout(TIMEOUT, accepting).await.unwrap().unwrap();
+    assert_eq!(kind, Some(StreamKind::Status));
 }
 
 #[test]
-fn the_jitter_follows_how_the_round_trip_moves() {
+fn jitter_tracks_rtt_changes() {
     let mut jitter = Jitter::default();
     let begin = Instant::now();
     let at = |tick: u32| begin + JITTER_INTERVAL * tick;

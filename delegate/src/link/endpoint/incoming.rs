@@ -10,11 +10,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{HANDSHAKE_DEADLINE, peers::Peers};
+use super::{HANDSHAKE_TIMEOUT, peers::Peers};
 use crate::link::{
-    connection::{Closed, Link},
+    connection::{CloseReason, Link},
     metrics,
-    tls::Security,
+    tls::TlsConfig,
 };
 
 /// Handshakes under way at once: at some 0.5 ms of CPU each, 256 are done in a tenth of a second
@@ -22,47 +22,47 @@ use crate::link::{
 const HANDSHAKES_MAX: usize = 256;
 
 /// How long links may take to say goodbye at a stop: two round trips of 220 ms.
-const GOODBYE: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// From so many on, a node must prove that it has the address it claims before work is done for it.
-const HANDSHAKES_UNPROVEN_MAX: usize = 64;
+const UNVALIDATED_HANDSHAKES_MAX: usize = 64;
 
 /// Accepts until `token` is cancelled, then closes every link of the endpoint.
-pub(super) async fn run(
+pub(super) async fn accept_links(
     endpoint: quinn::Endpoint,
-    security: Arc<Reloading<Security>>,
+    tls: Arc<Reloading<TlsConfig>>,
     peers: Arc<Peers>,
     accepted: mpsc::Sender<Link>,
     tasks: TaskGroup,
     token: CancellationToken,
 ) {
-    let room = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    let slots = Arc::new(Semaphore::new(HANDSHAKES_MAX));
     loop {
         let incoming = tokio::select! {
             incoming = endpoint.accept() => incoming,
             () = token.cancelled() => None,
         };
         let Some(incoming) = incoming else { break };
-        let under_way = HANDSHAKES_MAX - room.available_permits();
-        if under_way >= HANDSHAKES_UNPROVEN_MAX && !incoming.remote_address_validated() {
+        let in_flight = HANDSHAKES_MAX - slots.available_permits();
+        if in_flight >= UNVALIDATED_HANDSHAKES_MAX && !incoming.remote_address_validated() {
             // An error gives it back, and dropping it refuses it.
             let _ = incoming.retry();
             continue;
         }
-        let Ok(place) = room.clone().try_acquire_owned() else {
+        let Ok(slot) = slots.clone().try_acquire_owned() else {
             metrics::refused("busy");
             incoming.refuse();
             continue;
         };
-        let (security, peers, accepted) = (security.clone(), peers.clone(), accepted.clone());
+        let (tls, peers, accepted) = (tls.clone(), peers.clone(), accepted.clone());
         let handshake = async move {
             let remote = incoming.remote_address();
-            match shake(incoming, &security, &peers).await {
+            match complete_handshake(incoming, &tls, &peers).await {
                 // A closed receiver says that we are stopping.
                 Ok(link) => drop(accepted.send(link).await),
                 Err(reason) => failed(remote, &reason),
             }
-            drop(place);
+            drop(slot);
         };
         tasks.spawn("handshake", crate::until(token.clone(), handshake));
     }
@@ -79,20 +79,20 @@ async fn close(endpoint: quinn::Endpoint) {
     endpoint.close(VarInt::from_u32(0), b"the node is stopping");
     // What is sent on closing must leave. A link that was cut before takes three of its timeouts, which
     // have grown to many seconds: nobody is there to hear it.
-    let _late = timeout(GOODBYE, endpoint.wait_idle()).await;
+    let _late = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
 }
 
-async fn shake(
+async fn complete_handshake(
     incoming: Incoming,
-    security: &Reloading<Security>,
+    tls: &Reloading<TlsConfig>,
     peers: &Peers,
 ) -> Result<Link, String> {
-    let server = security.current().server.clone();
+    let server = tls.current().server.clone();
     let connecting = incoming.accept_with(server).map_err(|e| e.to_string())?;
-    match timeout(HANDSHAKE_DEADLINE, connecting).await {
+    match timeout(HANDSHAKE_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => peers.admit(connection),
-        Ok(Err(error)) => Err(Closed::from(error).to_string()),
-        Err(_) => Err(format!("no handshake within {HANDSHAKE_DEADLINE:?}")),
+        Ok(Err(error)) => Err(CloseReason::from(error).to_string()),
+        Err(_) => Err(format!("no handshake within {HANDSHAKE_TIMEOUT:?}")),
     }
 }
 

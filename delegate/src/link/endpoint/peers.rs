@@ -18,7 +18,7 @@ use crate::{
         identity::NodeIdentity,
         metrics,
         quota::Quotas,
-        tls::Security,
+        tls::TlsConfig,
     },
 };
 
@@ -36,7 +36,7 @@ struct OpenLink {
     chain: Vec<CertificateDer<'static>>,
     /// The chain is checked as of this time. Otherwise its expiry would hide its revocation.
     opened: UnixTime,
-    checked_with: Weak<Security>,
+    checked_with: Weak<TlsConfig>,
 }
 
 impl Peers {
@@ -78,11 +78,11 @@ impl Peers {
     }
 
     /// Closes the links of revoked certificates and removes ended links, until dropped.
-    pub(super) async fn enforce_revocations(self: Arc<Self>, security: Arc<Reloading<Security>>) {
+    pub(super) async fn enforce_revocations(self: Arc<Self>, tls: Arc<Reloading<TlsConfig>>) {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let security = security.current();
-            self.links.lock().retain_mut(|open| open.check(&security));
+            let tls = tls.current();
+            self.links.lock().retain_mut(|open| open.check(&tls));
             self.quotas
                 .lock()
                 .retain(|_, quotas| quotas.strong_count() > 0);
@@ -92,13 +92,13 @@ impl Peers {
 
 impl OpenLink {
     /// Returns whether the link is still open.
-    fn check(&mut self, security: &Arc<Security>) -> bool {
+    fn check(&mut self, tls: &Arc<TlsConfig>) -> bool {
         let Some(link) = self.link.upgrade() else {
             return false;
         };
-        let previous = std::mem::replace(&mut self.checked_with, Arc::downgrade(security));
+        let previous = std::mem::replace(&mut self.checked_with, Arc::downgrade(tls));
         if !previous.ptr_eq(&self.checked_with)
-            && security.verifier.is_revoked(&self.chain, self.opened)
+            && tls.verifier.is_revoked(&self.chain, self.opened)
         {
             metrics::refused("certificate");
             tracing::warn!(node = %link.peer(), address = %link.remote_address(), "link closed: certificate revoked");

@@ -7,7 +7,7 @@ use crate::testing::{mutate, noise};
 const BYTES_MAX: usize = 1 << 20;
 
 fn stream(frames: &[Vec<u8>]) -> Vec<u8> {
-    let parts = frames.iter().fold(Parts::new(), |parts, frame| {
+    let parts = frames.iter().fold(FrameBuffer::new(), |parts, frame| {
         parts.frame(Bytes::from(frame.clone()))
     });
     parts.into_chunks().concat()
@@ -15,7 +15,7 @@ fn stream(frames: &[Vec<u8>]) -> Vec<u8> {
 
 /// Every frame of `bytes`, which arrive cut at `cuts`.
 fn split(bytes: &[u8], mut cut: impl FnMut() -> usize) -> Result<Vec<Bytes>, FrameError> {
-    let mut frames = Frames::default();
+    let mut frames = FrameDecoder::default();
     let mut found = Vec::new();
     let mut rest = bytes;
     while !rest.is_empty() {
@@ -31,7 +31,7 @@ fn split(bytes: &[u8], mut cut: impl FnMut() -> usize) -> Result<Vec<Bytes>, Fra
 }
 
 #[test]
-fn frames_survive_any_cutting() {
+fn frames_decode_from_any_chunking() {
     let frames: Vec<Vec<u8>> = [0, 1, 127, 128, 511, 513, 20_000, 0, 3]
         .iter()
         .enumerate()
@@ -48,7 +48,7 @@ fn frames_survive_any_cutting() {
 #[test]
 fn a_frame_in_one_piece_is_not_copied() {
     let chunk = Bytes::from(stream(&[vec![7; 5_000]]));
-    let mut frames = Frames::default();
+    let mut frames = FrameDecoder::default();
     frames.push(chunk.clone());
     let frame = frames.next(BYTES_MAX).unwrap().unwrap();
     assert_eq!(frame.as_ptr(), chunk[2..].as_ptr());
@@ -70,8 +70,8 @@ fn an_end_inside_a_frame_is_an_error() {
 }
 
 #[test]
-fn a_claimed_length_takes_no_memory() {
-    let mut frames = Frames::default();
+fn length_prefix_does_not_allocate() {
+    let mut frames = FrameDecoder::default();
     // Almost a MiB is claimed and three bytes come.
     frames.push(Bytes::from_static(&[0xff, 0xff, 0x3f, 1, 2, 3]));
     assert_eq!(frames.next(BYTES_MAX), Ok(None));
@@ -79,10 +79,10 @@ fn a_claimed_length_takes_no_memory() {
 }
 
 #[test]
-fn what_follows_the_frames_is_given_as_it_is() {
+fn bytes_after_frames_are_returned_unchanged() {
     let mut bytes = stream(&[b"head".to_vec()]);
     bytes.extend_from_slice(b"rest");
-    let mut frames = Frames::default();
+    let mut frames = FrameDecoder::default();
     frames.push(Bytes::from(bytes));
     assert_eq!(frames.next(BYTES_MAX).unwrap().unwrap(), "head");
     assert_eq!(frames.take_rest().unwrap(), "rest");
@@ -105,9 +105,9 @@ fn mutated_streams_never_panic_and_yield_no_more_than_they_hold() {
 }
 
 #[test]
-fn small_parts_are_one_chunk_and_large_ones_their_own() {
+fn only_small_frames_are_copied() {
     let large = Bytes::from(vec![0; 10_000]);
-    let parts = Parts::new()
+    let parts = FrameBuffer::new()
         .message(&7_u32)
         .tagged(3, Bytes::from_static(b"small"))
         .frame(large.clone());

@@ -6,7 +6,7 @@ use meridian_keyspace::{LeaseId, Record, Revision, record::Fields};
 use meridian_revlog::topology::{KEY, Topology};
 
 use super::*;
-use crate::testing::{Authority, Office, node};
+use crate::testing::{Authority, CertKind, node};
 
 const WRITE: KeyVersion = KeyVersion::created_at(Revision::new(5)).next();
 
@@ -47,11 +47,11 @@ fn verdicts(trust: &Trust, record: &Topology) -> [bool; 3] {
 #[test]
 fn forged_records_are_rejected_and_reported_from_every_source() {
     let authority = Authority::new();
-    let hub = authority.issue(&node("us", "hub"), Office::Hub);
-    let gateway = authority.issue(&node("us", "gateway"), Office::Member);
-    let other_region = authority.issue(&node("eu", "hub"), Office::Hub);
+    let hub = authority.issue(&node("us", "hub"), CertKind::Hub);
+    let gateway = authority.issue(&node("us", "gateway"), CertKind::Member);
+    let other_region = authority.issue(&node("eu", "hub"), CertKind::Hub);
     let other_authority = Authority::new();
-    let stranger = other_authority.issue(&node("us", "hub"), Office::Hub);
+    let stranger = other_authority.issue(&node("us", "hub"), CertKind::Hub);
     let genuine = sign(&hub, first());
     let with_epoch = |epoch| Topology { epoch, ..first() };
     for (record, reason) in [
@@ -103,7 +103,7 @@ fn forged_records_are_rejected_and_reported_from_every_source() {
 #[test]
 fn a_record_is_valid_for_one_write_of_the_key() {
     let authority = Authority::new();
-    let [us, eu] = ["us", "eu"].map(|region| authority.issue(&node(region, "hub"), Office::Hub));
+    let [us, eu] = ["us", "eu"].map(|region| authority.issue(&node(region, "hub"), CertKind::Hub));
     let (trust, record) = (eu.trust().unwrap(), sign(&us, first()));
     let recreated = KeyVersion::created_at(Revision::new(9)).next();
     for key in [WRITE.next(), recreated] {
@@ -114,29 +114,29 @@ fn a_record_is_valid_for_one_write_of_the_key() {
     }
     // A record from the lost revisions fits a key version that the new home uses again.
     assert!(trust.read_own_key(&stored(&record, WRITE), "eu").is_some());
-    trust.read_state(sign(&eu, first().succeeded("eu", Revision::new(10), true)));
+    trust.read_state(sign(&eu, first().successor("eu", Revision::new(10), true)));
     assert_eq!(trust.read_own_key(&stored(&record, WRITE), "eu"), None);
 }
 
 #[test]
 fn an_expired_signer_only_counts_for_a_sites_own_past() {
     let authority = Authority::new();
-    let expired = authority.issue_expired(&node("us", "hub"), Office::Hub);
-    let eu = authority.issue(&node("eu", "hub"), Office::Hub);
+    let expired = authority.issue_expired(&node("us", "hub"), CertKind::Hub);
+    let eu = authority.issue(&node("eu", "hub"), CertKind::Hub);
     let (trust, mut record) = (eu.trust().unwrap(), sign(&expired, first()));
     record.signature.as_mut().unwrap().time = 1_690_000_000;
     assert_eq!(verdicts(&trust, &record), [false, false, true]);
     assert_eq!(trust.read_own_key(&stored(&record, WRITE), "us"), None);
-    trust.read_state(sign(&eu, first().succeeded("eu", Revision::new(30), true)));
+    trust.read_state(sign(&eu, first().successor("eu", Revision::new(30), true)));
     assert!(trust.read_own_key(&stored(&record, WRITE), "us").is_some());
 }
 
 #[test]
 fn the_first_record_of_a_confirmed_epoch_outlives_its_certificate() {
     let authority = Authority::new();
-    let expired = authority.issue_expired(&node("eu", "old"), Office::Hub);
-    let current = authority.issue(&node("eu", "hub"), Office::Hub);
-    let second = first().succeeded("eu", Revision::new(20), false);
+    let expired = authority.issue_expired(&node("eu", "old"), CertKind::Hub);
+    let current = authority.issue(&node("eu", "hub"), CertKind::Hub);
+    let second = first().successor("eu", Revision::new(20), false);
     let (trust, mut record) = (current.trust().unwrap(), sign(&expired, second.clone()));
     record.signature.as_mut().unwrap().time = 1_690_000_000;
     assert_eq!(trust.read_key(&stored(&record, WRITE)), None);

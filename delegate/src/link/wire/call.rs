@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 /// One entry of gRPC metadata, as it stands in a header: the value of a `-bin` key is not decoded.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Entry {
+pub struct MetadataEntry {
     /// Its key, in lower case.
     #[prost(string, tag = "1")]
     pub key: String,
@@ -21,7 +21,7 @@ pub struct CallHead {
     pub method: String,
     /// The client's metadata.
     #[prost(message, repeated, tag = "2")]
-    pub metadata: Vec<Entry>,
+    pub metadata: Vec<MetadataEntry>,
     /// How long the client still waits; for as long as the home takes, if absent.
     #[prost(uint64, optional, tag = "3")]
     pub timeout_ms: Option<u64>,
@@ -38,10 +38,10 @@ pub struct Failure {
     pub message: String,
     /// Trailing metadata.
     #[prost(message, repeated, tag = "3")]
-    pub metadata: Vec<Entry>,
+    pub metadata: Vec<MetadataEntry>,
     /// Whether it may have taken effect: 1 not sent, 2 refused, all else unknown.
     #[prost(int32, tag = "4")]
-    pub fate: i32,
+    pub outcome: i32,
     /// Set if history is compacted: up to which revision (zero if not known).
     #[prost(int64, optional, tag = "5")]
     pub compacted: Option<i64>,
@@ -49,15 +49,15 @@ pub struct Failure {
 
 /// A call was answered; the message follows, or messages do.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Outcome {
+pub struct Success {
     /// Response metadata.
     #[prost(message, repeated, tag = "1")]
-    pub metadata: Vec<Entry>,
+    pub metadata: Vec<MetadataEntry>,
 }
 
 /// Who answered and where it stands.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct HomeFacts {
+pub struct ReadIndex {
     /// The cluster.
     #[prost(fixed64, tag = "1")]
     pub cluster_id: u64,
@@ -74,10 +74,10 @@ pub struct HomeFacts {
 
 /// Whether something is so.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct YesNo {
+pub struct AuthStatus {
     /// It is.
     #[prost(bool, tag = "1")]
-    pub yes: bool,
+    pub enabled: bool,
 }
 
 /// What a home is and how it is.
@@ -119,13 +119,13 @@ pub struct HomeEndpoint {
 
 /// Begins every answer.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct CallAnswer {
+pub struct CallResponse {
     /// What it says; none if this release does not know it.
     #[prost(oneof = "answer::Body", tags = "1, 2, 3, 4, 5")]
     pub body: Option<answer::Body>,
 }
 
-/// The kinds of [`CallAnswer`].
+/// The kinds of [`CallResponse`].
 pub mod answer {
     /// What an answer says.
     #[derive(Clone, PartialEq, prost::Oneof)]
@@ -135,19 +135,19 @@ pub mod answer {
         Failure(super::Failure),
         /// A call's answer.
         #[prost(message, tag = "2")]
-        Outcome(super::Outcome),
+        Success(super::Success),
         /// A read index.
         #[prost(message, tag = "3")]
-        Facts(super::HomeFacts),
+        ReadIndex(super::ReadIndex),
         /// Whether authentication is enabled.
         #[prost(message, tag = "4")]
-        YesNo(super::YesNo),
+        AuthStatus(super::AuthStatus),
         /// What the home is.
         #[prost(message, tag = "5")]
         Description(super::HomeDescription),
     }
 
-    impl From<Body> for super::CallAnswer {
+    impl From<Body> for super::CallResponse {
         fn from(body: Body) -> Self {
             Self { body: Some(body) }
         }

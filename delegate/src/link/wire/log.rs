@@ -6,7 +6,7 @@ use meridian_revlog::Epoch;
 
 /// What a resuming reader holds of a group.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Held {
+pub struct GroupProgress {
     /// The group.
     #[prost(fixed64, tag = "1")]
     pub group: u64,
@@ -23,20 +23,20 @@ pub struct Subscribe {
     pub epoch: u64,
     /// Which home it is of; zero if it has nothing.
     #[prost(fixed64, tag = "2")]
-    pub lineage: u64,
+    pub cluster_id: u64,
     /// The first revision it wants.
     #[prost(int64, tag = "3")]
     pub from: i64,
     /// The group it can go on decoding.
     #[prost(message, optional, tag = "4")]
-    pub have: Option<Held>,
+    pub have: Option<GroupProgress>,
     /// The term under which it takes the log here; zero at a hub.
     #[prost(uint64, tag = "5")]
     pub term: u64,
     /// A member that takes the log from the hub because its delegate does not serve it.
     #[prost(bool, tag = "6")]
     pub bypass: bool,
-    /// The reader's latest write. A source with another history refuses with [`Why::OtherLineage`].
+    /// The reader's latest write. A source with another history refuses with [`Why::OtherCluster`].
     #[prost(message, optional, tag = "7")]
     pub last_write: Option<LastWrite>,
 }
@@ -77,7 +77,7 @@ impl From<LastWrite> for Fingerprint {
 pub struct Subscribed {
     /// Which home it is of.
     #[prost(fixed64, tag = "1")]
-    pub lineage: u64,
+    pub cluster_id: u64,
     /// Its epoch.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
@@ -93,7 +93,7 @@ pub enum Why {
     /// A reason that this release does not know.
     Unknown = 0,
     /// The one asked does not hold this term.
-    NotHeld = 1,
+    NotServing = 1,
     /// It is behind what is wanted, or has nothing yet.
     Behind = 2,
     /// What is wanted is gone; take a snapshot.
@@ -101,7 +101,7 @@ pub enum Why {
     /// Its log is of another epoch.
     OtherEpoch = 4,
     /// Its log is of another home.
-    OtherLineage = 5,
+    OtherCluster = 5,
 }
 
 impl Why {
@@ -109,19 +109,19 @@ impl Why {
     pub const fn as_str_name(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
-            Self::NotHeld => "not_held",
+            Self::NotServing => "not_held",
             Self::Behind => "behind",
             Self::Compacted => "compacted",
             Self::OtherEpoch => "other_epoch",
-            Self::OtherLineage => "other_lineage",
+            Self::OtherCluster => "other_lineage",
         }
     }
 }
 
 /// It cannot be had here.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Refused {
-    /// Why; read it by [`Refused::why`].
+pub struct Rejection {
+    /// Why; read it by [`Rejection::why`].
     #[prost(enumeration = "Why", tag = "1")]
     pub reason: i32,
     /// Up to which revision history is gone, if that is why.
@@ -132,7 +132,7 @@ pub struct Refused {
     pub epoch: u64,
 }
 
-impl Refused {
+impl Rejection {
     /// For this reason.
     pub fn new(why: Why) -> Self {
         Self {
@@ -182,7 +182,7 @@ pub mod log_reply {
         Subscribed(super::Subscribed),
         /// Nothing follows.
         #[prost(message, tag = "2")]
-        Refused(super::Refused),
+        Rejection(super::Rejection),
     }
 }
 
@@ -195,21 +195,21 @@ impl LogReply {
     }
 
     /// Nothing follows.
-    pub fn refused(refused: Refused) -> Self {
+    pub fn refused(refused: Rejection) -> Self {
         Self {
-            body: Some(log_reply::Body::Refused(refused)),
+            body: Some(log_reply::Body::Rejection(refused)),
         }
     }
 
     /// What it says; an answer that this release does not know is a refusal.
     ///
     /// # Errors
-    /// [`Refused`].
-    pub fn into_result(self) -> Result<Subscribed, Refused> {
+    /// [`Rejection`].
+    pub fn into_result(self) -> Result<Subscribed, Rejection> {
         match self.body {
             Some(log_reply::Body::Subscribed(subscribed)) => Ok(subscribed),
-            Some(log_reply::Body::Refused(refused)) => Err(refused),
-            None => Err(Refused::new(Why::Unknown)),
+            Some(log_reply::Body::Rejection(refused)) => Err(refused),
+            None => Err(Rejection::new(Why::Unknown)),
         }
     }
 }
@@ -219,7 +219,7 @@ impl LogReply {
 pub struct SnapshotRequest {
     /// Which home the reader has something of; zero if of none.
     #[prost(fixed64, tag = "1")]
-    pub lineage: u64,
+    pub cluster_id: u64,
     /// The term under which it asks here; zero at a hub.
     #[prost(uint64, tag = "2")]
     pub term: u64,
@@ -247,7 +247,7 @@ pub struct Resume {
 pub struct SnapshotHead {
     /// Which home it is of.
     #[prost(fixed64, tag = "1")]
-    pub lineage: u64,
+    pub cluster_id: u64,
     /// Its epoch.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
@@ -277,7 +277,7 @@ pub mod snapshot_reply {
         Head(super::SnapshotHead),
         /// Nothing follows.
         #[prost(message, tag = "2")]
-        Refused(super::Refused),
+        Rejection(super::Rejection),
     }
 }
 
@@ -290,21 +290,21 @@ impl SnapshotReply {
     }
 
     /// Nothing follows.
-    pub fn refused(refused: Refused) -> Self {
+    pub fn refused(refused: Rejection) -> Self {
         Self {
-            body: Some(snapshot_reply::Body::Refused(refused)),
+            body: Some(snapshot_reply::Body::Rejection(refused)),
         }
     }
 
     /// What it says; an answer that this release does not know is a refusal.
     ///
     /// # Errors
-    /// [`Refused`].
-    pub fn into_result(self) -> Result<SnapshotHead, Refused> {
+    /// [`Rejection`].
+    pub fn into_result(self) -> Result<SnapshotHead, Rejection> {
         match self.body {
             Some(snapshot_reply::Body::Head(head)) => Ok(head),
-            Some(snapshot_reply::Body::Refused(refused)) => Err(refused),
-            None => Err(Refused::new(Why::Unknown)),
+            Some(snapshot_reply::Body::Rejection(refused)) => Err(refused),
+            None => Err(Rejection::new(Why::Unknown)),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Messages that open the home's database file.
 
-use super::Entry;
+use super::MetadataEntry;
 
 /// Asks for the home's database, or for the rest of one. The bytes follow the answer, as they are.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -13,7 +13,7 @@ pub struct SpoolRequest {
     pub offset: u64,
     /// The credentials of who asks, for the home.
     #[prost(message, repeated, tag = "3")]
-    pub metadata: Vec<Entry>,
+    pub metadata: Vec<MetadataEntry>,
 }
 
 /// Bytes follow.
@@ -32,13 +32,13 @@ pub struct SpoolHead {
 
 /// Nothing follows.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct SpoolRefused {
+pub struct SpoolRejection {
     /// Why, and what to do.
     #[prost(string, tag = "1")]
-    pub why: String,
+    pub reason: String,
     /// Whether asking again may help.
     #[prost(bool, tag = "2")]
-    pub passes: bool,
+    pub retryable: bool,
 }
 
 /// The answer to [`SpoolRequest`].
@@ -59,6 +59,6 @@ pub mod spool_reply {
         Head(super::SpoolHead),
         /// Nothing follows.
         #[prost(message, tag = "2")]
-        Refused(super::SpoolRefused),
+        Refused(super::SpoolRejection),
     }
 }

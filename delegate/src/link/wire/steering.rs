@@ -35,7 +35,7 @@ impl From<Name> for NodeName {
 
 /// A place in the log.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Place {
+pub struct LogPosition {
     /// The epoch.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
@@ -58,13 +58,13 @@ pub struct Hello {
     pub relay: Option<String>,
     /// What it has of the log.
     #[prost(message, optional, tag = "4")]
-    pub at: Option<Place>,
+    pub at: Option<LogPosition>,
     /// Drawn by chance when its process began: tells a restart from a reconnect.
     #[prost(fixed64, tag = "5")]
     pub instance: u64,
     /// Which home the log it has is of; zero if it has none.
     #[prost(fixed64, tag = "6")]
-    pub lineage: u64,
+    pub cluster_id: u64,
     /// The term of the assignment it holds.
     #[prost(uint64, tag = "7")]
     pub term: u64,
@@ -87,10 +87,10 @@ pub struct Welcome {
     pub name: Option<Name>,
     /// Which home its log is of.
     #[prost(fixed64, tag = "3")]
-    pub lineage: u64,
+    pub cluster_id: u64,
     /// The end of its log.
     #[prost(message, optional, tag = "4")]
-    pub head: Option<Place>,
+    pub head: Option<LogPosition>,
     /// Drawn by chance when its process began.
     #[prost(fixed64, tag = "5")]
     pub instance: u64,
@@ -110,7 +110,7 @@ pub struct Welcome {
 pub struct Heartbeat {
     /// What the sender has of the log; of a hub, its head.
     #[prost(message, optional, tag = "1")]
-    pub at: Option<Place>,
+    pub at: Option<LogPosition>,
     /// The term of the assignment it goes by.
     #[prost(uint64, tag = "2")]
     pub term: u64,
@@ -119,7 +119,7 @@ pub struct Heartbeat {
     pub sequence: u64,
     /// The highest sequence it has heard from the other end.
     #[prost(uint64, tag = "4")]
-    pub heard: u64,
+    pub acknowledged: u64,
     /// Bytes of log and snapshots that the sender has received since its process began.
     #[prost(uint64, tag = "5")]
     pub received: u64,
@@ -132,7 +132,7 @@ pub struct Heartbeat {
     pub epoch: u64,
     /// That mirror is the one of the region's site: its standby can be the home.
     #[prost(bool, tag = "8")]
-    pub is_of_site: bool,
+    pub is_site_mirror: bool,
 }
 
 /// Whom the region takes the log from.
@@ -195,15 +195,15 @@ pub struct Moved {
     pub topology: Bytes,
     /// Calls that still come over the link it passes on to the hub that leads.
     #[prost(bool, tag = "2")]
-    pub passes_on: bool,
+    pub forwards: bool,
     /// The hub's own home has told it who leads; it does not only repeat what it has heard.
     #[prost(bool, tag = "3")]
-    pub is_told: bool,
+    pub is_confirmed: bool,
 }
 
 /// The newest record of the home that the sender has heard of, at any time after hello and welcome.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Told {
+pub struct TopologyUpdate {
     /// The record.
     #[prost(bytes = "bytes", tag = "1")]
     pub topology: Bytes,
@@ -261,7 +261,7 @@ pub mod control {
         Moved(super::Moved),
         /// A newer record of the home.
         #[prost(message, tag = "7")]
-        Told(super::Told),
+        TopologyUpdate(super::TopologyUpdate),
         /// From a node to its hub: the node's client URLs.
         #[prost(message, tag = "12")]
         Advertise(super::GatewayAddress),

@@ -7,8 +7,8 @@ use prost::Message;
 use super::*;
 use crate::testing::mutate;
 
-fn place() -> Place {
-    Place {
+fn position() -> LogPosition {
+    LogPosition {
         epoch: 2,
         revision: 300,
     }
@@ -21,8 +21,8 @@ fn name() -> Name {
     }
 }
 
-fn entry() -> Entry {
-    Entry {
+fn entry() -> MetadataEntry {
+    MetadataEntry {
         key: "k-bin".to_owned(),
         value: Bytes::from_static(b"AAEC"),
     }
@@ -33,26 +33,26 @@ fn controls() -> Vec<Control> {
         protocol: PROTOCOL,
         name: Some(name()),
         relay: Some("gw-1:7471".to_owned()),
-        at: Some(place()),
+        at: Some(position()),
         instance: 9,
-        lineage: 8,
+        cluster_id: 8,
         term: 7,
         ..Hello::default()
     };
     let welcome = Welcome {
         protocol: PROTOCOL,
         name: Some(name()),
-        lineage: 8,
-        head: Some(place()),
+        cluster_id: 8,
+        head: Some(position()),
         instance: 9,
         term: 7,
         ..Welcome::default()
     };
     let beat = Heartbeat {
-        at: Some(place()),
+        at: Some(position()),
         term: 7,
         sequence: 5,
-        heard: 4,
+        acknowledged: 4,
         ..Heartbeat::default()
     };
     let assigned = Assigned {
@@ -79,18 +79,18 @@ fn controls() -> Vec<Control> {
         epoch,
         ..Heartbeat::default()
     };
-    let beat_of_site = Heartbeat {
+    let site_beat = Heartbeat {
         mirrored: Some(5),
-        is_of_site: true,
+        is_site_mirror: true,
         ..Heartbeat::default()
     };
     let moved = Moved {
         topology: topology.clone(),
-        passes_on: true,
-        is_told: false,
+        forwards: true,
+        is_confirmed: false,
     };
-    let moved_told = Moved {
-        is_told: true,
+    let moved_confirmed = Moved {
+        is_confirmed: true,
         ..Moved::default()
     };
     [
@@ -103,9 +103,9 @@ fn controls() -> Vec<Control> {
         control::Body::Welcome(welcome_moved),
         control::Body::Heartbeat(beat_moved),
         control::Body::Moved(moved),
-        control::Body::Told(Told { topology }),
-        control::Body::Heartbeat(beat_of_site),
-        control::Body::Moved(moved_told),
+        control::Body::TopologyUpdate(TopologyUpdate { topology }),
+        control::Body::Heartbeat(site_beat),
+        control::Body::Moved(moved_confirmed),
     ]
     .into_iter()
     .map(Control::from)
@@ -113,7 +113,7 @@ fn controls() -> Vec<Control> {
 }
 
 #[test]
-fn control_messages_keep_their_bytes() {
+fn control_message_encoding_is_stable() {
     // If this fails, nodes of two releases no longer understand each other.
     let golden = [
         "0a340801120a0a026575120467772d311a0967772d313a373437312205080210ac022909000000000000003108000000000000003807",
@@ -139,7 +139,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn a_message_of_a_later_release_is_read_as_far_as_it_is_known() {
+fn unknown_fields_and_values_are_tolerated() {
     let mut bytes = controls()[2].encode_to_vec();
     // Field 90, which nobody knows yet.
     bytes.extend_from_slice(&[0xd2, 0x05, 0x01, 0xff]);
@@ -150,7 +150,7 @@ fn a_message_of_a_later_release_is_read_as_far_as_it_is_known() {
     );
     let reply = LogReply { body: None };
     assert_eq!(reply.into_result().unwrap_err().why(), Why::Unknown);
-    let later = Refused {
+    let later = Rejection {
         reason: 99,
         compacted: 0,
         epoch: 0,
@@ -171,9 +171,9 @@ fn mutated_messages_never_panic() {
     let mut seeds: Vec<Vec<u8>> = controls().iter().map(Message::encode_to_vec).collect();
     let subscribe = Subscribe {
         epoch: 1,
-        lineage: 2,
+        cluster_id: 2,
         from: 3,
-        have: Some(Held {
+        have: Some(GroupProgress {
             group: 4,
             batches: 5,
         }),
@@ -182,12 +182,12 @@ fn mutated_messages_never_panic() {
         last_write: None,
     };
     let subscribed = Subscribed {
-        lineage: 1,
+        cluster_id: 1,
         epoch: 2,
         head: 3,
     };
     let request = SnapshotRequest {
-        lineage: 1,
+        cluster_id: 1,
         term: 2,
         resume: Some(Resume {
             revision: 3,
@@ -204,7 +204,7 @@ fn mutated_messages_never_panic() {
         code: 14,
         message: "etcdserver: no leader".to_owned(),
         metadata: vec![entry()],
-        fate: 3,
+        outcome: 3,
         compacted: Some(5),
     };
     let description = HomeDescription {
@@ -220,12 +220,12 @@ fn mutated_messages_never_panic() {
     };
     seeds.push(subscribe.encode_to_vec());
     seeds.push(LogReply::subscribed(subscribed).encode_to_vec());
-    seeds.push(LogReply::refused(Refused::new(Why::Behind)).encode_to_vec());
+    seeds.push(LogReply::refused(Rejection::new(Why::Behind)).encode_to_vec());
     seeds.push(request.encode_to_vec());
     seeds.push(SnapshotReply::head(SnapshotHead::default()).encode_to_vec());
     seeds.push(head.encode_to_vec());
-    seeds.push(CallAnswer::from(answer::Body::Failure(failure)).encode_to_vec());
-    seeds.push(CallAnswer::from(answer::Body::Description(description)).encode_to_vec());
+    seeds.push(CallResponse::from(answer::Body::Failure(failure)).encode_to_vec());
+    seeds.push(CallResponse::from(answer::Body::Description(description)).encode_to_vec());
     seeds.push(follow.encode_to_vec());
     mutate(&seeds, 30_000, |bytes| {
         decode::<Control>(bytes);
@@ -234,7 +234,7 @@ fn mutated_messages_never_panic() {
         decode::<SnapshotRequest>(bytes);
         decode::<SnapshotReply>(bytes);
         decode::<CallHead>(bytes);
-        decode::<CallAnswer>(bytes);
+        decode::<CallResponse>(bytes);
         decode::<FollowHead>(bytes);
     });
 }

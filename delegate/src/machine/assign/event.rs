@@ -44,7 +44,7 @@ pub enum Event {
         link: LinkId,
     },
     /// A heartbeat came.
-    Heard {
+    Heartbeat {
         /// From whom.
         node: NodeName,
         /// The last revision it holds.

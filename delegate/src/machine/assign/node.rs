@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use meridian_keyspace::Revision;
 
-use super::{COMPLAINT_APART, COMPLAINT_FRESH, HEARD_LATE, LinkId};
+use super::{COMPLAINT_INTERVAL, COMPLAINT_TTL, HEARTBEAT_TIMEOUT, LinkId};
 use crate::NodeName;
 
 /// What a node says when it joins.
@@ -21,7 +21,7 @@ pub(super) struct Node {
     pub(super) link: LinkId,
     pub(super) relay: Option<String>,
     pub(super) position: Revision,
-    pub(super) heard: Duration,
+    pub(super) last_contact: Duration,
     complaint: Option<Complaint>,
 }
 
@@ -29,7 +29,7 @@ pub(super) struct Node {
 #[derive(Clone, Copy, Debug)]
 struct Complaint {
     last: Duration,
-    /// Whether it came more than once, [`COMPLAINT_APART`].
+    /// Whether it came more than once, [`COMPLAINT_INTERVAL`].
     repeated: bool,
 }
 
@@ -45,19 +45,19 @@ impl Node {
             link,
             relay,
             position,
-            heard: now,
+            last_contact: now,
             complaint: None,
         }
     }
 
-    pub(super) fn is_fresh(&self, now: Duration) -> bool {
-        now.saturating_sub(self.heard) < HEARD_LATE
+    pub(super) fn is_alive(&self, now: Duration) -> bool {
+        now.saturating_sub(self.last_contact) < HEARTBEAT_TIMEOUT
     }
 
     pub(super) fn complain(&mut self, now: Duration) {
         let repeated = match self.complaint(now) {
             // The first of a quick pair stands, so that the second is measured from it.
-            Some(before) if now.saturating_sub(before.last) < COMPLAINT_APART => return,
+            Some(before) if now.saturating_sub(before.last) < COMPLAINT_INTERVAL => return,
             Some(_) => true,
             None => false,
         };
@@ -82,6 +82,6 @@ impl Node {
 
     fn complaint(&self, now: Duration) -> Option<Complaint> {
         self.complaint
-            .filter(|complaint| now.saturating_sub(complaint.last) < COMPLAINT_FRESH)
+            .filter(|complaint| now.saturating_sub(complaint.last) < COMPLAINT_TTL)
     }
 }

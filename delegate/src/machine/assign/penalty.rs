@@ -10,7 +10,7 @@ use crate::NodeName;
 
 #[derive(Debug, Default)]
 pub(super) struct Penalties {
-    of: BTreeMap<NodeName, Penalty>,
+    by_node: BTreeMap<NodeName, Penalty>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -23,24 +23,24 @@ impl Penalties {
     /// Begins a penalty, twice as long as the last one if that is not forgotten.
     pub(super) fn penalise(&mut self, now: Duration, node: NodeName) {
         self.prune(now);
-        let length = match self.of.get(&node) {
+        let length = match self.by_node.get(&node) {
             Some(last) => (last.length * 2).min(PENALTY_MAX),
             None => PENALTY_MIN,
         };
         let until = now.saturating_add(length);
-        self.of.insert(node, Penalty { until, length });
+        self.by_node.insert(node, Penalty { until, length });
     }
 
-    pub(super) fn holds(&self, now: Duration, node: &NodeName) -> bool {
-        self.of.get(node).is_some_and(|penalty| now < penalty.until)
+    pub(super) fn is_penalised(&self, now: Duration, node: &NodeName) -> bool {
+        self.by_node.get(node).is_some_and(|penalty| now < penalty.until)
     }
 
     pub(super) fn prune(&mut self, now: Duration) {
-        self.of
+        self.by_node
             .retain(|_, penalty| now < penalty.until.saturating_add(PENALTY_MAX));
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.of.is_empty()
+        self.by_node.is_empty()
     }
 }

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// A hub with the link ids counted for it.
-struct Check {
+struct Harness {
     assigner: Assigner,
     now: Duration,
     links: u64,
@@ -25,7 +25,7 @@ fn node(name: &str) -> NodeName {
     }
 }
 
-impl Check {
+impl Harness {
     fn new() -> Self {
         let assigner = Assigner::new(Term::new(10));
         Self {
@@ -37,7 +37,7 @@ impl Check {
 
     /// What is told: `to <- delegate @ term`.
     fn on(&mut self, event: Event) -> Vec<String> {
-        let told = |command: Command| {
+        let sent = |command: Command| {
             let Command::Assign { to, assignment } = command;
             let delegate = assignment
                 .delegate_name()
@@ -45,10 +45,10 @@ impl Check {
             format!("{} <- {delegate} @ {}", to.name, assignment.term)
         };
         let commands = self.assigner.handle(self.now, event);
-        commands.into_iter().map(told).collect()
+        commands.into_iter().map(sent).collect()
     }
 
-    fn joins(&mut self, name: &str, position: i64, follows: Option<&str>) -> Vec<String> {
+    fn join(&mut self, name: &str, position: i64, follows: Option<&str>) -> Vec<String> {
         self.links += 1;
         self.on(Event::Joined {
             node: node(name),
@@ -59,7 +59,7 @@ impl Check {
         })
     }
 
-    fn joins_without_relay(&mut self, name: &str) -> Vec<String> {
+    fn join_without_relay(&mut self, name: &str) -> Vec<String> {
         self.links += 1;
         self.on(Event::Joined {
             node: node(name),
@@ -70,14 +70,14 @@ impl Check {
         })
     }
 
-    fn leaves(&mut self, name: &str, link: u64) -> Vec<String> {
+    fn leave(&mut self, name: &str, link: u64) -> Vec<String> {
         self.on(Event::Left {
             node: node(name),
             link: LinkId(link),
         })
     }
 
-    fn complains(&mut self, name: &str, term: u64) -> Vec<String> {
+    fn complain(&mut self, name: &str, term: u64) -> Vec<String> {
         self.on(Event::Complained {
             node: node(name),
             term: Term::new(term),
@@ -85,20 +85,20 @@ impl Check {
     }
 
     /// Ticks for so long, with heartbeats of these nodes at these positions.
-    fn pass(&mut self, length: Duration, heard: &[(&str, i64)]) -> Vec<String> {
+    fn advance(&mut self, length: Duration, heartbeats: &[(&str, i64)]) -> Vec<String> {
         let end = self.now + length;
-        let mut told = Vec::new();
+        let mut sent = Vec::new();
         while self.now < end {
             self.now += TICK;
-            for (name, position) in heard {
-                told.extend(self.on(Event::Heard {
+            for (name, position) in heartbeats {
+                sent.extend(self.on(Event::Heartbeat {
                     node: node(name),
                     position: Revision::new(*position),
                 }));
             }
-            told.extend(self.on(Event::Tick));
+            sent.extend(self.on(Event::Tick));
         }
-        told
+        sent
     }
 
     fn head(&mut self, revision: i64) {
@@ -111,29 +111,29 @@ const SECOND: Duration = Duration::from_secs(1);
 const NONE: [&str; 0] = [];
 
 /// `a` is the delegate at term 10, `b` and `c` follow.
-fn three() -> Check {
-    let mut check = Check::new();
-    assert_eq!(check.joins("a", 5, None), ["a <- a @ 10"]);
-    assert_eq!(check.joins("b", 5, None), ["b <- a @ 10"]);
-    assert_eq!(check.joins("c", 5, None), ["c <- a @ 10"]);
-    check
+fn three_nodes() -> Harness {
+    let mut harness = Harness::new();
+    assert_eq!(harness.join("a", 5, None), ["a <- a @ 10"]);
+    assert_eq!(harness.join("b", 5, None), ["b <- a @ 10"]);
+    assert_eq!(harness.join("c", 5, None), ["c <- a @ 10"]);
+    harness
 }
 
 #[test]
-fn the_first_node_that_can_serve_is_named_and_stays() {
-    let mut check = Check::new();
-    assert_eq!(check.joins_without_relay("x"), ["x <- hub @ 10"]);
-    assert_eq!(check.joins("b", 5, None), ["b <- b @ 11", "x <- b @ 11"]);
-    assert_eq!(check.joins("a", 9, None), ["a <- b @ 11"]);
+fn first_capable_node_becomes_and_stays_delegate() {
+    let mut harness = Harness::new();
+    assert_eq!(harness.join_without_relay("x"), ["x <- hub @ 10"]);
+    assert_eq!(harness.join("b", 5, None), ["b <- b @ 11", "x <- b @ 11"]);
+    assert_eq!(harness.join("a", 9, None), ["a <- b @ 11"]);
     assert_eq!(
-        check.pass(SECOND * 5, &[("a", 9), ("b", 9), ("x", 9)]),
+        harness.advance(SECOND * 5, &[("a", 9), ("b", 9), ("x", 9)]),
         NONE
     );
 }
 
 #[test]
-fn regions_do_not_see_each_other() {
-    let mut check = three();
+fn regions_are_independent() {
+    let mut harness = three_nodes();
     let ap = NodeName {
         region: "ap".to_owned(),
         name: "a".to_owned(),
@@ -145,110 +145,110 @@ fn regions_do_not_see_each_other() {
         position: Revision::ZERO,
         follows: None,
     };
-    assert_eq!(check.on(joined), ["a <- a @ 11"]);
-    let delegate = check.assigner.assignment("eu").expect("named").clone();
+    assert_eq!(harness.on(joined), ["a <- a @ 11"]);
+    let delegate = harness.assigner.assignment("eu").expect("named").clone();
     assert_eq!(delegate.delegate_name(), Some(&node("a")));
 }
 
 #[test]
 fn a_delegate_whose_link_ends_is_replaced_at_once() {
-    let mut check = three();
-    assert_eq!(check.leaves("a", 1), ["b <- b @ 11", "c <- b @ 11"]);
+    let mut harness = three_nodes();
+    assert_eq!(harness.leave("a", 1), ["b <- b @ 11", "c <- b @ 11"]);
     // It comes back and is no better than who took over.
-    assert_eq!(check.joins("a", 9, None), ["a <- b @ 11"]);
+    assert_eq!(harness.join("a", 9, None), ["a <- b @ 11"]);
 }
 
 #[test]
 fn the_end_of_a_former_link_changes_nothing() {
-    let mut check = three();
-    assert_eq!(check.joins("a", 5, Some("a")), ["a <- a @ 10"]);
-    assert_eq!(check.leaves("a", 1), NONE);
-    assert_eq!(check.leaves("a", 4), ["b <- b @ 11", "c <- b @ 11"]);
+    let mut harness = three_nodes();
+    assert_eq!(harness.join("a", 5, Some("a")), ["a <- a @ 10"]);
+    assert_eq!(harness.leave("a", 1), NONE);
+    assert_eq!(harness.leave("a", 4), ["b <- b @ 11", "c <- b @ 11"]);
 }
 
 #[test]
-fn a_delegate_that_began_anew_before_its_link_ended_is_replaced() {
-    let mut check = three();
-    let told = ["a <- b @ 11", "b <- b @ 11", "c <- b @ 11"];
-    assert_eq!(check.joins("a", 0, None), told);
+fn restarted_delegate_is_replaced() {
+    let mut harness = three_nodes();
+    let sent = ["a <- b @ 11", "b <- b @ 11", "c <- b @ 11"];
+    assert_eq!(harness.join("a", 0, None), sent);
 }
 
 #[test]
 fn a_silent_delegate_is_replaced_unless_all_are_silent() {
-    let mut check = three();
-    let told = check.pass(SECOND, &[("b", 5), ("c", 5)]);
-    assert_eq!(told, ["a <- b @ 11", "b <- b @ 11", "c <- b @ 11"]);
+    let mut harness = three_nodes();
+    let sent = harness.advance(SECOND, &[("b", 5), ("c", 5)]);
+    assert_eq!(sent, ["a <- b @ 11", "b <- b @ 11", "c <- b @ 11"]);
     // A whole region cut off: nobody is better.
-    assert_eq!(check.pass(SECOND * 3, &[]), NONE);
+    assert_eq!(harness.advance(SECOND * 3, &[]), NONE);
 }
 
 #[test]
-fn nobody_was_silent_while_the_hub_itself_stood_still() {
-    let mut check = three();
-    check.pass(SECOND, &[("a", 5), ("b", 5), ("c", 5)]);
-    check.now += SECOND * 30;
+fn hub_pause_does_not_time_out_nodes() {
+    let mut harness = three_nodes();
+    harness.advance(SECOND, &[("a", 5), ("b", 5), ("c", 5)]);
+    harness.now += SECOND * 30;
     // One heartbeat is read, then come the tick and the others.
-    let heard = Event::Heard {
+    let heartbeats = Event::Heartbeat {
         node: node("b"),
         position: Revision::new(5),
     };
-    assert_eq!(check.on(heard), NONE);
-    assert_eq!(check.on(Event::Tick), NONE);
-    assert_eq!(check.pass(SECOND, &[("a", 5), ("b", 5), ("c", 5)]), NONE);
+    assert_eq!(harness.on(heartbeats), NONE);
+    assert_eq!(harness.on(Event::Tick), NONE);
+    assert_eq!(harness.advance(SECOND, &[("a", 5), ("b", 5), ("c", 5)]), NONE);
 }
 
 #[test]
-fn a_delegate_behind_is_replaced_by_who_is_ahead() {
-    let mut check = three();
+fn lagging_delegate_is_replaced_by_a_node_ahead_of_it() {
+    let mut harness = three_nodes();
     let at_5 = [("a", 5), ("b", 5), ("c", 5)];
-    check.pass(SECOND, &at_5);
-    check.head(100);
+    harness.advance(SECOND, &at_5);
+    harness.head(100);
     // All are fed by it and nobody complains: the way to the region may be slow.
-    assert_eq!(check.pass(SECOND * 3, &at_5), NONE);
-    let told = check.pass(SECOND, &[("b", 5), ("c", 80), ("a", 6)]);
-    assert_eq!(told, ["a <- c @ 11", "b <- c @ 11", "c <- c @ 11"]);
+    assert_eq!(harness.advance(SECOND * 3, &at_5), NONE);
+    let sent = harness.advance(SECOND, &[("b", 5), ("c", 80), ("a", 6)]);
+    assert_eq!(sent, ["a <- c @ 11", "b <- c @ 11", "c <- c @ 11"]);
 }
 
 #[test]
-fn a_delegate_behind_is_replaced_at_the_first_complaint() {
-    let mut check = three();
+fn lagging_delegate_is_replaced_after_one_complaint() {
+    let mut harness = three_nodes();
     let at_5 = [("a", 5), ("b", 5), ("c", 5)];
-    check.pass(SECOND, &at_5);
-    assert_eq!(check.complains("c", 10), NONE);
-    check.head(100);
-    let told = check.pass(SECOND * 2, &at_5);
-    assert_eq!(told, ["a <- b @ 11", "b <- b @ 11", "c <- b @ 11"]);
+    harness.advance(SECOND, &at_5);
+    assert_eq!(harness.complain("c", 10), NONE);
+    harness.head(100);
+    let sent = harness.advance(SECOND * 2, &at_5);
+    assert_eq!(sent, ["a <- b @ 11", "b <- b @ 11", "c <- b @ 11"]);
 }
 
 #[test]
-fn a_majority_of_the_others_replaces_a_delegate_that_lives() {
-    let mut check = three();
-    assert_eq!(check.complains("b", 10), NONE);
-    assert_eq!(check.complains("b", 10), NONE);
-    assert_eq!(check.complains("c", 9), NONE, "an old term");
-    let told = ["a <- b @ 11", "b <- b @ 11", "c <- b @ 11"];
-    assert_eq!(check.complains("c", 10), told);
+fn majority_of_complaints_replaces_a_live_delegate() {
+    let mut harness = three_nodes();
+    assert_eq!(harness.complain("b", 10), NONE);
+    assert_eq!(harness.complain("b", 10), NONE);
+    assert_eq!(harness.complain("c", 9), NONE, "an old term");
+    let sent = ["a <- b @ 11", "b <- b @ 11", "c <- b @ 11"];
+    assert_eq!(harness.complain("c", 10), sent);
     // Penalised: not named again at once, though all complain of the next.
-    assert_eq!(check.complains("a", 11), NONE);
-    let told = ["a <- c @ 12", "b <- c @ 12", "c <- c @ 12"];
-    assert_eq!(check.complains("c", 11), told);
+    assert_eq!(harness.complain("a", 11), NONE);
+    let sent = ["a <- c @ 12", "b <- c @ 12", "c <- c @ 12"];
+    assert_eq!(harness.complain("c", 11), sent);
 }
 
 #[test]
-fn the_only_other_node_must_complain_twice_and_apart() {
-    let mut check = Check::new();
-    check.joins("a", 5, None);
-    check.joins("b", 5, None);
-    assert_eq!(check.complains("b", 10), NONE);
-    assert_eq!(check.complains("b", 10), NONE);
-    check.pass(SECOND, &[("a", 5), ("b", 5)]);
-    assert_eq!(check.complains("b", 10), ["a <- b @ 11", "b <- b @ 11"]);
+fn single_member_must_complain_twice() {
+    let mut harness = Harness::new();
+    harness.join("a", 5, None);
+    harness.join("b", 5, None);
+    assert_eq!(harness.complain("b", 10), NONE);
+    assert_eq!(harness.complain("b", 10), NONE);
+    harness.advance(SECOND, &[("a", 5), ("b", 5)]);
+    assert_eq!(harness.complain("b", 10), ["a <- b @ 11", "b <- b @ 11"]);
     // They cannot reach each other: no ping-pong while the penalty lasts.
-    check.complains("a", 11);
-    check.pass(SECOND * 2, &[("a", 5), ("b", 5)]);
-    assert_eq!(check.complains("a", 11), NONE);
-    let told = check.pass(SECOND * 3, &[("a", 5), ("b", 5)]);
-    assert_eq!(told, ["a <- a @ 12", "b <- a @ 12"]);
+    harness.complain("a", 11);
+    harness.advance(SECOND * 2, &[("a", 5), ("b", 5)]);
+    assert_eq!(harness.complain("a", 11), NONE);
+    let sent = harness.advance(SECOND * 3, &[("a", 5), ("b", 5)]);
+    assert_eq!(sent, ["a <- a @ 12", "b <- a @ 12"]);
 }
 
 #[test]
@@ -257,8 +257,8 @@ fn a_node_that_flaps_is_penalised_longer_each_time() {
     let mut now = Duration::ZERO;
     for seconds in [5, 10, 20, 40, 60, 60] {
         penalties.penalise(now, node("a"));
-        assert!(penalties.holds(now + SECOND * seconds - TICK, &node("a")));
-        assert!(!penalties.holds(now + SECOND * seconds, &node("a")));
+        assert!(penalties.is_penalised(now + SECOND * seconds - TICK, &node("a")));
+        assert!(!penalties.is_penalised(now + SECOND * seconds, &node("a")));
         now += SECOND * seconds;
     }
     now += super::PENALTY_MAX;
@@ -267,19 +267,19 @@ fn a_node_that_flaps_is_penalised_longer_each_time() {
 }
 
 #[test]
-fn a_hub_that_nodes_come_over_to_awaits_their_delegate() {
-    let mut check = Check::new();
-    assert_eq!(check.joins("b", 5, Some("a")), NONE);
-    assert_eq!(check.joins("c", 5, Some("a")), NONE);
-    check.pass(SECOND / 5, &[]);
-    let told = ["a <- a @ 10", "b <- a @ 10", "c <- a @ 10"];
-    assert_eq!(check.joins("a", 5, Some("a")), told);
+fn region_keeps_its_delegate_when_it_changes_hubs() {
+    let mut harness = Harness::new();
+    assert_eq!(harness.join("b", 5, Some("a")), NONE);
+    assert_eq!(harness.join("c", 5, Some("a")), NONE);
+    harness.advance(SECOND / 5, &[]);
+    let sent = ["a <- a @ 10", "b <- a @ 10", "c <- a @ 10"];
+    assert_eq!(harness.join("a", 5, Some("a")), sent);
 }
 
 #[test]
-fn a_delegate_that_does_not_come_is_not_awaited_for_long() {
-    let mut check = Check::new();
-    assert_eq!(check.joins("b", 5, Some("a")), NONE);
-    let told = check.pass(SECOND, &[("b", 5)]);
-    assert_eq!(told, ["b <- b @ 10"]);
+fn reservation_for_absent_delegate_expires() {
+    let mut harness = Harness::new();
+    assert_eq!(harness.join("b", 5, Some("a")), NONE);
+    let sent = harness.advance(SECOND, &[("b", 5)]);
+    assert_eq!(sent, ["b <- b @ 10"]);
 }

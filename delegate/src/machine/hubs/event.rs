@@ -20,9 +20,9 @@ pub enum Event {
     /// These hubs lead, as far as is known, the best first; they come before all others from now on,
     /// and are dialled at once if another is used that has moved, or none. One that was not known is
     /// known from now on.
-    Led(Vec<HubIndex>),
+    Leaders(Vec<HubIndex>),
     /// These are about to lead: the same, and they are dialled at once though another is used that leads.
-    Next(Vec<HubIndex>),
+    NextLeaders(Vec<HubIndex>),
     /// [`TICK`](crate::machine::TICK) passed.
     Tick,
 }

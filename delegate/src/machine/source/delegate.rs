@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use meridian_keyspace::Revision;
 
-use super::{FALLBACK_AFTER, RETRY_FORGOTTEN, RETRY_MAX, RETRY_MIN, RETRY_SOON, STEADY_AFTER};
+use super::{DELEGATE_TIMEOUT, BACKOFF_RESET_UPTIME, MAX_BACKOFF, MIN_BACKOFF, RETRY_DELAY, STABLE_UPTIME};
 use crate::NodeName;
 
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ struct Assigned {
     link: Link,
     /// Since when its stream is missed: from the first attempt on, or from when it broke.
     missed: Duration,
-    heard: Duration,
+    last_contact: Duration,
     /// Not to be asked before.
     pause_until: Duration,
     /// How long it is to be left alone when it is left the next time.
@@ -49,7 +49,7 @@ impl Delegate {
     pub(super) fn assigned(&mut self, now: Duration, name: &NodeName) -> bool {
         self.is_linked = true;
         if let Some(assigned) = self.of_name(name) {
-            assigned.rest = RETRY_MIN;
+            assigned.rest = MIN_BACKOFF;
             match assigned.link {
                 Link::Connecting | Link::Up => return false,
                 // Its time has come: what follows tries it again.
@@ -67,9 +67,9 @@ impl Delegate {
             name: name.clone(),
             link: Link::Connecting,
             missed: now,
-            heard: now,
+            last_contact: now,
             pause_until: now,
-            rest: RETRY_MIN,
+            rest: MIN_BACKOFF,
             position: Revision::ZERO,
             received: 0,
         });
@@ -89,16 +89,16 @@ impl Delegate {
             && assigned.link == Link::Connecting
         {
             assigned.link = Link::Up;
-            assigned.heard = now;
+            assigned.last_contact = now;
         }
     }
 
-    pub(super) fn link_ended(&mut self, now: Duration, name: &NodeName, stood: Option<Duration>) {
-        self.stream_ended(now, name, stood);
+    pub(super) fn link_ended(&mut self, now: Duration, name: &NodeName, uptime: Option<Duration>) {
+        self.stream_ended(now, name, uptime);
         if let Some(assigned) = self.of_name(name)
             && matches!(assigned.link, Link::Connecting | Link::Up)
         {
-            let until = now.saturating_add(RETRY_SOON);
+            let until = now.saturating_add(RETRY_DELAY);
             assigned.link = Link::Broken { until };
         } else if let Some(assigned) = self.of_name(name)
             && let Link::Left { is_up, .. } = &mut assigned.link
@@ -108,25 +108,25 @@ impl Delegate {
     }
 
     /// Its stream ended; `stood`: how long it stood, if it did.
-    pub(super) fn stream_ended(&mut self, now: Duration, name: &NodeName, stood: Option<Duration>) {
+    pub(super) fn stream_ended(&mut self, now: Duration, name: &NodeName, uptime: Option<Duration>) {
         if let Some(assigned) = self.of_name(name) {
-            if stood.is_some_and(|stood| stood >= STEADY_AFTER) {
+            if uptime.is_some_and(|uptime| uptime >= STABLE_UPTIME) {
                 assigned.missed = now;
             }
-            assigned.pause_until = now.saturating_add(RETRY_SOON);
+            assigned.pause_until = now.saturating_add(RETRY_DELAY);
         }
     }
 
     pub(super) fn refused(&mut self, now: Duration, name: &NodeName) {
         if let Some(assigned) = self.of_name(name) {
-            assigned.heard = now;
-            assigned.pause_until = now.saturating_add(RETRY_SOON);
+            assigned.last_contact = now;
+            assigned.pause_until = now.saturating_add(RETRY_DELAY);
         }
     }
 
-    pub(super) fn heard(&mut self, now: Duration, name: &NodeName) {
+    pub(super) fn last_contact(&mut self, now: Duration, name: &NodeName) {
         if let Some(assigned) = self.of_name(name) {
-            assigned.heard = now;
+            assigned.last_contact = now;
         }
     }
 
@@ -136,8 +136,8 @@ impl Delegate {
             return false;
         };
         let before = std::mem::replace(&mut assigned.received, received);
-        let stood = std::mem::replace(&mut assigned.position, position);
-        received > before && position == stood
+        let uptime = std::mem::replace(&mut assigned.position, position);
+        received > before && position == uptime
     }
 
     /// It cannot serve us yet, for a good reason.
@@ -158,10 +158,10 @@ impl Delegate {
         let Some(assigned) = &self.assigned else {
             return false;
         };
-        let is_late = |since: Duration| now.saturating_sub(since) >= FALLBACK_AFTER;
+        let is_late = |since: Duration| now.saturating_sub(since) >= DELEGATE_TIMEOUT;
         match assigned.link {
             Link::Connecting | Link::Broken { .. } => is_late(assigned.missed),
-            Link::Up => is_late(assigned.heard) || (!streams && is_late(assigned.missed)),
+            Link::Up => is_late(assigned.last_contact) || (!streams && is_late(assigned.missed)),
             Link::Left { .. } => false,
         }
     }
@@ -170,13 +170,13 @@ impl Delegate {
     pub(super) fn leave(&mut self, now: Duration) -> bool {
         self.is_linked = false;
         if let Some(assigned) = &mut self.assigned {
-            let is_silent = now.saturating_sub(assigned.heard) >= FALLBACK_AFTER;
+            let is_silent = now.saturating_sub(assigned.last_contact) >= DELEGATE_TIMEOUT;
             self.is_linked = assigned.link == Link::Up && !is_silent;
             assigned.link = Link::Left {
                 until: now.saturating_add(assigned.rest),
                 is_up: self.is_linked,
             };
-            assigned.rest = (assigned.rest * 2).min(RETRY_MAX);
+            assigned.rest = (assigned.rest * 2).min(MAX_BACKOFF);
         }
         self.is_linked
     }
@@ -203,7 +203,7 @@ impl Delegate {
             Link::Left { until, is_up: true } if now >= until => {
                 assigned.link = Link::Up;
                 assigned.missed = now;
-                assigned.heard = now;
+                assigned.last_contact = now;
                 false
             }
             Link::Broken { until }
@@ -222,7 +222,7 @@ impl Delegate {
                 assigned.missed = now;
             }
             assigned.link = Link::Connecting;
-            assigned.heard = now;
+            assigned.last_contact = now;
         }
     }
 
@@ -232,11 +232,11 @@ impl Delegate {
         (assigned.link == Link::Up && now >= assigned.pause_until).then_some(&assigned.name)
     }
 
-    pub(super) fn streams_steadily(&mut self, stood: Duration) {
+    pub(super) fn streams_steadily(&mut self, uptime: Duration) {
         if let Some(assigned) = &mut self.assigned
-            && stood >= RETRY_FORGOTTEN
+            && uptime >= BACKOFF_RESET_UPTIME
         {
-            assigned.rest = RETRY_MIN;
+            assigned.rest = MIN_BACKOFF;
         }
     }
 
@@ -245,10 +245,10 @@ impl Delegate {
         self.assigned.is_none() && std::mem::take(&mut self.is_linked)
     }
 
-    pub(super) fn forgive(&mut self, forgive: impl Fn(&mut Duration)) {
+    pub(super) fn discount_pause(&mut self, discount_pause: impl Fn(&mut Duration)) {
         if let Some(assigned) = &mut self.assigned {
-            forgive(&mut assigned.heard);
-            forgive(&mut assigned.missed);
+            discount_pause(&mut assigned.last_contact);
+            discount_pause(&mut assigned.missed);
         }
     }
 

@@ -36,7 +36,7 @@ impl fmt::Display for Source {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Refusal {
     /// It does not hold the assignment that the subscriber speaks of.
-    NotHeld,
+    NotServing,
     /// It has not reached the revision that the subscriber stands at, or holds nothing yet.
     Behind,
 }
@@ -52,7 +52,7 @@ pub enum Event {
     Assigned(Assignment),
     /// Another node of the region, over the link between us, told us the assignment it holds. Counts
     /// only once no hub does, and only if newer: a delegate cut from its hub hears so who took over.
-    Told(Assignment),
+    Gossip(Assignment),
     /// The link to the delegate of [`Command::ConnectDelegate`] stands.
     DelegateUp(NodeName),
     /// That link ended or could not be made; any stream on it ended too.
@@ -62,7 +62,7 @@ pub enum Event {
         /// By whom.
         source: Source,
         /// Why.
-        why: Refusal,
+        reason: Refusal,
     },
     /// A subscription was answered: its stream is now the one in use, others are closed.
     StreamUp {
@@ -75,12 +75,12 @@ pub enum Event {
         source: Source,
     },
     /// A heartbeat of the hub.
-    HeardHub {
+    HubHeartbeat {
         /// Its newest revision.
         head: Revision,
     },
     /// A heartbeat of the delegate.
-    HeardDelegate {
+    DelegateHeartbeat {
         /// Which.
         delegate: NodeName,
         /// The last revision it holds.

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use super::{HUB_BEHIND, HUB_SILENT, RETRY_SOON, STEADY_AFTER};
+use super::{HUB_BEHIND_TIMEOUT, HUB_TIMEOUT, RETRY_DELAY, STABLE_UPTIME};
 
 #[derive(Debug, Default)]
 pub(super) struct Hub {
     /// Since when its link stands.
     up: Option<Duration>,
-    heard: Duration,
+    last_contact: Duration,
     /// Not to be asked before.
     pause_until: Duration,
     /// Since when it answers that it is behind us.
@@ -20,7 +20,7 @@ impl Hub {
     pub(super) fn came_up(&mut self, now: Duration) {
         *self = Self {
             up: Some(now),
-            heard: now,
+            last_contact: now,
             ..Self::default()
         };
     }
@@ -38,12 +38,12 @@ impl Hub {
             .map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
 
-    pub(super) fn heard(&mut self, now: Duration) {
-        self.heard = now;
+    pub(super) fn last_contact(&mut self, now: Duration) {
+        self.last_contact = now;
     }
 
     pub(super) fn is_silent(&self, now: Duration) -> bool {
-        now.saturating_sub(self.heard) >= HUB_SILENT
+        now.saturating_sub(self.last_contact) >= HUB_TIMEOUT
     }
 
     pub(super) fn may_be_asked(&self, now: Duration) -> bool {
@@ -51,7 +51,7 @@ impl Hub {
     }
 
     pub(super) fn asked(&mut self, now: Duration) {
-        self.pause_until = now.saturating_add(RETRY_SOON);
+        self.pause_until = now.saturating_add(RETRY_DELAY);
     }
 
     pub(super) fn answered(&mut self) {
@@ -59,20 +59,20 @@ impl Hub {
     }
 
     pub(super) fn refused(&mut self, now: Duration) {
-        self.heard = now;
+        self.last_contact = now;
         self.behind.get_or_insert(now);
-        self.pause_until = now.saturating_add(RETRY_SOON);
+        self.pause_until = now.saturating_add(RETRY_DELAY);
     }
 
     pub(super) fn is_behind(&self, now: Duration) -> bool {
         self.behind
-            .is_some_and(|since| now.saturating_sub(since) >= HUB_BEHIND)
+            .is_some_and(|since| now.saturating_sub(since) >= HUB_BEHIND_TIMEOUT)
     }
 
-    pub(super) fn stream_ended(&mut self, now: Duration, stood: Option<Duration>) {
-        if stood.is_none_or(|stood| stood < STEADY_AFTER) {
+    pub(super) fn stream_ended(&mut self, now: Duration, uptime: Option<Duration>) {
+        if uptime.is_none_or(|uptime| uptime < STABLE_UPTIME) {
             self.strike();
-            self.pause_until = now.saturating_add(RETRY_SOON);
+            self.pause_until = now.saturating_add(RETRY_DELAY);
         }
     }
 
@@ -88,8 +88,8 @@ impl Hub {
         self.strikes = 0;
     }
 
-    pub(super) fn forgive(&mut self, forgive: impl Fn(&mut Duration)) {
-        forgive(&mut self.heard);
-        self.behind.as_mut().map(&forgive);
+    pub(super) fn discount_pause(&mut self, discount_pause: impl Fn(&mut Duration)) {
+        discount_pause(&mut self.last_contact);
+        self.behind.as_mut().map(&discount_pause);
     }
 }

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The node `m`.
-struct Check {
+struct Harness {
     chooser: SourceChooser,
     now: Duration,
 }
@@ -39,7 +39,7 @@ fn up(source: Source) -> Event {
     Event::StreamUp { source }
 }
 
-fn told(command: Command) -> String {
+fn describe(command: Command) -> String {
     match command {
         Command::ConnectDelegate(name, _) => format!("connect {}", name.name),
         Command::DropDelegate => "drop delegate".to_owned(),
@@ -49,7 +49,7 @@ fn told(command: Command) -> String {
     }
 }
 
-impl Check {
+impl Harness {
     fn new() -> Self {
         Self {
             chooser: SourceChooser::new(node("m"), Revision::ZERO),
@@ -59,38 +59,38 @@ impl Check {
 
     fn on(&mut self, event: Event) -> Vec<String> {
         let commands = self.chooser.handle(self.now, event);
-        commands.into_iter().map(told).collect()
+        commands.into_iter().map(describe).collect()
     }
 
     /// Ticks for so long, with these events before each tick; when something is done, as `ms: what`.
-    fn pass(&mut self, ms: u64, events: &[Event]) -> Vec<String> {
-        let began = self.now;
-        let mut done = Vec::new();
-        while self.now < began + Duration::from_millis(ms) {
+    fn advance(&mut self, ms: u64, events: &[Event]) -> Vec<String> {
+        let started = self.now;
+        let mut actions = Vec::new();
+        while self.now < started + Duration::from_millis(ms) {
             self.now += TICK;
             for event in events.iter().chain([&Event::Tick]) {
-                let at = (self.now - began).as_millis();
-                done.extend(
+                let at = (self.now - started).as_millis();
+                actions.extend(
                     self.on(event.clone())
                         .iter()
                         .map(|what| format!("{at}: {what}")),
                 );
             }
         }
-        done
+        actions
     }
 }
 
 const NONE: [&str; 0] = [];
 
 fn hub_beat(head: i64) -> Event {
-    Event::HeardHub {
+    Event::HubHeartbeat {
         head: Revision::new(head),
     }
 }
 
 fn beat(name: &str, position: i64, received: u64) -> Event {
-    Event::HeardDelegate {
+    Event::DelegateHeartbeat {
         delegate: node(name),
         position: Revision::new(position),
         received,
@@ -98,67 +98,67 @@ fn beat(name: &str, position: i64, received: u64) -> Event {
 }
 
 /// `m` takes the log from `d`, under term 1, and is at 5.
-fn member() -> Check {
-    let mut check = Check::new();
-    assert_eq!(check.on(Event::HubUp), NONE);
-    assert_eq!(check.on(Event::Assigned(assignment(1, "d"))), ["connect d"]);
+fn member() -> Harness {
+    let mut harness = Harness::new();
+    assert_eq!(harness.on(Event::HubUp), NONE);
+    assert_eq!(harness.on(Event::Assigned(assignment(1, "d"))), ["connect d"]);
     assert_eq!(
-        check.on(Event::DelegateUp(node("d"))),
+        harness.on(Event::DelegateUp(node("d"))),
         ["subscribe delegate eu/d"]
     );
-    assert_eq!(check.on(up(of("d"))), NONE);
+    assert_eq!(harness.on(up(of("d"))), NONE);
     let revision = Revision::new(5);
-    assert_eq!(check.on(Event::Advanced { revision }), NONE);
-    check
+    assert_eq!(harness.on(Event::Advanced { revision }), NONE);
+    harness
 }
 
 #[test]
-fn the_delegate_itself_asks_the_hub_and_serves() {
-    let mut check = Check::new();
-    check.on(Event::HubUp);
-    assert_eq!(check.chooser.admits(Term::new(1)), Err(Refusal::NotHeld));
+fn delegate_subscribes_at_the_hub_and_serves_members() {
+    let mut harness = Harness::new();
+    harness.on(Event::HubUp);
+    assert_eq!(harness.chooser.admits(Term::new(1)), Err(Refusal::NotServing));
     assert_eq!(
-        check.on(Event::Assigned(assignment(2, "m"))),
+        harness.on(Event::Assigned(assignment(2, "m"))),
         ["subscribe hub"]
     );
-    assert_eq!(check.on(up(Source::Hub)), NONE);
-    assert_eq!(check.chooser.admits(Term::new(2)), Ok(()));
-    assert_eq!(check.chooser.admits(Term::new(3)), Err(Refusal::NotHeld));
-    assert_eq!(check.pass(3000, &[hub_beat(0)]), NONE);
+    assert_eq!(harness.on(up(Source::Hub)), NONE);
+    assert_eq!(harness.chooser.admits(Term::new(2)), Ok(()));
+    assert_eq!(harness.chooser.admits(Term::new(3)), Err(Refusal::NotServing));
+    assert_eq!(harness.advance(3000, &[hub_beat(0)]), NONE);
 }
 
 #[test]
-fn without_an_assignment_the_hub_is_asked_after_a_while() {
-    let mut check = Check::new();
-    check.on(Event::HubUp);
-    assert_eq!(check.pass(1000, &[hub_beat(0)]), ["600: subscribe hub"]);
+fn unassigned_node_subscribes_at_the_hub_after_a_timeout() {
+    let mut harness = Harness::new();
+    harness.on(Event::HubUp);
+    assert_eq!(harness.advance(1000, &[hub_beat(0)]), ["600: subscribe hub"]);
 }
 
 #[test]
 fn an_assignment_without_delegate_means_the_hub() {
-    let mut check = Check::new();
-    check.on(Event::HubUp);
+    let mut harness = Harness::new();
+    harness.on(Event::HubUp);
     let alone = Assignment {
         term: Term::new(1),
         delegate: None,
     };
-    assert_eq!(check.on(Event::Assigned(alone)), ["subscribe hub"]);
+    assert_eq!(harness.on(Event::Assigned(alone)), ["subscribe hub"]);
 }
 
 #[test]
-fn a_silent_delegate_is_left_for_the_hub_and_tried_again_later_and_later() {
-    let mut check = member();
-    let done = check.pass(700, &[hub_beat(5)]);
+fn silent_delegate_is_bypassed_and_retried_with_backoff() {
+    let mut harness = member();
+    let actions = harness.advance(700, &[hub_beat(5)]);
     assert_eq!(
-        done,
+        actions,
         [
             "600: complain 1",
             "600: drop delegate",
             "600: subscribe hub"
         ]
     );
-    assert_eq!(check.on(up(Source::Hub)), NONE);
-    let done = check.pass(5000, &[hub_beat(5)]);
+    assert_eq!(harness.on(up(Source::Hub)), NONE);
+    let actions = harness.advance(5000, &[hub_beat(5)]);
     let tried = [
         "900: connect d",
         "1500: complain 1",
@@ -167,137 +167,137 @@ fn a_silent_delegate_is_left_for_the_hub_and_tried_again_later_and_later() {
         "4100: complain 1",
         "4100: drop delegate",
     ];
-    assert_eq!(done, tried);
+    assert_eq!(actions, tried);
 }
 
 #[test]
-fn a_delegate_that_speaks_but_stands_still_is_left_for_the_hub() {
-    let mut check = member();
-    let done = check.pass(1000, &[hub_beat(9), beat("d", 9, 0)]);
-    assert_eq!(done, ["850: complain 1", "850: subscribe hub"]);
+fn stalled_delegate_is_bypassed() {
+    let mut harness = member();
+    let actions = harness.advance(1000, &[hub_beat(9), beat("d", 9, 0)]);
+    assert_eq!(actions, ["850: complain 1", "850: subscribe hub"]);
 }
 
 #[test]
-fn a_delegate_busy_with_one_huge_revision_is_awaited() {
-    let mut check = member();
+fn delegate_receiving_a_huge_revision_is_kept() {
+    let mut harness = member();
     for received in 1..60 {
-        assert_eq!(check.pass(50, &[hub_beat(9), beat("d", 5, received)]), NONE);
+        assert_eq!(harness.advance(50, &[hub_beat(9), beat("d", 5, received)]), NONE);
     }
     // Beyond us and nothing comes: no excuse.
-    assert_eq!(check.pass(600, &[hub_beat(9), beat("d", 6, 99)]).len(), 2);
+    assert_eq!(harness.advance(600, &[hub_beat(9), beat("d", 6, 99)]).len(), 2);
 }
 
 #[test]
-fn a_slow_delegate_is_complained_of_and_kept() {
-    let mut check = member();
-    let mut done = Vec::new();
+fn slow_delegate_is_reported_but_kept() {
+    let mut harness = member();
+    let mut actions = Vec::new();
     for revision in 6..30 {
         let revision = Revision::new(revision);
-        done.extend(check.on(Event::Advanced { revision }));
-        done.extend(check.pass(100, &[hub_beat(900), beat("d", 6, 0)]));
+        actions.extend(harness.on(Event::Advanced { revision }));
+        actions.extend(harness.advance(100, &[hub_beat(900), beat("d", 6, 0)]));
     }
-    assert_eq!(done, ["50: complain 1"]);
-    assert_eq!(*check.chooser.source(), of("d"));
+    assert_eq!(actions, ["50: complain 1"]);
+    assert_eq!(*harness.chooser.source(), of("d"));
 }
 
 #[test]
-fn an_idle_log_is_no_reason_for_anything() {
-    let mut check = member();
-    assert_eq!(check.pass(10_000, &[hub_beat(5), beat("d", 5, 0)]), NONE);
+fn idle_log_is_not_a_stall() {
+    let mut harness = member();
+    assert_eq!(harness.advance(10_000, &[hub_beat(5), beat("d", 5, 0)]), NONE);
 }
 
 #[test]
 fn a_new_delegate_is_connected_before_the_former_is_left() {
-    let mut check = member();
-    assert_eq!(check.on(Event::Assigned(assignment(2, "e"))), ["connect e"]);
-    assert_eq!(*check.chooser.source(), of("d"));
+    let mut harness = member();
+    assert_eq!(harness.on(Event::Assigned(assignment(2, "e"))), ["connect e"]);
+    assert_eq!(*harness.chooser.source(), of("d"));
     assert_eq!(
-        check.on(Event::DelegateUp(node("e"))),
+        harness.on(Event::DelegateUp(node("e"))),
         ["subscribe delegate eu/e"]
     );
     // It has not heard of its office yet.
     let refused = Event::Refused {
         source: of("e"),
-        why: Refusal::NotHeld,
+        reason: Refusal::NotServing,
     };
-    assert_eq!(check.on(refused), NONE);
-    let done = check.pass(200, &[hub_beat(5), beat("d", 5, 0)]);
-    assert_eq!(done, ["100: subscribe delegate eu/e"]);
-    assert_eq!(check.on(up(of("e"))), NONE);
-    assert_eq!(check.on(Event::DelegateDown(node("d"))), NONE);
+    assert_eq!(harness.on(refused), NONE);
+    let actions = harness.advance(200, &[hub_beat(5), beat("d", 5, 0)]);
+    assert_eq!(actions, ["100: subscribe delegate eu/e"]);
+    assert_eq!(harness.on(up(of("e"))), NONE);
+    assert_eq!(harness.on(Event::DelegateDown(node("d"))), NONE);
 }
 
 #[test]
-fn an_older_assignment_of_the_same_hub_is_ignored_but_another_hub_counts_anew() {
-    let mut check = member();
-    assert_eq!(check.on(Event::Assigned(assignment(0, "e"))), NONE);
-    assert_eq!(check.on(Event::HubDown), NONE);
-    assert_eq!(check.on(Event::HubUp), NONE);
-    assert_eq!(check.on(Event::Assigned(assignment(0, "e"))), ["connect e"]);
+fn terms_are_compared_only_within_one_hub_session() {
+    let mut harness = member();
+    assert_eq!(harness.on(Event::Assigned(assignment(0, "e"))), NONE);
+    assert_eq!(harness.on(Event::HubDown), NONE);
+    assert_eq!(harness.on(Event::HubUp), NONE);
+    assert_eq!(harness.on(Event::Assigned(assignment(0, "e"))), ["connect e"]);
 }
 
 #[test]
-fn a_member_named_delegate_asks_the_hub_and_then_drops_the_link() {
-    let mut check = member();
+fn promoted_member_subscribes_at_the_hub_before_it_disconnects() {
+    let mut harness = member();
     assert_eq!(
-        check.on(Event::Assigned(assignment(2, "m"))),
+        harness.on(Event::Assigned(assignment(2, "m"))),
         ["subscribe hub"]
     );
-    assert_eq!(*check.chooser.source(), of("d"));
-    assert_eq!(check.on(up(Source::Hub)), ["drop delegate"]);
+    assert_eq!(*harness.chooser.source(), of("d"));
+    assert_eq!(harness.on(up(Source::Hub)), ["drop delegate"]);
 }
 
 #[test]
-fn without_a_hub_a_living_delegate_is_kept() {
-    let mut check = member();
-    let done = check.pass(3000, &[beat("d", 5, 0)]);
-    assert_eq!(done, ["800: drop hub"]);
-    assert_eq!(*check.chooser.source(), of("d"));
-    assert_eq!(check.on(Event::HubDown), NONE);
+fn delegate_is_kept_when_the_hub_fails() {
+    let mut harness = member();
+    let actions = harness.advance(3000, &[beat("d", 5, 0)]);
+    assert_eq!(actions, ["800: drop hub"]);
+    assert_eq!(*harness.chooser.source(), of("d"));
+    assert_eq!(harness.on(Event::HubDown), NONE);
 }
 
 #[test]
-fn a_delegate_that_its_hub_has_lost_hears_from_others_who_took_over() {
-    let mut check = Check::new();
-    check.on(Event::HubUp);
-    check.on(Event::Assigned(assignment(1, "m")));
-    check.on(up(Source::Hub));
-    assert_eq!(check.on(Event::Told(assignment(2, "e"))), NONE);
-    assert!(check.chooser.serving().is_some());
-    let done = check.pass(1000, &[]);
-    assert_eq!(done, ["800: drop hub", "800: connect e"]);
-    assert!(check.chooser.serving().is_none());
+fn partitioned_delegate_adopts_the_gossiped_assignment() {
+    let mut harness = Harness::new();
+    harness.on(Event::HubUp);
+    harness.on(Event::Assigned(assignment(1, "m")));
+    harness.on(up(Source::Hub));
+    assert_eq!(harness.on(Event::Gossip(assignment(2, "e"))), NONE);
+    assert!(harness.chooser.serving().is_some());
+    let actions = harness.advance(1000, &[]);
+    assert_eq!(actions, ["800: drop hub", "800: connect e"]);
+    assert!(harness.chooser.serving().is_none());
 }
 
 #[test]
-fn a_process_that_stood_still_judges_nobody_by_it() {
-    let mut check = member();
-    check.pass(1000, &[hub_beat(5), beat("d", 5, 0)]);
-    check.now += Duration::from_secs(30);
-    assert_eq!(check.on(Event::Tick), NONE);
-    assert_eq!(check.pass(1000, &[hub_beat(5), beat("d", 5, 0)]), NONE);
+fn process_pause_does_not_time_out_peers() {
+    let mut harness = member();
+    harness.advance(1000, &[hub_beat(5), beat("d", 5, 0)]);
+    harness.now += Duration::from_secs(30);
+    assert_eq!(harness.on(Event::Tick), NONE);
+    assert_eq!(harness.advance(1000, &[hub_beat(5), beat("d", 5, 0)]), NONE);
 }
 
 #[test]
-fn a_stream_of_the_hub_that_stands_still_is_asked_for_again_then_the_hub_is_dropped() {
-    let mut check = Check::new();
-    check.on(Event::HubUp);
-    check.on(Event::Assigned(assignment(1, "m")));
-    check.on(up(Source::Hub));
-    let done = check.pass(5200, &[hub_beat(9)]);
-    assert_eq!(done, ["5000: subscribe hub"]);
-    let done = check.pass(2500, &[hub_beat(9)]);
-    assert_eq!(done, ["800: subscribe hub", "1800: drop hub"]);
+fn stalled_hub_is_retried_and_then_dropped() {
+    let mut harness = Harness::new();
+    harness.on(Event::HubUp);
+    harness.on(Event::Assigned(assignment(1, "m")));
+    harness.on(up(Source::Hub));
+    let actions = harness.advance(5200, &[hub_beat(9)]);
+    assert_eq!(actions, ["5000: subscribe hub"]);
+    let actions = harness.advance(2500, &[hub_beat(9)]);
+    assert_eq!(actions, ["800: subscribe hub", "1800: drop hub"]);
 }
 
 #[test]
-fn a_broken_link_is_made_again_before_the_hub_is_asked() {
-    let mut check = member();
-    assert_eq!(check.on(Event::DelegateDown(node("d"))), NONE);
-    assert_eq!(check.pass(200, &[hub_beat(5)]), ["100: connect d"]);
-    let done = check.pass(500, &[hub_beat(5)]);
+fn member_reconnects_before_it_bypasses_the_delegate() {
+    let mut harness = member();
+    assert_eq!(harness.on(Event::DelegateDown(node("d"))), NONE);
+    assert_eq!(harness.advance(200, &[hub_beat(5)]), ["100: connect d"]);
+    let actions = harness.advance(500, &[hub_beat(5)]);
     assert_eq!(
-        done,
+        actions,
         [
             "400: subscribe hub",
             "400: complain 1",

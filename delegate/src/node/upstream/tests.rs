@@ -3,18 +3,18 @@
 
 use super::*;
 use crate::testing::{
-    Pair,
+    LinkPair,
     log::{at, rev},
 };
 
 /// Serves empty snapshots of this epoch, at revision 20.
-fn serve(pair: &Pair, epoch: u64) {
+fn serve(pair: &LinkPair, epoch: u64) {
     let link = pair.accepted.clone();
     pair.hub.tasks.spawn("serve", async move {
         while let Some((_, mut send, mut recv)) = link.accept().await {
-            let _asked: SnapshotRequest = recv.message_within(PIECE_DEADLINE).await.unwrap();
+            let _request: SnapshotRequest = recv.message_within(CHUNK_TIMEOUT).await.unwrap();
             let head = SnapshotHead {
-                lineage: 1,
+                cluster_id: 1,
                 epoch,
                 revision: 20,
                 keys_total: 0,
@@ -25,22 +25,22 @@ fn serve(pair: &Pair, epoch: u64) {
     });
 }
 
-async fn taken(epoch: u64, stands_at: Option<Position>) -> (Result<Revision, String>, Arc<Relay>) {
-    let pair = Pair::new().await;
+async fn fetch_snapshot(epoch: u64, stands_at: Option<Position>) -> (Result<Revision, String>, Arc<Relay>) {
+    let pair = LinkPair::new().await;
     serve(&pair, epoch);
     let relay = Relay::new(64 << 20);
     if let Some(position) = stands_at {
-        relay.position(Lineage(1), position);
+        relay.position(ClusterId(1), position);
     }
     let link = watch::Sender::new(Some(pair.link.clone()));
-    let upstream = Arc::new(NodeUpstream::new(
+    let origin = Arc::new(NodeOrigin::new(
         Arc::clone(&relay),
         Arc::default(),
         link.subscribe(),
         link.subscribe(),
         Arc::default(),
     ));
-    let snapshot = upstream.snapshot().await;
+    let snapshot = origin.snapshot().await;
     let revision = snapshot.map(|snapshot| snapshot.revision);
     (revision.map_err(|error| error.to_string()), relay)
 }
@@ -53,19 +53,19 @@ fn of_epoch(epoch: u64, revision: i64) -> Position {
 }
 
 #[tokio::test]
-async fn a_snapshot_of_an_epoch_that_is_over_is_not_begun_with() {
+async fn snapshot_from_an_older_epoch_is_rejected() {
     let now = of_epoch(2, 15);
-    let (refused, relay) = taken(1, Some(now)).await;
-    let why = refused.unwrap_err();
-    assert!(why.contains("epoch 1, which is over: it is 2"), "{why}");
+    let (refused, relay) = fetch_snapshot(1, Some(now)).await;
+    let reason = refused.unwrap_err();
+    assert!(reason.contains("epoch 1, which is over: it is 2"), "{reason}");
     assert_eq!(relay.at(), Some(now));
 }
 
 #[tokio::test]
-async fn a_snapshot_of_this_epoch_is_begun_with() {
-    for stands_at in [None, Some(of_epoch(2, 15))] {
-        let (taken, relay) = taken(2, stands_at).await;
+async fn snapshot_from_the_current_epoch_is_accepted() {
+    for position in [None, Some(of_epoch(2, 15))] {
+        let (taken, relay) = fetch_snapshot(2, position).await;
         assert_eq!(taken, Ok(rev(20)));
-        assert_eq!(relay.at(), stands_at.or(Some(of_epoch(2, 20))));
+        assert_eq!(relay.at(), position.or(Some(of_epoch(2, 20))));
     }
 }

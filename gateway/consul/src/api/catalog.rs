@@ -11,68 +11,68 @@ use serde_json::json;
 
 use super::pick::{self, Keep, NodeMeta};
 use crate::{
-    catalog::{Healthy, Index, Instance, Instances, NodeEntry, Topic},
-    door::Door,
+    catalog::{HealthFilter, Index, Instance, Instances, NodeEntry, Topic},
+    door::Store,
     filter,
-    http::{Answer, Ask, Refusal, Shown, admitted, read},
-    keys::Folded,
+    http::{Response, Request, ApiError, Shown, admitted, read},
+    keys::Lowercase,
     model::{
         Node, Service,
-        wire::{CatalogService, NodeAnswer, ServiceAnswer},
+        wire::{CatalogServiceJson, NodeJson, ServiceJson},
     },
 };
 
 pub(crate) use register::{
-    Deregistration, Registration, delete_service, deregister, encoded, is_everywhere, put_check,
+    Deregistration, Registration, delete_service, deregister, to_json, is_unspecified, put_check,
     put_service, register,
 };
 
-pub(crate) async fn answer(door: &Door, ask: &Ask, rest: &str) -> Result<Answer, Refusal> {
+pub(crate) async fn answer(store: &Store, request: &Request, rest: &str) -> Result<Response, ApiError> {
     let (verb, name) = rest.split_once('/').unwrap_or((rest, ""));
-    door.introduced().await;
-    if ask.method != Method::PUT && ask.filled("peer").is_some() {
+    store.introduced().await;
+    if request.method != Method::PUT && request.non_empty("peer").is_some() {
         let shown = match verb {
             "services" => json!({}),
             "node" | "node-services" => json!(null),
             _ => json!([]),
         };
-        return pick::nothing(door, ask, shown).await;
+        return pick::nothing(store, request, shown).await;
     }
     match verb {
-        "register" => register::answer_register(door, ask).await,
-        "deregister" => register::answer_deregister(door, ask).await,
-        "datacenters" => datacenters(door).await,
-        "nodes" => nodes(door, ask).await,
-        "services" => services(door, ask).await,
-        "service" => service(door, ask, name).await,
-        "connect" => connect(door, ask, name).await,
-        "node" | "node-services" => node(door, ask, name, verb == "node").await,
-        _ => Ok(Answer::empty(http::StatusCode::NOT_FOUND)),
+        "register" => register::answer_register(store, request).await,
+        "deregister" => register::answer_deregister(store, request).await,
+        "datacenters" => datacenters(store).await,
+        "nodes" => nodes(store, request).await,
+        "services" => services(store, request).await,
+        "service" => service(store, request, name).await,
+        "connect" => connect(store, request, name).await,
+        "node" | "node-services" => node(store, request, name, verb == "node").await,
+        _ => Ok(Response::empty(http::StatusCode::NOT_FOUND)),
     }
 }
 
 /// All regions: this one first, then the nearest.
-async fn datacenters(door: &Door) -> Result<Answer, Refusal> {
-    admitted(door, Level::Serializable).await?;
-    let mut order = vec![door.here().to_owned()];
+async fn datacenters(store: &Store) -> Result<Response, ApiError> {
+    admitted(store, Level::Serializable).await?;
+    let mut order = vec![store.region().to_owned()];
     order.extend(
-        door.regions
-            .from(door.here())
+        store.regions
+            .nearest_to(store.region())
             .iter()
             .map(|region| region.to_string()),
     );
-    for region in door.known() {
+    for region in store.known_regions() {
         if !order.contains(&region) {
             order.push(region);
         }
     }
-    Ok(Answer::json(&order))
+    Ok(Response::json(&order))
 }
 
-async fn nodes(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
-    let region = door.region(ask)?;
-    let keep = Keep::of(ask, &filter::NODE)?;
-    let meta = NodeMeta::of(ask);
+async fn nodes(store: &Store, request: &Request) -> Result<Response, ApiError> {
+    let region = store.request_region(request)?;
+    let keep = Keep::of(request, &filter::NODE)?;
+    let meta = NodeMeta::of(request);
     let look = |index: &Index, _: &_| {
         let of = index.region(&region);
         let nodes = of
@@ -84,24 +84,24 @@ async fn nodes(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
             nodes,
         ))
     };
-    let topic = Topic::Nodes(Folded::new(&region));
-    read(door, ask, topic, look, |mut nodes| {
-        if let Some(near) = pick::near(door, ask, &region) {
-            near.sort_by(&door.catalog, &mut nodes, |node| &node.record.node);
+    let topic = Topic::Nodes(Lowercase::new(&region));
+    read(store, request, topic, look, |mut nodes| {
+        if let Some(near) = pick::near(store, request, &region) {
+            near.sort_by(&store.catalog, &mut nodes, |node| &node.record.node);
         }
         let items = nodes
             .iter()
-            .filter_map(|node| keep.item(&NodeAnswer::of(node)));
-        Ok(Answer::array(items))
+            .filter_map(|node| keep.item(&NodeJson::new(node)));
+        Ok(Response::array(items))
     })
     .await
 }
 
-async fn services(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
-    let region = door.region(ask)?;
-    let meta = NodeMeta::of(ask);
-    let keep = Keep::of(ask, &filter::SERVICE_NODE)?;
-    let filtered = ask.filled("filter").is_some();
+async fn services(store: &Store, request: &Request) -> Result<Response, ApiError> {
+    let region = store.request_region(request)?;
+    let meta = NodeMeta::of(request);
+    let keep = Keep::of(request, &filter::SERVICE_NODE)?;
+    let filtered = request.non_empty("filter").is_some();
     let look = |index: &Index, _: &_| {
         let of = index.region(&region);
         let all = of.into_iter().flat_map(|of| of.services());
@@ -113,10 +113,10 @@ async fn services(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
             all,
         ))
     };
-    let topic = Topic::Services(Folded::new(&region));
-    read(door, ask, topic, look, |all| {
+    let topic = Topic::Services(Lowercase::new(&region));
+    read(store, request, topic, look, |all| {
         let wanted = |one: &&Arc<Instance>| {
-            let shown = CatalogService::of(one.node(), one.service());
+            let shown = CatalogServiceJson::new(one.node(), one.service());
             (meta.is_any() || meta.admits(one.node())) && (!filtered || keep.item(&shown).is_some())
         };
         let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -131,7 +131,7 @@ async fn services(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
                 }
             }
         }
-        Ok(Answer::json(&names))
+        Ok(Response::json(&names))
     })
     .await
 }
@@ -143,24 +143,24 @@ pub(super) fn service_index(index: &Index, region: &str, name: &str) -> u64 {
         .map_or(index.floor(), |of| of.service_index(name))
 }
 
-async fn service(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> {
+async fn service(store: &Store, request: &Request, name: &str) -> Result<Response, ApiError> {
     if name.is_empty() {
-        return Err(Refusal::bad("Missing service name"));
+        return Err(ApiError::bad_request("Missing service name"));
     }
-    let region = door.region(ask)?;
-    let keep = Keep::of(ask, &filter::SERVICE_NODE)?;
+    let region = store.request_region(request)?;
+    let keep = Keep::of(request, &filter::SERVICE_NODE)?;
     let look = |index: &Index, _: &_| {
         let entry = index.region(&region).and_then(|of| of.service(name));
         let all = entry.map(|entry| Arc::clone(entry.instances()));
         Ok(Shown::at(service_index(index, &region, name), all))
     };
-    let topic = Topic::Service(Folded::new(&region), Folded::new(name));
-    read(door, ask, topic, look, |all| {
-        let picked = pick::instances(door, ask, &region, all, Healthy::Any);
+    let topic = Topic::Service(Lowercase::new(&region), Lowercase::new(name));
+    read(store, request, topic, look, |all| {
+        let picked = pick::instances(store, request, &region, all, HealthFilter::Any);
         let shown = picked
             .iter()
-            .map(|one| CatalogService::of(one.node(), one.service()));
-        Ok(Answer::array(shown.filter_map(|one| keep.item(&one))))
+            .map(|one| CatalogServiceJson::new(one.node(), one.service()));
+        Ok(Response::array(shown.filter_map(|one| keep.item(&one))))
     })
     .await
 }
@@ -177,9 +177,9 @@ pub(super) fn connectable(index: &Index, region: &str, name: &str) -> Instances 
     )
 }
 
-async fn connect(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> {
-    let region = door.region(ask)?;
-    let keep = Keep::of(ask, &filter::SERVICE_NODE)?;
+async fn connect(store: &Store, request: &Request, name: &str) -> Result<Response, ApiError> {
+    let region = store.request_region(request)?;
+    let keep = Keep::of(request, &filter::SERVICE_NODE)?;
     let look = |index: &Index, _: &_| {
         let at = index
             .region(&region)
@@ -187,16 +187,16 @@ async fn connect(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> 
         Ok(Shown::at(at, connectable(index, &region, name)))
     };
     read(
-        door,
-        ask,
-        Topic::Services(Folded::new(&region)),
+        store,
+        request,
+        Topic::Services(Lowercase::new(&region)),
         look,
         |all| {
-            let picked = pick::instances(door, ask, &region, Some(all), Healthy::Any);
+            let picked = pick::instances(store, request, &region, Some(all), HealthFilter::Any);
             let shown = picked
                 .iter()
-                .map(|one| CatalogService::of(one.node(), one.service()));
-            Ok(Answer::array(shown.filter_map(|one| keep.item(&one))))
+                .map(|one| CatalogServiceJson::new(one.node(), one.service()));
+            Ok(Response::array(shown.filter_map(|one| keep.item(&one))))
         },
     )
     .await
@@ -205,16 +205,16 @@ async fn connect(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct NodeServices<'a, S> {
-    node: NodeAnswer<'a>,
+    node: NodeJson<'a>,
     services: S,
 }
 
-async fn node(door: &Door, ask: &Ask, name: &str, as_map: bool) -> Result<Answer, Refusal> {
+async fn node(store: &Store, request: &Request, name: &str, as_map: bool) -> Result<Response, ApiError> {
     if name.is_empty() {
-        return Err(Refusal::bad("Missing node name"));
+        return Err(ApiError::bad_request("Missing node name"));
     }
-    let region = door.region(ask)?;
-    let keep = Keep::of(ask, &filter::NODE_SERVICE)?;
+    let region = store.request_region(request)?;
+    let keep = Keep::of(request, &filter::NODE_SERVICE)?;
     let look = |index: &Index, _: &_| {
         let of = index.region(&region);
         let entry = of.and_then(|of| of.node(name));
@@ -233,19 +233,19 @@ async fn node(door: &Door, ask: &Ask, name: &str, as_map: bool) -> Result<Answer
             what: taken,
         })
     };
-    let topic = Topic::Node(Folded::new(&region), Folded::new(name));
-    read(door, ask, topic, look, |taken| {
+    let topic = Topic::Node(Lowercase::new(&region), Lowercase::new(name));
+    read(store, request, topic, look, |taken| {
         let Some((node, services)) = taken else {
-            return Ok(Answer::json(&serde_json::Value::Null));
+            return Ok(Response::json(&serde_json::Value::Null));
         };
-        let shown = services.iter().map(|service| ServiceAnswer::of(service));
+        let shown = services.iter().map(|service| ServiceJson::new(service));
         let shown: Vec<_> = shown.filter(|one| keep.item(one).is_some()).collect();
-        let node = NodeAnswer::of(&node);
+        let node = NodeJson::new(&node);
         Ok(if as_map {
             let services: BTreeMap<_, _> = shown.into_iter().map(|one| (one.id, one)).collect();
-            Answer::json(&NodeServices { node, services })
+            Response::json(&NodeServices { node, services })
         } else {
-            Answer::json(&NodeServices {
+            Response::json(&NodeServices {
                 node,
                 services: shown,
             })

@@ -8,9 +8,9 @@ use serde_json::Value;
 use crate::{
     catalog::{Index, Topic},
     decode::{Names, Unknown},
-    door::Door,
-    http::{Answer, Ask, Refusal, Shown, admitted, read},
-    keys::{self, Folded},
+    door::Store,
+    http::{Response, Request, ApiError, Shown, admitted, read},
+    keys::{self, Lowercase},
     write::write,
 };
 
@@ -35,15 +35,15 @@ struct Coordinate {
 /// The dimensions of a coordinate.
 const DIMENSIONS: usize = 8;
 
-pub(crate) async fn answer(door: &Door, ask: &Ask, rest: &str) -> Result<Answer, Refusal> {
+pub(crate) async fn answer(store: &Store, request: &Request, rest: &str) -> Result<Response, ApiError> {
     match rest {
-        "update" => update(door, ask).await,
-        "datacenters" => datacenters(door).await,
-        "nodes" => nodes(door, ask, None).await,
+        "update" => update(store, request).await,
+        "datacenters" => datacenters(store).await,
+        "nodes" => nodes(store, request, None).await,
         rest => {
             nodes(
-                door,
-                ask,
+                store,
+                request,
                 Some(rest.strip_prefix("node/").unwrap_or_default()),
             )
             .await
@@ -53,13 +53,13 @@ pub(crate) async fn answer(door: &Door, ask: &Ask, rest: &str) -> Result<Answer,
 
 /// One coordinate a region, such that the distance from this one is the round trip measured: this
 /// region at the origin, each other on an axis of its own (as far as there are axes).
-async fn datacenters(door: &Door) -> Result<Answer, Refusal> {
-    admitted(door, Level::Serializable).await?;
-    let known = door.known();
+async fn datacenters(store: &Store) -> Result<Response, ApiError> {
+    admitted(store, Level::Serializable).await?;
+    let known = store.known_regions();
     let regions = known.iter().enumerate().map(|(n, region)| {
         let mut vec = vec![0.0; DIMENSIONS];
-        if region != door.here() {
-            let rtt = door.round_trip(region);
+        if region != store.region() {
+            let rtt = store.round_trip(region);
             vec[n % DIMENSIONS] = rtt.map_or(0.0, |rtt| rtt.as_secs_f64());
         }
         let coord = Coordinate {
@@ -68,17 +68,17 @@ async fn datacenters(door: &Door) -> Result<Answer, Refusal> {
             adjustment: 0.0,
             height: 1e-5,
         };
-        let node = format!("{}.{region}", door.config.agent);
+        let node = format!("{}.{region}", store.config.agent);
         serde_json::json!({
             "Datacenter": region, "AreaID": "wan",
             "Coordinates": [NodeCoordinate { node, segment: String::new(), coord }],
         })
     });
-    Ok(Answer::json(&regions.collect::<Vec<_>>()))
+    Ok(Response::json(&regions.collect::<Vec<_>>()))
 }
 
-async fn nodes(door: &Door, ask: &Ask, node: Option<&str>) -> Result<Answer, Refusal> {
-    let region = door.region(ask)?;
+async fn nodes(store: &Store, request: &Request, node: Option<&str>) -> Result<Response, ApiError> {
+    let region = store.request_region(request)?;
     let look = |index: &Index, _: &View| {
         let of = index.region(&region);
         let all = of.into_iter().flat_map(|of| of.coordinates());
@@ -94,15 +94,15 @@ async fn nodes(door: &Door, ask: &Ask, node: Option<&str>) -> Result<Answer, Ref
         })
     };
     read(
-        door,
-        ask,
-        Topic::Coordinates(Folded::new(&region)),
+        store,
+        request,
+        Topic::Coordinates(Lowercase::new(&region)),
         look,
         |found| {
             if node.is_some() && found.is_empty() {
-                return Ok(Answer::empty(http::StatusCode::NOT_FOUND));
+                return Ok(Response::empty(http::StatusCode::NOT_FOUND));
             }
-            Ok(Answer::json(&found))
+            Ok(Response::json(&found))
         },
     )
     .await
@@ -117,39 +117,39 @@ struct Update {
     coord: Coordinate,
 }
 
-async fn update(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
-    let update: Update = ask.decoded_as(Unknown::Ignored, Names::AnyCase)?;
+async fn update(store: &Store, request: &Request) -> Result<Response, ApiError> {
+    let update: Update = request.decoded_as(Unknown::Ignored, Names::AnyCase)?;
     let region = match update.datacenter.as_str() {
-        "" => door.region(ask)?,
+        "" => store.request_region(request)?,
         named
-            if door
-                .known()
+            if store
+                .known_regions()
                 .iter()
                 .any(|known| known.eq_ignore_ascii_case(named)) =>
         {
             named.to_lowercase()
         }
-        _ => return Err(Refusal::internal("No path to datacenter")),
+        _ => return Err(ApiError::internal("No path to datacenter")),
     };
     if update.coord.vec.len() != DIMENSIONS {
-        return Err(Refusal::bad("invalid coordinate"));
+        return Err(ApiError::bad_request("invalid coordinate"));
     }
     let stored = NodeCoordinate {
         node: update.node.clone(),
         segment: update.segment,
         coord: update.coord,
     };
-    write(door, |draft| {
+    write(store, |draft| {
         if draft.get(&keys::node(&region, &stored.node)).is_none() {
             // As in Consul: a coordinate of a node that is not there is dropped.
             return Ok(());
         }
         draft.put(
             keys::coordinate(&region, &stored.node),
-            super::catalog::encoded(&stored),
+            super::catalog::to_json(&stored),
         );
         Ok(())
     })
     .await?;
-    Ok(Answer::nothing())
+    Ok(Response::ok())
 }

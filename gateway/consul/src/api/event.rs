@@ -10,12 +10,12 @@ use http::StatusCode;
 use meridian_engine::{Level, View};
 use serde::{Deserialize, Serialize};
 
-use super::{catalog::encoded, session::granted};
+use super::{catalog::to_json, session::granted};
 use crate::{
     catalog::Topic,
-    door::Door,
-    http::{Answer, Ask, Mode, Refusal, admitted},
-    keys::{self, Folded},
+    door::Store,
+    http::{Response, Request, Mode, ApiError, admitted},
+    keys::{self, Lowercase},
     sessions::new_id,
     write::{Draft, write},
 };
@@ -43,46 +43,46 @@ struct Event {
     time: u64,
 }
 
-pub(crate) async fn answer(door: &Door, ask: &Ask, rest: &str) -> Result<Answer, Refusal> {
+pub(crate) async fn answer(store: &Store, request: &Request, rest: &str) -> Result<Response, ApiError> {
     match rest.strip_prefix("fire/") {
-        Some(name) => fire(door, ask, name).await,
-        None => list(door, ask).await,
+        Some(name) => fire(store, request, name).await,
+        None => list(store, request).await,
     }
 }
 
-async fn fire(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> {
+async fn fire(store: &Store, request: &Request, name: &str) -> Result<Response, ApiError> {
     if name.is_empty() {
-        return Err(Refusal::bad("Missing name"));
+        return Err(ApiError::bad_request("Missing name"));
     }
-    if ask.body.len() > PAYLOAD_BYTES_MAX {
+    if request.body.len() > PAYLOAD_BYTES_MAX {
         let text = format!("user event exceeds limit of {PAYLOAD_BYTES_MAX} bytes");
-        return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, text));
+        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
-    let region = door.region(ask)?;
-    let text = |name| ask.param(name).unwrap_or_default().to_owned();
+    let region = store.request_region(request)?;
+    let text = |name| request.param(name).unwrap_or_default().to_owned();
     let event = Event {
         id: new_id(),
         name: name.to_owned(),
-        payload: (!ask.body.is_empty()).then(|| BASE64_STANDARD.encode(&ask.body)),
+        payload: (!request.body.is_empty()).then(|| BASE64_STANDARD.encode(&request.body)),
         node_filter: text("node"),
         service_filter: text("service"),
         tag_filter: text("tag"),
         version: 1,
         time: 0,
     };
-    let lease = granted(door, KEPT.as_nanos() as i64).await?;
-    write(door, |draft| {
+    let lease = granted(store, KEPT.as_nanos() as i64).await?;
+    write(store, |draft| {
         let mut kept = draft.list(&keys::event(&region, ""));
         kept.sort_by_key(|(_, found)| found.create);
         let over = (kept.len() + 1).saturating_sub(EVENTS_MAX);
         for (key, _) in kept.iter().take(over) {
             draft.delete(key);
         }
-        draft.put_leased(keys::event(&region, &event.id), encoded(&event), lease);
+        draft.put_leased(keys::event(&region, &event.id), to_json(&event), lease);
         Ok(())
     })
     .await?;
-    Ok(Answer::json(&event))
+    Ok(Response::json(&event))
 }
 
 /// The region's events of a name, the oldest first.
@@ -110,25 +110,25 @@ fn index_of(id: &str) -> u64 {
     first.unwrap_or_default() ^ last.unwrap_or_default()
 }
 
-async fn list(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
-    let region = door.region(ask)?;
-    let mode = Mode::of(door, ask)?;
+async fn list(store: &Store, request: &Request) -> Result<Response, ApiError> {
+    let region = store.request_region(request)?;
+    let mode = Mode::of(store, request)?;
     let until = Instant::now() + mode.wait;
     loop {
-        let waiter = door.catalog.waiter(Topic::Events(Folded::new(&region)));
-        let view = admitted(door, Level::Serializable).await?;
-        let events = kept(view, &region, ask.filled("name"));
+        let waiter = store.catalog.waiter(Topic::Events(Lowercase::new(&region)));
+        let view = admitted(store, Level::Serializable).await?;
+        let events = kept(view, &region, request.non_empty("name"));
         let index = events.last().map_or(0, |newest| index_of(&newest.id));
         let is_news = index != 0 && index != mode.index;
-        let over = Instant::now() >= until || door.draining.is_cancelled();
+        let over = Instant::now() >= until || store.draining.is_cancelled();
         if mode.index == 0 || is_news || over {
-            return Ok(Answer::json(&events).with("X-Consul-Index", index.max(1).to_string()));
+            return Ok(Response::json(&events).with_header("X-Consul-Index", index.max(1).to_string()));
         }
         drop(events);
         tokio::select! {
             () = waiter.changed() => {}
             () = tokio::time::sleep_until(until.into()) => {}
-            () = door.draining.cancelled() => {}
+            () = store.draining.cancelled() => {}
         }
     }
 }

@@ -9,41 +9,41 @@ use super::{
     pick::{self, Keep, NodeMeta},
 };
 use crate::{
-    catalog::{Healthy, Index, Topic},
-    door::Door,
+    catalog::{HealthFilter, Index, Topic},
+    door::Store,
     filter,
-    http::{Answer, Ask, Refusal, Shown, read},
-    keys::Folded,
-    model::{Check, wire::CheckAnswer},
+    http::{Response, Request, ApiError, Shown, read},
+    keys::Lowercase,
+    model::{Check, wire::CheckJson},
 };
 
-pub(crate) async fn answer(door: &Door, ask: &Ask, rest: &str) -> Result<Answer, Refusal> {
+pub(crate) async fn answer(store: &Store, request: &Request, rest: &str) -> Result<Response, ApiError> {
     let (verb, name) = rest.split_once('/').unwrap_or((rest, ""));
-    door.introduced().await;
+    store.introduced().await;
     match verb {
-        _ if ask.filled("peer").is_some() => pick::nothing(door, ask, json!([])).await,
-        "ingress" => pick::nothing(door, ask, json!([])).await,
-        "node" => node(door, ask, name).await,
-        "checks" => checks(door, ask, name).await,
-        "service" => service(door, ask, name).await,
-        "connect" => connect(door, ask, name).await,
-        _ => state(door, ask, name).await,
+        _ if request.non_empty("peer").is_some() => pick::nothing(store, request, json!([])).await,
+        "ingress" => pick::nothing(store, request, json!([])).await,
+        "node" => node(store, request, name).await,
+        "checks" => checks(store, request, name).await,
+        "service" => service(store, request, name).await,
+        "connect" => connect(store, request, name).await,
+        _ => state(store, request, name).await,
     }
 }
 
-fn listed(keep: &Keep, checks: &[Arc<Check>]) -> Result<Answer, Refusal> {
+fn listed(keep: &Keep, checks: &[Arc<Check>]) -> Result<Response, ApiError> {
     let items = checks
         .iter()
-        .filter_map(|check| keep.item(&CheckAnswer::of(check)));
-    Ok(Answer::array(items))
+        .filter_map(|check| keep.item(&CheckJson::new(check)));
+    Ok(Response::array(items))
 }
 
-async fn node(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> {
+async fn node(store: &Store, request: &Request, name: &str) -> Result<Response, ApiError> {
     if name.is_empty() {
-        return Err(Refusal::bad("Missing node name"));
+        return Err(ApiError::bad_request("Missing node name"));
     }
-    let region = door.region(ask)?;
-    let keep = Keep::of(ask, &filter::CHECK)?;
+    let region = store.request_region(request)?;
+    let keep = Keep::of(request, &filter::CHECK)?;
     let look = |index: &Index, _: &_| {
         let of = index.region(&region);
         let entry = of.and_then(|of| of.node(name));
@@ -52,27 +52,27 @@ async fn node(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> {
         let at = entry.map_or(table, |entry| entry.tick().get());
         Ok(Shown::at(at, checks.unwrap_or_default()))
     };
-    let topic = Topic::Node(Folded::new(&region), Folded::new(name));
-    read(door, ask, topic, look, |checks| listed(&keep, &checks)).await
+    let topic = Topic::Node(Lowercase::new(&region), Lowercase::new(name));
+    read(store, request, topic, look, |checks| listed(&keep, &checks)).await
 }
 
-async fn checks(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> {
+async fn checks(store: &Store, request: &Request, name: &str) -> Result<Response, ApiError> {
     if name.is_empty() {
-        return Err(Refusal::bad("Missing service name"));
+        return Err(ApiError::bad_request("Missing service name"));
     }
-    let region = door.region(ask)?;
-    let keep = Keep::of(ask, &filter::CHECK)?;
+    let region = store.request_region(request)?;
+    let keep = Keep::of(request, &filter::CHECK)?;
     let look = |index: &Index, _: &_| {
         let entry = index.region(&region).and_then(|of| of.service(name));
         let all = entry.map(|entry| Arc::clone(entry.instances()));
         Ok(Shown::at(service_index(index, &region, name), all))
     };
-    let topic = Topic::Service(Folded::new(&region), Folded::new(name));
-    read(door, ask, topic, look, |all| {
-        let picked = pick::instances(door, ask, &region, all, Healthy::Any);
+    let topic = Topic::Service(Lowercase::new(&region), Lowercase::new(name));
+    read(store, request, topic, look, |all| {
+        let picked = pick::instances(store, request, &region, all, HealthFilter::Any);
         let checks = picked.iter().flat_map(|one| one.checks().iter());
         let own: Vec<_> = checks
-            .filter(|check| !check.is_of_node())
+            .filter(|check| !check.is_node_check())
             .cloned()
             .collect();
         listed(&keep, &own)
@@ -80,34 +80,34 @@ async fn checks(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> {
     .await
 }
 
-async fn service(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> {
+async fn service(store: &Store, request: &Request, name: &str) -> Result<Response, ApiError> {
     if name.is_empty() {
-        return Err(Refusal::bad("Missing service name"));
+        return Err(ApiError::bad_request("Missing service name"));
     }
-    let region = door.region(ask)?;
-    let wanted = pick::healthy(ask)?;
-    let keep = Keep::of(ask, &filter::HEALTH)?;
+    let region = store.request_region(request)?;
+    let wanted = pick::healthy(request)?;
+    let keep = Keep::of(request, &filter::HEALTH)?;
     let look = |index: &Index, _: &_| {
         let entry = index.region(&region).and_then(|of| of.service(name));
         let all = entry.map(|entry| Arc::clone(entry.instances()));
         Ok(Shown::at(service_index(index, &region, name), all))
     };
-    let topic = Topic::Service(Folded::new(&region), Folded::new(name));
-    read(door, ask, topic, look, |all| {
-        let picked = pick::instances(door, ask, &region, all, wanted);
+    let topic = Topic::Service(Lowercase::new(&region), Lowercase::new(name));
+    read(store, request, topic, look, |all| {
+        let picked = pick::instances(store, request, &region, all, wanted);
         let items = picked
             .iter()
             .map(|one| one.json())
             .filter(|item| keep.encoded(item));
-        Ok(Answer::array(items))
+        Ok(Response::array(items))
     })
     .await
 }
 
-async fn connect(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> {
-    let region = door.region(ask)?;
-    let wanted = pick::healthy(ask)?;
-    let keep = Keep::of(ask, &filter::HEALTH)?;
+async fn connect(store: &Store, request: &Request, name: &str) -> Result<Response, ApiError> {
+    let region = store.request_region(request)?;
+    let wanted = pick::healthy(request)?;
+    let keep = Keep::of(request, &filter::HEALTH)?;
     let look = |index: &Index, _: &_| {
         let of = index.region(&region);
         let at = of.map_or(index.floor(), |of| {
@@ -116,29 +116,29 @@ async fn connect(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> 
         Ok(Shown::at(at, connectable(index, &region, name)))
     };
     read(
-        door,
-        ask,
-        Topic::Checks(Folded::new(&region)),
+        store,
+        request,
+        Topic::Checks(Lowercase::new(&region)),
         look,
         |all| {
-            let picked = pick::instances(door, ask, &region, Some(all), wanted);
+            let picked = pick::instances(store, request, &region, Some(all), wanted);
             let items = picked
                 .iter()
                 .map(|one| one.json())
                 .filter(|item| keep.encoded(item));
-            Ok(Answer::array(items))
+            Ok(Response::array(items))
         },
     )
     .await
 }
 
-async fn state(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> {
+async fn state(store: &Store, request: &Request, name: &str) -> Result<Response, ApiError> {
     if name.is_empty() {
-        return Err(Refusal::bad("Missing check state"));
+        return Err(ApiError::bad_request("Missing check state"));
     }
-    let region = door.region(ask)?;
-    let keep = Keep::of(ask, &filter::CHECK)?;
-    let meta = NodeMeta::of(ask);
+    let region = store.request_region(request)?;
+    let keep = Keep::of(request, &filter::CHECK)?;
+    let meta = NodeMeta::of(request);
     let look = |index: &Index, _: &_| {
         let of = index.region(&region);
         let nodes = of.into_iter().flat_map(|of| of.nodes());
@@ -152,10 +152,10 @@ async fn state(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> {
             checks,
         ))
     };
-    let topic = Topic::Checks(Folded::new(&region));
-    read(door, ask, topic, look, |mut checks| {
-        if let Some(near) = pick::near(door, ask, &region) {
-            near.sort_by(&door.catalog, &mut checks, |check| &check.record.node);
+    let topic = Topic::Checks(Lowercase::new(&region));
+    read(store, request, topic, look, |mut checks| {
+        if let Some(near) = pick::near(store, request, &region) {
+            near.sort_by(&store.catalog, &mut checks, |check| &check.record.node);
         }
         listed(&keep, &checks)
     })

@@ -10,24 +10,24 @@ use serde::Serialize;
 
 use crate::{
     catalog::{Index, Topic},
-    door::Door,
-    http::{Answer, Ask, Refusal, Shown, read},
+    door::Store,
+    http::{Response, Request, ApiError, Shown, read},
     keys,
     kv::Entry,
-    write::{Found, write},
+    write::{StoredValue, write},
 };
 
 /// Bytes of a value, as Consul bounds them.
 pub(crate) const VALUE_BYTES_MAX: usize = 512 << 10;
 
-pub(crate) async fn answer(door: &Door, ask: &Ask, key: &str) -> Result<Answer, Refusal> {
-    door.region(ask)?;
-    match ask.method {
-        Method::PUT => put(door, ask, key).await,
-        Method::DELETE => delete(door, ask, key).await,
-        _ if ask.has("keys") => list_keys(door, ask, key).await,
-        _ if ask.has("recurse") => list(door, ask, key).await,
-        _ => get(door, ask, key).await,
+pub(crate) async fn answer(store: &Store, request: &Request, key: &str) -> Result<Response, ApiError> {
+    store.request_region(request)?;
+    match request.method {
+        Method::PUT => put(store, request, key).await,
+        Method::DELETE => delete(store, request, key).await,
+        _ if request.has("keys") => list_keys(store, request, key).await,
+        _ if request.has("recurse") => list(store, request, key).await,
+        _ => get(store, request, key).await,
     }
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct Pair {
 
 impl Pair {
     /// Of a key and what is stored there.
-    pub(crate) fn of(key: &[u8], found: &Found) -> Self {
+    pub(crate) fn of(key: &[u8], found: &StoredValue) -> Self {
         use base64::{Engine, prelude::BASE64_STANDARD};
         let entry = Entry::decode(&found.value);
         let value = (!entry.value.is_empty()).then(|| BASE64_STANDARD.encode(entry.value));
@@ -58,7 +58,7 @@ impl Pair {
     }
 
     /// The same without its value, as answers to writes have it.
-    pub(crate) fn bare(key: &[u8], found: &Found) -> Self {
+    pub(crate) fn bare(key: &[u8], found: &StoredValue) -> Self {
         let entry = Entry::decode(&found.value);
         Self {
             lock_index: entry.lock_index,
@@ -83,20 +83,20 @@ impl Pair {
     }
 }
 
-fn found(record: &Record) -> Found {
+fn found(record: &Record) -> StoredValue {
     let fields = record.fields();
-    Found {
+    StoredValue {
         value: Bytes::copy_from_slice(fields.value),
         create: fields.create_revision.get() as u64,
         modify: fields.mod_revision.get() as u64,
     }
 }
 
-async fn get(door: &Door, ask: &Ask, key: &str) -> Result<Answer, Refusal> {
+async fn get(store: &Store, request: &Request, key: &str) -> Result<Response, ApiError> {
     if key.is_empty() {
-        return Err(Refusal::bad("Missing key name"));
+        return Err(ApiError::bad_request("Missing key name"));
     }
-    let at = door.kv_key(key);
+    let at = store.kv_key(key);
     let look = |index: &Index, view: &View| {
         let mut taken = None;
         view.keyspace
@@ -110,23 +110,23 @@ async fn get(door: &Door, ask: &Ask, key: &str) -> Result<Answer, Refusal> {
         })
     };
     let topic = Topic::Key(key.as_bytes().to_vec());
-    read(door, ask, topic, look, |taken| {
+    read(store, request, topic, look, |taken| {
         let Some(taken) = taken else {
-            return Ok(Answer::empty(StatusCode::NOT_FOUND));
+            return Ok(Response::empty(StatusCode::NOT_FOUND));
         };
-        if ask.has("raw") {
+        if request.has("raw") {
             let value = Entry::decode(&taken.value).value;
-            return Ok(Answer::raw(taken.value.slice_ref(value)));
+            return Ok(Response::raw(taken.value.slice_ref(value)));
         }
-        Ok(Answer::json(&[Pair::of(key.as_bytes(), &taken)]))
+        Ok(Response::json(&[Pair::of(key.as_bytes(), &taken)]))
     })
     .await
 }
 
 /// All keys that begin so, with what is stored, and the index of the prefix.
-fn taken(door: &Door, prefix: &str, index: &Index, view: &View) -> Shown<Vec<(Vec<u8>, Record)>> {
-    let from = door.kv_key(prefix);
-    let skip = door.config.kv_prefix.len();
+fn taken(store: &Store, prefix: &str, index: &Index, view: &View) -> Shown<Vec<(Vec<u8>, Record)>> {
+    let from = store.kv_key(prefix);
+    let skip = store.config.kv_prefix.len();
     let end = keys::prefix_end(&from);
     let mut all = Vec::new();
     let mut newest = 0;
@@ -142,7 +142,7 @@ fn taken(door: &Door, prefix: &str, index: &Index, view: &View) -> Shown<Vec<(Ve
     }
     let at = match prefix {
         _ if prefix.is_empty() || all.is_empty() => index.kv_index(),
-        prefix => newest.max(index.newest_grave(prefix.as_bytes())),
+        prefix => newest.max(index.last_deletion(prefix.as_bytes())),
     };
     Shown {
         index: at,
@@ -151,38 +151,38 @@ fn taken(door: &Door, prefix: &str, index: &Index, view: &View) -> Shown<Vec<(Ve
     }
 }
 
-async fn list(door: &Door, ask: &Ask, prefix: &str) -> Result<Answer, Refusal> {
-    let look = |index: &Index, view: &View| Ok(taken(door, prefix, index, view));
+async fn list(store: &Store, request: &Request, prefix: &str) -> Result<Response, ApiError> {
+    let look = |index: &Index, view: &View| Ok(taken(store, prefix, index, view));
     read(
-        door,
-        ask,
+        store,
+        request,
         Topic::Prefix(prefix.as_bytes().to_vec()),
         look,
         |all| {
             if all.is_empty() {
-                return Ok(Answer::empty(StatusCode::NOT_FOUND));
+                return Ok(Response::empty(StatusCode::NOT_FOUND));
             }
             let pairs = all
                 .iter()
                 .map(|(key, record)| Pair::of(key, &found(record)));
-            Ok(Answer::json(&pairs.collect::<Vec<_>>()))
+            Ok(Response::json(&pairs.collect::<Vec<_>>()))
         },
     )
     .await
 }
 
-async fn list_keys(door: &Door, ask: &Ask, prefix: &str) -> Result<Answer, Refusal> {
+async fn list_keys(store: &Store, request: &Request, prefix: &str) -> Result<Response, ApiError> {
     // The misspelling is Consul's own, and clients use it.
-    let separator = ask.filled("separator").or_else(|| ask.filled("seperator"));
-    let look = |index: &Index, view: &View| Ok(taken(door, prefix, index, view));
+    let separator = request.non_empty("separator").or_else(|| request.non_empty("seperator"));
+    let look = |index: &Index, view: &View| Ok(taken(store, prefix, index, view));
     read(
-        door,
-        ask,
+        store,
+        request,
         Topic::Prefix(prefix.as_bytes().to_vec()),
         look,
         |all| {
             if all.is_empty() && !prefix.is_empty() {
-                return Ok(Answer::empty(StatusCode::NOT_FOUND));
+                return Ok(Response::empty(StatusCode::NOT_FOUND));
             }
             let mut names: Vec<String> = Vec::with_capacity(all.len());
             for (key, _) in &all {
@@ -194,94 +194,94 @@ async fn list_keys(door: &Door, ask: &Ask, prefix: &str) -> Result<Answer, Refus
                     names.push(name.to_owned());
                 }
             }
-            Ok(Answer::json(&names))
+            Ok(Response::json(&names))
         },
     )
     .await
 }
 
-fn number(ask: &Ask, name: &str) -> Result<Option<u64>, Refusal> {
-    let Some(text) = ask.param(name) else {
+fn number(request: &Request, name: &str) -> Result<Option<u64>, ApiError> {
+    let Some(text) = request.param(name) else {
         return Ok(None);
     };
     let parsed = text.parse().map(Some);
     parsed.map_err(|_| {
-        Refusal::internal(format!(
+        ApiError::internal(format!(
             "strconv.ParseUint: parsing {text:?}: invalid syntax"
         ))
     })
 }
 
-fn conflicts(ask: &Ask, flags: &[&str]) -> Result<(), Refusal> {
-    let given: Vec<_> = flags.iter().filter(|flag| ask.has(flag)).collect();
+fn conflicts(request: &Request, flags: &[&str]) -> Result<(), ApiError> {
+    let given: Vec<_> = flags.iter().filter(|flag| request.has(flag)).collect();
     if given.len() < 2 {
         return Ok(());
     }
     let mut shown: Vec<_> = given
         .iter()
-        .map(|flag| format!("{flag}={}", ask.param(flag).unwrap_or_default()))
+        .map(|flag| format!("{flag}={}", request.param(flag).unwrap_or_default()))
         .collect();
     shown.sort();
-    Err(Refusal::bad(format!(
+    Err(ApiError::bad_request(format!(
         "Conflicting flags: {}",
         shown.join("&")
     )))
 }
 
-async fn put(door: &Door, ask: &Ask, key: &str) -> Result<Answer, Refusal> {
+async fn put(store: &Store, request: &Request, key: &str) -> Result<Response, ApiError> {
     if key.is_empty() {
-        return Err(Refusal::bad("Missing key name"));
+        return Err(ApiError::bad_request("Missing key name"));
     }
-    conflicts(ask, &["cas", "acquire", "release"])?;
-    let flags = number(ask, "flags")?.unwrap_or_default();
-    let cas = number(ask, "cas")?;
-    let size = ask.body.len();
+    conflicts(request, &["cas", "acquire", "release"])?;
+    let flags = number(request, "flags")?.unwrap_or_default();
+    let cas = number(request, "cas")?;
+    let size = request.body.len();
     if size > VALUE_BYTES_MAX {
         let text = format!(
             "Request body({size} bytes) too large, max size: {VALUE_BYTES_MAX} bytes. See https://www.consul.io/docs/agent/options.html#kv_max_value_size."
         );
-        return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, text));
+        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
     let asked = verbs::Asked {
         key: key.as_bytes(),
-        value: &ask.body,
+        value: &request.body,
         flags,
     };
-    let written = write(door, |draft| {
-        match (cas, ask.param("acquire"), ask.param("release")) {
-            (Some(index), _, _) => Ok(verbs::cas(door, draft, asked, index)),
-            (None, Some(session), _) => verbs::lock(door, draft, asked, session),
-            (None, None, Some(session)) => Ok(verbs::unlock(door, draft, asked, session)),
+    let written = write(store, |draft| {
+        match (cas, request.param("acquire"), request.param("release")) {
+            (Some(index), _, _) => Ok(verbs::cas(store, draft, asked, index)),
+            (None, Some(session), _) => verbs::lock(store, draft, asked, session),
+            (None, None, Some(session)) => Ok(verbs::unlock(store, draft, asked, session)),
             (None, None, None) => {
-                verbs::set(door, draft, asked);
+                verbs::set(store, draft, asked);
                 Ok(true)
             }
         }
     })
     .await?;
-    Ok(Answer::json(&written.told))
+    Ok(Response::json(&written.told))
 }
 
-async fn delete(door: &Door, ask: &Ask, key: &str) -> Result<Answer, Refusal> {
-    let recurse = ask.has("recurse");
+async fn delete(store: &Store, request: &Request, key: &str) -> Result<Response, ApiError> {
+    let recurse = request.has("recurse");
     if key.is_empty() && !recurse {
-        return Err(Refusal::bad("Missing key name"));
+        return Err(ApiError::bad_request("Missing key name"));
     }
-    conflicts(ask, &["recurse", "cas"])?;
-    let cas = number(ask, "cas")?;
-    let written = write(door, |draft| {
+    conflicts(request, &["recurse", "cas"])?;
+    let cas = number(request, "cas")?;
+    let written = write(store, |draft| {
         if recurse {
-            draft.delete_all(&door.kv_key(key));
+            draft.delete_all(&store.kv_key(key));
             return Ok(true);
         }
         match cas {
-            Some(index) => Ok(verbs::delete_cas(door, draft, key.as_bytes(), index)),
+            Some(index) => Ok(verbs::delete_cas(store, draft, key.as_bytes(), index)),
             None => {
-                draft.delete(&door.kv_key(key));
+                draft.delete(&store.kv_key(key));
                 Ok(true)
             }
         }
     })
     .await?;
-    Ok(Answer::json(&written.told))
+    Ok(Response::json(&written.told))
 }

@@ -6,19 +6,19 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::{
-    catalog::{Healthy, Index, Instance, Instances, Topic},
-    door::Door,
+    catalog::{HealthFilter, Index, Instance, Instances, Topic},
+    door::Store,
     filter::{Filter, Schema},
-    http::{Answer, Ask, Refusal, Shown, read},
+    http::{Response, Request, ApiError, Shown, read},
     model::{Node, Service},
     query::Near,
 };
 
 /// What is told where nothing can be: of cluster peers, and of ingress gateways, which are not here.
-pub(super) async fn nothing(door: &Door, ask: &Ask, shown: Value) -> Result<Answer, Refusal> {
+pub(super) async fn nothing(store: &Store, request: &Request, shown: Value) -> Result<Response, ApiError> {
     let look = |index: &Index, _: &_| Ok(Shown::at(index.floor(), shown.clone()));
-    read(door, ask, Topic::Regions, look, |shown| {
-        Ok(Answer::json(&shown))
+    read(store, request, Topic::Regions, look, |shown| {
+        Ok(Response::json(&shown))
     })
     .await
 }
@@ -27,15 +27,15 @@ pub(super) async fn nothing(door: &Door, ask: &Ask, shown: Value) -> Result<Answ
 pub(super) struct Keep(Option<Filter>);
 
 impl Keep {
-    pub(super) fn of(ask: &Ask, schema: &'static Schema) -> Result<Self, Refusal> {
-        let Some(expression) = ask.filled("filter") else {
+    pub(super) fn of(request: &Request, schema: &'static Schema) -> Result<Self, ApiError> {
+        let Some(expression) = request.non_empty("filter") else {
             return Ok(Self(None));
         };
         let filter = Filter::new(expression, schema).map_err(|error| {
             if error.is_syntax() {
-                Refusal::bad(error.to_string())
+                ApiError::bad_request(error.to_string())
             } else {
-                Refusal::internal(error.to_string())
+                ApiError::internal(error.to_string())
             }
         })?;
         Ok(Self(Some(filter)))
@@ -58,8 +58,8 @@ impl Keep {
 pub(super) struct NodeMeta(Vec<(String, String)>);
 
 impl NodeMeta {
-    pub(super) fn of(ask: &Ask) -> Self {
-        let pairs = ask.all("node-meta").map(|pair| {
+    pub(super) fn of(request: &Request) -> Self {
+        let pairs = request.all("node-meta").map(|pair| {
             let (name, value) = pair.split_once(':').unwrap_or((pair, ""));
             (name.to_owned(), value.to_owned())
         });
@@ -87,42 +87,42 @@ pub(super) fn has_tags(service: &Service, wanted: &[&str]) -> bool {
 }
 
 /// `passing`, with or without a value.
-pub(super) fn healthy(ask: &Ask) -> Result<Healthy, Refusal> {
-    match ask.param("passing") {
-        None | Some("0" | "f" | "F" | "false" | "FALSE" | "False") => Ok(Healthy::Any),
-        Some("" | "1" | "t" | "T" | "true" | "TRUE" | "True") => Ok(Healthy::Passing),
-        Some(_) => Err(Refusal::bad("Invalid value for ?passing")),
+pub(super) fn healthy(request: &Request) -> Result<HealthFilter, ApiError> {
+    match request.param("passing") {
+        None | Some("0" | "f" | "F" | "false" | "FALSE" | "False") => Ok(HealthFilter::Any),
+        Some("" | "1" | "t" | "T" | "true" | "TRUE" | "True") => Ok(HealthFilter::Passing),
+        Some(_) => Err(ApiError::bad_request("Invalid value for ?passing")),
     }
 }
 
 /// The instances that the request wants, in its order.
 pub(super) fn instances(
-    door: &Door,
-    ask: &Ask,
+    store: &Store,
+    request: &Request,
     region: &str,
     all: Option<Instances>,
-    wanted: Healthy,
+    wanted: HealthFilter,
 ) -> Vec<Arc<Instance>> {
-    let tags: Vec<_> = ask.all("tag").filter(|tag| !tag.is_empty()).collect();
-    let meta = NodeMeta::of(ask);
+    let tags: Vec<_> = request.all("tag").filter(|tag| !tag.is_empty()).collect();
+    let meta = NodeMeta::of(request);
     let mut picked: Vec<_> = all
         .iter()
         .flat_map(|all| all.iter())
-        .filter(|one| wanted.admits(one.worst()))
+        .filter(|one| wanted.accepts(one.worst()))
         .filter(|one| meta.admits(one.node()) && has_tags(one.service(), &tags))
         .cloned()
         .collect();
-    if let Some(near) = near(door, ask, region) {
-        near.sort(&door.catalog, &mut picked);
+    if let Some(near) = near(store, request, region) {
+        near.sort(&store.catalog, &mut picked);
     }
     picked
 }
 
 /// The node that `near` names. `_agent` is the client's node, which exists only in this region.
-pub(super) fn near(door: &Door, ask: &Ask, region: &str) -> Option<Near> {
-    match ask.filled("near")? {
-        "_agent" => (region == door.here())
-            .then(|| Near::new(region, &crate::nodes::Agent::of(door, ask).name)),
+pub(super) fn near(store: &Store, request: &Request, region: &str) -> Option<Near> {
+    match request.non_empty("near")? {
+        "_agent" => (region == store.region())
+            .then(|| Near::new(region, &crate::nodes::Agent::for_client(store, request).name)),
         node => Some(Near::new(region, node)),
     }
 }

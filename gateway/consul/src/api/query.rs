@@ -11,26 +11,26 @@ use serde::Serialize;
 
 use crate::{
     catalog::{Index, Topic},
-    door::Door,
-    http::{Answer, Ask, Refusal, Shown, read},
+    door::Store,
+    http::{Response, Request, ApiError, Shown, read},
     query::{Definition, Prepared, is_uuid},
 };
 
-pub(crate) async fn answer(door: &Door, ask: &Ask, rest: &str) -> Result<Answer, Refusal> {
+pub(crate) async fn answer(store: &Store, request: &Request, rest: &str) -> Result<Response, ApiError> {
     // Queries are of all regions; a region that is not known is a mistake all the same.
-    door.region(ask)?;
+    store.request_region(request)?;
     if let Some(name) = rest.strip_suffix("/execute") {
-        return execute::execute(door, ask, name).await;
+        return execute::execute(store, request, name).await;
     }
     if let Some(name) = rest.strip_suffix("/explain") {
-        return execute::explain(door, ask, name).await;
+        return execute::explain(store, request, name).await;
     }
-    match (&ask.method, rest) {
-        (&Method::POST, _) => write::create(door, ask).await,
-        (&Method::PUT, id) => write::update(door, ask, id).await,
-        (&Method::DELETE, id) => write::delete(door, id).await,
-        (_, "") => list(door, ask).await,
-        (_, id) => get(door, ask, id).await,
+    match (&request.method, rest) {
+        (&Method::POST, _) => write::create(store, request).await,
+        (&Method::PUT, id) => write::update(store, request, id).await,
+        (&Method::DELETE, id) => write::delete(store, id).await,
+        (_, "") => list(store, request).await,
+        (_, id) => get(store, request, id).await,
     }
 }
 
@@ -55,21 +55,21 @@ impl<'a> Entry<'a> {
     }
 }
 
-async fn list(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
+async fn list(store: &Store, request: &Request) -> Result<Response, ApiError> {
     let look = |index: &Index, _: &_| {
         let all: Vec<_> = index.queries().all().cloned().collect();
         Ok(Shown::at(index.queries_index(), all))
     };
-    read(door, ask, Topic::Queries, look, |all| {
+    read(store, request, Topic::Queries, look, |all| {
         let entries = all.iter().map(|one| Entry::of(one, &one.definition));
-        Ok(Answer::json(&entries.collect::<Vec<_>>()))
+        Ok(Response::json(&entries.collect::<Vec<_>>()))
     })
     .await
 }
 
-async fn get(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
+async fn get(store: &Store, request: &Request, id: &str) -> Result<Response, ApiError> {
     if !is_uuid(id) {
-        return Err(Refusal::internal(
+        return Err(ApiError::internal(
             "failed prepared query lookup: index error: UUID must be 36 characters",
         ));
     }
@@ -81,9 +81,9 @@ async fn get(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
             what: one,
         })
     };
-    read(door, ask, Topic::Queries, look, |one| match one {
-        Some(one) => Ok(Answer::json(&[Entry::of(&one, &one.definition)])),
-        None => Ok(Answer::text(StatusCode::NOT_FOUND, "Query not found")),
+    read(store, request, Topic::Queries, look, |one| match one {
+        Some(one) => Ok(Response::json(&[Entry::of(&one, &one.definition)])),
+        None => Ok(Response::text(StatusCode::NOT_FOUND, "Query not found")),
     })
     .await
 }

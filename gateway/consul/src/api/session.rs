@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize};
 use crate::{
     catalog::{Index, Topic},
     decode::{Names, Nanos, Unknown},
-    door::Door,
-    http::{Answer, Ask, Refusal, Shown, admitted, read},
-    keys::{self, Folded},
+    door::Store,
+    http::{Response, Request, ApiError, Shown, admitted, read},
+    keys::{self, Lowercase},
     model::{Behavior, Session, SessionRecord, Status, duration},
     nodes::{Agent, SERF_HEALTH},
     sessions,
-    write::{Draft, home_failed, write},
+    write::{Draft, home_error, write},
 };
 
 const LOCK_DELAY_DEFAULT: i64 = 15_000_000_000;
@@ -31,22 +31,22 @@ const TTL_MAX: i64 = 86_400_000_000_000;
 /// A lease lives twice its session's TTL.
 const LEASE_TTLS: i64 = 2;
 
-pub(crate) async fn answer(door: &Door, ask: &Ask, rest: &str) -> Result<Answer, Refusal> {
+pub(crate) async fn answer(store: &Store, request: &Request, rest: &str) -> Result<Response, ApiError> {
     let (verb, id) = rest.split_once('/').unwrap_or((rest, ""));
-    match (verb, &ask.method) {
-        ("create", _) => create(door, ask).await,
-        ("destroy", &Method::PUT) => destroy(door, ask, id).await,
-        ("renew", _) => renew(door, ask, id).await,
-        ("info", _) => info(door, ask, id).await,
-        ("node", _) => list(door, ask, Some(id)).await,
-        _ => list(door, ask, None).await,
+    match (verb, &request.method) {
+        ("create", _) => create(store, request).await,
+        ("destroy", &Method::PUT) => destroy(store, request, id).await,
+        ("renew", _) => renew(store, request, id).await,
+        ("info", _) => info(store, request, id).await,
+        ("node", _) => list(store, request, Some(id)).await,
+        _ => list(store, request, None).await,
     }
 }
 
 /// A session as Consul shows it.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Told<'a> {
+struct SessionJson<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
     name: &'a str,
@@ -69,13 +69,13 @@ struct ServiceCheck {
     namespace: String,
 }
 
-fn told(session: &Session) -> Told<'_> {
+fn session_json(session: &Session) -> SessionJson<'_> {
     let record = &session.record;
     let checks = record.service_checks.iter().map(|id| ServiceCheck {
         id: id.clone(),
         namespace: String::new(),
     });
-    Told {
+    SessionJson {
         id: &record.id,
         name: &record.name,
         node: &record.node,
@@ -92,7 +92,7 @@ fn told(session: &Session) -> Told<'_> {
 /// What a client asks for.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Wanted {
+struct CreateRequest {
     lock_delay: Option<Nanos>,
     name: String,
     node: String,
@@ -104,28 +104,28 @@ struct Wanted {
     ttl: String,
 }
 
-async fn create(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
-    let region = door.region(ask)?;
-    let wanted: Wanted = if ask.body.iter().all(u8::is_ascii_whitespace) {
-        Wanted::default()
+async fn create(store: &Store, request: &Request) -> Result<Response, ApiError> {
+    let region = store.request_region(request)?;
+    let wanted: CreateRequest = if request.body.iter().all(u8::is_ascii_whitespace) {
+        CreateRequest::default()
     } else {
         // As Consul: a field that it does not know is passed over here.
-        ask.decoded_as(Unknown::Ignored, Names::AnyCase)?
+        request.decoded_as(Unknown::Ignored, Names::AnyCase)?
     };
-    let agent = Agent::of(door, ask);
-    let record = record_of(&agent, wanted)?;
+    let agent = Agent::for_client(store, request);
+    let record = new_session(&agent, wanted)?;
     let lease = match ttl(&record)? {
         0 => LeaseId::NONE,
-        ttl => granted(door, ttl * LEASE_TTLS).await?,
+        ttl => granted(store, ttl * LEASE_TTLS).await?,
     };
     let record = SessionRecord {
         lease: lease.get(),
         ..record
     };
-    let made = write(door, |draft| plan(door, &agent, draft, &region, &record)).await;
+    let made = write(store, |draft| plan(store, &agent, draft, &region, &record)).await;
     if made.is_err() && !lease.is_none() {
         // Nobody knows of it; if the way home is gone too, it ends by itself.
-        let _ = door.cluster.lease_revoke(lease).await;
+        let _ = store.cluster.lease_revoke(lease).await;
     }
     made?;
     #[derive(Serialize)]
@@ -133,39 +133,39 @@ async fn create(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
         #[serde(rename = "ID")]
         id: &'a str,
     }
-    Ok(Answer::json(&Created { id: &record.id }))
+    Ok(Response::json(&Created { id: &record.id }))
 }
 
-fn record_of(agent: &Agent, wanted: Wanted) -> Result<SessionRecord, Refusal> {
+fn new_session(agent: &Agent, body: CreateRequest) -> Result<SessionRecord, ApiError> {
     // A number below a thousand was meant as seconds.
-    let delay = match wanted.lock_delay {
+    let delay = match body.lock_delay {
         None => LOCK_DELAY_DEFAULT,
-        Some(Nanos(few @ 1..1000)) => few * 1_000_000_000,
+        Some(Nanos(seconds @ 1..1000)) => seconds * 1_000_000_000,
         Some(Nanos(nanos)) => nanos,
     };
-    let behavior = match wanted.behavior.as_str() {
+    let behavior = match body.behavior.as_str() {
         "" | "release" => Behavior::Release,
         "delete" => Behavior::Delete,
         other => {
-            return Err(Refusal::internal(format!(
+            return Err(ApiError::internal(format!(
                 "Invalid Behavior setting '{other}'"
             )));
         }
     };
-    let checks = wanted.node_checks.or(wanted.checks);
-    let node = match wanted.node {
+    let checks = body.node_checks.or(body.checks);
+    let node = match body.node {
         node if node.is_empty() => agent.name.clone(),
         node => node,
     };
     Ok(SessionRecord {
         id: sessions::new_id(),
-        name: wanted.name,
+        name: body.name,
         node,
         lock_delay: delay.clamp(0, LOCK_DELAY_MAX),
         behavior,
-        ttl: wanted.ttl,
+        ttl: body.ttl,
         node_checks: checks.unwrap_or_else(|| vec![SERF_HEALTH.to_owned()]),
-        service_checks: wanted
+        service_checks: body
             .service_checks
             .into_iter()
             .map(|check| check.id)
@@ -176,64 +176,64 @@ fn record_of(agent: &Agent, wanted: Wanted) -> Result<SessionRecord, Refusal> {
 }
 
 /// The TTL in nanoseconds; zero for none.
-fn ttl(record: &SessionRecord) -> Result<i64, Refusal> {
+fn ttl(record: &SessionRecord) -> Result<i64, ApiError> {
     if record.ttl.is_empty() {
         return Ok(0);
     }
     let invalid =
-        |error| Refusal::internal(format!("Session TTL '{}' invalid: {error}", record.ttl));
+        |error| ApiError::internal(format!("Session TTL '{}' invalid: {error}", record.ttl));
     match duration::parse(&record.ttl).map_err(invalid)? {
         0 => Ok(0),
         nanos if (TTL_MIN..=TTL_MAX).contains(&nanos) => Ok(nanos),
-        nanos => Err(Refusal::internal(format!(
+        nanos => Err(ApiError::internal(format!(
             "Invalid Session TTL '{nanos}', must be between [10s=24h0m0s]"
         ))),
     }
 }
 
 /// A lease of at least so many nanoseconds.
-pub(crate) async fn granted(door: &Door, nanos: i64) -> Result<LeaseId, Refusal> {
+pub(crate) async fn granted(store: &Store, nanos: i64) -> Result<LeaseId, ApiError> {
     let seconds = Duration::from_nanos(nanos.max(0) as u64)
         .as_secs_f64()
         .ceil() as i64;
     let id = LeaseId::new(fastrand::i64(1..i64::MAX));
-    door.cluster
+    store.cluster
         .lease_grant(id, seconds.max(1))
         .await
-        .map_err(home_failed)?;
+        .map_err(home_error)?;
     Ok(id)
 }
 
 fn plan(
-    door: &Door,
+    store: &Store,
     agent: &Agent,
     draft: &mut Draft,
     region: &str,
     record: &SessionRecord,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     let node = &record.node;
-    if node.eq_ignore_ascii_case(&agent.name) && region == door.here() {
-        agent.ensure_node(door, draft);
+    if node.eq_ignore_ascii_case(&agent.name) && region == store.region() {
+        agent.ensure_node(store, draft);
     }
     if draft.get(&keys::node(region, node)).is_none() {
-        return Err(Refusal::internal("Missing node registration"));
+        return Err(ApiError::internal("Missing node registration"));
     }
     for id in record.node_checks.iter().chain(&record.service_checks) {
         let Some(found) = draft.get(&keys::check(region, node, id)) else {
-            return Err(Refusal::internal(format!(
+            return Err(ApiError::internal(format!(
                 "Missing check '{id}' registration"
             )));
         };
         let check = serde_json::from_slice::<crate::model::CheckRecord>(&found.value);
         if check.is_ok_and(|check| check.status == Status::Critical) {
-            return Err(Refusal::internal(format!(
+            return Err(ApiError::internal(format!(
                 "Check '{id}' is in critical state"
             )));
         }
     }
     draft.put(
         keys::session(region, &record.id),
-        super::catalog::encoded(record),
+        super::catalog::to_json(record),
     );
     if record.lease != 0 {
         let lease = LeaseId::new(record.lease);
@@ -242,13 +242,13 @@ fn plan(
     Ok(())
 }
 
-async fn destroy(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
+async fn destroy(store: &Store, request: &Request, id: &str) -> Result<Response, ApiError> {
     if id.is_empty() {
-        return Err(Refusal::bad("Missing session"));
+        return Err(ApiError::bad_request("Missing session"));
     }
-    door.region(ask)?;
-    sessions::end(door, id, sessions::Why::Destroyed).await?;
-    Ok(Answer::json(&true))
+    store.request_region(request)?;
+    sessions::end(store, id, sessions::EndReason::Destroyed).await?;
+    Ok(Response::json(&true))
 }
 
 /// A session that is there and has not begun to end.
@@ -257,36 +257,36 @@ fn lasting(index: &Index, id: &str) -> Option<Arc<Session>> {
     (!session.record.ending).then(|| Arc::clone(session))
 }
 
-async fn renew(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
+async fn renew(store: &Store, request: &Request, id: &str) -> Result<Response, ApiError> {
     if id.is_empty() {
-        return Err(Refusal::bad("Missing session"));
+        return Err(ApiError::bad_request("Missing session"));
     }
-    door.region(ask)?;
-    let found = |door: &Door| door.catalog.read(|index| lasting(index, id));
-    let session = match found(door) {
+    store.request_region(request)?;
+    let found = |store: &Store| store.catalog.read(|index| lasting(index, id));
+    let session = match found(store) {
         Some(session) => Some(session),
         None => {
-            admitted(door, meridian_engine::Level::Linearizable).await?;
-            found(door)
+            admitted(store, meridian_engine::Level::Linearizable).await?;
+            found(store)
         }
     };
-    let unknown = || Refusal::not_found(format!("Session id '{id}' not found"));
+    let unknown = || ApiError::not_found(format!("Session id '{id}' not found"));
     let session = session.ok_or_else(unknown)?;
     if session.record.lease != 0 {
         let lease = LeaseId::new(session.record.lease);
-        let renewed = door.engine.renew_own(lease).await.map_err(home_failed)?;
+        let renewed = store.engine.renew_as_node(lease).await.map_err(home_error)?;
         if renewed.ttl <= 0 {
             return Err(unknown());
         }
     }
-    Ok(Answer::json(&[told(&session)]))
+    Ok(Response::json(&[session_json(&session)]))
 }
 
-async fn info(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
+async fn info(store: &Store, request: &Request, id: &str) -> Result<Response, ApiError> {
     if id.is_empty() {
-        return Err(Refusal::bad("Missing session"));
+        return Err(ApiError::bad_request("Missing session"));
     }
-    let region = door.region(ask)?;
+    let region = store.request_region(request)?;
     let look = |index: &Index, _: &View| {
         let session = lasting(index, id);
         let table = index
@@ -301,19 +301,19 @@ async fn info(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
             what: session,
         })
     };
-    let topic = Topic::Sessions(Folded::new(&region));
-    read(door, ask, topic, look, |session| {
-        let shown: Vec<_> = session.iter().map(|session| told(session)).collect();
-        Ok(Answer::json(&shown))
+    let topic = Topic::Sessions(Lowercase::new(&region));
+    read(store, request, topic, look, |session| {
+        let shown: Vec<_> = session.iter().map(|session| session_json(session)).collect();
+        Ok(Response::json(&shown))
     })
     .await
 }
 
-async fn list(door: &Door, ask: &Ask, node: Option<&str>) -> Result<Answer, Refusal> {
+async fn list(store: &Store, request: &Request, node: Option<&str>) -> Result<Response, ApiError> {
     if node == Some("") {
-        return Err(Refusal::bad("Missing node name"));
+        return Err(ApiError::bad_request("Missing node name"));
     }
-    let region = door.region(ask)?;
+    let region = store.request_region(request)?;
     let look = |index: &Index, _: &View| {
         let of_region = index.sessions().filter(|session| session.region == region);
         let of_region = of_region.filter(|session| !session.record.ending);
@@ -327,10 +327,10 @@ async fn list(door: &Door, ask: &Ask, node: Option<&str>) -> Result<Answer, Refu
             .map_or(index.floor(), |of| of.sessions_index());
         Ok(Shown::at(at, sessions))
     };
-    let topic = Topic::Sessions(Folded::new(&region));
-    read(door, ask, topic, look, |sessions| {
-        let shown: Vec<_> = sessions.iter().map(|session| told(session)).collect();
-        Ok(Answer::json(&shown))
+    let topic = Topic::Sessions(Lowercase::new(&region));
+    read(store, request, topic, look, |sessions| {
+        let shown: Vec<_> = sessions.iter().map(|session| session_json(session)).collect();
+        Ok(Response::json(&shown))
     })
     .await
 }

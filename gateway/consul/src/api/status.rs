@@ -6,55 +6,55 @@ use meridian_engine::Level;
 use serde_json::json;
 
 use crate::{
-    door::Door,
-    http::{Answer, Ask, Refusal, admitted},
-    nodes::{Agent, server},
+    door::Store,
+    http::{Response, Request, ApiError, admitted},
+    nodes::{Agent, server_address},
 };
 
-pub(crate) async fn answer(door: &Door, ask: &Ask, rest: &str) -> Result<Answer, Refusal> {
-    door.region(ask)?;
-    admitted(door, Level::Serializable).await?;
+pub(crate) async fn answer(store: &Store, request: &Request, rest: &str) -> Result<Response, ApiError> {
+    store.request_region(request)?;
+    admitted(store, Level::Serializable).await?;
     if rest == "peers" {
-        return Ok(Answer::json(&peers(door)));
+        return Ok(Response::json(&peers(store)));
     }
-    let own = server(&door.config.address);
+    let own = server_address(&store.config.address);
     // Without a home nothing can be written: Consul then has no leader.
-    let leader = if door.engine.has_leader() {
+    let leader = if store.engine.has_leader() {
         own
     } else {
         String::new()
     };
-    Ok(Answer::json(&leader))
+    Ok(Response::json(&leader))
 }
 
 /// The region's gateways, this one among them, each machine once.
-fn peers(door: &Door) -> BTreeSet<String> {
-    let others: Vec<SocketAddr> = door.catalog.read(|index| {
+fn peers(store: &Store) -> BTreeSet<String> {
+    let others: Vec<SocketAddr> = store.catalog.read(|index| {
         index
-            .gateways(door.here())
+            .gateways(store.region())
             .flat_map(|(_, gateway)| gateway.http.parse())
             .collect()
     });
     let others = others.into_iter();
-    let others = others.map(|http: SocketAddr| server(&http.ip().to_string()));
-    others.chain([server(&door.config.address)]).collect()
+    let others = others.map(|http: SocketAddr| server_address(&http.ip().to_string()));
+    others.chain([server_address(&store.config.address)]).collect()
 }
 
 /// `/v1/operator/raft/configuration`: the same, as tools ask who may vote.
-pub(crate) async fn servers(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
-    door.region(ask)?;
-    admitted(door, Level::Serializable).await?;
-    let own = server(&door.config.address);
-    let shown = peers(door).into_iter().map(|address| {
+pub(crate) async fn servers(store: &Store, request: &Request) -> Result<Response, ApiError> {
+    store.request_region(request)?;
+    admitted(store, Level::Serializable).await?;
+    let own = server_address(&store.config.address);
+    let shown = peers(store).into_iter().map(|address| {
         let (leads, id) = match address == own {
-            true => (door.engine.has_leader(), Agent::own(door).id(door)),
+            true => (store.engine.has_leader(), Agent::own(store).id(store)),
             false => (false, address.clone()),
         };
         json!({
-            "ID": id, "Node": door.config.agent, "Address": address,
+            "ID": id, "Node": store.config.agent, "Address": address,
             "Leader": leads, "Voter": true, "ProtocolVersion": "3",
         })
     });
     let shown: Vec<_> = shown.collect();
-    Ok(Answer::json(&json!({"Servers": shown, "Index": 0})))
+    Ok(Response::json(&json!({"Servers": shown, "Index": 0})))
 }

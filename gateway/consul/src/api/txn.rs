@@ -18,10 +18,10 @@ use super::kv::VALUE_BYTES_MAX;
 use crate::{
     catalog::Topic,
     decode::{self, Names, Unknown},
-    door::Door,
-    http::{Answer, Ask, Refusal, Shown, read},
+    door::Store,
+    http::{Response, Request, ApiError, Shown, read},
     model::{CheckRecord, NodeRecord, ServiceRecord},
-    write::{Draft, Found, write},
+    write::{Draft, StoredValue, write},
 };
 
 /// Operations of one transaction.
@@ -91,10 +91,10 @@ impl Body {
 
 /// One result, before the revision of the write is known.
 enum Ran {
-    Pair(Vec<u8>, Found, bool),
-    Node(NodeRecord, Found),
-    Service(Box<ServiceRecord>, Found),
-    Check(Box<CheckRecord>, Found),
+    Pair(Vec<u8>, StoredValue, bool),
+    Node(NodeRecord, StoredValue),
+    Service(Box<ServiceRecord>, StoredValue),
+    Check(Box<CheckRecord>, StoredValue),
 }
 
 impl Ran {
@@ -123,50 +123,50 @@ enum Outcome {
     Failed(Vec<Problem>),
 }
 
-pub(crate) async fn answer(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
-    let region = door.region(ask)?;
-    if ask.body.len() > VALUE_BYTES_MAX {
+pub(crate) async fn answer(store: &Store, request: &Request) -> Result<Response, ApiError> {
+    let region = store.request_region(request)?;
+    if request.body.len() > VALUE_BYTES_MAX {
         let text = format!(
             "Request body({} bytes) too large, max size: {VALUE_BYTES_MAX} bytes. See https://www.consul.io/docs/agent/options.html#txn_max_req_len.",
-            ask.body.len()
+            request.body.len()
         );
-        return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, text));
+        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
-    let ops: Vec<Op> = ask.decoded().map_err(|refusal| {
-        let told = refusal
+    let ops: Vec<Op> = request.decoded().map_err(|error| {
+        let told = error
             .text
             .replace("Request decode failed", "Failed to parse body");
-        Refusal::bad(told)
+        ApiError::bad_request(told)
     })?;
     if ops.len() > OPS_MAX {
         let text = format!(
             "Transaction contains too many operations ({} > {OPS_MAX})",
             ops.len()
         );
-        return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, text));
+        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
     for kv in ops.iter().filter_map(|op| op.kv.as_ref()) {
         if kv.value.len() / 4 * 3 > VALUE_BYTES_MAX + 3 {
             let text = format!("Value for key {:?} is too large", kv.key);
-            return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, text));
+            return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
         }
     }
     if ops.iter().all(is_read) {
-        return read_only(door, ask, &region, &ops).await;
+        return read_only(store, request, &region, &ops).await;
     }
     // A failed operation may have been judged on an old replica: the guards of what was read
     // confirm it like a write.
-    let written = write(door, |draft| {
-        let outcome = run(door, draft, &region, &ops)?;
+    let written = write(store, |draft| {
+        let outcome = run(store, draft, &region, &ops)?;
         if matches!(outcome, Outcome::Failed(_)) {
-            draft.forget_changes();
+            draft.discard_changes();
         }
         Ok(outcome)
     })
     .await?;
     Ok(match written.told {
-        Outcome::Failed(problems) => Answer::json(&failure(&problems)).status(StatusCode::CONFLICT),
-        Outcome::Done(results) => Answer::json(&success(&results, written.revision, &region)),
+        Outcome::Failed(problems) => Response::json(&failure(&problems)).status(StatusCode::CONFLICT),
+        Outcome::Done(results) => Response::json(&success(&results, written.revision, &region)),
     })
 }
 
@@ -181,11 +181,11 @@ fn is_read(op: &Op) -> bool {
     verbs.into_iter().flatten().all(reads)
 }
 
-async fn read_only(door: &Door, ask: &Ask, region: &str, ops: &[Op]) -> Result<Answer, Refusal> {
+async fn read_only(store: &Store, request: &Request, region: &str, ops: &[Op]) -> Result<Response, ApiError> {
     let look = |_: &_, view: &View| Ok(Shown::at(1, Arc::clone(&view.keyspace)));
-    read(door, ask, Topic::Queries, look, |keyspace| {
+    read(store, request, Topic::Queries, look, |keyspace| {
         let mut draft = Draft::new(keyspace);
-        let (status, mut body) = match run(door, &mut draft, region, ops)? {
+        let (status, mut body) = match run(store, &mut draft, region, ops)? {
             Outcome::Failed(problems) => (StatusCode::CONFLICT, failure(&problems)),
             Outcome::Done(results) => (StatusCode::OK, success(&results, 0, region)),
         };
@@ -193,21 +193,21 @@ async fn read_only(door: &Door, ask: &Ask, region: &str, ops: &[Op]) -> Result<A
             // What Consul adds to transactions that only read.
             fields.insert("Index".into(), json!(0));
             fields.insert("LastContact".into(), json!(0));
-            fields.insert("KnownLeader".into(), json!(door.engine.has_leader()));
+            fields.insert("KnownLeader".into(), json!(store.engine.has_leader()));
             fields.insert("ConsistencyLevel".into(), json!(""));
         }
-        Ok(Answer::json(&body).status(status))
+        Ok(Response::json(&body).status(status))
     })
     .await
 }
 
-fn run(door: &Door, draft: &mut Draft, region: &str, ops: &[Op]) -> Result<Outcome, Refusal> {
+fn run(store: &Store, draft: &mut Draft, region: &str, ops: &[Op]) -> Result<Outcome, ApiError> {
     let mut bytes = 0;
     let mut results = Vec::new();
     let mut problems = Vec::new();
     for (op_index, op) in ops.iter().enumerate() {
         let ran = if let Some(kv) = &op.kv {
-            kv::run(door, draft, kv)
+            kv::run(store, draft, kv)
         } else if let Some(node) = &op.node {
             records::run_node(draft, region, node)
         } else if let Some(service) = &op.service {

@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use bytes::Bytes;
 use meridian_keyspace::Record;
 
-use super::{Overlay, Tick, Topic};
+use super::{Overlay, ChangeIndex, Topic};
 use crate::{
-    keys::{self, Folded, Place},
+    keys::{self, Lowercase, Place},
     model::{GatewayRecord, Session, SessionRecord},
     query::QuerySet,
 };
@@ -39,27 +39,27 @@ pub struct Index {
     lost_up_to: u64,
     /// No index is lower: the newest snapshot revision of any gateway.
     floor: u64,
-    regions: BTreeMap<Folded, RegionIndex>,
+    regions: BTreeMap<Lowercase, RegionIndex>,
     /// Of this gateway's region.
-    pub(super) overlay: HashMap<Folded, Overlay>,
+    pub(super) overlay: HashMap<Lowercase, Overlay>,
     queries: QuerySet,
-    queries_tick: Tick,
-    sessions: HashMap<Folded, Arc<Session>>,
+    queries_tick: ChangeIndex,
+    sessions: HashMap<Lowercase, Arc<Session>>,
     /// The lease of each session's `alive` key.
-    alive: HashMap<Folded, i64>,
+    alive: HashMap<Lowercase, i64>,
     delays: BTreeMap<String, u64>,
     /// KV keys (without the prefix) by the session that holds them.
-    held: HashMap<Folded, BTreeSet<Vec<u8>>>,
-    holder: HashMap<Vec<u8>, Folded>,
-    kv_tick: Tick,
+    held: HashMap<Lowercase, BTreeSet<Vec<u8>>>,
+    holder: HashMap<Vec<u8>, Lowercase>,
+    kv_tick: ChangeIndex,
     graves: VecDeque<(u64, Vec<u8>)>,
     graves_floor: u64,
-    gateways: BTreeMap<(Folded, Folded), GatewayRecord>,
+    gateways: BTreeMap<(Lowercase, Lowercase), GatewayRecord>,
     /// What each region has measured of the others.
-    measured: BTreeMap<Folded, Bytes>,
+    region_records: BTreeMap<Lowercase, Bytes>,
     /// Who measures for a region that is heard of.
-    heard: BTreeMap<Folded, Vec<u8>>,
-    undecodable: u64,
+    reporters: BTreeMap<Lowercase, Vec<u8>>,
+    invalid_records: u64,
     touched: Vec<Topic>,
 }
 
@@ -94,7 +94,7 @@ impl Index {
 
     /// The regions that have records, in order.
     pub fn regions(&self) -> impl Iterator<Item = &str> {
-        self.regions.keys().map(Folded::as_str)
+        self.regions.keys().map(Lowercase::as_str)
     }
 
     /// Whether anybody uses Consul here: there are records, or gateways that have been asked.
@@ -137,7 +137,7 @@ impl Index {
     }
 
     /// The KV keys that a session holds.
-    pub fn held(&self, session: &str) -> impl Iterator<Item = &[u8]> {
+    pub fn locked_keys(&self, session: &str) -> impl Iterator<Item = &[u8]> {
         let held = self.held.get(session.to_lowercase().as_str());
         held.into_iter().flatten().map(Vec::as_slice)
     }
@@ -153,7 +153,7 @@ impl Index {
     }
 
     /// The newest delete of a KV key that begins so; where deletes were forgotten, their newest.
-    pub fn newest_grave(&self, prefix: &[u8]) -> u64 {
+    pub fn last_deletion(&self, prefix: &[u8]) -> u64 {
         let found = self
             .graves
             .iter()
@@ -167,7 +167,7 @@ impl Index {
 
     /// Where the gateways of a region are: name and record.
     pub fn gateways(&self, region: &str) -> impl Iterator<Item = (&str, &GatewayRecord)> {
-        let region = Folded::new(region);
+        let region = Lowercase::new(region);
         let all = self
             .gateways
             .iter()
@@ -176,14 +176,14 @@ impl Index {
     }
 
     /// What each region has measured of the others, as it is stored.
-    pub fn measured(&self) -> impl Iterator<Item = (&str, &Bytes)> {
-        let all = self.measured.iter();
+    pub fn region_records(&self) -> impl Iterator<Item = (&str, &Bytes)> {
+        let all = self.region_records.iter();
         all.map(|(region, record)| (region.as_str(), record))
     }
 
     /// The regions that are heard of, and the gateway that measures for each.
-    pub fn heard(&self) -> impl Iterator<Item = (&str, &[u8])> {
-        let all = self.heard.iter();
+    pub fn reporters(&self) -> impl Iterator<Item = (&str, &[u8])> {
+        let all = self.reporters.iter();
         all.map(|(region, gateway)| (region.as_str(), gateway.as_slice()))
     }
 
@@ -193,8 +193,8 @@ impl Index {
     }
 
     /// Records that could not be read.
-    pub fn undecodable(&self) -> u64 {
-        self.undecodable
+    pub fn invalid_records(&self) -> u64 {
+        self.invalid_records
     }
 
     /// Begins a revision.
@@ -226,12 +226,12 @@ impl Index {
 
     /// Reports an invalid record. After the first few, only the counters show each one.
     fn reject(&mut self, record: &Record, problem: &str) {
-        self.undecodable += 1;
+        self.invalid_records += 1;
         crate::metrics::invalid_record();
-        if self.undecodable <= 16 || self.undecodable.is_power_of_two() {
+        if self.invalid_records <= 16 || self.invalid_records.is_power_of_two() {
             let key = record.key();
             let key = key[..key.len().min(256)].escape_ascii();
-            tracing::warn!(%key, problem, total = self.undecodable, "ignored an invalid Consul record; delete the key in etcd");
+            tracing::warn!(%key, problem, total = self.invalid_records, "ignored an invalid Consul record; delete the key in etcd");
         }
     }
 
@@ -259,7 +259,7 @@ impl Index {
     pub(super) fn settle(&mut self) {
         let (at, touched) = (self.at, &mut self.touched);
         for (name, region) in &mut self.regions {
-            region.settle(name, at, touched);
+            region.flush(name, at, touched);
         }
     }
 

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::model::{
     Check, Node, Service, Status,
-    wire::{CheckAnswer, NodeAnswer, ServiceAnswer},
+    wire::{CheckJson, NodeJson, ServiceJson},
 };
 
 /// An instance: its node, its service record, and every check that counts for it, the node's
@@ -25,9 +25,9 @@ pub struct Instance {
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Entry<'a> {
-    node: NodeAnswer<'a>,
-    service: ServiceAnswer<'a>,
-    checks: Vec<CheckAnswer<'a>>,
+    node: NodeJson<'a>,
+    service: ServiceJson<'a>,
+    checks: Vec<CheckJson<'a>>,
 }
 
 impl Instance {
@@ -75,12 +75,12 @@ impl Instance {
     pub fn json(&self) -> &Bytes {
         self.json.get_or_init(|| {
             let entry = Entry {
-                node: NodeAnswer::of(&self.node),
-                service: ServiceAnswer::of(&self.service),
+                node: NodeJson::new(&self.node),
+                service: ServiceJson::new(&self.service),
                 checks: self
                     .checks
                     .iter()
-                    .map(|check| CheckAnswer::of(check))
+                    .map(|check| CheckJson::new(check))
                     .collect(),
             };
             serde_json::to_vec(&entry).unwrap_or_default().into()

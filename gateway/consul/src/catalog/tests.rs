@@ -79,7 +79,7 @@ fn web() -> Vec<(Vec<u8>, Option<serde_json::Value>)> {
 }
 
 #[test]
-fn an_instance_is_there_once_its_node_and_service_are() {
+fn instance_needs_both_node_and_service() {
     let world = World::new();
     let [node, service, check] = web().try_into().expect("three");
     world.write(&[service, check]);
@@ -122,7 +122,7 @@ fn handing_a_check_to_another_gateway_moves_no_index() {
 }
 
 #[test]
-fn an_address_leads_to_who_has_it_now() {
+fn address_lookup_follows_changes() {
     let world = World::new();
     world.write(&web());
     let own = json!({"Node":"n1","ID":"web-1","Service":"web","Address":"10.0.0.7"});
@@ -148,7 +148,7 @@ fn an_address_leads_to_who_has_it_now() {
 }
 
 #[test]
-fn a_service_renamed_leaves_its_old_name() {
+fn renamed_service_disappears_under_its_old_name() {
     let world = World::new();
     world.write(&web());
     let renamed = json!({"Node":"n1","ID":"web-1","Service":"api"});
@@ -158,17 +158,17 @@ fn a_service_renamed_leaves_its_old_name() {
 }
 
 #[test]
-fn what_is_seen_here_counts_until_the_log_is_newer() {
+fn local_result_applies_until_the_record_changes() {
     let world = World::new();
     let at = world.write(&web());
-    let seen = Seen {
+    let result = LocalResult {
         status: Status::Critical,
         output: "refused".into(),
-        on: at,
+        revision: at,
     };
     world
         .catalog
-        .overlay(|index| index.seen("us", "n1", "c1", Some(seen)));
+        .update(|index| index.seen("us", "n1", "c1", Some(result)));
     assert_eq!(world.worst("web"), [Status::Critical]);
     let index = world.index("web");
     assert!(
@@ -182,35 +182,35 @@ fn what_is_seen_here_counts_until_the_log_is_newer() {
 }
 
 #[test]
-fn what_was_seen_before_the_log_changed_counts_no_more() {
+fn local_result_for_an_old_record_is_ignored() {
     let world = World::new();
     let at = world.write(&web());
     let check =
         json!({"Node":"n1","CheckID":"c1","ServiceID":"web-1","Status":"passing","Output":"up"});
     world.write(&[(keys::check("us", "n1", "c1"), Some(check))]);
-    let old = Seen {
+    let old = LocalResult {
         status: Status::Critical,
         output: "refused".into(),
-        on: at,
+        revision: at,
     };
     world
         .catalog
-        .overlay(|index| index.seen("us", "n1", "c1", Some(old)));
+        .update(|index| index.seen("us", "n1", "c1", Some(old)));
     assert_eq!(world.worst("web"), [Status::Passing]);
 }
 
 #[test]
-fn a_rebuild_keeps_what_was_seen_and_no_index_goes_back() {
+fn rebuild_keeps_local_results_and_never_lowers_an_index() {
     let world = World::new();
     let at = world.write(&web());
-    let seen = Seen {
+    let result = LocalResult {
         status: Status::Critical,
         output: String::new(),
-        on: at,
+        revision: at,
     };
     world
         .catalog
-        .overlay(|index| index.seen("us", "n1", "c1", Some(seen)));
+        .update(|index| index.seen("us", "n1", "c1", Some(result)));
     world.write(&[(b"kv/a".to_vec(), Some(json!(1)))]);
     world.catalog.rebuild(&world.keyspace);
     assert_eq!(world.worst("web"), [Status::Critical]);
@@ -218,35 +218,35 @@ fn a_rebuild_keeps_what_was_seen_and_no_index_goes_back() {
 }
 
 #[test]
-fn the_index_of_a_node_that_goes_does_not_go_back() {
+fn deleting_a_node_does_not_lower_its_index() {
     let world = World::new();
     let at = world.write(&web());
     for status in [Status::Critical, Status::Warning] {
-        let seen = Seen {
+        let result = LocalResult {
             status,
             output: String::new(),
-            on: at,
+            revision: at,
         };
         world
             .catalog
-            .overlay(|index| index.seen("us", "n1", "c1", Some(seen)));
+            .update(|index| index.seen("us", "n1", "c1", Some(result)));
     }
-    let told = |index: &Index| {
+    let node_index = |index: &Index| {
         let us = index.region("us").expect("us");
         us.node("n1")
             .map_or(us.nodes_index(), |node| node.tick().get())
     };
-    let before = world.catalog.read(told);
+    let before = world.catalog.read(node_index);
     let keys = web().into_iter().map(|(key, _)| (key, None));
     world.write(&keys.collect::<Vec<_>>());
-    assert!(world.catalog.read(told) > before);
+    assert!(world.catalog.read(node_index) > before);
 }
 
 #[test]
-fn a_record_that_cannot_be_read_is_counted_and_passed_over() {
+fn invalid_record_is_counted_and_skipped() {
     let world = World::new();
     world.write(&[(keys::node("us", "n1"), Some(json!(3)))]);
-    assert_eq!(world.catalog.read(Index::undecodable), 1);
+    assert_eq!(world.catalog.read(Index::invalid_records), 1);
     assert_eq!(
         world
             .catalog
@@ -261,8 +261,8 @@ fn a_deleted_key_moves_the_index_of_its_prefixes() {
     world.write(&[(b"kv/a/b".to_vec(), Some(json!(1)))]);
     let gone = world.write(&[(b"kv/a/b".to_vec(), None)]);
     let later = world.write(&[(b"kv/c".to_vec(), None), (b"kv/d".to_vec(), Some(json!(1)))]);
-    let graves = |prefix: &[u8]| world.catalog.read(|index| index.newest_grave(prefix));
-    assert_eq!((graves(b"a/"), graves(b"")), (gone, later));
+    let last_deletion = |prefix: &[u8]| world.catalog.read(|index| index.last_deletion(prefix));
+    assert_eq!((last_deletion(b"a/"), last_deletion(b"")), (gone, later));
 }
 
 #[test]

@@ -6,14 +6,14 @@
 
 /// One index. Never zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tick {
+pub struct ChangeIndex {
     index: u64,
     /// Whether it has been told for a change without a revision, so that the revision of this
     /// number may be yet to come.
     ahead: bool,
 }
 
-impl Default for Tick {
+impl Default for ChangeIndex {
     fn default() -> Self {
         Self {
             index: 1,
@@ -22,7 +22,7 @@ impl Default for Tick {
     }
 }
 
-impl Tick {
+impl ChangeIndex {
     /// The index.
     pub fn get(self) -> u64 {
         self.index
@@ -41,7 +41,7 @@ impl Tick {
     }
 
     /// Something changed here that no revision tells of; `known` is the replica's.
-    pub fn changed_here(&mut self, known: u64) {
+    pub fn changed_locally(&mut self, known: u64) {
         self.index = self.index.max(known) + 1;
         self.ahead = true;
     }

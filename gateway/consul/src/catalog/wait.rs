@@ -14,31 +14,31 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::keys::Folded;
+use crate::keys::Lowercase;
 
 /// What one can wait for; names are folded.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Topic {
     /// The nodes of a region.
-    Nodes(Folded),
+    Nodes(Lowercase),
     /// One node of a region: itself, its services, its checks.
-    Node(Folded, Folded),
+    Node(Lowercase, Lowercase),
     /// The service names of a region and their tags.
-    Services(Folded),
+    Services(Lowercase),
     /// One service of a region: its instances and their health.
-    Service(Folded, Folded),
+    Service(Lowercase, Lowercase),
     /// The checks of a region.
-    Checks(Folded),
+    Checks(Lowercase),
     /// The sessions of a region.
-    Sessions(Folded),
+    Sessions(Lowercase),
     /// Prepared queries.
     Queries,
     /// What regions have measured of each other, and which have a gateway.
     Regions,
     /// Coordinates of a region.
-    Coordinates(Folded),
+    Coordinates(Lowercase),
     /// User events of a region.
-    Events(Folded),
+    Events(Lowercase),
     /// One KV key.
     Key(Vec<u8>),
     /// The KV keys that begin so.
@@ -50,34 +50,34 @@ type Wakers = HashMap<u64, Arc<Notify>>;
 
 /// Everybody who waits.
 #[derive(Debug, Default)]
-pub(super) struct Waits {
+pub(super) struct Waiters {
     topics: Mutex<HashMap<Topic, Wakers>>,
     /// Counts who ever waited.
-    entered: AtomicU64,
+    next_id: AtomicU64,
 }
 
 /// One who waits; leaves when dropped.
 pub struct Waiter<'a> {
-    waits: &'a Waits,
+    waiters: &'a Waiters,
     topic: Topic,
-    number: u64,
+    id: u64,
     waker: Arc<Notify>,
 }
 
-impl Waits {
-    pub(super) fn enter(&self, topic: Topic) -> Waiter<'_> {
+impl Waiters {
+    pub(super) fn register(&self, topic: Topic) -> Waiter<'_> {
         let waker = Arc::new(Notify::new());
-        let number = self.entered.fetch_add(1, Ordering::Relaxed);
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let mut topics = self.topics.lock();
         topics
             .entry(topic.clone())
             .or_default()
-            .insert(number, Arc::clone(&waker));
+            .insert(id, Arc::clone(&waker));
         drop(topics);
         Waiter {
-            waits: self,
+            waiters: self,
             topic,
-            number,
+            id,
             waker,
         }
     }
@@ -135,11 +135,11 @@ impl Waiter<'_> {
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        let mut topics = self.waits.topics.lock();
+        let mut topics = self.waiters.topics.lock();
         let Some(wakers) = topics.get_mut(&self.topic) else {
             return;
         };
-        wakers.remove(&self.number);
+        wakers.remove(&self.id);
         if wakers.is_empty() {
             topics.remove(&self.topic);
         }

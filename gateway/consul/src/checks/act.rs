@@ -7,12 +7,12 @@ use meridian_runtime::TaskGroup;
 use super::{
     CheckKey,
     limits::Slot,
-    probe::{self, Found},
-    run::Act,
+    probe::{self, ProbeResult},
+    run::Action,
 };
 use crate::{
     api::agent::delete_own,
-    door::Door,
+    door::Store,
     metrics,
     model::{Check, CheckRecord, Status},
     nodes::{ALIVE, SERF_HEALTH, UNREACHABLE},
@@ -22,46 +22,46 @@ use crate::{
 const TTL_EXPIRED: &str = "TTL expired";
 
 /// Does what is due of a check.
-pub(super) fn on(door: &Arc<Door>, tasks: &TaskGroup, key: CheckKey, act: Act) {
-    match act {
+pub(super) fn perform(store: &Arc<Store>, tasks: &TaskGroup, key: CheckKey, action: Action) {
+    match action {
         // Its client may have told of it since it was found silent.
-        Act::Expire if !door.checks.is_expired(&key) => {}
-        Act::Expire => door
+        Action::Expire if !store.checks.is_expired(&key) => {}
+        Action::Expire => store
             .checks
-            .report(door, &key, Status::Critical, TTL_EXPIRED, false),
-        Act::TakeOver(runner) => door.checks.take_over(door, key, runner),
-        Act::Deregister(service) => {
-            let door = Arc::clone(door);
+            .report(store, &key, Status::Critical, TTL_EXPIRED, false),
+        Action::TakeOver(runner) => store.checks.take_over(store, key, runner),
+        Action::Deregister(service) => {
+            let store = Arc::clone(store);
             tasks.spawn("deregister", async move {
-                deregister(&door, &key.0, &service).await
+                deregister(&store, &key.0, &service).await
             });
         }
-        Act::Alias(record) => {
-            let (status, output) = alias(door, &record);
-            door.checks.finished(&key, None);
-            door.checks.report(door, &key, status, &output, false);
+        Action::Alias(record) => {
+            let (status, output) = alias(store, &record);
+            store.checks.finished(&key, None);
+            store.checks.report(store, &key, status, &output, false);
         }
-        Act::Probe(record) => {
-            let Some(place) = door.checks.place(&key).map(Arc::new) else {
+        Action::Probe(record) => {
+            let Some(slot) = store.checks.place(&key).map(Arc::new) else {
                 // Too many under way: it is due again at the next tick.
-                door.checks.finished(&key, None);
+                store.checks.finished(&key, None);
                 return;
             };
-            let door = Arc::clone(door);
+            let store = Arc::clone(store);
             tasks.spawn("probe", async move {
-                let found = tokio::select! {
-                    found = run(&door, &key, &record, &place) => found,
-                    () = door.draining.cancelled() => return,
+                let result = tokio::select! {
+                    result = probe_once(&store, &key, &record, &slot) => result,
+                    () = store.draining.cancelled() => return,
                 };
-                drop(place);
-                let Some(found) = found else {
-                    door.checks.with_run(&key, |run| run.skip(Instant::now()));
+                drop(slot);
+                let Some(result) = result else {
+                    store.checks.with_run(&key, |run| run.skip(Instant::now()));
                     return;
                 };
                 metrics::check_run(probe::kind(&record));
-                if let Some(status) = door.checks.finished(&key, Some(found.status)) {
-                    door.checks
-                        .report(&door, &key, status, &found.output, false);
+                if let Some(status) = store.checks.finished(&key, Some(result.status)) {
+                    store.checks
+                        .report(&store, &key, status, &result.output, false);
                 }
             });
         }
@@ -69,18 +69,18 @@ pub(super) fn on(door: &Arc<Door>, tasks: &TaskGroup, key: CheckKey, act: Act) {
 }
 
 /// Runs a check once; none if this gateway cannot judge it.
-async fn run(door: &Door, key: &CheckKey, record: &CheckRecord, slot: &Arc<Slot>) -> Option<Found> {
-    let is_local = record.node.eq_ignore_ascii_case(&door.config.agent);
-    let access = door
+async fn probe_once(store: &Store, key: &CheckKey, record: &CheckRecord, slot: &Arc<Slot>) -> Option<ProbeResult> {
+    let is_local = record.node.eq_ignore_ascii_case(&store.config.agent);
+    let access = store
         .checks
         .policy
         .access(record.machine, is_local)
         .holding(slot);
     if record.check_id == SERF_HEALTH {
-        let answers = probe::is_reachable(access, record.machine?).await;
-        return machine_health(door, key, answers);
+        let reachable = probe::is_reachable(access, record.machine?).await;
+        return machine_health(store, key, reachable);
     }
-    if record.runner != door.peers.me() && access.validate(record).is_err() {
+    if record.runner != store.peers.me() && access.validate(record).is_err() {
         return None;
     }
     Some(probe::probe(access, record).await)
@@ -88,14 +88,14 @@ async fn run(door: &Door, key: &CheckKey, record: &CheckRecord, slot: &Arc<Slot>
 
 /// Judges a client machine. Silence alone proves nothing, because a firewall may drop the probe: the
 /// machine must have answered before, or its heartbeats must have stopped.
-fn machine_health(door: &Door, key: &CheckKey, answers: bool) -> Option<Found> {
-    let reached = door.checks.with_run(key, |run| {
-        run.reached |= answers;
+fn machine_health(store: &Store, key: &CheckKey, reachable: bool) -> Option<ProbeResult> {
+    let reached = store.checks.with_run(key, |run| {
+        run.reached |= reachable;
         run.reached
     })?;
-    let (mut alive, mut expired) = (answers, false);
-    door.catalog.read(|index| {
-        for check in index.region(door.here())?.node(&key.0)?.checks() {
+    let (mut alive, mut expired) = (reachable, false);
+    store.catalog.read(|index| {
+        for check in index.region(store.region())?.node(&key.0)?.checks() {
             let record = &check.record;
             // A UDP check also passes without an answer.
             let is_evidence =
@@ -106,28 +106,28 @@ fn machine_health(door: &Door, key: &CheckKey, answers: bool) -> Option<Found> {
         Some(())
     })?;
     if alive {
-        return Some(Found::new(Status::Passing, ALIVE));
+        return Some(ProbeResult::new(Status::Passing, ALIVE));
     }
-    (reached || expired).then(|| Found::new(Status::Critical, UNREACHABLE))
+    (reached || expired).then(|| ProbeResult::new(Status::Critical, UNREACHABLE))
 }
 
 /// The worst of what an alias check stands for.
-fn alias(door: &Door, record: &CheckRecord) -> (Status, String) {
+fn alias(store: &Store, record: &CheckRecord) -> (Status, String) {
     let definition = &record.definition;
     let node = match definition.alias_node.as_str() {
         "" => record.node.as_str(),
         node => node,
     };
-    let worst = door.catalog.read(|index| {
-        let entry = index.region(door.here())?.node(node)?;
+    let worst = store.catalog.read(|index| {
+        let entry = index.region(store.region())?.node(node)?;
         let service = &definition.alias_service;
         let counts = |check: &&Arc<Check>| {
             let own = check.record.check_id == record.check_id;
-            let of = match service.as_str() {
-                "" => check.is_of_node(),
-                service => check.counts_for(service),
+            let matches_target = match service.as_str() {
+                "" => check.is_node_check(),
+                service => check.applies_to(service),
             };
-            !own && of
+            !own && matches_target
         };
         if !service.is_empty() {
             entry.service(service)?;
@@ -148,9 +148,9 @@ fn alias(door: &Door, record: &CheckRecord) -> (Status, String) {
     }
 }
 
-async fn deregister(door: &Door, node: &str, service: &str) {
-    let done = write(door, |draft| {
-        delete_own(door, draft, node, service);
+async fn deregister(store: &Store, node: &str, service: &str) {
+    let done = write(store, |draft| {
+        delete_own(store, draft, node, service);
         Ok(())
     });
     match done.await {
@@ -161,6 +161,6 @@ async fn deregister(door: &Door, node: &str, service: &str) {
                 "deregistered a service that was critical for too long"
             );
         }
-        Err(refusal) => tracing::debug!(text = refusal.text, "cannot deregister a service yet"),
+        Err(error) => tracing::debug!(text = error.text, "cannot deregister a service yet"),
     }
 }

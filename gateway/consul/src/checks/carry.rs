@@ -12,13 +12,13 @@ use std::{
 use http::StatusCode;
 
 use super::{
-    CheckKey, TICK, WRITES_AT_ONCE,
+    CheckKey, POLL_INTERVAL, BATCH_MAX,
     limits::WriteBudget,
     pending::{Pending, Update},
-    show,
+    apply_locally,
 };
 use crate::{
-    api::catalog::encoded, door::Door, http::Refusal, keys, metrics, model::CheckRecord,
+    api::catalog::to_json, door::Store, http::ApiError, keys, metrics, model::CheckRecord,
     write::write,
 };
 
@@ -31,37 +31,37 @@ const NODE_WRITE_COST: Duration = Duration::from_millis(40);
 /// How many states go at once: half as many after a Txn that was too large for the home, until it is
 /// known which one it does not take.
 #[derive(Debug)]
-struct Batch(usize);
+struct BatchSize(usize);
 
-impl Batch {
+impl BatchSize {
     fn written(&mut self) {
-        self.0 = (self.0 * 2).min(WRITES_AT_ONCE);
+        self.0 = (self.0 * 2).min(BATCH_MAX);
     }
 
     /// So many were refused together; whether it was one alone.
-    fn refused(&mut self, together: usize) -> bool {
-        self.0 = (together / 2).max(1);
-        together == 1
+    fn refused(&mut self, size: usize) -> bool {
+        self.0 = (size / 2).max(1);
+        size == 1
     }
 }
 
 /// Carries states home, until the door's tasks are stopped.
-pub(crate) async fn carry(door: Arc<Door>) {
-    let mut pause = TICK;
-    let mut batch = Batch(WRITES_AT_ONCE);
+pub(crate) async fn write_results(store: Arc<Store>) {
+    let mut pause = POLL_INTERVAL;
+    let mut batch = BatchSize(BATCH_MAX);
     let mut budgets = HashMap::new();
     loop {
         tokio::select! {
-            () = door.draining.cancelled() => return,
-            () = door.checks.owed.notified(), if pause == TICK => {}
+            () = store.draining.cancelled() => return,
+            () = store.checks.write_due.notified(), if pause == POLL_INTERVAL => {}
             () = tokio::time::sleep(pause) => {}
         }
-        pause = TICK;
-        if door.peers.is_cut_off(&door) {
+        pause = POLL_INTERVAL;
+        if store.peers.is_cut_off(&store) {
             continue;
         }
         let due = next_batch(
-            &door.checks.board.lock().pending,
+            &store.checks.schedule.lock().pending,
             &mut budgets,
             batch.0,
             Instant::now(),
@@ -69,34 +69,34 @@ pub(crate) async fn carry(door: Arc<Door>) {
         if due.is_empty() {
             continue;
         }
-        let Err(refusal) = carried(&door, &due).await else {
+        let Err(error) = write_batch(&store, &due).await else {
             batch.written();
             for (key, _) in &due {
-                door.checks.with_run(key, |run| run.written(Instant::now()));
+                store.checks.with_run(key, |run| run.written(Instant::now()));
             }
-            door.checks.discard(&door, &due);
+            store.checks.discard(&store, &due);
             // More may be due.
-            door.checks.owed.notify_one();
-            door.checks.carried.send_modify(|times| *times += 1);
+            store.checks.write_due.notify_one();
+            store.checks.written.send_modify(|times| *times += 1);
             metrics::check_written("written");
             continue;
         };
         metrics::check_written("failed");
-        if refusal.status != StatusCode::PAYLOAD_TOO_LARGE {
-            tracing::debug!(text = refusal.text, "check states wait for the home");
+        if error.status != StatusCode::PAYLOAD_TOO_LARGE {
+            tracing::debug!(text = error.text, "check states wait for the home");
             pause = Duration::from_secs(1);
         } else if batch.refused(due.len()) {
             let (key, _) = &due[0];
-            let mut board = door.checks.board.lock();
+            let mut board = store.checks.schedule.lock();
             if let Some(update) = board.pending.get_mut(key) {
-                show(&door, key, update);
+                apply_locally(&store, key, update);
                 update.due = Instant::now() + REFUSED_DELAY;
             }
             drop(board);
             tracing::warn!(
                 node = key.0,
                 check = key.1,
-                text = refusal.text,
+                text = error.text,
                 "the home does not take a check's state"
             );
         }
@@ -135,26 +135,26 @@ pub(super) fn next_batch(
 }
 
 /// Writes these states over the records of their checks.
-async fn carried(door: &Door, due: &[(CheckKey, Update)]) -> Result<(), Refusal> {
-    let written = write(door, |draft| {
+async fn write_batch(store: &Store, due: &[(CheckKey, Update)]) -> Result<(), ApiError> {
+    let written = write(store, |draft| {
         for (key, update) in due {
-            let at = keys::check(door.here(), &key.0, &key.1);
-            let Some(found) = draft.get(&at) else {
+            let record_key = keys::check(store.region(), &key.0, &key.1);
+            let Some(found) = draft.get(&record_key) else {
                 continue;
             };
             let Ok(mut record) = serde_json::from_slice::<CheckRecord>(&found.value) else {
                 continue;
             };
-            if update.apply(&mut record, found.create, door.peers.me()) {
+            if update.apply(&mut record, found.create, store.peers.me()) {
                 // One oversized record must not fail the batch, nor keep its old status.
-                let room = keys::record_bytes_max(&at).saturating_sub(at.len());
-                let mut value = encoded(&record);
-                if value.len() > room {
+                let limit = keys::record_bytes_max(&record_key).saturating_sub(record_key.len());
+                let mut value = to_json(&record);
+                if value.len() > limit {
                     record.output = "The check is too large to store its output".to_owned();
-                    value = encoded(&record);
+                    value = to_json(&record);
                 }
-                if value.len() <= room {
-                    draft.put(at, value);
+                if value.len() <= limit {
+                    draft.put(record_key, value);
                 }
             }
         }

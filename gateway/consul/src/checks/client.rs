@@ -19,7 +19,7 @@ use super::policy::Access;
 
 /// Trusts the system's authorities, whose file has some hundred certificates: read once, and again
 /// when it changes.
-static TRUSTING: OnceLock<tls::ReloadableClient> = OnceLock::new();
+static SYSTEM_TRUST: OnceLock<tls::ReloadableClient> = OnceLock::new();
 
 /// A connection of either kind.
 pub(super) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -62,15 +62,15 @@ pub(super) async fn connect(
 
 fn config(skip_verify: bool) -> Result<ClientConfig, String> {
     if !skip_verify {
-        if let Some(trusting) = TRUSTING.get() {
+        if let Some(trusting) = SYSTEM_TRUST.get() {
             return Ok(ClientConfig::clone(&trusting.current()));
         }
         let trusting = tls::client_config(None, None).map_err(|error| error.to_string())?;
-        let trusting = TRUSTING.get_or_init(|| trusting);
+        let trusting = SYSTEM_TRUST.get_or_init(|| trusting);
         return Ok(ClientConfig::clone(&trusting.current()));
     }
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let anything = Arc::new(Anything(Arc::clone(&provider)));
+    let anything = Arc::new(AcceptAnyCertificate(Arc::clone(&provider)));
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
@@ -82,9 +82,9 @@ fn config(skip_verify: bool) -> Result<ClientConfig, String> {
 
 /// Takes any certificate: `TLSSkipVerify`, which the check's definition must ask for.
 #[derive(Debug)]
-struct Anything(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anything {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _certificate: &CertificateDer<'_>,

@@ -93,7 +93,7 @@ impl Policy {
 
     /// Resolves the protected endpoints and the home's members again. Returns whether the home answered.
     pub(crate) async fn refresh(&self, home: &Cluster) -> bool {
-        let members = timeout(LOOKUP_TIMEOUT, home.members_as_known()).await;
+        let members = timeout(LOOKUP_TIMEOUT, home.members_serializable()).await;
         let members = members.ok().and_then(Result::ok);
         let mut urls = self.rules.protected.clone();
         for member in members.iter().flatten() {

@@ -35,12 +35,12 @@ const DATAGRAM: &[u8] = b"";
 
 /// What a run has found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct ProbeResult {
     pub(super) status: Status,
     pub(super) output: String,
 }
 
-impl Found {
+impl ProbeResult {
     pub(super) fn new(status: Status, output: impl Into<String>) -> Self {
         Self {
             status,
@@ -78,7 +78,7 @@ pub(super) async fn is_reachable(access: Access<'_>, machine: std::net::IpAddr) 
 }
 
 /// Runs a check once.
-pub(super) async fn probe(access: Access<'_>, record: &CheckRecord) -> Found {
+pub(super) async fn probe(access: Access<'_>, record: &CheckRecord) -> ProbeResult {
     let definition = &record.definition;
     let timeout = match definition.timeout {
         0 => TIMEOUT_DEFAULT,
@@ -86,7 +86,7 @@ pub(super) async fn probe(access: Access<'_>, record: &CheckRecord) -> Found {
     };
     let run = async {
         if let Err(problem) = access.validate(record) {
-            return Found::critical(problem);
+            return ProbeResult::critical(problem);
         }
         match record.kind.as_str() {
             "http" => http::run(access, definition).await,
@@ -96,23 +96,23 @@ pub(super) async fn probe(access: Access<'_>, record: &CheckRecord) -> Found {
             "h2ping" => grpc::ping(access, definition).await,
             other => Err(format!("{other:?} checks are not run here")),
         }
-        .unwrap_or_else(Found::critical)
+        .unwrap_or_else(ProbeResult::critical)
     };
     // A datagram that is not answered in time is no failure, so UDP has its time-out within.
     let limit = timeout + Duration::from_millis(250);
-    let found = tokio::time::timeout(limit, run).await;
-    let mut found =
-        found.unwrap_or_else(|_| Found::critical(format!("timed out after {timeout:?}")));
+    let result = tokio::time::timeout(limit, run).await;
+    let mut result =
+        result.unwrap_or_else(|_| ProbeResult::critical(format!("timed out after {timeout:?}")));
     let limit = match definition.output_max_size {
         0 => OUTPUT_BYTES_MAX,
         some => (some as usize).min(OUTPUT_BYTES_MAX),
     };
-    cut(&mut found.output, limit);
-    found
+    cut(&mut result.output, limit);
+    result
 }
 
 /// An output as Consul's agents keep it: its beginning, and how much there was.
-pub(super) fn captured(output: &str) -> Cow<'_, str> {
+pub(super) fn truncate_output(output: &str) -> Cow<'_, str> {
     if output.len() <= OUTPUT_BYTES_MAX {
         return Cow::Borrowed(output);
     }
@@ -133,7 +133,7 @@ fn cut(text: &mut String, bytes: usize) {
 async fn tcp(
     access: Access<'_>,
     definition: &crate::model::CheckDefinition,
-) -> Result<Found, String> {
+) -> Result<ProbeResult, String> {
     let target = &definition.tcp;
     let tls = definition.tcp_use_tls.then(|| Tls {
         name: server_name(target, &definition.tls_server_name),
@@ -141,7 +141,7 @@ async fn tcp(
         spoken: None,
     });
     connect(access, target, tls).await?;
-    Ok(Found::new(
+    Ok(ProbeResult::new(
         Status::Passing,
         format!("TCP connect {target}: Success"),
     ))
@@ -156,11 +156,11 @@ fn server_name<'a>(target: &'a str, given: &'a str) -> &'a str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-async fn udp(access: Access<'_>, target: &str, timeout: Duration) -> Found {
-    let failed = |error: std::io::Error| Found::critical(format!("UDP {target}: {error}"));
+async fn udp(access: Access<'_>, target: &str, timeout: Duration) -> ProbeResult {
+    let failed = |error: std::io::Error| ProbeResult::critical(format!("UDP {target}: {error}"));
     let address = match access.resolve(target).await {
         Ok(addresses) => addresses[0],
-        Err(problem) => return Found::critical(problem),
+        Err(problem) => return ProbeResult::critical(problem),
     };
     let local = if address.is_ipv4() {
         "0.0.0.0:0"
@@ -175,10 +175,10 @@ async fn udp(access: Access<'_>, target: &str, timeout: Duration) -> Found {
         socket.recv(&mut answer).await
     };
     match tokio::time::timeout(timeout, exchange).await {
-        Ok(Ok(_)) => Found::new(Status::Passing, format!("UDP connect {target}: Success")),
+        Ok(Ok(_)) => ProbeResult::new(Status::Passing, format!("UDP connect {target}: Success")),
         Ok(Err(error)) => failed(error),
         // Many services answer nothing to what they do not know.
-        Err(_) => Found::new(Status::Passing, format!("UDP connect {target}: Success")),
+        Err(_) => ProbeResult::new(Status::Passing, format!("UDP connect {target}: Success")),
     }
 }
 

@@ -16,10 +16,10 @@ use crate::{
 };
 
 /// The least time a service stays critical before it is deregistered, as in Consul.
-const DEREGISTER_MIN: Duration = Duration::from_secs(60);
+const DEREGISTER_DELAY_MIN: Duration = Duration::from_secs(60);
 
 /// How often a service that is to be deregistered is tried again.
-const DEREGISTER_AGAIN: Duration = Duration::from_secs(10);
+const DEREGISTER_BACKOFF: Duration = Duration::from_secs(10);
 
 /// How often an alias is looked at.
 const ALIAS_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,7 +40,7 @@ const PROBERS: usize = 4;
 const STRETCH_MAX: usize = 16;
 
 /// A run that takes longer has a target that does not answer, as a rule.
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The time between the writes of a check that changes too often. The client of a TTL check waits
 /// for each write, so its time is shorter.
@@ -49,7 +49,7 @@ const TTL_WRITE_COST: Duration = Duration::from_secs(1);
 
 /// What is to be done for a check.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Act {
+pub(super) enum Action {
     /// Run it.
     Probe(Arc<CheckRecord>),
     /// Look at what it stands for.
@@ -64,7 +64,7 @@ pub(super) enum Act {
 
 /// One check.
 #[derive(Debug)]
-pub(super) struct Run {
+pub(super) struct CheckState {
     record: Arc<CheckRecord>,
     due: Instant,
     busy: bool,
@@ -89,11 +89,11 @@ pub(super) struct Run {
     deregister_after: Option<Instant>,
     streak: Streak,
     /// Whether this gateway is running it.
-    mine: bool,
+    runs_here: bool,
     /// When this gateway learnt of it.
-    known: Instant,
+    created_at: Instant,
     /// When its last run began, and whether that took long.
-    began: Instant,
+    started_at: Instant,
     slow: bool,
 }
 
@@ -134,7 +134,7 @@ impl Streak {
             let critical = definition.failures_before_critical;
             let warning = match definition.failures_before_warning {
                 0 => critical,
-                some => some,
+                threshold => threshold,
             };
             if self.failures > critical.saturating_sub(1) {
                 return Some(Status::Critical);
@@ -151,12 +151,12 @@ fn nanos(duration: i64) -> Duration {
     Duration::from_nanos(duration.max(0) as u64)
 }
 
-impl Run {
+impl CheckState {
     pub(super) fn new(check: &Check, now: Instant) -> Self {
         let record = Arc::new(effective(check));
         let critical = record.status == Status::Critical;
         Self {
-            due: now + staggered(&record.definition),
+            due: now + initial_delay(&record.definition),
             record,
             busy: false,
             renewed: now,
@@ -172,15 +172,15 @@ impl Run {
             critical_since: critical.then_some(now),
             deregister_after: None,
             streak: Streak::new(),
-            mine: false,
-            known: now,
-            began: now,
+            runs_here: false,
+            created_at: now,
+            started_at: now,
             slow: false,
         }
     }
 
     /// The check as the catalog has it now.
-    pub(super) fn is_now(&mut self, check: &Check, now: Instant) {
+    pub(super) fn update(&mut self, check: &Check, now: Instant) {
         let record = effective(check);
         if self.record.definition != record.definition {
             *self = Self::new(check, now);
@@ -242,9 +242,9 @@ impl Run {
     }
 
     /// The gateway was frozen for so long: what clients told meanwhile, it is yet to hear.
-    pub(super) fn missed(&mut self, away: Duration) {
-        self.renewed += away + HEARTBEAT_GRACE;
-        self.critical_since = self.critical_since.map(|since| since + away);
+    pub(super) fn extend_after_freeze(&mut self, frozen_for: Duration) {
+        self.renewed += frozen_for + HEARTBEAT_GRACE;
+        self.critical_since = self.critical_since.map(|since| since + frozen_for);
     }
 
     /// When it is run next.
@@ -258,13 +258,13 @@ impl Run {
     }
 
     /// Decides whether this gateway runs the check, and returns what is due.
-    pub(super) fn poll(&mut self, gateways: &Gateways, now: Instant) -> Option<Act> {
+    pub(super) fn poll(&mut self, gateways: &Gateways, now: Instant) -> Option<Action> {
         let record = &self.record;
         let is_runner = record.runner == gateways.me;
         let ttl = nanos(record.definition.ttl);
-        let mine = is_runner
+        let runs_here = is_runner
             || match ttl.is_zero() {
-                true => gateways.cut_off || (self.mine && !gateways.settled),
+                true => gateways.cut_off || (self.runs_here && !gateways.settled),
                 false => self.heartbeat && !gateways.settled,
             };
         if !ttl.is_zero() && gateways.settled {
@@ -284,17 +284,17 @@ impl Run {
             true => 1,
             false => gateways.live.len().div_ceil(PROBERS).clamp(1, STRETCH_MAX) as u32,
         };
-        if mine && !self.mine {
+        if runs_here && !self.runs_here {
             self.start(now);
         }
-        self.mine = mine;
-        if !mine {
+        self.runs_here = runs_here;
+        if !runs_here {
             return self.take_over(gateways, now);
         }
         self.orphaned = None;
         // Deleting a service needs the current state of the log.
         if !gateways.settled {
-            self.deregister_after = Some(now + DEREGISTER_AGAIN);
+            self.deregister_after = Some(now + DEREGISTER_BACKOFF);
         }
         self.due(now)
     }
@@ -303,19 +303,19 @@ impl Run {
     fn start(&mut self, now: Instant) {
         let definition = &self.record.definition;
         let has_run = !self.record.output.is_empty()
-            || now.duration_since(self.known) > nanos(definition.interval);
+            || now.duration_since(self.created_at) > nanos(definition.interval);
         self.streak = match has_run {
             true => Streak::after(self.record.status, definition),
             false => Streak::new(),
         };
         self.due = self
             .due
-            .min(now + staggered(definition).min(Duration::from_millis(300)));
+            .min(now + initial_delay(definition).min(Duration::from_millis(300)));
         self.renewed(self.renewed.max(now));
     }
 
     /// Asks for the check if its runner is gone. The checks of a gateway's machine stay on that machine.
-    fn take_over(&mut self, gateways: &Gateways, now: Instant) -> Option<Act> {
+    fn take_over(&mut self, gateways: &Gateways, now: Instant) -> Option<Action> {
         let record = &self.record;
         let is_local = record.node.eq_ignore_ascii_case(&gateways.node);
         // A gateway takes back its machine's probes, because only it can reach `localhost` there.
@@ -335,47 +335,47 @@ impl Run {
         if due || self.orphaned.is_none() {
             self.orphaned = Some(now);
         }
-        due.then(|| Act::TakeOver(record.runner.clone()))
+        due.then(|| Action::TakeOver(record.runner.clone()))
     }
 
     /// When the TTL ends; none if it has ended, or this gateway does not time it.
     pub(super) fn expires(&self) -> Option<Instant> {
         let ttl = self.record.definition.ttl;
-        (self.mine && ttl > 0 && !self.expired).then(|| self.renewed + nanos(ttl) + self.grace)
+        (self.runs_here && ttl > 0 && !self.expired).then(|| self.renewed + nanos(ttl) + self.grace)
     }
 
-    /// What is to be done now; what is run must be told as [`Run::finished`].
-    fn due(&mut self, now: Instant) -> Option<Act> {
+    /// What is to be done now; what is run must be told as [`CheckState::finished`].
+    fn due(&mut self, now: Instant) -> Option<Action> {
         let definition = &self.record.definition;
         let after = definition.deregister_critical_service_after;
         if let (Some(since), 1..) = (self.critical_since, after) {
-            let over = now.duration_since(since) > nanos(after).max(DEREGISTER_MIN);
-            let again = self.deregister_after.is_none_or(|at| now >= at);
-            if over && again && !self.record.service_id.is_empty() {
-                self.deregister_after = Some(now + DEREGISTER_AGAIN);
-                return Some(Act::Deregister(self.record.service_id.clone()));
+            let is_overdue = now.duration_since(since) > nanos(after).max(DEREGISTER_DELAY_MIN);
+            let may_retry = self.deregister_after.is_none_or(|at| now >= at);
+            if is_overdue && may_retry && !self.record.service_id.is_empty() {
+                self.deregister_after = Some(now + DEREGISTER_BACKOFF);
+                return Some(Action::Deregister(self.record.service_id.clone()));
             }
         }
         if definition.ttl > 0 {
-            let silent = self.expires().is_some_and(|at| now >= at);
-            self.expired |= silent;
-            return silent.then_some(Act::Expire);
+            let has_expired = self.expires().is_some_and(|at| now >= at);
+            self.expired |= has_expired;
+            return has_expired.then_some(Action::Expire);
         }
         if self.busy || now < self.due {
             return None;
         }
-        (self.busy, self.began) = (true, now);
+        (self.busy, self.started_at) = (true, now);
         if self.record.kind == "alias" {
             self.due = now + ALIAS_INTERVAL;
-            return Some(Act::Alias(Arc::clone(&self.record)));
+            return Some(Action::Alias(Arc::clone(&self.record)));
         }
-        (definition.interval > 0).then(|| Act::Probe(Arc::clone(&self.record)))
+        (definition.interval > 0).then(|| Action::Probe(Arc::clone(&self.record)))
     }
 
     /// Ends a run without a result. The next one is due after the interval.
     pub(super) fn skip(&mut self, now: Instant) {
         self.busy = false;
-        self.slow = now.duration_since(self.began) > SLOW;
+        self.slow = now.duration_since(self.started_at) > SLOW_THRESHOLD;
         self.due = now + nanos(self.record.definition.interval).max(INTERVAL_MIN) * self.stretch;
     }
 
@@ -402,7 +402,7 @@ fn effective(check: &Check) -> CheckRecord {
 }
 
 /// The first run is somewhere within the interval, so that not all checks run at once.
-fn staggered(definition: &CheckDefinition) -> Duration {
+fn initial_delay(definition: &CheckDefinition) -> Duration {
     nanos(definition.interval).mul_f64(fastrand::f64())
 }
 

@@ -13,7 +13,7 @@ fn gateway(me: &str) -> Gateways {
     }
 }
 
-fn board(checks: &[(&str, CheckDefinition)], now: Instant) -> Board {
+fn schedule(checks: &[(&str, CheckDefinition)], now: Instant) -> Schedule {
     let runs = checks.iter().map(|(id, definition)| {
         let record = CheckRecord {
             node: "n".into(),
@@ -28,22 +28,22 @@ fn board(checks: &[(&str, CheckDefinition)], now: Instant) -> Board {
             record,
             indexes: Indexes::default(),
         };
-        (("n".into(), (*id).into()), Run::new(&check, now))
+        (("n".into(), (*id).into()), CheckState::new(&check, now))
     });
-    Board {
+    Schedule {
         runs: runs.collect(),
-        ..Board::default()
+        ..Schedule::default()
     }
 }
 
 #[test]
-fn a_gateway_that_was_frozen_takes_nobody_for_silent_at_once() {
+fn frozen_gateway_does_not_expire_ttls_on_resume() {
     let start = Instant::now();
     let ttl = CheckDefinition {
         ttl: 10_000_000_000,
         ..CheckDefinition::default()
     };
-    let mut board = board(&[("c", ttl)], start);
+    let mut board = schedule(&[("c", ttl)], start);
     let me = gateway("me");
     let mut due = |seconds: u32| board.due(&me, start + seconds * SECOND);
     assert!(due(0).is_empty());
@@ -53,18 +53,18 @@ fn a_gateway_that_was_frozen_takes_nobody_for_silent_at_once() {
         let now = start + Duration::from_millis(100) * tenth;
         expired.extend(board.due(&me, now));
     }
-    assert!(matches!(expired[..], [(_, Act::Expire)]), "{expired:?}");
+    assert!(matches!(expired[..], [(_, Action::Expire)]), "{expired:?}");
 }
 
 #[test]
-fn what_has_waited_longest_is_run_first() {
+fn most_overdue_check_runs_first() {
     let start = Instant::now();
     let every = |seconds: i64| CheckDefinition {
         interval: seconds * 1_000_000_000,
         ..CheckDefinition::default()
     };
     let checks: Vec<_> = ["a", "b", "c", "d"].map(|id| (id, every(60))).into();
-    let mut board = board(&checks, start);
+    let mut board = schedule(&checks, start);
     let mut order: Vec<_> = board
         .runs
         .iter()
@@ -78,8 +78,8 @@ fn what_has_waited_longest_is_run_first() {
     }
     let due = board.due(&gateway("me"), start + 120 * SECOND);
     let keys: Vec<_> = due.into_iter().map(|(key, _)| key).collect();
-    let wanted: Vec<_> = order.into_iter().map(|(_, key)| key).collect();
-    assert_eq!(keys, wanted);
+    let expected: Vec<_> = order.into_iter().map(|(_, key)| key).collect();
+    assert_eq!(keys, expected);
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn one_nodes_results_neither_flood_the_home_nor_block_others() {
         carry::next_batch(&pending, &mut budgets, 5000, now).len(),
         1001
     );
-    let batch = carry::next_batch(&pending, &mut budgets, WRITES_AT_ONCE, now + SECOND);
+    let batch = carry::next_batch(&pending, &mut budgets, BATCH_MAX, now + SECOND);
     assert_eq!(batch.len(), 26);
     assert_eq!(batch[25].0.0, "quiet");
 }

@@ -33,21 +33,21 @@ const REPLY_BYTES_MAX: usize = 65_535;
 #[derive(Clone, Debug)]
 pub struct Resolvers {
     addresses: Arc<[SocketAddr]>,
-    patience: Duration,
+    query_timeout: Duration,
 }
 
 impl Resolvers {
     /// These, asked one after the other, each for `patience`; none if there are none.
-    pub fn new(addresses: &[SocketAddr], patience: Duration) -> Option<Self> {
+    pub fn new(addresses: &[SocketAddr], query_timeout: Duration) -> Option<Self> {
         (!addresses.is_empty()).then(|| Self {
             addresses: addresses.into(),
-            patience,
+            query_timeout,
         })
     }
 
     /// Asks; the reply, SERVFAIL if nobody has one. None if too much is asked already: then who asked
     /// asks again.
-    pub(super) fn ask(
+    pub(super) fn forward(
         &self,
         account: &Arc<Account>,
         packet: &[u8],
@@ -57,16 +57,16 @@ impl Resolvers {
             metrics::forwarded("refused");
             return None;
         };
-        let (addresses, patience) = (Arc::clone(&self.addresses), self.patience);
+        let (addresses, query_timeout) = (Arc::clone(&self.addresses), self.query_timeout);
         let mut packet = packet.to_vec();
         Some(async move {
             let id = [*packet.first()?, *packet.get(1)?];
-            let drawn = fastrand::u16(..).to_be_bytes();
-            packet[..2].copy_from_slice(&drawn);
+            let random_id = fastrand::u16(..).to_be_bytes();
+            packet[..2].copy_from_slice(&random_id);
             let mut refused = None;
             for address in addresses.iter() {
-                let asking = exchange(&packet, *address, transport);
-                if let Ok(Some(mut reply)) = timeout(patience, asking).await {
+                let pending = exchange(&packet, *address, transport);
+                if let Ok(Some(mut reply)) = timeout(query_timeout, pending).await {
                     reply[..2].copy_from_slice(&id);
                     if has_failed(&reply) {
                         // The next may do better.
@@ -89,29 +89,29 @@ impl Resolvers {
 
     /// Asks for the addresses behind the alias that a reply of ours ends with; the reply with them, if
     /// they are found and fit. None if there is nothing to ask, or too much is asked already.
-    pub(super) fn complete(
+    pub(super) fn resolve_alias(
         &self,
         account: &Arc<Account>,
         packet: &[u8],
         reply: &[u8],
         transport: Transport,
     ) -> Option<impl Future<Output = Option<Vec<u8>>> + Send + use<>> {
-        let request = Request::read(packet, transport).ok()?;
-        let ours = Message::from_vec(reply).ok()?;
-        let RData::CNAME(alias) = &ours.answers.last()?.data else {
+        let request = Request::parse(packet, transport).ok()?;
+        let local = Message::from_vec(reply).ok()?;
+        let RData::CNAME(alias) = &local.answers.last()?.data else {
             return None;
         };
         let kind = request.query.query_type();
         let mut question = Message::query();
         question.metadata.recursion_desired = true;
         question.add_query(Query::query(alias.0.clone(), kind));
-        let asking = self.ask(account, &question.to_vec().ok()?, transport)?;
+        let pending = self.forward(account, &question.to_vec().ok()?, transport)?;
         let reply = reply.to_vec();
         Some(async move {
-            let found = asking.await?;
-            let whole =
-                with_answers(ours, &found).filter(|whole| whole.len() <= request.bytes_max());
-            Some(whole.unwrap_or(reply))
+            let found = pending.await?;
+            let combined =
+                with_answers(local, &found).filter(|combined| combined.len() <= request.bytes_max());
+            Some(combined.unwrap_or(reply))
         })
     }
 }
@@ -132,7 +132,7 @@ fn has_failed(reply: &[u8]) -> bool {
 /// Replaces a recursor's response that is too large for UDP with a truncated one.
 fn fit(reply: Vec<u8>, packet: &[u8], id: [u8; 2], transport: Transport) -> Option<Vec<u8>> {
     if transport == Transport::Tcp
-        || reply.len() <= Request::read(packet, transport).ok()?.bytes_max()
+        || reply.len() <= Request::parse(packet, transport).ok()?.bytes_max()
     {
         return Some(reply);
     }

@@ -8,16 +8,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// What is asked for, and of which region unless of ours.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Asked<'a> {
+pub struct ParsedName<'a> {
     /// The thing.
-    pub what: What<'a>,
+    pub subject: Subject<'a>,
     /// The region that the name says.
     pub region: Option<&'a str>,
 }
 
 /// A thing that a name stands for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum What<'a> {
+pub enum Subject<'a> {
     /// The domain itself.
     Domain,
     /// Whoever answers for it.
@@ -43,49 +43,49 @@ pub enum What<'a> {
 
 /// Reads the labels before the domain; `service_type` says that SRV records are asked for, where the
 /// label `service` may be left out. None if no such name can be.
-pub fn asked<'a>(labels: &[&'a str], service_type: bool) -> Option<Asked<'a>> {
+pub fn parse<'a>(labels: &[&'a str], is_srv: bool) -> Option<ParsedName<'a>> {
     if labels.is_empty() {
-        return Some(Asked {
-            what: What::Domain,
+        return Some(ParsedName {
+            subject: Subject::Domain,
             region: None,
         });
     }
     if labels == ["ns"] {
-        return Some(Asked {
-            what: What::NameServer,
+        return Some(ParsedName {
+            subject: Subject::NameServer,
             region: None,
         });
     }
-    let Some((at, kind)) = kind(labels, service_type) else {
+    let Some((at, kind)) = kind(labels, is_srv) else {
         let region = match labels {
             ["dc" | "_tcp"] => None,
             [region] | [region, "dc"] => Some(*region),
             _ => return None,
         };
-        return Some(Asked {
-            what: What::Parent,
+        return Some(ParsedName {
+            subject: Subject::Parent,
             region,
         });
     };
     let (parts, rest) = (&labels[..at.parts], &labels[at.rest..]);
-    let what = match kind {
-        _ if parts.is_empty() => What::Parent,
-        Kind::Service | Kind::Query if parts == ["_tcp"] => What::Parent,
+    let subject = match kind {
+        _ if parts.is_empty() => Subject::Parent,
+        Kind::Service | Kind::Query if parts == ["_tcp"] => Subject::Parent,
         Kind::Service => service(parts)?,
-        Kind::Connect => What::Service {
+        Kind::Connect => Subject::Service {
             name: parts.last()?,
             tag: None,
             connect: true,
         },
-        Kind::Node => What::Node(joined(parts)?),
+        Kind::Node => Subject::Node(joined(parts)?),
         Kind::Query => match parts {
             [name, protocol] if name.starts_with('_') && protocol.starts_with('_') => {
-                What::Query(name[1..].to_owned())
+                Subject::Query(name[1..].to_owned())
             }
-            parts => What::Query(joined(parts)?),
+            parts => Subject::Query(joined(parts)?),
         },
         Kind::Address => match parts {
-            [hex] => What::Address(address(hex)?),
+            [hex] => Subject::Address(address(hex)?),
             _ => return None,
         },
     };
@@ -97,7 +97,7 @@ pub fn asked<'a>(labels: &[&'a str], service_type: bool) -> Option<Asked<'a>> {
         (_, [region, "dc"]) => Some(*region),
         (_, _) => return None,
     };
-    Some(Asked { what, region })
+    Some(ParsedName { subject, region })
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -116,7 +116,7 @@ struct At {
 }
 
 /// The last label that is a kind's.
-fn kind(labels: &[&str], service_type: bool) -> Option<(At, Kind)> {
+fn kind(labels: &[&str], is_srv: bool) -> Option<(At, Kind)> {
     for (index, label) in labels.iter().enumerate().rev() {
         let kind = match *label {
             "service" => Kind::Service,
@@ -126,7 +126,7 @@ fn kind(labels: &[&str], service_type: bool) -> Option<(At, Kind)> {
             "addr" => Kind::Address,
             // Service meshes are not ours: no such names.
             "virtual" | "ingress" => return None,
-            label if service_type && label.starts_with('_') => {
+            label if is_srv && label.starts_with('_') => {
                 let at = At {
                     parts: index + 1,
                     rest: index + 1,
@@ -144,20 +144,20 @@ fn kind(labels: &[&str], service_type: bool) -> Option<(At, Kind)> {
     None
 }
 
-fn service<'a>(parts: &[&'a str]) -> Option<What<'a>> {
+fn service<'a>(parts: &[&'a str]) -> Option<Subject<'a>> {
     let (name, tags) = parts.split_last()?;
     if let [service] = tags
         && service.starts_with('_')
         && name.starts_with('_')
     {
         let tag = &name[1..];
-        return Some(What::Service {
+        return Some(Subject::Service {
             name: &service[1..],
             tag: (tag != "tcp").then(|| tag.to_owned()),
             connect: false,
         });
     }
-    Some(What::Service {
+    Some(Subject::Service {
         name,
         tag: joined(tags),
         connect: false,

@@ -68,9 +68,9 @@ pub struct Request {
 
 /// What becomes of bytes that are no request we answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unread {
+pub enum ParseError {
     /// Not worth a reply: too short, or a reply itself.
-    Silence,
+    Ignore,
     /// A bare reply with this code.
     Refused(u16, OpCode, ResponseCode),
 }
@@ -115,7 +115,7 @@ enum Extra {
 }
 
 impl Extra {
-    fn takes(self, record: &Record) -> bool {
+    fn includes(self, record: &Record) -> bool {
         match self {
             Self::All => true,
             Self::Addresses => record.record_type() != RecordType::TXT,
@@ -126,7 +126,7 @@ impl Extra {
 
 /// How replies are cut.
 #[derive(Clone, Copy, Debug)]
-pub struct Cuts {
+pub struct ReplyOptions {
     /// Answers over UDP to a reader without EDNS.
     pub udp_answer_limit: usize,
     /// Address records of a reply; zero for any number.
@@ -141,19 +141,19 @@ impl Request {
     /// Reads a request.
     ///
     /// # Errors
-    /// [`Unread`]: what is to be done instead.
-    pub fn read(bytes: &[u8], transport: Transport) -> Result<Self, Unread> {
-        let head = bytes.get(..HEADER_BYTES).ok_or(Unread::Silence)?;
+    /// [`ParseError`]: what is to be done instead.
+    pub fn parse(bytes: &[u8], transport: Transport) -> Result<Self, ParseError> {
+        let head = bytes.get(..HEADER_BYTES).ok_or(ParseError::Ignore)?;
         let word = |at: usize| u16::from_be_bytes([head[at], head[at + 1]]);
         let id = word(0);
         if head[2] & 0x80 != 0 {
-            return Err(Unread::Silence);
+            return Err(ParseError::Ignore);
         }
         let op_code = OpCode::from_u8(head[2] >> 3 & 0x0f);
         if op_code != OpCode::Query {
-            return Err(Unread::Refused(id, op_code, ResponseCode::NotImp));
+            return Err(ParseError::Refused(id, op_code, ResponseCode::NotImp));
         }
-        let malformed = Unread::Refused(id, op_code, ResponseCode::FormErr);
+        let malformed = ParseError::Refused(id, op_code, ResponseCode::FormErr);
         // One question and what EDNS and signatures need; anything else would only cost memory.
         if word(4) != 1 || word(6) != 0 || word(8) != 0 || word(10) > 2 {
             return Err(malformed);
@@ -204,13 +204,13 @@ impl Request {
         }
     }
 
-    fn answers_max(&self, cuts: Cuts) -> usize {
+    fn answers_max(&self, options: ReplyOptions) -> usize {
         match (self.transport, &self.edns) {
             (Transport::Tcp, _) => match self.query.query_type() {
                 RecordType::SRV => TCP_SRV_ANSWERS_MAX,
                 _ => TCP_ANSWERS_MAX,
             },
-            (Transport::Udp, None) => cuts.udp_answer_limit.min(UDP_PLAIN_ANSWERS_MAX),
+            (Transport::Udp, None) => options.udp_answer_limit.min(UDP_PLAIN_ANSWERS_MAX),
             (Transport::Udp, Some(_)) => usize::MAX,
         }
     }
@@ -218,7 +218,7 @@ impl Request {
 
 impl Reply {
     /// An answer that is still to be filled.
-    pub fn of(code: ResponseCode) -> Self {
+    pub fn new(code: ResponseCode) -> Self {
         Self {
             code,
             authoritative: true,
@@ -232,24 +232,24 @@ impl Reply {
     }
 
     /// Writes it as `request` can take it, instead of what is in `into`.
-    pub fn write(&self, request: &Request, cuts: Cuts, into: &mut Vec<u8>) {
+    pub fn write(&self, request: &Request, options: ReplyOptions, into: &mut Vec<u8>) {
         let asks_address = matches!(
             request.query.query_type(),
             RecordType::A | RecordType::AAAA | RecordType::ANY
         );
-        let mut fits = self.answers.len();
-        if asks_address && cuts.a_record_limit > 0 {
-            fits = fits.min(cuts.a_record_limit);
+        let mut count = self.answers.len();
+        if asks_address && options.a_record_limit > 0 {
+            count = count.min(options.a_record_limit);
         }
-        fits = fits.min(request.answers_max(cuts));
+        count = count.min(request.answers_max(options));
         let limit = request.bytes_max();
-        if self.emit(request, cuts, fits, Extra::All, into) <= limit {
+        if self.emit(request, options, count, Extra::All, into) <= limit {
             return;
         }
-        if self.write_some(request, cuts, fits, into) {
+        if self.write_truncated(request, options, count, into) {
             return;
         }
-        bare(
+        write_error(
             request.metadata.id,
             OpCode::Query,
             ResponseCode::ServFail,
@@ -259,21 +259,21 @@ impl Reply {
 
     /// Writes what fits of the first `fits` answers: text that goes with them is left out first, then
     /// answers, and addresses that go with them if there is no room for a single answer else.
-    fn write_some(&self, request: &Request, cuts: Cuts, fits: usize, into: &mut Vec<u8>) -> bool {
+    fn write_truncated(&self, request: &Request, options: ReplyOptions, count: usize, into: &mut Vec<u8>) -> bool {
         let limit = request.bytes_max();
         for extra in [Extra::Addresses, Extra::None] {
             // The most that fit, found by halving: a length only grows with what is in it.
-            let (mut low, mut high) = (0, fits);
+            let (mut low, mut high) = (0, count);
             while low < high {
                 let middle = (low + high).div_ceil(2);
-                match self.emit(request, cuts, middle, extra, into) <= limit {
+                match self.emit(request, options, middle, extra, into) <= limit {
                     true => low = middle,
                     false => high = middle - 1,
                 }
             }
             let is_last = extra == Extra::None;
             if low > 0 || is_last {
-                return self.emit(request, cuts, low, extra, into) <= limit;
+                return self.emit(request, options, low, extra, into) <= limit;
             }
         }
         false
@@ -283,26 +283,26 @@ impl Reply {
     fn emit(
         &self,
         request: &Request,
-        cuts: Cuts,
+        options: ReplyOptions,
         count: usize,
         extra: Extra,
         into: &mut Vec<u8>,
     ) -> usize {
-        let cut = count < self.answers.len();
+        let truncated = count < self.answers.len();
         into.clear();
         let mut metadata = Metadata::response_from_request(&request.metadata);
         metadata.authoritative = self.authoritative;
-        metadata.recursion_available = cuts.recursion;
+        metadata.recursion_available = options.recursion;
         metadata.response_code = self.code;
         // A client that offered more room than we use gets the rest over TCP.
         let offered = request.edns.as_ref().map_or(0, Edns::max_payload);
         let capped = request.transport == Transport::Udp
             && usize::from(offered) > UDP_EDNS_BYTES_MAX
-            && count != cuts.a_record_limit;
+            && count != options.a_record_limit;
         // An answer of nothing would say that there is nothing.
-        metadata.truncation = cut && (cuts.truncate || count == 0 || capped);
+        metadata.truncation = truncated && (options.truncate || count == 0 || capped);
         let answers = &self.answers[..count];
-        let further = if cut { &[][..] } else { &self.extra[..] };
+        let additional = if truncated { &[][..] } else { &self.extra[..] };
         let edns = self.edns(request);
         let mut encoder = BinEncoder::new(into);
         let emitted = emit_message_parts(
@@ -310,14 +310,14 @@ impl Reply {
             &mut std::iter::once(&request.query),
             &mut Section {
                 records: answers.iter().map(|answer| &answer.record),
-                asked: request.query.name(),
+                question: request.query.name(),
             },
             &mut self.authority.iter(),
             &mut answers
                 .iter()
                 .flat_map(|answer| &answer.extra)
-                .chain(further)
-                .filter(|record| extra.takes(record)),
+                .chain(additional)
+                .filter(|record| extra.includes(record)),
             edns.as_ref(),
             None,
             &mut encoder,
@@ -331,11 +331,11 @@ impl Reply {
 
     /// The OPT of the reply: there if there is one in the request.
     fn edns(&self, request: &Request) -> Option<Edns> {
-        let asked = request.edns.as_ref()?;
+        let offered = request.edns.as_ref()?;
         let mut edns = Edns::new();
-        edns.set_max_payload(asked.max_payload().min(UDP_EDNS_BYTES_MAX as u16));
-        edns.set_dnssec_ok(asked.flags().dnssec_ok);
-        if let Some(EdnsOption::Subnet(subnet)) = asked.option(EdnsCode::Subnet) {
+        edns.set_max_payload(offered.max_payload().min(UDP_EDNS_BYTES_MAX as u16));
+        edns.set_dnssec_ok(offered.flags().dnssec_ok);
+        if let Some(EdnsOption::Subnet(subnet)) = offered.option(EdnsCode::Subnet) {
             let mut subnet = *subnet;
             let scope = if self.by_subnet {
                 subnet.source_prefix()
@@ -356,21 +356,21 @@ impl Reply {
 }
 
 /// Where the question's name begins in every reply of ours.
-const ASKED_POINTER: u16 = 0xc000 | HEADER_BYTES as u16;
+const QUESTION_POINTER: u16 = 0xc000 | HEADER_BYTES as u16;
 
 /// Records that as a rule have the name that was asked for, which each says by pointing to it: the
 /// encoder itself points to no more than a hundred names.
 struct Section<'a, I> {
     records: I,
-    asked: &'a Name,
+    question: &'a Name,
 }
 
 impl<'a, I: Iterator<Item = &'a Record>> EmitAndCount for Section<'a, I> {
     fn emit(&mut self, encoder: &mut BinEncoder<'_>) -> Result<usize, ProtoError> {
         let mut count = 0;
         for record in self.records.by_ref() {
-            if record.name == *self.asked {
-                encoder.emit_u16(ASKED_POINTER)?;
+            if record.name == *self.question {
+                encoder.emit_u16(QUESTION_POINTER)?;
                 record.record_type().emit(encoder)?;
                 record.dns_class.emit(encoder)?;
                 encoder.emit_u32(record.ttl)?;
@@ -393,20 +393,20 @@ impl<'a, I: Iterator<Item = &'a Record>> EmitAndCount for Section<'a, I> {
 /// A response to `packet` with its question and no records. `NoError` sets the TC bit, which makes the
 /// client retry over TCP.
 pub(super) fn without_records(packet: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
-    let request = Request::read(packet, Transport::Udp).ok()?;
+    let request = Request::parse(packet, Transport::Udp).ok()?;
     let mut message = Message::query();
     message.metadata = Metadata::response_from_request(&request.metadata);
     message.metadata.response_code = code;
     message.metadata.truncation = code == ResponseCode::NoError;
     // Stub resolvers take an empty response without this bit for a referral.
     message.metadata.recursion_available = true;
-    message.edns = Reply::of(code).edns(&request);
+    message.edns = Reply::new(code).edns(&request);
     message.add_query(request.query);
     message.to_vec().ok()
 }
 
 /// Writes a reply that is nothing but a code.
-pub fn bare(id: u16, op_code: OpCode, code: ResponseCode, into: &mut Vec<u8>) {
+pub fn write_error(id: u16, op_code: OpCode, code: ResponseCode, into: &mut Vec<u8>) {
     into.clear();
     let mut metadata = Metadata::new(id, MessageType::Response, op_code);
     metadata.response_code = code;

@@ -9,10 +9,10 @@ use hickory_proto::rr::{
     rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT},
 };
 
-use super::{name, zone::Times};
+use super::{name, zone::Ttls};
 use crate::{
     catalog::Instance,
-    model::{Status, Texts},
+    model::{Status, StringMap},
 };
 
 /// The longest string of a TXT record.
@@ -22,7 +22,7 @@ const STRING_BYTES_MAX: usize = 255;
 const PLAIN_TXT: &str = "rfc1035-";
 
 /// Where something is.
-pub(super) enum Place {
+pub(super) enum Location {
     /// An address.
     Ip(IpAddr),
     /// A host with a name.
@@ -31,8 +31,8 @@ pub(super) enum Place {
     None,
 }
 
-impl Place {
-    pub(super) fn of(text: &str) -> Self {
+impl Location {
+    pub(super) fn parse(text: &str) -> Self {
         match text.parse() {
             Ok(address) => Self::Ip(address),
             Err(_) if text.is_empty() => Self::None,
@@ -44,20 +44,20 @@ impl Place {
     }
 
     /// Its record under `owner`, if it is of the type that is asked for.
-    pub(super) fn record(&self, owner: &Name, ttl: u32, asked: RecordType) -> Option<Record> {
+    pub(super) fn record(&self, owner: &Name, ttl: u32, query_type: RecordType) -> Option<Record> {
         let record = match self {
             Self::Ip(ip) => address(owner, *ip, ttl),
             Self::Host(host) => {
                 let alias = RData::CNAME(CNAME(host.clone()));
                 let wanted = matches!(
-                    asked,
+                    query_type,
                     RecordType::A | RecordType::AAAA | RecordType::CNAME | RecordType::ANY
                 );
                 return wanted.then(|| Record::from_rdata(owner.clone(), ttl, alias));
             }
             Self::None => return None,
         };
-        let wanted = asked == RecordType::ANY || asked == record.record_type();
+        let wanted = query_type == RecordType::ANY || query_type == record.record_type();
         wanted.then_some(record)
     }
 }
@@ -77,9 +77,9 @@ pub(super) fn srv(owner: &Name, ttl: u32, instance: &Instance, target: Name) -> 
         Status::Warning => weights.warning,
         Status::Critical => 0,
     };
-    let word = |number: i64| u16::try_from(number.clamp(0, 65_535)).unwrap_or(0);
-    let port = word(instance.service().record.port);
-    let data = SRV::new(1, word(weight), port, target);
+    let clamp = |number: i64| u16::try_from(number.clamp(0, 65_535)).unwrap_or(0);
+    let port = clamp(instance.service().record.port);
+    let data = SRV::new(1, clamp(weight), port, target);
     Record::from_rdata(owner.clone(), ttl, RData::SRV(data))
 }
 
@@ -91,7 +91,7 @@ pub(super) fn ns(owner: &Name, server: Name) -> Record {
     Record::from_rdata(owner.clone(), 0, RData::NS(NS(server)))
 }
 
-pub(super) fn soa(domain: &Name, serial: u32, times: &Times) -> Record {
+pub(super) fn soa(domain: &Name, serial: u32, times: &Ttls) -> Record {
     let within = |label: &str| {
         domain
             .prepend_label(label)
@@ -111,7 +111,7 @@ pub(super) fn soa(domain: &Name, serial: u32, times: &Times) -> Record {
 }
 
 /// A node's metadata as text.
-pub(super) fn meta(owner: &Name, meta: &Texts, ttl: u32) -> Vec<Record> {
+pub(super) fn meta(owner: &Name, meta: &StringMap, ttl: u32) -> Vec<Record> {
     let text = |(key, value): (&String, &String)| match key.starts_with(PLAIN_TXT) {
         true => value.clone(),
         false => format!("{key}={value}"),

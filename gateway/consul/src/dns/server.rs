@@ -40,10 +40,10 @@ const REQUEST_BYTES_MAX: usize = 4096;
 const AMPLIFICATION_MAX: usize = 3;
 
 /// A connection on which nothing is asked for so long is closed.
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// And one that does not take its answer.
-const WRITE_DEADLINE: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What is kept from the kernel's default of 208 KiB when questions come in bursts.
 const SOCKET_BYTES: usize = 2 << 20;
@@ -183,22 +183,22 @@ async fn serve_udp(shared: Arc<Shared>, socket: Arc<UdpSocket>) {
             let account = || shared.limiter.account(ip);
             match shared.zone.answer(packet, ip, Transport::Udp, &mut reply) {
                 Outcome::Reply => send(&shared, &socket, packet, &reply, from).await,
-                Outcome::Silence => {}
+                Outcome::Ignore => {}
                 Outcome::Forward => {
-                    let asking =
-                        resolvers.and_then(|asked| asked.ask(&account(), packet, Transport::Udp));
-                    if let Some(asking) = asking {
-                        send_later(&shared, &socket, packet, asking, from);
+                    let pending =
+                        resolvers.and_then(|asked| asked.forward(&account(), packet, Transport::Udp));
+                    if let Some(pending) = pending {
+                        send_later(&shared, &socket, packet, pending, from);
                     } else if let Some(refused) = without_records(packet, ResponseCode::Refused) {
                         send(&shared, &socket, packet, &refused, from).await;
                     }
                 }
                 Outcome::Alias => {
-                    let asking = resolvers.and_then(|asked| {
-                        asked.complete(&account(), packet, &reply, Transport::Udp)
+                    let pending = resolvers.and_then(|asked| {
+                        asked.resolve_alias(&account(), packet, &reply, Transport::Udp)
                     });
-                    match asking {
-                        Some(asking) => send_later(&shared, &socket, packet, asking, from),
+                    match pending {
+                        Some(pending) => send_later(&shared, &socket, packet, pending, from),
                         None => send(&shared, &socket, packet, &reply, from).await,
                     }
                 }
@@ -229,7 +229,7 @@ async fn send(shared: &Shared, socket: &UdpSocket, query: &[u8], reply: &[u8], t
 async fn send_datagram(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
     match socket.try_send_to(reply, to) {
         Err(error) if error.kind() == ErrorKind::WouldBlock => {
-            let _ = timeout(WRITE_DEADLINE, socket.send_to(reply, to)).await;
+            let _ = timeout(WRITE_TIMEOUT, socket.send_to(reply, to)).await;
         }
         Ok(_) | Err(_) => {}
     }
@@ -240,13 +240,13 @@ fn send_later(
     shared: &Arc<Shared>,
     socket: &Arc<UdpSocket>,
     query: &[u8],
-    asking: impl Future<Output = Option<Vec<u8>>> + Send + 'static,
+    pending: impl Future<Output = Option<Vec<u8>>> + Send + 'static,
     from: SocketAddr,
 ) {
     let (socket, stop) = (Arc::clone(socket), shared.tasks.token());
     let (server, query) = (Arc::clone(shared), query.to_vec());
     shared.tasks.spawn("forward", async move {
-        if let Some(Some(reply)) = stop.run_until_cancelled(asking).await {
+        if let Some(Some(reply)) = stop.run_until_cancelled(pending).await {
             send(&server, &socket, &query, &reply, from).await;
         }
     });
@@ -282,28 +282,28 @@ async fn serve_stream(
     let mut packet = vec![0; REQUEST_BYTES_MAX];
     let mut reply = Vec::new();
     loop {
-        let length = timeout(IDLE, stream.read_u16()).await.ok()?.ok()?;
+        let length = timeout(IDLE_TIMEOUT, stream.read_u16()).await.ok()?.ok()?;
         let packet = packet.get_mut(..usize::from(length))?;
-        timeout(IDLE, stream.read_exact(packet)).await.ok()?.ok()?;
+        timeout(IDLE_TIMEOUT, stream.read_exact(packet)).await.ok()?.ok()?;
         let ip = from.ip().to_canonical();
         match shared.zone.answer(packet, ip, Transport::Tcp, &mut reply) {
             _ if account.is_rejected() => reply = without_records(packet, ResponseCode::Refused)?,
             Outcome::Reply => {}
-            Outcome::Silence => return None,
+            Outcome::Ignore => return None,
             Outcome::Forward => {
                 reply = match shared
                     .resolvers
                     .as_ref()?
-                    .ask(&account, packet, Transport::Tcp)
+                    .forward(&account, packet, Transport::Tcp)
                 {
-                    Some(asking) => asking.await?,
+                    Some(pending) => pending.await?,
                     None => without_records(packet, ResponseCode::Refused)?,
                 };
             }
             Outcome::Alias => {
                 let resolvers = shared.resolvers.as_ref()?;
-                if let Some(asking) = resolvers.complete(&account, packet, &reply, Transport::Tcp) {
-                    reply = asking.await?;
+                if let Some(pending) = resolvers.resolve_alias(&account, packet, &reply, Transport::Tcp) {
+                    reply = pending.await?;
                 }
             }
         }
@@ -314,6 +314,6 @@ async fn serve_stream(
                 .await?;
             stream.flush().await
         };
-        timeout(WRITE_DEADLINE, writing).await.ok()?.ok()?;
+        timeout(WRITE_TIMEOUT, writing).await.ok()?.ok()?;
     }
 }

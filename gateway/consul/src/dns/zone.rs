@@ -19,13 +19,13 @@ use hickory_proto::{
 
 use super::{
     metrics,
-    name::{self, Asked},
-    packet::{Answer, Cuts, Reply, Request, Transport, Unread, bare},
+    name::{self, ParsedName},
+    packet::{Answer, ReplyOptions, Reply, Request, Transport, ParseError, write_error},
     records,
 };
 use crate::{catalog::Catalog, rtt::Regions};
 
-pub use times::Times;
+pub use times::Ttls;
 
 /// What a zone is told by configuration.
 #[derive(Clone, Debug)]
@@ -47,7 +47,7 @@ pub struct ZoneConfig {
     /// Whether nodes' metadata go along as TXT.
     pub node_meta_txt: bool,
     /// How long answers may be kept.
-    pub times: Times,
+    pub times: Ttls,
     /// What `ns.<domain>` resolves to: where this server is reached.
     pub name_servers: Vec<IpAddr>,
     /// Whether other domains are looked up for clients.
@@ -66,7 +66,7 @@ impl ZoneConfig {
             a_record_limit: 0,
             truncate: false,
             node_meta_txt: true,
-            times: Times::default(),
+            times: Ttls::default(),
             name_servers: Vec::new(),
             recursion: false,
         }
@@ -79,7 +79,7 @@ pub enum Outcome {
     /// The reply has been written.
     Reply,
     /// Nobody is answered.
-    Silence,
+    Ignore,
     /// It is of another domain: for the resolvers.
     Forward,
     /// The reply has been written and ends with an alias whose addresses the resolvers know.
@@ -140,15 +140,15 @@ impl Zone {
         into: &mut Vec<u8>,
     ) -> Outcome {
         into.clear();
-        let request = match Request::read(packet, transport) {
+        let request = match Request::parse(packet, transport) {
             Ok(request) => request,
-            Err(Unread::Silence) => {
+            Err(ParseError::Ignore) => {
                 metrics::unread();
-                return Outcome::Silence;
+                return Outcome::Ignore;
             }
-            Err(Unread::Refused(id, op_code, code)) => {
+            Err(ParseError::Refused(id, op_code, code)) => {
                 metrics::answered("none", code);
-                bare(id, op_code, code, into);
+                write_error(id, op_code, code, into);
                 return Outcome::Reply;
             }
         };
@@ -156,15 +156,15 @@ impl Zone {
             return Outcome::Forward;
         };
         metrics::answered(kind, reply.code);
-        reply.write(&request, self.cuts(), into);
+        reply.write(&request, self.reply_options(), into);
         match reply.alias {
             Some(_) if self.config.recursion => Outcome::Alias,
             Some(_) | None => Outcome::Reply,
         }
     }
 
-    fn cuts(&self) -> Cuts {
-        Cuts {
+    fn reply_options(&self) -> ReplyOptions {
+        ReplyOptions {
             udp_answer_limit: self.config.udp_answer_limit,
             a_record_limit: self.config.a_record_limit,
             truncate: self.config.truncate,
@@ -176,21 +176,21 @@ impl Zone {
     fn reply(&self, request: &Request, from: IpAddr) -> Option<(&'static str, Reply)> {
         let query = &request.query;
         if request.edns.as_ref().is_some_and(|edns| edns.version() > 0) {
-            return Some(("none", Reply::of(ResponseCode::BADVERS)));
+            return Some(("none", Reply::new(ResponseCode::BADVERS)));
         }
         let mut text = String::new();
         let labels = labels(query.name(), &mut text);
         let reverse = matches!(query.query_type(), RecordType::PTR | RecordType::ANY)
             .then(|| name::reverse(&labels))
             .flatten();
-        let domain = self.domains.iter().find(|domain| domain.holds(&labels));
+        let domain = self.domains.iter().find(|domain| domain.contains(&labels));
         let zone_transfer = matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR);
         let reply = match (domain, reverse) {
             (_, _) if !matches!(query.query_class(), DNSClass::IN | DNSClass::ANY) => {
-                ("none", Reply::of(ResponseCode::Refused))
+                ("none", Reply::new(ResponseCode::Refused))
             }
-            (Some(_), _) if zone_transfer => ("none", Reply::of(ResponseCode::NotImp)),
-            (Some(domain), _) => self.ours(request, from, domain, &labels),
+            (Some(_), _) if zone_transfer => ("none", Reply::new(ResponseCode::NotImp)),
+            (Some(domain), _) => self.reply_in_domain(request, from, domain, &labels),
             (None, Some(address)) => match self.reverse(query.name(), address) {
                 Some(reply) => ("reverse", reply),
                 None if self.config.recursion => return None,
@@ -201,7 +201,7 @@ impl Zone {
             },
             (None, None) if self.config.recursion => return None,
             (None, None) => {
-                let mut reply = Reply::of(ResponseCode::Refused);
+                let mut reply = Reply::new(ResponseCode::Refused);
                 reply.authoritative = false;
                 ("none", reply)
             }
@@ -210,15 +210,15 @@ impl Zone {
     }
 
     /// The reply to a question that an alias has led to; none if it is of no domain of ours.
-    fn own(&self, request: &Request, from: IpAddr) -> Option<Reply> {
+    fn follow_alias(&self, request: &Request, from: IpAddr) -> Option<Reply> {
         let mut text = String::new();
         let labels = labels(request.query.name(), &mut text);
-        let domain = self.domains.iter().find(|domain| domain.holds(&labels))?;
-        Some(self.ours(request, from, domain, &labels).1)
+        let domain = self.domains.iter().find(|domain| domain.contains(&labels))?;
+        Some(self.reply_in_domain(request, from, domain, &labels).1)
     }
 
     /// The reply to a name under a domain of ours.
-    fn ours(
+    fn reply_in_domain(
         &self,
         request: &Request,
         from: IpAddr,
@@ -226,14 +226,14 @@ impl Zone {
         labels: &[&str],
     ) -> (&'static str, Reply) {
         if !(self.ready)() {
-            return ("none", Reply::of(ResponseCode::ServFail));
+            return ("none", Reply::new(ResponseCode::ServFail));
         }
         let before = &labels[..labels.len() - domain.labels.len()];
-        let service_type = request.query.query_type() == RecordType::SRV;
-        let Some(Asked { what, region }) = name::asked(before, service_type) else {
+        let is_srv = request.query.query_type() == RecordType::SRV;
+        let Some(ParsedName { subject: what, region }) = name::parse(before, is_srv) else {
             return ("none", self.negative(ResponseCode::NXDomain, domain));
         };
-        let search = lookup::Search {
+        let search = lookup::Lookup {
             zone: self,
             request,
             domain,
@@ -245,7 +245,7 @@ impl Zone {
 
     /// No such name, or nothing of the type under it.
     fn negative(&self, code: ResponseCode, domain: &Domain) -> Reply {
-        let mut reply = Reply::of(code);
+        let mut reply = Reply::new(code);
         reply.authority.push(self.soa(domain));
         reply
     }
@@ -258,25 +258,25 @@ impl Zone {
     }
 
     /// Who has an address.
-    fn reverse(&self, asked: &Name, address: IpAddr) -> Option<Reply> {
+    fn reverse(&self, name: &Name, address: IpAddr) -> Option<Reply> {
         if !(self.ready)() {
             // Most such names are not ours.
-            return (!self.config.recursion).then(|| Reply::of(ResponseCode::ServFail));
+            return (!self.config.recursion).then(|| Reply::new(ResponseCode::ServFail));
         }
-        let here = &self.config.region;
+        let local_region = &self.config.region;
         let domain = &self.domains[0];
         let target = self.catalog.read(|index| {
-            let region = index.region(here)?;
+            let region = index.region(local_region)?;
             let text = address.to_string();
             if let Some(node) = region.node_at(&text) {
-                return records::node_name(&node.record.node, here, &domain.name);
+                return records::node_name(&node.record.node, local_region, &domain.name);
             }
             let service = region.service_at(&text)?;
             records::service_name(&service.record.service, &domain.name)
         })?;
-        let mut reply = Reply::of(ResponseCode::NoError);
+        let mut reply = Reply::new(ResponseCode::NoError);
         reply.answers.push(Answer {
-            record: records::ptr(asked, target),
+            record: records::ptr(name, target),
             extra: Vec::new(),
         });
         Some(reply)
@@ -295,7 +295,7 @@ impl Domain {
         }
     }
 
-    fn holds(&self, labels: &[&str]) -> bool {
+    fn contains(&self, labels: &[&str]) -> bool {
         let at = labels.len().checked_sub(self.labels.len());
         at.is_some_and(|at| labels[at..].iter().eq(self.labels.iter()))
     }

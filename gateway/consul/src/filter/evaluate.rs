@@ -67,7 +67,7 @@ fn holds_of_zero(test: &Test) -> bool {
     match test {
         Test::Text(wanted) => wanted.is_empty(),
         Test::Number(wanted) => *wanted == 0,
-        Test::Truth(wanted) => !*wanted,
+        Test::Bool(wanted) => !*wanted,
         Test::Contains(_) | Test::ContainsNumber(_) => false,
         Test::Empty => true,
         Test::Matches(pattern) => pattern.is_match(""),
@@ -81,7 +81,7 @@ fn holds(test: &Test, value: &Value) -> bool {
             _ => false,
         },
         Test::Number(wanted) => value.as_i64() == Some(*wanted),
-        Test::Truth(wanted) => value.as_bool().unwrap_or(false) == *wanted,
+        Test::Bool(wanted) => value.as_bool().unwrap_or(false) == *wanted,
         Test::Contains(wanted) => match value {
             Value::String(text) => text.contains(wanted.as_str()),
             Value::Array(elements) => elements

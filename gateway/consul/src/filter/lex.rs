@@ -23,7 +23,7 @@ pub(super) enum Token {
 
 /// A token and where it begins, in characters from 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Placed {
+pub(super) struct Spanned {
     pub(super) token: Token,
     pub(super) column: usize,
     /// Whether blank space is before it: `a .b` is no selector.
@@ -36,7 +36,7 @@ struct Lexer<'a> {
 }
 
 /// Splits an expression into tokens.
-pub(super) fn tokens(text: &str) -> Result<Vec<Placed>, FilterError> {
+pub(super) fn tokens(text: &str) -> Result<Vec<Spanned>, FilterError> {
     let mut lexer = Lexer {
         rest: text.chars().peekable(),
         column: 1,
@@ -48,7 +48,7 @@ pub(super) fn tokens(text: &str) -> Result<Vec<Placed>, FilterError> {
         let Some(token) = lexer.token()? else {
             return Ok(tokens);
         };
-        tokens.push(Placed {
+        tokens.push(Spanned {
             token,
             column,
             spaced,
@@ -122,7 +122,7 @@ impl Lexer<'_> {
             match self.next() {
                 Some('`') => return Ok(text),
                 Some(other) => text.push(other),
-                None => return Err(unended(column, "backtick")),
+                None => return Err(unterminated(column, "backtick")),
             }
         }
     }
@@ -135,18 +135,18 @@ impl Lexer<'_> {
                 Some('"') => return Ok(text),
                 Some('\\') => text.push(self.escaped(at)?),
                 Some(other) => text.push(other),
-                None => return Err(unended(column, "quote")),
+                None => return Err(unterminated(column, "quote")),
             }
         }
     }
 
     /// What a backslash in quotes stands for, as in Go's strings.
     fn escaped(&mut self, column: usize) -> Result<char, FilterError> {
-        let wrong = |what: &str| FilterError::Syntax {
+        let invalid = |what: &str| FilterError::Syntax {
             column,
             problem: format!("invalid escape sequence {what}"),
         };
-        let escaped = self.next().ok_or_else(|| wrong("at the end"))?;
+        let escaped = self.next().ok_or_else(|| invalid("at the end"))?;
         Ok(match escaped {
             'a' => '\u{7}',
             'b' => '\u{8}',
@@ -156,10 +156,10 @@ impl Lexer<'_> {
             't' => '\t',
             'v' => '\u{b}',
             '\\' | '"' => escaped,
-            'x' => self.code(2).ok_or_else(|| wrong("\\x"))?,
-            'u' => self.code(4).ok_or_else(|| wrong("\\u"))?,
-            'U' => self.code(8).ok_or_else(|| wrong("\\U"))?,
-            other => return Err(wrong(&format!("\\{other}"))),
+            'x' => self.code(2).ok_or_else(|| invalid("\\x"))?,
+            'u' => self.code(4).ok_or_else(|| invalid("\\u"))?,
+            'U' => self.code(8).ok_or_else(|| invalid("\\U"))?,
+            other => return Err(invalid(&format!("\\{other}"))),
         })
     }
 
@@ -172,7 +172,7 @@ impl Lexer<'_> {
     }
 }
 
-fn unended(column: usize, what: &str) -> FilterError {
+fn unterminated(column: usize, what: &str) -> FilterError {
     FilterError::Syntax {
         column,
         problem: format!("the {what} that begins here is not closed"),

@@ -5,7 +5,7 @@
 
 use super::{
     FilterError,
-    lex::{Placed, Token, tokens},
+    lex::{Spanned, Token, tokens},
 };
 
 /// Parentheses and `not` within each other.
@@ -44,7 +44,7 @@ pub(super) enum Operator {
 }
 
 struct Parser {
-    tokens: Vec<Placed>,
+    tokens: Vec<Spanned>,
     at: usize,
     end: usize,
     depth: usize,
@@ -87,10 +87,10 @@ impl Parser {
     fn not(&mut self) -> Result<Expression, FilterError> {
         if self.peek_word("not") && !self.follows_operator(self.at + 1) {
             self.at += 1;
-            return self.deeper(|parser| Ok(Expression::Not(Box::new(parser.not()?))));
+            return self.nested(|parser| Ok(Expression::Not(Box::new(parser.not()?))));
         }
         if self.take(&Token::Open) {
-            let inner = self.deeper(Self::or)?;
+            let inner = self.nested(Self::or)?;
             return match self.take(&Token::Close) {
                 true => Ok(inner),
                 false => Err(self.unexpected("\")\"")),
@@ -99,7 +99,7 @@ impl Parser {
         self.comparison()
     }
 
-    fn deeper(
+    fn nested(
         &mut self,
         parse: impl FnOnce(&mut Self) -> Result<Expression, FilterError>,
     ) -> Result<Expression, FilterError> {
@@ -183,10 +183,10 @@ impl Parser {
         let column = self.column();
         let mut path = vec![self.name()?];
         loop {
-            let glued = self.tokens.get(self.at).is_some_and(|next| !next.spaced);
-            if glued && self.take(&Token::Dot) {
+            let adjacent = self.tokens.get(self.at).is_some_and(|next| !next.spaced);
+            if adjacent && self.take(&Token::Dot) {
                 path.push(self.name()?);
-            } else if glued && self.take(&Token::OpenIndex) {
+            } else if adjacent && self.take(&Token::OpenIndex) {
                 let Some(Token::Quoted(key)) = self.token().cloned() else {
                     return Err(self.unexpected("a quoted key"));
                 };
@@ -219,7 +219,7 @@ impl Parser {
                 let mut text = text.clone();
                 self.at += 1;
                 // A bare value may have points in it, as addresses and domains have.
-                while self.bare_goes_on() {
+                while self.take_dot_in_value() {
                     text.push('.');
                     text.push_str(&self.name()?);
                 }
@@ -229,23 +229,23 @@ impl Parser {
         }
     }
 
-    fn bare_goes_on(&mut self) -> bool {
+    fn take_dot_in_value(&mut self) -> bool {
         let bare = self
             .at
             .checked_sub(1)
             .is_some_and(|before| matches!(self.tokens[before].token, Token::Word(_)));
-        let glued = self.tokens.get(self.at).is_some_and(|next| !next.spaced);
-        bare && glued && self.take(&Token::Dot)
+        let adjacent = self.tokens.get(self.at).is_some_and(|next| !next.spaced);
+        bare && adjacent && self.take(&Token::Dot)
     }
 
     fn token(&self) -> Option<&Token> {
-        self.tokens.get(self.at).map(|placed| &placed.token)
+        self.tokens.get(self.at).map(|spanned| &spanned.token)
     }
 
     fn column(&self) -> usize {
         self.tokens
             .get(self.at)
-            .map_or(self.end, |placed| placed.column)
+            .map_or(self.end, |spanned| spanned.column)
     }
 
     fn take(&mut self, token: &Token) -> bool {
@@ -255,7 +255,7 @@ impl Parser {
     }
 
     fn word_at(&self, at: usize, word: &str) -> bool {
-        matches!(self.tokens.get(at), Some(Placed { token: Token::Word(found), .. }) if found.eq_ignore_ascii_case(word))
+        matches!(self.tokens.get(at), Some(Spanned { token: Token::Word(found), .. }) if found.eq_ignore_ascii_case(word))
     }
 
     fn peek_word(&self, word: &str) -> bool {
@@ -271,12 +271,12 @@ impl Parser {
     /// Whether what is at `at` makes the word before it a field's name, not a keyword.
     fn follows_operator(&self, at: usize) -> bool {
         matches!(
-            self.tokens.get(at).map(|placed| &placed.token),
+            self.tokens.get(at).map(|spanned| &spanned.token),
             Some(Token::Equal | Token::NotEqual)
         ) || self.word_at(at, "is")
     }
 
-    fn unexpected(&self, wanted: &str) -> FilterError {
+    fn unexpected(&self, expected: &str) -> FilterError {
         let found = match self.token() {
             None => "the end".to_owned(),
             Some(Token::Word(word)) => format!("{word:?}"),
@@ -291,7 +291,7 @@ impl Parser {
         };
         FilterError::Syntax {
             column: self.column(),
-            problem: format!("expected {wanted}, found {found}"),
+            problem: format!("expected {expected}, found {found}"),
         }
     }
 }

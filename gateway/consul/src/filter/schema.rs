@@ -17,7 +17,7 @@ pub enum Schema {
     /// A whole number.
     Number,
     /// true or false.
-    Truth,
+    Bool,
     /// A list.
     List(&'static Schema),
     /// A map with any keys.
@@ -26,21 +26,21 @@ pub enum Schema {
     Fields(&'static [(&'static str, Schema)]),
 }
 
-use Schema::{Fields, List, Map, Number, Text, Truth};
+use Schema::{Fields, List, Map, Number, Text, Bool};
 
 const TEXT_MAP: Schema = Map(&Text);
 const TEXTS: Schema = List(&Text);
 const WEIGHTS: Schema = Fields(&[("Passing", Number), ("Warning", Number)]);
 const ADDRESSES: Schema = Map(&Fields(&[("Address", Text), ("Port", Number)]));
-const CONNECT: Schema = Fields(&[("Native", Truth)]);
+const CONNECT: Schema = Fields(&[("Native", Bool)]);
 const EXPOSE: Schema = Fields(&[
-    ("Checks", Truth),
+    ("Checks", Bool),
     (
         "Paths",
         List(&Fields(&[
             ("ListenerPort", Number),
             ("LocalPathPort", Number),
-            ("ParsedFromCheck", Truth),
+            ("ParsedFromCheck", Bool),
             ("Path", Text),
             ("Protocol", Text),
         ])),
@@ -57,7 +57,7 @@ const PROXY: Schema = Fields(&[
     ("Mode", Text),
     (
         "TransparentProxy",
-        Fields(&[("DialedDirectly", Truth), ("OutboundListenerPort", Number)]),
+        Fields(&[("DialedDirectly", Bool), ("OutboundListenerPort", Number)]),
     ),
     (
         "Upstreams",
@@ -98,7 +98,7 @@ pub static SERVICE_NODE: Schema = Fields(&[
     ("PeerName", Text),
     ("ServiceAddress", Text),
     ("ServiceConnect", CONNECT),
-    ("ServiceEnableTagOverride", Truth),
+    ("ServiceEnableTagOverride", Bool),
     ("ServiceID", Text),
     ("ServiceKind", Text),
     ("ServiceMeta", TEXT_MAP),
@@ -116,7 +116,7 @@ pub static NODE_SERVICE: Schema = NODE_SERVICE_FIELDS;
 const NODE_SERVICE_FIELDS: Schema = Fields(&[
     ("Address", Text),
     ("Connect", CONNECT),
-    ("EnableTagOverride", Truth),
+    ("EnableTagOverride", Bool),
     ("ID", Text),
     ("Kind", Text),
     ("Meta", TEXT_MAP),
@@ -190,7 +190,7 @@ pub(super) enum Bound {
 pub(super) enum Test {
     Text(String),
     Number(i64),
-    Truth(bool),
+    Bool(bool),
     /// A list has the element, a map the key, a text the part.
     Contains(String),
     ContainsNumber(i64),
@@ -259,7 +259,7 @@ fn field(path: &[String], schema: &'static Schema, keyed: bool) -> Option<(&'sta
         }
         Map(values) => field(rest, values, true),
         List(elements @ (Fields(_) | Map(_))) => field(path, elements, keyed),
-        List(_) | Text | Number | Truth => None,
+        List(_) | Text | Number | Bool => None,
     }
 }
 
@@ -277,9 +277,9 @@ fn test(schema: &Schema, operator: Operator, value: &str) -> Result<Test, Unfit>
     match (operator, schema) {
         (Operator::Equal, Text) => Ok(Test::Text(value.to_owned())),
         (Operator::Equal, Number) => number(value).map(Test::Number),
-        (Operator::Equal, Truth) => match value {
-            "true" | "True" | "TRUE" | "t" | "T" | "1" => Ok(Test::Truth(true)),
-            "false" | "False" | "FALSE" | "f" | "F" | "0" => Ok(Test::Truth(false)),
+        (Operator::Equal, Bool) => match value {
+            "true" | "True" | "TRUE" | "t" | "T" | "1" => Ok(Test::Bool(true)),
+            "false" | "False" | "FALSE" | "f" | "F" | "0" => Ok(Test::Bool(false)),
             other => Err(Unfit::Value(format!("{other:?} is neither true nor false"))),
         },
         (Operator::Contains, List(Number)) => number(value).map(Test::ContainsNumber),
@@ -293,9 +293,9 @@ fn test(schema: &Schema, operator: Operator, value: &str) -> Result<Test, Unfit>
                 })
         }
         (Operator::Equal, List(_) | Map(_) | Fields(_))
-        | (Operator::Contains, Number | Truth | Fields(_) | List(_))
-        | (Operator::Empty, Number | Truth | Fields(_))
-        | (Operator::Matches, Number | Truth | List(_) | Map(_) | Fields(_)) => {
+        | (Operator::Contains, Number | Bool | Fields(_) | List(_))
+        | (Operator::Empty, Number | Bool | Fields(_))
+        | (Operator::Matches, Number | Bool | List(_) | Map(_) | Fields(_)) => {
             Err(Unfit::Operator)
         }
     }

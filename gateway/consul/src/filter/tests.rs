@@ -15,7 +15,7 @@ fn service() -> Value {
 }
 
 #[track_caller]
-fn holds(expression: &str) -> bool {
+fn matches(expression: &str) -> bool {
     match Filter::new(expression, &HEALTH) {
         Ok(filter) => filter.matches(&service()),
         Err(error) => panic!("{expression}: {error}"),
@@ -55,7 +55,7 @@ fn every_operator_of_the_documentation_is_understood() {
         ("Checks.Status == critical", false),
         ("Checks is not empty", true),
     ] {
-        assert_eq!(holds(expression), expected, "{expression}");
+        assert_eq!(matches(expression), expected, "{expression}");
     }
 }
 
@@ -78,13 +78,13 @@ fn and_binds_tighter_than_or_and_not_than_both() {
         ("not not Service.Service == web", true),
         ("not Service.Port == 1 AND Service.Service == web", true),
     ] {
-        assert_eq!(holds(expression), expected, "{expression}");
+        assert_eq!(matches(expression), expected, "{expression}");
     }
 }
 
 #[test]
-fn what_is_no_expression_is_refused_with_its_place() {
-    for (expression, place) in [
+fn syntax_errors_report_their_column() {
+    for (expression, column) in [
         ("", "column 1"),
         ("Service.Port ==", "column 16"),
         ("Service.Port = 1", "column 14"),
@@ -95,7 +95,7 @@ fn what_is_no_expression_is_refused_with_its_place() {
     ] {
         let error = Filter::new(expression, &HEALTH).expect_err(expression);
         assert!(error.is_syntax(), "{expression}: {error}");
-        assert!(error.to_string().contains(place), "{expression}: {error}");
+        assert!(error.to_string().contains(column), "{expression}: {error}");
     }
 }
 
@@ -131,12 +131,12 @@ fn depth_is_bounded() {
 
 proptest! {
     #[test]
-    fn no_text_makes_it_panic(text in ".{0,60}") {
+    fn random_text_never_panics(text in ".{0,60}") {
         let _ = Filter::new(&text, &HEALTH);
     }
 
     #[test]
-    fn no_sequence_of_words_makes_it_panic(
+    fn random_tokens_never_panic(
         words in proptest::collection::vec(
             prop_oneof![
                 Just("("), Just(")"), Just("not"), Just("and"), Just("or"), Just("in"), Just("is"),

@@ -1,15 +1,15 @@
 //! What is answered: Consul's statuses, texts and headers.
 
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue, Response, StatusCode, header};
+use http::{HeaderName, HeaderValue, Response as HttpResponse, StatusCode, header};
 use http_body_util::Full;
 use serde::Serialize;
 
-use crate::door::Door;
+use crate::door::Store;
 
 /// An answer to be sent.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: StatusCode,
     pub(crate) body: Bytes,
     kind: Kind,
@@ -24,7 +24,7 @@ enum Kind {
     Nothing,
 }
 
-impl Answer {
+impl Response {
     /// 200 with an object.
     pub(crate) fn json(value: &impl Serialize) -> Self {
         let body = serde_json::to_vec(value).unwrap_or_else(|_| b"null".to_vec());
@@ -50,7 +50,7 @@ impl Answer {
     }
 
     /// 200 with nothing.
-    pub(crate) fn nothing() -> Self {
+    pub(crate) fn ok() -> Self {
         Self::of(StatusCode::OK, Kind::Nothing, Bytes::new())
     }
 
@@ -67,8 +67,8 @@ impl Answer {
     /// A KV value as it is; browsers are told to run nothing of it.
     pub(crate) fn raw(value: Bytes) -> Self {
         Self::of(StatusCode::OK, Kind::Raw, value)
-            .with("X-Content-Type-Options", "nosniff")
-            .with("Content-Security-Policy", "sandbox")
+            .with_header("X-Content-Type-Options", "nosniff")
+            .with_header("Content-Security-Policy", "sandbox")
     }
 
     /// With another status.
@@ -78,7 +78,7 @@ impl Answer {
     }
 
     /// With a header.
-    pub(crate) fn with(mut self, name: &'static str, value: impl Into<String>) -> Self {
+    pub(crate) fn with_header(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.headers.push((name, value.into()));
         self
     }
@@ -93,7 +93,7 @@ impl Answer {
     }
 
     /// As it goes out.
-    pub(crate) fn response(self, door: &Door, pretty: bool) -> Response<Full<Bytes>> {
+    pub(crate) fn response(self, store: &Store, pretty: bool) -> HttpResponse<Full<Bytes>> {
         let Self {
             status,
             body,
@@ -104,7 +104,7 @@ impl Answer {
             Kind::Json if pretty => indented(&body),
             Kind::Json | Kind::Text | Kind::Raw | Kind::Nothing => body,
         };
-        let mut response = Response::new(Full::new(body));
+        let mut response = HttpResponse::new(Full::new(body));
         *response.status_mut() = status;
         let out = response.headers_mut();
         let content = match kind {
@@ -117,7 +117,7 @@ impl Answer {
             out.insert(header::CONTENT_TYPE, HeaderValue::from_static(content));
         }
         out.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
-        let policy = HeaderValue::from_static(door.acl_policy());
+        let policy = HeaderValue::from_static(store.acl_policy());
         out.insert(
             HeaderName::from_static("x-consul-default-acl-policy"),
             policy,
@@ -148,12 +148,12 @@ fn indented(body: &Bytes) -> Bytes {
 
 /// A request that is refused: Consul answers these as plain text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Refusal {
+pub(crate) struct ApiError {
     pub(crate) status: StatusCode,
     pub(crate) text: String,
 }
 
-impl Refusal {
+impl ApiError {
     pub(crate) fn new(status: StatusCode, text: impl Into<String>) -> Self {
         Self {
             status,
@@ -162,7 +162,7 @@ impl Refusal {
     }
 
     /// 400: the client's mistake.
-    pub(crate) fn bad(text: impl Into<String>) -> Self {
+    pub(crate) fn bad_request(text: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, text)
     }
 
@@ -187,7 +187,7 @@ impl Refusal {
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, text)
     }
 
-    pub(crate) fn answer(self) -> Answer {
-        Answer::text(self.status, self.text)
+    pub(crate) fn answer(self) -> Response {
+        Response::text(self.status, self.text)
     }
 }

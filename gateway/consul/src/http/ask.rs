@@ -8,12 +8,12 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, request::Parts};
 use serde::de::DeserializeOwned;
 
-use super::Refusal;
+use super::ApiError;
 use crate::decode::{self, Names, Unknown};
 
 /// A request.
 #[derive(Clone, Debug)]
-pub(crate) struct Ask {
+pub(crate) struct Request {
     pub(crate) method: Method,
     /// Decoded, with its first slash.
     pub(crate) path: String,
@@ -25,13 +25,13 @@ pub(crate) struct Ask {
     peer: IpAddr,
 }
 
-impl Ask {
+impl Request {
     /// Takes a request apart.
-    pub(crate) fn new(parts: &Parts, body: Bytes, peer: IpAddr) -> Result<Self, Refusal> {
+    pub(crate) fn new(parts: &Parts, body: Bytes, peer: IpAddr) -> Result<Self, ApiError> {
         let path = decoded(parts.uri.path(), Plus::IsPlus)
-            .ok_or_else(|| Refusal::bad("the path is no text"))?;
+            .ok_or_else(|| ApiError::bad_request("the path is no text"))?;
         if path.chars().any(char::is_control) {
-            return Err(Refusal::bad(
+            return Err(ApiError::bad_request(
                 "Bad request: URL path contains non-printable characters",
             ));
         }
@@ -93,7 +93,7 @@ impl Ask {
     }
 
     /// A parameter that has a value.
-    pub(crate) fn filled(&self, name: &str) -> Option<&str> {
+    pub(crate) fn non_empty(&self, name: &str) -> Option<&str> {
         self.param(name).filter(|value| !value.is_empty())
     }
 
@@ -104,7 +104,7 @@ impl Ask {
 
     /// The datacenter asked for; none for this one.
     pub(crate) fn region(&self) -> Option<&str> {
-        self.filled("datacenter").or_else(|| self.filled("dc"))
+        self.non_empty("datacenter").or_else(|| self.non_empty("dc"))
     }
 
     /// A header's text.
@@ -116,11 +116,11 @@ impl Ask {
     pub(crate) fn token(&self) -> Option<&str> {
         let bearer = || self.header("authorization")?.strip_prefix("Bearer ");
         let header = || self.header("x-consul-token");
-        self.filled("token").or_else(header).or_else(bearer)
+        self.non_empty("token").or_else(header).or_else(bearer)
     }
 
     /// The body as a document whose unknown fields are refused.
-    pub(crate) fn decoded<T: DeserializeOwned>(&self) -> Result<T, Refusal> {
+    pub(crate) fn decoded<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
         self.decoded_as(Unknown::Refused, Names::AnyCase)
     }
 
@@ -129,9 +129,9 @@ impl Ask {
         &self,
         unknown: Unknown,
         names: Names,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, ApiError> {
         decode::from_slice(&self.body, unknown, names)
-            .map_err(|error| Refusal::bad(format!("Request decode failed: {error}")))
+            .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))
     }
 }
 

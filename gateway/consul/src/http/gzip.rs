@@ -12,16 +12,16 @@ use http_body_util::{BodyExt, Full};
 use meridian_runtime::limits::{self, ResponseKind};
 
 /// Shorter bodies are sent as they are: they go into one segment either way.
-const LEAST: usize = 1400;
+const BODY_BYTES_MIN: usize = 1400;
 
 /// Above this a body takes a millisecond and more.
-const INLINE_MAX: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// Memory of a compressor.
 const ENCODER_BYTES: usize = 512 << 10;
 
 /// Whether a client takes gzip.
-pub(super) fn is_taken(headers: &HeaderMap) -> bool {
+pub(super) fn is_accepted(headers: &HeaderMap) -> bool {
     let all = headers.get_all(header::ACCEPT_ENCODING).iter();
     let mut codings = all
         .filter_map(|value| value.to_str().ok())
@@ -52,7 +52,7 @@ pub(super) async fn packed(response: Response<Full<Bytes>>) -> Response<Full<Byt
     let body = body
         .unwrap_or_else(|never: Infallible| match never {})
         .to_bytes();
-    if body.len() < LEAST {
+    if body.len() < BODY_BYTES_MIN {
         return Response::from_parts(parts, Full::new(body));
     }
     match compressed(&body).await {
@@ -67,12 +67,12 @@ pub(super) async fn packed(response: Response<Full<Bytes>>) -> Response<Full<Byt
 }
 
 async fn compressed(body: &[u8]) -> Option<Bytes> {
-    if body.len() > INLINE_MAX {
+    if body.len() > CHUNK_BYTES {
         limits::reserve_response(2 * body.len() + ENCODER_BYTES, ResponseKind::Other).ok()?;
     }
-    let room = Vec::with_capacity(body.len() / 4);
-    let mut encoder = GzEncoder::new(room, Compression::fast());
-    for (step, chunk) in body.chunks(INLINE_MAX).enumerate() {
+    let buffer = Vec::with_capacity(body.len() / 4);
+    let mut encoder = GzEncoder::new(buffer, Compression::fast());
+    for (step, chunk) in body.chunks(CHUNK_BYTES).enumerate() {
         if step > 0 {
             tokio::task::yield_now().await;
         }
@@ -87,24 +87,24 @@ mod tests {
 
     use super::*;
 
-    fn taken(given: &[&'static str]) -> bool {
+    fn accepted(values: &[&'static str]) -> bool {
         let mut headers = HeaderMap::new();
-        for value in given {
+        for value in values {
             headers.append(header::ACCEPT_ENCODING, HeaderValue::from_static(value));
         }
-        is_taken(&headers)
+        is_accepted(&headers)
     }
 
     #[test]
-    fn it_is_taken_where_it_is_asked_for() {
-        assert!(taken(&["gzip"]) && taken(&["deflate, GZIP;q=0.5"]) && taken(&["br", "gzip"]));
-        assert!(taken(&["*"]) && !taken(&["*, gzip;q=0"]));
-        assert!(!taken(&[]) && !taken(&["identity"]) && !taken(&["gzip;q=0"]));
+    fn accept_encoding_is_parsed() {
+        assert!(accepted(&["gzip"]) && accepted(&["deflate, GZIP;q=0.5"]) && accepted(&["br", "gzip"]));
+        assert!(accepted(&["*"]) && !accepted(&["*, gzip;q=0"]));
+        assert!(!accepted(&[]) && !accepted(&["identity"]) && !accepted(&["gzip;q=0"]));
     }
 
     #[tokio::test]
     async fn long_answers_come_back_as_they_were_and_short_ones_are_left() {
-        for (bytes, packs) in [(LEAST - 1, false), (LEAST, true), (INLINE_MAX + 1, true)] {
+        for (bytes, packs) in [(BODY_BYTES_MIN - 1, false), (BODY_BYTES_MIN, true), (CHUNK_BYTES + 1, true)] {
             let text = "0123456789".repeat(bytes / 10 + 1)[..bytes].to_owned();
             let answer = Response::new(Full::new(Bytes::from(text.clone())));
             let answer = packed(answer).await;
@@ -125,7 +125,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_does_not_shrink_goes_as_it_is() {
-        let noise: Vec<u8> = (0..LEAST * 2).map(|_| fastrand::u8(..)).collect();
+        let noise: Vec<u8> = (0..BODY_BYTES_MIN * 2).map(|_| fastrand::u8(..)).collect();
         let answer = packed(Response::new(Full::new(Bytes::from(noise.clone())))).await;
         assert!(answer.headers().get(header::CONTENT_ENCODING).is_none());
         let body = answer.into_body().collect().await.unwrap().to_bytes();

@@ -6,13 +6,13 @@
 
 use std::time::{Duration, Instant};
 
-use meridian_engine::{AdmitError, Admitted, Level, Reader, View};
+use meridian_engine::{AdmitError, Admission, Level, Reader, View};
 use meridian_keyspace::Revision;
 
-use super::{Answer, Ask, Refusal};
+use super::{Response, Request, ApiError};
 use crate::{
     catalog::{Index, Topic},
-    door::Door,
+    door::Store,
     model::duration,
 };
 
@@ -99,14 +99,14 @@ impl<T> Shown<T> {
 /// Reads as the request asks, waiting where it blocks: `look` looks at the index and takes handles
 /// away, `render` writes what it took.
 pub(crate) async fn read<T>(
-    door: &Door,
-    ask: &Ask,
+    store: &Store,
+    ask: &Request,
     mut topic: Topic,
-    look: impl Fn(&Index, &View) -> Result<Shown<T>, Refusal>,
-    render: impl FnOnce(T) -> Result<Answer, Refusal>,
-) -> Result<Answer, Refusal> {
-    let mode = Mode::of(door, ask)?;
-    let mut view = admitted(door, mode.level).await?;
+    look: impl Fn(&Index, &View) -> Result<Shown<T>, ApiError>,
+    render: impl FnOnce(T) -> Result<Response, ApiError>,
+) -> Result<Response, ApiError> {
+    let mode = Mode::of(store, ask)?;
+    let mut view = admitted(store, mode.level).await?;
     let until = Instant::now() + mode.wait;
     let mut blocked = Blocked {
         known: mode.index,
@@ -114,17 +114,17 @@ pub(crate) async fn read<T>(
         previous: None,
     };
     let shown = loop {
-        let waiter = door.catalog.waiter(topic.clone());
-        let shown = door.catalog.read(|index| look(index, &view))?;
+        let waiter = store.catalog.waiter(topic.clone());
+        let shown = store.catalog.read(|index| look(index, &view))?;
         // An empty KV listing has the index of the whole store, so every KV write changes it.
         let empty_listing = !shown.found && matches!(topic, Topic::Prefix(_));
         if mode.index == 0
             || blocked.is_news(shown.index, shown.found || empty_listing)
-            || door
+            || store
                 .catalog
                 .read(|index| index.is_lost(mode.index, shown.index.max(1)))
             || Instant::now() >= until
-            || door.draining.is_cancelled()
+            || store.draining.is_cancelled()
         {
             break shown;
         }
@@ -137,47 +137,47 @@ pub(crate) async fn read<T>(
         tokio::select! {
             () = waiter.changed() => {}
             () = tokio::time::sleep_until(until.into()) => {}
-            () = door.draining.cancelled() => {}
+            () = store.draining.cancelled() => {}
         }
         // The replica may have been replaced during the wait.
-        view = admitted(door, Level::Serializable).await?;
+        view = admitted(store, Level::Serializable).await?;
     };
     let index = shown.index.max(1).to_string();
     let answer = render(shown.what)?;
-    Ok(headed(door, answer, &view, &mode).with("X-Consul-Index", index))
+    Ok(headed(store, answer, &view, &mode).with_header("X-Consul-Index", index))
 }
 
 /// With the headers of a read.
-pub(crate) fn headed(door: &Door, answer: Answer, view: &View, mode: &Mode) -> Answer {
+pub(crate) fn headed(store: &Store, answer: Response, view: &View, mode: &Mode) -> Response {
     let contact = match mode.effective {
         Effective::Leader | Effective::Consistent => Duration::ZERO,
         // What it was when the read was admitted, or is after a wait: the older says less.
-        Effective::Stale => door.engine.staleness().unwrap_or(view.staleness),
+        Effective::Stale => store.engine.staleness().unwrap_or(view.staleness),
     };
     let contact = contact.as_millis().min(u128::from(u64::MAX));
     let answer = answer
-        .with("X-Consul-LastContact", contact.to_string())
-        .with("X-Consul-KnownLeader", door.engine.has_leader().to_string())
-        .with("X-Consul-Effective-Consistency", mode.effective.as_str());
+        .with_header("X-Consul-LastContact", contact.to_string())
+        .with_header("X-Consul-KnownLeader", store.engine.has_leader().to_string())
+        .with_header("X-Consul-Effective-Consistency", mode.effective.as_str());
     match mode.cached {
-        true => answer.with("X-Cache", "HIT").with("Age", "0"),
+        true => answer.with_header("X-Cache", "HIT").with_header("Age", "0"),
         false => answer,
     }
 }
 
 impl Mode {
     /// As the request says.
-    pub(crate) fn of(door: &Door, ask: &Ask) -> Result<Self, Refusal> {
-        let index = match ask.filled("index") {
+    pub(crate) fn of(store: &Store, ask: &Request) -> Result<Self, ApiError> {
+        let index = match ask.non_empty("index") {
             None => 0,
-            Some(text) => text.parse().map_err(|_| Refusal::bad("Invalid index"))?,
+            Some(text) => text.parse().map_err(|_| ApiError::bad_request("Invalid index"))?,
         };
-        let wait = match ask.filled("wait") {
+        let wait = match ask.non_empty("wait") {
             None => WAIT_DEFAULT,
             Some(text) => duration::parse(text)
                 .ok()
                 .map(|nanos| Duration::from_nanos(nanos.max(0) as u64))
-                .ok_or_else(|| Refusal::bad("Invalid wait time"))?,
+                .ok_or_else(|| ApiError::bad_request("Invalid wait time"))?,
         };
         let wait = if wait.is_zero() {
             WAIT_DEFAULT
@@ -185,7 +185,7 @@ impl Mode {
             wait.min(WAIT_MAX)
         };
         let jitter = wait.mul_f64(fastrand::f64() / f64::from(JITTER));
-        let (level, effective) = level(door, ask)?;
+        let (level, effective) = level(store, ask)?;
         Ok(Self {
             level,
             effective,
@@ -202,11 +202,11 @@ fn is_cached(path: &str) -> bool {
 }
 
 /// The engine's level for the mode that the request names.
-fn level(door: &Door, ask: &Ask) -> Result<(Level, Effective), Refusal> {
-    let max_stale = match ask.filled("max_stale") {
+fn level(store: &Store, ask: &Request) -> Result<(Level, Effective), ApiError> {
+    let max_stale = match ask.non_empty("max_stale") {
         None => None,
         Some(text) => {
-            let invalid = |_| Refusal::bad(format!("Invalid max_stale value {text:?}"));
+            let invalid = |_| ApiError::bad_request(format!("Invalid max_stale value {text:?}"));
             let nanos = duration::parse(text).map_err(invalid)?;
             (nanos > 0).then(|| Duration::from_nanos(nanos as u64))
         }
@@ -217,13 +217,13 @@ fn level(door: &Door, ask: &Ask) -> Result<(Level, Effective), Refusal> {
     );
     if stale && consistent {
         let text = "Cannot specify ?stale with ?consistent, conflicting semantics.";
-        return Err(Refusal::bad(text));
+        return Err(ApiError::bad_request(text));
     }
     if ask.has("cached") && consistent {
         let text = "Cannot specify ?cached with ?consistent, conflicting semantics.";
-        return Err(Refusal::bad(text));
+        return Err(ApiError::bad_request(text));
     }
-    let bound = door.config.discovery_max_stale;
+    let bound = store.config.discovery_max_stale;
     Ok(match max_stale {
         _ if consistent => (Level::Linearizable, Effective::Consistent),
         Some(age) => (Level::Bounded(age), Effective::Stale),
@@ -243,23 +243,23 @@ fn is_discovery(path: &str) -> bool {
 }
 
 /// A replica at this level.
-pub(crate) async fn admitted(door: &Door, level: Level) -> Result<View, Refusal> {
-    let engine = &door.engine;
-    if let Some(view) = engine.admit_now_for(Reader::OfDoor, &level, Revision::ZERO) {
+pub(crate) async fn admitted(store: &Store, level: Level) -> Result<View, ApiError> {
+    let engine = &store.engine;
+    if let Some(view) = engine.admit_now_for(Reader::Node, &level, Revision::ZERO) {
         return Ok(view);
     }
-    let admitted = engine.admit_for(Reader::OfDoor, level, Revision::ZERO, None);
+    let admitted = engine.admit_for(Reader::Node, level, Revision::ZERO, None);
     match admitted.await {
-        Ok(Admitted::Local(view)) => Ok(view),
-        Ok(Admitted::Forward) => Err(unsynchronised()),
+        Ok(Admission::Local(view)) => Ok(view),
+        Ok(Admission::Forward) => Err(unsynchronised()),
         Err(AdmitError::Incomplete) => Err(unsynchronised()),
         Err(
             error @ (AdmitError::TooStale { .. }
             | AdmitError::NotReached { .. }
             | AdmitError::EpochUnknown { .. }
             | AdmitError::Lost(_)),
-        ) => Err(Refusal::internal(format!("No cluster leader ({error})"))),
-        Err(AdmitError::Home(error)) => Err(Refusal::internal(format!(
+        ) => Err(ApiError::internal(format!("No cluster leader ({error})"))),
+        Err(AdmitError::Home(error)) => Err(ApiError::internal(format!(
             "No cluster leader ({})",
             error.message
         ))),
@@ -267,8 +267,8 @@ pub(crate) async fn admitted(door: &Door, level: Level) -> Result<View, Refusal>
 }
 
 /// What an incomplete replica answers: never an empty 200.
-fn unsynchronised() -> Refusal {
-    Refusal::unavailable(
+fn unsynchronised() -> ApiError {
+    ApiError::unavailable(
         "meridian: this gateway's replica is not complete, not near enough to the home, or may not be shown; retry",
     )
 }

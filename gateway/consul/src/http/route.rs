@@ -4,30 +4,30 @@ use std::sync::Arc;
 
 use http::{Method, StatusCode};
 
-use super::{Answer, Ask, Refusal};
-use crate::{api, door::Door, metrics};
+use super::{Response, Request, ApiError};
+use crate::{api, door::Store, metrics};
 
 /// Answers a request.
-pub(super) async fn answer(door: &Arc<Door>, ask: Ask) -> Answer {
+pub(super) async fn answer(store: &Arc<Store>, ask: Request) -> Response {
     let began = std::time::Instant::now();
-    let blocking = ask.filled("index").is_some_and(|index| index != "0");
+    let blocking = ask.non_empty("index").is_some_and(|index| index != "0");
     let (family, methods) = family(&ask.path);
     let answer = match methods {
-        None => Answer::empty(StatusCode::NOT_FOUND),
+        None => Response::empty(StatusCode::NOT_FOUND),
         Some(methods) if ask.method == Method::OPTIONS => {
-            Answer::nothing().with("Allow", format!("OPTIONS,{}", methods.join(",")))
+            Response::ok().with_header("Allow", format!("OPTIONS,{}", methods.join(",")))
         }
         Some(methods) if !allowed(methods, &ask.method) => {
             let text = format!("method {} not allowed", ask.method);
             let allow = format!("OPTIONS,{}", methods.join(","));
-            Answer::text(StatusCode::METHOD_NOT_ALLOWED, text).with("Allow", allow)
+            Response::text(StatusCode::METHOD_NOT_ALLOWED, text).with_header("Allow", allow)
         }
         Some(_) => {
-            let handled = match door.authorise(&ask) {
-                Ok(()) => handle(door, &ask).await,
-                Err(refusal) => Err(refusal),
+            let handled = match store.authorise(&ask) {
+                Ok(()) => handle(store, &ask).await,
+                Err(error) => Err(error),
             };
-            handled.unwrap_or_else(Refusal::answer)
+            handled.unwrap_or_else(ApiError::answer)
         }
     };
     let took = (!blocking).then(|| began.elapsed());
@@ -162,27 +162,27 @@ fn query(rest: &str) -> &'static [&'static str] {
     }
 }
 
-async fn handle(door: &Arc<Door>, ask: &Ask) -> Result<Answer, Refusal> {
+async fn handle(store: &Arc<Store>, ask: &Request) -> Result<Response, ApiError> {
     let Some(path) = ask.path.strip_prefix("/v1/") else {
-        return Ok(Answer::text(StatusCode::OK, WELCOME));
+        return Ok(Response::text(StatusCode::OK, WELCOME));
     };
     let (first, rest) = path.split_once('/').unwrap_or((path, ""));
     match first {
-        "kv" => api::kv::answer(door, ask, rest).await,
-        "catalog" => api::catalog::answer(door, ask, rest).await,
-        "health" => api::health::answer(door, ask, rest).await,
-        "agent" => api::agent::answer(door, ask, rest).await,
-        "session" => api::session::answer(door, ask, rest).await,
-        "txn" => api::txn::answer(door, ask).await,
-        "coordinate" => api::coordinate::answer(door, ask, rest).await,
-        "status" => api::status::answer(door, ask, rest).await,
-        "event" => api::event::answer(door, ask, rest).await,
-        "query" => api::query::answer(door, ask, rest).await,
-        "operator" => api::status::servers(door, ask).await,
-        "acl" if door.config.tokens.is_empty() => {
+        "kv" => api::kv::answer(store, ask, rest).await,
+        "catalog" => api::catalog::answer(store, ask, rest).await,
+        "health" => api::health::answer(store, ask, rest).await,
+        "agent" => api::agent::answer(store, ask, rest).await,
+        "session" => api::session::answer(store, ask, rest).await,
+        "txn" => api::txn::answer(store, ask).await,
+        "coordinate" => api::coordinate::answer(store, ask, rest).await,
+        "status" => api::status::answer(store, ask, rest).await,
+        "event" => api::event::answer(store, ask, rest).await,
+        "query" => api::query::answer(store, ask, rest).await,
+        "operator" => api::status::servers(store, ask).await,
+        "acl" if store.config.tokens.is_empty() => {
             let text = "ACL support disabled";
-            Err(Refusal::new(StatusCode::UNAUTHORIZED, text))
+            Err(ApiError::new(StatusCode::UNAUTHORIZED, text))
         }
-        _ => Ok(Answer::empty(StatusCode::NOT_FOUND)),
+        _ => Ok(Response::empty(StatusCode::NOT_FOUND)),
     }
 }

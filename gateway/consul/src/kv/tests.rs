@@ -32,7 +32,7 @@ fn flags_and_locks_are_a_line_before_the_value() {
 }
 
 #[test]
-fn a_line_that_is_not_ours_is_a_value() {
+fn malformed_header_is_part_of_the_value() {
     for odd in [
         &b"consul/1 "[..],
         b"consul/1 flags=x lock=1 session=\n",
@@ -44,11 +44,11 @@ fn a_line_that_is_not_ours_is_a_value() {
 
 proptest! {
     #[test]
-    fn what_is_stored_is_read_back(
+    fn entries_round_trip(
         flags: u64, lock_index: u64, session in "([0-9a-f-]{36})?",
         marked: bool, tail in proptest::collection::vec(any::<u8>(), 0..64),
     ) {
-        let value = if marked { [MARK, &tail].concat() } else { tail };
+        let value = if marked { [HEADER_PREFIX, &tail].concat() } else { tail };
         let entry = Entry { flags, lock_index, session: &session, value: &value };
         let stored = entry.encode();
         prop_assert_eq!(Entry::decode(&stored), entry);

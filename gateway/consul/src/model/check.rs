@@ -194,12 +194,12 @@ pub struct Check {
 
 impl Check {
     /// Whether it is of the node itself.
-    pub fn is_of_node(&self) -> bool {
+    pub fn is_node_check(&self) -> bool {
         self.record.service_id.is_empty()
     }
 
     /// Whether it counts for this service instance of its node.
-    pub fn counts_for(&self, service_id: &str) -> bool {
-        self.is_of_node() || self.record.service_id.eq_ignore_ascii_case(service_id)
+    pub fn applies_to(&self, service_id: &str) -> bool {
+        self.is_node_check() || self.record.service_id.eq_ignore_ascii_case(service_id)
     }
 }

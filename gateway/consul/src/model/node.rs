@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Indexes, Texts};
+use super::{Indexes, StringMap};
 
 /// What is stored of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,9 +16,9 @@ pub struct NodeRecord {
     /// Its address.
     pub address: String,
     /// Further addresses: `lan`, `wan`, ….
-    pub tagged_addresses: Texts,
+    pub tagged_addresses: StringMap,
     /// Its metadata.
-    pub meta: Texts,
+    pub meta: StringMap,
 }
 
 /// A node and where it stands.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{Indexes, Texts};
+use super::{Indexes, StringMap};
 
 /// What is stored of a service instance.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub struct ServiceRecord {
     /// Further addresses.
     pub tagged_addresses: BTreeMap<String, ServiceAddress>,
     /// Its metadata.
-    pub meta: Texts,
+    pub meta: StringMap,
     /// Its port.
     pub port: i64,
     /// How much of the load it takes.

@@ -8,43 +8,43 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use super::{
-    Check, CheckDefinition, Node, Origin, Service, ServiceAddress, Texts, Weights, duration,
+    Check, CheckDefinition, Node, Origin, Service, ServiceAddress, StringMap, Weights, duration,
 };
 
 /// A node in `/catalog/nodes`, `/health/service` and prepared queries.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 #[allow(missing_docs)]
-pub struct NodeAnswer<'a> {
+pub struct NodeJson<'a> {
     #[serde(rename = "ID")]
     pub id: &'a str,
     pub node: &'a str,
     pub address: &'a str,
     pub datacenter: &'a str,
-    pub tagged_addresses: Option<&'a Texts>,
-    pub meta: Option<&'a Texts>,
+    pub tagged_addresses: Option<&'a StringMap>,
+    pub meta: Option<&'a StringMap>,
     pub create_index: u64,
     pub modify_index: u64,
 }
 
-impl<'a> NodeAnswer<'a> {
+impl<'a> NodeJson<'a> {
     /// Of a node.
-    pub fn of(node: &'a Node) -> Self {
+    pub fn new(node: &'a Node) -> Self {
         let record = &node.record;
         Self {
             id: &record.id,
             node: &record.node,
             address: &record.address,
             datacenter: &node.region,
-            tagged_addresses: filled(&record.tagged_addresses),
-            meta: filled(&record.meta),
+            tagged_addresses: non_empty(&record.tagged_addresses),
+            meta: non_empty(&record.meta),
             create_index: node.indexes.create,
             modify_index: node.indexes.modify,
         }
     }
 }
 
-fn filled(texts: &Texts) -> Option<&Texts> {
+fn non_empty(texts: &StringMap) -> Option<&StringMap> {
     (!texts.is_empty()).then_some(texts)
 }
 
@@ -63,7 +63,7 @@ type Addresses<'a> = Option<&'a BTreeMap<String, ServiceAddress>>;
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 #[allow(missing_docs)]
-pub struct ServiceAnswer<'a> {
+pub struct ServiceJson<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     pub kind: &'a str,
     #[serde(rename = "ID")]
@@ -73,7 +73,7 @@ pub struct ServiceAnswer<'a> {
     pub address: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tagged_addresses: Addresses<'a>,
-    pub meta: Option<&'a Texts>,
+    pub meta: Option<&'a StringMap>,
     pub port: i64,
     pub weights: Weights,
     pub enable_tag_override: bool,
@@ -91,9 +91,9 @@ pub struct ServiceAnswer<'a> {
     pub modify_index: u64,
 }
 
-impl<'a> ServiceAnswer<'a> {
+impl<'a> ServiceJson<'a> {
     /// Of a service instance.
-    pub fn of(service: &'a Service) -> Self {
+    pub fn new(service: &'a Service) -> Self {
         let record = &service.record;
         let addresses = &record.tagged_addresses;
         Self {
@@ -103,7 +103,7 @@ impl<'a> ServiceAnswer<'a> {
             tags: record.tags.as_deref().unwrap_or_default(),
             address: &record.address,
             tagged_addresses: (!addresses.is_empty()).then_some(addresses),
-            meta: filled(&record.meta),
+            meta: non_empty(&record.meta),
             port: record.port,
             weights: service.weights(),
             enable_tag_override: record.enable_tag_override,
@@ -122,14 +122,14 @@ impl<'a> ServiceAnswer<'a> {
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 #[allow(missing_docs)]
-pub struct CatalogService<'a> {
+pub struct CatalogServiceJson<'a> {
     #[serde(rename = "ID")]
     pub id: &'a str,
     pub node: &'a str,
     pub address: &'a str,
     pub datacenter: &'a str,
-    pub tagged_addresses: Option<&'a Texts>,
-    pub node_meta: Option<&'a Texts>,
+    pub tagged_addresses: Option<&'a StringMap>,
+    pub node_meta: Option<&'a StringMap>,
     pub service_kind: &'a str,
     #[serde(rename = "ServiceID")]
     pub service_id: &'a str,
@@ -139,7 +139,7 @@ pub struct CatalogService<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_tagged_addresses: Addresses<'a>,
     pub service_weights: Weights,
-    pub service_meta: &'a Texts,
+    pub service_meta: &'a StringMap,
     pub service_port: i64,
     pub service_enable_tag_override: bool,
     #[serde(serialize_with = "or_empty")]
@@ -156,9 +156,9 @@ pub struct CatalogService<'a> {
     pub modify_index: u64,
 }
 
-impl<'a> CatalogService<'a> {
+impl<'a> CatalogServiceJson<'a> {
     /// Of an instance.
-    pub fn of(node: &'a Node, service: &'a Service) -> Self {
+    pub fn new(node: &'a Node, service: &'a Service) -> Self {
         let record = &service.record;
         let addresses = &record.tagged_addresses;
         Self {
@@ -166,8 +166,8 @@ impl<'a> CatalogService<'a> {
             node: &node.record.node,
             address: &node.record.address,
             datacenter: &node.region,
-            tagged_addresses: filled(&node.record.tagged_addresses),
-            node_meta: filled(&node.record.meta),
+            tagged_addresses: non_empty(&node.record.tagged_addresses),
+            node_meta: non_empty(&node.record.meta),
             service_kind: &record.kind,
             service_id: &record.id,
             service_name: &record.service,
@@ -193,7 +193,7 @@ impl<'a> CatalogService<'a> {
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 #[allow(missing_docs)]
-pub struct CheckAnswer<'a> {
+pub struct CheckJson<'a> {
     pub node: &'a str,
     #[serde(rename = "CheckID")]
     pub check_id: &'a str,
@@ -216,11 +216,11 @@ pub struct CheckAnswer<'a> {
     pub modify_index: u64,
 }
 
-impl<'a> CheckAnswer<'a> {
+impl<'a> CheckJson<'a> {
     /// Of a check.
-    pub fn of(check: &'a Check) -> Self {
+    pub fn new(check: &'a Check) -> Self {
         let record = &check.record;
-        let shown = |nanos| match nanos {
+        let format = |nanos| match nanos {
             0 => String::new(),
             nanos => duration::format(nanos),
         };
@@ -235,8 +235,8 @@ impl<'a> CheckAnswer<'a> {
             service_name: &record.service_name,
             service_tags: record.service_tags.as_deref().unwrap_or_default(),
             kind: &record.kind,
-            interval: shown(record.definition.interval),
-            timeout: shown(record.definition.timeout),
+            interval: format(record.definition.interval),
+            timeout: format(record.definition.timeout),
             exposed_port: 0,
             definition: match record.origin {
                 Origin::Catalog => Some(&record.definition),
@@ -251,11 +251,11 @@ impl<'a> CheckAnswer<'a> {
 /// A definition as Consul shows it: what an agent runs is not told, so `{}` for its checks; what
 /// the catalog was given is.
 fn definition<S: Serializer>(
-    shown: &Option<&CheckDefinition>,
+    format: &Option<&CheckDefinition>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    match shown {
-        Some(shown) => shown.serialize(serializer),
+    match format {
+        Some(format) => format.serialize(serializer),
         None => serializer.collect_map(std::iter::empty::<(&str, &str)>()),
     }
 }

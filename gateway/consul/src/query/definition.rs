@@ -1,7 +1,7 @@
 //! What a prepared query says, as it is written, kept and shown.
 //!
 //! Owns the fields under Consul's names and the rules that hold for one definition alone. Invariant: a
-//! [`Definition`] that passed [`Definition::check`] can be rendered and run. Whether its name is free and
+//! [`Definition`] that passed [`Definition::validate`] can be rendered and run. Whether its name is free and
 //! its session lives is judged where it is written.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -138,7 +138,7 @@ impl Beyond {
 
 /// Why a definition is refused; the texts are those that Consul's clients match.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum DefinitionError {
     /// Neither name nor session nor template.
     #[error("Must be bound to a session")]
     Unbound,
@@ -190,16 +190,16 @@ impl Definition {
     /// Checks all that can be judged from the definition alone, and prepares it for rendering.
     ///
     /// # Errors
-    /// [`Refused`], with Consul's texts.
-    pub fn check(&self) -> Result<Template, Refused> {
+    /// [`DefinitionError`], with Consul's texts.
+    pub fn validate(&self) -> Result<Template, DefinitionError> {
         if self.name.is_empty() && self.session.is_empty() && !self.is_template() {
-            return Err(Refused::Unbound);
+            return Err(DefinitionError::Unbound);
         }
         if self.token == HIDDEN {
-            return Err(Refused::HiddenToken);
+            return Err(DefinitionError::HiddenToken);
         }
-        self.service.check()?;
-        self.dns.parse().map_err(|problem| Refused::Ttl {
+        self.service.validate()?;
+        self.dns.parse().map_err(|problem| DefinitionError::Ttl {
             ttl: self.dns.ttl.clone(),
             problem,
         })?;
@@ -210,12 +210,12 @@ impl Definition {
 }
 
 impl ServiceQuery {
-    fn check(&self) -> Result<(), Refused> {
+    fn validate(&self) -> Result<(), DefinitionError> {
         if self.service.is_empty() {
-            return Err(Refused::NoService);
+            return Err(DefinitionError::NoService);
         }
         if !self.sameness_group.is_empty() {
-            return Err(Refused::Enterprise("SamenessGroup"));
+            return Err(DefinitionError::Enterprise("SamenessGroup"));
         }
         let Failover {
             nearest_n,
@@ -223,20 +223,20 @@ impl ServiceQuery {
             targets,
         } = &self.failover;
         if *nearest_n < 0 {
-            return Err(Refused::NearestN(*nearest_n));
+            return Err(DefinitionError::NearestN(*nearest_n));
         }
         let targets = targets.as_deref().unwrap_or_default();
         let named = datacenters.as_ref().is_some_and(|list| !list.is_empty());
         if !targets.is_empty() && (*nearest_n > 0 || named) {
-            return Err(Refused::TwoFailovers);
+            return Err(DefinitionError::TwoFailovers);
         }
         for target in targets {
             if !target.partition.is_empty() || !target.namespace.is_empty() {
-                return Err(Refused::Enterprise("a target's Partition or Namespace"));
+                return Err(DefinitionError::Enterprise("a target's Partition or Namespace"));
             }
         }
         for key in self.node_meta.iter().flat_map(BTreeMap::keys) {
-            meta_key(key).map_err(Refused::NodeMeta)?;
+            meta_key(key).map_err(DefinitionError::NodeMeta)?;
         }
         Ok(())
     }

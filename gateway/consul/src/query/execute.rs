@@ -23,11 +23,11 @@ pub(crate) use pick::shuffle;
 
 /// What the caller adds to a query.
 #[derive(Clone, Copy, Debug)]
-pub struct Ask<'a> {
+pub struct QueryOptions<'a> {
     /// The region whose point of view is taken: the gateway's own unless `dc` names another.
     pub region: &'a str,
     /// The gateway's own region.
-    pub here: &'a str,
+    pub local_region: &'a str,
     /// The node that `_agent` is.
     pub agent: &'a str,
     /// `near=`, before what the query says.
@@ -42,7 +42,7 @@ pub struct Ask<'a> {
 
 /// What is done with a region that has not been heard of for longer than the bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Policy {
+pub enum StalePolicy {
     /// It answers only if no fresher one can.
     #[default]
     Last,
@@ -54,27 +54,27 @@ pub enum Policy {
 
 /// Why a region was passed over, or that it was served although.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum StaleOutcome {
     /// It has no such instance.
     Empty,
     /// Its state is older than the bound, so it was skipped.
     Skipped(Duration),
     /// Its state is older than the bound, and it was served.
-    Stale(Duration),
+    Served(Duration),
 }
 
 /// A region that was looked at and is worth telling of.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Passed {
+pub struct StaleRegion {
     /// The region.
     pub region: Arc<str>,
     /// What became of it.
-    pub why: Why,
+    pub outcome: StaleOutcome,
 }
 
 /// What a query answers.
 #[derive(Clone, Debug)]
-pub struct Executed {
+pub struct QueryResult {
     /// The instances, in order.
     pub instances: Vec<Arc<Instance>>,
     /// The region they are of; of several regions' the first.
@@ -84,153 +84,153 @@ pub struct Executed {
     /// The index of all that was looked at: what a watcher waits to be passed.
     pub index: u64,
     /// Regions whose state is older than the bound, and what became of them.
-    pub passed: Vec<Passed>,
+    pub stale_regions: Vec<StaleRegion>,
     /// Whether the answer depends on who asks (`_ip`).
     pub by_source: bool,
 }
 
 /// One run.
-struct Run<'a> {
+struct Execution<'a> {
     catalog: &'a Catalog,
     regions: &'a Regions,
     service: &'a ServiceQuery,
-    ask: Ask<'a>,
-    executed: Executed,
+    options: QueryOptions<'a>,
+    result: QueryResult,
 }
 
 /// Runs a query.
-pub fn execute(catalog: &Catalog, regions: &Regions, query: &Resolved, ask: Ask<'_>) -> Executed {
-    let run = Run {
+pub fn execute(catalog: &Catalog, regions: &Regions, query: &Resolved, options: QueryOptions<'_>) -> QueryResult {
+    let run = Execution {
         catalog,
         regions,
         service: query.service(),
-        ask,
-        executed: Executed {
+        options,
+        result: QueryResult {
             instances: Vec::new(),
-            region: ask.region.into(),
+            region: options.region.into(),
             failovers: 0,
             index: query.prepared.indexes.modify.max(1),
-            passed: Vec::new(),
+            stale_regions: Vec::new(),
             by_source: false,
         },
     };
-    let beyond = query.prepared.definition.meridian;
-    run.go(beyond.skip_local, beyond.merge)
+    let extensions = query.prepared.definition.meridian;
+    run.run(extensions.skip_local, extensions.merge)
 }
 
 /// The services that a query may answer of, and of which regions: what a watcher waits for.
-pub fn concerns(regions: &Regions, query: &Resolved, from: &str) -> Vec<Arc<str>> {
-    let mut concerned: Vec<Arc<str>> = vec![from.into()];
-    concerned.extend(targets(regions, &query.service().failover, from));
-    concerned
+pub fn candidate_regions(regions: &Regions, query: &Resolved, from: &str) -> Vec<Arc<str>> {
+    let mut candidates: Vec<Arc<str>> = vec![from.into()];
+    candidates.extend(targets(regions, &query.service().failover, from));
+    candidates
 }
 
-impl Run<'_> {
-    fn go(mut self, skip_local: bool, merge: bool) -> Executed {
-        let mut last = Vec::new();
+impl Execution<'_> {
+    fn run(mut self, skip_local: bool, merge: bool) -> QueryResult {
+        let mut deferred = Vec::new();
         if !skip_local {
-            self.consider(self.ask.region.into(), &mut last);
+            self.consider(self.options.region.into(), &mut deferred);
         }
-        if self.executed.instances.is_empty() || merge {
-            self.elsewhere(merge, &mut last);
+        if self.result.instances.is_empty() || merge {
+            self.fail_over(merge, &mut deferred);
         }
-        for (region, age) in last {
-            if self.executed.instances.is_empty() || merge {
-                self.look_although(&region, age);
+        for (region, age) in deferred {
+            if self.result.instances.is_empty() || merge {
+                self.collect_stale(&region, age);
             } else {
-                self.pass(region, Why::Skipped(age));
+                self.note_stale(region, StaleOutcome::Skipped(age));
             }
         }
-        if self.ask.limit > 0 {
-            self.executed.instances.truncate(self.ask.limit);
+        if self.options.limit > 0 {
+            self.result.instances.truncate(self.options.limit);
         }
-        self.executed
+        self.result
     }
 
     /// Looks at the regions that the query names beyond the first.
-    fn elsewhere(&mut self, merge: bool, last: &mut Vec<(Arc<str>, Duration)>) {
-        for region in targets(self.regions, &self.service.failover, self.ask.region) {
-            if !self.executed.instances.is_empty() && !merge {
+    fn fail_over(&mut self, merge: bool, deferred: &mut Vec<(Arc<str>, Duration)>) {
+        for region in targets(self.regions, &self.service.failover, self.options.region) {
+            if !self.result.instances.is_empty() && !merge {
                 return;
             }
-            self.executed.failovers += 1;
-            self.consider(region, last);
+            self.result.failovers += 1;
+            self.consider(region, deferred);
         }
     }
 
     /// Looks at a region, at one whose state is too old as the policy has it.
-    fn consider(&mut self, region: Arc<str>, last: &mut Vec<(Arc<str>, Duration)>) {
-        let Some(age) = self.regions.too_old(&region) else {
-            return self.look(&region);
+    fn consider(&mut self, region: Arc<str>, deferred: &mut Vec<(Arc<str>, Duration)>) {
+        let Some(age) = self.regions.stale_age(&region) else {
+            return self.collect(&region);
         };
         match self.regions.policy() {
-            Policy::Serve => self.look_although(&region, age),
-            Policy::Skip => self.pass(region, Why::Skipped(age)),
-            Policy::Last => last.push((region, age)),
+            StalePolicy::Serve => self.collect_stale(&region, age),
+            StalePolicy::Skip => self.note_stale(region, StaleOutcome::Skipped(age)),
+            StalePolicy::Last => deferred.push((region, age)),
         }
     }
 
-    fn pass(&mut self, region: Arc<str>, why: Why) {
-        self.executed.passed.push(Passed { region, why });
+    fn note_stale(&mut self, region: Arc<str>, outcome: StaleOutcome) {
+        self.result.stale_regions.push(StaleRegion { region, outcome });
     }
 
-    fn look_although(&mut self, region: &Arc<str>, age: Duration) {
-        let before = self.executed.instances.len();
-        self.look(region);
-        let why = match self.executed.instances.len() > before {
-            true => Why::Stale(age),
-            false => Why::Empty,
+    fn collect_stale(&mut self, region: &Arc<str>, age: Duration) {
+        let before = self.result.instances.len();
+        self.collect(region);
+        let outcome = match self.result.instances.len() > before {
+            true => StaleOutcome::Served(age),
+            false => StaleOutcome::Empty,
         };
-        self.pass(Arc::clone(region), why);
+        self.note_stale(Arc::clone(region), outcome);
     }
 
     /// Takes what a region has.
-    fn look(&mut self, region: &Arc<str>) {
-        let connect = self.service.connect || self.ask.connect;
+    fn collect(&mut self, region: &Arc<str>) {
+        let connect = self.service.connect || self.options.connect;
         let (candidates, index) =
             pick::candidates(self.catalog, region, &self.service.service, connect);
-        self.executed.index = self.executed.index.max(index);
-        let mut wanted = pick::wanted(&candidates, self.service);
+        self.result.index = self.result.index.max(index);
+        let mut selected = pick::wanted(&candidates, self.service);
         // Instances of other regions are in no order: distances mean something within a region alone.
-        let near = (**region == *self.ask.region)
+        let near = (**region == *self.options.region)
             .then(|| self.near(region))
             .flatten();
-        let shuffled = match (&near, self.ask.limit) {
-            (None, limit) if limit > 0 => limit.min(wanted.len()),
-            (Some(_), _) | (None, _) => wanted.len(),
+        let shuffled = match (&near, self.options.limit) {
+            (None, limit) if limit > 0 => limit.min(selected.len()),
+            (Some(_), _) | (None, _) => selected.len(),
         };
-        pick::shuffle(&mut wanted, shuffled);
+        pick::shuffle(&mut selected, shuffled);
         if near.is_none() {
-            wanted.truncate(shuffled);
+            selected.truncate(shuffled);
         }
-        let mut instances: Vec<Arc<Instance>> = wanted
+        let mut instances: Vec<Arc<Instance>> = selected
             .into_iter()
             .map(|at| Arc::clone(&candidates[at as usize]))
             .collect();
         if let Some(near) = near {
             near.sort(self.catalog, &mut instances);
         }
-        if self.executed.instances.is_empty() && !instances.is_empty() {
-            self.executed.region = Arc::clone(region);
+        if self.result.instances.is_empty() && !instances.is_empty() {
+            self.result.region = Arc::clone(region);
         }
-        self.executed.instances.append(&mut instances);
+        self.result.instances.append(&mut instances);
     }
 
     /// The node that the answer is to be near to.
     fn near(&mut self, region: &str) -> Option<Near> {
-        let asked = self.ask.near.filter(|near| !near.is_empty());
+        let asked = self.options.near.filter(|near| !near.is_empty());
         let asked = asked.unwrap_or(&self.service.near);
         match asked {
             "" => None,
             // Distances are of a region's own nodes: another region's agent is near to none of them.
-            "_agent" => (region == self.ask.here).then(|| Near::new(region, self.ask.agent)),
+            "_agent" => (region == self.options.local_region).then(|| Near::new(region, self.options.agent)),
             "_ip" => {
-                self.executed.by_source = true;
+                self.result.by_source = true;
                 let node = self
                     .catalog
-                    .read(|index| nearness::node_at(index.region(region)?, self.ask.source?));
+                    .read(|index| nearness::node_at(index.region(region)?, self.options.source?));
                 if node.is_none() {
-                    tracing::debug!(source = ?self.ask.source, "no node has the address that a query is to be near to");
+                    tracing::debug!(source = ?self.options.source, "no node has the address that a query is to be near to");
                 }
                 node.map(|node| Near::new(region, &node))
             }
@@ -257,7 +257,7 @@ fn targets(regions: &Regions, failover: &Failover, from: &str) -> Vec<Arc<str>> 
     if nearest == 0 && datacenters.is_none() && failover.targets.is_none() {
         return Vec::new();
     }
-    let order = regions.from(from);
+    let order = regions.nearest_to(from);
     let mut found: Vec<Arc<str>> = order.iter().take(nearest).cloned().collect();
     for name in named {
         let known = order

@@ -77,7 +77,7 @@ pub enum ResolveError {
     TemplateById,
     /// Nothing was asked for.
     #[error("must provide a query ID or name")]
-    Nameless,
+    EmptyName,
 }
 
 /// The queries of a replica.
@@ -100,14 +100,14 @@ impl QuerySet {
             Prepared::new(Definition { id, ..definition }, indexes)
         });
         match prepared {
-            Some(prepared) => self.hold(Arc::new(prepared)),
+            Some(prepared) => self.insert(Arc::new(prepared)),
             None => self.remove(id),
         }
         self.by_id.contains_key(&id.to_lowercase())
     }
 
     /// Takes in a definition, instead of what had its id.
-    pub(super) fn hold(&mut self, prepared: Arc<Prepared>) {
+    pub(super) fn insert(&mut self, prepared: Arc<Prepared>) {
         let id = prepared.definition.id.clone();
         self.remove(&id);
         let Definition { name, session, .. } = &prepared.definition;
@@ -119,8 +119,8 @@ impl QuerySet {
             self.by_name.entry(name).or_insert(Arc::clone(&prepared));
         }
         if !session.is_empty() {
-            let bound = self.by_session.entry(session.to_lowercase()).or_default();
-            bound.insert(id.clone());
+            let ids = self.by_session.entry(session.to_lowercase()).or_default();
+            ids.insert(id.clone());
         }
         self.by_id.insert(id, prepared);
     }
@@ -128,12 +128,12 @@ impl QuerySet {
     /// Forgets a definition.
     pub fn remove(&mut self, id: &str) {
         let id = id.to_lowercase();
-        let Some(gone) = self.by_id.remove(&id) else {
+        let Some(removed) = self.by_id.remove(&id) else {
             return;
         };
-        let Definition { name, session, .. } = &gone.definition;
+        let Definition { name, session, .. } = &removed.definition;
         let name = name.to_lowercase();
-        if gone.template.is_template()
+        if removed.template.is_template()
             && let Some(count) = self.template_lengths.get_mut(&name.len())
         {
             *count -= 1;
@@ -144,14 +144,14 @@ impl QuerySet {
         if self
             .by_name
             .get(&name)
-            .is_some_and(|held| Arc::ptr_eq(held, &gone))
+            .is_some_and(|entry| Arc::ptr_eq(entry, &removed))
         {
             self.by_name.remove(&name);
         }
         let session = session.to_lowercase();
-        if let Some(bound) = self.by_session.get_mut(&session) {
-            bound.remove(&id);
-            if bound.is_empty() {
+        if let Some(ids) = self.by_session.get_mut(&session) {
+            ids.remove(&id);
+            if ids.is_empty() {
                 self.by_session.remove(&session);
             }
         }
@@ -174,8 +174,8 @@ impl QuerySet {
 
     /// The ids of those that end with a session.
     pub fn of_session(&self, session: &str) -> Vec<String> {
-        let bound = self.by_session.get(&session.to_lowercase());
-        bound.into_iter().flatten().cloned().collect()
+        let ids = self.by_session.get(&session.to_lowercase());
+        ids.into_iter().flatten().cloned().collect()
     }
 
     /// Finds by id, by name, by the longest prefix, in this order.
@@ -184,7 +184,7 @@ impl QuerySet {
     /// [`ResolveError`].
     pub fn resolve(&self, id_or_name: &str) -> Result<Resolved, ResolveError> {
         if id_or_name.is_empty() {
-            return Err(ResolveError::Nameless);
+            return Err(ResolveError::EmptyName);
         }
         let lower = id_or_name.to_lowercase();
         if is_uuid(&lower)

@@ -63,27 +63,27 @@ impl Order {
         }
         for region in known {
             if !self.regions.contains(region) {
-                self.place(region);
+                self.insert(region);
             }
         }
-        self.count();
-        self.settle();
+        self.count_streaks();
+        self.reorder();
         self.regions != before
     }
 
     /// Puts a region where its measurement, or the lack of one, puts it.
-    fn place(&mut self, region: &Arc<str>) {
+    fn insert(&mut self, region: &Arc<str>) {
         let key = |region: &Arc<str>| {
             let rtt = self.last.get(region).copied();
             (rtt.is_none(), rtt, Arc::clone(region))
         };
-        let mine = key(region);
-        let at = self.regions.iter().position(|other| key(other) > mine);
+        let own_key = key(region);
+        let at = self.regions.iter().position(|other| key(other) > own_key);
         self.regions
             .insert(at.unwrap_or(self.regions.len()), Arc::clone(region));
     }
 
-    fn count(&mut self) {
+    fn count_streaks(&mut self) {
         for (at, ahead) in self.regions.iter().enumerate() {
             for behind in &self.regions[at + 1..] {
                 let clearly = self.clearly_nearer(behind, ahead);
@@ -110,18 +110,18 @@ impl Order {
 
     /// Moves every region before those that it has clearly been nearer than for long enough. Each move
     /// takes at least one pair off those that are due and adds none, so it ends.
-    fn settle(&mut self) {
-        while let Some((to, from)) = self.due() {
+    fn reorder(&mut self) {
+        while let Some((to, from)) = self.next_move() {
             let region = self.regions.remove(from);
             self.regions.insert(to, region);
         }
-        let places: BTreeMap<&Arc<str>, usize> = self.regions.iter().zip(0..).collect();
+        let positions: BTreeMap<&Arc<str>, usize> = self.regions.iter().zip(0..).collect();
         self.streaks
-            .retain(|(ahead, behind), _| places.get(ahead) < places.get(behind));
+            .retain(|(ahead, behind), _| positions.get(ahead) < positions.get(behind));
     }
 
     /// The first pair that is due to change places.
-    fn due(&self) -> Option<(usize, usize)> {
+    fn next_move(&self) -> Option<(usize, usize)> {
         for (at, ahead) in self.regions.iter().enumerate() {
             for (behind_at, behind) in self.regions.iter().enumerate().skip(at + 1) {
                 let pair = (Arc::clone(ahead), Arc::clone(behind));

@@ -23,26 +23,26 @@ pub(crate) struct RegionRecord {
 }
 
 /// A round trip is told anew when it differs by more than a tenth and by more than this.
-const TOLD_MS: f64 = 1.0;
+const CHANGE_MS_MIN: f64 = 1.0;
 
 /// Stored round trips are capped, so that arithmetic on them cannot overflow.
 const RTT_MS_MAX: f64 = 3_600_000.0;
 
 impl RegionRecord {
     /// Whether another record tells enough that is new to be written.
-    pub(crate) fn is_news(&self, other: &Self) -> bool {
-        let moved = |(region, now): (&String, &f64)| match self.rtt_ms.get(region) {
+    pub(crate) fn differs_from(&self, other: &Self) -> bool {
+        let changed = |(region, now): (&String, &f64)| match self.rtt_ms.get(region) {
             None => true,
             Some(before) => {
                 let change = (now - before).abs();
-                change > TOLD_MS && change > before.min(*now) / 10.0
+                change > CHANGE_MS_MIN && change > before.min(*now) / 10.0
             }
         };
         self.gateway != other.gateway
             || self.link != other.link
             || self.order != other.order
             || self.rtt_ms.len() != other.rtt_ms.len()
-            || other.rtt_ms.iter().any(moved)
+            || other.rtt_ms.iter().any(changed)
     }
 
     /// A measured round trip.

@@ -12,7 +12,7 @@ use std::{
 use arc_swap::ArcSwap;
 
 use super::{Order, record::RegionRecord};
-use crate::query::Policy;
+use crate::query::StalePolicy;
 
 /// How old a region's state may be, and what is done if it is older.
 #[derive(Clone, Copy, Debug)]
@@ -20,14 +20,14 @@ pub struct RegionsConfig {
     /// The bound.
     pub staleness_max: Duration,
     /// Beyond it.
-    pub policy: Policy,
+    pub policy: StalePolicy,
 }
 
 impl Default for RegionsConfig {
     fn default() -> Self {
         Self {
             staleness_max: Duration::from_secs(30),
-            policy: Policy::default(),
+            policy: StalePolicy::default(),
         }
     }
 }
@@ -36,68 +36,68 @@ impl Default for RegionsConfig {
 pub struct Regions {
     config: RegionsConfig,
     /// This gateway's region.
-    here: Arc<str>,
+    local_region: Arc<str>,
     /// How old the replica is at most.
     replica_age: Box<dyn Fn() -> Option<Duration> + Send + Sync>,
-    known: ArcSwap<Known>,
+    snapshot: ArcSwap<Snapshot>,
 }
 
 #[derive(Clone, Default)]
-struct Known {
+struct Snapshot {
     /// By region, the others in order.
     orders: BTreeMap<Arc<str>, Arc<[Arc<str>]>>,
     rtt: BTreeMap<Arc<str>, BTreeMap<Arc<str>, Duration>>,
     /// Regions that have told what they measure.
-    told: BTreeSet<Arc<str>>,
+    reported: BTreeSet<Arc<str>>,
     /// When a region that is not heard of was heard of last.
-    dark: BTreeMap<Arc<str>, Instant>,
+    silent_since: BTreeMap<Arc<str>, Instant>,
 }
 
 impl Regions {
     /// Of a gateway in `here`.
     pub fn new(
         config: RegionsConfig,
-        here: &str,
+        local_region: &str,
         replica_age: impl Fn() -> Option<Duration> + Send + Sync + 'static,
     ) -> Arc<Self> {
         Arc::new(Self {
             config,
-            here: here.into(),
+            local_region: local_region.into(),
             replica_age: Box::new(replica_age),
-            known: ArcSwap::default(),
+            snapshot: ArcSwap::default(),
         })
     }
 
     /// The other regions as they are ordered from `region`.
-    pub fn from(&self, region: &str) -> Arc<[Arc<str>]> {
-        let known = self.known.load();
-        known.orders.get(region).cloned().unwrap_or_default()
+    pub fn nearest_to(&self, region: &str) -> Arc<[Arc<str>]> {
+        let snapshot = self.snapshot.load();
+        snapshot.orders.get(region).cloned().unwrap_or_default()
     }
 
     /// The round trip between two regions as the first measured it, or else the second.
     pub fn rtt(&self, from: &str, to: &str) -> Option<Duration> {
-        let known = self.known.load();
-        let measured = |from, to| known.rtt.get(from)?.get(to).copied();
+        let snapshot = self.snapshot.load();
+        let measured = |from, to| snapshot.rtt.get(from)?.get(to).copied();
         measured(from, to).or_else(|| measured(to, from))
     }
 
     /// Whether there is such a region, as far as regions tell of each other.
     pub fn is_known(&self, region: &str) -> bool {
-        *region == *self.here || self.known.load().orders.contains_key(region)
+        *region == *self.local_region || self.snapshot.load().orders.contains_key(region)
     }
 
     /// Whether a region has ever told of itself: only then is its silence noticed.
-    pub fn tells(&self, region: &str) -> bool {
-        self.known.load().told.contains(region)
+    pub fn has_reported(&self, region: &str) -> bool {
+        self.snapshot.load().reported.contains(region)
     }
 
     /// What is done with a region whose state is too old.
-    pub fn policy(&self) -> Policy {
+    pub fn policy(&self) -> StalePolicy {
         self.config.policy
     }
 
     /// How old what is known of another region is, if that is more than it may be.
-    pub fn too_old(&self, region: &str) -> Option<Duration> {
+    pub fn stale_age(&self, region: &str) -> Option<Duration> {
         let age = self.age(region)?;
         (age > self.config.staleness_max).then_some(age)
     }
@@ -105,11 +105,11 @@ impl Regions {
     /// How old what is known of a region is; none if there is nothing to go by. What happens here is
     /// known here.
     pub fn age(&self, region: &str) -> Option<Duration> {
-        if *region == *self.here {
+        if *region == *self.local_region {
             return Some(Duration::ZERO);
         }
-        let dark = self.known.load().dark.get(region).map(Instant::elapsed);
-        dark.max((self.replica_age)())
+        let silent_since = self.snapshot.load().silent_since.get(region).map(Instant::elapsed);
+        silent_since.max((self.replica_age)())
     }
 
     /// An instant that makes a region too old at once: it was not heard of before this gateway began.
@@ -121,11 +121,11 @@ impl Regions {
 
     /// Takes in what all regions tell; a region that tells nothing has the others in the order of what
     /// they tell of it.
-    pub(super) fn learn(
+    pub(super) fn update(
         &self,
         regions: &BTreeSet<Arc<str>>,
         records: &BTreeMap<Arc<str>, RegionRecord>,
-        dark: BTreeMap<Arc<str>, Instant>,
+        silent_since: BTreeMap<Arc<str>, Instant>,
     ) {
         let mut rtt: BTreeMap<Arc<str>, BTreeMap<Arc<str>, Duration>> = BTreeMap::new();
         for (from, record) in records {
@@ -144,31 +144,31 @@ impl Regions {
                 .filter(|other| *other != from)
                 .cloned()
                 .collect();
-            let told = records.get(from).map(|record| record.order.as_slice());
-            let order = order(from, &others, told.unwrap_or_default(), &rtt);
+            let reported = records.get(from).map(|record| record.order.as_slice());
+            let order = order(from, &others, reported.unwrap_or_default(), &rtt);
             orders.insert(Arc::clone(from), order);
         }
-        let told = records.keys().cloned().collect();
-        self.known.store(Arc::new(Known {
+        let reported = records.keys().cloned().collect();
+        self.snapshot.store(Arc::new(Snapshot {
             orders,
             rtt,
-            told,
-            dark,
+            reported,
+            silent_since,
         }));
     }
 
     /// Takes in the orders of all regions.
     #[cfg(test)]
     pub(crate) fn set_orders(&self, orders: BTreeMap<Arc<str>, Arc<[Arc<str>]>>) {
-        let known = Known::clone(&self.known.load());
-        self.known.store(Arc::new(Known { orders, ..known }));
+        let snapshot = Snapshot::clone(&self.snapshot.load());
+        self.snapshot.store(Arc::new(Snapshot { orders, ..snapshot }));
     }
 
     /// Takes in which regions have no gateway, and since when.
     #[cfg(test)]
-    pub(crate) fn set_dark(&self, dark: BTreeMap<Arc<str>, Instant>) {
-        let known = Known::clone(&self.known.load());
-        self.known.store(Arc::new(Known { dark, ..known }));
+    pub(crate) fn set_dark(&self, silent_since: BTreeMap<Arc<str>, Instant>) {
+        let snapshot = Snapshot::clone(&self.snapshot.load());
+        self.snapshot.store(Arc::new(Snapshot { silent_since, ..snapshot }));
     }
 }
 
@@ -176,11 +176,11 @@ impl Regions {
 fn order(
     from: &Arc<str>,
     others: &BTreeSet<Arc<str>>,
-    told: &[String],
+    reported: &[String],
     rtt: &BTreeMap<Arc<str>, BTreeMap<Arc<str>, Duration>>,
 ) -> Arc<[Arc<str>]> {
-    let told = told.iter().filter_map(|region| others.get(region.as_str()));
-    let mut order: Vec<Arc<str>> = told.cloned().collect();
+    let reported = reported.iter().filter_map(|region| others.get(region.as_str()));
+    let mut order: Vec<Arc<str>> = reported.cloned().collect();
     let rest: BTreeSet<Arc<str>> = others
         .iter()
         .filter(|other| !order.contains(other))

@@ -12,72 +12,72 @@ use std::{
 
 use meridian_keyspace::LeaseId;
 
-use super::{Order, Ranging, Regions, Station, record::RegionRecord};
+use super::{Order, RttSource, Regions, RttTarget, record::RegionRecord};
 use crate::{
     api::session::granted,
     catalog::{Catalog, Index, Topic},
-    door::Door,
-    http::Refusal,
+    door::Store,
+    http::ApiError,
     keys,
-    write::{home_failed, write},
+    write::{home_error, write},
 };
 
 /// How long after its holder's death the key is gone; a home that is away for so long makes every region
 /// unheard of.
-const LEASE: Duration = Duration::from_secs(10);
+const LEASE_TTL: Duration = Duration::from_secs(10);
 
 /// A round of measurements; three make the order another one, so a change is followed in some seconds.
-const ROUND: Duration = Duration::from_secs(2);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Ordering regions takes quadratic time and memory, and any key in etcd can name a new region.
 const REGIONS_MAX: usize = 256;
 
 /// Learns whatever changes, until the door's tasks are stopped.
-pub(crate) async fn follow(door: Arc<Door>) {
-    let mut dark = BTreeMap::new();
+pub(crate) async fn follow(store: Arc<Store>) {
+    let mut silent_since = BTreeMap::new();
     loop {
-        let waiter = door.catalog.waiter(Topic::Regions);
-        learn(&door.catalog, &door.regions, door.here(), &mut dark);
+        let waiter = store.catalog.waiter(Topic::Regions);
+        refresh(&store.catalog, &store.regions, store.region(), &mut silent_since);
         tokio::select! {
             () = waiter.changed() => {}
             // Regions that have records and tell nothing are found so.
-            () = tokio::time::sleep(ROUND) => {}
-            () = door.draining.cancelled() => return,
+            () = tokio::time::sleep(MEASURE_INTERVAL) => {}
+            () = store.draining.cancelled() => return,
         }
     }
 }
 
 /// Looks at what all regions tell.
-fn learn(
+fn refresh(
     catalog: &Catalog,
     regions: &Regions,
     here: &str,
-    dark: &mut BTreeMap<Arc<str>, Option<Instant>>,
+    silent_since: &mut BTreeMap<Arc<str>, Option<Instant>>,
 ) {
-    let (known, records, heard) = catalog.read(|index| {
+    let (known, records, reporting) = catalog.read(|index| {
         let mut known = known_regions(index);
         known.insert(here.into());
-        let heard: BTreeSet<Arc<str>> = index.heard().map(|(region, _)| region.into()).collect();
-        (known, records(index), heard)
+        let reporting: BTreeSet<Arc<str>> = index.reporters().map(|(region, _)| region.into()).collect();
+        (known, records(index), reporting)
     });
     // Only a region that has told something can fall silent.
-    dark.retain(|region, _| records.contains_key(region));
+    silent_since.retain(|region, _| records.contains_key(region));
     for region in records.keys() {
-        if heard.contains(region) {
-            dark.insert(Arc::clone(region), None);
+        if reporting.contains(region) {
+            silent_since.insert(Arc::clone(region), None);
             continue;
         }
         // What was heard when this gateway looked last fell silent a lease's time ago.
-        let since = Instant::now().checked_sub(LEASE);
-        let at = dark
+        let since = Instant::now().checked_sub(LEASE_TTL);
+        let at = silent_since
             .entry(Arc::clone(region))
             .or_insert_with(|| Some(regions.long_ago()));
         *at = at.or(since);
     }
-    let silent = dark
+    let silent = silent_since
         .iter()
         .filter_map(|(region, at)| Some((Arc::clone(region), (*at)?)));
-    regions.learn(&known, &records, silent.collect());
+    regions.update(&known, &records, silent.collect());
 }
 
 /// The regions to put in order, those with a live gateway first.
@@ -93,7 +93,7 @@ fn known_regions(index: &Index) -> BTreeSet<Arc<str>> {
 
 fn records(index: &Index) -> BTreeMap<Arc<str>, RegionRecord> {
     let decoded = index
-        .measured()
+        .region_records()
         .take(REGIONS_MAX)
         .filter_map(|(region, value)| {
             let record = serde_json::from_slice(value).ok()?;
@@ -103,45 +103,45 @@ fn records(index: &Index) -> BTreeMap<Arc<str>, RegionRecord> {
 }
 
 /// Measures, and tells for the region if nobody else does, until the door's tasks are stopped.
-pub(crate) async fn tell(door: Arc<Door>, ranging: Arc<dyn Ranging>) {
+pub(crate) async fn report(store: Arc<Store>, rtt_source: Arc<dyn RttSource>) {
     tokio::select! {
-        () = door.draining.cancelled() => return,
-        () = door.used() => {}
+        () = store.draining.cancelled() => return,
+        () = store.wait_until_used() => {}
     }
-    let mut teller = Teller {
+    let mut reporter = Reporter {
         lease: LeaseId::NONE,
         order: None,
     };
     loop {
         tokio::select! {
-            () = door.draining.cancelled() => break,
-            () = tokio::time::sleep(ROUND.mul_f64(0.9 + fastrand::f64() / 5.0)) => {}
+            () = store.draining.cancelled() => break,
+            () = tokio::time::sleep(MEASURE_INTERVAL.mul_f64(0.9 + fastrand::f64() / 5.0)) => {}
         }
-        if let Err(refusal) = teller.round(&door, &*ranging).await {
-            tracing::debug!(text = refusal.text, "cannot tell the region's distances");
+        if let Err(error) = reporter.round(&store, &*rtt_source).await {
+            tracing::debug!(text = error.text, "cannot tell the region's distances");
         }
     }
-    if !teller.lease.is_none() {
-        let revoke = door.cluster.lease_revoke(teller.lease);
-        let _ = tokio::time::timeout(ROUND, revoke).await;
+    if !reporter.lease.is_none() {
+        let revoke = store.cluster.lease_revoke(reporter.lease);
+        let _ = tokio::time::timeout(MEASURE_INTERVAL, revoke).await;
     }
 }
 
-struct Teller {
+struct Reporter {
     /// Of the key that says who tells; none while another does.
     lease: LeaseId,
     order: Option<Order>,
 }
 
-impl Teller {
-    async fn round(&mut self, door: &Door, ranging: &dyn Ranging) -> Result<(), Refusal> {
-        let me = door.engine.node().to_owned();
-        let (records, holder, known) = door.catalog.read(|index| {
-            let holder = index.heard().find(|(region, _)| *region == door.here());
+impl Reporter {
+    async fn round(&mut self, store: &Store, rtt_source: &dyn RttSource) -> Result<(), ApiError> {
+        let me = store.engine.node().to_owned();
+        let (records, holder, known) = store.catalog.read(|index| {
+            let holder = index.reporters().find(|(region, _)| *region == store.region());
             let known = known_regions(index);
             (records(index), holder.map(|(_, name)| name.to_vec()), known)
         });
-        ranging.aim(&stations(door.here(), &records));
+        rtt_source.set_targets(&targets(store.region(), &records));
         match holder {
             Some(holder) if holder != me.as_bytes() => {
                 (self.lease, self.order) = (LeaseId::NONE, None);
@@ -149,20 +149,20 @@ impl Teller {
             }
             Some(_) | None => {}
         }
-        if !self.holds(door, holder.is_some()).await? && !self.take(door, &me).await? {
+        if !self.holds(store, holder.is_some()).await? && !self.acquire(store, &me).await? {
             return Ok(());
         }
-        self.write(door, ranging, records, known, me).await
+        self.write(store, rtt_source, records, known, me).await
     }
 
     /// Whether the lease lives.
-    async fn holds(&mut self, door: &Door, there: bool) -> Result<bool, Refusal> {
+    async fn holds(&mut self, store: &Store, there: bool) -> Result<bool, ApiError> {
         if self.lease.is_none() || !there {
             self.lease = LeaseId::NONE;
             return Ok(false);
         }
-        let renewed = door.engine.renew_own(self.lease).await;
-        let lives = renewed.map_err(home_failed)?.ttl > 0;
+        let renewed = store.engine.renew_as_node(self.lease).await;
+        let lives = renewed.map_err(home_error)?.ttl > 0;
         if !lives {
             self.lease = LeaseId::NONE;
         }
@@ -170,63 +170,63 @@ impl Teller {
     }
 
     /// Becomes the one who tells, if nobody was faster.
-    async fn take(&mut self, door: &Door, me: &str) -> Result<bool, Refusal> {
-        let lease = granted(door, LEASE.as_nanos() as i64).await?;
-        let key = keys::heard(door.here());
-        let taken = write(door, |draft| {
+    async fn acquire(&mut self, store: &Store, me: &str) -> Result<bool, ApiError> {
+        let lease = granted(store, LEASE_TTL.as_nanos() as i64).await?;
+        let key = keys::reporter(store.region());
+        let acquired = write(store, |draft| {
             let held = draft.get(&key).is_some_and(|found| {
                 // A key that the index has rejected is overwritten.
                 let valid = |index: &Index| {
                     index.applied() < found.modify
-                        || index.heard().any(|(region, _)| region == door.here())
+                        || index.reporters().any(|(region, _)| region == store.region())
                 };
-                found.value != me.as_bytes() && door.catalog.read(valid)
+                found.value != me.as_bytes() && store.catalog.read(valid)
             });
             if !held {
                 draft.put_leased(key.clone(), me.as_bytes().to_vec(), lease);
             }
             Ok(!held)
         });
-        let taken = taken.await?.told;
-        match taken {
+        let acquired = acquired.await?.told;
+        match acquired {
             true => self.lease = lease,
             false => {
                 // It would be gone by itself.
-                let _ = door.cluster.lease_revoke(lease).await;
+                let _ = store.cluster.lease_revoke(lease).await;
             }
         }
-        Ok(taken)
+        Ok(acquired)
     }
 
     async fn write(
         &mut self,
-        door: &Door,
-        ranging: &dyn Ranging,
+        store: &Store,
+        rtt_source: &dyn RttSource,
         records: BTreeMap<Arc<str>, RegionRecord>,
         mut known: BTreeSet<Arc<str>>,
         me: String,
-    ) -> Result<(), Refusal> {
-        let here: Arc<str> = door.here().into();
-        let measured = ranging.measured();
+    ) -> Result<(), ApiError> {
+        let here: Arc<str> = store.region().into();
+        let measured = rtt_source.measured();
         known.extend(measured.keys().cloned());
         known.remove(&here);
         let before = records.get(&here).cloned().unwrap_or_default();
-        let order = self.order.get_or_insert_with(|| seeded(&before, &known));
+        let order = self.order.get_or_insert_with(|| initial_order(&before, &known));
         order.round(&known, &measured);
         let record = RegionRecord {
             gateway: me,
-            link: ranging.address().unwrap_or_default(),
+            link: rtt_source.address().unwrap_or_default(),
             order: order.regions().iter().map(ToString::to_string).collect(),
             rtt_ms: known
                 .iter()
-                .filter_map(|region| Some((region.to_string(), rounded(order.rtt(region)?))))
+                .filter_map(|region| Some((region.to_string(), to_millis(order.rtt(region)?))))
                 .collect(),
         };
-        if !before.is_news(&record) {
+        if !before.differs_from(&record) {
             return Ok(());
         }
         let value = serde_json::to_vec(&record).unwrap_or_default();
-        write(door, |draft| {
+        write(store, |draft| {
             draft.put(keys::region(&here), value.clone());
             Ok(())
         })
@@ -236,31 +236,31 @@ impl Teller {
 }
 
 /// The order that was told before, so that another who tells begins where the last one stopped.
-fn seeded(before: &RegionRecord, known: &BTreeSet<Arc<str>>) -> Order {
+fn initial_order(before: &RegionRecord, known: &BTreeSet<Arc<str>>) -> Order {
     let mut order = Order::default();
-    let told = before
+    let reported = before
         .order
         .iter()
         .filter_map(|region| known.get(region.as_str()));
-    let measured = told.filter_map(|region| Some((Arc::clone(region), before.rtt(region)?)));
+    let measured = reported.filter_map(|region| Some((Arc::clone(region), before.rtt(region)?)));
     order.round(known, &measured.collect());
     order
 }
 
 /// Milliseconds, to the microsecond.
-fn rounded(rtt: Duration) -> f64 {
+fn to_millis(rtt: Duration) -> f64 {
     (rtt.as_secs_f64() * 1e6).round() / 1e3
 }
 
 /// Where the other regions can be measured.
-fn stations(here: &str, records: &BTreeMap<Arc<str>, RegionRecord>) -> Vec<Station> {
+fn targets(here: &str, records: &BTreeMap<Arc<str>, RegionRecord>) -> Vec<RttTarget> {
     let others = records
         .iter()
         .filter(|(region, record)| ***region != *here && !record.link.is_empty());
-    let station = |(region, record): (&Arc<str>, &RegionRecord)| Station {
+    let target = |(region, record): (&Arc<str>, &RegionRecord)| RttTarget {
         region: region.to_string(),
         name: record.gateway.clone(),
         address: record.link.clone(),
     };
-    others.map(station).collect()
+    others.map(target).collect()
 }

@@ -3,12 +3,12 @@
 use serde_json::json;
 
 use super::*;
-use crate::testing::World;
+use crate::testing::Fixture;
 
 /// A promotion detaches all keys from their leases for one revision.
 #[test]
 fn sessions_and_gateways_survive_the_promotion_of_a_standby() {
-    let world = World::new();
+    let world = Fixture::new();
     world.put(keys::node("us", "n"), &json!({"Node": "n"}));
     world.put(
         keys::session("us", "s"),
@@ -19,6 +19,6 @@ fn sessions_and_gateways_survive_the_promotion_of_a_standby() {
     world.put(keys::gateway("us", "g"), &json!({"Node": "n"}));
     world.catalog.read(|index| {
         assert!(over(index, "us").is_empty());
-        assert_eq!((index.gateways("us").count(), index.undecodable()), (1, 0));
+        assert_eq!((index.gateways("us").count(), index.invalid_records()), (1, 0));
     });
 }

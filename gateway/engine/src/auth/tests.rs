@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::*;
 use crate::{
-    scripted::{ScriptedHome, engine_over, eventually},
+    scripted::{ScriptedHome, ready_engine, eventually},
     status::Leadership,
 };
 
@@ -12,9 +12,9 @@ use crate::{
 async fn leader_loss_is_detected_with_auth_enabled() {
     let home = ScriptedHome::new();
     let grace = Duration::from_millis(300);
-    let (engine, _tasks) = engine_over(&home, |config| config.no_leader_after = grace).await;
+    let (engine, _tasks) = ready_engine(&home, |config| config.no_leader_after = grace).await;
     home.auth.store(true, Ordering::SeqCst);
-    eventually("forwarding", || engine.mode() == Mode::Forwarding).await;
+    eventually("forwarding", || engine.mode() == Mode::Authorizing).await;
     home.leaderless.store(true, Ordering::SeqCst);
     let lost = timeout(Duration::from_secs(10), engine.leader_lost());
     assert!(
@@ -27,7 +27,7 @@ async fn leader_loss_is_detected_with_auth_enabled() {
 fn one_failed_probe_is_not_a_leader_loss_with_auth_enabled() {
     let leadership = Leadership::new();
     let refused = EtcdError::USER_EMPTY;
-    leadership.failed(&CallError::refused(refused.into()));
+    leadership.failed(&CallError::rejected(refused.into()));
     leadership.failed(&CallError::no_connection());
     assert_eq!(leadership.unavailable(std::time::Duration::MAX), None);
 }

@@ -9,7 +9,7 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use dashmap::{DashMap, Entry};
 use futures_util::future::try_join_all;
-use meridian_home::{CallError, EtcdError, Fate, cluster::TokenCheck};
+use meridian_home::{CallError, EtcdError, Outcome, cluster::TokenCheck};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::{sync::watch, time::timeout};
@@ -29,25 +29,25 @@ const CHECKS_MAX: usize = 256;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Pause before a token is checked again after a failure.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A token in use is sent to the home this often, so that its idle timer there is reset.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Unused tokens are dropped after this time.
-const IDLE_MAX: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Users tried for a simple token that was issued elsewhere, in total and at a time.
 const CANDIDATES_MAX: usize = 256;
 const CANDIDATES_AT_ONCE: usize = 16;
 
-type Outcome = Result<Identity, CallError>;
+type CheckResult = Result<Identity, CallError>;
 
 /// The tokens that the home has accepted.
 #[derive(Default)]
 pub(super) struct Tokens {
     accepted: DashMap<Box<[u8]>, AcceptedToken>,
-    checks: DashMap<Box<[u8]>, watch::Receiver<Option<Outcome>>>,
+    checks: DashMap<Box<[u8]>, watch::Receiver<Option<CheckResult>>>,
     /// Most recent first. These are tried first for an unknown token.
     recent_users: Mutex<VecDeque<Arc<str>>>,
 }
@@ -68,7 +68,7 @@ struct Claims {
 
 impl Claims {
     /// Does not verify the signature: use it only on a token that the home has accepted.
-    fn of(token: &[u8]) -> Option<Self> {
+    fn parse(token: &[u8]) -> Option<Self> {
         let parts: Vec<_> = token.splitn(4, |byte| *byte == b'.').collect();
         let [_, claims, _] = parts[..] else {
             return None;
@@ -100,7 +100,7 @@ impl Tokens {
         let accepted = AcceptedToken {
             identity,
             checked,
-            jwt_ttl: Claims::of(token).map(|claims| claims.time_left()),
+            jwt_ttl: Claims::parse(token).map(|claims| claims.time_left()),
         };
         self.accepted.insert(token.into(), accepted);
     }
@@ -108,7 +108,7 @@ impl Tokens {
     pub(super) fn drop_idle(&self) {
         let now = Instant::now();
         self.accepted
-            .retain(|_, token| now.duration_since(token.checked) < IDLE_MAX);
+            .retain(|_, token| now.duration_since(token.checked) < IDLE_TIMEOUT);
     }
 
     /// The cached identity, unless a new search could find a better one.
@@ -153,9 +153,9 @@ impl Engine {
         let Some(mut check) = self.start_check(token) else {
             return self.check_token(token).await;
         };
-        let outcome = check.wait_for(Option::is_some).await.ok();
-        let outcome = outcome.and_then(|outcome| outcome.clone());
-        outcome.unwrap_or_else(|| Err(timed_out()))
+        let result = check.wait_for(Option::is_some).await.ok();
+        let result = result.and_then(|result| result.clone());
+        result.unwrap_or_else(|| Err(timed_out()))
     }
 
     /// The permissions of a token that is certainly still valid. Starts a check if one is due.
@@ -185,7 +185,7 @@ impl Engine {
     }
 
     /// Starts or joins a background check; none if there is no room for it.
-    fn start_check(self: &Arc<Self>, token: &[u8]) -> Option<watch::Receiver<Option<Outcome>>> {
+    fn start_check(self: &Arc<Self>, token: &[u8]) -> Option<watch::Receiver<Option<CheckResult>>> {
         let tokens = &self.auth.tokens;
         if let Some(running) = tokens.checks.get(token) {
             return Some(running.clone());
@@ -202,11 +202,11 @@ impl Engine {
         let (engine, token) = (Arc::clone(self), Box::<[u8]>::from(token));
         self.tasks.spawn("token-check", async move {
             let checking = async {
-                let outcome = engine.check_token(&token).await;
-                let has_failed = outcome.is_err();
-                done.send_replace(Some(outcome));
+                let result = engine.check_token(&token).await;
+                let has_failed = result.is_err();
+                done.send_replace(Some(result));
                 if has_failed {
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             };
             engine.tasks.token().run_until_cancelled(checking).await;
@@ -215,30 +215,30 @@ impl Engine {
         Some(check)
     }
 
-    async fn check_token(&self, token: &[u8]) -> Outcome {
+    async fn check_token(&self, token: &[u8]) -> CheckResult {
         let (tokens, home, sent) = (&self.auth.tokens, self.home.as_ref(), Instant::now());
         let check = TokenCheck { home, token };
         let checking = async {
             check.validate().await?;
             let known = tokens.identity(token, &self.auth.state.load());
-            let claimed = || Some(Identity::User(Claims::of(token)?.username.into()));
+            let claimed = || Some(Identity::User(Claims::parse(token)?.username.into()));
             match known.or_else(claimed) {
                 Some(identity) => Ok(identity),
                 None => self.find_user(check).await,
             }
         };
-        let outcome = timeout(CHECK_TIMEOUT, checking).await;
-        let outcome = outcome.unwrap_or_else(|_| Err(timed_out()));
-        match &outcome {
+        let result = timeout(CHECK_TIMEOUT, checking).await;
+        let result = result.unwrap_or_else(|_| Err(timed_out()));
+        match &result {
             Ok(identity) => tokens.insert(token, identity.clone(), sent),
-            Err(error) if error.will_pass() => {}
+            Err(error) if error.is_transient() => {}
             Err(_) => drop(tokens.accepted.remove(token)),
         }
-        outcome
+        result
     }
 
     /// Finds the user of a simple token that did not pass through this gateway when it was issued.
-    async fn find_user(&self, check: TokenCheck<'_>) -> Outcome {
+    async fn find_user(&self, check: TokenCheck<'_>) -> CheckResult {
         let current = || self.auth.state.load().policy.clone().ok_or_else(timed_out);
         loop {
             let policy = current()?;
@@ -252,7 +252,7 @@ impl Engine {
     }
 
     /// etcd has no "who am I" call, but it lets a user without the role `root` look up only itself.
-    async fn try_users(&self, check: TokenCheck<'_>, policy: &Policy) -> Outcome {
+    async fn try_users(&self, check: TokenCheck<'_>, policy: &Policy) -> CheckResult {
         if check.is_user_or_root(ROOT).await? {
             let roots = policy.users.iter().filter(|(_, user)| user.is_root);
             let names = roots.map(|(name, _)| Arc::clone(name));
@@ -274,5 +274,5 @@ impl Engine {
 
 fn timed_out() -> CallError {
     let error = EtcdError::TIMEOUT;
-    CallError::new(error.code(), error.message(), Fate::NotSent)
+    CallError::new(error.code(), error.message(), Outcome::NotSent)
 }

@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use meridian_home::{
-    CallError, Facts, Home,
+    CallError, ResponseHeader, Home,
     cluster::{ReadRange, TokenCheck},
 };
 use parking_lot::Mutex;
@@ -39,13 +39,13 @@ pub(crate) struct UserProbeRequest {
 }
 
 impl UserProbeRequest {
-    pub(crate) async fn send(&self, home: &dyn Home) -> Result<Facts, CallError> {
+    pub(crate) async fn send(&self, home: &dyn Home) -> Result<ResponseHeader, CallError> {
         let token = &self.token.lock().clone();
         let check = TokenCheck { home, token };
         let chunks = self.ranges.chunks(RANGES_PER_CALL);
         let calls: Vec<_> = chunks.map(|ranges| check.read_index(ranges)).collect();
         let responses = futures_util::future::try_join_all(calls).await?;
-        let oldest = responses.into_iter().min_by_key(|facts| facts.revision);
+        let oldest = responses.into_iter().min_by_key(|header| header.revision);
         oldest.ok_or_else(CallError::no_connection)
     }
 }
@@ -77,7 +77,7 @@ impl Engine {
         self.tasks.spawn("user-probes", async move {
             let asked = Asked::AsClient(engine.home.as_ref(), &request);
             let probing = request.probes.run(asked, NEVER, &stop, |outcome, _| {
-                outcome.iter().for_each(|probe| engine.answered(probe));
+                outcome.iter().for_each(|probe| engine.record_probe(probe));
             });
             probing.await;
         });

@@ -3,27 +3,27 @@
 use super::*;
 
 /// Judges probes behind the replica, one each `pause`; how many until it is a regress.
-fn judged_after(pause: Duration, probes: u32) -> Option<u32> {
+fn probes_until_detected(interval: Duration, probes: u32) -> Option<u32> {
     let start = Instant::now();
-    let mut regress = Regress::default();
+    let mut regress = RegressionDetector::default();
     (0..probes).find(|n| {
-        let sent = start + pause * *n + Duration::from_nanos(1);
-        let facts = Facts {
+        let sent = start + interval * *n + Duration::from_nanos(1);
+        let header = ResponseHeader {
             revision: Revision::new(5),
-            ..Facts::default()
+            ..ResponseHeader::default()
         };
-        let answered = sent + pause / 2;
-        regress.judge(answered, &Probe { sent, facts }, Revision::new(9))
+        let answered = sent + interval / 2;
+        regress.observe(answered, &Probe { sent, header }, Revision::new(9))
     })
 }
 
 #[test]
-fn a_member_that_was_paused_for_a_moment_is_no_regress() {
-    assert_eq!(judged_after(Duration::from_micros(500), 1000), None);
+fn briefly_paused_member_is_not_a_regression() {
+    assert_eq!(probes_until_detected(Duration::from_micros(500), 1000), None);
 }
 
 #[test]
-fn answers_behind_the_replica_for_seconds_are_a_regress() {
-    let judged = judged_after(Duration::from_millis(250), 100);
-    assert!(judged.is_some_and(|n| n < 12), "{judged:?}");
+fn old_revisions_for_seconds_are_a_regression() {
+    let detected = probes_until_detected(Duration::from_millis(250), 100);
+    assert!(detected.is_some_and(|n| n < 12), "{detected:?}");
 }

@@ -2,11 +2,11 @@
 
 use meridian_revlog::topology::Topology;
 
-use super::Era;
+use super::EpochBase;
 
 pub(crate) use meridian_revlog::topology::KEY;
 
 /// The epochs that a record names, its own last.
-pub(crate) fn eras(record: &Topology) -> impl Iterator<Item = Era> {
-    record.bases().map(|(epoch, base)| Era { epoch, base })
+pub(crate) fn starts(record: &Topology) -> impl Iterator<Item = EpochBase> {
+    record.bases().map(|(epoch, base)| EpochBase { epoch, base })
 }

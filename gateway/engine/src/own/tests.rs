@@ -6,8 +6,8 @@ use meridian_home::cluster::Credentials;
 use meridian_keyspace::Revision;
 
 use crate::{
-    Admitted, Level, Mode, Reader,
-    scripted::{ScriptedHome, engine_over, eventually},
+    Admission, Level, Mode, Reader,
+    scripted::{ScriptedHome, ready_engine, eventually},
 };
 
 fn user() -> Option<Credentials> {
@@ -18,48 +18,48 @@ fn user() -> Option<Credentials> {
 }
 
 #[tokio::test]
-async fn a_door_is_shown_what_a_client_of_the_home_is_not() {
+async fn node_login_opens_the_replica_to_node_readers_only() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |config| config.own = user()).await;
+    let (engine, _tasks) = ready_engine(&home, |config| config.credentials = user()).await;
     home.auth.store(true, Ordering::SeqCst);
-    eventually("forwarding", || engine.mode() == Mode::Forwarding).await;
-    eventually("open to doors", || engine.shows(Reader::OfDoor)).await;
+    eventually("forwarding", || engine.mode() == Mode::Authorizing).await;
+    eventually("open to doors", || engine.is_readable_by(Reader::Node)).await;
     let written = home.commit(&[("a", "1")]);
     for level in [Level::Serializable, Level::Linearizable] {
         let client = engine.admit(level, Revision::ZERO, None).await;
-        assert!(matches!(client, Ok(Admitted::Forward)), "{client:?}");
+        assert!(matches!(client, Ok(Admission::Forward)), "{client:?}");
     }
     let now = engine.admit_now(&Level::Serializable, Revision::ZERO);
-    assert!(now.is_none() && !engine.shows(Reader::OfHome));
-    let door = engine
-        .admit_for(Reader::OfDoor, Level::Linearizable, Revision::ZERO, None)
+    assert!(now.is_none() && !engine.is_readable_by(Reader::Anonymous));
+    let node = engine
+        .admit_for(Reader::Node, Level::Linearizable, Revision::ZERO, None)
         .await;
-    let Ok(Admitted::Local(view)) = door else {
-        panic!("{door:?}")
+    let Ok(Admission::Local(view)) = node else {
+        panic!("{node:?}")
     };
-    assert!(view.facts.revision >= written);
+    assert!(view.header.revision >= written);
 
     // A new password, a user that is gone: shut at once.
     home.login_refused.store(true, Ordering::SeqCst);
-    eventually("shut", || !engine.shows(Reader::OfDoor)).await;
+    eventually("shut", || !engine.is_readable_by(Reader::Node)).await;
     let level = Level::Serializable;
-    let now = engine.admit_now_for(Reader::OfDoor, &level, Revision::ZERO);
+    let now = engine.admit_now_for(Reader::Node, &level, Revision::ZERO);
     assert!(now.is_none());
     home.login_refused.store(false, Ordering::SeqCst);
-    eventually("open again", || engine.shows(Reader::OfDoor)).await;
+    eventually("open again", || engine.is_readable_by(Reader::Node)).await;
     home.auth.store(false, Ordering::SeqCst);
     eventually("local again", || engine.mode() == Mode::Local).await;
-    assert!(engine.shows(Reader::OfHome));
+    assert!(engine.is_readable_by(Reader::Anonymous));
 }
 
 #[tokio::test]
-async fn without_a_login_a_door_is_shown_nothing_either() {
+async fn node_reads_are_forwarded_without_a_login() {
     let home = ScriptedHome::new();
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     home.auth.store(true, Ordering::SeqCst);
-    eventually("forwarding", || engine.mode() == Mode::Forwarding).await;
+    eventually("forwarding", || engine.mode() == Mode::Authorizing).await;
     let admitted = engine
-        .admit_for(Reader::OfDoor, Level::Serializable, Revision::ZERO, None)
+        .admit_for(Reader::Node, Level::Serializable, Revision::ZERO, None)
         .await;
-    assert!(matches!(admitted, Ok(Admitted::Forward)), "{admitted:?}");
+    assert!(matches!(admitted, Ok(Admission::Forward)), "{admitted:?}");
 }

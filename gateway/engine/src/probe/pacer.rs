@@ -15,7 +15,7 @@ const REFILL_MIN: Duration = Duration::from_micros(500);
 
 /// The linger is this part of a round trip, and never more than [`LINGER_MAX`]: in that time some
 /// 50 reads that were answered together have been sent again and have arrived (10 µs each).
-const LINGER_PART: u32 = 160;
+const LINGER_DIVISOR: u32 = 160;
 const LINGER_MAX: Duration = Duration::from_micros(500);
 
 /// Probes left in the bucket below which a probe lingers.
@@ -29,9 +29,9 @@ pub(crate) struct Pacer {
     round_trip: Duration,
     tokens: f64,
     refilled: Instant,
-    last_departure: Option<Instant>,
+    last_sent: Option<Instant>,
     /// Since when a probe has been wanted.
-    wanted: Option<Instant>,
+    requested_at: Option<Instant>,
 }
 
 impl Pacer {
@@ -40,47 +40,47 @@ impl Pacer {
             round_trip: REFILL_MIN * PER_ROUND_TRIP,
             tokens: f64::from(PER_ROUND_TRIP),
             refilled: now,
-            last_departure: None,
-            wanted: None,
+            last_sent: None,
+            requested_at: None,
         }
     }
 
     /// A probe took this long; smoothed by eighths, as TCP smooths its round trip (RFC 6298).
-    pub(crate) fn measured(&mut self, took: Duration) {
-        self.round_trip = (self.round_trip * 7 + took) / 8;
+    pub(crate) fn record_round_trip(&mut self, elapsed: Duration) {
+        self.round_trip = (self.round_trip * 7 + elapsed) / 8;
     }
 
     /// How much longer a probe that is wanted now, and was since the first call after the last
     /// departure, has to wait.
-    pub(crate) fn wait(&mut self, now: Instant) -> Duration {
+    pub(crate) fn delay(&mut self, now: Instant) -> Duration {
         self.refill(now);
-        let waited = now.saturating_duration_since(*self.wanted.get_or_insert(now));
+        let waited = now.saturating_duration_since(*self.requested_at.get_or_insert(now));
         let missing = (1.0 - self.tokens).max(0.0);
         let for_token = self.refill_interval().mul_f64(missing);
         // A burst is gathered only when probes are getting scarce.
         let linger = match self.tokens < LINGER_BELOW {
-            true => (self.round_trip / LINGER_PART).min(LINGER_MAX),
+            true => (self.round_trip / LINGER_DIVISOR).min(LINGER_MAX),
             false => Duration::ZERO,
         };
-        let wait = for_token.max(linger.saturating_sub(waited));
-        if wait < YIELD_BELOW {
+        let delay = for_token.max(linger.saturating_sub(waited));
+        if delay < YIELD_BELOW {
             Duration::ZERO
         } else {
-            wait
+            delay
         }
     }
 
     /// A probe left.
-    pub(crate) fn departed(&mut self, now: Instant) {
+    pub(crate) fn record_sent(&mut self, now: Instant) {
         self.refill(now);
         self.tokens = (self.tokens - 1.0).max(-1.0);
-        self.last_departure = Some(now);
-        self.wanted = None;
+        self.last_sent = Some(now);
+        self.requested_at = None;
     }
 
     /// When the last probe left; none if none has.
-    pub(crate) fn last_departure(&self) -> Option<Instant> {
-        self.last_departure
+    pub(crate) fn last_sent(&self) -> Option<Instant> {
+        self.last_sent
     }
 
     fn refill_interval(&self) -> Duration {

@@ -13,11 +13,11 @@ use std::{
     time::Duration,
 };
 
-use meridian_keyspace::{CannotRewind, Change, Commit, Record, Revision, SharedKeyspace};
+use meridian_keyspace::{RewindError, Change, Commit, Record, Revision, SharedKeyspace};
 use meridian_revlog::topology::Topology;
 use meridian_revlog::{Epoch, Position};
 
-use crate::{Engine, Era, epoch::record, metrics, watch::Tail};
+use crate::{Engine, EpochBase, epoch::record, metrics, watch::LostTail};
 
 /// How long readers that are under way may hold up the way back, before the replica is left to them and
 /// another is built: the longest scan of a healthy client takes less.
@@ -31,7 +31,7 @@ impl Held {
     /// By the record in it.
     pub(super) fn of(engine: &Engine, keyspace: &SharedKeyspace) -> Self {
         let found = found_in(engine, keyspace);
-        found.iter().for_each(|record| engine.hear(record));
+        found.iter().for_each(|record| engine.observe_topology(record));
         let last = found.or_else(|| engine.records.borrow().clone());
         let epoch = last.as_ref().map_or(Epoch::ZERO, Topology::epoch);
         Self(AtomicU64::new(epoch.get()))
@@ -46,7 +46,7 @@ impl Held {
 
     fn goes_by(&self, engine: &Engine, record: Topology) {
         self.0.store(record.epoch, Ordering::Release);
-        engine.hear(&record);
+        engine.observe_topology(&record);
         engine.records.send_if_modified(|newest| {
             let differs = newest.as_ref() != Some(&record);
             *newest = Some(record);
@@ -67,7 +67,7 @@ impl Held {
             let record = engine.trust().read_key(found);
             if let Some(record) = record.filter(|record| record.epoch() >= self.epoch()) {
                 if record.base == change.revision.get() {
-                    engine.watches.epoch_begins(change.revision);
+                    engine.watches.begin_epoch(change.revision);
                 }
                 self.goes_by(engine, record);
             }
@@ -88,22 +88,22 @@ impl Held {
             epoch: found.map_or(self.epoch(), |record| record.epoch()),
             revision: commit.revision,
         };
-        engine.parted(position).is_some()
+        engine.find_lost(position).is_some()
     }
 
     /// The epoch that began below what the replica has, if one is known.
-    pub(super) fn parted(&self, engine: &Engine, keyspace: &SharedKeyspace) -> Option<Era> {
+    pub(super) fn diverged(&self, engine: &Engine, keyspace: &SharedKeyspace) -> Option<EpochBase> {
         let held = Position {
             epoch: self.epoch(),
             revision: keyspace.revision(),
         };
-        engine.parted(held).map(|lost| lost.parted)
+        engine.find_lost(held).map(|lost| lost.diverged_at)
     }
 
     /// Waits until such an epoch is known.
     pub(super) async fn has_parted(&self, engine: &Engine, keyspace: &SharedKeyspace) {
         let mut moves = engine.epochs();
-        while self.parted(engine, keyspace).is_none() {
+        while self.diverged(engine, keyspace).is_none() {
             if moves.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -124,18 +124,18 @@ fn found_in(engine: &Engine, keyspace: &SharedKeyspace) -> Option<Topology> {
 pub(super) async fn go_back(
     engine: &Arc<Engine>,
     keyspace: &Arc<SharedKeyspace>,
-    era: Era,
+    epoch_start: EpochBase,
 ) -> bool {
     let from = keyspace.revision();
     let shown = engine.show_nothing();
     engine.rewinding.store(true, Ordering::SeqCst);
-    let tail = tail_of(keyspace, era);
-    let rewound = rewind(keyspace, era).await;
+    let tail = tail_of(keyspace, epoch_start);
+    let rewound = rewind(keyspace, epoch_start).await;
     if let Err(error) = &rewound {
         tracing::warn!(%error, "the replica cannot go back; building another");
         engine.drop_replica();
     }
-    lose(engine, era, from, &tail);
+    lose(engine, epoch_start, from, &tail);
     let is_back = rewound.is_ok() && derived_anew(engine, keyspace).await;
     engine.rewinding.store(false, Ordering::SeqCst);
     if is_back && shown {
@@ -155,21 +155,21 @@ async fn derived_anew(engine: &Engine, keyspace: &Arc<SharedKeyspace>) -> bool {
     rebuilding.await.is_ok()
 }
 
-fn tail_of(keyspace: &SharedKeyspace, era: Era) -> Tail {
-    keyspace.read(|keyspace| Tail {
-        changes: keyspace.changes(era.base).cloned().collect(),
+fn tail_of(keyspace: &SharedKeyspace, epoch_start: EpochBase) -> LostTail {
+    keyspace.read(|keyspace| LostTail {
+        changes: keyspace.changes(epoch_start.base).cloned().collect(),
         complete_from: keyspace.first_change(),
     })
 }
 
 /// Engine and watches go back; the replica has, or is gone.
-fn lose(engine: &Engine, era: Era, from: Revision, tail: &Tail) {
-    let to = era.base.previous();
+fn lose(engine: &Engine, epoch_start: EpochBase, from: Revision, tail: &LostTail) {
+    let to = epoch_start.base.previous();
     engine.stand_at(to);
-    let ended = engine.watches.rewind(era, tail);
+    let ended = engine.watches.rewind(epoch_start, tail);
     metrics::rewound(ended.canceled);
-    tracing::warn!(epoch = %era.epoch, %from, %to, watches_canceled = ended.canceled,
-        watches_going_on = ended.going_on,
+    tracing::warn!(epoch = %epoch_start.epoch, %from, %to, watches_canceled = ended.canceled,
+        watches_going_on = ended.resumed,
         "the home has moved, and revisions that this gateway had are lost");
 }
 
@@ -178,21 +178,21 @@ fn lose(engine: &Engine, era: Era, from: Revision, tail: &Tail) {
 pub(super) fn leave_behind(engine: &Engine, newer: &SharedKeyspace) {
     Held::of(engine, newer);
     let Some(old) = engine.replica() else { return };
-    let Some(era) = Held::of(engine, &old).parted(engine, &old) else {
+    let Some(epoch_start) = Held::of(engine, &old).diverged(engine, &old) else {
         return;
     };
     engine.show_nothing();
     engine.drop_replica();
-    lose(engine, era, old.revision(), &tail_of(&old, era));
+    lose(engine, epoch_start, old.revision(), &tail_of(&old, epoch_start));
 }
 
 /// Goes back as soon as nobody reads what is lost.
-async fn rewind(keyspace: &SharedKeyspace, era: Era) -> Result<(), CannotRewind> {
+async fn rewind(keyspace: &SharedKeyspace, epoch_start: EpochBase) -> Result<(), RewindError> {
     let until = tokio::time::Instant::now() + READERS_PATIENCE;
     loop {
-        match keyspace.rewind(era.base.previous()) {
+        match keyspace.rewind(epoch_start.base.previous()) {
             Ok(_) => return Ok(()),
-            Err(CannotRewind::Read { .. }) if tokio::time::Instant::now() < until => {
+            Err(RewindError::Pinned { .. }) if tokio::time::Instant::now() < until => {
                 tokio::time::sleep(READERS_LOOK).await;
             }
             Err(error) => return Err(error),

@@ -4,16 +4,16 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::Era;
+use crate::EpochBase;
 
-fn era(epoch: u64, base: Revision) -> Era {
-    Era {
+fn epoch_start(epoch: u64, base: Revision) -> EpochBase {
+    EpochBase {
         epoch: Epoch::new(epoch),
         base,
     }
 }
 
-fn on(key: &str, start: i64) -> WatchSpec {
+fn watch_key(key: &str, start: i64) -> WatchSpec {
     WatchSpec {
         range: KeyRange::from_wire(key.as_bytes(), b""),
         ..prefix(start)
@@ -32,18 +32,18 @@ async fn canceled(deliveries: &mut WatchDeliveries) -> Cancellation {
 }
 
 /// A home of epoch 1 with keys `a` and `b`, and an engine that follows it.
-async fn followed(
+async fn start_in_epoch_one(
     change: impl FnOnce(&mut crate::EngineConfig),
 ) -> (Arc<ScriptedHome>, Arc<Engine>, meridian_runtime::TaskGroup) {
     let home = ScriptedHome::new();
     home.commit_record(1);
     home.commit(&[("a", "1"), ("b", "1")]);
-    let (engine, tasks) = engine_over(&home, change).await;
+    let (engine, tasks) = ready_engine(&home, change).await;
     assert_eq!(engine.epoch(), Epoch::new(1));
     (home, engine, tasks)
 }
 
-async fn opened(engine: &Arc<Engine>, spec: WatchSpec) -> WatchDeliveries {
+async fn open_watch(engine: &Arc<Engine>, spec: WatchSpec) -> WatchDeliveries {
     let (control, mut deliveries) = engine.watches().open();
     control.create(spec, Position::default()).await.unwrap();
     let first = next_delivery(&mut deliveries).await;
@@ -51,12 +51,12 @@ async fn opened(engine: &Arc<Engine>, spec: WatchSpec) -> WatchDeliveries {
     deliveries
 }
 
-async fn reached(engine: &Arc<Engine>, revision: Revision) {
+async fn wait_for_revision(engine: &Arc<Engine>, revision: Revision) {
     eventually("the replica is there", || engine.revision() >= revision).await;
 }
 
 /// Waits until the replica has the record that was written at `base`.
-async fn has_record(engine: &Arc<Engine>, base: Revision) {
+async fn wait_for_topology(engine: &Arc<Engine>, base: Revision) {
     eventually("the replica has the record", || {
         engine.replica().is_some_and(|replica| {
             replica.read(|k| {
@@ -69,26 +69,26 @@ async fn has_record(engine: &Arc<Engine>, base: Revision) {
 }
 
 /// What a move is heard of through, before the log has it.
-fn hear(engine: &Engine, epoch: u64, base: Revision) {
-    engine.succession_is([era(epoch, base)]);
+fn announce_epoch(engine: &Engine, epoch: u64, base: Revision) {
+    engine.observe_epochs([epoch_start(epoch, base)]);
 }
 
 #[tokio::test]
-async fn a_lost_tail_is_taken_back_and_only_who_saw_it_is_told() {
-    let (home, engine, _tasks) = followed(|_| {}).await;
-    let mut saw = opened(&engine, on("a", 0)).await;
-    let mut other = opened(&engine, on("b", 0)).await;
+async fn failover_rolls_back_and_cancels_only_affected_watches() {
+    let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
+    let mut affected = open_watch(&engine, watch_key("a", 0)).await;
+    let mut other = open_watch(&engine, watch_key("b", 0)).await;
     let kept = home.commit(&[("b", "2")]);
     let lost = home.commit(&[("a", "lost")]);
-    assert_eq!(events(&mut saw, 1).await, [format!("a@{lost}")]);
+    assert_eq!(events(&mut affected, 1).await, [format!("a@{lost}")]);
     assert_eq!(events(&mut other, 1).await, [format!("b@{kept}")]);
 
     let base = home.fail_over(2, kept);
-    hear(&engine, 2, base);
-    assert_eq!(canceled(&mut saw).await, Cancellation::Lost(era(2, base)));
+    announce_epoch(&engine, 2, base);
+    assert_eq!(canceled(&mut affected).await, Cancellation::Lost(epoch_start(2, base)));
     let first = home.commit(&[("b", "3")]);
     assert_eq!(events(&mut other, 1).await, [format!("b@{first}")]);
-    reached(&engine, first).await;
+    wait_for_revision(&engine, first).await;
     eventually("the replica is shown", || engine.mode() == Mode::Local).await;
     assert_eq!(read(&engine, Level::Linearizable).await.unwrap(), first);
     let keyspace = engine.replica().unwrap();
@@ -99,17 +99,17 @@ async fn a_lost_tail_is_taken_back_and_only_who_saw_it_is_told() {
 
 #[tokio::test]
 async fn a_lost_tail_is_not_applied_again_from_an_outdated_source() {
-    let (home, engine, _tasks) = followed(|_| {}).await;
+    let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let kept = home.commit(&[("a", "2")]);
     let lost = home.commit(&[("a", "lost")]);
-    reached(&engine, lost).await;
+    wait_for_revision(&engine, lost).await;
     let logs = home.logs.load(Ordering::SeqCst);
-    hear(&engine, 2, lost);
+    announce_epoch(&engine, 2, lost);
     eventually("the source is retried", || {
         home.logs.load(Ordering::SeqCst) > logs + 1
     })
     .await;
-    let mut watch = opened(&engine, on("a", 0)).await;
+    let mut watch = open_watch(&engine, watch_key("a", 0)).await;
     eventually("the source is retried again", || {
         home.logs.load(Ordering::SeqCst) > logs + 4
     })
@@ -121,32 +121,32 @@ async fn a_lost_tail_is_not_applied_again_from_an_outdated_source() {
 }
 
 #[tokio::test]
-async fn a_switchover_disturbs_nobody() {
-    let (home, engine, _tasks) = followed(|_| {}).await;
-    let mut watch = opened(&engine, on("a", 0)).await;
+async fn switchover_interrupts_no_watch() {
+    let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
+    let mut watch = open_watch(&engine, watch_key("a", 0)).await;
     let before = home.commit(&[("a", "2")]);
     assert_eq!(events(&mut watch, 1).await, [format!("a@{before}")]);
     let base = home.commit_record(2);
     let after = home.commit(&[("a", "3")]);
-    reached(&engine, after).await;
-    hear(&engine, 2, base);
+    wait_for_revision(&engine, after).await;
+    announce_epoch(&engine, 2, base);
     let more = home.commit(&[("a", "4")]);
     let seen = events(&mut watch, 2).await;
     assert_eq!(seen, [format!("a@{after}"), format!("a@{more}")]);
     assert_eq!(engine.epoch(), Epoch::new(2));
     // A position from before is still good, one that the old home alone can have given is not.
-    assert!(engine.holds(at(1, before), None).await.is_ok());
-    assert!(engine.parted(at(1, base)).is_some());
+    assert!(engine.check_position(at(1, before), None).await.is_ok());
+    assert!(engine.find_lost(at(1, base)).is_some());
 }
 
 #[tokio::test]
-async fn a_record_that_a_client_deletes_ends_no_epoch() {
-    let (home, engine, _tasks) = followed(|_| {}).await;
+async fn deleting_the_topology_record_keeps_the_epoch() {
+    let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     home.commit_record(2);
-    let mut watch = opened(&engine, on("a", 0)).await;
+    let mut watch = open_watch(&engine, watch_key("a", 0)).await;
     let key = std::str::from_utf8(crate::epoch::record::KEY).unwrap();
     let gone = home.commit(&[(key, "")]);
-    reached(&engine, gone).await;
+    wait_for_revision(&engine, gone).await;
     // A gap: the log is opened anew, and the replica has no record to go by.
     let logs = home.logs.load(Ordering::SeqCst);
     home.skip_once.store(1, Ordering::SeqCst);
@@ -154,27 +154,27 @@ async fn a_record_that_a_client_deletes_ends_no_epoch() {
     let seen = events(&mut watch, 2).await;
     assert_eq!(seen, after.map(|revision| format!("a@{revision}")));
     assert!(home.logs.load(Ordering::SeqCst) > logs);
-    let newest = engine.records().borrow().clone();
+    let newest = engine.topology().borrow().clone();
     assert_eq!(newest.map(|record| record.epoch), Some(2));
     assert_eq!(*engine.home_replaced().borrow(), 0, "nothing was rebuilt");
 }
 
 #[tokio::test]
-async fn the_record_in_the_log_is_told_and_a_heard_one_is_not_taken_for_it() {
-    let (home, engine, _tasks) = followed(|_| {}).await;
-    let records = engine.records();
+async fn only_topology_records_from_the_log_are_published() {
+    let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
+    let records = engine.topology();
     let first = records.borrow().clone().expect("it has one");
     assert_eq!((first.epoch, first.home.as_str()), (1, "eu"));
 
     let base = home.keyspace.revision().next();
-    let next = first.succeeded("ap", base, false);
-    engine.hear(&next);
+    let next = first.successor("ap", base, false);
+    engine.observe_topology(&next);
     assert_eq!(engine.epoch(), Epoch::new(2));
-    assert!(engine.parted(at(1, base)).is_some());
+    assert!(engine.find_lost(at(1, base)).is_some());
     assert_eq!(*records.borrow(), Some(first), "no log says so yet");
 
     assert_eq!(home.commit_record(2), base);
-    reached(&engine, base).await;
+    wait_for_revision(&engine, base).await;
     eventually("the record is told", || {
         let newest = records.borrow();
         newest.as_ref().is_some_and(|newest| newest.epoch == 2)
@@ -186,50 +186,50 @@ async fn the_record_in_the_log_is_told_and_a_heard_one_is_not_taken_for_it() {
 async fn a_home_that_has_never_moved_has_no_record() {
     let home = ScriptedHome::new();
     home.commit(&[("a", "1")]);
-    let (engine, _tasks) = engine_over(&home, |_| {}).await;
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
     let last = home.commit(&[("a", "2")]);
-    reached(&engine, last).await;
+    wait_for_revision(&engine, last).await;
     assert_eq!(engine.epoch(), Epoch::ZERO);
-    assert_eq!(*engine.records().borrow(), None);
-    assert_eq!(engine.parted(at(0, last)), None);
+    assert_eq!(*engine.topology().borrow(), None);
+    assert_eq!(engine.find_lost(at(0, last)), None);
 }
 
 #[tokio::test]
-async fn without_history_that_far_back_the_replica_is_built_anew_and_others_go_on() {
+async fn replica_is_rebuilt_if_history_is_too_short_to_roll_back() {
     let short = WindowLimits {
         revisions: 2,
         ..WindowLimits::UNLIMITED
     };
-    let (home, engine, _tasks) = followed(|config| config.history = short).await;
+    let (home, engine, _tasks) = start_in_epoch_one(|config| config.history = short).await;
     let kept = home.commit(&[("b", "2")]);
-    reached(&engine, kept).await;
-    let mut saw = opened(&engine, on("a", kept.get())).await;
-    let mut other = opened(&engine, on("b", 0)).await;
+    wait_for_revision(&engine, kept).await;
+    let mut affected = open_watch(&engine, watch_key("a", kept.get())).await;
+    let mut other = open_watch(&engine, watch_key("b", 0)).await;
     let lost: Vec<_> = (0..5)
         .map(|n| home.commit(&[("a", &format!("{n}"))]))
         .collect();
-    assert_eq!(events(&mut saw, 5).await.len(), 5);
-    reached(&engine, lost[4]).await;
+    assert_eq!(events(&mut affected, 5).await.len(), 5);
+    wait_for_revision(&engine, lost[4]).await;
 
     let base = home.fail_over(2, kept);
-    hear(&engine, 2, base);
-    assert_eq!(canceled(&mut saw).await, Cancellation::Lost(era(2, base)));
+    announce_epoch(&engine, 2, base);
+    assert_eq!(canceled(&mut affected).await, Cancellation::Lost(epoch_start(2, base)));
     let first = home.commit(&[("b", "3")]);
     assert_eq!(events(&mut other, 1).await, [format!("b@{first}")]);
-    reached(&engine, first).await;
+    wait_for_revision(&engine, first).await;
     eventually("the replica is shown", || engine.mode() == Mode::Local).await;
     assert_eq!(read(&engine, Level::Linearizable).await.unwrap(), first);
 }
 
 #[tokio::test]
-async fn a_replica_that_first_hears_of_the_move_by_its_new_snapshot_loses_the_tail_too() {
-    let (home, engine, _tasks) = followed(|_| {}).await;
+async fn failover_discovered_in_a_snapshot_cancels_affected_watches() {
+    let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let kept = home.commit(&[("b", "2")]);
-    reached(&engine, kept).await;
-    let mut saw = opened(&engine, on("a", kept.get())).await;
-    let mut other = opened(&engine, on("b", 0)).await;
+    wait_for_revision(&engine, kept).await;
+    let mut affected = open_watch(&engine, watch_key("a", kept.get())).await;
+    let mut other = open_watch(&engine, watch_key("b", 0)).await;
     let lost = home.commit(&[("a", "lost")]);
-    assert_eq!(events(&mut saw, 1).await, [format!("a@{lost}")]);
+    assert_eq!(events(&mut affected, 1).await, [format!("a@{lost}")]);
     home.set_up(false);
     let base = home.fail_over(2, kept);
     let first = home.commit(&[("b", "3")]);
@@ -238,7 +238,7 @@ async fn a_replica_that_first_hears_of_the_move_by_its_new_snapshot_loses_the_ta
     }
     home.keyspace.compact(home.keyspace.revision());
     home.set_up(true);
-    assert_eq!(canceled(&mut saw).await, Cancellation::Lost(era(2, base)));
+    assert_eq!(canceled(&mut affected).await, Cancellation::Lost(epoch_start(2, base)));
     // What the other missed is compacted at the home: it is told so, not left with a gap.
     match canceled(&mut other).await {
         Cancellation::Compacted(at) => assert!(at > first),
@@ -247,17 +247,17 @@ async fn a_replica_that_first_hears_of_the_move_by_its_new_snapshot_loses_the_ta
 }
 
 #[tokio::test]
-async fn what_was_still_on_its_way_is_taken_back_unseen() {
-    let (home, engine, _tasks) = followed(|_| {}).await;
-    let mut watch = opened(&engine, on("a", 0)).await;
+async fn queued_lost_events_are_discarded() {
+    let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
+    let mut watch = open_watch(&engine, watch_key("a", 0)).await;
     let kept = home.commit(&[("a", "2")]);
     home.commit(&[("a", "lost")]);
     // Its number will come again.
     let lost = home.commit(&[("a", "lost too")]);
-    reached(&engine, lost).await;
+    wait_for_revision(&engine, lost).await;
     let base = home.fail_over(2, kept);
-    hear(&engine, 2, base);
-    has_record(&engine, base).await;
+    announce_epoch(&engine, 2, base);
+    wait_for_topology(&engine, base).await;
     let first = home.commit(&[("a", "3")]);
     assert_eq!(first, lost);
     let seen = events(&mut watch, 2).await;
@@ -265,33 +265,33 @@ async fn what_was_still_on_its_way_is_taken_back_unseen() {
 }
 
 #[tokio::test]
-async fn a_watch_whose_start_only_a_lost_revision_can_have_named_is_told() {
-    let (home, engine, _tasks) = followed(|_| {}).await;
+async fn watch_started_after_a_lost_revision_is_canceled() {
+    let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let kept = home.commit(&[("b", "2")]);
-    reached(&engine, kept).await;
+    wait_for_revision(&engine, kept).await;
     let lost = home.commit(&[("b", "lost")]);
-    reached(&engine, lost).await;
+    wait_for_revision(&engine, lost).await;
     // One client listed at the lost revision and watches from the next; another from the last kept.
-    let mut after_lost = opened(&engine, on("a", lost.next().get())).await;
-    let mut after_kept = opened(&engine, on("a", kept.next().get())).await;
+    let mut after_lost = open_watch(&engine, watch_key("a", lost.next().get())).await;
+    let mut after_kept = open_watch(&engine, watch_key("a", kept.next().get())).await;
     let base = home.fail_over(2, kept);
-    hear(&engine, 2, base);
-    let told = canceled(&mut after_lost).await;
-    assert_eq!(told, Cancellation::Lost(era(2, base)));
+    announce_epoch(&engine, 2, base);
+    let reason = canceled(&mut after_lost).await;
+    assert_eq!(reason, Cancellation::Lost(epoch_start(2, base)));
     let first = home.commit(&[("a", "2")]);
     assert_eq!(events(&mut after_kept, 1).await, [format!("a@{first}")]);
 }
 
 #[tokio::test]
-async fn who_was_told_progress_of_a_lost_revision_is_told() {
-    let (home, engine, _tasks) = followed(|_| {}).await;
+async fn watch_with_progress_at_a_lost_revision_is_canceled() {
+    let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let kept = home.commit(&[("b", "2")]);
-    reached(&engine, kept).await;
+    wait_for_revision(&engine, kept).await;
     let lost = home.commit(&[("b", "lost")]);
-    reached(&engine, lost).await;
+    wait_for_revision(&engine, lost).await;
     let (control, mut deliveries) = engine.watches().open();
     control
-        .create(on("a", 0), Position::default())
+        .create(watch_key("a", 0), Position::default())
         .await
         .unwrap();
     control.progress();
@@ -303,23 +303,23 @@ async fn who_was_told_progress_of_a_lost_revision_is_told() {
         seen.extend(next_delivery(&mut deliveries).await);
     }
     let base = home.fail_over(2, kept);
-    hear(&engine, 2, base);
-    let told = canceled(&mut deliveries).await;
-    assert_eq!(told, Cancellation::Lost(era(2, base)));
+    announce_epoch(&engine, 2, base);
+    let reason = canceled(&mut deliveries).await;
+    assert_eq!(reason, Cancellation::Lost(epoch_start(2, base)));
 }
 
 #[tokio::test]
 async fn a_lagging_stream_crosses_the_move_without_gap_or_lost_event() {
-    let (home, engine, _tasks) = followed(|_| {}).await;
-    let mut watch = opened(&engine, on("a", 0)).await;
+    let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
+    let mut watch = open_watch(&engine, watch_key("a", 0)).await;
     let large = "x".repeat(1 << 20);
     let kept: Vec<_> = (0..6).map(|_| home.commit(&[("a", &large)])).collect();
     let lost: Vec<_> = (0..3).map(|_| home.commit(&[("a", &large)])).collect();
-    reached(&engine, lost[2]).await;
+    wait_for_revision(&engine, lost[2]).await;
     let base = home.fail_over(2, kept[5]);
-    hear(&engine, 2, base);
+    announce_epoch(&engine, 2, base);
     let after: Vec<_> = (0..3).map(|_| home.commit(&[("a", "small")])).collect();
-    has_record(&engine, base).await;
+    wait_for_topology(&engine, base).await;
     let expected = kept
         .iter()
         .chain(&after)
@@ -329,25 +329,25 @@ async fn a_lagging_stream_crosses_the_move_without_gap_or_lost_event() {
 }
 
 #[tokio::test]
-async fn a_position_in_a_lost_tail_is_refused_and_one_of_an_unknown_epoch_waited_for() {
-    let (home, engine, _tasks) = followed(|_| {}).await;
+async fn lost_position_fails_and_unknown_epoch_waits() {
+    let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let kept = home.commit(&[("a", "2")]);
     let lost = home.commit(&[("a", "lost")]);
-    reached(&engine, lost).await;
+    wait_for_revision(&engine, lost).await;
     let soon = Some(Instant::now() + Duration::from_millis(20));
     assert!(matches!(
-        engine.holds(at(2, lost), soon).await,
+        engine.check_position(at(2, lost), soon).await,
         Err(AdmitError::EpochUnknown { .. })
     ));
     let base = home.fail_over(2, kept);
-    let waiting = engine.holds(at(2, base), None);
-    let (held, ()) = tokio::join!(waiting, async { hear(&engine, 2, base) });
-    assert!(held.is_ok());
-    assert!(engine.holds(at(1, kept), None).await.is_ok());
-    match engine.holds(at(1, lost), None).await {
-        Err(AdmitError::Lost(told)) => {
-            assert_eq!((told.held, told.parted), (at(1, lost), era(2, base)));
-            let text = told.to_string();
+    let waiting = engine.check_position(at(2, base), None);
+    let (result, ()) = tokio::join!(waiting, async { announce_epoch(&engine, 2, base) });
+    assert!(result.is_ok());
+    assert!(engine.check_position(at(1, kept), None).await.is_ok());
+    match engine.check_position(at(1, lost), None).await {
+        Err(AdmitError::Lost(reason)) => {
+            assert_eq!((reason.position, reason.diverged_at), (at(1, lost), epoch_start(2, base)));
+            let text = reason.to_string();
             assert!(
                 text.contains(&lost.to_string()) && text.contains("epoch 2"),
                 "{text}"
@@ -358,16 +358,16 @@ async fn a_position_in_a_lost_tail_is_refused_and_one_of_an_unknown_epoch_waited
 }
 
 #[tokio::test]
-async fn a_reader_of_the_lost_tail_keeps_its_revision_and_the_replica_is_built_anew() {
-    let (home, engine, _tasks) = followed(|_| {}).await;
+async fn open_scan_forces_a_rebuild_instead_of_a_rollback() {
+    let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let kept = home.commit(&[("a", "2")]);
     let lost = home.commit(&[("a", "lost")]);
-    reached(&engine, lost).await;
+    wait_for_revision(&engine, lost).await;
     let keyspace = engine.replica().unwrap();
     let all = meridian_keyspace::RangeQuery::of(meridian_keyspace::KeySpan::ALL);
     let mut scan = keyspace.scan(all).unwrap();
     let base = home.fail_over(2, kept);
-    hear(&engine, 2, base);
+    announce_epoch(&engine, 2, base);
     eventually("another replica is there", || {
         let replica = engine.replica();
         replica.is_some_and(|other| !Arc::ptr_eq(&other, &keyspace))
@@ -378,28 +378,28 @@ async fn a_reader_of_the_lost_tail_keeps_its_revision_and_the_replica_is_built_a
         scan.step(&mut |record| values.push(record.fields().value.to_vec()))
     {}
     assert!(values.contains(&b"lost".to_vec()), "its revision is whole");
-    reached(&engine, base).await;
+    wait_for_revision(&engine, base).await;
     eventually("the replica is shown", || engine.mode() == Mode::Local).await;
     assert_eq!(read(&engine, Level::Linearizable).await.unwrap(), base);
 }
 
 /// Asks for a watch of what comes after `floor`, a position that the home alone had.
-async fn begun_after(engine: &Arc<Engine>, floor: Position) -> WatchDeliveries {
+async fn watch_after(engine: &Arc<Engine>, floor: Position) -> WatchDeliveries {
     let (control, deliveries) = engine.watches().open();
-    control.create(on("a", 0), floor).await.unwrap();
+    control.create(watch_key("a", 0), floor).await.unwrap();
     deliveries
 }
 
 #[tokio::test]
 async fn a_watch_that_waits_for_a_lost_revision_misses_nothing_of_the_new_log() {
-    let (home, engine, _tasks) = followed(|_| {}).await;
+    let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let kept = home.commit(&[("b", "2")]);
-    reached(&engine, kept).await;
+    wait_for_revision(&engine, kept).await;
     let lost = at(1, rev(kept.get() + 10));
-    let waits = begun_after(&engine, lost);
+    let waits = watch_after(&engine, lost);
     let (mut watch, ()) = tokio::join!(waits, async {
         let base = home.fail_over(2, kept);
-        hear(&engine, 2, base);
+        announce_epoch(&engine, 2, base);
     });
     let first = home.commit(&[("a", "2")]);
     assert!(first < lost.revision);
@@ -408,11 +408,11 @@ async fn a_watch_that_waits_for_a_lost_revision_misses_nothing_of_the_new_log() 
 
 #[tokio::test]
 async fn a_watch_that_was_created_after_a_lost_revision_misses_nothing_of_the_new_log() {
-    let (home, engine, _tasks) = followed(|_| {}).await;
+    let (home, engine, _tasks) = start_in_epoch_one(|_| {}).await;
     let kept = home.commit(&[("b", "2")]);
-    reached(&engine, kept).await;
+    wait_for_revision(&engine, kept).await;
     let lost = at(1, rev(kept.get() + 10));
-    let mut watch = begun_after(&engine, lost).await;
+    let mut watch = watch_after(&engine, lost).await;
     home.fail_over(2, kept);
     let first = home.commit(&[("a", "2")]);
     assert!(first < lost.revision);

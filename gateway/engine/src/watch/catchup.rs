@@ -5,8 +5,8 @@ use std::sync::Arc;
 use meridian_keyspace::{Change, Keyspace, Revision};
 
 use super::{
-    Cancellation, Changes, Delivery, Pick, Watches,
-    hub::{Arrears, Place},
+    Cancellation, Changes, Delivery, EventFilter, Watches,
+    hub::{Backlog, Handle},
     stream::StreamQueue,
     upstream,
 };
@@ -35,15 +35,15 @@ enum Piece {
 pub(super) fn step(
     watches: &Watches,
     queue: &Arc<StreamQueue>,
-    place: Place,
+    handle: Handle,
     out: &mut Vec<Delivery>,
 ) {
-    let Some(Arrears {
+    let Some(Backlog {
         id,
-        pick,
+        filter,
         next,
-        log,
-    }) = watches.hub().arrears(place)
+        generation,
+    }) = watches.hub().backlog(handle)
     else {
         return;
     };
@@ -51,31 +51,31 @@ pub(super) fn step(
     // Without a replica the home was replaced, and the watcher will be canceled; or it has moved, and
     // the watcher goes on when there is one.
     let Some(replica) = replica else {
-        return watches.hub().park(place);
+        return watches.hub().park(handle);
     };
     match replica.read(|keyspace| read_piece(keyspace, next)) {
         Piece::Read(read) => {
-            let (changes, next) = pick_piece(read, &pick, next.max(FIRST_WRITE));
-            let given = changes.last().map(|last| last.revision);
-            if let Some(revision) = given {
+            let (changes, next) = pick_piece(read, &filter, next.max(FIRST_WRITE));
+            let last_event = changes.last().map(|last| last.revision);
+            if let Some(revision) = last_event {
                 out.push(Delivery::Events {
                     id,
                     changes,
-                    pick,
+                    filter,
                     revision,
                 });
             }
-            watches.hub().caught_up_to(place, log, next, given);
+            watches.hub().advance(handle, generation, next, last_event);
         }
-        Piece::Compacted(at) => queue.cancel(id, place, Cancellation::Compacted(at)),
+        Piece::Compacted(at) => queue.cancel(id, handle, Cancellation::Compacted(at)),
         Piece::Older => {
-            let arrears = Arrears {
+            let backlog = Backlog {
                 id,
-                pick,
+                filter,
                 next,
-                log,
+                generation,
             };
-            upstream::hand_over(watches, queue, place, arrears);
+            upstream::hand_over(watches, queue, handle, backlog);
         }
     }
 }
@@ -98,11 +98,11 @@ fn read_piece(keyspace: &Keyspace, from: Revision) -> Piece {
 }
 
 /// The matching changes that fit into a piece, and the revision to go on from.
-fn pick_piece(read: Vec<Arc<Change>>, pick: &Pick, from: Revision) -> (Changes, Revision) {
+fn pick_piece(read: Vec<Arc<Change>>, filter: &EventFilter, from: Revision) -> (Changes, Revision) {
     let (mut changes, mut bytes, mut next) = (Changes::new(), 0, from);
     for change in read {
         next = change.revision.next();
-        if pick.wants_any(&change) {
+        if filter.matches_any(&change) {
             bytes += change.bytes();
             changes.push(change);
             if bytes >= PIECE_BYTES {

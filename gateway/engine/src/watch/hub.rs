@@ -17,23 +17,23 @@ use meridian_keyspace::{Change, Revision, watch::WatchIndex};
 use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{Cancellation, Delivery, Pick, Wanted, WatchId, stream::StreamQueue};
-use rewind::Cuts;
+use super::{Cancellation, Delivery, EventFilter, Wanted, WatchId, stream::StreamQueue};
+use rewind::Rollbacks;
 
-pub(crate) use rewind::{LogMark, Tail};
+pub(crate) use rewind::{LogGeneration, LostTail};
 
 /// A row of the hub's table; taken again when its watcher is gone.
 type Slot = u32;
 
 /// A watcher's place in the hub; never another's, even after it is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Place {
+pub(super) struct Handle {
     slot: Slot,
     serial: u64,
 }
 
 /// All watchers of one gateway.
-pub(crate) struct WatchHub {
+pub(crate) struct Dispatcher {
     state: Mutex<State>,
     pub(super) progress_interval: Duration,
     watchers: AtomicU64,
@@ -47,31 +47,31 @@ struct State {
     dispatched: Revision,
     matched: Vec<Slot>,
     /// Watchers ever added.
-    serials: u64,
-    cuts: Cuts,
+    last_serial: u64,
+    rollbacks: Rollbacks,
 }
 
 struct Entry {
     serial: u64,
     /// The last revision that concerned it: one of many events finds it once.
-    concerned: Revision,
+    last_matched: Revision,
     stream: Arc<StreamQueue>,
     id: WatchId,
-    pick: Arc<Pick>,
+    filter: Arc<EventFilter>,
     /// The first revision that the watcher has not been given.
     next: Revision,
     phase: Phase,
     /// The first revision its client asked for; zero for what comes next.
     start: Revision,
     /// The first revision it was to be given.
-    begun: Revision,
+    first: Revision,
     /// The last revision it was given an event of, and the last it was told progress of.
-    given: Revision,
-    told: Revision,
+    last_event: Revision,
+    last_progress: Revision,
     /// It lags, and waits for the replica to be there.
     parked: bool,
     /// Cancels the task that reads from the home for this watcher, when the watcher is removed.
-    upstream: Option<DropGuard>,
+    remote_task: Option<DropGuard>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,28 +81,28 @@ enum Phase {
     /// It rereads history.
     Lagging,
     /// It is served by the home until it reaches local history.
-    Upstream,
+    Remote,
     /// It is about to be canceled.
     Ended,
 }
 
 /// What a lagging watcher still needs.
-pub(super) struct Arrears {
+pub(super) struct Backlog {
     pub(super) id: WatchId,
-    pub(super) pick: Arc<Pick>,
+    pub(super) filter: Arc<EventFilter>,
     pub(super) next: Revision,
     /// What of the log this is said of.
-    pub(super) log: LogMark,
+    pub(super) generation: LogGeneration,
 }
 
 /// What became of a change offered to a watcher that the home serves.
-pub(super) enum Offered {
+pub(super) enum OfferResult {
     /// It is queued.
-    Taken,
+    Queued,
     /// There is no room for it yet.
     Full,
     /// The watcher is gone.
-    Gone,
+    Removed,
 }
 
 /// How far a stream's watchers are.
@@ -113,7 +113,7 @@ pub(super) enum Synced {
     NotYet,
 }
 
-impl WatchHub {
+impl Dispatcher {
     pub(crate) fn new(progress_interval: Duration) -> Self {
         Self {
             state: Mutex::new(State {
@@ -122,8 +122,8 @@ impl WatchHub {
                 free: Vec::new(),
                 dispatched: Revision::ZERO,
                 matched: Vec::new(),
-                serials: 0,
-                cuts: Cuts::default(),
+                last_serial: 0,
+                rollbacks: Rollbacks::default(),
             }),
             progress_interval,
             watchers: AtomicU64::new(0),
@@ -143,24 +143,24 @@ impl WatchHub {
     /// have to find the rest in history.
     pub(crate) fn restart(&self, revision: Revision) {
         let mut state = self.state.lock();
-        let seen = state.dispatched;
-        state.dispatched = seen.max(revision);
+        let previous = state.dispatched;
+        state.dispatched = previous.max(revision);
         for (slot, entry) in state.entries.iter_mut().enumerate() {
             let Some(entry) = entry else { continue };
             if std::mem::take(&mut entry.parked) {
-                entry.stream.lag(entry.place(slot as Slot));
+                entry.stream.schedule_catch_up(entry.handle(slot as Slot));
             }
-            if revision > seen && entry.phase == Phase::Live && entry.next <= revision {
-                entry.next = entry.next.max(seen.next());
+            if revision > previous && entry.phase == Phase::Live && entry.next <= revision {
+                entry.next = entry.next.max(previous.next());
                 entry.phase = Phase::Lagging;
-                entry.stream.lag(entry.place(slot as Slot));
+                entry.stream.schedule_catch_up(entry.handle(slot as Slot));
             }
         }
     }
 
     /// The replica begins anew with another history, at `revision`: what any watcher waits for is
     /// gone, and its client has to read again.
-    pub(crate) fn begin_anew(&self, revision: Revision) {
+    pub(crate) fn cancel_all(&self, revision: Revision) {
         let mut state = self.state.lock();
         state.dispatched = revision;
         for (slot, entry) in state.entries.iter_mut().enumerate() {
@@ -169,7 +169,7 @@ impl WatchHub {
             let reason = Cancellation::Compacted(revision);
             entry
                 .stream
-                .cancel(entry.id, entry.place(slot as Slot), reason);
+                .cancel(entry.id, entry.handle(slot as Slot), reason);
         }
     }
 
@@ -185,8 +185,8 @@ impl WatchHub {
                 let entry = entries[slot as usize]
                     .as_mut()
                     .expect("indexed slots are taken");
-                if entry.concerned != change.revision {
-                    entry.concerned = change.revision;
+                if entry.last_matched != change.revision {
+                    entry.last_matched = change.revision;
                     matched.push(slot);
                 }
             });
@@ -195,7 +195,7 @@ impl WatchHub {
             let entry = state.entries[*slot as usize]
                 .as_mut()
                 .expect("indexed slots are taken");
-            entry.give(*slot, change, bytes);
+            entry.deliver(*slot, change, bytes);
         }
     }
 
@@ -206,10 +206,10 @@ impl WatchHub {
         &self,
         stream: &Arc<StreamQueue>,
         id: WatchId,
-        pick: Arc<Pick>,
+        filter: Arc<EventFilter>,
         start: Revision,
         floor: impl FnOnce() -> Revision,
-    ) -> Place {
+    ) -> Handle {
         let state = &mut *self.state.lock();
         let dispatched = state.dispatched;
         let slot = state.free.pop().unwrap_or_else(|| {
@@ -230,40 +230,40 @@ impl WatchHub {
             id,
             revision: dispatched,
         });
-        state.index.insert(&pick.range, slot);
-        state.serials += 1;
-        let serial = state.serials;
-        let place = Place { slot, serial };
+        state.index.insert(&filter.range, slot);
+        state.last_serial += 1;
+        let serial = state.last_serial;
+        let handle = Handle { slot, serial };
         state.entries[slot as usize] = Some(Entry {
             serial,
-            concerned: Revision::ZERO,
+            last_matched: Revision::ZERO,
             stream: Arc::clone(stream),
             id,
-            pick,
+            filter,
             next,
             phase,
             start,
-            begun: next,
-            given: Revision::ZERO,
-            told: Revision::ZERO,
+            first: next,
+            last_event: Revision::ZERO,
+            last_progress: Revision::ZERO,
             parked: false,
-            upstream: None,
+            remote_task: None,
         });
         if phase == Phase::Lagging {
-            stream.lag(place);
+            stream.schedule_catch_up(handle);
         }
         self.watchers.fetch_add(1, Ordering::Relaxed);
-        place
+        handle
     }
 
     /// Takes a watcher away; nothing is given to it afterwards.
-    pub(super) fn remove(&self, place: Place) -> Revision {
+    pub(super) fn remove(&self, handle: Handle) -> Revision {
         let state = &mut *self.state.lock();
-        if state.at(place).is_some()
-            && let Some(entry) = state.entries[place.slot as usize].take()
+        if state.get_mut(handle).is_some()
+            && let Some(entry) = state.entries[handle.slot as usize].take()
         {
-            state.index.remove(&entry.pick.range, place.slot);
-            state.free.push(place.slot);
+            state.index.remove(&entry.filter.range, handle.slot);
+            state.free.push(handle.slot);
             self.watchers.fetch_sub(1, Ordering::Relaxed);
         }
         state.dispatched
@@ -274,46 +274,46 @@ impl WatchHub {
     }
 
     /// What a lagging watcher needs; none if it is gone or no longer lags.
-    pub(super) fn arrears(&self, place: Place) -> Option<Arrears> {
+    pub(super) fn backlog(&self, handle: Handle) -> Option<Backlog> {
         let state = &mut *self.state.lock();
-        let log = state.cuts.mark();
-        let entry = state.at(place)?;
-        (entry.phase == Phase::Lagging).then(|| Arrears {
+        let generation = state.rollbacks.generation();
+        let entry = state.get_mut(handle)?;
+        (entry.phase == Phase::Lagging).then(|| Backlog {
             id: entry.id,
-            pick: Arc::clone(&entry.pick),
+            filter: Arc::clone(&entry.filter),
             next: entry.next,
-            log,
+            generation,
         })
     }
 
     /// A lagging watcher is to wait until there is a replica again.
-    pub(super) fn park(&self, place: Place) {
+    pub(super) fn park(&self, handle: Handle) {
         let state = &mut *self.state.lock();
-        if let Some(entry) = state.at(place) {
+        if let Some(entry) = state.get_mut(handle) {
             entry.parked = entry.phase == Phase::Lagging;
         }
     }
 
     /// A watcher has been given everything below `next` of the log at `read`, the last of it events of
     /// `given`: it goes live, or lags on.
-    pub(super) fn caught_up_to(
+    pub(super) fn advance(
         &self,
-        place: Place,
-        read: LogMark,
+        handle: Handle,
+        generation: LogGeneration,
         next: Revision,
-        given: Option<Revision>,
+        last_event: Option<Revision>,
     ) {
         let state = &mut *self.state.lock();
         let dispatched = state.dispatched;
-        let cut = state.cuts.since(read);
-        let Some(entry) = state.at(place) else { return };
+        let rollback = state.rollbacks.since(generation);
+        let Some(entry) = state.get_mut(handle) else { return };
         if entry.phase == Phase::Ended {
             return;
         }
-        if let Some(cut) = cut {
-            return entry.read_before(place, cut, given);
+        if let Some(rollback) = rollback {
+            return entry.advance_across_rollback(handle, rollback, last_event);
         }
-        entry.given = given.map_or(entry.given, |given| entry.given.max(given));
+        entry.last_event = last_event.map_or(entry.last_event, |last_event| entry.last_event.max(last_event));
         entry.next = next;
         if next > dispatched {
             entry.phase = Phase::Live;
@@ -321,66 +321,66 @@ impl WatchHub {
             entry.stream.wake();
         } else {
             entry.phase = Phase::Lagging;
-            entry.stream.lag(place);
+            entry.stream.schedule_catch_up(handle);
         }
     }
 
     /// Marks a lagging watcher as served by the home. Returns a token that is cancelled when the watcher
     /// is removed, or `None` if it no longer lags.
-    pub(super) fn served_upstream(&self, place: Place) -> Option<CancellationToken> {
+    pub(super) fn mark_remote(&self, handle: Handle) -> Option<CancellationToken> {
         let state = &mut *self.state.lock();
         let entry = state
-            .at(place)
+            .get_mut(handle)
             .filter(|entry| entry.phase == Phase::Lagging)?;
         let removed = CancellationToken::new();
-        entry.phase = Phase::Upstream;
-        entry.upstream = Some(removed.clone().drop_guard());
+        entry.phase = Phase::Remote;
+        entry.remote_task = Some(removed.clone().drop_guard());
         Some(removed)
     }
 
     /// Gives a change of the log at `read` to a watcher that the home serves.
     pub(super) fn offer(
         &self,
-        place: Place,
-        read: LogMark,
+        handle: Handle,
+        generation: LogGeneration,
         change: &Arc<Change>,
         bytes: usize,
-    ) -> Offered {
+    ) -> OfferResult {
         let state = &mut *self.state.lock();
-        let same_log = state.cuts.since(read).is_none();
-        match state.at(place) {
-            Some(entry) if entry.phase == Phase::Upstream && same_log => {
-                let taken = entry
+        let same_log = state.rollbacks.since(generation).is_none();
+        match state.get_mut(handle) {
+            Some(entry) if entry.phase == Phase::Remote && same_log => {
+                let queued = entry
                     .stream
-                    .push_change(entry.id, &entry.pick, change, bytes);
-                if !taken {
-                    return Offered::Full;
+                    .push_change(entry.id, &entry.filter, change, bytes);
+                if !queued {
+                    return OfferResult::Full;
                 }
-                entry.given = change.revision;
+                entry.last_event = change.revision;
                 entry.next = change.revision.next();
-                Offered::Taken
+                OfferResult::Queued
             }
-            Some(_) | None => Offered::Gone,
+            Some(_) | None => OfferResult::Removed,
         }
     }
 
     /// Whether everything has been queued for these watchers *and* delivered: they are told so then.
-    pub(super) fn synced(
+    pub(super) fn confirm_progress(
         &self,
         stream: &StreamQueue,
-        places: impl Iterator<Item = Place> + Clone,
+        handles: impl Iterator<Item = Handle> + Clone,
     ) -> Synced {
         let state = &mut *self.state.lock();
-        let mut entries = places
+        let mut entries = handles
             .clone()
             .filter_map(|at| state.entries[at.slot as usize].as_ref());
         let ahead = state.dispatched.next();
         if !stream.is_drained() || !entries.all(|e| e.phase == Phase::Live && e.next <= ahead) {
             return Synced::NotYet;
         }
-        for at in places {
+        for at in handles {
             if let Some(entry) = &mut state.entries[at.slot as usize] {
-                entry.told = state.dispatched;
+                entry.last_progress = state.dispatched;
             }
         }
         Synced::To(state.dispatched)
@@ -388,36 +388,36 @@ impl WatchHub {
 }
 
 impl State {
-    fn at(&mut self, place: Place) -> Option<&mut Entry> {
-        let entry = self.entries.get_mut(place.slot as usize)?.as_mut()?;
-        (entry.serial == place.serial).then_some(entry)
+    fn get_mut(&mut self, handle: Handle) -> Option<&mut Entry> {
+        let entry = self.entries.get_mut(handle.slot as usize)?.as_mut()?;
+        (entry.serial == handle.serial).then_some(entry)
     }
 }
 
 impl Entry {
-    fn place(&self, slot: Slot) -> Place {
+    fn handle(&self, slot: Slot) -> Handle {
         let serial = self.serial;
-        Place { slot, serial }
+        Handle { slot, serial }
     }
 
-    fn give(&mut self, slot: Slot, change: &Arc<Change>, bytes: usize) {
+    fn deliver(&mut self, slot: Slot, change: &Arc<Change>, bytes: usize) {
         if self.phase != Phase::Live || change.revision < self.next || !self.wants(change) {
             return;
         }
-        if !self.stream.push_change(self.id, &self.pick, change, bytes) {
+        if !self.stream.push_change(self.id, &self.filter, change, bytes) {
             self.phase = Phase::Lagging;
             self.next = change.revision;
-            self.stream.lag(self.place(slot));
+            self.stream.schedule_catch_up(self.handle(slot));
         } else {
-            self.given = change.revision;
+            self.last_event = change.revision;
         }
     }
 
     /// The index has matched the range already; only filters are left to ask.
     fn wants(&self, change: &Change) -> bool {
-        (self.pick.puts == Wanted::Yes
-            && self.pick.deletes == Wanted::Yes
-            && self.pick.excluded.is_none())
-            || self.pick.wants_any(change)
+        (self.filter.puts == Wanted::Yes
+            && self.filter.deletes == Wanted::Yes
+            && self.filter.excluded.is_none())
+            || self.filter.matches_any(change)
     }
 }

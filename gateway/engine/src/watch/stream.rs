@@ -15,8 +15,8 @@ use tokio::{sync::Notify, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Cancellation, Delivery, Pick, Rejection, Wanted, WatchId, WatchSpec, Watches, catchup,
-    hub::{Place, Synced},
+    Cancellation, Delivery, EventFilter, Rejection, Wanted, WatchId, WatchSpec, Watches, catchup,
+    hub::{Handle, Synced},
 };
 
 /// Queues are charged to their client in steps of this size, rounded down.
@@ -42,10 +42,10 @@ const TAKE_BYTES: usize = 512 << 10;
 const WATCHERS_MAX: usize = 1 << 16;
 
 /// Answers to creates and cancels that may wait unread before further requests are not read.
-const ANSWERS_MAX: usize = 1024;
+const CONTROL_MESSAGES_MAX: usize = 1024;
 
 /// How long a create waits for the replica to reach what its connection has seen.
-const FLOOR_WAIT: Duration = Duration::from_secs(2);
+const FLOOR_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The stream is closed: the client is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -64,21 +64,21 @@ pub(super) struct StreamQueue {
 struct QueueState {
     items: VecDeque<Queued>,
     bytes: usize,
-    answers: usize,
+    control_messages: usize,
     watchers: usize,
     charge: Option<Charge>,
     /// Watchers that reread history, each once everything queued before it has been taken.
-    lagging: VecDeque<(Place, u64)>,
+    lagging: VecDeque<(Handle, u64)>,
     pushed: u64,
     taken: u64,
-    progress_asked: bool,
-    canceled: Vec<(WatchId, Place, Cancellation)>,
+    progress_requested: bool,
+    canceled: Vec<(WatchId, Handle, Cancellation)>,
 }
 
 enum Queued {
     Change {
         id: WatchId,
-        pick: Arc<Pick>,
+        filter: Arc<EventFilter>,
         change: Arc<Change>,
         bytes: usize,
     },
@@ -139,7 +139,7 @@ impl StreamQueue {
     pub(super) fn push_change(
         &self,
         id: WatchId,
-        pick: &Arc<Pick>,
+        filter: &Arc<EventFilter>,
         change: &Arc<Change>,
         bytes: usize,
     ) -> bool {
@@ -153,10 +153,10 @@ impl StreamQueue {
         let wake = state.items.is_empty();
         state.bytes += bytes;
         state.pushed += 1;
-        let (pick, change) = (Arc::clone(pick), Arc::clone(change));
+        let (filter, change) = (Arc::clone(filter), Arc::clone(change));
         state.items.push_back(Queued::Change {
             id,
-            pick,
+            filter,
             change,
             bytes,
         });
@@ -167,10 +167,10 @@ impl StreamQueue {
         true
     }
 
-    /// Queues an answer, full or not: their number is bounded by [`StreamQueue::answers_read`].
+    /// Queues an answer, full or not: their number is bounded by [`StreamQueue::wait_for_control_capacity`].
     pub(super) fn push_control(&self, delivery: Delivery) {
         let mut state = self.state.lock();
-        state.answers += 1;
+        state.control_messages += 1;
         state.pushed += 1;
         state.items.push_back(Queued::Control(delivery));
         drop(state);
@@ -178,23 +178,23 @@ impl StreamQueue {
     }
 
     /// A watcher of this stream has to reread history.
-    pub(super) fn lag(&self, place: Place) {
+    pub(super) fn schedule_catch_up(&self, handle: Handle) {
         let mut state = self.state.lock();
         let mark = state.pushed;
-        state.lagging.push_back((place, mark));
+        state.lagging.push_back((handle, mark));
         drop(state);
         self.wake.notify_one();
     }
 
     /// Drops the entries of removed watchers once there are many. A client can create and cancel
     /// watchers faster than their turns to read history come up.
-    fn note_removal(&self, members: &Members) {
+    fn note_removal(&self, watchers: &Watchers) {
         let mut state = self.state.lock();
-        state.watchers = members.slots.len();
+        state.watchers = watchers.by_id.len();
         let allowed = state.entries_allowed();
         if state.lagging.len() > allowed {
-            let live: HashSet<Place> = members.slots.values().map(|member| member.place).collect();
-            state.lagging.retain(|(place, _)| live.contains(place));
+            let live: HashSet<Handle> = watchers.by_id.values().map(|watcher| watcher.handle).collect();
+            state.lagging.retain(|(handle, _)| live.contains(handle));
         }
         if state.lagging.capacity() > 2 * allowed {
             state.lagging.shrink_to(allowed);
@@ -202,8 +202,8 @@ impl StreamQueue {
     }
 
     /// Ends a watcher from this side.
-    pub(super) fn cancel(&self, id: WatchId, place: Place, reason: Cancellation) {
-        self.state.lock().canceled.push((id, place, reason));
+    pub(super) fn cancel(&self, id: WatchId, handle: Handle, reason: Cancellation) {
+        self.state.lock().canceled.push((id, handle, reason));
         self.wake.notify_one();
     }
 
@@ -213,7 +213,7 @@ impl StreamQueue {
     }
 
     /// Takes back changes from `base` on that are still queued; the lowest of each watcher's.
-    pub(super) fn take_back(&self, base: Revision) -> HashMap<WatchId, Revision> {
+    pub(super) fn discard_from(&self, base: Revision) -> HashMap<WatchId, Revision> {
         let mut lowest = HashMap::new();
         let state = &mut *self.state.lock();
         let mut numbers = Vec::new();
@@ -254,10 +254,10 @@ impl StreamQueue {
     }
 
     /// Waits until the client has read most answers.
-    async fn answers_read(&self) {
+    async fn wait_for_control_capacity(&self) {
         loop {
             let space = self.space.notified();
-            if self.state.lock().answers < ANSWERS_MAX {
+            if self.state.lock().control_messages < CONTROL_MESSAGES_MAX {
                 return;
             }
             space.await;
@@ -265,12 +265,12 @@ impl StreamQueue {
     }
 
     /// A watcher whose turn to reread history has come.
-    fn next_lagging(&self) -> Option<Place> {
+    fn next_lagging(&self) -> Option<Handle> {
         let mut state = self.state.lock();
-        let (place, mark) = *state.lagging.front()?;
+        let (handle, mark) = *state.lagging.front()?;
         (state.taken >= mark).then(|| {
             state.lagging.pop_front();
-            place
+            handle
         })
     }
 
@@ -292,7 +292,7 @@ impl StreamQueue {
             state.taken += 1;
             match item {
                 Queued::Control(delivery) => {
-                    state.answers -= 1;
+                    state.control_messages -= 1;
                     if let Some(merge) = &mut merge {
                         merge.clear();
                     }
@@ -300,13 +300,13 @@ impl StreamQueue {
                 }
                 Queued::Change {
                     id,
-                    pick,
+                    filter,
                     change,
                     bytes,
                 } => {
                     state.bytes -= bytes;
                     taken += bytes;
-                    put_change(out, merge.as_mut(), id, pick, change);
+                    put_change(out, merge.as_mut(), id, filter, change);
                 }
             }
         }
@@ -321,7 +321,7 @@ fn put_change(
     out: &mut Vec<Delivery>,
     merge: Option<&mut HashMap<WatchId, usize>>,
     id: WatchId,
-    pick: Arc<Pick>,
+    filter: Arc<EventFilter>,
     change: Arc<Change>,
 ) {
     if let Some(merge) = merge {
@@ -341,33 +341,33 @@ fn put_change(
     out.push(Delivery::Events {
         id,
         changes,
-        pick,
+        filter,
         revision,
     });
 }
 
 /// The watchers of one stream, shared by its two halves.
-struct Members {
-    slots: BTreeMap<WatchId, Member>,
+struct Watchers {
+    by_id: BTreeMap<WatchId, Watcher>,
     next_id: i64,
     account: Option<Arc<Account>>,
     /// No watcher is due to be told progress before this; none if none wants it.
     progress_due: Option<Instant>,
 }
 
-struct Member {
-    pick: Arc<Pick>,
+struct Watcher {
+    filter: Arc<EventFilter>,
     _charge: Option<Charge>,
-    place: Place,
+    handle: Handle,
     progress: Wanted,
     /// When it was last told something; kept only if it wants progress.
-    told: Instant,
+    last_sent: Instant,
 }
 
 struct Shared {
     watches: Watches,
     queue: Arc<StreamQueue>,
-    members: Mutex<Members>,
+    watchers: Mutex<Watchers>,
 }
 
 /// The requesting half of a watch stream.
@@ -386,8 +386,8 @@ pub(super) fn open(watches: Watches) -> (WatchControl, WatchDeliveries) {
     let shared = Arc::new(Shared {
         watches,
         queue: Arc::new(StreamQueue::new()),
-        members: Mutex::new(Members {
-            slots: BTreeMap::new(),
+        watchers: Mutex::new(Watchers {
+            by_id: BTreeMap::new(),
             next_id: 0,
             account: None,
             progress_due: None,
@@ -404,7 +404,7 @@ pub(super) fn open(watches: Watches) -> (WatchControl, WatchDeliveries) {
 impl WatchControl {
     /// Counts this stream's watchers and queued events towards a client's limits.
     pub fn charge_to(&self, account: &Arc<Account>) {
-        self.shared.members.lock().account = Some(Arc::clone(account));
+        self.shared.watchers.lock().account = Some(Arc::clone(account));
         self.shared.queue.state.lock().charge = Some(account.empty_charge(Resource::EventBytes));
     }
 
@@ -416,46 +416,46 @@ impl WatchControl {
     /// [`StreamClosed`].
     pub async fn create(&self, spec: WatchSpec, floor: Position) -> Result<(), StreamClosed> {
         let shared = &*self.shared;
-        shared.answers_read().await?;
+        shared.wait_for_control_capacity().await?;
         let engine = shared.watches.engine();
         // A floor that is not reached in time is in the future, as a start may be.
         let _ = engine
             .reached
             .load_full()
-            .reached(engine.kept(floor).get(), Instant::now() + FLOOR_WAIT)
+            .reached(engine.surviving_revision(floor).get(), Instant::now() + FLOOR_TIMEOUT)
             .await;
-        let mut members = shared.members.lock();
+        let mut watchers = shared.watchers.lock();
         if shared.queue.closed.is_cancelled() {
             return Err(StreamClosed);
         }
-        let charged = members.charge(&spec);
-        match charged.and_then(|charge| Ok((members.admit(&spec)?, charge))) {
+        let charged = watchers.charge(&spec);
+        match charged.and_then(|charge| Ok((watchers.assign_id(&spec)?, charge))) {
             Ok((id, charge)) => {
                 shared.queue.state.lock().watchers += 1;
-                let pick = Pick {
+                let filter = EventFilter {
                     range: spec.range,
                     excluded: spec.excluded,
                     puts: spec.puts,
                     deletes: spec.deletes,
                 };
                 // The home may have moved during the wait.
-                let floor = || engine.kept(floor);
-                let hub = shared.watches.hub();
-                let pick = Arc::new(pick);
-                let place = hub.add(&shared.queue, id, Arc::clone(&pick), spec.start, floor);
-                let told = Instant::now();
+                let floor = || engine.surviving_revision(floor);
+                let dispatcher = shared.watches.hub();
+                let filter = Arc::new(filter);
+                let handle = dispatcher.add(&shared.queue, id, Arc::clone(&filter), spec.start, floor);
+                let last_sent = Instant::now();
                 if spec.progress == Wanted::Yes {
-                    let due = told + shared.watches.hub().progress_interval;
-                    members.progress_due.get_or_insert(due);
+                    let due = last_sent + shared.watches.hub().progress_interval;
+                    watchers.progress_due.get_or_insert(due);
                 }
-                members.slots.insert(
+                watchers.by_id.insert(
                     id,
-                    Member {
-                        pick,
+                    Watcher {
+                        filter,
                         _charge: charge,
-                        place,
+                        handle,
                         progress: spec.progress,
-                        told,
+                        last_sent,
                     },
                 );
             }
@@ -468,9 +468,9 @@ impl WatchControl {
     ///
     /// # Errors
     /// [`StreamClosed`].
-    pub async fn reject(&self, words: String) -> Result<(), StreamClosed> {
-        self.shared.answers_read().await?;
-        self.shared.reject(Rejection::ByHome(words));
+    pub async fn reject(&self, reason: String) -> Result<(), StreamClosed> {
+        self.shared.wait_for_control_capacity().await?;
+        self.shared.reject(Rejection::Denied(reason));
         Ok(())
     }
 
@@ -480,20 +480,20 @@ impl WatchControl {
     /// [`StreamClosed`].
     pub async fn cancel(&self, id: WatchId) -> Result<(), StreamClosed> {
         let shared = &*self.shared;
-        shared.answers_read().await?;
-        shared.end(id, None, Cancellation::Asked);
+        shared.wait_for_control_capacity().await?;
+        shared.end(id, None, Cancellation::Requested);
         Ok(())
     }
 
     /// Asks for one progress delivery for the whole stream, sent when all its watchers have
     /// everything up to one revision.
     pub fn progress(&self) {
-        self.shared.queue.state.lock().progress_asked = true;
+        self.shared.queue.state.lock().progress_requested = true;
         self.shared.queue.wake.notify_one();
     }
 }
 
-impl Members {
+impl Watchers {
     fn charge(&self, spec: &WatchSpec) -> Result<Option<Charge>, Rejection> {
         let (key, end) = spec.range.to_wire();
         let weight = 1 + (key.len() + end.len()) / KEY_BYTES_PER_WATCH;
@@ -505,21 +505,21 @@ impl Members {
     }
 
     /// The id that a new watcher gets.
-    fn admit(&mut self, spec: &WatchSpec) -> Result<WatchId, Rejection> {
+    fn assign_id(&mut self, spec: &WatchSpec) -> Result<WatchId, Rejection> {
         if spec.range.span().is_empty() {
             return Err(Rejection::EmptyRange);
         }
         if spec.start < Revision::ZERO {
             return Err(Rejection::NegativeStart);
         }
-        if self.slots.len() >= WATCHERS_MAX {
+        if self.by_id.len() >= WATCHERS_MAX {
             return Err(Rejection::TooManyWatchers);
         }
         match spec.id {
-            Some(id) if self.slots.contains_key(&id) => Err(Rejection::DuplicateId),
+            Some(id) if self.by_id.contains_key(&id) => Err(Rejection::DuplicateId),
             Some(id) => Ok(id),
             None => {
-                while self.slots.contains_key(&WatchId(self.next_id)) {
+                while self.by_id.contains_key(&WatchId(self.next_id)) {
                     self.next_id += 1;
                 }
                 let id = WatchId(self.next_id);
@@ -531,10 +531,10 @@ impl Members {
 }
 
 impl Shared {
-    async fn answers_read(&self) -> Result<(), StreamClosed> {
+    async fn wait_for_control_capacity(&self) -> Result<(), StreamClosed> {
         tokio::select! {
             () = self.queue.closed.cancelled() => Err(StreamClosed),
-            () = self.queue.answers_read() => Ok(()),
+            () = self.queue.wait_for_control_capacity() => Ok(()),
         }
     }
 
@@ -545,15 +545,15 @@ impl Shared {
     }
 
     /// Ends the watcher with this id, if it is the one at `place`, and queues the answer.
-    fn end(&self, id: WatchId, place: Option<Place>, reason: Cancellation) {
-        let mut members = self.members.lock();
-        let member = members.slots.get(&id).map(|member| member.place);
-        if let Some(member) = member
-            && place.is_none_or(|place| place == member)
+    fn end(&self, id: WatchId, handle: Option<Handle>, reason: Cancellation) {
+        let mut watchers = self.watchers.lock();
+        let watcher = watchers.by_id.get(&id).map(|watcher| watcher.handle);
+        if let Some(watcher) = watcher
+            && handle.is_none_or(|handle| handle == watcher)
         {
-            members.slots.remove(&id);
-            let revision = self.watches.hub().remove(member);
-            self.queue.note_removal(&members);
+            watchers.by_id.remove(&id);
+            let revision = self.watches.hub().remove(watcher);
+            self.queue.note_removal(&watchers);
             self.queue.push_control(Delivery::Canceled {
                 id,
                 reason,
@@ -563,62 +563,62 @@ impl Shared {
     }
 
     /// A progress delivery for the whole stream, if one was asked for and is due.
-    fn asked_progress(&self, out: &mut Vec<Delivery>) {
-        if !self.queue.state.lock().progress_asked {
+    fn push_requested_progress(&self, out: &mut Vec<Delivery>) {
+        if !self.queue.state.lock().progress_requested {
             return;
         }
-        let members = self.members.lock();
-        let places = members.slots.values().map(|member| member.place);
-        if let Synced::To(revision) = self.watches.hub().synced(&self.queue, places) {
-            self.queue.state.lock().progress_asked = false;
+        let watchers = self.watchers.lock();
+        let handles = watchers.by_id.values().map(|watcher| watcher.handle);
+        if let Synced::To(revision) = self.watches.hub().confirm_progress(&self.queue, handles) {
+            self.queue.state.lock().progress_requested = false;
             out.push(Delivery::Progress { id: None, revision });
         }
     }
 
     /// Progress for the quiet watchers that want it; when the next is due.
-    fn timed_progress(&self, out: &mut Vec<Delivery>) -> Option<Instant> {
+    fn push_periodic_progress(&self, out: &mut Vec<Delivery>) -> Option<Instant> {
         let interval = self.watches.hub().progress_interval;
-        let mut members = self.members.lock();
-        let earliest = members.progress_due?;
+        let mut watchers = self.watchers.lock();
+        let earliest = watchers.progress_due?;
         let now = Instant::now();
         if earliest > now {
-            return members.progress_due;
+            return watchers.progress_due;
         }
         let mut due = None;
-        for (id, member) in &mut members.slots {
-            if member.progress == Wanted::No {
+        for (id, watcher) in &mut watchers.by_id {
+            if watcher.progress == Wanted::No {
                 continue;
             }
-            if member.told + interval <= now {
-                let place = std::iter::once(member.place);
-                if let Synced::To(revision) = self.watches.hub().synced(&self.queue, place) {
+            if watcher.last_sent + interval <= now {
+                let handle = std::iter::once(watcher.handle);
+                if let Synced::To(revision) = self.watches.hub().confirm_progress(&self.queue, handle) {
                     out.push(Delivery::Progress {
                         id: Some(*id),
                         revision,
                     });
                 }
-                member.told = now;
+                watcher.last_sent = now;
             }
-            let next = member.told + interval;
+            let next = watcher.last_sent + interval;
             due = Some(due.map_or(next, |known: Instant| known.min(next)));
         }
-        members.progress_due = due;
+        watchers.progress_due = due;
         due
     }
 
     /// Notes that these watchers have just been told something.
-    fn note_told(&self, out: &[Delivery]) {
-        let mut members = self.members.lock();
-        if members.progress_due.is_none() {
+    fn reset_progress_timers(&self, out: &[Delivery]) {
+        let mut watchers = self.watchers.lock();
+        if watchers.progress_due.is_none() {
             return;
         }
         let now = Instant::now();
         for delivery in out {
             if let Delivery::Events { id, .. } = delivery
-                && let Some(member) = members.slots.get_mut(id)
-                && member.progress == Wanted::Yes
+                && let Some(watcher) = watchers.by_id.get_mut(id)
+                && watcher.progress == Wanted::Yes
             {
-                member.told = now;
+                watcher.last_sent = now;
             }
         }
     }
@@ -626,16 +626,16 @@ impl Shared {
 
 impl WatchDeliveries {
     /// Cancels the watchers that `matches` selects. Returns whether there were any.
-    pub fn cancel_if(&self, matches: impl Fn(&Pick) -> bool, reason: &Cancellation) -> bool {
+    pub fn cancel_if(&self, matches: impl Fn(&EventFilter) -> bool, reason: &Cancellation) -> bool {
         let shared = &self.shared;
-        let members = shared.members.lock();
-        let selected: Vec<_> = (members.slots.iter())
-            .filter(|(_, member)| matches(&member.pick))
-            .map(|(id, member)| (*id, member.place))
+        let watchers = shared.watchers.lock();
+        let selected: Vec<_> = (watchers.by_id.iter())
+            .filter(|(_, watcher)| matches(&watcher.filter))
+            .map(|(id, watcher)| (*id, watcher.handle))
             .collect();
-        drop(members);
-        for (id, place) in &selected {
-            shared.end(*id, Some(*place), reason.clone());
+        drop(watchers);
+        for (id, handle) in &selected {
+            shared.end(*id, Some(*handle), reason.clone());
         }
         !selected.is_empty()
     }
@@ -671,27 +671,27 @@ impl WatchDeliveries {
     fn step(&mut self, out: &mut Vec<Delivery>) -> Option<Instant> {
         let shared = &self.shared;
         let canceled = std::mem::take(&mut shared.queue.state.lock().canceled);
-        for (id, place, reason) in canceled {
-            shared.end(id, Some(place), reason);
+        for (id, handle, reason) in canceled {
+            shared.end(id, Some(handle), reason);
         }
         shared.queue.take(out);
-        if let Some(place) = shared.queue.next_lagging() {
-            catchup::step(&shared.watches, &shared.queue, place, out);
+        if let Some(handle) = shared.queue.next_lagging() {
+            catchup::step(&shared.watches, &shared.queue, handle, out);
         }
-        shared.note_told(out);
+        shared.reset_progress_timers(out);
         // A busy stream gets its progress too, behind the events that it speaks of.
-        shared.asked_progress(out);
-        shared.timed_progress(out)
+        shared.push_requested_progress(out);
+        shared.push_periodic_progress(out)
     }
 }
 
 impl Drop for WatchDeliveries {
     fn drop(&mut self) {
         self.shared.queue.closed.cancel();
-        let hub = self.shared.watches.hub();
-        for member in std::mem::take(&mut self.shared.members.lock().slots).into_values() {
-            hub.remove(member.place);
+        let dispatcher = self.shared.watches.hub();
+        for watcher in std::mem::take(&mut self.shared.watchers.lock().by_id).into_values() {
+            dispatcher.remove(watcher.handle);
         }
-        hub.streams.fetch_sub(1, Ordering::Relaxed);
+        dispatcher.streams.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::StreamExt;
-use meridian_home::{CallError, Fate, FollowError, RangeProgress};
+use meridian_home::{CallError, Outcome, WatchError, RangeProgress};
 use meridian_keyspace::{Change, Revision};
 use meridian_runtime::{
     Backoff,
@@ -16,17 +16,17 @@ use tonic::Code;
 
 use super::{
     Cancellation, Watches,
-    hub::{Arrears, LogMark, Offered, Place},
+    hub::{Backlog, LogGeneration, OfferResult, Handle},
     stream::StreamQueue,
 };
 
 /// Backoff between attempts to reach the home.
-const RETRY_FIRST: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_secs(5);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// How long a client that reads nothing may hold one of the places for old watches. It gets one
 /// again when it has read what is queued. Tests have less time.
-const ROOM_PATIENCE: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 5000 });
+const QUEUE_FULL_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 5000 });
 
 /// Memory of a stream from the home before its first batch: its receive window and buffers.
 const STREAM_BYTES: usize = 4 << 20;
@@ -50,10 +50,10 @@ enum Paused {
 pub(super) fn hand_over(
     watches: &Watches,
     queue: &Arc<StreamQueue>,
-    place: Place,
-    arrears: Arrears,
+    handle: Handle,
+    backlog: Backlog,
 ) {
-    let Some(removed) = watches.hub().served_upstream(place) else {
+    let Some(removed) = watches.hub().mark_remote(handle) else {
         return;
     };
     let (watches, queue) = (watches.clone(), Arc::clone(queue));
@@ -61,7 +61,7 @@ pub(super) fn hand_over(
     tasks.spawn("old-watch", async move {
         let stop = watches.engine().tasks.token();
         // Boxed on first use: most of these tasks only wait for their turn.
-        let serving = async { Box::pin(serve(&watches, &queue, place, arrears)).await };
+        let serving = async { Box::pin(serve(&watches, &queue, handle, backlog)).await };
         tokio::select! {
             () = stop.cancelled() => {}
             () = removed.cancelled() => {}
@@ -70,14 +70,14 @@ pub(super) fn hand_over(
     });
 }
 
-async fn serve(watches: &Watches, queue: &Arc<StreamQueue>, place: Place, mut arrears: Arrears) {
-    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
+async fn serve(watches: &Watches, queue: &Arc<StreamQueue>, handle: Handle, mut backlog: Backlog) {
+    let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
     let mut permit = watches.upstream_permit().await;
     let mut oversize_attempts = 0;
     loop {
-        let began_at = arrears.next;
-        let outcome = attempt(watches, queue, place, &mut arrears).await;
-        if arrears.next > began_at {
+        let began_at = backlog.next;
+        let outcome = attempt(watches, queue, handle, &mut backlog).await;
+        if backlog.next > began_at {
             backoff.reset();
             oversize_attempts = 0;
         }
@@ -85,14 +85,14 @@ async fn serve(watches: &Watches, queue: &Arc<StreamQueue>, place: Place, mut ar
             Ok(Paused::HandBack) => {
                 watches
                     .hub()
-                    .caught_up_to(place, arrears.log, arrears.next, None);
+                    .advance(handle, backlog.generation, backlog.next, None);
                 return;
             }
             Ok(Paused::Gone) => return,
             Ok(Paused::TooLarge) if oversize_attempts == OVERSIZE_ATTEMPTS_MAX => {
                 let text = "meridian: the history of this watch does not fit \
                             gateway.limits.response_bytes; raise it or watch from a later revision";
-                queue.cancel(arrears.id, place, Cancellation::Home(text.to_owned()));
+                queue.cancel(backlog.id, handle, Cancellation::Failed(text.to_owned()));
                 return;
             }
             Ok(paused @ (Paused::OverLimit | Paused::TooLarge)) => {
@@ -104,20 +104,20 @@ async fn serve(watches: &Watches, queue: &Arc<StreamQueue>, place: Place, mut ar
                 }
                 permit = watches.upstream_permit().await;
             }
-            Err(FollowError::Compacted { compacted }) => {
-                queue.cancel(arrears.id, place, Cancellation::Compacted(compacted));
+            Err(WatchError::Compacted { compacted }) => {
+                queue.cancel(backlog.id, handle, Cancellation::Compacted(compacted));
                 return;
             }
-            Err(FollowError::Call(error)) if error.means_auth_required() => {
+            Err(WatchError::Call(error)) if error.is_auth_required() => {
                 let text = format!(
                     "meridian: this gateway may not read older revisions from the home ({}); \
                      set home.user to a user with the role root",
                     error.message
                 );
-                queue.cancel(arrears.id, place, Cancellation::Home(text));
+                queue.cancel(backlog.id, handle, Cancellation::Failed(text));
                 return;
             }
-            Err(FollowError::Call(error)) => {
+            Err(WatchError::Call(error)) => {
                 tracing::debug!(error = %error, "an old watch waits for the home");
                 backoff.pause().await;
             }
@@ -129,9 +129,9 @@ async fn serve(watches: &Watches, queue: &Arc<StreamQueue>, place: Place, mut ar
 async fn attempt(
     watches: &Watches,
     queue: &StreamQueue,
-    place: Place,
-    arrears: &mut Arrears,
-) -> Result<Paused, FollowError> {
+    handle: Handle,
+    backlog: &mut Backlog,
+) -> Result<Paused, WatchError> {
     let fits =
         |bytes: usize| limits::reserve_response(STREAM_BYTES + bytes, ResponseKind::Range).is_ok();
     if !fits(0) {
@@ -139,7 +139,7 @@ async fn attempt(
     }
     let home = watches.engine().home();
     let mut steps = home
-        .follow_range(arrears.pick.range.clone(), arrears.next)
+        .watch_range(backlog.filter.range.clone(), backlog.next)
         .await?;
     loop {
         // etcd sends up to 1,000 revisions in one message, whatever their size.
@@ -157,42 +157,42 @@ async fn attempt(
         }
         for change in changes
             .into_iter()
-            .filter(|change| arrears.pick.wants_any(change))
+            .filter(|change| backlog.filter.matches_any(change))
         {
             let change = Arc::new(change);
             match tokio::time::timeout(
-                ROOM_PATIENCE,
-                given(watches, queue, place, arrears.log, &change),
+                QUEUE_FULL_TIMEOUT,
+                enqueue(watches, queue, handle, backlog.generation, &change),
             )
             .await
             {
-                Ok(true) => arrears.next = change.revision.next(),
+                Ok(true) => backlog.next = change.revision.next(),
                 Ok(false) => return Ok(Paused::Gone),
                 Err(_) => return Ok(Paused::HandBack),
             }
         }
-        arrears.next = arrears.next.max(complete_to.next());
-        if history_has(watches, arrears.next) {
+        backlog.next = backlog.next.max(complete_to.next());
+        if history_has(watches, backlog.next) {
             return Ok(Paused::HandBack);
         }
     }
 }
 
 /// Queues a change as soon as there is room for it; false if the watcher is gone. Cancel-safe.
-async fn given(
+async fn enqueue(
     watches: &Watches,
     queue: &StreamQueue,
-    place: Place,
-    log: LogMark,
+    handle: Handle,
+    generation: LogGeneration,
     change: &Arc<Change>,
 ) -> bool {
     let bytes = change.bytes();
     loop {
         let space = queue.space();
-        match watches.hub().offer(place, log, change, bytes) {
-            Offered::Taken => return true,
-            Offered::Gone => return false,
-            Offered::Full => space.await,
+        match watches.hub().offer(handle, generation, change, bytes) {
+            OfferResult::Queued => return true,
+            OfferResult::Removed => return false,
+            OfferResult::Full => space.await,
         }
     }
 }
@@ -201,7 +201,7 @@ fn ended() -> CallError {
     CallError::new(
         Code::Unavailable,
         "the home ended an old watch",
-        Fate::Refused,
+        Outcome::Rejected,
     )
 }
 

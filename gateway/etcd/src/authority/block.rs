@@ -62,18 +62,18 @@ pub(super) fn authority(block: &[u8]) -> Option<Literal> {
 
 impl Literal {
     /// What to put in its place, if HTTP/2 would refuse it: as long, and coded the same way.
-    pub(super) fn stand_in(&self, block: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn replacement(&self, block: &[u8]) -> Option<Vec<u8>> {
         let bytes = &block[self.place.clone()];
         let coded = match self.coding {
-            Coding::Plain => stand_in(bytes.to_vec())?,
-            Coding::Huffman => huffman::encode(&stand_in(huffman::decode(bytes)?)?)?,
+            Coding::Plain => replacement(bytes.to_vec())?,
+            Coding::Huffman => huffman::encode(&replacement(huffman::decode(bytes)?)?)?,
         };
         (coded.len() == bytes.len()).then_some(coded)
     }
 }
 
 /// Replaces what an authority may not hold, each by a byte whose Huffman code is as long.
-fn stand_in(mut authority: Vec<u8>) -> Option<Vec<u8>> {
+fn replacement(mut authority: Vec<u8>) -> Option<Vec<u8>> {
     if Authority::try_from(authority.as_slice()).is_ok() {
         return None;
     }

@@ -35,7 +35,7 @@ pub(super) enum First {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Block {
     /// Where it lies: one piece in each of its frames.
-    pub(super) pieces: Vec<Range<usize>>,
+    pub(super) chunks: Vec<Range<usize>>,
     /// Where its last frame ends.
     pub(super) end: usize,
 }
@@ -49,7 +49,7 @@ struct Head {
 
 /// What `bytes` begin with, given a frame's header at least.
 pub(super) fn first(bytes: &[u8]) -> First {
-    let mut pieces = Vec::new();
+    let mut chunks = Vec::new();
     let mut at = 0;
     loop {
         let Some(head) = head(bytes, at) else {
@@ -59,19 +59,19 @@ pub(super) fn first(bytes: &[u8]) -> First {
         match (at, head.kind) {
             (0, HEADERS) => {}
             (0, _) => return First::Other(end),
-            (_, CONTINUATION) if pieces.len() < FRAMES_MAX => {}
+            (_, CONTINUATION) if chunks.len() < FRAMES_MAX => {}
             (_, _) => return First::Broken,
         }
         let Some(payload) = bytes.get(start..end) else {
             return First::Part(end);
         };
-        let Some(piece) = fragment(&head, payload) else {
+        let Some(chunk) = fragment(&head, payload) else {
             return First::Broken;
         };
-        pieces.push(start + piece.start..start + piece.end);
+        chunks.push(start + chunk.start..start + chunk.end);
         at = end;
         if head.flags & END_HEADERS != 0 {
-            return First::Block(Block { pieces, end });
+            return First::Block(Block { chunks, end });
         }
     }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::Mender;
+use super::Rewriter;
 
 /// Bytes read at a time while the machine looks: the opening of a connection is some hundred.
 const READ_BYTES: usize = 4 << 10;
@@ -19,14 +19,14 @@ const READ_BYTES: usize = 4 << 10;
 pub(crate) struct Socket<S> {
     stream: S,
     /// None once it looks no more.
-    mender: Option<Box<Mender>>,
+    rewriter: Option<Box<Rewriter>>,
 }
 
 impl<S> Socket<S> {
     pub(crate) fn new(stream: S) -> Self {
         Self {
             stream,
-            mender: Some(Box::new(Mender::new())),
+            rewriter: Some(Box::new(Rewriter::new())),
         }
     }
 }
@@ -37,11 +37,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, mender } = self.get_mut();
-        if let Some(looking) = mender {
+        let Self { stream, rewriter } = self.get_mut();
+        if let Some(looking) = rewriter {
             ready!(read(Pin::new(&mut *stream), looking, cx, buf))?;
             if looking.is_done() {
-                *mender = None;
+                *rewriter = None;
             }
             return Poll::Ready(Ok(()));
         }
@@ -52,23 +52,23 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
 /// Reads until the machine has something ready, or the end.
 fn read<S: AsyncRead>(
     mut stream: Pin<&mut S>,
-    mender: &mut Mender,
+    rewriter: &mut Rewriter,
     cx: &mut Context<'_>,
     buf: &mut ReadBuf<'_>,
 ) -> Poll<io::Result<()>> {
-    while mender.ready().is_empty() {
+    while rewriter.ready().is_empty() {
         let mut room = [0; READ_BYTES];
         let mut room = ReadBuf::new(&mut room);
         ready!(stream.as_mut().poll_read(cx, &mut room))?;
         if room.filled().is_empty() {
-            mender.end();
+            rewriter.finish();
             break;
         }
-        mender.push(room.filled());
+        rewriter.push(room.filled());
     }
-    let len = mender.ready().len().min(buf.remaining());
-    buf.put_slice(&mender.ready()[..len]);
-    mender.take(len);
+    let len = rewriter.ready().len().min(buf.remaining());
+    buf.put_slice(&rewriter.ready()[..len]);
+    rewriter.consume(len);
     Poll::Ready(Ok(()))
 }
 

@@ -6,7 +6,7 @@ use meridian_etcd_api::EtcdError;
 
 use super::*;
 
-fn collected(body: DoorBody) -> (Bytes, Option<HeaderMap>) {
+fn collected(body: ResponseBody) -> (Bytes, Option<HeaderMap>) {
     let collected = body
         .collect()
         .now_or_never()
@@ -18,7 +18,7 @@ fn collected(body: DoorBody) -> (Bytes, Option<HeaderMap>) {
 
 #[test]
 fn a_message_is_followed_by_status_ok() {
-    let (bytes, trailers) = collected(DoorBody::Message(Bytes::from_static(b"m")));
+    let (bytes, trailers) = collected(ResponseBody::Message(Bytes::from_static(b"m")));
     assert_eq!(&bytes[..], b"m");
     assert_eq!(trailers.unwrap()["grpc-status"], "0");
 }
@@ -29,14 +29,14 @@ fn a_stream_ends_with_its_failure() {
         Ok(Bytes::from_static(b"a")),
         Err(EtcdError::NO_LEADER.into()),
     ];
-    let (bytes, trailers) = collected(DoorBody::Stream(Box::pin(stream::iter(items))));
+    let (bytes, trailers) = collected(ResponseBody::Stream(Box::pin(stream::iter(items))));
     assert_eq!(&bytes[..], b"a");
     assert_eq!(trailers.unwrap()["grpc-message"], "etcdserver: no leader");
 }
 
 #[test]
 fn plain_bodies_have_no_trailers() {
-    let (bytes, trailers) = collected(DoorBody::Full(Bytes::from_static(b"x")));
+    let (bytes, trailers) = collected(ResponseBody::Full(Bytes::from_static(b"x")));
     assert_eq!((&bytes[..], trailers), (&b"x"[..], None));
-    assert!(DoorBody::Empty.is_end_stream());
+    assert!(ResponseBody::Empty.is_end_stream());
 }

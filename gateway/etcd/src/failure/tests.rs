@@ -25,7 +25,7 @@ fn etcds_errors_keep_code_and_text() {
 fn a_revision_that_is_only_forgotten_here_is_asked_of_the_home() {
     let floor = meridian_keyspace::Revision::new(9);
     assert!(matches!(
-        Unread::from(ReadError::Forgotten { floor }),
+        Unread::from(ReadError::Evicted { floor }),
         Unread::AskHome
     ));
     let compacted = Unread::from(ReadError::Compacted { compacted: floor });

@@ -8,9 +8,9 @@ use proptest::prelude::*;
 use super::*;
 
 /// A body that arrives in these pieces.
-struct Pieces(VecDeque<Bytes>);
+struct Chunks(VecDeque<Bytes>);
 
-impl Body for Pieces {
+impl Body for Chunks {
     type Data = Bytes;
     type Error = std::convert::Infallible;
 
@@ -18,7 +18,7 @@ impl Body for Pieces {
         mut self: Pin<&mut Self>,
         _: &mut std::task::Context<'_>,
     ) -> std::task::Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        std::task::Poll::Ready(self.0.pop_front().map(|piece| Ok(Frame::data(piece))))
+        std::task::Poll::Ready(self.0.pop_front().map(|chunk| Ok(Frame::data(chunk))))
     }
 }
 
@@ -29,30 +29,30 @@ fn framed(messages: &[Vec<u8>]) -> Vec<u8> {
         .collect()
 }
 
-fn reader(bytes: &[u8], piece_len: usize) -> Messages<Pieces> {
-    let pieces = bytes
-        .chunks(piece_len)
+fn reader(bytes: &[u8], chunk_len: usize) -> Messages<Chunks> {
+    let chunks = bytes
+        .chunks(chunk_len)
         .map(Bytes::copy_from_slice)
         .collect();
-    Messages::new(Pieces(pieces), Encoding::Identity)
+    Messages::new(Chunks(chunks), Encoding::Identity)
 }
 
 fn now<T>(future: impl Future<Output = T>) -> T {
     futures_util::FutureExt::now_or_never(future).expect("the body never waits")
 }
 
-fn refusal(bytes: &[u8]) -> (Code, String) {
-    let failure = now(reader(bytes, 7).only()).unwrap_err();
+fn error_for(bytes: &[u8]) -> (Code, String) {
+    let failure = now(reader(bytes, 7).single()).unwrap_err();
     (failure.code, failure.message.into_owned())
 }
 
 proptest! {
     #[test]
-    fn messages_survive_any_cut(
+    fn messages_are_reassembled_from_any_chunking(
         messages in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..40), 0..6),
-        piece_len in 1_usize..50,
+        chunk_len in 1_usize..50,
     ) {
-        let mut reader = reader(&framed(&messages), piece_len);
+        let mut reader = reader(&framed(&messages), chunk_len);
         for message in &messages {
             let read = now(reader.next()).unwrap().unwrap();
             prop_assert_eq!(&read[..], &message[..]);
@@ -62,26 +62,26 @@ proptest! {
 }
 
 #[test]
-fn a_unary_call_takes_the_first_message_and_reads_the_rest_away() {
+fn unary_call_discards_extra_messages() {
     let bytes = framed(&[b"one".to_vec(), b"two".to_vec()]);
-    assert_eq!(&now(reader(&bytes, 5).only()).unwrap()[..], b"one");
+    assert_eq!(&now(reader(&bytes, 5).single()).unwrap()[..], b"one");
 }
 
 #[test]
-fn broken_framing_is_told_as_by_grpc_go() {
-    assert_eq!(refusal(b""), (Code::Unknown, "EOF".to_owned()));
-    assert_eq!(refusal(b"\0\0\0"), (Code::Unknown, "EOF".to_owned()));
+fn framing_errors_match_grpc_go() {
+    assert_eq!(error_for(b""), (Code::Unknown, "EOF".to_owned()));
+    assert_eq!(error_for(b"\0\0\0"), (Code::Unknown, "EOF".to_owned()));
     assert_eq!(
-        refusal(b"\0\0\0\0\x09foo"),
+        error_for(b"\0\0\0\0\x09foo"),
         (Code::Unknown, "unexpected EOF".to_owned())
     );
     let flagged = "grpc: compressed flag set with identity or empty encoding";
     assert_eq!(
-        refusal(b"\x01\0\0\0\0"),
+        error_for(b"\x01\0\0\0\0"),
         (Code::Internal, flagged.to_owned())
     );
     let odd = "grpc: received unexpected payload format 2";
-    assert_eq!(refusal(b"\x02\0\0\0\0"), (Code::Internal, odd.to_owned()));
+    assert_eq!(error_for(b"\x02\0\0\0\0"), (Code::Internal, odd.to_owned()));
 }
 
 #[test]
@@ -89,11 +89,11 @@ fn a_message_over_the_limit_is_refused_before_it_arrives() {
     let len = (MESSAGE_BYTES_MAX as u32 + 1).to_be_bytes();
     let prefix = [&[0], &len[..]].concat();
     let text = "grpc: received message larger than max (2097153 vs. 2097152)";
-    assert_eq!(refusal(&prefix), (Code::ResourceExhausted, text.to_owned()));
+    assert_eq!(error_for(&prefix), (Code::ResourceExhausted, text.to_owned()));
 }
 
 #[test]
-fn nothing_is_read_after_a_fault() {
+fn nothing_is_read_after_an_error() {
     let bytes = [b"\x02\0\0\0\0".to_vec(), framed(&[b"ok".to_vec()])].concat();
     let mut reader = reader(&bytes, 64);
     assert!(now(reader.next()).is_err());
@@ -112,7 +112,7 @@ fn gzip_is_decompressed_up_to_the_limit() {
         let mut reader = reader(&bytes, 7);
         reader.encoding = Encoding::Gzip;
         reader.set_limit(10_000);
-        now(reader.only())
+        now(reader.single())
     };
     assert_eq!(read(10_000, 0).unwrap(), vec![7; 10_000]);
     let bomb = read(500_000, 0).unwrap_err();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::*;
 
 #[test]
-fn unknown_paths_are_named_as_by_grpc_go() {
+fn unknown_path_errors_match_grpc_go() {
     let cases = [
         (
             "/etcdserverpb.KV/Nope",
@@ -20,7 +20,7 @@ fn unknown_paths_are_named_as_by_grpc_go() {
         ("/nope", "malformed method name: \"/nope\""),
     ];
     for (path, text) in cases {
-        let failure = unknown(path);
+        let failure = unknown_path(path);
         assert_eq!(
             (failure.code, failure.message.as_ref()),
             (Code::Unimplemented, text)

@@ -29,8 +29,8 @@ where
     B: Body<Data = Bytes> + Unpin,
 {
     let mut text = BytesMut::new();
-    while let Some(piece) = piece(&mut body).await? {
-        put(&mut text, &piece, limit)?;
+    while let Some(chunk) = next_chunk(&mut body).await? {
+        append(&mut text, &chunk, limit)?;
     }
     encode(method, dialect, &text, limit)
 }
@@ -108,21 +108,21 @@ where
     /// The text of the next value.
     async fn next(&mut self) -> Result<Option<BytesMut>, Failure> {
         loop {
-            if let Some(value) = self.cut()? {
+            if let Some(value) = self.split_value()? {
                 return Ok(Some(value));
             }
             if !self.open {
                 return Ok(None);
             }
-            match piece(&mut self.body).await? {
-                Some(piece) => put(&mut self.text, &piece, MESSAGE_BYTES_MAX)?,
+            match next_chunk(&mut self.body).await? {
+                Some(chunk) => append(&mut self.text, &chunk, MESSAGE_BYTES_MAX)?,
                 None => self.open = false,
             }
         }
     }
 
     /// Cuts off the first value, if it is there to its end.
-    fn cut(&mut self) -> Result<Option<BytesMut>, Failure> {
+    fn split_value(&mut self) -> Result<Option<BytesMut>, Failure> {
         if self.open && !self.boundary.advance(&self.text) {
             return Ok(None);
         }
@@ -145,14 +145,14 @@ where
     }
 }
 
-fn put(text: &mut BytesMut, piece: &[u8], limit: usize) -> Result<(), Failure> {
+fn append(text: &mut BytesMut, chunk: &[u8], limit: usize) -> Result<(), Failure> {
     let limit = limit.saturating_mul(TEXT_FACTOR);
-    if text.len() + piece.len() > limit {
+    if text.len() + chunk.len() > limit {
         let text = format!("meridian: request body larger than {limit} bytes");
         return Err(Failure::new(Code::ResourceExhausted, text));
     }
-    limits::add_request_bytes(piece.len())?;
-    text.extend_from_slice(piece);
+    limits::add_request_bytes(chunk.len())?;
+    text.extend_from_slice(chunk);
     Ok(())
 }
 
@@ -168,7 +168,7 @@ fn encode(method: Method, dialect: Dialect, text: &[u8], limit: usize) -> Result
     Ok(message)
 }
 
-async fn piece<B>(body: &mut B) -> Result<Option<Bytes>, Failure>
+async fn next_chunk<B>(body: &mut B) -> Result<Option<Bytes>, Failure>
 where
     B: Body<Data = Bytes> + Unpin,
 {
@@ -177,8 +177,8 @@ where
             None => return Ok(None),
             Some(Err(_)) => return Err(Failure::new(Code::Cancelled, "context canceled")),
             Some(Ok(frame)) => {
-                if let Ok(piece) = frame.into_data() {
-                    return Ok(Some(piece));
+                if let Ok(chunk) = frame.into_data() {
+                    return Ok(Some(chunk));
                 }
             }
         }

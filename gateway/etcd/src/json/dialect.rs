@@ -7,7 +7,7 @@ use serde::Serialize;
 use tonic::Code;
 
 use super::{JSON, plain, respond};
-use crate::{body::DoorBody, failure::Failure};
+use crate::{body::ResponseBody, failure::Failure};
 
 /// The home's version, as far as shapes depend on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,7 +18,7 @@ pub(super) struct Dialect {
 
 /// What an error is within.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Within {
+pub(super) enum ErrorPlacement {
     /// A unary call: the error is the body.
     Body,
     /// A stream: it is one of its lines.
@@ -53,7 +53,7 @@ struct Line<T> {
 
 impl Dialect {
     /// The dialect of a version such as `3.6.16`; the newest if it is not known.
-    pub(super) fn of(version: Option<&str>) -> Self {
+    pub(super) fn for_version(version: Option<&str>) -> Self {
         let newest = Self {
             minor: u32::MAX,
             patch: 0,
@@ -69,13 +69,13 @@ impl Dialect {
     }
 
     /// Whether errors and unknown routes look as grpc-gateway 2 has them.
-    fn is_new(self) -> bool {
+    fn is_gateway_v2(self) -> bool {
         self.minor >= 6
     }
 
     /// What requests may look like.
-    pub(super) fn of_requests(self) -> RequestDialect {
-        if self.is_new() {
+    pub(super) fn for_requests(self) -> RequestDialect {
+        if self.is_gateway_v2() {
             RequestDialect::Lenient
         } else {
             RequestDialect::Strict
@@ -103,7 +103,7 @@ impl Dialect {
     }
 
     /// Whether that version's gateway has a method's routes.
-    pub(super) fn has_route_of(self, method: Method) -> bool {
+    pub(super) fn has_route(self, method: Method) -> bool {
         let since = if matches!(method, Method::AuthStatus | Method::MaintenanceDowngrade) {
             Self { minor: 5, patch: 0 }
         } else if method == Method::MaintenanceHashKv {
@@ -116,36 +116,36 @@ impl Dialect {
     }
 
     /// What a stream without a message says it is.
-    pub(super) fn kind_of_nothing(self) -> Option<HeaderValue> {
-        (!self.is_new()).then_some(JSON)
+    pub(super) fn empty_stream_content_type(self) -> Option<HeaderValue> {
+        (!self.is_gateway_v2()).then_some(JSON)
     }
 
     /// A failed call.
-    pub(super) fn failure(self, failure: &Failure, within: Within) -> Response<DoorBody> {
-        let mut text = self.failure_text(failure, within);
-        if within == Within::Stream && self.is_new() {
+    pub(super) fn failure(self, failure: &Failure, placement: ErrorPlacement) -> Response<ResponseBody> {
+        let mut text = self.failure_text(failure, placement);
+        if placement == ErrorPlacement::Stream && self.is_gateway_v2() {
             text.push(b'\n');
         }
-        respond(self.status_of(failure.code), JSON, text.into())
+        respond(self.http_status(failure.code), JSON, text.into())
     }
 
     /// The line that ends a stream which had begun well.
     pub(super) fn failure_line(self, failure: &Failure) -> Bytes {
-        let mut text = self.failure_text(failure, Within::Stream);
+        let mut text = self.failure_text(failure, ErrorPlacement::Stream);
         text.push(b'\n');
         text.into()
     }
 
-    fn failure_text(self, failure: &Failure, within: Within) -> Vec<u8> {
+    fn failure_text(self, failure: &Failure, placement: ErrorPlacement) -> Vec<u8> {
         let (code, message) = (failure.code as i32, failure.message.as_ref());
-        let status = self.status_of(failure.code);
-        let written = match (self.is_new(), within) {
-            (false, Within::Body) => serde_json::to_string(&BodyV1 {
+        let status = self.http_status(failure.code);
+        let written = match (self.is_gateway_v2(), placement) {
+            (false, ErrorPlacement::Body) => serde_json::to_string(&BodyV1 {
                 error: message,
                 message,
                 code,
             }),
-            (false, Within::Stream) => {
+            (false, ErrorPlacement::Stream) => {
                 let http_status = status.canonical_reason().unwrap_or_default();
                 let http_code = status.as_u16();
                 let error = StreamV1 {
@@ -156,27 +156,27 @@ impl Dialect {
                 };
                 serde_json::to_string(&Line { error })
             }
-            (true, Within::Body) => serde_json::to_string(&ErrorV2 { code, message }),
-            (true, Within::Stream) => serde_json::to_string(&Line {
+            (true, ErrorPlacement::Body) => serde_json::to_string(&ErrorV2 { code, message }),
+            (true, ErrorPlacement::Stream) => serde_json::to_string(&Line {
                 error: ErrorV2 { code, message },
             }),
         };
         let text = written.expect("strings and numbers are always JSON");
-        if self.is_new() {
+        if self.is_gateway_v2() {
             text.into_bytes()
         } else {
             escaped_for_html(&text).into_bytes()
         }
     }
 
-    fn status_of(self, code: Code) -> StatusCode {
+    fn http_status(self, code: Code) -> StatusCode {
         match code {
             Code::Ok => StatusCode::OK,
-            Code::Cancelled if self.is_new() => {
+            Code::Cancelled if self.is_gateway_v2() => {
                 StatusCode::from_u16(499).expect("499 is between 100 and 999")
             }
             Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
-            Code::FailedPrecondition if !self.is_new() => StatusCode::PRECONDITION_FAILED,
+            Code::FailedPrecondition if !self.is_gateway_v2() => StatusCode::PRECONDITION_FAILED,
             Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => {
                 StatusCode::BAD_REQUEST
             }
@@ -193,8 +193,8 @@ impl Dialect {
     }
 
     /// A path below `/v3/` that is no route.
-    pub(super) fn not_found(self) -> Response<DoorBody> {
-        if self.is_new() {
+    pub(super) fn not_found(self) -> Response<ResponseBody> {
+        if self.is_gateway_v2() {
             let body = Bytes::from_static(br#"{"code":5,"message":"Not Found"}"#);
             respond(StatusCode::NOT_FOUND, JSON, body)
         } else {
@@ -203,8 +203,8 @@ impl Dialect {
     }
 
     /// A route asked with another method than `POST`.
-    pub(super) fn wrong_method(self) -> Response<DoorBody> {
-        if self.is_new() {
+    pub(super) fn wrong_method(self) -> Response<ResponseBody> {
+        if self.is_gateway_v2() {
             let body = Bytes::from_static(br#"{"code":12,"message":"Method Not Allowed"}"#);
             respond(StatusCode::NOT_IMPLEMENTED, JSON, body)
         } else {
@@ -213,8 +213,8 @@ impl Dialect {
     }
 
     /// `/v3`, as Go's mux sends it on.
-    pub(super) fn redirect(self) -> Response<DoorBody> {
-        let (status, text) = if self.is_new() {
+    pub(super) fn redirect(self) -> Response<ResponseBody> {
+        let (status, text) = if self.is_gateway_v2() {
             (
                 StatusCode::TEMPORARY_REDIRECT,
                 "<a href=\"/v3/\">Temporary Redirect</a>.\n\n",
@@ -225,8 +225,8 @@ impl Dialect {
                 "<a href=\"/v3/\">Moved Permanently</a>.\n\n",
             )
         };
-        let kind = HeaderValue::from_static("text/html; charset=utf-8");
-        let mut response = respond(status, kind, text.into());
+        let content_type = HeaderValue::from_static("text/html; charset=utf-8");
+        let mut response = respond(status, content_type, text.into());
         response
             .headers_mut()
             .insert(header::LOCATION, HeaderValue::from_static("/v3/"));

@@ -11,17 +11,17 @@ use tonic::Code;
 
 use super::{
     JSON, body,
-    dialect::{Dialect, Within},
+    dialect::{Dialect, ErrorPlacement},
     respond,
 };
 use crate::{
     auth,
-    body::{DoorBody, Frames, Pieces},
-    call::{Answered, Call, Connection, Served},
+    body::{ResponseBody, Frames, Chunks},
+    call::{ForwardedReply, Call, Connection, ServedBy},
     failure::Failure,
     frame::MESSAGE_BYTES_MAX,
     grpc,
-    metadata::Terms,
+    metadata::CallOptions,
     stream as streams, unary,
     wire::PREFIX_BYTES,
 };
@@ -41,32 +41,32 @@ pub(super) async fn answer<B>(
     headers: HeaderMap,
     body: B,
     dialect: Dialect,
-) -> Response<DoorBody>
+) -> Response<ResponseBody>
 where
     B: Body<Data = Bytes> + Send + Unpin + 'static,
 {
     let metadata = metadata_of(&headers);
     let before = connection.engine().epoch();
     let within = match method.shape() {
-        Shape::Unary => Within::Body,
-        Shape::ServerStream | Shape::Bidi => Within::Stream,
+        Shape::Unary => ErrorPlacement::Body,
+        Shape::ServerStream | Shape::Bidi => ErrorPlacement::Stream,
     };
     let answered = match (terms_of(&headers, &metadata), within) {
         (Err(failure), _) => Err(failure),
-        (Ok(terms), Within::Body) => {
+        (Ok(options), ErrorPlacement::Body) => {
             let call = Call {
                 connection: &connection,
                 method,
-                terms: &terms,
+                options: &options,
                 headers: &metadata,
             };
             one(&call, body, dialect).await
         }
-        (Ok(terms), Within::Stream) => {
+        (Ok(options), ErrorPlacement::Stream) => {
             let call = Call {
                 connection: &connection,
                 method,
-                terms: &terms,
+                options: &options,
                 headers: &metadata,
             };
             many(&call, body, dialect).await
@@ -81,65 +81,65 @@ where
     }
 }
 
-async fn one<B>(call: &Call<'_>, body: B, dialect: Dialect) -> Result<Response<DoorBody>, Failure>
+async fn one<B>(call: &Call<'_>, body: B, dialect: Dialect) -> Result<Response<ResponseBody>, Failure>
 where
     B: Body<Data = Bytes> + Unpin,
 {
-    let limit = call.connection.door.api.max_message_bytes();
-    let message = body::message(call.method, dialect.of_requests(), body, limit).await?;
-    let Answered { mut frame, served } = unary::answer(call, message).await?;
+    let limit = call.connection.frontend.api.max_message_bytes();
+    let message = body::message(call.method, dialect.for_requests(), body, limit).await?;
+    let ForwardedReply { mut frame, served_by } = unary::answer(call, message).await?;
     frame.advance(PREFIX_BYTES);
     let text = response_to_json(call.method, &frame).map_err(|error| unreadable(&error))?;
     crate::limits::reserve_response(call.method, text.len())?;
     let mut response = respond(StatusCode::OK, JSON, text.into());
-    put_metadata(response.headers_mut(), &served);
+    put_metadata(response.headers_mut(), &served_by);
     Ok(response)
 }
 
 /// A streaming call: the answer begins with its first message, as etcd's does, so that a call that
 /// fails at once has the status of its failure.
-async fn many<B>(call: &Call<'_>, body: B, dialect: Dialect) -> Result<Response<DoorBody>, Failure>
+async fn many<B>(call: &Call<'_>, body: B, dialect: Dialect) -> Result<Response<ResponseBody>, Failure>
 where
     B: Body<Data = Bytes> + Send + Unpin + 'static,
 {
     let requests = match call.method.shape() {
         Shape::Unary | Shape::ServerStream => {
             let message =
-                body::message(call.method, dialect.of_requests(), body, MESSAGE_BYTES_MAX);
-            streams::once(call.connection.door.unless_draining(message).await?)
+                body::message(call.method, dialect.for_requests(), body, MESSAGE_BYTES_MAX);
+            streams::once(call.connection.frontend.unless_draining(message).await?)
         }
-        Shape::Bidi => body::messages(call.method, dialect.of_requests(), body),
+        Shape::Bidi => body::messages(call.method, dialect.for_requests(), body),
     };
-    let streams::Opened { mut frames, served } = streams::open(call, requests).await?;
+    let streams::ReplyStream { mut frames, served_by } = streams::open(call, requests).await?;
     let Some(first) = frames.next().await.transpose()? else {
-        let mut response = Response::new(DoorBody::Pieces(Box::pin(stream::empty())));
-        if let Some(kind) = dialect.kind_of_nothing() {
+        let mut response = Response::new(ResponseBody::Chunks(Box::pin(stream::empty())));
+        if let Some(kind) = dialect.empty_stream_content_type() {
             response.headers_mut().insert(header::CONTENT_TYPE, kind);
         }
         return Ok(response);
     };
     meridian_runtime::limits::add_request_bytes(first.len())?;
-    let mut response = Response::new(DoorBody::Pieces(lines(call.method, first, frames, dialect)));
+    let mut response = Response::new(ResponseBody::Chunks(lines(call.method, first, frames, dialect)));
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);
-    put_metadata(response.headers_mut(), &served);
+    put_metadata(response.headers_mut(), &served_by);
     Ok(response)
 }
 
-fn lines(method: Method, first: Bytes, rest: Frames, dialect: Dialect) -> Pieces {
+fn lines(method: Method, first: Bytes, rest: Frames, dialect: Dialect) -> Chunks {
     let frames = stream::once(async { Ok(first) }).chain(rest);
-    Box::pin(frames.map(move |piece| {
-        let written = piece.and_then(|piece| results(method, piece));
+    Box::pin(frames.map(move |chunk| {
+        let written = chunk.and_then(|chunk| results(method, chunk));
         written.unwrap_or_else(|failure| dialect.failure_line(&failure))
     }))
 }
 
 /// Each message of a piece as a line.
-fn results(method: Method, mut piece: Bytes) -> Result<Bytes, Failure> {
+fn results(method: Method, mut chunk: Bytes) -> Result<Bytes, Failure> {
     let mut text = BytesMut::new();
-    while let Some(prefix) = piece.first_chunk::<PREFIX_BYTES>() {
+    while let Some(prefix) = chunk.first_chunk::<PREFIX_BYTES>() {
         let [_, len @ ..] = *prefix;
-        piece.advance(PREFIX_BYTES);
-        let message = piece.split_to(u32::from_be_bytes(len) as usize);
+        chunk.advance(PREFIX_BYTES);
+        let message = chunk.split_to(u32::from_be_bytes(len) as usize);
         let json = response_to_json(method, &message).map_err(|error| unreadable(&error))?;
         text.extend_from_slice(b"{\"result\":");
         text.extend_from_slice(&json);
@@ -173,13 +173,13 @@ fn metadata_of(headers: &HeaderMap) -> HeaderMap {
     named.chain([marker]).collect()
 }
 
-fn terms_of(headers: &HeaderMap, metadata: &HeaderMap) -> Result<Terms, Failure> {
+fn terms_of(headers: &HeaderMap, metadata: &HeaderMap) -> Result<CallOptions, Failure> {
     let Some(timeout) = headers.get("grpc-timeout") else {
-        return Terms::of(metadata);
+        return CallOptions::parse(metadata);
     };
     let mut with_timeout = metadata.clone();
     with_timeout.insert("grpc-timeout", timeout.clone());
-    Terms::of(&with_timeout).map_err(|failure| {
+    CallOptions::parse(&with_timeout).map_err(|failure| {
         if failure.code != Code::Internal {
             return failure;
         }
@@ -191,19 +191,19 @@ fn terms_of(headers: &HeaderMap, metadata: &HeaderMap) -> Result<Terms, Failure>
     })
 }
 
-fn put_metadata(headers: &mut HeaderMap, served: &Served) {
+fn put_metadata(headers: &mut HeaderMap, served_by: &ServedBy) {
     headers.insert(
         ANSWER_CONTENT_TYPE,
         HeaderValue::from_static("application/grpc"),
     );
-    match served {
-        Served::Local { staleness } => {
+    match served_by {
+        ServedBy::Local { staleness } => {
             headers.insert(SERVED_BY, HeaderValue::from_static("local"));
             if let Some(age) = staleness {
                 headers.insert(STALENESS_MS, grpc::age_ms(*age));
             }
         }
-        Served::Home { metadata } => {
+        ServedBy::Home { metadata } => {
             for (name, value) in metadata {
                 let named = format!("{METADATA_PREFIX}{name}");
                 if let Ok(name) = HeaderName::try_from(named) {

@@ -16,7 +16,7 @@ use meridian_keyspace::Revision;
 use prost::Message;
 
 use super::{Dialect, JSON, PLAIN, plain, respond};
-use crate::{body::DoorBody, call::Connection};
+use crate::{body::ResponseBody, call::Connection};
 
 /// How long one check may take: Kubernetes' probes wait 15 s for etcd, load balancers 5 s.
 const CHECK_DEADLINE: Duration = Duration::from_secs(4);
@@ -100,7 +100,7 @@ pub(super) async fn answer(
     probe: Probe,
     query: &str,
     dialect: Dialect,
-) -> Response<DoorBody> {
+) -> Response<ResponseBody> {
     let engine = connection.engine();
     let query = Query::of(query);
     match probe {
@@ -139,7 +139,7 @@ impl Query {
     }
 }
 
-fn version(engine: &Engine, dialect: Dialect) -> Response<DoorBody> {
+fn version(engine: &Engine, dialect: Dialect) -> Response<ResponseBody> {
     let server = engine.home().describe().version.unwrap_or_default();
     let cluster = match server.rsplit_once('.') {
         Some((minor, _)) => format!("{minor}.0"),
@@ -153,7 +153,7 @@ fn version(engine: &Engine, dialect: Dialect) -> Response<DoorBody> {
     respond(StatusCode::OK, JSON, text.into())
 }
 
-async fn health(engine: &Engine, query: &Query, dialect: Dialect) -> Response<DoorBody> {
+async fn health(engine: &Engine, query: &Query, dialect: Dialect) -> Response<ResponseBody> {
     let reason = unhealthy(engine, query).await;
     let healthy = reason.is_none();
     let mut text = format!(r#"{{"health":"{healthy}""#);
@@ -199,7 +199,7 @@ async fn checks(
     query: &Query,
     one: Option<Check>,
     all: &[Check],
-) -> Response<DoorBody> {
+) -> Response<ResponseBody> {
     let mut text = String::new();
     let mut failed = false;
     let wanted = all
@@ -231,7 +231,7 @@ async fn checks(
 fn serializable(engine: &Engine) -> Result<(), String> {
     match engine.mode() {
         Mode::Starting => Err("meridian: the replica is not complete yet".to_owned()),
-        Mode::Local | Mode::Forwarding => Ok(()),
+        Mode::Local | Mode::Authorizing => Ok(()),
     }
 }
 
@@ -241,7 +241,7 @@ async fn linearizable(engine: &Engine) -> Result<(), String> {
     // With authentication enabled, only probes with the node's login get a revision.
     let reader = engine
         .policy_age()
-        .map_or(Reader::OfHome, |_| Reader::Authorized);
+        .map_or(Reader::Anonymous, |_| Reader::Authorized);
     let admitted = engine
         .admit_for(reader, Level::Linearizable, Revision::ZERO, deadline)
         .await;

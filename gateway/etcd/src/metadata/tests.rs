@@ -14,13 +14,13 @@ fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
         .collect()
 }
 
-fn level(pairs: &[(&'static str, &str)], serializable: bool) -> ReadTerms {
-    let terms = Terms::of(&headers(pairs)).unwrap();
-    terms.of_read(serializable, Revision::new(5))
+fn level(pairs: &[(&'static str, &str)], serializable: bool) -> ReadOptions {
+    let options = CallOptions::parse(&headers(pairs)).unwrap();
+    options.of_read(serializable, Revision::new(5))
 }
 
-fn refusal(name: &'static str, value: &str) -> (Code, String) {
-    let failure = Terms::of(&headers(&[(name, value)])).unwrap_err();
+fn error_for(name: &'static str, value: &str) -> (Code, String) {
+    let failure = CallOptions::parse(&headers(&[(name, value)])).unwrap_err();
     (failure.code, failure.message.into_owned())
 }
 
@@ -47,9 +47,9 @@ fn given_both_a_read_keeps_to_both() {
 }
 
 #[test]
-fn what_cannot_be_understood_is_refused_by_name() {
+fn errors_name_the_invalid_metadata() {
     for value in ["", "-1", "x", "9999999999999999999999"] {
-        let (code, text) = refusal(MIN_REVISION, value);
+        let (code, text) = error_for(MIN_REVISION, value);
         assert_eq!(code, Code::InvalidArgument);
         assert!(
             text.contains(MIN_REVISION) && text.contains("such as"),
@@ -57,7 +57,7 @@ fn what_cannot_be_understood_is_refused_by_name() {
         );
     }
     for value in ["", "5", "-1s", "soon"] {
-        let (code, text) = refusal(MAX_STALENESS, value);
+        let (code, text) = error_for(MAX_STALENESS, value);
         assert_eq!(code, Code::InvalidArgument);
         assert!(
             text.contains(MAX_STALENESS) && text.contains("such as"),
@@ -67,17 +67,17 @@ fn what_cannot_be_understood_is_refused_by_name() {
 }
 
 #[test]
-fn timeouts_are_read_and_refused_as_by_grpc_go() {
-    let terms = Terms::of(&headers(&[("grpc-timeout", "90S")])).unwrap();
-    let left = terms.deadline.unwrap() - Instant::now();
+fn timeout_parsing_matches_grpc_go() {
+    let options = CallOptions::parse(&headers(&[("grpc-timeout", "90S")])).unwrap();
+    let left = options.deadline.unwrap() - Instant::now();
     assert!(left > Duration::from_secs(89) && left <= Duration::from_secs(90));
-    assert!(Terms::of(&headers(&[("grpc-timeout", "99999999H")])).is_ok());
-    let (code, text) = refusal("grpc-timeout", "zz");
+    assert!(CallOptions::parse(&headers(&[("grpc-timeout", "99999999H")])).is_ok());
+    let (code, text) = error_for("grpc-timeout", "zz");
     assert_eq!(code, Code::Internal);
     let unit = r#"malformed grpc-timeout: transport: timeout unit is not recognized: "zz""#;
     assert_eq!(text, unit);
-    assert!(refusal("grpc-timeout", "S").1.contains("too short"));
-    assert!(refusal("grpc-timeout", "123456789S").1.contains("too long"));
+    assert!(error_for("grpc-timeout", "S").1.contains("too short"));
+    assert!(error_for("grpc-timeout", "123456789S").1.contains("too long"));
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn a_client_version_that_is_not_utf8_is_refused() {
     let mut headers = HeaderMap::new();
     let broken = HeaderValue::from_bytes(b"3.\xff").unwrap();
     headers.insert("client-api-version", broken);
-    let failure = Terms::of(&headers).unwrap_err();
+    let failure = CallOptions::parse(&headers).unwrap_err();
     assert_eq!(
         failure.message,
         EtcdError::INVALID_CLIENT_API_VERSION.message()
@@ -94,14 +94,14 @@ fn a_client_version_that_is_not_utf8_is_refused() {
 
 #[test]
 fn a_leader_is_wanted_only_by_the_word_true() {
-    let of = |value| Terms::of(&headers(&[("hasleader", value)])).unwrap().leader;
+    let of = |value| CallOptions::parse(&headers(&[("hasleader", value)])).unwrap().leader;
     assert_eq!(of("true"), LeaderWanted::Yes);
     assert_eq!(of("false"), LeaderWanted::No);
 }
 
 #[test]
-fn an_unknown_compression_is_refused_as_by_grpc_go() {
-    let (code, text) = refusal("grpc-encoding", "nope");
+fn unknown_encoding_error_matches_grpc_go() {
+    let (code, text) = error_for("grpc-encoding", "nope");
     assert_eq!(code, Code::Unimplemented);
     assert_eq!(
         text,
@@ -110,7 +110,7 @@ fn an_unknown_compression_is_refused_as_by_grpc_go() {
 }
 
 #[test]
-fn what_belongs_to_this_hop_stays_here() {
+fn hop_by_hop_metadata_is_not_forwarded() {
     let sent = to_home(&headers(&[
         ("te", "trailers"),
         ("content-type", "application/grpc"),

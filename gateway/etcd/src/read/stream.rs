@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
-use meridian_engine::{Admitted, View};
+use meridian_engine::{Admission, View};
 use meridian_etcd_api::etcdserverpb::{RangeRequest, RangeResponse};
-use meridian_keyspace::{KeySpan, RangeAnswer, shared::Step};
+use meridian_keyspace::{KeySpan, RangeSummary, shared::Step};
 use meridian_runtime::limits::{self, ResponseKind};
 use prost::Message;
 use tokio::sync::mpsc::{self, error::SendTimeoutError};
@@ -22,7 +22,7 @@ use crate::{
     compaction,
     failure::{Failure, Unread},
     reserved,
-    stream::{self as streams, Opened, Requests},
+    stream::{self as streams, ReplyStream, Requests},
     wire,
 };
 
@@ -46,11 +46,11 @@ const TAG_RANGE_RESPONSE: u8 = 0x0a;
 ///
 /// # Errors
 /// As `Range`.
-pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<Opened, Failure> {
+pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<ReplyStream, Failure> {
     let message = streams::only(requests).await?;
     call.check_scope(&message)?;
     let request = decode(&message)?;
-    if !query_of(&request).is_natural() {
+    if !query_of(&request).is_plain_scan() {
         let text = "etcdserver: range stream supports neither sorting nor revision filters";
         return Err(Failure::new(Code::Unimplemented, text));
     }
@@ -58,20 +58,20 @@ pub(crate) async fn open(call: &Call<'_>, requests: Requests) -> Result<Opened, 
     if request.revision > 0 {
         compaction::refresh(call, &request.key, request.serializable).await;
     }
-    let terms = call.read_terms(request.serializable);
-    let view = match admit(call, terms, &request).await? {
-        Admitted::Local(view) => view,
-        Admitted::Forward => return forward(call, &request, hidden).await,
+    let options = call.read_options(request.serializable);
+    let view = match admit(call, options, &request).await? {
+        Admission::Local(view) => view,
+        Admission::Forward => return forward(call, &request, hidden).await,
     };
     limits::reserve_response(AHEAD_BYTES, ResponseKind::Other)?;
-    let mut pieces = read_ahead(call, view.clone(), request.clone(), hidden);
+    let mut chunks = read_ahead(call, view.clone(), request.clone(), hidden);
     // The first piece tells whether the revision can be read at all.
-    match pieces.recv().await {
+    match chunks.recv().await {
         Some(Err(Unread::AskHome)) => forward(call, &request, hidden).await,
         Some(Err(Unread::Failed(failure))) => Err(failure),
-        Some(Ok(first)) => Ok(Opened {
-            frames: frames(first, pieces),
-            served: local(&view),
+        Some(Ok(first)) => Ok(ReplyStream {
+            frames: frames(first, chunks),
+            served_by: local(&view),
         }),
         None => Err(meridian_etcd_api::EtcdError::STOPPED.into()),
     }
@@ -81,26 +81,26 @@ async fn forward(
     call: &Call<'_>,
     request: &RangeRequest,
     hidden: Option<KeySpan<'static>>,
-) -> Result<Opened, Failure> {
+) -> Result<ReplyStream, Failure> {
     if hidden.is_none() {
         return streams::tunnel(call, streams::once(request.encode_to_vec().into())).await;
     }
-    let answered = reserved::forward_range(call, request, hidden).await?;
-    let mut last: RangeResponse = answered.decode()?;
+    let reply = reserved::forward_range(call, request, hidden).await?;
+    let mut last: RangeResponse = reply.decode()?;
     let mut records = std::mem::take(&mut last.kvs).into_iter();
-    let pieces = std::iter::from_fn(move || {
+    let chunks = std::iter::from_fn(move || {
         let kvs: Vec<_> = records.by_ref().take(PIECE_RECORDS).collect();
         (!kvs.is_empty()).then(|| RangeResponse {
             kvs,
             ..Default::default()
         })
     });
-    let frames = pieces
+    let frames = chunks
         .chain([last])
-        .map(|response| Ok(piece(&response.encode_to_vec())));
-    Ok(Opened {
+        .map(|response| Ok(frame_chunk(&response.encode_to_vec())));
+    Ok(ReplyStream {
         frames: Box::pin(stream::iter(frames)),
-        served: answered.served,
+        served_by: reply.served_by,
     })
 }
 
@@ -110,14 +110,14 @@ fn frames(first: Bytes, rest: mpsc::Receiver<Piece>) -> Frames {
     Box::pin(stream::unfold(
         (Some(first), rest),
         async |(first, mut rest)| {
-            let piece = match first {
+            let chunk = match first {
                 Some(first) => Ok(first),
                 None => rest.recv().await?.map_err(|unread| match unread {
                     Unread::Failed(failure) => failure,
                     Unread::AskHome => meridian_etcd_api::EtcdError::COMPACTED.into(),
                 }),
             };
-            Some((piece, (None, rest)))
+            Some((chunk, (None, rest)))
         },
     ))
 }
@@ -132,8 +132,8 @@ fn read_ahead(
 ) -> mpsc::Receiver<Piece> {
     let (send, receive) = mpsc::channel(PIECES_AHEAD);
     let connection = call.connection.clone();
-    connection.shown(view.facts.revision);
-    connection.door.tasks.spawn("range stream", async move {
+    connection.raise_floor(view.header.revision);
+    connection.frontend.tasks.spawn("range stream", async move {
         let mut scan = match view.keyspace.scan(query_of(&request)) {
             Ok(scan) => scan,
             Err(error) => {
@@ -145,7 +145,7 @@ fn read_ahead(
         scan.exclude(hidden);
         let part = part_of(&request);
         loop {
-            let mut answer = wire::Answer::with_capacity(super::RANGE_BYTES);
+            let mut answer = wire::ResponseBuilder::with_capacity(super::RANGE_BYTES);
             let body = answer.body();
             let step = scan.step(&mut |record| wire::range::put_record(body, record, part));
             let (message, last) = match step {
@@ -153,7 +153,7 @@ fn read_ahead(
                 Step::Done(found) => (last_message(answer, &view, &found), true),
             };
             let left = STREAM_TIMEOUT.saturating_sub(started.elapsed());
-            match send.send_timeout(Ok(piece(&message)), left).await {
+            match send.send_timeout(Ok(frame_chunk(&message)), left).await {
                 Ok(()) if !last => {}
                 Ok(()) | Err(SendTimeoutError::Closed(_)) => return,
                 Err(SendTimeoutError::Timeout(_)) => break,
@@ -165,12 +165,12 @@ fn read_ahead(
     receive
 }
 
-fn last_message(answer: wire::Answer, view: &View, found: &RangeAnswer) -> Bytes {
-    let mut frame = wire::range::finish(answer, &view.facts, found);
+fn last_message(answer: wire::ResponseBuilder, view: &View, found: &RangeSummary) -> Bytes {
+    let mut frame = wire::range::finish(answer, &view.header, found);
     frame.split_off(wire::PREFIX_BYTES)
 }
 
-pub(crate) fn piece(range_response: &[u8]) -> Bytes {
+pub(crate) fn frame_chunk(range_response: &[u8]) -> Bytes {
     let mut message = BytesMut::with_capacity(range_response.len() + 16);
     wire::put_slice(&mut message, TAG_RANGE_RESPONSE, range_response);
     wire::framed_bytes(&message)

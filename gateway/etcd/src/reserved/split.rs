@@ -30,7 +30,7 @@ use tonic::Code;
 
 use super::{Overlap, PREFIX, PREFIX_END};
 use crate::{
-    call::{Answered, Call},
+    call::{ForwardedReply, Call},
     failure::Failure,
     read, txn,
 };
@@ -48,7 +48,7 @@ fn reserved() -> Bounds {
 pub(super) async fn run(
     call: &Call<'_>,
     request: &TxnRequest,
-) -> Result<(Answered, TxnResponse), Failure> {
+) -> Result<(ForwardedReply, TxnResponse), Failure> {
     let mut empty = BTreeSet::new();
     let mut tried_unbounded = false;
     for _ in 0..ATTEMPTS_MAX {
@@ -59,15 +59,15 @@ pub(super) async fn run(
         let rewritten = rewrite.txn(request);
         let assumed = rewrite.assumed;
         let sent = guard(rewritten, &assumed);
-        let answered = match txn::answer(call, &sent, sent.encode_to_vec().into()).await {
+        let reply = match txn::answer(call, &sent, sent.encode_to_vec().into()).await {
             Err(failure) if failure.is(EtcdError::DUPLICATE_KEY) && !tried_unbounded => {
                 tried_unbounded = true;
                 empty.insert(reserved());
                 continue;
             }
-            outcome => outcome?,
+            result => result?,
         };
-        let mut response: TxnResponse = answered.decode()?;
+        let mut response: TxnResponse = reply.decode()?;
         if !assumed.is_empty() {
             let mut results = response.responses.into_iter().filter_map(|op| op.response);
             if !response.succeeded {
@@ -86,7 +86,7 @@ pub(super) async fn run(
             };
         }
         merge(request, &mut response, &empty).ok_or_else(Failure::malformed_response)?;
-        return Ok((answered, response));
+        return Ok((reply, response));
     }
     let text = "meridian: the transaction was not executed because the compared ranges kept changing; retry it";
     Err(Failure::new(Code::Aborted, text))

@@ -12,7 +12,7 @@ use super::{Overlap, PREFIX, PREFIX_END, contains, is_operator};
 use crate::{
     call::Call,
     failure::Failure,
-    stream::{self, Opened, Requests},
+    stream::{self, ReplyStream, Requests},
     wire,
 };
 
@@ -24,7 +24,7 @@ pub(crate) const DENIED: &str =
 type Pending = Arc<Mutex<VecDeque<bool>>>;
 
 /// Forwards a watch stream to the home.
-pub(crate) async fn tunnel(call: &Call<'_>, requests: Requests) -> Result<Opened, Failure> {
+pub(crate) async fn tunnel(call: &Call<'_>, requests: Requests) -> Result<ReplyStream, Failure> {
     if is_operator(call).await.unwrap_or(false) {
         return stream::tunnel(call, requests).await;
     }
@@ -34,9 +34,9 @@ pub(crate) async fn tunnel(call: &Call<'_>, requests: Requests) -> Result<Opened
         in_fragments: false,
     };
     let requests = requests.map(move |message| check_request(message?, &pending));
-    let Opened { frames, served } = stream::tunnel(call, requests.boxed()).await?;
+    let ReplyStream { frames, served_by } = stream::tunnel(call, requests.boxed()).await?;
     let frames = Box::pin(frames.try_filter_map(move |frame| ready(filter.apply(&frame))));
-    Ok(Opened { frames, served })
+    Ok(ReplyStream { frames, served_by })
 }
 
 fn check_request(message: Bytes, pending: &Pending) -> Result<Bytes, Failure> {

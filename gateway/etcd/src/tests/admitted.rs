@@ -1,64 +1,64 @@
 //! Goal: watches while the home has authentication enabled: it admits each, and what it has admitted goes on.
 //! Method: the way to the home says who may, since the embedded one keeps no users.
 
-use meridian_engine::{Epoch, Era, Mode};
+use meridian_engine::{Epoch, EpochBase, Mode};
 use meridian_etcd_api::{EtcdError, etcdserverpb::PutRequest};
 use tonic::Code;
 
 use super::{
     moved::{RECORD, record},
-    streams::{Stream, on},
-    world::{FUTURE_TOKEN, World, put, soon},
+    streams::{WatchStream, watch_key},
+    world::{FUTURE_TOKEN, TestGateway, put, with_timeout},
 };
 
 /// A gateway whose home has users, and a watch of `foo`.
-async fn watched() -> (World, Stream) {
-    let world = World::start().await;
-    world.way.enable_auth();
-    world.engine.note_auth_changed();
-    world.reaches(Mode::Forwarding).await;
-    world
+async fn start_watching() -> (TestGateway, WatchStream) {
+    let gateway = TestGateway::start().await;
+    gateway.upstream.enable_auth();
+    gateway.engine.note_auth_enabled();
+    gateway.wait_for_mode(Mode::Authorizing).await;
+    gateway
         .engine
         .note_login("root", b"secret.1", std::time::Instant::now());
-    let mut stream = Stream::open(&world).await;
-    stream.create(on("foo")).await;
+    let mut stream = WatchStream::open(&gateway).await;
+    stream.create(watch_key("foo")).await;
     assert!(stream.next().await.created);
-    (world, stream)
+    (gateway, stream)
 }
 
 /// `foo` is written, and the watch told.
-async fn goes_on(world: &World, stream: &mut Stream) {
-    let at = world.way.put("foo", "x".to_owned()).await.get();
-    let seen = stream.next().await;
-    let seen: Vec<_> = seen.events.into_iter().filter_map(|e| e.kv).collect();
-    assert_eq!(seen.len(), 1);
-    assert_eq!(seen[0].mod_revision, at);
+async fn assert_still_delivers(gateway: &TestGateway, stream: &mut WatchStream) {
+    let at = gateway.upstream.put("foo", "x".to_owned()).await.get();
+    let received = stream.next().await;
+    let received: Vec<_> = received.events.into_iter().filter_map(|e| e.kv).collect();
+    assert_eq!(received.len(), 1);
+    assert_eq!(received[0].mod_revision, at);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_admitted_watch_is_served_here_and_the_next_waits_for_a_home_that_is_away() {
-    let (world, mut stream) = watched().await;
-    goes_on(&world, &mut stream).await;
-    assert_eq!(world.door.status().watch_streams, 1);
-    let mut kv = world.kv().await;
-    world.way.cut();
-    stream.create(on("bar")).await;
-    world.way.mend();
+async fn authorized_watch_is_local_and_new_watches_wait_for_the_home() {
+    let (gateway, mut stream) = start_watching().await;
+    assert_still_delivers(&gateway, &mut stream).await;
+    assert_eq!(gateway.frontend.status().watch_streams, 1);
+    let mut kv = gateway.kv().await;
+    gateway.upstream.disconnect();
+    stream.create(watch_key("bar")).await;
+    gateway.upstream.reconnect();
     let created = stream.next().await;
     assert!(created.created && !created.canceled, "{created:?}");
     let written = put(&mut kv, "bar", "1").await.header.unwrap().revision;
-    let seen = stream.next().await;
-    assert_eq!((seen.watch_id, seen.events.len()), (1, 1));
-    assert!(seen.header.unwrap().revision >= written);
-    goes_on(&world, &mut stream).await;
+    let received = stream.next().await;
+    assert_eq!((received.watch_id, received.events.len()), (1, 1));
+    assert!(received.header.unwrap().revision >= written);
+    assert_still_delivers(&gateway, &mut stream).await;
     drop(stream);
-    world.stop().await;
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_home_does_not_admit_is_refused_as_by_etcd() {
-    let (world, mut stream) = watched().await;
-    for (refusal, told) in [
+async fn denied_watch_gets_the_etcd_cancel_reason() {
+    let (gateway, mut stream) = start_watching().await;
+    for (error, reason) in [
         (
             EtcdError::PERMISSION_DENIED,
             "rpc error: code = PermissionDenied desc = etcdserver: permission denied",
@@ -68,37 +68,37 @@ async fn what_the_home_does_not_admit_is_refused_as_by_etcd() {
             "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token",
         ),
     ] {
-        world.way.refuse(refusal);
-        stream.create(on("secret")).await;
-        let answer = stream.next().await;
-        assert!(answer.created && answer.canceled && answer.watch_id == -1);
-        assert_eq!(answer.cancel_reason, told);
+        gateway.upstream.reject_txns(error);
+        stream.create(watch_key("secret")).await;
+        let response = stream.next().await;
+        assert!(response.created && response.canceled && response.watch_id == -1);
+        assert_eq!(response.cancel_reason, reason);
     }
-    goes_on(&world, &mut stream).await;
+    assert_still_delivers(&gateway, &mut stream).await;
     drop(stream);
-    world.stop().await;
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_of_the_home_that_was_ends_the_stream_so_that_its_client_logs_in() {
-    let (world, mut stream) = watched().await;
-    let (epoch, base) = (Epoch::new(2), world.engine.revision().next());
-    world.engine.succession_is([Era { epoch, base }]);
-    world.way.put(RECORD, record(2, base.get())).await;
-    goes_on(&world, &mut stream).await;
-    world.way.refuse(EtcdError::INVALID_AUTH_TOKEN);
-    stream.create(on("bar")).await;
+async fn token_of_a_former_home_ends_the_stream() {
+    let (gateway, mut stream) = start_watching().await;
+    let (epoch, base) = (Epoch::new(2), gateway.engine.revision().next());
+    gateway.engine.observe_epochs([EpochBase { epoch, base }]);
+    gateway.upstream.put(RECORD, record(2, base.get())).await;
+    assert_still_delivers(&gateway, &mut stream).await;
+    gateway.upstream.reject_txns(EtcdError::INVALID_AUTH_TOKEN);
+    stream.create(watch_key("bar")).await;
     let status = stream.failed().await;
     assert_eq!(status.code(), Code::Unavailable);
     assert!(status.message().contains("log in"), "{status:?}");
-    world.stop().await;
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forged_tokens_hold_a_bounded_number_of_calls_at_the_home() {
-    let (world, stream) = watched().await;
-    world.way.refuse(EtcdError::INVALID_AUTH_TOKEN);
-    let kv = world.kv().await;
+    let (gateway, stream) = start_watching().await;
+    gateway.upstream.reject_txns(EtcdError::INVALID_AUTH_TOKEN);
+    let kv = gateway.kv().await;
     let put_with = async |token: &str| {
         let mut request = tonic::Request::new(PutRequest {
             key: "k".into(),
@@ -111,9 +111,9 @@ async fn forged_tokens_hold_a_bounded_number_of_calls_at_the_home() {
     };
     let forged = futures_util::future::join_all((0..600).map(|_| put_with(FUTURE_TOKEN)));
     let valid = async {
-        let mut held = world.way.held.subscribe();
+        let mut held = gateway.upstream.forged_puts.subscribe();
         held.wait_for(|held| *held >= 512).await.unwrap();
-        world
+        gateway
             .engine
             .note_login("root", b"valid.2", std::time::Instant::now());
         put_with("valid.2").await.unwrap();
@@ -121,8 +121,8 @@ async fn forged_tokens_hold_a_bounded_number_of_calls_at_the_home() {
     };
     tokio::select! {
         responses = forged => panic!("{:?}", responses[0]),
-        () = soon(valid) => {}
+        () = with_timeout(valid) => {}
     }
     drop((kv, stream));
-    world.stop().await;
+    gateway.stop().await;
 }

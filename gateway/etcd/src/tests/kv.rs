@@ -13,7 +13,7 @@ use meridian_etcd_api::{
 };
 use tonic::{Code, Status, metadata::MetadataValue};
 
-use super::world::{ADVERTISED, NODE, World, get, put, soon};
+use super::world::{ADVERTISED, NODE, TestGateway, get, put, with_timeout};
 
 fn all() -> RangeRequest {
     RangeRequest {
@@ -30,8 +30,8 @@ fn serializable(request: RangeRequest) -> RangeRequest {
     }
 }
 
-fn refused(outcome: Result<impl Sized, Status>, error: EtcdError) {
-    let status = outcome.err().expect("it is refused");
+fn assert_error(result: Result<impl Sized, Status>, error: EtcdError) {
+    let status = result.err().expect("it is refused");
     assert_eq!(
         (status.code(), status.message()),
         (error.code(), error.message())
@@ -40,8 +40,8 @@ fn refused(outcome: Result<impl Sized, Status>, error: EtcdError) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_is_read_back_by_every_level() {
-    let world = World::start().await;
-    let mut kv = world.kv().await;
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
     let written = put(&mut kv, "foo", "bar").await.header.unwrap();
 
     let linearizable = kv.range(get("foo")).await.unwrap();
@@ -54,25 +54,25 @@ async fn a_write_is_read_back_by_every_level() {
             .metadata()
             .contains_key("meridian-staleness-ms")
     );
-    let answer = linearizable.into_inner();
-    assert_eq!((answer.count, answer.more, answer.kvs.len()), (1, false, 1));
-    assert_eq!(&answer.kvs[0].value[..], b"bar");
-    assert_eq!(answer.header.unwrap().cluster_id, written.cluster_id);
+    let response = linearizable.into_inner();
+    assert_eq!((response.count, response.more, response.kvs.len()), (1, false, 1));
+    assert_eq!(&response.kvs[0].value[..], b"bar");
+    assert_eq!(response.header.unwrap().cluster_id, written.cluster_id);
 
     // On the same connection even a serializable read sees it.
-    let answer = kv
+    let response = kv
         .range(serializable(get("foo")))
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(answer.kvs[0].mod_revision, written.revision);
+    assert_eq!(response.kvs[0].mod_revision, written.revision);
 
     let mut session = tonic::Request::new(get("foo"));
     session
         .metadata_mut()
         .insert("meridian-min-revision", written.revision.into());
     assert_eq!(
-        world
+        gateway
             .kv()
             .await
             .range(session)
@@ -87,33 +87,33 @@ async fn a_write_is_read_back_by_every_level() {
         .metadata_mut()
         .insert("meridian-max-staleness", "5s".parse().unwrap());
     assert_eq!(kv.range(bounded).await.unwrap().into_inner().count, 1);
-    world.stop().await;
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ranges_have_every_option_of_etcds() {
-    let world = World::start().await;
-    let mut kv = world.kv().await;
+async fn range_supports_all_options() {
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
     for n in 0..5 {
         put(&mut kv, &format!("k{n}"), &format!("v{}", 9 - n)).await;
     }
     let limited = RangeRequest { limit: 2, ..all() };
-    let answer = kv.range(limited).await.unwrap().into_inner();
-    assert_eq!((answer.count, answer.more, answer.kvs.len()), (5, true, 2));
+    let response = kv.range(limited).await.unwrap().into_inner();
+    assert_eq!((response.count, response.more, response.kvs.len()), (5, true, 2));
     let counted = RangeRequest {
         count_only: true,
         ..all()
     };
-    let answer = kv.range(counted).await.unwrap().into_inner();
-    assert_eq!((answer.count, answer.more, answer.kvs.len()), (5, false, 0));
+    let response = kv.range(counted).await.unwrap().into_inner();
+    assert_eq!((response.count, response.more, response.kvs.len()), (5, false, 0));
     let keys = RangeRequest {
         keys_only: true,
         limit: -1,
         ..all()
     };
-    let answer = kv.range(keys).await.unwrap().into_inner();
+    let response = kv.range(keys).await.unwrap().into_inner();
     assert!(
-        answer
+        response
             .kvs
             .iter()
             .all(|kv| kv.value.is_empty() && kv.mod_revision > 0)
@@ -124,14 +124,14 @@ async fn ranges_have_every_option_of_etcds() {
         limit: 1,
         ..all()
     };
-    let answer = kv.range(sorted).await.unwrap().into_inner();
-    assert_eq!(&answer.kvs[0].key[..], b"k4");
+    let response = kv.range(sorted).await.unwrap().into_inner();
+    assert_eq!(&response.kvs[0].key[..], b"k4");
     let old = RangeRequest {
         revision: 3,
         ..all()
     };
-    let answer = kv.range(old).await.unwrap().into_inner();
-    assert_eq!((answer.count, answer.header.unwrap().revision), (2, 6));
+    let response = kv.range(old).await.unwrap().into_inner();
+    assert_eq!((response.count, response.header.unwrap().revision), (2, 6));
     let negative = RangeRequest {
         revision: -7,
         ..get("k0")
@@ -141,15 +141,15 @@ async fn ranges_have_every_option_of_etcds() {
         min_mod_revision: 4,
         ..get("k0")
     };
-    let answer = kv.range(filtered).await.unwrap().into_inner();
-    assert_eq!((answer.count, answer.kvs.len()), (1, 0));
-    world.stop().await;
+    let response = kv.range(filtered).await.unwrap().into_inner();
+    assert_eq!((response.count, response.kvs.len()), (1, 0));
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_range_comes_in_one_consistent_piece() {
-    let world = World::start().await;
-    let mut kv = world.kv().await;
+async fn large_range_matches_range_stream() {
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
     let value = "x".repeat(1000);
     for n in 0..30 {
         let puts = (0..100).map(|m| RequestOp {
@@ -166,51 +166,51 @@ async fn a_large_range_comes_in_one_consistent_piece() {
         .await
         .unwrap();
     }
-    let answer = kv.range(all()).await.unwrap().into_inner();
-    assert_eq!((answer.count, answer.kvs.len()), (3000, 3000));
-    assert!(answer.kvs.is_sorted_by(|a, b| a.key < b.key));
+    let response = kv.range(all()).await.unwrap().into_inner();
+    assert_eq!((response.count, response.kvs.len()), (3000, 3000));
+    assert!(response.kvs.is_sorted_by(|a, b| a.key < b.key));
     let mut stream = kv.range_stream(all()).await.unwrap().into_inner();
     let mut merged = Vec::new();
     let mut count = 0;
-    while let Some(piece) = stream.message().await.unwrap() {
-        let piece = piece.range_response.unwrap();
-        count += piece.count;
-        merged.extend(piece.kvs);
+    while let Some(chunk) = stream.message().await.unwrap() {
+        let chunk = chunk.range_response.unwrap();
+        count += chunk.count;
+        merged.extend(chunk.kvs);
     }
-    assert_eq!((count, merged), (3000, answer.kvs));
-    world.stop().await;
+    assert_eq!((count, merged), (3000, response.kvs));
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_reads_are_refused_as_by_etcd() {
-    let world = World::start().await;
-    let mut kv = world.kv().await;
+async fn read_errors_match_etcd() {
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
     for n in 0..4 {
         put(&mut kv, "foo", &n.to_string()).await;
     }
-    refused(kv.range(get("")).await, EtcdError::EMPTY_KEY);
+    assert_error(kv.range(get("")).await, EtcdError::EMPTY_KEY);
     let at = |revision| RangeRequest {
         revision,
         ..get("foo")
     };
-    refused(kv.range(at(99)).await, EtcdError::FUTURE_REVISION);
+    assert_error(kv.range(at(99)).await, EtcdError::FUTURE_REVISION);
     let order = RangeRequest {
         sort_order: 9,
         ..get("foo")
     };
-    refused(kv.range(order).await, EtcdError::INVALID_SORT_OPTION);
+    assert_error(kv.range(order).await, EtcdError::INVALID_SORT_OPTION);
     let target = RangeRequest {
         sort_target: 9,
         ..get("foo")
     };
-    refused(kv.range(target).await, EtcdError::INVALID_SORT_OPTION);
+    assert_error(kv.range(target).await, EtcdError::INVALID_SORT_OPTION);
     kv.compact(CompactionRequest {
         revision: 4,
         physical: false,
     })
     .await
     .unwrap();
-    refused(kv.range(at(3)).await, EtcdError::COMPACTED);
+    assert_error(kv.range(at(3)).await, EtcdError::COMPACTED);
     assert_eq!(kv.range(at(4)).await.unwrap().into_inner().count, 1);
     let compacted = kv
         .compact(CompactionRequest {
@@ -218,7 +218,7 @@ async fn bad_reads_are_refused_as_by_etcd() {
             physical: false,
         })
         .await;
-    refused(compacted, EtcdError::COMPACTED);
+    assert_error(compacted, EtcdError::COMPACTED);
 
     let mut request = tonic::Request::new(get("foo"));
     request
@@ -230,29 +230,29 @@ async fn bad_reads_are_refused_as_by_etcd() {
         status.message().contains("meridian-max-staleness"),
         "{status:?}"
     );
-    world.stop().await;
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_go_home_and_come_back_untouched() {
-    let world = World::start().await;
-    let mut kv = world.kv().await;
+async fn writes_are_forwarded() {
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
     put(&mut kv, "foo", "1").await;
     let request = PutRequest {
         key: "foo".into(),
         prev_kv: true,
         ..Default::default()
     };
-    let answer = kv.put(request).await.unwrap();
-    assert_eq!(answer.metadata().get("meridian-served-by").unwrap(), "home");
-    assert_eq!(&answer.into_inner().prev_kv.unwrap().value[..], b"1");
+    let response = kv.put(request).await.unwrap();
+    assert_eq!(response.metadata().get("meridian-served-by").unwrap(), "home");
+    assert_eq!(&response.into_inner().prev_kv.unwrap().value[..], b"1");
     let request = PutRequest {
         key: "foo".into(),
         lease: 77,
         ..Default::default()
     };
-    refused(kv.put(request).await, EtcdError::LEASE_NOT_FOUND);
-    refused(kv.put(PutRequest::default()).await, EtcdError::EMPTY_KEY);
+    assert_error(kv.put(request).await, EtcdError::LEASE_NOT_FOUND);
+    assert_error(kv.put(PutRequest::default()).await, EtcdError::EMPTY_KEY);
     let request = DeleteRangeRequest {
         key: "foo".into(),
         ..Default::default()
@@ -273,13 +273,13 @@ async fn writes_go_home_and_come_back_untouched() {
             .message()
             .starts_with("grpc: received message larger than max (")
     );
-    world.stop().await;
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transaction_that_would_kill_etcd_does_not_go_home() {
-    let world = World::start().await;
-    let mut kv = world.kv().await;
+async fn transaction_that_would_crash_etcd_is_rejected() {
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
     let written = put(&mut kv, "k", "v").await.header.unwrap().revision;
     let op = |request| RequestOp {
         request: Some(request),
@@ -300,22 +300,22 @@ async fn a_transaction_that_would_kill_etcd_does_not_go_home() {
         success,
         ..Default::default()
     };
-    let deadly = of(vec![delete.clone(), keep("k")]);
-    refused(kv.txn(deadly).await, EtcdError::DUPLICATE_KEY);
+    let crashing = of(vec![delete.clone(), keep("k")]);
+    assert_error(kv.txn(crashing).await, EtcdError::DUPLICATE_KEY);
     // What etcd finds first is told first.
-    let deadly = of(vec![delete.clone(), keep("k"), keep("")]);
-    refused(kv.txn(deadly).await, EtcdError::EMPTY_KEY);
+    let crashing = of(vec![delete.clone(), keep("k"), keep("")]);
+    assert_error(kv.txn(crashing).await, EtcdError::EMPTY_KEY);
     let harmless = of(vec![keep("k"), delete]);
-    let answer = kv.txn(harmless).await.unwrap().into_inner();
-    assert_eq!(answer.header.unwrap().revision, written + 1);
-    assert_eq!(answer.responses.len(), 2);
-    world.stop().await;
+    let response = kv.txn(harmless).await.unwrap().into_inner();
+    assert_eq!(response.header.unwrap().revision, written + 1);
+    assert_eq!(response.responses.len(), 2);
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn transactions_that_only_read_are_answered_here() {
-    let world = World::start().await;
-    let mut kv = world.kv().await;
+async fn read_only_transactions_are_served_locally() {
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
     put(&mut kv, "foo", "1").await;
     let range = RequestOp {
         request: Some(Request::RequestRange(get("foo"))),
@@ -338,20 +338,20 @@ async fn transactions_that_only_read_are_answered_here() {
         success: vec![range, nested],
         ..Default::default()
     };
-    let answer = kv.txn(txn).await.unwrap();
+    let response = kv.txn(txn).await.unwrap();
     assert_eq!(
-        answer.metadata().get("meridian-served-by").unwrap(),
+        response.metadata().get("meridian-served-by").unwrap(),
         "local"
     );
-    let answer = answer.into_inner();
-    assert!(answer.succeeded);
-    let Some(Response::ResponseRange(range)) = &answer.responses[0].response else {
-        panic!("{answer:?}")
+    let response = response.into_inner();
+    assert!(response.succeeded);
+    let Some(Response::ResponseRange(range)) = &response.responses[0].response else {
+        panic!("{response:?}")
     };
     let header = range.header.unwrap();
     assert_eq!((header.cluster_id, header.revision, range.count), (0, 2, 1));
-    let Some(Response::ResponseTxn(nested)) = &answer.responses[1].response else {
-        panic!("{answer:?}")
+    let Some(Response::ResponseTxn(nested)) = &response.responses[1].response else {
+        panic!("{response:?}")
     };
     assert_eq!(nested.header.unwrap().revision, 0);
 
@@ -361,7 +361,7 @@ async fn transactions_that_only_read_are_answered_here() {
         success: vec![RequestOp::default()],
         ..Default::default()
     };
-    refused(kv.txn(broken).await, EtcdError::KEY_NOT_FOUND);
+    assert_error(kv.txn(broken).await, EtcdError::KEY_NOT_FOUND);
     let many = TxnRequest {
         success: vec![
             RequestOp {
@@ -371,14 +371,14 @@ async fn transactions_that_only_read_are_answered_here() {
         ],
         ..Default::default()
     };
-    refused(kv.txn(many).await, EtcdError::TOO_MANY_OPS);
-    world.stop().await;
+    assert_error(kv.txn(many).await, EtcdError::TOO_MANY_OPS);
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_member_list_is_this_gateway() {
-    let world = World::start().await;
-    let mut cluster = ClusterClient::new(world.channel().await);
+    let gateway = TestGateway::start().await;
+    let mut cluster = ClusterClient::new(gateway.channel().await);
     let list = cluster
         .member_list(MemberListRequest::default())
         .await
@@ -390,21 +390,21 @@ async fn the_member_list_is_this_gateway() {
     let member = &list.members[0];
     assert_eq!((member.id, member.name.as_str()), (header.member_id, NODE));
     assert_eq!(member.client_ur_ls, [ADVERTISED]);
-    world.stop().await;
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_the_way_home_cut_serializable_reads_go_on() {
-    let world = World::start().await;
-    let mut kv = world.kv().await;
+async fn serializable_reads_work_while_the_home_is_unreachable() {
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
     put(&mut kv, "foo", "1").await;
-    world.way.cut();
-    let answer = kv
+    gateway.upstream.disconnect();
+    let response = kv
         .range(serializable(get("foo")))
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(answer.count, 1);
+    assert_eq!(response.count, 1);
     assert_eq!(
         kv.range(get("foo")).await.unwrap_err().code(),
         Code::Unavailable
@@ -419,12 +419,12 @@ async fn with_the_way_home_cut_serializable_reads_go_on() {
         .code(),
         Code::Unavailable
     );
-    soon(world.engine.leader_lost()).await;
+    with_timeout(gateway.engine.leader_lost()).await;
     let mut request = tonic::Request::new(serializable(get("foo")));
     request
         .metadata_mut()
         .insert("hasleader", MetadataValue::from_static("true"));
-    refused(kv.range(request).await, EtcdError::NO_LEADER);
+    assert_error(kv.range(request).await, EtcdError::NO_LEADER);
     let mut request = tonic::Request::new(get("foo"));
     request.set_timeout(std::time::Duration::from_nanos(1));
     let status = kv.range(request).await.unwrap_err();
@@ -432,21 +432,21 @@ async fn with_the_way_home_cut_serializable_reads_go_on() {
         matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled),
         "{status:?}"
     );
-    world.way.mend();
-    world.stop().await;
+    gateway.upstream.reconnect();
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stalled_replica_hides_an_acknowledged_write_only_while_the_home_is_unreachable() {
-    let world = World::start().await;
-    world.way.stall_log();
-    put(&mut world.kv().await, "k", "v").await;
+    let gateway = TestGateway::start().await;
+    gateway.upstream.stall_log();
+    put(&mut gateway.kv().await, "k", "v").await;
     let mut read = get("k");
     read.serializable = true;
-    let found = world.kv().await.range(read.clone()).await.unwrap();
+    let found = gateway.kv().await.range(read.clone()).await.unwrap();
     assert_eq!(found.get_ref().count, 1);
-    world.way.cut();
-    let found = world.kv().await.range(read).await.unwrap();
+    gateway.upstream.disconnect();
+    let found = gateway.kv().await.range(read).await.unwrap();
     assert_eq!(found.get_ref().count, 0);
-    world.stop().await;
+    gateway.stop().await;
 }

@@ -4,11 +4,11 @@ use bytes::Bytes;
 use http::{HeaderMap, Request};
 use tokio::net::TcpStream;
 
-use super::world::{World, soon};
+use super::world::{TestGateway, with_timeout};
 
 /// Sends bytes to a path; gives the status headers, wherever they came, and the body.
-async fn call(world: &World, path: &str, body: &'static [u8]) -> (HeaderMap, Bytes) {
-    let socket = TcpStream::connect(world.address).await.unwrap();
+async fn call(gateway: &TestGateway, path: &str, body: &'static [u8]) -> (HeaderMap, Bytes) {
+    let socket = TcpStream::connect(gateway.address).await.unwrap();
     let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
     tokio::spawn(connection);
     let request = Request::post(format!("http://x{path}"))
@@ -19,7 +19,7 @@ async fn call(world: &World, path: &str, body: &'static [u8]) -> (HeaderMap, Byt
     if !body.is_empty() {
         send.send_data(Bytes::from_static(body), true).unwrap();
     }
-    let response = soon(response).await.unwrap();
+    let response = with_timeout(response).await.unwrap();
     assert_eq!(response.headers()["content-type"], "application/grpc+proto");
     let (parts, mut stream) = response.into_parts();
     if parts.headers.contains_key("grpc-status") {
@@ -27,14 +27,14 @@ async fn call(world: &World, path: &str, body: &'static [u8]) -> (HeaderMap, Byt
         return (parts.headers, Bytes::new());
     }
     let mut body = Vec::new();
-    while let Some(piece) = soon(stream.data()).await {
-        body.extend_from_slice(&piece.unwrap());
+    while let Some(chunk) = with_timeout(stream.data()).await {
+        body.extend_from_slice(&chunk.unwrap());
     }
-    (soon(stream.trailers()).await.unwrap().unwrap(), body.into())
+    (with_timeout(stream.trailers()).await.unwrap().unwrap(), body.into())
 }
 
-async fn refused(world: &World, path: &str, body: &'static [u8]) -> (String, String) {
-    let (headers, _) = call(world, path, body).await;
+async fn error_for(gateway: &TestGateway, path: &str, body: &'static [u8]) -> (String, String) {
+    let (headers, _) = call(gateway, path, body).await;
     let text = |name| headers[name].to_str().unwrap().to_owned();
     (text("grpc-status"), text("grpc-message"))
 }
@@ -42,8 +42,8 @@ async fn refused(world: &World, path: &str, body: &'static [u8]) -> (String, Str
 const RANGE: &str = "/etcdserverpb.KV/Range";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn broken_calls_are_told_as_by_grpc_go() {
-    let world = World::start().await;
+async fn malformed_call_errors_match_grpc_go() {
+    let gateway = TestGateway::start().await;
     let broken: [(&str, &'static [u8], &str, &str); 6] = [
         (
             RANGE,
@@ -69,22 +69,22 @@ async fn broken_calls_are_told_as_by_grpc_go() {
     ];
     for (path, body, status, text) in broken {
         assert_eq!(
-            refused(&world, path, body).await,
+            error_for(&gateway, path, body).await,
             (status.to_owned(), text.to_owned())
         );
     }
-    world.stop().await;
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_good_call_has_data_and_then_its_status() {
-    let world = World::start().await;
-    let (trailers, body) = call(&world, RANGE, b"\0\0\0\0\x05\x0a\x03foo").await;
+async fn successful_call_sends_data_then_trailers() {
+    let gateway = TestGateway::start().await;
+    let (trailers, body) = call(&gateway, RANGE, b"\0\0\0\0\x05\x0a\x03foo").await;
     assert_eq!(trailers["grpc-status"], "0");
     assert_eq!(body[0], 0);
     assert_eq!(
         u32::from_be_bytes(body[1..5].try_into().unwrap()) as usize,
         body.len() - 5
     );
-    world.stop().await;
+    gateway.stop().await;
 }

@@ -20,23 +20,23 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming, metadata::MetadataValue, transport::Channel};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
-use super::world::{World, put, soon};
+use super::world::{TestGateway, put, with_timeout};
 
 /// One client watch stream.
-pub(super) struct Stream {
+pub(super) struct WatchStream {
     requests: mpsc::Sender<WatchRequest>,
-    answers: Streaming<WatchResponse>,
+    responses: Streaming<WatchResponse>,
 }
 
-impl Stream {
-    pub(super) async fn open(world: &World) -> Self {
-        Self::open_with(world, false)
+impl WatchStream {
+    pub(super) async fn open(gateway: &TestGateway) -> Self {
+        Self::open_with(gateway, false)
             .await
             .expect("the door opens it")
     }
 
-    async fn open_with(world: &World, hasleader: bool) -> Result<Self, Status> {
-        Self::open_on(world.channel().await, hasleader).await
+    async fn open_with(gateway: &TestGateway, hasleader: bool) -> Result<Self, Status> {
+        Self::open_on(gateway.channel().await, hasleader).await
     }
 
     async fn open_on(channel: Channel, hasleader: bool) -> Result<Self, Status> {
@@ -51,11 +51,11 @@ impl Stream {
                 .insert("hasleader", MetadataValue::from_static("true"));
         }
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
-        let answers = client.watch(request).await?.into_inner();
-        Ok(Self { requests, answers })
+        let responses = client.watch(request).await?.into_inner();
+        Ok(Self { requests, responses })
     }
 
-    async fn ask(&self, union: RequestUnion) {
+    async fn send(&self, union: RequestUnion) {
         let request = WatchRequest {
             request_union: Some(union),
         };
@@ -66,24 +66,24 @@ impl Stream {
     }
 
     pub(super) async fn create(&self, create: WatchCreateRequest) {
-        self.ask(RequestUnion::CreateRequest(create)).await;
+        self.send(RequestUnion::CreateRequest(create)).await;
     }
 
     pub(super) async fn next(&mut self) -> WatchResponse {
-        soon(self.answers.message())
+        with_timeout(self.responses.message())
             .await
             .expect("no error")
             .expect("not the end")
     }
 
     pub(super) async fn failed(&mut self) -> Status {
-        soon(self.answers.message())
+        with_timeout(self.responses.message())
             .await
             .expect_err("the stream fails")
     }
 }
 
-pub(super) fn on(key: &str) -> WatchCreateRequest {
+pub(super) fn watch_key(key: &str) -> WatchCreateRequest {
     WatchCreateRequest {
         key: key.to_owned().into(),
         ..Default::default()
@@ -91,15 +91,15 @@ pub(super) fn on(key: &str) -> WatchCreateRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_is_created_fed_and_canceled() {
-    let world = World::start().await;
-    let mut kv = world.kv().await;
+async fn watch_delivers_events_until_canceled() {
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
     put(&mut kv, "foo", "0").await;
-    let mut stream = Stream::open(&world).await;
+    let mut stream = WatchStream::open(&gateway).await;
     stream
         .create(WatchCreateRequest {
             prev_kv: true,
-            ..on("foo")
+            ..watch_key("foo")
         })
         .await;
     let created = stream.next().await;
@@ -125,52 +125,52 @@ async fn a_watch_is_created_fed_and_canceled() {
         (0, 0, 5)
     );
     stream
-        .ask(RequestUnion::CancelRequest(WatchCancelRequest {
+        .send(RequestUnion::CancelRequest(WatchCancelRequest {
             watch_id: 99,
         }))
         .await;
     stream
-        .ask(RequestUnion::CancelRequest(WatchCancelRequest {
+        .send(RequestUnion::CancelRequest(WatchCancelRequest {
             watch_id: 0,
         }))
         .await;
     let canceled = stream.next().await;
     assert!(canceled.canceled && canceled.watch_id == 0 && canceled.cancel_reason.is_empty());
-    world.stop().await;
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn history_is_delivered_from_the_start_revision_on() {
-    let world = World::start().await;
-    let mut kv = world.kv().await;
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
     for n in 0..20 {
         put(&mut kv, "foo", &n.to_string()).await;
     }
-    let mut stream = Stream::open(&world).await;
+    let mut stream = WatchStream::open(&gateway).await;
     stream
         .create(WatchCreateRequest {
             start_revision: 5,
-            ..on("foo")
+            ..watch_key("foo")
         })
         .await;
     assert!(stream.next().await.created);
-    let mut seen = Vec::new();
-    while seen.len() < 17 {
+    let mut received = Vec::new();
+    while received.len() < 17 {
         let events = stream.next().await.events;
-        seen.extend(
+        received.extend(
             events
                 .into_iter()
                 .map(|event| event.kv.unwrap().mod_revision),
         );
     }
-    assert_eq!(seen, (5..22).collect::<Vec<_>>());
-    world.stop().await;
+    assert_eq!(received, (5..22).collect::<Vec<_>>());
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_that_cannot_be_are_refused_as_by_etcd() {
-    let world = World::start().await;
-    let mut kv = world.kv().await;
+async fn invalid_watch_errors_match_etcd() {
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
     for n in 0..6 {
         put(&mut kv, "foo", &n.to_string()).await;
     }
@@ -180,11 +180,11 @@ async fn watches_that_cannot_be_are_refused_as_by_etcd() {
     })
     .await
     .unwrap();
-    let mut stream = Stream::open(&world).await;
+    let mut stream = WatchStream::open(&gateway).await;
     stream
         .create(WatchCreateRequest {
             watch_id: 7,
-            ..on("foo")
+            ..watch_key("foo")
         })
         .await;
     assert_eq!(stream.next().await.watch_id, 7);
@@ -192,79 +192,79 @@ async fn watches_that_cannot_be_are_refused_as_by_etcd() {
         (
             WatchCreateRequest {
                 watch_id: 7,
-                ..on("foo")
+                ..watch_key("foo")
             },
             "mvcc: duplicate watch ID provided on the WatchStream",
         ),
         (
             WatchCreateRequest {
                 range_end: "a".into(),
-                ..on("foo")
+                ..watch_key("foo")
             },
             "mvcc: watcher range is empty",
         ),
         (
             WatchCreateRequest {
                 start_revision: -1,
-                ..on("foo")
+                ..watch_key("foo")
             },
             EtcdError::COMPACTED.message(),
         ),
     ];
     for (create, reason) in rejected {
         stream.create(create).await;
-        let answer = stream.next().await;
-        assert!(answer.created && answer.canceled && answer.watch_id == -1);
-        assert_eq!(answer.cancel_reason, reason);
+        let response = stream.next().await;
+        assert!(response.created && response.canceled && response.watch_id == -1);
+        assert_eq!(response.cancel_reason, reason);
     }
     stream
         .create(WatchCreateRequest {
             start_revision: 2,
-            ..on("foo")
+            ..watch_key("foo")
         })
         .await;
     assert!(stream.next().await.created);
     let canceled = stream.next().await;
     assert!(canceled.canceled && canceled.compact_revision == 5);
     assert_eq!(canceled.header.unwrap().revision, 0);
-    world.stop().await;
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn progress_is_answered_for_the_stream() {
-    let world = World::start().await;
-    let mut kv = world.kv().await;
-    let mut stream = Stream::open(&world).await;
-    stream.create(on("foo")).await;
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
+    let mut stream = WatchStream::open(&gateway).await;
+    stream.create(watch_key("foo")).await;
     stream.next().await;
     let revision = put(&mut kv, "bar", "1").await.header.unwrap().revision;
-    soon(async {
+    with_timeout(async {
         loop {
             stream
-                .ask(RequestUnion::ProgressRequest(WatchProgressRequest {}))
+                .send(RequestUnion::ProgressRequest(WatchProgressRequest {}))
                 .await;
-            let answer = stream.next().await;
-            assert_eq!((answer.watch_id, answer.events.len()), (-1, 0));
-            if answer.header.unwrap().revision >= revision {
+            let response = stream.next().await;
+            assert_eq!((response.watch_id, response.events.len()), (-1, 0));
+            if response.header.unwrap().revision >= revision {
                 return;
             }
         }
     })
     .await;
-    world.stop().await;
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_revisions_are_split_only_for_those_who_ask() {
-    let world = World::start().await;
-    let mut kv = world.kv().await;
-    let mut whole = Stream::open(&world).await;
-    let mut split = Stream::open(&world).await;
+async fn large_revisions_are_fragmented_only_on_request() {
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
+    let mut unfragmented = WatchStream::open(&gateway).await;
+    let mut split = WatchStream::open(&gateway).await;
     let range = WatchCreateRequest {
         range_end: vec![0].into(),
-        ..on("a")
+        ..watch_key("a")
     };
-    whole.create(range.clone()).await;
+    unfragmented.create(range.clone()).await;
     split
         .create(WatchCreateRequest {
             fragment: true,
@@ -272,7 +272,7 @@ async fn large_revisions_are_split_only_for_those_who_ask() {
             ..range
         })
         .await;
-    whole.next().await;
+    unfragmented.next().await;
     split.next().await;
     // Two commits of 1.3 MB; with the records they replace, the second is beyond 2 MiB.
     for round in 0..2 {
@@ -289,7 +289,7 @@ async fn large_revisions_are_split_only_for_those_who_ask() {
         })
         .await
         .unwrap();
-        assert_eq!(whole.next().await.events.len(), 100);
+        assert_eq!(unfragmented.next().await.events.len(), 100);
         let first = split.next().await;
         assert_eq!(first.fragment, round == 1);
         if first.fragment {
@@ -298,144 +298,144 @@ async fn large_revisions_are_split_only_for_those_who_ask() {
             assert_eq!(first.events.len() + second.events.len(), 100);
         }
     }
-    world.stop().await;
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn half_closing_a_watch_stream_ends_nothing() {
-    let world = World::start().await;
-    let mut kv = world.kv().await;
-    let Stream {
+async fn watches_survive_a_half_close() {
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
+    let WatchStream {
         requests,
-        mut answers,
-    } = Stream::open(&world).await;
+        mut responses,
+    } = WatchStream::open(&gateway).await;
     let request = WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(on("foo"))),
+        request_union: Some(RequestUnion::CreateRequest(watch_key("foo"))),
     };
     requests.send(request).await.unwrap();
     drop(requests);
-    assert!(soon(answers.message()).await.unwrap().unwrap().created);
+    assert!(with_timeout(responses.message()).await.unwrap().unwrap().created);
     put(&mut kv, "foo", "1").await;
     assert_eq!(
-        soon(answers.message()).await.unwrap().unwrap().events.len(),
+        with_timeout(responses.message()).await.unwrap().unwrap().events.len(),
         1
     );
-    world.stop().await;
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_streams_that_want_a_leader_end_without_one() {
-    let world = World::start().await;
-    let mut plain = Stream::open(&world).await;
-    plain.create(on("foo")).await;
+async fn leader_loss_ends_only_streams_that_require_a_leader() {
+    let gateway = TestGateway::start().await;
+    let mut plain = WatchStream::open(&gateway).await;
+    plain.create(watch_key("foo")).await;
     plain.next().await;
-    let mut wants = Stream::open_with(&world, true).await.unwrap();
-    wants.create(on("foo")).await;
-    wants.next().await;
-    world.way.cut();
-    let status = wants.failed().await;
+    let mut requires_leader = WatchStream::open_with(&gateway, true).await.unwrap();
+    requires_leader.create(watch_key("foo")).await;
+    requires_leader.next().await;
+    gateway.upstream.disconnect();
+    let status = requires_leader.failed().await;
     assert_eq!(
         (status.code(), status.message()),
         (Code::Unavailable, "etcdserver: no leader")
     );
-    let refused = Stream::open_with(&world, true)
+    let refused = WatchStream::open_with(&gateway, true)
         .await
         .err()
         .expect("it is refused");
     assert_eq!(refused.message(), "etcdserver: no leader");
-    world.way.mend();
-    let mut kv = world.kv().await;
+    gateway.upstream.reconnect();
+    let mut kv = gateway.kv().await;
     put(&mut kv, "foo", "1").await;
     assert_eq!(plain.next().await.events.len(), 1);
-    world.stop().await;
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn when_the_replica_may_no_longer_be_shown_local_watches_end() {
-    let world = World::start().await;
-    let mut stream = Stream::open(&world).await;
-    stream.create(on("foo")).await;
+async fn enabling_auth_ends_anonymous_watches() {
+    let gateway = TestGateway::start().await;
+    let mut stream = WatchStream::open(&gateway).await;
+    stream.create(watch_key("foo")).await;
     stream.next().await;
-    world.way.enable_auth();
-    world.engine.note_auth_changed();
+    gateway.upstream.enable_auth();
+    gateway.engine.note_auth_enabled();
     let status = stream.failed().await;
     assert_eq!(status.code(), Code::Unavailable);
     assert!(status.message().contains("authentication"), "{status:?}");
     // From now on everything is the home's to answer, and a watch its to admit.
-    let mut kv = world.kv().await;
+    let mut kv = gateway.kv().await;
     let request = RangeRequest {
         key: "foo".into(),
         serializable: true,
         ..Default::default()
     };
-    let answer = kv.range(request).await.unwrap();
-    assert_eq!(answer.metadata().get("meridian-served-by").unwrap(), "home");
-    world
+    let response = kv.range(request).await.unwrap();
+    assert_eq!(response.metadata().get("meridian-served-by").unwrap(), "home");
+    gateway
         .engine
         .note_login("root", b"secret.1", std::time::Instant::now());
-    let mut stream = Stream::open(&world).await;
-    stream.create(on("foo")).await;
+    let mut stream = WatchStream::open(&gateway).await;
+    stream.create(watch_key("foo")).await;
     assert!(stream.next().await.created);
     put(&mut kv, "foo", "1").await;
     assert_eq!(stream.next().await.events.len(), 1);
     drop(stream);
-    world.stop().await;
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn draining_ends_streams_so_that_clients_go_elsewhere() {
-    let world = World::start().await;
-    let mut stream = Stream::open(&world).await;
-    stream.create(on("foo")).await;
+async fn draining_ends_streams_as_unavailable() {
+    let gateway = TestGateway::start().await;
+    let mut stream = WatchStream::open(&gateway).await;
+    stream.create(watch_key("foo")).await;
     stream.next().await;
-    assert_eq!(world.door.status().watch_streams, 1);
-    let reader = world.door.reader();
-    let (status, ()) = tokio::join!(stream.failed(), world.stop());
+    assert_eq!(gateway.frontend.status().watch_streams, 1);
+    let reader = gateway.frontend.reader();
+    let (status, ()) = tokio::join!(stream.failed(), gateway.stop());
     assert_eq!(status.code(), Code::Unavailable);
     assert_eq!(reader.status().watch_streams, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn draining_does_not_wait_for_a_home_that_is_silent() {
-    let world = World::start().await;
-    world.way.enable_auth();
-    world.engine.note_auth_changed();
-    world.reaches(Mode::Forwarding).await;
-    world.way.lose();
-    let mut lease = LeaseClient::new(world.channel().await);
-    let way = world.way.clone();
+async fn draining_does_not_wait_for_an_unresponsive_home() {
+    let gateway = TestGateway::start().await;
+    gateway.upstream.enable_auth();
+    gateway.engine.note_auth_enabled();
+    gateway.wait_for_mode(Mode::Authorizing).await;
+    gateway.upstream.hang_streams();
+    let mut lease = LeaseClient::new(gateway.channel().await);
+    let upstream = gateway.upstream.clone();
     let renewing = lease.lease_keep_alive(tokio_stream::pending());
     let stopping = async {
-        way.has_lost(1).await;
-        world.stop().await;
+        upstream.wait_for_hung_streams(1).await;
+        gateway.stop().await;
     };
-    let (renewal, ()) = tokio::join!(soon(renewing), stopping);
+    let (renewal, ()) = tokio::join!(with_timeout(renewing), stopping);
     let refused = renewal.err().map(|status| status.code());
     assert_eq!(refused, Some(Code::Unavailable));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn draining_ends_a_stream_whose_first_message_never_comes() {
-    let world = World::start().await;
-    let mut socket = TcpStream::connect(world.address).await.unwrap();
+    let gateway = TestGateway::start().await;
+    let mut socket = TcpStream::connect(gateway.address).await.unwrap();
     let head = "POST /v3/maintenance/snapshot HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{";
     socket.write_all(head.as_bytes()).await.unwrap();
-    let mut health = HealthClient::new(world.channel().await);
+    let mut health = HealthClient::new(gateway.channel().await);
     health.check(HealthCheckRequest::default()).await.unwrap();
     let watching = tokio::spawn(async move { health.watch(HealthCheckRequest::default()).await });
-    let mut statuses = soon(watching).await.unwrap().unwrap().into_inner();
-    assert_eq!(soon(statuses.message()).await.unwrap().unwrap().status, 1);
+    let mut statuses = with_timeout(watching).await.unwrap().unwrap().into_inner();
+    assert_eq!(with_timeout(statuses.message()).await.unwrap().unwrap().status, 1);
     let mut text = String::new();
     let reading = socket.read_to_string(&mut text);
-    let (read, ()) = tokio::join!(soon(reading), world.stop());
+    let (read, ()) = tokio::join!(with_timeout(reading), gateway.stop());
     read.unwrap();
     assert!(text.contains("etcdserver: server stopped"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keepalives_are_answered_in_order_and_to_the_end() {
-    let world = World::start().await;
-    let mut lease = LeaseClient::new(world.channel().await);
+    let gateway = TestGateway::start().await;
+    let mut lease = LeaseClient::new(gateway.channel().await);
     let granted = lease
         .lease_grant(LeaseGrantRequest { ttl: 60, id: 5 })
         .await
@@ -443,26 +443,26 @@ async fn keepalives_are_answered_in_order_and_to_the_end() {
     assert_eq!(granted.into_inner().id, 5);
     let ids = [5, 6, 5];
     let requests = tokio_stream::iter(ids.map(|id| LeaseKeepAliveRequest { id }));
-    let mut answers = lease.lease_keep_alive(requests).await.unwrap().into_inner();
+    let mut responses = lease.lease_keep_alive(requests).await.unwrap().into_inner();
     for id in ids {
-        let answer = soon(answers.message()).await.unwrap().unwrap();
-        assert_eq!((answer.id, answer.ttl), (id, if id == 5 { 60 } else { 0 }));
-        assert!(answer.header.unwrap().cluster_id != 0);
+        let response = with_timeout(responses.message()).await.unwrap().unwrap();
+        assert_eq!((response.id, response.ttl), (id, if id == 5 { 60 } else { 0 }));
+        assert!(response.header.unwrap().cluster_id != 0);
     }
-    assert!(soon(answers.message()).await.unwrap().is_none());
-    world.stop().await;
+    assert!(with_timeout(responses.message()).await.unwrap().is_none());
+    gateway.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn health_is_that_of_the_whole_server() {
-    let world = World::start().await;
-    let mut health = HealthClient::new(world.channel().await);
-    let answer = health
+async fn health_service_covers_only_the_whole_server() {
+    let gateway = TestGateway::start().await;
+    let mut health = HealthClient::new(gateway.channel().await);
+    let response = health
         .check(HealthCheckRequest::default())
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(answer.status, 1);
+    assert_eq!(response.status, 1);
     let unknown = HealthCheckRequest {
         service: "nope".to_owned(),
     };
@@ -472,7 +472,7 @@ async fn health_is_that_of_the_whole_server() {
         (Code::NotFound, "unknown service")
     );
     let mut watch = health.watch(unknown).await.unwrap().into_inner();
-    assert_eq!(soon(watch.message()).await.unwrap().unwrap().status, 3);
+    assert_eq!(with_timeout(watch.message()).await.unwrap().unwrap().status, 3);
     drop(watch);
-    world.stop().await;
+    gateway.stop().await;
 }

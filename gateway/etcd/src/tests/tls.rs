@@ -7,10 +7,10 @@ use meridian_runtime::tls;
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
-use super::world::{World, get, put};
+use super::world::{TestGateway, get, put};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn grpc_is_spoken_over_tls() {
+async fn grpc_works_over_tls() {
     tls::install_provider();
     let dir = tempfile::tempdir().unwrap();
     let (cert_file, key_file) = (dir.path().join("cert.pem"), dir.path().join("key.pem"));
@@ -20,11 +20,11 @@ async fn grpc_is_spoken_over_tls() {
     std::fs::write(&key_file, signing_key.serialize_pem()).unwrap();
     let server = tls::server_config(&cert_file, &key_file, None).unwrap();
 
-    let world = World::start_with(Some(Arc::new(server))).await;
+    let gateway = TestGateway::start_with(Some(Arc::new(server))).await;
     let trusted = ClientTlsConfig::new()
         .ca_certificate(Certificate::from_pem(cert.pem()))
         .domain_name("localhost");
-    let endpoint = Endpoint::from_shared(format!("https://{}", world.address)).unwrap();
+    let endpoint = Endpoint::from_shared(format!("https://{}", gateway.address)).unwrap();
     let channel = endpoint
         .tls_config(trusted)
         .unwrap()
@@ -35,5 +35,5 @@ async fn grpc_is_spoken_over_tls() {
     put(&mut kv, "foo", "1").await;
     assert_eq!(kv.range(get("foo")).await.unwrap().into_inner().count, 1);
     drop(kv);
-    world.stop().await;
+    gateway.stop().await;
 }

@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use meridian_engine::{Engine, EngineConfig, HomeFeed, Mode};
 use meridian_etcd_api::etcdserverpb::{PutRequest, PutResponse, RangeRequest, kv_client::KvClient};
 use meridian_home::{
-    Call, CallError, Commits, Description, EtcdError, Facts, Fate, FollowError, Home, Method,
+    Call, CallError, Commits, HomeStatus, EtcdError, ResponseHeader, Outcome, WatchError, Home, Method,
     RangeChanges, Replies, Reply, Snapshot, StreamCall,
     cluster::{AuthPolicy, PolicyRequest, PolicyUser},
     embedded::{EmbeddedConfig, EmbeddedHome},
@@ -24,10 +24,10 @@ use prost::Message;
 use tokio::sync::watch;
 use tonic::{Code, transport::Channel};
 
-use crate::{DoorConfig, DoorHandle, serve};
+use crate::{FrontendConfig, FrontendHandle, serve};
 
 /// The longest that anything here may take.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The name of the gateway.
 pub(super) const NODE: &str = "gate-1";
@@ -38,17 +38,17 @@ pub(super) const ADVERTISED: &str = "http://gate.example:2379";
 /// A token with a future raft index. Like etcd, the home does not respond to a put that has it.
 pub(super) const FUTURE_TOKEN: &str = "forged.999999999";
 
-/// A running gateway. Dropping it without [`World::stop`] leaves its tasks to the test's runtime.
-pub(super) struct World {
+/// A running gateway. Dropping it without [`TestGateway::stop`] leaves its tasks to the test's runtime.
+pub(super) struct TestGateway {
     pub(super) address: SocketAddr,
     pub(super) engine: Arc<Engine>,
-    pub(super) door: DoorHandle,
-    pub(super) way: Arc<Way>,
+    pub(super) frontend: FrontendHandle,
+    pub(super) upstream: Arc<FaultyHome>,
     tasks: TaskGroup,
     _dir: tempfile::TempDir,
 }
 
-impl World {
+impl TestGateway {
     /// A gateway whose replica serves.
     pub(super) async fn start() -> Self {
         Self::start_with(None).await
@@ -64,26 +64,26 @@ impl World {
             client_urls: vec!["http://home.example:2379".to_owned()],
         };
         let home = EmbeddedHome::open(config, &tasks).expect("an empty folder opens");
-        let way = Arc::new(Way {
+        let upstream = Arc::new(FaultyHome {
             home,
-            cut: AtomicBool::new(false),
+            disconnected: AtomicBool::new(false),
             log_stalled: Arc::default(),
             replacement: parking_lot::Mutex::new(None),
-            lost: watch::Sender::new(None),
-            held: watch::Sender::new(0),
+            hung: watch::Sender::new(None),
+            forged_puts: watch::Sender::new(0),
             auth: AtomicBool::new(false),
-            refusal: parking_lot::Mutex::new(None),
+            txn_error: parking_lot::Mutex::new(None),
         });
-        let home: Arc<dyn Home> = way.clone();
+        let home: Arc<dyn Home> = upstream.clone();
         let mut config = EngineConfig::new(NODE, "test");
         config.trust = meridian_engine::Trust::insecure();
         config.no_leader_after = Duration::from_millis(300);
         config.probe_interval = Duration::from_millis(50);
-        let feed = Arc::new(HomeFeed(home.clone()));
-        let engine = Engine::start(config, home, feed, &tasks);
+        let log = Arc::new(HomeFeed(home.clone()));
+        let engine = Engine::start(config, home, log, &tasks);
         let listener = accept::bind("127.0.0.1:0".parse().expect("an address")).expect("a port");
         let address = listener.local_addr().expect("it is bound");
-        let config = DoorConfig {
+        let config = FrontendConfig {
             limiter: meridian_runtime::limits::Limiter::new(Default::default()),
             listener,
             tls,
@@ -91,28 +91,28 @@ impl World {
             advertise: vec![ADVERTISED.to_owned()],
             api: crate::ApiConfig::default(),
         };
-        let door = serve(config, engine.clone(), &tasks);
-        let world = Self {
+        let frontend = serve(config, engine.clone(), &tasks);
+        let gateway = Self {
             address,
             engine,
-            door,
-            way,
+            frontend,
+            upstream,
             tasks,
             _dir: dir,
         };
-        world.reaches(Mode::Local).await;
-        world
+        gateway.wait_for_mode(Mode::Local).await;
+        gateway
     }
 
     /// Waits for a mode.
-    pub(super) async fn reaches(&self, mode: Mode) {
+    pub(super) async fn wait_for_mode(&self, mode: Mode) {
         let reached = async {
             let mut now = self.engine.mode();
             while now != mode {
-                now = self.engine.mode_left(now).await;
+                now = self.engine.wait_for_mode_change(now).await;
             }
         };
-        tokio::time::timeout(PATIENCE, reached)
+        tokio::time::timeout(TIMEOUT, reached)
             .await
             .expect("the mode is reached");
     }
@@ -135,10 +135,10 @@ impl World {
 
     /// Stops everything in order; the test fails if something had to be aborted.
     pub(super) async fn stop(self) {
-        let Self { door, tasks, .. } = self;
-        let report = door.drain(PATIENCE).await;
+        let Self { frontend, tasks, .. } = self;
+        let report = frontend.drain(TIMEOUT).await;
         assert!(report.is_clean(), "{report:?}");
-        let report = tasks.stop(PATIENCE).await;
+        let report = tasks.stop(TIMEOUT).await;
         assert!(report.is_clean(), "{report:?}");
     }
 }
@@ -163,30 +163,30 @@ pub(super) fn get(key: &str) -> RangeRequest {
 }
 
 /// Waits for something, but not for ever.
-pub(super) async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, future)
+pub(super) async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, future)
         .await
         .expect("it happens in time")
 }
 
 /// The way to the home, which can be cut.
-pub(super) struct Way {
+pub(super) struct FaultyHome {
     home: Arc<EmbeddedHome>,
-    cut: AtomicBool,
+    disconnected: AtomicBool,
     log_stalled: Arc<AtomicBool>,
     /// New log streams deliver this record in place of what its revision wrote, as after a failover.
     pub(super) replacement: parking_lot::Mutex<Option<Record>>,
     /// Once calls get lost, how many were.
-    lost: watch::Sender<Option<usize>>,
+    hung: watch::Sender<Option<usize>>,
     /// How many puts with [`FUTURE_TOKEN`] have arrived.
-    pub(super) held: watch::Sender<usize>,
+    pub(super) forged_puts: watch::Sender<usize>,
     /// Whether the home says that authentication is enabled.
     auth: AtomicBool,
     /// What it says to transactions.
-    refusal: parking_lot::Mutex<Option<EtcdError>>,
+    txn_error: parking_lot::Mutex<Option<EtcdError>>,
 }
 
-impl Way {
+impl FaultyHome {
     /// Puts a key at home, not through the gateway.
     pub(super) async fn put(&self, key: &str, value: String) -> Revision {
         let request = PutRequest {
@@ -196,8 +196,8 @@ impl Way {
         };
         let call = Call::new(Method::KvPut, request.encode_to_vec().into());
         let reply = self.home.unary(call).await.expect("the home takes it");
-        let answer = PutResponse::decode(reply.message).expect("it answers a put");
-        Revision::new(answer.header.expect("it has a header").revision)
+        let response = PutResponse::decode(reply.message).expect("it answers a put");
+        Revision::new(response.header.expect("it has a header").revision)
     }
 
     pub(super) fn enable_auth(&self) {
@@ -205,8 +205,8 @@ impl Way {
     }
 
     /// From now on no client may do what it asks for, for this reason.
-    pub(super) fn refuse(&self, refusal: EtcdError) {
-        *self.refusal.lock() = Some(refusal);
+    pub(super) fn reject_txns(&self, txn_error: EtcdError) {
+        *self.txn_error.lock() = Some(txn_error);
     }
 
     /// From now on the log delivers nothing, while calls still work.
@@ -214,37 +214,37 @@ impl Way {
         self.log_stalled.store(true, Ordering::SeqCst);
     }
 
-    pub(super) fn cut(&self) {
-        self.cut.store(true, Ordering::SeqCst);
+    pub(super) fn disconnect(&self) {
+        self.disconnected.store(true, Ordering::SeqCst);
     }
 
-    pub(super) fn mend(&self) {
-        self.cut.store(false, Ordering::SeqCst);
+    pub(super) fn reconnect(&self) {
+        self.disconnected.store(false, Ordering::SeqCst);
     }
 
     /// From now on calls leave, and nothing ever comes back.
-    pub(super) fn lose(&self) {
-        self.lost.send_replace(Some(0));
+    pub(super) fn hang_streams(&self) {
+        self.hung.send_replace(Some(0));
     }
 
     /// Waits until so many streams were lost.
-    pub(super) async fn has_lost(&self, streams: usize) {
-        let mut lost = self.lost.subscribe();
-        soon(lost.wait_for(|lost| lost.is_some_and(|lost| lost >= streams)))
+    pub(super) async fn wait_for_hung_streams(&self, streams: usize) {
+        let mut hung = self.hung.subscribe();
+        with_timeout(hung.wait_for(|hung| hung.is_some_and(|hung| hung >= streams)))
             .await
             .expect("the way is there");
     }
 
-    fn is_lost(&self) -> bool {
-        self.lost.borrow().is_some()
+    fn streams_hang(&self) -> bool {
+        self.hung.borrow().is_some()
     }
 
     fn check(&self) -> Result<(), CallError> {
-        if self.cut.load(Ordering::SeqCst) {
+        if self.disconnected.load(Ordering::SeqCst) {
             return Err(CallError::new(
                 Code::Unavailable,
                 "the way is cut",
-                Fate::NotSent,
+                Outcome::NotSent,
             ));
         }
         Ok(())
@@ -252,8 +252,8 @@ impl Way {
 }
 
 #[async_trait]
-impl Home for Way {
-    fn describe(&self) -> Description {
+impl Home for FaultyHome {
+    fn describe(&self) -> HomeStatus {
         self.home.describe()
     }
 
@@ -265,27 +265,27 @@ impl Home for Way {
                 .get("token")
                 .is_some_and(|token| token == FUTURE_TOKEN)
         {
-            self.held.send_modify(|held| *held += 1);
+            self.forged_puts.send_modify(|forged_puts| *forged_puts += 1);
             std::future::pending::<()>().await;
         }
-        let refusal = *self.refusal.lock();
-        if let Some(refusal) = refusal.filter(|_| call.method == Method::KvTxn) {
-            return Err(CallError::refused(refusal.into()));
+        let txn_error = *self.txn_error.lock();
+        if let Some(txn_error) = txn_error.filter(|_| call.method == Method::KvTxn) {
+            return Err(CallError::rejected(txn_error.into()));
         }
         self.home.unary(call).await
     }
 
     async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
         self.check()?;
-        if self.is_lost() {
-            self.lost
-                .send_modify(|lost| *lost = lost.map(|lost| lost + 1));
+        if self.streams_hang() {
+            self.hung
+                .send_modify(|hung| *hung = hung.map(|hung| hung + 1));
             std::future::pending::<()>().await;
         }
         self.home.stream(call).await
     }
 
-    async fn read_index(&self) -> Result<Facts, CallError> {
+    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
         self.check()?;
         self.home.read_index().await
     }
@@ -295,7 +295,7 @@ impl Home for Way {
         self.home.snapshot().await
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FollowError> {
+    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
         self.check()?;
         let stalled = Arc::clone(&self.log_stalled);
         let commits = self.home.follow(from).await?;
@@ -316,13 +316,13 @@ impl Home for Way {
         )))
     }
 
-    async fn follow_range(
+    async fn watch_range(
         &self,
         range: KeyRange,
         from: Revision,
-    ) -> Result<RangeChanges, FollowError> {
+    ) -> Result<RangeChanges, WatchError> {
         self.check()?;
-        self.home.follow_range(range, from).await
+        self.home.watch_range(range, from).await
     }
 
     async fn auth_policy(&self, _: PolicyRequest) -> Result<AuthPolicy, CallError> {

@@ -6,20 +6,20 @@
 use bytes::Bytes;
 use meridian_etcd_api::{
     etcdserverpb::{
-        RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
+        RangeRequest, RangeResponse, RequestOp, ResponseHeader as WireHeader, ResponseOp, TxnRequest,
         TxnResponse, request_op::Request, response_op::Response,
     },
     mvccpb::KeyValue,
 };
-use meridian_home::Facts;
+use meridian_home::ResponseHeader;
 use meridian_keyspace::{
-    RangeAnswer, Record,
-    txn::{OpAnswer, TxnAnswer},
+    RangeSummary, Record,
+    txn::{OpResult, TxnResult},
 };
 
 /// The whole answer.
-pub(super) fn response(facts: &Facts, answer: &TxnAnswer, request: &TxnRequest) -> TxnResponse {
-    let header = ResponseHeader {
+pub(super) fn response(facts: &ResponseHeader, answer: &TxnResult, request: &TxnRequest) -> TxnResponse {
+    let header = WireHeader {
         cluster_id: facts.cluster_id,
         member_id: facts.member_id,
         revision: facts.revision.get(),
@@ -29,24 +29,24 @@ pub(super) fn response(facts: &Facts, answer: &TxnAnswer, request: &TxnRequest) 
 }
 
 /// The size of all records in an answer. A transaction can read the same record many times.
-pub(super) fn record_bytes(answer: &TxnAnswer) -> usize {
-    let bytes = |answer: &OpAnswer| match answer {
-        OpAnswer::Range { records, .. } => {
+pub(super) fn record_bytes(answer: &TxnResult) -> usize {
+    let bytes = |answer: &OpResult| match answer {
+        OpResult::Range { records, .. } => {
             records.iter().map(|record| record.encoded().len()).sum()
         }
-        OpAnswer::Txn(nested) => record_bytes(nested),
+        OpResult::Txn(nested) => record_bytes(nested),
         _ => 0,
     };
-    answer.answers.iter().map(bytes).sum()
+    answer.results.iter().map(bytes).sum()
 }
 
-fn body(header: ResponseHeader, answer: &TxnAnswer, request: &TxnRequest) -> TxnResponse {
+fn body(header: WireHeader, answer: &TxnResult, request: &TxnRequest) -> TxnResponse {
     let asked = if answer.succeeded {
         &request.success
     } else {
         &request.failure
     };
-    let responses = answer.answers.iter().zip(asked);
+    let responses = answer.results.iter().zip(asked);
     TxnResponse {
         header: Some(header),
         succeeded: answer.succeeded,
@@ -54,13 +54,13 @@ fn body(header: ResponseHeader, answer: &TxnAnswer, request: &TxnRequest) -> Txn
     }
 }
 
-fn op(answer: &OpAnswer, asked: &RequestOp) -> ResponseOp {
+fn op(answer: &OpResult, asked: &RequestOp) -> ResponseOp {
     let response = match (answer, &asked.request) {
-        (OpAnswer::Range { records, answer }, Some(Request::RequestRange(asked))) => {
+        (OpResult::Range { records, summary: answer }, Some(Request::RequestRange(asked))) => {
             Response::ResponseRange(range(records, answer, asked))
         }
-        (OpAnswer::Txn(answer), Some(Request::RequestTxn(asked))) => {
-            Response::ResponseTxn(body(ResponseHeader::default(), answer, asked))
+        (OpResult::Txn(answer), Some(Request::RequestTxn(asked))) => {
+            Response::ResponseTxn(body(WireHeader::default(), answer, asked))
         }
         (answer, asked) => {
             unreachable!("a read-only transaction answered {asked:?} with {answer:?}")
@@ -71,9 +71,9 @@ fn op(answer: &OpAnswer, asked: &RequestOp) -> ResponseOp {
     }
 }
 
-fn range(records: &[Record], answer: &RangeAnswer, asked: &RangeRequest) -> RangeResponse {
+fn range(records: &[Record], answer: &RangeSummary, asked: &RangeRequest) -> RangeResponse {
     RangeResponse {
-        header: Some(ResponseHeader {
+        header: Some(WireHeader {
             revision: answer.current.get(),
             ..Default::default()
         }),

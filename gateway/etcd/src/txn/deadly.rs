@@ -19,7 +19,7 @@ type Deleted<'a> = Option<&'a [u8]>;
 struct Deadly;
 
 /// Whether one of its branches would kill etcd.
-pub(super) fn is_deadly(txn: &Txn) -> bool {
+pub(super) fn crashes_etcd(txn: &Txn) -> bool {
     after(txn, None).is_err()
 }
 
@@ -39,7 +39,7 @@ fn run<'a>(ops: &'a [Op], before: Deleted<'a>) -> Result<Deleted<'a>, Deadly> {
                 return Err(Deadly);
             }
             Op::Txn(txn) => deleted = after(txn, deleted)?,
-            Op::Put(_) | Op::Range(_) | Op::Refused(_) => {}
+            Op::Put(_) | Op::Range(_) | Op::Invalid(_) => {}
         }
     }
     Ok(deleted)

@@ -7,7 +7,7 @@ use meridian_etcd_api::etcdserverpb::{
 };
 use meridian_keyspace::{
     KeyRange, LeaseId, Revision,
-    txn::{Compare, CompareResult, CompareTarget, DeleteOp, Op, PutOp, RangeOp, Txn, TxnRefused},
+    txn::{Compare, CompareResult, CompareTarget, DeleteOp, Op, PutOp, RangeOp, Txn, InvalidTxn},
 };
 
 use crate::read;
@@ -76,13 +76,13 @@ fn is_light_compare(wire: &WireCompare) -> bool {
 
 fn is_light_range(range: &RangeRequest) -> bool {
     let few = (1..=LIGHT_LIMIT_MAX).contains(&range.limit);
-    range.range_end.is_empty() || few && read::query_of(range).is_natural() && !range.count_only
+    range.range_end.is_empty() || few && read::query_of(range).is_plain_scan() && !range.count_only
 }
 
 /// Whether a range in it, at any depth, has a sort option that no etcd knows.
 pub(super) fn has_unknown_sort(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
-        Op::Refused(refusal) => *refusal == TxnRefused::InvalidSort,
+        Op::Invalid(refusal) => *refusal == InvalidTxn::InvalidSort,
         Op::Txn(txn) => has_unknown_sort(txn),
         Op::Range(_) | Op::Put(_) | Op::Delete(_) => false,
     })
@@ -130,17 +130,17 @@ fn op_of(op: &RequestOp) -> Op {
         Some(Request::RequestPut(put)) => Op::Put(put_of(put)),
         Some(Request::RequestDeleteRange(delete)) => Op::Delete(delete_of(delete)),
         Some(Request::RequestTxn(txn)) => Op::Txn(txn_of(txn)),
-        None => Op::Refused(TxnRefused::KeyNotFound),
+        None => Op::Invalid(InvalidTxn::KeyNotFound),
     }
 }
 
 fn range_of(wire: &RangeRequest) -> Op {
     if wire.key.is_empty() {
-        return Op::Refused(TxnRefused::EmptyKey);
+        return Op::Invalid(InvalidTxn::EmptyKey);
     }
     let (Some(sort_order), Some(sort_target)) = (read::order_of(wire), read::target_of(wire))
     else {
-        return Op::Refused(TxnRefused::InvalidSort);
+        return Op::Invalid(InvalidTxn::InvalidSort);
     };
     Op::Range(RangeOp {
         range: KeyRange::from_wire(&wire.key, &wire.range_end),

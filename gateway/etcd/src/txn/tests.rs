@@ -74,5 +74,5 @@ fn an_unknown_sort_is_found_at_any_depth() {
     ))])));
     let txn = request::txn_of(&txn(vec![nested]));
     assert!(request::has_unknown_sort(&txn));
-    assert_eq!(txn::check(&txn, OPS_MAX), Err(TxnRefused::InvalidSort));
+    assert_eq!(txn::check(&txn, OPS_MAX), Err(InvalidTxn::InvalidSort));
 }

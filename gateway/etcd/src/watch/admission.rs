@@ -22,7 +22,7 @@ use meridian_etcd_api::{
         watch_create_request::FilterType, watch_request::RequestUnion,
     },
 };
-use meridian_home::{Call as HomeCall, CallError, Fate};
+use meridian_home::{Call as HomeCall, CallError, Outcome};
 use meridian_runtime::Backoff;
 use prost::Message;
 use tonic::{Code, metadata::MetadataMap};
@@ -35,41 +35,41 @@ use crate::{
 
 /// Questions of one stream that wait for the home at one time: a client with 1,000 watches has them in 16 round trips,
 /// and 64 of the largest messages (2 MiB) are 128 MiB. Further requests are not read until one is answered.
-const UNDER_WAY_MAX: usize = 64;
+const IN_FLIGHT_MAX: usize = 64;
 
 /// How long one question may take before it is asked again: longer than the pause of a move.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Between two questions.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
 /// How often a token that is older than the last change of users is tried again: etcd refuses a good one, too,
 /// if users are changed in that moment.
 const TRIES_MAX: u32 = 3;
 
 /// Requests of a watch stream, each with what is known of its right to be.
-pub(super) type Judged = BoxStream<'static, Result<(WatchRequest, Verdict), Failure>>;
+pub(super) type CheckedRequests = BoxStream<'static, Result<(WatchRequest, Verdict), Failure>>;
 
 /// What becomes of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// Nobody has to be asked.
-    Free,
+    Allowed,
     /// The home admits it, and was here; the epoch is the one known when it was asked.
-    Admitted(Position),
+    AllowedAt(Position),
     /// The home does not, in these words.
-    Refused(String),
+    Denied(String),
 }
 
 /// The requests of a stream at a home without users.
-pub(super) fn free(requests: Requests) -> Judged {
-    let judged = requests.map(|message| Ok((decode(message)?, Verdict::Free)));
-    judged.boxed()
+pub(super) fn anonymous(requests: Requests) -> CheckedRequests {
+    let checked = requests.map(|message| Ok((decode(message)?, Verdict::Allowed)));
+    checked.boxed()
 }
 
 /// The requests of a stream at a home with authentication enabled.
-pub(super) fn authorized(call: &Call<'_>, identity: Identity, requests: Requests) -> Judged {
-    let asker = Arc::new(Asker {
+pub(super) fn authorized(call: &Call<'_>, identity: Identity, requests: Requests) -> CheckedRequests {
+    let check = Arc::new(PermissionCheck {
         engine: Arc::clone(call.engine()),
         metadata: metadata::to_home(call.headers),
         epoch: call.engine().epoch(),
@@ -79,20 +79,20 @@ pub(super) fn authorized(call: &Call<'_>, identity: Identity, requests: Requests
             Some(Credential::CommonName(_)) | None => None,
         },
     });
-    let judged = requests.map(move |message| {
-        let asker = Arc::clone(&asker);
+    let checked = requests.map(move |message| {
+        let check = Arc::clone(&check);
         async move {
             let request = decode(message)?;
             let verdict = match &request.request_union {
-                Some(RequestUnion::CreateRequest(create)) => asker.decide(create).await?,
+                Some(RequestUnion::CreateRequest(create)) => check.decide(create).await?,
                 Some(RequestUnion::CancelRequest(_) | RequestUnion::ProgressRequest(_)) | None => {
-                    Verdict::Free
+                    Verdict::Allowed
                 }
             };
             Ok((request, verdict))
         }
     });
-    judged.buffered(UNDER_WAY_MAX).boxed()
+    checked.buffered(IN_FLIGHT_MAX).boxed()
 }
 
 /// Decodes a request and drops redundant filters, whose memory is not charged to the client.
@@ -109,7 +109,7 @@ pub(crate) fn decode(message: Result<Bytes, Failure>) -> Result<WatchRequest, Fa
 }
 
 /// Asks for one client stream.
-struct Asker {
+struct PermissionCheck {
     engine: Arc<Engine>,
     /// The client's own.
     metadata: MetadataMap,
@@ -119,7 +119,7 @@ struct Asker {
     token: Option<Box<[u8]>>,
 }
 
-impl Asker {
+impl PermissionCheck {
     async fn decide(&self, create: &WatchCreateRequest) -> Result<Verdict, Failure> {
         let (engine, key) = (&self.engine, first_key(&create.key));
         let permits = |access: Access| match access {
@@ -130,17 +130,17 @@ impl Asker {
         if let Some(token) = &self.token {
             let user = engine.permissions(Credential::Token(token));
             if user.map(Access::Limited).is_some_and(permits) {
-                return Ok(Verdict::Free);
+                return Ok(Verdict::Allowed);
             }
         } else if self.identity != Identity::Unknown {
             // A client certificate, which the home cannot check.
             return Ok(match permits(engine.access(&self.identity).await) {
-                true => Verdict::Free,
-                false => Verdict::Refused(DENIED.to_owned()),
+                true => Verdict::Allowed,
+                false => Verdict::Denied(DENIED.to_owned()),
             });
         }
-        let verdict = self.ask(create).await?;
-        let is_admitted = matches!(verdict, Verdict::Admitted(_));
+        let verdict = self.ask_home(create).await?;
+        let is_admitted = matches!(verdict, Verdict::AllowedAt(_));
         if is_admitted && !engine.access_now(&self.identity).is_some_and(permits) {
             // The grant is newer than the local policy, which would cancel the watch.
             engine.refresh_policy().await;
@@ -148,27 +148,27 @@ impl Asker {
         Ok(verdict)
     }
 
-    async fn ask(&self, create: &WatchCreateRequest) -> Result<Verdict, Failure> {
-        let message = Bytes::from(question(create).encode_to_vec());
-        let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
+    async fn ask_home(&self, create: &WatchCreateRequest) -> Result<Verdict, Failure> {
+        let message = Bytes::from(permission_txn(create).encode_to_vec());
+        let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
         let mut tries = 0;
         loop {
             let call = HomeCall {
                 method: Method::KvTxn,
                 metadata: self.metadata.clone(),
                 message: message.clone(),
-                deadline: Some(Instant::now() + ANSWER_DEADLINE),
+                deadline: Some(Instant::now() + CHECK_TIMEOUT),
             };
             let epoch = self.engine.epoch();
             match self.engine.forward(call).await {
                 Ok(reply) => {
                     let revision = header_revision(&reply.message).unwrap_or_default();
-                    return Ok(Verdict::Admitted(Position { epoch, revision }));
+                    return Ok(Verdict::AllowedAt(Position { epoch, revision }));
                 }
-                Err(error) if error.fate != Fate::Refused || error.will_pass() => {}
+                Err(error) if error.outcome != Outcome::Rejected || error.is_transient() => {}
                 Err(error) => {
                     tries += 1;
-                    if !is_of_old_users(&error) || tries == TRIES_MAX {
+                    if !is_old_auth_revision(&error) || tries == TRIES_MAX {
                         return self.refused(&error);
                     }
                 }
@@ -180,26 +180,26 @@ impl Asker {
     /// A stream has one token for its life. One that a former home gave is none at the next, and a client's
     /// watches on this stream would be refused for ever: it gets another with another stream.
     fn refused(&self, error: &CallError) -> Result<Verdict, Failure> {
-        let is_stale = error.code == Code::Unauthenticated || is_of_old_users(error);
+        let is_stale = error.code == Code::Unauthenticated || is_old_auth_revision(error);
         if is_stale && self.engine.epoch() > self.epoch {
             let text = "meridian: the home has moved and does not know this token; log in and open the watch again";
             return Err(Failure::new(Code::Unavailable, text));
         }
         // As etcd puts it: Go's text of a status.
         let CallError { code, message, .. } = error;
-        Ok(Verdict::Refused(format!(
+        Ok(Verdict::Denied(format!(
             "rpc error: code = {code:?} desc = {message}"
         )))
     }
 }
 
-fn is_of_old_users(error: &CallError) -> bool {
+fn is_old_auth_revision(error: &CallError) -> bool {
     error.message == EtcdError::AUTH_OLD_REVISION.message()
 }
 
 /// A transaction whose reads need the permission of the watch, and are never made: it has no conditions, so these
 /// are not met in vain.
-fn question(create: &WatchCreateRequest) -> TxnRequest {
+fn permission_txn(create: &WatchCreateRequest) -> TxnRequest {
     let range = RangeRequest {
         key: first_key(&create.key).to_vec().into(),
         range_end: create.range_end.clone(),

@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{FutureExt, StreamExt, future::OptionFuture, stream, stream::FuturesUnordered};
 use meridian_engine::watch::{Cancellation, Delivery, Rejection, WatchDeliveries, WatchId};
 use meridian_etcd_api::EtcdError;
-use meridian_home::Facts;
+use meridian_home::ResponseHeader;
 use meridian_keyspace::Revision;
 
 use super::{
@@ -24,7 +24,7 @@ use crate::{
     frame::MESSAGE_BYTES_MAX,
     stream::Ending,
     wire::{
-        Header,
+        EncodedHeader,
         watch::{self as wire, Events, Notice},
     },
 };
@@ -63,7 +63,7 @@ pub(super) fn frames(
     let asides = Asides::new();
     asides.push(Box::pin(ending.map(Aside::Ended)));
     asides.push(Box::pin(reading.map(Aside::Read)));
-    connection.door.meters.watch_stream_opened();
+    connection.frontend.metrics.watch_stream_opened();
     let session = Session {
         connection,
         deliveries,
@@ -78,9 +78,9 @@ pub(super) fn frames(
     };
     Box::pin(stream::unfold(Some(session), async |session| {
         let mut session = session?;
-        let piece = session.piece().await;
-        let next = piece.is_ok().then_some(session);
-        Some((piece, next))
+        let chunk = session.chunk().await;
+        let next = chunk.is_ok().then_some(session);
+        Some((chunk, next))
     }))
 }
 
@@ -98,22 +98,22 @@ struct Session {
     /// Events of the piece in the making.
     events: usize,
     /// The last header and what it says.
-    header: Option<(Facts, Header)>,
+    header: Option<(ResponseHeader, EncodedHeader)>,
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.connection.door.meters.watch_stream_closed();
+        self.connection.frontend.metrics.watch_stream_closed();
     }
 }
 
 impl Session {
     /// The next piece of the body.
-    async fn piece(&mut self) -> Result<Bytes, Failure> {
+    async fn chunk(&mut self) -> Result<Bytes, Failure> {
         loop {
-            let piece = self.encode();
-            if !piece.is_empty() {
-                return Ok(piece);
+            let chunk = self.encode();
+            if !chunk.is_empty() {
+                return Ok(chunk);
             }
             self.turns += 1;
             if self.turns.is_multiple_of(TURNS_MAX)
@@ -154,41 +154,41 @@ impl Session {
         }
         let guess = (self.queue.len() * DELIVERY_BYTES).min(PIECE_BYTES);
         let mut out = BytesMut::with_capacity(guess);
-        let facts = self.connection.engine().facts();
+        let fields = self.connection.engine().header();
         while out.len() < PIECE_BYTES
             && let Some(delivery) = self.queue.next()
         {
-            self.put(&mut out, &facts, delivery);
+            self.put(&mut out, &fields, delivery);
         }
         // Counted once a piece: the counter is shared by all streams.
         let events = std::mem::take(&mut self.events);
-        self.connection.door.meters.watch_events(events);
+        self.connection.frontend.metrics.watch_events(events);
         out.freeze()
     }
 
-    fn put(&mut self, out: &mut BytesMut, facts: &Facts, delivery: Delivery) {
+    fn put(&mut self, out: &mut BytesMut, fields: &ResponseHeader, delivery: Delivery) {
         match delivery {
             Delivery::Events {
                 id,
                 changes,
-                pick,
+                filter,
                 revision,
             } => {
-                self.connection.shown(revision);
-                let header = self.header(facts, revision);
+                self.connection.raise_floor(revision);
+                let header = self.header(fields, revision);
                 let events = changes.iter().flat_map(|change| &change.events);
                 self.put_events(
                     out,
                     &header,
                     id,
-                    &mut events.filter(|event| pick.wants(event)),
+                    &mut events.filter(|event| filter.matches(event)),
                 );
             }
             Delivery::Progress { id, revision } => {
                 let watch_id = id.map_or(NO_WATCHER, |id| id.0);
                 self.notice(
                     out,
-                    facts,
+                    fields,
                     revision,
                     &Notice {
                         watch_id,
@@ -206,7 +206,7 @@ impl Session {
                     created: true,
                     ..Notice::default()
                 };
-                self.notice(out, facts, revision, &notice);
+                self.notice(out, fields, revision, &notice);
             }
             Delivery::Rejected { reason, revision } => {
                 self.wishes.pop();
@@ -217,7 +217,7 @@ impl Session {
                     cancel_reason: rejection_text(&reason),
                     ..Notice::default()
                 };
-                self.notice(out, facts, revision, &notice);
+                self.notice(out, fields, revision, &notice);
             }
             Delivery::Canceled {
                 id,
@@ -225,7 +225,7 @@ impl Session {
                 revision,
             } => {
                 self.looks.remove(&id);
-                self.put_canceled(out, facts, id, &reason, revision);
+                self.put_canceled(out, fields, id, &reason, revision);
             }
         }
     }
@@ -233,7 +233,7 @@ impl Session {
     fn put_events<'a>(
         &mut self,
         out: &mut BytesMut,
-        header: &'a Header,
+        header: &'a EncodedHeader,
         id: WatchId,
         wanted: &'a mut dyn Iterator<Item = &'a meridian_keyspace::Event>,
     ) {
@@ -252,13 +252,13 @@ impl Session {
     }
 
     /// The header of a delivery: made once for all watchers that a revision concerns.
-    fn header(&mut self, facts: &Facts, revision: Revision) -> Header {
+    fn header(&mut self, fields: &ResponseHeader, revision: Revision) -> EncodedHeader {
         match &self.header {
-            Some((made_for, header)) if *made_for == wire::at(facts, revision) => *header,
+            Some((made_for, header)) if *made_for == wire::at(fields, revision) => *header,
             Some(_) | None => {
-                let facts = wire::at(facts, revision);
-                let header = Header::of(&facts);
-                self.header = Some((facts, header));
+                let fields = wire::at(fields, revision);
+                let header = EncodedHeader::new(&fields);
+                self.header = Some((fields, header));
                 header
             }
         }
@@ -275,7 +275,7 @@ impl Session {
     fn put_canceled(
         &self,
         out: &mut BytesMut,
-        facts: &Facts,
+        fields: &ResponseHeader,
         id: WatchId,
         reason: &Cancellation,
         revision: Revision,
@@ -286,42 +286,42 @@ impl Session {
             ..Notice::default()
         };
         match reason {
-            Cancellation::Asked => self.notice(out, facts, revision, &canceled),
+            Cancellation::Requested => self.notice(out, fields, revision, &canceled),
             // etcd leaves the revision out of this one.
             Cancellation::Compacted(at) => {
                 let notice = Notice {
                     compact_revision: at.get(),
                     ..canceled
                 };
-                self.notice(out, facts, Revision::ZERO, &notice);
+                self.notice(out, fields, Revision::ZERO, &notice);
             }
-            Cancellation::Lost(era) => {
+            Cancellation::Lost(epoch_start) => {
                 // Clients read again when they see a compacted revision: here that is right, too.
                 let text = format!(
                     "meridian: epoch {} of the home began at revision {}, and what this watch has seen \
                      from there on was lost; read again and watch from there",
-                    era.epoch, era.base
+                    epoch_start.epoch, epoch_start.base
                 );
                 let notice = Notice {
-                    compact_revision: era.base.get(),
+                    compact_revision: epoch_start.base.get(),
                     cancel_reason: &text,
                     ..canceled
                 };
-                self.notice(out, facts, Revision::ZERO, &notice);
+                self.notice(out, fields, Revision::ZERO, &notice);
             }
-            Cancellation::Home(text) => {
+            Cancellation::Failed(text) => {
                 let notice = Notice {
                     cancel_reason: text,
                     ..canceled
                 };
-                self.notice(out, facts, revision, &notice);
+                self.notice(out, fields, revision, &notice);
             }
         }
     }
 
-    fn notice(&self, out: &mut BytesMut, facts: &Facts, revision: Revision, notice: &Notice<'_>) {
-        self.connection.shown(revision);
-        wire::put_notice(out, &wire::at(facts, revision), notice);
+    fn notice(&self, out: &mut BytesMut, fields: &ResponseHeader, revision: Revision, notice: &Notice<'_>) {
+        self.connection.raise_floor(revision);
+        wire::put_notice(out, &wire::at(fields, revision), notice);
     }
 }
 
@@ -342,6 +342,6 @@ fn rejection_text(reason: &Rejection) -> &str {
         Rejection::TooManyWatchers => {
             "meridian: this stream has as many watchers as it may have; open another stream"
         }
-        Rejection::ByHome(words) => words,
+        Rejection::Denied(words) => words,
     }
 }

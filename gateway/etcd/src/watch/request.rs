@@ -17,7 +17,7 @@ use meridian_etcd_api::etcdserverpb::{
 use meridian_keyspace::{KeyRange, Revision};
 use parking_lot::Mutex;
 
-use super::admission::{Judged, Verdict};
+use super::admission::{CheckedRequests, Verdict};
 use crate::{
     call::{Connection, Floor},
     failure::Failure,
@@ -69,7 +69,7 @@ impl Wishes {
 /// # Errors
 /// A broken message or connection.
 pub(super) async fn read(
-    mut requests: Judged,
+    mut requests: CheckedRequests,
     control: WatchControl,
     wishes: Wishes,
     connection: Arc<Connection>,
@@ -85,7 +85,7 @@ pub(super) async fn read(
                 // A watch says itself what of it was lost.
                 let seen = match connection.floor() {
                     Floor::At(floor) => floor,
-                    Floor::Lost(lost) => lost.parted.base.previous(),
+                    Floor::Lost(lost) => lost.diverged_at.base.previous(),
                 };
                 let mut spec = spec_of(&create);
                 let overlap = if operator {
@@ -98,11 +98,11 @@ pub(super) async fn read(
                     overlap == Overlap::Inside || !engine.scope().covers(spec.range.span());
                 let after = |revision| control.create(spec, Position { epoch, revision });
                 match verdict {
-                    Verdict::Refused(words) => control.reject(words).await,
+                    Verdict::Denied(reason) => control.reject(reason).await,
                     _ if denied => control.reject(reserved::watch::DENIED.to_owned()).await,
-                    Verdict::Free => after(seen).await,
+                    Verdict::Allowed => after(seen).await,
                     // It begins where the home was, as a watch there would.
-                    Verdict::Admitted(at) => after(seen.max(engine.kept(at))).await,
+                    Verdict::AllowedAt(at) => after(seen.max(engine.surviving_revision(at))).await,
                 }
             }
             Some(RequestUnion::CancelRequest(cancel)) => {

@@ -8,13 +8,13 @@ use std::{collections::HashSet, sync::Arc};
 use meridian_engine::{
     Engine,
     auth::{Access, Identity, Permissions},
-    watch::{Cancellation, Delivery, Pick, WatchDeliveries, WatchId},
+    watch::{Cancellation, Delivery, EventFilter, WatchDeliveries, WatchId},
 };
 use tokio::sync::watch;
 use tonic::Code;
 
 use crate::{
-    call::Door,
+    call::Frontend,
     failure::Failure,
     reserved::{self, watch::DENIED},
 };
@@ -32,12 +32,12 @@ pub(super) struct PermissionGuard {
 }
 
 impl PermissionGuard {
-    pub(super) fn new(door: &Door, identity: Identity) -> Self {
+    pub(super) fn new(frontend: &Frontend, identity: Identity) -> Self {
         Self {
-            engine: Arc::clone(&door.engine),
-            expose_reserved_keys: door.api.expose_reserved_keys,
+            engine: Arc::clone(&frontend.engine),
+            expose_reserved_keys: frontend.api.expose_reserved_keys,
             identity,
-            policy_changes: door.engine.policy_changes(),
+            policy_changes: frontend.engine.policy_changes(),
             checked: None,
             revoked: HashSet::new(),
         }
@@ -66,13 +66,13 @@ impl PermissionGuard {
             Access::HomeOnly => return Err(reopen()),
         };
         let exposed = self.expose_reserved_keys;
-        let is_denied = |pick: &Pick| {
+        let is_denied = |filter: &EventFilter| {
             user.as_ref()
-                .is_some_and(|user| !is_permitted(user, pick, exposed))
+                .is_some_and(|user| !is_permitted(user, filter, exposed))
         };
         let mut has_denied = false;
         ready.retain(|delivery| match delivery {
-            Delivery::Events { id, pick, .. } if is_denied(pick) => {
+            Delivery::Events { id, filter, .. } if is_denied(filter) => {
                 self.revoked.insert(*id);
                 has_denied = true;
                 false
@@ -88,7 +88,7 @@ impl PermissionGuard {
             Delivery::Created { .. } | Delivery::Rejected { .. } => true,
         });
         if has_denied || user.as_ref().map(Arc::as_ptr) != self.checked.as_ref().map(Arc::as_ptr) {
-            has_denied |= stream.cancel_if(is_denied, &Cancellation::Home(DENIED.to_owned()));
+            has_denied |= stream.cancel_if(is_denied, &Cancellation::Failed(DENIED.to_owned()));
             self.checked = user;
         }
         // The client may be another user than the one who lost the permission.
@@ -99,9 +99,9 @@ impl PermissionGuard {
     }
 }
 
-fn is_permitted(user: &Permissions, pick: &Pick, expose_reserved_keys: bool) -> bool {
-    let (key, range_end) = pick.range.to_wire();
-    let sees_reserved_keys = pick.excluded.is_none() && pick.range.span().overlaps(&reserved::SPAN);
+fn is_permitted(user: &Permissions, filter: &EventFilter, expose_reserved_keys: bool) -> bool {
+    let (key, range_end) = filter.range.to_wire();
+    let sees_reserved_keys = filter.excluded.is_none() && filter.range.span().overlaps(&reserved::SPAN);
     user.can_read(key, range_end)
         && (!sees_reserved_keys || expose_reserved_keys || user.is_operator())
 }

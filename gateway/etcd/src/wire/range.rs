@@ -1,10 +1,10 @@
 //! `RangeResponse` as bytes: field numbers kvs 2, more 3, count 4.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use meridian_home::Facts;
-use meridian_keyspace::{RangeAnswer, Record};
+use meridian_home::ResponseHeader;
+use meridian_keyspace::{RangeSummary, Record};
 
-use super::{Answer, put_number, put_slice, put_varint, slice_bytes, varint_bytes};
+use super::{ResponseBuilder, put_number, put_slice, put_varint, slice_bytes, varint_bytes};
 
 const TAG_KVS: u8 = 0x12;
 const TAG_MORE: u8 = 0x18;
@@ -31,12 +31,12 @@ pub(crate) enum Part {
 
 /// The answer to a read of one key, of which `record` was found. Its buffer is just as large as the
 /// answer: [`Bytes`] takes such a one over as it is, and allocates again for any other.
-pub(crate) fn point(record: Option<&Record>) -> Answer {
+pub(crate) fn point(record: Option<&Record>) -> ResponseBuilder {
     let Some(record) = record else {
-        return Answer::with_capacity(0);
+        return ResponseBuilder::with_capacity(0);
     };
     // Exactly as large as it gets, so that the buffer is handed on as it is.
-    let mut answer = Answer::with_capacity(slice_bytes(record.encoded().len()) + COUNT_ONE_BYTES);
+    let mut answer = ResponseBuilder::with_capacity(slice_bytes(record.encoded().len()) + COUNT_ONE_BYTES);
     put_slice(answer.body(), TAG_KVS, record.encoded());
     put_number(answer.body(), TAG_COUNT, 1);
     answer
@@ -51,13 +51,13 @@ pub(crate) fn put_record(out: &mut BytesMut, record: &Record, part: Part) {
 }
 
 /// Ends the answer.
-pub(crate) fn finish(mut answer: Answer, facts: &Facts, found: &RangeAnswer) -> Bytes {
+pub(crate) fn finish(mut answer: ResponseBuilder, header: &ResponseHeader, found: &RangeSummary) -> Bytes {
     let body = answer.body();
     put_number(body, TAG_MORE, u64::from(found.more));
     put_number(body, TAG_COUNT, found.count as u64);
-    answer.finish(&Facts {
+    answer.finish(&ResponseHeader {
         revision: found.current,
-        ..*facts
+        ..*header
     })
 }
 

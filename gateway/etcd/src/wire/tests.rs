@@ -2,7 +2,7 @@
 //! and events, both encoders, compared as messages and, where field order is etcd's, as bytes.
 
 use meridian_etcd_api::{etcdserverpb as pb, mvccpb};
-use meridian_keyspace::{Event, LeaseId, RangeAnswer, Record, Revision, record::Fields};
+use meridian_keyspace::{Event, LeaseId, RangeSummary, Record, Revision, record::Fields};
 use proptest::prelude::*;
 use prost::Message;
 
@@ -12,8 +12,8 @@ use super::{
     *,
 };
 
-fn facts(revision: i64) -> Facts {
-    Facts {
+fn header_at(revision: i64) -> ResponseHeader {
+    ResponseHeader {
         cluster_id: u64::MAX,
         member_id: 7,
         raft_term: 300,
@@ -21,12 +21,12 @@ fn facts(revision: i64) -> Facts {
     }
 }
 
-fn header(facts: &Facts) -> Option<pb::ResponseHeader> {
+fn pb_header(header: &ResponseHeader) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader {
-        cluster_id: facts.cluster_id,
-        member_id: facts.member_id,
-        revision: facts.revision.get(),
-        raft_term: facts.raft_term,
+        cluster_id: header.cluster_id,
+        member_id: header.member_id,
+        revision: header.revision.get(),
+        raft_term: header.raft_term,
     })
 }
 
@@ -99,20 +99,20 @@ fn messages(mut frames: &[u8]) -> Vec<&[u8]> {
 
 proptest! {
     #[test]
-    fn range_answer_is_byte_for_byte_what_prost_encodes(
+    fn range_response_matches_prost(
         records in proptest::collection::vec(record(), 0..8),
         more in any::<bool>(),
         count in 0..i64::MAX,
         revision in 1..i64::MAX,
     ) {
-        let mut answer = Answer::with_capacity(0);
+        let mut response = ResponseBuilder::with_capacity(0);
         for record in &records {
-            range::put_record(answer.body(), record, Part::Whole);
+            range::put_record(response.body(), record, Part::Whole);
         }
-        let found = RangeAnswer { current: Revision::new(revision), count, more };
-        let frame = range::finish(answer, &facts(1), &found);
+        let found = RangeSummary { current: Revision::new(revision), count, more };
+        let frame = range::finish(response, &header_at(1), &found);
         let expected = pb::RangeResponse {
-            header: header(&facts(revision)),
+            header: pb_header(&header_at(revision)),
             kvs: records.iter().map(key_value).collect(),
             more,
             count,
@@ -123,22 +123,22 @@ proptest! {
 
     #[test]
     fn keys_only_leaves_out_the_value_and_nothing_else(record in record()) {
-        let mut answer = Answer::with_capacity(0);
-        range::put_record(answer.body(), &record, Part::WithoutValue);
-        let found = RangeAnswer { current: Revision::new(9), count: 1, more: false };
-        let frame = range::finish(answer, &facts(9), &found);
+        let mut response = ResponseBuilder::with_capacity(0);
+        range::put_record(response.body(), &record, Part::WithoutValue);
+        let found = RangeSummary { current: Revision::new(9), count: 1, more: false };
+        let frame = range::finish(response, &header_at(9), &found);
         let mut expected = key_value(&record);
         expected.value = Bytes::new();
-        let answer = pb::RangeResponse::decode(messages(&frame)[0]).unwrap();
-        prop_assert_eq!(answer.kvs, vec![expected]);
+        let response = pb::RangeResponse::decode(messages(&frame)[0]).unwrap();
+        prop_assert_eq!(response.kvs, vec![expected]);
     }
 
     #[test]
-    fn point_answer_is_a_range_of_one(record in proptest::option::of(record())) {
-        let frame = range::point(record.as_ref()).finish(&facts(5));
+    fn point_response_matches_prost(record in proptest::option::of(record())) {
+        let frame = range::point(record.as_ref()).finish(&header_at(5));
         let kvs: Vec<_> = record.iter().map(key_value).collect();
         let expected = pb::RangeResponse {
-            header: header(&facts(5)),
+            header: pb_header(&header_at(5)),
             count: kvs.len() as i64,
             kvs,
             more: false,
@@ -148,7 +148,7 @@ proptest! {
     }
 
     #[test]
-    fn watch_events_are_byte_for_byte_what_prost_encodes(
+    fn watch_events_match_prost(
         events in proptest::collection::vec(event(), 1..6),
         watch_id in any::<i64>(),
         sent in any::<bool>(),
@@ -157,10 +157,10 @@ proptest! {
         let mut out = BytesMut::new();
         let wanted = &mut events.iter();
         let count =
-            watch::put_events(&mut out, Events { header: &Header::of(&facts(8)), watch_id, previous, wanted });
+            watch::put_events(&mut out, Events { header: &EncodedHeader::new(&header_at(8)), watch_id, previous, wanted });
         prop_assert_eq!(count, events.len());
         let expected = pb::WatchResponse {
-            header: header(&facts(8)),
+            header: pb_header(&header_at(8)),
             watch_id,
             events: events.iter().map(|event| pb_event(event, previous)).collect(),
             ..Default::default()
@@ -170,7 +170,7 @@ proptest! {
     }
 
     #[test]
-    fn fragments_hold_every_event_once_and_keep_to_the_limit(
+    fn fragments_contain_each_event_once_within_the_limit(
         events in proptest::collection::vec(event(), 1..30),
         limit in 200_usize..3000,
     ) {
@@ -179,7 +179,7 @@ proptest! {
         let previous = Previous::Sent;
         watch::put_fragments(
             &mut out,
-            Events { header: &Header::of(&facts(8)), watch_id: 2, previous, wanted },
+            Events { header: &EncodedHeader::new(&header_at(8)), watch_id: 2, previous, wanted },
             limit,
         );
         let decoded: Vec<_> = messages(&out)
@@ -190,7 +190,7 @@ proptest! {
         for (n, (len, message)) in decoded.iter().enumerate() {
             prop_assert_eq!(message.fragment, n != last);
             prop_assert!(*len < limit || message.events.len() == 1);
-            prop_assert_eq!(&message.header, &header(&facts(8)));
+            prop_assert_eq!(&message.header, &pb_header(&header_at(8)));
         }
         let got: Vec<_> = decoded.into_iter().flat_map(|(_, message)| message.events).collect();
         let all: Vec<_> = events.iter().map(|event| pb_event(event, previous)).collect();
@@ -225,9 +225,9 @@ fn notices_are_what_prost_encodes() {
     ];
     for notice in cases {
         let mut out = BytesMut::new();
-        watch::put_notice(&mut out, &facts(4), &notice);
+        watch::put_notice(&mut out, &header_at(4), &notice);
         let expected = pb::WatchResponse {
-            header: header(&facts(4)),
+            header: pb_header(&header_at(4)),
             watch_id: notice.watch_id,
             created: notice.created,
             canceled: notice.canceled,
@@ -253,7 +253,7 @@ fn frames_follow_one_another_in_one_buffer() {
         watch::put_events(
             &mut out,
             Events {
-                header: &Header::of(&facts(2)),
+                header: &EncodedHeader::new(&header_at(2)),
                 watch_id: id,
                 previous,
                 wanted,
@@ -275,7 +275,7 @@ fn a_watcher_that_wants_none_of_the_events_is_told_nothing() {
     watch::put_events(
         &mut out,
         Events {
-            header: &Header::of(&facts(2)),
+            header: &EncodedHeader::new(&header_at(2)),
             watch_id: 0,
             previous,
             wanted,

@@ -4,10 +4,10 @@
 //! Invariant: an event's bytes are the records', copied once; nothing is allocated per event.
 
 use bytes::{BufMut, BytesMut};
-use meridian_home::Facts;
+use meridian_home::ResponseHeader;
 use meridian_keyspace::{Event, Revision};
 
-use super::{Header, PREFIX_BYTES, put_number, put_slice, put_varint, slice_bytes, write_prefix};
+use super::{EncodedHeader, PREFIX_BYTES, put_number, put_slice, put_varint, slice_bytes, write_prefix};
 
 const TAG_WATCH_ID: u8 = 0x10;
 const TAG_CREATED: u8 = 0x18;
@@ -46,8 +46,8 @@ pub(crate) struct Notice<'a> {
 }
 
 /// Appends a framed answer without events.
-pub(crate) fn put_notice(out: &mut BytesMut, facts: &Facts, notice: &Notice<'_>) {
-    let start = begin(out, &Header::of(facts));
+pub(crate) fn put_notice(out: &mut BytesMut, header: &ResponseHeader, notice: &Notice<'_>) {
+    let start = begin(out, &EncodedHeader::new(header));
     put_number(out, TAG_WATCH_ID, notice.watch_id as u64);
     put_number(out, TAG_CREATED, u64::from(notice.created));
     put_number(out, TAG_CANCELED, u64::from(notice.canceled));
@@ -61,7 +61,7 @@ pub(crate) fn put_notice(out: &mut BytesMut, facts: &Facts, notice: &Notice<'_>)
 /// A watcher's events on their way out.
 pub(crate) struct Events<'a> {
     /// Its revision is the delivery's; one revision goes to many watchers.
-    pub(crate) header: &'a Header,
+    pub(crate) header: &'a EncodedHeader,
     pub(crate) watch_id: i64,
     pub(crate) previous: Previous,
     /// The events the watcher wants, in order.
@@ -130,11 +130,11 @@ pub(crate) fn put_fragments(out: &mut BytesMut, events: Events<'_>, limit: usize
 }
 
 /// The facts with another revision.
-pub(crate) fn at(facts: &Facts, revision: Revision) -> Facts {
-    Facts { revision, ..*facts }
+pub(crate) fn at(header: &ResponseHeader, revision: Revision) -> ResponseHeader {
+    ResponseHeader { revision, ..*header }
 }
 
-fn begin(out: &mut BytesMut, header: &Header) -> usize {
+fn begin(out: &mut BytesMut, header: &EncodedHeader) -> usize {
     let start = out.len();
     out.put_bytes(0, PREFIX_BYTES);
     out.extend_from_slice(header.as_slice());

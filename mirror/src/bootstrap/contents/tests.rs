@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::{bootstrap::database::tests::empty, leases::COPY_MARKER};
+use crate::{bootstrap::database::tests::empty, leases::LOGICAL_MARKER};
 
 const HOUR: i64 = 3600;
 
@@ -58,7 +58,7 @@ fn every_lease_gets_the_hold_and_the_marker_takes_its_place() {
         (MARKER.get() + 1, 1),
     ]));
     // A home into which a logical mirror copies is no standby by that.
-    all.push(BTreeMap::from([(COPY_MARKER.get(), marker_ttl(hold))]));
+    all.push(BTreeMap::from([(LOGICAL_MARKER.get(), marker_ttl(hold))]));
     for leases in all {
         let (file, before) = look(database(&leases)).unwrap();
         assert_eq!((before.leases, before.hold), (leases.len() as u64, None));

@@ -12,7 +12,7 @@ fn commands_are_whole_and_quoted() {
         member("a=http://10.0.0.1:2380"),
         member("b=http://10.0.0.2:2380"),
     ];
-    let here = Here {
+    let here = LocalMembers {
         data_dir: "/var/lib/my etcd".into(),
         only: vec!["a".to_owned()],
     };
@@ -61,9 +61,9 @@ fn members_that_collide_or_are_unknown_are_refused() {
     let twice = [member("a=http://h:1"), member("b=http://h:1")];
     assert_eq!(
         layout(&twice, None).check(),
-        Err(MemberError::Twice("b".into()))
+        Err(MemberError::Duplicate("b".into()))
     );
-    let here = Here {
+    let here = LocalMembers {
         data_dir: "d".into(),
         only: vec!["x".to_owned()],
     };

@@ -1,12 +1,12 @@
 //! When a home counts as lost.
 
-use meridian_home::Fate;
+use meridian_home::Outcome;
 use tonic::Code;
 
 use super::*;
 
 fn fails(seen: &Seen) {
-    let error = CallError::new(Code::Unavailable, "cut", Fate::NotSent);
+    let error = CallError::new(Code::Unavailable, "cut", Outcome::NotSent);
     assert!(seen.heard::<()>(Err(error)).is_err());
 }
 

@@ -66,13 +66,13 @@ fn plan(home: &Store, standby: &Store, limit: usize) -> Vec<Planned> {
     plan
 }
 
-fn apply(store: &mut Store, op: &FoldOp) {
+fn apply(store: &mut Store, op: &WriteOp) {
     match op {
-        FoldOp::Put { key, value, lease } => {
+        WriteOp::Put { key, value, lease } => {
             store.insert(key.to_vec(), (value[0], lease.get()));
         }
-        FoldOp::DeleteRange { .. } => panic!("{op:?}"),
-        FoldOp::Delete { key } => {
+        WriteOp::DeleteRange { .. } => panic!("{op:?}"),
+        WriteOp::Delete { key } => {
             store.remove(&key[..]);
         }
     }

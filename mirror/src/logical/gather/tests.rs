@@ -82,17 +82,17 @@ fn mirrored(store: &Store) -> Store {
 }
 
 fn apply(store: &mut Store, gathered: &Gathered) {
-    let mut keys: Vec<&Bytes> = gathered.ops.iter().map(FoldOp::key).collect();
+    let mut keys: Vec<&Bytes> = gathered.ops.iter().map(WriteOp::key).collect();
     keys.sort();
     keys.dedup();
     assert_eq!(keys.len(), gathered.ops.len(), "a key occurs twice");
     for op in &gathered.ops {
         match op {
-            FoldOp::Put { key, value, lease } => {
+            WriteOp::Put { key, value, lease } => {
                 store.insert(key.to_vec(), (value.to_vec(), *lease));
             }
-            FoldOp::DeleteRange { .. } => panic!("{op:?}"),
-            FoldOp::Delete { key } => {
+            WriteOp::DeleteRange { .. } => panic!("{op:?}"),
+            WriteOp::Delete { key } => {
                 store.remove(&key[..]);
             }
         }
@@ -118,7 +118,7 @@ proptest! {
         batch in 1usize..7,
     ) {
         let (commits, stores) = log(&history);
-        let (mut store, mut place, mut keys) = (Store::new(), Place {
+        let (mut store, mut place, mut keys) = (Store::new(), Position {
             revision: Revision::new(1), part: 0,
         }, 0i64);
         // A mirror that is killed after some folds, each time, and goes on from its checkpoint.
@@ -167,8 +167,8 @@ fn commit(revision: i64, keys: usize, value: &[u8]) -> Commit {
     }
 }
 
-fn at(revision: i64, part: u64) -> Place {
-    Place {
+fn at(revision: i64, part: u64) -> Position {
+    Position {
         revision: Revision::new(revision),
         part,
     }
@@ -205,7 +205,7 @@ fn a_larger_one_is_cut_and_gone_on_with() {
 fn an_operation_beyond_every_limit_goes_alone() {
     let mut gather = Gather::new(rules(), limits(100, 100), at(1, 0), Trust::without_ca());
     gather.take(vec![commit(2, 2, &[7; 500])]).unwrap();
-    let sealed: Vec<(usize, Place)> = (0..2)
+    let sealed: Vec<(usize, Position)> = (0..2)
         .map(|_| gather.seal())
         .map(|g| (g.ops.len(), g.place))
         .collect();

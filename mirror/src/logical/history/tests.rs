@@ -46,7 +46,7 @@ fn an_epoch_begins_with_its_record() {
     let epoch_in = |records: &[Record]| epoch_in(records, &Trust::insecure());
     let record =
         meridian_revlog::topology::Topology::first("us", Revision::new(7), 1, BTreeMap::new());
-    let later = record.succeeded("eu", Revision::new(9), true);
+    let later = record.successor("eu", Revision::new(9), true);
     assert_eq!(epoch_in(&[put(b"a", b"1")]), None);
     assert_eq!(
         epoch_in(&[put(b"a", b"1"), put(KEY, &record.to_bytes())]),

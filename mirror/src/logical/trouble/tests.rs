@@ -5,7 +5,7 @@ use tonic::Code;
 use super::*;
 
 fn refused(code: Code, told: &str) -> CallError {
-    CallError::new(code, told, Fate::Refused)
+    CallError::new(code, told, Outcome::Rejected)
 }
 
 #[test]

@@ -24,9 +24,9 @@ fn told(records: &[Record]) -> String {
     let ops = ops(records).into_iter().map(|op| {
         let key = op.key().escape_ascii().to_string();
         match op {
-            FoldOp::Put { .. } => format!("+{key}"),
-            FoldOp::Delete { .. } => format!("-{key}"),
-            FoldOp::DeleteRange { end, .. } => {
+            WriteOp::Put { .. } => format!("+{key}"),
+            WriteOp::Delete { .. } => format!("-{key}"),
+            WriteOp::DeleteRange { end, .. } => {
                 assert_eq!(end, UNBOUNDED);
                 format!("-{key}..")
             }

@@ -2,15 +2,15 @@
 
 use super::*;
 
-fn delete(key: &str) -> FoldOp {
-    FoldOp::Delete {
+fn delete(key: &str) -> WriteOp {
+    WriteOp::Delete {
         key: Bytes::copy_from_slice(key.as_bytes()),
     }
 }
 
 #[test]
 fn a_run_ends_where_keys_stop_rising_or_something_is_put() {
-    let put = FoldOp::Put {
+    let put = WriteOp::Put {
         key: Bytes::from_static(b"d"),
         value: Bytes::new(),
         lease: meridian_keyspace::LeaseId::NONE,
@@ -37,7 +37,7 @@ fn a_range_ends_just_behind_its_last_key() {
 
 #[test]
 fn a_put_between_the_deletes_is_known() {
-    let put = FoldOp::Put {
+    let put = WriteOp::Put {
         key: Bytes::from_static(b"b"),
         value: Bytes::new(),
         lease: meridian_keyspace::LeaseId::NONE,

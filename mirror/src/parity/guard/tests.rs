@@ -28,15 +28,15 @@ fn at(revision: i64, version: i64) -> Guard {
         version,
         is_inherited: false,
         mark: Revision::ZERO,
-        record: Revision::ZERO,
-        told: Bytes::new(),
+        topology: Revision::ZERO,
+        topology_value: Bytes::new(),
     }
 }
 
 fn told_at(revision: i64) -> Guard {
     Guard {
-        record: Revision::new(revision),
-        told: Bytes::from_static(b"v"),
+        topology: Revision::new(revision),
+        topology_value: Bytes::from_static(b"v"),
         ..at(0, 0)
     }
 }
@@ -45,7 +45,7 @@ fn told_at(revision: i64) -> Guard {
 fn each_mirrored_revision_moves_the_guard_by_one() {
     let after = at(10, 4).after(&commit(11, vec![put(b"a", 11)]));
     assert_eq!(after, at(11, 5));
-    let expects = after.expects();
+    let expects = after.conditions();
     assert_eq!(expects.len(), 1);
     assert_eq!(expects[0].mod_revision, Revision::new(11));
     assert_eq!(expects[0].version, Some(5));
@@ -65,7 +65,7 @@ fn a_delete_without_bound_that_takes_the_guard_along_lets_it_begin_anew() {
 fn a_standby_without_guard_begins_with_none() {
     let none = Guard::read(None, (None, None), Revision::new(7));
     assert_eq!(none, at(0, 0));
-    assert_eq!(none.expects()[0].version, Some(0));
+    assert_eq!(none.conditions()[0].version, Some(0));
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn where_the_home_deletes_the_guard_its_mark_stands_in() {
     let deleted = Record::tombstone(GUARD, Revision::new(11));
     let after = at(10, 4).after(&commit(11, vec![deleted, put(MARK, 11)]));
     assert_eq!(after.mark, Revision::new(11));
-    let expects = after.expects();
+    let expects = after.conditions();
     assert_eq!(expects.len(), 3);
     assert_eq!(expects[0].mod_revision, Revision::ZERO);
     assert_eq!(expects[1].key.as_ref(), RECORD);
@@ -124,10 +124,10 @@ fn no_step_matches_twice_whatever_the_home_does_to_reserved_keys() {
                 .last()
                 .unwrap()
                 .after(&commit(revision, records.collect()));
-            let holds = next.expects();
+            let holds = next.conditions();
             for earlier in &states {
                 let matches = earlier
-                    .expects()
+                    .conditions()
                     .iter()
                     .all(|expect| holds.contains(expect));
                 assert!(!matches, "{states:?} {next:?}");
@@ -169,13 +169,13 @@ fn where_the_home_is_told_the_record_stands_in_and_the_count_begins_anew() {
     let record = put(RECORD, 11);
     let read = Guard::read(None, (None, Some(&record)), Revision::new(11));
     assert_eq!(read, after);
-    let expects = after.expects();
+    let expects = after.conditions();
     assert_eq!(expects.len(), 3);
     assert_eq!(expects[1].key.as_ref(), RECORD);
     assert_eq!(expects[1].mod_revision, Revision::new(11));
     let next = after.after(&commit(12, vec![put(b"a", 12)]));
     assert_eq!((next.mod_revision, next.version), (Revision::new(12), 1));
-    assert_eq!(next.expects().len(), 1);
+    assert_eq!(next.conditions().len(), 1);
     let gone = Record::tombstone(RECORD, Revision::new(13));
     assert_eq!(next.after(&commit(13, vec![gone])), at(13, 2));
 }
@@ -186,7 +186,7 @@ fn no_two_states_without_a_guard_are_one() {
     let first = before.after(&commit(2, vec![put(RECORD, 2)]));
     let second = first.after(&commit(3, vec![put(RECORD, 3)]));
     let guards = [before, first, second];
-    let all = guards.each_ref().map(Guard::expects);
+    let all = guards.each_ref().map(Guard::conditions);
     assert!(all[0] != all[1] && all[1] != all[2] && all[0] != all[2]);
     let written = all.each_ref().map(|expects| expects[1].mod_revision.get());
     assert_eq!(written, [0, 2, 3]);

@@ -17,8 +17,8 @@ fn phase(to: &str) -> [Phase; 2] {
 #[test]
 fn a_home_that_is_handed_over_is_followed_by_a_later_epoch_alone() {
     let open = Topology::first("us", Revision::new(1), 7, BTreeMap::new());
-    let [fenced, handed] = phase("eu").map(|phase| open.at(phase));
-    let next = handed.succeeded("eu", Revision::new(9), false);
+    let [fenced, handed] = phase("eu").map(|phase| open.with_phase(phase));
+    let next = handed.successor("eu", Revision::new(9), false);
     assert!(may_follow(None, None));
     for last in [&open, &fenced, &next] {
         assert!(may_follow(Some(last), None), "{last:?}");

@@ -10,7 +10,7 @@ fn batch(revisions: &[i64]) -> Vec<Commit> {
     revisions.iter().map(commit).collect()
 }
 
-fn told(continuity: &mut Continuity, revisions: &[i64]) -> Result<Vec<i64>, FeedError> {
+fn told(continuity: &mut Continuity, revisions: &[i64]) -> Result<Vec<i64>, LogError> {
     let new = unseen(continuity, batch(revisions))?;
     Ok(new.iter().map(|commit| commit.revision.get()).collect())
 }

@@ -10,8 +10,8 @@ const START: Guard = Guard {
     version: 3,
     is_inherited: false,
     mark: Revision::ZERO,
-    record: Revision::ZERO,
-    told: Bytes::new(),
+    topology: Revision::ZERO,
+    topology_value: Bytes::new(),
 };
 
 fn put(key: &[u8], at: i64) -> Record {
@@ -30,7 +30,7 @@ fn delete(key: &[u8], at: i64) -> Record {
 }
 
 /// Plans these revisions from 10 on.
-fn planned(revisions: Vec<Vec<Record>>) -> Vec<Planned> {
+fn planned(revisions: Vec<Vec<Record>>) -> Vec<PlannedRevision> {
     let mut guard = START;
     let mut all = Vec::new();
     for (place, records) in revisions.into_iter().enumerate() {
@@ -38,14 +38,14 @@ fn planned(revisions: Vec<Vec<Record>>) -> Vec<Planned> {
             revision: Revision::new(10 + place as i64),
             records,
         };
-        let planned = Planned::new(&commit, &guard);
+        let planned = PlannedRevision::new(&commit, &guard);
         guard.clone_from(&planned.after);
         all.push(planned);
     }
     all
 }
 
-fn revisions(chain: &[&Planned]) -> Vec<i64> {
+fn revisions(chain: &[&PlannedRevision]) -> Vec<i64> {
     chain.iter().map(|planned| planned.revision.get()).collect()
 }
 

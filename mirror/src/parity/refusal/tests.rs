@@ -5,7 +5,7 @@ use tonic::Code;
 use super::*;
 
 fn refused(code: Code, text: &str) -> CallError {
-    CallError::new(code, text, Fate::Refused)
+    CallError::new(code, text, Outcome::Rejected)
 }
 
 #[test]

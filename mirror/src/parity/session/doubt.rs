@@ -12,8 +12,8 @@ use super::{ANSWERED, IDLE, PAUSE, Replay, Stop, silent};
 use crate::{
     parity::{
         foreign,
-        plan::Planned,
-        settle::{self, Settled},
+        plan::PlannedRevision,
+        settle::{self, StandbyState},
     },
     status::State,
 };
@@ -30,7 +30,7 @@ pub(super) struct Displaced {
 
 /// The revision of the step taken, which must be the one the standby gave it.
 pub(super) fn matching(
-    chain: &[&Planned],
+    chain: &[&PlannedRevision],
     place: usize,
     given: Revision,
 ) -> Result<Revision, Displaced> {
@@ -79,7 +79,7 @@ impl Replay<'_> {
 
     /// What the standby is at, and whether it was away before it told. What is queued is kept meanwhile: a
     /// home that is lost tells it only once.
-    async fn read(&mut self) -> Result<(Settled, bool), Stop> {
+    async fn read(&mut self) -> Result<(StandbyState, bool), Stop> {
         let until = Instant::now() + AWAY;
         let mut pauses = Backoff::new(PAUSE.0, PAUSE.1);
         let mut was_away = false;
@@ -92,7 +92,7 @@ impl Replay<'_> {
             match Stop::standby(error) {
                 Stop::Again(why) if Instant::now() < until => {
                     was_away = true;
-                    self.parts.board.state(State::Waiting, why);
+                    self.parts.board.set_state(State::Waiting, why);
                 }
                 stop => return Err(stop),
             }
@@ -114,7 +114,7 @@ impl Replay<'_> {
     }
 
     async fn diverged(&self, standby: Revision) -> Stop {
-        self.parts.board.standby_at(self.at, standby);
+        self.parts.board.set_standby_revision(self.at, standby);
         let first = foreign::first(&self.parts.standby, self.at.next()).await;
         Stop::Operator(
             State::Diverged,
@@ -126,7 +126,7 @@ impl Replay<'_> {
     }
 
     pub(super) async fn displaced(&self, Displaced { due, given }: Displaced) -> Stop {
-        self.parts.board.standby_at(self.at, given);
+        self.parts.board.set_standby_revision(self.at, given);
         let first = foreign::first(&self.parts.standby, self.at.next()).await;
         Stop::Operator(
             State::Diverged,

@@ -2,11 +2,11 @@
 //!
 //! Invariant: a failure hides no revision that another answer tells to be taken.
 
-use meridian_home::{CallError, cluster::Stepped};
+use meridian_home::{CallError, cluster::StepResult};
 use meridian_keyspace::Revision;
 
 use super::{
-    Planned,
+    PlannedRevision,
     doubt::{Displaced, matching},
 };
 
@@ -26,11 +26,11 @@ impl Ended {
     pub(super) fn note(
         &mut self,
         centre: Revision,
-        chain: &[&Planned],
-        answer: Result<Stepped, CallError>,
+        chain: &[&PlannedRevision],
+        answer: Result<StepResult, CallError>,
     ) -> Result<(), Displaced> {
         match answer {
-            Ok(Stepped { facts, taken }) => {
+            Ok(StepResult { header: facts, taken }) => {
                 self.seen = self.seen.max(facts.revision);
                 match taken {
                     Some(place) => self.taken.push(matching(chain, place, facts.revision)?),

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the standby's state has been read before anything here is done.
 
-use meridian_home::{CallError, Fate};
+use meridian_home::{CallError, Outcome};
 use meridian_keyspace::Revision;
 use tokio::time::sleep;
 use tonic::Code;
@@ -26,7 +26,7 @@ impl Replay<'_> {
             Refusal::Member => {
                 self.parts
                     .board
-                    .state(State::Waiting, format!("the standby: {error}"));
+                    .set_state(State::Waiting, format!("the standby: {error}"));
                 self.lane = Lane::choose(self.parts).await;
                 sleep(PAUSE.0).await;
                 Ok(())
@@ -80,7 +80,7 @@ impl Replay<'_> {
 
     /// Says which limit stops the next revision, and has it tried again after a while.
     async fn blocked(&mut self, why: String) {
-        self.parts.board.state(State::Blocked, why);
+        self.parts.board.set_state(State::Blocked, why);
         sleep(BLOCKED).await;
         self.alone = true;
         self.lane = Lane::choose(self.parts).await;
@@ -89,7 +89,7 @@ impl Replay<'_> {
 
 /// An answer that did not come.
 pub(super) fn silent() -> CallError {
-    CallError::new(Code::DeadlineExceeded, "no answer in time", Fate::Unknown)
+    CallError::new(Code::DeadlineExceeded, "no answer in time", Outcome::Unknown)
 }
 
 fn beyond(revision: Revision, remedy: &str) -> String {

@@ -4,7 +4,7 @@
 
 use meridian_home::CallError;
 use meridian_keyspace::Revision;
-use meridian_revlog::FeedError;
+use meridian_revlog::LogError;
 
 use crate::{hold, parity::refusal::Refusal, status::State};
 
@@ -55,17 +55,17 @@ impl Stop {
         Self::Again(format!("the home: {error}"))
     }
 
-    pub(in crate::parity) fn feed(error: FeedError) -> Self {
+    pub(in crate::parity) fn feed(error: LogError) -> Self {
         match error {
             // What the log says when its home is another, or an older state of itself.
-            FeedError::Compacted { compacted } if compacted == Revision::ZERO => Self::Again(
+            LogError::Compacted { compacted } if compacted == Revision::ZERO => Self::Again(
                 "the home has been replaced, by another or by an older state of its own; whether the standby is still like it is being checked".to_owned(),
             ),
-            FeedError::Compacted { compacted } => Self::Outrun(format!(
+            LogError::Compacted { compacted } => Self::Outrun(format!(
                 "the home has compacted its history up to revision {compacted}, past the standby; begin the standby again with `meridian mirror bootstrap`; before that, {}",
                 hold::KEEP
             )),
-            FeedError::Parted { .. } | FeedError::Denied(_) | FeedError::Unavailable(_) => {
+            LogError::Diverged { .. } | LogError::Denied(_) | LogError::Unavailable(_) => {
                 Self::Again(format!("the home's log: {error}"))
             }
         }

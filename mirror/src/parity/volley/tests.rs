@@ -5,7 +5,7 @@ use meridian_keyspace::{Commit, LeaseId, Record, Revision, record::Fields};
 use super::*;
 use crate::parity::guard::Guard;
 
-fn queue(revisions: usize, value_bytes: usize) -> VecDeque<Planned> {
+fn queue(revisions: usize, value_bytes: usize) -> VecDeque<PlannedRevision> {
     let mut guard = Guard::read(None, (None, None), Revision::ZERO);
     let value = vec![b'v'; value_bytes];
     let plan = |place: usize| {
@@ -22,7 +22,7 @@ fn queue(revisions: usize, value_bytes: usize) -> VecDeque<Planned> {
             revision,
             records: vec![record],
         };
-        let planned = Planned::new(&commit, &guard);
+        let planned = PlannedRevision::new(&commit, &guard);
         guard.clone_from(&planned.after);
         planned
     };

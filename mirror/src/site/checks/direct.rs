@@ -9,24 +9,24 @@ use meridian_home::{
 use meridian_keyspace::KeyRange;
 use tokio::time::timeout;
 
-use super::{ANSWERED, Parts, Refused, refused};
-use crate::site::DIRECT;
+use super::{CALL_TIMEOUT, Context, Refused, refused};
+use crate::site::DIRECT_ROLE;
 
 const KEYS_SHOWN: usize = 5;
 const CONCURRENCY: usize = 32;
 
 /// Returns the line to print, or the refusal. `base` is the first revision of the current epoch: earlier ones
 /// can have come with a rebuild, from another home.
-pub(super) async fn check(parts: &Parts, base: i64, is_allowed: bool) -> Result<String, Refused> {
-    let mut writes = parts.hub.direct_writes().await;
+pub(super) async fn check_direct_writes(cx: &Context, base: i64, is_allowed: bool) -> Result<String, Refused> {
+    let mut writes = cx.hub.direct_writes().await;
     writes.retain(|write| write.revision.get() >= base);
     let writes: Vec<DirectWrite> = stream::iter(writes)
-        .map(|write| unless_lease_end(&parts.own.cluster, write))
+        .map(|write| unless_lease_end(&cx.local.cluster, write))
         .buffered(CONCURRENCY)
         .filter_map(std::future::ready)
         .collect()
         .await;
-    let (region, minutes) = (&parts.config.region, DIRECT_WRITE_WINDOW.as_secs() / 60);
+    let (region, minutes) = (&cx.config.region, DIRECT_WRITE_WINDOW.as_secs() / 60);
     let Some(last) = writes.last() else {
         return Ok(format!(
             "all writes came through the hub (in the last {minutes} minutes, or since it began to lead)"
@@ -46,9 +46,9 @@ pub(super) async fn check(parts: &Parts, base: i64, is_allowed: bool) -> Result<
         last.time.elapsed().as_secs(),
         keys.join(", ")
     );
-    if parts.config.lockout {
+    if cx.config.lockout {
         Ok(format!(
-            "warning: {found}. Lockout stops them only if {DIRECT} is their only role that can write"
+            "warning: {found}. Lockout stops them only if {DIRECT_ROLE} is their only role that can write"
         ))
     } else if is_allowed {
         Ok(format!(
@@ -72,7 +72,7 @@ async fn unless_lease_end(cluster: &Cluster, write: DirectWrite) -> Option<Direc
         at: Some(write.revision.previous()),
         ..RangeRead::of(KeyRange::from_wire(&write.key, &[]))
     };
-    let page = timeout(ANSWERED, cluster.range(before)).await.ok()?.ok()?;
+    let page = timeout(CALL_TIMEOUT, cluster.range(before)).await.ok()?.ok()?;
     page.records
         .first()?
         .fields()

@@ -11,7 +11,7 @@ use super::{Refused, refused};
 
 /// For how long a home may be silent while the revisions heard of count as all that it has: it is asked
 /// each second, and has five for its answer.
-const HEARD: Duration = Duration::from_secs(10);
+const COUNT_VALID_FOR: Duration = Duration::from_secs(10);
 
 /// What an operator accepts to be lost with a home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,33 +29,33 @@ pub enum Loss {
 
 /// What a site knows of what it lacks.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Lacking {
+pub(super) struct PossibleLoss {
     /// Revisions that were heard of; none if nothing was.
     pub(super) revisions: Option<u64>,
     /// Since when nobody has heard the home.
-    pub(super) unheard: Option<Duration>,
+    pub(super) no_contact_for: Option<Duration>,
     /// Since when the site may lack any; none if it is not known ever to have had all.
     pub(super) since: Option<Duration>,
 }
 
-impl Lacking {
+impl PossibleLoss {
     /// In words.
-    pub(super) fn told(&self) -> String {
-        let lacking = match self.revisions {
+    pub(super) fn describe(&self) -> String {
+        let missing = match self.revisions {
             Some(lag) => format!("{lag} revisions are known to be missing"),
             None => "the home has not responded since this site started".to_owned(),
         };
         match self.since {
             Some(since) => format!(
-                "{lacking}; what the home wrote in the last {:.1} s may be lost",
+                "{missing}; what the home wrote in the last {:.1} s may be lost",
                 since.as_secs_f64()
             ),
-            None => format!("{lacking}; it is unknown when this site was last up to date"),
+            None => format!("{missing}; it is unknown when this site was last up to date"),
         }
     }
 
     /// Whether no more than `accepted` can be lost.
-    pub(super) fn judge(&self, accepted: Option<Loss>) -> Result<(), Refused> {
+    pub(super) fn check(&self, accepted: Option<Loss>) -> Result<(), Refused> {
         let Some(accepted) = accepted else {
             return Err(self.too_much(
                 "state how much loss is accepted with --accept-loss, such as 30s or 1000revs",
@@ -68,12 +68,12 @@ impl Lacking {
                     "fail over to a site where the loss is known, or pass --accept-loss any",
                 ));
             }
-            (Loss::Age(most), _, Some(since)) => since <= most,
-            (Loss::Both(revisions, most), Some(lag), Some(since)) => {
-                lag <= revisions && since <= most
+            (Loss::Age(limit), _, Some(since)) => since <= limit,
+            (Loss::Both(revisions, limit), Some(lag), Some(since)) => {
+                lag <= revisions && since <= limit
             }
-            (Loss::Revisions(most), Some(lag), Some(since)) if lag <= most => {
-                return self.heard(most, since);
+            (Loss::Revisions(limit), Some(lag), Some(since)) if lag <= limit => {
+                return self.heard(limit, since);
             }
             (Loss::Revisions(_) | Loss::Both(..), _, Some(_)) => false,
         };
@@ -86,7 +86,7 @@ impl Lacking {
     }
 
     fn too_much(&self, what_to_do: &str) -> Refused {
-        let known = self.told();
+        let known = self.describe();
         refused(
             format!("the possible loss was not accepted: {known}"),
             what_to_do,
@@ -94,19 +94,19 @@ impl Lacking {
     }
 
     /// Whether the home was heard until just now, so that revisions can be counted.
-    fn heard(&self, most: u64, since: Duration) -> Result<(), Refused> {
-        let unheard = self.unheard.unwrap_or(since);
-        if unheard <= HEARD {
+    fn heard(&self, limit: u64, since: Duration) -> Result<(), Refused> {
+        let no_contact_for = self.no_contact_for.unwrap_or(since);
+        if no_contact_for <= COUNT_VALID_FOR {
             return Ok(());
         }
         // Good for a minute at least, until it is asked again.
         let minutes = since.as_secs() / 60 + 2;
         Err(refused(
             format!(
-                "the home has not responded for {} s, so more than {most} revisions may be lost",
-                unheard.as_secs()
+                "the home has not responded for {} s, so more than {limit} revisions may be lost",
+                no_contact_for.as_secs()
             ),
-            format!("add a time limit: --accept-loss {most}revs,{minutes}m"),
+            format!("add a time limit: --accept-loss {limit}revs,{minutes}m"),
         ))
     }
 }

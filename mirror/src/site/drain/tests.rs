@@ -9,7 +9,7 @@ fn the_hand_over_leaves_time_for_leases_at_the_measured_speed_and_for_their_keys
     let deadline = Instant::now() + Duration::from_secs(5);
     let by = |leases, millis, keys| {
         let per_lease = Some(Duration::from_millis(millis));
-        handed_by(leases, PromotionCost { per_lease, keys }, deadline)
+        hand_over_deadline(leases, PromotionCost { per_lease, keys }, deadline)
     };
     assert_eq!(by(0, 8, 0), Ok(deadline));
     assert_eq!(by(500, 1, 0), Ok(deadline - Duration::from_secs(1)));

@@ -5,13 +5,13 @@
 use std::time::{Duration, Instant};
 
 use crate::site::machine::Stage;
-use meridian_revlog::topology::{Phase, Posture, Topology};
+use meridian_revlog::topology::{Phase, Role, Topology};
 
 use super::{Driver, drain, of};
 use crate::{
     promote::Promoted,
     site::{
-        TAKEN,
+        TAKEOVER_TIMEOUT,
         journal::{Journal, MoveKind, MoveStep},
     },
 };
@@ -33,15 +33,15 @@ impl Driver {
         }
     }
 
-    pub(super) fn tell_drain(&mut self, told: &drain::Told) {
+    pub(super) fn tell_drain(&mut self, message: &drain::DrainEvent) {
         if self.site.stage() != Stage::Draining {
             return;
         }
         let Some(journal) = self.work.journal.as_mut().filter(|j| j.is_under_way()) else {
             return;
         };
-        match told {
-            drain::Told::Drained { at, leases } => {
+        match message {
+            drain::DrainEvent::Drained { at, leases } => {
                 self.work.due = Some(*at);
                 let waiting = self.work.holding.as_ref().map_or(0, |held| held.waiting());
                 journal.step(
@@ -53,24 +53,24 @@ impl Driver {
                 );
             }
             // On its way it tells each few milliseconds.
-            drain::Told::Mirrored(at) if self.work.due.is_none_or(|due| *at < due) => {}
-            drain::Told::Mirrored(at) => {
+            drain::DrainEvent::Mirrored(at) if self.work.due.is_none_or(|due| *at < due) => {}
+            drain::DrainEvent::Mirrored(at) => {
                 let to = journal.seen().to.clone();
                 journal.step(
                     MoveStep::Mirror,
                     format!("the mirror of {to} is at revision {at}"),
                 );
             }
-            drain::Told::Over(_) => {}
+            drain::DrainEvent::Failed(_) => {}
         }
     }
 
     fn tell_switchover(&mut self, (was, record): &Before) {
         let stage = self.site.stage();
         let now = self.site.record().cloned();
-        let newest = of(&self.work.posture).cloned();
-        let region = self.parts.config.region.clone();
-        let why = self.work.why.take();
+        let newest = of(&self.work.role).cloned();
+        let region = self.cx.config.region.clone();
+        let reason = self.work.reason.take();
         let Some(journal) = self.work.journal.as_mut() else {
             return;
         };
@@ -83,15 +83,15 @@ impl Driver {
         if is_new && let Some(now) = &now {
             tell_phase(journal, now);
             if matches!(now.phase, Phase::Handed { .. }) {
-                self.work.taken_by = Some(Instant::now() + TAKEN);
+                self.work.taken_by = Some(Instant::now() + TAKEOVER_TIMEOUT);
             }
         }
-        if journal.is_paused() && matches!(self.work.posture, Posture::Leading(_)) {
+        if journal.is_paused() && matches!(self.work.role, Role::Leading(_)) {
             journal.resumed();
-            let why = why.as_deref().unwrap_or("the pause ended");
+            let reason = reason.as_deref().unwrap_or("the pause ended");
             journal.step(
                 MoveStep::Undo,
-                format!("rolled back, writes resumed: {why}"),
+                format!("rolled back, writes resumed: {reason}"),
             );
             self.work.taken_by = Some(Instant::now() + ROLLBACK_WAIT);
         }
@@ -102,24 +102,24 @@ impl Driver {
                 journal.done(text, (next.epoch, next.base));
             }
             (Stage::Following | Stage::Leaving | Stage::Reading, Some(next)) => {
-                let why = format!("{} has become home, with epoch {}", next.home, next.epoch);
+                let reason = format!("{} has become home, with epoch {}", next.home, next.epoch);
                 journal.failed(
-                    why,
+                    reason,
                     format!("{region} stands by; ask {} instead", next.home),
                 );
             }
             (Stage::Leading, _) if *was != Stage::Leading => {
-                let why = why.or_else(|| last_undo(journal));
-                let why = why.unwrap_or_else(|| "it was undone".to_owned());
+                let reason = reason.or_else(|| last_undo(journal));
+                let reason = reason.unwrap_or_else(|| "it was undone".to_owned());
                 journal.failed(
-                    why,
+                    reason,
                     format!(
                         "{region} is home as before, and nothing was lost. See to that, then ask again; if \
                          only time was short, with a longer --max-pause"
                     ),
                 );
             }
-            _ => self.work.why = why,
+            _ => self.work.reason = reason,
         }
         if !journal.is_under_way() {
             self.work.taken_by = None;
@@ -128,9 +128,9 @@ impl Driver {
 
     fn tell_failover(&mut self, (was, record): &Before) {
         let stage = self.site.stage();
-        let region = self.parts.config.region.clone();
+        let region = self.cx.config.region.clone();
         let now = self.site.record().cloned();
-        let why = self.work.why.take();
+        let reason = self.work.reason.take();
         let Some(journal) = self.work.journal.as_mut() else {
             return;
         };
@@ -160,15 +160,15 @@ impl Driver {
                 journal.done(text, (now.epoch, now.base));
             }
             (Stage::Following, _) if *was != Stage::Following => {
-                let why = why.unwrap_or_else(|| {
+                let reason = reason.unwrap_or_else(|| {
                     "the record in this site's cluster is not the newest that it has heard of"
                         .to_owned()
                 });
                 let what =
                     "look at the status of all sites: another one may be home; else ask again";
-                journal.failed(why, what);
+                journal.failed(reason, what);
             }
-            _ => self.work.why = why,
+            _ => self.work.reason = reason,
         }
     }
 
@@ -200,16 +200,16 @@ impl Driver {
             .record()
             .is_some_and(|record| matches!(record.phase, Phase::Handed { .. }));
         if !is_handed || journal.seen().kind == MoveKind::Failover {
-            let why = (self.work.problem.clone())
+            let reason = (self.work.problem.clone())
                 .or_else(|| self.work.write_error.clone())
-                .or_else(|| self.parts.mirror.problem())
+                .or_else(|| self.cx.mirror.problem())
                 .unwrap_or_else(|| "this site's etcd is slow or does not respond".to_owned());
-            let state = match self.work.posture {
-                Posture::Leading(_) => "the switchover was rolled back and nothing was lost",
+            let state = match self.work.role {
+                Role::Leading(_) => "the switchover was rolled back and nothing was lost",
                 _ => "the move has not finished and continues in the background",
             };
             return journal.failed(
-                why,
+                reason,
                 format!("{state}. Repair this site's etcd and check `meridian status`"),
             );
         }

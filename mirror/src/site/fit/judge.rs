@@ -2,7 +2,7 @@
 //!
 //! Invariant: what is refused would fail or stop writes right after the move; all else is only said. Pure.
 
-use super::{Fitness, MemberFit};
+use super::{Fitness, MemberHealth};
 use crate::site::checks::{Refused, refused};
 
 /// A database that fills more of its quota, in percent, is nearly full.
@@ -23,9 +23,9 @@ const OLD: u64 = 7 * DAY;
 pub(in crate::site) struct Candidate<'a> {
     pub(in crate::site) region: &'a str,
     /// None: it does not tell, or not yet.
-    pub(in crate::site) told: Option<&'a Fitness>,
+    pub(in crate::site) message: Option<&'a Fitness>,
     /// The home's own members.
-    pub(in crate::site) home: &'a [Result<MemberFit, String>],
+    pub(in crate::site) home: &'a [Result<MemberHealth, String>],
     /// Whether the home has authentication on, where that is known.
     pub(in crate::site) home_auth: Option<bool>,
     /// Seconds since 1970.
@@ -36,17 +36,17 @@ pub(in crate::site) struct Candidate<'a> {
 pub(in crate::site) fn candidate(one: &Candidate<'_>) -> (Vec<String>, Option<Refused>) {
     let region = one.region;
     let mut lines = Vec::new();
-    let mut why = None;
+    let mut reason = None;
     let home = oldest(one.home);
-    match one.told.filter(|told| !told.members.is_empty()) {
-        Some(told) => {
-            lines = self::lines(region, &told.members, home);
-            let (line, refused) = proof(region, told, one.now);
+    match one.message.filter(|message| !message.members.is_empty()) {
+        Some(message) => {
+            lines = self::lines(region, &message.members, home);
+            let (line, refused) = proof(region, message, one.now);
             lines.push(line);
-            why = unfit(region, &told.members, home)
-                .or_else(|| unwritable(region, &told.members, told.disk_problem.as_deref()))
+            reason = unfit(region, &message.members, home)
+                .or_else(|| check_writable(region, &message.members, message.disk_problem.as_deref()))
                 .or(refused)
-                .or_else(|| open(region, told.auth, one.home_auth));
+                .or_else(|| open(region, message.auth, one.home_auth));
         }
         None => lines.push(format!(
             "site {region} has not reported its etcd version, free space and last verification: check that its hub \
@@ -57,13 +57,13 @@ pub(in crate::site) fn candidate(one: &Candidate<'_>) -> (Vec<String>, Option<Re
         "etcd tells nobody its flags: see yourself that --max-request-bytes and --max-txn-ops of {region}'s \
          members are not below those here"
     ));
-    (lines, why)
+    (lines, reason)
 }
 
 /// What there is to say of a region without authentication that is to be the home, unless the home has none
 /// either.
-pub(super) fn unguarded(region: &str, own: Option<bool>, home: Option<bool>) -> Option<String> {
-    let of_home = match (own, home) {
+pub(super) fn auth_warning(region: &str, local: Option<bool>, home: Option<bool>) -> Option<String> {
+    let of_home = match (local, home) {
         (Some(false), Some(true)) => "and the home has it on",
         (Some(false), None) => "and the home may have it on",
         (Some(false), Some(false)) | (Some(true) | None, _) => return None,
@@ -76,25 +76,25 @@ pub(super) fn unguarded(region: &str, own: Option<bool>, home: Option<bool>) -> 
 
 /// Why a region may not be the home whose keys anybody could read there, and nobody else can here.
 fn open(region: &str, there: Option<bool>, here: Option<bool>) -> Option<Refused> {
-    let why = unguarded(region, there, Some(here?))?;
+    let reason = auth_warning(region, there, Some(here?))?;
     let what_to_do = format!(
         "make the home's users and roles in {region}'s etcd, and `etcdctl auth enable` there; a mirror copies \
          neither. Then ask again"
     );
-    Some(refused(why, what_to_do))
+    Some(refused(reason, what_to_do))
 }
 
 /// The member that a cluster's abilities depend on.
-fn oldest(members: &[Result<MemberFit, String>]) -> Option<&MemberFit> {
-    let told = members.iter().flatten();
-    told.min_by_key(|member| number(&member.version))
+fn oldest(members: &[Result<MemberHealth, String>]) -> Option<&MemberHealth> {
+    let message = members.iter().flatten();
+    message.min_by_key(|member| number(&member.version))
 }
 
 /// What keeps members from being the home.
 fn unfit(
     region: &str,
-    members: &[Result<MemberFit, String>],
-    home: Option<&MemberFit>,
+    members: &[Result<MemberHealth, String>],
+    home: Option<&MemberHealth>,
 ) -> Option<Refused> {
     // If none answered a moment ago, how far the mirror is tells whether they do now.
     let oldest = oldest(members)?;
@@ -109,12 +109,12 @@ fn unfit(
             ),
         ));
     }
-    let mut told = members.iter().flatten();
-    let full = told.find(|member| is_full(member, home))?;
-    let why = room(region, full, home);
-    let why = why.unwrap_or_else(|| format!("a member of {region}'s etcd has no room left"));
+    let mut message = members.iter().flatten();
+    let full = message.find(|member| is_full(member, home))?;
+    let reason = room(region, full, home);
+    let reason = reason.unwrap_or_else(|| format!("a member of {region}'s etcd has no room left"));
     Some(refused(
-        why,
+        reason,
         format!(
             "make room in {region}: compact and defragment its members, or raise their \
              --quota-backend-bytes; then `etcdctl alarm disarm` there, and ask again"
@@ -123,15 +123,15 @@ fn unfit(
 }
 
 /// Why a site cannot store what a move writes: an alarm, an exhausted quota, or its state directory.
-pub(in crate::site) fn unwritable(
+pub(in crate::site) fn check_writable(
     region: &str,
-    members: &[Result<MemberFit, String>],
+    members: &[Result<MemberHealth, String>],
     disk_problem: Option<&str>,
 ) -> Option<Refused> {
     if let Some(problem) = disk_problem {
-        let why = format!("the hub of {region} cannot write to {problem}");
+        let reason = format!("the hub of {region} cannot write to {problem}");
         return Some(refused(
-            why,
+            reason,
             "free space there or fix the permissions, then retry",
         ));
     }
@@ -142,9 +142,9 @@ pub(in crate::site) fn unwritable(
             .any(|error| error.contains(name))
     };
     if has_alarm("CORRUPT") {
-        let why = format!("{region}'s etcd has a CORRUPT alarm");
+        let reason = format!("{region}'s etcd has a CORRUPT alarm");
         return Some(refused(
-            why,
+            reason,
             "replace the corrupt member, run `etcdctl alarm disarm`, then retry",
         ));
     }
@@ -157,24 +157,24 @@ pub(in crate::site) fn unwritable(
     })
 }
 
-fn is_older(member: &MemberFit, home: Option<&MemberFit>) -> bool {
+fn is_older(member: &MemberHealth, home: Option<&MemberHealth>) -> bool {
     home.is_some_and(|home| number(&member.version) < number(&home.version))
 }
 
-fn is_full(member: &MemberFit, home: Option<&MemberFit>) -> bool {
+fn is_full(member: &MemberHealth, home: Option<&MemberHealth>) -> bool {
     let is_alarmed = member.errors.iter().any(|error| error.contains("NOSPACE"));
     is_alarmed
         || is_too_small(member, home)
         || filled(member).is_some_and(|percent| percent >= NO_ROOM)
 }
 
-fn is_too_small(member: &MemberFit, home: Option<&MemberFit>) -> bool {
+fn is_too_small(member: &MemberHealth, home: Option<&MemberHealth>) -> bool {
     let quota = member.db_quota;
     quota.is_some_and(|quota| home.is_some_and(|home| home.db_in_use > quota))
 }
 
 /// How much of its quota a member's file fills, in percent.
-fn filled(member: &MemberFit) -> Option<u64> {
+fn filled(member: &MemberHealth) -> Option<u64> {
     let quota = member.db_quota?;
     Some(member.db_bytes.saturating_mul(100) / quota.max(1))
 }
@@ -182,11 +182,11 @@ fn filled(member: &MemberFit) -> Option<u64> {
 /// What is said of the members of a region, a line each.
 pub(super) fn lines(
     region: &str,
-    members: &[Result<MemberFit, String>],
-    home: Option<&MemberFit>,
+    members: &[Result<MemberHealth, String>],
+    home: Option<&MemberHealth>,
 ) -> Vec<String> {
     let mut lines = Vec::new();
-    let told: Vec<&MemberFit> = members.iter().flatten().collect();
+    let message: Vec<&MemberHealth> = members.iter().flatten().collect();
     let oldest = oldest(members);
     if let Some(oldest) = oldest {
         let homes = home.map_or_else(String::new, |home| {
@@ -194,20 +194,20 @@ pub(super) fn lines(
         });
         lines.push(format!(
             "{} of {} members of {region}'s etcd answer, version {} or later{homes}",
-            told.len(),
+            message.len(),
             members.len(),
             oldest.version
         ));
     }
     let silent = members.iter().filter_map(|member| member.as_ref().err());
-    lines.extend(silent.map(|why| format!("a member of {region}'s etcd: {why}")));
+    lines.extend(silent.map(|reason| format!("a member of {region}'s etcd: {reason}")));
     if oldest.is_some_and(|oldest| is_older(oldest, home)) {
         lines.push(format!(
             "{region}'s etcd is older than the home's: calls that only that knows will fail"
         ));
     }
-    lines.extend(told.iter().flat_map(|member| room(region, member, home)));
-    let wrong = told.iter().flat_map(|member| &member.errors);
+    lines.extend(message.iter().flat_map(|member| room(region, member, home)));
+    let wrong = message.iter().flat_map(|member| &member.errors);
     lines.extend(wrong.map(|error| format!("a member of {region}'s etcd says: {error}")));
     // Members that are alike say the same.
     lines.dedup();
@@ -215,7 +215,7 @@ pub(super) fn lines(
 }
 
 /// What a member's quota leaves; nothing if that is enough.
-fn room(region: &str, member: &MemberFit, home: Option<&MemberFit>) -> Option<String> {
+fn room(region: &str, member: &MemberHealth, home: Option<&MemberHealth>) -> Option<String> {
     let quota = member.db_quota?;
     if let Some(home) = home.filter(|_| is_too_small(member, home)) {
         return Some(format!(
@@ -236,10 +236,10 @@ fn room(region: &str, member: &MemberFit, home: Option<&MemberFit>) -> Option<St
 }
 
 /// What is said of the last proof that a site equals the home, and whether it was none.
-fn proof(region: &str, told: &Fitness, now: u64) -> (String, Option<Refused>) {
+fn proof(region: &str, message: &Fitness, now: u64) -> (String, Option<Refused>) {
     let how =
         format!("`meridian mirror verify`, asked of {region}'s hub, does it while writes go on");
-    let Some(verified) = &told.verified else {
+    let Some(verified) = &message.verified else {
         return (
             format!("{region} has never been verified to equal the home: {how}"),
             None,
@@ -263,9 +263,9 @@ fn proof(region: &str, told: &Fitness, now: u64) -> (String, Option<Refused>) {
     }
     if verified.revision == 0 {
         let result = &verified.result;
-        let told =
+        let message =
             format!("the last verification of {region}, {ago}, came to nothing ({result}): {how}");
-        return (told, None);
+        return (message, None);
     }
     let again = match age >= OLD {
         true => format!("; that is long ago: {how}"),
@@ -280,8 +280,8 @@ fn proof(region: &str, told: &Fitness, now: u64) -> (String, Option<Refused>) {
 
 /// Major and minor, of which a cluster's abilities depend; none of what is no version.
 fn number(version: &str) -> Option<(u64, u64)> {
-    let mut parts = version.split('.');
-    let mut next = || parts.next()?.parse().ok();
+    let mut cx = version.split('.');
+    let mut next = || cx.next()?.parse().ok();
     Some((next()?, next()?))
 }
 

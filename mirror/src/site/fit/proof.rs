@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::fs;
 
-use crate::status::{Board, Mode, VerifySeen};
+use crate::status::{StatusTracker, Mode, VerifySummary};
 
 /// Its name in the site's folder.
 const FILE: &str = "verified.json";
@@ -19,15 +19,15 @@ const FILE: &str = "verified.json";
 struct Saved {
     cluster_id: Option<u64>,
     #[serde(flatten)]
-    verification: Option<VerifySeen>,
+    verification: Option<VerifySummary>,
 }
 
 /// The proof.
 pub(in crate::site) struct Proof {
     path: PathBuf,
-    kept: Mutex<Option<VerifySeen>>,
+    kept: Mutex<Option<VerifySummary>>,
     /// Where verifications write how they ended.
-    board: Board,
+    board: StatusTracker,
 }
 
 impl Proof {
@@ -36,14 +36,14 @@ impl Proof {
         let path = dir.join(FILE);
         let read = std::fs::read(&path).ok();
         let saved: Option<Saved> = read.and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let board = Board::new("proof", Mode::Parity);
+        let board = StatusTracker::new("proof", Mode::Parity);
         if let Some(id) = saved.as_ref().and_then(|saved| saved.cluster_id) {
             board.set_standby_id(id);
         }
         let kept = saved.and_then(|saved| saved.verification);
         kept.iter()
             .cloned()
-            .for_each(|kept| board.was_verified(kept));
+            .for_each(|kept| board.set_last_verification(kept));
         Self {
             path,
             kept: Mutex::new(kept),
@@ -52,12 +52,12 @@ impl Proof {
     }
 
     /// The newest.
-    pub(in crate::site) fn last(&self) -> Option<VerifySeen> {
+    pub(in crate::site) fn last(&self) -> Option<VerifySummary> {
         self.board.status().last_verify
     }
 
     /// Where a verification writes how it ended.
-    pub(in crate::site) fn board(&self) -> &Board {
+    pub(in crate::site) fn board(&self) -> &StatusTracker {
         &self.board
     }
 

@@ -11,7 +11,7 @@ fn record(phase: Phase) -> Topology {
         7,
         BTreeMap::new(),
     );
-    first.at(phase)
+    first.with_phase(phase)
 }
 
 fn to_eu() -> (String, String) {
@@ -28,41 +28,41 @@ fn handed() -> Topology {
     record(Phase::Handed { to, id })
 }
 
-fn wanted(lockout: &Lockout) -> (u64, Want) {
-    let now = lockout.wanted.borrow();
-    (now.number, now.want)
+fn requested(lockout: &Lockout) -> (u64, Target) {
+    let now = lockout.requested.borrow();
+    (now.number, now.target)
 }
 
 #[tokio::test]
-async fn what_is_done_late_does_not_open_a_site_that_stands_by_meanwhile() {
+async fn late_unlock_is_ignored_after_demotion() {
     let lockout = Lockout::new(None);
-    lockout.open().await;
+    lockout.unlock().await;
     assert_eq!(
-        wanted(&lockout),
-        (0, Want::AsItIs),
+        requested(&lockout),
+        (0, Target::Unchanged),
         "nobody said that it may"
     );
-    lockout.may_open();
-    lockout.open().await;
-    assert_eq!(wanted(&lockout), (1, Want::Open));
-    lockout.may_open();
-    lockout.stands(&Posture::StandingBy(record(Phase::Open)));
-    lockout.open().await;
-    assert_eq!(wanted(&lockout), (2, Want::Shut));
-    lockout.stands(&Posture::StandingBy(record(Phase::Open)));
-    assert_eq!(wanted(&lockout), (2, Want::Shut), "it is that already");
-    lockout.stands(&Posture::Leading(record(Phase::Open)));
-    assert_eq!(wanted(&lockout), (3, Want::Open));
+    lockout.allow_unlock();
+    lockout.unlock().await;
+    assert_eq!(requested(&lockout), (1, Target::Unlocked));
+    lockout.allow_unlock();
+    lockout.set_role(&Role::Standby(record(Phase::Open)));
+    lockout.unlock().await;
+    assert_eq!(requested(&lockout), (2, Target::Locked));
+    lockout.set_role(&Role::Standby(record(Phase::Open)));
+    assert_eq!(requested(&lockout), (2, Target::Locked), "it is that already");
+    lockout.set_role(&Role::Leading(record(Phase::Open)));
+    assert_eq!(requested(&lockout), (3, Target::Unlocked));
 }
 
 #[tokio::test]
-async fn a_home_that_is_handed_over_stays_shut_after_a_restart_and_a_fence_alone_says_nothing() {
+async fn hand_over_locks_after_a_restart_but_a_fence_does_not() {
     let lockout = Lockout::new(None);
-    lockout.stands(&Posture::Unknown);
-    lockout.stands(&Posture::Holding(fenced()));
-    assert_eq!(wanted(&lockout), (0, Want::AsItIs));
-    lockout.stands(&Posture::Holding(handed()));
-    assert_eq!(wanted(&lockout), (1, Want::Shut));
+    lockout.set_role(&Role::Unknown);
+    lockout.set_role(&Role::Paused(fenced()));
+    assert_eq!(requested(&lockout), (0, Target::Unchanged));
+    lockout.set_role(&Role::Paused(handed()));
+    assert_eq!(requested(&lockout), (1, Target::Locked));
 }
 
 #[test]
@@ -78,18 +78,18 @@ fn a_change_without_an_answer_or_with_a_time_out_may_be_made_yet() {
     let error = |code, fate| CallError::new(code, "told", fate);
     assert!(CallError::is_final(&error(
         Code::Unavailable,
-        Fate::NotSent
+        Outcome::NotSent
     )));
     assert!(CallError::is_final(&error(
         Code::PermissionDenied,
-        Fate::Refused
+        Outcome::Rejected
     )));
     assert!(!CallError::is_final(&error(
         Code::Unavailable,
-        Fate::Refused
+        Outcome::Rejected
     )));
     assert!(!CallError::is_final(&error(
         Code::Unavailable,
-        Fate::Unknown
+        Outcome::Unknown
     )));
 }

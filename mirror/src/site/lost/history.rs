@@ -5,16 +5,16 @@
 use std::collections::VecDeque;
 
 use futures_util::StreamExt;
-use meridian_home::{FollowError, RangeChanges, cluster::Cluster};
+use meridian_home::{WatchError, RangeChanges, cluster::Cluster};
 use meridian_keyspace::{Change, Event, KeyRange, Record, Revision};
 use tokio::time::timeout;
 
-use super::{ANSWERED, LostKey, LostRevision, LostTailError, PAGE_REVISIONS};
+use super::{READ_TIMEOUT, LostKey, LostRevision, LostTailError, PAGE_REVISIONS};
 
 /// It, from where it is read.
 pub(super) struct History {
     changes: RangeChanges,
-    read: VecDeque<Change>,
+    buffer: VecDeque<Change>,
     /// Up to where it is read.
     complete_to: Revision,
     base: Revision,
@@ -29,18 +29,18 @@ impl History {
         (base, last): (Revision, Revision),
     ) -> Result<Self, LostTailError> {
         let everything = KeyRange::from_wire(&[0], &[0]);
-        let opened = timeout(ANSWERED, cluster.home().follow_range(everything, base)).await;
+        let opened = timeout(READ_TIMEOUT, cluster.home().watch_range(everything, base)).await;
         let changes = opened
-            .map_err(|_| LostTailError::Own("no answer in time".to_owned()))?
-            .map_err(|error| failed(error, base))?;
+            .map_err(|_| LostTailError::Cluster("no answer in time".to_owned()))?
+            .map_err(|error| follow_error(error, base))?;
         let mut history = Self {
             changes,
-            read: VecDeque::new(),
+            buffer: VecDeque::new(),
             complete_to: base.previous(),
             base,
             last,
         };
-        history.read().await?;
+        history.fill().await?;
         Ok(history)
     }
 
@@ -59,34 +59,34 @@ impl History {
 
     /// The next page; none after the last. Whether the home has written the keys since is not told.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<LostRevision>>, LostTailError> {
-        self.read().await?;
-        if self.read.is_empty() {
+        self.fill().await?;
+        if self.buffer.is_empty() {
             return Ok(None);
         }
-        let page = self.read.len().min(PAGE_REVISIONS);
-        Ok(Some(self.read.drain(..page).map(revision).collect()))
+        let page = self.buffer.len().min(PAGE_REVISIONS);
+        Ok(Some(self.buffer.drain(..page).map(revision).collect()))
     }
 
     /// Reads on, if nothing is left of what was read and there is more.
-    async fn read(&mut self) -> Result<(), LostTailError> {
-        let ended = || LostTailError::Own("its history ended early".to_owned());
-        while self.read.is_empty() && self.complete_to < self.last {
-            let next = timeout(ANSWERED, self.changes.next()).await;
+    async fn fill(&mut self) -> Result<(), LostTailError> {
+        let ended = || LostTailError::Cluster("its history ended early".to_owned());
+        while self.buffer.is_empty() && self.complete_to < self.last {
+            let next = timeout(READ_TIMEOUT, self.changes.next()).await;
             let next = next.map_err(|_| ended())?.ok_or_else(ended)?;
-            let progress = next.map_err(|error| failed(error, self.base))?;
+            let progress = next.map_err(|error| follow_error(error, self.base))?;
             self.complete_to = progress.complete_to;
             let changes = progress.changes.into_iter();
-            self.read
+            self.buffer
                 .extend(changes.filter(|change| change.revision <= self.last));
         }
         Ok(())
     }
 }
 
-fn failed(error: FollowError, base: Revision) -> LostTailError {
+fn follow_error(error: WatchError, base: Revision) -> LostTailError {
     match error {
-        FollowError::Compacted { compacted } => LostTailError::Compacted { compacted, base },
-        FollowError::Call(error) => LostTailError::Own(error.to_string()),
+        WatchError::Compacted { compacted } => LostTailError::Compacted { compacted, base },
+        WatchError::Call(error) => LostTailError::Cluster(error.to_string()),
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::{
 use super::{LostRevision, LostTailError, PAGE_REVISIONS, history::History};
 
 /// A million lost revisions of a kilobyte each.
-pub(super) const BYTES_MAX: u64 = 1 << 30;
+pub(super) const FILE_BYTES_MAX: u64 = 1 << 30;
 
 /// A position in the file.
 #[derive(Clone, Debug)]
@@ -41,11 +41,11 @@ impl Cursor {
 
     /// Moves from the start of the file to the end of its last complete line.
     pub(super) async fn seek_end(self) -> Result<Self, LostTailError> {
-        let Some(mut kept) = Kept::open(self.clone()).await? else {
+        let Some(mut reader) = FileReader::open(self.clone()).await? else {
             return Ok(self);
         };
-        while kept.next().await?.is_some() {}
-        Ok(kept.cursor)
+        while reader.next().await?.is_some() {}
+        Ok(reader.cursor)
     }
 
     /// Appends the revisions up to `last`. The cursor moves only once they are on disk.
@@ -99,18 +99,18 @@ impl Cursor {
     fn failed(&self, error: &io::Error) -> LostTailError {
         LostTailError::Disk {
             path: self.path.clone(),
-            why: error.to_string(),
+            reason: error.to_string(),
         }
     }
 }
 
 /// Reads the file.
-pub(super) struct Kept {
+pub(super) struct FileReader {
     pub(super) cursor: Cursor,
     file: BufReader<File>,
 }
 
-impl Kept {
+impl FileReader {
     /// Opens the file at whose start `cursor` is; none if it does not exist.
     pub(super) async fn open(cursor: Cursor) -> Result<Option<Self>, LostTailError> {
         match File::open(&cursor.path).await {

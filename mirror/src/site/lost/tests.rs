@@ -18,7 +18,7 @@ fn record(value: &[u8], (create, version): (i64, i64), lease: i64) -> Record {
 #[test]
 fn a_leased_key_that_was_only_promoted_is_not_overwritten() {
     let then = record(b"v", (5, 3), 7);
-    for (now, is_so) in [
+    for (now, expected) in [
         (record(b"v", (5, 3), 7), true),
         (record(b"v", (5, 5), 7), true),
         // The home has moved on since.
@@ -28,6 +28,6 @@ fn a_leased_key_that_was_only_promoted_is_not_overwritten() {
         (record(b"v", (9, 5), 7), false),
         (record(b"v", (5, 5), 8), false),
     ] {
-        assert_eq!(is_promoted(&then, &now), is_so, "{now:?}");
+        assert_eq!(is_promoted(&then, &now), expected, "{now:?}");
     }
 }

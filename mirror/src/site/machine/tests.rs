@@ -9,20 +9,20 @@ use super::*;
 #[derive(Clone, Copy, PartialEq)]
 enum Bug {
     None,
-    NoHold,
-    Deaf,
-    Forgetful,
+    NoPause,
+    IgnoresPeers,
+    NoStateFile,
     NoGuard,
-    NoUndo,
+    NoRollback,
     WrongBase,
-    OneNumber,
-    OnePlace,
-    NotAgain,
+    ReusesSwitchoverEpoch,
+    SharedFailoverEpoch,
+    NoRewrite,
 }
 
 /// How careful the operator is.
 #[derive(Clone, Copy, PartialEq)]
-enum Care {
+enum Operator {
     /// Fails over while no move is under way alone.
     Careful,
     /// Fails over beside a switchover, the only one.
@@ -41,22 +41,22 @@ enum Entry {
 
 #[derive(Clone)]
 enum Message {
-    Tell(usize, u64, Event),
+    Event(usize, u64, Event),
     Read(usize, u64),
     Write(usize, u64, Topology, usize, Option<usize>),
     Mirror(usize, usize, Entry, (usize, usize)),
 }
 
 struct Node {
-    site: Site,
+    site: Machine,
     up: bool,
     run: u64,
     log: Vec<Entry>,
     guard: usize,
     guard_read: usize,
     state: Option<Topology>,
-    told: u64,
-    posture: Posture,
+    reported_epoch: u64,
+    role: Role,
     mirrors: bool,
     drains: bool,
     in_flight: Vec<Entry>,
@@ -86,9 +86,9 @@ struct World {
     failovers: u64,
     moves: u64,
     /// Of the configuration: a site that starts may be given another one.
-    edition: u64,
-    calm: bool,
-    care: Care,
+    config_version: u64,
+    faults_off: bool,
+    operator: Operator,
     left: u64,
 }
 
@@ -99,17 +99,17 @@ fn number(at: usize) -> Revision {
 }
 
 impl World {
-    fn new(seed: u64, bug: Bug, care: Care) -> Self {
+    fn new(seed: u64, bug: Bug, operator: Operator) -> Self {
         let node = |name: &str| Node {
-            site: Site::new(facts_of(name, 0)),
+            site: Machine::new(versioned_config(name, 0)),
             up: false,
             run: 0,
             log: Vec::new(),
             guard: 0,
             guard_read: 0,
             state: None,
-            told: 0,
-            posture: Posture::Unknown,
+            reported_epoch: 0,
+            role: Role::Unknown,
             mirrors: false,
             drains: false,
             in_flight: Vec::new(),
@@ -125,9 +125,9 @@ impl World {
             failed_over: false,
             failovers: 0,
             moves: 0,
-            edition: 0,
-            calm: false,
-            care,
+            config_version: 0,
+            faults_off: false,
+            operator,
             left: 0,
         };
         (0..3).for_each(|at| world.start(at));
@@ -138,29 +138,29 @@ impl World {
         if self.nodes[at].up {
             return;
         }
-        self.edition += u64::from(!self.calm && self.random.u8(..4) == 0);
+        self.config_version += u64::from(!self.faults_off && self.random.u8(..4) == 0);
         let node = &mut self.nodes[at];
         node.up = true;
         node.run += 1;
-        node.site = Site::new(facts_of(NAMES[at], self.edition));
+        node.site = Machine::new(versioned_config(NAMES[at], self.config_version));
         let (run, state) = (node.run, node.state.clone());
         let seen = state.as_ref().map_or(0, |state| state.epoch);
         self.event(at, Event::Started(seen, state));
-        self.net.push(Message::Tell(at, run, Event::PeersAsked));
+        self.net.push(Message::Event(at, run, Event::PeersQueried));
     }
 
     fn crash(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         node.up = false;
-        node.posture = Posture::Unknown;
+        node.role = Role::Unknown;
         (node.mirrors, node.drains) = (false, false);
         node.in_flight.clear();
     }
 
     fn event(&mut self, at: usize, event: Event) {
-        if let Event::Heard(record) = &event {
-            self.nodes[at].told = self.nodes[at].told.max(record.epoch);
-            if self.bug == Bug::Deaf {
+        if let Event::PeerRecord(record) = &event {
+            self.nodes[at].reported_epoch = self.nodes[at].reported_epoch.max(record.epoch);
+            if self.bug == Bug::IgnoresPeers {
                 return;
             }
         }
@@ -173,36 +173,36 @@ impl World {
         let bug = self.bug;
         let node = &mut self.nodes[at];
         let run = node.run;
-        let tell = |event| Message::Tell(at, run, event);
+        let notify = |event| Message::Event(at, run, event);
         match command {
             Command::Read => self.net.push(Message::Read(at, run)),
             Command::Write {
                 mut record,
                 expect,
-                takes,
+                takes_over,
             } => {
-                if !self.calm && self.random.u8(..10) == 0 {
-                    return self.event(at, Event::Wrote(Wrote::Rejected));
+                if !self.faults_off && self.random.u8(..10) == 0 {
+                    return self.event(at, Event::Wrote(WriteOutcome::Rejected));
                 }
-                let undoes = record.phase == Phase::Open && !takes && expect > Revision::ZERO;
-                let is_again = !takes && expect == Revision::ZERO && record.turn > 0;
-                if undoes && bug == Bug::NoUndo || is_again && bug == Bug::NotAgain {
+                let undoes = record.phase == Phase::Open && !takes_over && expect > Revision::ZERO;
+                let is_again = !takes_over && expect == Revision::ZERO && record.turn > 0;
+                if undoes && bug == Bug::NoRollback || is_again && bug == Bug::NoRewrite {
                     return;
                 }
-                if takes && bug == Bug::WrongBase {
+                if takes_over && bug == Bug::WrongBase {
                     record.base += 1;
                     record.succession.last_mut().unwrap().base += 1;
                 }
-                if takes && record.is_lossy() {
+                if takes_over && record.is_lossy() {
                     let former = record.succession.iter().rev().nth(1).unwrap().epoch;
                     record.epoch = match bug {
-                        Bug::OneNumber => former + 1,
-                        Bug::OnePlace => record.epoch / 10_000 * 10_000,
+                        Bug::ReusesSwitchoverEpoch => former + 1,
+                        Bug::SharedFailoverEpoch => record.epoch / 10_000 * 10_000,
                         _ => record.epoch,
                     };
                     record.succession.last_mut().unwrap().epoch = record.epoch;
                 }
-                let guard = (takes && bug != Bug::NoGuard).then_some(node.guard_read);
+                let guard = (takes_over && bug != Bug::NoGuard).then_some(node.guard_read);
                 let expect = usize::try_from(expect.get()).unwrap();
                 self.net
                     .push(Message::Write(at, run, record, expect, guard));
@@ -210,25 +210,25 @@ impl World {
             Command::Persist(record) => {
                 let epoch = record.epoch;
                 let is_newer = node.state.as_ref().is_none_or(|kept| kept.epoch < epoch);
-                if is_newer && bug != Bug::Forgetful {
+                if is_newer && bug != Bug::NoStateFile {
                     node.state = Some(record);
                 }
-                self.net.push(tell(Event::Persisted(epoch)));
+                self.net.push(notify(Event::Persisted(epoch)));
             }
-            Command::Stand(Posture::Holding(Topology {
+            Command::SetRole(Role::Paused(Topology {
                 phase: Phase::Fenced { .. },
                 ..
-            })) if bug == Bug::NoHold => {}
-            Command::Stand(posture) => node.posture = posture,
+            })) if bug == Bug::NoPause => {}
+            Command::SetRole(role) => node.role = role,
             Command::Drain => node.drains = true,
             Command::StartMirror => node.mirrors = true,
             Command::StopMirror => {
                 node.mirrors = false;
-                self.net.push(tell(Event::MirrorStopped));
+                self.net.push(notify(Event::MirrorStopped));
             }
             Command::Promote => {
                 node.mirrors = false;
-                self.net.push(tell(Event::Promoted));
+                self.net.push(notify(Event::Promoted));
             }
         }
     }
@@ -237,13 +237,13 @@ impl World {
         if self.net.is_empty() {
             return;
         }
-        let pick = if self.calm {
+        let pick = if self.faults_off {
             0
         } else {
             self.random.usize(..self.net.len())
         };
         let message = self.net.remove(pick);
-        if !self.calm && self.random.u8(..10) == 0 {
+        if !self.faults_off && self.random.u8(..10) == 0 {
             // An answer belongs to its call: what a doubled write is answered reaches nobody.
             self.net.push(match message.clone() {
                 Message::Write(at, _, record, expect, guard) => {
@@ -253,15 +253,15 @@ impl World {
             });
         }
         match message {
-            Message::Tell(at, run, event) if self.is_live(at, run) => self.event(at, event),
+            Message::Event(at, run, event) if self.is_live(at, run) => self.event(at, event),
             Message::Read(at, run) if self.is_live(at, run) => {
                 let node = &mut self.nodes[at];
                 node.guard_read = node.guard;
-                let own = node.record().map(|(record, at)| (record, number(at)));
-                let event = Event::Read(own, number(node.log.len()));
+                let local = node.record().map(|(record, at)| (record, number(at)));
+                let event = Event::Read(local, number(node.log.len()));
                 self.event(at, event);
             }
-            Message::Tell(..) | Message::Read(..) => {}
+            Message::Event(..) | Message::Read(..) => {}
             Message::Write(at, run, record, expect, guard) => {
                 self.write(at, run, (record, expect, guard));
             }
@@ -274,7 +274,7 @@ impl World {
     }
 
     fn write(&mut self, at: usize, run: u64, write: (Topology, usize, Option<usize>)) {
-        let is_unknown = !self.calm && self.random.u8(..4) == 0;
+        let is_unknown = !self.faults_off && self.random.u8(..4) == 0;
         if is_unknown && self.random.bool() {
             // Not taken yet: it may be taken later, when nobody waits for it.
             let (record, expect, guard) = write;
@@ -282,16 +282,16 @@ impl World {
         } else {
             let (record, expect, guard) = write;
             let node = &mut self.nodes[at];
-            let is_so = node.record().map_or(0, |(_, at)| at) == expect
+            let matches = node.record().map_or(0, |(_, at)| at) == expect
                 && guard.is_none_or(|guard| guard == node.guard);
-            if is_so {
-                let takes = record.epoch > 1 && record.phase == Phase::Open && {
+            if matches {
+                let takes_over = record.epoch > 1 && record.phase == Phase::Open && {
                     node.record()
                         .is_some_and(|(old, _)| old.epoch < record.epoch)
                 };
                 let base = record.base;
                 node.log.push(Entry::Record(record));
-                if takes {
+                if takes_over {
                     node.guard = node.log.len();
                     let is_base = base == number(node.log.len()).get();
                     assert!(
@@ -300,28 +300,28 @@ impl World {
                     );
                 }
             }
-            if is_so && self.nodes[at].up {
+            if matches && self.nodes[at].up {
                 // The driver watches the key.
                 let now = self.nodes[at].run;
                 self.net.push(Message::Read(at, now));
             }
             if !is_unknown && self.is_live(at, run) {
-                let place = number(self.nodes[at].log.len());
-                let outcome = if is_so {
-                    Wrote::Taken(place)
+                let revision = number(self.nodes[at].log.len());
+                let outcome = if matches {
+                    WriteOutcome::Applied(revision)
                 } else {
-                    Wrote::Refused
+                    WriteOutcome::Conflict
                 };
                 return self.event(at, Event::Wrote(outcome));
             }
         }
         if self.is_live(at, run) {
-            self.event(at, Event::Wrote(Wrote::Unknown));
+            self.event(at, Event::Wrote(WriteOutcome::Unknown));
         }
     }
 
     fn source(&self, at: usize) -> Option<usize> {
-        let (Posture::StandingBy(record) | Posture::Holding(record)) = &self.nodes[at].posture
+        let (Role::Standby(record) | Role::Paused(record)) = &self.nodes[at].role
         else {
             return None;
         };
@@ -344,14 +344,14 @@ impl World {
         let (node, source) = (&self.nodes[at], &self.nodes[from]);
         let n = node.log.len();
         // A hub serves its home's log while it leads or holds.
-        let serves = matches!(source.posture, Posture::Leading(_) | Posture::Holding(_));
+        let serves = matches!(source.role, Role::Leading(_) | Role::Paused(_));
         if !node.up || !node.mirrors || !source.up || !serves || node.lost.is_some() || at == from {
             return;
         }
         if source.log.len() >= n && source.log[..n] == node.log[..] {
             let written = node.record().map_or(0, |(_, at)| at);
-            let is_told = node.guard == n || written == n;
-            if let (Some(entry), true) = (source.log.get(n).cloned(), is_told) {
+            let is_known = node.guard == n || written == n;
+            if let (Some(entry), true) = (source.log.get(n).cloned(), is_known) {
                 let expect = (node.guard, written);
                 self.net.push(Message::Mirror(at, n + 1, entry, expect));
             }
@@ -360,11 +360,11 @@ impl World {
         // It parted from the new home: what it has from the new base on is the lost tail.
         let newer = source.record().filter(|(record, _)| {
             node.record()
-                .is_none_or(|(own, _)| own.epoch < record.epoch)
+                .is_none_or(|(local, _)| local.epoch < record.epoch)
         });
         if let Some((record, _)) = newer {
-            let own = node.record().and_then(|(own, _)| record.parted_at(&own));
-            let base = usize::try_from(own.map_or(1, Revision::get)).unwrap();
+            let local = node.record().and_then(|(local, _)| record.divergence(&local));
+            let base = usize::try_from(local.map_or(1, Revision::get)).unwrap();
             // Read at the end: what was in flight when it stood down may land later.
             self.nodes[at].lost = Some(base);
         }
@@ -387,7 +387,7 @@ impl World {
 
     fn client(&mut self, at: usize) {
         let node = &mut self.nodes[at];
-        if node.up && matches!(node.posture, Posture::Leading(_)) {
+        if node.up && matches!(node.role, Role::Leading(_)) {
             self.writes += 1;
             node.in_flight.push(match self.random.u8(..30) {
                 0 => Entry::Delete,
@@ -396,7 +396,7 @@ impl World {
         }
     }
 
-    fn answer(&mut self, at: usize) {
+    fn commit_write(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         let Some(write) = node.in_flight.pop() else {
             return;
@@ -419,7 +419,7 @@ impl World {
         let run = node.run;
         let here = number(node.log.len());
         if node.site.stage == Stage::Leaving {
-            return self.net.push(Message::Tell(at, run, Event::Drained(here)));
+            return self.net.push(Message::Event(at, run, Event::Drained(here)));
         }
         let record = node.record().map(|(record, _)| record.phase);
         let Some(Phase::Fenced { to, .. }) = record else {
@@ -430,20 +430,20 @@ impl World {
         let copy = &self.nodes[to];
         let is_parity = copy.up && copy.mirrors && node.log.starts_with(&copy.log);
         let there = number(if is_parity { copy.log.len() } else { 0 });
-        self.net.push(Message::Tell(at, run, Event::Drained(here)));
+        self.net.push(Message::Event(at, run, Event::Drained(here)));
         self.net
-            .push(Message::Tell(at, run, Event::Mirrored(there)));
+            .push(Message::Event(at, run, Event::Mirrored(there)));
     }
 
     fn gossip(&mut self, from: usize, to: usize) {
-        let known = self.nodes[from].site.heard.clone();
-        let own = self.nodes[from].record().map(|(record, _)| record);
-        let Some(record) = own.or(known) else {
+        let known = self.nodes[from].site.known.clone();
+        let local = self.nodes[from].record().map(|(record, _)| record);
+        let Some(record) = local.or(known) else {
             return;
         };
         if self.nodes[from].up && self.nodes[to].up {
             let run = self.nodes[to].run;
-            self.net.push(Message::Tell(to, run, Event::Heard(record)));
+            self.net.push(Message::Event(to, run, Event::PeerRecord(record)));
         }
     }
 
@@ -463,21 +463,21 @@ impl World {
                 .iter()
                 .any(|message| matches!(message, Message::Write(..)));
         let is_left = self.failed_over && epoch(at) <= self.left;
-        let is_careful = self.care == Care::Careful;
+        let is_careful = self.operator == Operator::Careful;
         if (!is_newest || is_left) && is_careful {
             return;
         }
         let is_newest = is_newest || !is_careful;
         let may_fail_over = may_fail_over && is_newest && (is_idle || !is_careful);
-        let failovers_max = match self.care {
-            Care::Careful | Care::Hasty => 1,
-            Care::Careless => 3,
+        let failovers_max = match self.operator {
+            Operator::Careful | Operator::Hasty => 1,
+            Operator::Careless => 3,
         };
         // Nobody may at a site that is known to have parted, nor where no record has told of which log it is.
         let node = &self.nodes[at];
-        let is_told = node.record().is_some() || node.site.gone.is_some();
+        let is_known = node.record().is_some() || node.site.deleted.is_some();
         let is_copy =
-            node.mirrors && node.lost.is_none() && (is_told || self.care != Care::Careless);
+            node.mirrors && node.lost.is_none() && (is_known || self.operator != Operator::Careless);
         if may_fail_over && self.failovers < failovers_max && self.moves > 0 && is_copy {
             self.failed_over = true;
             self.failovers += 1;
@@ -486,7 +486,7 @@ impl World {
                 .map_or(0, |(record, _)| record.epoch);
             return self.event(at, Event::Failover);
         }
-        if self.care == Care::Hasty && self.moves > 0 {
+        if self.operator == Operator::Hasty && self.moves > 0 {
             return;
         }
         self.moves += 1;
@@ -497,19 +497,19 @@ impl World {
 
     fn check(&self) {
         for node in &self.nodes {
-            if let Posture::Leading(record) = &node.posture {
+            if let Role::Leading(record) = &node.role {
                 assert!(
-                    record.epoch >= node.told,
+                    record.epoch >= node.reported_epoch,
                     "served an epoch below one it has seen"
                 );
             }
         }
-        let leads = |node: &&Node| node.up && matches!(node.posture, Posture::Leading(_));
+        let leads = |node: &&Node| node.up && matches!(node.role, Role::Leading(_));
         let leading = self.nodes.iter().filter(leads).count();
         assert!(
             leading <= 1 || self.failed_over,
             "two homes: {}",
-            self.told()
+            self.describe()
         );
     }
 
@@ -519,7 +519,7 @@ impl World {
             match self.random.u8(..40) {
                 0..=15 => self.deliver(),
                 16..=19 => self.client(at),
-                20..=23 => self.answer(at),
+                20..=23 => self.commit_write(at),
                 24..=31 => self.pump(at),
                 32..=34 => self.drain(at),
                 35 => self.gossip(at, self.random.clone().usize(..3)),
@@ -540,32 +540,32 @@ impl World {
         }
     }
 
-    fn told(&self) -> String {
-        let told = self.nodes.iter().map(|node| {
+    fn describe(&self) -> String {
+        let lines = self.nodes.iter().map(|node| {
             let record = node
                 .record()
                 .map(|(r, at)| (r.epoch, r.home, r.phase, r.base, at));
             format!(
                 "{:?} seen {} own {:?} guard {} len {} lost {:?} mirrors {} {:?}\n",
                 node.site.stage,
-                node.site.seen,
+                node.site.epoch,
                 record,
                 node.guard,
                 node.log.len(),
                 node.lost,
                 node.mirrors,
-                std::mem::discriminant(&node.posture)
+                std::mem::discriminant(&node.role)
             )
         });
-        told.collect()
+        lines.collect()
     }
 
     fn settle(&mut self) {
-        self.calm = true;
+        self.faults_off = true;
         for round in 0..400 {
             for at in 0..3 {
                 self.start(at);
-                self.answer(at);
+                self.commit_write(at);
                 self.pump(at);
                 self.drain(at);
                 if round % 50 == 49 {
@@ -578,34 +578,34 @@ impl World {
             }
             self.check();
         }
-        let leads = |node: &&Node| matches!(node.posture, Posture::Leading(_));
+        let leads = |node: &&Node| matches!(node.role, Role::Leading(_));
         let leading: Vec<_> = self.nodes.iter().filter(leads).collect();
-        assert_eq!(leading.len(), 1, "a move is half done: {}", self.told());
+        assert_eq!(leading.len(), 1, "a move is half done: {}", self.describe());
         let home = leading[0];
-        let told = home.record().map(|(record, _)| record.sites);
-        assert!(told.is_some(), "half done: the home has no record");
-        assert_eq!(told.as_ref(), Some(&home.site.facts.sites));
+        let sites = home.record().map(|(record, _)| record.sites);
+        assert!(sites.is_some(), "half done: the home has no record");
+        assert_eq!(sites.as_ref(), Some(&home.site.config.sites));
         let tail = |node: &Node| node.lost.map(|base| node.log[base - 1..].to_vec());
         let reported: Vec<Entry> = self.nodes.iter().filter_map(tail).flatten().collect();
         for write in &self.acked {
             let is_there = home.log.contains(&Entry::Write(*write));
-            let is_told = self.failed_over && reported.contains(&Entry::Write(*write));
+            let is_known = self.failed_over && reported.contains(&Entry::Write(*write));
             assert!(
-                is_there || is_told,
+                is_there || is_known,
                 "an acknowledged write is lost: {write}: {}",
-                self.told()
+                self.describe()
             );
         }
     }
 }
 
-fn facts(name: &str) -> SiteFacts {
-    facts_of(name, 0)
+fn config(name: &str) -> MachineConfig {
+    versioned_config(name, 0)
 }
 
-fn facts_of(name: &str, edition: u64) -> SiteFacts {
-    let hubs = |name: &str| (name.to_owned(), vec![format!("{name}:{edition}")]);
-    SiteFacts {
+fn versioned_config(name: &str, config_version: u64) -> MachineConfig {
+    let hubs = |name: &str| (name.to_owned(), vec![format!("{name}:{config_version}")]);
+    MachineConfig {
         region: name.to_owned(),
         configured_home: NAMES[0].to_owned(),
         cluster_id: 7,
@@ -614,26 +614,26 @@ fn facts_of(name: &str, edition: u64) -> SiteFacts {
 }
 
 fn explore(seeds: u64, bug: Bug, fails_over: bool) -> (u64, u64) {
-    explore_with(seeds, bug, fails_over, Care::Careful)
+    explore_with(seeds, bug, fails_over, Operator::Careful)
 }
 
-fn explore_with(seeds: u64, bug: Bug, fails_over: bool, care: Care) -> (u64, u64) {
+fn explore_with(seeds: u64, bug: Bug, fails_over: bool, operator: Operator) -> (u64, u64) {
     let (mut epochs, mut acked) = (0, 0);
     for seed in 0..seeds {
-        let told = std::panic::AssertUnwindSafe(|| {
-            let mut world = World::new(seed, bug, care);
+        let run = std::panic::AssertUnwindSafe(|| {
+            let mut world = World::new(seed, bug, operator);
             world.run(1500, fails_over);
-            let seen = world.nodes.iter().map(|node| node.site.seen()).max();
+            let seen = world.nodes.iter().map(|node| node.site.epoch()).max();
             (seen.unwrap(), world.acked.len() as u64)
         });
-        match std::panic::catch_unwind(told) {
+        match std::panic::catch_unwind(run) {
             Ok((seen, writes)) => {
                 epochs += seen;
                 acked += writes;
             }
-            Err(why) => {
+            Err(reason) => {
                 eprintln!("seed {seed}");
-                std::panic::resume_unwind(why)
+                std::panic::resume_unwind(reason)
             }
         }
     }
@@ -641,7 +641,7 @@ fn explore_with(seeds: u64, bug: Bug, fails_over: bool, care: Care) -> (u64, u64
 }
 
 #[test]
-fn switchovers_lose_nothing_and_end() {
+fn switchovers_finish_and_lose_nothing() {
     let (epochs, acked) = explore(1500, Bug::None, false);
     assert!(
         epochs > 3_000 && acked > 25_000,
@@ -650,70 +650,70 @@ fn switchovers_lose_nothing_and_end() {
 }
 
 #[test]
-fn failovers_tell_each_lost_write() {
+fn failovers_report_every_lost_write() {
     explore(1500, Bug::None, true);
 }
 
 #[test]
 #[should_panic(expected = "acknowledged write is lost")]
-fn a_hub_that_does_not_hold_is_found() {
-    explore(300, Bug::NoHold, false);
+fn detects_a_missing_write_pause() {
+    explore(300, Bug::NoPause, false);
 }
 
 #[test]
 #[should_panic(expected = "below one it has seen")]
-fn a_site_that_does_not_hear_is_found() {
-    explore(300, Bug::Deaf, true);
+fn detects_ignored_peer_records() {
+    explore(300, Bug::IgnoresPeers, true);
 }
 
 #[test]
 #[should_panic(expected = "below one it has seen")]
-fn a_site_that_forgets_is_found() {
-    explore(2000, Bug::Forgetful, true);
+fn detects_a_missing_state_file() {
+    explore(2000, Bug::NoStateFile, true);
 }
 
 #[test]
 #[should_panic(expected = "elsewhere")]
-fn a_home_taken_without_the_guard_is_found() {
+fn detects_a_takeover_without_the_guard() {
     explore(2000, Bug::NoGuard, true);
 }
 
 #[test]
 #[should_panic(expected = "half done")]
-fn a_move_that_is_not_undone_is_found() {
-    explore(300, Bug::NoUndo, false);
+fn detects_a_missing_rollback() {
+    explore(300, Bug::NoRollback, false);
 }
 
 #[test]
 #[should_panic(expected = "half done")]
-fn a_record_that_is_not_written_again_is_found() {
-    explore(300, Bug::NotAgain, false);
+fn detects_a_record_that_is_not_rewritten() {
+    explore(300, Bug::NoRewrite, false);
 }
 
 #[test]
 #[should_panic(expected = "acknowledged write is lost")]
-fn a_lost_tail_that_begins_too_late_is_found() {
+fn detects_a_wrong_base_revision() {
     explore(2000, Bug::WrongBase, true);
 }
 
 #[test]
-fn a_failover_beside_a_switchover_leaves_one_home_and_tells_each_lost_write() {
-    explore_with(1500, Bug::None, true, Care::Hasty);
+fn failover_during_a_switchover_leaves_one_home() {
+    explore_with(1500, Bug::None, true, Operator::Hasty);
 }
 
 #[test]
 #[should_panic(expected = "half done")]
-fn a_failover_that_takes_the_number_of_the_switchover_is_found() {
-    explore_with(1500, Bug::OneNumber, true, Care::Hasty);
+fn detects_a_failover_that_reuses_a_switchover_epoch() {
+    explore_with(1500, Bug::ReusesSwitchoverEpoch, true, Operator::Hasty);
 }
 
 #[test]
-fn failovers_at_once_wherever_leave_one_home_and_tell_each_lost_write() {
-    explore_with(1500, Bug::None, true, Care::Careless);
+fn concurrent_failovers_leave_one_home() {
+    explore_with(1500, Bug::None, true, Operator::Careless);
 }
 
 #[test]
 #[should_panic(expected = "half done")]
-fn failovers_that_take_one_number_are_found() {
-    explore_with(1500, Bug::OnePlace, true, Care::Careless);
+fn detects_failovers_that_share_an_epoch() {
+    explore_with(1500, Bug::SharedFailoverEpoch, true, Operator::Careless);
 }

@@ -9,15 +9,15 @@ use meridian_runtime::TaskGroup;
 use tempfile::TempDir;
 
 use super::*;
-use crate::parity::plan::Planned;
+use crate::parity::plan::PlannedRevision;
 
-struct Here {
+struct Fixture {
     cluster: Cluster,
     tasks: TaskGroup,
     _dir: TempDir,
 }
 
-impl Here {
+impl Fixture {
     fn new() -> Self {
         let tasks = TaskGroup::root("own");
         let dir = TempDir::new().unwrap();
@@ -35,7 +35,7 @@ impl Here {
     }
 
     async fn put(&self, key: &'static [u8], value: &'static [u8]) {
-        let put = FoldOp::Put {
+        let put = WriteOp::Put {
             key: key.into(),
             value: value.into(),
             lease: LeaseId::NONE,
@@ -43,19 +43,19 @@ impl Here {
         self.cluster.transact(&[], &[put]).await.unwrap();
     }
 
-    async fn write(&self, record: &Topology, expect: Revision, takes: Option<&Guard>) -> Wrote {
+    async fn write(&self, record: &Topology, expect: Revision, takes: Option<&Guard>) -> WriteOutcome {
         let (outcome, error) = write(&self.cluster, record, expect, takes).await;
         assert!(error.is_none(), "{error:?}");
         outcome
     }
 
     async fn stop(self) {
-        self.tasks.stop(ANSWERED).await;
+        self.tasks.stop(CALL_TIMEOUT).await;
     }
 }
 
-async fn read(own: &Cluster) -> Result<Own, NoRecord> {
-    super::read(own, &Trust::insecure(), "us").await
+async fn read(local: &Cluster) -> Result<LocalState, NoRecord> {
+    super::read(local, &Trust::insecure(), "us").await
 }
 
 fn first() -> Topology {
@@ -63,65 +63,65 @@ fn first() -> Topology {
 }
 
 #[tokio::test]
-async fn a_record_is_written_over_the_one_that_was_read_and_over_no_other() {
-    let here = Here::new();
-    let none = read(&here.cluster).await.unwrap();
+async fn write_fails_if_the_record_has_changed() {
+    let site = Fixture::new();
+    let none = read(&site.cluster).await.unwrap();
     assert!(none.record.is_none());
-    let Wrote::Taken(at) = here.write(&first(), Revision::ZERO, None).await else {
+    let WriteOutcome::Applied(at) = site.write(&first(), Revision::ZERO, None).await else {
         panic!("there is none yet");
     };
-    let refused = here.write(&first(), Revision::ZERO, None).await;
-    assert_eq!(refused, Wrote::Refused);
-    let own = read(&here.cluster).await.unwrap();
-    assert_eq!((own.record, own.revision), (Some((first(), at)), at));
+    let refused = site.write(&first(), Revision::ZERO, None).await;
+    assert_eq!(refused, WriteOutcome::Conflict);
+    let local = read(&site.cluster).await.unwrap();
+    assert_eq!((local.record, local.revision), (Some((first(), at)), at));
     let (to, id) = ("eu".to_owned(), "m1".to_owned());
-    let fenced = first().at(Phase::Fenced { to, id });
-    let after = here.write(&fenced, at, None).await;
-    assert_eq!(after, Wrote::Taken(at.next()));
-    assert_eq!(here.write(&first(), at, None).await, Wrote::Refused);
-    here.stop().await;
+    let fenced = first().with_phase(Phase::Fenced { to, id });
+    let after = site.write(&fenced, at, None).await;
+    assert_eq!(after, WriteOutcome::Applied(at.next()));
+    assert_eq!(site.write(&first(), at, None).await, WriteOutcome::Conflict);
+    site.stop().await;
 }
 
 #[tokio::test]
-async fn a_home_is_not_taken_once_the_mirror_has_written_again() {
-    let here = Here::new();
-    here.write(&first(), Revision::ZERO, None).await;
-    here.put(GUARD, b"").await;
-    let own = read(&here.cluster).await.unwrap();
-    let (record, at) = own.record.clone().unwrap();
-    let next = record.succeeded("eu", own.revision.next(), true);
+async fn takeover_fails_after_a_late_mirror_write() {
+    let site = Fixture::new();
+    site.write(&first(), Revision::ZERO, None).await;
+    site.put(GUARD, b"").await;
+    let local = read(&site.cluster).await.unwrap();
+    let (record, at) = local.record.clone().unwrap();
+    let next = record.successor("eu", local.revision.next(), true);
     // A transaction of the mirror's that came late.
-    here.put(GUARD, b"").await;
-    let late = here.write(&next, at, Some(&own.guard)).await;
-    assert_eq!(late, Wrote::Refused);
-    let own = read(&here.cluster).await.unwrap();
-    let taken = here.write(&next, at, Some(&own.guard)).await;
-    assert_eq!(taken, Wrote::Taken(own.revision.next()));
+    site.put(GUARD, b"").await;
+    let late = site.write(&next, at, Some(&local.guard)).await;
+    assert_eq!(late, WriteOutcome::Conflict);
+    let local = read(&site.cluster).await.unwrap();
+    let taken = site.write(&next, at, Some(&local.guard)).await;
+    assert_eq!(taken, WriteOutcome::Applied(local.revision.next()));
     // And from then on nothing of the mirror's fits any more.
-    let (_, guard) = here.cluster.get(GUARD).await.unwrap();
+    let (_, guard) = site.cluster.get(GUARD).await.unwrap();
     assert_eq!(guard, None);
-    let now = read(&here.cluster).await.unwrap().guard;
-    assert_eq!(now.record, own.revision.next());
-    here.stop().await;
+    let now = read(&site.cluster).await.unwrap().guard;
+    assert_eq!(now.topology, local.revision.next());
+    site.stop().await;
 }
 
 #[tokio::test]
-async fn what_a_lost_home_wrote_after_its_own_record_does_not_fit_after_the_next_homes() {
-    let here = Here::new();
-    here.write(&first(), Revision::ZERO, None).await;
-    let own = read(&here.cluster).await.unwrap();
-    let (record, at) = own.record.clone().unwrap();
-    let due = own.revision.next();
+async fn late_mirror_write_fails_after_a_takeover() {
+    let site = Fixture::new();
+    site.write(&first(), Revision::ZERO, None).await;
+    let local = read(&site.cluster).await.unwrap();
+    let (record, at) = local.record.clone().unwrap();
+    let due = local.revision.next();
     // It undid a move and was written to; of both the mirror has sent only the latter, and it waits somewhere.
-    let undone = commit(due, (KEY, &record.at(Phase::Open).to_bytes()));
-    let undone = Planned::new(&undone, &own.guard);
-    let late = Planned::new(&commit(due.next(), (b"late", b"x")), &undone.after);
-    let next = record.succeeded("eu", due, true);
-    let taken = here.write(&next, at, Some(&own.guard)).await;
-    assert_eq!(taken, Wrote::Taken(due));
-    let stepped = here.cluster.step(&[&late.step]).await.unwrap();
+    let undone = commit(due, (KEY, &record.with_phase(Phase::Open).to_bytes()));
+    let undone = PlannedRevision::new(&undone, &local.guard);
+    let late = PlannedRevision::new(&commit(due.next(), (b"late", b"x")), &undone.after);
+    let next = record.successor("eu", due, true);
+    let taken = site.write(&next, at, Some(&local.guard)).await;
+    assert_eq!(taken, WriteOutcome::Applied(due));
+    let stepped = site.cluster.step(&[&late.step]).await.unwrap();
     assert_eq!(stepped.taken, None);
-    here.stop().await;
+    site.stop().await;
 }
 
 fn commit(revision: Revision, (key, value): (&[u8], &[u8])) -> Commit {
@@ -141,22 +141,22 @@ fn commit(revision: Revision, (key, value): (&[u8], &[u8])) -> Commit {
 
 #[tokio::test]
 async fn a_malformed_record_counts_as_absent() {
-    let here = Here::new();
-    here.put(KEY, b"{}").await;
-    assert_eq!(read(&here.cluster).await.unwrap().record, None);
-    here.stop().await;
+    let site = Fixture::new();
+    site.put(KEY, b"{}").await;
+    assert_eq!(read(&site.cluster).await.unwrap().record, None);
+    site.stop().await;
 }
 
 #[tokio::test]
-async fn each_change_of_the_record_is_told() {
-    let here = Here::new();
-    let (told, mut changes) = tokio::sync::watch::channel(0u32);
-    let watching = watch(&here.cluster, || told.send_modify(|told| *told += 1));
+async fn watch_reports_changes_of_the_record() {
+    let site = Fixture::new();
+    let (count, mut changes) = tokio::sync::watch::channel(0u32);
+    let watching = watch(&site.cluster, || count.send_modify(|count| *count += 1));
     let writing = async {
-        changes.wait_for(|told| *told == 1).await.unwrap();
-        here.put(b"other", b"1").await;
-        here.write(&first(), Revision::ZERO, None).await;
-        changes.wait_for(|told| *told == 2).await.unwrap();
+        changes.wait_for(|count| *count == 1).await.unwrap();
+        site.put(b"other", b"1").await;
+        site.write(&first(), Revision::ZERO, None).await;
+        changes.wait_for(|count| *count == 2).await.unwrap();
     };
     let both = async {
         tokio::select! {
@@ -164,6 +164,6 @@ async fn each_change_of_the_record_is_told() {
             () = writing => {}
         }
     };
-    timeout(ANSWERED, both).await.unwrap();
-    here.stop().await;
+    timeout(CALL_TIMEOUT, both).await.unwrap();
+    site.stop().await;
 }

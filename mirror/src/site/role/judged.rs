@@ -23,10 +23,10 @@ pub(super) async fn keep(state: &StateFile, no_copy: impl Fn() -> Option<String>
     loop {
         sleep(JUDGED).await;
         let found = no_copy();
-        if found.is_some() == state.no_copy().is_some() {
+        if found.is_some() == state.mismatch().is_some() {
             continue;
         }
-        match state.keep_no_copy(found).await {
+        match state.save_mismatch(found).await {
             Ok(()) => backoff.reset(),
             Err(error) => {
                 tracing::warn!(%error, "what the mirror found of the site's cluster cannot be kept");

@@ -2,11 +2,11 @@
 //!
 //! Invariant: nobody is told to run what nobody has run: the site tries again by itself. Pure.
 
-use crate::{promote::PromoteError, site::status::Parted};
+use crate::{promote::PromoteError, site::status::Divergence};
 
 /// That a cluster has parted.
-pub(super) fn parted(parted: &Parted) -> String {
-    let Parted { epoch, base, last } = parted;
+pub(super) fn parted(parted: &Divergence) -> String {
+    let Divergence { epoch, base, last } = parted;
     format!(
         "this site's cluster has revisions {base} to {last} for itself: the home of epoch {epoch}, which is \
          another site's, has others. Nothing is mirrored into it; look at them with `meridian move \
@@ -16,7 +16,7 @@ pub(super) fn parted(parted: &Parted) -> String {
 
 /// That the leases of a new home have not got their own time.
 pub(super) fn unpromoted(error: &PromoteError) -> String {
-    let why = match error {
+    let reason = match error {
         PromoteError::Call(error) => format!("its own cluster: {error}"),
         PromoteError::Limits(error) => format!(
             "its own cluster: {error}; start its members with --max-txn-ops=128 and \
@@ -36,10 +36,10 @@ pub(super) fn unpromoted(error: &PromoteError) -> String {
             "someone removed the key meridian/v1/mirror/promotion meanwhile: see that nobody does"
                 .to_owned()
         }
-        PromoteError::NoMarker | PromoteError::Already => error.to_string(),
+        PromoteError::NoMarker | PromoteError::AlreadyPromoted => error.to_string(),
     };
     format!(
-        "this site is home, and its leases have not got their own time yet: {why}. It is tried again by itself"
+        "this site is home, and its leases have not got their own time yet: {reason}. It is tried again by itself"
     )
 }
 

@@ -14,14 +14,14 @@ fn record(epoch: u64) -> Topology {
 }
 
 #[tokio::test]
-async fn what_was_kept_is_read_again_and_never_falls() {
+async fn saved_epoch_survives_a_restart_and_never_decreases() {
     let dir = TempDir::new().unwrap();
     let state = StateFile::open(&dir.path().join("deep/er")).unwrap();
     assert_eq!(state.epoch(), 0);
-    state.keep_seen(record(4)).await.unwrap();
-    state.keep_seen(record(3)).await.unwrap();
+    state.save_record(record(4)).await.unwrap();
+    state.save_record(record(3)).await.unwrap();
     let unheld = BTreeMap::from([(LeaseId::new(-7), 3600)]);
-    state.keep_unheld(unheld.clone()).await.unwrap();
+    state.save_unheld(unheld.clone()).await.unwrap();
     let again = StateFile::open(&dir.path().join("deep/er")).unwrap();
     assert_eq!((again.epoch(), again.unheld()), (4, unheld));
     assert_eq!(again.record(), Some(record(4)));
@@ -29,12 +29,12 @@ async fn what_was_kept_is_read_again_and_never_falls() {
     fs::write(dir.path().join("deep/er").join(NEW), b"{").unwrap();
     let again = StateFile::open(&dir.path().join("deep/er")).unwrap();
     assert_eq!(again.epoch(), 4);
-    again.keep_seen(record(5)).await.unwrap();
+    again.save_record(record(5)).await.unwrap();
     assert!(!dir.path().join("deep/er").join(NEW).exists());
 }
 
 #[test]
-fn a_file_that_cannot_be_read_is_no_empty_one() {
+fn unreadable_file_is_an_error() {
     let dir = TempDir::new().unwrap();
     for bytes in [
         b"".as_slice(),
@@ -47,9 +47,9 @@ fn a_file_that_cannot_be_read_is_no_empty_one() {
     ] {
         fs::write(dir.path().join(FILE), bytes).unwrap();
         let opened = StateFile::open(dir.path());
-        let told = opened.unwrap_err();
-        assert!(matches!(told, StateError::Unreadable { .. }), "{told}");
-        assert!(told.to_string().contains("site.json"), "{told}");
+        let error = opened.unwrap_err();
+        assert!(matches!(error, StateError::Unreadable { .. }), "{error}");
+        assert!(error.to_string().contains("site.json"), "{error}");
     }
     fs::remove_file(dir.path().join(FILE)).unwrap();
     fs::create_dir(dir.path().join(FILE)).unwrap();
@@ -64,9 +64,9 @@ async fn a_hand_over_survives_a_restart() {
     let dir = TempDir::new().unwrap();
     let state = StateFile::open(dir.path()).unwrap();
     let (to, id) = ("eu".to_owned(), "1".to_owned());
-    let handed = record(1).at(Phase::Handed { to, id });
+    let handed = record(1).with_phase(Phase::Handed { to, id });
     for seen in [record(1), handed.clone(), record(1)] {
-        state.keep_seen(seen).await.unwrap();
+        state.save_record(seen).await.unwrap();
     }
     assert_eq!(StateFile::open(dir.path()).unwrap().record(), Some(handed));
 }

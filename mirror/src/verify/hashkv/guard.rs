@@ -9,10 +9,10 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use meridian_home::cluster::{Cluster, Expect, FoldOp, RangeRead, Step};
+use meridian_home::cluster::{Cluster, ExpectedKey, WriteOp, RangeRead, Step};
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision};
 
-use super::{Place, VerifyError, gone_or_failed};
+use super::{Side, VerifyError, gone_or_failed};
 use crate::reserved::{GUARD, MARK};
 
 /// Writes at once, in one try after another: four in a row hold a deletion and the put after it
@@ -66,12 +66,12 @@ fn neighbours(done: &[(Revision, Did)]) -> Option<Pin> {
 /// Puts the guard if it is not there, else deletes it; the mark says so to the replay.
 async fn toggle(home: &Cluster) -> Result<(Revision, Did), VerifyError> {
     let key = Bytes::from_static(GUARD);
-    let put = |key: &'static [u8]| FoldOp::Put {
+    let put = |key: &'static [u8]| WriteOp::Put {
         key: Bytes::from_static(key),
         value: format!("verified at {} s since 1970", unix_now()).into(),
         lease: LeaseId::NONE,
     };
-    let is_absent = Expect {
+    let is_absent = ExpectedKey {
         key: key.clone(),
         mod_revision: Revision::ZERO,
         version: None,
@@ -83,17 +83,17 @@ async fn toggle(home: &Cluster) -> Result<(Revision, Did), VerifyError> {
     };
     let delete = Step {
         expect: Vec::new(),
-        ops: vec![FoldOp::Delete { key }, put(MARK)],
+        ops: vec![WriteOp::Delete { key }, put(MARK)],
     };
     let done = home
         .step(&[&create, &delete])
         .await
-        .map_err(|error| VerifyError::call(Place::Home, "write the guard", error))?;
+        .map_err(|error| VerifyError::call(Side::Home, "write the guard", error))?;
     let did = match done.taken {
         Some(0) => Did::Put,
         Some(_) | None => Did::Delete,
     };
-    Ok((done.facts.revision, did))
+    Ok((done.header.revision, did))
 }
 
 /// Both guards must have become one.
@@ -103,8 +103,8 @@ pub(super) async fn check(
     at: Revision,
 ) -> Result<(), VerifyError> {
     let (on_home, on_standby) = tokio::try_join!(
-        read(Place::Home, home, at),
-        read(Place::Standby, standby, at)
+        read(Side::Home, home, at),
+        read(Side::Standby, standby, at)
     )?;
     if on_home == on_standby {
         return Ok(());
@@ -116,7 +116,7 @@ pub(super) async fn check(
 }
 
 async fn read(
-    place: Place,
+    place: Side,
     cluster: &Cluster,
     at: Revision,
 ) -> Result<Option<Record>, VerifyError> {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{MemberHash, Place};
+use super::{MemberHash, Side};
 
 /// What the hashes say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub enum HashVerdict {
 impl HashVerdict {
     pub(super) fn of(members: &[MemberHash]) -> Self {
         let has = |place| members.iter().any(|member| member.place == place);
-        if !has(Place::Home) || !has(Place::Standby) {
+        if !has(Side::Home) || !has(Side::Standby) {
             return Self::OneSided;
         }
         let hashes: BTreeSet<u32> = members.iter().map(|member| member.hash).collect();

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use crate::wan::{Conditions, Gate, UdpWan};
 
 /// Longer than anything here takes, unless it is lost.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Ends {
     wan: UdpWan,
@@ -26,7 +26,7 @@ impl Ends {
             UdpSocket::bind("127.0.0.1:0")?,
         );
         for socket in [&near, &far] {
-            socket.set_read_timeout(Some(PATIENCE))?;
+            socket.set_read_timeout(Some(TIMEOUT))?;
         }
         let wan = UdpWan::start(far.local_addr()?, 11)?;
         near.connect(wan.address())?;
@@ -35,20 +35,20 @@ impl Ends {
 
     /// There and back; how long it took.
     fn echo(&self, text: &[u8]) -> Result<Duration> {
-        let (started, mut room) = (Instant::now(), [0; 2_000]);
+        let (started, mut buffer) = (Instant::now(), [0; 2_000]);
         self.near.send(text)?;
-        let (len, from) = self.far.recv_from(&mut room).context("there")?;
-        ensure!(&room[..len] == text, "other bytes arrived");
-        self.far.send_to(&room[..len], from)?;
-        let len = self.near.recv(&mut room).context("back")?;
-        ensure!(&room[..len] == text, "other bytes came back");
+        let (len, from) = self.far.recv_from(&mut buffer).context("there")?;
+        ensure!(&buffer[..len] == text, "other bytes arrived");
+        self.far.send_to(&buffer[..len], from)?;
+        let len = self.near.recv(&mut buffer).context("back")?;
+        ensure!(&buffer[..len] == text, "other bytes came back");
         Ok(started.elapsed())
     }
 
     /// Sends `n` datagrams and takes what arrives until the counters say that all have a fate.
     fn burst(&self, n: u64) -> Result<Vec<u64>> {
         self.far.set_read_timeout(Some(Duration::from_millis(20)))?;
-        let (deadline, mut seen) = (Instant::now() + PATIENCE, Vec::new());
+        let (deadline, mut seen) = (Instant::now() + TIMEOUT, Vec::new());
         for k in 0..n {
             let mut datagram = [0; 500];
             datagram[..8].copy_from_slice(&k.to_le_bytes());
@@ -64,17 +64,17 @@ impl Ends {
     /// Takes what arrives until `n` datagrams have a fate.
     fn take_all(&self, n: u64, seen: &mut Vec<u64>, deadline: Instant) -> Result<()> {
         while {
-            let there = self.wan.there();
+            let forward = self.wan.forward();
             // What came twice is delivered twice.
             let distinct: BTreeSet<u64> = seen.iter().copied().collect();
             let twice = (seen.len() - distinct.len()) as u64;
-            let fates = there.lost.packets + there.delivered.packets - twice;
-            fates < n || (seen.len() as u64) < there.delivered.packets
+            let deliveries = forward.lost.packets + forward.delivered.packets - twice;
+            deliveries < n || (seen.len() as u64) < forward.delivered.packets
         } {
             ensure!(
                 Instant::now() < deadline,
                 "{:?}, seen {}",
-                self.wan.there(),
+                self.wan.forward(),
                 seen.len()
             );
             self.take(seen);
@@ -83,10 +83,10 @@ impl Ends {
     }
 
     fn take(&self, seen: &mut Vec<u64>) {
-        let mut room = [0; 2_000];
-        while let Ok(len) = self.far.recv(&mut room) {
+        let mut buffer = [0; 2_000];
+        while let Ok(len) = self.far.recv(&mut buffer) {
             assert_eq!(len, 500);
-            let number = room[..8].try_into().expect("eight bytes are eight bytes");
+            let number = buffer[..8].try_into().expect("eight bytes are eight bytes");
             seen.push(u64::from_le_bytes(number));
         }
     }
@@ -98,7 +98,7 @@ fn bytes_and_packets_are_counted_each_way() -> Result<()> {
     for len in [1, 100, 1_400] {
         ends.echo(&vec![7; len])?;
     }
-    for traffic in [ends.wan.there(), ends.wan.back()] {
+    for traffic in [ends.wan.forward(), ends.wan.reverse()] {
         assert_eq!(traffic.sent.packets, 3);
         assert_eq!(traffic.sent.bytes, 1_501);
         assert_eq!(traffic.sent.wire_bytes, 1_501 + 3 * 28);
@@ -139,11 +139,11 @@ fn some_are_lost_some_come_twice_and_some_late() -> Result<()> {
         ..Conditions::default()
     });
     let seen = ends.burst(2_000)?;
-    let there = ends.wan.there();
-    assert_eq!(there.sent.packets, 2_000);
-    assert!((120..280).contains(&there.lost.packets), "{there:?}");
-    let twice = there.delivered.packets + there.lost.packets - 2_000;
-    assert!((110..260).contains(&twice), "{there:?}");
+    let forward = ends.wan.forward();
+    assert_eq!(forward.sent.packets, 2_000);
+    assert!((120..280).contains(&forward.lost.packets), "{forward:?}");
+    let twice = forward.delivered.packets + forward.lost.packets - 2_000;
+    assert!((110..260).contains(&twice), "{forward:?}");
     assert!(seen.windows(2).any(|two| two[0] > two[1]), "none came late");
     Ok(())
 }
@@ -197,18 +197,18 @@ fn nothing_crosses_a_cut_and_all_is_well_after_it() -> Result<()> {
 impl Ends {
     /// Sends `n` into a shut gate; how many come through.
     fn burst_lost(&self, n: u64) -> Result<u64> {
-        let before = self.wan.there();
+        let before = self.wan.forward();
         for _ in 0..n {
             self.near.send(b"lost")?;
         }
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let there = self.wan.there();
-            let (lost, through) = (there.lost - before.lost, there.delivered - before.delivered);
+            let forward = self.wan.forward();
+            let (lost, through) = (forward.lost - before.lost, forward.delivered - before.delivered);
             if lost.packets + through.packets >= n {
                 return Ok(through.packets);
             }
-            ensure!(Instant::now() < deadline, "{there:?}");
+            ensure!(Instant::now() < deadline, "{forward:?}");
             std::thread::yield_now();
         }
     }
@@ -218,11 +218,11 @@ impl Ends {
 fn every_client_has_a_far_socket_of_its_own() -> Result<()> {
     let ends = Ends::start()?;
     let other = UdpSocket::bind("127.0.0.1:0")?;
-    let mut room = [0; 100];
+    let mut buffer = [0; 100];
     ends.near.send(b"one")?;
-    let (_, first) = ends.far.recv_from(&mut room)?;
+    let (_, first) = ends.far.recv_from(&mut buffer)?;
     other.send_to(b"two", ends.wan.address())?;
-    let (_, second) = ends.far.recv_from(&mut room)?;
+    let (_, second) = ends.far.recv_from(&mut buffer)?;
     assert_ne!(first, second);
     assert_eq!(ends.wan.clients(), 2);
     // And can be severed alone.
@@ -231,8 +231,8 @@ fn every_client_has_a_far_socket_of_its_own() -> Result<()> {
     ends.echo(b"four")?;
     ends.wan.rejoin(other.local_addr()?);
     other.send_to(b"five", ends.wan.address())?;
-    let (len, from) = ends.far.recv_from(&mut room)?;
-    assert_eq!((&room[..len], from), (b"five".as_slice(), second));
+    let (len, from) = ends.far.recv_from(&mut buffer)?;
+    assert_eq!((&buffer[..len], from), (b"five".as_slice(), second));
     Ok(())
 }
 
@@ -243,7 +243,7 @@ fn how_much_it_carries() -> Result<()> {
     let ends = Ends::start()?;
     ends.wan.set(Conditions::half_of(Duration::from_millis(80)));
     let state = quinn_udp::UdpSocketState::new((&ends.near).into())?;
-    let train = vec![0; 1_400 * 40];
+    let batch = vec![0; 1_400 * 40];
     let started = Instant::now();
     let mut sent = 0;
     while started.elapsed() < Duration::from_secs(3) {
@@ -255,22 +255,22 @@ fn how_much_it_carries() -> Result<()> {
         let transmit = quinn_udp::Transmit {
             destination: ends.wan.address(),
             ecn: None,
-            contents: &train,
+            contents: &batch,
             segment_size: Some(1_400),
             src_ip: None,
         };
         if state.try_send((&ends.near).into(), &transmit).is_ok() {
-            sent += train.len();
+            sent += batch.len();
         }
     }
-    let (there, seconds) = (ends.wan.there(), started.elapsed().as_secs_f64());
+    let (forward, seconds) = (ends.wan.forward(), started.elapsed().as_secs_f64());
     println!(
         "sent {:.2} Gbit/s, {} datagrams of {} taken in, {} delivered, {} lost",
         sent as f64 * 8e-9 / seconds,
-        there.sent.packets,
+        forward.sent.packets,
         sent / 1_400,
-        there.delivered.packets,
-        there.lost.packets
+        forward.delivered.packets,
+        forward.lost.packets
     );
     Ok(())
 }

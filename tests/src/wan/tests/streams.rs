@@ -8,7 +8,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use crate::wan::{Conditions, Wan, Weather};
+use crate::wan::{Conditions, Wan, Network};
 
 async fn ends() -> Result<(Wan, TcpStream, TcpStream)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -25,9 +25,9 @@ async fn bytes_are_counted_each_way() -> Result<()> {
     far.read_exact(&mut [0; 3_000]).await?;
     far.write_all(&[2; 10]).await?;
     near.read_exact(&mut [0; 10]).await?;
-    assert_eq!(wan.there().sent.bytes, 3_000);
-    assert_eq!(wan.back().sent.bytes, 10);
-    assert_eq!(wan.back().sent.wire_bytes, 62);
+    assert_eq!(wan.forward().sent.bytes, 3_000);
+    assert_eq!(wan.reverse().sent.bytes, 10);
+    assert_eq!(wan.reverse().sent.wire_bytes, 62);
     Ok(())
 }
 
@@ -35,7 +35,7 @@ async fn bytes_are_counted_each_way() -> Result<()> {
 async fn a_lost_segment_holds_the_stream_for_a_round_trip() -> Result<()> {
     let (wan, mut near, mut far) = ends().await?;
     let half = Conditions::half_of(Duration::from_millis(60));
-    wan.set(half.losing(1.0));
+    wan.set(half.with_loss(1.0));
     let started = Instant::now();
     near.write_all(&[1; 100]).await?;
     far.read_exact(&mut [0; 100]).await?;
@@ -50,7 +50,7 @@ async fn a_lost_segment_holds_the_stream_for_a_round_trip() -> Result<()> {
 #[tokio::test]
 async fn a_cut_resets_what_is_open() -> Result<()> {
     let (wan, mut near, _far) = ends().await?;
-    wan.set(Weather::Cut);
+    wan.set(Network::Cut);
     ensure!(
         !matches!(near.read(&mut [0; 1]).await, Ok(1..)),
         "bytes out of nowhere"

@@ -9,37 +9,37 @@ use std::{
 use anyhow::{Context, Result};
 use quinn_udp::{EcnCodepoint, RecvMeta, Transmit, UdpSocketState};
 
-use crate::wan::queue::Parcel;
+use crate::wan::queue::Packet;
 
 /// How long a read blocks before its thread looks whether it should end.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Kernel buffers: 30 ms at 1 Gbit/s, so that a thread that waits for a core loses nothing.
 const KERNEL_BYTES: usize = 4 << 20;
 
 /// A train is at most what the length field of IP can say.
-const TRAIN_BYTES: usize = 65_536;
+const BATCH_BYTES: usize = 65_536;
 
 /// Where a train is received.
 #[derive(Debug)]
-pub(super) struct Room(Vec<u8>);
+pub(super) struct ReceiveBuffer(Vec<u8>);
 
-impl Default for Room {
+impl Default for ReceiveBuffer {
     fn default() -> Self {
-        Self(vec![0; TRAIN_BYTES])
+        Self(vec![0; BATCH_BYTES])
     }
 }
 
 /// A train of datagrams from one sender, all of one length but the last.
 #[derive(Debug)]
-pub(super) struct Arrived<'a> {
+pub(super) struct Batch<'a> {
     pub(super) from: SocketAddr,
     pub(super) bytes: &'a [u8],
     pub(super) stride: usize,
-    pub(super) mark: Option<EcnCodepoint>,
+    pub(super) ecn: Option<EcnCodepoint>,
 }
 
-impl Arrived<'_> {
+impl Batch<'_> {
     /// How many datagrams these many bytes of it are.
     pub(super) fn packets_in(&self, bytes: usize) -> u64 {
         u64::try_from(bytes.div_ceil(self.stride.max(1)).max(1)).unwrap_or(u64::MAX)
@@ -69,7 +69,7 @@ impl Socket {
         state.set_send_buffer_size((&socket).into(), KERNEL_BYTES)?;
         // The state makes it non-blocking, for the async runtimes it is meant for.
         socket.set_nonblocking(false)?;
-        socket.set_read_timeout(Some(LOOK_EVERY))?;
+        socket.set_read_timeout(Some(POLL_INTERVAL))?;
         Ok(Self { socket, state })
     }
 
@@ -78,27 +78,27 @@ impl Socket {
     }
 
     /// The next train; `None` when none came for a while.
-    pub(super) fn receive<'a>(&self, room: &'a mut Room) -> Option<Arrived<'a>> {
+    pub(super) fn receive<'a>(&self, buffer: &'a mut ReceiveBuffer) -> Option<Batch<'a>> {
         let mut meta = [RecvMeta::default()];
         let received = {
-            let mut bufs = [IoSliceMut::new(&mut room.0)];
+            let mut bufs = [IoSliceMut::new(&mut buffer.0)];
             self.state.recv((&self.socket).into(), &mut bufs, &mut meta)
         };
         let [meta] = meta;
-        let whole = received.is_ok_and(|trains| trains == 1) && meta.len > 0;
-        whole.then(|| Arrived {
+        let is_valid = received.is_ok_and(|batches| batches == 1) && meta.len > 0;
+        is_valid.then(|| Batch {
             from: meta.addr,
-            bytes: &room.0[..meta.len],
+            bytes: &buffer.0[..meta.len],
             stride: meta.stride,
-            mark: meta.ecn,
+            ecn: meta.ecn,
         })
     }
 
     /// Sends a train; what the kernel refuses is lost, as on any network.
-    pub(in crate::wan) fn send(&self, parcel: &Parcel) {
+    pub(in crate::wan) fn send(&self, packet: &Packet) {
         let transmit = |contents, segment_size| Transmit {
-            destination: parcel.to,
-            ecn: parcel.mark,
+            destination: packet.to,
+            ecn: packet.ecn,
             contents,
             segment_size,
             src_ip: None,
@@ -106,13 +106,13 @@ impl Socket {
         let send = |transmit: &Transmit<'_>| -> io::Result<()> {
             self.state.try_send((&self.socket).into(), transmit)
         };
-        if parcel.bytes.len() <= parcel.stride {
-            drop(send(&transmit(&parcel.bytes, None)));
+        if packet.bytes.len() <= packet.stride {
+            drop(send(&transmit(&packet.bytes, None)));
             return;
         }
-        let at_once = self.state.max_gso_segments().max(1) * parcel.stride;
-        for part in parcel.bytes.chunks(at_once) {
-            drop(send(&transmit(part, Some(parcel.stride))));
+        let at_once = self.state.max_gso_segments().max(1) * packet.stride;
+        for part in packet.bytes.chunks(at_once) {
+            drop(send(&transmit(part, Some(packet.stride))));
         }
     }
 }

@@ -32,40 +32,40 @@ async fn receive(client: &UdpSocket) -> Vec<u8> {
     buffer[..bytes].to_vec()
 }
 
-async fn client(path: &Path) -> UdpSocket {
+async fn client(path: &DelayProxy) -> UdpSocket {
     let client = socket().await;
     client.connect(path.address()).await.unwrap();
     client
 }
 
 #[tokio::test]
-async fn datagrams_arrive_late_in_order_and_find_back() {
+async fn datagrams_are_delayed_in_order_in_both_directions() {
     let tasks = TaskGroup::root("test");
-    let path = Path::open(echo(&tasks).await, ONE_WAY, &tasks)
+    let path = DelayProxy::open(echo(&tasks).await, ONE_WAY, &tasks)
         .await
         .unwrap();
     let clients = [client(&path).await, client(&path).await];
-    let begun = Instant::now();
+    let start = Instant::now();
     // As many as the smallest socket buffers of the path hold.
     for number in 0..50_u8 {
-        for (place, client) in clients.iter().enumerate() {
-            let place = u8::try_from(place).unwrap();
-            client.send(&[place, number]).await.unwrap();
+        for (index, client) in clients.iter().enumerate() {
+            let index = u8::try_from(index).unwrap();
+            client.send(&[index, number]).await.unwrap();
         }
     }
-    for (place, client) in clients.iter().enumerate() {
-        let place = u8::try_from(place).unwrap();
+    for (index, client) in clients.iter().enumerate() {
+        let index = u8::try_from(index).unwrap();
         for number in 0..50 {
-            assert_eq!(receive(client).await, [place, number]);
-            assert!(begun.elapsed() >= 2 * ONE_WAY, "too early");
+            assert_eq!(receive(client).await, [index, number]);
+            assert!(start.elapsed() >= 2 * ONE_WAY, "too early");
         }
     }
 }
 
 #[tokio::test]
-async fn a_path_carries_what_a_wide_area_carries() {
+async fn oversized_datagrams_are_dropped() {
     let tasks = TaskGroup::root("test");
-    let path = Path::open(echo(&tasks).await, Duration::ZERO, &tasks)
+    let path = DelayProxy::open(echo(&tasks).await, Duration::ZERO, &tasks)
         .await
         .unwrap();
     let client = client(&path).await;
@@ -77,7 +77,7 @@ async fn a_path_carries_what_a_wide_area_carries() {
 #[tokio::test]
 async fn one_client_too_many_is_not_served() {
     let tasks = TaskGroup::root("test");
-    let path = Path::open(echo(&tasks).await, Duration::ZERO, &tasks)
+    let path = DelayProxy::open(echo(&tasks).await, Duration::ZERO, &tasks)
         .await
         .unwrap();
     let mut clients = Vec::new();
@@ -101,7 +101,7 @@ async fn a_target_that_comes_back_is_reached_again() {
     let tasks = TaskGroup::root("test");
     let first = socket().await;
     let target = first.local_addr().unwrap();
-    let path = Path::open(target, Duration::from_millis(1), &tasks)
+    let path = DelayProxy::open(target, Duration::from_millis(1), &tasks)
         .await
         .unwrap();
     let client = client(&path).await;
@@ -129,7 +129,7 @@ async fn a_target_that_comes_back_is_reached_again() {
 async fn a_path_ends_with_its_tasks() {
     let tasks = TaskGroup::root("test");
     let child = tasks.child("wan");
-    let path = Path::open(echo(&tasks).await, ONE_WAY, &child)
+    let path = DelayProxy::open(echo(&tasks).await, ONE_WAY, &child)
         .await
         .unwrap();
     let client = client(&path).await;

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use meridian_home::{
     RangeChanges,
-    cluster::{Cluster, FoldOp},
+    cluster::{Cluster, WriteOp},
 };
 use meridian_keyspace::{Change, KeyRange, LeaseId, Revision};
 use tokio::{
@@ -23,28 +23,28 @@ use tokio::{
 };
 
 /// Between two writes of the writer.
-const PACE: Duration = Duration::from_millis(20);
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A write is given up after this.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Between two tries of a write that was refused.
-const AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// What the writer writes.
 const KEY: &str = "counter";
 
 /// Writes a key; its revision.
 pub(super) async fn put(client: &Cluster, key: &str, value: &str) -> Result<Revision> {
-    let op = FoldOp::Put {
+    let op = WriteOp::Put {
         key: Bytes::copy_from_slice(key.as_bytes()),
         value: Bytes::copy_from_slice(value.as_bytes()),
         lease: LeaseId::NONE,
     };
-    let put = timeout(PATIENCE, client.transact(&[], &[op])).await;
+    let put = timeout(WRITE_TIMEOUT, client.transact(&[], &[op])).await;
     Ok(put
         .context("a write was not answered in time")??
-        .facts
+        .header
         .revision)
 }
 
@@ -60,7 +60,7 @@ impl Watch {
         let from = client.read_index().await?.revision.next();
         let range = KeyRange::from_wire(key.as_bytes(), b"");
         Ok(Self {
-            changes: client.home().follow_range(range, from).await?,
+            changes: client.home().watch_range(range, from).await?,
             waiting: VecDeque::new(),
         })
     }
@@ -84,13 +84,13 @@ impl Watch {
     }
 
     /// Reads numbers until `last`: each one above the one before; how many there were.
-    pub(super) async fn in_a_row(&mut self, last: u64, deadline: Duration) -> Result<u64> {
+    pub(super) async fn count_consecutive(&mut self, last: u64, deadline: Duration) -> Result<u64> {
         let (mut count, mut before) = (0, None);
         loop {
             let (_, value) = self.next(deadline).await?;
             let number: u64 = value.parse().context("a number")?;
-            let due = before.map_or(number, |before: u64| before + 1);
-            ensure!(number == due, "a watch saw {number} where {due} was due");
+            let expected = before.map_or(number, |before: u64| before + 1);
+            ensure!(number == expected, "a watch saw {number} where {expected} was due");
             (count, before) = (count + 1, Some(number));
             if number >= last {
                 return Ok(count);
@@ -144,13 +144,13 @@ impl Writer {
     }
 
     /// Waits until it has written `number`.
-    pub(super) async fn reaches(&mut self, number: u64, deadline: Duration) -> Result<()> {
+    pub(super) async fn wait_for(&mut self, number: u64, deadline: Duration) -> Result<()> {
         let reaching = async {
             while self.written() < number {
                 if self.task.is_finished() {
                     return (&mut self.task).await?;
                 }
-                sleep(PACE).await;
+                sleep(WRITE_INTERVAL).await;
             }
             Ok(())
         };
@@ -162,7 +162,7 @@ impl Writer {
     /// Ends it; the last number.
     pub(super) async fn end(self) -> Result<u64> {
         self.over.store(true, Ordering::Relaxed);
-        timeout(PATIENCE, self.task)
+        timeout(WRITE_TIMEOUT, self.task)
             .await
             .context("the writer does not end")???;
         Ok(self.written.load(Ordering::Relaxed))
@@ -174,7 +174,7 @@ async fn work(
     over: Arc<AtomicBool>,
     [written, longest, refused]: [Arc<AtomicU64>; 3],
 ) -> Result<()> {
-    let mut pace = interval(PACE);
+    let mut pace = interval(WRITE_INTERVAL);
     pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for number in 1_u64.. {
         if over.load(Ordering::Relaxed) {
@@ -184,9 +184,9 @@ async fn work(
         let began = Instant::now();
         // While nobody is home a write may be refused; the same number again is the same state.
         while let Err(error) = put(&client, KEY, &number.to_string()).await {
-            ensure!(began.elapsed() < PATIENCE, "a write failed: {error:#}");
+            ensure!(began.elapsed() < WRITE_TIMEOUT, "a write failed: {error:#}");
             refused.fetch_add(1, Ordering::Relaxed);
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
         written.store(number, Ordering::Relaxed);
         let took = u64::try_from(began.elapsed().as_millis())?;

@@ -24,10 +24,10 @@ use meridian_home::{
 use meridian_runtime::{TaskGroup, accept, telemetry::Metrics};
 
 use crate::{
-    dev::{open_home, path::Path},
-    pki::{Existing, Folder, NODE_DAYS, NodeFiles, Right, Subject},
+    dev::{open_home, path::DelayProxy},
+    pki::{Existing, CaDirectory, NODE_DAYS, NodeFiles, Privilege, Subject},
     status::fetch::AdminClient,
-    wire::{self, DoorPlan, Gateway, GatewayPlan, Node, Ports, ROOM_STOP, Way},
+    wire::{self, EtcdPlan, Gateway, GatewayPlan, Node, Ports, COMPONENT_STOP_TIMEOUT, Upstream},
 };
 
 /// The regions, the first home first.
@@ -37,7 +37,7 @@ pub(super) const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 const READY_STALENESS: Duration = Duration::from_secs(10);
 
 /// What is under way has this long to end.
-const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Three sites.
 pub(super) struct World {
@@ -55,8 +55,8 @@ pub(super) struct Site {
     /// `[move.sites]`.
     table: String,
     /// Where everybody reaches its hub.
-    reached_at: SocketAddr,
-    way: Option<TaskGroup>,
+    public_address: SocketAddr,
+    proxy: Option<TaskGroup>,
     cluster_at: SocketAddr,
     gateway_at: SocketAddr,
     admin_at: SocketAddr,
@@ -75,20 +75,20 @@ impl World {
         metrics: Metrics,
         root: &TaskGroup,
     ) -> Result<Self> {
-        let folder = Folder::found(&dir.join("pki"), Existing::Replace)?;
+        let ca = CaDirectory::create(&dir.join("pki"), Existing::Replace)?;
         let mut places = Vec::new();
         let mut table = String::new();
         for region in REGIONS {
-            let reached_at = free_udp()?;
-            table += &format!("{region} = [\"{reached_at}\"]\n");
-            places.push((region, reached_at));
+            let public_address = free_udp()?;
+            table += &format!("{region} = [\"{public_address}\"]\n");
+            places.push((region, public_address));
         }
         let mut sites = Vec::new();
-        for (region, reached_at) in places {
+        for (region, public_address) in places {
             sites.push(Site::new(
                 region,
-                reached_at,
-                (&dir, &folder, &table),
+                public_address,
+                (&dir, &ca, &table),
                 root,
             )?);
         }
@@ -112,15 +112,15 @@ impl World {
     /// Starts the hub of a site.
     pub(super) async fn start_hub(&mut self, site: usize) -> Result<()> {
         let site = &mut self.sites[site];
-        if let Some(way) = site.way.take() {
-            way.stop(ROOM_STOP).await;
+        if let Some(proxy) = site.proxy.take() {
+            proxy.stop(COMPONENT_STOP_TIMEOUT).await;
         }
         // A port of its own at each start: what is left of a former one may hold that one's.
         let hub = free_udp()?;
-        let way = self.root.child("way");
-        let path = Path::between(site.reached_at, hub, self.one_way, &way);
+        let proxy = self.root.child("way");
+        let path = DelayProxy::between(site.public_address, hub, self.one_way, &proxy);
         path.await.context("open the emulated path")?;
-        site.way = Some(way);
+        site.proxy = Some(proxy);
         let conf = site.conf(hub)?;
         let ports = Ports::open(&conf)?;
         let root = TaskGroup::root(format!("tour-{}", site.region));
@@ -134,9 +134,9 @@ impl World {
         for mut site in self.sites {
             site.stop_hub().await;
             site.stop_cluster().await;
-            site.calls.stop(ROOM_STOP).await;
-            if let Some(way) = site.way.take() {
-                way.stop(ROOM_STOP).await;
+            site.calls.stop(COMPONENT_STOP_TIMEOUT).await;
+            if let Some(proxy) = site.proxy.take() {
+                proxy.stop(COMPONENT_STOP_TIMEOUT).await;
             }
         }
     }
@@ -145,8 +145,8 @@ impl World {
 impl Site {
     fn new(
         region: &'static str,
-        reached_at: SocketAddr,
-        (dir, folder, table): (&std::path::Path, &Folder, &str),
+        public_address: SocketAddr,
+        (dir, ca, table): (&std::path::Path, &CaDirectory, &str),
         root: &TaskGroup,
     ) -> Result<Self> {
         let subject = Subject {
@@ -154,18 +154,18 @@ impl Site {
                 region: region.to_owned(),
                 name: "hub".to_owned(),
             },
-            right: Right::Hub,
+            privilege: Privilege::Hub,
             days: NODE_DAYS,
         };
-        let files = folder.issue(&subject, Existing::Replace)?;
+        let files = ca.issue(&subject, Existing::Replace)?;
         let (cluster_at, gateway_at, admin_at) = (free_tcp()?, free_tcp()?, free_tcp()?);
         Ok(Self {
             region,
             dir: dir.join(region),
             files,
             table: table.to_owned(),
-            reached_at,
-            way: None,
+            public_address,
+            proxy: None,
             cluster_at,
             gateway_at,
             admin_at,
@@ -216,7 +216,7 @@ impl Site {
         let plan = GatewayPlan {
             limits: Default::default(),
             engine: EngineConfig::new(format!("cluster-{}", self.region), self.region),
-            door: Some(DoorPlan {
+            etcd: Some(EtcdPlan {
                 listener: accept::bind(self.cluster_at)?,
                 tls: None,
                 browsers: Default::default(),
@@ -232,7 +232,7 @@ impl Site {
             moving: None,
             ready_staleness: READY_STALENESS,
         };
-        let gateway = Gateway::start(plan, Way::Straight(home), &tasks)?;
+        let gateway = Gateway::start(plan, Upstream::Direct(home), &tasks)?;
         self.cluster = Some((gateway, tasks));
         Ok(())
     }
@@ -247,13 +247,13 @@ impl Site {
     /// Stops its cluster.
     pub(super) async fn stop_cluster(&mut self) {
         if let Some((gateway, tasks)) = self.cluster.take() {
-            gateway.stop(DRAIN).await;
-            tasks.stop(ROOM_STOP).await;
+            gateway.stop(DRAIN_TIMEOUT).await;
+            tasks.stop(COMPONENT_STOP_TIMEOUT).await;
         }
     }
 
     /// Throws away what its cluster holds, and begins it anew, empty.
-    pub(super) async fn begin_anew(&mut self) -> Result<()> {
+    pub(super) async fn reset_cluster(&mut self) -> Result<()> {
         self.stop_hub().await;
         self.stop_cluster().await;
         fs::remove_dir_all(self.dir.join("cluster")).context("remove a cluster's data")?;
@@ -261,12 +261,12 @@ impl Site {
     }
 
     /// A client of its cluster itself.
-    pub(super) fn at_cluster(&self) -> Result<Calls> {
+    pub(super) fn cluster_client(&self) -> Result<Calls> {
         self.client(self.cluster_at)
     }
 
     /// A client of its gateway.
-    pub(super) fn at_gateway(&self) -> Result<Calls> {
+    pub(super) fn gateway_client(&self) -> Result<Calls> {
         self.client(self.gateway_at)
     }
 

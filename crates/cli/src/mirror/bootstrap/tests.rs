@@ -4,7 +4,7 @@ use std::fs;
 
 use clap::Parser;
 use meridian_keyspace::Revision;
-use meridian_mirror::{bootstrap::Ready, leases::Hold};
+use meridian_mirror::{bootstrap::SnapshotInfo, leases::Hold};
 
 use super::*;
 
@@ -46,8 +46,8 @@ fn members_are_named_with_their_peer_urls() {
 
 #[test]
 fn it_says_what_to_run_and_where_the_mirror_goes_on() {
-    let done = Done {
-        ready: Ready {
+    let done = Bootstrapped {
+        ready: SnapshotInfo {
             revision: Revision::new(41),
             leases: 3,
             hold: Hold::of_seconds(3600),

@@ -7,14 +7,14 @@ use futures_util::{
 };
 use meridian_home::{CallError, cluster::Cluster};
 use meridian_keyspace::{Commit, KeySpan, Revision};
-use meridian_revlog::{Feed, FeedError, FeedSnapshot};
+use meridian_revlog::{Log, LogError, LogSnapshot};
 
 /// A feed that has a snapshot and nothing after it.
 pub(super) struct Pages(pub(super) Cluster);
 
 #[async_trait]
-impl Feed for Pages {
-    async fn snapshot(&self) -> Result<FeedSnapshot, FeedError> {
+impl Log for Pages {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
         let revision = self.0.read_index().await.map_err(failed)?.revision;
         let all = KeySpan::ALL.to_owned();
         let keys = self.0.count(&all, Some(revision)).await.map_err(failed)?;
@@ -22,7 +22,7 @@ impl Feed for Pages {
             let page = scan.next_page().await.map_err(failed)?;
             Ok(page.map(|page| (page, scan)))
         });
-        Ok(FeedSnapshot {
+        Ok(LogSnapshot {
             revision,
             keys_total: keys.unsigned_abs(),
             pages: pages.boxed(),
@@ -32,13 +32,13 @@ impl Feed for Pages {
     async fn follow(
         &self,
         _from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, FeedError>>, FeedError> {
-        Err(FeedError::Unavailable(
+    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
+        Err(LogError::Unavailable(
             "nothing is followed here".to_owned(),
         ))
     }
 }
 
-fn failed(error: CallError) -> FeedError {
-    FeedError::Unavailable(error.to_string())
+fn failed(error: CallError) -> LogError {
+    LogError::Unavailable(error.to_string())
 }

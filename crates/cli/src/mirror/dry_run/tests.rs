@@ -7,7 +7,7 @@ fn what_would_be_deleted_is_named() {
     let seen = DryRun {
         home_revision: 9,
         equal: 7,
-        deleted: Touched {
+        deleted: AffectedKeys {
             count: 3,
             first: vec!["app/a".to_owned(), "app/b".to_owned()],
         },

@@ -15,7 +15,7 @@ fn progress_comes_out_as_it_went_in() {
             differences: 1,
         },
         Progress::BeginsAgain {
-            place: Place::Standby,
+            place: Side::Standby,
             revision: Revision::new(8),
         },
         Progress::Hash("compacting".to_owned()),

@@ -3,7 +3,7 @@
 use std::{fmt::Write, time::Duration};
 
 use anyhow::Result;
-use meridian_mirror::status::{HoldSeen, MirrorStatus, Mode, State, VerifySeen};
+use meridian_mirror::status::{CompactionStatus, MirrorStatus, Mode, State, VerifySummary};
 
 /// The page for `/mirror.json`.
 pub(super) fn of(document: &str) -> Result<String> {
@@ -38,7 +38,7 @@ pub(crate) fn rows(status: &MirrorStatus, now: u64) -> Vec<(&'static str, String
     let standby = format!("revision {standby_revision}, has the home's {mirrored_revision}");
     let mut rows = vec![
         ("mirror", format!("{name}, {mode}")),
-        ("state", state_of(*state, reason)),
+        ("state", describe_state(*state, reason)),
         ("home", format!("revision {home_revision}")),
         ("standby", standby),
         ("lag", lag(status)),
@@ -70,7 +70,7 @@ fn render(status: &MirrorStatus, now: u64) -> String {
 }
 
 /// A state in a word or two; in capitals where somebody has to act.
-pub(crate) fn name(state: State) -> &'static str {
+pub(crate) fn state_name(state: State) -> &'static str {
     match state {
         State::Starting => "starting",
         State::Copying => "copying",
@@ -83,8 +83,8 @@ pub(crate) fn name(state: State) -> &'static str {
 }
 
 /// The state with its reason.
-pub(crate) fn state_of(state: State, reason: &str) -> String {
-    let name = name(state);
+pub(crate) fn describe_state(state: State, reason: &str) -> String {
+    let name = state_name(state);
     match reason {
         "" => name.to_owned(),
         reason => format!("{name}: {reason}"),
@@ -125,8 +125,8 @@ fn whole_seconds(seconds: f64) -> String {
     humantime::format_duration(seconds).to_string()
 }
 
-fn verified(seen: Option<&VerifySeen>, now: u64) -> String {
-    let Some(VerifySeen {
+fn verified(seen: Option<&VerifySummary>, now: u64) -> String {
+    let Some(VerifySummary {
         at_unix,
         revision: _,
         differences: _,
@@ -140,8 +140,8 @@ fn verified(seen: Option<&VerifySeen>, now: u64) -> String {
     format!("{result} ({age} ago)")
 }
 
-fn compacted(hold: &HoldSeen) -> String {
-    let HoldSeen {
+fn compacted(hold: &CompactionStatus) -> String {
+    let CompactionStatus {
         home_compacted,
         standby_compacted,
         warning: _,

@@ -1,6 +1,6 @@
 //! Reports as text: what is proven stands first, every difference has its line.
 
-use meridian_mirror::verify::{Counts, Difference, Fault, HashVerdict, MemberHash, Place};
+use meridian_mirror::verify::{Counts, Difference, Fault, HashVerdict, MemberHash, Side};
 
 use super::*;
 
@@ -15,12 +15,12 @@ fn equal() -> Report {
         standby_digest: "ab".to_owned(),
         counts: Counts::default(),
         differences: Vec::new(),
-        auth: AuthSeen::Compared {
+        auth: AuthComparison::Compared {
             home_users: 2,
             standby_users: 2,
             drift: Vec::new(),
         },
-        hashkv: HashSeen::NotAsked,
+        hashkv: HashComparison::NotAsked,
         began_again: 0,
         seconds: 0.25,
     }
@@ -36,7 +36,7 @@ users and roles are the same (2 users); passwords cannot be read
 took 0.2 s
 ";
     assert_eq!(text(&equal()), expected);
-    assert!(matches!(outcome(&equal()), Outcome::Well));
+    assert!(matches!(outcome(&equal()), Exit::Success));
 }
 
 #[test]
@@ -59,15 +59,15 @@ fn differences_drift_and_hashes_have_their_lines() {
             standby_key: None,
             faults: vec![Fault::Missing { mod_revision: 7 }],
         }],
-        auth: AuthSeen::Compared {
+        auth: AuthComparison::Compared {
             home_users: 1,
             standby_users: 0,
             drift: vec!["user ann is on the home alone".to_owned()],
         },
-        hashkv: HashSeen::Compared(HashReport {
+        hashkv: HashComparison::Compared(HashReport {
             revision: 42,
             compacted: 41,
-            members: vec![member(Place::Home, 5), member(Place::Standby, 6)],
+            members: vec![member(Side::Home, 5), member(Side::Standby, 6)],
             silent: Vec::new(),
             home_members: 1,
             standby_members: 1,
@@ -93,5 +93,5 @@ the same with etcd's own tool, until either cluster is compacted further:
 took 0.2 s; begun again 1 times, as history was compacted
 ";
     assert_eq!(text(&report), expected);
-    assert!(matches!(outcome(&report), Outcome::Failed));
+    assert!(matches!(outcome(&report), Exit::Failure));
 }

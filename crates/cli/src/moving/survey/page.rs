@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use meridian_mirror::survey::{Asked, Lost, Verdict};
+use meridian_mirror::survey::{Probe, QuorumLoss, Verdict};
 
 use super::Report;
 
@@ -27,7 +27,7 @@ pub(super) fn of(report: &Report<'_>) -> String {
     page
 }
 
-fn survivor(asked: &Asked) -> String {
+fn survivor(asked: &Probe) -> String {
     let endpoint = &asked.endpoint;
     let seen = match &asked.answer {
         Ok(seen) => seen,
@@ -56,7 +56,7 @@ fn survivor(asked: &Asked) -> String {
     )
 }
 
-fn without_leader(page: &mut String, report: &Report<'_>, lost: &Lost) {
+fn without_leader(page: &mut String, report: &Report<'_>, lost: &QuorumLoss) {
     line(page, &votes(lost));
     let newest = &report.asked[lost.newest];
     let reach = newest
@@ -99,8 +99,8 @@ fn without_leader(page: &mut String, report: &Report<'_>, lost: &Lost) {
     }
 }
 
-fn votes(lost: &Lost) -> String {
-    let Lost {
+fn votes(lost: &QuorumLoss) -> String {
+    let QuorumLoss {
         voters,
         quorum,
         answered,
@@ -117,7 +117,7 @@ fn votes(lost: &Lost) -> String {
     }
 }
 
-fn beside_standby(page: &mut String, report: &Report<'_>, lost: &Lost, newest: i64) {
+fn beside_standby(page: &mut String, report: &Report<'_>, lost: &QuorumLoss, newest: i64) {
     if let Some(why) = &report.standby_error {
         line(page, &format!("The standby's revision is not known: {why}"));
     }

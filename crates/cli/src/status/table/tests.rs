@@ -2,9 +2,9 @@
 
 use super::*;
 
-fn answer(region: &str, node: &str, answer: Result<&str, &str>) -> NodeAnswer {
+fn answer(region: &str, node: &str, answer: Result<&str, &str>) -> NodeResponse {
     let answer = answer.map(str::to_owned).map_err(str::to_owned);
-    NodeAnswer::new(region.to_owned(), node.to_owned(), answer)
+    NodeResponse::new(region.to_owned(), node.to_owned(), answer)
 }
 
 #[test]

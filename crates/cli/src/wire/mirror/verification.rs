@@ -18,7 +18,7 @@ use meridian_home::{
 };
 use meridian_mirror::{
     Standby,
-    status::Board,
+    status::StatusTracker,
     verify::{self, HashMembers, Options, Progress, Report, Subject, VerifyError},
 };
 use meridian_runtime::{TaskGroup, admin::Lines};
@@ -27,24 +27,24 @@ use tokio::sync::mpsc;
 
 use crate::{
     mirror::lines::{Line, reason},
-    wire::{self, Ends, ROOM_STOP, remote_config},
+    wire::{self, MirrorEnds, COMPONENT_STOP_TIMEOUT, remote_config},
 };
 
 /// Lines on their way to a reader: progress comes a few times a second, and an end.
 const LINES_MAX: usize = 64;
 
 /// How often progress is told.
-const PROGRESS_PAUSE: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Between two runs of a continuous verification, which reads all of both clusters each time.
-const CONTINUOUS_PAUSE: Duration = Duration::from_secs(10);
+const CONTINUOUS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a reader may take for a line before it is given up.
-const READER_PATIENCE: Duration = Duration::from_secs(30);
+const READER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What is asked for, as a query: `hashkv`, `continuous`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Asked {
+pub(crate) struct VerifyRequest {
     /// Etcd's own hash as well; it writes on the home, and compacts both clusters.
     pub(crate) hashkv: bool,
     /// Again and again, until nobody reads.
@@ -60,39 +60,39 @@ pub(crate) struct Verification {
     /// The home's endpoints, where this node goes to it straight: its members can be asked one by
     /// one.
     endpoints: Option<ClusterConf>,
-    at_home: Option<Credentials>,
+    home_login: Option<Credentials>,
 }
 
-impl FromStr for Asked {
+impl FromStr for VerifyRequest {
     type Err = String;
 
     fn from_str(query: &str) -> Result<Self, String> {
-        let mut asked = Self::default();
+        let mut request = Self::default();
         for word in query.split('&').filter(|word| !word.is_empty()) {
             match word {
-                "hashkv" => asked.hashkv = true,
-                "continuous" => asked.continuous = true,
+                "hashkv" => request.hashkv = true,
+                "continuous" => request.continuous = true,
                 other => return Err(format!("{other:?} is no option; hashkv and continuous are")),
             }
         }
-        match asked {
+        match request {
             Self {
                 hashkv: true,
                 continuous: true,
             } => Err("hashkv compacts both clusters: it cannot be continuous".to_owned()),
-            asked => Ok(asked),
+            request => Ok(request),
         }
     }
 }
 
-impl Asked {
+impl VerifyRequest {
     /// As a query.
     pub(crate) fn query(self) -> String {
         let Self { hashkv, continuous } = self;
         let words = [(hashkv, "hashkv"), (continuous, "continuous")];
         let words = words
             .into_iter()
-            .filter_map(|(asked, word)| asked.then_some(word));
+            .filter_map(|(request, word)| request.then_some(word));
         words.collect::<Vec<_>>().join("&")
     }
 }
@@ -101,7 +101,7 @@ impl Verification {
     /// Of a configured mirror; `endpoints` are the home's, where it is reached straight.
     pub(crate) fn new(
         mirror: &MirrorConf,
-        (endpoints, at_home): (Option<&ClusterConf>, Option<Credentials>),
+        (endpoints, home_login): (Option<&ClusterConf>, Option<Credentials>),
         home: &Cluster,
         standby: &Standby,
     ) -> Result<Self> {
@@ -117,13 +117,13 @@ impl Verification {
             home: home.clone(),
             standby: standby.clone(),
             endpoints: endpoints.cloned(),
-            at_home,
+            home_login,
         })
     }
 
     /// Of a mirror at parity, between `ends`.
-    pub(crate) fn of_parity(ends: &Ends) -> Self {
-        let Ends { source, standby } = ends;
+    pub(crate) fn of_parity(ends: &MirrorEnds) -> Self {
+        let MirrorEnds { source, standby } = ends;
         Self::between(&source.home, standby)
     }
 
@@ -134,65 +134,65 @@ impl Verification {
             home: home.clone(),
             standby: standby.clone(),
             endpoints: None,
-            at_home: None,
+            home_login: None,
         }
     }
 
     /// Begins one, under `tasks`; its lines come as long as they are read.
-    pub(crate) fn begin(&self, asked: Asked, board: &Board, tasks: &TaskGroup) -> Lines {
-        let (say, lines) = mpsc::channel(LINES_MAX);
-        let (verification, board) = (self.clone(), board.clone());
+    pub(crate) fn start(&self, request: VerifyRequest, status: &StatusTracker, tasks: &TaskGroup) -> Lines {
+        let (sender, lines) = mpsc::channel(LINES_MAX);
+        let (verification, status) = (self.clone(), status.clone());
         let (token, group) = (tasks.token(), tasks.child("verification"));
         tasks.spawn("verification", async move {
-            let unread = say.clone();
+            let unread = sender.clone();
             tokio::select! {
-                () = verification.run(asked, &board, &say, &group) => {}
+                () = verification.run(request, &status, &sender, &group) => {}
                 () = unread.closed() => {}
                 () = token.cancelled() => {}
             }
             // Connections that were opened for it alone.
-            group.stop(ROOM_STOP).await;
+            group.stop(COMPONENT_STOP_TIMEOUT).await;
         });
         lines
     }
 
     async fn run(
         &self,
-        asked: Asked,
-        board: &Board,
-        say: &mpsc::Sender<String>,
+        request: VerifyRequest,
+        status: &StatusTracker,
+        sender: &mpsc::Sender<String>,
         tasks: &TaskGroup,
     ) {
-        let options = match self.options(asked, tasks) {
+        let options = match self.options(request, tasks) {
             Ok(options) => options,
             Err(error) => {
                 let reason = format!("{error:#}");
-                tell(say, &Line::Failed { reason }).await;
+                send_line(sender, &Line::Failed { reason }).await;
                 return;
             }
         };
-        let told = Told::new(say);
-        let watcher = |progress| told.progress(progress);
+        let reporter = ProgressReporter::new(sender);
+        let watcher = |progress| reporter.progress(progress);
         let (home, standby) = (&self.home, &self.standby.cluster);
-        if !asked.continuous {
+        if !request.continuous {
             let result = verify::run(home, standby, &options, &watcher).await;
-            note(board, &result);
-            tell(say, &Line::ended(&result)).await;
+            record_result(status, &result);
+            send_line(sender, &Line::ended(&result)).await;
             return;
         }
-        let each = |result: &Result<Report, VerifyError>| {
-            note(board, result);
-            match say.try_send(Line::ended(result).text()) {
+        let on_result = |result: &Result<Report, VerifyError>| {
+            record_result(status, result);
+            match sender.try_send(Line::ended(result).text()) {
                 Ok(()) => ControlFlow::Continue(()),
                 // It has not taken a line since the run before.
                 Err(_) => ControlFlow::Break(()),
             }
         };
-        verify::continuous(home, standby, &options, CONTINUOUS_PAUSE, &watcher, each).await;
+        verify::continuous(home, standby, &options, CONTINUOUS_INTERVAL, &watcher, on_result).await;
     }
 
-    fn options(&self, asked: Asked, tasks: &TaskGroup) -> Result<Options> {
-        let hashkv = asked.hashkv.then(|| self.members(tasks)).transpose()?;
+    fn options(&self, request: VerifyRequest, tasks: &TaskGroup) -> Result<Options> {
+        let hashkv = request.hashkv.then(|| self.members(tasks)).transpose()?;
         Ok(Options {
             hashkv,
             ..Options::of(self.subject.clone())
@@ -211,7 +211,7 @@ impl Verification {
                     })?
                 };
                 let home = RemoteHome::connect(config, tasks)?;
-                Ok(Cluster::new(home, self.at_home.clone()))
+                Ok(Cluster::new(home, self.home_login.clone()))
             };
             conf.endpoints.iter().map(one).collect()
         };
@@ -224,50 +224,50 @@ impl Verification {
 }
 
 /// Progress on its way to the reader.
-struct Told<'a> {
-    say: &'a mpsc::Sender<String>,
+struct ProgressReporter<'a> {
+    sender: &'a mpsc::Sender<String>,
     last: Mutex<Option<Instant>>,
 }
 
-impl<'a> Told<'a> {
-    fn new(say: &'a mpsc::Sender<String>) -> Self {
+impl<'a> ProgressReporter<'a> {
+    fn new(sender: &'a mpsc::Sender<String>) -> Self {
         Self {
-            say,
+            sender,
             last: Mutex::default(),
         }
     }
 
     fn progress(&self, progress: Progress) {
-        if matches!(progress, Progress::Compared { .. }) && !self.is_time() {
+        if matches!(progress, Progress::Compared { .. }) && !self.is_due() {
             return;
         }
         // A reader that is behind sees the next one.
-        let _ = self.say.try_send(Line::from(progress).text());
+        let _ = self.sender.try_send(Line::from(progress).text());
     }
 
-    fn is_time(&self) -> bool {
+    fn is_due(&self) -> bool {
         let (now, mut last) = (Instant::now(), self.last.lock());
-        let is_time = last.is_none_or(|last| now.duration_since(last) >= PROGRESS_PAUSE);
-        if is_time {
+        let is_due = last.is_none_or(|last| now.duration_since(last) >= PROGRESS_INTERVAL);
+        if is_due {
             *last = Some(now);
         }
-        is_time
+        is_due
     }
 }
 
-fn note(board: &Board, result: &Result<Report, VerifyError>) {
+fn record_result(status: &StatusTracker, result: &Result<Report, VerifyError>) {
     match result {
         Ok(report) => {
             let (differences, verdict) = (report.counts.keys, report.verdict());
-            board.verified(report.revision(), differences, verdict, report.result());
+            status.record_verification(report.revision(), differences, verdict, report.result());
         }
-        Err(error) => board.unverified(&reason(error)),
+        Err(error) => status.record_failed_verification(&reason(error)),
     }
 }
 
-async fn tell(say: &mpsc::Sender<String>, line: &Line) {
+async fn send_line(sender: &mpsc::Sender<String>, line: &Line) {
     // A reader that has gone asks for nothing more.
-    let _ = say.send_timeout(line.text(), READER_PATIENCE).await;
+    let _ = sender.send_timeout(line.text(), READER_TIMEOUT).await;
 }
 
 #[cfg(test)]

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream::BoxStream};
 use meridian_keyspace::{Commit, Revision};
-use meridian_revlog::{Epoch, Feed, FeedError, FeedSnapshot};
+use meridian_revlog::{Epoch, Log, LogError, LogSnapshot};
 use tokio::sync::watch;
 
 /// Where the home is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum HomeLocation {
     /// Nobody knows yet.
     Unknown,
     /// Here.
@@ -23,84 +23,84 @@ pub(super) enum Place {
 }
 
 /// The log, wherever the home is.
-pub(super) struct SiteFeed {
-    own: Arc<dyn Feed>,
-    elsewhere: Arc<dyn Feed>,
-    place: watch::Receiver<Place>,
+pub(super) struct SiteLog {
+    own: Arc<dyn Log>,
+    elsewhere: Arc<dyn Log>,
+    location: watch::Receiver<HomeLocation>,
 }
 
-impl SiteFeed {
+impl SiteLog {
     pub(super) fn new(
-        own: Arc<dyn Feed>,
-        elsewhere: Arc<dyn Feed>,
-        place: watch::Receiver<Place>,
+        own: Arc<dyn Log>,
+        elsewhere: Arc<dyn Log>,
+        location: watch::Receiver<HomeLocation>,
     ) -> Self {
         Self {
             own,
             elsewhere,
-            place,
+            location,
         }
     }
 
     /// Whose log it is now, and as long as what is returned resolves to nothing.
-    async fn now(&self) -> Result<(Arc<dyn Feed>, watch::Receiver<Place>), FeedError> {
-        let mut place = self.place.clone();
-        let known = place.wait_for(|place| *place != Place::Unknown).await;
-        let is_here = known.map_err(|_| moved())?.eq(&Place::Here);
-        place.mark_unchanged();
-        let feed = match is_here {
+    async fn current(&self) -> Result<(Arc<dyn Log>, watch::Receiver<HomeLocation>), LogError> {
+        let mut location = self.location.clone();
+        let known = location.wait_for(|location| *location != HomeLocation::Unknown).await;
+        let is_here = known.map_err(|_| moved())?.eq(&HomeLocation::Here);
+        location.mark_unchanged();
+        let log = match is_here {
             true => &self.own,
             false => &self.elsewhere,
         };
-        Ok((Arc::clone(feed), place))
+        Ok((Arc::clone(log), location))
     }
 }
 
-fn moved() -> FeedError {
-    FeedError::Unavailable("the home moves; the log goes on where it is next".to_owned())
+fn moved() -> LogError {
+    LogError::Unavailable("the home moves; the log goes on where it is next".to_owned())
 }
 
 /// Gives up what is being opened when the place changes.
 async fn opened<T>(
-    place: &mut watch::Receiver<Place>,
-    opening: impl Future<Output = Result<T, FeedError>>,
-) -> Result<T, FeedError> {
+    location: &mut watch::Receiver<HomeLocation>,
+    opening: impl Future<Output = Result<T, LogError>>,
+) -> Result<T, LogError> {
     tokio::select! {
         opened = opening => opened,
-        _ = place.changed() => Err(moved()),
+        _ = location.changed() => Err(moved()),
     }
 }
 
-type Commits = BoxStream<'static, Result<Vec<Commit>, FeedError>>;
+type Commits = BoxStream<'static, Result<Vec<Commit>, LogError>>;
 
 /// The commits, and that it is over when the place changes.
-fn until_moved(commits: Commits, mut place: watch::Receiver<Place>) -> Commits {
-    let over = async move {
-        let _ = place.changed().await;
+fn until_moved(commits: Commits, mut location: watch::Receiver<HomeLocation>) -> Commits {
+    let changed = async move {
+        let _ = location.changed().await;
     };
     let end = futures_util::stream::iter([Err(moved())]);
-    commits.take_until(Box::pin(over)).chain(end).boxed()
+    commits.take_until(Box::pin(changed)).chain(end).boxed()
 }
 
 #[async_trait]
-impl Feed for SiteFeed {
+impl Log for SiteLog {
     /// One that is under way when the place changes is still of one revision: the reader judges it by
     /// the record that it holds.
-    async fn snapshot(&self) -> Result<FeedSnapshot, FeedError> {
-        let (feed, mut place) = self.now().await?;
-        opened(&mut place, feed.snapshot()).await
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        let (log, mut location) = self.current().await?;
+        opened(&mut location, log.snapshot()).await
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, FeedError> {
-        let (feed, mut place) = self.now().await?;
-        let commits = opened(&mut place, feed.follow(from)).await?;
-        Ok(until_moved(commits, place))
+    async fn follow(&self, from: Revision) -> Result<Commits, LogError> {
+        let (log, mut location) = self.current().await?;
+        let commits = opened(&mut location, log.follow(from)).await?;
+        Ok(until_moved(commits, location))
     }
 
-    async fn follow_since(&self, from: Revision, epoch: Epoch) -> Result<Commits, FeedError> {
-        let (feed, mut place) = self.now().await?;
-        let commits = opened(&mut place, feed.follow_since(from, epoch)).await?;
-        Ok(until_moved(commits, place))
+    async fn follow_since(&self, from: Revision, epoch: Epoch) -> Result<Commits, LogError> {
+        let (log, mut location) = self.current().await?;
+        let commits = opened(&mut location, log.follow_since(from, epoch)).await?;
+        Ok(until_moved(commits, location))
     }
 }
 

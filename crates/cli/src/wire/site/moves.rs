@@ -12,7 +12,7 @@ use std::{
 use meridian_mirror::site::machine::Stage;
 use meridian_mirror::{
     site::{Fitness, Loss, MoveRequest, SiteHandle, SiteStatus},
-    status::{Board, MirrorStatus, Mode, State, metrics as mirror_metrics},
+    status::{StatusTracker, MirrorStatus, Mode, State, metrics as mirror_metrics},
 };
 use meridian_runtime::{
     TaskGroup,
@@ -26,7 +26,7 @@ use crate::{
         lines::{Line, tail_lines},
         loss,
     },
-    wire::mirror::{self, Asked as AskedProof, Verification},
+    wire::mirror::{self, VerifyRequest as AskedProof, Verification},
 };
 
 /// Lines on their way to a reader.
@@ -46,7 +46,7 @@ pub(crate) struct MoveView {
 
 /// What is asked for, as a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum MoveQuery {
     /// `switchover&to=REGION[&max_pause=TIME][&allow_direct_writes][&dry_run]`.
     Switchover {
         to: String,
@@ -81,7 +81,7 @@ pub(crate) fn describe_metrics() {
     );
 }
 
-impl FromStr for Asked {
+impl FromStr for MoveQuery {
     type Err = String;
 
     fn from_str(query: &str) -> Result<Self, String> {
@@ -125,7 +125,7 @@ impl FromStr for Asked {
     }
 }
 
-impl Asked {
+impl MoveQuery {
     /// As the words of a command, for people.
     pub(crate) fn words(&self) -> String {
         let query = self.query();
@@ -212,7 +212,7 @@ impl MoveView {
             parted,
             ..
         } = self.site.status();
-        let one = |is_so: bool| f64::from(u8::from(is_so));
+        let one = |flag: bool| f64::from(u8::from(flag));
         gauge!("meridian_site_leads").set(one(stage == Stage::Leading));
         gauge!("meridian_site_epoch").set(epoch as f64);
         gauge!("meridian_site_parted").set(one(parted.is_some()));
@@ -225,25 +225,25 @@ impl MoveView {
 
     /// What the admin port answers for the mirror into its cluster, as of a node with `[mirror]`.
     pub(crate) fn mirror_routes(&self) -> MirrorRoutes {
-        let (seen, asked) = (self.clone(), self.clone());
+        let (view, verifier) = (self.clone(), self.clone());
         let runtime = tokio::runtime::Handle::current();
         MirrorRoutes {
             status: Box::new(move || {
-                let status = seen
+                let status = view
                     .standby_status()
-                    .unwrap_or_else(|| idle(&seen.status().region));
+                    .unwrap_or_else(|| idle(&view.status().region));
                 serde_json::to_string_pretty(&status)
                     .expect("a status has text keys and plain values only")
             }),
             verify: Box::new(move |query| {
                 let _entered = runtime.enter();
-                asked.verify(query.parse()?)
+                verifier.verify(query.parse()?)
             }),
         }
     }
 
-    fn verify(&self, asked: AskedProof) -> Result<Lines, String> {
-        if asked.hashkv {
+    fn verify(&self, request: AskedProof) -> Result<Lines, String> {
+        if request.hashkv {
             return Err(NO_HASHKV.to_owned());
         }
         let verifiable = self.site.verifiable().ok_or_else(|| {
@@ -253,18 +253,18 @@ impl MoveView {
                 home.map_or_else(String::new, |home| format!("; {home} is home"))
             )
         })?;
-        let (source, standby, board) = verifiable;
+        let (source, standby, status) = verifiable;
         let verification = Verification::between(&source.home, &standby);
-        Ok(verification.begin(asked, &board, &self.tasks))
+        Ok(verification.start(request, &status, &self.tasks))
     }
 
     /// What the admin port answers for it.
     pub(crate) fn routes(&self) -> MoveRoutes {
-        let (seen, asked) = (self.clone(), self.clone());
+        let (view, mover) = (self.clone(), self.clone());
         let runtime = tokio::runtime::Handle::current();
         MoveRoutes {
             status: Box::new(move || {
-                let mut status = serde_json::json!(seen.status());
+                let mut status = serde_json::json!(view.status());
                 // Hexadecimal as in /status.json: jq rounds a 64-bit number.
                 if let Some(id) = status.pointer_mut("/record/cluster_id")
                     && let Some(number) = id.as_u64()
@@ -276,14 +276,14 @@ impl MoveView {
             act: Box::new(move |query| {
                 // The admin port's own runtime only carries the lines.
                 let _entered = runtime.enter();
-                asked.begin(query.parse()?)
+                mover.start(query.parse()?)
             }),
         }
     }
 
-    fn begin(&self, asked: Asked) -> Result<Lines, String> {
-        let moves = match asked {
-            Asked::Switchover {
+    fn start(&self, request: MoveQuery) -> Result<Lines, String> {
+        let moves = match request {
+            MoveQuery::Switchover {
                 to,
                 max_pause,
                 allow_direct_writes,
@@ -296,7 +296,7 @@ impl MoveView {
                 },
                 dry_run,
             ),
-            Asked::Failover {
+            MoveQuery::Failover {
                 to,
                 accept_loss,
                 force,
@@ -311,15 +311,15 @@ impl MoveView {
                 self.site
                     .begin(MoveRequest::Failover { accept_loss, force }, dry_run)
             }
-            Asked::LostTail => return Ok(self.lost_tail()),
+            MoveQuery::LostTail => return Ok(self.lost_tail()),
         };
-        let (say, lines) = mpsc::channel(LINES_MAX);
+        let (sender, lines) = mpsc::channel(LINES_MAX);
         let mut moves = moves;
         self.tasks.spawn("move-lines", async move {
             while let Some(progress) = moves.recv().await {
                 let line = Line::from(progress);
                 let is_last = line.outcome().is_some();
-                if say.send(line.text()).await.is_err() || is_last {
+                if sender.send(line.text()).await.is_err() || is_last {
                     return;
                 }
             }
@@ -328,11 +328,11 @@ impl MoveView {
     }
 
     fn lost_tail(&self) -> Lines {
-        let (say, lines) = mpsc::channel(LINES_MAX);
+        let (sender, lines) = mpsc::channel(LINES_MAX);
         let site = self.site.clone();
         let stop = self.tasks.token();
         self.tasks.spawn("lost-tail", async move {
-            stop.run_until_cancelled(tail_lines(&site, &say)).await;
+            stop.run_until_cancelled(tail_lines(&site, &sender)).await;
         });
         lines
     }
@@ -343,7 +343,7 @@ fn idle(region: &str) -> MirrorStatus {
     MirrorStatus {
         state: State::Waiting,
         reason: "this site is the home, so nothing is mirrored into its cluster".to_owned(),
-        ..Board::new(region, Mode::Parity).status()
+        ..StatusTracker::new(region, Mode::Parity).status()
     }
 }
 

@@ -27,7 +27,7 @@ async fn compact(cluster: &Cluster, revision: i64) {
 }
 
 #[tokio::test]
-async fn the_last_compaction_is_told_and_none_before_the_first() {
+async fn compacted_revision_reports_the_last_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let tasks = TaskGroup::root("test");
     let config = EmbeddedConfig {

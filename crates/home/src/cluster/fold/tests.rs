@@ -2,13 +2,13 @@
 
 use super::*;
 
-fn fold(ops: usize) -> Fold {
-    let op = |n: usize| FoldOp::Put {
+fn write(ops: usize) -> CheckpointedWrite {
+    let op = |n: usize| WriteOp::Put {
         key: Bytes::from(format!("k{n}")),
         value: Bytes::from_static(b"v"),
         lease: LeaseId::NONE,
     };
-    Fold {
+    CheckpointedWrite {
         checkpoint: Bytes::from_static(b"checkpoint"),
         after: Revision::new(7),
         value: Bytes::from_static(b"next"),
@@ -42,22 +42,22 @@ fn puts(txn: &TxnRequest) -> Vec<Bytes> {
     txn.success.iter().flat_map(of).collect()
 }
 
-const TWO_LEVELS: usize = (TXN_OPS - LEAF_OF_TWO - 1) * LEAF_OF_TWO;
+const TWO_LEVELS: usize = (TXN_OPS - TWO_LEVEL_WIDTH - 1) * TWO_LEVEL_WIDTH;
 
 #[test]
-fn every_size_up_to_the_bound_keeps_to_etcds_rule_and_loses_nothing() {
+fn nested_writes_stay_within_max_txn_ops() {
     let sizes = [
         0,
         1,
-        FLAT,
-        FLAT + 1,
+        FLAT_OPS_MAX,
+        FLAT_OPS_MAX + 1,
         TWO_LEVELS,
         TWO_LEVELS + 1,
-        FOLD_OPS_MAX,
+        WRITE_OPS_MAX,
     ];
     for size in sizes {
-        let fold = fold(size);
-        let request = request(&fold);
+        let fold = write(size);
+        let request = checkpointed_request(&fold);
         assert!(is_within(&request, TXN_OPS), "{size}");
         let mut expected: Vec<Bytes> = fold.ops.iter().map(|op| op.key().clone()).collect();
         expected.push(fold.checkpoint.clone());
@@ -66,18 +66,18 @@ fn every_size_up_to_the_bound_keeps_to_etcds_rule_and_loses_nothing() {
 }
 
 #[test]
-fn one_operation_more_than_the_bound_is_more_than_etcd_takes() {
-    assert!(!is_within(&request(&fold(FOLD_OPS_MAX + 1)), TXN_OPS));
+fn write_ops_max_is_tight() {
+    assert!(!is_within(&checkpointed_request(&write(WRITE_OPS_MAX + 1)), TXN_OPS));
 }
 
 #[test]
-fn a_key_is_deleted_in_a_later_nested_txn_than_the_one_that_puts_it() {
-    let put = |key: &'static str| FoldOp::Put {
+fn put_and_delete_of_one_key_use_separate_nested_txns() {
+    let put = |key: &'static str| WriteOp::Put {
         key: key.into(),
         value: Bytes::new(),
         lease: LeaseId::NONE,
     };
-    let delete = |key: &'static str| FoldOp::Delete { key: key.into() };
+    let delete = |key: &'static str| WriteOp::Delete { key: key.into() };
     assert_eq!(operations(&[delete("a"), put("b")]).len(), 2, "flat");
     let ops = [put("a"), put("b"), delete("c"), delete("b"), put("d")];
     let widths = operations(&ops).into_iter().map(|op| match op.request {

@@ -15,20 +15,20 @@ use meridian_etcd_api::{
 };
 use meridian_keyspace::{LeaseId, Revision};
 
-use super::super::{Cluster, facts};
-use crate::{CallError, Facts};
+use super::super::{Cluster, parse_header};
+use crate::{CallError, ResponseHeader};
 
 /// Keys are in groups, each key a transaction of its own. etcd's `--max-txn-ops`, by default 128,
 /// holds for the operations along the way from the outermost transaction to the innermost: the note
 /// and the groups, the keys of a group, and the one of a key.
-const GROUP: usize = 63;
+const MOVE_GROUP_KEYS: usize = 63;
 
 /// Keys of one move at most.
-pub const MOVE_KEYS_MAX: usize = GROUP * GROUP;
+pub const MOVE_KEYS_MAX: usize = MOVE_GROUP_KEYS * MOVE_GROUP_KEYS;
 
 /// What is written or removed with the keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Note {
+pub enum MoveMarker {
     /// Put, if it is not there.
     Put {
         /// Its key.
@@ -56,11 +56,11 @@ pub enum Note {
 
 /// What must be so for a key to be moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyIs {
+pub enum KeyCondition {
     /// It has this lease.
-    HeldBy(LeaseId),
+    HasLease(LeaseId),
     /// It was written last at this revision.
-    WrittenAt(Revision),
+    ModifiedAt(Revision),
 }
 
 /// One key's new lease.
@@ -69,7 +69,7 @@ pub struct LeaseChange {
     /// The key.
     pub key: Vec<u8>,
     /// Otherwise it is left alone.
-    pub only_if: KeyIs,
+    pub only_if: KeyCondition,
     /// The lease it gets; [`LeaseId::NONE`] for none.
     pub lease: LeaseId,
 }
@@ -78,16 +78,16 @@ pub struct LeaseChange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseMove {
     /// Its note.
-    pub note: Note,
+    pub marker: MoveMarker,
     /// Each key once.
     pub changes: Vec<LeaseChange>,
 }
 
 /// What a move did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Moved {
+pub struct LeaseMoveResult {
     /// Who answered; the revision is the move's.
-    pub facts: Facts,
+    pub header: ResponseHeader,
     /// Keys that have their new lease; the others were not as they had to be.
     pub keys: usize,
 }
@@ -99,19 +99,19 @@ impl Cluster {
     /// # Errors
     /// [`super::is_lease_missing`] when a key is to get a lease that is not there: nothing is
     /// changed then; else the cluster's refusal or a fault on the way.
-    pub async fn move_leases(&self, moved: &LeaseMove) -> Result<Option<Moved>, CallError> {
-        let answer: TxnResponse = self.call(Method::KvTxn, &request(moved)).await?;
-        Ok(answer.succeeded.then(|| Moved {
-            facts: facts(answer.header.as_ref()),
-            keys: answer.responses.iter().map(keys_moved).sum(),
+    pub async fn move_leases(&self, moved: &LeaseMove) -> Result<Option<LeaseMoveResult>, CallError> {
+        let response: TxnResponse = self.call(Method::KvTxn, &move_request(moved)).await?;
+        Ok(response.succeeded.then(|| LeaseMoveResult {
+            header: parse_header(response.header.as_ref()),
+            keys: response.responses.iter().map(keys_moved).sum(),
         }))
     }
 }
 
-fn request(moved: &LeaseMove) -> TxnRequest {
-    let (guard, note) = note(&moved.note);
+fn move_request(moved: &LeaseMove) -> TxnRequest {
+    let (guard, note) = marker(&moved.marker);
     let keys: Vec<RequestOp> = moved.changes.iter().map(change).collect();
-    let groups = keys.chunks(GROUP).map(|group| {
+    let groups = keys.chunks(MOVE_GROUP_KEYS).map(|group| {
         nested(TxnRequest {
             success: group.to_vec(),
             ..TxnRequest::default()
@@ -124,15 +124,15 @@ fn request(moved: &LeaseMove) -> TxnRequest {
     }
 }
 
-fn note(note: &Note) -> (Compare, RequestOp) {
-    match note {
-        Note::Put { key, value } => (absent(key), put(key, value)),
-        Note::Replace {
+fn marker(marker: &MoveMarker) -> (Compare, RequestOp) {
+    match marker {
+        MoveMarker::Put { key, value } => (absent(key), put(key, value)),
+        MoveMarker::Replace {
             key,
             value,
             written,
         } => (written_at(key, *written), put(key, value)),
-        Note::Remove { key, written } => (written_at(key, *written), remove(key)),
+        MoveMarker::Remove { key, written } => (written_at(key, *written), remove(key)),
     }
 }
 
@@ -164,11 +164,11 @@ fn written_at(key: &[u8], revision: Revision) -> Compare {
 
 fn change(change: &LeaseChange) -> RequestOp {
     let guard = match change.only_if {
-        KeyIs::HeldBy(lease) => {
+        KeyCondition::HasLease(lease) => {
             let held = TargetUnion::Lease(lease.get());
             equal(&change.key, CompareTarget::Lease, held)
         }
-        KeyIs::WrittenAt(revision) => written_at(&change.key, revision),
+        KeyCondition::ModifiedAt(revision) => written_at(&change.key, revision),
     };
     let put = PutRequest {
         key: change.key.clone().into(),

@@ -10,7 +10,7 @@ use meridian_keyspace::{KeyRange, KeySpan, Record, Revision, SpanEnd};
 use super::{Cluster, RangePage, RangeRead};
 use crate::{
     CallError,
-    stride::{Stride, Then, Told},
+    stride::{PageCursor, NextPage, PageSummary},
 };
 
 /// Keys of the first page, from which the size of a record is learnt: 1.5 MiB each, the most that
@@ -28,7 +28,7 @@ const PAGE_BYTES: usize = 1 << 20;
 pub struct KeyScan {
     cluster: Cluster,
     /// None when every key has been asked for.
-    stride: Option<Stride>,
+    stride: Option<PageCursor>,
     at: Revision,
     page_keys: i64,
 }
@@ -58,11 +58,11 @@ impl KeyScan {
                 ..RangeRead::of(KeyRange::from_wire(&stride.key(), &stride.range_end()))
             };
             let page = self.cluster.range(read).await?;
-            if stride.pass(told(&page, self.page_keys)) == Then::Nothing {
+            if stride.advance(page_summary(&page, self.page_keys)) == NextPage::Done {
                 self.stride = None;
             }
             if !page.records.is_empty() {
-                self.page_keys = keys_of(&page.records);
+                self.page_keys = next_page_keys(&page.records);
                 return Ok(Some(page.records));
             }
         }
@@ -70,23 +70,23 @@ impl KeyScan {
     }
 }
 
-fn stride(span: KeySpan<'_>) -> Option<Stride> {
+fn stride(span: KeySpan<'_>) -> Option<PageCursor> {
     let first = if span.start.is_empty() {
         &[0]
     } else {
         span.start
     };
     match span.end {
-        SpanEnd::Single => Some(Stride::between(first, Some([first, &[0]].concat()))),
+        SpanEnd::Single => Some(PageCursor::between(first, Some([first, &[0]].concat()))),
         SpanEnd::Before(end) if end <= first => None,
-        SpanEnd::Before(end) => Some(Stride::between(first, Some(end.to_vec()))),
-        SpanEnd::Unbounded => Some(Stride::between(first, None)),
+        SpanEnd::Before(end) => Some(PageCursor::between(first, Some(end.to_vec()))),
+        SpanEnd::Unbounded => Some(PageCursor::between(first, None)),
     }
 }
 
-fn told(page: &RangePage, limit: i64) -> Told<'_> {
+fn page_summary(page: &RangePage, limit: i64) -> PageSummary<'_> {
     let ends = page.records.first().zip(page.records.last());
-    Told {
+    PageSummary {
         ends: ends.map(|(first, last)| (first.key(), last.key())),
         keys: i64::try_from(page.records.len()).unwrap_or(i64::MAX),
         limit,
@@ -96,7 +96,7 @@ fn told(page: &RangePage, limit: i64) -> Told<'_> {
 }
 
 /// How many keys the next page should have, after `records`.
-fn keys_of(records: &[Record]) -> i64 {
+fn next_page_keys(records: &[Record]) -> i64 {
     let bytes: usize = records.iter().map(|record| record.encoded().len()).sum();
     let record_bytes = (bytes / records.len().max(1)).max(1);
     let keys = i64::try_from(PAGE_BYTES / record_bytes).unwrap_or(PAGE_KEYS_MAX);

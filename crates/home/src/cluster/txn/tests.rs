@@ -7,13 +7,13 @@ use super::*;
 
 fn step(revision: i64) -> Step {
     Step {
-        expect: vec![Expect {
+        expect: vec![ExpectedKey {
             key: Bytes::from_static(b"guard"),
             mod_revision: Revision::new(revision - 1),
             version: Some(revision - 1),
             value: None,
         }],
-        ops: vec![FoldOp::Put {
+        ops: vec![WriteOp::Put {
             key: Bytes::from(format!("key-{revision}")),
             value: Bytes::from_static(b"v"),
             lease: LeaseId::NONE,
@@ -21,7 +21,7 @@ fn step(revision: i64) -> Step {
     }
 }
 
-fn answer(depth: Option<usize>, of: usize) -> TxnResponse {
+fn response(depth: Option<usize>, of: usize) -> TxnResponse {
     let mut inner: Option<TxnResponse> = None;
     for at in (0..of).rev() {
         let succeeded = Some(at) == depth;
@@ -40,11 +40,11 @@ fn answer(depth: Option<usize>, of: usize) -> TxnResponse {
 #[test]
 fn each_step_stands_in_the_failure_branch_of_the_one_before_it() {
     let steps = [step(7), step(6), step(8)];
-    let request = request(&steps.iter().collect::<Vec<_>>());
+    let request = steps_request(&steps.iter().collect::<Vec<_>>());
     let mut at = &request;
     for revision in [7, 6, 8] {
-        let wanted = Some(TargetUnion::ModRevision(revision - 1));
-        assert_eq!(at.compare[0].target_union, wanted);
+        let requested = Some(TargetUnion::ModRevision(revision - 1));
+        assert_eq!(at.compare[0].target_union, requested);
         assert_eq!(at.compare.len(), 2);
         assert_eq!(at.success.len(), 1);
         if let Some(RequestOp {
@@ -60,8 +60,8 @@ fn each_step_stands_in_the_failure_branch_of_the_one_before_it() {
 #[test]
 fn the_answer_tells_which_step_was_taken() {
     for depth in 0..3 {
-        assert_eq!(taken(&answer(Some(depth), 3)), Some(depth));
+        assert_eq!(taken(&response(Some(depth), 3)), Some(depth));
     }
-    assert_eq!(taken(&answer(None, 3)), None);
-    assert_eq!(taken(&answer(None, 1)), None);
+    assert_eq!(taken(&response(None, 3)), None);
+    assert_eq!(taken(&response(None, 1)), None);
 }

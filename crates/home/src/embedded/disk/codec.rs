@@ -54,16 +54,16 @@ pub(super) fn decode_commit(revision: i64, mut bytes: &[u8]) -> Result<StoredCom
     })
 }
 
-pub(super) fn encode_base(place: u32, record: &Record) -> Vec<u8> {
+pub(super) fn encode_base(sub_revision: u32, record: &Record) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(4 + record.encoded().len());
-    bytes.extend_from_slice(&place.to_le_bytes());
+    bytes.extend_from_slice(&sub_revision.to_le_bytes());
     bytes.extend_from_slice(record.encoded());
     bytes
 }
 
 pub(super) fn decode_base(bytes: &[u8]) -> Result<(u32, Record), RowError> {
-    let (place, record) = split_u32(bytes)?;
-    Ok((place, Record::from_encoded(record)?))
+    let (sub_revision, record) = split_u32(bytes)?;
+    Ok((sub_revision, Record::from_encoded(record)?))
 }
 
 fn split_u32(bytes: &[u8]) -> Result<(u32, &[u8]), RowError> {

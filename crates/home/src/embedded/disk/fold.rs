@@ -8,60 +8,60 @@ use redb::{ReadableTable, Table, WriteTransaction};
 use super::{BASE, Disk, LOG, META, META_BASE, codec};
 
 /// What one fold moves at most, so that writes wait no longer than for some milliseconds.
-const FOLD_COMMITS: usize = 512;
-const FOLD_BYTES: u64 = 4 << 20;
+const COMPACTION_STEP_COMMITS: usize = 512;
+const COMPACTION_STEP_BYTES: u64 = 4 << 20;
 
 impl Disk {
     /// Whether commits wait to be folded.
-    pub(in super::super) fn has_folds(&self) -> bool {
+    pub(in super::super) fn is_compacting(&self) -> bool {
         self.base < self.compacted - 1
     }
 
     /// Whether compaction at `revision` is done on disk.
-    pub(in super::super) fn is_folded_to(&self, revision: i64) -> bool {
+    pub(in super::super) fn is_compacted_to(&self, revision: i64) -> bool {
         self.base >= revision - 1
     }
 
     /// Moves the next commits into the base.
-    pub(in super::super) fn fold(&mut self) -> Result<(), redb::Error> {
+    pub(in super::super) fn compact_step(&mut self) -> Result<(), redb::Error> {
         let transaction = self.begin()?;
-        let folded = self.fold_within(&transaction)?;
+        let step = self.move_to_base(&transaction)?;
         transaction
             .open_table(META)?
-            .insert(META_BASE, folded.base)?;
+            .insert(META_BASE, step.base)?;
         transaction.commit()?;
-        self.base = folded.base;
-        self.stored_bytes = self.stored_bytes + folded.added - folded.removed;
+        self.base = step.base;
+        self.stored_bytes = self.stored_bytes + step.added - step.removed;
         Ok(())
     }
 
-    fn fold_within(&self, transaction: &WriteTransaction) -> Result<Folded, redb::Error> {
+    fn move_to_base(&self, transaction: &WriteTransaction) -> Result<CompactionStep, redb::Error> {
         let mut log = transaction.open_table(LOG)?;
         let mut base = transaction.open_table(BASE)?;
-        let mut folded = Folded {
+        let mut step = CompactionStep {
             base: self.compacted - 1,
             added: 0,
             removed: 0,
         };
         let mut taken = 0;
         while let Some(revision) = first_below(&log, self.compacted)? {
-            if taken == FOLD_COMMITS || folded.removed >= FOLD_BYTES {
-                folded.base = revision - 1;
+            if taken == COMPACTION_STEP_COMMITS || step.removed >= COMPACTION_STEP_BYTES {
+                step.base = revision - 1;
                 break;
             }
             let row = log.remove(revision)?.expect("just found");
-            folded.removed += super::log_bytes(row.value().len());
+            step.removed += super::log_bytes(row.value().len());
             let commit = codec::decode_commit(revision, row.value()).map_err(codec::corrupted)?;
-            for (place, record) in (0u32..).zip(&commit.records) {
-                put(&mut base, place, record, &mut folded)?;
+            for (sub_revision, record) in (0u32..).zip(&commit.records) {
+                update_base(&mut base, sub_revision, record, &mut step)?;
             }
             taken += 1;
         }
-        Ok(folded)
+        Ok(step)
     }
 }
 
-struct Folded {
+struct CompactionStep {
     base: i64,
     added: u64,
     removed: u64,
@@ -77,22 +77,22 @@ fn first_below(
         .filter(|revision| *revision < compacted))
 }
 
-fn put(
+fn update_base(
     base: &mut Table<'_, &'static [u8], &'static [u8]>,
-    place: u32,
+    sub_revision: u32,
     record: &meridian_keyspace::Record,
-    folded: &mut Folded,
+    step: &mut CompactionStep,
 ) -> Result<(), redb::Error> {
     let key = record.key();
     let replaced = if record.is_tombstone() {
         base.remove(key)?
     } else {
-        let bytes = codec::encode_base(place, record);
-        folded.added += (key.len() + bytes.len()) as u64;
+        let bytes = codec::encode_base(sub_revision, record);
+        step.added += (key.len() + bytes.len()) as u64;
         base.insert(key, bytes.as_slice())?
     };
     if let Some(replaced) = replaced {
-        folded.removed += (key.len() + replaced.value().len()) as u64;
+        step.removed += (key.len() + replaced.value().len()) as u64;
     }
     Ok(())
 }

@@ -45,7 +45,7 @@ impl Disk {
         let database = Builder::new()
             .set_cache_size(CACHE_BYTES)
             .create(&path)
-            .map_err(|error| explain(error, dir, &path))?;
+            .map_err(|error| open_error(error, dir, &path))?;
         // The file's own entry in the directory must survive a loss of power too.
         fs::File::open(dir)
             .and_then(|dir| dir.sync_all())
@@ -83,7 +83,7 @@ impl Disk {
 }
 
 /// Takes its ids from a closed file: it gets new ones when it is opened.
-pub(in super::super) fn forget_identity(path: &Path) -> Result<(), redb::Error> {
+pub(in super::super) fn clear_identity(path: &Path) -> Result<(), redb::Error> {
     let transaction = Builder::new().open(path)?.begin_write()?;
     {
         let mut meta = transaction.open_table(META)?;
@@ -93,7 +93,7 @@ pub(in super::super) fn forget_identity(path: &Path) -> Result<(), redb::Error> 
     Ok(transaction.commit()?)
 }
 
-fn explain(error: DatabaseError, dir: &Path, path: &Path) -> OpenError {
+fn open_error(error: DatabaseError, dir: &Path, path: &Path) -> OpenError {
     match error {
         DatabaseError::DatabaseAlreadyOpen => OpenError::Locked {
             path: path.to_owned(),

@@ -22,8 +22,8 @@ pub(in super::super) fn observe(node: &Arc<Node>, message: Bytes) -> Result<Repl
     let observer = Observer {
         node: Arc::clone(node),
         candidates: queue::prefix(&request.name),
-        sight: Sight::Unknown,
-        seen: VecDeque::new(),
+        state: ObserverState::Unknown,
+        pending: VecDeque::new(),
     };
     Ok(wire::replies(unfold(
         Some(observer),
@@ -41,17 +41,17 @@ pub(in super::super) fn observe(node: &Arc<Node>, message: Bytes) -> Result<Repl
 struct Observer {
     node: Arc<Node>,
     candidates: KeyRange,
-    sight: Sight,
+    state: ObserverState,
     /// Records to tell, each with the revision of its header.
-    seen: VecDeque<(Revision, Record)>,
+    pending: VecDeque<(Revision, Record)>,
 }
 
 /// What the observer looks at next.
-enum Sight {
+enum ObserverState {
     /// Who leads.
     Unknown,
     /// The first candidate to come, from a revision on.
-    Nobody(Revision),
+    NoLeader(Revision),
     /// A leader's key, from a revision on.
     Leader(Bytes, Revision),
 }
@@ -59,21 +59,21 @@ enum Sight {
 impl Observer {
     async fn next(&mut self) -> Result<Option<Bytes>, CallError> {
         loop {
-            if let Some((revision, record)) = self.seen.pop_front() {
+            if let Some((revision, record)) = self.pending.pop_front() {
                 let kv = Some(wire::key_value(&record, false));
                 let header = self.node.header_at(revision);
                 return Ok(Some(encode(&epb::LeaderResponse { header, kv })));
             }
-            self.sight = match std::mem::replace(&mut self.sight, Sight::Unknown) {
-                Sight::Unknown => self.look().await?,
-                Sight::Nobody(from) => {
-                    let Ok(changes) = history::next(&self.node.published, from).await else {
+            self.state = match std::mem::replace(&mut self.state, ObserverState::Unknown) {
+                ObserverState::Unknown => self.find_leader().await?,
+                ObserverState::NoLeader(from) => {
+                    let Ok(changes) = history::next(&self.node.committed, from).await else {
                         return Ok(None);
                     };
                     self.find_first(&changes)
                 }
-                Sight::Leader(key, from) => {
-                    let Ok(changes) = history::next(&self.node.published, from).await else {
+                ObserverState::Leader(key, from) => {
+                    let Ok(changes) = history::next(&self.node.committed, from).await else {
                         return Ok(None);
                     };
                     self.read_leader(key, &changes)
@@ -82,35 +82,35 @@ impl Observer {
         }
     }
 
-    async fn look(&mut self) -> Result<Sight, CallError> {
+    async fn find_leader(&mut self) -> Result<ObserverState, CallError> {
         // Taken first, so that no change between the two is missed.
-        let revision = self.node.published.keyspace.revision();
+        let revision = self.node.committed.keyspace.revision();
         let Some(holder) = queue::holder(&self.node, &self.candidates).await? else {
-            return Ok(Sight::Nobody(revision.next()));
+            return Ok(ObserverState::NoLeader(revision.next()));
         };
         let revision = revision.max(holder.mod_revision());
-        Ok(self.found(holder, revision))
+        Ok(self.report_leader(holder, revision))
     }
 
-    fn found(&mut self, leader: Record, revision: Revision) -> Sight {
+    fn report_leader(&mut self, leader: Record, revision: Revision) -> ObserverState {
         let key = Bytes::copy_from_slice(leader.key());
-        self.seen.push_back((revision, leader));
-        Sight::Leader(key, revision.next())
+        self.pending.push_back((revision, leader));
+        ObserverState::Leader(key, revision.next())
     }
 
-    fn find_first(&mut self, changes: &[Arc<Change>]) -> Sight {
+    fn find_first(&mut self, changes: &[Arc<Change>]) -> ObserverState {
         for change in changes {
             let put = change.events.iter().find(|event| {
                 !event.record.is_tombstone() && self.candidates.contains(event.record.key())
             });
             if let Some(put) = put {
-                return self.found(put.record.clone(), change.revision);
+                return self.report_leader(put.record.clone(), change.revision);
             }
         }
-        Sight::Nobody(last(changes).next())
+        ObserverState::NoLeader(last(changes).next())
     }
 
-    fn read_leader(&mut self, key: Bytes, changes: &[Arc<Change>]) -> Sight {
+    fn read_leader(&mut self, key: Bytes, changes: &[Arc<Change>]) -> ObserverState {
         for change in changes {
             for event in change
                 .events
@@ -118,12 +118,12 @@ impl Observer {
                 .filter(|event| event.record.key() == &key[..])
             {
                 if event.record.is_tombstone() {
-                    return Sight::Unknown;
+                    return ObserverState::Unknown;
                 }
-                self.seen.push_back((change.revision, event.record.clone()));
+                self.pending.push_back((change.revision, event.record.clone()));
             }
         }
-        Sight::Leader(key, last(changes).next())
+        ObserverState::Leader(key, last(changes).next())
     }
 }
 

@@ -28,20 +28,20 @@ async fn some_history(f: &Fixture) {
 /// What a watch from `start` on sees of the history.
 async fn history(f: &Fixture, start: i64) -> Vec<meridian_etcd_api::mvccpb::Event> {
     let (requests, mut replies) = f.stream(Method::Watch).await;
-    let wanted = (f.revision() - start + 1) as usize;
+    let requested = (f.revision() - start + 1) as usize;
     requests
         .send(super::watch::create(all().key, all().range_end, start))
         .await
         .unwrap();
     let mut events = Vec::new();
-    while events.len() < wanted {
+    while events.len() < requested {
         events.extend(next::<pb::WatchResponse>(&mut replies).await.events);
     }
     events
 }
 
 /// A home on a copy of the file as it is now, as after a sudden death.
-fn after_death(f: &Fixture) -> Fixture {
+fn after_crash(f: &Fixture) -> Fixture {
     let copy = tempfile::tempdir().unwrap();
     let file = crate::embedded::disk::FILE;
     std::fs::copy(f.dir.path().join(file), copy.path().join(file)).unwrap();
@@ -49,13 +49,13 @@ fn after_death(f: &Fixture) -> Fixture {
 }
 
 #[tokio::test]
-async fn everything_acknowledged_survives_a_sudden_death() {
+async fn acknowledged_writes_survive_a_crash() {
     let f = Fixture::new();
     some_history(&f).await;
-    let risen = after_death(&f);
-    assert_eq!(risen.everything().await, f.everything().await);
-    assert_eq!(history(&risen, 2).await, history(&f, 2).await);
-    assert_eq!(risen.put("next", "1").await, f.revision() + 1);
+    let recovered = after_crash(&f);
+    assert_eq!(recovered.everything().await, f.everything().await);
+    assert_eq!(history(&recovered, 2).await, history(&f, 2).await);
+    assert_eq!(recovered.put("next", "1").await, f.revision() + 1);
 }
 
 #[tokio::test]
@@ -76,16 +76,16 @@ async fn leases_and_their_keys_survive_with_their_full_ttl() {
     let f = Fixture::new();
     some_history(&f).await;
     let f = f.restart().await;
-    let ask = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
-    let told: pb::LeaseTimeToLiveResponse = f.call(Method::LeaseTimeToLive, ask).await.unwrap();
-    assert_eq!((told.granted_ttl, told.keys), (3600, vec![bytes("leased")]));
+    let request = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
+    let response: pb::LeaseTimeToLiveResponse = f.call(Method::LeaseTimeToLive, request).await.unwrap();
+    assert_eq!((response.granted_ttl, response.keys), (3600, vec![bytes("leased")]));
     let revoke = pb::LeaseRevokeRequest { id: 7 };
     f.call::<pb::LeaseRevokeResponse>(Method::LeaseRevoke, revoke)
         .await
         .unwrap();
     let f = f.restart().await;
     assert_eq!(f.get("leased").await, None);
-    f.refused(Method::LeaseRevoke, revoke, EtcdError::LEASE_NOT_FOUND)
+    f.assert_rejected(Method::LeaseRevoke, revoke, EtcdError::LEASE_NOT_FOUND)
         .await;
 }
 
@@ -98,26 +98,26 @@ async fn compaction_keeps_state_and_recent_history_across_restarts() {
     f.compact(compacted).await;
     // The change at the compacted revision is told without what it replaced.
     let recent = history(&f, compacted).await;
-    let risen = after_death(&f);
-    for f in [risen, f.restart().await] {
+    let recovered = after_crash(&f);
+    for f in [recovered, f.restart().await] {
         assert_eq!(f.everything().await, before);
         assert_eq!(history(&f, compacted).await, recent);
         let past = pb::RangeRequest {
             revision: compacted - 1,
             ..all()
         };
-        f.refused(Method::KvRange, past, EtcdError::COMPACTED).await;
+        f.assert_rejected(Method::KvRange, past, EtcdError::COMPACTED).await;
         let again = pb::CompactionRequest {
             revision: compacted,
             physical: false,
         };
-        f.refused(Method::KvCompact, again, EtcdError::COMPACTED)
+        f.assert_rejected(Method::KvCompact, again, EtcdError::COMPACTED)
             .await;
     }
 }
 
 #[tokio::test]
-async fn a_compaction_that_death_interrupts_goes_on_after_the_start() {
+async fn interrupted_compaction_resumes_after_restart() {
     let f = Fixture::new();
     for n in 0..2000 {
         if n % 100 == 0 {
@@ -137,17 +137,17 @@ async fn a_compaction_that_death_interrupts_goes_on_after_the_start() {
     f.call::<pb::CompactionResponse>(Method::KvCompact, compact)
         .await
         .unwrap();
-    let risen = after_death(&f);
-    assert_eq!(risen.everything().await, f.everything().await);
-    assert_eq!(risen.put("k", "new").await, f.put("k", "new").await);
-    let risen = risen.restart().await;
-    assert_eq!(risen.everything().await, f.everything().await);
+    let recovered = after_crash(&f);
+    assert_eq!(recovered.everything().await, f.everything().await);
+    assert_eq!(recovered.put("k", "new").await, f.put("k", "new").await);
+    let recovered = recovered.restart().await;
+    assert_eq!(recovered.everything().await, f.everything().await);
 }
 
 #[tokio::test]
 async fn concurrent_writes_share_transactions() {
     let f = Fixture::new();
-    let before = f.home.node.published.commits.load(Ordering::Relaxed);
+    let before = f.home.node.committed.commits.load(Ordering::Relaxed);
     let puts = (0..500).map(|n| f.put_owned(format!("k{n}")));
     let mut revisions = futures_util::future::join_all(puts).await;
     revisions.sort_unstable();
@@ -155,7 +155,7 @@ async fn concurrent_writes_share_transactions() {
         revisions.into_iter().eq(2..502),
         "each has a revision of its own"
     );
-    let commits = f.home.node.published.commits.load(Ordering::Relaxed) - before;
+    let commits = f.home.node.committed.commits.load(Ordering::Relaxed) - before;
     assert!(commits <= 50, "{commits} transactions for 500 writes");
 }
 
@@ -165,28 +165,28 @@ async fn accepted_writes_are_done_before_the_stop() {
     let (home, tasks) = (Arc::clone(&f.home), f.tasks.clone());
     let message: Bytes = put("last", "1").encode_to_vec().into();
     let write = tokio::spawn(async move { home.unary(Call::new(Method::KvPut, message)).await });
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     f.home
         .node
-        .published
+        .committed
         .reached
         .reached(2, deadline)
         .await
         .unwrap();
-    assert!(tasks.stop(PATIENCE).await.is_clean());
+    assert!(tasks.stop(TIMEOUT).await.is_clean());
     write.await.unwrap().unwrap();
     let late = f
         .call::<pb::PutResponse>(Method::KvPut, put("late", "1"))
         .await
         .unwrap_err();
     assert_eq!(
-        (late.fate, late.message.as_str()),
-        (Fate::NotSent, "etcdserver: server stopped")
+        (late.outcome, late.message.as_str()),
+        (Outcome::NotSent, "etcdserver: server stopped")
     );
 }
 
 #[tokio::test]
-async fn a_second_process_and_a_wrong_directory_are_one_clear_line() {
+async fn open_errors_name_the_problem() {
     let f = Fixture::new();
     let tasks = TaskGroup::root("second");
     let second = EmbeddedHome::open(config(&f.dir), &tasks)
@@ -289,7 +289,7 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn a_restored_home_has_the_history_and_ids_of_its_own() {
+async fn restore_keeps_history_and_assigns_new_ids() {
     let f = Fixture::new();
     some_history(&f).await;
     let copy = tempfile::tempdir().unwrap();
@@ -298,8 +298,8 @@ async fn a_restored_home_has_the_history_and_ids_of_its_own() {
     assert_eq!(restored.everything().await.kvs, f.everything().await.kvs);
     assert_eq!(history(&restored, 2).await, history(&f, 2).await);
     let ids = async |f: &Fixture| {
-        let facts = f.home.read_index().await.unwrap();
-        (facts.cluster_id, facts.member_id)
+        let header = f.home.read_index().await.unwrap();
+        (header.cluster_id, header.member_id)
     };
     assert_ne!(ids(&restored).await, ids(&f).await);
 
@@ -314,7 +314,7 @@ async fn a_restored_home_has_the_history_and_ids_of_its_own() {
 }
 
 #[test]
-fn from_nothing_nothing_is_restored() {
+fn restore_from_an_empty_directory_does_nothing() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     crate::embedded::restore(from.path(), to.path()).unwrap();
     assert_eq!(std::fs::read_dir(to.path()).unwrap().count(), 0);

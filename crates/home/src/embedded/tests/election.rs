@@ -21,14 +21,14 @@ fn campaign(lease: i64, value: &str) -> epb::CampaignRequest {
 
 /// Waits until `keys` keys are there.
 async fn until_keys(f: &Fixture, keys: usize) {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
-    let published = &f.home.node.published;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
+    let committed = &f.home.node.committed;
     loop {
-        let (revision, len) = published.keyspace.read(|k| (k.revision(), k.len()));
+        let (revision, len) = committed.keyspace.read(|k| (k.revision(), k.len()));
         if len == keys {
             return;
         }
-        published
+        committed
             .reached
             .reached(revision.next().get(), deadline)
             .await
@@ -62,7 +62,7 @@ async fn a_lock_is_held_by_the_first_and_passes_to_the_next() {
 }
 
 #[tokio::test]
-async fn who_stops_waiting_leaves_the_queue() {
+async fn cancelled_lock_call_deletes_its_key() {
     let f = Fixture::new();
     f.grant(7, 60).await;
     f.grant(8, 60).await;
@@ -80,7 +80,7 @@ async fn who_stops_waiting_leaves_the_queue() {
 }
 
 #[tokio::test]
-async fn the_end_of_a_lease_passes_the_lock_on() {
+async fn lease_expiry_releases_the_lock() {
     let f = Fixture::new();
     f.grant(7, 2).await;
     f.call::<v3lockpb::LockResponse>(Method::LockLock, lock(7))
@@ -111,9 +111,9 @@ async fn errors_come_with_etcds_text_and_no_code() {
         .call::<v3lockpb::UnlockResponse>(Method::LockUnlock, unlock)
         .await;
     check(unlock.unwrap_err(), "etcdserver: key is not provided");
-    let ask = epb::LeaderRequest { name: bytes("e") };
+    let request = epb::LeaderRequest { name: bytes("e") };
     let nobody = f
-        .call::<epb::LeaderResponse>(Method::ElectionLeader, ask)
+        .call::<epb::LeaderResponse>(Method::ElectionLeader, request)
         .await;
     check(nobody.unwrap_err(), "election: no leader");
     let missing = "\"leader\" field must be provided";
@@ -141,7 +141,7 @@ async fn an_election_runs_from_campaign_to_resignation() {
         )
         .await;
     drop(requests);
-    let mut seen = async || {
+    let mut next_value = async || {
         let response: epb::LeaderResponse = next(&mut observed).await;
         response.kv.unwrap().value
     };
@@ -154,7 +154,7 @@ async fn an_election_runs_from_campaign_to_resignation() {
         (leader.key.clone(), leader.lease, leader.rev),
         (bytes("e/7"), 7, f.revision())
     );
-    assert_eq!(seen().await, bytes("one"));
+    assert_eq!(next_value().await, bytes("one"));
 
     let proclaim = epb::ProclaimRequest {
         leader: Some(leader.clone()),
@@ -163,12 +163,12 @@ async fn an_election_runs_from_campaign_to_resignation() {
     f.call::<epb::ProclaimResponse>(Method::ElectionProclaim, proclaim.clone())
         .await
         .unwrap();
-    assert_eq!(seen().await, bytes("uno"));
+    assert_eq!(next_value().await, bytes("uno"));
     // Campaigning again with another value proclaims it.
     f.call::<epb::CampaignResponse>(Method::ElectionCampaign, campaign(7, "ein"))
         .await
         .unwrap();
-    assert_eq!(seen().await, bytes("ein"));
+    assert_eq!(next_value().await, bytes("ein"));
 
     let second = f.call::<epb::CampaignResponse>(Method::ElectionCampaign, campaign(8, "two"));
     let resign = async {
@@ -182,9 +182,9 @@ async fn an_election_runs_from_campaign_to_resignation() {
     };
     let (second, ()) = tokio::join!(second, resign);
     assert_eq!(second.unwrap().leader.unwrap().key, bytes("e/8"));
-    assert_eq!(seen().await, bytes("two"));
-    let ask = epb::LeaderRequest { name: bytes("e") };
-    let told: epb::LeaderResponse = f.call(Method::ElectionLeader, ask).await.unwrap();
+    assert_eq!(next_value().await, bytes("two"));
+    let request = epb::LeaderRequest { name: bytes("e") };
+    let told: epb::LeaderResponse = f.call(Method::ElectionLeader, request).await.unwrap();
     assert_eq!(told.kv.unwrap().value, bytes("two"));
     let late = f
         .call::<epb::ProclaimResponse>(Method::ElectionProclaim, proclaim)

@@ -8,7 +8,7 @@ use pb::{
 };
 
 #[tokio::test]
-async fn put_get_and_delete_answer_as_etcd() {
+async fn put_get_and_delete_match_etcd() {
     let f = Fixture::new();
     assert_eq!(f.revision(), 1, "an empty etcd stands at 1");
     assert_eq!(f.put("a", "1").await, 2);
@@ -52,7 +52,7 @@ async fn put_get_and_delete_answer_as_etcd() {
 }
 
 #[tokio::test]
-async fn range_options_are_etcds() {
+async fn range_options_match_etcd() {
     let f = Fixture::new();
     for key in ["b", "a", "c"] {
         f.put(key, key).await;
@@ -167,7 +167,7 @@ async fn a_transaction_that_reads_uses_no_revision() {
 }
 
 #[tokio::test]
-async fn compaction_is_etcds() {
+async fn compaction_matches_etcd() {
     let f = Fixture::new();
     for value in ["1", "2", "3"] {
         f.put("a", value).await;
@@ -176,25 +176,25 @@ async fn compaction_is_etcds() {
         revision,
         physical: false,
     };
-    f.refused(Method::KvCompact, compact(9), EtcdError::FUTURE_REVISION)
+    f.assert_rejected(Method::KvCompact, compact(9), EtcdError::FUTURE_REVISION)
         .await;
-    f.refused(Method::KvCompact, compact(-1), EtcdError::COMPACTED)
+    f.assert_rejected(Method::KvCompact, compact(-1), EtcdError::COMPACTED)
         .await;
     let done: pb::CompactionResponse = f.call(Method::KvCompact, compact(3)).await.unwrap();
     assert_eq!(done.header.unwrap().revision, 4);
-    f.refused(Method::KvCompact, compact(3), EtcdError::COMPACTED)
+    f.assert_rejected(Method::KvCompact, compact(3), EtcdError::COMPACTED)
         .await;
     let at = |revision| pb::RangeRequest {
         revision,
         ..one("a")
     };
-    f.refused(Method::KvRange, at(2), EtcdError::COMPACTED)
+    f.assert_rejected(Method::KvRange, at(2), EtcdError::COMPACTED)
         .await;
     assert_eq!(f.range(at(3)).await.kvs[0].value, bytes("2"));
 }
 
 #[tokio::test]
-async fn range_stream_merges_to_what_range_answers() {
+async fn merged_range_stream_equals_range() {
     let f = Fixture::new();
     let ops = |chunk: usize| (0..128).map(move |n| put_op(&format!("k{chunk:02}{n:03}"), "v"));
     for chunk in 0..12 {

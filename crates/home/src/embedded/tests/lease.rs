@@ -4,20 +4,20 @@ use super::*;
 use tonic::Code;
 
 #[tokio::test]
-async fn grants_keep_to_etcds_bounds() {
+async fn grant_enforces_ttl_limits() {
     let f = Fixture::new();
     let short = f.grant(7, 1).await;
     assert_eq!((short.id, short.ttl), (7, 2), "raised to the least TTL");
     assert_eq!(f.grant(8, -5).await.ttl, 2);
     assert!(f.grant(0, 60).await.id > 0);
     let grant = |id, ttl| pb::LeaseGrantRequest { id, ttl };
-    f.refused(Method::LeaseGrant, grant(7, 60), EtcdError::LEASE_EXISTS)
+    f.assert_rejected(Method::LeaseGrant, grant(7, 60), EtcdError::LEASE_EXISTS)
         .await;
     let long = grant(7, 9_000_000_001);
-    f.refused(Method::LeaseGrant, long, EtcdError::LEASE_TTL_TOO_LARGE)
+    f.assert_rejected(Method::LeaseGrant, long, EtcdError::LEASE_TTL_TOO_LARGE)
         .await;
     let revoke = pb::LeaseRevokeRequest { id: 99 };
-    f.refused(Method::LeaseRevoke, revoke, EtcdError::LEASE_NOT_FOUND)
+    f.assert_rejected(Method::LeaseRevoke, revoke, EtcdError::LEASE_NOT_FOUND)
         .await;
     assert_eq!(f.revision(), 1, "leases use no revision");
 }
@@ -58,7 +58,7 @@ async fn revoking_deletes_the_keys_in_one_revision_in_order() {
 }
 
 #[tokio::test]
-async fn time_to_live_and_list_tell_what_is_there() {
+async fn time_to_live_and_list_report_leases() {
     let f = Fixture::new();
     f.grant(7, 60).await;
     f.put_with(pb::PutRequest {
@@ -66,15 +66,15 @@ async fn time_to_live_and_list_tell_what_is_there() {
         ..put("a", "1")
     })
     .await;
-    let ask = |id| pb::LeaseTimeToLiveRequest { id, keys: true };
-    let told: pb::LeaseTimeToLiveResponse = f.call(Method::LeaseTimeToLive, ask(7)).await.unwrap();
+    let request = |id| pb::LeaseTimeToLiveRequest { id, keys: true };
+    let response: pb::LeaseTimeToLiveResponse = f.call(Method::LeaseTimeToLive, request(7)).await.unwrap();
     assert_eq!(
-        (told.id, told.granted_ttl, told.keys),
+        (response.id, response.granted_ttl, response.keys),
         (7, 60, vec![bytes("a")])
     );
-    assert!((58..60).contains(&told.ttl), "{}", told.ttl);
-    let gone: pb::LeaseTimeToLiveResponse = f.call(Method::LeaseTimeToLive, ask(9)).await.unwrap();
-    assert_eq!((gone.id, gone.ttl, gone.granted_ttl), (9, -1, 0));
+    assert!((58..60).contains(&response.ttl), "{}", response.ttl);
+    let missing: pb::LeaseTimeToLiveResponse = f.call(Method::LeaseTimeToLive, request(9)).await.unwrap();
+    assert_eq!((missing.id, missing.ttl, missing.granted_ttl), (9, -1, 0));
     let list = pb::LeaseLeasesRequest {};
     let list: pb::LeaseLeasesResponse = f.call(Method::LeaseLeases, list).await.unwrap();
     assert_eq!(list.leases, [pb::LeaseStatus { id: 7 }]);
@@ -99,7 +99,7 @@ async fn keepalives_are_answered_in_order_and_end_with_the_requests() {
 }
 
 #[tokio::test]
-async fn a_lease_that_runs_out_takes_its_keys_and_no_others() {
+async fn expiry_deletes_only_attached_keys() {
     let f = Fixture::new();
     f.grant(7, 2).await;
     f.grant(8, 3600).await;
@@ -116,10 +116,10 @@ async fn a_lease_that_runs_out_takes_its_keys_and_no_others() {
         })
         .await;
     let expiry = last.header.unwrap().revision + 1;
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     f.home
         .node
-        .published
+        .committed
         .reached
         .reached(expiry, deadline)
         .await
@@ -133,8 +133,8 @@ async fn a_lease_that_runs_out_takes_its_keys_and_no_others() {
         (None, Some("1".into()))
     );
     let revoke = pb::LeaseRevokeRequest { id: 7 };
-    let gone = f
+    let missing = f
         .call::<pb::LeaseRevokeResponse>(Method::LeaseRevoke, revoke)
         .await;
-    assert_eq!(gone.unwrap_err().code, Code::NotFound);
+    assert_eq!(missing.unwrap_err().code, Code::NotFound);
 }

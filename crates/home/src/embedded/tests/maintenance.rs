@@ -6,13 +6,13 @@ use tonic::Code;
 
 async fn hash_kv(f: &Fixture, revision: i64) -> (u32, i64, i64) {
     let request = pb::HashKvRequest { revision };
-    let told: pb::HashKvResponse = f.call(Method::MaintenanceHashKv, request).await.unwrap();
-    (told.hash, told.compact_revision, told.hash_revision)
+    let response: pb::HashKvResponse = f.call(Method::MaintenanceHashKv, request).await.unwrap();
+    (response.hash, response.compact_revision, response.hash_revision)
 }
 
 /// The numbers are what etcd 3.4.23 answered for the same calls.
 #[tokio::test]
-async fn the_hash_of_a_history_is_etcds() {
+async fn hash_kv_matches_etcd() {
     let f = Fixture::new();
     assert_eq!(hash_kv(&f, 0).await, (1_084_519_789, -1, 1));
     f.put("a", "1").await;
@@ -49,19 +49,19 @@ async fn the_hash_of_a_history_is_etcds() {
     assert_eq!(hash_kv(&f, 0).await, (1_991_429_976, 5, 8));
     let f = f.restart().await;
     assert_eq!(hash_kv(&f, 0).await, (1_991_429_976, 5, 8));
-    let ask = |revision| pb::HashKvRequest { revision };
-    f.refused(Method::MaintenanceHashKv, ask(4), EtcdError::COMPACTED)
+    let request = |revision| pb::HashKvRequest { revision };
+    f.assert_rejected(Method::MaintenanceHashKv, request(4), EtcdError::COMPACTED)
         .await;
-    f.refused(
+    f.assert_rejected(
         Method::MaintenanceHashKv,
-        ask(9),
+        request(9),
         EtcdError::FUTURE_REVISION,
     )
     .await;
 }
 
 #[tokio::test]
-async fn status_tells_sizes_and_positions() {
+async fn status_reports_sizes_and_indexes() {
     let f = Fixture::new();
     let status = || f.call::<pb::StatusResponse>(Method::MaintenanceStatus, pb::StatusRequest {});
     let before = status().await.unwrap();
@@ -103,7 +103,7 @@ async fn status_tells_sizes_and_positions() {
 }
 
 #[tokio::test]
-async fn the_whole_hash_follows_the_store() {
+async fn hash_changes_with_the_store() {
     let f = Fixture::new();
     let hash = || f.call::<pb::HashResponse>(Method::MaintenanceHash, pb::HashRequest {});
     let before = hash().await.unwrap().hash;
@@ -125,7 +125,7 @@ async fn the_cluster_is_one_member_whose_headers_have_no_revision() {
     assert_eq!(list.members[0].name, "dev");
     assert_eq!(list.members[0].client_ur_ls, ["http://127.0.0.1:2379"]);
     let remove = pb::MemberRemoveRequest { id: 5 };
-    f.refused(
+    f.assert_rejected(
         Method::ClusterMemberRemove,
         remove,
         EtcdError::MEMBER_NOT_FOUND,
@@ -134,7 +134,7 @@ async fn the_cluster_is_one_member_whose_headers_have_no_revision() {
     let promote = pb::MemberPromoteRequest {
         id: header.member_id,
     };
-    f.refused(
+    f.assert_rejected(
         Method::ClusterMemberPromote,
         promote,
         EtcdError::MEMBER_NOT_LEARNER,
@@ -147,7 +147,7 @@ async fn the_cluster_is_one_member_whose_headers_have_no_revision() {
         .await
         .unwrap();
     let nobody = pb::MoveLeaderRequest { target_id: 5 };
-    f.refused(
+    f.assert_rejected(
         Method::MaintenanceMoveLeader,
         nobody,
         EtcdError::BAD_LEADER_TRANSFEREE,
@@ -169,7 +169,7 @@ async fn authentication_is_off_and_stays_off() {
         name: "a".into(),
         password: "b".into(),
     };
-    f.refused(Method::AuthAuthenticate, login, EtcdError::AUTH_NOT_ENABLED)
+    f.assert_rejected(Method::AuthAuthenticate, login, EtcdError::AUTH_NOT_ENABLED)
         .await;
     let on = f
         .call::<pb::AuthEnableResponse>(Method::AuthEnable, pb::AuthEnableRequest {})
@@ -181,7 +181,7 @@ async fn authentication_is_off_and_stays_off() {
 }
 
 #[tokio::test]
-async fn what_one_node_cannot_do_says_what_to_use() {
+async fn unsupported_calls_recommend_etcd() {
     let f = Fixture::new();
     let snapshot = f.home.stream(StreamCall {
         method: Method::MaintenanceSnapshot,
@@ -220,7 +220,7 @@ async fn what_one_node_cannot_do_says_what_to_use() {
 }
 
 #[tokio::test]
-async fn a_snapshot_and_what_follows_it_are_the_keyspace() {
+async fn log_continues_from_the_snapshot() {
     let f = Fixture::new();
     for n in 0..1500 {
         if n % 50 == 0 {
@@ -233,7 +233,7 @@ async fn a_snapshot_and_what_follows_it_are_the_keyspace() {
         }
     }
     let snapshot = f.home.snapshot().await.unwrap();
-    let from = snapshot.facts.revision;
+    let from = snapshot.header.revision;
     f.put("after", "1").await;
     f.delete("after").await;
     let pages: Vec<_> = snapshot.pages.map(Result::unwrap).collect().await;
@@ -250,7 +250,7 @@ async fn a_snapshot_and_what_follows_it_are_the_keyspace() {
     }
     assert_eq!(revisions, [from.get() + 1, from.get() + 2]);
     f.put("live", "1").await;
-    let live = tokio::time::timeout(PATIENCE, commits.next())
+    let live = tokio::time::timeout(TIMEOUT, commits.next())
         .await
         .unwrap()
         .unwrap()
@@ -258,17 +258,17 @@ async fn a_snapshot_and_what_follows_it_are_the_keyspace() {
     assert_eq!(live[0].revision.get(), f.revision());
 
     let range = meridian_keyspace::KeyRange::from_wire(b"after", b"");
-    let mut changes = f.home.follow_range(range, from.next()).await.unwrap();
-    let mut seen = 0;
+    let mut changes = f.home.watch_range(range, from.next()).await.unwrap();
+    let mut observed = 0;
     let complete = loop {
         let progress = changes.next().await.unwrap().unwrap();
-        seen += progress.changes.len();
+        observed += progress.changes.len();
         if progress.complete_to.get() == f.revision() {
             break progress.complete_to;
         }
     };
-    assert_eq!((seen, complete.get()), (2, f.revision()));
+    assert_eq!((observed, complete.get()), (2, f.revision()));
     f.compact(f.revision()).await;
-    let gone = f.home.follow(from).await.err().unwrap();
-    assert!(matches!(gone, crate::FollowError::Compacted { compacted } if compacted == complete));
+    let error = f.home.follow(from).await.err().unwrap();
+    assert!(matches!(error, crate::WatchError::Compacted { compacted } if compacted == complete));
 }

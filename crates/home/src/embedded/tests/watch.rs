@@ -39,7 +39,7 @@ fn values(response: &pb::WatchResponse) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn the_past_comes_first_then_the_present() {
+async fn history_precedes_live_events() {
     let f = Fixture::new();
     for value in ["1", "2", "3"] {
         f.put("a", value).await;
@@ -62,19 +62,19 @@ async fn the_past_comes_first_then_the_present() {
         ),
         (true, 0, 4)
     );
-    let mut seen = Vec::new();
+    let mut observed = Vec::new();
     f.put("a", "4").await;
     f.delete("a").await;
-    while seen.len() < 4 {
+    while observed.len() < 4 {
         let response: pb::WatchResponse = next(&mut replies).await;
-        seen.extend(response.events);
+        observed.extend(response.events);
     }
-    let previous: Vec<Bytes> = seen
+    let previous: Vec<Bytes> = observed
         .iter()
         .map(|e| e.prev_kv.as_ref().unwrap().value.clone())
         .collect();
     assert_eq!(previous, [bytes("1"), bytes("2"), bytes("3"), bytes("4")]);
-    let deleted = seen[3].kv.as_ref().unwrap();
+    let deleted = observed[3].kv.as_ref().unwrap();
     assert_eq!(
         (
             deleted.mod_revision,
@@ -83,11 +83,11 @@ async fn the_past_comes_first_then_the_present() {
         ),
         (6, 0, 0)
     );
-    assert_eq!(seen[3].r#type, 1);
+    assert_eq!(observed[3].r#type, 1);
 }
 
 #[tokio::test]
-async fn ids_are_etcds() {
+async fn watch_ids_match_etcd() {
     let f = Fixture::new();
     let (requests, mut replies) = f.stream(Method::Watch).await;
     for id in [0, 1, 0, 1] {
@@ -140,7 +140,7 @@ async fn ids_are_etcds() {
 }
 
 #[tokio::test]
-async fn filters_and_future_starts_hold_back() {
+async fn filters_and_future_start_revisions_suppress_events() {
     let f = Fixture::new();
     let (requests, mut replies) = f.stream(Method::Watch).await;
     let no_puts = pb::WatchCreateRequest {
@@ -159,16 +159,16 @@ async fn filters_and_future_starts_hold_back() {
     f.put("a", "3").await;
     f.put("a", "4").await;
     f.delete("a").await;
-    let seen = [
+    let observed = [
         next::<pb::WatchResponse>(&mut replies).await,
         next(&mut replies).await,
         next(&mut replies).await,
     ];
     assert_eq!(
-        (seen[0].watch_id, values(&seen[0])),
+        (observed[0].watch_id, values(&observed[0])),
         (1, vec!["4".to_owned()])
     );
-    let mut deletes: Vec<i64> = seen[1..].iter().map(|response| response.watch_id).collect();
+    let mut deletes: Vec<i64> = observed[1..].iter().map(|response| response.watch_id).collect();
     deletes.sort_unstable();
     assert_eq!(deletes, [0, 1]);
 }
@@ -276,7 +276,7 @@ async fn one_large_revision_arrives_whole_or_in_fragments_as_asked() {
 }
 
 #[tokio::test]
-async fn fragments_stay_below_the_bound_and_lose_nothing() {
+async fn fragments_respect_the_size_limit() {
     let event = |n: u8| meridian_etcd_api::mvccpb::Event {
         kv: Some(meridian_etcd_api::mvccpb::KeyValue {
             key: vec![n; 100].into(),

@@ -51,14 +51,14 @@ pub(super) struct WatchStream {
     index: WatchIndex<i64>,
     served: Revision,
     /// Watchers whose past is being served, with the next revision of each.
-    behind: VecDeque<(i64, Revision)>,
+    unsynced: VecDeque<(i64, Revision)>,
     next_id: i64,
     /// A progress answer is wanted once `served` is here.
-    progress_wanted: Option<Revision>,
+    progress_requested: Option<Revision>,
     progress_timer: Interval,
 }
 
-enum Turn {
+enum Wakeup {
     Request(Option<Bytes>),
     Revision,
     Tick,
@@ -67,7 +67,7 @@ enum Turn {
 
 impl WatchStream {
     pub(super) fn new(node: Arc<Node>, requests: BoxStream<'static, Bytes>) -> Self {
-        let served = node.published.keyspace.revision();
+        let served = node.committed.keyspace.revision();
         let jitter =
             Duration::from_millis(fastrand::u64(..PROGRESS_INTERVAL.as_millis() as u64 / 10));
         let period = PROGRESS_INTERVAL + jitter;
@@ -81,9 +81,9 @@ impl WatchStream {
             watchers: BTreeMap::new(),
             index: WatchIndex::new(),
             served,
-            behind: VecDeque::new(),
+            unsynced: VecDeque::new(),
             next_id: 0,
-            progress_wanted: None,
+            progress_requested: None,
             progress_timer,
         }
     }
@@ -94,32 +94,32 @@ impl WatchStream {
             if let Some(message) = self.outbox.pop_front() {
                 return Ok(encode(&message));
             }
-            if let Some((id, from)) = self.behind.pop_front() {
-                self.serve_past(id, from);
+            if let Some((id, from)) = self.unsynced.pop_front() {
+                self.serve_history(id, from);
                 continue;
             }
-            self.answer_progress();
+            self.send_requested_progress();
             if self.outbox.is_empty() {
-                self.take_turn().await?;
+                self.wait_for_work().await?;
             }
         }
     }
 
-    async fn take_turn(&mut self) -> Result<(), CallError> {
+    async fn wait_for_work(&mut self) -> Result<(), CallError> {
         let stop = self.node.tasks.token();
-        let turn = tokio::select! {
-            request = self.requests.next(), if !self.half_closed => Turn::Request(request),
-            () = self.node.published.wait_for(self.served.next()), if !self.watchers.is_empty() =>
-                Turn::Revision,
-            _ = self.progress_timer.tick() => Turn::Tick,
-            () = stop.cancelled() => Turn::Stop,
+        let wakeup = tokio::select! {
+            request = self.requests.next(), if !self.half_closed => Wakeup::Request(request),
+            () = self.node.committed.wait_for(self.served.next()), if !self.watchers.is_empty() =>
+                Wakeup::Revision,
+            _ = self.progress_timer.tick() => Wakeup::Tick,
+            () = stop.cancelled() => Wakeup::Stop,
         };
-        match turn {
-            Turn::Request(None) => self.half_closed = true,
-            Turn::Request(Some(message)) => self.apply(decode(message)?),
-            Turn::Revision => self.serve_new(),
-            Turn::Tick => self.notify_progress(),
-            Turn::Stop => return Err(refuse::with(EtcdError::STOPPED)),
+        match wakeup {
+            Wakeup::Request(None) => self.half_closed = true,
+            Wakeup::Request(Some(message)) => self.apply(decode(message)?),
+            Wakeup::Revision => self.serve_new(),
+            Wakeup::Tick => self.notify_progress(),
+            Wakeup::Stop => return Err(refuse::with(EtcdError::STOPPED)),
         }
         Ok(())
     }
@@ -129,14 +129,14 @@ impl WatchStream {
             Some(RequestUnion::CreateRequest(request)) => self.create(&request),
             Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id),
             Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})) => {
-                self.progress_wanted = Some(self.node.published.keyspace.revision());
+                self.progress_requested = Some(self.node.committed.keyspace.revision());
             }
             None => {}
         }
     }
 
     fn create(&mut self, request: &pb::WatchCreateRequest) {
-        let current = self.node.published.keyspace.revision();
+        let current = self.node.committed.keyspace.revision();
         if request.start_revision < 0 {
             return self.reject(EtcdError::COMPACTED.message());
         }
@@ -161,7 +161,7 @@ impl WatchStream {
             current,
         );
         if watcher.from <= self.served {
-            self.behind.push_back((id, watcher.from));
+            self.unsynced.push_back((id, watcher.from));
         } else {
             self.index.insert(&watcher.range, id);
         }
@@ -169,9 +169,9 @@ impl WatchStream {
     }
 
     /// The wanted id if it is free, or the next free one for zero.
-    fn free_id(&mut self, wanted: i64) -> Option<i64> {
-        if wanted != 0 {
-            return (!self.watchers.contains_key(&wanted)).then_some(wanted);
+    fn free_id(&mut self, requested: i64) -> Option<i64> {
+        if requested != 0 {
+            return (!self.watchers.contains_key(&requested)).then_some(requested);
         }
         while self.watchers.contains_key(&self.next_id) {
             self.next_id += 1;
@@ -181,7 +181,7 @@ impl WatchStream {
     }
 
     fn reject(&mut self, reason: &str) {
-        let current = self.node.published.keyspace.revision();
+        let current = self.node.committed.keyspace.revision();
         let rejected = pb::WatchResponse {
             watch_id: NO_WATCHER,
             created: true,
@@ -194,7 +194,7 @@ impl WatchStream {
 
     fn cancel(&mut self, id: i64) {
         if self.remove(id) {
-            let current = self.node.published.keyspace.revision();
+            let current = self.node.committed.keyspace.revision();
             let canceled = pb::WatchResponse {
                 watch_id: id,
                 canceled: true,
@@ -209,20 +209,20 @@ impl WatchStream {
             return false;
         };
         self.index.remove(&watcher.range, id);
-        self.behind.retain(|(behind, _)| *behind != id);
+        self.unsynced.retain(|(unsynced, _)| *unsynced != id);
         true
     }
 
     /// Answers a progress request once all watchers are served that far; not at all while one has
     /// its start in the future, or if there is none, as etcd.
-    fn answer_progress(&mut self) {
-        let Some(wanted) = self.progress_wanted else {
+    fn send_requested_progress(&mut self) {
+        let Some(requested) = self.progress_requested else {
             return;
         };
-        if self.watchers.is_empty() || self.watchers.values().any(|w| w.from > wanted.next()) {
-            self.progress_wanted = None;
-        } else if self.served >= wanted {
-            self.progress_wanted = None;
+        if self.watchers.is_empty() || self.watchers.values().any(|w| w.from > requested.next()) {
+            self.progress_requested = None;
+        } else if self.served >= requested {
+            self.progress_requested = None;
             let progress = pb::WatchResponse {
                 watch_id: NO_WATCHER,
                 ..Default::default()

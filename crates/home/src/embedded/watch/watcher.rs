@@ -56,7 +56,7 @@ impl Watcher {
         if change.revision < self.from {
             return Vec::new();
         }
-        let wanted = change.events.iter().filter(|event| {
+        let requested = change.events.iter().filter(|event| {
             let of_kind = if event.record.is_tombstone() {
                 self.deletes
             } else {
@@ -64,7 +64,7 @@ impl Watcher {
             };
             of_kind && self.range.contains(event.record.key())
         });
-        wanted
+        requested
             .map(|event| wire::event(event, self.prev_kv))
             .collect()
     }

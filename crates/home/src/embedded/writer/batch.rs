@@ -8,42 +8,42 @@ use meridian_keyspace::Revision;
 use super::super::{
     disk::Disk,
     hash,
-    head::Head,
-    job::{Answer, DiskJob, Job},
-    published::Published,
+    head::PendingState,
+    job::{Responder, DiskJob, Job},
+    published::CommittedState,
 };
 
 /// An answer that waits until its batch is durable.
-type Due = Box<dyn FnOnce() + Send>;
+type DeferredReply = Box<dyn FnOnce() + Send>;
 
-pub(super) struct Batches {
-    head: Head,
+pub(super) struct Writer {
+    pending: PendingState,
     disk: Disk,
-    published: Arc<Published>,
+    committed: Arc<CommittedState>,
     index: u64,
-    due: Vec<Due>,
+    replies: Vec<DeferredReply>,
     /// Physical compactions that wait for the disk, with the revision.
-    compactions: Vec<(i64, Answer<Revision>)>,
+    compactions: Vec<(i64, Responder<Revision>)>,
 }
 
-impl Batches {
-    pub(super) fn new(head: Head, disk: Disk, published: Arc<Published>) -> Self {
-        let index = published.index.load(Ordering::Acquire);
-        let batches = Self {
-            head,
+impl Writer {
+    pub(super) fn new(pending: PendingState, disk: Disk, committed: Arc<CommittedState>) -> Self {
+        let index = committed.index.load(Ordering::Acquire);
+        let writer = Self {
+            pending,
             disk,
-            published,
+            committed,
             index,
-            due: Vec::new(),
+            replies: Vec::new(),
             compactions: Vec::new(),
         };
-        batches.note_sizes();
-        batches
+        writer.publish_sizes();
+        writer
     }
 
     /// Whether there is something to do without any job.
     pub(super) fn has_background_work(&self) -> bool {
-        self.disk.has_folds()
+        self.disk.is_compacting()
     }
 
     /// Does the jobs and one bounded part of the background work.
@@ -52,47 +52,47 @@ impl Batches {
             self.evaluate(job)?;
         }
         self.flush()?;
-        if self.disk.has_folds() {
-            self.disk.fold()?;
-            self.note_sizes();
+        if self.disk.is_compacting() {
+            self.disk.compact_step()?;
+            self.publish_sizes();
         }
-        self.answer_compactions();
+        self.finish_compactions();
         Ok(())
     }
 
     fn evaluate(&mut self, job: Job) -> Result<(), redb::Error> {
         match job {
-            Job::Single(op, answer) => {
-                let done = self.head.single(op);
-                self.answer_later(answer, done);
+            Job::Single(op, reply) => {
+                let done = self.pending.single(op);
+                self.defer_reply(reply, done);
             }
-            Job::Txn(txn, answer) => {
-                let done = self.head.transact(&txn);
-                self.answer_later(answer, done);
+            Job::Txn(txn, reply) => {
+                let done = self.pending.transact(&txn);
+                self.defer_reply(reply, done);
             }
             Job::Compact {
                 revision,
                 physical,
-                answer,
-            } => match self.head.compact(revision) {
-                Ok(_) if physical => self.compactions.push((revision, answer)),
-                done => self.answer_later(answer, done),
+                response: reply,
+            } => match self.pending.compact(revision) {
+                Ok(_) if physical => self.compactions.push((revision, reply)),
+                done => self.defer_reply(reply, done),
             },
             Job::Grant {
                 id,
                 ttl_secs,
-                answer,
+                response: reply,
             } => {
-                let done = self.head.grant(id, ttl_secs);
-                self.answer_later(answer, done);
+                let done = self.pending.grant(id, ttl_secs);
+                self.defer_reply(reply, done);
             }
-            Job::Revoke(id, answer) => {
-                let done = self.head.revoke(id);
-                self.answer_later(answer, done);
+            Job::Revoke(id, reply) => {
+                let done = self.pending.revoke(id);
+                self.defer_reply(reply, done);
             }
-            Job::Expire(ids, answer) => {
-                let done = self.head.expire(&ids);
-                self.answer_later(answer, done);
+            Job::Expire(ids, reply) => {
+                let done = self.pending.expire(&ids);
+                self.defer_reply(reply, done);
             }
             Job::Disk(job) => {
                 self.flush()?;
@@ -104,63 +104,63 @@ impl Batches {
 
     fn with_disk(&mut self, job: DiskJob) -> Result<(), redb::Error> {
         match job {
-            DiskJob::Hash(answer) => {
+            DiskJob::Hash(reply) => {
                 let sum = self.disk.checksum()?;
-                self.answer_later(answer, Ok((sum, self.head.revision())));
+                self.defer_reply(reply, Ok((sum, self.pending.revision())));
             }
-            DiskJob::HashKv { revision, answer } => {
-                let hashed = hash::of_keys(&self.disk, revision, self.head.revision())?;
-                self.answer_later(answer, hashed);
+            DiskJob::HashKv { revision, response: reply } => {
+                let hashed = hash::hash_kv(&self.disk, revision, self.pending.revision())?;
+                self.defer_reply(reply, hashed);
             }
-            DiskJob::Defragment(answer) => {
+            DiskJob::Defragment(reply) => {
                 self.disk.defragment()?;
-                self.note_sizes();
-                self.answer_later(answer, Ok(()));
+                self.publish_sizes();
+                self.defer_reply(reply, Ok(()));
             }
         }
         Ok(())
     }
 
-    fn answer_later<T: Send + 'static>(&mut self, answer: Answer<T>, done: Result<T, EtcdError>) {
-        self.due.push(Box::new(move || {
+    fn defer_reply<T: Send + 'static>(&mut self, reply: Responder<T>, done: Result<T, EtcdError>) {
+        self.replies.push(Box::new(move || {
             // The caller may have gone; the change stands.
-            let _ = answer.send(done);
+            let _ = reply.send(done);
         }));
     }
 
     /// Persists what was evaluated, publishes it, and answers.
     fn flush(&mut self) -> Result<(), redb::Error> {
-        let steps = self.head.take_steps();
-        if !steps.is_empty() {
-            self.index += steps.len() as u64;
-            self.disk.commit(&steps, self.index)?;
+        let mutations = self.pending.take_mutations();
+        if !mutations.is_empty() {
+            self.index += mutations.len() as u64;
+            self.disk.commit(&mutations, self.index)?;
             metrics::counter!("meridian_embedded_home_commits_total").increment(1);
-            metrics::counter!("meridian_embedded_home_steps_total").increment(steps.len() as u64);
-            self.published.publish(&steps, self.index);
-            self.note_sizes();
+            metrics::counter!("meridian_embedded_home_steps_total").increment(mutations.len() as u64);
+            self.committed.publish(&mutations, self.index);
+            self.publish_sizes();
         }
-        for answer in self.due.drain(..) {
-            answer();
+        for reply in self.replies.drain(..) {
+            reply();
         }
         Ok(())
     }
 
-    fn answer_compactions(&mut self) {
-        let revision = self.head.revision();
-        for (compacted, answer) in std::mem::take(&mut self.compactions) {
-            if self.disk.is_folded_to(compacted) {
-                let _ = answer.send(Ok(revision));
+    fn finish_compactions(&mut self) {
+        let revision = self.pending.revision();
+        for (compacted, reply) in std::mem::take(&mut self.compactions) {
+            if self.disk.is_compacted_to(compacted) {
+                let _ = reply.send(Ok(revision));
             } else {
-                self.compactions.push((compacted, answer));
+                self.compactions.push((compacted, reply));
             }
         }
     }
 
-    fn note_sizes(&self) {
-        self.published
+    fn publish_sizes(&self) {
+        self.committed
             .file_bytes
             .store(self.disk.file_bytes(), Ordering::Relaxed);
-        self.published
+        self.committed
             .stored_bytes
             .store(self.disk.stored_bytes(), Ordering::Relaxed);
     }

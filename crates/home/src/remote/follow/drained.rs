@@ -11,26 +11,26 @@ use meridian_runtime::TaskGroup;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::{
-    FollowError,
+    WatchError,
     remote::{watch::HomeWatch, wire::WatchBatch},
 };
 
 /// Batches that wait: one holds a revision or more, and one of few bytes takes some hundred.
-const BATCHES_MAX: usize = 4096;
+const BUFFER_BATCHES: usize = 4096;
 
 /// Bytes of records that wait. A batch alone may be larger; etcd made it so.
-const BYTES_MAX: u32 = 8 << 20;
+const BUFFER_BYTES: u32 = 8 << 20;
 
 /// The reader's end; dropping it closes the watch.
-pub(super) struct Drained {
-    batches: mpsc::Receiver<(Result<WatchBatch, FollowError>, OwnedSemaphorePermit)>,
+pub(super) struct BufferedWatch {
+    batches: mpsc::Receiver<(Result<WatchBatch, WatchError>, OwnedSemaphorePermit)>,
 }
 
-impl Drained {
+impl BufferedWatch {
     /// Reads `watch` under `tasks`.
-    pub(super) fn begin(watch: HomeWatch, tasks: &TaskGroup) -> Self {
-        let (fetched, batches) = mpsc::channel(BATCHES_MAX);
-        let (stop, reading) = (tasks.token(), drain(watch, fetched));
+    pub(super) fn start(watch: HomeWatch, tasks: &TaskGroup) -> Self {
+        let (sender, batches) = mpsc::channel(BUFFER_BATCHES);
+        let (stop, reading) = (tasks.token(), drain(watch, sender));
         tasks.spawn("home-watch", async move {
             stop.run_until_cancelled(reading).await;
         });
@@ -39,17 +39,17 @@ impl Drained {
 
     /// The next answer; none if the watch was closed because its reader came after too slowly.
     /// Cancel-safe.
-    pub(super) async fn next(&mut self) -> Option<Result<WatchBatch, FollowError>> {
-        let (batch, _room) = self.batches.recv().await?;
+    pub(super) async fn next(&mut self) -> Option<Result<WatchBatch, WatchError>> {
+        let (batch, _permit) = self.batches.recv().await?;
         Some(batch)
     }
 }
 
 async fn drain(
     mut watch: HomeWatch,
-    batches: mpsc::Sender<(Result<WatchBatch, FollowError>, OwnedSemaphorePermit)>,
+    batches: mpsc::Sender<(Result<WatchBatch, WatchError>, OwnedSemaphorePermit)>,
 ) {
-    let room = Arc::new(Semaphore::new(BYTES_MAX as usize));
+    let budget = Arc::new(Semaphore::new(BUFFER_BYTES as usize));
     loop {
         let batch = tokio::select! {
             batch = watch.next() => batch,
@@ -59,11 +59,11 @@ async fn drain(
             Ok(batch) => (bytes(batch), false),
             Err(_) => (0, true),
         };
-        let Ok(taken) = room.clone().try_acquire_many_owned(bytes) else {
+        let Ok(permit) = budget.clone().try_acquire_many_owned(bytes) else {
             return;
         };
         // An end that finds no room is told by the next watch, if it is still so.
-        if batches.try_send((batch, taken)).is_err() || is_last {
+        if batches.try_send((batch, permit)).is_err() || is_last {
             return;
         }
     }
@@ -74,5 +74,5 @@ fn bytes(batch: &WatchBatch) -> u32 {
         .events
         .iter()
         .map(|event| event.record.encoded().len());
-    u32::try_from(records.sum::<usize>()).map_or(BYTES_MAX, |bytes| bytes.min(BYTES_MAX))
+    u32::try_from(records.sum::<usize>()).map_or(BUFFER_BYTES, |bytes| bytes.min(BUFFER_BYTES))
 }

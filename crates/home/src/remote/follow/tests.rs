@@ -16,9 +16,9 @@ fn record(key: &str, revision: i64) -> Record {
 }
 
 /// What comes out of `batches` after a follow from revision 5, as `revision:records`.
-fn follow(batches: &[&[(&str, i64)]]) -> Result<Vec<String>, FollowError> {
-    let mut position = Position {
-        due: Revision::new(5),
+fn follow(batches: &[&[(&str, i64)]]) -> Result<Vec<String>, WatchError> {
+    let mut position = Sequencer {
+        expected: Revision::new(5),
         gaps: Gaps::Forbidden,
     };
     let mut out = Vec::new();
@@ -41,7 +41,7 @@ fn events_of_one_revision_are_one_commit() {
 }
 
 #[test]
-fn revisions_that_came_before_are_dropped_whole() {
+fn repeated_revisions_are_dropped() {
     let out = follow(&[&[("a", 3), ("b", 3), ("a", 5)], &[("a", 5), ("b", 6)]]).unwrap();
     assert_eq!(out, ["5:1", "6:1"]);
 }

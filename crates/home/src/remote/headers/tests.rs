@@ -3,12 +3,12 @@
 use super::*;
 
 #[test]
-fn the_list_of_one_hop_is_sorted_for_its_search() {
-    assert!(OF_ONE_HOP.is_sorted());
+fn hop_by_hop_list_is_sorted() {
+    assert!(HOP_BY_HOP.is_sorted());
 }
 
 #[test]
-fn credentials_and_etcds_own_metadata_go_on_and_hop_headers_do_not() {
+fn only_end_to_end_metadata_is_forwarded() {
     let mut metadata = MetadataMap::new();
     for (name, value) in [
         ("token", "abc"),

@@ -16,31 +16,31 @@ use super::member::Member;
 /// What the proxy says in the member's place before it closes the connection.
 #[derive(Clone, Copy)]
 #[repr(u8)]
-pub(super) enum Forge {
+pub(super) enum GoAway {
     /// A GOAWAY whose last stream is the first one, so not the call's.
-    GoAwayLeavingOut = 1,
+    ExcludingCall = 1,
     /// A GOAWAY whose last stream is the highest there is, so the call's may be processed.
-    GoAwayTakingIn = 2,
+    IncludingCall = 2,
 }
 
-const CALM: u8 = 0;
-const STRUCK: u8 = 3;
+const IDLE: u8 = 0;
+const FIRED: u8 = 3;
 
-pub(super) struct Cut {
+pub(super) struct GoAwayProxy {
     port: u16,
-    order: Arc<AtomicU8>,
+    state: Arc<AtomicU8>,
     server: tokio::task::JoinHandle<()>,
 }
 
-impl Cut {
+impl GoAwayProxy {
     pub(super) async fn before(member: &Member) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let order = Arc::new(AtomicU8::new(CALM));
-        let server = tokio::spawn(serve(listener, member.port(), order.clone()));
+        let state = Arc::new(AtomicU8::new(IDLE));
+        let server = tokio::spawn(serve_proxy(listener, member.port(), state.clone()));
         Self {
             port,
-            order,
+            state,
             server,
         }
     }
@@ -50,43 +50,43 @@ impl Cut {
     }
 
     /// The next bytes from the client are swallowed, and this is said.
-    pub(super) fn on_next_request(&self, forge: Forge) {
-        self.order.store(forge as u8, Ordering::SeqCst);
+    pub(super) fn on_next_request(&self, kind: GoAway) {
+        self.state.store(kind as u8, Ordering::SeqCst);
     }
 
-    pub(super) fn has_struck(&self) -> bool {
-        self.order.load(Ordering::SeqCst) == STRUCK
+    pub(super) fn has_fired(&self) -> bool {
+        self.state.load(Ordering::SeqCst) == FIRED
     }
 }
 
-impl Drop for Cut {
+impl Drop for GoAwayProxy {
     fn drop(&mut self) {
         self.server.abort();
     }
 }
 
-async fn serve(listener: TcpListener, member: u16, order: Arc<AtomicU8>) {
+async fn serve_proxy(listener: TcpListener, member: u16, state: Arc<AtomicU8>) {
     let mut connections = tokio::task::JoinSet::new();
     loop {
         let (client, _) = listener.accept().await.unwrap();
-        connections.spawn(relay(client, member, order.clone()));
+        connections.spawn(relay(client, member, state.clone()));
     }
 }
 
-async fn relay(mut client: TcpStream, member: u16, order: Arc<AtomicU8>) {
+async fn relay(mut client: TcpStream, member: u16, state: Arc<AtomicU8>) {
     let mut member = TcpStream::connect(("127.0.0.1", member)).await.unwrap();
     let (mut up, mut down) = ([0; 4096], [0; 4096]);
     loop {
         tokio::select! {
             Ok(read) = client.read(&mut up) => {
-                let last_stream = match order.swap(CALM, Ordering::SeqCst) {
-                    CALM => None,
-                    STRUCK => { order.store(STRUCK, Ordering::SeqCst); None }
-                    forge if forge == Forge::GoAwayLeavingOut as u8 => Some(1),
+                let last_stream = match state.swap(IDLE, Ordering::SeqCst) {
+                    IDLE => None,
+                    FIRED => { state.store(FIRED, Ordering::SeqCst); None }
+                    kind if kind == GoAway::ExcludingCall as u8 => Some(1),
                     _ => Some(i32::MAX as u32),
                 };
                 if let Some(last_stream) = last_stream {
-                    order.store(STRUCK, Ordering::SeqCst);
+                    state.store(FIRED, Ordering::SeqCst);
                     let _ = client.write_all(&go_away(last_stream)).await;
                     let _ = client.shutdown().await;
                     // Closed over what is still unread, the connection is reset, and the farewell lost.

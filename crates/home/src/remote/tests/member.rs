@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 /// What a member does with a call that is no status call.
 #[derive(Clone, Copy)]
-pub(super) enum Act {
+pub(super) enum Behavior {
     /// Answers `answer to ` and the request.
     Answer,
     /// Answers an empty range at a revision.
@@ -38,31 +38,31 @@ pub(super) enum Act {
 
 pub(super) struct Member {
     port: u16,
-    seen: Arc<Seen>,
+    received: Arc<Received>,
     server: tokio::task::JoinHandle<()>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct Received {
     calls: AtomicUsize,
     headers: Mutex<HeaderMap>,
 }
 
 impl Member {
-    pub(super) async fn start(act: Act) -> Self {
-        Self::start_with(act, 7).await
+    pub(super) async fn start(behavior: Behavior) -> Self {
+        Self::start_with(behavior, 7).await
     }
 
     pub(super) async fn start_without_leader() -> Self {
-        Self::start_with(Act::Hang, 0).await
+        Self::start_with(Behavior::Hang, 0).await
     }
 
-    async fn start_with(act: Act, leader: u64) -> Self {
+    async fn start_with(behavior: Behavior, leader: u64) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let seen = Arc::new(Seen::default());
-        let server = tokio::spawn(serve(listener, act, leader, seen.clone()));
-        Self { port, seen, server }
+        let received = Arc::new(Received::default());
+        let server = tokio::spawn(serve(listener, behavior, leader, received.clone()));
+        Self { port, received, server }
     }
 
     pub(super) fn port(&self) -> u16 {
@@ -75,11 +75,11 @@ impl Member {
 
     /// Calls that reached it, but for status calls.
     pub(super) fn calls(&self) -> usize {
-        self.seen.calls.load(Ordering::SeqCst)
+        self.received.calls.load(Ordering::SeqCst)
     }
 
     pub(super) fn last_headers(&self) -> HeaderMap {
-        self.seen.headers.lock().clone()
+        self.received.headers.lock().clone()
     }
 }
 
@@ -89,15 +89,15 @@ impl Drop for Member {
     }
 }
 
-async fn serve(listener: TcpListener, act: Act, leader: u64, seen: Arc<Seen>) {
+async fn serve(listener: TcpListener, behavior: Behavior, leader: u64, received: Arc<Received>) {
     let mut connections = tokio::task::JoinSet::new();
     loop {
         let (tcp, _) = listener.accept().await.unwrap();
-        connections.spawn(serve_connection(tcp, act, leader, seen.clone()));
+        connections.spawn(serve_connection(tcp, behavior, leader, received.clone()));
     }
 }
 
-async fn serve_connection(tcp: TcpStream, act: Act, leader: u64, seen: Arc<Seen>) {
+async fn serve_connection(tcp: TcpStream, behavior: Behavior, leader: u64, received: Arc<Received>) {
     let Ok(mut connection) = h2::server::handshake(tcp).await else {
         return;
     };
@@ -106,7 +106,7 @@ async fn serve_connection(tcp: TcpStream, act: Act, leader: u64, seen: Arc<Seen>
         tokio::select! {
             call = connection.accept() => {
                 let Some(Ok((request, respond))) = call else { return };
-                calls.spawn(serve_call(request, respond, act, leader, seen.clone()));
+                calls.spawn(serve_call(request, respond, behavior, leader, received.clone()));
             }
             Some(ended) = calls.join_next() => {
                 if let Ok(End::Connection) = ended {
@@ -125,9 +125,9 @@ enum End {
 async fn serve_call(
     request: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
-    act: Act,
+    behavior: Behavior,
     leader: u64,
-    seen: Arc<Seen>,
+    received: Arc<Received>,
 ) -> End {
     let (head, mut body) = request.into_parts();
     if head.uri.path().ends_with("/Status") {
@@ -142,18 +142,18 @@ async fn serve_call(
             leader,
             ..Default::default()
         };
-        answer(&mut respond, &status.encode_to_vec());
+        send_message(&mut respond, &status.encode_to_vec());
         return End::Call;
     }
-    seen.calls.fetch_add(1, Ordering::SeqCst);
-    *seen.headers.lock() = head.headers;
-    match act {
-        Act::Answer if head.uri.path().ends_with("/Watch") => answer(&mut respond, b"answer to "),
-        Act::Answer => {
+    received.calls.fetch_add(1, Ordering::SeqCst);
+    *received.headers.lock() = head.headers;
+    match behavior {
+        Behavior::Answer if head.uri.path().ends_with("/Watch") => send_message(&mut respond, b"answer to "),
+        Behavior::Answer => {
             let request = read(&mut body).await;
-            answer(&mut respond, &[b"answer to ", &request[5..]].concat());
+            send_message(&mut respond, &[b"answer to ", &request[5..]].concat());
         }
-        Act::Range { revision } => {
+        Behavior::Range { revision } => {
             let header = Some(ResponseHeader {
                 revision,
                 ..Default::default()
@@ -162,16 +162,16 @@ async fn serve_call(
                 header,
                 ..Default::default()
             };
-            answer(&mut respond, &range.encode_to_vec());
+            send_message(&mut respond, &range.encode_to_vec());
         }
-        Act::Refuse(error) => refuse(&mut respond, error),
-        Act::RefuseStream => respond.send_reset(Reason::REFUSED_STREAM),
-        Act::DropConnection => {
+        Behavior::Refuse(error) => refuse(&mut respond, error),
+        Behavior::RefuseStream => respond.send_reset(Reason::REFUSED_STREAM),
+        Behavior::DropConnection => {
             read(&mut body).await;
             return End::Connection;
         }
-        Act::Hang => std::future::pending().await,
-        Act::Http503 => {
+        Behavior::Hang => std::future::pending().await,
+        Behavior::Http503 => {
             let response = Response::builder()
                 .status(StatusCode::SERVICE_UNAVAILABLE)
                 .body(())
@@ -191,7 +191,7 @@ async fn read(body: &mut RecvStream) -> Bytes {
     all.freeze()
 }
 
-fn answer(respond: &mut SendResponse<Bytes>, message: &[u8]) {
+fn send_message(respond: &mut SendResponse<Bytes>, message: &[u8]) {
     let head = Response::builder()
         .header("content-type", "application/grpc")
         .header("x-answer", "yes")

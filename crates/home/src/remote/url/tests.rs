@@ -63,7 +63,7 @@ fn a_bare_host_and_port_is_refused_with_the_url_to_write() {
 }
 
 #[test]
-fn what_an_endpoint_cannot_have_is_named() {
+fn errors_name_the_invalid_part() {
     assert_eq!(
         refusal("https://etcd"),
         r#"endpoint "https://etcd" has no port; write it as https://etcd:2379"#

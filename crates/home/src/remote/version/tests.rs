@@ -7,7 +7,7 @@ fn version(text: &str) -> Version {
 }
 
 #[track_caller]
-fn faults(text: &str) -> Vec<&'static str> {
+fn bugs(text: &str) -> Vec<&'static str> {
     let warning = warning(version(text)).unwrap_or_default();
     ["15220", "17507", "20221", "20418"]
         .into_iter()
@@ -25,36 +25,36 @@ fn versions_are_ordered_by_number_not_by_text() {
 }
 
 #[test]
-fn what_is_no_version_is_refused() {
+fn malformed_versions_are_rejected() {
     for text in ["", "3.4", "3.4.x", "3.4.5.6", "not_decided", "70000.0.0"] {
         assert_eq!(text.parse::<Version>(), Err(VersionError), "{text}");
     }
 }
 
 #[test]
-fn each_fault_ends_with_the_release_that_mends_it() {
-    assert_eq!(faults("3.4.23"), ["15220", "17507", "20221", "20418"]);
-    assert_eq!(faults("3.4.25"), ["17507", "20221", "20418"]);
-    assert_eq!(faults("3.4.31"), ["20221", "20418"]);
-    assert_eq!(faults("3.4.38"), ["20418"]);
-    assert_eq!(faults("3.4.41"), ["20418"]);
-    assert!(faults("3.4.42").is_empty());
-    assert_eq!(faults("3.5.7"), ["15220", "17507", "20221", "20418"]);
-    assert_eq!(faults("3.5.27"), ["20418"]);
-    assert!(faults("3.5.28").is_empty());
-    assert_eq!(faults("3.6.1"), ["20221", "20418"]);
-    assert_eq!(faults("3.6.2"), ["20418"]);
-    assert!(faults("3.6.9").is_empty());
-    assert!(faults("3.7.0").is_empty());
+fn fixed_bugs_are_not_reported() {
+    assert_eq!(bugs("3.4.23"), ["15220", "17507", "20221", "20418"]);
+    assert_eq!(bugs("3.4.25"), ["17507", "20221", "20418"]);
+    assert_eq!(bugs("3.4.31"), ["20221", "20418"]);
+    assert_eq!(bugs("3.4.38"), ["20418"]);
+    assert_eq!(bugs("3.4.41"), ["20418"]);
+    assert!(bugs("3.4.42").is_empty());
+    assert_eq!(bugs("3.5.7"), ["15220", "17507", "20221", "20418"]);
+    assert_eq!(bugs("3.5.27"), ["20418"]);
+    assert!(bugs("3.5.28").is_empty());
+    assert_eq!(bugs("3.6.1"), ["20221", "20418"]);
+    assert_eq!(bugs("3.6.2"), ["20418"]);
+    assert!(bugs("3.6.9").is_empty());
+    assert!(bugs("3.7.0").is_empty());
 }
 
 #[test]
-fn a_fault_begins_with_the_release_that_brought_it() {
-    assert_eq!(faults("3.4.19"), ["15220", "17507", "20221"]);
+fn later_regressions_are_not_reported() {
+    assert_eq!(bugs("3.4.19"), ["15220", "17507", "20221"]);
 }
 
 #[test]
-fn the_warning_names_the_release_that_mends_everything() {
+fn warning_names_the_release_with_all_fixes() {
     let text = warning(version("3.4.23")).unwrap();
     assert!(text.ends_with("upgrade to 3.4.42"), "{text}");
     assert!(
@@ -65,7 +65,7 @@ fn the_warning_names_the_release_that_mends_everything() {
 }
 
 #[test]
-fn progress_is_trusted_from_the_release_that_mended_it() {
+fn progress_is_trusted_from_the_fixed_release() {
     let trusted = |text: &str| progress_is_trusted(version(text));
     assert!(!trusted("3.3.27") && !trusted("3.4.30") && !trusted("3.5.12"));
     assert!(trusted("3.4.31") && trusted("3.5.13") && trusted("3.6.0") && trusted("4.0.0"));

@@ -19,8 +19,8 @@ fn key_value(key: &'static str, revision: i64) -> KeyValue {
     }
 }
 
-fn header() -> Option<ResponseHeader> {
-    Some(ResponseHeader {
+fn header() -> Option<WireHeader> {
+    Some(WireHeader {
         cluster_id: 1,
         member_id: 2,
         revision: 30,
@@ -37,12 +37,12 @@ fn a_range_gives_its_records_and_counts() {
         count: 9,
     };
     let page = range_page(&message.encode_to_vec()).unwrap();
-    assert_eq!(page.facts.revision, Revision::new(30));
+    assert_eq!(page.header.revision, Revision::new(30));
     assert_eq!(
         (
-            page.facts.cluster_id,
-            page.facts.member_id,
-            page.facts.raft_term
+            page.header.cluster_id,
+            page.header.member_id,
+            page.header.raft_term
         ),
         (1, 2, 4)
     );
@@ -113,12 +113,12 @@ fn bytes_cut_anywhere_are_refused_or_read_as_less_and_never_panic() {
         kvs: vec![key_value("a", 5)],
         ..Default::default()
     };
-    let whole = message.encode_to_vec();
-    for end in 0..whole.len() {
-        let _ = range_page(&whole[..end]);
-        let _ = watch_batch(&whole[..end]);
+    let complete = message.encode_to_vec();
+    for end in 0..complete.len() {
+        let _ = range_page(&complete[..end]);
+        let _ = watch_batch(&complete[..end]);
     }
-    assert!(range_page(&whole[..whole.len() - 1]).is_err());
+    assert!(range_page(&complete[..complete.len() - 1]).is_err());
     assert!(range_page(&[0x12, 0xff, 0xff, 0xff, 0xff, 0x0f]).is_err());
     assert!(range_page(&[0x07]).is_err());
 }

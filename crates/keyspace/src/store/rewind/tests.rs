@@ -47,16 +47,16 @@ fn a_rewind_that_is_refused_changes_nothing() {
     let bytes = keyspace.bytes();
     assert_eq!(
         keyspace.rewind(rev(2)),
-        Err(CannotRewind::Forgotten { floor: rev(3) })
+        Err(RewindError::Evicted { floor: rev(3) })
     );
     assert_eq!(
         keyspace.rewind(rev(5)),
-        Err(CannotRewind::Ahead { current: rev(4) })
+        Err(RewindError::Future { current: rev(4) })
     );
     keyspace.pin(rev(4));
     assert_eq!(
         keyspace.rewind(rev(3)),
-        Err(CannotRewind::Read { pinned: rev(4) })
+        Err(RewindError::Pinned { pinned: rev(4) })
     );
     assert_eq!((keyspace.revision(), keyspace.bytes()), (rev(4), bytes));
     keyspace.unpin(rev(4));
@@ -88,7 +88,7 @@ proptest! {
                 model.cut(to);
             }
             Err(refused) => {
-                prop_assert_eq!(refused, CannotRewind::Forgotten { floor });
+                prop_assert_eq!(refused, RewindError::Evicted { floor });
                 prop_assert!(rev(to) < floor);
             }
         }

@@ -2,43 +2,43 @@
 
 use super::*;
 
-const GOLDEN: &[u8] = include_bytes!("../../golden/record-v1.json");
+const GOLDEN: &[u8] = include_bytes!("../golden/record-v1.json");
 
 fn record() -> Topology {
     let sites = BTreeMap::from([("us".to_owned(), vec!["us:7470".to_owned()])]);
     let first = Topology::first("us", Revision::new(10), 7, sites);
-    let mut second = first.succeeded("ap", Revision::new(50), true);
+    let mut second = first.successor("ap", Revision::new(50), true);
     // As earlier releases numbered it.
     (second.epoch, second.succession[1].epoch) = (3, 3);
-    second.at(Phase::Fenced {
+    second.with_phase(Phase::Fenced {
         to: "us".to_owned(),
         id: "m1".to_owned(),
     })
 }
 
 #[test]
-fn a_record_keeps_its_bytes() {
+fn encoding_matches_the_golden_file() {
     assert_eq!(record().to_bytes(), GOLDEN);
     assert_eq!(Topology::parse(GOLDEN).unwrap(), record());
     let turnless = String::from_utf8_lossy(GOLDEN).replace(",\"turn\":1", "");
     assert_eq!(Topology::parse(turnless.as_bytes()).unwrap().turn, 0);
     let later = String::from_utf8_lossy(GOLDEN).replace("\"v\":1", "\"v\":2");
     let refused = Topology::parse(later.as_bytes());
-    assert!(matches!(refused, Err(NoTopology::Version(2))));
+    assert!(matches!(refused, Err(TopologyError::Version(2))));
 }
 
 #[test]
 fn a_later_epoch_and_a_later_phase_supersede() {
     let fenced = record();
     assert!(!fenced.supersedes(&fenced));
-    let undone = fenced.at(Phase::Open);
+    let undone = fenced.with_phase(Phase::Open);
     assert!(undone.supersedes(&fenced) && !fenced.supersedes(&undone));
-    let again = undone.at(fenced.phase.clone());
+    let again = undone.with_phase(fenced.phase.clone());
     assert!(again.supersedes(&undone));
     let (to, id) = ("us".to_owned(), "m1".to_owned());
-    let handed = again.at(Phase::Handed { to, id });
+    let handed = again.with_phase(Phase::Handed { to, id });
     assert!(handed.supersedes(&again) && handed.turn == again.turn);
-    let next = handed.succeeded("us", Revision::new(60), false);
+    let next = handed.successor("us", Revision::new(60), false);
     assert!(next.supersedes(&handed) && !handed.supersedes(&next));
 }
 
@@ -48,12 +48,12 @@ fn sites<const N: usize>(regions: [&str; N]) -> BTreeMap<String, Vec<String>> {
 }
 
 #[test]
-fn a_home_taken_without_being_told_has_a_number_of_its_region_above_all_that_were_handed_over() {
+fn failover_epochs_are_unique_per_region_and_exceed_switchovers() {
     let first = Topology::first("us", Revision::new(1), 7, sites(["ap", "eu", "us"]));
     let base = Revision::new(60);
     let epochs = |homes: &[(&str, bool)]| {
         let last = homes.iter().fold(first.clone(), |now, (home, lossy)| {
-            now.succeeded(home, base, *lossy)
+            now.successor(home, base, *lossy)
         });
         last.epoch
     };
@@ -72,9 +72,9 @@ fn a_home_taken_without_being_told_has_a_number_of_its_region_above_all_that_wer
 }
 
 #[test]
-fn a_region_keeps_its_place_when_others_become_sites_and_cease_to_be() {
+fn region_keeps_its_slot_when_sites_change() {
     let first = Topology::first("us", Revision::new(1), 7, sites(["eu", "us"]));
-    let taken = |record: &Topology, home| record.succeeded(home, Revision::new(9), true).epoch;
+    let taken = |record: &Topology, home| record.successor(home, Revision::new(9), true).epoch;
     let regions = ["eu", "us"].map(|region| taken(&first, region));
     let with = first.with_sites(&sites(["ap", "eu", "us"]));
     assert_eq!(["eu", "us"].map(|region| taken(&with, region)), regions);
@@ -92,19 +92,19 @@ fn a_region_keeps_its_place_when_others_become_sites_and_cease_to_be() {
 }
 
 #[test]
-fn a_cluster_has_parted_from_the_first_revision_that_is_not_of_its_own_epochs() {
+fn logs_diverge_at_the_first_unshared_epoch() {
     let first = Topology::first("us", Revision::new(1), 7, BTreeMap::new());
-    let second = first.succeeded("eu", Revision::new(100), false);
-    let third = second.succeeded("us", Revision::new(200), true);
-    let at = |newer: &Topology, own: &Topology| newer.parted_at(own).map(Revision::get);
+    let second = first.successor("eu", Revision::new(100), false);
+    let third = second.successor("us", Revision::new(200), true);
+    let at = |newer: &Topology, own: &Topology| newer.divergence(own).map(Revision::get);
     assert_eq!(at(&second, &first), Some(100));
     assert_eq!(at(&third, &first), Some(100));
     assert_eq!(at(&third, &second), Some(200));
-    assert_eq!(at(&third, &third.at(Phase::Open)), None);
+    assert_eq!(at(&third, &third.with_phase(Phase::Open)), None);
     // Two that took it from one: they part where the earlier of them began.
-    let other = first.succeeded("ap", Revision::new(90), true);
+    let other = first.successor("ap", Revision::new(90), true);
     assert_eq!(at(&other, &second), Some(90));
-    let late = first.succeeded("ap", Revision::new(120), true);
+    let late = first.successor("ap", Revision::new(120), true);
     assert_eq!(at(&late, &second), Some(100));
 }
 
@@ -113,15 +113,15 @@ fn a_home_that_is_handed_over_does_not_lead() {
     let to = || "us".to_owned();
     let fenced = record();
     assert!(fenced.leads("ap") && !fenced.leads("us"));
-    let handed = fenced.at(Phase::Handed { to: to(), id: to() });
+    let handed = fenced.with_phase(Phase::Handed { to: to(), id: to() });
     assert!(!handed.leads("ap") && !handed.leads("us"));
 }
 
 #[test]
-fn a_succession_goes_back_so_far_and_no_further() {
+fn succession_is_limited() {
     let mut record = record();
     for revision in 51..151 {
-        record = record.succeeded("us", Revision::new(revision), false);
+        record = record.successor("us", Revision::new(revision), false);
     }
     assert_eq!(record.succession.len(), SUCCESSION_MAX);
     assert_eq!(Topology::parse(&record.to_bytes()).unwrap(), record);
@@ -130,7 +130,7 @@ fn a_succession_goes_back_so_far_and_no_further() {
 }
 
 #[test]
-fn what_cannot_be_is_refused() {
+fn inconsistent_records_are_rejected() {
     let odd: [fn(&mut Topology); 6] = [
         |r| r.epoch = 0,
         |r| r.base = -1,
@@ -143,7 +143,7 @@ fn what_cannot_be_is_refused() {
         let mut record = record();
         spoil(&mut record);
         let refused = Topology::parse(&record.to_bytes());
-        assert!(matches!(refused, Err(NoTopology::Odd(_))), "{record:?}");
+        assert!(matches!(refused, Err(TopologyError::Invalid(_))), "{record:?}");
     }
 }
 
@@ -165,5 +165,5 @@ fn hostile_bytes_are_errors() {
         }
     }
     let long = Topology::parse(&vec![b' '; RECORD_BYTES_MAX + 1]);
-    assert!(matches!(long, Err(NoTopology::TooLong(_))));
+    assert!(matches!(long, Err(TopologyError::TooLong(_))));
 }

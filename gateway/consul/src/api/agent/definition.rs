@@ -1,6 +1,6 @@
 //! Definitions as agents take them: of services, and of checks in all their forms.
 //!
-//! Invariant: what comes out of [`CheckForm::record`] can be run by a gateway, or is refused with
+//! Invariant: what comes out of [`CheckRegistration::record`] can be run by a gateway, or is refused with
 //! the reason.
 
 use std::collections::BTreeMap;
@@ -10,9 +10,9 @@ use serde_json::Value;
 
 use crate::{
     decode::Nanos,
-    http::Refusal,
+    http::ApiError,
     model::{
-        CheckDefinition, CheckRecord, Origin, ServiceAddress, ServiceRecord, Status, Texts, Weights,
+        CheckDefinition, CheckRecord, Origin, ServiceAddress, ServiceRecord, Status, StringMap, Weights,
     },
 };
 
@@ -22,7 +22,7 @@ const INTERVAL_MIN: i64 = 1_000_000_000;
 /// A service as `/v1/agent/service/register` takes it.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(super) struct ServiceForm {
+pub(super) struct ServiceRegistration {
     #[serde(rename = "ID")]
     pub(super) id: String,
     pub(super) name: String,
@@ -30,10 +30,10 @@ pub(super) struct ServiceForm {
     pub(super) tags: Option<Vec<String>>,
     pub(super) address: String,
     pub(super) tagged_addresses: BTreeMap<String, ServiceAddress>,
-    pub(super) meta: Texts,
+    pub(super) meta: StringMap,
     pub(super) port: i64,
-    pub(super) check: Option<CheckForm>,
-    pub(super) checks: Vec<CheckForm>,
+    pub(super) check: Option<CheckRegistration>,
+    pub(super) checks: Vec<CheckRegistration>,
     pub(super) weights: Option<Weights>,
     pub(super) enable_tag_override: bool,
     pub(super) proxy: Option<Value>,
@@ -43,7 +43,7 @@ pub(super) struct ServiceForm {
     pub(super) locality: Option<Value>,
 }
 
-impl ServiceForm {
+impl ServiceRegistration {
     /// Whether the registration asks for a sidecar proxy.
     pub(super) fn has_sidecar(&self) -> bool {
         let mut fields = self.connect.iter().filter_map(Value::as_object).flatten();
@@ -83,7 +83,7 @@ impl ServiceForm {
 /// A check as agents take it.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(super) struct CheckForm {
+pub(super) struct CheckRegistration {
     #[serde(rename = "CheckID")]
     pub(super) check_id: String,
     #[serde(rename = "ID")]
@@ -137,23 +137,23 @@ pub(super) struct CheckForm {
     output_max_size: u32,
 }
 
-impl CheckForm {
+impl CheckRegistration {
     /// What runs it; refused where a gateway cannot, or where nothing does.
-    fn kind(&self) -> Result<&'static str, Refusal> {
-        let not_here = |what: &str| {
+    fn kind(&self) -> Result<&'static str, ApiError> {
+        let unsupported = |what: &str| {
             let text = format!(
                 "Scripts are disabled on this agent from remote calls: {what} run on the machine of a Consul agent, and a gateway is not on it; use a TTL, HTTP, TCP, UDP, gRPC or H2PING check"
             );
-            Err(Refusal::internal(text))
+            Err(ApiError::internal(text))
         };
         if !self.docker_container_id.is_empty() {
-            return not_here("Docker checks");
+            return unsupported("Docker checks");
         }
         if !self.script.is_empty() || !self.script_args.is_empty() || !self.args.is_empty() {
-            return not_here("script checks");
+            return unsupported("script checks");
         }
         if !self.os_service.is_empty() {
-            return not_here("OS service checks");
+            return unsupported("OS service checks");
         }
         let active = [
             (&self.http, "http"),
@@ -165,14 +165,14 @@ impl CheckForm {
         let active = active.iter().find(|(target, _)| !target.is_empty());
         let (interval, ttl) = (self.interval.0, self.ttl.0);
         if interval > 0 && ttl > 0 {
-            return Err(Refusal::bad(
+            return Err(ApiError::bad_request(
                 "Invalid check: Interval and TTL cannot both be specified",
             ));
         }
         if let Some((_, kind)) = active {
             return match interval {
                 1.. => Ok(kind),
-                _ => Err(Refusal::bad(
+                _ => Err(ApiError::bad_request(
                     "Invalid check: Interval must be > 0 for Script, HTTP, H2PING, TCP, UDP or OSService checks",
                 )),
             };
@@ -180,10 +180,10 @@ impl CheckForm {
         if !self.alias_node.is_empty() || !self.alias_service.is_empty() {
             return match (interval, ttl) {
                 (0, 0) => Ok("alias"),
-                (_, 0) => Err(Refusal::bad(
+                (_, 0) => Err(ApiError::bad_request(
                     "Invalid check: Interval cannot be set for Alias checks",
                 )),
-                _ => Err(Refusal::bad(
+                _ => Err(ApiError::bad_request(
                     "Invalid check: TTL must be not be set for Alias checks",
                 )),
             };
@@ -191,7 +191,7 @@ impl CheckForm {
         if ttl > 0 {
             return Ok("ttl");
         }
-        Err(Refusal::bad(
+        Err(ApiError::bad_request(
             "Invalid check: TTL must be > 0 for TTL checks",
         ))
     }
@@ -202,18 +202,18 @@ impl CheckForm {
         node: &str,
         id: String,
         name: String,
-    ) -> Result<CheckRecord, Refusal> {
+    ) -> Result<CheckRecord, ApiError> {
         let kind = self.kind()?;
         let status = match self.status.as_str() {
             "" => Status::Critical,
-            word => Status::parse(word).ok_or_else(|| Refusal::bad("Bad check status"))?,
+            word => Status::parse(word).ok_or_else(|| ApiError::bad_request("Bad check status"))?,
         };
         if self.failures_before_warning
             > self
                 .failures_before_critical
                 .max(self.failures_before_warning * u32::from(self.failures_before_critical == 0))
         {
-            return Err(Refusal::bad(
+            return Err(ApiError::bad_request(
                 "Invalid check: FailuresBeforeWarning can't be higher than FailuresBeforeCritical",
             ));
         }

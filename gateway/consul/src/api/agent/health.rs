@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use super::{NODE_MAINTENANCE, SERF_HEALTH, SERVICE_MAINTENANCE, nodes, on_agent, shown};
 use crate::{
     catalog::NodeEntry,
-    door::Door,
-    http::{Answer, Ask, Refusal},
-    model::{Check, Service, Status, wire::CheckAnswer},
+    door::Store,
+    http::{Response, Request, ApiError},
+    model::{Check, Service, Status, wire::CheckJson},
 };
 
 /// An instance's health as the agent tells it.
@@ -57,7 +57,7 @@ impl Found {
         let id = &service.record.id;
         let counts = |check: &&Arc<Check>| {
             let told_by_clients = check.record.check_id != SERF_HEALTH;
-            told_by_clients && check.counts_for(id)
+            told_by_clients && check.applies_to(id)
         };
         Self {
             service: Arc::clone(service),
@@ -65,58 +65,58 @@ impl Found {
         }
     }
 
-    fn judged(self, door: &Door) -> (Aggregated, Value) {
-        let checks = door.checks.newest(self.checks);
+    fn judged(self, store: &Store) -> (Aggregated, Value) {
+        let checks = store.checks.with_latest_output(self.checks);
         let worst = checks.iter().map(|check| Aggregated::of(check)).max();
         let worst = worst.unwrap_or(Aggregated::Of(Status::Passing));
-        let checks: Vec<_> = checks.iter().map(|check| CheckAnswer::of(check)).collect();
+        let checks: Vec<_> = checks.iter().map(|check| CheckJson::new(check)).collect();
         let shown = json!({
-            "AggregatedStatus": worst.word(), "Service": shown(door, &self.service), "Checks": checks,
+            "AggregatedStatus": worst.word(), "Service": shown(store, &self.service), "Checks": checks,
         });
         (worst, shown)
     }
 }
 
 /// Whether the client wants the word alone.
-fn wants_text(ask: &Ask) -> bool {
-    let accepts = ask.header("accept").unwrap_or_default();
-    ask.param("format") == Some("text") || accepts.starts_with("text/plain")
+fn wants_text(request: &Request) -> bool {
+    let accepts = request.header("accept").unwrap_or_default();
+    request.param("format") == Some("text") || accepts.starts_with("text/plain")
 }
 
-fn told(ask: &Ask, worst: Aggregated, shown: &Value) -> Answer {
-    let answer = if wants_text(ask) {
-        Answer::text(worst.status(), worst.word())
+fn told(request: &Request, worst: Aggregated, shown: &Value) -> Response {
+    let answer = if wants_text(request) {
+        Response::text(worst.status(), worst.word())
     } else {
-        Answer::json(shown).status(worst.status())
+        Response::json(shown).status(worst.status())
     };
-    answer.with("X-Consul-Reason", worst.word())
+    answer.with_header("X-Consul-Reason", worst.word())
 }
 
 /// What is told of a service that is not there.
-fn unknown(ask: &Ask, shown: &Value, text: String) -> Answer {
-    let answer = if wants_text(ask) {
-        Answer::text(StatusCode::NOT_FOUND, text)
+fn unknown(request: &Request, shown: &Value, text: String) -> Response {
+    let answer = if wants_text(request) {
+        Response::text(StatusCode::NOT_FOUND, text)
     } else {
-        Answer::json(shown).status(StatusCode::NOT_FOUND)
+        Response::json(shown).status(StatusCode::NOT_FOUND)
     };
-    answer.with("X-Consul-Reason", "critical")
+    answer.with_header("X-Consul-Reason", "critical")
 }
 
-pub(super) async fn by_id(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
-    let found = on_agent(door, ask, |entry| {
+pub(super) async fn by_id(store: &Store, request: &Request, id: &str) -> Result<Response, ApiError> {
+    let found = on_agent(store, request, |entry| {
         Some(Found::of(entry, entry.service(id)?))
     })
     .await?;
     let Some(found) = found.flatten() else {
         let nothing = json!({"AggregatedStatus": "critical", "Service": null, "Checks": null});
-        return Ok(unknown(ask, &nothing, format!("ServiceId {id} not found")));
+        return Ok(unknown(request, &nothing, format!("ServiceId {id} not found")));
     };
-    let (worst, shown) = found.judged(door);
-    Ok(told(ask, worst, &shown))
+    let (worst, shown) = found.judged(store);
+    Ok(told(request, worst, &shown))
 }
 
-pub(super) async fn by_name(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> {
-    let found = on_agent(door, ask, |entry| {
+pub(super) async fn by_name(store: &Store, request: &Request, name: &str) -> Result<Response, ApiError> {
+    let found = on_agent(store, request, |entry| {
         let named = nodes::services(entry)
             .filter(|service| service.record.service.eq_ignore_ascii_case(name));
         named
@@ -124,11 +124,11 @@ pub(super) async fn by_name(door: &Door, ask: &Ask, name: &str) -> Result<Answer
             .collect::<Vec<_>>()
     });
     let found = found.await?.unwrap_or_default();
-    let judged: Vec<_> = found.into_iter().map(|found| found.judged(door)).collect();
+    let judged: Vec<_> = found.into_iter().map(|found| found.judged(store)).collect();
     let Some(worst) = judged.iter().map(|(worst, _)| *worst).max() else {
         let text = format!("ServiceName {name} Not Found");
-        return Ok(unknown(ask, &json!([]), text));
+        return Ok(unknown(request, &json!([]), text));
     };
     let shown: Vec<_> = judged.into_iter().map(|(_, shown)| shown).collect();
-    Ok(told(ask, worst, &Value::Array(shown)))
+    Ok(told(request, worst, &Value::Array(shown)))
 }

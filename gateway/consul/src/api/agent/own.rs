@@ -9,9 +9,9 @@ use meridian_engine::Level;
 use serde_json::{Value, json};
 
 use crate::{
-    door::Door,
+    door::Store,
     filter::{self, Filter},
-    http::{Answer, Ask, Refusal, admitted},
+    http::{Response, Request, ApiError, admitted},
     model::Status,
     nodes::{self, Agent, GOSSIP_PORT, VERSION, host_port},
 };
@@ -31,119 +31,119 @@ fn member(name: &str, address: &str, region: &str, id: &str) -> Value {
     })
 }
 
-fn own(door: &Door, agent: &Agent) -> Value {
-    member(&agent.name, &agent.address, door.here(), &agent.id(door))
+fn agent_member(store: &Store, agent: &Agent) -> Value {
+    member(&agent.name, &agent.address, store.region(), &agent.id(store))
 }
 
 /// The machines of this region, always including the client's.
-fn machines(door: &Door, agent: &Agent) -> Vec<Value> {
-    let mut members = BTreeMap::from([(agent.name.clone(), own(door, agent))]);
-    let found: Vec<_> = door.catalog.read(|index| {
+fn machines(store: &Store, agent: &Agent) -> Vec<Value> {
+    let mut members = BTreeMap::from([(agent.name.clone(), agent_member(store, agent))]);
+    let found: Vec<_> = store.catalog.read(|index| {
         let entries = index
-            .region(door.here())
+            .region(store.region())
             .into_iter()
             .flat_map(|of| of.nodes());
         entries
-            .filter_map(|entry| entry.node().cloned().zip(nodes::health(entry).cloned()))
+            .filter_map(|entry| entry.node().cloned().zip(nodes::serf_health(entry).cloned()))
             .collect()
     });
     for (node, health) in found {
         let record = &node.record;
-        let mut shown = member(&record.node, &record.address, door.here(), &record.id);
+        let mut member_json = member(&record.node, &record.address, store.region(), &record.id);
         if health.record.machine.is_some() {
-            shown["Tags"]["role"] = json!("node");
+            member_json["Tags"]["role"] = json!("node");
         }
         if health.record.status == Status::Critical {
-            shown["Status"] = json!(FAILED);
+            member_json["Status"] = json!(FAILED);
         }
-        members.insert(record.node.clone(), shown);
+        members.insert(record.node.clone(), member_json);
     }
     members.into_values().collect()
 }
 
 /// `/v1/agent/self`
-pub(super) async fn told(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
-    admitted(door, Level::Serializable).await?;
-    let known = door.engine.has_leader();
-    let client = Agent::of(door, ask);
+pub(super) async fn told(store: &Store, request: &Request) -> Result<Response, ApiError> {
+    admitted(store, Level::Serializable).await?;
+    let known = store.engine.has_leader();
+    let client = Agent::for_client(store, request);
     let (agent, address) = (&client.name, &client.address);
-    Ok(Answer::json(&json!({
+    Ok(Response::json(&json!({
         "Config": {
-            "Datacenter": door.here(), "PrimaryDatacenter": door.here(),
-            "NodeName": agent, "NodeID": client.id(door),
+            "Datacenter": store.region(), "PrimaryDatacenter": store.region(),
+            "NodeName": agent, "NodeID": client.id(store),
             "Revision": env!("CARGO_PKG_VERSION"), "Server": true, "Version": VERSION,
         },
         "DebugConfig": {
-            "Datacenter": door.here(), "NodeName": agent, "NodeID": client.id(door),
-            "ClientAddrs": [door.listen.ip().to_string()],
+            "Datacenter": store.region(), "NodeName": agent, "NodeID": client.id(store),
+            "ClientAddrs": [store.listen.ip().to_string()],
             "SerfAdvertiseAddrLAN": format!("tcp://{}", host_port(address, GOSSIP_PORT)),
-            "ACLsEnabled": !door.config.tokens.is_empty(),
+            "ACLsEnabled": !store.config.tokens.is_empty(),
             "ConnectEnabled": false, "GRPCPort": -1,
         },
         "Coord": {"Vec": [0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0], "Error": 1.5, "Adjustment": 0.0, "Height": 1e-5},
-        "Member": own(door, &client),
+        "Member": agent_member(store, &client),
         "Stats": {
-            "agent": {"checks": door.checks.running().to_string()},
+            "agent": {"checks": store.checks.running().to_string()},
             "consul": {
-                "server": "true", "known_datacenters": door.known().len().to_string(),
-                "leader": known.to_string(), "leader_addr": nodes::server(&door.config.address),
+                "server": "true", "known_datacenters": store.known_regions().len().to_string(),
+                "leader": known.to_string(), "leader_addr": nodes::server_address(&store.config.address),
             },
             "runtime": {"arch": std::env::consts::ARCH, "os": std::env::consts::OS},
         },
-        "Meta": {"meridian-version": env!("CARGO_PKG_VERSION"), "meridian-gateway": door.engine.node()},
+        "Meta": {"meridian-version": env!("CARGO_PKG_VERSION"), "meridian-gateway": store.engine.node()},
         // No proxy is configured from here.
         "xDS": {"SupportedProxies": {"envoy": []}, "Port": -1, "Ports": {"Plaintext": -1, "TLS": -1}},
     })))
 }
 
 /// `/v1/agent/members`: the region's machines, or the gateways of all regions for `wan`.
-pub(super) async fn members(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
-    let filter = ask.filled("filter").map(|text| {
+pub(super) async fn members(store: &Store, request: &Request) -> Result<Response, ApiError> {
+    let filter = request.non_empty("filter").map(|text| {
         Filter::new(text, &filter::MEMBER).map_err(|error| {
             let text = format!("Failed to create boolean expression evaluator: {error}");
-            Refusal::bad(text)
+            ApiError::bad_request(text)
         })
     });
     let filter = filter.transpose()?;
-    admitted(door, Level::Serializable).await?;
-    let members = match ask.filled("wan") {
-        None => machines(door, &Agent::of(door, ask)),
-        Some(_) => everywhere(door),
+    admitted(store, Level::Serializable).await?;
+    let members = match request.non_empty("wan") {
+        None => machines(store, &Agent::for_client(store, request)),
+        Some(_) => wan_members(store),
     };
     let wanted = |member: &Value| filter.as_ref().is_none_or(|filter| filter.matches(member));
     let members: Vec<_> = members.into_iter().filter(wanted).collect();
-    Ok(Answer::json(&members))
+    Ok(Response::json(&members))
 }
 
-fn everywhere(door: &Door) -> Vec<Value> {
+fn wan_members(store: &Store) -> Vec<Value> {
     let named = |agent: &str, region: &str| format!("{agent}.{region}");
-    let here = named(&door.config.agent, door.here());
+    let here = named(&store.config.agent, store.region());
     let own = member(
         &here,
-        &door.config.address,
-        door.here(),
-        &Agent::own(door).id(door),
+        &store.config.address,
+        store.region(),
+        &Agent::own(store).id(store),
     );
     let mut members = BTreeMap::from([(here, own)]);
-    for agent in door.catalog.read(nodes::agents) {
+    for agent in store.catalog.read(nodes::agents) {
         let (record, region) = (&agent.record, &agent.region);
         let name = named(&record.node, region);
-        let shown = member(&name, &record.address, region, &record.id);
-        members.entry(name).or_insert(shown);
+        let member_json = member(&name, &record.address, region, &record.id);
+        members.entry(name).or_insert(member_json);
     }
     members.into_values().collect()
 }
 
 /// `/v1/agent/version`
-pub(super) fn version() -> Answer {
-    Answer::json(&json!({"HumanVersion": VERSION}))
+pub(super) fn version() -> Response {
+    Response::json(&json!({"HumanVersion": VERSION}))
 }
 
 /// `/v1/agent/host`
-pub(super) fn host() -> Answer {
-    let memory = |name| number("/proc/meminfo", name).map(|kilobytes| kilobytes * 1024);
-    Answer::json(&json!({
-        "Host": {"hostname": machine(), "os": std::env::consts::OS, "kernelArch": std::env::consts::ARCH},
+pub(super) fn host() -> Response {
+    let memory = |name| proc_field("/proc/meminfo", name).map(|kilobytes| kilobytes * 1024);
+    Response::json(&json!({
+        "Host": {"hostname": hostname(), "os": std::env::consts::OS, "kernelArch": std::env::consts::ARCH},
         "Memory": {"total": memory("MemTotal:"), "available": memory("MemAvailable:")},
         "CPU": null, "Disk": null,
         "CollectionTime": now().as_nanos() as u64,
@@ -152,19 +152,19 @@ pub(super) fn host() -> Answer {
 }
 
 /// `/v1/agent/metrics`: what clients of Consul look for; all there is, is on the admin port.
-pub(super) fn metrics(door: &Door) -> Answer {
-    let machine = machine();
+pub(super) fn metrics(store: &Store) -> Response {
+    let machine = hostname();
     let gauge = |name: &str, value: u64| json!({"Name": format!("consul.{machine}.{name}"), "Value": value, "Labels": {}});
-    let memory = |name| number("/proc/self/status", name).unwrap_or_default() * 1024;
-    let [nodes, services] = door.catalog.read(|index| {
-        let of = index.region(door.here());
+    let memory = |name| proc_field("/proc/self/status", name).unwrap_or_default() * 1024;
+    let [nodes, services] = store.catalog.read(|index| {
+        let of = index.region(store.region());
         let count = |count: usize| count as u64;
         [
             count(of.map_or(0, |of| of.nodes().count())),
             count(of.map_or(0, |of| of.services().count())),
         ]
     });
-    Answer::json(&json!({
+    Response::json(&json!({
         "Timestamp": date(now().as_secs()),
         "Gauges": [
             gauge("runtime.alloc_bytes", memory("VmRSS:")),
@@ -182,13 +182,13 @@ fn now() -> Duration {
         .unwrap_or_default()
 }
 
-fn machine() -> String {
+fn hostname() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     name.trim().to_owned()
 }
 
 /// The number that follows a name in one of the kernel's lists.
-fn number(file: &str, name: &str) -> Option<u64> {
+fn proc_field(file: &str, name: &str) -> Option<u64> {
     let text = std::fs::read_to_string(file).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next()?.parse().ok()

@@ -6,59 +6,59 @@ use serde::Deserialize;
 
 use super::{
     NODE_MAINTENANCE, SERVICE_MAINTENANCE,
-    definition::{CheckForm, ServiceForm},
+    definition::{CheckRegistration, ServiceRegistration},
 };
 use crate::{
-    api::catalog::{is_everywhere, put_check, put_service},
+    api::catalog::{is_unspecified, put_check, put_service},
     catalog::{Catalog, NodeEntry},
     decode::{Names, Unknown},
-    door::Door,
-    http::{Answer, Ask, Refusal, admitted},
+    door::Store,
+    http::{Response, Request, ApiError, admitted},
     keys,
     model::{CheckRecord, Origin, ServiceAddress, ServiceRecord, Status},
     nodes::{Agent, SERF_HEALTH},
     write::{Draft, write},
 };
 
-pub(super) async fn service(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
-    let form: ServiceForm = ask.decoded_as(Unknown::Refused, Names::AnyStyle)?;
+pub(super) async fn service(store: &Store, request: &Request) -> Result<Response, ApiError> {
+    let form: ServiceRegistration = request.decoded_as(Unknown::Refused, Names::AnyStyle)?;
     if form.name.is_empty() {
-        return Err(Refusal::bad("Missing service name"));
+        return Err(ApiError::bad_request("Missing service name"));
     }
-    if is_everywhere(&form.address) {
-        return Err(Refusal::bad("Invalid service address"));
+    if is_unspecified(&form.address) {
+        return Err(ApiError::bad_request("Invalid service address"));
     }
     if form.has_sidecar() {
-        return Err(Refusal::bad(
+        return Err(ApiError::bad_request(
             "Connect.SidecarService is not supported: Meridian has no service mesh. Remove the field, or register the proxy as its own service with Kind \"connect-proxy\".",
         ));
     }
-    let client = Agent::of(door, ask);
+    let client = Agent::for_client(store, request);
     let agent = &client.name;
     let mut record = form.record(agent);
     tag_addresses(&mut record);
-    let mut checks = checks_of(&form, agent, &record.id)?;
+    let mut checks = service_checks(&form, agent, &record.id)?;
     for check in &mut checks {
-        assign(door, &client, check)?;
+        assign(store, &client, check)?;
     }
-    let replace = matches!(ask.param("replace-existing-checks"), Some("" | "true"));
-    write(door, |draft| {
-        client.ensure_node(door, draft);
-        put_service(draft, door.here(), agent, record.clone())?;
+    let replace = matches!(request.param("replace-existing-checks"), Some("" | "true"));
+    write(store, |draft| {
+        client.ensure_node(store, draft);
+        put_service(draft, store.region(), agent, record.clone())?;
         if replace {
-            forget_checks(door, draft, &record, &checks);
+            forget_checks(store, draft, &record, &checks);
         }
         for check in &checks {
-            put_keeping(door, draft, check.clone())?;
+            put_check_keeping_status(store, draft, check.clone())?;
         }
-        retag(door, draft, &record)
+        retag(store, draft, &record)
     })
     .await?;
     for check in &checks {
-        door.checks.registered(door, check);
+        store.checks.registered(store, check);
     }
-    door.checks.wake();
-    Ok(Answer::nothing())
+    store.checks.wake();
+    Ok(Response::ok())
 }
 
 /// As agents do: the address of a service that has one goes along under its family's names.
@@ -79,8 +79,8 @@ fn tag_addresses(record: &mut ServiceRecord) {
 }
 
 /// The checks of a service, with Consul's ids and names for those that have none.
-fn checks_of(form: &ServiceForm, agent: &str, id: &str) -> Result<Vec<CheckRecord>, Refusal> {
-    let forms: Vec<&CheckForm> = form.check.iter().chain(&form.checks).collect();
+fn service_checks(form: &ServiceRegistration, agent: &str, id: &str) -> Result<Vec<CheckRecord>, ApiError> {
+    let forms: Vec<&CheckRegistration> = form.check.iter().chain(&form.checks).collect();
     let several = forms.len() > 1;
     let records = forms.into_iter().enumerate().map(|(n, check)| {
         let given = [&check.check_id, &check.id]
@@ -102,28 +102,28 @@ fn checks_of(form: &ServiceForm, agent: &str, id: &str) -> Result<Vec<CheckRecor
 }
 
 /// Binds a new check to the client's machine and to this gateway, if the check policy allows it.
-fn assign(door: &Door, client: &Agent, check: &mut CheckRecord) -> Result<(), Refusal> {
+fn assign(store: &Store, client: &Agent, check: &mut CheckRecord) -> Result<(), ApiError> {
     if check.check_id.eq_ignore_ascii_case(SERF_HEALTH) {
-        return Err(Refusal::bad(
+        return Err(ApiError::bad_request(
             "Invalid check: the ID serfHealth is reserved; choose another",
         ));
     }
     check.machine = client.machine;
     if !client.is_other_gateway() {
-        check.runner = door.peers.me().to_owned();
+        check.runner = store.peers.me().to_owned();
     }
-    let access = door
+    let access = store
         .checks
         .policy
         .access(client.machine, client.machine.is_none());
     access
         .validate(check)
-        .map_err(|problem| Refusal::bad(format!("Invalid check: {problem}")))
+        .map_err(|problem| ApiError::bad_request(format!("Invalid check: {problem}")))
 }
 
 /// Plans a check. One that exists keeps its status until it has a new result.
-fn put_keeping(door: &Door, draft: &mut Draft, mut check: CheckRecord) -> Result<(), Refusal> {
-    let (region, node) = (door.here(), check.node.clone());
+fn put_check_keeping_status(store: &Store, draft: &mut Draft, mut check: CheckRecord) -> Result<(), ApiError> {
+    let (region, node) = (store.region(), check.node.clone());
     if let Some(before) = draft.decoded::<CheckRecord>(&keys::check(region, &node, &check.check_id))
     {
         check.status = before.status;
@@ -155,9 +155,9 @@ fn checks_there(
 }
 
 /// Plans the end of a service's checks that are not among these.
-fn forget_checks(door: &Door, draft: &mut Draft, service: &ServiceRecord, kept: &[CheckRecord]) {
-    let agent = (door.here(), service.node.as_str());
-    for (key, check) in checks_there(&door.catalog, agent, draft, &service.id) {
+fn forget_checks(store: &Store, draft: &mut Draft, service: &ServiceRecord, kept: &[CheckRecord]) {
+    let agent = (store.region(), service.node.as_str());
+    for (key, check) in checks_there(&store.catalog, agent, draft, &service.id) {
         let is_kept = kept
             .iter()
             .any(|one| one.check_id.eq_ignore_ascii_case(&check.check_id));
@@ -168,85 +168,85 @@ fn forget_checks(door: &Door, draft: &mut Draft, service: &ServiceRecord, kept: 
 }
 
 /// Plans the service's name and tags into checks that were there before.
-fn retag(door: &Door, draft: &mut Draft, service: &ServiceRecord) -> Result<(), Refusal> {
-    let agent = (door.here(), service.node.as_str());
-    for (_, check) in checks_there(&door.catalog, agent, draft, &service.id) {
+fn retag(store: &Store, draft: &mut Draft, service: &ServiceRecord) -> Result<(), ApiError> {
+    let agent = (store.region(), service.node.as_str());
+    for (_, check) in checks_there(&store.catalog, agent, draft, &service.id) {
         put_check(draft, agent.0, agent.1, check)?;
     }
     Ok(())
 }
 
 /// Plans the end of a service of the agent and of its checks; whether it was there.
-pub(crate) fn delete_own(door: &Door, draft: &mut Draft, agent: &str, service: &str) -> bool {
-    let region = door.here();
+pub(crate) fn delete_own(store: &Store, draft: &mut Draft, agent: &str, service: &str) -> bool {
+    let region = store.region();
     // A check that is registered at this moment has such an id, as a rule: it must not be left over.
     draft.list(&keys::check(region, agent, &format!("service:{service}")));
-    for (key, _) in checks_there(&door.catalog, (region, agent), draft, service) {
+    for (key, _) in checks_there(&store.catalog, (region, agent), draft, service) {
         draft.delete(&key);
     }
     draft.delete(&keys::service(region, agent, service))
 }
 
-pub(super) async fn check(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
-    let form: CheckForm = ask.decoded_as(Unknown::Refused, Names::AnyStyle)?;
+pub(super) async fn check(store: &Store, request: &Request) -> Result<Response, ApiError> {
+    let form: CheckRegistration = request.decoded_as(Unknown::Refused, Names::AnyStyle)?;
     if form.name.is_empty() {
-        return Err(Refusal::bad("Missing check name"));
+        return Err(ApiError::bad_request("Missing check name"));
     }
     let given = [&form.check_id, &form.id]
         .into_iter()
         .find(|id| !id.is_empty());
     let id = given.unwrap_or(&form.name).clone();
-    let client = Agent::of(door, ask);
+    let client = Agent::for_client(store, request);
     let mut record = form.record(&client.name, id, form.name.clone())?;
-    assign(door, &client, &mut record)?;
-    write(door, |draft| {
-        client.ensure_node(door, draft);
+    assign(store, &client, &mut record)?;
+    write(store, |draft| {
+        client.ensure_node(store, draft);
         let service = &record.service_id;
-        let key = keys::service(door.here(), &client.name, service);
+        let key = keys::service(store.region(), &client.name, service);
         if !service.is_empty() && draft.get(&key).is_none() {
-            return Err(Refusal::not_found(format!(
+            return Err(ApiError::not_found(format!(
                 "ServiceID {service:?} does not exist"
             )));
         }
-        put_keeping(door, draft, record.clone())
+        put_check_keeping_status(store, draft, record.clone())
     })
     .await?;
-    door.checks.registered(door, &record);
-    door.checks.wake();
-    Ok(Answer::nothing())
+    store.checks.registered(store, &record);
+    store.checks.wake();
+    Ok(Response::ok())
 }
 
 pub(super) async fn deregister_service(
-    door: &Door,
-    ask: &Ask,
+    store: &Store,
+    request: &Request,
     id: &str,
-) -> Result<Answer, Refusal> {
+) -> Result<Response, ApiError> {
     if id.is_empty() {
-        return Err(Refusal::bad("Missing service ID"));
+        return Err(ApiError::bad_request("Missing service ID"));
     }
-    let client = Agent::of(door, ask);
-    write(door, |draft| match delete_own(door, draft, &client.name, id) {
+    let client = Agent::for_client(store, request);
+    write(store, |draft| match delete_own(store, draft, &client.name, id) {
         true => Ok(()),
-        false => Err(Refusal::not_found(format!(
+        false => Err(ApiError::not_found(format!(
             "Unknown service ID {id:?}. Ensure that the service ID is passed, not the service name."
         ))),
     })
     .await?;
-    Ok(Answer::nothing())
+    Ok(Response::ok())
 }
 
-fn unknown_check(id: &str) -> Refusal {
-    Refusal::not_found(format!(
+fn unknown_check(id: &str) -> ApiError {
+    ApiError::not_found(format!(
         "Unknown check ID {id:?}. Ensure that the check ID is passed, not the check name."
     ))
 }
 
-pub(super) async fn deregister_check(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
+pub(super) async fn deregister_check(store: &Store, request: &Request, id: &str) -> Result<Response, ApiError> {
     if id.is_empty() {
-        return Err(Refusal::bad("Missing check ID"));
+        return Err(ApiError::bad_request("Missing check ID"));
     }
-    let key = keys::check(door.here(), &Agent::of(door, ask).name, id);
-    write(door, |draft| {
+    let key = keys::check(store.region(), &Agent::for_client(store, request).name, id);
+    write(store, |draft| {
         if !id.eq_ignore_ascii_case(SERF_HEALTH) && draft.delete(&key) {
             Ok(())
         } else {
@@ -254,7 +254,7 @@ pub(super) async fn deregister_check(door: &Door, ask: &Ask, id: &str) -> Result
         }
     })
     .await?;
-    Ok(Answer::nothing())
+    Ok(Response::ok())
 }
 
 /// What `check/update` takes.
@@ -265,62 +265,62 @@ struct Update {
     output: String,
 }
 
-pub(super) async fn update_body(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
-    let update: Update = ask.decoded()?;
+pub(super) async fn update_body(store: &Store, request: &Request, id: &str) -> Result<Response, ApiError> {
+    let update: Update = request.decoded()?;
     let status = Status::parse(&update.status);
     let status =
-        status.ok_or_else(|| Refusal::bad(format!("Invalid check status: '{}'", update.status)))?;
-    self::update(door, ask, id, status, &update.output).await
+        status.ok_or_else(|| ApiError::bad_request(format!("Invalid check status: '{}'", update.status)))?;
+    self::update(store, request, id, status, &update.output).await
 }
 
 /// Handles the heartbeat of a TTL check.
 pub(super) async fn update(
-    door: &Door,
-    ask: &Ask,
+    store: &Store,
+    request: &Request,
     id: &str,
     status: Status,
     output: &str,
-) -> Result<Answer, Refusal> {
+) -> Result<Response, ApiError> {
     if id.is_empty() {
-        return Err(Refusal::bad("Missing check ID"));
+        return Err(ApiError::bad_request("Missing check ID"));
     }
-    let agent = &Agent::of(door, ask).name;
+    let agent = &Agent::for_client(store, request).name;
     let look = || {
-        door.catalog
-            .read(|index| index.region(door.here())?.node(agent)?.logged(id).cloned())
+        store.catalog
+            .read(|index| index.region(store.region())?.node(agent)?.stored(id).cloned())
     };
     let check = match look() {
         Some(check) => check,
         None => {
             // It may have been registered at another gateway a moment ago.
-            admitted(door, meridian_engine::Level::Linearizable).await?;
+            admitted(store, meridian_engine::Level::Linearizable).await?;
             look().ok_or_else(|| unknown_check(id))?
         }
     };
     if check.record.definition.ttl == 0 || check.record.origin != Origin::Agent {
-        return Err(Refusal::internal(format!(
+        return Err(ApiError::internal(format!(
             "CheckID {id:?} does not have associated TTL"
         )));
     }
-    door.checks.heartbeat(door, &check, status, output).await;
-    Ok(Answer::nothing())
+    store.checks.heartbeat(store, &check, status, output).await;
+    Ok(Response::ok())
 }
 
-fn wanted(ask: &Ask) -> Result<bool, Refusal> {
-    match ask.param("enable") {
-        None => Err(Refusal::bad("Missing value for enable")),
+fn wanted(request: &Request) -> Result<bool, ApiError> {
+    match request.param("enable") {
+        None => Err(ApiError::bad_request("Missing value for enable")),
         Some("true" | "1" | "t" | "T" | "TRUE" | "True") => Ok(true),
         Some("false" | "0" | "f" | "F" | "FALSE" | "False") => Ok(false),
-        Some(other) => Err(Refusal::bad(format!("Invalid value for enable: {other:?}"))),
+        Some(other) => Err(ApiError::bad_request(format!("Invalid value for enable: {other:?}"))),
     }
 }
 
-fn maintenance(ask: &Ask, id: &str, name: &str, default: &str, service: &str) -> CheckRecord {
+fn maintenance(request: &Request, id: &str, name: &str, default: &str, service: &str) -> CheckRecord {
     CheckRecord {
         check_id: id.to_owned(),
         name: name.to_owned(),
         status: Status::Critical,
-        notes: ask.filled("reason").unwrap_or(default).to_owned(),
+        notes: request.non_empty("reason").unwrap_or(default).to_owned(),
         service_id: service.to_owned(),
         kind: "maintenance".to_owned(),
         ..CheckRecord::default()
@@ -328,24 +328,24 @@ fn maintenance(ask: &Ask, id: &str, name: &str, default: &str, service: &str) ->
 }
 
 pub(super) async fn service_maintenance(
-    door: &Door,
-    ask: &Ask,
+    store: &Store,
+    request: &Request,
     id: &str,
-) -> Result<Answer, Refusal> {
+) -> Result<Response, ApiError> {
     if id.is_empty() {
-        return Err(Refusal::bad("Missing service ID"));
+        return Err(ApiError::bad_request("Missing service ID"));
     }
-    let enable = wanted(ask)?;
+    let enable = wanted(request)?;
     let check_id = format!("{SERVICE_MAINTENANCE}{id}");
     let default = "Maintenance mode is enabled for this service, but no reason was provided. This is a default message.";
-    let check = maintenance(ask, &check_id, "Service Maintenance Mode", default, id);
-    let (region, agent) = (door.here(), &Agent::of(door, ask).name);
-    write(door, |draft| {
+    let check = maintenance(request, &check_id, "Service Maintenance Mode", default, id);
+    let (region, agent) = (store.region(), &Agent::for_client(store, request).name);
+    write(store, |draft| {
         if draft.get(&keys::service(region, agent, id)).is_none() {
             let text = format!(
                 "Unknown service ID {id:?}. Ensure that the service ID is passed, not the service name."
             );
-            return Err(Refusal::not_found(text));
+            return Err(ApiError::not_found(text));
         }
         if enable {
             put_check(draft, region, agent, check.clone())
@@ -355,25 +355,25 @@ pub(super) async fn service_maintenance(
         }
     })
     .await?;
-    Ok(Answer::nothing())
+    Ok(Response::ok())
 }
 
 /// Puts the client's machine, and with it all its services, into maintenance.
-pub(super) async fn node_maintenance(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
-    let enable = wanted(ask)?;
+pub(super) async fn node_maintenance(store: &Store, request: &Request) -> Result<Response, ApiError> {
+    let enable = wanted(request)?;
     let default = "Maintenance mode is enabled for this node, but no reason was provided. This is a default message.";
-    let client = Agent::of(door, ask);
-    let check = maintenance(ask, NODE_MAINTENANCE, "Node Maintenance Mode", default, "");
-    write(door, |draft| {
-        client.ensure_node(door, draft);
+    let client = Agent::for_client(store, request);
+    let check = maintenance(request, NODE_MAINTENANCE, "Node Maintenance Mode", default, "");
+    write(store, |draft| {
+        client.ensure_node(store, draft);
         if enable {
-            return put_check(draft, door.here(), &client.name, check.clone());
+            return put_check(draft, store.region(), &client.name, check.clone());
         }
-        draft.delete(&keys::check(door.here(), &client.name, NODE_MAINTENANCE));
+        draft.delete(&keys::check(store.region(), &client.name, NODE_MAINTENANCE));
         Ok(())
     })
     .await?;
-    Ok(Answer::nothing())
+    Ok(Response::ok())
 }
 
 #[cfg(test)]

@@ -3,10 +3,10 @@
 use serde::Deserialize;
 
 use crate::{
-    door::Door,
-    http::{Answer, Ask, Refusal},
+    door::Store,
+    http::{Response, Request, ApiError},
     keys,
-    model::{CheckRecord, NodeRecord, Origin, ServiceRecord, Texts},
+    model::{CheckRecord, NodeRecord, Origin, ServiceRecord, StringMap},
     write::{Draft, write},
 };
 
@@ -19,8 +19,8 @@ pub(crate) struct Registration {
     pub(crate) id: String,
     pub(crate) node: String,
     pub(crate) address: String,
-    pub(crate) tagged_addresses: Texts,
-    pub(crate) node_meta: Texts,
+    pub(crate) tagged_addresses: StringMap,
+    pub(crate) node_meta: StringMap,
     pub(crate) service: Option<ServiceRecord>,
     pub(crate) check: Option<CheckRecord>,
     pub(crate) checks: Vec<CheckRecord>,
@@ -40,38 +40,38 @@ pub(crate) struct Deregistration {
 }
 
 /// A region that a body names, or else the one of the request.
-fn region_of(door: &Door, ask: &Ask, named: &str) -> Result<String, Refusal> {
+fn region_of(store: &Store, request: &Request, named: &str) -> Result<String, ApiError> {
     match named {
-        "" => door.region(ask),
+        "" => store.request_region(request),
         named
-            if door
-                .known()
+            if store
+                .known_regions()
                 .iter()
                 .any(|known| known.eq_ignore_ascii_case(named)) =>
         {
             Ok(named.to_lowercase())
         }
-        _ => Err(Refusal::internal("No path to datacenter")),
+        _ => Err(ApiError::internal("No path to datacenter")),
     }
 }
 
-pub(super) async fn answer_register(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
-    let asked: Registration = ask.decoded()?;
-    if asked.node.is_empty() {
-        return Err(Refusal::internal("Must provide node"));
+pub(super) async fn answer_register(store: &Store, request: &Request) -> Result<Response, ApiError> {
+    let registration: Registration = request.decoded()?;
+    if registration.node.is_empty() {
+        return Err(ApiError::internal("Must provide node"));
     }
-    if asked.address.is_empty() && !asked.skip_node_update {
-        return Err(Refusal::internal(
+    if registration.address.is_empty() && !registration.skip_node_update {
+        return Err(ApiError::internal(
             "Must provide address if SkipNodeUpdate is not set",
         ));
     }
-    let region = region_of(door, ask, &asked.datacenter)?;
-    write(door, |draft| register(draft, &region, &asked)).await?;
-    Ok(Answer::json(&true))
+    let region = region_of(store, request, &registration.datacenter)?;
+    write(store, |draft| register(draft, &region, &registration)).await?;
+    Ok(Response::json(&true))
 }
 
 /// Whether an address is that of all interfaces, where nobody is reached.
-pub(crate) fn is_everywhere(address: &str) -> bool {
+pub(crate) fn is_unspecified(address: &str) -> bool {
     let parsed = address.parse::<std::net::IpAddr>();
     parsed.is_ok_and(|address| address.is_unspecified())
 }
@@ -80,25 +80,25 @@ pub(crate) fn is_everywhere(address: &str) -> bool {
 pub(crate) fn register(
     draft: &mut Draft,
     region: &str,
-    asked: &Registration,
-) -> Result<(), Refusal> {
-    let node = &asked.node;
+    registration: &Registration,
+) -> Result<(), ApiError> {
+    let node = &registration.node;
     let key = keys::node(region, node);
-    let there = draft.get(&key).is_some();
-    if !there || !asked.skip_node_update {
+    let exists = draft.get(&key).is_some();
+    if !exists || !registration.skip_node_update {
         let record = NodeRecord {
-            id: asked.id.to_lowercase(),
+            id: registration.id.to_lowercase(),
             node: node.clone(),
-            address: asked.address.clone(),
-            tagged_addresses: asked.tagged_addresses.clone(),
-            meta: asked.node_meta.clone(),
+            address: registration.address.clone(),
+            tagged_addresses: registration.tagged_addresses.clone(),
+            meta: registration.node_meta.clone(),
         };
-        draft.put(key, encoded(&record));
+        draft.put(key, to_json(&record));
     }
-    if let Some(service) = &asked.service {
+    if let Some(service) = &registration.service {
         put_service(draft, region, node, service.clone())?;
     }
-    for check in asked.check.iter().chain(&asked.checks) {
+    for check in registration.check.iter().chain(&registration.checks) {
         let check = CheckRecord {
             origin: Origin::Catalog,
             ..check.clone()
@@ -109,7 +109,7 @@ pub(crate) fn register(
 }
 
 /// A record as it is stored.
-pub(crate) fn encoded(record: &impl serde::Serialize) -> Vec<u8> {
+pub(crate) fn to_json(record: &impl serde::Serialize) -> Vec<u8> {
     serde_json::to_vec(record).unwrap_or_default()
 }
 
@@ -119,21 +119,21 @@ pub(crate) fn put_service(
     region: &str,
     node: &str,
     mut service: ServiceRecord,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     node.clone_into(&mut service.node);
     if service.id.is_empty() {
         service.id.clone_from(&service.service);
     }
     if service.service.is_empty() {
-        return Err(Refusal::internal("Must provide service name with ID"));
+        return Err(ApiError::internal("Must provide service name with ID"));
     }
-    if is_everywhere(&service.address) {
-        return Err(Refusal::internal("Invalid service address"));
+    if is_unspecified(&service.address) {
+        return Err(ApiError::internal("Invalid service address"));
     }
     if draft.get(&keys::node(region, node)).is_none() {
-        return Err(Refusal::internal("Missing node registration"));
+        return Err(ApiError::internal("Missing node registration"));
     }
-    draft.put(keys::service(region, node, &service.id), encoded(&service));
+    draft.put(keys::service(region, node, &service.id), to_json(&service));
     Ok(())
 }
 
@@ -143,7 +143,7 @@ pub(crate) fn put_check(
     region: &str,
     node: &str,
     mut check: CheckRecord,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     node.clone_into(&mut check.node);
     if check.check_id.is_empty() {
         check.check_id.clone_from(&check.name);
@@ -152,50 +152,50 @@ pub(crate) fn put_check(
         check.definition.kind().clone_into(&mut check.kind);
     }
     if check.check_id.is_empty() {
-        return Err(Refusal::internal(
+        return Err(ApiError::internal(
             "Must provide a CheckID or a Name for a check",
         ));
     }
     if draft.get(&keys::node(region, node)).is_none() {
-        return Err(Refusal::internal("Missing node registration"));
+        return Err(ApiError::internal("Missing node registration"));
     }
     if !check.service_id.is_empty() {
         let service = draft.get(&keys::service(region, node, &check.service_id));
         let service = service.ok_or_else(|| {
             let text =
                 format!("failed inserting check: Missing service registration on node {node:?}");
-            Refusal::internal(text)
+            ApiError::internal(text)
         })?;
         if let Ok(service) = serde_json::from_slice::<ServiceRecord>(&service.value) {
             check.service_name = service.service;
             check.service_tags = service.tags;
         }
     }
-    draft.put(keys::check(region, node, &check.check_id), encoded(&check));
+    draft.put(keys::check(region, node, &check.check_id), to_json(&check));
     Ok(())
 }
 
-pub(super) async fn answer_deregister(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
-    let asked: Deregistration = ask.decoded()?;
-    if asked.node.is_empty() {
-        return Err(Refusal::internal("Must provide node"));
+pub(super) async fn answer_deregister(store: &Store, request: &Request) -> Result<Response, ApiError> {
+    let registration: Deregistration = request.decoded()?;
+    if registration.node.is_empty() {
+        return Err(ApiError::internal("Must provide node"));
     }
-    let region = region_of(door, ask, &asked.datacenter)?;
-    write(door, |draft| {
-        deregister(draft, &region, &asked);
+    let region = region_of(store, request, &registration.datacenter)?;
+    write(store, |draft| {
+        deregister(draft, &region, &registration);
         Ok(())
     })
     .await?;
-    Ok(Answer::json(&true))
+    Ok(Response::json(&true))
 }
 
 /// Plans a deregistration: of a service with its checks, of a check, or of a node with everything.
-pub(crate) fn deregister(draft: &mut Draft, region: &str, asked: &Deregistration) {
-    let node = &asked.node;
-    if !asked.service_id.is_empty() {
-        delete_service(draft, region, node, &asked.service_id);
-    } else if !asked.check_id.is_empty() {
-        draft.delete(&keys::check(region, node, &asked.check_id));
+pub(crate) fn deregister(draft: &mut Draft, region: &str, registration: &Deregistration) {
+    let node = &registration.node;
+    if !registration.service_id.is_empty() {
+        delete_service(draft, region, node, &registration.service_id);
+    } else if !registration.check_id.is_empty() {
+        draft.delete(&keys::check(region, node, &registration.check_id));
     } else {
         draft.delete(&keys::node(region, node));
         draft.delete(&keys::coordinate(region, node));

@@ -3,7 +3,7 @@
 //! Invariants: a plain write keeps the lock of a locked key; a lock index rises only when a lock is
 //! newly taken; a key inside a lock-delay is not locked.
 
-use crate::{door::Door, http::Refusal, keys, kv::Entry, model::SessionRecord, write::Draft};
+use crate::{door::Store, http::ApiError, keys, kv::Entry, model::SessionRecord, write::Draft};
 
 /// A key and what is to be stored there.
 #[derive(Clone, Copy, Debug)]
@@ -14,8 +14,8 @@ pub(crate) struct Asked<'a> {
 }
 
 /// Stores a value; a lock on the key stays.
-pub(crate) fn set(door: &Door, draft: &mut Draft, asked: Asked<'_>) {
-    let at = door.kv_key_of(asked.key);
+pub(crate) fn set(store: &Store, draft: &mut Draft, asked: Asked<'_>) {
+    let at = store.kv_key_of(asked.key);
     let before = draft.get(&at);
     let locked = before
         .as_ref()
@@ -30,21 +30,21 @@ pub(crate) fn set(door: &Door, draft: &mut Draft, asked: Asked<'_>) {
 }
 
 /// Stores a value if the key is as the client knows it: not there for zero.
-pub(crate) fn cas(door: &Door, draft: &mut Draft, asked: Asked<'_>, index: u64) -> bool {
-    let found = draft.get(&door.kv_key_of(asked.key));
+pub(crate) fn cas(store: &Store, draft: &mut Draft, asked: Asked<'_>, index: u64) -> bool {
+    let found = draft.get(&store.kv_key_of(asked.key));
     let same = match found {
         None => index == 0,
         Some(found) => index != 0 && found.modify == index,
     };
     if same {
-        set(door, draft, asked);
+        set(store, draft, asked);
     }
     same
 }
 
 /// Deletes a key if it is as the client knows it.
-pub(crate) fn delete_cas(door: &Door, draft: &mut Draft, key: &[u8], index: u64) -> bool {
-    let at = door.kv_key_of(key);
+pub(crate) fn delete_cas(store: &Store, draft: &mut Draft, key: &[u8], index: u64) -> bool {
+    let at = store.kv_key_of(key);
     match draft.get(&at) {
         None => true,
         Some(found) if index != 0 && found.modify == index => draft.delete(&at),
@@ -54,8 +54,8 @@ pub(crate) fn delete_cas(door: &Door, draft: &mut Draft, key: &[u8], index: u64)
 }
 
 /// The region of a session that may hold locks; reading it guards the write.
-pub(crate) fn live_session(door: &Door, draft: &mut Draft, id: &str) -> Option<String> {
-    let region = door
+pub(crate) fn live_session(store: &Store, draft: &mut Draft, id: &str) -> Option<String> {
+    let region = store
         .catalog
         .read(|index| index.session(id).map(|session| session.region.clone()))?;
     let found = draft.get(&keys::session(&region, id))?;
@@ -79,17 +79,17 @@ pub(crate) fn count_lock(draft: &mut Draft, region: &str, session: &str) {
 
 /// Takes a lock and stores a value; false if another has it or a lock-delay runs.
 pub(crate) fn lock(
-    door: &Door,
+    store: &Store,
     draft: &mut Draft,
     asked: Asked<'_>,
     session: &str,
-) -> Result<bool, Refusal> {
+) -> Result<bool, ApiError> {
     if session.is_empty() {
-        return Err(Refusal::internal("missing session"));
+        return Err(ApiError::internal("missing session"));
     }
-    let region = live_session(door, draft, session)
-        .ok_or_else(|| Refusal::internal(format!("invalid session {session:?}")))?;
-    let at = door.kv_key_of(asked.key);
+    let region = live_session(store, draft, session)
+        .ok_or_else(|| ApiError::internal(format!("invalid session {session:?}")))?;
+    let at = store.kv_key_of(asked.key);
     let before = draft.get(&at);
     let held = before
         .as_ref()
@@ -116,8 +116,8 @@ pub(crate) fn lock(
 }
 
 /// Gives a lock back and stores a value; false if the session does not have it.
-pub(crate) fn unlock(door: &Door, draft: &mut Draft, asked: Asked<'_>, session: &str) -> bool {
-    let at = door.kv_key_of(asked.key);
+pub(crate) fn unlock(store: &Store, draft: &mut Draft, asked: Asked<'_>, session: &str) -> bool {
+    let at = store.kv_key_of(asked.key);
     let Some(before) = draft.get(&at) else {
         return false;
     };

@@ -20,10 +20,10 @@ use serde_json::json;
 use super::Entry;
 use crate::{
     catalog::Topic,
-    door::Door,
-    http::{Answer, Ask, Effective, Mode, Refusal, admitted, headed},
-    keys::Folded,
-    query::{self, Executed, ResolveError, Resolved, Why},
+    door::Store,
+    http::{Response, Request, Effective, Mode, ApiError, admitted, headed},
+    keys::Lowercase,
+    query::{self, QueryResult, ResolveError, Resolved, StaleOutcome},
 };
 
 /// Says which regions were passed over, or served although their state is too old.
@@ -43,15 +43,15 @@ struct Meta {
 }
 
 impl Meta {
-    fn of(door: &Door, effective: Effective) -> Self {
+    fn of(store: &Store, effective: Effective) -> Self {
         let age = match effective {
-            Effective::Stale => door.engine.staleness().unwrap_or_default(),
+            Effective::Stale => store.engine.staleness().unwrap_or_default(),
             Effective::Leader | Effective::Consistent => Duration::ZERO,
         };
         Self {
             index: 0,
             last_contact: u64::try_from(age.as_nanos()).unwrap_or(u64::MAX),
-            known_leader: door.engine.has_leader(),
+            known_leader: store.engine.has_leader(),
             consistency_level: effective.as_str(),
         }
     }
@@ -66,82 +66,82 @@ struct Wanted<'a> {
 }
 
 impl<'a> Wanted<'a> {
-    fn of(door: &Door, ask: &'a Ask) -> Result<Self, Refusal> {
-        let limit = match ask.filled("limit") {
+    fn of(store: &Store, request: &'a Request) -> Result<Self, ApiError> {
+        let limit = match request.non_empty("limit") {
             None => 0,
             Some(text) => text.parse::<i64>().map_err(|_| {
-                Refusal::internal(format!(
+                ApiError::internal(format!(
                     "Bad limit: strconv.Atoi: parsing {text:?}: invalid syntax"
                 ))
             })?,
         };
-        let connect = match ask.filled("connect") {
+        let connect = match request.non_empty("connect") {
             None | Some("0" | "f" | "F" | "false" | "FALSE" | "False") => false,
             Some("1" | "t" | "T" | "true" | "TRUE" | "True") => true,
             Some(text) => {
                 let text = format!(
                     "Error parsing 'connect' value: strconv.ParseBool: parsing {text:?}: invalid syntax"
                 );
-                return Err(Refusal::internal(text));
+                return Err(ApiError::internal(text));
             }
         };
         Ok(Self {
-            region: door.region(ask)?,
-            near: ask.filled("near"),
+            region: store.request_region(request)?,
+            near: request.non_empty("near"),
             // Below zero is no limit, as in Consul.
             limit: usize::try_from(limit).unwrap_or(0),
             connect,
         })
     }
 
-    fn run(&self, door: &Door, ask: &Ask, resolved: &Resolved) -> Executed {
+    fn run(&self, store: &Store, request: &Request, resolved: &Resolved) -> QueryResult {
         let by_distance = self.near.is_some() || !resolved.service().near.is_empty();
-        let agent = by_distance.then(|| crate::nodes::Agent::of(door, ask).name);
-        let ask = query::Ask {
+        let agent = by_distance.then(|| crate::nodes::Agent::for_client(store, request).name);
+        let request = query::QueryOptions {
             region: &self.region,
-            here: door.here(),
+            local_region: store.region(),
             agent: agent.as_deref().unwrap_or_default(),
             near: self.near,
-            source: Some(ask.source.to_canonical()),
+            source: Some(request.source.to_canonical()),
             limit: self.limit,
             connect: self.connect,
         };
-        query::execute(&door.catalog, &door.regions, resolved, ask)
+        query::execute(&store.catalog, &store.regions, resolved, request)
     }
 }
 
 /// The mode of a request: from the replica as it is, unless more is asked for.
-fn mode(door: &Door, ask: &Ask) -> Result<Mode, Refusal> {
-    let mut mode = Mode::of(door, ask)?;
-    if mode.effective == Effective::Leader && !ask.has("leader") {
+fn mode(store: &Store, request: &Request) -> Result<Mode, ApiError> {
+    let mut mode = Mode::of(store, request)?;
+    if mode.effective == Effective::Leader && !request.has("leader") {
         mode.level = Level::Serializable;
         mode.effective = Effective::Stale;
     }
     Ok(mode)
 }
 
-fn resolve(door: &Door, name: &str) -> Result<Resolved, Refusal> {
-    let found = door.catalog.read(|index| index.queries().resolve(name));
+fn resolve(store: &Store, name: &str) -> Result<Resolved, ApiError> {
+    let found = store.catalog.read(|index| index.queries().resolve(name));
     found.map_err(|error| match error {
-        ResolveError::NotFound => Refusal::not_found(error.to_string()),
-        ResolveError::TemplateById | ResolveError::Nameless => Refusal::internal(error.to_string()),
+        ResolveError::NotFound => ApiError::not_found(error.to_string()),
+        ResolveError::TemplateById | ResolveError::EmptyName => ApiError::internal(error.to_string()),
     })
 }
 
 /// Lets a query that the replica does not know yet arrive, should another gateway have made it a
 /// moment ago; not for who has asked for the replica as it is.
-async fn await_unknown(door: &Door, ask: &Ask, name: &str) {
+async fn await_unknown(store: &Store, request: &Request, name: &str) {
     let as_it_is = ["stale", "max_stale", "cached"]
         .iter()
-        .any(|name| ask.has(name));
+        .any(|name| request.has(name));
     if as_it_is
-        || !matches!(resolve(door, name), Err(refusal) if refusal.status == StatusCode::NOT_FOUND)
+        || !matches!(resolve(store, name), Err(error) if error.status == StatusCode::NOT_FOUND)
     {
         return;
     }
     let until = Some(Instant::now() + UNKNOWN_PATIENCE);
-    let home = door.engine.admit_for(
-        meridian_engine::Reader::OfDoor,
+    let home = store.engine.admit_for(
+        meridian_engine::Reader::Node,
         Level::Linearizable,
         Revision::ZERO,
         until,
@@ -150,33 +150,33 @@ async fn await_unknown(door: &Door, ask: &Ask, name: &str) {
     let _ = home.await;
 }
 
-pub(super) async fn execute(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> {
-    let mode = mode(door, ask)?;
-    let wanted = Wanted::of(door, ask)?;
-    let view = admitted(door, mode.level).await?;
-    await_unknown(door, ask, name).await;
+pub(super) async fn execute(store: &Store, request: &Request, name: &str) -> Result<Response, ApiError> {
+    let mode = mode(store, request)?;
+    let wanted = Wanted::of(store, request)?;
+    let view = admitted(store, mode.level).await?;
+    await_unknown(store, request, name).await;
     let until = Instant::now() + mode.wait;
     let mut first = None;
     let (resolved, executed, index) = loop {
-        let resolved = resolve(door, name)?;
+        let resolved = resolve(store, name)?;
         // Entered before the look, so that nothing between the two is missed.
         let watched = resolved.prepared.definition.meridian.watch;
         let topics = match watched && mode.index > 0 {
-            true => topics(door, &resolved, &wanted),
+            true => topics(store, &resolved, &wanted),
             false => Vec::new(),
         };
         let waiters: Vec<_> = topics
             .into_iter()
-            .map(|topic| door.catalog.waiter(topic))
+            .map(|topic| store.catalog.waiter(topic))
             .collect();
-        let executed = wanted.run(door, ask, &resolved);
+        let executed = wanted.run(store, request, &resolved);
         let index = if watched { executed.index } else { 1 };
         let changed = *first.get_or_insert(index) != index;
         if waiters.is_empty()
             || changed
             || index > mode.index
             || Instant::now() >= until
-            || door.draining.is_cancelled()
+            || store.draining.is_cancelled()
         {
             break (resolved, executed, index);
         }
@@ -187,25 +187,25 @@ pub(super) async fn execute(door: &Door, ask: &Ask, name: &str) -> Result<Answer
         tokio::select! {
             _ = select_all(changes) => {}
             () = tokio::time::sleep_until(until.into()) => {}
-            () = door.draining.cancelled() => {}
+            () = store.draining.cancelled() => {}
         }
     };
-    let body = body(&resolved, &executed, &Meta::of(door, mode.effective));
-    let answer = headed(door, Answer::encoded(body.into()), &view, &mode);
-    Ok(told(answer, &executed).with("X-Consul-Index", index.to_string()))
+    let body = body(&resolved, &executed, &Meta::of(store, mode.effective));
+    let answer = headed(store, Response::encoded(body.into()), &view, &mode);
+    Ok(told(answer, &executed).with_header("X-Consul-Index", index.to_string()))
 }
 
 /// What a watcher of a query waits for.
-fn topics(door: &Door, resolved: &Resolved, wanted: &Wanted<'_>) -> Vec<Topic> {
-    let service = Folded::new(&resolved.service().service);
-    let regions = query::concerns(&door.regions, resolved, &wanted.region);
+fn topics(store: &Store, resolved: &Resolved, wanted: &Wanted<'_>) -> Vec<Topic> {
+    let service = Lowercase::new(&resolved.service().service);
+    let regions = query::candidate_regions(&store.regions, resolved, &wanted.region);
     let services = regions
         .iter()
-        .map(|region| Topic::Service(Folded::new(region), service.clone()));
+        .map(|region| Topic::Service(Lowercase::new(region), service.clone()));
     services.chain([Topic::Queries]).collect()
 }
 
-fn body(resolved: &Resolved, executed: &Executed, meta: &Meta) -> Vec<u8> {
+fn body(resolved: &Resolved, executed: &QueryResult, meta: &Meta) -> Vec<u8> {
     let bytes: usize = executed
         .instances
         .iter()
@@ -236,42 +236,42 @@ fn body(resolved: &Resolved, executed: &Executed, meta: &Meta) -> Vec<u8> {
 }
 
 /// With the header that tells of regions whose state is too old.
-fn told(answer: Answer, executed: &Executed) -> Answer {
-    if executed.passed.is_empty() {
+fn told(answer: Response, executed: &QueryResult) -> Response {
+    if executed.stale_regions.is_empty() {
         return answer;
     }
-    let regions = executed.passed.iter().map(|passed| {
+    let regions = executed.stale_regions.iter().map(|passed| {
         let region: &Arc<str> = &passed.region;
-        match passed.why {
-            Why::Empty => format!("{region};empty"),
-            Why::Skipped(age) => format!("{region};skipped;age={}ms", age.as_millis()),
-            Why::Stale(age) => format!("{region};served;age={}ms", age.as_millis()),
+        match passed.outcome {
+            StaleOutcome::Empty => format!("{region};empty"),
+            StaleOutcome::Skipped(age) => format!("{region};skipped;age={}ms", age.as_millis()),
+            StaleOutcome::Served(age) => format!("{region};served;age={}ms", age.as_millis()),
         }
     });
-    answer.with(REGIONS_HEADER, regions.collect::<Vec<_>>().join(", "))
+    answer.with_header(REGIONS_HEADER, regions.collect::<Vec<_>>().join(", "))
 }
 
-pub(super) async fn explain(door: &Door, ask: &Ask, name: &str) -> Result<Answer, Refusal> {
-    let mode = mode(door, ask)?;
-    let wanted = Wanted::of(door, ask)?;
-    let view = admitted(door, mode.level).await?;
-    await_unknown(door, ask, name).await;
-    let resolved = resolve(door, name)?;
+pub(super) async fn explain(store: &Store, request: &Request, name: &str) -> Result<Response, ApiError> {
+    let mode = mode(store, request)?;
+    let wanted = Wanted::of(store, request)?;
+    let view = admitted(store, mode.level).await?;
+    await_unknown(store, request, name).await;
+    let resolved = resolve(store, name)?;
     let definition = resolved.definition();
-    let regions = query::concerns(&door.regions, &resolved, &wanted.region);
+    let regions = query::candidate_regions(&store.regions, &resolved, &wanted.region);
     let regions = regions.iter().map(|region| {
         json!({
             "Region": &**region,
-            "RTTms": door.regions.rtt(&wanted.region, region).map(|rtt| rtt.as_secs_f64() * 1e3),
-            "AgeMs": door.regions.age(region).map(|age| age.as_millis() as u64),
-            "Tells": door.regions.tells(region),
-            "TooOld": door.regions.too_old(region).is_some(),
+            "RTTms": store.regions.rtt(&wanted.region, region).map(|rtt| rtt.as_secs_f64() * 1e3),
+            "AgeMs": store.regions.age(region).map(|age| age.as_millis() as u64),
+            "Tells": store.regions.has_reported(region),
+            "TooOld": store.regions.stale_age(region).is_some(),
         })
     });
-    let mut explained = serde_json::to_value(Meta::of(door, mode.effective)).unwrap_or_default();
+    let mut explained = serde_json::to_value(Meta::of(store, mode.effective)).unwrap_or_default();
     explained["Query"] = serde_json::to_value(Entry::of(&resolved.prepared, &definition))
-        .map_err(|_| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "cannot show the query"))?;
+        .map_err(|_| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "cannot show the query"))?;
     explained["Meridian"] = json!({ "Regions": regions.collect::<Vec<_>>() });
-    let answer = headed(door, Answer::json(&explained), &view, &mode);
-    Ok(answer.with("X-Consul-Index", "1"))
+    let answer = headed(store, Response::json(&explained), &view, &mode);
+    Ok(answer.with_header("X-Consul-Index", "1"))
 }

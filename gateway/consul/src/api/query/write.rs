@@ -7,55 +7,55 @@ use serde_json::json;
 
 use crate::{
     api::kv::verbs::count_lock,
-    door::Door,
-    http::{Answer, Ask, Refusal},
+    door::Store,
+    http::{Response, Request, ApiError},
     keys,
     query::{Definition, is_uuid},
     sessions::new_id,
     write::{Draft, write},
 };
 
-pub(super) async fn create(door: &Door, ask: &Ask) -> Result<Answer, Refusal> {
-    let definition: Definition = ask.decoded()?;
+pub(super) async fn create(store: &Store, request: &Request) -> Result<Response, ApiError> {
+    let definition: Definition = request.decoded()?;
     if !definition.id.is_empty() {
-        return Err(Refusal::internal(
+        return Err(ApiError::internal(
             "ID must be empty when creating a new prepared query",
         ));
     }
     let id = new_id();
     let definition = checked(definition, &id)?;
-    write(door, |draft| put(door, draft, &definition, None)).await?;
-    Ok(Answer::json(&json!({ "ID": id })))
+    write(store, |draft| put(store, draft, &definition, None)).await?;
+    Ok(Response::json(&json!({ "ID": id })))
 }
 
-pub(super) async fn update(door: &Door, ask: &Ask, id: &str) -> Result<Answer, Refusal> {
-    let definition: Definition = ask.decoded()?;
+pub(super) async fn update(store: &Store, request: &Request, id: &str) -> Result<Response, ApiError> {
+    let definition: Definition = request.decoded()?;
     let id = id.to_lowercase();
     let definition = checked(definition, &id)?;
-    write(door, |draft| {
+    write(store, |draft| {
         let before = existing(draft, &id, "modify")?;
-        put(door, draft, &definition, Some(&before))
+        put(store, draft, &definition, Some(&before))
     })
     .await?;
-    Ok(Answer::nothing())
+    Ok(Response::ok())
 }
 
-pub(super) async fn delete(door: &Door, id: &str) -> Result<Answer, Refusal> {
+pub(super) async fn delete(store: &Store, id: &str) -> Result<Response, ApiError> {
     let id = id.to_lowercase();
-    write(door, |draft| {
+    write(store, |draft| {
         let before = existing(draft, &id, "delete")?;
         draft.delete(&keys::query(&id));
-        release(draft, &before);
+        release_name(draft, &before);
         Ok(())
     })
     .await?;
-    Ok(Answer::nothing())
+    Ok(Response::ok())
 }
 
-fn checked(definition: Definition, id: &str) -> Result<Definition, Refusal> {
-    let refused = definition.check().err();
+fn checked(definition: Definition, id: &str) -> Result<Definition, ApiError> {
+    let refused = definition.validate().err();
     match refused {
-        Some(refused) => Err(Refusal::internal(format!(
+        Some(refused) => Err(ApiError::internal(format!(
             "Invalid prepared query: {refused}"
         ))),
         None => Ok(Definition {
@@ -66,46 +66,46 @@ fn checked(definition: Definition, id: &str) -> Result<Definition, Refusal> {
 }
 
 /// The definition that has this id.
-fn existing(draft: &mut Draft, id: &str, verb: &str) -> Result<Definition, Refusal> {
+fn existing(draft: &mut Draft, id: &str, verb: &str) -> Result<Definition, ApiError> {
     let found = draft.get(&keys::query(id));
     let found = found.and_then(|found| serde_json::from_slice(&found.value).ok());
     found.ok_or_else(|| {
-        Refusal::internal(format!("Cannot {verb} non-existent prepared query: '{id}'"))
+        ApiError::internal(format!("Cannot {verb} non-existent prepared query: '{id}'"))
     })
 }
 
 /// Writes a definition and reserves its name.
 fn put(
-    door: &Door,
+    store: &Store,
     draft: &mut Draft,
     definition: &Definition,
     before: Option<&Definition>,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     let Definition {
         id, name, session, ..
     } = definition;
     if !session.is_empty() {
-        let found = door.catalog.read(|index| index.session(session).cloned());
+        let found = store.catalog.read(|index| index.session(session).cloned());
         let found = found.filter(|found| {
             let key = keys::session(&found.region, &found.record.id);
             !found.record.ending && draft.get(&key).is_some()
         });
         let Some(found) = found else {
-            return Err(Refusal::internal(format!("invalid session {session:?}")));
+            return Err(ApiError::internal(format!("invalid session {session:?}")));
         };
         count_lock(draft, &found.region, &found.record.id);
     }
     if is_uuid(name) && draft.get(&keys::query(name)).is_some() && !name.eq_ignore_ascii_case(id) {
         let text = format!("name '{name}' aliases an existing query ID");
-        return Err(Refusal::internal(text));
+        return Err(ApiError::internal(text));
     }
     if let Some(before) = before {
-        release(draft, before);
+        release_name(draft, before);
     }
     if let Some(key) = name_key(definition) {
-        let holder = holder(draft, &key).or_else(|| unreserved(door, draft, name));
-        if holder.is_some_and(|holder| holder != *id) {
-            return Err(Refusal::internal(match name.as_str() {
+        let owner = name_owner(draft, &key).or_else(|| unreserved_owner(store, draft, name));
+        if owner.is_some_and(|holder| holder != *id) {
+            return Err(ApiError::internal(match name.as_str() {
                 "" => "a query template with an empty name already exists".to_owned(),
                 name => format!("name '{name}' aliases an existing query name"),
             }));
@@ -118,15 +118,15 @@ fn put(
 }
 
 /// Who holds a name: a key that was left by a query that ended with its session counts for nothing.
-fn holder(draft: &mut Draft, key: &[u8]) -> Option<String> {
+fn name_owner(draft: &mut Draft, key: &[u8]) -> Option<String> {
     let found = draft.get(key)?;
     let id = String::from_utf8(found.value.to_vec()).ok()?;
     draft.get(&keys::query(&id)).map(|_| id)
 }
 
 /// Who has a name without having reserved it: a query that was written past the API.
-fn unreserved(door: &Door, draft: &mut Draft, name: &str) -> Option<String> {
-    let found = door.catalog.read(|index| {
+fn unreserved_owner(store: &Store, draft: &mut Draft, name: &str) -> Option<String> {
+    let found = store.catalog.read(|index| {
         let found = index.queries().by_name(name)?;
         Some(found.definition.id.clone())
     })?;
@@ -134,14 +134,14 @@ fn unreserved(door: &Door, draft: &mut Draft, name: &str) -> Option<String> {
 }
 
 /// Gives a name back, if it is this query's.
-fn release(draft: &mut Draft, definition: &Definition) {
+fn release_name(draft: &mut Draft, definition: &Definition) {
     let Some(key) = name_key(definition) else {
         return;
     };
-    let mine = draft
+    let is_owner = draft
         .get(&key)
         .is_some_and(|found| found.value == definition.id.as_bytes());
-    if mine {
+    if is_owner {
         draft.delete(&key);
     }
 }

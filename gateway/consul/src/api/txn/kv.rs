@@ -3,10 +3,10 @@
 use base64::{Engine, prelude::BASE64_STANDARD};
 
 use super::{KvOp, Ran};
-use crate::{api::kv::verbs, door::Door, http::Refusal, write::Draft};
+use crate::{api::kv::verbs, door::Store, http::ApiError, write::Draft};
 
 /// Plans one operation on KV.
-pub(super) fn run(door: &Door, draft: &mut Draft, op: &KvOp) -> Result<Vec<Ran>, String> {
+pub(super) fn run(store: &Store, draft: &mut Draft, op: &KvOp) -> Result<Vec<Ran>, String> {
     let value = BASE64_STANDARD.decode(&op.value);
     let value = value.map_err(|error| format!("failed to decode the value: {error}"))?;
     let key = op.key.as_bytes();
@@ -15,23 +15,23 @@ pub(super) fn run(door: &Door, draft: &mut Draft, op: &KvOp) -> Result<Vec<Ran>,
         value: &value,
         flags: op.flags,
     };
-    let at = door.kv_key_of(key);
-    let refused = |refusal: Refusal| refusal.text;
+    let at = store.kv_key_of(key);
+    let refused = |refusal: ApiError| refusal.text;
     let name = &op.key;
     match op.verb.as_str() {
-        "set" => verbs::set(door, draft, asked),
+        "set" => verbs::set(store, draft, asked),
         "cas" => {
-            if !verbs::cas(door, draft, asked, op.index) {
+            if !verbs::cas(store, draft, asked, op.index) {
                 return Err(format!("failed to set key {name:?}, index is stale"));
             }
         }
         "lock" => {
-            if !verbs::lock(door, draft, asked, &op.session).map_err(refused)? {
+            if !verbs::lock(store, draft, asked, &op.session).map_err(refused)? {
                 return Err(format!("failed to lock key {name:?}, lock is already held"));
             }
         }
         "unlock" => {
-            if !verbs::unlock(door, draft, asked, &op.session) {
+            if !verbs::unlock(store, draft, asked, &op.session) {
                 return Err(format!(
                     "failed to unlock key {name:?}, lock isn't held, or is held by another session"
                 ));
@@ -42,7 +42,7 @@ pub(super) fn run(door: &Door, draft: &mut Draft, op: &KvOp) -> Result<Vec<Ran>,
             return Ok(Vec::new());
         }
         "delete-cas" => {
-            if !verbs::delete_cas(door, draft, key, op.index) {
+            if !verbs::delete_cas(store, draft, key, op.index) {
                 return Err(format!("failed to delete key {name:?}, index is stale"));
             }
             return Ok(Vec::new());
@@ -66,7 +66,7 @@ pub(super) fn run(door: &Door, draft: &mut Draft, op: &KvOp) -> Result<Vec<Ran>,
             return Ok(found.into_iter().collect());
         }
         "get-tree" => {
-            let skip = door.config.kv_prefix.len();
+            let skip = store.config.kv_prefix.len();
             let all = draft.list(&at).into_iter();
             return Ok(all
                 .map(|(k, found)| Ran::Pair(k[skip..].to_vec(), found, true))

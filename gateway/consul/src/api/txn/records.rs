@@ -2,14 +2,14 @@
 
 use super::{CheckOp, NodeOp, Ran, ServiceOp};
 use crate::{
-    api::catalog::{self, Deregistration, Registration, deregister, encoded, register},
+    api::catalog::{self, Deregistration, Registration, deregister, to_json, register},
     keys,
     model::{CheckRecord, NodeRecord, Origin, ServiceRecord},
-    write::{Draft, Found},
+    write::{Draft, StoredValue},
 };
 
 /// Whether a record is as the client knows it; not there for zero.
-fn is_at(found: Option<&Found>, index: u64) -> bool {
+fn is_at(found: Option<&StoredValue>, index: u64) -> bool {
     match found {
         None => index == 0,
         Some(found) => index != 0 && found.modify == index,
@@ -32,7 +32,7 @@ pub(super) fn run_node(draft: &mut Draft, region: &str, op: &NodeOp) -> Result<V
             if body.node.is_empty() || body.address.is_empty() {
                 return Err("Must provide node and address".to_owned());
             }
-            draft.put(at.clone(), encoded(&body));
+            draft.put(at.clone(), to_json(&body));
         }
         "delete-cas" if !is_at(found.as_ref(), op.node.index()) => {
             return Err(format!("failed to delete node {name:?}, index is stale"));
@@ -85,7 +85,7 @@ pub(super) fn run_service(
             if draft.get(&keys::node(region, &node)).is_none() {
                 return Err("Missing node registration".to_owned());
             }
-            register(draft, region, &only(body)).map_err(|refusal| refusal.text)?;
+            register(draft, region, &only(body)).map_err(|error| error.text)?;
         }
         "delete-cas" if !is_at(found.as_ref(), op.service.index()) => {
             return Err(format!(
@@ -124,7 +124,7 @@ pub(super) fn run_check(draft: &mut Draft, region: &str, op: &CheckOp) -> Result
             ));
         }
         "set" | "cas" => {
-            catalog::put_check(draft, region, &node, body).map_err(|refusal| refusal.text)?;
+            catalog::put_check(draft, region, &node, body).map_err(|error| error.text)?;
         }
         "delete-cas" if !is_at(found.as_ref(), op.check.index()) => {
             return Err(format!(

@@ -7,9 +7,9 @@ use crate::{
     api::kv::Pair,
     model::{
         Check, Indexes, Node, Service,
-        wire::{CheckAnswer, NodeAnswer, ServiceAnswer},
+        wire::{CheckJson, NodeJson, ServiceJson},
     },
-    write::Found,
+    write::StoredValue,
 };
 
 /// The answer to one that changes nothing.
@@ -27,7 +27,7 @@ pub(super) fn success(results: &[Ran], revision: u64, region: &str) -> Value {
 }
 
 fn shown(result: &Ran, revision: u64, region: &str) -> Value {
-    let indexes = |found: &Found| Indexes {
+    let indexes = |found: &StoredValue| Indexes {
         create: if found.create == 0 {
             revision
         } else {
@@ -48,7 +48,7 @@ fn shown(result: &Ran, revision: u64, region: &str) -> Value {
                 record: record.clone(),
                 indexes: indexes(found),
             };
-            json!({"Node": NodeAnswer::of(&node)})
+            json!({"Node": NodeJson::new(&node)})
         }
         Ran::Service(record, found) => {
             let service = Service {
@@ -56,7 +56,7 @@ fn shown(result: &Ran, revision: u64, region: &str) -> Value {
                 record: (**record).clone(),
                 indexes: indexes(found),
             };
-            json!({"Service": ServiceAnswer::of(&service)})
+            json!({"Service": ServiceJson::new(&service)})
         }
         Ran::Check(record, found) => {
             let check = Check {
@@ -64,7 +64,7 @@ fn shown(result: &Ran, revision: u64, region: &str) -> Value {
                 record: (**record).clone(),
                 indexes: indexes(found),
             };
-            let mut shown = json!({"Check": CheckAnswer::of(&check)});
+            let mut shown = json!({"Check": CheckJson::new(&check)});
             if check.record.service_tags.is_none() {
                 // An empty list elsewhere, but not here.
                 shown["Check"]["ServiceTags"] = Value::Null;

@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 
 use super::{GRAVES_MAX, Index, RegionIndex};
 use crate::{
-    catalog::{Seen, Topic},
-    keys::{self, Folded, Place},
+    catalog::{LocalResult, Topic},
+    keys::{self, Lowercase, Place},
     model::{
         Check, CheckRecord, GatewayRecord, Indexes, Node, NodeRecord, Service, ServiceRecord,
         Session, SessionRecord,
@@ -30,14 +30,14 @@ fn indexes(record: &Record) -> Indexes {
 impl Index {
     pub(super) fn apply_place(&mut self, place: Place, record: &Record) {
         match place {
-            Place::Node { region, node } => self.apply_node(&region, Folded::new(&node), record),
+            Place::Node { region, node } => self.apply_node(&region, Lowercase::new(&node), record),
             Place::Service { region, node, id } => {
-                self.apply_service(&region, Folded::new(&node), Folded::new(&id), record);
+                self.apply_service(&region, Lowercase::new(&node), Lowercase::new(&id), record);
             }
             Place::Check { region, node, id } => {
-                self.apply_check(&region, Folded::new(&node), Folded::new(&id), record);
+                self.apply_check(&region, Lowercase::new(&node), Lowercase::new(&id), record);
             }
-            Place::Session { region, id } => self.apply_session(&region, Folded::new(&id), record),
+            Place::Session { region, id } => self.apply_session(&region, Lowercase::new(&id), record),
             Place::Alive { region, id } => self.apply_alive(&region, &id, record),
             Place::Delay { key } => self.apply_delay(key, record),
             Place::Query { id } => self.apply_query(&id, record),
@@ -45,21 +45,21 @@ impl Index {
             Place::QueryName { name: _ } => {}
             Place::Region { region } => self.apply_region(&region, record),
             Place::Heard { region } => {
-                let region = Folded::new(&region);
+                let region = Lowercase::new(&region);
                 if record.is_tombstone() {
-                    self.heard.remove(&region);
+                    self.reporters.remove(&region);
                 } else {
-                    self.heard.insert(region, record.fields().value.to_vec());
+                    self.reporters.insert(region, record.fields().value.to_vec());
                 }
                 self.touched.push(Topic::Regions);
             }
             // Read from the keyspace, where they are few.
             Place::Event { region, id: _ } => {
-                self.touched.push(Topic::Events(Folded::new(&region)));
+                self.touched.push(Topic::Events(Lowercase::new(&region)));
             }
             Place::Coordinate { region, node } => self.apply_coordinate(&region, &node, record),
             Place::Gateway { region, name } => {
-                let place = (Folded::new(&region), Folded::new(&name));
+                let place = (Lowercase::new(&region), Lowercase::new(&name));
                 match self.decoded(record, |_: &GatewayRecord| true) {
                     Some(gateway) => {
                         self.raise_floor(gateway.index_floor.min(self.at));
@@ -91,14 +91,14 @@ impl Index {
 
     fn region_mut(&mut self, region: &str) -> &mut RegionIndex {
         let floor = self.floor;
-        self.regions.entry(Folded::new(region)).or_insert_with(|| {
+        self.regions.entry(Lowercase::new(region)).or_insert_with(|| {
             let mut region = RegionIndex::default();
             region.raise(floor);
             region
         })
     }
 
-    fn apply_node(&mut self, region: &str, name: Folded, record: &Record) {
+    fn apply_node(&mut self, region: &str, name: Lowercase, record: &Record) {
         let matches_key = |r: &NodeRecord| keys::node(region, &r.node) == record.key();
         let decoded = self.decoded(record, matches_key).map(|stored| {
             Arc::new(Node {
@@ -107,19 +107,19 @@ impl Index {
                 indexes: indexes(record),
             })
         });
-        let (at, topic) = (self.at, Topic::Nodes(Folded::new(region)));
+        let (at, topic) = (self.at, Topic::Nodes(Lowercase::new(region)));
         let of = self.region_mut(region);
         let entry = of.nodes.entry(name.clone()).or_default();
         let before = std::mem::replace(&mut entry.node, decoded.clone());
         let address = |node: &Arc<Node>| node.record.address.clone();
         let (from, to) = (before.as_ref().map(address), decoded.as_ref().map(address));
-        of.moved(&name, None, from.as_deref(), to.as_deref());
+        of.update_address(&name, None, from.as_deref(), to.as_deref());
         of.touch_node(&name);
         of.nodes_tick.changed_at(at);
         self.touched.push(topic);
     }
 
-    fn apply_service(&mut self, region: &str, node: Folded, id: Folded, record: &Record) {
+    fn apply_service(&mut self, region: &str, node: Lowercase, id: Lowercase, record: &Record) {
         let matches_key = |r: &ServiceRecord| keys::service(region, &r.node, &r.id) == record.key();
         let decoded = self.decoded(record, matches_key).map(|stored| {
             Arc::new(Service {
@@ -128,7 +128,7 @@ impl Index {
                 indexes: indexes(record),
             })
         });
-        let (at, topic) = (self.at, Topic::Services(Folded::new(region)));
+        let (at, topic) = (self.at, Topic::Services(Lowercase::new(region)));
         let of = self.region_mut(region);
         of.services_tick.changed_at(at);
         let entry = of.nodes.entry(node.clone()).or_default();
@@ -142,18 +142,18 @@ impl Index {
             None => entry.services.remove(&id),
         };
         let from = before.as_ref().map(address);
-        of.moved(&node, Some(&id), from.as_deref(), to.as_deref());
+        of.update_address(&node, Some(&id), from.as_deref(), to.as_deref());
         let moved = before.filter(|service| {
             name.as_deref() != Some(service.record.service.to_lowercase().as_str())
         });
         if let Some(before) = moved {
-            of.gone(&node, &before.record.service, &id);
+            of.instance_removed(&node, &before.record.service, &id);
         }
         of.touch_service(&node, &id);
         self.touched.push(topic);
     }
 
-    fn apply_check(&mut self, region: &str, node: Folded, id: Folded, record: &Record) {
+    fn apply_check(&mut self, region: &str, node: Lowercase, id: Lowercase, record: &Record) {
         let matches_key =
             |r: &CheckRecord| keys::check(region, &r.node, &r.check_id) == record.key();
         let decoded = self.decoded(record, matches_key).map(|stored| {
@@ -164,10 +164,10 @@ impl Index {
             })
         });
         let at = self.at;
-        let folded = Folded::new(region);
+        let folded = Lowercase::new(region);
         let of = self.region_mut(region);
         let entry = of.nodes.entry(node.clone()).or_default();
-        let overlaid = entry.logged.remove(&id).is_some();
+        let overlaid = entry.stored.remove(&id).is_some();
         let before = match decoded {
             Some(check) => entry.checks.insert(id.clone(), check),
             None => entry.checks.remove(&id),
@@ -198,9 +198,9 @@ impl Index {
     /// Makes a check's status what was seen here, where that counts; forgets it where not.
     pub(in crate::catalog) fn refresh_check(
         &mut self,
-        region: &Folded,
-        node: &Folded,
-        id: &Folded,
+        region: &Lowercase,
+        node: &Lowercase,
+        id: &Lowercase,
     ) {
         let key = (node.clone(), id.clone());
         let known = self.revision();
@@ -212,7 +212,7 @@ impl Index {
         };
         let overlay = self.overlay.entry(region.clone()).or_default();
         let logged = entry
-            .logged
+            .stored
             .get(id)
             .or_else(|| entry.checks.get(id))
             .cloned();
@@ -224,10 +224,10 @@ impl Index {
         if let Some(seen) = overlay.of(&key, logged.indexes.modify) {
             shown.record.status = seen.status;
             shown.record.output.clone_from(&seen.output);
-            entry.logged.insert(id.clone(), logged);
+            entry.stored.insert(id.clone(), logged);
         } else {
             overlay.seen.remove(&key);
-            entry.logged.remove(id);
+            entry.stored.remove(id);
         }
         let same = entry
             .checks
@@ -239,14 +239,14 @@ impl Index {
         let shown = Arc::new(shown);
         entry.checks.insert(id.clone(), Arc::clone(&shown));
         touch(of, node, &shown);
-        of.seen_here(node);
-        of.checks_tick.changed_here(known);
+        of.mark_local(node);
+        of.checks_tick.changed_locally(known);
         self.touched.push(Topic::Checks(region.clone()));
     }
 
     /// Shows a result that is not in the log, or with `None` the stored status again.
-    pub fn seen(&mut self, region: &str, node: &str, check: &str, seen: Option<Seen>) {
-        let (region, key) = (Folded::new(region), (Folded::new(node), Folded::new(check)));
+    pub fn seen(&mut self, region: &str, node: &str, check: &str, seen: Option<LocalResult>) {
+        let (region, key) = (Lowercase::new(region), (Lowercase::new(node), Lowercase::new(check)));
         let overlay = self.overlay.entry(region.clone()).or_default();
         match seen {
             Some(seen) => overlay.seen.insert(key.clone(), seen),
@@ -257,7 +257,7 @@ impl Index {
         self.settle();
     }
 
-    fn apply_session(&mut self, region: &str, id: Folded, record: &Record) {
+    fn apply_session(&mut self, region: &str, id: Lowercase, record: &Record) {
         let matches_key = |r: &SessionRecord| keys::session(region, &r.id) == record.key();
         let decoded = self.decoded(record, matches_key).map(|stored| {
             Arc::new(Session {
@@ -272,17 +272,17 @@ impl Index {
         };
         let at = self.at;
         self.region_mut(region).sessions_tick.changed_at(at);
-        self.touched.push(Topic::Sessions(Folded::new(region)));
+        self.touched.push(Topic::Sessions(Lowercase::new(region)));
     }
 
     fn apply_alive(&mut self, region: &str, id: &str, record: &Record) {
         // Whoever reaps looks; the sessions' index is not moved by it.
-        self.touched.push(Topic::Sessions(Folded::new(region)));
+        self.touched.push(Topic::Sessions(Lowercase::new(region)));
         if record.is_tombstone() {
             self.alive.remove(id);
         } else {
             self.alive
-                .insert(Folded::new(id), record.fields().lease.get());
+                .insert(Lowercase::new(id), record.fields().lease.get());
         }
     }
 
@@ -305,15 +305,15 @@ impl Index {
     }
 
     fn apply_region(&mut self, region: &str, record: &Record) {
-        let region = Folded::new(region);
+        let region = Lowercase::new(region);
         if self
             .decoded(record, |_: &serde::de::IgnoredAny| true)
             .is_none()
         {
-            self.measured.remove(&region);
+            self.region_records.remove(&region);
         } else {
             let value = Bytes::copy_from_slice(record.fields().value);
-            self.measured.insert(region, value);
+            self.region_records.insert(region, value);
         }
         self.touched.push(Topic::Regions);
     }
@@ -324,10 +324,10 @@ impl Index {
         let of = self.region_mut(region);
         of.coordinates_tick.changed_at(at);
         match decoded {
-            Some(value) => of.coordinates.insert(Folded::new(node), Arc::new(value)),
+            Some(value) => of.coordinates.insert(Lowercase::new(node), Arc::new(value)),
             None => of.coordinates.remove(node),
         };
-        self.touched.push(Topic::Coordinates(Folded::new(region)));
+        self.touched.push(Topic::Coordinates(Lowercase::new(region)));
     }
 
     pub(super) fn apply_kv(&mut self, key: Vec<u8>, record: &Record) {
@@ -343,7 +343,7 @@ impl Index {
         if record.is_tombstone() {
             self.bury(key.clone());
         } else if let Some(session) = crate::kv::Entry::session_of(record.fields().value) {
-            let session = Folded::new(session);
+            let session = Lowercase::new(session);
             self.held
                 .entry(session.clone())
                 .or_default()
@@ -368,10 +368,10 @@ impl Index {
 }
 
 /// Marks what shows this check.
-fn touch(of: &mut RegionIndex, node: &Folded, check: &Check) {
-    if check.is_of_node() {
+fn touch(of: &mut RegionIndex, node: &Lowercase, check: &Check) {
+    if check.is_node_check() {
         of.touch_node(node);
     } else {
-        of.touch_service(node, &Folded::new(&check.record.service_id));
+        of.touch_service(node, &Lowercase::new(&check.record.service_id));
     }
 }

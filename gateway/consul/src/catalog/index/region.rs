@@ -6,8 +6,8 @@ use std::{
 };
 
 use crate::{
-    catalog::{Instance, Instances, Tick, Topic},
-    keys::Folded,
+    catalog::{Instance, Instances, ChangeIndex, Topic},
+    keys::Lowercase,
     model::{Check, Node, Service},
 };
 
@@ -15,12 +15,12 @@ use crate::{
 #[derive(Debug, Default)]
 pub struct NodeEntry {
     pub(super) node: Option<Arc<Node>>,
-    pub(super) services: BTreeMap<Folded, Arc<Service>>,
+    pub(super) services: BTreeMap<Lowercase, Arc<Service>>,
     /// With the status that counts here.
-    pub(super) checks: BTreeMap<Folded, Arc<Check>>,
+    pub(super) checks: BTreeMap<Lowercase, Arc<Check>>,
     /// As the log has them, where that differs.
-    pub(super) logged: BTreeMap<Folded, Arc<Check>>,
-    pub(super) tick: Tick,
+    pub(super) stored: BTreeMap<Lowercase, Arc<Check>>,
+    pub(super) tick: ChangeIndex,
 }
 
 impl NodeEntry {
@@ -50,15 +50,15 @@ impl NodeEntry {
     }
 
     /// A check as the log has it, whatever was seen here.
-    pub fn logged(&self, id: &str) -> Option<&Arc<Check>> {
+    pub fn stored(&self, id: &str) -> Option<&Arc<Check>> {
         let id = id.to_lowercase();
-        self.logged
+        self.stored
             .get(id.as_str())
             .or_else(|| self.checks.get(id.as_str()))
     }
 
     /// Its index.
-    pub fn tick(&self) -> Tick {
+    pub fn tick(&self) -> ChangeIndex {
         self.tick
     }
 
@@ -68,10 +68,10 @@ impl NodeEntry {
 
     /// The checks that count for an instance: the node's own, then the instance's.
     fn checks_of(&self, service: &Service) -> Vec<Arc<Check>> {
-        let of_node = self.checks.values().filter(|check| check.is_of_node());
+        let of_node = self.checks.values().filter(|check| check.is_node_check());
         let id = &service.record.id;
         let own = self.checks.values().filter(|check| {
-            !check.is_of_node() && check.record.service_id.eq_ignore_ascii_case(id)
+            !check.is_node_check() && check.record.service_id.eq_ignore_ascii_case(id)
         });
         of_node.chain(own).cloned().collect()
     }
@@ -81,9 +81,9 @@ impl NodeEntry {
 #[derive(Debug)]
 pub struct ServiceEntry {
     name: String,
-    places: Vec<(Folded, Folded)>,
+    instance_keys: Vec<(Lowercase, Lowercase)>,
     instances: Instances,
-    tick: Tick,
+    tick: ChangeIndex,
 }
 
 impl ServiceEntry {
@@ -98,7 +98,7 @@ impl ServiceEntry {
     }
 
     /// Its index.
-    pub fn tick(&self) -> Tick {
+    pub fn tick(&self) -> ChangeIndex {
         self.tick
     }
 }
@@ -106,32 +106,32 @@ impl ServiceEntry {
 /// The records of one region.
 #[derive(Debug, Default)]
 pub struct RegionIndex {
-    pub(super) nodes: BTreeMap<Folded, NodeEntry>,
-    services: BTreeMap<Folded, ServiceEntry>,
+    pub(super) nodes: BTreeMap<Lowercase, NodeEntry>,
+    services: BTreeMap<Lowercase, ServiceEntry>,
     /// Who is at which address: the node's name last, before it the instance's id, none for the node
     /// itself.
-    addresses: BTreeSet<(String, Option<Folded>, Folded)>,
+    addresses: BTreeSet<(String, Option<Lowercase>, Lowercase)>,
     /// Nodes whose instances are due to be made anew.
-    dirty: BTreeMap<Folded, Dirty>,
-    pub(super) nodes_tick: Tick,
-    pub(super) services_tick: Tick,
-    pub(super) checks_tick: Tick,
-    pub(super) sessions_tick: Tick,
-    pub(super) coordinates_tick: Tick,
-    pub(super) coordinates: BTreeMap<Folded, Arc<serde_json::Value>>,
+    dirty: BTreeMap<Lowercase, Dirty>,
+    pub(super) nodes_tick: ChangeIndex,
+    pub(super) services_tick: ChangeIndex,
+    pub(super) checks_tick: ChangeIndex,
+    pub(super) sessions_tick: ChangeIndex,
+    pub(super) coordinates_tick: ChangeIndex,
+    pub(super) coordinates: BTreeMap<Lowercase, Arc<serde_json::Value>>,
     /// When a service last lost its last instance.
-    extinct: Tick,
+    last_removal: ChangeIndex,
 }
 
 /// What of a node is due.
 #[derive(Debug, Default)]
 struct Dirty {
-    whole: bool,
-    services: BTreeSet<Folded>,
+    all_services: bool,
+    services: BTreeSet<Lowercase>,
     /// Services that lost an instance: name and id.
-    gone: Vec<(Folded, Folded)>,
+    removed: Vec<(Lowercase, Lowercase)>,
     /// Seen here: no revision tells of it.
-    here: bool,
+    is_local: bool,
 }
 
 impl RegionIndex {
@@ -147,19 +147,19 @@ impl RegionIndex {
 
     /// The first node that has this address.
     pub fn node_at(&self, address: &str) -> Option<&Arc<Node>> {
-        let (id, node) = self.at(address).next()?;
+        let (id, node) = self.at_address(address).next()?;
         self.nodes.get(node)?.node().filter(|_| id.is_none())
     }
 
     /// All nodes that have this address.
     pub fn nodes_at(&self, address: &str) -> impl Iterator<Item = &NodeEntry> {
-        let nodes = self.at(address).take_while(|(id, _)| id.is_none());
+        let nodes = self.at_address(address).take_while(|(id, _)| id.is_none());
         nodes.filter_map(|(_, node)| self.nodes.get(node))
     }
 
     /// The first service instance that has this address as its own.
     pub fn service_at(&self, address: &str) -> Option<&Arc<Service>> {
-        let mut services = self.at(address).filter_map(|(id, node)| {
+        let mut services = self.at_address(address).filter_map(|(id, node)| {
             let entry = self.nodes.get(node)?;
             entry.node()?;
             entry.services.get(id.as_ref()?)
@@ -167,30 +167,30 @@ impl RegionIndex {
         services.next()
     }
 
-    fn at(&self, address: &str) -> impl Iterator<Item = (&Option<Folded>, &Folded)> {
-        let first = (address.to_owned(), None, Folded::new(""));
+    fn at_address(&self, address: &str) -> impl Iterator<Item = (&Option<Lowercase>, &Lowercase)> {
+        let first = (address.to_owned(), None, Lowercase::new(""));
         let all = self.addresses.range(first..);
-        let here = all.take_while(move |(one, ..)| one == address);
-        here.map(|(_, id, node)| (id, node))
+        let matching = all.take_while(move |(other, ..)| other == address);
+        matching.map(|(_, id, node)| (id, node))
     }
 
     /// A node, or an instance of it, has moved from one address to another.
-    pub(super) fn moved(
+    pub(super) fn update_address(
         &mut self,
-        node: &Folded,
-        id: Option<&Folded>,
+        node: &Lowercase,
+        id: Option<&Lowercase>,
         from: Option<&str>,
         to: Option<&str>,
     ) {
         if from == to {
             return;
         }
-        let place = |address: &str| (address.to_owned(), id.cloned(), node.clone());
+        let key = |address: &str| (address.to_owned(), id.cloned(), node.clone());
         if let Some(from) = from {
-            self.addresses.remove(&place(from));
+            self.addresses.remove(&key(from));
         }
         if let Some(to) = to.filter(|to| !to.is_empty()) {
-            self.addresses.insert(place(to));
+            self.addresses.insert(key(to));
         }
     }
 
@@ -207,7 +207,7 @@ impl RegionIndex {
     /// The index of a service: its own, or, of one without instances, when one last lost its last.
     pub fn service_index(&self, name: &str) -> u64 {
         let own = self.service(name).map(|entry| entry.tick);
-        own.unwrap_or(self.extinct).get()
+        own.unwrap_or(self.last_removal).get()
     }
 
     /// The index of the nodes.
@@ -248,12 +248,12 @@ impl RegionIndex {
     }
 
     /// Something of the whole node changed: all its instances are made anew.
-    pub(super) fn touch_node(&mut self, node: &Folded) {
-        self.dirty.entry(node.clone()).or_default().whole = true;
+    pub(super) fn touch_node(&mut self, node: &Lowercase) {
+        self.dirty.entry(node.clone()).or_default().all_services = true;
     }
 
     /// One service instance of a node changed.
-    pub(super) fn touch_service(&mut self, node: &Folded, id: &Folded) {
+    pub(super) fn touch_service(&mut self, node: &Lowercase, id: &Lowercase) {
         self.dirty
             .entry(node.clone())
             .or_default()
@@ -262,14 +262,14 @@ impl RegionIndex {
     }
 
     /// A node's service instance is gone, or has another name.
-    pub(super) fn gone(&mut self, node: &Folded, name: &str, id: &Folded) {
-        let gone = (Folded::new(name), id.clone());
-        self.dirty.entry(node.clone()).or_default().gone.push(gone);
+    pub(super) fn instance_removed(&mut self, node: &Lowercase, name: &str, id: &Lowercase) {
+        let removed = (Lowercase::new(name), id.clone());
+        self.dirty.entry(node.clone()).or_default().removed.push(removed);
     }
 
     /// What is due for this node has no revision.
-    pub(super) fn seen_here(&mut self, node: &Folded) {
-        self.dirty.entry(node.clone()).or_default().here = true;
+    pub(super) fn mark_local(&mut self, node: &Lowercase) {
+        self.dirty.entry(node.clone()).or_default().is_local = true;
     }
 
     /// No index is below this.
@@ -280,7 +280,7 @@ impl RegionIndex {
             &mut self.checks_tick,
             &mut self.sessions_tick,
             &mut self.coordinates_tick,
-            &mut self.extinct,
+            &mut self.last_removal,
         ];
         let nodes = self.nodes.values_mut().map(|node| &mut node.tick);
         let services = self.services.values_mut().map(|service| &mut service.tick);
@@ -288,46 +288,46 @@ impl RegionIndex {
             .into_iter()
             .chain(nodes)
             .chain(services)
-            .for_each(|tick| tick.at_least(Tick::at(floor)));
+            .for_each(|tick| tick.at_least(ChangeIndex::at(floor)));
     }
 
     /// Makes anew what is due.
-    pub(super) fn settle(&mut self, region: &Folded, at: u64, touched: &mut Vec<Topic>) {
+    pub(super) fn flush(&mut self, region: &Lowercase, revision: u64, touched: &mut Vec<Topic>) {
         for (node, dirty) in std::mem::take(&mut self.dirty) {
             let Dirty {
-                whole,
+                all_services,
                 mut services,
-                gone,
-                here,
+                removed: gone,
+                is_local: here,
             } = dirty;
             for (name, id) in gone {
-                self.remove(&name, &(node.clone(), id), at, region, touched);
+                self.remove_instance(&name, &(node.clone(), id), revision, region, touched);
             }
             if let Some(entry) = self.nodes.get_mut(&node) {
-                tick(&mut entry.tick, here, at);
+                advance(&mut entry.tick, here, revision);
                 touched.push(Topic::Node(region.clone(), node.clone()));
-                if whole {
+                if all_services {
                     services.extend(entry.services.keys().cloned());
                 }
             }
             for id in services {
-                self.remake(&node, &id, here, at, region, touched);
+                self.rebuild_instance(&node, &id, here, revision, region, touched);
             }
-            if let Some(gone) = self.nodes.get(&node).filter(|entry| entry.is_empty()) {
+            if let Some(empty) = self.nodes.get(&node).filter(|entry| entry.is_empty()) {
                 // Who waits on it is told the table's index from now on, which may not be lower.
-                self.nodes_tick.at_least(gone.tick);
+                self.nodes_tick.at_least(empty.tick);
                 self.nodes.remove(&node);
             }
         }
     }
 
-    fn remake(
+    fn rebuild_instance(
         &mut self,
-        node: &Folded,
-        id: &Folded,
-        here: bool,
-        at: u64,
-        region: &Folded,
+        node: &Lowercase,
+        id: &Lowercase,
+        is_local: bool,
+        revision: u64,
+        region: &Lowercase,
         touched: &mut Vec<Topic>,
     ) {
         let Some(entry) = self.nodes.get(node) else {
@@ -336,66 +336,66 @@ impl RegionIndex {
         let Some(service) = entry.services.get(id) else {
             return;
         };
-        let name = Folded::new(&service.record.service);
-        let place = (node.clone(), id.clone());
-        let Some(of) = &entry.node else {
-            return self.remove(&name, &place, at, region, touched);
+        let name = Lowercase::new(&service.record.service);
+        let key = (node.clone(), id.clone());
+        let Some(node_record) = &entry.node else {
+            return self.remove_instance(&name, &key, revision, region, touched);
         };
         let checks = entry.checks_of(service);
-        let instance = Arc::new(Instance::new(Arc::clone(of), Arc::clone(service), checks));
+        let instance = Arc::new(Instance::new(Arc::clone(node_record), Arc::clone(service), checks));
         let entry = self
             .services
             .entry(name.clone())
             .or_insert_with(|| ServiceEntry {
                 name: instance.service().record.service.clone(),
-                places: Vec::new(),
+                instance_keys: Vec::new(),
                 instances: Instances::default(),
-                tick: self.extinct,
+                tick: self.last_removal,
             });
         let instances = Arc::make_mut(&mut entry.instances);
-        match entry.places.binary_search(&place) {
+        match entry.instance_keys.binary_search(&key) {
             Ok(slot) => instances[slot] = instance,
             Err(slot) => {
-                entry.places.insert(slot, place);
+                entry.instance_keys.insert(slot, key);
                 instances.insert(slot, instance);
             }
         }
-        tick(&mut entry.tick, here, at);
+        advance(&mut entry.tick, is_local, revision);
         touched.push(Topic::Service(region.clone(), name));
     }
 
-    fn remove(
+    fn remove_instance(
         &mut self,
-        name: &Folded,
-        place: &(Folded, Folded),
-        at: u64,
-        region: &Folded,
+        name: &Lowercase,
+        key: &(Lowercase, Lowercase),
+        revision: u64,
+        region: &Lowercase,
         touched: &mut Vec<Topic>,
     ) {
         let Some(entry) = self.services.get_mut(name) else {
             return;
         };
-        let Ok(slot) = entry.places.binary_search(place) else {
+        let Ok(slot) = entry.instance_keys.binary_search(key) else {
             return;
         };
-        entry.places.remove(slot);
+        entry.instance_keys.remove(slot);
         Arc::make_mut(&mut entry.instances).remove(slot);
-        entry.tick.changed_at(at);
-        if entry.places.is_empty() {
+        entry.tick.changed_at(revision);
+        if entry.instance_keys.is_empty() {
             let last = entry.tick;
             self.services.remove(name);
-            if last.get() > self.extinct.get() {
-                self.extinct = last;
+            if last.get() > self.last_removal.get() {
+                self.last_removal = last;
             }
         }
         touched.push(Topic::Service(region.clone(), name.clone()));
     }
 }
 
-fn tick(tick: &mut Tick, here: bool, at: u64) {
-    if here {
-        tick.changed_here(at);
+fn advance(advance: &mut ChangeIndex, is_local: bool, revision: u64) {
+    if is_local {
+        advance.changed_locally(revision);
     } else {
-        tick.changed_at(at);
+        advance.changed_at(revision);
     }
 }

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn the_one_state_that_the_home_refuses_is_found() {
-    let mut batch = Batch(WRITES_AT_ONCE);
+    let mut batch = BatchSize(BATCH_MAX);
     let mut tries = 1;
     while !batch.refused(batch.0) {
         tries += 1;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use http::Request;
 
-use super::{Found, HEADER_BYTES_MAX, server_name};
+use super::{ProbeResult, HEADER_BYTES_MAX, server_name};
 use crate::{
     checks::{
         client::{Tls, connect},
@@ -41,7 +41,7 @@ fn tls<'a>(on: bool, target: &'a str, definition: &'a CheckDefinition) -> Option
 pub(super) async fn check(
     access: Access<'_>,
     definition: &CheckDefinition,
-) -> Result<Found, String> {
+) -> Result<ProbeResult, String> {
     let (target, service) = match definition.grpc.split_once('/') {
         Some((target, service)) => (target, service),
         None => (definition.grpc.as_str(), ""),
@@ -92,7 +92,7 @@ pub(super) fn framed(service: &str) -> Bytes {
     [&[0], &length[..], &message].concat().into()
 }
 
-async fn judged(response: http::Response<h2::RecvStream>, target: &str) -> Result<Found, String> {
+async fn judged(response: http::Response<h2::RecvStream>, target: &str) -> Result<ProbeResult, String> {
     let told = |headers: &http::HeaderMap| {
         let status = headers.get("grpc-status")?.to_str().ok()?.to_owned();
         let message = headers.get("grpc-message").and_then(|m| m.to_str().ok());
@@ -116,7 +116,7 @@ async fn judged(response: http::Response<h2::RecvStream>, target: &str) -> Resul
         Some((code, message)) if code != "0" => {
             Err(format!("gRPC error {code} checking {target}: {message}"))
         }
-        _ if serving(&bytes) => Ok(Found::new(
+        _ if serving(&bytes) => Ok(ProbeResult::new(
             Status::Passing,
             format!("gRPC check {target}: success"),
         )),
@@ -133,7 +133,7 @@ pub(super) fn serving(framed: &[u8]) -> bool {
 pub(super) async fn ping(
     access: Access<'_>,
     definition: &CheckDefinition,
-) -> Result<Found, String> {
+) -> Result<ProbeResult, String> {
     let target = &definition.h2ping;
     let tls = tls(
         definition.h2ping_use_tls.unwrap_or(true),
@@ -147,7 +147,7 @@ pub(super) async fn ping(
     tokio::select! {
         pong = pings.ping(h2::Ping::opaque()) => {
             pong.map_err(|e| e.to_string())?;
-            Ok(Found::new(Status::Passing, format!("HTTP2 ping {target}: success")))
+            Ok(ProbeResult::new(Status::Passing, format!("HTTP2 ping {target}: success")))
         }
         ended = &mut connection => {
             Err(ended.err().map_or_else(|| "the connection ended".to_owned(), |e| e.to_string()))

@@ -6,7 +6,7 @@ use http::{Method, Request, Uri, header};
 use http_body_util::{BodyExt, Full};
 use hyper_util::rt::TokioIo;
 
-use super::{Found, HEADER_BYTES_MAX, OUTPUT_BYTES_MAX, server_name};
+use super::{ProbeResult, HEADER_BYTES_MAX, OUTPUT_BYTES_MAX, server_name};
 use crate::{
     checks::{
         client::{Tls, connect},
@@ -19,7 +19,7 @@ use crate::{
 /// Redirections that are followed, as Go's client does.
 const REDIRECTS_MAX: usize = 10;
 
-pub(super) async fn run(access: Access<'_>, definition: &CheckDefinition) -> Result<Found, String> {
+pub(super) async fn run(access: Access<'_>, definition: &CheckDefinition) -> Result<ProbeResult, String> {
     let mut uri: Uri = definition
         .http
         .parse()
@@ -35,7 +35,7 @@ pub(super) async fn run(access: Access<'_>, definition: &CheckDefinition) -> Res
         let (status, location, body) = once(access, definition, &method, &uri).await?;
         match location {
             Some(location) if status.is_redirection() && !definition.disable_redirects => {
-                uri = moved(&uri, &location)?;
+                uri = redirect_target(&uri, &location)?;
             }
             Some(_) | None => {
                 let found = match status.as_u16() {
@@ -44,7 +44,7 @@ pub(super) async fn run(access: Access<'_>, definition: &CheckDefinition) -> Res
                     _ => Status::Critical,
                 };
                 let text = format!("HTTP {method} {}: {status} Output: {body}", definition.http);
-                return Ok(Found::new(found, text));
+                return Ok(ProbeResult::new(found, text));
             }
         }
     }
@@ -55,28 +55,28 @@ pub(super) async fn run(access: Access<'_>, definition: &CheckDefinition) -> Res
 }
 
 /// Where a redirection leads.
-pub(super) fn moved(from: &Uri, location: &str) -> Result<Uri, String> {
+pub(super) fn redirect_target(from: &Uri, location: &str) -> Result<Uri, String> {
     let scheme = from.scheme_str().unwrap_or("http");
     let authority = from.authority().map_or("", |authority| authority.as_str());
     // A path's parameters may hold another URL.
-    let is_whole = ["http://", "https://"].iter().any(|scheme| {
+    let is_absolute = ["http://", "https://"].iter().any(|scheme| {
         let start = location.get(..scheme.len());
         start.is_some_and(|start| start.eq_ignore_ascii_case(scheme))
     });
-    let whole = if is_whole {
+    let url = if is_absolute {
         location.to_owned()
     } else if location.starts_with("//") {
         format!("{scheme}:{location}")
     } else if location.starts_with('/') {
         format!("{scheme}://{authority}{location}")
     } else {
-        let folder = from
+        let directory = from
             .path()
             .rsplit_once('/')
-            .map_or("", |(folder, _)| folder);
-        format!("{scheme}://{authority}{folder}/{location}")
+            .map_or("", |(directory, _)| directory);
+        format!("{scheme}://{authority}{directory}/{location}")
     };
-    whole.parse().map_err(|e| format!("{location}: {e}"))
+    url.parse().map_err(|e| format!("{location}: {e}"))
 }
 
 type Answered = (http::StatusCode, Option<String>, String);
@@ -113,7 +113,7 @@ async fn once(
         let location = location
             .and_then(|value| value.to_str().ok())
             .map(str::to_owned);
-        Ok((status, location, beginning(response.into_body()).await))
+        Ok((status, location, read_prefix(response.into_body()).await))
     };
     tokio::select! {
         answered = exchange => answered,
@@ -135,7 +135,7 @@ pub(super) fn request(
         .method(method)
         .uri(path)
         .header(meridian_runtime::browser::HEALTH_CHECK_HEADER, "1");
-    let names = |name: &str| {
+    let has_header = |name: &str| {
         definition
             .header
             .keys()
@@ -146,11 +146,11 @@ pub(super) fn request(
         Some((user, host)) => (Some(user), host),
         None => (None, authority),
     };
-    if !names("host") {
+    if !has_header("host") {
         request = request.header(header::HOST, host);
     }
     if let Some(user) = user
-        && !names("authorization")
+        && !has_header("authorization")
     {
         let user = unescape(user).unwrap_or_else(|| user.to_owned());
         let user = if user.contains(':') { user } else { user + ":" };
@@ -159,10 +159,10 @@ pub(super) fn request(
             format!("Basic {}", BASE64_STANDARD.encode(user)),
         );
     }
-    if !names("user-agent") {
+    if !has_header("user-agent") {
         request = request.header(header::USER_AGENT, "Consul Health Check");
     }
-    if !names("accept") {
+    if !has_header("accept") {
         request = request.header(header::ACCEPT, "text/plain, text/*, */*");
     }
     for (name, values) in &definition.header {
@@ -175,7 +175,7 @@ pub(super) fn request(
 }
 
 /// The beginning of a body.
-async fn beginning(mut body: hyper::body::Incoming) -> String {
+async fn read_prefix(mut body: hyper::body::Incoming) -> String {
     let mut bytes = Vec::new();
     while bytes.len() < OUTPUT_BYTES_MAX {
         match body.frame().await {

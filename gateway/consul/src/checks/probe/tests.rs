@@ -11,7 +11,7 @@ use crate::{
     model::CheckDefinition,
 };
 
-async fn probe(record: &CheckRecord) -> Found {
+async fn probe(record: &CheckRecord) -> ProbeResult {
     let policy = Policy::new(CheckRules {
         allow_networks: vec!["127.0.0.1/32".parse().unwrap()],
         allow_methods: vec!["GET".into()],
@@ -24,7 +24,7 @@ async fn probe(record: &CheckRecord) -> Found {
 async fn a_redirect_cannot_leave_the_allowed_networks() {
     let moved = "HTTP/1.1 302 Found\r\nLocation: http://127.0.0.2:1/\r\nContent-Length: 0\r\n\r\n";
     let http = format!("http://{}/", server(vec![moved]).await);
-    let found = probe(&record(
+    let result = probe(&record(
         "http",
         CheckDefinition {
             http,
@@ -32,7 +32,7 @@ async fn a_redirect_cannot_leave_the_allowed_networks() {
         },
     ))
     .await;
-    assert!(found.output.contains("not allowed"), "{found:?}");
+    assert!(result.output.contains("not allowed"), "{result:?}");
 }
 
 fn record(kind: &str, definition: CheckDefinition) -> CheckRecord {
@@ -47,16 +47,16 @@ fn record(kind: &str, definition: CheckDefinition) -> CheckRecord {
 }
 
 /// A server that answers each connection so, and where it is.
-async fn server(answers: Vec<&'static str>) -> String {
+async fn server(responses: Vec<&'static str>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address").to_string();
     tokio::spawn(async move {
-        for answer in answers {
+        for response in responses {
             let Ok((mut stream, _)) = listener.accept().await else {
                 return;
             };
             let _ = stream.read(&mut [0; 1024]).await;
-            let _ = stream.write_all(answer.as_bytes()).await;
+            let _ = stream.write_all(response.as_bytes()).await;
         }
     });
     address
@@ -64,7 +64,7 @@ async fn server(answers: Vec<&'static str>) -> String {
 
 #[tokio::test]
 async fn http_passes_warns_and_fails_by_status() {
-    for (answer, wanted) in [
+    for (response, expected) in [
         ("HTTP/1.1 204 No Content\r\n\r\n", Status::Passing),
         (
             "HTTP/1.1 429 Too Many Requests\r\nContent-Length: 0\r\n\r\n",
@@ -76,9 +76,9 @@ async fn http_passes_warns_and_fails_by_status() {
         ),
         ("nonsense", Status::Critical),
     ] {
-        let address = server(vec![answer]).await;
+        let address = server(vec![response]).await;
         let http = format!("http://{address}/health");
-        let found = probe(&record(
+        let result = probe(&record(
             "http",
             CheckDefinition {
                 http,
@@ -86,16 +86,16 @@ async fn http_passes_warns_and_fails_by_status() {
             },
         ))
         .await;
-        assert_eq!(found.status, wanted, "{answer}: {}", found.output);
+        assert_eq!(result.status, expected, "{response}: {}", result.output);
     }
 }
 
 #[tokio::test]
-async fn http_follows_where_it_is_sent() {
+async fn http_follows_redirects() {
     let moved = "HTTP/1.1 302 Found\r\nLocation: /there\r\nContent-Length: 0\r\n\r\n";
     let there = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
     let http = format!("http://{}/", server(vec![moved, there]).await);
-    let found = probe(&record(
+    let result = probe(&record(
         "http",
         CheckDefinition {
             http,
@@ -103,13 +103,13 @@ async fn http_follows_where_it_is_sent() {
         },
     ))
     .await;
-    assert_eq!(found.status, Status::Passing, "{}", found.output);
+    assert_eq!(result.status, Status::Passing, "{}", result.output);
 }
 
 #[test]
-fn a_redirection_leads_where_its_location_says() {
+fn redirect_locations_are_resolved() {
     let from = "http://u:p@10.0.0.1:80/app/health".parse().expect("a URL");
-    for (location, wanted) in [
+    for (location, expected) in [
         (
             "/login?next=http://10.0.0.1/",
             "http://u:p@10.0.0.1:80/login?next=http://10.0.0.1/",
@@ -118,13 +118,13 @@ fn a_redirection_leads_where_its_location_says() {
         ("//10.0.0.2/up", "http://10.0.0.2/up"),
         ("https://10.0.0.2/up", "https://10.0.0.2/up"),
     ] {
-        let found = http::moved(&from, location).map(|uri| uri.to_string());
-        assert_eq!(found.as_deref(), Ok(wanted));
+        let result = http::redirect_target(&from, location).map(|uri| uri.to_string());
+        assert_eq!(result.as_deref(), Ok(expected));
     }
 }
 
 #[test]
-fn a_urls_credentials_go_into_a_header_of_their_own() {
+fn url_credentials_become_an_authorization_header() {
     let uri = "http://me:p%40ss@10.0.0.1:80/".parse().expect("a URL");
     let definition = CheckDefinition::default();
     let request = http::request(&definition, &::http::Method::GET, &uri).expect("a request");
@@ -133,13 +133,13 @@ fn a_urls_credentials_go_into_a_header_of_their_own() {
 }
 
 #[tokio::test]
-async fn tcp_wants_a_listener_and_udp_no_refusal() {
+async fn tcp_and_udp_fail_on_a_closed_port() {
     let tcp = server(vec![""]).await;
     let closed = {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         listener.local_addr().expect("an address").to_string()
     };
-    let of = |tcp: String| {
+    let check = |tcp: String| {
         record(
             "tcp",
             CheckDefinition {
@@ -148,11 +148,11 @@ async fn tcp_wants_a_listener_and_udp_no_refusal() {
             },
         )
     };
-    assert_eq!(probe(&of(tcp)).await.status, Status::Passing);
-    assert_eq!(probe(&of(closed.clone())).await.status, Status::Critical);
+    assert_eq!(probe(&check(tcp)).await.status, Status::Passing);
+    assert_eq!(probe(&check(closed.clone())).await.status, Status::Critical);
     let silent = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
     let udp = silent.local_addr().expect("an address").to_string();
-    let of = |udp: String| {
+    let check = |udp: String| {
         record(
             "udp",
             CheckDefinition {
@@ -162,19 +162,19 @@ async fn tcp_wants_a_listener_and_udp_no_refusal() {
         )
     };
     assert_eq!(
-        probe(&of(udp)).await.status,
+        probe(&check(udp)).await.status,
         Status::Passing,
         "silence is no failure"
     );
     assert_eq!(
-        probe(&of(closed)).await.status,
+        probe(&check(closed)).await.status,
         Status::Critical,
         "refused by the machine"
     );
 }
 
 #[tokio::test]
-async fn what_never_answers_is_critical_in_time() {
+async fn unresponsive_target_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let http = format!("http://{}/", listener.local_addr().expect("an address"));
     let definition = CheckDefinition {

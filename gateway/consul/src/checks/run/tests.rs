@@ -22,7 +22,7 @@ fn check(definition: CheckDefinition) -> Check {
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn among(live: &[&str]) -> Gateways {
+fn live_gateways(live: &[&str]) -> Gateways {
     Gateways {
         me: "me".into(),
         live: live.iter().map(ToString::to_string).collect(),
@@ -31,15 +31,15 @@ fn among(live: &[&str]) -> Gateways {
     }
 }
 
-fn running(check: &Check, now: Instant) -> Run {
-    Run {
-        mine: true,
-        ..Run::new(check, now)
+fn running(check: &Check, now: Instant) -> CheckState {
+    CheckState {
+        runs_here: true,
+        ..CheckState::new(check, now)
     }
 }
 
 #[test]
-fn the_first_result_counts_at_once_then_thresholds_do() {
+fn thresholds_apply_after_the_first_result() {
     let definition = CheckDefinition {
         success_before_passing: 2,
         failures_before_warning: 2,
@@ -47,20 +47,20 @@ fn the_first_result_counts_at_once_then_thresholds_do() {
         ..CheckDefinition::default()
     };
     let mut streak = Streak::new();
-    let mut told = |status| streak.result(status, &definition);
+    let mut apply = |status| streak.result(status, &definition);
     use Status::{Critical, Passing, Warning};
-    assert_eq!(told(Passing), Some(Passing));
+    assert_eq!(apply(Passing), Some(Passing));
     assert_eq!(
-        [told(Critical), told(Critical), told(Critical)],
+        [apply(Critical), apply(Critical), apply(Critical)],
         [None, Some(Warning), Some(Critical)]
     );
-    assert_eq!([told(Passing), told(Passing)], [None, Some(Passing)]);
+    assert_eq!([apply(Passing), apply(Passing)], [None, Some(Passing)]);
     let mut first = Streak::new();
     assert_eq!(first.result(Critical, &definition), Some(Critical));
 }
 
 #[test]
-fn a_silent_client_expires_once_until_it_tells_again() {
+fn ttl_expires_once_per_heartbeat() {
     let now = Instant::now();
     let ttl = CheckDefinition {
         ttl: 10_000_000_000,
@@ -69,36 +69,36 @@ fn a_silent_client_expires_once_until_it_tells_again() {
     let mut run = running(&check(ttl), now);
     assert_eq!(run.due(now + 9 * SECOND), None);
     assert_eq!(run.expires(), Some(now + 10 * SECOND));
-    assert_eq!(run.due(now + 10 * SECOND), Some(Act::Expire));
+    assert_eq!(run.due(now + 10 * SECOND), Some(Action::Expire));
     assert_eq!(run.due(now + 12 * SECOND), None);
     assert_eq!(run.expires(), None);
     assert!(run.is_expired());
     run.renewed(now + 13 * SECOND);
     assert!(!run.is_expired());
     assert_eq!(run.due(now + 22 * SECOND), None);
-    assert_eq!(run.due(now + 23 * SECOND), Some(Act::Expire));
+    assert_eq!(run.due(now + 23 * SECOND), Some(Action::Expire));
 }
 
 #[test]
-fn a_client_that_told_another_gateway_is_given_the_time_its_news_take() {
+fn ttl_allows_for_heartbeats_sent_to_other_gateways() {
     let now = Instant::now();
     let ttl = CheckDefinition {
         ttl: 10_000_000_000,
         ..CheckDefinition::default()
     };
     let mut run = running(&check(ttl), now);
-    let mut gateways = among(&["me", "other"]);
+    let mut gateways = live_gateways(&["me", "other"]);
     assert_eq!(run.poll(&gateways, now + 10 * SECOND), None);
-    assert_eq!(run.poll(&gateways, now + 11 * SECOND), Some(Act::Expire));
+    assert_eq!(run.poll(&gateways, now + 11 * SECOND), Some(Action::Expire));
     // Cut off, this gateway gets only every second heartbeat.
     (gateways.cut_off, gateways.settled) = (true, false);
     run.heartbeat(now + 20 * SECOND);
     assert_eq!(run.poll(&gateways, now + 40 * SECOND), None);
-    assert_eq!(run.poll(&gateways, now + 51 * SECOND), Some(Act::Expire));
+    assert_eq!(run.poll(&gateways, now + 51 * SECOND), Some(Action::Expire));
 }
 
 #[test]
-fn a_service_is_deregistered_after_its_time_and_a_minute_at_least() {
+fn critical_service_is_deregistered_after_at_least_a_minute() {
     let now = Instant::now();
     let definition = CheckDefinition {
         ttl: 1_000_000_000_000,
@@ -109,13 +109,13 @@ fn a_service_is_deregistered_after_its_time_and_a_minute_at_least() {
     assert_eq!(run.due(now + 59 * SECOND), None);
     assert_eq!(
         run.due(now + 61 * SECOND),
-        Some(Act::Deregister("web".into()))
+        Some(Action::Deregister("web".into()))
     );
     assert_eq!(run.due(now + 62 * SECOND), None, "it is tried again later");
 }
 
 #[test]
-fn one_run_at_a_time_each_an_interval_after_the_last() {
+fn interval_starts_when_the_previous_probe_ends() {
     let now = Instant::now();
     let definition = CheckDefinition {
         interval: 5_000_000_000,
@@ -123,15 +123,15 @@ fn one_run_at_a_time_each_an_interval_after_the_last() {
     };
     let mut run = running(&check(definition), now);
     let due = now + 5 * SECOND;
-    assert!(matches!(run.due(due), Some(Act::Probe(_))));
+    assert!(matches!(run.due(due), Some(Action::Probe(_))));
     assert_eq!(run.due(due + 9 * SECOND), None);
     run.finished(Some(Status::Passing), due + 10 * SECOND);
     assert_eq!(run.due(due + 14 * SECOND), None);
-    assert!(matches!(run.due(due + 15 * SECOND), Some(Act::Probe(_))));
+    assert!(matches!(run.due(due + 15 * SECOND), Some(Action::Probe(_))));
 }
 
 #[test]
-fn what_another_left_behind_is_run_soon() {
+fn check_of_a_dead_gateway_is_taken_over_promptly() {
     let now = Instant::now();
     let definition = CheckDefinition {
         interval: 600_000_000_000,
@@ -139,27 +139,27 @@ fn what_another_left_behind_is_run_soon() {
     };
     let mut check = check(definition);
     check.record.runner = "other".into();
-    let mut run = Run::new(&check, now);
-    assert_eq!(run.poll(&among(&["me", "other"]), now), None);
+    let mut run = CheckState::new(&check, now);
+    assert_eq!(run.poll(&live_gateways(&["me", "other"]), now), None);
     // Made-up gateways only delay the takeover.
-    let mut gateways = among(&["me"]);
+    let mut gateways = live_gateways(&["me"]);
     gateways.live.extend((0..100).map(|n| n.to_string()));
     assert_eq!(run.poll(&gateways, now), None);
     let now = now + TAKEOVER_DELAY;
     assert_eq!(
         run.poll(&gateways, now),
-        Some(Act::TakeOver("other".into()))
+        Some(Action::TakeOver("other".into()))
     );
     check.record.runner = "me".into();
-    run.is_now(&check, now);
-    let act = run
+    run.update(&check, now);
+    let action = run
         .poll(&gateways, now)
         .or_else(|| run.poll(&gateways, now + SECOND));
-    assert!(matches!(act, Some(Act::Probe(_))));
+    assert!(matches!(action, Some(Action::Probe(_))));
 }
 
 #[test]
-fn thresholds_go_on_where_another_gateway_left_them() {
+fn thresholds_continue_after_a_takeover() {
     let now = Instant::now();
     let definition = CheckDefinition {
         interval: 5_000_000_000,
@@ -176,30 +176,30 @@ fn thresholds_go_on_where_another_gateway_left_them() {
         run
     };
     use Status::{Critical, Passing};
-    let mut well = taken_over(Passing, "up");
-    let results = [(); 3].map(|()| well.finished(Some(Critical), now));
+    let mut passing = taken_over(Passing, "up");
+    let results = [(); 3].map(|()| passing.finished(Some(Critical), now));
     assert_eq!(results, [None, None, Some(Critical)]);
-    let mut ill = taken_over(Critical, "refused");
-    let results = [(); 2].map(|()| ill.finished(Some(Passing), now));
+    let mut failing = taken_over(Critical, "refused");
+    let results = [(); 2].map(|()| failing.finished(Some(Passing), now));
     assert_eq!(results, [None, Some(Passing)]);
     let mut new = taken_over(Critical, "");
     assert_eq!(new.finished(Some(Passing), now), Some(Passing));
 }
 
 #[test]
-fn a_client_that_another_gateway_heard_can_fall_silent_again() {
+fn ttl_revived_by_another_gateway_expires_again() {
     let now = Instant::now();
     let ttl = CheckDefinition {
         ttl: 10_000_000_000,
         ..CheckDefinition::default()
     };
-    let mut told = check(ttl);
-    let mut run = running(&told, now);
-    assert_eq!(run.due(now + 11 * SECOND), Some(Act::Expire));
-    told.record.status = Status::Passing;
-    run.is_now(&told, now + 12 * SECOND);
+    let mut stored = check(ttl);
+    let mut run = running(&stored, now);
+    assert_eq!(run.due(now + 11 * SECOND), Some(Action::Expire));
+    stored.record.status = Status::Passing;
+    run.update(&stored, now + 12 * SECOND);
     assert_eq!(run.due(now + 20 * SECOND), None);
-    assert_eq!(run.due(now + 23 * SECOND), Some(Act::Expire));
+    assert_eq!(run.due(now + 23 * SECOND), Some(Action::Expire));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use hickory_proto::rr::{Name, Record, RecordType, rdata::A, rdata::CNAME};
 
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A resolver that answers every question with this code, and an address if that is none of failure.
 async fn resolver(code: ResponseCode) -> SocketAddr {
@@ -42,13 +42,13 @@ fn question(name: &str) -> Message {
     question
 }
 
-async fn asked(resolvers: &[SocketAddr], patience: Duration) -> Message {
-    let resolvers = Resolvers::new(resolvers, patience).expect("some");
+async fn forward(resolvers: &[SocketAddr], timeout: Duration) -> Message {
+    let resolvers = Resolvers::new(resolvers, timeout).expect("some");
     let packet = question("example.org.").to_vec().expect("it encodes");
-    let asking = resolvers
-        .ask(&account(), &packet, Transport::Udp)
+    let pending = resolvers
+        .forward(&account(), &packet, Transport::Udp)
         .expect("a seat");
-    let reply = Message::from_vec(&asking.await.expect("a reply")).expect("it decodes");
+    let reply = Message::from_vec(&pending.await.expect("a reply")).expect("it decodes");
     assert_eq!(reply.metadata.id, 4711);
     assert_eq!(reply.queries.len(), 1, "clients look for their question");
     reply
@@ -59,37 +59,37 @@ async fn the_next_resolver_is_asked_when_one_refuses() {
     let refusing = resolver(ResponseCode::Refused).await;
     let failing = resolver(ResponseCode::ServFail).await;
     let good = resolver(ResponseCode::NoError).await;
-    let reply = asked(&[refusing, failing, good], PATIENCE).await;
+    let reply = forward(&[refusing, failing, good], TIMEOUT).await;
     assert_eq!(reply.answers.len(), 1);
-    let reply = asked(&[refusing, failing], PATIENCE).await;
+    let reply = forward(&[refusing, failing], TIMEOUT).await;
     assert_eq!(reply.metadata.response_code, ResponseCode::Refused);
 }
 
 #[tokio::test]
-async fn a_question_that_nobody_answers_comes_back_with_servfail() {
+async fn unanswered_query_returns_servfail() {
     let silent = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
     let address = silent.local_addr().expect("an address");
-    let reply = asked(&[address], Duration::from_millis(20)).await;
+    let reply = forward(&[address], Duration::from_millis(20)).await;
     assert_eq!(reply.metadata.response_code, ResponseCode::ServFail);
 }
 
 #[tokio::test]
-async fn an_alias_into_another_domain_comes_with_its_address() {
+async fn external_cname_is_resolved() {
     let good = resolver(ResponseCode::NoError).await;
-    let resolvers = Resolvers::new(&[good], PATIENCE).expect("some");
+    let resolvers = Resolvers::new(&[good], TIMEOUT).expect("some");
     let question = question("db.service.consul.");
     let packet = question.to_vec().expect("it encodes");
-    let mut ours = question.into_response();
-    let name = ours.queries[0].name().clone();
+    let mut local = question.into_response();
+    let name = local.queries[0].name().clone();
     let alias = Name::from_ascii("db.example.org.").expect("a name");
-    ours.add_answer(Record::from_rdata(
+    local.add_answer(Record::from_rdata(
         name,
         0,
         RData::CNAME(CNAME(alias.clone())),
     ));
-    let ours = ours.to_vec().expect("it encodes");
-    let asking = resolvers.complete(&account(), &packet, &ours, Transport::Udp);
-    let reply = asking.expect("a seat").await.expect("a reply");
+    let local = local.to_vec().expect("it encodes");
+    let pending = resolvers.resolve_alias(&account(), &packet, &local, Transport::Udp);
+    let reply = pending.expect("a seat").await.expect("a reply");
     let reply = Message::from_vec(&reply).expect("it decodes");
     let names: Vec<_> = reply.answers.iter().map(|record| &record.name).collect();
     assert_eq!(names[1..], [&alias]);

@@ -3,15 +3,15 @@
 use super::*;
 
 #[track_caller]
-fn read(name: &str, srv: bool) -> Option<Asked<'_>> {
+fn read(name: &str, srv: bool) -> Option<ParsedName<'_>> {
     let labels: Vec<&str> = name.split('.').filter(|label| !label.is_empty()).collect();
-    asked(&labels, srv)
+    parse(&labels, srv)
 }
 
-fn service<'a>(name: &'a str, tag: Option<&str>, region: Option<&'a str>) -> Option<Asked<'a>> {
+fn service<'a>(name: &'a str, tag: Option<&str>, region: Option<&'a str>) -> Option<ParsedName<'a>> {
     let tag = tag.map(str::to_owned);
-    Some(Asked {
-        what: What::Service {
+    Some(ParsedName {
+        subject: Subject::Service {
             name,
             tag,
             connect: false,
@@ -57,41 +57,41 @@ fn every_form_of_a_service_is_read() {
 
 #[test]
 fn queries_nodes_and_addresses_are_read() {
-    let query = |name: &str| What::Query(name.to_owned());
-    assert_eq!(read("q.query", false).map(|a| a.what), Some(query("q")));
+    let query = |name: &str| Subject::Query(name.to_owned());
+    assert_eq!(read("q.query", false).map(|a| a.subject), Some(query("q")));
     assert_eq!(
-        read("a.b.c.query", false).map(|a| a.what),
+        read("a.b.c.query", false).map(|a| a.subject),
         Some(query("a.b.c"))
     );
     assert_eq!(
         read("_q._tcp.query.eu", true),
-        Some(Asked {
-            what: query("q"),
+        Some(ParsedName {
+            subject: query("q"),
             region: Some("eu")
         })
     );
     assert_eq!(read("q.query.eu.dc", false), None);
     assert_eq!(
         read("n.1.node.eu", false),
-        Some(Asked {
-            what: What::Node("n.1".to_owned()),
+        Some(ParsedName {
+            subject: Subject::Node("n.1".to_owned()),
             region: Some("eu")
         })
     );
-    let address = |text: &str| text.parse().map(What::Address).ok();
+    let address = |text: &str| text.parse().map(Subject::Address).ok();
     assert_eq!(
-        read("0a000001.addr.eu", false).map(|a| a.what),
+        read("0a000001.addr.eu", false).map(|a| a.subject),
         address("10.0.0.1")
     );
     assert_eq!(
-        read("20010db8000000000000000000000001.addr", false).map(|a| a.what),
+        read("20010db8000000000000000000000001.addr", false).map(|a| a.subject),
         address("2001:db8::1")
     );
     assert_eq!(read("0a0000.addr", false), None);
     assert_eq!(read("+a000001.addr", false), None);
     assert_eq!(read("x.0a000001.addr", false), None);
-    assert_eq!(read("", false).map(|a| a.what), Some(What::Domain));
-    assert_eq!(read("ns", false).map(|a| a.what), Some(What::NameServer));
+    assert_eq!(read("", false).map(|a| a.subject), Some(Subject::Domain));
+    assert_eq!(read("ns", false).map(|a| a.subject), Some(Subject::NameServer));
     assert_eq!(read("web.virtual", false), None);
     assert_eq!(read("what.ever", false), None);
 }

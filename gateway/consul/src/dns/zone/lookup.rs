@@ -12,21 +12,21 @@ use hickory_proto::{
 
 use super::{Domain, Zone, times::seconds};
 use crate::{
-    catalog::{Healthy, Instance},
+    catalog::{HealthFilter, Instance},
     dns::{
-        name::What,
+        name::Subject,
         packet::{Answer, Reply, Request, Transport},
-        records::{self, Place},
+        records::{self, Location},
     },
     model::Node,
-    query::{self, Ask, ResolveError, Why},
+    query::{self, QueryOptions, ResolveError, StaleOutcome},
 };
 
 /// Aliases that are followed in our own domains: one may lead back to itself.
 const ALIASES_MAX: u8 = 4;
 
 /// What is being looked up.
-pub(super) struct Search<'a> {
+pub(super) struct Lookup<'a> {
     pub(super) zone: &'a Zone,
     pub(super) request: &'a Request,
     pub(super) domain: &'a Domain,
@@ -36,20 +36,20 @@ pub(super) struct Search<'a> {
     pub(super) from: IpAddr,
 }
 
-impl Search<'_> {
+impl Lookup<'_> {
     /// The reply, and the kind of name it is about.
-    pub(super) fn find(&self, what: What<'_>) -> (&'static str, Reply) {
-        match what {
-            What::Domain => ("domain", self.domain()),
-            What::Parent if self.region_exists() => ("domain", self.found(Vec::new())),
-            What::Parent => ("domain", self.missing()),
-            What::NameServer => ("domain", self.name_server()),
-            What::Service { name, tag, connect } => {
+    pub(super) fn find(&self, subject: Subject<'_>) -> (&'static str, Reply) {
+        match subject {
+            Subject::Domain => ("domain", self.domain()),
+            Subject::Parent if self.region_exists() => ("domain", self.found(Vec::new())),
+            Subject::Parent => ("domain", self.missing()),
+            Subject::NameServer => ("domain", self.name_server()),
+            Subject::Service { name, tag, connect } => {
                 ("service", self.service(name, tag.as_deref(), connect))
             }
-            What::Node(name) => ("node", self.node(&name)),
-            What::Query(name) => ("query", self.query(&name)),
-            What::Address(address) => ("address", self.address(address)),
+            Subject::Node(name) => ("node", self.node(&name)),
+            Subject::Query(name) => ("query", self.query(&name)),
+            Subject::Address(address) => ("address", self.address(address)),
         }
     }
 
@@ -61,12 +61,12 @@ impl Search<'_> {
                 .read(|index| index.region(self.region).is_some())
     }
 
-    fn asked(&self) -> RecordType {
+    fn query_type(&self) -> RecordType {
         self.request.query.query_type()
     }
 
-    fn asks(&self, kind: RecordType) -> bool {
-        self.asked() == kind || self.asked() == RecordType::ANY
+    fn wants(&self, kind: RecordType) -> bool {
+        self.query_type() == kind || self.query_type() == RecordType::ANY
     }
 
     fn missing(&self) -> Reply {
@@ -78,7 +78,7 @@ impl Search<'_> {
         if answers.is_empty() {
             return self.zone.negative(ResponseCode::NoError, self.domain);
         }
-        let mut reply = Reply::of(ResponseCode::NoError);
+        let mut reply = Reply::new(ResponseCode::NoError);
         reply.answers = answers;
         reply
     }
@@ -86,13 +86,13 @@ impl Search<'_> {
     fn domain(&self) -> Reply {
         let mut answers = Vec::new();
         let glue: Vec<Record> = self.glue();
-        if self.asks(RecordType::SOA) {
+        if self.wants(RecordType::SOA) {
             answers.push(Answer {
                 record: self.zone.soa(self.domain),
                 extra: Vec::new(),
             });
         }
-        if self.asks(RecordType::NS)
+        if self.wants(RecordType::NS)
             && let Some(server) = records::name_server(&self.domain.name)
         {
             answers.push(Answer {
@@ -115,7 +115,7 @@ impl Search<'_> {
 
     fn name_server(&self) -> Reply {
         let mut records = self.glue();
-        records.retain(|record| self.asks(record.record_type()));
+        records.retain(|record| self.wants(record.record_type()));
         let plain = |record| Answer {
             record,
             extra: Vec::new(),
@@ -126,7 +126,7 @@ impl Search<'_> {
     fn address(&self, address: IpAddr) -> Reply {
         let ttl = seconds(self.zone.config.times.node);
         let record = records::address(self.request.query.name(), address, ttl);
-        if self.asks(record.record_type()) {
+        if self.wants(record.record_type()) {
             return self.found(vec![Answer {
                 record,
                 extra: Vec::new(),
@@ -146,13 +146,13 @@ impl Search<'_> {
             return self.missing();
         };
         let ttl = seconds(self.zone.config.times.node);
-        let asked = self.request.query.name();
-        let place = Place::of(&node.record.address);
-        let record = place.record(asked, ttl, self.asked());
-        let (mut answers, alias) = record.map_or_else(Default::default, |found| self.named(found));
-        let meta = records::meta(asked, &node.record.meta, ttl);
+        let owner = self.request.query.name();
+        let location = Location::parse(&node.record.address);
+        let record = location.record(owner, ttl, self.query_type());
+        let (mut answers, alias) = record.map_or_else(Default::default, |found| self.with_alias_targets(found));
+        let meta = records::meta(owner, &node.record.meta, ttl);
         let mut extra = Vec::new();
-        match self.asks(RecordType::TXT) {
+        match self.wants(RecordType::TXT) {
             true => answers.extend(meta.into_iter().map(|record| Answer {
                 record,
                 extra: Vec::new(),
@@ -168,7 +168,7 @@ impl Search<'_> {
 
     /// A record, and, if it is an alias, what that leads to in our domains, or else the name it ends
     /// with.
-    fn named(&self, record: Record) -> (Vec<Answer>, Option<Name>) {
+    fn with_alias_targets(&self, record: Record) -> (Vec<Answer>, Option<Name>) {
         let alias = match &record.data {
             RData::CNAME(alias) => Some(alias.0.clone()),
             _ => None,
@@ -177,13 +177,13 @@ impl Search<'_> {
             record,
             extra: Vec::new(),
         }];
-        let Some(alias) = alias.filter(|_| self.asked() != RecordType::CNAME) else {
+        let Some(alias) = alias.filter(|_| self.query_type() != RecordType::CNAME) else {
             return (answers, None);
         };
         if self.request.aliases >= ALIASES_MAX {
             return (answers, None);
         }
-        match self.zone.own(&self.request.follow(&alias), self.from) {
+        match self.zone.follow_alias(&self.request.follow(&alias), self.from) {
             Some(reply) => {
                 answers.extend(reply.answers);
                 (answers, reply.alias)
@@ -202,8 +202,8 @@ impl Search<'_> {
             },
         };
         let healthy = match zone.config.only_passing {
-            true => Healthy::Passing,
-            false => Healthy::NotCritical,
+            true => HealthFilter::Passing,
+            false => HealthFilter::NotCritical,
         };
         let tagged = |instance: &Instance| {
             tag.is_none_or(|tag| {
@@ -211,20 +211,20 @@ impl Search<'_> {
                 tags.into_iter().any(|own| own.eq_ignore_ascii_case(tag))
             })
         };
-        let mut wanted: Vec<&Arc<Instance>> = instances
+        let mut selected: Vec<&Arc<Instance>> = instances
             .iter()
-            .filter(|one| healthy.admits(one.worst()) && tagged(one))
+            .filter(|one| healthy.accepts(one.worst()) && tagged(one))
             .collect();
-        if wanted.is_empty() {
+        if selected.is_empty() {
             return self.missing();
         }
-        let most = self.answers_max().min(wanted.len());
-        query::shuffle(&mut wanted, most);
+        let limit = self.answers_max().min(selected.len());
+        query::shuffle(&mut selected, limit);
         let ttl = zone.config.times.service(name);
-        let mut reply = self.instances(&wanted, ttl);
+        let mut reply = self.instances(&selected, ttl);
         reply.stale = zone
             .regions
-            .too_old(self.region)
+            .stale_age(self.region)
             .map(|age| stale(self.region, age));
         reply
     }
@@ -233,35 +233,35 @@ impl Search<'_> {
         let zone = self.zone;
         let resolved = match zone.catalog.read(|index| index.queries().resolve(name)) {
             Ok(resolved) => resolved,
-            Err(ResolveError::NotFound | ResolveError::Nameless) => return self.missing(),
-            Err(ResolveError::TemplateById) => return Reply::of(ResponseCode::ServFail),
+            Err(ResolveError::NotFound | ResolveError::EmptyName) => return self.missing(),
+            Err(ResolveError::TemplateById) => return Reply::new(ResponseCode::ServFail),
         };
         if !self.region_exists() {
             return self.missing();
         }
-        let ask = Ask {
+        let options = QueryOptions {
             region: self.region,
-            here: &zone.config.region,
+            local_region: &zone.config.region,
             agent: &zone.config.agent,
             near: None,
             source: Some(self.from),
             limit: 0,
             connect: false,
         };
-        let executed = query::execute(&zone.catalog, &zone.regions, &resolved, ask);
-        if executed.instances.is_empty() {
+        let result = query::execute(&zone.catalog, &zone.regions, &resolved, options);
+        if result.instances.is_empty() {
             return self.missing();
         }
         let ttl = match resolved.prepared.definition.dns.parse() {
             Ok(Some(ttl)) => ttl,
             Ok(None) | Err(_) => zone.config.times.service(&resolved.service().service),
         };
-        let wanted: Vec<&Arc<Instance>> = executed.instances.iter().collect();
-        let mut reply = self.instances(&wanted, ttl);
+        let selected: Vec<&Arc<Instance>> = result.instances.iter().collect();
+        let mut reply = self.instances(&selected, ttl);
         reply.by_subnet = true;
-        reply.stale = executed.passed.iter().find_map(|passed| match passed.why {
-            Why::Stale(age) => Some(stale(&passed.region, age)),
-            Why::Empty | Why::Skipped(_) => None,
+        reply.stale = result.stale_regions.iter().find_map(|passed| match passed.outcome {
+            StaleOutcome::Served(age) => Some(stale(&passed.region, age)),
+            StaleOutcome::Empty | StaleOutcome::Skipped(_) => None,
         });
         reply
     }
@@ -277,14 +277,14 @@ impl Search<'_> {
     }
 
     /// The records of instances, in their order, each once.
-    fn instances(&self, wanted: &[&Arc<Instance>], ttl: Duration) -> Reply {
-        let most = self.answers_max();
+    fn instances(&self, selected: &[&Arc<Instance>], ttl: Duration) -> Reply {
+        let limit = self.answers_max();
         let ttl = seconds(ttl);
-        let mut answers = Vec::with_capacity(most.min(wanted.len()));
-        if self.asks(RecordType::SRV) {
+        let mut answers = Vec::with_capacity(limit.min(selected.len()));
+        if self.wants(RecordType::SRV) {
             let mut seen = HashSet::new();
-            for instance in wanted {
-                if answers.len() >= most {
+            for instance in selected {
+                if answers.len() >= limit {
                     break;
                 }
                 let record = &instance.service().record;
@@ -293,9 +293,9 @@ impl Search<'_> {
                 }
             }
         }
-        let alias = match self.asked() {
+        let alias = match self.query_type() {
             RecordType::SRV => None,
-            _ => self.addresses(wanted, ttl, &mut answers),
+            _ => self.addresses(selected, ttl, &mut answers),
         };
         let mut reply = self.found(answers);
         reply.alias = alias;
@@ -303,37 +303,37 @@ impl Search<'_> {
     }
 
     /// The addresses of instances; of those with a host's name one alias, as a name has no more, and
-    /// only if no other has an address. Returns what [`Self::named`] does.
+    /// only if no other has an address. Returns what [`Self::with_alias_targets`] does.
     fn addresses(
         &self,
-        wanted: &[&Arc<Instance>],
+        selected: &[&Arc<Instance>],
         ttl: u32,
         answers: &mut Vec<Answer>,
     ) -> Option<Name> {
-        let most = self.answers_max();
+        let limit = self.answers_max();
         let mut seen: HashSet<RData> = HashSet::new();
         let (mut host, mut has_address) = (None, false);
-        let asked = match self.asked() {
+        let query_type = match self.query_type() {
             // As Consul does: whoever asks for text gets the addresses.
             RecordType::TXT => RecordType::ANY,
             other => other,
         };
-        for instance in wanted {
-            if answers.len() >= most {
+        for instance in selected {
+            if answers.len() >= limit {
                 break;
             }
-            let place = Place::of(instance.address());
-            let record = place.record(self.request.query.name(), ttl, asked);
-            if matches!(place, Place::Host(_)) {
+            let location = Location::parse(instance.address());
+            let record = location.record(self.request.query.name(), ttl, query_type);
+            if matches!(location, Location::Host(_)) {
                 host = host.or(record);
                 continue;
             }
-            has_address |= matches!(place, Place::Ip(_));
+            has_address |= matches!(location, Location::Ip(_));
             let Some(record) = record else {
                 continue;
             };
             // A few are compared faster than hashed.
-            if wanted.len() == 1 || seen.insert(record.data.clone()) {
+            if selected.len() == 1 || seen.insert(record.data.clone()) {
                 answers.push(Answer {
                     record,
                     extra: Vec::new(),
@@ -341,30 +341,30 @@ impl Search<'_> {
             }
         }
         let host = host.filter(|_| answers.is_empty() && !has_address)?;
-        let (named, alias) = self.named(host);
-        answers.extend(named);
+        let (with_alias_targets, alias) = self.with_alias_targets(host);
+        answers.extend(with_alias_targets);
         alias
     }
 
     fn srv(&self, instance: &Arc<Instance>, ttl: u32) -> Option<Answer> {
         let node = instance.node();
-        let place = Place::of(instance.address());
-        let own = !instance.service().record.address.is_empty();
-        let target = match (&place, own) {
-            (Place::Ip(address), true) => {
+        let location = Location::parse(instance.address());
+        let has_own_address = !instance.service().record.address.is_empty();
+        let target = match (&location, has_own_address) {
+            (Location::Ip(address), true) => {
                 records::address_name(*address, &node.region, &self.domain.name)?
             }
-            (Place::Host(host), true) => host.clone(),
-            (Place::Ip(_) | Place::Host(_) | Place::None, _) => {
+            (Location::Host(host), true) => host.clone(),
+            (Location::Ip(_) | Location::Host(_) | Location::None, _) => {
                 records::node_name(&node.record.node, &node.region, &self.domain.name)?
             }
         };
         let mut extra = Vec::new();
         // A host that has a name of its own is no alias of itself.
-        if !(own && matches!(place, Place::Host(_))) {
-            extra.extend(place.record(&target, ttl, RecordType::ANY));
+        if !(has_own_address && matches!(location, Location::Host(_))) {
+            extra.extend(location.record(&target, ttl, RecordType::ANY));
         }
-        if self.zone.config.node_meta_txt && !own {
+        if self.zone.config.node_meta_txt && !has_own_address {
             extra.extend(records::meta(&target, &node.record.meta, ttl));
         }
         let record = records::srv(self.request.query.name(), ttl, instance, target);

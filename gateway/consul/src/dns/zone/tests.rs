@@ -13,19 +13,19 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::testing::{Given, World, web};
+use crate::testing::{TestInstance, Fixture, web};
 
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2));
 
-struct Asking<'a> {
+struct Question<'a> {
     name: &'a str,
     kind: RecordType,
     edns: Option<Edns>,
     transport: Transport,
 }
 
-fn udp(name: &str, kind: RecordType) -> Asking<'_> {
-    Asking {
+fn udp(name: &str, kind: RecordType) -> Question<'_> {
+    Question {
         name,
         kind,
         edns: None,
@@ -33,15 +33,15 @@ fn udp(name: &str, kind: RecordType) -> Asking<'_> {
     }
 }
 
-fn world() -> World {
-    let world = World::new();
+fn world() -> Fixture {
+    let world = Fixture::new();
     world.register(web("us", "n1", "10.0.0.1"));
-    world.register(Given {
+    world.register(TestInstance {
         tags: &["v2", "Prod"],
         status: "warning",
         ..web("us", "n2", "10.0.0.2")
     });
-    world.register(Given {
+    world.register(TestInstance {
         status: "critical",
         ..web("us", "n3", "10.0.0.3")
     });
@@ -58,7 +58,7 @@ fn world() -> World {
     world
 }
 
-fn zone_with(world: &World, change: impl FnOnce(&mut ZoneConfig)) -> Zone {
+fn zone_with(world: &Fixture, change: impl FnOnce(&mut ZoneConfig)) -> Zone {
     let mut config = ZoneConfig::new("us", "us-agent");
     config.name_servers = vec![CLIENT];
     config.times.services = [("web*".to_owned(), Duration::from_secs(5))].into();
@@ -67,60 +67,60 @@ fn zone_with(world: &World, change: impl FnOnce(&mut ZoneConfig)) -> Zone {
     Zone::new(config, catalog, regions, || true).expect("the domains are names")
 }
 
-fn zone(world: &World) -> Zone {
+fn zone(world: &Fixture) -> Zone {
     zone_with(world, |_| {})
 }
 
-fn packet(asking: &Asking<'_>) -> Vec<u8> {
+fn packet(question: &Question<'_>) -> Vec<u8> {
     let mut message = Message::new(4711, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
-    let name = Name::from_ascii(asking.name).expect("a name");
-    message.add_query(Query::query(name, asking.kind));
-    if let Some(edns) = &asking.edns {
+    let name = Name::from_ascii(question.name).expect("a name");
+    message.add_query(Query::query(name, question.kind));
+    if let Some(edns) = &question.edns {
         message.set_edns(edns.clone());
     }
     message.to_vec().expect("it encodes")
 }
 
-fn raw(zone: &Zone, asking: &Asking<'_>) -> Vec<u8> {
+fn raw(zone: &Zone, question: &Question<'_>) -> Vec<u8> {
     let mut reply = Vec::new();
-    let outcome = zone.answer(&packet(asking), CLIENT, asking.transport, &mut reply);
-    assert_eq!(outcome, Outcome::Reply, "{}", asking.name);
+    let outcome = zone.answer(&packet(question), CLIENT, question.transport, &mut reply);
+    assert_eq!(outcome, Outcome::Reply, "{}", question.name);
     reply
 }
 
-fn ask(zone: &Zone, asking: &Asking<'_>) -> Message {
-    let reply = Message::from_vec(&raw(zone, asking)).expect("it decodes");
+fn resolve(zone: &Zone, question: &Question<'_>) -> Message {
+    let reply = Message::from_vec(&raw(zone, question)).expect("it decodes");
     assert_eq!(reply.metadata.id, 4711);
     assert_eq!(reply.metadata.message_type, MessageType::Response);
     assert!(reply.metadata.recursion_desired);
     reply
 }
 
-fn shown(records: &[Record]) -> Vec<String> {
-    let mut shown: Vec<String> = records
+fn rendered(records: &[Record]) -> Vec<String> {
+    let mut rendered: Vec<String> = records
         .iter()
         .map(|record| record.data.to_string())
         .collect();
-    shown.sort();
-    shown
+    rendered.sort();
+    rendered
 }
 
 #[track_caller]
 fn answers(zone: &Zone, name: &str, kind: RecordType) -> Vec<String> {
-    let reply = ask(zone, &udp(name, kind));
+    let reply = resolve(zone, &udp(name, kind));
     assert_eq!(
         reply.metadata.response_code,
         ResponseCode::NoError,
         "{name}"
     );
     assert!(reply.metadata.authoritative);
-    shown(&reply.answers)
+    rendered(&reply.answers)
 }
 
 #[track_caller]
 fn negative(zone: &Zone, name: &str, kind: RecordType, code: ResponseCode) {
-    let reply = ask(zone, &udp(name, kind));
+    let reply = resolve(zone, &udp(name, kind));
     assert_eq!(reply.metadata.response_code, code, "{name}");
     assert!(reply.answers.is_empty(), "{name}");
     assert!(matches!(reply.authorities[0].data, RData::SOA(_)), "{name}");
@@ -137,11 +137,11 @@ fn services_are_found_by_every_form_without_their_critical_instances() {
         "web.service.us.dc.consul.",
     ] {
         assert_eq!(answers(&zone, name, RecordType::A), both, "{name}");
-        let any = Asking {
-            edns: Some(big()),
+        let any = Question {
+            edns: Some(large_edns()),
             ..udp(name, RecordType::ANY)
         };
-        assert_eq!(ask(&zone, &any).answers.len(), 2 + 2, "{name}");
+        assert_eq!(resolve(&zone, &any).answers.len(), 2 + 2, "{name}");
     }
     for name in ["prod.web.service.consul.", "_web._PROD.service.consul."] {
         assert_eq!(answers(&zone, name, RecordType::A), ["10.0.0.2"], "{name}");
@@ -158,7 +158,7 @@ fn services_are_found_by_every_form_without_their_critical_instances() {
 }
 
 #[test]
-fn what_is_not_there_has_no_name_and_what_has_no_such_record_has_no_data() {
+fn missing_names_are_nxdomain_and_missing_types_are_nodata() {
     let world = world();
     let zone = zone(&world);
     for name in [
@@ -189,29 +189,29 @@ fn what_is_not_there_has_no_name_and_what_has_no_such_record_has_no_data() {
 }
 
 #[test]
-fn srv_records_name_nodes_or_addresses_and_carry_them_along() {
+fn srv_records_include_the_addresses_of_their_targets() {
     let world = world();
     let zone = zone(&world);
-    let reply = ask(
+    let reply = resolve(
         &zone,
-        &Asking {
-            edns: Some(big()),
+        &Question {
+            edns: Some(large_edns()),
             ..udp("_web._tcp.service.consul.", RecordType::SRV)
         },
     );
     assert_eq!(
-        shown(&reply.answers),
+        rendered(&reply.answers),
         ["1 1 80 n1.node.us.consul.", "1 1 80 n2.node.us.consul."]
     );
-    let extra = shown(&reply.additionals);
+    let extra = rendered(&reply.additionals);
     assert!(
         extra.contains(&"10.0.0.1".to_owned()) && extra.contains(&"rack=n1".to_owned()),
         "{extra:?}"
     );
-    let reply = ask(&zone, &udp("six.service.consul.", RecordType::SRV));
+    let reply = resolve(&zone, &udp("six.service.consul.", RecordType::SRV));
     let target = "1 7 66 20010db8000000000000000000000006.addr.us.consul.";
-    assert_eq!(shown(&reply.answers), [target]);
-    assert_eq!(shown(&reply.additionals), ["2001:db8::6"]);
+    assert_eq!(rendered(&reply.answers), [target]);
+    assert_eq!(rendered(&reply.additionals), ["2001:db8::6"]);
     assert_eq!(
         answers(
             &zone,
@@ -231,8 +231,8 @@ fn srv_records_name_nodes_or_addresses_and_carry_them_along() {
 }
 
 #[test]
-fn a_service_whose_nodes_say_much_of_themselves_is_found_without_edns() {
-    let world = World::new();
+fn large_node_metadata_does_not_displace_answers() {
+    let world = Fixture::new();
     world.register(web("us", "n1", "10.0.0.1"));
     let meta: serde_json::Map<_, _> = (0..20)
         .map(|n| (format!("key-{n}"), json!("x".repeat(100))))
@@ -241,14 +241,14 @@ fn a_service_whose_nodes_say_much_of_themselves_is_found_without_edns() {
         crate::keys::node("us", "n1"),
         &json!({"Node": "n1", "Address": "10.0.0.1", "Meta": meta}),
     );
-    let reply = ask(&zone(&world), &udp("web.service.consul.", RecordType::SRV));
-    assert_eq!(shown(&reply.answers), ["1 1 80 n1.node.us.consul."]);
-    assert_eq!(shown(&reply.additionals), ["10.0.0.1"]);
+    let reply = resolve(&zone(&world), &udp("web.service.consul.", RecordType::SRV));
+    assert_eq!(rendered(&reply.answers), ["1 1 80 n1.node.us.consul."]);
+    assert_eq!(rendered(&reply.additionals), ["10.0.0.1"]);
     assert!(!reply.metadata.truncation);
 }
 
 #[test]
-fn an_instance_with_a_hosts_name_is_an_alias_unless_others_have_addresses() {
+fn host_name_becomes_a_cname_unless_other_instances_have_addresses() {
     let world = world();
     let instance = |service: &str, id: &str, address: &str| {
         world.put(
@@ -279,7 +279,7 @@ fn an_instance_with_a_hosts_name_is_an_alias_unless_others_have_addresses() {
     assert!(found.len() < 10, "{found:?}");
 }
 
-fn big() -> Edns {
+fn large_edns() -> Edns {
     let mut edns = Edns::new();
     edns.set_max_payload(4096);
     edns
@@ -331,8 +331,8 @@ fn prepared_queries_are_answered_in_their_order_with_their_time_to_live() {
         json!({"Service": "web", "Near": "_ip"}),
         json!({}),
     );
-    let first = |asking: &Asking<'_>| {
-        let reply = ask(&zone, asking);
+    let first = |question: &Question<'_>| {
+        let reply = resolve(&zone, question);
         assert_eq!(reply.answers[0].ttl, 7);
         reply.answers[0].data.to_string()
     };
@@ -350,15 +350,15 @@ fn prepared_queries_are_answered_in_their_order_with_their_time_to_live() {
         RecordType::A,
         ResponseCode::NXDomain,
     );
-    let mut edns = big();
+    let mut edns = large_edns();
     let subnet = ClientSubnet::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)), 32, 0);
     edns.options_mut().insert(EdnsOption::Subnet(subnet));
-    let asking = Asking {
+    let question = Question {
         edns: Some(edns),
         ..udp("my.query.query.consul.", RecordType::A)
     };
-    assert_eq!(first(&asking), "10.0.0.1");
-    let reply = ask(&zone, &asking);
+    assert_eq!(first(&question), "10.0.0.1");
+    let reply = resolve(&zone, &question);
     let echoed = reply
         .edns
         .as_ref()
@@ -368,11 +368,11 @@ fn prepared_queries_are_answered_in_their_order_with_their_time_to_live() {
         "{echoed:?}"
     );
     // A service is of everybody: its scope is the world.
-    let reply = ask(
+    let reply = resolve(
         &zone,
-        &Asking {
+        &Question {
             name: "web.service.consul.",
-            ..asking
+            ..question
         },
     );
     let echoed = reply
@@ -387,7 +387,7 @@ fn prepared_queries_are_answered_in_their_order_with_their_time_to_live() {
 }
 
 #[test]
-fn an_answer_of_a_region_too_old_says_so() {
+fn stale_region_sets_an_extended_error() {
     let world = world();
     let zone = zone(&world);
     world.named_query(
@@ -395,36 +395,36 @@ fn an_answer_of_a_region_too_old_says_so() {
         json!({"Service": "none", "Failover": {"NearestN": 1}}),
         json!({}),
     );
-    world.register(Given {
+    world.register(TestInstance {
         service: "none",
         ..web("eu", "e2", "10.1.0.2")
     });
-    world.darken("eu", Duration::from_secs(100));
-    let asking = Asking {
-        edns: Some(big()),
+    world.silence("eu", Duration::from_secs(100));
+    let question = Question {
+        edns: Some(large_edns()),
         ..udp("q.query.consul.", RecordType::A)
     };
-    let reply = ask(&zone, &asking);
-    assert_eq!(shown(&reply.answers), ["10.1.0.2"]);
-    let told = reply
+    let reply = resolve(&zone, &question);
+    assert_eq!(rendered(&reply.answers), ["10.1.0.2"]);
+    let option = reply
         .edns
         .as_ref()
         .and_then(|edns| edns.option(EdnsCode::Unknown(15)));
     assert!(
-        matches!(told, Some(EdnsOption::Unknown(15, data)) if data.starts_with(&[0, 3])),
-        "{told:?}"
+        matches!(option, Some(EdnsOption::Unknown(15, data)) if data.starts_with(&[0, 3])),
+        "{option:?}"
     );
 }
 
 #[test]
-fn replies_are_cut_to_what_their_reader_takes() {
-    let world = World::new();
+fn replies_fit_the_clients_size_limit() {
+    let world = Fixture::new();
     for at in 0..200u8 {
         world.register(web("us", &format!("node-{at}"), &format!("10.0.1.{at}")));
     }
     let zone = zone(&world);
-    let count = |zone: &Zone, asking: &Asking<'_>| {
-        let bytes = raw(zone, asking);
+    let count = |zone: &Zone, question: &Question<'_>| {
+        let bytes = raw(zone, question);
         let reply = Message::from_vec(&bytes).expect("it decodes");
         (reply.answers.len(), bytes.len(), reply.metadata.truncation)
     };
@@ -433,7 +433,7 @@ fn replies_are_cut_to_what_their_reader_takes() {
     assert_eq!((answers, truncated), (3, false));
     let (answers, length, _) = count(
         &zone,
-        &Asking {
+        &Question {
             edns: Some(Edns::new()),
             ..udp(name, RecordType::A)
         },
@@ -441,51 +441,51 @@ fn replies_are_cut_to_what_their_reader_takes() {
     assert!(answers > 20 && length <= 512, "{answers} in {length}");
     let (answers, length, _) = count(
         &zone,
-        &Asking {
-            edns: Some(big()),
+        &Question {
+            edns: Some(large_edns()),
             ..udp(name, RecordType::A)
         },
     );
     assert!(answers > 70 && length <= 1232, "{answers} in {length}");
     let (answers, length, _) = count(
         &zone,
-        &Asking {
-            edns: Some(big()),
+        &Question {
+            edns: Some(large_edns()),
             ..udp(name, RecordType::SRV)
         },
     );
     assert!(answers > 10 && length <= 1232, "{answers} in {length}");
     let (answers, ..) = count(
         &zone,
-        &Asking {
+        &Question {
             transport: Transport::Tcp,
             ..udp(name, RecordType::SRV)
         },
     );
     assert_eq!(answers, 200);
-    let told = zone_with(&world, |config| {
+    let limited = zone_with(&world, |config| {
         config.truncate = true;
         config.a_record_limit = 10;
         config.udp_answer_limit = 5;
     });
-    let (answers, _, truncated) = count(&told, &udp(name, RecordType::A));
+    let (answers, _, truncated) = count(&limited, &udp(name, RecordType::A));
     assert_eq!((answers, truncated), (5, true));
-    let tcp = Asking {
+    let tcp = Question {
         transport: Transport::Tcp,
         ..udp(name, RecordType::A)
     };
-    assert_eq!(count(&told, &tcp).0, 10);
+    assert_eq!(count(&limited, &tcp).0, 10);
 }
 
 #[test]
 fn services_are_shuffled() {
-    let world = World::new();
+    let world = Fixture::new();
     for at in 0..4 {
         world.register(web("us", &format!("n{at}"), &format!("10.0.0.{at}")));
     }
     let zone = zone(&world);
     let first = |_| {
-        ask(&zone, &udp("web.service.consul.", RecordType::A)).answers[0]
+        resolve(&zone, &udp("web.service.consul.", RecordType::A)).answers[0]
             .data
             .to_string()
     };
@@ -494,21 +494,21 @@ fn services_are_shuffled() {
 }
 
 #[test]
-fn other_domains_are_refused_or_passed_on() {
+fn other_domains_are_refused_or_forwarded() {
     let world = world();
     let plain = zone(&world);
-    let reply = ask(&plain, &udp("example.org.", RecordType::A));
+    let reply = resolve(&plain, &udp("example.org.", RecordType::A));
     assert_eq!(reply.metadata.response_code, ResponseCode::Refused);
     assert!(!reply.metadata.authoritative && !reply.metadata.recursion_available);
     let recursing = zone_with(&world, |config| config.recursion = true);
     let mut reply = Vec::new();
-    let asked = packet(&udp("example.org.", RecordType::A));
+    let query = packet(&udp("example.org.", RecordType::A));
     assert_eq!(
-        recursing.answer(&asked, CLIENT, Transport::Udp, &mut reply),
+        recursing.answer(&query, CLIENT, Transport::Udp, &mut reply),
         Outcome::Forward
     );
     assert!(
-        ask(&recursing, &udp("web.service.consul.", RecordType::A))
+        resolve(&recursing, &udp("web.service.consul.", RecordType::A))
             .metadata
             .recursion_available
     );
@@ -522,7 +522,7 @@ fn other_domains_are_refused_or_passed_on() {
 }
 
 #[test]
-fn what_is_no_plain_query_is_refused_or_met_with_silence() {
+fn malformed_queries_are_refused_or_ignored() {
     let world = world();
     let zone = zone(&world);
     let good = packet(&udp("web.service.consul.", RecordType::A));
@@ -530,7 +530,7 @@ fn what_is_no_plain_query_is_refused_or_met_with_silence() {
         let mut reply = Vec::new();
         match zone.answer(packet, CLIENT, Transport::Udp, &mut reply) {
             Outcome::Reply => Some(reply[3] & 0x0f),
-            Outcome::Silence | Outcome::Forward | Outcome::Alias => None,
+            Outcome::Ignore | Outcome::Forward | Outcome::Alias => None,
         }
     };
     let changed = |at: usize, to: u8| {
@@ -545,16 +545,16 @@ fn what_is_no_plain_query_is_refused_or_met_with_silence() {
     assert_eq!(changed(2, 0x28), Some(4), "an update");
     assert_eq!(changed(5, 2), Some(1), "two questions announced");
     assert_eq!(changed(7, 1), Some(1), "an answer announced");
-    let zone_transfer = ask(&zone, &udp("consul.", RecordType::AXFR));
+    let zone_transfer = resolve(&zone, &udp("consul.", RecordType::AXFR));
     assert_eq!(zone_transfer.metadata.response_code, ResponseCode::NotImp);
 }
 
 #[test]
-fn an_incomplete_replica_answers_nothing_of_its_own() {
+fn incomplete_replica_returns_servfail() {
     let world = world();
     let (catalog, regions) = (Arc::clone(&world.catalog), Arc::clone(&world.regions));
     let zone = Zone::new(ZoneConfig::new("us", "a"), catalog, regions, || false).expect("a zone");
-    let reply = ask(&zone, &udp("web.service.consul.", RecordType::A));
+    let reply = resolve(&zone, &udp("web.service.consul.", RecordType::A));
     assert_eq!(reply.metadata.response_code, ResponseCode::ServFail);
 
     let config = ZoneConfig {
@@ -572,8 +572,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn no_bytes_make_it_panic_or_answer_a_reply(mut bytes in proptest::collection::vec(any::<u8>(), 0..80), sane: bool) {
-        let world = World::new();
+    fn random_bytes_never_panic_and_responses_are_ignored(mut bytes in proptest::collection::vec(any::<u8>(), 0..80), sane: bool) {
+        let world = Fixture::new();
         let zone = zone(&world);
         if sane && bytes.len() > 12 {
             bytes[2..12].copy_from_slice(&[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
@@ -581,13 +581,13 @@ proptest! {
         let mut reply = Vec::new();
         let outcome = zone.answer(&bytes, CLIENT, Transport::Udp, &mut reply);
         if bytes.len() < 12 || bytes[2] & 0x80 != 0 {
-            prop_assert_eq!(outcome, Outcome::Silence);
+            prop_assert_eq!(outcome, Outcome::Ignore);
         }
         prop_assert!(reply.len() <= 512);
     }
 
     #[test]
-    fn no_change_of_a_good_packet_makes_it_panic(
+    fn mutated_queries_never_panic(
         name in "[a-zA-Z0-9_.-]{1,40}",
         kind in prop_oneof![Just(RecordType::A), Just(RecordType::SRV), Just(RecordType::ANY), Just(RecordType::TXT), Just(RecordType::PTR)],
         changes in proptest::collection::vec((any::<proptest::sample::Index>(), any::<u8>()), 0..6),
@@ -600,7 +600,7 @@ proptest! {
         };
         let mut message = Message::new(1, MessageType::Query, OpCode::Query);
         message.add_query(Query::query(name, kind));
-        message.set_edns(big());
+        message.set_edns(large_edns());
         let Ok(mut bytes) = message.to_vec() else {
             return Ok(());
         };

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// Times to live and the numbers of the SOA.
 #[derive(Clone, Debug)]
-pub struct Times {
+pub struct Ttls {
     /// Of nodes.
     pub node: Duration,
     /// Of services, by name; a name that ends in `*` is a prefix, and `*` is all.
@@ -19,7 +19,7 @@ pub struct Times {
     pub minimum: u32,
 }
 
-impl Default for Times {
+impl Default for Ttls {
     fn default() -> Self {
         Self {
             node: Duration::ZERO,
@@ -32,7 +32,7 @@ impl Default for Times {
     }
 }
 
-impl Times {
+impl Ttls {
     /// Of a service: by its name, else by the longest prefix.
     pub fn service(&self, name: &str) -> Duration {
         if self.services.is_empty() {

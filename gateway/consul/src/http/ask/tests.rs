@@ -4,12 +4,12 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn ask(uri: &str) -> Result<Ask, Refusal> {
+fn ask(uri: &str) -> Result<Request, ApiError> {
     let request = http::Request::builder()
         .uri(uri)
         .header("X-Consul-Token", "t");
     let (parts, ()) = request.body(()).expect("a request").into_parts();
-    Ask::new(&parts, Bytes::new(), [127, 0, 0, 1].into())
+    Request::new(&parts, Bytes::new(), [127, 0, 0, 1].into())
 }
 
 #[test]
@@ -18,7 +18,7 @@ fn a_key_keeps_its_slashes_and_a_parameter_its_spaces() {
     assert_eq!(ask.path, "/v1/kv/a/b//c+d/");
     assert_eq!(ask.param("filter"), Some("a == b"));
     assert_eq!(ask.all("tag").collect::<Vec<_>>(), ["x", "y"]);
-    assert!(ask.has("recurse") && ask.filled("recurse").is_none());
+    assert!(ask.has("recurse") && ask.non_empty("recurse").is_none());
     assert_eq!(ask.token(), Some("t"));
 }
 

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[test]
-fn texts_are_gos() {
+fn durations_match_go() {
     for (text, nanos) in [
         ("10s", 10_000_000_000),
         ("1m30s", 90_000_000_000),
@@ -32,14 +32,14 @@ fn texts_are_gos() {
 
 proptest! {
     #[test]
-    fn what_is_written_is_read_back(nanos in -1_000_000_000_000_000i64..1_000_000_000_000_000) {
+    fn durations_round_trip(nanos in -1_000_000_000_000_000i64..1_000_000_000_000_000) {
         let read = parse(&format(nanos));
         // Fractions of seconds go through floating point.
         prop_assert!(read.is_ok_and(|read| (read - nanos).abs() <= 1));
     }
 
     #[test]
-    fn any_text_is_read_or_refused(text in ".{0,24}") {
+    fn random_text_never_panics(text in ".{0,24}") {
         let _ = parse(&text);
     }
 }

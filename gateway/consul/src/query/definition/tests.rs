@@ -14,37 +14,37 @@ fn named() -> Definition {
 }
 
 #[track_caller]
-fn refused(change: impl FnOnce(&mut Definition)) -> String {
+fn error_after(change: impl FnOnce(&mut Definition)) -> String {
     let mut definition = named();
     change(&mut definition);
-    match definition.check() {
+    match definition.validate() {
         Ok(_) => panic!("accepted: {definition:?}"),
-        Err(refused) => refused.to_string(),
+        Err(error) => error.to_string(),
     }
 }
 
 #[test]
-fn what_consul_refuses_is_refused_with_its_texts() {
-    assert!(named().check().is_ok());
-    assert_eq!(refused(|q| q.name.clear()), "Must be bound to a session");
+fn invalid_definitions_get_consuls_errors() {
+    assert!(named().validate().is_ok());
+    assert_eq!(error_after(|q| q.name.clear()), "Must be bound to a session");
     assert_eq!(
-        refused(|q| q.service.service.clear()),
+        error_after(|q| q.service.service.clear()),
         "Must provide a Service name to query"
     );
     assert_eq!(
-        refused(|q| q.service.failover.nearest_n = -1),
+        error_after(|q| q.service.failover.nearest_n = -1),
         "Bad NearestN '-1', must be >= 0"
     );
-    assert!(refused(|q| q.dns.ttl = "10".to_owned()).starts_with("Bad DNS TTL '10'"));
-    assert!(refused(|q| q.dns.ttl = "-1s".to_owned()).contains("must be >=0"));
-    assert!(refused(|q| q.token = HIDDEN.to_owned()).contains("<hidden>"));
-    assert!(refused(|q| q.template.kind = "other".to_owned()).contains("Bad Template.Type"));
+    assert!(error_after(|q| q.dns.ttl = "10".to_owned()).starts_with("Bad DNS TTL '10'"));
+    assert!(error_after(|q| q.dns.ttl = "-1s".to_owned()).contains("must be >=0"));
+    assert!(error_after(|q| q.token = HIDDEN.to_owned()).contains("<hidden>"));
+    assert!(error_after(|q| q.template.kind = "other".to_owned()).contains("Bad Template.Type"));
     assert!(
-        refused(|q| q.service.node_meta = Some([("a b".to_owned(), String::new())].into()))
+        error_after(|q| q.service.node_meta = Some([("a b".to_owned(), String::new())].into()))
             .contains("invalid characters")
     );
     assert!(
-        refused(|q| {
+        error_after(|q| {
             q.service.failover.nearest_n = 1;
             q.service.failover.targets = Some(vec![Target::default()]);
         })
@@ -57,14 +57,14 @@ fn a_template_with_no_name_is_a_catch_all() {
     let mut definition = named();
     definition.name.clear();
     definition.template.kind = "name_prefix_match".to_owned();
-    assert!(definition.check().is_ok());
+    assert!(definition.validate().is_ok());
 }
 
 #[test]
-fn it_is_shown_with_consuls_fields() {
-    let shown = serde_json::to_value(named()).expect("it serializes");
+fn json_has_consuls_fields() {
+    let json = serde_json::to_value(named()).expect("it serializes");
     assert_eq!(
-        shown,
+        json,
         serde_json::json!({
             "ID": "", "Name": "q", "Session": "", "Token": "",
             "Template": {"Type": "", "Regexp": "", "RemoveEmptyTags": false},

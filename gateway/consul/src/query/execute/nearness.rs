@@ -9,17 +9,17 @@ use serde_json::Value;
 
 use crate::{
     catalog::{Catalog, Instance, RegionIndex},
-    keys::Folded,
+    keys::Lowercase,
 };
 
 /// How far behind the node itself may have come and still be put first.
-const SELF_WITHIN: usize = 10;
+const ORIGIN_SEARCH_MAX: usize = 10;
 
 /// A node that answers are sorted from.
 #[derive(Clone, Debug)]
 pub struct Near {
-    region: Folded,
-    node: Folded,
+    region: Lowercase,
+    node: Lowercase,
 }
 
 /// A coordinate as Consul's agents tell it, in seconds.
@@ -34,8 +34,8 @@ impl Near {
     /// Near to a node of a region.
     pub fn new(region: &str, node: &str) -> Self {
         Self {
-            region: Folded::new(region),
-            node: Folded::new(node),
+            region: Lowercase::new(region),
+            node: Lowercase::new(node),
         }
     }
 
@@ -50,7 +50,7 @@ impl Near {
             let region = index.region(self.region.as_str())?;
             let from = coordinate(region, &self.node)?;
             let distance = |item: &T| {
-                let node = Folded::new(node(item));
+                let node = Lowercase::new(node(item));
                 coordinate(region, &node).map_or(f64::INFINITY, |to| from.distance(&to))
             };
             Some(items.iter().map(distance).collect::<Vec<f64>>())
@@ -60,10 +60,10 @@ impl Near {
             let mut sorted: Vec<_> = distances.into_iter().zip(items.drain(..)).collect();
             sorted.sort_by(|(one, _), (other, _)| one.total_cmp(other));
             items.extend(sorted.into_iter().map(|(_, item)| item));
-            within = SELF_WITHIN;
+            within = ORIGIN_SEARCH_MAX;
         }
-        let is_it = |item: &T| Folded::new(node(item)) == self.node;
-        if let Some(at) = items.iter().take(within).position(is_it) {
+        let is_origin = |item: &T| Lowercase::new(node(item)) == self.node;
+        if let Some(at) = items.iter().take(within).position(is_origin) {
             items.swap(0, at);
         }
     }
@@ -93,7 +93,7 @@ impl Coordinate {
     }
 }
 
-fn coordinate(region: &RegionIndex, node: &Folded) -> Option<Coordinate> {
+fn coordinate(region: &RegionIndex, node: &Lowercase) -> Option<Coordinate> {
     region
         .coordinate(node.as_str())
         .and_then(|value| Coordinate::parse(value))

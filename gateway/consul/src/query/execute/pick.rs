@@ -6,8 +6,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
-    catalog::{Catalog, Healthy, Instance, Instances},
-    model::{Status, Texts},
+    catalog::{Catalog, HealthFilter, Instance, Instances},
+    model::{Status, StringMap},
     query::definition::ServiceQuery,
 };
 
@@ -36,8 +36,8 @@ pub(super) fn candidates(
 /// The places of those that are wanted.
 pub(super) fn wanted(candidates: &[Arc<Instance>], query: &ServiceQuery) -> Vec<u32> {
     let healthy = match query.only_passing {
-        true => Healthy::Passing,
-        false => Healthy::NotCritical,
+        true => HealthFilter::Passing,
+        false => HealthFilter::NotCritical,
     };
     let ignored = query.ignore_check_ids.as_deref().unwrap_or_default();
     let tags = query.tags.as_deref().unwrap_or_default();
@@ -46,7 +46,7 @@ pub(super) fn wanted(candidates: &[Arc<Instance>], query: &ServiceQuery) -> Vec<
             [] => instance.worst(),
             ignored => worst_but(instance, ignored),
         };
-        healthy.admits(worst)
+        healthy.accepts(worst)
             && has_meta(&instance.node().record.meta, query.node_meta.as_ref())
             && has_meta(&instance.service().record.meta, query.service_meta.as_ref())
             && has_tags(
@@ -76,7 +76,7 @@ fn worst_but(instance: &Instance, ignored: &[String]) -> Status {
     worst.unwrap_or(Status::Passing)
 }
 
-fn has_meta(meta: &Texts, wanted: Option<&BTreeMap<String, String>>) -> bool {
+fn has_meta(meta: &StringMap, wanted: Option<&BTreeMap<String, String>>) -> bool {
     wanted
         .into_iter()
         .flatten()

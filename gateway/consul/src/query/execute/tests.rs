@@ -7,11 +7,11 @@ use serde_json::json;
 mod large;
 
 use super::*;
-use crate::testing::{Given, World, web};
+use crate::testing::{TestInstance, Fixture, web};
 
-const ASK: Ask<'_> = Ask {
+const OPTIONS: QueryOptions<'_> = QueryOptions {
     region: "us",
-    here: "us",
+    local_region: "us",
     agent: "us-agent",
     near: None,
     source: None,
@@ -19,29 +19,29 @@ const ASK: Ask<'_> = Ask {
     connect: false,
 };
 
-fn nodes(executed: &Executed) -> Vec<&str> {
-    let names = executed.instances.iter();
+fn nodes(result: &QueryResult) -> Vec<&str> {
+    let names = result.instances.iter();
     names.map(|one| one.node().record.node.as_str()).collect()
 }
 
-fn node_set(executed: &Executed) -> BTreeSet<&str> {
-    nodes(executed).into_iter().collect()
+fn node_set(result: &QueryResult) -> BTreeSet<&str> {
+    nodes(result).into_iter().collect()
 }
 
-fn run(world: &World, query: &Resolved, ask: Ask<'_>) -> Executed {
-    execute(&world.catalog, &world.regions, query, ask)
+fn run(world: &Fixture, query: &Resolved, options: QueryOptions<'_>) -> QueryResult {
+    execute(&world.catalog, &world.regions, query, options)
 }
 
 #[test]
 fn health_tags_and_meta_choose_the_instances() {
-    let world = World::new();
+    let world = Fixture::new();
     for (node, tags, status) in [
         ("n1", &["v1", "Prod"][..], "passing"),
         ("n2", &["v2"], "warning"),
         ("n3", &["v1"], "critical"),
     ] {
         let address = "10.0.0.1";
-        world.register(Given {
+        world.register(TestInstance {
             tags,
             status,
             ..web("us", node, address)
@@ -71,7 +71,7 @@ fn health_tags_and_meta_choose_the_instances() {
             .as_object_mut()
             .expect("an object")
             .extend(service.as_object().expect("an object").clone());
-        let found = run(&world, &world.query(query.clone()), ASK);
+        let found = run(&world, &world.query(query.clone()), OPTIONS);
         assert_eq!(
             node_set(&found),
             expected.iter().copied().collect(),
@@ -82,23 +82,23 @@ fn health_tags_and_meta_choose_the_instances() {
 
 #[test]
 fn the_answer_is_shuffled_and_limited() {
-    let world = World::new();
+    let world = Fixture::new();
     let names: Vec<String> = (0..6).map(|n| format!("n{n}")).collect();
     for name in &names {
         world.register(web("us", name, "10.0.0.1"));
     }
     let query = world.query(json!({"Service": "web"}));
-    let limited = Ask { limit: 2, ..ASK };
+    let limited = QueryOptions { limit: 2, ..OPTIONS };
     let seen: BTreeSet<String> = (0..200)
         .map(|_| nodes(&run(&world, &query, limited)).join(","))
         .collect();
     assert_eq!(seen.len(), 30, "every ordered pair is drawn: {seen:?}");
-    assert_eq!(run(&world, &query, ASK).instances.len(), 6);
+    assert_eq!(run(&world, &query, OPTIONS).instances.len(), 6);
 }
 
 #[test]
 fn failover_goes_by_distance_then_by_name_and_counts() {
-    let world = World::new();
+    let world = Fixture::new();
     world.register(web("ap", "ap1", "10.2.0.1"));
     let failover = |failover: serde_json::Value| json!({"Service": "web", "Failover": failover});
     for (given, region, failovers) in [
@@ -113,7 +113,7 @@ fn failover_goes_by_distance_then_by_name_and_counts() {
         ),
         (json!({}), "us", 0),
     ] {
-        let found = run(&world, &world.query(failover(given.clone())), ASK);
+        let found = run(&world, &world.query(failover(given.clone())), OPTIONS);
         assert_eq!(
             (&*found.region, found.failovers),
             (region, failovers),
@@ -122,7 +122,7 @@ fn failover_goes_by_distance_then_by_name_and_counts() {
     }
     // One here, and nobody looks elsewhere.
     world.register(web("us", "us1", "10.0.0.1"));
-    let found = run(&world, &world.query(failover(json!({"NearestN": 2}))), ASK);
+    let found = run(&world, &world.query(failover(json!({"NearestN": 2}))), OPTIONS);
     assert_eq!(
         (&*found.region, found.failovers, nodes(&found)),
         ("us", 0, vec!["us1"])
@@ -130,8 +130,8 @@ fn failover_goes_by_distance_then_by_name_and_counts() {
 }
 
 #[test]
-fn another_regions_point_of_view_is_taken_on_demand() {
-    let world = World::new();
+fn failover_order_is_that_of_the_requested_region() {
+    let world = Fixture::new();
     for (region, node) in [("us", "us1"), ("ap", "ap1")] {
         world.register(web(region, node, "10.0.0.1"));
     }
@@ -139,80 +139,80 @@ fn another_regions_point_of_view_is_taken_on_demand() {
     let found = run(
         &world,
         &query,
-        Ask {
+        QueryOptions {
             region: "eu",
-            ..ASK
+            ..OPTIONS
         },
     );
     assert_eq!((&*found.region, found.failovers), ("us", 1));
 }
 
 #[test]
-fn a_region_that_is_too_old_goes_last_is_skipped_or_is_served() {
+fn stale_regions_follow_the_policy() {
     let age = Duration::from_secs(100);
-    for (policy, alone, expected, why) in [
-        (Policy::Last, false, "ap", true),
-        (Policy::Last, true, "eu", false),
-        (Policy::Skip, false, "ap", true),
-        (Policy::Skip, true, "us", true),
-        (Policy::Serve, false, "eu", false),
+    for (policy, alone, expected, expect_skipped) in [
+        (StalePolicy::Last, false, "ap", true),
+        (StalePolicy::Last, true, "eu", false),
+        (StalePolicy::Skip, false, "ap", true),
+        (StalePolicy::Skip, true, "us", true),
+        (StalePolicy::Serve, false, "eu", false),
     ] {
-        let world = World::with(policy);
+        let world = Fixture::with(policy);
         world.register(web("eu", "eu1", "10.1.0.1"));
         if !alone {
             world.register(web("ap", "ap1", "10.2.0.1"));
         }
-        world.darken("eu", age);
+        world.silence("eu", age);
         let query = world.query(json!({"Service": "web", "Failover": {"NearestN": 2}}));
-        let found = run(&world, &query, ASK);
+        let found = run(&world, &query, OPTIONS);
         assert_eq!(&*found.region, expected, "{policy:?} {alone}");
-        let [passed] = &found.passed[..] else {
-            panic!("{policy:?} {alone}: {:?}", found.passed);
+        let [passed] = &found.stale_regions[..] else {
+            panic!("{policy:?} {alone}: {:?}", found.stale_regions);
         };
-        let skipped = matches!(passed.why, Why::Skipped(since) if since >= age);
+        let skipped = matches!(passed.outcome, StaleOutcome::Skipped(since) if since >= age);
         assert_eq!(
             (&*passed.region, skipped),
-            ("eu", why),
+            ("eu", expect_skipped),
             "{policy:?} {alone}"
         );
     }
 }
 
 #[test]
-fn a_region_that_is_asked_for_by_name_may_be_too_old_like_any_other() {
-    let eu = Ask {
+fn stale_policy_applies_to_the_requested_region() {
+    let eu = QueryOptions {
         region: "eu",
-        ..ASK
+        ..OPTIONS
     };
     for (policy, failover, expected, skipped) in [
-        (Policy::Skip, 0, None, true),
-        (Policy::Serve, 0, Some("eu"), false),
-        (Policy::Last, 0, Some("eu"), false),
-        (Policy::Last, 1, Some("us"), true),
+        (StalePolicy::Skip, 0, None, true),
+        (StalePolicy::Serve, 0, Some("eu"), false),
+        (StalePolicy::Last, 0, Some("eu"), false),
+        (StalePolicy::Last, 1, Some("us"), true),
     ] {
-        let world = World::with(policy);
+        let world = Fixture::with(policy);
         world.register(web("eu", "eu1", "10.1.0.1"));
         world.register(web("us", "us1", "10.0.0.1"));
-        world.darken("eu", Duration::from_secs(600));
+        world.silence("eu", Duration::from_secs(600));
         let query = json!({"Service": "web", "Failover": {"NearestN": failover}});
         let found = run(&world, &world.query(query), eu);
         let answered = found.instances.first().map(|_| &*found.region);
         assert_eq!(answered, expected, "{policy:?} {failover}");
-        let told = matches!(
-            found.passed[..],
-            [Passed {
-                why: Why::Skipped(_),
+        let was_skipped = matches!(
+            found.stale_regions[..],
+            [StaleRegion {
+                outcome: StaleOutcome::Skipped(_),
                 ..
             }]
         );
-        assert_eq!(told, skipped, "{policy:?} {failover}: {:?}", found.passed);
-        assert_eq!(found.passed.len(), 1);
+        assert_eq!(was_skipped, skipped, "{policy:?} {failover}: {:?}", found.stale_regions);
+        assert_eq!(found.stale_regions.len(), 1);
     }
 }
 
 #[test]
 fn nearness_sorts_by_coordinates_and_puts_the_node_itself_first() {
-    let world = World::new();
+    let world = Fixture::new();
     for (node, at) in [("n1", 0.010), ("n2", 0.001), ("n3", 0.005)] {
         world.register(web("us", node, &format!("10.0.0.{}", &node[1..])));
         let coordinate = json!({"Coord": {"Vec": [at, 0.0], "Height": 0.0, "Adjustment": 0.0}});
@@ -220,11 +220,11 @@ fn nearness_sorts_by_coordinates_and_puts_the_node_itself_first() {
     }
     world.register(web("us", "n4", "10.0.0.4"));
     let query = world.query(json!({"Service": "web", "Near": "n1"}));
-    assert_eq!(nodes(&run(&world, &query, ASK)), ["n1", "n3", "n2", "n4"]);
-    let near = |near, source| Ask {
+    assert_eq!(nodes(&run(&world, &query, OPTIONS)), ["n1", "n3", "n2", "n4"]);
+    let near = |near, source| QueryOptions {
         near: Some(near),
         source,
-        ..ASK
+        ..OPTIONS
     };
     assert_eq!(
         nodes(&run(&world, &query, near("n2", None))),
@@ -235,12 +235,12 @@ fn nearness_sorts_by_coordinates_and_puts_the_node_itself_first() {
     assert!(by_ip.by_source);
     // A node without a coordinate is near to itself still.
     assert_eq!(nodes(&run(&world, &query, near("n4", None)))[0], "n4");
-    let agent = Ask {
+    let agent = QueryOptions {
         agent: "n2",
         ..near("_agent", None)
     };
     assert_eq!(nodes(&run(&world, &query, agent)), ["n2", "n3", "n1", "n4"]);
-    let limited = Ask {
+    let limited = QueryOptions {
         limit: 1,
         ..near("n3", None)
     };
@@ -248,44 +248,44 @@ fn nearness_sorts_by_coordinates_and_puts_the_node_itself_first() {
 }
 
 #[test]
-fn what_consul_lacks_is_there_when_asked_for() {
-    let world = World::new();
+fn merge_and_skip_local_extensions_work() {
+    let world = Fixture::new();
     for (region, node) in [("us", "us1"), ("eu", "eu1"), ("ap", "ap1")] {
         world.register(web(region, node, "10.0.0.1"));
     }
     let service = json!({"Service": "web", "Failover": {"NearestN": 2}});
     world.named_query("merged", service.clone(), json!({"Merge": true}));
-    let merged = run(&world, &world.resolve("merged"), ASK);
+    let merged = run(&world, &world.resolve("merged"), OPTIONS);
     assert_eq!(nodes(&merged), ["us1", "eu1", "ap1"]);
     assert_eq!(&*merged.region, "us");
     world.named_query("else", service.clone(), json!({"SkipLocal": true}));
-    let elsewhere = run(&world, &world.resolve("else"), ASK);
+    let elsewhere = run(&world, &world.resolve("else"), OPTIONS);
     assert_eq!((nodes(&elsewhere), &*elsewhere.region), (vec!["eu1"], "eu"));
     world.named_query("both", service, json!({"SkipLocal": true, "Merge": true}));
     assert_eq!(
-        nodes(&run(&world, &world.resolve("both"), ASK)),
+        nodes(&run(&world, &world.resolve("both"), OPTIONS)),
         ["eu1", "ap1"]
     );
 }
 
 #[test]
-fn the_index_rises_with_what_concerns_the_query_alone() {
-    let world = World::new();
+fn index_ignores_unrelated_services() {
+    let world = Fixture::new();
     world.register(web("us", "us1", "10.0.0.1"));
     let query = world.query(json!({"Service": "web", "Failover": {"NearestN": 1}}));
-    let before = run(&world, &query, ASK).index;
-    world.register(Given {
+    let before = run(&world, &query, OPTIONS).index;
+    world.register(TestInstance {
         service: "other",
         ..web("us", "us2", "10.0.0.2")
     });
-    assert_eq!(run(&world, &query, ASK).index, before);
+    assert_eq!(run(&world, &query, OPTIONS).index, before);
     world.register(web("us", "us3", "10.0.0.3"));
-    assert!(run(&world, &query, ASK).index > before);
+    assert!(run(&world, &query, OPTIONS).index > before);
 }
 
 #[test]
 fn connect_endpoints_are_proxies_and_native_instances() {
-    let world = World::new();
+    let world = Fixture::new();
     world.register(web("us", "n1", "10.0.0.1"));
     world.put(
         crate::keys::service("us", "n1", "web-proxy"),
@@ -293,9 +293,9 @@ fn connect_endpoints_are_proxies_and_native_instances() {
                 "Proxy": {"DestinationServiceName": "web"}}),
     );
     let query = world.query(json!({"Service": "web"}));
-    let connect = Ask {
+    let connect = QueryOptions {
         connect: true,
-        ..ASK
+        ..OPTIONS
     };
     let found = run(&world, &query, connect);
     let ids: Vec<&str> = found

@@ -33,7 +33,7 @@ fn queries() -> QuerySet {
         (4, "geo-db-", true),
         (5, "", false),
     ] {
-        queries.hold(query(id, name, template));
+        queries.insert(query(id, name, template));
     }
     queries
 }
@@ -70,20 +70,20 @@ fn ids_are_found_and_templates_are_not_found_by_id() {
         queries.resolve(&uuid(3)).unwrap_err(),
         ResolveError::TemplateById
     );
-    assert_eq!(queries.resolve("").unwrap_err(), ResolveError::Nameless);
+    assert_eq!(queries.resolve("").unwrap_err(), ResolveError::EmptyName);
     // No such id: the catch-all takes it for a name.
     assert_eq!(found(&queries, &uuid(9)).0, uuid(2));
 }
 
 #[test]
-fn what_is_removed_or_renamed_is_found_no_more() {
+fn removed_and_renamed_queries_no_longer_resolve() {
     let mut queries = queries();
     queries.remove(&uuid(2));
     assert_eq!(
         queries.resolve("nothing").unwrap_err(),
         ResolveError::NotFound
     );
-    queries.hold(query(1, "renamed", false));
+    queries.insert(query(1, "renamed", false));
     assert_eq!(
         queries.resolve("static").unwrap_err(),
         ResolveError::NotFound

@@ -72,7 +72,7 @@ fn every_text_of_the_service_is_a_template() {
 }
 
 #[test]
-fn the_suffix_is_trimmed_as_it_is_written() {
+fn suffix_is_case_sensitive() {
     let query = definition("Geo-", "${name.suffix}", &[]);
     assert_eq!(rendered(&query, "Geo-db").service, "db");
     assert_eq!(rendered(&query, "geo-db").service, "geo-db");

@@ -15,20 +15,20 @@ fn all(regions: &[&str]) -> BTreeSet<Arc<str>> {
     regions.iter().map(|region| Arc::from(*region)).collect()
 }
 
-fn shown(order: &Order) -> Vec<&str> {
+fn names_in_order(order: &Order) -> Vec<&str> {
     order.regions().iter().map(AsRef::as_ref).collect()
 }
 
 #[test]
-fn the_unmeasured_come_last_by_name() {
+fn unmeasured_regions_come_last_by_name() {
     let mut order = Order::default();
     order.round(
         &all(&["us", "eu", "ap", "sa"]),
         &ms(&[("us", 80), ("eu", 20)]),
     );
-    assert_eq!(shown(&order), ["eu", "us", "ap", "sa"]);
+    assert_eq!(names_in_order(&order), ["eu", "us", "ap", "sa"]);
     order.round(&all(&["us", "eu", "ap", "sa"]), &ms(&[("sa", 1)]));
-    assert_eq!(shown(&order), ["sa", "eu", "us", "ap"]);
+    assert_eq!(names_in_order(&order), ["sa", "eu", "us", "ap"]);
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn a_clearly_nearer_region_overtakes_after_three_rounds() {
         assert!(!order.round(&known, &ms(&[("us", 10), ("eu", 20)])));
     }
     assert!(order.round(&known, &ms(&[("us", 10), ("eu", 20)])));
-    assert_eq!(shown(&order), ["us", "eu"]);
+    assert_eq!(names_in_order(&order), ["us", "eu"]);
 }
 
 #[test]
@@ -65,18 +65,18 @@ fn jitter_and_small_gains_change_nothing() {
 }
 
 #[test]
-fn a_region_that_is_gone_is_forgotten() {
+fn removed_region_is_dropped() {
     let mut order = Order::default();
     order.round(&all(&["us", "eu"]), &ms(&[("us", 80), ("eu", 20)]));
     assert!(order.round(&all(&["us"]), &BTreeMap::new()));
-    assert_eq!(shown(&order), ["us"]);
+    assert_eq!(names_in_order(&order), ["us"]);
     assert_eq!(order.rtt("us"), Some(Duration::from_millis(80)));
     assert_eq!(order.rtt("eu"), None);
 }
 
 proptest! {
     #[test]
-    fn it_holds_each_region_once_and_settles_on_the_measured_order(
+    fn order_has_no_duplicates_and_converges(
         rounds in proptest::collection::vec(proptest::collection::vec(proptest::option::of(1u64..400), 5), 1..20),
     ) {
         let names = ["a", "b", "c", "d", "e"];

@@ -22,7 +22,7 @@ fn names(order: &[Arc<str>]) -> Vec<&str> {
 }
 
 #[test]
-fn a_region_goes_by_what_it_tells_and_else_by_what_others_tell_of_it() {
+fn order_uses_the_regions_own_report_then_those_of_others() {
     let regions = regions(Some(Duration::ZERO));
     let known: BTreeSet<Arc<str>> = ["us", "eu", "ap", "sa"]
         .into_iter()
@@ -38,11 +38,11 @@ fn a_region_goes_by_what_it_tells_and_else_by_what_others_tell_of_it() {
             record(&["us"], &[("us", 81.0), ("sa", 200.0)]),
         ),
     ]);
-    regions.learn(&known, &records, BTreeMap::new());
+    regions.update(&known, &records, BTreeMap::new());
     // As told, although the round trips beside it say otherwise; who is not told of comes after.
-    assert_eq!(names(&regions.from("us")), ["eu", "ap", "sa"]);
-    assert_eq!(names(&regions.from("ap")), ["us", "eu", "sa"]);
-    assert_eq!(names(&regions.from("sa")), ["eu", "ap", "us"]);
+    assert_eq!(names(&regions.nearest_to("us")), ["eu", "ap", "sa"]);
+    assert_eq!(names(&regions.nearest_to("ap")), ["us", "eu", "sa"]);
+    assert_eq!(names(&regions.nearest_to("sa")), ["eu", "ap", "us"]);
     assert_eq!(regions.rtt("us", "eu"), Some(Duration::from_millis(80)));
     assert_eq!(regions.rtt("ap", "us"), Some(Duration::from_millis(60)));
     assert_eq!(regions.rtt("ap", "sa"), None);
@@ -50,27 +50,27 @@ fn a_region_goes_by_what_it_tells_and_else_by_what_others_tell_of_it() {
 }
 
 #[test]
-fn a_region_is_as_old_as_the_replica_or_its_silence() {
+fn age_is_the_maximum_of_replica_staleness_and_silence() {
     let age = Duration::from_secs(3);
     let regions = regions(Some(age));
     let known = ["us", "eu", "ap"].into_iter().map(Arc::from).collect();
-    let dark = BTreeMap::from([("eu".into(), regions.long_ago())]);
-    regions.learn(&known, &BTreeMap::new(), dark);
+    let silent_since = BTreeMap::from([("eu".into(), regions.long_ago())]);
+    regions.update(&known, &BTreeMap::new(), silent_since);
     assert_eq!(regions.age("us"), Some(Duration::ZERO));
     assert_eq!(regions.age("ap"), Some(age));
-    assert_eq!(regions.too_old("ap"), None);
-    assert!(regions.too_old("eu").is_some());
+    assert_eq!(regions.stale_age("ap"), None);
+    assert!(regions.stale_age("eu").is_some());
 }
 
 #[test]
-fn only_a_record_with_something_new_is_written() {
+fn small_rtt_changes_are_not_written() {
     let before = record(&["eu", "ap"], &[("eu", 80.0), ("ap", 1.0)]);
-    for (after, news) in [
+    for (after, differs) in [
         (record(&["eu", "ap"], &[("eu", 85.0), ("ap", 1.9)]), false),
         (record(&["eu", "ap"], &[("eu", 89.0), ("ap", 1.0)]), true),
         (record(&["ap", "eu"], &[("eu", 80.0), ("ap", 1.0)]), true),
         (record(&["eu", "ap"], &[("eu", 80.0)]), true),
     ] {
-        assert_eq!(before.is_news(&after), news, "{after:?}");
+        assert_eq!(before.differs_from(&after), differs, "{after:?}");
     }
 }

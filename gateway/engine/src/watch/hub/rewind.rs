@@ -12,50 +12,50 @@ use std::{
 
 use meridian_keyspace::{Change, Revision};
 
-use super::{Entry, Phase, Place, Slot, State, WatchHub};
+use super::{Entry, Phase, Handle, Slot, State, Dispatcher};
 use crate::{
-    Era,
+    EpochBase,
     watch::{Cancellation, WatchId, stream::StreamQueue},
 };
 
 /// Cuts that are remembered. A watcher reads history or the home for seconds at most, while a home
 /// moves far more seldom; who is older than all of them is taken to have read across the lowest.
-const CUTS_MAX: usize = 64;
+const ROLLBACKS_MAX: usize = 64;
 
 /// Which log something was read from: how often it had been cut.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct LogMark(u64);
+pub(crate) struct LogGeneration(u64);
 
 /// The cuts of the log, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Cuts {
-    mark: LogMark,
-    known: VecDeque<(LogMark, Era)>,
+pub(super) struct Rollbacks {
+    generation: LogGeneration,
+    recent: VecDeque<(LogGeneration, EpochBase)>,
 }
 
-impl Cuts {
-    pub(super) fn mark(&self) -> LogMark {
-        self.mark
+impl Rollbacks {
+    pub(super) fn generation(&self) -> LogGeneration {
+        self.generation
     }
 
     /// The lowest cut since `read`, if there was one.
-    pub(super) fn since(&self, read: LogMark) -> Option<Era> {
-        let later = self.known.iter().filter(|(mark, _)| *mark > read);
-        later.map(|(_, era)| *era).min_by_key(|era| era.base)
+    pub(super) fn since(&self, start: LogGeneration) -> Option<EpochBase> {
+        let later = self.recent.iter().filter(|(generation, _)| *generation > start);
+        later.map(|(_, epoch_start)| *epoch_start).min_by_key(|epoch_start| epoch_start.base)
     }
 
-    fn add(&mut self, era: Era) {
-        self.mark = LogMark(self.mark.0 + 1);
-        self.known.push_back((self.mark, era));
-        if self.known.len() > CUTS_MAX {
-            self.known.pop_front();
+    fn add(&mut self, epoch_start: EpochBase) {
+        self.generation = LogGeneration(self.generation.0 + 1);
+        self.recent.push_back((self.generation, epoch_start));
+        if self.recent.len() > ROLLBACKS_MAX {
+            self.recent.pop_front();
         }
     }
 }
 
 /// What is lost, as far as it is still known.
 #[derive(Debug)]
-pub(crate) struct Tail {
+pub(crate) struct LostTail {
     /// Lost changes, the oldest first.
     pub(crate) changes: Vec<Arc<Change>>,
     /// None from this revision on is missing.
@@ -65,46 +65,46 @@ pub(crate) struct Tail {
 /// Of one stream: the lowest lost revision that was on its way to each watcher.
 type TakenBack = HashMap<WatchId, Revision>;
 
-impl WatchHub {
+impl Dispatcher {
     /// From the base of `era` on the log is another: `tail` is lost.
-    pub(crate) fn rewind(&self, era: Era, tail: &Tail) -> Ended {
+    pub(crate) fn rewind(&self, epoch_start: EpochBase, tail: &LostTail) -> RollbackCounts {
         let state = &mut *self.state.lock();
-        let stood = state.dispatched;
-        state.dispatched = stood.min(era.base.previous());
-        state.cuts.add(era);
-        let taken_back = state.take_back(era.base);
-        let mut ended = Ended::default();
+        let old_revision = state.dispatched;
+        state.dispatched = old_revision.min(epoch_start.base.previous());
+        state.rollbacks.add(epoch_start);
+        let discarded = state.take_back(epoch_start.base);
+        let mut counts = RollbackCounts::default();
         for (slot, entry) in state.entries.iter_mut().enumerate() {
             let Some(entry) = entry else { continue };
             // The same numbers come again.
-            entry.concerned = Revision::ZERO;
+            entry.last_matched = Revision::ZERO;
             if entry.phase == Phase::Ended {
                 continue;
             }
-            let place = entry.place(slot as Slot);
-            let queued = taken_back
+            let handle = entry.handle(slot as Slot);
+            let queued = discarded
                 .get(&Arc::as_ptr(&entry.stream))
                 .and_then(|of_stream| of_stream.get(&entry.id))
                 .copied();
-            if entry.has_seen(era.base, stood, tail, queued) {
-                ended.canceled += 1;
-                entry.end(place, era);
+            if entry.has_seen(epoch_start.base, old_revision, tail, queued) {
+                counts.canceled += 1;
+                entry.end(handle, epoch_start);
             } else {
-                ended.going_on += 1;
-                entry.go_on_from(place, era.base, stood);
+                counts.resumed += 1;
+                entry.resume_from(handle, epoch_start.base, old_revision);
             }
         }
-        ended
+        counts
     }
 
     /// The next change, at `base`, is the first of another epoch. Who is to begin after a revision that the home
     /// before it had, and this replica had not, begins here.
-    pub(crate) fn epoch_begins(&self, base: Revision) {
+    pub(crate) fn begin_epoch(&self, base: Revision) {
         let state = &mut *self.state.lock();
         for entry in state.entries.iter_mut().flatten() {
             if entry.start == Revision::ZERO && entry.next > base {
                 entry.next = base;
-                entry.begun = base;
+                entry.first = base;
             }
         }
     }
@@ -112,9 +112,9 @@ impl WatchHub {
 
 /// What a rewind did to the watchers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Ended {
+pub(crate) struct RollbackCounts {
     pub(crate) canceled: u64,
-    pub(crate) going_on: u64,
+    pub(crate) resumed: u64,
 }
 
 impl State {
@@ -123,7 +123,7 @@ impl State {
         let mut all = HashMap::new();
         for entry in self.entries.iter().flatten() {
             all.entry(Arc::as_ptr(&entry.stream))
-                .or_insert_with(|| entry.stream.take_back(base));
+                .or_insert_with(|| entry.stream.discard_from(base));
         }
         all
     }
@@ -135,58 +135,58 @@ impl Entry {
     fn has_seen(
         &self,
         base: Revision,
-        stood: Revision,
-        tail: &Tail,
+        old_revision: Revision,
+        tail: &LostTail,
         queued: Option<Revision>,
     ) -> bool {
-        let named = self.start > base && self.start <= stood.next();
-        if named || self.told >= base {
+        let starts_after_lost = self.start > base && self.start <= old_revision.next();
+        if starts_after_lost || self.last_progress >= base {
             return true;
         }
-        if self.given < base {
+        if self.last_event < base {
             return false;
         }
         // Changes reach a client in order, so those below the lowest queued one have.
-        let until = queued.unwrap_or(self.given.next());
+        let until = queued.unwrap_or(self.last_event.next());
         if tail.complete_from > base {
             return until > base;
         }
         tail.changes.iter().any(|change| {
-            let given = change.revision >= self.begun && change.revision < until;
-            given && self.pick.wants_any(change)
+            let was_sent = change.revision >= self.first && change.revision < until;
+            was_sent && self.filter.matches_any(change)
         })
     }
 
-    fn go_on_from(&mut self, place: Place, base: Revision, stood: Revision) {
-        self.given = self.given.min(base.previous());
+    fn resume_from(&mut self, handle: Handle, base: Revision, old_revision: Revision) {
+        self.last_event = self.last_event.min(base.previous());
         // A start in the far future stays where its client put it.
-        if self.start <= stood.next() {
+        if self.start <= old_revision.next() {
             self.next = self.next.min(base);
-            self.begun = self.begun.min(base);
+            self.first = self.first.min(base);
         }
-        if self.phase == Phase::Upstream {
+        if self.phase == Phase::Remote {
             self.phase = Phase::Lagging;
-            self.stream.lag(place);
+            self.stream.schedule_catch_up(handle);
         }
     }
 
     /// It has read history that was cut meanwhile, up to events of `given`.
-    pub(super) fn read_before(&mut self, place: Place, cut: Era, given: Option<Revision>) {
+    pub(super) fn advance_across_rollback(&mut self, handle: Handle, rollback: EpochBase, last_event: Option<Revision>) {
         match self.phase {
-            Phase::Lagging if given.is_some_and(|given| given >= cut.base) => self.end(place, cut),
+            Phase::Lagging if last_event.is_some_and(|last_event| last_event >= rollback.base) => self.end(handle, rollback),
             Phase::Lagging => {
-                self.given = given.map_or(self.given, |given| self.given.max(given));
-                self.next = self.given.next().max(self.next).min(cut.base);
-                self.stream.lag(place);
+                self.last_event = last_event.map_or(self.last_event, |last_event| self.last_event.max(last_event));
+                self.next = self.last_event.next().max(self.next).min(rollback.base);
+                self.stream.schedule_catch_up(handle);
             }
             // Whoever asks has been told off already.
-            Phase::Live | Phase::Upstream | Phase::Ended => {}
+            Phase::Live | Phase::Remote | Phase::Ended => {}
         }
     }
 
-    fn end(&mut self, place: Place, era: Era) {
+    fn end(&mut self, handle: Handle, epoch_start: EpochBase) {
         self.phase = Phase::Ended;
-        self.stream.cancel(self.id, place, Cancellation::Lost(era));
+        self.stream.cancel(self.id, handle, Cancellation::Lost(epoch_start));
     }
 }
 

@@ -49,7 +49,7 @@ fn or_else(ops: Vec<Op>) -> Op {
 }
 
 #[test]
-fn a_put_that_keeps_what_was_deleted_is_deadly() {
+fn put_that_reuses_a_deleted_key_is_detected() {
     for ops in [
         vec![from("a"), keep()],
         vec![from("a"), put("k", false, true)],
@@ -64,13 +64,13 @@ fn a_put_that_keeps_what_was_deleted_is_deadly() {
         vec![or_else(vec![from("a")]), keep()],
         vec![from("a"), or_else(vec![keep()])],
     ] {
-        assert!(is_deadly(&branches(ops.clone(), vec![])), "{ops:?}");
-        assert!(is_deadly(&branches(vec![], ops.clone())), "{ops:?}");
+        assert!(crashes_etcd(&branches(ops.clone(), vec![])), "{ops:?}");
+        assert!(crashes_etcd(&branches(vec![], ops.clone())), "{ops:?}");
     }
 }
 
 #[test]
-fn nothing_else_is() {
+fn harmless_transactions_pass() {
     for ops in [
         vec![],
         vec![keep(), from("a")],
@@ -84,10 +84,10 @@ fn nothing_else_is() {
         vec![delete("k", b""), keep()],
         vec![delete("z", b"a"), keep()],
     ] {
-        assert!(!is_deadly(&branches(ops.clone(), vec![])), "{ops:?}");
+        assert!(!crashes_etcd(&branches(ops.clone(), vec![])), "{ops:?}");
     }
     // Only one of two branches runs.
     let either = branches(vec![from("a")], vec![keep()]);
-    assert!(!is_deadly(&either));
-    assert!(!is_deadly(&branches(vec![Op::Txn(either)], vec![])));
+    assert!(!crashes_etcd(&either));
+    assert!(!crashes_etcd(&branches(vec![Op::Txn(either)], vec![])));
 }

@@ -1,30 +1,30 @@
 //! Goal: the home is asked for the very permission that the watch needs, and for nothing else.
 
-use meridian_home::Reach;
+use meridian_home::CallClass;
 
 use super::*;
 
 #[test]
-fn the_question_names_the_range_of_the_watch_and_never_reads_it() {
-    for (key, range_end, asked) in [("a", "b", "a"), ("a", "", "a"), ("", "\0", "\0")] {
+fn permission_check_names_the_watched_range_without_reading_it() {
+    for (key, range_end, checked_key) in [("a", "b", "a"), ("a", "", "a"), ("", "\0", "\0")] {
         let create = WatchCreateRequest {
             key: key.into(),
             range_end: range_end.into(),
             start_revision: 7,
             ..Default::default()
         };
-        let question = question(&create);
-        assert!(question.compare.is_empty() && question.success.is_empty());
-        let ranges: Vec<_> = question.failure.iter().map(|op| &op.request).collect();
+        let txn = permission_txn(&create);
+        assert!(txn.compare.is_empty() && txn.success.is_empty());
+        let ranges: Vec<_> = txn.failure.iter().map(|op| &op.request).collect();
         let range = RangeRequest {
-            key: asked.into(),
+            key: checked_key.into(),
             range_end: range_end.into(),
             ..Default::default()
         };
         assert_eq!(ranges, [&Some(Request::RequestRange(range))]);
         // So it does not wait for a move that holds writes.
-        let call = HomeCall::new(Method::KvTxn, question.encode_to_vec().into());
-        assert_eq!(Reach::of(&call), Reach::Reads);
+        let call = HomeCall::new(Method::KvTxn, txn.encode_to_vec().into());
+        assert_eq!(CallClass::of(&call), CallClass::Reads);
     }
 }
 

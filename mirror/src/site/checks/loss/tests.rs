@@ -6,48 +6,48 @@ const fn s(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn lacking(revisions: u64, unheard: u64, since: u64) -> Lacking {
-    Lacking {
+fn loss(revisions: u64, no_contact: u64, since: u64) -> PossibleLoss {
+    PossibleLoss {
         revisions: Some(revisions),
-        unheard: Some(s(unheard)),
+        no_contact_for: Some(s(no_contact)),
         since: Some(s(since)),
     }
 }
 
-fn why(lacking: &Lacking, accepted: Loss) -> String {
-    let refused = lacking.judge(Some(accepted)).unwrap_err();
-    format!("{}; {}", refused.why, refused.what_to_do)
+fn refusal(loss: &PossibleLoss, accepted: Loss) -> String {
+    let refused = loss.check(Some(accepted)).unwrap_err();
+    format!("{}; {}", refused.reason, refused.fix)
 }
 
 #[test]
-fn revisions_alone_bound_nothing_that_a_silent_home_may_have_written() {
+fn revision_limit_is_not_enough_after_a_long_outage() {
     // Right after the home was killed.
-    assert!(lacking(7, 3, 4).judge(Some(Loss::Revisions(7))).is_ok());
+    assert!(loss(7, 3, 4).check(Some(Loss::Revisions(7))).is_ok());
     // Ten minutes of a cut, the home writing all the time: nothing of it was heard of.
-    let silent = lacking(0, 600, 601);
-    let told = why(&silent, Loss::Revisions(1000));
-    assert!(told.contains("not responded for 600 s"), "{told}");
-    assert!(told.contains("--accept-loss 1000revs,12m"), "{told}");
-    assert!(silent.judge(Some(Loss::Both(1000, s(720)))).is_ok());
-    assert!(silent.judge(Some(Loss::Age(s(720)))).is_ok());
-    assert!(silent.judge(Some(Loss::Any)).is_ok());
+    let silent = loss(0, 600, 601);
+    let message = refusal(&silent, Loss::Revisions(1000));
+    assert!(message.contains("not responded for 600 s"), "{message}");
+    assert!(message.contains("--accept-loss 1000revs,12m"), "{message}");
+    assert!(silent.check(Some(Loss::Both(1000, s(720)))).is_ok());
+    assert!(silent.check(Some(Loss::Age(s(720)))).is_ok());
+    assert!(silent.check(Some(Loss::Any)).is_ok());
 }
 
 #[test]
-fn a_standby_that_is_behind_a_home_that_answers_lacks_what_is_counted() {
-    let behind = lacking(900, 1, 60);
-    assert!(behind.judge(Some(Loss::Revisions(900))).is_ok());
-    assert!(why(&behind, Loss::Revisions(899)).contains("raise --accept-loss"));
-    assert!(why(&behind, Loss::Both(899, s(60))).contains("raise --accept-loss"));
-    assert!(why(&behind, Loss::Both(900, s(59))).contains("raise --accept-loss"));
-    assert!(why(&behind, Loss::Age(s(59))).contains("raise --accept-loss"));
+fn loss_above_either_limit_is_refused() {
+    let behind = loss(900, 1, 60);
+    assert!(behind.check(Some(Loss::Revisions(900))).is_ok());
+    assert!(refusal(&behind, Loss::Revisions(899)).contains("raise --accept-loss"));
+    assert!(refusal(&behind, Loss::Both(899, s(60))).contains("raise --accept-loss"));
+    assert!(refusal(&behind, Loss::Both(900, s(59))).contains("raise --accept-loss"));
+    assert!(refusal(&behind, Loss::Age(s(59))).contains("raise --accept-loss"));
 }
 
 #[test]
-fn what_is_not_known_is_covered_by_any_loss_alone() {
-    let unknown = Lacking {
+fn unknown_loss_needs_accept_loss_any() {
+    let unknown = PossibleLoss {
         revisions: None,
-        unheard: None,
+        no_contact_for: None,
         since: None,
     };
     for accepted in [
@@ -55,8 +55,8 @@ fn what_is_not_known_is_covered_by_any_loss_alone() {
         Loss::Age(Duration::MAX),
         Loss::Both(u64::MAX, Duration::MAX),
     ] {
-        assert!(why(&unknown, accepted).contains("--accept-loss any"));
+        assert!(refusal(&unknown, accepted).contains("--accept-loss any"));
     }
-    assert!(unknown.judge(Some(Loss::Any)).is_ok());
-    assert!(unknown.judge(None).is_err());
+    assert!(unknown.check(Some(Loss::Any)).is_ok());
+    assert!(unknown.check(None).is_err());
 }

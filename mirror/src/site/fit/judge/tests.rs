@@ -1,12 +1,12 @@
 //! What is said of members, and what keeps them from being the home.
 
 use super::*;
-use crate::status::{VerifySeen, VerifyVerdict};
+use crate::status::{VerifySummary, VerifyVerdict};
 
 const GIB: u64 = 1 << 30;
 
-fn member(version: &str, (size, in_use): (u64, u64), quota: Option<u64>) -> MemberFit {
-    MemberFit {
+fn member(version: &str, (size, in_use): (u64, u64), quota: Option<u64>) -> MemberHealth {
+    MemberHealth {
         version: version.to_owned(),
         db_bytes: size,
         db_in_use: in_use,
@@ -21,38 +21,38 @@ fn has(lines: &[String], what: &str) -> bool {
 
 #[test]
 fn members_that_are_fit_have_one_line() {
-    let own = [
+    let local = [
         Ok(member("3.6.16", (GIB, GIB), Some(2 * GIB))),
         Ok(member("3.10.0", (GIB, GIB), None)),
     ];
     let home = member("3.6.2", (GIB, GIB), Some(2 * GIB));
     let all = "2 of 2 members of eu's etcd answer, version 3.6.16 or later";
-    let told = lines("eu", &own, Some(&home));
-    assert_eq!(told, [format!("{all}; the home's is 3.6.2")]);
-    assert_eq!(lines("eu", &own, None), [all]);
+    let message = lines("eu", &local, Some(&home));
+    assert_eq!(message, [format!("{all}; the home's is 3.6.2")]);
+    assert_eq!(lines("eu", &local, None), [all]);
 }
 
 #[test]
 fn what_is_silent_older_nearly_full_or_too_small_is_said() {
     let mut ill = member("3.5.9", (17 * GIB / 10, GIB), Some(2 * GIB));
     ill.errors.push("NOSPACE".to_owned());
-    let own = [Ok(ill), Err("no answer in time".to_owned())];
+    let local = [Ok(ill), Err("no answer in time".to_owned())];
     let home = member("3.6.16", (3 * GIB, GIB), Some(8 * GIB));
-    let told = lines("eu", &own, Some(&home));
-    assert!(has(&told, "1 of 2 members"), "{told:?}");
-    assert!(has(&told, "no answer in time"), "{told:?}");
-    assert!(has(&told, "older than the home's"), "{told:?}");
+    let message = lines("eu", &local, Some(&home));
+    assert!(has(&message, "1 of 2 members"), "{message:?}");
+    assert!(has(&message, "no answer in time"), "{message:?}");
+    assert!(has(&message, "older than the home's"), "{message:?}");
     assert!(
-        has(&told, "1740 MiB of a quota of 2048 MiB, 1024 MiB"),
-        "{told:?}"
+        has(&message, "1740 MiB of a quota of 2048 MiB, 1024 MiB"),
+        "{message:?}"
     );
-    assert!(has(&told, "NOSPACE"), "{told:?}");
+    assert!(has(&message, "NOSPACE"), "{message:?}");
     let home = member("3.5.0", (3 * GIB, 3 * GIB), None);
-    let told = lines("eu", &own, Some(&home));
-    assert!(!has(&told, "older"), "{told:?}");
+    let message = lines("eu", &local, Some(&home));
+    assert!(!has(&message, "older"), "{message:?}");
     assert!(
-        has(&told, "has 3072 MiB in use, more than the quota"),
-        "{told:?}"
+        has(&message, "has 3072 MiB in use, more than the quota"),
+        "{message:?}"
     );
     assert!(!has(
         &lines("eu", &[Err("gone".to_owned())], None),
@@ -62,8 +62,8 @@ fn what_is_silent_older_nearly_full_or_too_small_is_said() {
 
 const NOW: u64 = 100 * DAY;
 
-fn verified(days_ago: u64, differences: u64) -> VerifySeen {
-    VerifySeen {
+fn verified(days_ago: u64, differences: u64) -> VerifySummary {
+    VerifySummary {
         at_unix: NOW - days_ago * DAY,
         revision: 42,
         differences,
@@ -73,8 +73,8 @@ fn verified(days_ago: u64, differences: u64) -> VerifySeen {
 }
 
 /// What is said of a site with one member like this, beside a home of 3.6 with 1 GiB.
-fn of(member: MemberFit, verified: Option<VerifySeen>) -> (Vec<String>, Option<String>) {
-    let told = Fitness {
+fn of(member: MemberHealth, verified: Option<VerifySummary>) -> (Vec<String>, Option<String>) {
+    let message = Fitness {
         members: vec![Ok(member)],
         verified,
         auth: None,
@@ -86,7 +86,7 @@ fn of(member: MemberFit, verified: Option<VerifySeen>) -> (Vec<String>, Option<S
     ];
     let (lines, refused) = candidate(&Candidate {
         region: "eu",
-        told: Some(&told),
+        message: Some(&message),
         home: &home,
         home_auth: Some(true),
         now: NOW,
@@ -95,7 +95,7 @@ fn of(member: MemberFit, verified: Option<VerifySeen>) -> (Vec<String>, Option<S
     assert_eq!(flags.count(), 1, "{lines:?}");
     (
         lines,
-        refused.map(|refused| format!("{}; {}", refused.why, refused.what_to_do)),
+        refused.map(|refused| format!("{}; {}", refused.reason, refused.fix)),
     )
 }
 
@@ -115,7 +115,7 @@ fn a_site_that_is_older_full_or_found_different_is_refused() {
     assert!(refused(alarmed, None).contains("no room left"));
     let differs = refused(fit(), Some(verified(1, 3)));
     assert!(differs.contains("3 keys of eu differed"), "{differs}");
-    let by_hash = VerifySeen {
+    let by_hash = VerifySummary {
         verdict: VerifyVerdict::Different,
         ..verified(1, 0)
     };
@@ -126,33 +126,33 @@ fn a_site_that_is_older_full_or_found_different_is_refused() {
 #[test]
 fn a_proof_that_is_old_or_missing_is_only_said() {
     let fit = || member("3.6.0", (GIB, GIB), None);
-    let (told, refused) = of(fit(), None);
-    assert!(refused.is_none() && has(&told, "never been verified"));
-    let (told, refused) = of(fit(), Some(verified(30, 0)));
-    assert!(refused.is_none() && has(&told, "30 days ago; that is long ago"));
-    let (told, _) = of(fit(), Some(verified(2, 0)));
-    assert!(has(&told, "2 days ago") && !has(&told, "long ago"));
-    let nothing = VerifySeen {
+    let (message, refused) = of(fit(), None);
+    assert!(refused.is_none() && has(&message, "never been verified"));
+    let (message, refused) = of(fit(), Some(verified(30, 0)));
+    assert!(refused.is_none() && has(&message, "30 days ago; that is long ago"));
+    let (message, _) = of(fit(), Some(verified(2, 0)));
+    assert!(has(&message, "2 days ago") && !has(&message, "long ago"));
+    let nothing = VerifySummary {
         revision: 0,
         result: "no answer".to_owned(),
         ..verified(0, 0)
     };
-    let (told, refused) = of(fit(), Some(nothing));
-    assert!(refused.is_none() && has(&told, "came to nothing (no answer)"));
-    let (told, refused) = candidate(&Candidate {
+    let (message, refused) = of(fit(), Some(nothing));
+    assert!(refused.is_none() && has(&message, "came to nothing (no answer)"));
+    let (message, refused) = candidate(&Candidate {
         region: "eu",
-        told: None,
+        message: None,
         home: &[],
         home_auth: Some(true),
         now: NOW,
     });
-    assert!(refused.is_none() && has(&told, "has not reported its etcd"));
+    assert!(refused.is_none() && has(&message, "has not reported its etcd"));
 }
 
 #[test]
 fn a_home_with_authentication_moves_to_no_site_without() {
     let refused = |there, home_auth| {
-        let told = Fitness {
+        let message = Fitness {
             members: vec![Ok(member("3.6.0", (GIB, GIB), None))],
             verified: None,
             auth: there,
@@ -160,12 +160,12 @@ fn a_home_with_authentication_moves_to_no_site_without() {
         };
         let candidate = candidate(&Candidate {
             region: "eu",
-            told: Some(&told),
+            message: Some(&message),
             home: &[],
             home_auth,
             now: NOW,
         });
-        candidate.1.map(|refused| refused.why)
+        candidate.1.map(|refused| refused.reason)
     };
     let open = refused(Some(false), Some(true)).unwrap();
     assert!(open.contains("eu's etcd has authentication off"), "{open}");
@@ -179,6 +179,6 @@ fn a_home_with_authentication_moves_to_no_site_without() {
         assert_eq!(refused(there, here), None);
     }
     // A failover is only told: who is home must not wait for users to be made.
-    assert!(unguarded("eu", Some(false), None).is_some());
-    assert_eq!(unguarded("eu", Some(false), Some(false)), None);
+    assert!(auth_warning("eu", Some(false), None).is_some());
+    assert_eq!(auth_warning("eu", Some(false), Some(false)), None);
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meridian_home::{
-    cluster::{Cluster, FoldOp},
+    cluster::{Cluster, WriteOp},
     embedded::{EmbeddedConfig, EmbeddedHome},
 };
 use meridian_keyspace::LeaseId;
@@ -26,19 +26,19 @@ async fn cluster(dir: &Path, tasks: &TaskGroup) -> (Cluster, Revision, Revision)
     let cluster = Cluster::new(home, None);
     let mut revisions = Vec::new();
     for n in 0..WRITES {
-        let put = FoldOp::Put {
+        let put = WriteOp::Put {
             key: Bytes::from_static(b"key\xff"),
             value: format!("{n}").into(),
             lease: LeaseId::NONE,
         };
-        let facts = cluster.transact(&[], &[put]).await.unwrap().facts;
+        let facts = cluster.transact(&[], &[put]).await.unwrap().header;
         revisions.push(facts.revision);
     }
     (cluster, revisions[0], revisions[WRITES - 1])
 }
 
 async fn read(start: &Cursor) -> Vec<LostRevision> {
-    let mut kept = Kept::open(start.clone()).await.unwrap().unwrap();
+    let mut kept = FileReader::open(start.clone()).await.unwrap().unwrap();
     let mut all = Vec::new();
     while let Some(page) = kept.next().await.unwrap() {
         all.extend(page);
@@ -61,7 +61,7 @@ async fn the_file_is_bounded_and_is_continued_after_a_torn_write() {
     assert_eq!(read(&start).await.len(), 1);
 
     let mut end = start.clone().seek_end().await.unwrap();
-    end.append(&cluster, last, BYTES_MAX).await.unwrap();
+    end.append(&cluster, last, FILE_BYTES_MAX).await.unwrap();
     let all = read(&start).await;
     assert_eq!(all.len(), WRITES);
     assert_eq!(all[WRITES - 1].revision, last.get());

@@ -24,9 +24,9 @@ async fn what_is_found_is_kept_once_whatever_numbers_it_names() {
         looked = timeout(LIMIT, seen.wait_for(|looks| *looks >= 4)) => { looked.unwrap().unwrap(); }
     }
     let first = "somebody wrote at revision 1";
-    assert_eq!(state.no_copy().as_deref(), Some(first));
+    assert_eq!(state.mismatch().as_deref(), Some(first));
     let again = StateFile::open(dir.path()).unwrap();
-    assert_eq!(again.no_copy().as_deref(), Some(first));
+    assert_eq!(again.mismatch().as_deref(), Some(first));
 }
 
 #[tokio::test]

@@ -13,8 +13,8 @@ fn nobody_is_told_to_run_again_what_runs_by_itself() {
         PromoteError::Busy(meridian_keyspace::LeaseId::new(7)),
     ];
     for error in errors {
-        let told = unpromoted(&error);
-        assert!(told.ends_with("tried again by itself"), "{told}");
-        assert!(!told.contains("run this"), "{told}");
+        let message = unpromoted(&error);
+        assert!(message.ends_with("tried again by itself"), "{message}");
+        assert!(!message.contains("run this"), "{message}");
     }
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 #[track_caller]
-fn check(members: &[(Place, &str, u32)], expected: HashVerdict) {
+fn check(members: &[(Side, &str, u32)], expected: HashVerdict) {
     let members: Vec<MemberHash> = members
         .iter()
         .map(|(place, version, hash)| MemberHash {
@@ -19,7 +19,7 @@ fn check(members: &[(Place, &str, u32)], expected: HashVerdict) {
 
 #[test]
 fn hashes_of_two_versions_prove_equality_but_no_difference() {
-    use Place::{Home, Standby};
+    use Side::{Home, Standby};
     check(
         &[(Home, "3.4.23", 1), (Standby, "3.4.23", 1)],
         HashVerdict::Equal,

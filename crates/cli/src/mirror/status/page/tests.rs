@@ -21,7 +21,7 @@ fn status() -> MirrorStatus {
         refused: 2,
         in_rows: 0,
         last_verify: None,
-        hold: HoldSeen {
+        hold: CompactionStatus {
             home_compacted: 900,
             standby_compacted: 900,
             warning: None,
@@ -56,16 +56,16 @@ fn what_is_wrong_is_plain() {
         lag_seconds: Some(12.34),
         rate: 0.0,
         eta_seconds: None,
-        last_verify: Some(VerifySeen {
+        last_verify: Some(VerifySummary {
             at_unix: 1000,
             revision: 1100,
             differences: 0,
             verdict: VerifyVerdict::Equal,
             result: "equal: 7 keys at revision 1100".to_owned(),
         }),
-        hold: HoldSeen {
+        hold: CompactionStatus {
             warning: Some("the next compaction may pass it".to_owned()),
-            ..HoldSeen::default()
+            ..CompactionStatus::default()
         },
         ..status()
     };

@@ -6,27 +6,27 @@ use meridian_mirror::status::{Mode, VerifyVerdict};
 use super::*;
 
 #[test]
-fn a_query_reads_back() {
-    for asked in [
-        Asked::default(),
-        Asked {
+fn query_round_trips() {
+    for request in [
+        VerifyRequest::default(),
+        VerifyRequest {
             hashkv: true,
             continuous: false,
         },
-        Asked {
+        VerifyRequest {
             hashkv: false,
             continuous: true,
         },
     ] {
-        assert_eq!(asked.query().parse(), Ok(asked));
+        assert_eq!(request.query().parse(), Ok(request));
     }
 }
 
 #[test]
-fn what_cannot_be_meant_is_refused() {
-    let both = "hashkv&continuous".parse::<Asked>().unwrap_err();
+fn invalid_queries_are_rejected() {
+    let both = "hashkv&continuous".parse::<VerifyRequest>().unwrap_err();
     assert!(both.contains("cannot be continuous"), "{both}");
-    let other = "hash".parse::<Asked>().unwrap_err();
+    let other = "hash".parse::<VerifyRequest>().unwrap_err();
     assert!(
         other.contains("is no option; hashkv and continuous are"),
         "{other}"
@@ -34,28 +34,28 @@ fn what_cannot_be_meant_is_refused() {
 }
 
 #[test]
-fn a_verification_that_proves_nothing_takes_the_place_of_the_last_proof() {
-    let board = Board::new("m", Mode::Parity);
-    board.verified(Revision::new(7), 0, VerifyVerdict::Equal, "equal");
+fn inconclusive_run_replaces_an_equal_result() {
+    let status = StatusTracker::new("m", Mode::Parity);
+    status.record_verification(Revision::new(7), 0, VerifyVerdict::Equal, "equal");
     let (standby, home) = (Revision::new(9), Revision::new(8));
-    note(&board, &Err(VerifyError::StandbyAhead { standby, home }));
-    let seen = board.status().last_verify.unwrap();
-    assert_eq!((seen.revision, seen.verdict), (0, VerifyVerdict::Unproven));
+    record_result(&status, &Err(VerifyError::StandbyAhead { standby, home }));
+    let last = status.status().last_verify.unwrap();
+    assert_eq!((last.revision, last.verdict), (0, VerifyVerdict::Unproven));
     assert!(
-        seen.result.contains("the standby is at revision 9"),
-        "{seen:?}"
+        last.result.contains("the standby is at revision 9"),
+        "{last:?}"
     );
 }
 
 #[test]
-fn a_verification_that_proves_nothing_leaves_the_differences_that_are_known() {
-    let board = Board::new("m", Mode::Parity);
+fn inconclusive_run_keeps_known_differences() {
+    let status = StatusTracker::new("m", Mode::Parity);
     let differs = VerifyVerdict::Different;
-    board.verified(Revision::new(7), 12, differs, "12 keys differ");
+    status.record_verification(Revision::new(7), 12, differs, "12 keys differ");
     let (standby, home) = (Revision::new(9), Revision::new(8));
-    note(&board, &Err(VerifyError::StandbyAhead { standby, home }));
-    let seen = board.status().last_verify.unwrap();
-    assert_eq!((seen.revision, seen.differences), (7, 12));
-    assert_eq!(seen.verdict, differs);
-    assert!(seen.result.starts_with("DIFFERENT"), "{seen:?}");
+    record_result(&status, &Err(VerifyError::StandbyAhead { standby, home }));
+    let last = status.status().last_verify.unwrap();
+    assert_eq!((last.revision, last.differences), (7, 12));
+    assert_eq!(last.verdict, differs);
+    assert!(last.result.starts_with("DIFFERENT"), "{last:?}");
 }

@@ -2,23 +2,23 @@
 
 use std::time::Duration;
 
-use super::{Asked, loss};
+use super::{MoveQuery, loss};
 
-fn round(asked: &Asked) {
-    assert_eq!(asked.query().parse::<Asked>().as_ref(), Ok(asked));
+fn assert_round_trip(request: &MoveQuery) {
+    assert_eq!(request.query().parse::<MoveQuery>().as_ref(), Ok(request));
 }
 
 #[test]
-fn a_query_says_what_was_asked_for() {
-    round(&Asked::LostTail);
-    round(&Asked::Switchover {
+fn query_round_trips() {
+    assert_round_trip(&MoveQuery::LostTail);
+    assert_round_trip(&MoveQuery::Switchover {
         to: "eu".to_owned(),
         max_pause: Some(Duration::from_millis(2_500)),
         allow_direct_writes: true,
         dry_run: true,
     });
     for word in ["1000revs", "30s", "1000revs,30s", "30s,1rev", "any"] {
-        round(&Asked::Failover {
+        assert_round_trip(&MoveQuery::Failover {
             to: "ap".to_owned(),
             accept_loss: Some(loss::parse(word).unwrap()),
             force: word == "any",
@@ -28,8 +28,8 @@ fn a_query_says_what_was_asked_for() {
 }
 
 #[test]
-fn what_is_no_move_is_told() {
-    for (query, told) in [
+fn invalid_queries_are_rejected() {
+    for (query, expected) in [
         ("", "is no move"),
         ("switchover", "to= names no region"),
         ("failover&to=eu&accept_loss=some", "some"),
@@ -37,7 +37,7 @@ fn what_is_no_move_is_told() {
         ("switchover&to=eu&max_pause=soon", "max_pause"),
         ("switchover&to=eu&fast", "is no option"),
     ] {
-        let error = query.parse::<Asked>().unwrap_err();
-        assert!(error.contains(told), "{query}: {error}");
+        let error = query.parse::<MoveQuery>().unwrap_err();
+        assert!(error.contains(expected), "{query}: {error}");
     }
 }

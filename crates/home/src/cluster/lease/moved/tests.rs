@@ -2,14 +2,14 @@
 
 use super::*;
 
-fn moving(keys: usize) -> LeaseMove {
+fn lease_move(keys: usize) -> LeaseMove {
     let change = |n: usize| LeaseChange {
         key: format!("k{n}").into(),
-        only_if: KeyIs::HeldBy(LeaseId::new(7)),
+        only_if: KeyCondition::HasLease(LeaseId::new(7)),
         lease: LeaseId::NONE,
     };
     LeaseMove {
-        note: Note::Put {
+        marker: MoveMarker::Put {
             key: b"note".to_vec(),
             value: b"v".to_vec(),
         },
@@ -28,8 +28,8 @@ fn longest(request: &TxnRequest) -> usize {
 }
 
 #[test]
-fn the_largest_move_keeps_to_the_default_operations_of_a_transaction() {
-    assert_eq!(longest(&request(&moving(MOVE_KEYS_MAX))), 128);
+fn largest_lease_move_stays_within_max_txn_ops() {
+    assert_eq!(longest(&move_request(&lease_move(MOVE_KEYS_MAX))), 128);
 }
 
 #[test]

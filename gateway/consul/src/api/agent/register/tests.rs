@@ -3,13 +3,13 @@
 use meridian_home::cluster::Guard;
 
 use super::*;
-use crate::testing::{World, web};
+use crate::testing::{Fixture, web};
 
 #[test]
 fn a_registration_depends_on_no_other_service_of_the_node() {
-    let world = World::new();
+    let world = Fixture::new();
     for service in ["web", "db", "cache"] {
-        world.register(crate::testing::Given {
+        world.register(crate::testing::TestInstance {
             service,
             ..web("us", "agent", "10.0.0.1")
         });

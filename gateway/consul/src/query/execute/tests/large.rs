@@ -96,7 +96,7 @@ fn fifty_thousand_instances_are_found_by_one_template() {
     let records = records();
     let count = records.len();
     let before = (Instant::now(), resident());
-    let world = World::loaded(Policy::Last, records);
+    let world = Fixture::loaded(StalePolicy::Last, records);
     println!(
         "{count} records loaded in {:?}, {} MiB",
         before.0.elapsed(),
@@ -109,11 +109,11 @@ fn fifty_thousand_instances_are_found_by_one_template() {
         };
         let all = REGIONS.map(instances);
         assert_eq!(all.iter().sum::<usize>(), SERVICES * INSTANCES, "{all:?}");
-        assert_eq!(index.undecodable(), 0);
+        assert_eq!(index.invalid_records(), 0);
     });
     let began = Instant::now();
     for service in 0..SERVICES {
-        let executed = run(&world, &world.resolve(&name(service)), ASK);
+        let executed = run(&world, &world.resolve(&name(service)), OPTIONS);
         let (region, count) = wanted(service);
         assert_eq!(&*executed.region, region, "{}", name(service));
         assert_eq!(executed.instances.len(), count, "{}", name(service));
@@ -133,6 +133,6 @@ fn fifty_thousand_instances_are_found_by_one_template() {
     world.put(key, &value);
     println!("one change in {:?}", began.elapsed());
     assert!(at(7) > before && at(8) == others);
-    let executed = run(&world, &world.resolve(&name(7)), ASK);
+    let executed = run(&world, &world.resolve(&name(7)), OPTIONS);
     assert_eq!(executed.instances.len(), wanted(7).1 - 1);
 }

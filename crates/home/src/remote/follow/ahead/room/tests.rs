@@ -5,58 +5,58 @@ use std::collections::VecDeque;
 use super::*;
 
 /// Takes what there is; how many segments are under way.
-fn fill(room: &mut Room, under_way: &mut VecDeque<usize>) -> usize {
-    under_way.extend(std::iter::from_fn(|| room.take()));
-    assert!(under_way.iter().sum::<usize>() <= HELD_BYTES);
-    under_way.len()
+fn fill(budget: &mut MemoryBudget, in_flight: &mut VecDeque<usize>) -> usize {
+    in_flight.extend(std::iter::from_fn(|| budget.reserve()));
+    assert!(in_flight.iter().sum::<usize>() <= BUDGET_BYTES);
+    in_flight.len()
 }
 
 /// How many are read at once after many segments of this size.
-fn at_once(bytes: usize) -> usize {
-    let (mut room, mut under_way) = (Room::default(), VecDeque::new());
+fn concurrency(bytes: usize) -> usize {
+    let (mut budget, mut in_flight) = (MemoryBudget::default(), VecDeque::new());
     for _ in 0..100 {
-        fill(&mut room, &mut under_way);
-        room.was_read(under_way.pop_front().unwrap(), bytes);
+        fill(&mut budget, &mut in_flight);
+        budget.release(in_flight.pop_front().unwrap(), bytes);
     }
-    fill(&mut room, &mut under_way)
+    fill(&mut budget, &mut in_flight)
 }
 
 #[test]
 fn small_segments_are_read_by_many_watches_and_large_ones_by_few() {
-    assert_eq!(at_once(0), 32);
-    assert_eq!(at_once(300 * 1000), 32);
-    assert_eq!(at_once(1 << 20), 16);
-    assert_eq!(at_once(4 << 20), 8);
-    assert_eq!(at_once(20 << 20), 2);
+    assert_eq!(concurrency(0), 32);
+    assert_eq!(concurrency(300 * 1000), 32);
+    assert_eq!(concurrency(1 << 20), 16);
+    assert_eq!(concurrency(4 << 20), 8);
+    assert_eq!(concurrency(20 << 20), 2);
 }
 
 #[test]
-fn segments_that_grow_are_read_by_fewer_watches_before_they_are_left_to_one() {
-    let (mut room, mut under_way) = (Room::default(), VecDeque::new());
-    fill(&mut room, &mut under_way);
-    while under_way.front() != Some(&EACH_BYTES.0) {
-        room.was_read(under_way.pop_front().unwrap(), 0);
-        fill(&mut room, &mut under_way);
+fn concurrency_drops_as_segments_grow() {
+    let (mut budget, mut in_flight) = (MemoryBudget::default(), VecDeque::new());
+    fill(&mut budget, &mut in_flight);
+    while in_flight.front() != Some(&SEGMENT_BYTES.0) {
+        budget.release(in_flight.pop_front().unwrap(), 0);
+        fill(&mut budget, &mut in_flight);
     }
     for left in [8, 2] {
-        assert!(room.was_too_small(under_way[0]));
-        under_way.clear();
-        assert_eq!(fill(&mut room, &mut under_way), left);
+        assert!(budget.grow(in_flight[0]));
+        in_flight.clear();
+        assert_eq!(fill(&mut budget, &mut in_flight), left);
     }
-    assert!(!room.was_too_small(under_way[0]));
+    assert!(!budget.grow(in_flight[0]));
 }
 
 #[test]
-fn small_segments_after_a_large_one_are_read_by_many_again_little_by_little() {
-    let (mut room, mut under_way) = (Room::default(), VecDeque::new());
-    fill(&mut room, &mut under_way);
-    assert!(room.was_too_small(under_way[0]));
-    under_way.clear();
-    let mut at_once = Vec::new();
+fn concurrency_recovers_gradually() {
+    let (mut budget, mut in_flight) = (MemoryBudget::default(), VecDeque::new());
+    fill(&mut budget, &mut in_flight);
+    assert!(budget.grow(in_flight[0]));
+    in_flight.clear();
+    let mut concurrency = Vec::new();
     for _ in 0..100 {
-        at_once.push(fill(&mut room, &mut under_way));
-        room.was_read(under_way.pop_front().unwrap(), 0);
+        concurrency.push(fill(&mut budget, &mut in_flight));
+        budget.release(in_flight.pop_front().unwrap(), 0);
     }
-    assert!(at_once.is_sorted() && at_once[8] < 12, "{at_once:?}");
-    assert_eq!(at_once.last(), Some(&32));
+    assert!(concurrency.is_sorted() && concurrency[8] < 12, "{concurrency:?}");
+    assert_eq!(concurrency.last(), Some(&32));
 }
