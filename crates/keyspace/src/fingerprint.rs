@@ -1,6 +1,7 @@
 //! Distinguishes two histories that use the same revision numbers.
 //!
-//! A cluster restored from a backup keeps its cluster id and reuses revisions. A reader that resumes the
+//! A cluster restored from a backup keeps its cluster id and reuses revisions. A reader that
+//! resumes the
 //! log therefore checks that its source still has the last write that the reader applied.
 
 use crate::{KeySpan, Keyspace, RangeQuery, Record, Revision};
@@ -59,10 +60,11 @@ fn digest(record: &Record) -> u64 {
         fields.mod_revision.get(),
         fields.version,
     ];
-    let bytes = numbers.into_iter().flat_map(i64::to_le_bytes);
-    bytes
-        .chain(fields.value.iter().copied())
-        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-            (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-        })
+
+    fnv1a(numbers.map(i64::to_le_bytes).as_flattened().iter().chain(fields.value))
+}
+
+/// Computes the 64-bit FNV-1a hash, which is the same in every process. It is not cryptographic.
+pub fn fnv1a<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u64 {
+    bytes.into_iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }

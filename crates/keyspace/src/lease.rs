@@ -1,15 +1,9 @@
-//! Leases: which exist, when they run out, and which keys each takes along.
+//! Leases, their expiry times and their keys.
 //!
-//! Owns [`Leases`]. Time is given in, as a duration since an origin of the caller's choice.
-//! Invariants: a key is attached to at most one lease, and only to one that exists; a lease is
-//! listed as expired until it is revoked. It draws no ids, deletes no keys and knows no limits on
-//! a TTL: those are the caller's.
+//! The caller supplies the time, as a duration since any fixed origin. It also chooses lease ids,
+//! limits TTLs, and deletes the keys of a revoked lease.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::{BTreeMap, BTreeSet, HashMap}, sync::Arc, time::Duration};
 
 use crate::LeaseId;
 
@@ -28,26 +22,23 @@ struct Lease {
     keys: BTreeSet<Arc<[u8]>>,
 }
 
-/// The id is in use.
+/// The lease id is already in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("lease {0} already exists")]
 pub struct LeaseExists(pub LeaseId);
 
-/// The lease is not there (any more).
+/// The lease does not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("lease {0} is not there")]
+#[error("lease {0} not found")]
 pub struct LeaseMissing(pub LeaseId);
 
 impl Leases {
-    /// No leases.
+    /// Creates an empty table.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Grants `id` for `ttl_secs` seconds from `now` on. A negative TTL counts as zero.
-    ///
-    /// # Errors
-    /// [`LeaseExists`] if the id is in use.
+    /// Grants a lease that expires `ttl_secs` after `now`. A negative TTL counts as zero.
     pub fn grant(&mut self, id: LeaseId, ttl_secs: i64, now: Duration) -> Result<(), LeaseExists> {
         if self.exists(id) {
             return Err(LeaseExists(id));
@@ -66,7 +57,7 @@ impl Leases {
         Ok(())
     }
 
-    /// Ends a lease; answers the keys attached to it, in key order, which are attached no more.
+    /// Removes a lease and returns its keys in order.
     pub fn revoke(&mut self, id: LeaseId) -> Option<Vec<Arc<[u8]>>> {
         let lease = self.leases.remove(&id)?;
         self.by_expiry.remove(&(lease.expires_at, id));
@@ -76,8 +67,7 @@ impl Leases {
         Some(lease.keys.into_iter().collect())
     }
 
-    /// Starts the lease's full TTL again; answers that TTL in seconds. A lease that has run out,
-    /// revoked or not, cannot be renewed.
+    /// Restarts the lease's TTL and returns it in seconds. An expired lease cannot be renewed.
     pub fn renew(&mut self, id: LeaseId, now: Duration) -> Option<i64> {
         let lease = self
             .leases
@@ -89,10 +79,7 @@ impl Leases {
         Some(seconds(lease.granted))
     }
 
-    /// Attaches `key` to `id`, and detaches it from any other lease.
-    ///
-    /// # Errors
-    /// [`LeaseMissing`] if there is no such lease; the key then keeps what it had.
+    /// Moves `key` to the lease `id`. Changes nothing on error.
     pub fn attach(&mut self, key: &[u8], id: LeaseId) -> Result<(), LeaseMissing> {
         if !self.exists(id) {
             return Err(LeaseMissing(id));
@@ -119,29 +106,28 @@ impl Leases {
         }
     }
 
-    /// The lease that `key` is attached to.
-    pub fn lease_of(&self, key: &[u8]) -> Option<LeaseId> {
+    fn lease_of(&self, key: &[u8]) -> Option<LeaseId> {
         self.by_key.get(key).copied()
     }
 
-    /// Whether the lease exists; true until it is revoked, even if it has run out.
+    /// Returns whether the lease exists. An expired lease exists until it is revoked.
     pub fn exists(&self, id: LeaseId) -> bool {
         self.leases.contains_key(&id)
     }
 
-    /// What is left of the lease; zero once it has run out.
+    /// Returns the time until the lease expires, or zero if it has expired.
     pub fn remaining(&self, id: LeaseId, now: Duration) -> Option<Duration> {
         self.leases
             .get(&id)
             .map(|lease| lease.expires_at.saturating_sub(now))
     }
 
-    /// The TTL that the lease was granted, in seconds.
+    /// Returns the granted TTL in seconds.
     pub fn granted(&self, id: LeaseId) -> Option<i64> {
         self.leases.get(&id).map(|lease| seconds(lease.granted))
     }
 
-    /// The keys attached to the lease, in key order.
+    /// Returns the lease's keys in order.
     pub fn keys(&self, id: LeaseId) -> impl Iterator<Item = &[u8]> {
         self.leases
             .get(&id)
@@ -149,12 +135,12 @@ impl Leases {
             .flat_map(|lease| lease.keys.iter().map(AsRef::as_ref))
     }
 
-    /// Every lease, by ascending id.
+    /// Returns all lease ids in ascending order.
     pub fn ids(&self) -> impl Iterator<Item = LeaseId> {
         self.leases.keys().copied()
     }
 
-    /// The leases that have run out and are not yet revoked, the longest out first.
+    /// Returns the leases that have expired but are not yet revoked, oldest first.
     pub fn expired(&self, now: Duration) -> Vec<LeaseId> {
         self.by_expiry
             .iter()
@@ -163,19 +149,9 @@ impl Leases {
             .collect()
     }
 
-    /// When the next lease runs out (or did); none if there is no lease.
+    /// Returns the earliest expiry time, which may be in the past.
     pub fn next_expiry(&self) -> Option<Duration> {
         self.by_expiry.first().map(|(at, _)| *at)
-    }
-
-    /// The number of leases.
-    pub fn len(&self) -> usize {
-        self.leases.len()
-    }
-
-    /// Whether there is no lease.
-    pub fn is_empty(&self) -> bool {
-        self.leases.is_empty()
     }
 }
 
@@ -184,4 +160,142 @@ fn seconds(duration: Duration) -> i64 {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[derive(Clone, Debug)]
+    enum Step {
+        Grant(i64, i64),
+        Revoke(i64),
+        Renew(i64),
+        Attach(u8, i64),
+        Detach(u8),
+        AdvanceClock(u64),
+        Sweep,
+    }
+
+    fn step() -> impl Strategy<Value = Step> {
+        let id = 1i64..5;
+        let key = b'a'..=b'e';
+        prop_oneof![
+            (id.clone(), -1i64..20).prop_map(|(id, ttl)| Step::Grant(id, ttl)),
+            id.clone().prop_map(Step::Revoke),
+            id.clone().prop_map(Step::Renew),
+            (key.clone(), id).prop_map(|(key, id)| Step::Attach(key, id)),
+            key.prop_map(Step::Detach),
+            (0u64..8).prop_map(Step::AdvanceClock),
+            Just(Step::Sweep),
+        ]
+    }
+
+    /// The TTL and expiry time of each lease in seconds, and the lease of each key.
+    #[derive(Default)]
+    struct Model {
+        leases: BTreeMap<i64, (u64, u64)>,
+        keys: BTreeMap<u8, i64>,
+    }
+
+    impl Model {
+        fn keys_of(&self, id: i64) -> Vec<Vec<u8>> {
+            self.keys
+                .iter()
+                .filter(|(_, lease)| **lease == id)
+                .map(|(key, _)| vec![*key])
+                .collect()
+        }
+
+        fn revoke(&mut self, id: i64) -> Option<Vec<Vec<u8>>> {
+            self.leases.remove(&id)?;
+            let keys = self.keys_of(id);
+            self.keys.retain(|_, lease| *lease != id);
+            Some(keys)
+        }
+    }
+
+    fn revoke(leases: &mut Leases, id: i64) -> Option<Vec<Vec<u8>>> {
+        leases
+            .revoke(LeaseId::new(id))
+            .map(|keys| keys.iter().map(|key| key.to_vec()).collect())
+    }
+
+    fn apply(leases: &mut Leases, model: &mut Model, step: &Step, now: &mut u64) {
+        let at = Duration::from_secs(*now);
+        match *step {
+            Step::Grant(number, ttl) => {
+                let id = LeaseId::new(number);
+                let granted = leases.grant(id, ttl, at);
+                let ttl = ttl.max(0) as u64;
+                let free = !model.leases.contains_key(&number);
+                assert_eq!(granted, if free { Ok(()) } else { Err(LeaseExists(id)) });
+                model.leases.entry(number).or_insert((ttl, *now + ttl));
+            }
+            Step::Revoke(id) => assert_eq!(revoke(leases, id), model.revoke(id)),
+            Step::Renew(id) => {
+                let expected = model
+                    .leases
+                    .get_mut(&id)
+                    .filter(|(_, expiry)| *expiry > *now)
+                    .map(|lease| {
+                        lease.1 = *now + lease.0;
+                        lease.0 as i64
+                    });
+                assert_eq!(leases.renew(LeaseId::new(id), at), expected);
+            }
+            Step::Attach(key, number) => {
+                let id = LeaseId::new(number);
+                if model.leases.contains_key(&number) {
+                    assert_eq!(leases.attach(&[key], id), Ok(()));
+                    model.keys.insert(key, number);
+                } else {
+                    assert_eq!(leases.attach(&[key], id), Err(LeaseMissing(id)));
+                }
+            }
+            Step::Detach(key) => {
+                leases.detach(&[key]);
+                model.keys.remove(&key);
+            }
+            Step::AdvanceClock(secs) => *now += secs,
+            Step::Sweep => {
+                let mut due: Vec<(u64, i64)> = model
+                    .leases
+                    .iter()
+                    .filter(|(_, (_, expiry))| *expiry <= *now)
+                    .map(|(id, (_, expiry))| (*expiry, *id))
+                    .collect();
+                due.sort_unstable();
+                let expired: Vec<i64> = leases.expired(at).iter().map(|id| id.get()).collect();
+                assert_eq!(expired, due.iter().map(|(_, id)| *id).collect::<Vec<_>>());
+                for id in expired {
+                    assert_eq!(revoke(leases, id), model.revoke(id));
+                }
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn leases_match_the_model(steps in prop::collection::vec(step(), 1..150)) {
+            let (mut leases, mut model, mut now) = (Leases::new(), Model::default(), 0);
+            for step in &steps {
+                apply(&mut leases, &mut model, step, &mut now);
+                prop_assert!(leases.ids().map(LeaseId::get).eq(model.leases.keys().copied()));
+                let first = model.leases.values().map(|(_, expiry)| Duration::from_secs(*expiry)).min();
+                prop_assert_eq!(leases.next_expiry(), first);
+                for (number, (ttl, expiry)) in &model.leases {
+                    let id = LeaseId::new(*number);
+                    prop_assert_eq!(leases.granted(id), Some(*ttl as i64));
+                    let left = Duration::from_secs(expiry.saturating_sub(now));
+                    prop_assert_eq!(leases.remaining(id, Duration::from_secs(now)), Some(left));
+                    let keys: Vec<Vec<u8>> = leases.keys(id).map(<[u8]>::to_vec).collect();
+                    prop_assert_eq!(keys, model.keys_of(*number));
+                }
+                for key in b'a'..=b'e' {
+                    let lease = model.keys.get(&key).map(|id| LeaseId::new(*id));
+                    prop_assert_eq!(leases.lease_of(&[key]), lease);
+                }
+            }
+        }
+    }
+}

@@ -1,31 +1,26 @@
-//! The keyspace: a pure, in-memory, multi-version copy of an etcd keyspace.
+//! An in-memory, multi-version copy of an etcd keyspace: ranges, transactions, watches and leases.
 //!
-//! Owns revisions, records, ranges, transactions, watch matching and leases. Its invariant: whole
-//! revisions are applied in order, each exactly once, and a read at one revision sees exactly the
-//! commits up to it. It knows no async runtime, clock, randomness or socket: time is given in, and
-//! bytes come out as the encoded `KeyValue` messages that the revision log delivered.
+//! Revisions are applied in order, exactly once. A read at a revision sees exactly the commits up
+//! to that revision. This crate uses no I/O, clock or randomness.
 
-pub mod change;
 mod fingerprint;
 pub mod lease;
 #[cfg(test)]
 mod model;
 pub mod query;
 pub mod record;
-pub mod revision;
-mod scope;
+mod revision;
 pub mod shared;
-pub mod span;
-pub mod store;
+mod span;
+mod store;
 pub mod txn;
+pub mod varint;
 pub mod watch;
 
-pub use change::{Change, Commit, Event};
-pub use fingerprint::Fingerprint;
-pub use query::{RangeSummary, RangeQuery, ReadError, RevisionFilter, SortOrder, SortTarget};
-pub use record::{Record, RecordError};
+pub use fingerprint::{Fingerprint, fnv1a};
+pub use query::{RangeQuery, RangeSummary, ReadError, RevisionFilter, SortOrder, SortTarget};
+pub use record::{Change, Commit, Event, Record, RecordError};
 pub use revision::{LeaseId, Revision};
-pub use scope::KeyScope;
 pub use shared::SharedKeyspace;
-pub use span::{KeyRange, KeySpan, SpanEnd};
-pub use store::{ApplyError, RewindError, Keyspace, Rewound, WindowLimits};
+pub use span::{KeyRange, KeyScope, KeySpan, SpanEnd, prefix_end};
+pub use store::{ApplyError, Keyspace, RewindError, WindowLimits};

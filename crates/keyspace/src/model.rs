@@ -1,5 +1,4 @@
-//! The keyspace done naively, for tests: a whole map for every revision, and transactions that
-//! follow etcd's description step by step. Owns what is right; knows nothing of speed.
+//! A simple reference model for tests, with a full map per revision, and proptest strategies.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +24,6 @@ pub(crate) struct Model {
     pub(crate) written: Vec<Vec<Record>>,
 }
 
-/// A transaction failed; the kinds are told apart by unit tests.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Failed;
 
@@ -41,8 +39,7 @@ impl Model {
         self.states.len() as i64
     }
 
-    /// Forgets everything after `to`.
-    pub(crate) fn cut(&mut self, to: i64) {
+    pub(crate) fn truncate(&mut self, to: i64) {
         self.states.truncate(to as usize);
         self.written.truncate(to as usize - 1);
     }
@@ -71,27 +68,27 @@ impl Model {
 
     /// Runs a transaction; `floor` is the lowest revision that ranges in it may name.
     pub(crate) fn transact(&mut self, txn: &Txn, floor: i64) -> Result<TxnResult, Failed> {
-        let begun = self.revision();
+        let base = self.revision();
         let mut run = Run {
             model: self,
-            begun,
+            base,
             floor,
-            state: self.state(begun).clone(),
+            state: self.state(base).clone(),
             written: Vec::new(),
         };
-        let answer = run.txn(txn)?;
+        let result = run.txn(txn)?;
         let Run { state, written, .. } = run;
         if !written.is_empty() {
             self.states.push(state);
             self.written.push(written);
         }
-        Ok(answer)
+        Ok(result)
     }
 }
 
 struct Run<'m> {
     model: &'m Model,
-    begun: i64,
+    base: i64,
     floor: i64,
     state: State,
     written: Vec<Record>,
@@ -99,11 +96,11 @@ struct Run<'m> {
 
 impl Run<'_> {
     fn now(&self) -> Revision {
-        Revision::new(self.begun + i64::from(!self.written.is_empty()))
+        Revision::new(self.base + i64::from(!self.written.is_empty()))
     }
 
     fn txn(&mut self, txn: &Txn) -> Result<TxnResult, Failed> {
-        let before = self.model.state(self.begun);
+        let before = self.model.state(self.base);
         let succeeded = txn.compare.iter().all(|compare| {
             let mut keys = before
                 .values()
@@ -122,8 +119,8 @@ impl Run<'_> {
         } else {
             &txn.failure
         };
-        let answers = ops.iter().map(|op| self.op(op)).collect::<Result<_, _>>()?;
-        Ok(TxnResult { succeeded, results: answers })
+        let results = ops.iter().map(|op| self.op(op)).collect::<Result<_, _>>()?;
+        Ok(TxnResult { succeeded, results: results })
     }
 
     fn op(&mut self, op: &Op) -> Result<OpResult, Failed> {
@@ -139,22 +136,22 @@ impl Run<'_> {
     fn range(&self, op: &RangeOp) -> Result<OpResult, Failed> {
         let state = match op.revision.map(Revision::get) {
             None => &self.state,
-            Some(at) if at < self.floor || at > self.begun => return Err(Failed),
+            Some(at) if at < self.floor || at > self.base => return Err(Failed),
             Some(at) => self.model.state(at),
         };
-        let (records, answer) = range_in(state, &op.query(), self.now());
-        Ok(OpResult::Range { records, summary: answer })
+        let (records, summary) = range_in(state, &op.query(), self.now());
+        Ok(OpResult::Range { records, summary })
     }
 
     fn put(&mut self, op: &PutOp) -> Result<OpResult, Failed> {
-        let before = self.model.state(self.begun).get(&op.key[..]);
+        let before = self.model.state(self.base).get(&op.key[..]);
         let old = self.state.get(&op.key[..]).cloned();
         if (op.ignore_value || op.ignore_lease) && (before.is_none() || old.is_none()) {
             return Err(Failed);
         }
         let new = {
             let old = old.as_ref().map(Record::fields);
-            let revision = Revision::new(self.begun + 1);
+            let revision = Revision::new(self.base + 1);
             Record::new(Fields {
                 key: &op.key,
                 value: if op.ignore_value {
@@ -181,24 +178,24 @@ impl Run<'_> {
     }
 
     fn delete(&mut self, op: &DeleteOp) -> OpResult {
-        let doomed: Vec<_> = self
+        let removed: Vec<_> = self
             .state
             .values()
             .filter(|record| op.range.contains(record.key()))
             .cloned()
             .collect();
-        for record in &doomed {
+        for record in &removed {
             self.state.remove(record.key());
             self.written.push(Record::tombstone(
                 record.key(),
-                Revision::new(self.begun + 1),
+                Revision::new(self.base + 1),
             ));
         }
-        let deleted = doomed.len() as i64;
+        let deleted = removed.len() as i64;
         OpResult::Delete {
             revision: self.now(),
             deleted,
-            previous: if op.prev_kv { doomed } else { Vec::new() },
+            previous: if op.prev_kv { removed } else { Vec::new() },
         }
     }
 }
@@ -284,7 +281,7 @@ fn range_in(
     )
 }
 
-/// Keys that collide often, share beginnings, and are enough for several leaves.
+/// Generates keys that often collide, share prefixes and fill several leaves.
 pub(crate) fn key() -> impl Strategy<Value = Vec<u8>> {
     let long = (0..4u8, 0..30u8).prop_map(|(a, b)| {
         [
@@ -394,7 +391,7 @@ fn compare() -> impl Strategy<Value = Compare> {
     })
 }
 
-/// Transactions of any shape; many are refused by `check`.
+/// Generates arbitrary transactions, many of them invalid.
 pub(crate) fn txn(back: i64) -> impl Strategy<Value = Txn> {
     let op = prop_oneof![
         5 => put_op().prop_map(Op::Put),
@@ -416,7 +413,6 @@ pub(crate) fn txn(back: i64) -> impl Strategy<Value = Txn> {
     prop_oneof![3 => flat, 2 => nested]
 }
 
-/// A put of one key, which never fails.
 pub(crate) fn put(key: &[u8], value: &[u8]) -> Txn {
     let op = PutOp {
         key: key.to_vec().into(),

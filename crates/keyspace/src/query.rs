@@ -1,23 +1,29 @@
-//! What a range read asks and answers, in etcd's terms (`RangeRequest`, `RangeResponse`).
+//! Range queries, with etcd's rules for filtering, sorting and limiting.
+//!
+//! Records are read in key order, then filtered, sorted and limited. Two details follow etcd:
+//!
+//! - A sort target other than the key with no sort order sorts ascending, but only the first `limit
+//!   + 1` keys. etcd reads no more from its store unless an order or a filter is given.
+//! - Equal records stay in key order. etcd's sort does the same for up to twelve records.
 
-use crate::{KeySpan, Revision};
+use crate::{KeySpan, Record, Revision};
 
-/// A range read.
+/// The parameters of etcd's `RangeRequest`.
 #[derive(Clone, Copy, Debug)]
 pub struct RangeQuery<'a> {
-    /// The keys asked for.
+    /// The keys to read.
     pub span: KeySpan<'a>,
-    /// The revision to read at; none for the current one.
+    /// The revision to read at, or `None` for the current one.
     pub revision: Option<Revision>,
-    /// At most so many records; zero for all.
+    /// Maximum number of records, or zero for no limit.
     pub limit: usize,
-    /// What the answer is sorted by.
+    /// The field to sort by.
     pub sort_target: SortTarget,
-    /// In which order. `None` with a target other than the key sorts ascending, as etcd does.
+    /// The sort direction.
     pub sort_order: SortOrder,
-    /// Bounds on the records' revisions.
+    /// Limits on the records' revisions.
     pub filter: RevisionFilter,
-    /// Whether only the number of keys is wanted.
+    /// Whether to return only the number of keys.
     pub count_only: bool,
 }
 
@@ -35,15 +41,40 @@ impl<'a> RangeQuery<'a> {
         }
     }
 
-    /// Whether records come out in key order with no filter, so that a scan can stop at the limit.
+    /// Returns whether the query neither sorts nor filters, so that a scan can stop at the limit.
     pub fn is_plain_scan(&self) -> bool {
-        self.sort_target == SortTarget::Key
-            && matches!(self.sort_order, SortOrder::None | SortOrder::Ascend)
-            && self.filter == RevisionFilter::default()
-    }
+        !self.needs_sorting() && self.filter == RevisionFilter::default()
+        }
+
+        pub(crate) fn needs_sorting(&self) -> bool {
+            self.sort_target != SortTarget::Key || self.sort_order == SortOrder::Descend
+        }
+
+        /// Returns how many records to read. One more than the limit shows whether there are more.
+        pub(crate) fn read_limit(&self) -> usize {
+            let sorts_all = self.needs_sorting() && (self.sort_order != SortOrder::None || self.filter != RevisionFilter::default());
+            if self.count_only { 0 } else if self.limit == 0 || sorts_all { usize::MAX } else { self.limit.saturating_add(1) }
+        }
+
+        /// Sorts `records`, which must be in key order, and applies the limit.
+        pub(crate) fn sort(&self, mut records: Vec<Record>) -> Vec<Record> {
+            let descend = self.sort_order == SortOrder::Descend;
+            // Reversing before and after a stable sort keeps equal records in key order.
+            if descend { records.reverse(); }
+            match self.sort_target {
+                SortTarget::Key => {}
+                SortTarget::Version => records.sort_by_cached_key(|r| r.fields().version),
+                SortTarget::Create => records.sort_by_cached_key(|r| r.fields().create_revision),
+                SortTarget::Mod => records.sort_by_cached_key(Record::mod_revision),
+                SortTarget::Value => records.sort_by(|a, b| a.fields().value.cmp(b.fields().value)),
+            }
+            if descend && self.sort_target != SortTarget::Key { records.reverse(); }
+            if self.limit > 0 { records.truncate(self.limit); }
+            records
+        }
 }
 
-/// What a range is sorted by.
+/// The field to sort by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum SortTarget {
@@ -54,7 +85,7 @@ pub enum SortTarget {
     Value,
 }
 
-/// The order of a sort.
+/// The sort direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum SortOrder {
@@ -63,7 +94,7 @@ pub enum SortOrder {
     Descend,
 }
 
-/// Bounds on revisions, each inclusive; zero is no bound.
+/// Inclusive limits on a record's revisions. Zero means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct RevisionFilter {
@@ -73,37 +104,40 @@ pub struct RevisionFilter {
     pub max_create: i64,
 }
 
-/// What a range read found, beside its records.
+impl RevisionFilter {
+    pub(crate) fn matches(&self, record: &Record) -> bool {
+        if *self == Self::default() { return true; }
+        let fields = record.fields();
+        let within = |n, min, max| (min == 0 || n >= min) && (max == 0 || n <= max);
+        within(fields.mod_revision.get(), self.min_mod, self.max_mod) && within(fields.create_revision.get(), self.min_create, self.max_create)
+    }
+}
+
+/// The result of a range query, apart from its records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RangeSummary {
-    /// The keyspace's revision when the read was served (not the one asked for): what etcd puts
-    /// in the header.
+    /// The keyspace's current revision, for the response header.
     pub current: Revision,
-    /// Keys in the range at the revision read, before filters and limit.
+    /// The number of keys in the range, before the filter and the limit.
     pub count: i64,
-    /// Whether the limit left records out.
+    /// Whether the limit excluded some records.
     pub more: bool,
 }
 
-/// Why a read at a revision cannot be answered.
+/// A revision cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ReadError {
-    /// The revision was compacted by a client.
     #[error("revision is below the compacted revision {compacted}")]
     Compacted {
-        /// The lowest revision that can still be read.
         compacted: Revision,
     },
-    /// The revision is older than the history kept here, though not known to be compacted.
     #[error("revision is older than the local history, which begins at {floor}")]
     Evicted {
-        /// The lowest revision that can be read here.
         floor: Revision,
     },
-    /// The revision has not been committed, as far as is known here.
     #[error("revision is in the future: the newest is {current}")]
     Future {
-        /// The newest revision applied.
         current: Revision,
     },
 }

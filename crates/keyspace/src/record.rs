@@ -1,17 +1,16 @@
-//! One version of one key, kept once, as the encoded `mvccpb.KeyValue` message.
+//! Records, and the commits that write them.
 //!
-//! Invariant: the bytes are a canonical encoding (fields in number order, zero fields left out), so
-//! that a range answer or a watch event is a header and concatenated slices. A delete is a
-//! *tombstone*: key and `mod_revision` alone, as etcd's delete events carry it.
+//! A record is stored as an encoded `mvccpb.KeyValue` in canonical form: fields in number order,
+//! zero fields omitted. Responses and watch events can therefore copy it without encoding. A
+//! deletion is a *tombstone* with only a key and a `mod_revision`, as in etcd's delete events.
 
 use std::fmt;
 
 use triomphe::Arc;
 
-use crate::{LeaseId, Revision};
+use crate::{LeaseId, Revision, varint};
 
-/// Field numbers of `mvccpb.KeyValue` (etcd API): key 1, create_revision 2, mod_revision 3,
-/// version 4, value 5, lease 6; as tag bytes with their wire types.
+// The protobuf tags of `mvccpb.KeyValue`.
 const TAG_KEY: u8 = 0x0a;
 const TAG_CREATE: u8 = 0x10;
 const TAG_MOD: u8 = 0x18;
@@ -19,9 +18,10 @@ const TAG_VERSION: u8 = 0x20;
 const TAG_VALUE: u8 = 0x2a;
 const TAG_LEASE: u8 = 0x30;
 
-/// One version of one key. Cloning shares the bytes. The count in front of them is one word: with
-/// std's second one, for weak references that nobody needs, a record of 300 bytes falls into the
-/// next size class of the allocator (decision 0004).
+/// One version of one key. Cloning shares the bytes.
+///
+/// This `Arc` has no weak count. With one, a typical record would fall into the allocator's next
+/// size class (decision 0004).
 #[derive(Clone, PartialEq, Eq)]
 pub struct Record(Arc<[u8]>);
 
@@ -42,18 +42,17 @@ pub struct Fields<'a> {
     pub lease: LeaseId,
 }
 
-/// Why bytes are no record.
+/// The bytes are not a valid `KeyValue`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not an encoded KeyValue: {reason} at byte {offset}")]
-pub struct RecordError {
-    /// What is wrong.
-    pub reason: &'static str,
-    /// Where, counted from the start of the message.
-    pub offset: usize,
+#[error("invalid KeyValue: {0}")]
+pub struct RecordError(&'static str);
+
+impl From<varint::Error> for RecordError {
+    fn from(_: varint::Error) -> Self { Self("malformed number") }
 }
 
 impl Record {
-    /// The record with these fields.
+    /// Encodes a record.
     pub fn new(fields: Fields<'_>) -> Self {
         let mut bytes = Vec::with_capacity(fields.key.len() + fields.value.len() + 48);
         put_bytes(&mut bytes, TAG_KEY, fields.key);
@@ -65,7 +64,7 @@ impl Record {
         Self(bytes.into())
     }
 
-    /// The tombstone that deletes `key` at `revision`.
+    /// Creates the tombstone that deletes `key` at `revision`.
     pub fn tombstone(key: &[u8], revision: Revision) -> Self {
         Self::new(Fields {
             key,
@@ -74,39 +73,32 @@ impl Record {
         })
     }
 
-    /// Reads an encoded `KeyValue`; unknown fields are dropped, field order does not matter.
-    ///
-    /// # Errors
-    /// If the bytes are no `KeyValue`, or its key is empty.
+    /// Parses a `KeyValue` with a non-empty key. Accepts any field order and drops unknown fields.
     pub fn from_encoded(bytes: &[u8]) -> Result<Self, RecordError> {
         let fields = parse(bytes)?;
         if fields.key.is_empty() {
-            return Err(RecordError {
-                reason: "empty key",
-                offset: 0,
-            });
+            return Err(RecordError("empty key"));
         }
         Ok(Self::new(fields))
     }
 
-    /// The encoded `KeyValue` message.
+    /// Returns the encoded `KeyValue`.
     pub fn encoded(&self) -> &[u8] {
         &self.0
     }
 
-    /// All fields; some tens of nanoseconds.
+    /// Parses all fields, which takes tens of nanoseconds.
     pub fn fields(&self) -> Fields<'_> {
-        parse(&self.0).expect("a record holds a canonical encoding, checked when it was made")
+        parse(&self.0).expect("records are canonically encoded")
     }
 
-    /// The key; needs no full parse.
+    /// Returns the key without parsing the other fields.
     pub fn key(&self) -> &[u8] {
-        // Canonical: tag byte, length, key.
         let (len, at) = canonical_varint(&self.0, 1);
         &self.0[at..at + len as usize]
     }
 
-    /// Revision of this version; needs no full parse.
+    /// Returns the `mod_revision` without parsing the later fields.
     pub fn mod_revision(&self) -> Revision {
         let mut at = self.key_end();
         if self.0.get(at) == Some(&TAG_CREATE) {
@@ -136,126 +128,187 @@ impl fmt::Debug for Record {
     }
 }
 
-fn put_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
-}
-
 fn put_int(out: &mut Vec<u8>, tag: u8, value: i64) {
     if value != 0 {
         out.push(tag);
-        put_varint(out, value as u64);
+        varint::put(out, value as u64);
     }
 }
 
 fn put_bytes(out: &mut Vec<u8>, tag: u8, value: &[u8]) {
     if !value.is_empty() {
         out.push(tag);
-        put_varint(out, value.len() as u64);
+        varint::put(out, value.len() as u64);
         out.extend_from_slice(value);
     }
 }
 
-/// The varint at `at` of bytes that this module encoded, and the offset after it.
+/// One revision, as the log delivers it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Commit {
+    /// The revision, which is also the `mod_revision` of each record.
+    pub revision: Revision,
+    /// The records written, in operation order. Never empty.
+    pub records: Vec<Record>,
+}
+
+/// One revision, after the keyspace has applied it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    /// The revision.
+    pub revision: Revision,
+    /// The events in operation order. Never empty.
+    pub events: Box<[Event]>,
+}
+
+impl Change {
+    /// Returns the encoded size of all records, including the replaced ones.
+    pub fn bytes(&self) -> usize {
+        self.events
+            .iter()
+            .map(|e| {
+                e.record.encoded().len() + e.previous.as_ref().map_or(0, |p| p.encoded().len())
+            })
+            .sum()
+    }
+}
+
+/// One put or delete within a revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event {
+    /// The key's new record; a tombstone for a delete.
+    pub record: Record,
+    /// The record it replaced. `None` for a new key or a compacted revision.
+    pub previous: Option<Record>,
+}
+
+/// Returns the varint at offset `at` of a record, and the offset after it.
 #[inline]
 fn canonical_varint(bytes: &[u8], at: usize) -> (u64, usize) {
     // Nearly all keys are shorter than 128 bytes.
     if let Some(byte @ ..0x80) = bytes.get(at) {
         return (u64::from(*byte), at + 1);
     }
-    read_varint(bytes, at).expect("a record holds a canonical encoding")
+    let mut rest = &bytes[at..];
+    let value = varint::take(&mut rest).expect("records are canonically encoded");
+    (value, bytes.len() - rest.len())
 }
 
-fn read_varint(bytes: &[u8], mut at: usize) -> Result<(u64, usize), RecordError> {
-    let start = at;
-    let mut value = 0u64;
-    for shift in (0..70).step_by(7) {
-        let byte = *bytes.get(at).ok_or(RecordError {
-            reason: "truncated number",
-            offset: start,
-        })?;
-        at += 1;
-        if shift == 63 && byte > 1 {
-            break;
-        }
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Ok((value, at));
-        }
-    }
-    Err(RecordError {
-        reason: "number longer than 64 bits",
-        offset: start,
-    })
-}
-
-fn read_bytes(bytes: &[u8], at: usize) -> Result<(&[u8], usize), RecordError> {
-    let (len, start) = read_varint(bytes, at)?;
-    let end = usize::try_from(len)
-        .ok()
-        .and_then(|len| start.checked_add(len))
-        .filter(|end| *end <= bytes.len())
-        .ok_or(RecordError {
-            reason: "truncated field",
-            offset: at,
-        })?;
-    Ok((&bytes[start..end], end))
-}
-
-fn parse(bytes: &[u8]) -> Result<Fields<'_>, RecordError> {
+fn parse(mut bytes: &[u8]) -> Result<Fields<'_>, RecordError> {
     let mut fields = Fields::default();
-    let mut at = 0;
-    while at < bytes.len() {
-        let (tag, next) = read_varint(bytes, at)?;
-        at = match u8::try_from(tag) {
-            Ok(TAG_KEY) => take_bytes(bytes, next, &mut fields.key)?,
-            Ok(TAG_VALUE) => take_bytes(bytes, next, &mut fields.value)?,
-            Ok(TAG_CREATE) => take_int(bytes, next, |n| fields.create_revision = Revision::new(n))?,
-            Ok(TAG_MOD) => take_int(bytes, next, |n| fields.mod_revision = Revision::new(n))?,
-            Ok(TAG_VERSION) => take_int(bytes, next, |n| fields.version = n)?,
-            Ok(TAG_LEASE) => take_int(bytes, next, |n| fields.lease = LeaseId::new(n))?,
-            _ => skip(bytes, at, next, tag)?,
+    while !bytes.is_empty() {
+        let tag = varint::take(&mut bytes)?;
+        let (number, len) = match tag & 7 {
+            0 => (varint::take(&mut bytes)?.cast_signed(), 0),
+            1 => (0, 8),
+            2 => (0, varint::take(&mut bytes)?),
+            5 => (0, 4),
+            _ => return Err(RecordError("unknown wire type")),
         };
+        let payload = bytes.split_off(..usize::try_from(len).unwrap_or(usize::MAX));
+        let payload = payload.ok_or(RecordError("truncated field"))?;
+        match u8::try_from(tag) {
+            Ok(TAG_KEY) => fields.key = payload,
+            Ok(TAG_VALUE) => fields.value = payload,
+            Ok(TAG_CREATE) => fields.create_revision = Revision::new(number),
+            Ok(TAG_MOD) => fields.mod_revision = Revision::new(number),
+            Ok(TAG_VERSION) => fields.version = number,
+            Ok(TAG_LEASE) => fields.lease = LeaseId::new(number),
+            _ => {}
+        }
     }
     Ok(fields)
 }
 
-fn take_bytes<'a>(bytes: &'a [u8], at: usize, into: &mut &'a [u8]) -> Result<usize, RecordError> {
-    let (value, next) = read_bytes(bytes, at)?;
-    *into = value;
-    Ok(next)
-}
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
 
-fn take_int(bytes: &[u8], at: usize, set: impl FnOnce(i64)) -> Result<usize, RecordError> {
-    let (value, next) = read_varint(bytes, at)?;
-    set(value as i64);
-    Ok(next)
-}
+    use super::*;
 
-/// Passes over a field that we do not keep, by its wire type.
-fn skip(bytes: &[u8], field: usize, at: usize, tag: u64) -> Result<usize, RecordError> {
-    let fixed = |len: usize| {
-        at.checked_add(len)
-            .filter(|end| *end <= bytes.len())
-            .ok_or(RecordError {
-                reason: "truncated field",
-                offset: field,
+    fn full() -> Fields<'static> {
+        Fields {
+            key: b"key",
+            value: b"value",
+            create_revision: Revision::new(300),
+            mod_revision: Revision::new(301),
+            version: 2,
+            lease: LeaseId::new(-1),
+        }
+    }
+
+    #[test]
+    fn encodes_fields_in_number_order() {
+        let golden = [
+            &b"\x0a\x03key\x10\xac\x02\x18\xad\x02\x20\x02\x2a\x05value\x30"[..],
+            b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
+        ]
+        .concat();
+        let record = Record::new(full());
+        assert_eq!(record.encoded(), golden);
+        assert_eq!(record.fields(), full());
+        assert_eq!(record.mod_revision(), Revision::new(301));
+        assert!(!record.is_tombstone());
+    }
+
+    #[test]
+    fn tombstone_has_only_key_and_mod_revision() {
+        let record = Record::tombstone(b"k", Revision::new(7));
+        assert_eq!(record.encoded(), b"\x0a\x01k\x18\x07");
+        assert!(record.is_tombstone());
+        assert_eq!(record.mod_revision(), Revision::new(7));
+        assert_eq!(record.fields().version, 0);
+    }
+
+    #[test]
+    fn order_and_unknown_fields_do_not_matter() {
+        // The value comes before the key, with unknown fields of each wire type in between.
+        let bytes = b"\x2a\x05value\x50\x01\x59\0\0\0\0\0\0\0\0\x62\x01z\x6d\0\0\0\0\x18\xad\x02\x10\xac\x02\x0a\x03key\x20\x02";
+        let record = Record::from_encoded(bytes).unwrap();
+        assert_eq!(
+            record,
+            Record::new(Fields {
+                lease: LeaseId::NONE,
+                ..full()
             })
-    };
-    match tag & 7 {
-        0 => Ok(read_varint(bytes, at)?.1),
-        1 => fixed(8),
-        2 => Ok(read_bytes(bytes, at)?.1),
-        5 => fixed(4),
-        _ => Err(RecordError {
-            reason: "unknown wire type",
-            offset: field,
-        }),
+        );
+    }
+
+    #[test]
+    fn malformed_input_is_rejected() {
+        let check = |bytes: &[u8], reason| assert_eq!(Record::from_encoded(bytes), Err(RecordError(reason)));
+        check(b"", "empty key");
+        check(b"\x18\x01", "empty key");
+        check(b"\x0a\x05abc", "truncated field");
+        check(b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01", "truncated field");
+        check(b"\x0a\x01k\x18\x80", "malformed number");
+        check(b"\x0a\x01k\x18\xff\xff\xff\xff\xff\xff\xff\xff\xff\x7f", "malformed number");
+        check(b"\x0a\x01k\x5b", "unknown wire type");
+        check(b"\x0a\x01k\x59\0", "truncated field");
+    }
+
+    proptest! {
+        #[test]
+        fn encoding_round_trips(
+            key in prop::collection::vec(any::<u8>(), 1..200), value in prop::collection::vec(any::<u8>(), 0..300),
+            create in 1..i64::MAX, modified in any::<i64>(), version in any::<i64>(), lease in any::<i64>(),
+        ) {
+            let fields = Fields {
+                key: &key, value: &value, create_revision: Revision::new(create), mod_revision: Revision::new(modified),
+                version, lease: LeaseId::new(lease),
+            };
+            let record = Record::new(fields);
+            prop_assert_eq!(record.fields(), fields);
+            prop_assert_eq!(record.key(), &key);
+            prop_assert_eq!(record.mod_revision(), fields.mod_revision);
+            prop_assert_eq!(Record::from_encoded(record.encoded()).unwrap(), record);
+        }
+
+        #[test]
+        fn decoding_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+            if let Ok(record) = Record::from_encoded(&bytes) {
+                prop_assert_eq!(Record::from_encoded(record.encoded()).unwrap(), record);
+            }
+        }
     }
 }
-
-#[cfg(test)]
-mod tests;

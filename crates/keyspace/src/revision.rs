@@ -1,32 +1,31 @@
-//! Positions and ids as newtypes, so that two bare numbers never meet.
+//! Revision numbers and lease ids.
 
 use std::fmt;
 
-/// etcd's 64-bit main revision. Zero means "none yet"; every committed change has one, from 2 on
-/// in a new etcd cluster, whose empty keyspace stands at 1.
+/// An etcd revision. A new cluster is at revision 1, so its first write has revision 2.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision(i64);
 
 impl Revision {
-    /// No revision: below every committed one.
+    /// Means "no revision". Lower than every real one.
     pub const ZERO: Self = Self(0);
 
-    /// The revision with this number.
+    /// Wraps a revision number.
     pub const fn new(number: i64) -> Self {
         Self(number)
     }
 
-    /// The number as etcd puts it on the wire.
+    /// Returns the revision number.
     pub const fn get(self) -> i64 {
         self.0
     }
 
-    /// The revision that follows this one.
+    /// Returns the next revision.
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
-    /// The revision before this one.
+    /// Returns the previous revision.
     pub const fn previous(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
@@ -38,25 +37,25 @@ impl fmt::Display for Revision {
     }
 }
 
-/// The id of a lease; [`LeaseId::NONE`] on a key that has none.
+/// The id of a lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseId(i64);
 
 impl LeaseId {
-    /// No lease.
+    /// The value for a key without a lease.
     pub const NONE: Self = Self(0);
 
-    /// The lease with this id.
+    /// Wraps a lease id.
     pub const fn new(id: i64) -> Self {
         Self(id)
     }
 
-    /// The id as etcd puts it on the wire.
+    /// Returns the id as a number.
     pub const fn get(self) -> i64 {
         self.0
     }
 
-    /// Whether this is no lease at all.
+    /// Returns whether this is [`Self::NONE`].
     pub const fn is_none(self) -> bool {
         self.0 == 0
     }

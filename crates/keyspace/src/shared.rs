@@ -1,43 +1,33 @@
-//! The keyspace behind its lock: one writer, many readers.
+//! A keyspace with one writer and many readers.
 //!
-//! Invariant: no lock is held longer than one bounded chunk of work; a scan that is longer reads
-//! in chunks at one pinned revision. A closure that runs under the lock must not come back to the
-//! keyspace: a second lock behind a waiting writer never comes. It knows no async runtime: who
-//! loops over the chunks yields between them.
+//! Long operations work in chunks and release the lock in between. A closure that runs under the
+//! lock must not access the keyspace again: that deadlocks if a writer is waiting.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicI64, Ordering},
-};
+use std::sync::{Arc, atomic::{AtomicI64, Ordering}};
 
 use parking_lot::{RwLock, RwLockWriteGuard};
 
-use crate::{
-    ApplyError, RewindError, Change, Commit, KeySpan, Keyspace, RangeSummary, RangeQuery,
-    ReadError, Record, Revision, Rewound,
-    store::scan::{Budget, RangeScan},
-};
+use crate::{Change, Commit, KeySpan, Keyspace, RangeQuery, RangeSummary, ReadError, Record, Revision, store::{ApplyError, RewindError, scan::{Budget, RangeScan}}};
 
-/// Keys that one chunk of a scan looks at: about 50 microseconds if every one is a cache miss.
-/// Tests use small chunks.
+/// Keys visited per chunk of a scan: about 50 µs if each is a cache miss.
 const CHUNK_KEYS: usize = if cfg!(test) { 3 } else { 512 };
 
-/// Encoded bytes that one chunk of a scan gives out: about 100 microseconds of copying.
+/// Bytes returned per chunk of a scan: about 100 µs of copying.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Events that one hold of the write lock reclaims in a compaction, or takes back: about 250 microseconds.
-const COMPACT_EVENTS: usize = if cfg!(test) { 3 } else { 512 };
+/// Events compacted or rolled back per chunk: about 250 µs.
+const CHUNK_EVENTS: usize = if cfg!(test) { 3 } else { 512 };
 
 /// A [`Keyspace`] shared by its writer and its readers.
 #[derive(Debug)]
 pub struct SharedKeyspace {
     keyspace: RwLock<Keyspace>,
-    /// The keyspace's revision, set before the write lock is given back.
+    /// Updated before the write lock is released.
     revision: AtomicI64,
 }
 
 impl SharedKeyspace {
-    /// Shares a keyspace.
+    /// Wraps a keyspace.
     pub fn new(keyspace: Keyspace) -> Self {
         let revision = AtomicI64::new(keyspace.revision().get());
         Self {
@@ -46,13 +36,12 @@ impl SharedKeyspace {
         }
     }
 
-    /// Looks at the keyspace; `f` must be quick, the writer waits for it.
+    /// Runs `f` under the read lock. It must be quick, because it blocks the writer.
     pub fn read<R>(&self, f: impl FnOnce(&Keyspace) -> R) -> R {
         f(&self.keyspace.read())
     }
 
-    /// Changes the keyspace by a transaction or another call that a writer alone may make; `f`
-    /// must be quick, all readers wait for it.
+    /// Runs `f` under the write lock. It must be quick, because it blocks all readers.
     pub fn write<R>(&self, f: impl FnOnce(&mut Keyspace) -> R) -> R {
         let mut keyspace = self.keyspace.write();
         let result = f(&mut keyspace);
@@ -60,20 +49,17 @@ impl SharedKeyspace {
         result
     }
 
-    /// Applies the commit that follows the current revision.
-    ///
-    /// # Errors
-    /// If it is not the next revision; nothing has changed then.
+    /// See [`Keyspace::apply`].
     pub fn apply(&self, commit: Commit) -> Result<Arc<Change>, ApplyError> {
         self.write(|keyspace| keyspace.apply(commit))
     }
 
-    /// Makes everything below `at` unreadable at once and drops it, letting readers in between.
+    /// Makes revisions below `at` unreadable immediately, then frees them in chunks.
     pub fn compact(&self, at: Revision) {
         self.write(|keyspace| keyspace.mark_compacted(at));
         loop {
             let mut keyspace = self.keyspace.write();
-            let more = keyspace.reclaim(COMPACT_EVENTS);
+            let more = keyspace.reclaim(CHUNK_EVENTS);
             RwLockWriteGuard::unlock_fair(keyspace);
             if !more {
                 return;
@@ -81,46 +67,39 @@ impl SharedKeyspace {
         }
     }
 
-    /// Takes back every revision after `to`, the newest first, letting readers in between: each sees
-    /// a revision whole. Whoever reads must have been kept from beginning at a later one.
+    /// Rolls back all revisions after `to`, newest first. Readers never see part of a revision.
     ///
-    /// # Errors
-    /// [`RewindError`]; nothing has changed then, unless a reader began meanwhile.
-    pub fn rewind(&self, to: Revision) -> Result<Rewound, RewindError> {
-        let from = self.keyspace.read().revision();
+    /// The caller must prevent new scans of those revisions, or this can fail halfway.
+    pub fn rewind(&self, to: Revision) -> Result<(), RewindError> {
         loop {
             let mut keyspace = self.keyspace.write();
-            keyspace.check_rewind(to)?;
-            let more = keyspace.rewind_some(to, COMPACT_EVENTS);
+            let more = keyspace.rewind(to, CHUNK_EVENTS)?;
             self.publish(&keyspace);
             RwLockWriteGuard::unlock_fair(keyspace);
             if !more {
-                return Ok(Rewound { from, to });
+                return Ok(());
             }
         }
     }
 
-    /// The newest revision applied; takes no lock. A read that follows sees at least this one.
+    /// Returns the current revision without locking. A later read sees at least this revision.
     pub fn revision(&self) -> Revision {
         Revision::new(self.revision.load(Ordering::Acquire))
     }
 
-    /// Reads the live record of a key, and returns the revision it was read at. `sink` runs under
-    /// the read lock.
+    /// Passes the key's current record to `sink`, under the read lock. Returns the current
+    /// revision.
     pub fn get_into(&self, key: &[u8], sink: impl FnOnce(Option<&Record>)) -> Revision {
         let keyspace = self.keyspace.read();
         sink(keyspace.get(key));
         keyspace.revision()
     }
 
-    /// Begins a range read at one revision, which stays readable for it until it is dropped.
-    ///
-    /// # Errors
-    /// If the query's revision cannot be read.
+    /// Starts a range read. Its revision stays readable until the scan is dropped.
     pub fn scan<'q>(self: &Arc<Self>, query: RangeQuery<'q>) -> Result<Scan<'q>, ReadError> {
         let keyspace = self.keyspace.read();
-        let scan = RangeScan::begin(&keyspace, query)?;
-        let pinned = scan.at();
+        let scan = keyspace.scan(query)?;
+        let pinned = scan.at;
         keyspace.pin(pinned);
         Ok(Scan {
             shared: Arc::clone(self),
@@ -135,7 +114,7 @@ impl SharedKeyspace {
     }
 }
 
-/// A range read under way; see [`SharedKeyspace::scan`].
+/// A range read in progress. See [`SharedKeyspace::scan`].
 #[derive(Debug)]
 pub struct Scan<'q> {
     shared: Arc<SharedKeyspace>,
@@ -146,11 +125,11 @@ pub struct Scan<'q> {
 #[derive(Debug)]
 enum Stage<'q> {
     Walking(RangeScan<'q>),
-    /// All keys are done; sorted records are given out, without the lock.
+    /// Returns the sorted records, without holding the lock.
     Emitting(RangeSummary, std::vec::IntoIter<Record>),
 }
 
-/// Where a [`Scan`] stands after a step.
+/// The result of [`Scan::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// There is more to do.
@@ -168,20 +147,19 @@ impl<'q> Scan<'q> {
         }
     }
 
-    /// The revision it reads at.
+    /// Returns the revision being read.
     pub fn revision(&self) -> Revision {
         self.pinned
     }
 
-    /// Does one bounded chunk of work. Records reach the sink in the order of the answer; it runs
-    /// under the read lock. After [`Step::Done`], says so again.
+    /// Passes the next chunk of records to `sink`, which may run under the read lock.
     pub fn step(&mut self, sink: &mut dyn FnMut(&Record)) -> Step {
         let mut budget = Budget {
-            touches: CHUNK_KEYS,
+            visits: CHUNK_KEYS,
             bytes: CHUNK_BYTES,
         };
         if let Stage::Walking(scan) = &mut self.stage {
-            let done = scan.advance(&self.shared.keyspace.read(), &mut budget, sink);
+            let done = self.shared.keyspace.read().advance(scan, &mut budget, sink);
             if !done {
                 return Step::More;
             }
@@ -205,7 +183,7 @@ fn emit(
         let Some(record) = records.next() else {
             return Step::Done(answer);
         };
-        budget.touches -= 1;
+        budget.visits -= 1;
         budget.bytes = budget.bytes.saturating_sub(record.encoded().len());
         sink(&record);
     }

@@ -1,35 +1,25 @@
-//! The keyspace at every revision of its window.
+//! The multi-version keyspace.
 //!
-//! Owns the index, the window of changes and what may be forgotten. Invariant: whole revisions are
-//! applied in order, each once; every revision from [`Keyspace::floor`] to [`Keyspace::revision`]
-//! can be read, and a read sees exactly the commits up to its revision. Forgetting follows the
-//! changes themselves: what the change at `r` replaced is dropped once no read below `r` is
-//! possible, so the work is that of the changes and nothing is searched for. It knows no lock and
-//! no time.
+//! Every revision from [`Keyspace::floor`] to [`Keyspace::revision`] is readable. The history
+//! drives garbage collection: once no read below revision `r` is possible, the versions that `r`
+//! replaced are freed. Nothing has to be scanned for that.
 
 mod block;
 mod entry;
 mod history;
 mod index;
-mod node;
-pub(crate) mod order;
-mod rewind;
 pub(crate) mod scan;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
 
-use crate::{Change, Commit, Event, KeySpan, RangeSummary, RangeQuery, ReadError, Record, Revision};
-use history::History;
-use index::Index;
-use scan::{Budget, RangeScan};
+use crate::{Change, Commit, Event, KeySpan, RangeQuery, RangeSummary, ReadError, Record, Revision};
+use self::{history::History, index::Index, scan::{Budget, RangeScan}};
 
 pub use history::WindowLimits;
-pub use rewind::{RewindError, Rewound};
 
-/// Events of old changes that one [`Keyspace::apply`] reclaims at least, and how many for each
-/// event that it applies: more than one, so that a backlog shrinks.
+/// Each commit frees more old events than it adds, so that a backlog shrinks.
 const RECLAIM_EVENTS_MIN: usize = 64;
 const RECLAIM_EVENTS_PER_EVENT: usize = 2;
 
@@ -42,30 +32,48 @@ pub struct Keyspace {
     revision: Revision,
     /// The highest client compaction.
     compacted: Revision,
-    /// What the changes up to here replaced has been dropped.
+    /// The versions replaced at or before this revision have been freed.
     reclaimed: Revision,
-    /// Readers of old revisions; behind a lock of its own, so that a reader can pin.
+    /// The number of scans at each revision. It has its own lock so that readers can update it.
     pins: Mutex<BTreeMap<Revision, usize>>,
 }
 
 /// A commit that does not follow the current revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("revision {arrived} arrived where {expected} follows; re-read the log from {expected}")]
+#[error("expected revision {expected}, but received {received}")]
 pub struct ApplyError {
     /// The revision that follows the current one.
     pub expected: Revision,
     /// The revision of the commit.
-    pub arrived: Revision,
+    pub received: Revision,
+}
+
+/// The keyspace cannot be rolled back to a revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum RewindError {
+    #[error("the current revision is only {current}")]
+    Future {
+        current: Revision,
+    },
+    #[error("the history starts at revision {floor}")]
+    Evicted {
+        floor: Revision,
+    },
+    #[error("revision {pinned} is being read")]
+    Pinned {
+        pinned: Revision,
+    },
 }
 
 impl Keyspace {
-    /// An empty keyspace at revision 1, like a new etcd cluster.
+    /// Creates an empty keyspace at revision 1, like a new etcd cluster.
     pub fn new(limits: WindowLimits) -> Self {
         Self::restore(limits, Revision::new(1), [])
     }
 
-    /// A keyspace with these live records at `revision` and no history. Records in rising key order
-    /// load fastest; of two with one key the later counts.
+    /// Creates a keyspace from a snapshot, without history. Sorted records load fastest. If a key
+    /// occurs twice, the later record wins.
     pub fn restore(
         limits: WindowLimits,
         revision: Revision,
@@ -82,60 +90,56 @@ impl Keyspace {
         }
     }
 
-    /// The newest revision applied.
+    /// Returns the current revision.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// The revision of the highest client compaction; zero if there was none.
+    /// Returns the highest revision that a client has compacted, or zero.
     pub fn compacted(&self) -> Revision {
         self.compacted
     }
 
-    /// The lowest revision that can be read.
+    /// Returns the lowest readable revision.
     pub fn floor(&self) -> Revision {
         self.reclaimed.max(self.compacted)
     }
 
-    /// The lowest revision whose change, and every later one, is available; the next revision if
-    /// there is none.
+    /// Returns the revision of the oldest available change, or the next revision if there is none.
     pub fn first_change(&self) -> Revision {
         self.history.front().map_or(self.revision.next(), |front| {
             front.revision.max(self.compacted)
         })
     }
 
-    /// Live keys.
+    /// Returns the number of live keys.
     pub fn len(&self) -> usize {
         self.index.live()
     }
 
-    /// Whether no key is live.
+    /// Returns whether there are no live keys.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Memory of all versions and their index, about. Versions are shared with the history.
+    /// Estimates the memory used by all versions and the index. The history shares the versions.
     pub fn bytes(&self) -> usize {
         self.index.bytes()
     }
 
-    /// Memory of the history window, about, counting a record for each change it is in.
+    /// Estimates the memory used by the history, counting a record once per change that holds it.
     pub fn history_bytes(&self) -> usize {
         self.history.bytes()
     }
 
-    /// Applies the commit that follows the current revision.
-    ///
-    /// # Errors
-    /// If it is not the next revision; nothing has changed then.
+    /// Applies the next revision. Any other revision fails and changes nothing.
     pub fn apply(&mut self, commit: Commit) -> Result<Arc<Change>, ApplyError> {
         let Commit { revision, records } = commit;
         let expected = self.revision.next();
         if revision != expected {
             return Err(ApplyError {
                 expected,
-                arrived: revision,
+                received: revision,
             });
         }
         let events = records.into_iter().map(|record| {
@@ -154,25 +158,22 @@ impl Keyspace {
         Ok(change)
     }
 
-    /// Makes everything below `at` unreadable and drops it. Does nothing if a compaction at least
-    /// as high was applied; a revision above the current one counts as the current one.
+    /// Discards the revisions below `at`. A future revision is treated as the current one.
     pub fn compact(&mut self, at: Revision) {
         self.mark_compacted(at);
         self.reclaim(usize::MAX);
     }
 
-    /// The first half of [`Keyspace::compact`]: what is below `at` is unreadable at once, and
-    /// dropped by calls of [`Keyspace::reclaim`], of which each apply makes one.
+    /// Makes the revisions below `at` unreadable. [`Self::reclaim`] frees them later.
     pub(crate) fn mark_compacted(&mut self, at: Revision) {
         let at = at.min(self.revision);
         if at > self.compacted {
             self.compacted = at;
-            self.history.settle(at);
+            self.history.compact_change(at);
         }
     }
 
-    /// Drops what no reader can want, at most about `budget` events' worth; true if more is left
-    /// that no pin protects.
+    /// Frees about `budget` unreadable events. Returns whether more can be freed now.
     pub(crate) fn reclaim(&mut self, budget: usize) -> bool {
         let mut left = budget;
         let pinned = self
@@ -207,44 +208,59 @@ impl Keyspace {
         false
     }
 
-    /// Reads a range; records reach the sink in the order of the answer.
-    ///
-    /// # Errors
-    /// If the query's revision cannot be read.
+    /// Rolls back about `budget` events after revision `to`. Returns whether more remain.
+    pub(crate) fn rewind(&mut self, to: Revision, mut budget: usize) -> Result<bool, RewindError> {
+        let (current, floor) = (self.revision, self.floor());
+        match self.pins.get_mut().keys().next_back() {
+            _ if to > current => return Err(RewindError::Future { current }),
+            _ if to < floor => return Err(RewindError::Evicted { floor }),
+            Some(&pinned) if pinned > to => return Err(RewindError::Pinned { pinned }),
+            _ => {}
+        }
+        while self.revision > to && budget > 0 {
+            let change = self.history.pop_back().expect("`to` is within the history");
+            for event in &change.events {
+                self.index.undo(event.record.key(), change.revision);
+            }
+            self.revision = change.revision.previous();
+            budget = budget.saturating_sub(change.events.len().max(1));
+        }
+        Ok(self.revision > to)
+    }
+
+    /// Reads a range and passes its records to `sink` in response order.
     pub fn range(
         &self,
         query: &RangeQuery<'_>,
         sink: &mut dyn FnMut(&Record),
     ) -> Result<RangeSummary, ReadError> {
-        let mut scan = RangeScan::begin(self, *query)?;
+        let mut scan = self.scan(*query)?;
         let mut budget = Budget::UNLIMITED;
-        while !scan.advance(self, &mut budget, sink) {
-            budget = Budget::UNLIMITED;
-        }
-        let (answer, sorted) = scan.finish();
+        self.advance(&mut scan, &mut budget, sink);
+        let (summary, sorted) = scan.finish();
         sorted.iter().for_each(sink);
-        Ok(answer)
+        Ok(summary)
     }
 
-    /// The live record of a key.
+    /// Returns the current record of a key, unless it is deleted.
     pub fn get(&self, key: &[u8]) -> Option<&Record> {
         self.index.get(key)?.live()
     }
 
-    /// Whether all live records of a span fulfil a condition; none if there are none.
+    /// Returns whether all records in `span` satisfy `condition`, or `None` if there are none.
     pub(crate) fn all(
         &self,
         span: &KeySpan<'_>,
         condition: impl Fn(&Record) -> bool,
     ) -> Option<bool> {
-        let mut scan = RangeScan::begin(self, RangeQuery::of(*span)).ok()?;
+        let mut scan = self.scan(RangeQuery::of(*span)).ok()?;
         let (mut any, mut holds) = (false, true);
         loop {
             let mut budget = Budget {
-                touches: 512,
+                visits: 512,
                 bytes: usize::MAX,
             };
-            let done = scan.advance(self, &mut budget, &mut |record| {
+            let done = self.advance(&mut scan, &mut budget, &mut |record| {
                 any = true;
                 holds = holds && condition(record);
             });
@@ -254,26 +270,24 @@ impl Keyspace {
         }
     }
 
-    /// The changes from `from`, or from the first available one, to the newest.
+    /// Returns the available changes from revision `from` on.
     pub fn changes(&self, from: Revision) -> impl Iterator<Item = &Arc<Change>> {
         self.history.from(from.max(self.first_change()))
     }
 
-    /// The change at `revision`, if it is available.
+    /// Returns the change at `revision`, if it is still available.
     pub fn change(&self, revision: Revision) -> Option<&Arc<Change>> {
         self.history
             .get(revision)
             .filter(|_| revision >= self.compacted)
     }
 
-    /// Keeps `revision` readable, if it is, until it is unpinned as often. A compaction still
-    /// makes it unreadable to new readers.
-    pub fn pin(&self, revision: Revision) {
+    /// Prevents `revision` from being freed. A compaction still hides it from new readers.
+    pub(crate) fn pin(&self, revision: Revision) {
         *self.pins.lock().entry(revision).or_insert(0) += 1;
     }
 
-    /// Takes back one [`Keyspace::pin`].
-    pub fn unpin(&self, revision: Revision) {
+    pub(crate) fn unpin(&self, revision: Revision) {
         let mut pins = self.pins.lock();
         if let Some(count) = pins.get_mut(&revision) {
             *count -= 1;
@@ -283,28 +297,20 @@ impl Keyspace {
         }
     }
 
-    /// # Errors
-    /// If `revision` cannot be read, the way etcd orders the reasons.
-    pub(crate) fn check_readable(&self, revision: Revision) -> Result<(), ReadError> {
-        if revision > self.revision {
-            Err(ReadError::Future {
-                current: self.revision,
-            })
-        } else if revision < self.compacted {
-            Err(ReadError::Compacted {
-                compacted: self.compacted,
-            })
-        } else if revision < self.floor() {
-            Err(ReadError::Evicted {
-                floor: self.floor(),
-            })
-        } else {
-            Ok(())
+    /// Starts a scan. Checks its revision in the same order as etcd.
+    pub(crate) fn scan<'q>(&self, query: RangeQuery<'q>) -> Result<RangeScan<'q>, ReadError> {
+        let (current, compacted, floor) = (self.revision, self.compacted, self.floor());
+        match query.revision.unwrap_or(current) {
+            at if at > current => Err(ReadError::Future { current }),
+            at if at < compacted => Err(ReadError::Compacted { compacted }),
+            at if at < floor => Err(ReadError::Evicted { floor }),
+            _ => Ok(RangeScan::new(query, current)),
         }
     }
 
-    fn index(&self) -> &Index {
-        &self.index
+    /// Continues a scan until the budget is spent. Returns whether the scan is complete.
+    pub(crate) fn advance(&self, scan: &mut RangeScan<'_>, budget: &mut Budget, sink: &mut dyn FnMut(&Record)) -> bool {
+        scan.advance(&self.index, budget, sink)
     }
 }
 

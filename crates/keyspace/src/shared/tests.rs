@@ -1,6 +1,4 @@
-//! Goal: a scan in chunks sees one revision whatever is applied, compacted or forgotten between its
-//! chunks, and readers beside a writer never see half a revision. Method: small chunks (see
-//! `CHUNK_KEYS`), random writes between steps against the naive model; threads with an invariant.
+//! Checks that concurrent writes, compactions and rollbacks do not affect readers.
 
 use std::sync::atomic::AtomicBool;
 
@@ -18,20 +16,19 @@ fn rev(number: i64) -> Revision {
     Revision::new(number)
 }
 
-/// A scan under way, and what it must answer.
-struct Running<'q> {
+struct CheckedScan<'q> {
     scan: Scan<'q>,
-    got: Vec<Record>,
+    records: Vec<Record>,
     expected: (Vec<Record>, RangeSummary),
 }
 
-impl Running<'_> {
-    /// One chunk; true when the scan is done.
+impl CheckedScan<'_> {
+    /// Reads one chunk and returns whether the scan is complete.
     fn step(&mut self) -> bool {
-        match self.scan.step(&mut |record| self.got.push(record.clone())) {
+        match self.scan.step(&mut |record| self.records.push(record.clone())) {
             Step::More => false,
-            Step::Done(answer) => {
-                assert_eq!((&self.got, answer), (&self.expected.0, self.expected.1));
+            Step::Done(summary) => {
+                assert_eq!((&self.records, summary), (&self.expected.0, self.expected.1));
                 true
             }
         }
@@ -45,7 +42,7 @@ fn transact(shared: &SharedKeyspace, model: &mut Model, txn: &txn::Txn) {
     let floor = shared.read(Keyspace::floor);
     let done = shared.write(|keyspace| keyspace.transact(txn, &|_| true));
     assert_eq!(
-        done.ok().map(|(answer, _)| answer),
+        done.ok().map(|(summary, _)| summary),
         model.transact(txn, floor.get()).ok()
     );
     assert_eq!(shared.revision().get(), model.revision());
@@ -72,12 +69,12 @@ proptest! {
         prop_assert!(model.transact(&delete, 0).is_ok());
         let mut expected = model.range(&query);
         expected.1.current = scan.revision();
-        let mut running = Running { scan, got: Vec::new(), expected };
+        let mut running = CheckedScan { scan, records: Vec::new(), expected };
         while !running.step() {}
     }
 
     #[test]
-    fn a_scan_is_unmoved_by_what_happens_between_its_chunks(
+    fn scan_is_unaffected_by_writes_between_chunks(
         before in prop::collection::vec(model::txn(9), 1..30),
         queries in prop::collection::vec(model::range_op(30), 1..4),
         between in prop::collection::vec((model::txn(9), prop::option::weighted(0.2, 0..5i64)), 0..60),
@@ -89,7 +86,7 @@ proptest! {
         before.iter().for_each(|txn| transact(&shared, &mut model, txn));
         let mut running: Vec<_> = queries.iter().filter_map(|op| {
             let scan = shared.scan(op.query()).ok()?;
-            Some(Running { scan, got: Vec::new(), expected: model.range(&op.query()) })
+            Some(CheckedScan { scan, records: Vec::new(), expected: model.range(&op.query()) })
         }).collect();
         for (txn, compact) in &between {
             running.retain_mut(|running| !running.step());
@@ -102,7 +99,7 @@ proptest! {
             while !running.step() {}
         }
         drop(running);
-        // With the pins gone the window is back to its size.
+        // Without pins, compaction frees all history.
         let settle = model::put(b"settle", b"");
         (0..3).for_each(|_| transact(&shared, &mut model, &settle));
         shared.compact(rev(model.revision()));
@@ -113,7 +110,7 @@ proptest! {
 }
 
 #[test]
-fn a_finished_scan_says_so_again_and_an_unreadable_one_never_begins() {
+fn finished_scan_stays_done_and_future_scan_fails() {
     let shared = Arc::new(SharedKeyspace::new(Keyspace::new(WindowLimits::UNLIMITED)));
     let mut scan = shared.scan(RangeQuery::of(KeySpan::ALL)).unwrap();
     let done = Step::Done(RangeSummary {
@@ -136,7 +133,7 @@ fn a_finished_scan_says_so_again_and_an_unreadable_one_never_begins() {
 }
 
 #[test]
-fn a_chunk_ends_with_its_bytes() {
+fn chunks_are_limited_in_bytes() {
     let value = vec![b'x'; CHUNK_BYTES];
     let records = [b"a", b"b", b"c"].map(|key| {
         Record::new(Fields {
@@ -207,10 +204,9 @@ fn pair(revision: Revision) -> Commit {
     }
 }
 
-/// What follows the slash in a key, and the key's value.
-type Seen = (Vec<u8>, Vec<u8>);
+type SuffixAndValue = (Vec<u8>, Vec<u8>);
 
-fn scan_all(shared: &Arc<SharedKeyspace>, range: &KeyRange) -> (Revision, Vec<Seen>) {
+fn scan_all(shared: &Arc<SharedKeyspace>, range: &KeyRange) -> (Revision, Vec<SuffixAndValue>) {
     let mut scan = shared.scan(RangeQuery::of(range.span())).unwrap();
     let mut seen = Vec::new();
     let mut sink = |record: &Record| {
@@ -238,7 +234,7 @@ fn read_until_done(shared: &Arc<SharedKeyspace>, done: &AtomicBool) {
 }
 
 #[test]
-fn readers_beside_a_writer_see_whole_revisions_only() {
+fn concurrent_readers_never_see_a_partial_revision() {
     let limits = WindowLimits {
         revisions: 5,
         ..WindowLimits::UNLIMITED
@@ -265,7 +261,7 @@ fn readers_beside_a_writer_see_whole_revisions_only() {
 
 proptest! {
     #[test]
-    fn a_scan_is_unmoved_by_a_rewind_to_its_revision_or_later_and_holds_up_a_deeper_one(
+    fn scan_survives_rewind_and_protects_its_revision(
         before in prop::collection::vec(model::txn(9), 1..30),
         op in model::range_op(30),
         after in prop::collection::vec(model::txn(9), 1..30),
@@ -277,15 +273,14 @@ proptest! {
         let to = shared.revision();
         let Ok(scan) = shared.scan(op.query()) else { return Ok(()) };
         let pinned = scan.revision();
-        let mut running = Running { scan, got: Vec::new(), expected: model.range(&op.query()) };
+        let mut running = CheckedScan { scan, records: Vec::new(), expected: model.range(&op.query()) };
         let mut done = running.step();
         after.iter().for_each(|txn| transact(&shared, &mut model, txn));
         if let Some(deeper) = Some(pinned.previous()).filter(|at| *at >= rev(1)) {
             prop_assert_eq!(shared.rewind(deeper), Err(RewindError::Pinned { pinned }));
         }
-        let from = shared.revision();
-        prop_assert_eq!(shared.rewind(to), Ok(Rewound { from, to }));
-        model.cut(to.get());
+        prop_assert_eq!(shared.rewind(to), Ok(()));
+        model.truncate(to.get());
         prop_assert_eq!(shared.revision(), to);
         for txn in &again {
             transact(&shared, &mut model, txn);

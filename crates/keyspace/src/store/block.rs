@@ -1,19 +1,17 @@
-//! A sorted run of items that is searched without looking at the items.
+//! A sorted array with a cache-friendly search.
 //!
-//! Invariant: beside each item stands its *head*, the eight bytes of its key that follow what all
-//! keys of the block share, as a big-endian number. Heads lie together in a few cache lines and
-//! rise with the keys, so a search reads them and then, mostly, one item. It does not know how
-//! full a block may be, nor what its items hold.
+//! The *head* of a key is the eight bytes after the prefix that all keys in the block share, read
+//! as a big-endian number. The heads are stored together in a few cache lines. A search reads
+//! those, and then usually only one item.
 
-/// Something with a key.
 pub(super) trait Keyed {
     fn key(&self) -> &[u8];
 }
 
-/// Items in rising order of their keys, each key once.
+/// Items with unique keys, in ascending order.
 #[derive(Debug)]
 pub(super) struct Block<T> {
-    /// How many first bytes all keys have in common (at most: it may be lower).
+    /// The length of a prefix of all keys. It need not be the longest one.
     shared: usize,
     heads: Vec<u64>,
     items: Vec<T>,
@@ -21,14 +19,9 @@ pub(super) struct Block<T> {
 
 impl<T: Keyed> Block<T> {
     pub(super) fn new() -> Self {
-        Self {
-            shared: 0,
-            heads: Vec::new(),
-            items: Vec::new(),
-        }
+        Self::from_sorted(Vec::new())
     }
 
-    /// A block of items that are in rising order already.
     pub(super) fn from_sorted(items: Vec<T>) -> Self {
         let mut block = Self {
             shared: 0,
@@ -43,7 +36,7 @@ impl<T: Keyed> Block<T> {
         &self.items
     }
 
-    /// An item to change in everything but its key.
+    /// The caller must not change the item's key.
     pub(super) fn item_mut(&mut self, at: usize) -> &mut T {
         &mut self.items[at]
     }
@@ -63,7 +56,7 @@ impl<T: Keyed> Block<T> {
         }
     }
 
-    /// Where `key` is, or where it would go.
+    /// Returns the index of `key`, or the index at which to insert it.
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let at = self.lower_bound(key);
         match self.items.get(at) {
@@ -72,17 +65,16 @@ impl<T: Keyed> Block<T> {
         }
     }
 
-    /// The item with this key. Cheaper than [`Block::find`]: a key that does not share the block's
-    /// first bytes is found unequal at the end instead of at the beginning.
+    /// Cheaper than [`Self::find`], because it does not check the shared prefix first.
     pub(super) fn get(&self, key: &[u8]) -> Option<&T> {
         let item = self.items.get(self.search_heads(key))?;
         (item.key() == key).then_some(item)
     }
 
-    /// The last item whose key is not above `key`; the first one if all are above it.
+    /// Returns the index of the last item at or below `key`, or zero if there is none.
     pub(super) fn covering(&self, key: &[u8]) -> usize {
         let at = self.lower_bound(key);
-        // Heads tell, without a look at the item, that it is above the key.
+        // A different head shows that the keys differ, without loading the item.
         let differs = self
             .heads
             .get(at)
@@ -94,7 +86,7 @@ impl<T: Keyed> Block<T> {
         }
     }
 
-    /// How many items have keys below `key`.
+    /// Returns the number of items below `key`.
     pub(super) fn lower_bound(&self, key: &[u8]) -> usize {
         let Some(first) = self.items.first() else {
             return 0;
@@ -104,14 +96,14 @@ impl<T: Keyed> Block<T> {
         if common == self.shared {
             return self.search_heads(key);
         }
-        // The key leaves the shared bytes at `common`: it is below or above all items.
+        // A key without the shared prefix is below or above all items.
         match key.get(common) {
             Some(byte) if *byte > shared[common] => self.items.len(),
             Some(_) | None => 0,
         }
     }
 
-    /// [`Block::lower_bound`] of a key that has the shared first bytes.
+    /// Like [`Self::lower_bound`], for a key with the shared prefix.
     fn search_heads(&self, key: &[u8]) -> usize {
         let wanted = head(key, self.shared);
         let start = self.heads.partition_point(|head| *head < wanted);
@@ -128,7 +120,6 @@ impl<T: Keyed> Block<T> {
         start + self.items[start..end].partition_point(|item| item.key() < key)
     }
 
-    /// Puts an item where [`Block::find`] said it goes.
     pub(super) fn insert(&mut self, at: usize, item: T) {
         let fits = self
             .items
@@ -148,14 +139,12 @@ impl<T: Keyed> Block<T> {
         self.items.remove(at)
     }
 
-    /// Takes away the items from `at` on.
     pub(super) fn split_off(&mut self, at: usize) -> Self {
         let items = self.items.split_off(at);
         self.rebuild();
         Self::from_sorted(items)
     }
 
-    /// Adds items that follow these.
     pub(super) fn append(&mut self, mut next: Vec<T>) {
         self.items.append(&mut next);
         self.rebuild();
@@ -170,7 +159,6 @@ impl<T: Keyed> Block<T> {
         let (Some(first), Some(last)) = (self.items.first(), self.items.last()) else {
             return;
         };
-        // What the first and the last key share, all keys between them share.
         self.shared = common_len(first.key(), last.key());
         self.heads
             .extend(self.items.iter().map(|item| head(item.key(), self.shared)));
@@ -181,8 +169,7 @@ fn common_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// The eight bytes from `shared` on as a number; missing ones are zero, so that a key and its
-/// extension by zero bytes have one head and are told apart by the whole key.
+/// Pads short keys with zeros, so equal heads do not imply equal keys.
 fn head(key: &[u8], shared: usize) -> u64 {
     let rest = key.get(shared..).unwrap_or_default();
     if let Some(bytes) = rest.first_chunk() {
@@ -194,4 +181,63 @@ fn head(key: &[u8], shared: usize) -> u64 {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    impl Keyed for Vec<u8> {
+        fn key(&self) -> &[u8] {
+            self
+        }
+    }
+
+    fn key() -> impl Strategy<Value = Vec<u8>> {
+        let byte = prop::sample::select(vec![0, 1, b'a', 0xff]);
+        prop::collection::vec(byte, 0..12)
+    }
+
+    fn check(block: &Block<Vec<u8>>, list: &[Vec<u8>], probe: &Vec<u8>) {
+        assert_eq!(block.items(), list);
+        assert_eq!(
+            block.find(probe),
+            list.binary_search(probe),
+            "find {probe:?} in {list:?}"
+        );
+        assert_eq!(block.get(probe), list.iter().find(|key| *key == probe));
+        let below_or_at = list.iter().filter(|key| *key <= probe).count();
+        assert_eq!(block.covering(probe), below_or_at.saturating_sub(1));
+    }
+
+    proptest! {
+        #[test]
+        fn search_matches_a_sorted_list(keys in prop::collection::vec(key(), 0..40), probes in prop::collection::vec(key(), 20), prefix in prop_oneof![Just(""), Just("shared/prefix/")]) {
+            let with = |key: &Vec<u8>| [prefix.as_bytes(), key].concat();
+            let (mut block, mut list) = (Block::new(), Vec::new());
+            for (n, key) in keys.iter().map(with).enumerate() {
+                match block.find(&key) {
+                    Ok(at) if n % 3 == 0 => {
+                        prop_assert_eq!(block.remove(at), list.remove(at));
+                    }
+                    Ok(_) => {}
+                    Err(at) => {
+                        block.insert(at, key.clone());
+                        list.insert(at, key);
+                    }
+                }
+            }
+            for probe in probes.iter().flat_map(|probe| [probe.clone(), with(probe)]).chain(list.clone()) {
+                check(&block, &list, &probe);
+            }
+            let half = list.len() / 2;
+            let right = block.split_off(half);
+            for probe in &list {
+                check(&block, &list[..half], probe);
+                check(&right, &list[half..], probe);
+            }
+            block.append(right.into_items());
+            list.iter().for_each(|probe| check(&block, &list, probe));
+            list.iter().for_each(|probe| check(&Block::from_sorted(list.clone()), &list, probe));
+        }
+    }
+}

@@ -1,22 +1,18 @@
-//! The versions of one key that can still be read.
-//!
-//! Invariant: versions rise by revision, one for each revision; the newest stands apart, because
-//! nearly all reads want it. A tombstone is a version until it is reclaimed.
+//! The readable versions of one key.
 
 use std::collections::VecDeque;
 
-use super::block::Keyed;
 use crate::{Record, Revision};
+use super::block::Keyed;
 
-/// One key.
+/// The latest version is stored inline, because nearly all reads need it. It may be a tombstone.
 #[derive(Debug)]
 pub(super) struct Entry {
     latest: Record,
     older: Option<Box<Older>>,
 }
 
-/// Versions that newer ones have replaced, in order. The oldest stands apart, so that the usual
-/// one older version takes one allocation.
+/// Replaced versions in order. The oldest is inline, so the common case needs one allocation.
 #[derive(Debug)]
 struct Older {
     oldest: Record,
@@ -28,7 +24,7 @@ impl Older {
         self.rest.back().unwrap_or(&self.oldest)
     }
 
-    /// The newest version at or below `revision`.
+    /// Returns the newest version at or below `revision`.
     fn at(&self, revision: Revision) -> Option<&Record> {
         let newer_from = self
             .rest
@@ -40,26 +36,22 @@ impl Older {
     }
 }
 
-/// What reclaiming left of an entry.
-#[derive(Debug, PartialEq, Eq)]
+/// What [`Entry::reclaim`] freed.
+#[derive(Default)]
 pub(super) struct Reclaimed {
-    /// Encoded bytes of the versions dropped.
     pub(super) bytes: usize,
-    /// Versions dropped.
     pub(super) versions: usize,
-    /// Whether nothing is left but a tombstone that nobody needs.
+    /// Only an obsolete tombstone is left, so the caller must remove the entry.
     pub(super) empty: bool,
 }
 
-/// What taking back a revision did to an entry.
+/// The result of [`Entry::undo`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Undone {
-    /// Nothing: its newest version is another revision's.
-    Other,
-    /// This version is gone.
-    Version(Record),
-    /// It is the entry's only version: the entry has to go.
-    Only,
+    Unchanged,
+    Removed(Record),
+    /// The caller must remove the entry.
+    LastVersion,
 }
 
 impl Keyed for Entry {
@@ -76,17 +68,16 @@ impl Entry {
         }
     }
 
-    /// The newest version; a tombstone if the key is deleted.
     pub(super) fn latest(&self) -> &Record {
         &self.latest
     }
 
-    /// The newest version, if the key is not deleted.
+    /// Returns the latest version, unless the key is deleted.
     pub(super) fn live(&self) -> Option<&Record> {
         (!self.latest.is_tombstone()).then_some(&self.latest)
     }
 
-    /// The version that a read at `revision` sees.
+    /// Returns the version visible at `revision`.
     pub(super) fn at(&self, revision: Revision) -> Option<&Record> {
         if self.latest.mod_revision() <= revision {
             return self.live();
@@ -97,8 +88,8 @@ impl Entry {
             .filter(|record| !record.is_tombstone())
     }
 
-    /// Takes the version that `revision` wrote. A second one of the same revision replaces the
-    /// first. Returns the live version that the revision began with, unless this one is a create.
+    /// Adds a version, replacing any other of the same revision. Returns the live version from
+    /// before that revision, unless `record` creates the key.
     pub(super) fn put(&mut self, record: Record, revision: Revision) -> Option<Record> {
         if self.latest.mod_revision() < revision {
             let replaced = std::mem::replace(&mut self.latest, record);
@@ -116,39 +107,28 @@ impl Entry {
         }
         self.latest = record;
         let creates = self.latest.fields().create_revision == revision;
-        let began = self.older.as_ref().map(|older| older.newest());
-        began
+        let original = self.older.as_ref().map(|older| older.newest());
+        original
             .filter(|record| !creates && !record.is_tombstone())
             .cloned()
     }
 
-    /// Takes back the version that `revision` wrote, if the newest is that one; the newest is then the
-    /// one before it, and the version taken back is returned.
+    /// Removes the latest version if `revision` wrote it.
     pub(super) fn undo(&mut self, revision: Revision) -> Undone {
         if self.latest.mod_revision() != revision {
-            return Undone::Other;
+            return Undone::Unchanged;
         }
-        let Some(older) = &mut self.older else {
-            return Undone::Only;
-        };
-        let before = match older.rest.pop_back() {
-            Some(newest) => newest,
-            None => match self.older.take() {
-                Some(older) => older.oldest,
-                None => return Undone::Only,
-            },
-        };
-        Undone::Version(std::mem::replace(&mut self.latest, before))
+        let newest = self.older.as_mut().and_then(|older| older.rest.pop_back());
+        match newest.or_else(|| self.older.take().map(|older| older.oldest)) {
+            Some(before) => Undone::Removed(std::mem::replace(&mut self.latest, before)),
+            None => Undone::LastVersion,
+        }
     }
 
-    /// Drops what no read at `floor` or later sees.
+    /// Frees the versions that are not visible at `floor` or later.
     pub(super) fn reclaim(&mut self, floor: Revision) -> Reclaimed {
-        let mut reclaimed = Reclaimed {
-            bytes: 0,
-            versions: 0,
-            empty: false,
-        };
-        while self.oldest_is_done(floor) {
+        let mut reclaimed = Reclaimed::default();
+        while self.is_oldest_obsolete(floor) {
             let dropped = self.drop_oldest();
             reclaimed.bytes += dropped.map_or(0, |record| record.encoded().len());
             reclaimed.versions += 1;
@@ -158,9 +138,8 @@ impl Entry {
             && self.latest.mod_revision() <= floor;
         reclaimed
     }
-    /// Whether the oldest of several versions is unseen at `floor`: replaced by then, or a
-    /// tombstone.
-    fn oldest_is_done(&self, floor: Revision) -> bool {
+
+    fn is_oldest_obsolete(&self, floor: Revision) -> bool {
         let Some(older) = &self.older else {
             return false;
         };

@@ -1,32 +1,27 @@
-//! The window of applied changes, oldest first.
-//!
-//! Invariant: revisions are contiguous. It knows bytes and numbers, not why a change is dropped.
+//! The most recent changes, oldest first and without gaps.
 
-use std::{
-    collections::{HashSet, VecDeque},
-    sync::Arc,
-};
+use std::{collections::{HashSet, VecDeque}, sync::Arc};
 
 use crate::{Change, Event, Revision};
 
-/// How much history is kept behind the current revision. The newer bound of the two holds.
+/// Limits on the history. Old changes are evicted when either is exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WindowLimits {
-    /// Bytes of changes at most, replaced records included.
+    /// Maximum size, including replaced records.
     pub bytes: usize,
-    /// Changes at most.
+    /// Maximum number of revisions.
     pub revisions: usize,
 }
 
 impl WindowLimits {
-    /// All history since the last client compaction, as etcd keeps it.
+    /// Keeps all history since the last compaction, as etcd does.
     pub const UNLIMITED: Self = Self {
         bytes: usize::MAX,
         revisions: usize::MAX,
     };
 }
 
-/// What one change takes beside its records' bytes: its `Arc`, and per event two record handles.
+/// Memory overhead: an `Arc` per change, and two record handles per event.
 const CHANGE_BYTES: usize = 48;
 const EVENT_BYTES: usize = 32;
 
@@ -51,41 +46,35 @@ impl History {
     }
 
     pub(super) fn push(&mut self, change: Arc<Change>) {
-        self.bytes += weight(&change);
+        self.bytes += memory_size(&change);
         self.changes.push_back(change);
     }
 
     pub(super) fn pop(&mut self) {
         if let Some(change) = self.changes.pop_front() {
-            self.bytes -= weight(&change);
+            self.bytes -= memory_size(&change);
         }
     }
 
     pub(super) fn pop_back(&mut self) -> Option<Arc<Change>> {
         let change = self.changes.pop_back()?;
-        self.bytes -= weight(&change);
+        self.bytes -= memory_size(&change);
         Some(change)
     }
 
     pub(super) fn get(&self, revision: Revision) -> Option<&Arc<Change>> {
-        self.changes.get(self.place(revision)?)
+        self.changes.get(self.position(revision)?)
     }
 
-    /// The changes from `from` on.
     pub(super) fn from(&self, from: Revision) -> impl Iterator<Item = &Arc<Change>> {
-        let start = self.front().map_or(0, |front| {
-            let skipped = from.get().saturating_sub(front.revision.get()).max(0);
-            usize::try_from(skipped)
-                .unwrap_or(usize::MAX)
-                .min(self.changes.len())
-        });
-        self.changes.range(start..)
+        let start = self.position(from).unwrap_or(0);
+        self.changes.range(start.min(self.changes.len())..)
     }
 
-    /// Leaves of the change at a compacted `revision` what etcd keeps there: the last event of each
-    /// key, without the record that it replaced.
-    pub(super) fn settle(&mut self, revision: Revision) {
-        let Some(at) = self.place(revision) else {
+    /// Reduces the change at a compacted revision to what etcd keeps: the last event of each key,
+    /// without the previous record.
+    pub(super) fn compact_change(&mut self, revision: Revision) {
+        let Some(at) = self.position(revision) else {
             return;
         };
         let Some(change) = self.changes.get_mut(at) else {
@@ -101,21 +90,21 @@ impl History {
             })
             .collect();
         events.reverse();
-        let settled = Arc::new(Change {
+        let compacted = Arc::new(Change {
             revision,
             events: events.into(),
         });
-        self.bytes -= weight(change);
-        self.bytes += weight(&settled);
-        *change = settled;
+        self.bytes -= memory_size(change);
+        self.bytes += memory_size(&compacted);
+        *change = compacted;
     }
 
-    fn place(&self, revision: Revision) -> Option<usize> {
+    fn position(&self, revision: Revision) -> Option<usize> {
         let first = self.front()?.revision;
         usize::try_from(revision.get().checked_sub(first.get())?).ok()
     }
 }
 
-fn weight(change: &Change) -> usize {
+fn memory_size(change: &Change) -> usize {
     change.bytes() + CHANGE_BYTES + change.events.len() * EVENT_BYTES
 }

@@ -1,27 +1,28 @@
-//! The ordered index: all entries in key order, in leaves, leaves in branches, branches in a root.
+//! The ordered index: a B-tree with a root, branches and leaves.
 //!
-//! Invariant: every level is sorted, and a node's `low` is above every key of the node before it.
-//! What a node knows of its keys lets a range be counted by nodes. It does not know which versions
-//! are still wanted.
+//! Each node counts its live keys, so a range can be counted without visiting every key.
 
-mod load;
-
-use super::{
-    block::{Block, Keyed},
-    entry::{Entry, Undone},
-    node::{Branch, Leaf, Weigh, merge_small},
-};
 use crate::{KeySpan, Record, Revision, SpanEnd};
-use load::Loader;
+use super::{block::{Block, Keyed}, entry::{Entry, Undone}};
 
-/// What one version takes beside its encoded bytes: the two counters of its `Arc`, and what an
-/// allocator rounds up to, 16 bytes on average.
+/// Memory overhead of a version: its reference count and the allocator's rounding.
 const VERSION_BYTES: usize = 32;
 
-/// What one key takes beside its versions: entry (24) and head (8) at four fifths of fill.
+/// Memory overhead of a key: an entry (24 bytes) and a head (8) in nodes that are 80 % full.
 const ENTRY_BYTES: usize = 40;
 
-/// All entries.
+/// A search of 64 heads touches about three cache lines, and an insertion moves at most 2 KiB
+/// (decision 0001). Tests use small nodes to exercise splits and merges.
+pub(super) const NODE_ITEMS_MAX: usize = if cfg!(test) { 8 } else { 64 };
+
+/// A smaller node is merged with a neighbour if the result has at most [`NODE_ITEMS_MERGED_MAX`].
+const NODE_ITEMS_MIN: usize = NODE_ITEMS_MAX / 4;
+const NODE_ITEMS_MERGED_MAX: usize = NODE_ITEMS_MAX * 3 / 4;
+
+/// The fill level after bulk loading, and after a split caused by appending. Splitting in the
+/// middle would leave all nodes half empty when keys are inserted in order.
+pub(super) const NODE_ITEMS_LOADED: usize = NODE_ITEMS_MAX * 7 / 8;
+
 #[derive(Debug)]
 pub(super) struct Index {
     branches: Block<Branch>,
@@ -29,7 +30,7 @@ pub(super) struct Index {
     bytes: usize,
 }
 
-/// A place between entries. Only meaningful until the index changes.
+/// A position between two entries. Any change to the index invalidates it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
     pub(super) branch: usize,
@@ -38,29 +39,36 @@ pub(super) struct Position {
 }
 
 impl Index {
-    /// Loads records; those in rising key order cost no search.
+    /// Builds an index. Records in ascending order are appended without a search.
     pub(super) fn load(records: impl IntoIterator<Item = Record>) -> Self {
-        let mut loader = Loader::default();
-        let mut stray = Vec::new();
-        for record in records {
-            if let Err(record) = loader.push(record) {
-                stray.push(record);
+        let records = records.into_iter().fuse();
+        let (mut unsorted, mut last, mut bytes) = (Vec::new(), None::<Record>, 0);
+        let entries = records.filter_map(|record| {
+            if last.as_ref().is_some_and(|last| last.key() >= record.key()) {
+                unsorted.push(record);
+                return None;
             }
-        }
-        let mut index = loader.finish();
-        for record in stray {
+            last = Some(record.clone());
+            bytes += record.encoded().len() + VERSION_BYTES + ENTRY_BYTES;
+            Some(Entry::new(record))
+        });
+        let branches: Vec<Branch> = into_nodes(into_nodes(entries)).collect();
+        let mut index = Self {
+            live: branches.iter().map(|branch| branch.live).sum(),
+            branches: Block::from_sorted(branches),
+            bytes,
+        };
+        for record in unsorted {
             let revision = record.mod_revision();
             index.put(record, revision);
         }
         index
     }
 
-    /// Keys that are not deleted.
     pub(super) fn live(&self) -> usize {
         self.live
     }
 
-    /// Memory of entries and versions, about.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -69,14 +77,13 @@ impl Index {
         self.branches.items()
     }
 
-    /// The entry of a key.
     pub(super) fn get(&self, key: &[u8]) -> Option<&Entry> {
         let branch = self.branches.items().get(self.branches.covering(key))?;
         let leaf = branch.items().get(branch.items.covering(key))?;
         leaf.items.get(key)
     }
 
-    /// The place before the first entry at or above `key`.
+    /// Returns the position before the first entry at or above `key`.
     pub(super) fn seek(&self, key: &[u8]) -> Position {
         let branch = self.branches.covering(key);
         let Some(node) = self.branches().get(branch) else {
@@ -91,7 +98,7 @@ impl Index {
         }
     }
 
-    /// The place after the entry of `key`, or where it would be.
+    /// Returns the position before the first entry above `key`.
     pub(super) fn seek_after(&self, key: &[u8]) -> Position {
         let mut at = self.seek(key);
         let leaf = self
@@ -103,7 +110,6 @@ impl Index {
         at
     }
 
-    /// The place where a span of many keys ends.
     pub(super) fn seek_end(&self, span: &KeySpan<'_>) -> Position {
         match span.end {
             SpanEnd::Single => self.seek_after(span.start),
@@ -120,13 +126,13 @@ impl Index {
         }
     }
 
-    /// Takes the version that `revision` wrote; see [`Entry::put`] for what comes back.
+    /// Adds a version. See [`Entry::put`] for the return value.
     pub(super) fn put(&mut self, record: Record, revision: Revision) -> Option<Record> {
         self.bytes += record.encoded().len() + VERSION_BYTES;
         match self.branches().first() {
             Some(first) if *first.low <= *record.key() => {}
             Some(_) => self.branches.lower_first(|first| first.widen(record.key())),
-            None => self.branches.insert(0, Branch::below(record.key())),
+            None => self.branches.insert(0, Branch::empty(record.key())),
         }
         let at = self.branches.covering(record.key());
         let branch = self.branches.item_mut(at);
@@ -141,42 +147,41 @@ impl Index {
         put.previous
     }
 
-    /// Takes back the version of `key` that `revision` wrote, if it is still the newest.
+    /// Removes the latest version of `key` if `revision` wrote it.
     pub(super) fn undo(&mut self, key: &[u8], revision: Revision) {
         let Some(at) = self.find(key) else { return };
         let branch = self.branches.item_mut(at.branch);
         let leaf = branch.items.item_mut(at.leaf);
         let entry = leaf.items.item_mut(at.entry);
-        let lived = usize::from(entry.live().is_some());
-        let (gone, whole) = match entry.undo(revision) {
-            Undone::Other => return,
-            Undone::Version(gone) => (gone, false),
-            Undone::Only => (entry.latest().clone(), true),
+        let was_live = usize::from(entry.live().is_some());
+        let (removed, is_last) = match entry.undo(revision) {
+            Undone::Unchanged => return,
+            Undone::Removed(removed) => (removed, false),
+            Undone::LastVersion => (entry.latest().clone(), true),
         };
-        let lives = usize::from(!whole && entry.live().is_some());
-        leaf.live = leaf.live + lives - lived;
-        branch.live = branch.live + lives - lived;
-        self.live = self.live + lives - lived;
-        self.bytes -= gone.encoded().len() + VERSION_BYTES;
-        if whole {
+        let is_live = usize::from(!is_last && entry.live().is_some());
+        leaf.live = leaf.live + is_live - was_live;
+        branch.live = branch.live + is_live - was_live;
+        self.live = self.live + is_live - was_live;
+        self.bytes -= removed.encoded().len() + VERSION_BYTES;
+        if is_last {
             self.bytes -= ENTRY_BYTES;
             self.remove(at);
         }
     }
 
-    /// Drops what no read of `key` at `floor` or later sees.
+    /// Frees the versions of `key` that are not visible at `floor` or later.
     pub(super) fn reclaim(&mut self, key: &[u8], floor: Revision) {
         let Some(at) = self.find(key) else { return };
         let leaf = self.branches.item_mut(at.branch).items.item_mut(at.leaf);
         let reclaimed = leaf.items.item_mut(at.entry).reclaim(floor);
         self.bytes -= reclaimed.bytes + reclaimed.versions * VERSION_BYTES;
         if reclaimed.empty {
-            let gone = self.remove(at);
-            self.bytes -= gone.latest().encoded().len() + VERSION_BYTES + ENTRY_BYTES;
+            let removed = self.remove(at);
+            self.bytes -= removed.latest().encoded().len() + VERSION_BYTES + ENTRY_BYTES;
         }
     }
 
-    /// Where the entry of a key is.
     fn find(&self, key: &[u8]) -> Option<Position> {
         let branch = self.branches.covering(key);
         let node = self.branches().get(branch)?;
@@ -189,29 +194,156 @@ impl Index {
         })
     }
 
-    /// Takes an entry out.
     fn remove(&mut self, at: Position) -> Entry {
         let branch = self.branches.item_mut(at.branch);
-        let gone = branch.items.item_mut(at.leaf).items.remove(at.entry);
+        let removed = branch.items.item_mut(at.leaf).items.remove(at.entry);
         merge_small(&mut branch.items, at.leaf);
         merge_small(&mut self.branches, at.branch);
-        gone
+        removed
     }
 }
 
-/// What putting a version into a branch did.
+pub(super) type Branch = Node<Leaf>;
+pub(super) type Leaf = Node<Entry>;
+
+#[derive(Debug)]
+pub(super) struct Node<T> {
+    /// At most the node's first key, and above all keys of the previous node.
+    low: Box<[u8]>,
+    /// The number of keys that are not deleted.
+    pub(super) live: usize,
+    /// No version in the node is newer than this.
+    pub(super) newest: Revision,
+    pub(super) items: Block<T>,
+}
+
+impl<T> Keyed for Node<T> {
+    fn key(&self) -> &[u8] {
+        &self.low
+    }
+}
+
+/// The statistics that a node aggregates from its items.
+pub(super) trait Summarize: Keyed {
+    fn live(&self) -> usize;
+    fn newest(&self) -> Revision;
+    /// Lowers the item's lower limit to `low`.
+    fn widen(&mut self, low: &[u8]);
+}
+
+impl Summarize for Entry {
+    fn live(&self) -> usize {
+        usize::from(Entry::live(self).is_some())
+    }
+
+    fn newest(&self) -> Revision {
+        self.latest().mod_revision()
+    }
+
+    fn widen(&mut self, _low: &[u8]) {}
+}
+
+impl<T: Summarize> Summarize for Node<T> {
+    fn live(&self) -> usize {
+        self.live
+    }
+
+    fn newest(&self) -> Revision {
+        self.newest
+    }
+
+    fn widen(&mut self, low: &[u8]) {
+        self.low = low.into();
+        self.items.lower_first(|first| first.widen(low));
+    }
+}
+
+impl<T: Keyed> Node<T> {
+    pub(super) fn items(&self) -> &[T] {
+        self.items.items()
+    }
+}
+
+impl<T: Summarize> Node<T> {
+    pub(super) fn from_block(items: Block<T>) -> Self {
+        let all = items.items();
+        Self {
+            low: all
+                .first()
+                .map(|item| item.key().into())
+                .unwrap_or_default(),
+            live: all.iter().map(Summarize::live).sum(),
+            newest: all.iter().map(Summarize::newest).max().unwrap_or_default(),
+            items,
+        }
+    }
+
+    /// Splits a full node and returns the right part. `at` is the index of the last insertion.
+    pub(super) fn split_if_full(&mut self, at: usize) -> Option<Self> {
+        let len = self.items().len();
+        if len < NODE_ITEMS_MAX {
+            return None;
+        }
+        let keep = if at + 1 == len {
+            NODE_ITEMS_LOADED
+        } else {
+            len / 2
+        };
+        let right = Self::from_block(self.items.split_off(keep));
+        self.live -= right.live;
+        Some(right)
+    }
+}
+
+/// Merges the node at `at` with a neighbour if it has become small.
+pub(super) fn merge_small<T: Summarize>(nodes: &mut Block<Node<T>>, at: usize) {
+    let all = nodes.items();
+    let len = all[at].items().len();
+    let merged = |left: &usize| {
+        all.get(*left..*left + 2)
+            .map(|pair| pair[0].items().len() + pair[1].items().len())
+    };
+    let left = [Some(at), at.checked_sub(1)]
+        .into_iter()
+        .flatten()
+        .find(|left| match merged(left) {
+            Some(merged) => len == 0 || (len < NODE_ITEMS_MIN && merged <= NODE_ITEMS_MERGED_MAX),
+            None => false,
+        });
+    if let Some(left) = left {
+        let right = nodes.remove(left + 1);
+        let node = nodes.item_mut(left);
+        node.live += right.live;
+        node.newest = node.newest.max(right.newest);
+        node.items.append(right.items.into_items());
+        let low = node.low.clone();
+        node.items.lower_first(|first| first.widen(&low));
+    } else if len == 0 {
+        nodes.remove(at);
+    }
+}
+
+/// Groups sorted items into nodes.
+fn into_nodes<T: Summarize>(mut items: impl Iterator<Item = T>) -> impl Iterator<Item = Node<T>> {
+    std::iter::from_fn(move || {
+        let mut chunk = Vec::with_capacity(NODE_ITEMS_MAX);
+        chunk.extend(items.by_ref().take(NODE_ITEMS_LOADED));
+        (!chunk.is_empty()).then(|| Node::from_block(Block::from_sorted(chunk)))
+    })
+}
+
+/// The result of adding a version to a branch.
+#[derive(Default)]
 struct Put {
     previous: Option<Record>,
-    /// The leaf it went to.
     leaf: usize,
     created: bool,
-    /// Bytes of a version of the same revision that it replaced.
+    /// The size of a replaced version of the same revision.
     overwritten: usize,
 }
 
 impl Branch {
-    /// A branch of one empty leaf.
-    fn below(low: &[u8]) -> Self {
+    fn empty(low: &[u8]) -> Self {
         let leaf = Leaf {
             low: low.into(),
             live: 0,
@@ -238,15 +370,10 @@ impl Branch {
 }
 
 impl Leaf {
-    /// Also returns the place of the entry.
+    /// Also returns the index of the entry.
     fn put(&mut self, record: Record, revision: Revision) -> (Put, usize) {
-        let lives = usize::from(!record.is_tombstone());
-        let mut put = Put {
-            previous: None,
-            leaf: 0,
-            created: false,
-            overwritten: 0,
-        };
+        let is_live = usize::from(!record.is_tombstone());
+        let mut put = Put::default();
         self.newest = self.newest.max(revision);
         match self.items.find(record.key()) {
             Ok(at) => {
@@ -256,12 +383,12 @@ impl Leaf {
                     put.overwritten = entry.latest().encoded().len() + VERSION_BYTES;
                 }
                 put.previous = entry.put(record, revision);
-                self.live += lives;
+                self.live += is_live;
                 (put, at)
             }
             Err(at) => {
                 self.items.insert(at, Entry::new(record));
-                self.live += lives;
+                self.live += is_live;
                 put.created = true;
                 (put, at)
             }
@@ -270,4 +397,129 @@ impl Leaf {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use proptest::prelude::*;
+    use super::*;
+    use crate::record::Fields;
+
+    fn put(key: &[u8], revision: Revision) -> Record {
+        Record::new(Fields {
+            key,
+            create_revision: revision,
+            mod_revision: revision,
+            version: 1,
+            ..Fields::default()
+        })
+    }
+
+    /// Checks the order, the node sizes and all counters.
+    fn check(index: &Index) {
+        let (mut last, mut live, mut bytes) = (Vec::new(), 0, 0);
+        for (b, branch) in index.branches().iter().enumerate() {
+            assert!(!branch.items().is_empty() && branch.items().len() < NODE_ITEMS_MAX);
+            assert!(b == 0 || *branch.low > *last);
+            assert_eq!(branch.low, branch.items()[0].low);
+            let mut branch_live = 0;
+            for (l, leaf) in branch.items().iter().enumerate() {
+                assert!((b, l) == (0, 0) || *leaf.low > *last);
+                assert!(!leaf.items().is_empty() && leaf.items().len() < NODE_ITEMS_MAX);
+                let mut leaf_live = 0;
+                for entry in leaf.items() {
+                    assert!(entry.key() > &last[..] || last.is_empty());
+                    assert!(entry.key() >= &*leaf.low);
+                    assert!(
+                        entry.latest().mod_revision() <= leaf.newest && leaf.newest <= branch.newest
+                    );
+                    assert!(
+                        index
+                            .get(entry.key())
+                            .is_some_and(|found| found.key() == entry.key())
+                    );
+                    leaf_live += usize::from(entry.live().is_some());
+                    bytes += entry.latest().encoded().len() + VERSION_BYTES + ENTRY_BYTES;
+                    last = entry.key().to_vec();
+                }
+                assert_eq!(leaf.live, leaf_live);
+                branch_live += leaf_live;
+            }
+            assert_eq!(branch.live, branch_live);
+            live += branch_live;
+        }
+        assert_eq!((index.live(), index.bytes()), (live, bytes));
+    }
+
+    fn keys(index: &Index) -> Vec<Vec<u8>> {
+        let leaves = index.branches().iter().flat_map(|branch| branch.items());
+        leaves
+            .flat_map(|leaf| leaf.items())
+            .map(|entry| entry.key().to_vec())
+            .collect()
+    }
+
+    fn check_lifecycle(mut order: Vec<Vec<u8>>, deleted: usize) {
+        let mut index = Index::load([]);
+        let mut revision = Revision::new(1);
+        for key in &order {
+            revision = revision.next();
+            assert_eq!(index.put(put(key, revision), revision), None);
+        }
+        check(&index);
+        let kept = order.split_off(deleted.min(order.len()));
+        for key in &order {
+            revision = revision.next();
+            assert!(
+                index
+                    .put(Record::tombstone(key, revision), revision)
+                    .is_some()
+            );
+            index.reclaim(key, revision);
+            assert!(index.get(key).is_none());
+        }
+        check(&index);
+        let mut sorted = kept.clone();
+        sorted.sort();
+        assert_eq!(keys(&index), sorted);
+        for key in &order {
+            revision = revision.next();
+            index.put(put(key, revision), revision);
+        }
+        check(&index);
+    }
+
+    #[test]
+    fn sequential_inserts_and_deletes_keep_the_invariants() {
+        let rising: Vec<_> = (0..700u32)
+            .map(|n| format!("key/{n:06}").into_bytes())
+            .collect();
+        let falling: Vec<_> = rising.iter().rev().cloned().collect();
+        for order in [rising, falling] {
+            for deleted in [0, 1, 350, 650, 700] {
+                check_lifecycle(order.clone(), deleted);
+            }
+        }
+    }
+
+    #[test]
+    fn load_accepts_sorted_and_unsorted_records() {
+        let revision = Revision::new(9);
+        let record = |n: u32| put(format!("key/{n:04}").as_bytes(), revision);
+        for len in [0, 1, 6, 7, 8, 49, 50, 500] {
+            let index = Index::load((0..len).map(record));
+            check(&index);
+            assert_eq!(index.live(), len as usize);
+        }
+        let index = Index::load([3, 1, 5, 5, 2, 4].map(record));
+        check(&index);
+        assert_eq!(keys(&index), keys(&Index::load((1..6).map(record))));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+        #[test]
+        fn keys_in_any_order_keep_the_invariants(
+            order in prop::collection::hash_set("[ab]{0,6}[c-z]", 0..300), deleted in 0..300usize,
+        ) {
+            check_lifecycle(order.into_iter().map(String::into_bytes).collect(), deleted);
+        }
+    }
+}

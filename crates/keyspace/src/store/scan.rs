@@ -1,93 +1,57 @@
-//! A range read as a machine that is advanced in bounded steps.
+//! A range read that runs in limited steps.
 //!
-//! Owns etcd's rules for count, filters, sorting, limit and `more`. Invariant: between two steps
-//! the keyspace may change, as long as the scan's revision stays readable; the answer is the same.
-//! It knows no lock: who advances it holds one, and has pinned the revision.
+//! The keyspace may change between steps, as long as the scan's revision stays pinned.
 
 use std::ops::Range;
 
-use super::{
-    Keyspace,
-    index::{Index, Position},
-    node::Leaf,
-    order::{self, Collected},
-};
-use crate::{KeySpan, RangeSummary, RangeQuery, ReadError, Record, Revision, SpanEnd};
+use crate::{KeySpan, RangeQuery, RangeSummary, Record, Revision, SpanEnd};
+use super::index::{Index, Leaf, Position};
 
-/// What one step may do.
+/// The work that one step may do.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
-    /// Keys and nodes looked at.
-    pub(crate) touches: usize,
-    /// Encoded bytes given to the sink.
+    /// Keys and nodes to visit.
+    pub(crate) visits: usize,
+    /// Bytes to pass to the sink.
     pub(crate) bytes: usize,
 }
 
 impl Budget {
     pub(crate) const UNLIMITED: Self = Self {
-        touches: usize::MAX,
+        visits: usize::MAX,
         bytes: usize::MAX,
     };
 
     pub(crate) fn is_spent(&self) -> bool {
-        self.touches == 0 || self.bytes == 0
+        self.visits == 0 || self.bytes == 0
     }
 }
 
-/// A range read under way.
 #[derive(Debug)]
 pub(crate) struct RangeScan<'q> {
     query: RangeQuery<'q>,
     /// Keys that a scan of a range neither returns nor counts.
     pub(crate) excluded: Option<KeySpan<'q>>,
-    /// The revision it reads at.
-    at: Revision,
-    /// The keyspace's revision when it began.
+    pub(crate) at: Revision,
+    /// The keyspace's revision when the scan started.
     current: Revision,
-    /// The last key that is done.
+    /// The last key of the previous step.
     after: Option<Record>,
-    /// Records it still takes; then it only counts.
-    wanted: usize,
+    /// After this many records, the scan only counts.
+    read_limit: usize,
     taken: usize,
     count: i64,
-    /// Records that are sorted at the end; none if the query wants them in key order.
+    /// Buffers the records if the query needs sorting.
     collected: Option<Vec<Record>>,
 }
 
 impl<'q> RangeScan<'q> {
-    /// Begins at the keyspace's current revision, or the one that the query names.
-    pub(crate) fn begin(keyspace: &Keyspace, query: RangeQuery<'q>) -> Result<Self, ReadError> {
-        let current = keyspace.revision();
-        let at = query.revision.unwrap_or(current);
-        keyspace.check_readable(at)?;
-        let collected = order::needs_sorting(&query).then(Vec::new);
-        let wanted = order::wanted(&query);
-        Ok(Self {
-            query,
-            excluded: None,
-            at,
-            current,
-            after: None,
-            wanted,
-            taken: 0,
-            count: 0,
-            collected,
-        })
+    pub(super) fn new(query: RangeQuery<'q>, current: Revision) -> Self {
+        Self { query, excluded: None, at: query.revision.unwrap_or(current), current, after: None, read_limit: query.read_limit(), taken: 0, count: 0, collected: query.needs_sorting().then(Vec::new) }
     }
 
-    /// The revision that must stay readable.
-    pub(crate) fn at(&self) -> Revision {
-        self.at
-    }
-
-    /// Goes on until the budget is spent; true when all keys are done.
-    pub(crate) fn advance(
-        &mut self,
-        keyspace: &Keyspace,
-        budget: &mut Budget,
-        sink: &mut dyn FnMut(&Record),
-    ) -> bool {
-        let index = keyspace.index();
+    /// Continues until the budget is spent. Returns whether the scan is complete.
+    pub(super) fn advance(&mut self, index: &Index, budget: &mut Budget, sink: &mut dyn FnMut(&Record)) -> bool {
         if matches!(self.query.span.end, SpanEnd::Single) {
             let found = index
                 .get(self.query.span.start)
@@ -115,11 +79,11 @@ impl<'q> RangeScan<'q> {
         self.walk(index, start, end, budget, sink)
     }
 
-    /// The answer, once all keys are done, and the records if they had to be sorted.
-    pub(crate) fn finish(&mut self) -> (RangeSummary, Collected) {
+    /// Returns the summary of a complete scan, and the records if they needed sorting.
+    pub(crate) fn finish(&mut self) -> (RangeSummary, Vec<Record>) {
         let limit = self.query.limit;
         let more = limit > 0 && self.taken > limit;
-        let answer = RangeSummary {
+        let summary = RangeSummary {
             current: self.current,
             count: self.count,
             more,
@@ -127,63 +91,50 @@ impl<'q> RangeScan<'q> {
         let collected = self
             .collected
             .take()
-            .map(|records| order::sort(records, &self.query));
-        (answer, collected.unwrap_or_default())
+            .map(|records| self.query.sort(records));
+        (summary, collected.unwrap_or_default())
     }
 
     fn walk(
         &mut self,
         index: &Index,
-        mut here: Position,
+        mut position: Position,
         end: Position,
         budget: &mut Budget,
         sink: &mut dyn FnMut(&Record),
     ) -> bool {
-        while here < end {
-            let Some(branch) = index.branches().get(here.branch) else {
+        while position < end {
+            let Some(branch) = index.branches().get(position.branch) else {
                 break;
             };
-            let whole = here.leaf == 0 && here.entry == 0 && here.branch < end.branch;
-            if whole && self.only_counts() && branch.newest() <= self.at {
-                self.skip(
-                    branch.live(),
-                    branch.items().last().and_then(last_record),
-                    budget,
-                );
-                here = Position {
-                    branch: here.branch + 1,
-                    leaf: 0,
-                    entry: 0,
-                };
-            } else if let Some(leaf) = branch.items().get(here.leaf) {
-                let stop = if (here.branch, here.leaf) == (end.branch, end.leaf) {
+            let covers_branch = position.leaf == 0 && position.entry == 0 && position.branch < end.branch;
+            let next_branch = Position { branch: position.branch + 1, leaf: 0, entry: 0 };
+            if covers_branch && self.only_counts() && branch.newest <= self.at {
+                let last = branch.items().last().and_then(last_record);
+                self.skip(branch.live, last, budget);
+                position = next_branch;
+            } else if let Some(leaf) = branch.items().get(position.leaf) {
+                let stop = if (position.branch, position.leaf) == (end.branch, end.leaf) {
                     end.entry
                 } else {
                     leaf.items().len()
                 };
-                if !self.walk_leaf(leaf, here.entry..stop, budget, sink) {
+                if !self.walk_leaf(leaf, position.entry..stop, budget, sink) {
                     return false;
                 }
-                here = Position {
-                    leaf: here.leaf + 1,
-                    entry: 0,
-                    ..here
-                };
+                position.leaf += 1;
+                position.entry = 0;
             } else {
-                here = Position {
-                    branch: here.branch + 1,
-                    leaf: 0,
-                    entry: 0,
-                };
+                position = next_branch;
             }
-            if budget.is_spent() && here < end {
+            if budget.is_spent() && position < end {
                 return false;
             }
         }
         true
     }
 
-    /// False if the budget ended before the leaf did.
+    /// Returns `false` if the budget was spent before the end of `part`.
     fn walk_leaf(
         &mut self,
         leaf: &Leaf,
@@ -191,16 +142,16 @@ impl<'q> RangeScan<'q> {
         budget: &mut Budget,
         sink: &mut dyn FnMut(&Record),
     ) -> bool {
-        let settled = leaf.newest() <= self.at;
-        if settled && self.only_counts() && part == (0..leaf.items().len()) {
-            self.skip(leaf.live(), last_record(leaf), budget);
+        let is_unchanged = leaf.newest <= self.at;
+        if is_unchanged && self.only_counts() && part == (0..leaf.items().len()) {
+            self.skip(leaf.live, last_record(leaf), budget);
             return true;
         }
         for entry in &leaf.items()[part] {
             if budget.is_spent() {
                 return false;
             }
-            let visible = if settled {
+            let visible = if is_unchanged {
                 entry.live()
             } else {
                 entry.at(self.at)
@@ -208,7 +159,7 @@ impl<'q> RangeScan<'q> {
             if let Some(record) = visible {
                 self.visit(record, budget, sink);
             }
-            budget.touches -= 1;
+            budget.visits -= 1;
             if budget.is_spent() {
                 self.after = Some(entry.latest().clone());
             }
@@ -217,13 +168,13 @@ impl<'q> RangeScan<'q> {
     }
 
     fn only_counts(&self) -> bool {
-        self.taken >= self.wanted
+        self.taken >= self.read_limit
     }
 
-    /// Counts a node's keys without looking at them.
+    /// Counts a node's keys without visiting them.
     fn skip(&mut self, live: usize, last: Option<&Record>, budget: &mut Budget) {
         self.count += live as i64;
-        budget.touches = budget.touches.saturating_sub(1);
+        budget.visits = budget.visits.saturating_sub(1);
         if budget.is_spent() {
             self.after = last.cloned().or(self.after.take());
         }
@@ -231,7 +182,7 @@ impl<'q> RangeScan<'q> {
 
     fn visit(&mut self, record: &Record, budget: &mut Budget, sink: &mut dyn FnMut(&Record)) {
         self.count += 1;
-        if self.only_counts() || !order::passes(record, &self.query.filter) {
+        if self.only_counts() || !self.query.filter.matches(record) {
             return;
         }
         self.taken += 1;

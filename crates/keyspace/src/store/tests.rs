@@ -1,5 +1,4 @@
-//! Goal: reads, changes, compaction and the window are etcd's at every revision. Method: examples
-//! for each rule, and random histories against the naive model.
+//! Checks reads, history, compaction and rollback, by example and against the model.
 
 use std::ops::RangeInclusive;
 
@@ -17,12 +16,12 @@ pub(super) fn rev(number: i64) -> Revision {
     Revision::new(number)
 }
 
-/// Applies revisions spelled like `a=1 b=2 -c`: puts and deletes.
+/// Applies revisions written like `a=1 b=2 -c`.
 pub(super) fn apply(keyspace: &mut Keyspace, revisions: &[&str]) {
-    for spelled in revisions {
+    for text in revisions {
         let revision = keyspace.revision().next();
         let records =
-            spelled
+            text
                 .split(' ')
                 .map(|op| match (op.strip_prefix('-'), op.split_once('=')) {
                     (Some(key), _) => Record::tombstone(key.as_bytes(), revision),
@@ -69,15 +68,15 @@ fn show(record: &Record) -> String {
     format!("{key}={value}({create_revision},{mod_revision},{version})")
 }
 
-/// Reads and spells the answer: `records | count`, with a `+` for more.
+/// Formats a read as `records | count`, with `+` if there are more.
 fn read(keyspace: &Keyspace, op: &RangeOp) -> String {
     let mut shown = Vec::new();
     match keyspace.range(&op.query(), &mut |record| shown.push(show(record))) {
-        Ok(answer) => format!(
+        Ok(result) => format!(
             "{} | {}{}",
             shown.join(" "),
-            answer.count,
-            if answer.more { "+" } else { "" }
+            result.count,
+            if result.more { "+" } else { "" }
         ),
         Err(error) => error.to_string(),
     }
@@ -125,19 +124,19 @@ fn every_revision_sees_exactly_the_commits_up_to_it() {
 }
 
 #[test]
-fn a_commit_out_of_turn_changes_nothing() {
+fn out_of_order_commit_changes_nothing() {
     let mut keyspace = keyspace(&["a=1"]);
-    for arrived in [1, 2, 4] {
+    for received in [1, 2, 4] {
         let commit = Commit {
-            revision: rev(arrived),
-            records: vec![Record::tombstone(b"a", rev(arrived))],
+            revision: rev(received),
+            records: vec![Record::tombstone(b"a", rev(received))],
         };
         let error = keyspace.apply(commit).unwrap_err();
         assert_eq!(
             error,
             ApplyError {
                 expected: rev(3),
-                arrived: rev(arrived)
+                received: rev(received)
             }
         );
     }
@@ -208,7 +207,7 @@ fn range_options_follow_etcd() {
         },
         &format!("{b} {c} | 4+"),
     );
-    // With no order the limit cuts before the sort: of the first three keys, not of all.
+    // Without a sort order, only the first three keys are sorted.
     check(
         RangeOp {
             limit: 2,
@@ -269,10 +268,9 @@ fn range_options_follow_etcd() {
     check(part(b"d", b"b"), " | 0");
 }
 
-/// Found by the differential test, seed 3795205153390781215: one transaction put a key and then
-/// deleted from a key on; etcd keeps only the deletion of a compacted revision.
+/// Regression test from the differential tests, seed 3795205153390781215.
 #[test]
-fn of_a_compacted_revision_the_last_event_of_each_key_is_left() {
+fn compacted_revision_keeps_the_last_event_of_each_key() {
     let mut keyspace = keyspace(&["a=1 b=1", "a=2 b=2 -a"]);
     keyspace.compact(rev(3));
     let change = keyspace.change(rev(3)).unwrap();
@@ -284,7 +282,7 @@ fn of_a_compacted_revision_the_last_event_of_each_key_is_left() {
 }
 
 #[test]
-fn compaction_keeps_the_revision_it_names_and_drops_those_below() {
+fn compaction_keeps_its_own_revision_readable() {
     let mut keyspace = keyspace(&["a=1 b=1", "a=2", "-b", "b=3", "-a"]);
     keyspace.compact(rev(4));
     assert_eq!(
@@ -312,7 +310,7 @@ fn compaction_keeps_the_revision_it_names_and_drops_those_below() {
 }
 
 #[test]
-fn the_change_at_the_compacted_revision_stays_without_what_it_replaced() {
+fn compacted_revision_loses_previous_records() {
     let mut keyspace = keyspace(&["a=1", "a=2", "a=3", "-a"]);
     keyspace.compact(rev(4));
     let change = keyspace.change(rev(4)).unwrap();
@@ -339,7 +337,7 @@ fn the_change_at_the_compacted_revision_stays_without_what_it_replaced() {
 }
 
 #[test]
-fn the_window_forgets_by_revisions_and_by_bytes() {
+fn history_is_limited_by_revisions_and_bytes() {
     let mut narrow = Keyspace::new(WindowLimits {
         revisions: 2,
         ..WindowLimits::UNLIMITED
@@ -420,7 +418,7 @@ fn a_key_written_twice_in_one_revision_has_its_last_version() {
 enum Action {
     Txn(txn::Txn),
     Range(RangeOp),
-    /// A compaction so many revisions below the current one.
+    /// Compacts this many revisions below the current one.
     Compact(i64),
 }
 
@@ -437,7 +435,7 @@ fn action() -> impl Strategy<Value = Action> {
 
 fn check_range(keyspace: &Keyspace, model: &Model, op: &RangeOp) {
     let mut records = Vec::new();
-    let answer = keyspace.range(&op.query(), &mut |record| records.push(record.clone()));
+    let result = keyspace.range(&op.query(), &mut |record| records.push(record.clone()));
     let at = op.revision.unwrap_or(keyspace.revision());
     let expected = if at > keyspace.revision() {
         Err(ReadError::Future {
@@ -454,29 +452,21 @@ fn check_range(keyspace: &Keyspace, model: &Model, op: &RangeOp) {
     } else {
         Ok(model.range(&op.query()))
     };
-    assert_eq!(answer.map(|answer| (records, answer)), expected, "{op:?}");
+    assert_eq!(result.map(|result| (records, result)), expected, "{op:?}");
 }
 
 pub(super) fn check_txn(keyspace: &mut Keyspace, model: &mut Model, txn: &txn::Txn) {
     if txn::check(txn, 128).is_err() {
         return;
     }
-    let begun = keyspace.revision();
-    let planned = keyspace
-        .plan(txn, &|_| true)
-        .ok()
-        .and_then(|(_, commit)| commit);
+    let before = keyspace.revision();
     let expected = model.transact(txn, keyspace.floor().get());
     let done = keyspace.transact(txn, &|_| true);
     assert_eq!(keyspace.revision().get(), model.revision());
     match done {
-        Ok((answer, change)) => {
-            assert_eq!(Ok(answer), expected);
-            assert_eq!(change.is_some(), keyspace.revision() == begun.next());
-            assert_eq!(
-                planned.map(|commit| commit.records),
-                change.map(|change| change.events.iter().map(|e| e.record.clone()).collect())
-            );
+        Ok((result, change)) => {
+            assert_eq!(Ok(result), expected);
+            assert_eq!(change.is_some(), keyspace.revision() == before.next());
         }
         Err(_) => assert!(expected.is_err()),
     }
@@ -509,10 +499,10 @@ pub(super) fn check_history(
                 .iter_mut()
                 .for_each(|(_, previous)| *previous = None);
             let later = expected.clone();
-            let mut place = 0;
+            let mut position = 0;
             expected.retain(|(record, _)| {
-                place += 1;
-                !later[place..]
+                position += 1;
+                !later[position..]
                     .iter()
                     .any(|(other, _)| other.key() == record.key())
             });
@@ -534,7 +524,7 @@ pub(super) fn check_history(
 
 proptest! {
     #[test]
-    fn random_histories_read_as_in_the_model(actions in prop::collection::vec(action(), 1..ACTIONS), revisions in prop_oneof![Just(1_000), 0..12usize]) {
+    fn random_histories_match_the_model(actions in prop::collection::vec(action(), 1..ACTIONS), revisions in prop_oneof![Just(1_000), 0..12usize]) {
         let limits = WindowLimits { revisions, ..WindowLimits::UNLIMITED };
         let (mut keyspace, mut model) = (Keyspace::new(limits), Model::new());
         for action in &actions {
@@ -545,25 +535,104 @@ proptest! {
             }
         }
         check_history(&keyspace, &model, limits, 2..=model.revision());
-        // All history reclaimed leaves exactly the live keys.
+        // After a full compaction, only the live keys use memory.
         keyspace.compact(keyspace.revision());
         let live = model.state(model.revision()).values().cloned();
         prop_assert_eq!(keyspace.bytes(), Keyspace::restore(limits, keyspace.revision(), live).bytes());
     }
 
     #[test]
-    fn a_restored_keyspace_that_follows_equals_one_that_saw_all(txns in prop::collection::vec(model::txn(1), 1..ACTIONS), cut in any::<prop::sample::Index>()) {
-        let (mut whole, mut model) = (Keyspace::new(WindowLimits::UNLIMITED), Model::new());
+    fn snapshot_plus_log_equals_the_original(txns in prop::collection::vec(model::txn(1), 1..ACTIONS), at in any::<prop::sample::Index>()) {
+        let (mut original, mut model) = (Keyspace::new(WindowLimits::UNLIMITED), Model::new());
         for txn in &txns {
-            check_txn(&mut whole, &mut model, txn);
+            check_txn(&mut original, &mut model, txn);
         }
-        let at = cut.index(model.revision() as usize) as i64 + 1;
+        let at = at.index(model.revision() as usize) as i64 + 1;
         let mut restored = Keyspace::restore(WindowLimits::UNLIMITED, rev(at), model.state(at).values().cloned());
         prop_assert_eq!((restored.floor(), restored.first_change()), (rev(at), rev(at + 1)));
-        for change in whole.changes(rev(at + 1)) {
+        for change in original.changes(rev(at + 1)) {
             let records = change.events.iter().map(|event| event.record.clone()).collect();
             prop_assert_eq!(&restored.apply(Commit { revision: change.revision, records }).unwrap(), change);
         }
         check_history(&restored, &model, WindowLimits::UNLIMITED, at + 1..=model.revision());
+    }
+}
+
+fn rewind(keyspace: &mut Keyspace, to: i64) -> Result<(), RewindError> {
+    keyspace.rewind(rev(to), usize::MAX).map(drop)
+}
+
+#[test]
+fn rewind_handles_a_key_written_twice_in_one_revision() {
+    let mut keyspace = keyspace(&["a=1", "a=2"]);
+    let revision = rev(4);
+    let gone = crate::Record::tombstone(b"a", revision);
+    let records = vec![gone.clone(), gone];
+    keyspace.apply(Commit { revision, records }).unwrap();
+    rewind(&mut keyspace, 3).unwrap();
+    assert_eq!(read_at(&keyspace, 3), "a=2(2,3,2) | 1");
+}
+
+#[test]
+fn failed_rewind_changes_nothing() {
+    let mut keyspace = keyspace(&["a=1", "a=2", "a=3"]);
+    keyspace.compact(rev(3));
+    let bytes = keyspace.bytes();
+    assert_eq!(
+        rewind(&mut keyspace, 2),
+        Err(RewindError::Evicted { floor: rev(3) })
+    );
+    assert_eq!(
+        rewind(&mut keyspace, 5),
+        Err(RewindError::Future { current: rev(4) })
+    );
+    keyspace.pin(rev(4));
+    assert_eq!(
+        rewind(&mut keyspace, 3),
+        Err(RewindError::Pinned { pinned: rev(4) })
+    );
+    assert_eq!((keyspace.revision(), keyspace.bytes()), (rev(4), bytes));
+    keyspace.unpin(rev(4));
+    assert!(rewind(&mut keyspace, 3).is_ok());
+}
+
+proptest! {
+    #[test]
+    fn rewind_matches_the_model(
+        before in prop::collection::vec(model::txn(8), 1..40),
+        after in prop::collection::vec(model::txn(8), 1..40),
+        at in any::<prop::sample::Index>(),
+        compacted in any::<prop::sample::Index>(),
+        revisions in prop_oneof![Just(1_000), 3..12usize],
+    ) {
+        let limits = WindowLimits { revisions, ..WindowLimits::UNLIMITED };
+        let (mut keyspace, mut model) = (Keyspace::new(limits), Model::new());
+        for txn in &before {
+            check_txn(&mut keyspace, &mut model, txn);
+        }
+        keyspace.compact(rev(compacted.index(model.revision() as usize) as i64 / 2));
+        let to = at.index(model.revision() as usize) as i64 + 1;
+        let floor = keyspace.floor();
+        match rewind(&mut keyspace, to) {
+            Ok(()) => {
+                prop_assert!(rev(to) >= floor);
+                model.truncate(to);
+            }
+            Err(refused) => {
+                prop_assert_eq!(refused, RewindError::Evicted { floor });
+                prop_assert!(rev(to) < floor);
+            }
+        }
+        prop_assert_eq!(keyspace.floor(), floor);
+        for txn in &after {
+            check_txn(&mut keyspace, &mut model, txn);
+        }
+        // The history is shorter than its limit by the revisions that were rolled back.
+        let first = keyspace.first_change().get();
+        let all = WindowLimits { revisions: (model.revision() - first + 1) as usize, ..limits };
+        check_history(&keyspace, &model, all, 2..=model.revision());
+        keyspace.compact(keyspace.revision());
+        let live = model.state(model.revision()).values().cloned();
+        prop_assert_eq!(keyspace.bytes(), Keyspace::restore(limits, keyspace.revision(), live).bytes());
     }
 }

@@ -1,22 +1,16 @@
-//! What etcd refuses in a transaction before it looks at the keyspace, in etcd's order.
-//!
-//! Invariant: the first fault in that order is the one reported, and the work is about linear in
-//! the size of the transaction. It knows no state.
+//! Validates a transaction as etcd does, in about linear time.
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::{DeleteOp, Op, PutOp, Txn, InvalidTxn};
 use crate::{KeyRange, KeySpan, SpanEnd};
+use super::types::{DeleteOp, InvalidTxn, Op, PutOp, Txn};
 
-/// Checks a transaction: number of operations, empty keys, contradictory puts, and keys that it
-/// would write twice. Of nested transactions each takes what its parents have left of `max_ops`,
-/// where a level counts as the longest of its three lists.
+/// Validates a transaction and returns the error that etcd would report first.
 ///
-/// # Errors
-/// The first fault in etcd's order.
+/// Each nesting level uses up as much of `max_ops` as the longest of its three lists.
 pub fn check(txn: &Txn, max_ops: usize) -> Result<(), InvalidTxn> {
     check_ops(txn, max_ops)?;
-    // Afterwards, so that the work is bounded by `max_ops`.
+    // These come second, so that `max_ops` limits their cost.
     check_writes(&txn.success)?;
     check_writes(&txn.failure)?;
     Ok(())
@@ -40,7 +34,7 @@ fn check_ops(txn: &Txn, max_ops: usize) -> Result<(), InvalidTxn> {
             Op::Put(op) => check_put(op),
             Op::Delete(op) => check_range(&op.range),
             Op::Txn(txn) => check_ops(txn, left),
-            Op::Invalid(refused) => Err(*refused),
+            Op::Invalid(invalid) => Err(*invalid),
         })
 }
 
@@ -64,7 +58,7 @@ fn check_put(op: &PutOp) -> Result<(), InvalidTxn> {
     }
 }
 
-/// What a list of operations may write.
+/// The keys that a list of operations may write.
 #[derive(Default)]
 struct Writes<'a> {
     puts: HashSet<&'a [u8]>,
@@ -80,9 +74,8 @@ impl<'a> Writes<'a> {
         }
     }
 
-    /// Adds what a nested transaction may write: one of two lists, which may put the same keys.
-    /// Its deletes do not meet the puts before it: etcd lets a later transaction delete what an
-    /// earlier one put.
+    /// Adds a nested transaction. Its two branches may put the same key. Its deletes are not
+    /// checked against earlier puts, because etcd allows that combination.
     fn add_nested(&mut self, success: Self, failure: Self) -> Result<(), InvalidTxn> {
         success
             .puts
@@ -97,8 +90,7 @@ impl<'a> Writes<'a> {
     }
 }
 
-/// Refuses a key that is put twice, or both put and deleted, where etcd does: this level's deletes
-/// first, then the nested transactions one after another, then this level's puts.
+/// Rejects duplicate writes in etcd's order: deletes, then nested transactions, then puts.
 fn check_writes(ops: &[Op]) -> Result<Writes<'_>, InvalidTxn> {
     let mut writes = Writes::default();
     for op in ops {
@@ -120,11 +112,10 @@ fn check_writes(ops: &[Op]) -> Result<Writes<'_>, InvalidTxn> {
     Ok(writes)
 }
 
-/// A set of deleted keys: single ones, and ranges kept apart from each other.
 #[derive(Default)]
 struct Deletes<'a> {
     keys: HashSet<&'a [u8]>,
-    /// End by start; disjoint.
+    /// Maps the start of each range to its end. The ranges are disjoint.
     ranges: BTreeMap<&'a [u8], &'a [u8]>,
 }
 
@@ -135,8 +126,8 @@ impl<'a> Deletes<'a> {
                 self.keys.insert(span.start);
             }
             SpanEnd::Before(end) => self.add_range(span.start, end),
-            // etcd takes the end, a zero byte, at its word here, so that the range is empty: a
-            // transaction may delete from a key on and put a key there.
+            // etcd takes the zero byte literally here and sees an empty range. A transaction may
+            // therefore delete all keys from some key on, and put one of them.
             SpanEnd::Unbounded => {}
         }
     }
@@ -145,7 +136,7 @@ impl<'a> Deletes<'a> {
         if start >= end {
             return;
         }
-        // Ranges that begin at or before our end and reach our start melt into ours.
+        // Merge all overlapping and adjacent ranges.
         while let Some((other, until)) =
             self.ranges.range(..=end).next_back().map(|(k, v)| (*k, *v))
         {

@@ -1,71 +1,169 @@
-//! Runs a transaction on a staged view.
-//!
-//! Invariant: compares, and what etcd checks of an operation beforehand, see the state before the
-//! transaction. It changes nothing outside the view.
+//! Evaluates a transaction. Writes are staged, and applied only if it succeeds.
 
-use std::cmp::Ordering;
+use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
-use super::{
-    Compare, CompareResult, CompareTarget, DeleteOp, Op, OpResult, PutOp, RangeOp, Txn, TxnResult,
-    TxnError, InvalidTxn, staged::Staged,
-};
-use crate::{Commit, Keyspace, LeaseId, ReadError, Record, Revision, record::Fields};
+use crate::{Change, Commit, KeySpan, Keyspace, LeaseId, RangeQuery, RangeSummary, ReadError, Record, Revision, SpanEnd, record::Fields};
+use super::types::{Compare, CompareResult, CompareTarget, DeleteOp, InvalidTxn, Op, OpResult, PutOp, RangeOp, Txn, TxnError, TxnResult};
 
 type LeaseExists<'a> = &'a dyn Fn(LeaseId) -> bool;
 
-pub(super) fn plan(
-    keyspace: &Keyspace,
-    txn: &Txn,
-    lease_exists: LeaseExists<'_>,
-) -> Result<(TxnResult, Option<Commit>), TxnError> {
-    let mut staged = Staged::new(keyspace);
-    let answer = run(&mut staged, txn, lease_exists)?;
-    Ok((answer, staged.into_commit()))
+impl Keyspace {
+    /// Evaluates a read-only transaction. Any writes are discarded.
+    pub fn evaluate(&self, txn: &Txn) -> Result<TxnResult, TxnError> {
+        Staged::new(self, &|_| false).run(txn)
+    }
+
+    /// Runs a transaction that has passed [`check`](super::check()). Returns the change, if any.
+    pub fn transact(&mut self, txn: &Txn, lease_exists: LeaseExists<'_>) -> Result<(TxnResult, Option<Arc<Change>>), TxnError> {
+        let mut staged = Staged::new(self, lease_exists);
+        let result = staged.run(txn)?;
+        let (revision, records) = (staged.revision(), staged.records);
+        let commit = (!records.is_empty()).then_some(Commit { revision, records });
+        let change = commit.map(|commit| self.apply(commit).expect("it is the next revision"));
+        Ok((result, change))
+    }
 }
 
-fn run(
-    staged: &mut Staged<'_>,
-    txn: &Txn,
-    lease_exists: LeaseExists<'_>,
-) -> Result<TxnResult, TxnError> {
-    let succeeded = txn
-        .compare
-        .iter()
-        .all(|compare| holds(staged.base(), compare));
-    let ops = if succeeded {
-        &txn.success
-    } else {
-        &txn.failure
-    };
-    let answers = ops.iter().map(|op| match op {
-        Op::Range(op) => range(staged, op),
-        Op::Put(op) => put(staged, op, lease_exists),
-        Op::Delete(op) => Ok(delete(staged, op)),
-        Op::Txn(txn) => run(staged, txn, lease_exists).map(OpResult::Txn),
-        Op::Invalid(refused) => Err((*refused).into()),
-    });
-    Ok(TxnResult {
-        succeeded,
-        results: answers.collect::<Result<_, _>>()?,
-    })
+/// The keyspace with a transaction's writes on top.
+struct Staged<'a> {
+    base: &'a Keyspace,
+    lease_exists: LeaseExists<'a>,
+    /// The last version of each key written.
+    written: BTreeMap<Box<[u8]>, Record>,
+    /// All versions written, in operation order.
+    records: Vec<Record>,
+}
+
+impl<'a> Staged<'a> {
+    fn new(base: &'a Keyspace, lease_exists: LeaseExists<'a>) -> Self {
+        Self { base, lease_exists, written: BTreeMap::new(), records: Vec::new() }
+    }
+
+    fn run(&mut self, txn: &Txn) -> Result<TxnResult, TxnError> {
+        let succeeded = txn.compare.iter().all(|compare| holds(self.base, compare));
+        let ops = if succeeded { &txn.success } else { &txn.failure };
+        let results = ops.iter().map(|op| match op {
+            Op::Range(op) => self.range(op),
+            Op::Put(op) => self.put(op),
+            Op::Delete(op) => Ok(self.delete(op)),
+            Op::Txn(txn) => self.run(txn).map(OpResult::Txn),
+            Op::Invalid(invalid) => Err((*invalid).into()),
+        });
+        let results = results.collect::<Result<_, _>>()?;
+        Ok(TxnResult { succeeded, results })
+    }
+
+    fn range(&self, op: &RangeOp) -> Result<OpResult, TxnError> {
+        let mut query = op.query();
+        query.revision = resolve_revision(self.base, op.revision)?;
+        let mut records = Vec::new();
+        let (count, more);
+        if query.revision.is_some() || self.written.is_empty() {
+            let mut collect = |record: &Record| records.push(record.clone());
+            RangeSummary { count, more, .. } = self.base.range(&query, &mut collect)?;
+        } else {
+            records = self.live(&query.span);
+            count = records.len() as i64;
+            records.retain(|record| query.filter.matches(record));
+            records.truncate(query.read_limit());
+            more = query.limit > 0 && records.len() > query.limit;
+            records = query.sort(records);
+        }
+        let summary = RangeSummary { current: self.revision(), count, more };
+        Ok(OpResult::Range { records, summary })
+    }
+
+    fn put(&mut self, op: &PutOp) -> Result<OpResult, TxnError> {
+        let must_exist = op.ignore_value || op.ignore_lease;
+        if must_exist && self.base.get(&op.key).is_none() {
+            return Err(InvalidTxn::KeyNotFound.into());
+        }
+        if !op.lease.is_none() && !(self.lease_exists)(op.lease) {
+            return Err(TxnError::LeaseNotFound);
+        }
+        let revision = self.base.revision().next();
+        let previous = self.get(&op.key).cloned();
+        let old = match &previous {
+            Some(record) => record.fields(),
+            // This transaction has deleted the key.
+            None if must_exist => return Err(InvalidTxn::KeyNotFound.into()),
+            None => Fields { create_revision: revision, ..Fields::default() },
+        };
+        self.write(Record::new(Fields {
+            key: &op.key,
+            value: if op.ignore_value { old.value } else { &op.value },
+            lease: if op.ignore_lease { old.lease } else { op.lease },
+            create_revision: old.create_revision,
+            mod_revision: revision,
+            version: old.version.saturating_add(1),
+        }));
+        let previous = previous.filter(|_| op.prev_kv);
+        Ok(OpResult::Put { revision, previous })
+    }
+
+    fn delete(&mut self, op: &DeleteOp) -> OpResult {
+        let live = self.live(&op.range.span());
+        for record in &live {
+            self.write(Record::tombstone(record.key(), self.base.revision().next()));
+        }
+        OpResult::Delete { revision: self.revision(), deleted: live.len() as i64, previous: if op.prev_kv { live } else { Vec::new() } }
+    }
+
+    fn write(&mut self, record: Record) {
+        self.written.insert(record.key().into(), record.clone());
+        self.records.push(record);
+    }
+
+    /// Returns the old revision until the first write, and the new one after it.
+    fn revision(&self) -> Revision {
+        if self.records.is_empty() {
+            self.base.revision()
+        } else {
+            self.base.revision().next()
+        }
+    }
+
+    fn get(&self, key: &[u8]) -> Option<&Record> {
+        match self.written.get(key) {
+            Some(record) => Some(record).filter(|record| !record.is_tombstone()),
+            None => self.base.get(key),
+        }
+    }
+
+    /// Returns the live records of `span` in key order.
+    fn live(&self, span: &KeySpan<'_>) -> Vec<Record> {
+        let mut live = Vec::new();
+        if let SpanEnd::Single = span.end {
+            live.extend(self.get(span.start).cloned());
+            return live;
+        }
+        let from_start = (Bound::Included(span.start), Bound::Unbounded);
+        let written = self.written.range::<[u8], _>(from_start);
+        let mut written = written.take_while(|(key, _)| span.contains(key)).peekable();
+        self.base
+            .range(&RangeQuery::of(*span), &mut |record| {
+                while let Some((_, new)) = written.next_if(|(key, _)| ***key < *record.key()) {
+                    live.push(new.clone());
+                }
+                let replaced = written.next_if(|(key, _)| ***key == *record.key());
+                live.push(replaced.map_or(record, |(_, new)| new).clone());
+            })
+            .expect("the current revision can always be read");
+        live.extend(written.map(|(_, new)| new.clone()));
+        live.retain(|record| !record.is_tombstone());
+        live
+    }
+
 }
 
 fn holds(keyspace: &Keyspace, compare: &Compare) -> bool {
-    let of_missing = || match &compare.target {
-        // A missing value and an empty one look the same on the wire; etcd fails the compare.
-        CompareTarget::Value(_) => false,
-        CompareTarget::Version(_)
-        | CompareTarget::Create(_)
-        | CompareTarget::Mod(_)
-        | CompareTarget::Lease(_) => fulfils(Fields::default(), compare),
-    };
-    let of_record = |record: &Record| fulfils(record.fields(), compare);
-    keyspace
-        .all(&compare.range.span(), of_record)
-        .unwrap_or_else(of_missing)
+    let all = keyspace.all(&compare.range.span(), |r| satisfies(r.fields(), compare));
+    // A missing value looks like an empty one on the wire, so etcd fails that comparison.
+    let is_value = matches!(compare.target, CompareTarget::Value(_));
+    all.unwrap_or_else(|| !is_value && satisfies(Fields::default(), compare))
 }
 
-fn fulfils(fields: Fields<'_>, compare: &Compare) -> bool {
+fn satisfies(fields: Fields<'_>, compare: &Compare) -> bool {
     let order = match &compare.target {
         CompareTarget::Version(version) => fields.version.cmp(version),
         CompareTarget::Create(revision) => fields.create_revision.get().cmp(revision),
@@ -74,85 +172,20 @@ fn fulfils(fields: Fields<'_>, compare: &Compare) -> bool {
         CompareTarget::Lease(lease) => fields.lease.get().cmp(lease),
     };
     match compare.result {
-        CompareResult::Equal => order == Ordering::Equal,
-        CompareResult::Greater => order == Ordering::Greater,
-        CompareResult::Less => order == Ordering::Less,
-        CompareResult::NotEqual => order != Ordering::Equal,
+        CompareResult::Equal => order.is_eq(),
+        CompareResult::Greater => order.is_gt(),
+        CompareResult::Less => order.is_lt(),
+        CompareResult::NotEqual => order.is_ne(),
     }
 }
 
-fn range(staged: &Staged<'_>, op: &RangeOp) -> Result<OpResult, TxnError> {
-    let mut query = op.query();
-    query.revision = readable(staged.base(), op.revision)?;
-    let (records, answer) = staged.range(&query)?;
-    Ok(OpResult::Range { records, summary: answer })
-}
-
-/// etcd's check of a range's revision before a transaction runs: the transaction's own revision is
-/// in the future, and a negative one is compared like a number, where "nothing compacted" is -1.
-fn readable(
-    keyspace: &Keyspace,
-    revision: Option<Revision>,
-) -> Result<Option<Revision>, ReadError> {
-    let Some(revision) = revision.filter(|revision| *revision != Revision::ZERO) else {
-        return Ok(None);
-    };
+/// etcd compares a negative revision with the compacted one, which is -1 before any compaction.
+fn resolve_revision(keyspace: &Keyspace, revision: Option<Revision>) -> Result<Option<Revision>, ReadError> {
     let compacted = keyspace.compacted();
-    if compacted == Revision::ZERO && revision == Revision::new(-1) {
-        return Ok(None);
-    }
-    if revision < Revision::ZERO {
-        return Err(ReadError::Compacted { compacted });
-    }
-    Ok(Some(revision))
-}
-
-fn put(
-    staged: &mut Staged<'_>,
-    op: &PutOp,
-    lease_exists: LeaseExists<'_>,
-) -> Result<OpResult, TxnError> {
-    let PutOp {
-        key,
-        value,
-        lease,
-        prev_kv,
-        ignore_value,
-        ignore_lease,
-    } = op;
-    let keeps = *ignore_value || *ignore_lease;
-    if keeps && staged.base().get(key).is_none() {
-        return Err(InvalidTxn::KeyNotFound.into());
-    }
-    if !lease.is_none() && !lease_exists(*lease) {
-        return Err(TxnError::LeaseNotFound);
-    }
-    let previous = staged.get(key).cloned();
-    let kept = previous.as_ref().map(Record::fields);
-    if keeps && kept.is_none() {
-        // The transaction itself has deleted the key before.
-        return Err(InvalidTxn::KeyNotFound.into());
-    }
-    let kept = kept.unwrap_or_default();
-    staged.put(Fields {
-        key,
-        value: if *ignore_value { kept.value } else { value },
-        lease: if *ignore_lease { kept.lease } else { *lease },
-        ..Fields::default()
-    });
-    Ok(OpResult::Put {
-        revision: staged.revision(),
-        previous: previous.filter(|_| *prev_kv),
-    })
-}
-
-fn delete(staged: &mut Staged<'_>, op: &DeleteOp) -> OpResult {
-    let DeleteOp { range, prev_kv } = op;
-    let live = staged.live(&range.span());
-    live.iter().for_each(|record| staged.delete(record.key()));
-    OpResult::Delete {
-        revision: staged.revision(),
-        deleted: live.len() as i64,
-        previous: if *prev_kv { live } else { Vec::new() },
+    match revision.map_or(0, Revision::get) {
+        0 => Ok(None),
+        -1 if compacted == Revision::ZERO => Ok(None),
+        ..0 => Err(ReadError::Compacted { compacted }),
+        1.. => Ok(revision),
     }
 }

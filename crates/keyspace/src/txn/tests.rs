@@ -1,8 +1,7 @@
-//! Goal: transactions are refused, evaluated and answered as etcd does it. Method: examples for
-//! each rule; random nested transactions are compared with the naive model in `store`'s tests.
+//! Examples of each of etcd's rules. The store's tests compare random transactions with the model.
 
 use super::*;
-use crate::{Event, KeySpan, WindowLimits, record::Fields};
+use crate::{Event, KeyRange, Keyspace, LeaseId, Record, Revision, WindowLimits, record::Fields};
 
 fn put_op(key: &str, value: &str) -> PutOp {
     PutOp {
@@ -66,11 +65,11 @@ fn compare(key: &str, end: &str, target: CompareTarget, result: CompareResult) -
     }
 }
 
-/// A keyspace in which each of these `key=value` was put, one revision each.
+/// Puts each `key=value` in its own revision.
 fn keyspace(puts: &[&str]) -> Keyspace {
     let mut keyspace = Keyspace::new(WindowLimits::UNLIMITED);
-    for spelled in puts {
-        let (key, value) = spelled.split_once('=').unwrap();
+    for text in puts {
+        let (key, value) = text.split_once('=').unwrap();
         keyspace
             .transact(&txn(vec![put(key, value)]), &|_| true)
             .unwrap();
@@ -98,10 +97,10 @@ fn show_all(records: &[Record]) -> String {
     records.iter().map(show).collect::<Vec<_>>().join(" ")
 }
 
-fn show_answer(answer: &OpResult) -> String {
-    match answer {
-        OpResult::Range { records, summary: answer } => {
-            format!("[{}]@{}", show_all(records), answer.current)
+fn show_result(result: &OpResult) -> String {
+    match result {
+        OpResult::Range { records, summary: result } => {
+            format!("[{}]@{}", show_all(records), result.current)
         }
         OpResult::Put { revision, previous } => format!(
             "put({})@{revision}",
@@ -112,24 +111,24 @@ fn show_answer(answer: &OpResult) -> String {
             deleted,
             previous,
         } => format!("del {deleted}({})@{revision}", show_all(previous)),
-        OpResult::Txn(answer) => format!("{}{{{}}}", answer.succeeded, show_answers(answer)),
+        OpResult::Txn(result) => format!("{}{{{}}}", result.succeeded, show_results(result)),
     }
 }
 
-fn show_answers(answer: &TxnResult) -> String {
-    answer
+fn show_results(result: &TxnResult) -> String {
+    result
         .results
         .iter()
-        .map(show_answer)
+        .map(show_result)
         .collect::<Vec<_>>()
         .join(" ")
 }
 
-/// Runs a transaction and spells its answers, then its events.
+/// Runs a transaction and formats it as `results => events`.
 fn run(keyspace: &mut Keyspace, txn: &Txn) -> String {
     check(txn, 128).unwrap();
     match keyspace.transact(txn, &|lease| lease.get() < 100) {
-        Ok((answer, change)) => {
+        Ok((result, change)) => {
             let events = change.map(|change| {
                 change
                     .events
@@ -139,7 +138,7 @@ fn run(keyspace: &mut Keyspace, txn: &Txn) -> String {
             });
             format!(
                 "{} => {}",
-                show_answers(&answer),
+                show_results(&result),
                 events.unwrap_or_default().join(" ")
             )
         }
@@ -166,7 +165,7 @@ fn later_operations_see_what_earlier_ones_wrote() {
 }
 
 #[test]
-fn a_range_at_a_revision_sees_that_revision_and_never_the_transactions_own() {
+fn range_cannot_name_the_transactions_own_revision() {
     let mut keyspace = keyspace(&["a=1", "a=2"]);
     let at = |revision| txn(vec![put("a", "3"), get_at("a", revision)]);
     assert_eq!(
@@ -202,7 +201,7 @@ fn a_range_at_a_revision_sees_that_revision_and_never_the_transactions_own() {
 }
 
 #[test]
-fn nothing_changed_uses_no_revision() {
+fn transaction_without_changes_uses_no_revision() {
     let mut keyspace = keyspace(&["a=1"]);
     assert_eq!(
         run(&mut keyspace, &txn(vec![delete("x", "z"), get("a", "")])),
@@ -210,7 +209,7 @@ fn nothing_changed_uses_no_revision() {
     );
     assert_eq!(run(&mut keyspace, &txn(vec![])), " => ");
     assert_eq!(keyspace.revision(), Revision::new(2));
-    // A delete that hits nothing bears the old revision until something changes.
+    // An empty delete reports the old revision until something changes.
     assert_eq!(
         run(
             &mut keyspace,
@@ -221,7 +220,7 @@ fn nothing_changed_uses_no_revision() {
 }
 
 #[test]
-fn a_deleted_key_begins_anew() {
+fn recreated_key_starts_at_version_one() {
     let mut keyspace = keyspace(&["a=1", "a=2"]);
     assert_eq!(
         run(&mut keyspace, &txn(vec![delete("a", "")])),
@@ -321,7 +320,7 @@ fn puts_keep_value_or_lease_of_a_key_that_existed_before() {
             "key not found"
         );
     }
-    // Created, or deleted, by the very transaction.
+    // The transaction has other writes, or deletes the key itself.
     let put_x = || nested(vec![put("y", "1")]);
     assert_eq!(
         run(&mut keyspace, &txn(vec![put_x(), keep_value("x")])),
@@ -352,7 +351,7 @@ fn an_unknown_lease_fails_the_whole_transaction() {
 }
 
 #[test]
-fn one_key_may_change_twice_in_a_revision_where_etcd_lets_it() {
+fn key_can_change_twice_in_one_revision() {
     let mut keyspace = keyspace(&["a=1"]);
     assert_eq!(
         run(
@@ -374,7 +373,7 @@ fn one_key_may_change_twice_in_a_revision_where_etcd_lets_it() {
     );
 }
 
-fn check_refused(txn: &Txn, max_ops: usize, expected: Result<(), InvalidTxn>) {
+fn check_both_branches(txn: &Txn, max_ops: usize, expected: Result<(), InvalidTxn>) {
     assert_eq!(check(txn, max_ops), expected, "{txn:?}");
     let failure = Txn {
         compare: Vec::new(),
@@ -389,9 +388,9 @@ fn check_refused(txn: &Txn, max_ops: usize, expected: Result<(), InvalidTxn>) {
 }
 
 #[test]
-fn keys_written_twice_are_refused_where_etcd_refuses_them() {
+fn duplicate_writes_are_rejected_like_in_etcd() {
     let dup = Err(InvalidTxn::DuplicateKey);
-    let check = |ops: Vec<Op>, expected| check_refused(&txn(ops), 128, expected);
+    let check = |ops: Vec<Op>, expected| check_both_branches(&txn(ops), 128, expected);
     check(vec![put("a", ""), put("b", "")], Ok(()));
     check(vec![put("a", ""), put("a", "")], dup);
     check(vec![put("a", ""), delete("a", "")], dup);
@@ -412,8 +411,8 @@ fn keys_written_twice_are_refused_where_etcd_refuses_them() {
     );
     check(vec![delete("c", "a"), put("b", "")], Ok(()));
     check(vec![delete("a", "\0"), put("b", "")], Ok(()));
-    // Over levels: deletes of this level, and of nested transactions before, meet nested puts;
-    // this level's puts meet everything.
+    // Nested puts conflict with outer deletes and earlier nested ones. Outer puts conflict with
+    // all.
     check(vec![put("a", ""), nested(vec![put("a", "")])], dup);
     check(vec![put("a", ""), nested(vec![delete("a", "")])], dup);
     check(vec![nested(vec![put("a", "")]), delete("a", "")], dup);
@@ -433,7 +432,7 @@ fn keys_written_twice_are_refused_where_etcd_refuses_them() {
         vec![nested(vec![nested(vec![delete("a", "")])]), put("a", "")],
         dup,
     );
-    // One of two sides runs.
+    // Only one branch runs.
     check(vec![either(vec![put("a", "")], vec![put("a", "")])], Ok(()));
     check(
         vec![either(vec![delete("a", "")], vec![put("a", "")])],
@@ -457,12 +456,12 @@ fn keys_written_twice_are_refused_where_etcd_refuses_them() {
 fn operations_count_along_the_nesting_path() {
     let many = Err(InvalidTxn::TooManyOps);
     let gets = |n: usize| vec![get("a", ""); n];
-    check_refused(&txn(gets(4)), 4, Ok(()));
-    check_refused(&txn(gets(5)), 4, many);
-    check_refused(&txn(vec![nested(gets(3)), nested(gets(2))]), 4, many);
-    check_refused(&txn(vec![nested(gets(2)), nested(gets(2))]), 4, Ok(()));
-    check_refused(&txn(vec![nested(vec![nested(gets(1))])]), 2, many);
-    check_refused(&txn(vec![nested(vec![nested(vec![])])]), 2, Ok(()));
+    check_both_branches(&txn(gets(4)), 4, Ok(()));
+    check_both_branches(&txn(gets(5)), 4, many);
+    check_both_branches(&txn(vec![nested(gets(3)), nested(gets(2))]), 4, many);
+    check_both_branches(&txn(vec![nested(gets(2)), nested(gets(2))]), 4, Ok(()));
+    check_both_branches(&txn(vec![nested(vec![nested(gets(1))])]), 2, many);
+    check_both_branches(&txn(vec![nested(vec![nested(vec![])])]), 2, Ok(()));
     let compare = vec![compare("a", "", CompareTarget::Mod(0), CompareResult::Equal); 3];
     let txn = Txn {
         compare,
@@ -474,7 +473,7 @@ fn operations_count_along_the_nesting_path() {
 }
 
 #[test]
-fn the_first_fault_in_etcds_order_is_reported() {
+fn errors_are_reported_in_etcds_order() {
     let keep = |value: &str, lease| {
         Op::Put(PutOp {
             ignore_value: true,
@@ -483,7 +482,7 @@ fn the_first_fault_in_etcds_order_is_reported() {
             ..put_op("a", value)
         })
     };
-    let check = |ops: Vec<Op>, expected| check_refused(&txn(ops), 9, Err(expected));
+    let check = |ops: Vec<Op>, expected| check_both_branches(&txn(ops), 9, Err(expected));
     check(vec![put("", "")], InvalidTxn::EmptyKey);
     check(vec![get("", "\0")], InvalidTxn::EmptyKey);
     check(vec![delete("", "\0")], InvalidTxn::EmptyKey);
@@ -500,7 +499,7 @@ fn the_first_fault_in_etcds_order_is_reported() {
         ],
         InvalidTxn::InvalidSort,
     );
-    // Twice the same key is looked for when all else is right.
+    // Duplicates are checked last.
     check(
         vec![put("a", ""), put("a", ""), put("", "")],
         InvalidTxn::EmptyKey,
@@ -517,7 +516,7 @@ fn the_first_fault_in_etcds_order_is_reported() {
 
 #[test]
 fn checking_a_large_transaction_takes_no_quadratic_time() {
-    // 20,000 deletes of ranges beside 20,000 puts: a quadratic check would compare 400 million times.
+    // A quadratic check would need 400 million comparisons.
     let key = |n: usize, tail: &str| format!("{n:05}{tail}");
     let deletes = (0..20_000).map(|n| delete(&key(n, "a"), &key(n, "b")));
     let puts = (0..20_000).map(|n| put(&key(n, "c"), ""));
@@ -525,9 +524,8 @@ fn checking_a_large_transaction_takes_no_quadratic_time() {
 }
 
 #[test]
-fn read_only_is_told_from_both_sides_and_all_depths() {
+fn is_read_only_checks_all_branches() {
     assert!(txn(vec![get("a", ""), nested(vec![get("a", "")])]).is_read_only());
     assert!(txn(vec![]).is_read_only());
     assert!(!txn(vec![either(vec![], vec![delete("a", "")])]).is_read_only());
-    assert!(KeySpan::ALL.contains(b"a"));
 }

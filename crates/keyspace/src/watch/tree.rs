@@ -1,17 +1,63 @@
-//! An interval tree: ranges in an AVL tree by (start, end), each node knowing the greatest end
-//! below it.
-//!
-//! Invariants: one node per distinct range, and no node without an id; heights of siblings differ
-//! by at most one; `furthest` of a node names a node of its subtree whose end is greatest. Nodes
-//! live in an arena, so a link is four bytes and freed slots are used again.
+//! An interval tree: an AVL tree ordered by (start, end), with one node per watched range.
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, collections::BTreeSet};
 
-use super::ids::Ids;
 use crate::{KeyRange, SpanEnd};
 
-/// An index into the arena. Four bytes bound the tree at 2^32 - 1 distinct ranges, far above what
-/// memory holds at some 100 bytes each.
+/// The watchers of one range. Most ranges have one, which needs no allocation.
+#[derive(Clone, Debug)]
+pub(super) enum Ids<Id> {
+    None,
+    One(Id),
+    Many(BTreeSet<Id>),
+}
+
+impl<Id: Copy + Ord> Ids<Id> {
+    pub(super) fn is_empty(&self) -> bool {
+        match self {
+            Self::None => true,
+            Self::One(_) => false,
+            Self::Many(ids) => ids.is_empty(),
+        }
+    }
+
+    pub(super) fn insert(&mut self, id: Id) -> bool {
+        match self {
+            Self::None => {
+                *self = Self::One(id);
+                true
+            }
+            Self::One(only) if *only == id => false,
+            Self::One(only) => {
+                *self = Self::Many(BTreeSet::from([*only, id]));
+                true
+            }
+            Self::Many(ids) => ids.insert(id),
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: Id) -> bool {
+        match self {
+            Self::None => false,
+            Self::One(only) if *only == id => {
+                *self = Self::None;
+                true
+            }
+            Self::One(_) => false,
+            Self::Many(ids) => ids.remove(&id),
+        }
+    }
+
+    pub(super) fn each(&self, found: &mut dyn FnMut(Id)) {
+        match self {
+            Self::None => {}
+            Self::One(id) => found(*id),
+            Self::Many(ids) => ids.iter().for_each(|id| found(*id)),
+        }
+    }
+}
+
+/// An index into `IntervalTree::nodes`.
 type Link = u32;
 const NIL: Link = Link::MAX;
 
@@ -21,6 +67,7 @@ struct Node<Id> {
     ids: Ids<Id>,
     left: Link,
     right: Link,
+    /// The node of this subtree whose range ends last.
     furthest: Link,
     height: u8,
 }
@@ -84,10 +131,7 @@ impl<Id: Copy + Ord> IntervalTree<Id> {
     }
 
     fn reaches(&self, at: Link, key: &[u8]) -> bool {
-        match end(&self.node(at).range) {
-            Some(end) => key < end,
-            None => true,
-        }
+        end(&self.node(at).range).is_none_or(|end| key < end)
     }
 
     fn find(&self, range: &KeyRange) -> Option<Link> {
@@ -106,35 +150,23 @@ impl<Id: Copy + Ord> IntervalTree<Id> {
         if at == NIL {
             return new;
         }
-        match order(&self.node(new).range, &self.node(at).range) {
-            Ordering::Less => {
-                let left = self.insert_below(self.node(at).left, new);
-                self.node_mut(at).left = left;
-            }
-            Ordering::Greater => {
-                let right = self.insert_below(self.node(at).right, new);
-                self.node_mut(at).right = right;
-            }
-            Ordering::Equal => unreachable!("insert looked for the range first"),
+        if order(&self.node(new).range, &self.node(at).range).is_lt() {
+            self.node_mut(at).left = self.insert_below(self.node(at).left, new);
+        } else {
+            self.node_mut(at).right = self.insert_below(self.node(at).right, new);
         }
         self.rebalance(at)
     }
 
-    /// Unlinks `gone` from the subtree at `at` and answers the subtree's new root.
-    fn remove_below(&mut self, at: Link, gone: Link) -> Link {
-        if at == gone {
+    /// Removes `target` from the subtree at `at` and returns the new root.
+    fn remove_below(&mut self, at: Link, target: Link) -> Link {
+        if at == target {
             return self.unlink(at);
         }
-        match order(&self.node(gone).range, &self.node(at).range) {
-            Ordering::Less => {
-                let left = self.remove_below(self.node(at).left, gone);
-                self.node_mut(at).left = left;
-            }
-            Ordering::Greater => {
-                let right = self.remove_below(self.node(at).right, gone);
-                self.node_mut(at).right = right;
-            }
-            Ordering::Equal => unreachable!("ranges are distinct"),
+        if order(&self.node(target).range, &self.node(at).range).is_lt() {
+            self.node_mut(at).left = self.remove_below(self.node(at).left, target);
+        } else {
+            self.node_mut(at).right = self.remove_below(self.node(at).right, target);
         }
         self.rebalance(at)
     }
@@ -165,15 +197,13 @@ impl<Id: Copy + Ord> IntervalTree<Id> {
         let (left, right) = (self.node(at).left, self.node(at).right);
         if self.height(left) > self.height(right) + 1 {
             if self.height(self.node(left).left) < self.height(self.node(left).right) {
-                let raised = self.rotate_left(left);
-                self.node_mut(at).left = raised;
+                self.node_mut(at).left = self.rotate_left(left);
             }
             return self.rotate_right(at);
         }
         if self.height(right) > self.height(left) + 1 {
             if self.height(self.node(right).right) < self.height(self.node(right).left) {
-                let raised = self.rotate_right(right);
-                self.node_mut(at).right = raised;
+                self.node_mut(at).right = self.rotate_right(right);
             }
             return self.rotate_left(at);
         }
@@ -199,7 +229,7 @@ impl<Id: Copy + Ord> IntervalTree<Id> {
         raised
     }
 
-    /// Recomputes what a node knows of its subtree from its children.
+    /// Recomputes `height` and `furthest` from the children.
     fn refresh(&mut self, at: Link) {
         let (left, right) = (self.node(at).left, self.node(at).right);
         let height = 1 + self.height(left).max(self.height(right));
@@ -226,7 +256,7 @@ impl<Id: Copy + Ord> IntervalTree<Id> {
             Link::try_from(self.nodes.len())
                 .ok()
                 .filter(|at| *at != NIL)
-                .expect("memory ends before 2^32 ranges")
+                .expect("2^32 ranges do not fit in memory")
         });
         let node = Node {
             range,
@@ -243,7 +273,7 @@ impl<Id: Copy + Ord> IntervalTree<Id> {
         at
     }
 
-    /// Gives the slot back, and the range's memory with it.
+    /// Frees the node's slot and the memory of its range.
     fn release(&mut self, at: Link) {
         self.node_mut(at).range = KeyRange::from_wire(&[], &[]);
         self.free.push(at);
@@ -258,7 +288,6 @@ impl<Id: Copy + Ord> IntervalTree<Id> {
     }
 }
 
-/// The exclusive end of a range; none if it has no end.
 fn end(range: &KeyRange) -> Option<&[u8]> {
     match range.span().end {
         SpanEnd::Before(end) => Some(end),
@@ -284,36 +313,41 @@ fn order_ends(a: &KeyRange, b: &KeyRange) -> Ordering {
 }
 
 #[cfg(test)]
-impl<Id: Copy + Ord> IntervalTree<Id> {
-    /// Checks order, balance and `furthest` of every node; answers the number of nodes.
-    pub(super) fn check(&self) -> usize {
-        let nodes = self.check_below(self.root);
-        assert_eq!(nodes + self.free.len(), self.nodes.len());
-        nodes
-    }
+mod tests {
+    use super::*;
 
-    fn check_below(&self, at: Link) -> usize {
-        if at == NIL {
-            return 0;
+    impl<Id: Copy + Ord> IntervalTree<Id> {
+        /// Checks the order, balance and `furthest` of every node. Returns the number of nodes.
+        pub(crate) fn check(&self) -> usize {
+
+            let nodes = self.check_below(self.root);
+            assert_eq!(nodes + self.free.len(), self.nodes.len());
+            nodes
         }
-        let node = self.node(at);
-        assert!(!node.ids.is_empty());
-        assert!(self.height(node.left).abs_diff(self.height(node.right)) <= 1);
-        assert_eq!(
-            node.height,
-            1 + self.height(node.left).max(self.height(node.right))
-        );
-        let mut greatest = &node.range;
-        for (child, side) in [(node.left, Ordering::Less), (node.right, Ordering::Greater)] {
-            if child != NIL {
-                assert_eq!(order(&self.node(child).range, &node.range), side);
-                let below = &self.node(self.node(child).furthest).range;
-                if order_ends(below, greatest).is_gt() {
-                    greatest = below;
+
+        fn check_below(&self, at: Link) -> usize {
+            if at == NIL {
+                return 0;
+            }
+            let node = self.node(at);
+            assert!(!node.ids.is_empty());
+            assert!(self.height(node.left).abs_diff(self.height(node.right)) <= 1);
+            assert_eq!(
+                node.height,
+                1 + self.height(node.left).max(self.height(node.right))
+            );
+            let mut greatest = &node.range;
+            for (child, side) in [(node.left, Ordering::Less), (node.right, Ordering::Greater)] {
+                if child != NIL {
+                    assert_eq!(order(&self.node(child).range, &node.range), side);
+                    let below = &self.node(self.node(child).furthest).range;
+                    if order_ends(below, greatest).is_gt() {
+                        greatest = below;
+                    }
                 }
             }
+            assert!(order_ends(&self.node(node.furthest).range, greatest).is_eq());
+            1 + self.check_below(node.left) + self.check_below(node.right)
         }
-        assert!(order_ends(&self.node(node.furthest).range, greatest).is_eq());
-        1 + self.check_below(node.left) + self.check_below(node.right)
     }
 }
