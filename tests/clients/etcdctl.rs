@@ -1,20 +1,19 @@
-//! etcdctl of every installed release, through a gateway before the newest etcd.
+//! `etcdctl` of every installed release.
 
 use std::path::Path;
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
     release::Release,
-    target::{Kind, Target, Wish, retry_if_hub_lost},
+    target::{Kind, Target, retry_if_hub_lost},
     wait::{TIMEOUT, eventually},
 };
 
 use crate::script::{self, BackgroundClient};
 
-/// Its own time-outs, 2 and 5 s, are short where the machine stands still now and then.
+/// The defaults, 2 s and 5 s, are too short for a test machine that stalls.
 const TIMEOUT_FLAGS: [&str; 2] = ["--dial-timeout=30s", "--command-timeout=30s"];
 
-/// One etcdctl pointed at one target.
 struct Ctl<'a> {
     program: &'a Path,
     endpoints: String,
@@ -34,7 +33,7 @@ impl Ctl<'_> {
         let output = self.run(line).await?;
         ensure!(
             output == expected,
-            "`etcdctl {line}` says {output:?}, not {expected:?}"
+            "`etcdctl {line}` printed {output:?}, not {expected:?}"
         );
         Ok(())
     }
@@ -47,12 +46,12 @@ impl Ctl<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcdctl_of_every_release_works_through_a_gateway_before_every_release() -> Result<()> {
+async fn every_etcdctl_works_with_every_home_release() -> Result<()> {
     for home in Release::installed()? {
-        let target = Target::start(Kind::Gateway(home), &Wish::default()).await?;
+        let target = Target::start(Kind::Gateway(home)).await?;
         for client in Release::installed()? {
             println!(
-                "etcdctl {} through a gateway before {}",
+                "etcdctl {} with home {}",
                 client.version, home.version
             );
             all(&target, client, home).await?;
@@ -61,11 +60,11 @@ async fn etcdctl_of_every_release_works_through_a_gateway_before_every_release()
     Ok(())
 }
 
-/// An endpoint may be given as a URL, and a client of 3.4 then names an authority that is none.
+/// If the endpoint is a URL, a 3.4 client sends an invalid `:authority`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn endpoints_may_be_urls() -> Result<()> {
     for kind in [Kind::Gateway(Release::newest()?), Kind::DevUs] {
-        let target = Target::start(kind, &Wish::default()).await?;
+        let target = Target::start(kind).await?;
         for client in Release::installed()? {
             println!("etcdctl {} by URL to {}", client.version, kind.name());
             let ctl = Ctl {
@@ -79,12 +78,11 @@ async fn endpoints_may_be_urls() -> Result<()> {
     Ok(())
 }
 
-/// The caller is a member: its calls go to the hub, its log comes from its delegate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcdctl_works_through_the_link() -> Result<()> {
     let home = Release::newest()?;
     retry_if_hub_lost(async || {
-        let target = Target::start(Kind::Region(home), &Wish::default()).await?;
+        let target = Target::start(Kind::Region(home)).await?;
         for client in Release::installed()? {
             all(&target, client, home).await?;
         }
@@ -96,7 +94,7 @@ async fn etcdctl_works_through_the_link() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcdctl_works_on_both_regions_of_dev() -> Result<()> {
     for kind in [Kind::DevUs, Kind::DevEu] {
-        let target = Target::start(kind, &Wish::default()).await?;
+        let target = Target::start(kind).await?;
         for client in Release::installed()? {
             let ctl = Ctl {
                 program: &client.etcdctl,
@@ -148,7 +146,7 @@ async fn keys(ctl: &Ctl<'_>) -> Result<()> {
     let output = ctl.with(&["txn"], txn).await?;
     ensure!(
         output == "SUCCESS\n\nOK\n\ngreeting\nthree\n",
-        "txn says {output:?}"
+        "txn printed {output:?}"
     );
     ctl.expect("del --prefix greet", "2\n").await?;
     ctl.expect("get --prefix greet", "").await
@@ -159,14 +157,14 @@ async fn leases(ctl: &Ctl<'_>) -> Result<()> {
     let id = granted.split(' ').nth(1).unwrap_or_default().to_owned();
     ensure!(
         granted == format!("lease {id} granted with TTL(100s)\n"),
-        "grant says {granted:?}"
+        "grant printed {granted:?}"
     );
     ctl.expect(&format!("put leased x --lease={id}"), "OK\n")
         .await?;
     let kept = ctl.run(&format!("lease keep-alive --once {id}")).await?;
     ensure!(
         kept == format!("lease {id} keepalived with TTL(100)\n"),
-        "keep-alive says {kept:?}"
+        "keep-alive printed {kept:?}"
     );
     let left = ctl.run(&format!("lease timetolive {id} --keys")).await?;
     ensure!(
@@ -186,9 +184,9 @@ async fn leases(ctl: &Ctl<'_>) -> Result<()> {
 }
 
 async fn locks(ctl: &Ctl<'_>) -> Result<()> {
-    // The lock is held while the command runs, and given back when it ends.
+    // The lock is held while the command runs.
     let output = ctl.run("lock mutex echo held").await?;
-    ensure!(output == "held\n", "lock says {output:?}");
+    ensure!(output == "held\n", "lock printed {output:?}");
     let mut holder = ctl.spawn("lock mutex")?;
     ensure!(holder.line().await?.starts_with("mutex/"), "no lock key");
     let mut leader = ctl.spawn("elect office me")?;
@@ -200,7 +198,7 @@ async fn locks(ctl: &Ctl<'_>) -> Result<()> {
     observer.interrupt().await?;
     leader.interrupt().await?;
     holder.interrupt().await?;
-    eventually(TIMEOUT, "locks and offices are given back", || async {
+    eventually(TIMEOUT, "the lock and the leadership are released", || async {
         let left = ctl.run("get --prefix mutex --keys-only").await?
             + &ctl.run("get --prefix office --keys-only").await?;
         ensure!(left.is_empty(), "{left:?} is left");
@@ -209,7 +207,7 @@ async fn locks(ctl: &Ctl<'_>) -> Result<()> {
     .await
 }
 
-/// Puts a key and gives the revision of that.
+/// Puts a key and returns the revision.
 async fn put(ctl: &Ctl<'_>, line: &str) -> Result<String> {
     let output = ctl.run(&format!("put {line} --write-out=json")).await?;
     let header: serde_json::Value = serde_json::from_str(&output)?;
@@ -225,10 +223,10 @@ async fn watches(ctl: &Ctl<'_>) -> Result<()> {
         "PUT", "seen/a", "1", "PUT", "seen/a", "1", "seen/a", "2", "DELETE", "seen/a", "2",
         "seen/a", "",
     ];
-    // The first put is a new key's: no key-value before it.
+    // The first put has no previous value.
     for expected in expected {
         let line = watch.line().await?;
-        ensure!(line == expected, "watch says {line:?}, not {expected:?}");
+        ensure!(line == expected, "watch printed {line:?}, not {expected:?}");
     }
     watch.interrupt().await
 }
@@ -244,17 +242,17 @@ async fn cluster(ctl: &Ctl<'_>, target: &Target, home: &Release) -> Result<()> {
         members.contains("started") && members.contains(&own),
         "{members:?} does not name {own}"
     );
-    // Whoever follows the member list stays with us.
+    // The member list must lead clients back to the gateway.
     let followed = ctl.run("endpoint status --cluster").await?;
     ensure!(followed.contains(&own), "{followed:?}");
-    // clientv3 3.4 calls a member that is named by URL with the whole URL as `:authority`.
+    // clientv3 3.4 sends the whole URL as `:authority`.
     let by_url = Ctl {
         program: ctl.program,
         endpoints: format!("--endpoints=http://{own}"),
     };
     for line in ["endpoint status", "endpoint hashkv", "endpoint health"] {
         let output = by_url.run(line).await?;
-        ensure!(output.contains(&own), "`etcdctl {line}` says {output:?}");
+        ensure!(output.contains(&own), "`etcdctl {line}` printed {output:?}");
     }
     let hash = ctl.run("endpoint hashkv").await?;
     ensure!(hash.contains(&own), "{hash:?}");

@@ -1,16 +1,13 @@
-//! Python's `etcd3` through a gateway; skipped, and said so, where it is not installed.
-
-use std::path::PathBuf;
+//! Python's `etcd3` library. The test is skipped if it is not installed.
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
     release::Release,
-    target::{Kind, Target, Wish},
+    target::{Kind, Target},
 };
 
 use crate::script;
 
-/// What a person would write to try the library out.
 const SCRIPT: &str = r#"
 import sys, threading
 import etcd3
@@ -45,7 +42,7 @@ with client.lock("py-lock", ttl=30) as lock:
     assert lock.is_acquired()
     try:
         taken = client.lock("py-lock", ttl=10).acquire(timeout=0.3)
-    except TypeError:  # etcd3 0.12 stumbles over tenacity 7 and later when it has to wait
+    except TypeError:  # etcd3 0.12 fails with tenacity 7 and later when it has to wait
         taken = False
     assert not taken
 assert client.lock("py-lock", ttl=30).acquire(timeout=30)
@@ -60,15 +57,12 @@ assert client.get("py/t")[0] == b"yes"
 assert client.status().version
 assert [m.name for m in client.members][0]
 client.delete_prefix("py/")
-print("all well")
+print("done")
 "#;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pythons_etcd3_works_through_a_gateway() -> Result<()> {
-    let python = PathBuf::from(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../.meridian/tools/venv/bin/python"
-    ));
+    let python = meridian_tests::release::tools_dir().join("venv/bin/python");
     if !python.is_file() {
         println!("skipped: no {}; run `cargo xtask setup`", python.display());
         return Ok(());
@@ -78,9 +72,9 @@ async fn pythons_etcd3_works_through_a_gateway() -> Result<()> {
         return Ok(());
     }
     for kind in [Kind::Gateway(Release::newest()?), Kind::DevEu] {
-        let target = Target::start(kind, &Wish::default()).await?;
+        let target = Target::start(kind).await?;
         let output = script::run(&python, &["-c", SCRIPT, &target.address().to_string()], "").await?;
-        ensure!(output.ends_with("all well\n"), "{output}");
+        ensure!(output.ends_with("done\n"), "{output}");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Running a client program to its end, or holding one that goes on.
+//! Runs client programs.
 
 use std::{
     path::Path,
@@ -14,10 +14,9 @@ use tokio::{
 
 use meridian_tests::wait::within;
 
-/// A client that takes longer hangs.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs a program with these words and this input; gives what it prints.
+/// Runs a program that must succeed, and returns its output.
 pub(crate) async fn run(program: &Path, args: &[&str], input: &str) -> Result<String> {
     use tokio::io::AsyncWriteExt;
     let mut command = tokio::process::Command::from(command(program, args));
@@ -46,7 +45,7 @@ pub(crate) async fn run(program: &Path, args: &[&str], input: &str) -> Result<St
         out.status.success(),
         "{args:?} failed: {stdout}{stderr}"
     );
-    // 3.4 prints parts of some answers beside its output.
+    // etcdctl 3.4 prints parts of some results to standard error.
     Ok(stdout.into_owned() + &stderr)
 }
 
@@ -59,7 +58,7 @@ fn command(program: &Path, args: &[&str]) -> Command {
     command
 }
 
-/// A client that goes on, read line by line; it ends with its handle.
+/// A long-running client. Dropping it kills the process.
 pub(crate) struct BackgroundClient {
     lines: Lines<BufReader<ChildStdout>>,
     child: Child,
@@ -77,13 +76,12 @@ impl BackgroundClient {
         Ok(Self { lines, child })
     }
 
-    /// The next line that it prints.
     pub(crate) async fn line(&mut self) -> Result<String> {
         let line = within(TIMEOUT, "a line of output", self.lines.next_line()).await??;
         line.context("the client ended")
     }
 
-    /// Stops it as a supervisor does: Ctrl-C is ignored by what a shell has started in the background.
+    /// Sends SIGTERM. SIGINT would be ignored if a shell started the tests in the background.
     pub(crate) async fn interrupt(mut self) -> Result<()> {
         let pid = self
             .child

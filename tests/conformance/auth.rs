@@ -1,39 +1,19 @@
-//! Authentication: nothing may be read, watched or written that etcd would not allow.
+//! Authentication and authorization: a target permits exactly what etcd permits.
 
-use anyhow::{Result, ensure};
-use meridian_etcd_api::{
-    authpb::{Permission, permission},
-    etcdserverpb::{
-        AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest,
-        AuthStatusRequest, AuthUserAddRequest, AuthUserGetRequest, AuthUserGrantRoleRequest,
-        AuthUserListRequest, AuthenticateRequest, MemberListRequest, RangeRequest,
-    },
-};
-use meridian_tests::{
-    ask, cases,
-    client::Client,
-    expect, plain_http,
-    suite::Scene,
-    target::{Target, Wish},
-    wait,
-    watching::{self, WatchStream},
-};
-use tonic::{Code, Status};
-
-use super::json::b64;
+use crate::prelude::*;
 
 cases!("auth";
-    Own: without_a_token_nothing_is_told, a_token_opens_what_its_roles_open, watches_are_checked_when_created,
-        enabled_at_the_home_is_enabled_here, disabled_again_all_is_open, json_calls_carry_tokens,
-        members_are_told_to_users_only;
-    Shared: disabled_is_the_beginning, enabling_without_root_is_refused, the_status_says_disabled;
+    Dedicated: calls_without_a_valid_token_are_refused, token_grants_the_permissions_of_its_roles,
+        watches_are_checked_when_created, enabling_directly_at_the_home_takes_effect,
+        disabling_restores_anonymous_access, json_calls_carry_tokens, member_list_requires_a_login;
+    Shared: authentication_is_disabled_by_default, enabling_without_root_is_refused, status_reports_disabled;
 );
 
 const NO_USER: &str = "etcdserver: user name is empty";
 const DENIED: &str = "etcdserver: permission denied";
 const BAD_TOKEN: &str = "etcdserver: invalid auth token";
 
-async fn add_user(client: &Client, name: &str, role: &str) -> Result<(), Status> {
+async fn add_user(client: &Client, name: &str, role: &str) -> Result<()> {
     let (name, password) = (name.to_owned(), format!("{name}-secret"));
     client
         .user_add(AuthUserAddRequest {
@@ -51,11 +31,11 @@ async fn add_user(client: &Client, name: &str, role: &str) -> Result<(), Status>
     Ok(())
 }
 
-/// Root, and `eve` who may read and write below `open/`.
-async fn prepare(client: &Client) -> Result<(), Status> {
-    client.put(ask::put("secret/k", "s3cr3t")).await?;
-    client.put(ask::put("open/k", "open")).await?;
-    for name in ["root", "visitor"] {
+/// Adds root, and `eve`, who can read and write under `open/`.
+async fn prepare(client: &Client) -> Result<()> {
+    client.write("secret/k", "s3cr3t").await?;
+    client.write("open/k", "open").await?;
+    for name in ["root", "guest"] {
         client
             .role_add(AuthRoleAddRequest {
                 name: name.to_owned(),
@@ -69,20 +49,20 @@ async fn prepare(client: &Client) -> Result<(), Status> {
         range_end,
     });
     let grant = AuthRoleGrantPermissionRequest {
-        name: "visitor".to_owned(),
+        name: "guest".to_owned(),
         perm,
     };
     client.role_grant_permission(grant).await?;
     add_user(client, "root", "root").await?;
-    add_user(client, "eve", "visitor").await
+    add_user(client, "eve", "guest").await
 }
 
-/// A target whose home has authentication enabled, through the target itself.
-async fn enabled(scene: &Scene) -> Result<Target> {
-    let target = scene.fresh(&Wish::default()).await?;
+/// Starts a dedicated target and enables authentication through it.
+async fn enabled(ctx: &CaseContext) -> Result<Target> {
+    let target = ctx.start_target().await?;
     let client = target.connect()?;
     prepare(&client).await?;
-    // Read as a careless cache would like it.
+    // Read first, so that a cache would contain the secret.
     for serializable in [false, true] {
         client
             .range(RangeRequest {
@@ -119,7 +99,7 @@ fn reads(key: &'static str) -> [RangeRequest; 3] {
     ]
 }
 
-async fn is_closed(client: &Client, key: &'static str, code: Code, text: &str) -> Result<()> {
+async fn expect_denied(client: &Client, key: &'static str, code: Code, text: &str) -> Result<()> {
     for request in reads(key) {
         expect::refused(client.range(request.clone()).await, code, text)?;
         let txn = ask::txn(vec![ask::op_range(request)]);
@@ -134,9 +114,9 @@ async fn is_closed(client: &Client, key: &'static str, code: Code, text: &str) -
     )
 }
 
-async fn without_a_token_nothing_is_told(scene: Scene) -> Result<()> {
-    let target = enabled(&scene).await?;
-    is_closed(
+async fn calls_without_a_valid_token_are_refused(ctx: CaseContext) -> Result<()> {
+    let target = enabled(&ctx).await?;
+    expect_denied(
         &target.connect()?,
         "secret/k",
         Code::InvalidArgument,
@@ -144,17 +124,8 @@ async fn without_a_token_nothing_is_told(scene: Scene) -> Result<()> {
     )
     .await?;
     let stranger = target.connect()?.with("token", "made-up.7")?;
-    expect::refused(
-        stranger.range(ask::get("secret/k")).await,
-        Code::Unauthenticated,
-        BAD_TOKEN,
-    )?;
     for request in reads("secret/k") {
-        expect::refused_with(
-            stranger.range(request).await,
-            Code::Unauthenticated,
-            |text| text == BAD_TOKEN,
-        )?;
+        expect::refused(stranger.range(request).await, Code::Unauthenticated, BAD_TOKEN)?;
     }
     let wrong = AuthenticateRequest {
         name: "root".to_owned(),
@@ -168,15 +139,15 @@ async fn without_a_token_nothing_is_told(scene: Scene) -> Result<()> {
     )
 }
 
-async fn a_token_opens_what_its_roles_open(scene: Scene) -> Result<()> {
-    let target = enabled(&scene).await?;
+async fn token_grants_the_permissions_of_its_roles(ctx: CaseContext) -> Result<()> {
+    let target = enabled(&ctx).await?;
     let eve = login(&target, "eve").await?;
-    is_closed(&eve, "secret/k", Code::PermissionDenied, DENIED).await?;
+    expect_denied(&eve, "secret/k", Code::PermissionDenied, DENIED).await?;
     for request in reads("open/k") {
         expect::same("count", eve.range(request).await?.count, 1)?;
     }
-    eve.put(ask::put("open/k2", "")).await?;
-    // A range that begins inside and ends outside.
+    eve.write("open/k2", "").await?;
+    // The range starts inside the permitted prefix and ends outside it.
     let wide = RangeRequest {
         range_end: "z".into(),
         serializable: true,
@@ -196,46 +167,46 @@ async fn a_token_opens_what_its_roles_open(scene: Scene) -> Result<()> {
             name: "eve".to_owned(),
         })
         .await?;
-    expect::same("roles", eves.roles, ["visitor"])
+    expect::same("roles", eves.roles, ["guest"])
 }
 
 async fn is_refused(client: &Client, key: &'static str, code: &str) -> Result<()> {
-    let mut watching = WatchStream::open(client);
+    let mut watch = WatchStream::open(client);
     for start_revision in [0, 1] {
-        watching.create(meridian_etcd_api::etcdserverpb::WatchCreateRequest {
+        watch.create(WatchCreateRequest {
             start_revision,
             ..watching::of_key(key)
         });
-        let answer = watching.next().await?;
+        let response = watch.next().await?;
         let shape = (
-            answer.created,
-            answer.canceled,
-            answer.watch_id,
-            answer.events.len(),
+            response.created,
+            response.canceled,
+            response.watch_id,
+            response.events.len(),
         );
         expect::same("shape", shape, (true, true, -1, 0))?;
         ensure!(
-            answer.cancel_reason.contains(code),
+            response.cancel_reason.contains(code),
             "reason {:?}",
-            answer.cancel_reason
+            response.cancel_reason
         );
     }
     Ok(())
 }
 
-async fn watches_are_checked_when_created(scene: Scene) -> Result<()> {
-    let target = enabled(&scene).await?;
+async fn watches_are_checked_when_created(ctx: CaseContext) -> Result<()> {
+    let target = enabled(&ctx).await?;
     let eve = login(&target, "eve").await?;
     is_refused(&eve, "secret/k", "permission denied").await?;
     is_refused(&target.connect()?, "secret/k", "user name is empty").await?;
-    let (mut watching, _) = WatchStream::start(&eve, watching::of_prefix(&"open/".into())).await?;
+    let (mut watch, _) = WatchStream::start(&eve, watching::of_prefix(&"open/".into())).await?;
     login(&target, "root")
         .await?
         .put(ask::put("open/k", "new"))
         .await?;
     expect::same(
         "value",
-        watching.events(1).await?[0]
+        watch.events(1).await?[0]
             .kv
             .as_ref()
             .map(|kv| kv.value.clone()),
@@ -243,14 +214,14 @@ async fn watches_are_checked_when_created(scene: Scene) -> Result<()> {
     )
 }
 
-async fn enabled_at_the_home_is_enabled_here(scene: Scene) -> Result<()> {
-    let target = scene.fresh(&Wish::default()).await?;
-    let (client, home) = (target.connect()?, target.connect_home().await?);
+async fn enabling_directly_at_the_home_takes_effect(ctx: CaseContext) -> Result<()> {
+    let target = ctx.start_target().await?;
+    let (client, home) = (target.connect()?, target.connect_home()?);
     prepare(&home).await?;
     client.range(ask::get("secret/k")).await?;
     home.auth_enable(AuthEnableRequest {}).await?;
-    // It cannot be known at once, but it must be known soon, and then for good.
-    wait::eventually(wait::TIMEOUT, "the local read is closed", || async {
+    // A gateway detects the change asynchronously.
+    eventually(TIMEOUT, "anonymous local reads are refused", || async {
         let local = RangeRequest {
             serializable: true,
             ..ask::get("secret/k")
@@ -258,11 +229,11 @@ async fn enabled_at_the_home_is_enabled_here(scene: Scene) -> Result<()> {
         expect::refused(client.range(local).await, Code::InvalidArgument, NO_USER)
     })
     .await?;
-    is_closed(&client, "secret/k", Code::InvalidArgument, NO_USER).await
+    expect_denied(&client, "secret/k", Code::InvalidArgument, NO_USER).await
 }
 
-async fn disabled_again_all_is_open(scene: Scene) -> Result<()> {
-    let target = enabled(&scene).await?;
+async fn disabling_restores_anonymous_access(ctx: CaseContext) -> Result<()> {
+    let target = enabled(&ctx).await?;
     login(&target, "root")
         .await?
         .auth_disable(AuthDisableRequest {})
@@ -272,7 +243,7 @@ async fn disabled_again_all_is_open(scene: Scene) -> Result<()> {
         let open = || client.range(request.clone());
         expect::same(
             "count",
-            wait::eventually(wait::TIMEOUT, "it is open", open)
+            eventually(TIMEOUT, "anonymous reads succeed", open)
                 .await?
                 .count,
             1,
@@ -281,8 +252,8 @@ async fn disabled_again_all_is_open(scene: Scene) -> Result<()> {
     Ok(())
 }
 
-async fn members_are_told_to_users_only(scene: Scene) -> Result<()> {
-    let target = enabled(&scene).await?;
+async fn member_list_requires_a_login(ctx: CaseContext) -> Result<()> {
+    let target = enabled(&ctx).await?;
     let list = || MemberListRequest::default();
     let anybody = login(&target, "eve").await?.member_list(list()).await?;
     ensure!(!anybody.members.is_empty(), "no member");
@@ -290,13 +261,13 @@ async fn members_are_told_to_users_only(scene: Scene) -> Result<()> {
     expect::refused(nobody, Code::InvalidArgument, NO_USER)
 }
 
-async fn json_calls_carry_tokens(scene: Scene) -> Result<()> {
-    let target = enabled(&scene).await?;
+async fn json_calls_carry_tokens(ctx: CaseContext) -> Result<()> {
+    let target = enabled(&ctx).await?;
     let body = serde_json::json!({"name": "eve", "password": "eve-secret"}).to_string();
-    let answer = plain_http::post(target.address(), "/v3/auth/authenticate", body)
+    let response = plain_http::post(target.address(), "/v3/auth/authenticate", body)
         .await?
         .json()?;
-    let token = answer["token"].as_str().unwrap_or_default().to_owned();
+    let token = response["token"].as_str().unwrap_or_default().to_owned();
     let read = |key: &str, token: Option<String>| {
         let body = serde_json::json!({"key": b64(key), "serializable": true}).to_string();
         let mut request = plain_http::request(
@@ -331,39 +302,38 @@ async fn json_calls_carry_tokens(scene: Scene) -> Result<()> {
     )
 }
 
-async fn disabled_is_the_beginning(scene: Scene) -> Result<()> {
+async fn authentication_is_disabled_by_default(ctx: CaseContext) -> Result<()> {
     let request = AuthenticateRequest {
         name: "root".to_owned(),
         password: "x".to_owned(),
     };
     let text = "etcdserver: authentication is not enabled";
     expect::refused(
-        scene.client()?.authenticate(request).await,
+        ctx.client()?.authenticate(request).await,
         Code::FailedPrecondition,
         text,
     )?;
-    // A token that nobody asked for is ignored.
-    let client = scene.client()?.with("token", "made-up.7")?;
+    // Tokens are ignored while authentication is disabled.
+    let client = ctx.client()?.with("token", "made-up.7")?;
     client
-        .range(ask::get(scene.key("k")))
-        .await
-        .map(drop)
-        .map_err(Into::into)
+        .range(ask::get(ctx.key("k")))
+        .await?;
+    Ok(())
 }
 
-async fn enabling_without_root_is_refused(scene: Scene) -> Result<()> {
-    let answer = scene.client()?.auth_enable(AuthEnableRequest {}).await;
+async fn enabling_without_root_is_refused(ctx: CaseContext) -> Result<()> {
+    let response = ctx.client()?.auth_enable(AuthEnableRequest {}).await;
     expect::refused(
-        answer,
+        response,
         Code::FailedPrecondition,
         "etcdserver: root user does not exist",
     )
 }
 
-async fn the_status_says_disabled(scene: Scene) -> Result<()> {
+async fn status_reports_disabled(ctx: CaseContext) -> Result<()> {
     expect::same(
         "enabled",
-        scene
+        ctx
             .client()?
             .auth_status(AuthStatusRequest {})
             .await?

@@ -1,26 +1,17 @@
-//! The header of every answer: whose cluster, which revision, never backwards.
+//! Response headers: cluster id, member id, raft term and revision.
 
-use std::collections::BTreeSet;
-
-use anyhow::{Result, ensure};
-use meridian_etcd_api::etcdserverpb::{
-    DefragmentRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, MemberListRequest, RangeRequest,
-    ResponseHeader, StatusRequest,
-};
-use meridian_tests::{
-    ask, cases, client::Client, expect, suite::Scene, watching, watching::WatchStream,
-};
+use crate::prelude::*;
 
 cases!("headers";
-    Alone: the_cluster_is_one_and_never_zero, the_member_is_one_per_connection, the_term_is_never_zero_nor_falls,
-        reads_carry_the_current_revision, lease_calls_carry_the_current_revision,
-        cluster_calls_carry_no_revision, defragment_has_no_header, a_connection_never_goes_back,
-        no_change_is_no_revision,
+    Exclusive: cluster_id_is_constant_and_nonzero, member_id_is_constant_per_connection,
+        term_is_nonzero_and_monotonic, reads_carry_the_current_revision, lease_calls_carry_the_current_revision,
+        cluster_calls_carry_no_revision, defragment_has_no_header, revision_is_monotonic_per_connection,
+        calls_without_changes_create_no_revision;
 );
 
-/// One header of every kind of call.
-async fn of_all_calls(
-    scene: &Scene,
+/// Makes one call of every kind and returns the headers.
+async fn collect_headers(
+    ctx: &CaseContext,
     client: &Client,
 ) -> Result<Vec<(&'static str, ResponseHeader)>> {
     let lease = client.lease_grant(ask::lease(100)).await?;
@@ -28,28 +19,28 @@ async fn of_all_calls(
         id: lease.id,
         keys: false,
     };
-    let (_watching, created) = WatchStream::start(client, watching::of_key(scene.key("k"))).await?;
+    let (_watching, created) = WatchStream::start(client, watching::of_key(ctx.key("k"))).await?;
     let range = |serializable| {
         client.range(RangeRequest {
             serializable,
-            ..ask::get(scene.key("k"))
+            ..ask::get(ctx.key("k"))
         })
     };
     let headers = [
         (
             "put",
-            client.put(ask::put(scene.key("k"), "")).await?.header,
+            client.put(ask::put(ctx.key("k"), "")).await?.header,
         ),
         ("range", range(false).await?.header),
         ("serializable range", range(true).await?.header),
         (
             "delete",
-            client.delete(ask::delete(scene.key("k"))).await?.header,
+            client.delete(ask::delete(ctx.key("k"))).await?.header,
         ),
         (
             "txn",
             client
-                .txn(ask::txn(vec![ask::op_put(scene.key("k"), "")]))
+                .txn(ask::txn(vec![ask::op_put(ctx.key("k"), "")]))
                 .await?
                 .header,
         ),
@@ -85,10 +76,10 @@ async fn of_all_calls(
         .collect()
 }
 
-async fn the_cluster_is_one_and_never_zero(scene: Scene) -> Result<()> {
+async fn cluster_id_is_constant_and_nonzero(ctx: CaseContext) -> Result<()> {
     let mut clusters = BTreeSet::new();
     for _ in 0..2 {
-        for (call, header) in of_all_calls(&scene, &scene.client()?).await? {
+        for (call, header) in collect_headers(&ctx, &ctx.client()?).await? {
             ensure!(header.cluster_id != 0, "{call} has no cluster id");
             clusters.insert(header.cluster_id);
         }
@@ -96,17 +87,16 @@ async fn the_cluster_is_one_and_never_zero(scene: Scene) -> Result<()> {
     expect::same("cluster ids", clusters.len(), 1)
 }
 
-async fn the_member_is_one_per_connection(scene: Scene) -> Result<()> {
-    let headers = of_all_calls(&scene, &scene.client()?).await?;
+async fn member_id_is_constant_per_connection(ctx: CaseContext) -> Result<()> {
+    let headers = collect_headers(&ctx, &ctx.client()?).await?;
     let members: BTreeSet<u64> = headers.iter().map(|(_, header)| header.member_id).collect();
     ensure!(!members.contains(&0), "a member id of zero: {headers:?}");
-    // The count alone, so that a third member does not hide behind a listed second one.
     expect::same("members that answered", members.len(), 1)
 }
 
-async fn the_term_is_never_zero_nor_falls(scene: Scene) -> Result<()> {
+async fn term_is_nonzero_and_monotonic(ctx: CaseContext) -> Result<()> {
     let mut term = 1;
-    for (call, header) in of_all_calls(&scene, &scene.client()?).await? {
+    for (call, header) in collect_headers(&ctx, &ctx.client()?).await? {
         ensure!(
             header.raft_term >= term,
             "{call}: term {} after {term}",
@@ -117,40 +107,22 @@ async fn the_term_is_never_zero_nor_falls(scene: Scene) -> Result<()> {
     Ok(())
 }
 
-async fn reads_carry_the_current_revision(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let old = expect::revision(
-        client
-            .put(ask::put(scene.key("k"), "1"))
-            .await?
-            .header
-            .as_ref(),
-    )?;
-    let new = expect::revision(
-        client
-            .put(ask::put(scene.key("k"), "2"))
-            .await?
-            .header
-            .as_ref(),
-    )?;
-    let answer = client
+async fn reads_carry_the_current_revision(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let old = client.write(ctx.key("k"), "1").await?;
+    let new = client.write(ctx.key("k"), "2").await?;
+    let response = client
         .range(RangeRequest {
             revision: old,
-            ..ask::get(scene.key("k"))
+            ..ask::get(ctx.key("k"))
         })
         .await?;
-    expect::same("revision", expect::revision(answer.header.as_ref())?, new)
+    expect::same("revision", expect::revision(response.header.as_ref())?, new)
 }
 
-async fn lease_calls_carry_the_current_revision(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let now = expect::revision(
-        client
-            .put(ask::put(scene.key("k"), "1"))
-            .await?
-            .header
-            .as_ref(),
-    )?;
+async fn lease_calls_carry_the_current_revision(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let now = client.write(ctx.key("k"), "1").await?;
     let lease = client.lease_grant(ask::lease(100)).await?;
     expect::same("grant", expect::revision(lease.header.as_ref())?, now)?;
     let lookup = LeaseTimeToLiveRequest {
@@ -165,21 +137,21 @@ async fn lease_calls_carry_the_current_revision(scene: Scene) -> Result<()> {
     )
 }
 
-async fn cluster_calls_carry_no_revision(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn cluster_calls_carry_no_revision(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     for linearizable in [false, true] {
-        let answer = client
+        let response = client
             .member_list(MemberListRequest { linearizable })
             .await?;
-        expect::same("revision", expect::revision(answer.header.as_ref())?, 0)?;
+        expect::same("revision", expect::revision(response.header.as_ref())?, 0)?;
     }
     Ok(())
 }
 
-async fn defragment_has_no_header(scene: Scene) -> Result<()> {
+async fn defragment_has_no_header(ctx: CaseContext) -> Result<()> {
     expect::same(
         "header",
-        scene
+        ctx
             .client()?
             .defragment(DefragmentRequest {})
             .await?
@@ -188,67 +160,55 @@ async fn defragment_has_no_header(scene: Scene) -> Result<()> {
     )
 }
 
-async fn a_connection_never_goes_back(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let writer = scene.client()?;
-    let mut shown = 0;
+async fn revision_is_monotonic_per_connection(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let writer = ctx.client()?;
+    let mut latest = 0;
     for n in 0..60 {
-        let answer = if n % 3 == 0 {
-            client.put(ask::put(scene.key("k"), "")).await?.header
+        let response = if n % 3 == 0 {
+            client.put(ask::put(ctx.key("k"), "")).await?.header
         } else {
-            // Somebody else's writes as well, and reads at every level.
-            writer.put(ask::put(scene.key("k"), "")).await?;
+            // Mix in writes of another client, and both kinds of read.
+            writer.write(ctx.key("k"), "").await?;
             client
                 .range(RangeRequest {
                     serializable: n % 3 == 1,
-                    ..ask::get(scene.key("k"))
+                    ..ask::get(ctx.key("k"))
                 })
                 .await?
                 .header
         };
-        let revision = expect::revision(answer.as_ref())?;
+        let revision = expect::revision(response.as_ref())?;
         ensure!(
-            revision >= shown,
-            "revision {revision} after {shown} on one connection"
+            revision >= latest,
+            "revision {revision} after {latest} on one connection"
         );
-        shown = revision;
+        latest = revision;
     }
     Ok(())
 }
 
-async fn no_change_is_no_revision(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let before = expect::revision(
-        client
-            .put(ask::put(scene.key("k"), "1"))
-            .await?
-            .header
-            .as_ref(),
-    )?;
-    let lease = client.lease_grant(ask::lease(100)).await?.id;
-    client.delete(ask::delete(scene.key("missing"))).await?;
+async fn calls_without_changes_create_no_revision(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let before = client.write(ctx.key("k"), "1").await?;
+    let lease = client.grant(100).await?;
+    client.delete(ask::delete(ctx.key("missing"))).await?;
     client
-        .lease_revoke(meridian_etcd_api::etcdserverpb::LeaseRevokeRequest { id: lease })
+        .revoke(lease)
         .await?;
-    let put = ask::op_put(scene.key("k"), "");
+    let put = ask::op_put(ctx.key("k"), "");
     client
         .txn(ask::txn_if(
-            vec![ask::unchanged_since(scene.key("k"), 1)],
+            vec![ask::unchanged_since(ctx.key("k"), 1)],
             vec![put],
             vec![],
         ))
         .await?;
-    let compaction = meridian_etcd_api::etcdserverpb::CompactionRequest {
+    let compaction = CompactionRequest {
         revision: before,
         physical: false,
     };
     client.compact(compaction).await?;
-    let after = expect::revision(
-        client
-            .put(ask::put(scene.key("k"), "2"))
-            .await?
-            .header
-            .as_ref(),
-    )?;
+    let after = client.write(ctx.key("k"), "2").await?;
     expect::same("revision of the next change", after, before + 1)
 }

@@ -1,24 +1,19 @@
-//! HTTP/1.1 beside gRPC on one port: streams as lines, `/version`, `/health`, locks and elections.
+//! HTTP/1.1 on the gRPC port: streaming responses, `/version`, `/health`, locks and elections.
 
-use anyhow::{Result, ensure};
-use http::{Method, StatusCode};
-use meridian_tests::{ask, cases, expect, plain_http, plain_http::JsonLines, suite::Scene};
-use serde_json::{Value, json};
-
-use super::json::b64;
+use crate::prelude::*;
 
 cases!("http";
-    Alone: version_names_server_and_cluster, health_says_true, other_methods_are_not_allowed_on_version,
-        an_unknown_path_is_not_found, a_watch_comes_in_lines, a_refused_watch_is_a_line,
-        a_keepalive_is_a_line, locks_and_elections, one_connection_serves_many_calls;
+    Exclusive: version_names_server_and_cluster, health_reports_true, other_methods_are_not_allowed_on_version,
+        unknown_path_is_not_found, watch_streams_json_lines, refused_watch_is_a_line, keepalive_is_a_line,
+        locks_and_elections, one_connection_serves_many_calls;
     Shared: readiness_probes_are_served;
 );
 
-async fn version_names_server_and_cluster(scene: Scene) -> Result<()> {
-    let answer = plain_http::get(scene.target()?.address(), "/version").await?;
-    expect::same("status", answer.status, StatusCode::OK)?;
-    let json = answer.json()?;
-    let status = scene.client()?.status(Default::default()).await?;
+async fn version_names_server_and_cluster(ctx: CaseContext) -> Result<()> {
+    let response = plain_http::get(ctx.target.address(), "/version").await?;
+    expect::same("status", response.status, StatusCode::OK)?;
+    let json = response.json()?;
+    let status = ctx.client()?.status(Default::default()).await?;
     expect::same("server", &json["etcdserver"], &json!(status.version))?;
     ensure!(
         json["etcdcluster"]
@@ -29,24 +24,24 @@ async fn version_names_server_and_cluster(scene: Scene) -> Result<()> {
     Ok(())
 }
 
-async fn health_says_true(scene: Scene) -> Result<()> {
+async fn health_reports_true(ctx: CaseContext) -> Result<()> {
     for path in [
         "/health",
         "/health?serializable=true",
         "/health?exclude=NOSPACE",
     ] {
-        let answer = plain_http::get(scene.target()?.address(), path).await?;
+        let response = plain_http::get(ctx.target.address(), path).await?;
         expect::same(
             path,
-            (answer.status, &answer.json()?["health"]),
+            (response.status, &response.json()?["health"]),
             (StatusCode::OK, &json!("true")),
         )?;
     }
     Ok(())
 }
 
-async fn other_methods_are_not_allowed_on_version(scene: Scene) -> Result<()> {
-    let address = scene.target()?.address();
+async fn other_methods_are_not_allowed_on_version(ctx: CaseContext) -> Result<()> {
+    let address = ctx.target.address();
     let request = plain_http::request(address, Method::PUT, "/version", Default::default())?;
     expect::same(
         "status",
@@ -55,64 +50,58 @@ async fn other_methods_are_not_allowed_on_version(scene: Scene) -> Result<()> {
     )
 }
 
-async fn an_unknown_path_is_not_found(scene: Scene) -> Result<()> {
-    let answer = plain_http::get(scene.target()?.address(), "/nothing").await?;
-    expect::same("status", answer.status, StatusCode::NOT_FOUND)
+async fn unknown_path_is_not_found(ctx: CaseContext) -> Result<()> {
+    let response = plain_http::get(ctx.target.address(), "/nothing").await?;
+    expect::same("status", response.status, StatusCode::NOT_FOUND)
 }
 
-async fn readiness_probes_are_served(scene: Scene) -> Result<()> {
+async fn readiness_probes_are_served(ctx: CaseContext) -> Result<()> {
     for path in ["/livez", "/readyz"] {
-        let answer = plain_http::get(scene.target()?.address(), path).await?;
+        let response = plain_http::get(ctx.target.address(), path).await?;
         expect::same(
             path,
-            (answer.status, &answer.body[..]),
+            (response.status, &response.body[..]),
             (StatusCode::OK, &b"ok\n"[..]),
         )?;
     }
     Ok(())
 }
 
-async fn watch(scene: &Scene, create: Value) -> Result<JsonLines> {
+async fn watch(ctx: &CaseContext, create: Value) -> Result<JsonLines> {
     let body = json!({ "create_request": create }).to_string();
-    JsonLines::post(scene.target()?.address(), "/v3/watch", &body).await
+    JsonLines::post(ctx.target.address(), "/v3/watch", &body).await
 }
 
-async fn a_watch_comes_in_lines(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let start = expect::revision(
-        client
-            .put(ask::put(scene.key("k"), "1"))
-            .await?
-            .header
-            .as_ref(),
-    )?;
+async fn watch_streams_json_lines(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let start = client.write(ctx.key("k"), "1").await?;
     let create =
-        json!({"key": b64(scene.key("k")), "start_revision": start.to_string(), "prev_kv": true});
-    let mut lines = watch(&scene, create).await?;
+        json!({"key": b64(ctx.key("k")), "start_revision": start.to_string(), "prev_kv": true});
+    let mut lines = watch(&ctx, create).await?;
     expect::same("status", lines.status, StatusCode::OK)?;
     let created = lines.next().await?;
     expect::same("created", &created["result"]["created"], &json!(true))?;
     ensure!(
         created["result"].get("watch_id").is_none(),
-        "zeroes are left out: {created}"
+        "default values must be omitted: {created}"
     );
     expect::same(
         "past",
         &lines.next().await?["result"]["events"][0]["kv"]["value"],
         &json!(b64("1")),
     )?;
-    client.put(ask::put(scene.key("k"), "2")).await?;
+    client.write(ctx.key("k"), "2").await?;
     let event = &lines.next().await?["result"]["events"][0];
     expect::same("prev_kv", &event["prev_kv"]["value"], &json!(b64("1")))?;
-    ensure!(event.get("type").is_none(), "PUT is a zero: {event}");
-    client.delete(ask::delete(scene.key("k"))).await?;
+    ensure!(event.get("type").is_none(), "the default type PUT must be omitted: {event}");
+    client.delete(ask::delete(ctx.key("k"))).await?;
     let event = &lines.next().await?["result"]["events"][0];
     expect::same("type", &event["type"], &json!("DELETE"))
 }
 
-async fn a_refused_watch_is_a_line(scene: Scene) -> Result<()> {
-    let create = json!({"key": b64(scene.key("b")), "range_end": b64(scene.key("a"))});
-    let line = watch(&scene, create).await?.next().await?;
+async fn refused_watch_is_a_line(ctx: CaseContext) -> Result<()> {
+    let create = json!({"key": b64(ctx.key("b")), "range_end": b64(ctx.key("a"))});
+    let line = watch(&ctx, create).await?.next().await?;
     let result = &line["result"];
     let shape = (
         &result["watch_id"],
@@ -128,49 +117,47 @@ async fn a_refused_watch_is_a_line(scene: Scene) -> Result<()> {
     )
 }
 
-async fn a_keepalive_is_a_line(scene: Scene) -> Result<()> {
-    let id = scene.client()?.lease_grant(ask::lease(100)).await?.id;
+async fn keepalive_is_a_line(ctx: CaseContext) -> Result<()> {
+    let id = ctx.client()?.grant(100).await?;
     let body = json!({"ID": id.to_string()}).to_string();
-    let mut lines = JsonLines::post(scene.target()?.address(), "/v3/lease/keepalive", &body).await?;
+    let mut lines = JsonLines::post(ctx.target.address(), "/v3/lease/keepalive", &body).await?;
     let line = lines.next().await?;
     let found = (&line["result"]["ID"], &line["result"]["TTL"]);
     expect::same("line", found, (&json!(id.to_string()), &json!("100")))?;
-    // The body was one message: with it the stream is half-closed, and ends.
+    // The end of the request body half-closes the stream, so the response ends.
     let end = lines.next().await.err().map(|error| error.to_string());
-    expect::same("end", end.as_deref(), Some("the answer ended"))
+    expect::same("end", end.as_deref(), Some("the response ended"))
 }
 
-async fn locks_and_elections(scene: Scene) -> Result<()> {
-    let address = scene.target()?.address();
-    let lease = scene
+async fn locks_and_elections(ctx: CaseContext) -> Result<()> {
+    let address = ctx.target.address();
+    let lease = ctx
         .client()?
-        .lease_grant(ask::lease(100))
-        .await?
-        .id
+        .grant(100).await?
         .to_string();
     let call = |path: &'static str, body: Value| async move {
-        let answer = plain_http::post(address, path, body.to_string()).await?;
+        let response = plain_http::post(address, path, body.to_string()).await?;
         ensure!(
-            answer.status == StatusCode::OK,
+            response.status == StatusCode::OK,
             "{path}: {} {:?}",
-            answer.status,
-            answer.body
+            response.status,
+            response.body
         );
-        answer.json()
+        response.json()
     };
     let lock = call(
         "/v3/lock/lock",
-        json!({"name": b64(scene.key("lock")), "lease": lease}),
+        json!({"name": b64(ctx.key("lock")), "lease": lease}),
     )
     .await?;
     call("/v3/lock/unlock", json!({"key": lock["key"]})).await?;
-    let office = b64(scene.key("office"));
+    let election = b64(ctx.key("election"));
     let elected = call(
         "/v3/election/campaign",
-        json!({"name": office, "lease": lease, "value": b64("me")}),
+        json!({"name": election, "lease": lease, "value": b64("me")}),
     )
     .await?;
-    let leader = call("/v3/election/leader", json!({"name": office})).await?;
+    let leader = call("/v3/election/leader", json!({"name": election})).await?;
     expect::same("leader", &leader["kv"]["value"], &json!(b64("me")))?;
     call(
         "/v3/election/proclaim",
@@ -182,9 +169,9 @@ async fn locks_and_elections(scene: Scene) -> Result<()> {
         .map(drop)
 }
 
-async fn one_connection_serves_many_calls(scene: Scene) -> Result<()> {
+async fn one_connection_serves_many_calls(ctx: CaseContext) -> Result<()> {
     use http_body_util::BodyExt;
-    let address = scene.target()?.address();
+    let address = ctx.target.address();
     let socket = tokio::net::TcpStream::connect(address).await?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(socket)).await?;

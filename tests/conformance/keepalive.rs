@@ -1,26 +1,15 @@
-//! LeaseKeepAlive: one answer per request, in order; what is unknown gets a TTL of 0.
+//! `Lease.LeaseKeepAlive`: one response per request, in order. An unknown lease gets TTL 0.
 
-use std::time::{Duration, Instant};
-
-use anyhow::{Result, ensure};
-use meridian_etcd_api::etcdserverpb::{
-    LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, ResponseHeader,
-};
-use meridian_tests::{
-    ask, cases, client::Client, conversation::GrpcStream, expect, suite::Scene, wait,
-};
-use tonic::Code;
+use crate::prelude::*;
 
 cases!("keepalive";
-    Alone: an_answer_per_request_in_order, an_unknown_lease_gets_zero_and_the_stream_stays,
-        a_revoked_lease_gets_zero, after_half_close_all_answers_come_and_then_ok,
-        answers_are_immediate, many_leases_on_one_stream, the_header_is_filled, the_member_is_that_of_writes,
-        half_close_without_requests;
-    Shared: a_kept_lease_lives_on, an_unkept_lease_dies_in_its_time, renewing_starts_the_ttl_anew;
+    Exclusive: responses_follow_request_order, unknown_lease_gets_zero_and_the_stream_stays_open,
+        revoked_lease_gets_zero, half_close_delivers_pending_responses, responses_are_immediate,
+        many_leases_on_one_stream, header_is_filled, member_id_matches_writes, half_close_without_requests;
+    Shared: renewed_lease_outlives_its_ttl, lease_expires_without_renewals, renewal_resets_the_ttl;
 );
 
-/// The TTL of a lease that is kept for longer than that, in seconds.
-const KEPT: i64 = 2;
+const SHORT_TTL: i64 = 2;
 
 type KeepAlive = GrpcStream<LeaseKeepAliveRequest, LeaseKeepAliveResponse>;
 
@@ -28,13 +17,9 @@ fn keep_alive(client: &Client) -> KeepAlive {
     client.stream("/etcdserverpb.Lease/LeaseKeepAlive")
 }
 
-async fn grant(client: &Client, ttl: i64) -> Result<i64> {
-    Ok(client.lease_grant(ask::lease(ttl)).await?.id)
-}
-
-async fn an_answer_per_request_in_order(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let (first, second) = (grant(&client, 100).await?, grant(&client, 200).await?);
+async fn responses_follow_request_order(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let (first, second) = (client.grant(100).await?, client.grant(200).await?);
     let mut stream = keep_alive(&client);
     let order = [
         (first, 100),
@@ -47,40 +32,40 @@ async fn an_answer_per_request_in_order(scene: Scene) -> Result<()> {
         .iter()
         .for_each(|(id, _)| stream.send(LeaseKeepAliveRequest { id: *id }));
     for expected in order {
-        let answer = stream.next().await?;
-        expect::same("id and ttl", (answer.id, answer.ttl), expected)?;
+        let response = stream.next().await?;
+        expect::same("id and ttl", (response.id, response.ttl), expected)?;
     }
     Ok(())
 }
 
-async fn an_unknown_lease_gets_zero_and_the_stream_stays(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let known = grant(&client, 100).await?;
+async fn unknown_lease_gets_zero_and_the_stream_stays_open(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let known = client.grant(100).await?;
     let mut stream = keep_alive(&client);
     for (id, ttl) in [(0x2345_6701, 0), (known, 100), (0, 0)] {
         stream.send(LeaseKeepAliveRequest { id });
-        let answer = stream.next().await?;
-        expect::same("id and ttl", (answer.id, answer.ttl), (id, ttl))?;
+        let response = stream.next().await?;
+        expect::same("id and ttl", (response.id, response.ttl), (id, ttl))?;
     }
     Ok(())
 }
 
-async fn a_revoked_lease_gets_zero(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let id = grant(&client, 100).await?;
+async fn revoked_lease_gets_zero(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let id = client.grant(100).await?;
     let mut stream = keep_alive(&client);
     stream.send(LeaseKeepAliveRequest { id });
     expect::same("ttl", stream.next().await?.ttl, 100)?;
     client
-        .lease_revoke(meridian_etcd_api::etcdserverpb::LeaseRevokeRequest { id })
+        .revoke(id)
         .await?;
     stream.send(LeaseKeepAliveRequest { id });
     expect::same("ttl", stream.next().await?.ttl, 0)
 }
 
-async fn after_half_close_all_answers_come_and_then_ok(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let id = grant(&client, 100).await?;
+async fn half_close_delivers_pending_responses(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let id = client.grant(100).await?;
     let mut stream = keep_alive(&client);
     (0..3).for_each(|_| stream.send(LeaseKeepAliveRequest { id }));
     stream.half_close();
@@ -89,26 +74,26 @@ async fn after_half_close_all_answers_come_and_then_ok(scene: Scene) -> Result<(
     }
     expect::same(
         "end",
-        stream.ends(wait::TIMEOUT).await?,
+        stream.ends(TIMEOUT).await?,
         (Code::Ok, String::new()),
     )
 }
 
-async fn half_close_without_requests(scene: Scene) -> Result<()> {
-    let mut stream = keep_alive(&scene.client()?);
+async fn half_close_without_requests(ctx: CaseContext) -> Result<()> {
+    let mut stream = keep_alive(&ctx.client()?);
     stream.half_close();
     expect::same(
         "end",
-        stream.ends(wait::TIMEOUT).await?,
+        stream.ends(TIMEOUT).await?,
         (Code::Ok, String::new()),
     )
 }
 
-async fn answers_are_immediate(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let id = grant(&client, 100).await?;
+async fn responses_are_immediate(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let id = client.grant(100).await?;
     let mut stream = keep_alive(&client);
-    // Not paced: a proxy that waits for a tick takes half a second for each.
+    // A proxy that sends keepalives on a timer takes half a second for each.
     let mut shortest = Duration::MAX;
     for _ in 0..5 {
         let started = Instant::now();
@@ -125,80 +110,80 @@ async fn answers_are_immediate(scene: Scene) -> Result<()> {
     Ok(())
 }
 
-async fn many_leases_on_one_stream(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn many_leases_on_one_stream(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let mut leases = Vec::new();
     for n in 0..50 {
-        leases.push((grant(&client, 100 + n).await?, 100 + n));
+        leases.push((client.grant(100 + n).await?, 100 + n));
     }
     let mut stream = keep_alive(&client);
     leases
         .iter()
         .for_each(|(id, _)| stream.send(LeaseKeepAliveRequest { id: *id }));
     for expected in leases {
-        let answer = stream.next().await?;
-        expect::same("id and ttl", (answer.id, answer.ttl), expected)?;
+        let response = stream.next().await?;
+        expect::same("id and ttl", (response.id, response.ttl), expected)?;
     }
     Ok(())
 }
 
-/// The headers of a write and of a renewal right after it.
-async fn written_and_renewed(scene: &Scene) -> Result<(ResponseHeader, ResponseHeader)> {
-    let client = scene.client()?;
-    let id = grant(&client, 100).await?;
-    let put = client.put(ask::put(scene.key("k"), "")).await?;
+/// Returns the headers of a put and of a keepalive that follows it.
+async fn written_and_renewed(ctx: &CaseContext) -> Result<(ResponseHeader, ResponseHeader)> {
+    let client = ctx.client()?;
+    let id = client.grant(100).await?;
+    let put = client.put(ask::put(ctx.key("k"), "")).await?;
     let mut stream = keep_alive(&client);
     stream.send(LeaseKeepAliveRequest { id });
-    let answer = stream.next().await?;
+    let response = stream.next().await?;
     Ok((
         *expect::header(put.header.as_ref())?,
-        *expect::header(answer.header.as_ref())?,
+        *expect::header(response.header.as_ref())?,
     ))
 }
 
-async fn the_header_is_filled(scene: Scene) -> Result<()> {
-    let (written, renewed) = written_and_renewed(&scene).await?;
+async fn header_is_filled(ctx: CaseContext) -> Result<()> {
+    let (written, renewed) = written_and_renewed(&ctx).await?;
     ensure!(renewed.member_id != 0, "no member id");
     expect::same("cluster", renewed.cluster_id, written.cluster_id)?;
     expect::same("term", renewed.raft_term, written.raft_term)?;
     expect::same("revision", renewed.revision, written.revision)
 }
 
-async fn the_member_is_that_of_writes(scene: Scene) -> Result<()> {
-    let (written, renewed) = written_and_renewed(&scene).await?;
+async fn member_id_matches_writes(ctx: CaseContext) -> Result<()> {
+    let (written, renewed) = written_and_renewed(&ctx).await?;
     ensure!(
         renewed.member_id == written.member_id,
-        "another member answers keepalives than writes"
+        "keepalives and writes have different member ids"
     );
     Ok(())
 }
 
-async fn left(client: &Client, id: i64) -> Result<i64> {
+async fn remaining_ttl(client: &Client, id: i64) -> Result<i64> {
     Ok(client
         .lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false })
         .await?
         .ttl)
 }
 
-async fn a_kept_lease_lives_on(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn renewed_lease_outlives_its_ttl(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let mut renewed = Instant::now();
-    let mut id = grant(&client, KEPT).await?;
+    let mut id = client.grant(SHORT_TTL).await?;
     let mut stream = keep_alive(&client);
     let mut started = Instant::now();
-    // Far beyond its own time, in steps well inside it.
+    // Renew for three times the TTL.
     while started.elapsed() < Duration::from_secs(6) {
         let sent = Instant::now();
         stream.send(LeaseKeepAliveRequest { id });
         let ttl = stream.next().await?.ttl;
         if ttl == 0 {
-            // Nobody kept it while the whole machine stood still: it had to die.
+            // Expiry is correct only if the test machine stalled for a whole TTL.
             ensure!(
-                renewed.elapsed() >= Duration::from_secs(KEPT.unsigned_abs()),
-                "it died {:?} after a renewal",
+                renewed.elapsed() >= Duration::from_secs(SHORT_TTL.unsigned_abs()),
+                "the lease expired {:?} after a renewal",
                 renewed.elapsed()
             );
-            id = grant(&client, KEPT).await?;
+            id = client.grant(SHORT_TTL).await?;
             started = Instant::now();
         }
         renewed = sent;
@@ -207,31 +192,31 @@ async fn a_kept_lease_lives_on(scene: Scene) -> Result<()> {
     Ok(())
 }
 
-async fn an_unkept_lease_dies_in_its_time(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let id = grant(&client, 3).await?;
+async fn lease_expires_without_renewals(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let id = client.grant(3).await?;
     let started = Instant::now();
     let mut stream = keep_alive(&client);
     stream.send(LeaseKeepAliveRequest { id });
     stream.next().await?;
-    // The stream stays open and silent: nobody may go on in the client's name.
-    wait::eventually(wait::TIMEOUT, "the lease dies", || async {
-        match left(&client, id).await {
+    // The stream stays open but idle. A gateway must not renew the lease on its own.
+    eventually(TIMEOUT, "the lease expires", || async {
+        match remaining_ttl(&client, id).await {
             Ok(-1) => Ok(()),
             other => Err(format!("{other:?} s are left")),
         }
     })
     .await?;
     let taken = started.elapsed();
-    ensure!(taken > Duration::from_secs(2), "it died after {taken:?}");
+    ensure!(taken > Duration::from_secs(2), "the lease expired after {taken:?}");
     Ok(())
 }
 
-async fn renewing_starts_the_ttl_anew(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let id = grant(&client, 30).await?;
-    wait::eventually(wait::TIMEOUT, "time passes", || async {
-        match left(&client, id).await {
+async fn renewal_resets_the_ttl(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let id = client.grant(30).await?;
+    eventually(TIMEOUT, "time passes", || async {
+        match remaining_ttl(&client, id).await {
             Ok(ttl) if ttl <= 27 => Ok(()),
             other => Err(format!("{other:?} s are left")),
         }
@@ -241,8 +226,8 @@ async fn renewing_starts_the_ttl_anew(scene: Scene) -> Result<()> {
     let sent = Instant::now();
     stream.send(LeaseKeepAliveRequest { id });
     expect::same("ttl", stream.next().await?.ttl, 30)?;
-    let now = left(&client, id).await?;
-    // Told in whole seconds that have not passed.
+    let now = remaining_ttl(&client, id).await?;
+    // etcd rounds the remaining TTL down.
     let passed = i64::try_from(sent.elapsed().as_secs())? + 2;
     ensure!(now + passed >= 30, "{now} s are left after renewing 30");
     Ok(())

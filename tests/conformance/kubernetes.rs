@@ -1,25 +1,16 @@
-//! What kube-apiserver does, call by call, as it does it.
+//! The requests that kube-apiserver sends.
 
-use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
-use meridian_etcd_api::etcdserverpb::{
-    CompactionRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, StatusRequest,
-    TxnRequest, WatchCreateRequest,
-    compare::{CompareResult, TargetUnion},
-    response_op::Response,
-};
-use meridian_tests::{
-    ask, cases, client::Client, expect, suite::Scene, watching, watching::WatchStream,
-};
+use crate::prelude::*;
 
 cases!("kubernetes";
-    Alone: create_fails_on_an_existing_object, an_update_that_lost_gets_the_object, a_delete_that_lost_gets_the_object,
-        lists_go_in_pages_at_one_revision, the_current_revision_is_a_cheap_read, counting_is_a_count,
-        a_watch_goes_on_from_the_list, progress_reaches_a_write_elsewhere, the_compactor_is_elected_by_a_txn,
-        the_health_check_reads_a_missing_key, events_live_on_leases, status_answers;
+    Exclusive: create_fails_on_an_existing_object, conflicting_update_returns_the_object,
+        conflicting_delete_returns_the_object, lists_are_paginated_at_one_revision,
+        current_revision_is_a_cheap_read, objects_can_be_counted, watch_continues_from_a_list,
+        progress_reaches_a_write_elsewhere, compactor_is_elected_by_a_txn, health_check_reads_a_missing_key,
+        event_objects_use_leases, status_has_a_version;
 );
 
-/// The one Txn that all writes of kube-apiserver are.
+/// The transaction that kube-apiserver uses for every write.
 fn optimistic(
     key: &Bytes,
     seen: i64,
@@ -34,29 +25,29 @@ fn optimistic(
 }
 
 async fn create(client: &Client, key: &Bytes, value: &'static str) -> Result<i64> {
-    let answer = client
+    let response = client
         .txn(optimistic(key, 0, ask::op_put(key.clone(), value), None))
         .await?;
-    ensure!(answer.succeeded, "it exists");
-    expect::revision(answer.header.as_ref())
+    ensure!(response.succeeded, "it exists");
+    expect::revision(response.header.as_ref())
 }
 
-fn found_instead(answer: meridian_etcd_api::etcdserverpb::TxnResponse) -> Result<Vec<Bytes>> {
-    ensure!(!answer.succeeded, "it went through");
-    match answer
+fn conflicting_values(response: TxnResponse) -> Result<Vec<Bytes>> {
+    ensure!(!response.succeeded, "the transaction succeeded despite the conflict");
+    match response
         .responses
         .into_iter()
         .next()
         .and_then(|op| op.response)
-        .context("an answer")?
+        .context("a response")?
     {
         Response::ResponseRange(range) => Ok(range.kvs.into_iter().map(|kv| kv.value).collect()),
         other => anyhow::bail!("not a range: {other:?}"),
     }
 }
 
-async fn create_fails_on_an_existing_object(scene: Scene) -> Result<()> {
-    let (client, key) = (scene.client()?, scene.key("pod"));
+async fn create_fails_on_an_existing_object(ctx: CaseContext) -> Result<()> {
+    let (client, key) = (ctx.client()?, ctx.key("pod"));
     let at = create(&client, &key, "1").await?;
     let again = client
         .txn(optimistic(&key, 0, ask::op_put(key.clone(), "2"), None))
@@ -69,8 +60,8 @@ async fn create_fails_on_an_existing_object(scene: Scene) -> Result<()> {
     expect::same("revision", expect::revision(again.header.as_ref())?, at)
 }
 
-async fn an_update_that_lost_gets_the_object(scene: Scene) -> Result<()> {
-    let (client, key) = (scene.client()?, scene.key("pod"));
+async fn conflicting_update_returns_the_object(ctx: CaseContext) -> Result<()> {
+    let (client, key) = (ctx.client()?, ctx.key("pod"));
     let seen = create(&client, &key, "1").await?;
     let get = || Some(ask::op_range(ask::get(key.clone())));
     let won = client
@@ -86,13 +77,13 @@ async fn an_update_that_lost_gets_the_object(scene: Scene) -> Result<()> {
         .await?;
     expect::same(
         "the object",
-        found_instead(lost)?,
+        conflicting_values(lost)?,
         vec![Bytes::from_static(b"2")],
     )
 }
 
-async fn a_delete_that_lost_gets_the_object(scene: Scene) -> Result<()> {
-    let (client, key) = (scene.client()?, scene.key("pod"));
+async fn conflicting_delete_returns_the_object(ctx: CaseContext) -> Result<()> {
+    let (client, key) = (ctx.client()?, ctx.key("pod"));
     let seen = create(&client, &key, "1").await?;
     let get = || Some(ask::op_range(ask::get(key.clone())));
     let delete = || ask::op_delete(ask::delete(key.clone()));
@@ -101,7 +92,7 @@ async fn a_delete_that_lost_gets_the_object(scene: Scene) -> Result<()> {
         .await?;
     expect::same(
         "the object",
-        found_instead(lost)?,
+        conflicting_values(lost)?,
         vec![Bytes::from_static(b"1")],
     )?;
     let won = client.txn(optimistic(&key, seen, delete(), get())).await?;
@@ -112,14 +103,14 @@ async fn a_delete_that_lost_gets_the_object(scene: Scene) -> Result<()> {
     )
 }
 
-async fn lists_go_in_pages_at_one_revision(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn lists_are_paginated_at_one_revision(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     for n in 0..25 {
-        create(&client, &scene.key(&format!("pod{n:02}")), "v").await?;
+        create(&client, &ctx.key(&format!("pod{n:02}")), "v").await?;
     }
     let mut request = RangeRequest {
         limit: 10,
-        ..ask::list(&scene.prefix())
+        ..ask::list(&ctx.prefix())
     };
     let (mut sizes, mut revision) = (Vec::new(), 0);
     loop {
@@ -133,8 +124,8 @@ async fn lists_go_in_pages_at_one_revision(scene: Scene) -> Result<()> {
         };
         request.key = [&last.key[..], b"\0"].concat().into();
         request.revision = revision;
-        // The world goes on between the pages.
-        client.put(ask::put(scene.key("pod99"), "later")).await?;
+        // Writes between pages must not appear.
+        client.write(ctx.key("pod99"), "later").await?;
     }
     expect::same(
         "pages, what remains, more",
@@ -143,87 +134,77 @@ async fn lists_go_in_pages_at_one_revision(scene: Scene) -> Result<()> {
     )
 }
 
-async fn the_current_revision_is_a_cheap_read(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let at = create(&client, &scene.key("pod"), "v").await?;
-    let answer = client
+async fn current_revision_is_a_cheap_read(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let at = create(&client, &ctx.key("pod"), "v").await?;
+    let response = client
         .range(RangeRequest {
             limit: 1,
             keys_only: true,
-            ..ask::list(&scene.prefix())
+            ..ask::list(&ctx.prefix())
         })
         .await?;
-    expect::same("revision", expect::revision(answer.header.as_ref())?, at)
+    expect::same("revision", expect::revision(response.header.as_ref())?, at)
 }
 
-async fn counting_is_a_count(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
-    let answer = client
+async fn objects_can_be_counted(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    let response = client
         .range(RangeRequest {
             count_only: true,
-            ..ask::list(&scene.prefix())
+            ..ask::list(&ctx.prefix())
         })
         .await?;
-    expect::same("count", answer.count, 3)
+    expect::same("count", response.count, 3)
 }
 
-async fn a_watch_goes_on_from_the_list(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
+async fn watch_continues_from_a_list(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
     let listed = expect::revision(
         client
-            .range(ask::list(&scene.prefix()))
+            .range(ask::list(&ctx.prefix()))
             .await?
             .header
             .as_ref(),
     )?;
-    client.put(ask::put(scene.key("a"), "2")).await?;
-    client.delete(ask::delete(scene.key("b"))).await?;
+    client.write(ctx.key("a"), "2").await?;
+    client.delete(ask::delete(ctx.key("b"))).await?;
     let request = WatchCreateRequest {
         start_revision: listed + 1,
         prev_kv: true,
         progress_notify: true,
-        ..watching::of_prefix(&scene.prefix())
+        ..watching::of_prefix(&ctx.prefix())
     };
-    let (mut watching, _) = WatchStream::start(&client.requiring_leader()?, request).await?;
-    for event in watching.events(2).await? {
-        // It takes an event that is no creation and has no prev_kv for a fault of the server.
+    let (mut watch, _) = WatchStream::start(&client.requiring_leader()?, request).await?;
+    for event in watch.events(2).await? {
+        // kube-apiserver treats an update or deletion without `prev_kv` as a server error.
         ensure!(event.prev_kv.is_some(), "no prev_kv: {event:?}");
     }
     Ok(())
 }
 
-async fn progress_reaches_a_write_elsewhere(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn progress_reaches_a_write_elsewhere(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let request = WatchCreateRequest {
         progress_notify: true,
         prev_kv: true,
-        ..watching::of_prefix(&scene.prefix())
+        ..watching::of_prefix(&ctx.prefix())
     };
-    let (mut watching, _) = WatchStream::start(&client.requiring_leader()?, request).await?;
-    let fresh = create(&client, &"/registry-of-others/pod".into(), "v").await;
-    let fresh = match fresh {
-        Ok(revision) => revision,
-        Err(_) => expect::revision(
-            client
-                .put(ask::put("/registry-of-others/pod", "v"))
-                .await?
-                .header
-                .as_ref(),
-        )?,
-    };
-    // Asked for every 100 ms until it has come far enough; nothing but progress may come.
+    let (mut watch, _) = WatchStream::start(&client.requiring_leader()?, request).await?;
+    let fresh = client.write("/registry-of-others/pod", "v").await?;
+    // kube-apiserver requests progress until the stream has reached the revision.
     loop {
-        watching.progress();
-        let answer = watching.next().await?;
-        expect::same("events", answer.events.len(), 0)?;
-        if expect::revision(answer.header.as_ref())? >= fresh {
+        watch.progress();
+        let response = watch.next().await?;
+        expect::same("events", response.events.len(), 0)?;
+        if expect::revision(response.header.as_ref())? >= fresh {
             return Ok(());
         }
     }
 }
 
-async fn the_compactor_is_elected_by_a_txn(scene: Scene) -> Result<()> {
-    let (client, key) = (scene.client()?, scene.key("compact_rev_key"));
+async fn compactor_is_elected_by_a_txn(ctx: CaseContext) -> Result<()> {
+    let (client, key) = (ctx.client()?, ctx.key("compact_rev_key"));
     let turn = |version: i64| {
         let condition = ask::compare(
             key.clone(),
@@ -240,54 +221,50 @@ async fn the_compactor_is_elected_by_a_txn(scene: Scene) -> Result<()> {
     expect::same("the first", first.succeeded, true)?;
     expect::same(
         "the other",
-        found_instead(client.txn(turn(0)).await?)?,
+        conflicting_values(client.txn(turn(0)).await?)?,
         vec![Bytes::from_static(b"0")],
     )?;
     expect::same("its next turn", client.txn(turn(1)).await?.succeeded, true)?;
     let revision = expect::revision(first.header.as_ref())?;
     client
-        .compact(CompactionRequest {
-            revision,
-            physical: false,
-        })
-        .await
-        .map(drop)
-        .map_err(Into::into)
+        .compact_at(revision)
+        .await?;
+    Ok(())
 }
 
-async fn the_health_check_reads_a_missing_key(scene: Scene) -> Result<()> {
-    let answer = scene
+async fn health_check_reads_a_missing_key(ctx: CaseContext) -> Result<()> {
+    let response = ctx
         .client()?
         .range(RangeRequest {
             limit: 1,
             ..ask::get("/registry/health")
         })
         .await?;
-    expect::same("count", answer.count, 0)
+    expect::same("count", response.count, 0)
 }
 
-async fn events_live_on_leases(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn event_objects_use_leases(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let lease = client
         .lease_grant(LeaseGrantRequest { ttl: 3600, id: 0 })
         .await?
         .id;
     let put = ask::op_put_request(PutRequest {
         lease,
-        ..ask::put(scene.key("event"), "v")
+        ..ask::put(ctx.key("event"), "v")
     });
     client
-        .txn(optimistic(&scene.key("event"), 0, put, None))
+        .txn(optimistic(&ctx.key("event"), 0, put, None))
         .await?;
     expect::same(
         "lease",
-        client.range(ask::get(scene.key("event"))).await?.kvs[0].lease,
+        client.range(ask::get(ctx.key("event"))).await?.kvs[0].lease,
         lease,
     )
 }
 
-async fn status_answers(scene: Scene) -> Result<()> {
-    let status = scene.client()?.status(StatusRequest {}).await?;
+async fn status_has_a_version(ctx: CaseContext) -> Result<()> {
+    let status = ctx.client()?.status(StatusRequest {}).await?;
     ensure!(!status.version.is_empty(), "no version");
     Ok(())
 }

@@ -1,100 +1,77 @@
-//! What happens when the home has lost its quorum: who is told, who waits, who reads on.
-//!
-//! The embedded home is one node and has no quorum to lose: these cases are skipped there.
+//! Behaviour when the home has lost its quorum.
 
-use std::time::Duration;
-
-use anyhow::{Result, ensure};
-use meridian_etcd_api::etcdserverpb::{RangeRequest, WatchCreateRequest};
-use meridian_tests::{
-    ask, cases, expect,
-    suite::{Scene, skipped},
-    target::{Target, Wish},
-    wait,
-    watching::{self, WatchStream},
-};
-use tonic::Code;
+use crate::prelude::*;
 
 cases!("leader";
-    Own: a_watch_that_requires_a_leader_is_told, a_plain_watch_waits_and_goes_on, serializable_reads_go_on,
-        linearizable_calls_fail_in_time;
-    Shared: with_a_leader_the_metadata_changes_nothing;
+    Dedicated: require_leader_fails_watches_and_calls, plain_watch_survives_the_outage,
+        serializable_reads_continue, linearizable_calls_fail_in_time;
+    Shared: require_leader_has_no_effect_with_a_leader;
 );
 
 const NO_LEADER: &str = "etcdserver: no leader";
 
-/// Above three elections of etcd and above any sane patience of a gateway.
-const TOLD_WITHIN: Duration = Duration::from_secs(30);
+/// Longer than three elections, and than a gateway's timeouts.
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Fifty reads that ask nobody, on a machine that stands still now and then.
-const LOCAL_READS: Duration = Duration::from_secs(30);
+const LOCAL_READS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A target whose home has three members; the first stays when quorum is lost.
-async fn three_members(scene: &Scene) -> Result<Target> {
-    if scene.kind().is_embedded() {
-        return Err(skipped(
-            "the embedded home is one node: it has no quorum to lose",
-        ));
-    }
-    let three = Wish {
-        members: 3,
-        flags: Vec::new(),
-    };
-    scene.fresh(&three).await
+async fn three_members(ctx: &CaseContext) -> Result<Target> {
+    ensure!(ctx.target.kind.release().is_some(), Skipped("the embedded home has no quorum to lose"));
+    Target::with_members(ctx.target.kind, 3).await
 }
 
-async fn lose_quorum(target: &Target) -> Result<()> {
-    let mut cluster = target.cluster().await?;
+fn lose_quorum(target: &mut Target) -> Result<()> {
+    let cluster = target.cluster()?;
     cluster.kill(1);
     cluster.kill(2);
     Ok(())
 }
 
-async fn find_quorum(target: &Target) -> Result<()> {
-    let mut cluster = target.cluster().await?;
+async fn restore_quorum(target: &mut Target) -> Result<()> {
+    let cluster = target.cluster()?;
     cluster.restart(1)?;
     cluster.restart(2)?;
     cluster.wait_healthy(0).await
 }
 
-async fn with_a_leader_the_metadata_changes_nothing(scene: Scene) -> Result<()> {
+async fn require_leader_has_no_effect_with_a_leader(ctx: CaseContext) -> Result<()> {
     for _ in 0..2 {
-        match required(&scene).await {
-            // A machine that stands still for 3 s is taken for a home without a leader.
-            Err(refusal) if format!("{refusal:#}").contains(NO_LEADER) => {}
-            told => return told,
+        match required(&ctx).await {
+            // If the test machine stalls for 3 s, a gateway concludes that the home has no leader.
+            Err(error) if format!("{error:#}").contains(NO_LEADER) => {}
+            result => return result,
         }
     }
-    required(&scene).await
+    required(&ctx).await
 }
 
-async fn required(scene: &Scene) -> Result<()> {
-    let client = scene.client()?.requiring_leader()?;
-    let (mut watching, _) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
-    client.put(ask::put(scene.key("k"), "")).await?;
-    watching.events(1).await?;
+async fn required(ctx: &CaseContext) -> Result<()> {
+    let client = ctx.client()?.requiring_leader()?;
+    let (mut watch, _) = WatchStream::start(&client, watching::of_key(ctx.key("k"))).await?;
+    client.write(ctx.key("k"), "").await?;
+    watch.events(1).await?;
     expect::same(
         "count",
-        client.range(ask::get(scene.key("k"))).await?.count,
+        client.range(ask::get(ctx.key("k"))).await?.count,
         1,
     )
 }
 
-async fn a_watch_that_requires_a_leader_is_told(scene: Scene) -> Result<()> {
-    let target = three_members(&scene).await?;
+async fn require_leader_fails_watches_and_calls(ctx: CaseContext) -> Result<()> {
+    let mut target = three_members(&ctx).await?;
     let client = target.connect()?.requiring_leader()?;
-    let (mut watching, _) = WatchStream::start(&client, watching::of_key("k")).await?;
-    lose_quorum(&target).await?;
+    let (mut watch, _) = WatchStream::start(&client, watching::of_key("k")).await?;
+    lose_quorum(&mut target)?;
     expect::same(
         "end",
-        watching.ends(TOLD_WITHIN).await?,
+        watch.ends(NO_LEADER_TIMEOUT).await?,
         (Code::Unavailable, NO_LEADER.to_owned()),
     )?;
     let mut late = WatchStream::open(&client);
     late.create(watching::of_key("k"));
     expect::same(
         "a new one",
-        late.ends(TOLD_WITHIN).await?,
+        late.ends(NO_LEADER_TIMEOUT).await?,
         (Code::Unavailable, NO_LEADER.to_owned()),
     )?;
     for serializable in [false, true] {
@@ -108,8 +85,8 @@ async fn a_watch_that_requires_a_leader_is_told(scene: Scene) -> Result<()> {
     expect::refused(call.await, Code::Unavailable, NO_LEADER)
 }
 
-async fn a_plain_watch_waits_and_goes_on(scene: Scene) -> Result<()> {
-    let target = three_members(&scene).await?;
+async fn plain_watch_survives_the_outage(ctx: CaseContext) -> Result<()> {
+    let mut target = three_members(&ctx).await?;
     let (client, strict) = (target.connect()?, target.connect()?.requiring_leader()?);
     let (mut plain, _) = WatchStream::start(
         &client,
@@ -119,11 +96,11 @@ async fn a_plain_watch_waits_and_goes_on(scene: Scene) -> Result<()> {
         },
     )
     .await?;
-    let (mut told, _) = WatchStream::start(&strict, watching::of_key("k")).await?;
-    lose_quorum(&target).await?;
-    told.ends(TOLD_WITHIN).await?;
-    find_quorum(&target).await?;
-    wait::eventually(wait::TIMEOUT, "writes are accepted again", || {
+    let (mut requiring, _) = WatchStream::start(&strict, watching::of_key("k")).await?;
+    lose_quorum(&mut target)?;
+    requiring.ends(NO_LEADER_TIMEOUT).await?;
+    restore_quorum(&mut target).await?;
+    eventually(TIMEOUT, "writes are accepted again", || {
         client.put(ask::put("k", "after"))
     })
     .await?;
@@ -131,38 +108,38 @@ async fn a_plain_watch_waits_and_goes_on(scene: Scene) -> Result<()> {
     expect::same("value", event.kv.map(|kv| kv.value), Some("after".into()))
 }
 
-async fn serializable_reads_go_on(scene: Scene) -> Result<()> {
-    let target = three_members(&scene).await?;
+async fn serializable_reads_continue(ctx: CaseContext) -> Result<()> {
+    let mut target = three_members(&ctx).await?;
     let client = target.connect()?;
-    let at = expect::revision(client.put(ask::put("k", "1")).await?.header.as_ref())?;
+    let at = client.write("k", "1").await?;
     let local = || RangeRequest {
         serializable: true,
         ..ask::get("k")
     };
-    wait::eventually(wait::TIMEOUT, "the write is seen", || async {
-        let answer = client.range(local()).await?;
-        ensure!(expect::revision(answer.header.as_ref())? >= at, "not yet");
+    eventually(TIMEOUT, "the write is seen", || async {
+        let response = client.range(local()).await?;
+        ensure!(expect::revision(response.header.as_ref())? >= at, "not yet");
         Ok(())
     })
     .await?;
-    lose_quorum(&target).await?;
-    // Fifty that waited for a leader first would take minutes.
+    lose_quorum(&mut target)?;
+    // These would take minutes if each waited for a leader.
     let reads = async {
         for _ in 0..50 {
-            let answer = client.range(local()).await?;
-            expect::same("value", &answer.kvs[0].value[..], &b"1"[..])?;
+            let response = client.range(local()).await?;
+            expect::same("value", &response.kvs[0].value[..], &b"1"[..])?;
         }
         Ok(())
     };
-    wait::within(LOCAL_READS, "local reads", reads).await?
+    within(LOCAL_READS_TIMEOUT, "local reads", reads).await?
 }
 
-async fn linearizable_calls_fail_in_time(scene: Scene) -> Result<()> {
-    let target = three_members(&scene).await?;
+async fn linearizable_calls_fail_in_time(ctx: CaseContext) -> Result<()> {
+    let mut target = three_members(&ctx).await?;
     let client = target.connect()?;
-    client.put(ask::put("k", "1")).await?;
-    lose_quorum(&target).await?;
-    // etcd's own limit is 5 s and two elections.
+    client.write("k", "1").await?;
+    lose_quorum(&mut target)?;
+    // etcd's own timeout is 5 s plus two election timeouts.
     let (read, write) = tokio::join!(client.range(ask::get("k")), client.put(ask::put("k", "2")));
     expect::refused_with(read, Code::Unavailable, |_| true)?;
     expect::refused_with(write, Code::Unavailable, |_| true)

@@ -1,70 +1,55 @@
-//! Leases: granting, looking up, revoking, expiring.
+//! Leases: grant, time to live, revoke and expiry.
 
-use anyhow::{Result, ensure};
-use meridian_etcd_api::{
-    etcdserverpb::{
-        LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
-        PutRequest,
-    },
-    mvccpb::event::EventType,
-};
-use meridian_tests::{
-    ask, cases, client::Client, expect, suite::Scene, wait, watching, watching::WatchStream,
-};
-use tonic::Code;
+use crate::prelude::*;
 
 cases!("lease";
-    Alone: the_server_chooses_an_id, a_chosen_id_is_kept, an_id_is_granted_once, a_short_ttl_is_raised,
-        the_longest_ttl_is_nine_billion_seconds, a_longer_ttl_is_refused, time_to_live_of_a_lease,
+    Exclusive: server_chooses_an_id, chosen_id_is_kept, id_is_granted_once, short_ttl_is_raised,
+        longest_ttl_is_nine_billion_seconds, longer_ttl_is_refused, time_to_live_of_a_lease,
         time_to_live_lists_keys_when_asked, time_to_live_of_an_unknown_lease_is_minus_one,
         revoking_deletes_the_keys_in_one_revision, revoking_without_keys_uses_no_revision,
-        revoking_an_unknown_lease_is_refused, leases_are_listed, a_key_moves_with_its_newest_lease,
-        an_id_below_zero;
-    Shared: an_expired_lease_takes_its_keys_in_one_revision;
+        revoking_an_unknown_lease_is_refused, leases_are_listed, key_belongs_to_its_latest_lease,
+        negative_id_is_accepted;
+    Shared: expiry_deletes_the_keys_in_one_revision;
 );
 
 const NOT_FOUND: &str = "etcdserver: requested lease not found";
 
-async fn grant(client: &Client, ttl: i64) -> Result<i64> {
-    Ok(client.lease_grant(ask::lease(ttl)).await?.id)
-}
-
-async fn attach(client: &Client, scene: &Scene, name: &str, lease: i64) -> Result<()> {
+async fn attach(client: &Client, ctx: &CaseContext, name: &str, lease: i64) -> Result<()> {
     client
         .put(PutRequest {
             lease,
-            ..ask::put(scene.key(name), "")
+            ..ask::put(ctx.key(name), "")
         })
         .await?;
     Ok(())
 }
 
-async fn the_server_chooses_an_id(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let (first, second) = (grant(&client, 100).await?, grant(&client, 100).await?);
+async fn server_chooses_an_id(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let (first, second) = (client.grant(100).await?, client.grant(100).await?);
     ensure!(
         first > 0 && second > 0 && first != second,
         "ids {first} and {second}"
     );
-    let answer = client.lease_grant(ask::lease(100)).await?;
+    let response = client.lease_grant(ask::lease(100)).await?;
     expect::same(
         "ttl and error",
-        (answer.ttl, answer.error.as_str()),
+        (response.ttl, response.error.as_str()),
         (100, ""),
     )
 }
 
-async fn a_chosen_id_is_kept(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn chosen_id_is_kept(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let id = 0x1234_5601;
-    let answer = client
+    let response = client
         .lease_grant(LeaseGrantRequest { ttl: 100, id })
         .await?;
-    expect::same("id", answer.id, id)
+    expect::same("id", response.id, id)
 }
 
-async fn an_id_is_granted_once(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn id_is_granted_once(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let request = LeaseGrantRequest {
         ttl: 100,
         id: 0x1234_5602,
@@ -77,17 +62,16 @@ async fn an_id_is_granted_once(scene: Scene) -> Result<()> {
         "etcdserver: lease already exists",
     )?;
     client
-        .lease_revoke(LeaseRevokeRequest { id: request.id })
+        .revoke(request.id)
         .await?;
     client
         .lease_grant(request)
-        .await
-        .map(drop)
-        .map_err(Into::into)
+        .await?;
+    Ok(())
 }
 
-async fn a_short_ttl_is_raised(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn short_ttl_is_raised(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let least = client.lease_grant(ask::lease(0)).await?.ttl;
     ensure!((1..=5).contains(&least), "the shortest lease is {least} s");
     for ttl in [-7, i64::MIN] {
@@ -104,133 +88,132 @@ async fn a_short_ttl_is_raised(scene: Scene) -> Result<()> {
     )
 }
 
-async fn the_longest_ttl_is_nine_billion_seconds(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let answer = client.lease_grant(ask::lease(9_000_000_000)).await?;
-    expect::same("ttl", answer.ttl, 9_000_000_000)?;
+async fn longest_ttl_is_nine_billion_seconds(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let response = client.lease_grant(ask::lease(9_000_000_000)).await?;
+    expect::same("ttl", response.ttl, 9_000_000_000)?;
     client
-        .lease_revoke(LeaseRevokeRequest { id: answer.id })
-        .await
-        .map(drop)
-        .map_err(Into::into)
+        .revoke(response.id)
+        .await?;
+    Ok(())
 }
 
-async fn a_longer_ttl_is_refused(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn longer_ttl_is_refused(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     for ttl in [9_000_000_001, i64::MAX] {
-        let answer = client.lease_grant(ask::lease(ttl)).await;
-        expect::refused(answer, Code::OutOfRange, "etcdserver: too large lease TTL")?;
+        let response = client.lease_grant(ask::lease(ttl)).await;
+        expect::refused(response, Code::OutOfRange, "etcdserver: too large lease TTL")?;
     }
     Ok(())
 }
 
-async fn time_to_live_of_a_lease(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let id = grant(&client, 100).await?;
-    attach(&client, &scene, "k", id).await?;
-    let answer = client
+async fn time_to_live_of_a_lease(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let id = client.grant(100).await?;
+    attach(&client, &ctx, "k", id).await?;
+    let response = client
         .lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false })
         .await?;
     expect::same(
         "lease",
-        (answer.id, answer.granted_ttl, answer.keys.len()),
+        (response.id, response.granted_ttl, response.keys.len()),
         (id, 100, 0),
     )?;
     ensure!(
-        (70..=100).contains(&answer.ttl),
+        (70..=100).contains(&response.ttl),
         "{} s are left of 100",
-        answer.ttl
+        response.ttl
     );
     Ok(())
 }
 
-async fn time_to_live_lists_keys_when_asked(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let id = grant(&client, 100).await?;
+async fn time_to_live_lists_keys_when_asked(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let id = client.grant(100).await?;
     for name in ["b", "a", "c"] {
-        attach(&client, &scene, name, id).await?;
+        attach(&client, &ctx, name, id).await?;
     }
-    client.delete(ask::delete(scene.key("c"))).await?;
+    client.delete(ask::delete(ctx.key("c"))).await?;
     let mut keys = client
         .lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true })
         .await?
         .keys;
-    // etcd keeps them in a hash map: any order is etcd's.
+    // etcd returns the keys in hash map order.
     keys.sort();
-    expect::same("keys", keys, super::range::keys(&scene, &["a", "b"]))
+    expect::same("keys", keys, ctx.keys(&["a", "b"]))
 }
 
-async fn time_to_live_of_an_unknown_lease_is_minus_one(scene: Scene) -> Result<()> {
+async fn time_to_live_of_an_unknown_lease_is_minus_one(ctx: CaseContext) -> Result<()> {
     let id = 0x1234_5603;
-    let answer = scene
+    let response = ctx
         .client()?
         .lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true })
         .await?;
     expect::same(
         "lease",
-        (answer.id, answer.ttl, answer.granted_ttl, answer.keys.len()),
+        (response.id, response.ttl, response.granted_ttl, response.keys.len()),
         (id, -1, 0, 0),
     )
 }
 
-async fn revoking_deletes_the_keys_in_one_revision(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let id = grant(&client, 100).await?;
+async fn revoking_deletes_the_keys_in_one_revision(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let id = client.grant(100).await?;
     for name in ["b", "a", "c"] {
-        attach(&client, &scene, name, id).await?;
+        attach(&client, &ctx, name, id).await?;
     }
-    let before = expect::revision(client.range(ask::get("k")).await?.header.as_ref())?;
-    let (mut watching, _) = WatchStream::start(&client, watching::of_prefix(&scene.prefix())).await?;
-    let answer = client.lease_revoke(LeaseRevokeRequest { id }).await?;
+    let before = client.revision().await?;
+    let (mut watch, _) = WatchStream::start(&client, watching::of_prefix(&ctx.prefix())).await?;
+    let response = client.revoke(id).await?;
     expect::same(
         "revision",
-        expect::revision(answer.header.as_ref())?,
+        expect::revision(response.header.as_ref())?,
         before + 1,
     )?;
-    let events = watching.batch().await?.events;
+    let events = watch.batch().await?.events;
     let keys: Vec<_> = events
         .iter()
         .filter_map(|event| Some(event.kv.as_ref()?.key.clone()))
         .collect();
     expect::same(
-        "keys, sorted, in one answer",
+        "keys, sorted, in one response",
         keys,
-        super::range::keys(&scene, &["a", "b", "c"]),
+        ctx.keys(&["a", "b", "c"]),
     )?;
     expect::same(
         "left",
-        client.range(ask::list(&scene.prefix())).await?.count,
+        client.range(ask::list(&ctx.prefix())).await?.count,
         0,
     )
 }
 
-async fn revoking_without_keys_uses_no_revision(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let id = grant(&client, 100).await?;
-    let before = expect::revision(client.range(ask::get("k")).await?.header.as_ref())?;
-    let answer = client.lease_revoke(LeaseRevokeRequest { id }).await?;
+async fn revoking_without_keys_uses_no_revision(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let id = client.grant(100).await?;
+    let before = client.revision().await?;
+    let response = client.revoke(id).await?;
     expect::same(
         "revision",
-        expect::revision(answer.header.as_ref())?,
+        expect::revision(response.header.as_ref())?,
         before,
     )
 }
 
-async fn revoking_an_unknown_lease_is_refused(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let answer = client
-        .lease_revoke(LeaseRevokeRequest { id: 0x1234_5604 })
+async fn revoking_an_unknown_lease_is_refused(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let response = client
+        .revoke(0x1234_5604)
         .await;
-    expect::refused(answer, Code::NotFound, NOT_FOUND)?;
-    let answer = client.lease_revoke(LeaseRevokeRequest { id: 0 }).await;
-    expect::refused(answer, Code::NotFound, NOT_FOUND)
+    expect::refused(response, Code::NotFound, NOT_FOUND)?;
+    let response = client.revoke(0).await;
+    expect::refused(response, Code::NotFound, NOT_FOUND)
 }
 
-async fn leases_are_listed(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let (first, second) = (grant(&client, 100).await?, grant(&client, 100).await?);
+async fn leases_are_listed(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let (first, second) = (client.grant(100).await?, client.grant(100).await?);
     client
-        .lease_revoke(LeaseRevokeRequest { id: second })
+        .revoke(second)
         .await?;
     let listed: Vec<i64> = client
         .lease_leases(LeaseLeasesRequest {})
@@ -246,31 +229,31 @@ async fn leases_are_listed(scene: Scene) -> Result<()> {
     )
 }
 
-async fn a_key_moves_with_its_newest_lease(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let (first, second) = (grant(&client, 100).await?, grant(&client, 100).await?);
-    attach(&client, &scene, "k", first).await?;
-    attach(&client, &scene, "k", second).await?;
+async fn key_belongs_to_its_latest_lease(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let (first, second) = (client.grant(100).await?, client.grant(100).await?);
+    attach(&client, &ctx, "k", first).await?;
+    attach(&client, &ctx, "k", second).await?;
     client
-        .lease_revoke(LeaseRevokeRequest { id: first })
+        .revoke(first)
         .await?;
     expect::same(
         "after the first",
-        client.range(ask::get(scene.key("k"))).await?.count,
+        client.range(ask::get(ctx.key("k"))).await?.count,
         1,
     )?;
     client
-        .lease_revoke(LeaseRevokeRequest { id: second })
+        .revoke(second)
         .await?;
     expect::same(
         "after the second",
-        client.range(ask::get(scene.key("k"))).await?.count,
+        client.range(ask::get(ctx.key("k"))).await?.count,
         0,
     )
 }
 
-async fn an_id_below_zero(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn negative_id_is_accepted(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let id = -0x1234_5605;
     expect::same(
         "id",
@@ -280,29 +263,28 @@ async fn an_id_below_zero(scene: Scene) -> Result<()> {
             .id,
         id,
     )?;
-    attach(&client, &scene, "k", id).await?;
+    attach(&client, &ctx, "k", id).await?;
     expect::same(
         "lease",
-        client.range(ask::get(scene.key("k"))).await?.kvs[0].lease,
+        client.range(ask::get(ctx.key("k"))).await?.kvs[0].lease,
         id,
     )?;
     client
-        .lease_revoke(LeaseRevokeRequest { id })
-        .await
-        .map(drop)
-        .map_err(Into::into)
+        .revoke(id)
+        .await?;
+    Ok(())
 }
 
-async fn an_expired_lease_takes_its_keys_in_one_revision(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    // It lives until the watch stands, and its keys are tied to it.
-    let id = grant(&client, 5).await?;
+async fn expiry_deletes_the_keys_in_one_revision(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    // Long enough to attach the keys and create the watch.
+    let id = client.grant(5).await?;
     for name in ["b", "a"] {
-        attach(&client, &scene, name, id).await?;
+        attach(&client, &ctx, name, id).await?;
     }
-    let (mut watching, _) = WatchStream::start(&client, watching::of_prefix(&scene.prefix())).await?;
-    let answer = watching.stream.next_within(wait::TIMEOUT).await?;
-    let found: Vec<_> = answer
+    let (mut watch, _) = WatchStream::start(&client, watching::of_prefix(&ctx.prefix())).await?;
+    let response = watch.stream.next_within(TIMEOUT).await?;
+    let found: Vec<_> = response
         .events
         .iter()
         .map(|event| (event.r#type(), event.kv.clone()))
@@ -320,7 +302,7 @@ async fn an_expired_lease_takes_its_keys_in_one_revision(scene: Scene) -> Result
     expect::same(
         "keys, sorted",
         keys,
-        super::range::keys(&scene, &["a", "b"]),
+        ctx.keys(&["a", "b"]),
     )?;
     expect::same(
         "deleted",
@@ -333,15 +315,8 @@ async fn an_expired_lease_takes_its_keys_in_one_revision(scene: Scene) -> Result
     expect::same("time to live", gone.ttl, -1)?;
     let late = PutRequest {
         lease: id,
-        ..ask::put(scene.key("late"), "")
+        ..ask::put(ctx.key("late"), "")
     };
     expect::refused(client.put(late).await, Code::NotFound, NOT_FOUND)?;
-    // Whoever reads after the event sees its effect.
-    wait::within(
-        wait::TIMEOUT,
-        "a read",
-        client.range(ask::list(&scene.prefix())),
-    )
-    .await??;
-    Ok(())
+    expect::same("keys", client.range(ask::list(&ctx.prefix())).await?.count, 0)
 }

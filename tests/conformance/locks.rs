@@ -1,104 +1,90 @@
 //! The lock and election services.
 
-use anyhow::{Context, Result, ensure};
-use meridian_etcd_api::{
-    etcdserverpb::LeaseRevokeRequest,
-    v3electionpb::{
-        CampaignRequest, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest,
-    },
-    v3lockpb::{LockRequest, UnlockRequest},
-};
-use meridian_tests::{
-    ask, cases, client::Client, conversation::GrpcStream, expect, suite::Scene, wait,
-};
-use tonic::Code;
+use crate::prelude::*;
 
 cases!("locks";
-    Alone: a_lock_is_a_key_under_its_name, a_second_one_waits_for_the_first, a_lock_goes_with_its_lease,
-        a_lock_without_lease_is_given_one, unlocking_twice_is_no_fault, a_waiting_lock_can_be_given_up,
-        a_campaign_makes_a_leader, nobody_elected_is_refused, observers_see_every_leader, proclaiming_changes_the_value,
-        resigning_lets_the_next_one_in, proclaiming_after_resigning_is_refused;
+    Exclusive: lock_is_a_key_under_its_name, second_locker_waits_for_the_first,
+        revoking_the_lease_releases_the_lock, lock_without_lease_is_given_one, unlock_is_idempotent,
+        waiting_lock_can_be_cancelled, campaign_makes_a_leader, leader_call_fails_without_a_leader,
+        observers_see_every_leader, proclaiming_changes_the_value, resigning_elects_the_next_candidate,
+        proclaiming_after_resigning_is_refused;
 );
 
-async fn lease(client: &Client) -> Result<i64> {
-    Ok(client.lease_grant(ask::lease(100)).await?.id)
-}
-
-async fn a_lock_is_a_key_under_its_name(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let lease = lease(&client).await?;
-    let answer = client
+async fn lock_is_a_key_under_its_name(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let lease = client.grant(100).await?;
+    let response = client
         .lock(LockRequest {
-            name: scene.key("lock"),
+            name: ctx.key("lock"),
             lease,
         })
         .await?;
-    let expected = [&scene.key("lock")[..], format!("/{lease:x}").as_bytes()].concat();
-    expect::same("key", &answer.key[..], &expected[..])?;
+    let expected = [&ctx.key("lock")[..], format!("/{lease:x}").as_bytes()].concat();
+    expect::same("key", &response.key[..], &expected[..])?;
     ensure!(
-        expect::header(answer.header.as_ref())?.cluster_id != 0,
+        expect::header(response.header.as_ref())?.cluster_id != 0,
         "no cluster id"
     );
     expect::same(
         "lease",
-        client.range(ask::get(answer.key.clone())).await?.kvs[0].lease,
+        client.range(ask::get(response.key.clone())).await?.kvs[0].lease,
         lease,
     )?;
     client
         .unlock(UnlockRequest {
-            key: answer.key.clone(),
+            key: response.key.clone(),
         })
         .await?;
-    expect::same("after", client.range(ask::get(answer.key)).await?.count, 0)
+    expect::same("after", client.range(ask::get(response.key)).await?.count, 0)
 }
 
-async fn a_second_one_waits_for_the_first(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn second_locker_waits_for_the_first(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let first = client
         .lock(LockRequest {
-            name: scene.key("lock"),
-            lease: lease(&client).await?,
+            name: ctx.key("lock"),
+            lease: client.grant(100).await?,
         })
         .await?;
     let second = tokio::spawn({
-        let (client, name, lease) = (client.clone(), scene.key("lock"), lease(&client).await?);
+        let (client, name, lease) = (client.clone(), ctx.key("lock"), client.grant(100).await?);
         async move { client.lock(LockRequest { name, lease }).await }
     });
-    wait::eventually(wait::TIMEOUT, "the second one queues", || async {
-        let queued = client.range(ask::list(&scene.key("lock"))).await?.count;
+    eventually(TIMEOUT, "the second one queues", || async {
+        let queued = client.range(ask::list(&ctx.key("lock"))).await?.count;
         ensure!(queued == 2, "{queued} in the queue");
         Ok(())
     })
     .await?;
-    ensure!(!second.is_finished(), "two hold one lock");
+    ensure!(!second.is_finished(), "both clients hold the lock");
     client.unlock(UnlockRequest { key: first.key }).await?;
-    wait::within(wait::TIMEOUT, "the second one has it", second).await???;
+    within(TIMEOUT, "the second client gets the lock", second).await???;
     Ok(())
 }
 
-async fn a_lock_goes_with_its_lease(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let id = lease(&client).await?;
+async fn revoking_the_lease_releases_the_lock(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let id = client.grant(100).await?;
     client
         .lock(LockRequest {
-            name: scene.key("lock"),
+            name: ctx.key("lock"),
             lease: id,
         })
         .await?;
-    client.lease_revoke(LeaseRevokeRequest { id }).await?;
+    client.revoke(id).await?;
     let again = client.lock(LockRequest {
-        name: scene.key("lock"),
-        lease: lease(&client).await?,
+        name: ctx.key("lock"),
+        lease: client.grant(100).await?,
     });
-    wait::within(wait::TIMEOUT, "the lock is free", again).await??;
+    within(TIMEOUT, "the lock is free", again).await??;
     Ok(())
 }
 
-async fn a_lock_without_lease_is_given_one(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn lock_without_lease_is_given_one(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let key = client
         .lock(LockRequest {
-            name: scene.key("lock"),
+            name: ctx.key("lock"),
             lease: 0,
         })
         .await?
@@ -109,108 +95,106 @@ async fn a_lock_without_lease_is_given_one(scene: Scene) -> Result<()> {
     );
     client
         .unlock(UnlockRequest { key })
-        .await
-        .map(drop)
-        .map_err(Into::into)
+        .await?;
+    Ok(())
 }
 
-async fn unlocking_twice_is_no_fault(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn unlock_is_idempotent(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let key = client
         .lock(LockRequest {
-            name: scene.key("lock"),
-            lease: lease(&client).await?,
+            name: ctx.key("lock"),
+            lease: client.grant(100).await?,
         })
         .await?
         .key;
     client.unlock(UnlockRequest { key: key.clone() }).await?;
     client
         .unlock(UnlockRequest { key })
-        .await
-        .map(drop)
-        .map_err(Into::into)
+        .await?;
+    Ok(())
 }
 
-async fn a_waiting_lock_can_be_given_up(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn waiting_lock_can_be_cancelled(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     client
         .lock(LockRequest {
-            name: scene.key("lock"),
-            lease: lease(&client).await?,
+            name: ctx.key("lock"),
+            lease: client.grant(100).await?,
         })
         .await?;
     let waiting = tokio::spawn({
-        let (client, name, lease) = (scene.client()?, scene.key("lock"), lease(&client).await?);
+        let (client, name, lease) = (ctx.client()?, ctx.key("lock"), client.grant(100).await?);
         async move { client.lock(LockRequest { name, lease }).await }
     });
     let queued = |n: i64| {
-        let (client, scene) = (client.clone(), scene.clone());
-        wait::eventually(wait::TIMEOUT, "the length of the queue", move || {
-            let (client, scene) = (client.clone(), scene.clone());
+        let (client, ctx) = (client.clone(), ctx.clone());
+        eventually(TIMEOUT, "the length of the queue", move || {
+            let (client, ctx) = (client.clone(), ctx.clone());
             async move {
-                let queued = client.range(ask::list(&scene.key("lock"))).await?.count;
+                let queued = client.range(ask::list(&ctx.key("lock"))).await?.count;
                 ensure!(queued == n, "{queued} in the queue, not {n}");
                 Ok(())
             }
         })
     };
     queued(2).await?;
-    // Dropping the call takes the place in the queue away.
+    // Cancelling the call removes its key from the queue.
     waiting.abort();
     queued(1).await
 }
 
 async fn campaign(
     client: &Client,
-    scene: &Scene,
+    ctx: &CaseContext,
     value: &'static str,
-) -> Result<meridian_etcd_api::v3electionpb::LeaderKey> {
+) -> Result<LeaderKey> {
     let request = CampaignRequest {
-        name: scene.key("office"),
-        lease: lease(client).await?,
+        name: ctx.key("election"),
+        lease: client.grant(100).await?,
         value: value.into(),
     };
     client
         .campaign(request)
         .await?
         .leader
-        .context("a campaign answers the leader's key")
+        .context("the response has no leader key")
 }
 
-async fn a_campaign_makes_a_leader(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let key = campaign(&client, &scene, "me").await?;
-    expect::same("name", &key.name, &scene.key("office"))?;
-    let answer = client
+async fn campaign_makes_a_leader(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let key = campaign(&client, &ctx, "me").await?;
+    expect::same("name", &key.name, &ctx.key("election"))?;
+    let response = client
         .election_leader(LeaderRequest {
-            name: scene.key("office"),
+            name: ctx.key("election"),
         })
         .await?;
-    let kv = answer.kv.context("a leader has a key-value")?;
+    let kv = response.kv.context("a leader has a key-value")?;
     let found = (&kv.key, &kv.value[..], kv.create_revision, kv.lease);
     expect::same("leader", found, (&key.key, &b"me"[..], key.rev, key.lease))
 }
 
-async fn nobody_elected_is_refused(scene: Scene) -> Result<()> {
-    let answer = scene
+async fn leader_call_fails_without_a_leader(ctx: CaseContext) -> Result<()> {
+    let response = ctx
         .client()?
         .election_leader(LeaderRequest {
-            name: scene.key("office"),
+            name: ctx.key("election"),
         })
         .await;
-    expect::refused(answer, Code::Unknown, "election: no leader")
+    expect::refused(response, Code::Unknown, "election: no leader")
 }
 
-async fn observers_see_every_leader(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let leader = campaign(&client, &scene, "first").await?;
+async fn observers_see_every_leader(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let leader = campaign(&client, &ctx, "first").await?;
     let mut stream: GrpcStream<LeaderRequest, LeaderResponse> = client.server_stream(
         "/v3electionpb.Election/Observe",
         LeaderRequest {
-            name: scene.key("office"),
+            name: ctx.key("election"),
         },
     );
-    let seen = |answer: LeaderResponse| answer.kv.map(|kv| kv.value);
+    let seen = |response: LeaderResponse| response.kv.map(|kv| kv.value);
     expect::same("at first", seen(stream.next().await?), Some("first".into()))?;
     let proclaim = ProclaimRequest {
         leader: Some(leader.clone()),
@@ -227,13 +211,13 @@ async fn observers_see_every_leader(scene: Scene) -> Result<()> {
             leader: Some(leader),
         })
         .await?;
-    campaign(&client, &scene, "third").await?;
+    campaign(&client, &ctx, "third").await?;
     expect::same("elected", seen(stream.next().await?), Some("third".into()))
 }
 
-async fn proclaiming_changes_the_value(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let leader = campaign(&client, &scene, "before").await?;
+async fn proclaiming_changes_the_value(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let leader = campaign(&client, &ctx, "before").await?;
     client
         .proclaim(ProclaimRequest {
             leader: Some(leader.clone()),
@@ -247,22 +231,22 @@ async fn proclaiming_changes_the_value(scene: Scene) -> Result<()> {
     )
 }
 
-async fn resigning_lets_the_next_one_in(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let first = campaign(&client, &scene, "first").await?;
+async fn resigning_elects_the_next_candidate(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let first = campaign(&client, &ctx, "first").await?;
     let second = tokio::spawn({
-        let (client, scene) = (client.clone(), scene.clone());
-        async move { campaign(&client, &scene, "second").await }
+        let (client, ctx) = (client.clone(), ctx.clone());
+        async move { campaign(&client, &ctx, "second").await }
     });
     client
         .resign(ResignRequest {
             leader: Some(first),
         })
         .await?;
-    wait::within(wait::TIMEOUT, "the second one leads", second).await???;
+    within(TIMEOUT, "the second one leads", second).await???;
     let leader = client
         .election_leader(LeaderRequest {
-            name: scene.key("office"),
+            name: ctx.key("election"),
         })
         .await?;
     expect::same(
@@ -272,9 +256,9 @@ async fn resigning_lets_the_next_one_in(scene: Scene) -> Result<()> {
     )
 }
 
-async fn proclaiming_after_resigning_is_refused(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let leader = campaign(&client, &scene, "me").await?;
+async fn proclaiming_after_resigning_is_refused(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let leader = campaign(&client, &ctx, "me").await?;
     client
         .resign(ResignRequest {
             leader: Some(leader.clone()),

@@ -1,32 +1,21 @@
-//! Maintenance: status, alarms, hashes, snapshot, defragmentation, moving the leader.
+//! The Maintenance and Cluster services.
 
-use anyhow::{Context, Result, ensure};
-use meridian_etcd_api::etcdserverpb::{
-    AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, HashRequest, MoveLeaderRequest,
-    SnapshotRequest, SnapshotResponse, StatusRequest, alarm_request::AlarmAction,
-};
-use meridian_tests::{
-    ask, cases,
-    client::Client,
-    conversation::GrpcStream,
-    expect,
-    release::Version,
-    suite::Scene,
-    target::{Target, Wish},
-};
-use tonic::Code;
+use crate::prelude::*;
 
 cases!("maintenance";
-    Alone: status_tells_a_version_clients_can_read, status_tells_size_leader_and_term, status_carries_the_revision,
-        the_version_is_the_homes, no_alarm_is_an_empty_list, hash_answers, hash_kv_is_that_of_the_home,
+    Exclusive: status_version_is_parseable, status_reports_size_leader_and_term, status_carries_the_revision,
+        version_matches_the_home, no_alarm_is_an_empty_list, hash_is_nonzero, hash_kv_matches_the_home,
         hash_kv_of_a_future_revision_is_refused, hash_kv_of_a_compacted_revision_is_refused,
-        defragment_leaves_the_keys, a_snapshot_comes_whole, moving_the_leader_to_nobody_is_refused;
-    Own: no_space_refuses_puts_and_lets_deletes_through;
+        defragment_leaves_the_keys, snapshot_is_complete, moving_the_leader_to_an_unknown_member_is_refused,
+        members_have_names_ids_and_urls, member_urls_lead_to_the_target, member_list_has_the_cluster_id,
+        member_list_includes_the_responder, removing_an_unknown_member_is_refused,
+        updating_an_unknown_member_is_refused, promoting_an_unknown_member_is_refused;
+    Dedicated: nospace_alarm_refuses_puts_but_not_deletes;
 );
 
-async fn status_tells_a_version_clients_can_read(scene: Scene) -> Result<()> {
-    let status = scene.client()?.status(StatusRequest {}).await?;
-    // kube-apiserver asks for progress only of 3.4.31, 3.5.13 or later.
+async fn status_version_is_parseable(ctx: CaseContext) -> Result<()> {
+    let status = ctx.client()?.status(StatusRequest {}).await?;
+    // kube-apiserver parses the version: it sends progress requests only to 3.4.31, 3.5.13 and later.
     status
         .version
         .parse::<Version>()
@@ -34,20 +23,19 @@ async fn status_tells_a_version_clients_can_read(scene: Scene) -> Result<()> {
         .map(drop)
 }
 
-async fn the_version_is_the_homes(scene: Scene) -> Result<()> {
-    let home = scene
-        .target()?
-        .connect_home()
-        .await?
+async fn version_matches_the_home(ctx: CaseContext) -> Result<()> {
+    let home = ctx
+        .target
+        .connect_home()?
         .status(StatusRequest {})
         .await?;
-    let status = scene.client()?.status(StatusRequest {}).await?;
+    let status = ctx.client()?.status(StatusRequest {}).await?;
     expect::same("version", status.version, home.version)
 }
 
-async fn status_tells_size_leader_and_term(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    client.put(ask::put(scene.key("k"), "")).await?;
+async fn status_reports_size_leader_and_term(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    client.write(ctx.key("k"), "").await?;
     let status = client.status(StatusRequest {}).await?;
     ensure!(
         status.db_size > 0 && status.db_size_in_use > 0,
@@ -64,15 +52,9 @@ async fn status_tells_size_leader_and_term(scene: Scene) -> Result<()> {
     Ok(())
 }
 
-async fn status_carries_the_revision(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let now = expect::revision(
-        client
-            .put(ask::put(scene.key("k"), ""))
-            .await?
-            .header
-            .as_ref(),
-    )?;
+async fn status_carries_the_revision(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let now = client.write(ctx.key("k"), "").await?;
     let status = client.status(StatusRequest {}).await?;
     expect::same("revision", expect::revision(status.header.as_ref())?, now)
 }
@@ -85,14 +67,14 @@ fn alarm(action: AlarmAction, member_id: u64) -> AlarmRequest {
     }
 }
 
-async fn no_alarm_is_an_empty_list(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn no_alarm_is_an_empty_list(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let request = AlarmRequest {
         action: AlarmAction::Get.into(),
         ..Default::default()
     };
     expect::same("alarms", client.alarm(request).await?.alarms, vec![])?;
-    // Taking back what was never raised is no fault.
+    // Deactivating an inactive alarm succeeds.
     expect::same(
         "alarms",
         client
@@ -103,11 +85,11 @@ async fn no_alarm_is_an_empty_list(scene: Scene) -> Result<()> {
     )
 }
 
-async fn no_space_refuses_puts_and_lets_deletes_through(scene: Scene) -> Result<()> {
-    let target: Target = scene.fresh(&Wish::default()).await?;
+async fn nospace_alarm_refuses_puts_but_not_deletes(ctx: CaseContext) -> Result<()> {
+    let target: Target = ctx.start_target().await?;
     let client = target.connect()?;
-    client.put(ask::put("k", "1")).await?;
-    // An alarm names any member; a made-up one is as good.
+    client.write("k", "1").await?;
+    // etcd does not validate the member id of an alarm.
     client.alarm(alarm(AlarmAction::Activate, 7)).await?;
     let text = "etcdserver: mvcc: database space exceeded";
     expect::refused(
@@ -133,32 +115,23 @@ async fn no_space_refuses_puts_and_lets_deletes_through(scene: Scene) -> Result<
         .alarms;
     expect::same("alarms", listed.len(), 1)?;
     client.alarm(alarm(AlarmAction::Deactivate, 7)).await?;
-    client
-        .put(ask::put("k", "3"))
-        .await
-        .map(drop)
-        .map_err(Into::into)
+    client.write("k", "3").await?;
+    Ok(())
 }
 
-async fn hash_answers(scene: Scene) -> Result<()> {
-    let answer = scene.client()?.hash(HashRequest {}).await?;
-    ensure!(answer.hash != 0, "a hash of nothing");
-    expect::header(answer.header.as_ref()).map(drop)
+async fn hash_is_nonzero(ctx: CaseContext) -> Result<()> {
+    let response = ctx.client()?.hash(HashRequest {}).await?;
+    ensure!(response.hash != 0, "the hash is zero");
+    expect::header(response.header.as_ref()).map(drop)
 }
 
-async fn hash_kv_is_that_of_the_home(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let now = expect::revision(
-        client
-            .put(ask::put(scene.key("k"), ""))
-            .await?
-            .header
-            .as_ref(),
-    )?;
-    let home = scene.target()?.connect_home().await?;
-    let answer = client.hash_kv(HashKvRequest { revision: now }).await?;
+async fn hash_kv_matches_the_home(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let now = client.write(ctx.key("k"), "").await?;
+    let home = ctx.target.connect_home()?;
+    let response = client.hash_kv(HashKvRequest { revision: now }).await?;
     let expected = home.hash_kv(HashKvRequest { revision: now }).await?;
-    let found = (answer.hash, answer.compact_revision);
+    let found = (response.hash, response.compact_revision);
     expect::same(
         "hash and compaction",
         found,
@@ -166,47 +139,41 @@ async fn hash_kv_is_that_of_the_home(scene: Scene) -> Result<()> {
     )
 }
 
-async fn hash_kv_of_a_future_revision_is_refused(scene: Scene) -> Result<()> {
-    let answer = scene
+async fn hash_kv_of_a_future_revision_is_refused(ctx: CaseContext) -> Result<()> {
+    let response = ctx
         .client()?
         .hash_kv(HashKvRequest { revision: i64::MAX })
         .await;
     let text = "etcdserver: mvcc: required revision is a future revision";
-    expect::refused(answer, Code::OutOfRange, text)
+    expect::refused(response, Code::OutOfRange, text)
 }
 
-async fn hash_kv_of_a_compacted_revision_is_refused(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let now = expect::revision(
-        client
-            .put(ask::put(scene.key("k"), ""))
-            .await?
-            .header
-            .as_ref(),
-    )?;
-    let compaction = meridian_etcd_api::etcdserverpb::CompactionRequest {
+async fn hash_kv_of_a_compacted_revision_is_refused(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let now = client.write(ctx.key("k"), "").await?;
+    let compaction = CompactionRequest {
         revision: now,
         physical: true,
     };
     client.compact(compaction).await?;
-    let answer = client.hash_kv(HashKvRequest { revision: now - 1 }).await;
+    let response = client.hash_kv(HashKvRequest { revision: now - 1 }).await;
     let text = "etcdserver: mvcc: required revision has been compacted";
-    expect::refused(answer, Code::OutOfRange, text)
+    expect::refused(response, Code::OutOfRange, text)
 }
 
-async fn defragment_leaves_the_keys(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
-    let before = client.range(ask::list(&scene.prefix())).await?.kvs;
+async fn defragment_leaves_the_keys(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    let before = client.range(ask::list(&ctx.prefix())).await?.kvs;
     client.defragment(DefragmentRequest {}).await?;
     expect::same(
         "keys",
-        client.range(ask::list(&scene.prefix())).await?.kvs,
+        client.range(ask::list(&ctx.prefix())).await?.kvs,
         before,
     )
 }
 
-async fn a_snapshot_comes_whole(scene: Scene) -> Result<()> {
-    let client: Client = scene.client()?;
+async fn snapshot_is_complete(ctx: CaseContext) -> Result<()> {
+    let client: Client = ctx.client()?;
     let mut stream: GrpcStream<SnapshotRequest, SnapshotResponse> =
         client.server_stream("/etcdserverpb.Maintenance/Snapshot", SnapshotRequest {});
     let (mut bytes, mut left, mut last) = (0, None, 0);
@@ -223,23 +190,119 @@ async fn a_snapshot_comes_whole(scene: Scene) -> Result<()> {
         }
         left = Some(part.remaining_bytes);
     }
-    // The last part is the SHA-256 of the rest, which is whole pages.
+    // A snapshot consists of whole pages, followed by their SHA-256.
     expect::same("checksum bytes", bytes % 512, 32)?;
     expect::same(
         "end",
-        stream.ends(meridian_tests::wait::TIMEOUT).await?.0,
+        stream.ends(TIMEOUT).await?.0,
         Code::Ok,
     )
 }
 
-async fn moving_the_leader_to_nobody_is_refused(scene: Scene) -> Result<()> {
-    let answer = scene
+async fn moving_the_leader_to_an_unknown_member_is_refused(ctx: CaseContext) -> Result<()> {
+    let response = ctx
         .client()?
         .move_leader(MoveLeaderRequest { target_id: 0x77 })
         .await;
     expect::refused(
-        answer,
+        response,
         Code::FailedPrecondition,
         "etcdserver: bad leader transferee",
     )
+}
+
+async fn members_have_names_ids_and_urls(ctx: CaseContext) -> Result<()> {
+    let response = ctx
+        .client()?
+        .member_list(MemberListRequest { linearizable: true })
+        .await?;
+    ensure!(!response.members.is_empty(), "no members");
+    for member in response.members {
+        // Endpoint auto-sync skips learners and members without a name.
+        let usable =
+            !member.name.is_empty() && !member.is_learner && !member.client_ur_ls.is_empty();
+        ensure!(
+            usable && member.id != 0,
+            "clients would skip this member: {member:?}"
+        );
+    }
+    Ok(())
+}
+
+async fn member_urls_lead_to_the_target(ctx: CaseContext) -> Result<()> {
+    let response = ctx
+        .client()?
+        .member_list(MemberListRequest::default())
+        .await?;
+    let urls: Vec<String> = response
+        .members
+        .into_iter()
+        .flat_map(|member| member.client_ur_ls)
+        .collect();
+    let own = format!("http://{}", ctx.target.address());
+    ensure!(urls.contains(&own), "{urls:?} would lead away from {own}");
+    for url in urls {
+        Client::connect(&url)?
+            .range(ask::get(ctx.key("k")))
+            .await?;
+    }
+    Ok(())
+}
+
+async fn member_list_has_the_cluster_id(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let listed = client.member_list(MemberListRequest::default()).await?;
+    let read = client
+        .range(ask::get(ctx.key("k")))
+        .await?;
+    let (listed, read) = (
+        expect::header(listed.header.as_ref())?,
+        expect::header(read.header.as_ref())?,
+    );
+    expect::same("cluster", listed.cluster_id, read.cluster_id)?;
+    expect::same("revision", listed.revision, 0)
+}
+
+async fn member_list_includes_the_responder(ctx: CaseContext) -> Result<()> {
+    let response = ctx
+        .client()?
+        .member_list(MemberListRequest::default())
+        .await?;
+    let own = expect::header(response.header.as_ref())?.member_id;
+    let listed: Vec<u64> = response.members.iter().map(|member| member.id).collect();
+    ensure!(
+        listed.contains(&own),
+        "{own} responded, but {listed:?} are listed"
+    );
+    Ok(())
+}
+
+const NOT_FOUND: &str = "etcdserver: member not found";
+
+async fn removing_an_unknown_member_is_refused(ctx: CaseContext) -> Result<()> {
+    let response = ctx
+        .client()?
+        .member_remove(MemberRemoveRequest { id: 0x77 })
+        .await;
+    expect::refused(response, Code::NotFound, NOT_FOUND)
+}
+
+async fn updating_an_unknown_member_is_refused(ctx: CaseContext) -> Result<()> {
+    let request = MemberUpdateRequest {
+        id: 0x77,
+        peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()],
+    };
+    expect::refused(
+        ctx.client()?.member_update(request).await,
+        Code::NotFound,
+        NOT_FOUND,
+    )
+}
+
+async fn promoting_an_unknown_member_is_refused(ctx: CaseContext) -> Result<()> {
+    let response = ctx
+        .client()?
+        .member_promote(MemberPromoteRequest { id: 0x77 })
+        .await;
+    expect::refused(response, Code::NotFound, NOT_FOUND)
 }

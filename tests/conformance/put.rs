@@ -1,80 +1,65 @@
-//! KV.Put: what is stored, what comes back, what is refused.
+//! `KV.Put`.
 
-use anyhow::{Context, Result};
-use meridian_etcd_api::etcdserverpb::PutRequest;
-use meridian_tests::{ask, cases, expect, suite::Scene};
-use tonic::Code;
+use crate::prelude::*;
 
 cases!("put";
-    Alone: every_put_is_one_revision, prev_kv_is_what_was_there, prev_kv_of_a_new_key_is_absent,
-        an_empty_value_is_a_value, ignore_value_keeps_the_value, ignore_lease_keeps_the_lease,
-        a_put_without_lease_detaches, an_empty_key_is_refused, a_value_beside_ignore_value_is_refused,
-        a_lease_beside_ignore_lease_is_refused, ignoring_on_a_missing_key_is_refused,
-        an_unknown_lease_is_refused, a_put_looks_at_the_lease_first_and_a_txn_at_the_key, a_refused_put_uses_no_revision,
+    Exclusive: every_put_is_one_revision, prev_kv_is_the_previous_value, prev_kv_of_a_new_key_is_absent,
+        empty_value_is_stored, ignore_value_keeps_the_value, ignore_lease_keeps_the_lease,
+        put_without_lease_detaches, empty_key_is_refused, value_with_ignore_value_is_refused,
+        lease_with_ignore_lease_is_refused, ignoring_on_a_missing_key_is_refused, unknown_lease_is_refused,
+        put_checks_the_lease_first_but_txn_the_key, refused_put_uses_no_revision;
 );
 
-async fn every_put_is_one_revision(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let first = expect::revision(
-        client
-            .put(ask::put(scene.key("k"), "same"))
-            .await?
-            .header
-            .as_ref(),
-    )?;
-    // The same value again is a change, too.
-    let second = expect::revision(
-        client
-            .put(ask::put(scene.key("k"), "same"))
-            .await?
-            .header
-            .as_ref(),
-    )?;
+async fn every_put_is_one_revision(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let first = client.write(ctx.key("k"), "same").await?;
+    // Writing the same value again also creates a revision.
+    let second = client.write(ctx.key("k"), "same").await?;
     expect::same("revision", second, first + 1)
 }
 
-async fn prev_kv_is_what_was_there(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    client.put(ask::put(scene.key("k"), "1")).await?;
-    let before = client.range(ask::get(scene.key("k"))).await?.kvs.remove(0);
-    let answer = client
+async fn prev_kv_is_the_previous_value(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    client.write(ctx.key("k"), "1").await?;
+    let before = client.range(ask::get(ctx.key("k"))).await?.kvs.remove(0);
+    let response = client
         .put(PutRequest {
             prev_kv: true,
-            ..ask::put(scene.key("k"), "2")
+            ..ask::put(ctx.key("k"), "2")
         })
         .await?;
-    expect::same("prev_kv", answer.prev_kv, Some(before))?;
-    let answer = client.put(ask::put(scene.key("k"), "3")).await?;
-    expect::same("prev_kv unasked", answer.prev_kv, None)
+    expect::same("prev_kv", response.prev_kv, Some(before))?;
+    let response = client.put(ask::put(ctx.key("k"), "3")).await?;
+    expect::same("prev_kv unasked", response.prev_kv, None)
 }
 
-async fn prev_kv_of_a_new_key_is_absent(scene: Scene) -> Result<()> {
+async fn prev_kv_of_a_new_key_is_absent(ctx: CaseContext) -> Result<()> {
     let request = PutRequest {
         prev_kv: true,
-        ..ask::put(scene.key("k"), "1")
+        ..ask::put(ctx.key("k"), "1")
     };
-    expect::same("prev_kv", scene.client()?.put(request).await?.prev_kv, None)
+    expect::same("prev_kv", ctx.client()?.put(request).await?.prev_kv, None)
 }
 
-async fn an_empty_value_is_a_value(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    client.put(ask::put(scene.key("k"), "")).await?;
-    let answer = client.range(ask::get(scene.key("k"))).await?;
-    expect::same("value", (answer.count, answer.kvs[0].value.len()), (1, 0))
+async fn empty_value_is_stored(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    client.write(ctx.key("k"), "").await?;
+    let response = client.range(ask::get(ctx.key("k"))).await?;
+    expect::same("value", (response.count, response.kvs[0].value.len()), (1, 0))
 }
 
-async fn ignore_value_keeps_the_value(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let lease = client.lease_grant(ask::lease(100)).await?.id;
-    client.put(ask::put(scene.key("k"), "kept")).await?;
+async fn ignore_value_keeps_the_value(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let lease = client.grant(100).await?;
+    client.write(ctx.key("k"), "kept").await?;
     client
         .put(PutRequest {
             ignore_value: true,
             lease,
-            ..ask::put(scene.key("k"), "")
+            ..ask::put(ctx.key("k"), "")
         })
         .await?;
-    let kv = client.range(ask::get(scene.key("k"))).await?.kvs.remove(0);
+    let kv = client.range(ask::get(ctx.key("k"))).await?.kvs.remove(0);
     expect::same(
         "key-value",
         (&kv.value[..], kv.lease, kv.version),
@@ -82,22 +67,22 @@ async fn ignore_value_keeps_the_value(scene: Scene) -> Result<()> {
     )
 }
 
-async fn ignore_lease_keeps_the_lease(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let lease = client.lease_grant(ask::lease(100)).await?.id;
+async fn ignore_lease_keeps_the_lease(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let lease = client.grant(100).await?;
     client
         .put(PutRequest {
             lease,
-            ..ask::put(scene.key("k"), "1")
+            ..ask::put(ctx.key("k"), "1")
         })
         .await?;
     client
         .put(PutRequest {
             ignore_lease: true,
-            ..ask::put(scene.key("k"), "2")
+            ..ask::put(ctx.key("k"), "2")
         })
         .await?;
-    let kv = client.range(ask::get(scene.key("k"))).await?.kvs.remove(0);
+    let kv = client.range(ask::get(ctx.key("k"))).await?.kvs.remove(0);
     expect::same(
         "key-value",
         (&kv.value[..], kv.lease, kv.version),
@@ -105,46 +90,46 @@ async fn ignore_lease_keeps_the_lease(scene: Scene) -> Result<()> {
     )
 }
 
-async fn a_put_without_lease_detaches(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let lease = client.lease_grant(ask::lease(100)).await?.id;
+async fn put_without_lease_detaches(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let lease = client.grant(100).await?;
     client
         .put(PutRequest {
             lease,
-            ..ask::put(scene.key("k"), "1")
+            ..ask::put(ctx.key("k"), "1")
         })
         .await?;
-    client.put(ask::put(scene.key("k"), "2")).await?;
+    client.write(ctx.key("k"), "2").await?;
     expect::same(
         "lease",
-        client.range(ask::get(scene.key("k"))).await?.kvs[0].lease,
+        client.range(ask::get(ctx.key("k"))).await?.kvs[0].lease,
         0,
     )?;
     client
-        .lease_revoke(meridian_etcd_api::etcdserverpb::LeaseRevokeRequest { id: lease })
+        .revoke(lease)
         .await?;
     expect::same(
         "keys",
-        client.range(ask::get(scene.key("k"))).await?.count,
+        client.range(ask::get(ctx.key("k"))).await?.count,
         1,
     )
 }
 
-async fn an_empty_key_is_refused(scene: Scene) -> Result<()> {
-    let answer = scene.client()?.put(ask::put("", "v")).await;
+async fn empty_key_is_refused(ctx: CaseContext) -> Result<()> {
+    let response = ctx.client()?.put(ask::put("", "v")).await;
     expect::refused(
-        answer,
+        response,
         Code::InvalidArgument,
         "etcdserver: key is not provided",
     )
 }
 
-async fn a_value_beside_ignore_value_is_refused(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    client.put(ask::put(scene.key("k"), "1")).await?;
+async fn value_with_ignore_value_is_refused(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    client.write(ctx.key("k"), "1").await?;
     let request = PutRequest {
         ignore_value: true,
-        ..ask::put(scene.key("k"), "2")
+        ..ask::put(ctx.key("k"), "2")
     };
     expect::refused(
         client.put(request).await,
@@ -153,13 +138,13 @@ async fn a_value_beside_ignore_value_is_refused(scene: Scene) -> Result<()> {
     )
 }
 
-async fn a_lease_beside_ignore_lease_is_refused(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    client.put(ask::put(scene.key("k"), "1")).await?;
+async fn lease_with_ignore_lease_is_refused(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    client.write(ctx.key("k"), "1").await?;
     let request = PutRequest {
         ignore_lease: true,
         lease: 7,
-        ..ask::put(scene.key("k"), "2")
+        ..ask::put(ctx.key("k"), "2")
     };
     expect::refused(
         client.put(request).await,
@@ -168,40 +153,40 @@ async fn a_lease_beside_ignore_lease_is_refused(scene: Scene) -> Result<()> {
     )
 }
 
-async fn ignoring_on_a_missing_key_is_refused(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn ignoring_on_a_missing_key_is_refused(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let text = "etcdserver: key not found";
     let request = PutRequest {
         ignore_value: true,
-        ..ask::put(scene.key("missing"), "")
+        ..ask::put(ctx.key("missing"), "")
     };
     expect::refused(client.put(request).await, Code::InvalidArgument, text)?;
     let request = PutRequest {
         ignore_lease: true,
-        ..ask::put(scene.key("missing"), "v")
+        ..ask::put(ctx.key("missing"), "v")
     };
     expect::refused(client.put(request).await, Code::InvalidArgument, text)
 }
 
-async fn an_unknown_lease_is_refused(scene: Scene) -> Result<()> {
+async fn unknown_lease_is_refused(ctx: CaseContext) -> Result<()> {
     let request = PutRequest {
         lease: 0x7777_0001,
-        ..ask::put(scene.key("k"), "v")
+        ..ask::put(ctx.key("k"), "v")
     };
-    let answer = scene.client()?.put(request).await;
+    let response = ctx.client()?.put(request).await;
     expect::refused(
-        answer,
+        response,
         Code::NotFound,
         "etcdserver: requested lease not found",
     )
 }
 
-async fn a_put_looks_at_the_lease_first_and_a_txn_at_the_key(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn put_checks_the_lease_first_but_txn_the_key(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let put = PutRequest {
         lease: 0x7777_0003,
         ignore_value: true,
-        ..ask::put(scene.key("missing"), "")
+        ..ask::put(ctx.key("missing"), "")
     };
     let (no_key, no_lease) = (
         "etcdserver: key not found",
@@ -212,25 +197,19 @@ async fn a_put_looks_at_the_lease_first_and_a_txn_at_the_key(scene: Scene) -> Re
     expect::refused(client.txn(txn).await, Code::InvalidArgument, no_key).context("a txn")
 }
 
-async fn a_refused_put_uses_no_revision(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let before = expect::revision(
-        client
-            .range(ask::get(scene.key("k")))
-            .await?
-            .header
-            .as_ref(),
-    )?;
+async fn refused_put_uses_no_revision(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let before = client.revision().await?;
     let request = PutRequest {
         lease: 0x7777_0001,
-        ..ask::put(scene.key("k"), "v")
+        ..ask::put(ctx.key("k"), "v")
     };
     client.put(request).await.err().context("it is refused")?;
-    let answer = client.range(ask::get(scene.key("k"))).await?;
-    expect::same("keys", answer.count, 0)?;
+    let response = client.range(ask::get(ctx.key("k"))).await?;
+    expect::same("keys", response.count, 0)?;
     expect::same(
         "revision",
-        expect::revision(answer.header.as_ref())?,
+        expect::revision(response.header.as_ref())?,
         before,
     )
 }

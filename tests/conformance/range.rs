@@ -1,32 +1,18 @@
-//! KV.Range: which keys come back, what is counted, what is cut off.
+//! `KV.Range`: key selection, limits, counts and invalid requests.
 
-use anyhow::Result;
-use bytes::Bytes;
-use meridian_etcd_api::etcdserverpb::RangeRequest;
-use meridian_tests::{ask, cases, client::Client, expect, suite::Scene};
+use crate::prelude::*;
 
 cases!("range";
-    Alone: a_key_comes_with_its_metadata, a_missing_key_is_an_empty_answer, an_interval_is_half_open,
-        a_prefix_takes_all_that_begin_so, an_end_of_zero_byte_means_to_the_last_key,
-        zero_byte_to_zero_byte_is_everything, an_end_at_or_below_the_key_is_empty, a_limit_sets_more,
-        a_limit_of_all_sets_no_more, a_negative_limit_is_none, keys_only_keeps_the_metadata,
-        count_only_answers_the_count, count_only_ignores_the_limit, a_limit_keeps_the_whole_count,
-        keys_are_bytes_in_byte_order, an_answer_may_be_larger_than_any_default_limit,
-        serializable_sees_what_is_settled, pages_at_one_revision_are_one_state,
+    Exclusive: key_comes_with_its_metadata, missing_key_returns_nothing, interval_is_half_open,
+        prefix_selects_matching_keys, end_of_zero_byte_means_to_the_last_key,
+        zero_byte_to_zero_byte_is_everything, end_at_or_below_the_key_is_empty, limit_sets_more,
+        unreached_limit_does_not_set_more, negative_limit_is_ignored, keys_only_keeps_the_metadata,
+        count_only_returns_no_keys, count_only_ignores_the_limit, limit_does_not_affect_the_count,
+        keys_are_bytes_in_byte_order, response_may_exceed_grpc_default_limits,
+        serializable_read_matches_an_earlier_linearizable_one, pages_at_one_revision_are_consistent,
+        empty_key_is_refused, future_revision_is_refused, unknown_sort_order_is_refused;
+    Dedicated: unknown_sort_target_is_refused, unknown_sort_target_inside_a_txn_is_refused;
 );
-
-/// Three keys `a`, `b`, `c` with their own names as values.
-pub(crate) async fn three(scene: &Scene) -> Result<Client> {
-    let client = scene.client()?;
-    for name in ["a", "b", "c"] {
-        client.put(ask::put(scene.key(name), name)).await?;
-    }
-    Ok(client)
-}
-
-pub(crate) fn keys(scene: &Scene, names: &[&str]) -> Vec<Bytes> {
-    names.iter().map(|name| scene.key(name)).collect()
-}
 
 async fn keys_of(client: &Client, request: RangeRequest) -> Result<Vec<Bytes>> {
     Ok(client
@@ -38,179 +24,167 @@ async fn keys_of(client: &Client, request: RangeRequest) -> Result<Vec<Bytes>> {
         .collect())
 }
 
-async fn a_key_comes_with_its_metadata(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let first = expect::revision(
-        client
-            .put(ask::put(scene.key("k"), "1"))
-            .await?
-            .header
-            .as_ref(),
-    )?;
-    let second = expect::revision(
-        client
-            .put(ask::put(scene.key("k"), "2"))
-            .await?
-            .header
-            .as_ref(),
-    )?;
-    let answer = client.range(ask::get(scene.key("k"))).await?;
-    expect::same("keys", answer.kvs.len(), 1)?;
-    let kv = &answer.kvs[0];
-    expect::same("key", &kv.key, &scene.key("k"))?;
+async fn key_comes_with_its_metadata(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let first = client.write(ctx.key("k"), "1").await?;
+    let second = client.write(ctx.key("k"), "2").await?;
+    let response = client.range(ask::get(ctx.key("k"))).await?;
+    expect::same("keys", response.kvs.len(), 1)?;
+    let kv = &response.kvs[0];
+    expect::same("key", &kv.key, &ctx.key("k"))?;
     expect::same("value", &kv.value[..], &b"2"[..])?;
     let metadata = (kv.create_revision, kv.mod_revision, kv.version, kv.lease);
     expect::same("metadata", metadata, (first, second, 2, 0))?;
-    expect::same("count and more", (answer.count, answer.more), (1, false))
+    expect::same("count and more", (response.count, response.more), (1, false))
 }
 
-async fn a_missing_key_is_an_empty_answer(scene: Scene) -> Result<()> {
-    let answer = scene
+async fn missing_key_returns_nothing(ctx: CaseContext) -> Result<()> {
+    let response = ctx
         .client()?
-        .range(ask::get(scene.key("missing")))
+        .range(ask::get(ctx.key("missing")))
         .await?;
     expect::same(
-        "answer",
-        (answer.kvs.len(), answer.count, answer.more),
+        "response",
+        (response.kvs.len(), response.count, response.more),
         (0, 0, false),
     )?;
-    expect::header(answer.header.as_ref()).map(drop)
+    expect::header(response.header.as_ref()).map(drop)
 }
 
-async fn an_interval_is_half_open(scene: Scene) -> Result<()> {
-    let client = three(&scene).await?;
+async fn interval_is_half_open(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
     let request = RangeRequest {
-        range_end: scene.key("c"),
-        ..ask::get(scene.key("a"))
+        range_end: ctx.key("c"),
+        ..ask::get(ctx.key("a"))
     };
     expect::same(
         "keys",
         keys_of(&client, request).await?,
-        keys(&scene, &["a", "b"]),
+        ctx.keys(&["a", "b"]),
     )
 }
 
-async fn a_prefix_takes_all_that_begin_so(scene: Scene) -> Result<()> {
-    let client = three(&scene).await?;
-    let answer = keys_of(&client, ask::list(&scene.prefix())).await?;
-    expect::same("keys", answer, keys(&scene, &["a", "b", "c"]))
+async fn prefix_selects_matching_keys(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    let response = keys_of(&client, ask::list(&ctx.prefix())).await?;
+    expect::same("keys", response, ctx.keys(&["a", "b", "c"]))
 }
 
-async fn an_end_of_zero_byte_means_to_the_last_key(scene: Scene) -> Result<()> {
-    let client = three(&scene).await?;
-    client.put(ask::put("\u{7f}the last key", "")).await?;
+async fn end_of_zero_byte_means_to_the_last_key(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    client.write("\u{7f}the last key", "").await?;
     let request = RangeRequest {
         range_end: Bytes::from_static(b"\0"),
-        ..ask::get(scene.key("b"))
+        ..ask::get(ctx.key("b"))
     };
-    let answer = client.range(request).await?;
-    let found: Vec<Bytes> = answer.kvs.iter().map(|kv| kv.key.clone()).collect();
-    expect::same("first keys", found[..2].to_vec(), keys(&scene, &["b", "c"]))?;
+    let response = client.range(request).await?;
+    let found: Vec<Bytes> = response.kvs.iter().map(|kv| kv.key.clone()).collect();
+    expect::same("first keys", found[..2].to_vec(), ctx.keys(&["b", "c"]))?;
     expect::same("sorted", found.is_sorted(), true)?;
     expect::same(
         "last",
         found.last(),
         Some(&Bytes::from_static(b"\x7fthe last key")),
     )?;
-    expect::same("count", answer.count, i64::try_from(found.len())?)
+    expect::same("count", response.count, i64::try_from(found.len())?)
 }
 
-async fn zero_byte_to_zero_byte_is_everything(scene: Scene) -> Result<()> {
-    let client = three(&scene).await?;
+async fn zero_byte_to_zero_byte_is_everything(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
     let zero = Bytes::from_static(b"\0");
-    let answer = client
+    let response = client
         .range(RangeRequest {
             range_end: zero.clone(),
             ..ask::get(zero)
         })
         .await?;
-    let found: Vec<Bytes> = answer.kvs.iter().map(|kv| kv.key.clone()).collect();
+    let found: Vec<Bytes> = response.kvs.iter().map(|kv| kv.key.clone()).collect();
     expect::same("sorted", found.is_sorted(), true)?;
-    for key in keys(&scene, &["a", "b", "c"]) {
+    for key in ctx.keys(&["a", "b", "c"]) {
         expect::same("holds our keys", found.contains(&key), true)?;
     }
-    expect::same("count", answer.count, i64::try_from(found.len())?)
+    expect::same("count", response.count, i64::try_from(found.len())?)
 }
 
-async fn an_end_at_or_below_the_key_is_empty(scene: Scene) -> Result<()> {
-    let client = three(&scene).await?;
+async fn end_at_or_below_the_key_is_empty(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
     for end in ["b", "a"] {
         let request = RangeRequest {
-            range_end: scene.key(end),
-            ..ask::get(scene.key("b"))
+            range_end: ctx.key(end),
+            ..ask::get(ctx.key("b"))
         };
-        let answer = client.range(request).await?;
+        let response = client.range(request).await?;
         expect::same(
-            "answer",
-            (answer.kvs.len(), answer.count, answer.more),
+            "response",
+            (response.kvs.len(), response.count, response.more),
             (0, 0, false),
         )?;
     }
     Ok(())
 }
 
-async fn a_limit_sets_more(scene: Scene) -> Result<()> {
-    let client = three(&scene).await?;
-    let answer = client
+async fn limit_sets_more(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    let response = client
         .range(RangeRequest {
             limit: 2,
-            ..ask::list(&scene.prefix())
+            ..ask::list(&ctx.prefix())
         })
         .await?;
-    expect::same("answer", (answer.kvs.len(), answer.more), (2, true))
+    expect::same("response", (response.kvs.len(), response.more), (2, true))
 }
 
-async fn a_limit_of_all_sets_no_more(scene: Scene) -> Result<()> {
-    let client = three(&scene).await?;
+async fn unreached_limit_does_not_set_more(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
     for limit in [3, 4, 0, i64::MAX] {
-        let answer = client
+        let response = client
             .range(RangeRequest {
                 limit,
-                ..ask::list(&scene.prefix())
+                ..ask::list(&ctx.prefix())
             })
             .await?;
         expect::same(
-            "answer",
-            (answer.kvs.len(), answer.more, answer.count),
+            "response",
+            (response.kvs.len(), response.more, response.count),
             (3, false, 3),
         )?;
     }
     Ok(())
 }
 
-async fn a_negative_limit_is_none(scene: Scene) -> Result<()> {
-    let client = three(&scene).await?;
-    let answer = client
+async fn negative_limit_is_ignored(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    let response = client
         .range(RangeRequest {
             limit: -1,
-            ..ask::list(&scene.prefix())
+            ..ask::list(&ctx.prefix())
         })
         .await?;
     expect::same(
-        "answer",
-        (answer.kvs.len(), answer.more, answer.count),
+        "response",
+        (response.kvs.len(), response.more, response.count),
         (3, false, 3),
     )
 }
 
-async fn a_limit_keeps_the_whole_count(scene: Scene) -> Result<()> {
-    let client = three(&scene).await?;
-    let answer = client
+async fn limit_does_not_affect_the_count(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    let response = client
         .range(RangeRequest {
             limit: 1,
-            ..ask::list(&scene.prefix())
+            ..ask::list(&ctx.prefix())
         })
         .await?;
-    expect::same("answer", (answer.kvs.len(), answer.count), (1, 3))
+    expect::same("response", (response.kvs.len(), response.count), (1, 3))
 }
 
-async fn keys_only_keeps_the_metadata(scene: Scene) -> Result<()> {
-    let client = three(&scene).await?;
-    let full = client.range(ask::list(&scene.prefix())).await?.kvs;
+async fn keys_only_keeps_the_metadata(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    let full = client.range(ask::list(&ctx.prefix())).await?.kvs;
     let bare = client
         .range(RangeRequest {
             keys_only: true,
-            ..ask::list(&scene.prefix())
+            ..ask::list(&ctx.prefix())
         })
         .await?
         .kvs;
@@ -219,44 +193,44 @@ async fn keys_only_keeps_the_metadata(scene: Scene) -> Result<()> {
     expect::same("keys", bare, expected)
 }
 
-async fn count_only_answers_the_count(scene: Scene) -> Result<()> {
-    let client = three(&scene).await?;
-    let answer = client
+async fn count_only_returns_no_keys(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    let response = client
         .range(RangeRequest {
             count_only: true,
-            ..ask::list(&scene.prefix())
+            ..ask::list(&ctx.prefix())
         })
         .await?;
     expect::same(
-        "answer",
-        (answer.kvs.len(), answer.count, answer.more),
+        "response",
+        (response.kvs.len(), response.count, response.more),
         (0, 3, false),
     )
 }
 
-async fn count_only_ignores_the_limit(scene: Scene) -> Result<()> {
-    let client = three(&scene).await?;
+async fn count_only_ignores_the_limit(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
     let request = RangeRequest {
         count_only: true,
         limit: 1,
-        ..ask::list(&scene.prefix())
+        ..ask::list(&ctx.prefix())
     };
-    let answer = client.range(request).await?;
+    let response = client.range(request).await?;
     expect::same(
-        "answer",
-        (answer.kvs.len(), answer.count, answer.more),
+        "response",
+        (response.kvs.len(), response.count, response.more),
         (0, 3, false),
     )
 }
 
-async fn keys_are_bytes_in_byte_order(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn keys_are_bytes_in_byte_order(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let odd: [&[u8]; 6] = [b"\0", b"\x01\xff", b" ", b"\x7f", b"\x80", b"\xff\xff"];
     for tail in odd.iter().rev() {
-        let key = [&scene.prefix()[..], tail].concat();
-        client.put(ask::put(key, tail.to_vec())).await?;
+        let key = [&ctx.prefix()[..], tail].concat();
+        client.write(key, tail.to_vec()).await?;
     }
-    let found = client.range(ask::list(&scene.prefix())).await?.kvs;
+    let found = client.range(ask::list(&ctx.prefix())).await?.kvs;
     let values: Vec<Bytes> = found.into_iter().map(|kv| kv.value).collect();
     expect::same(
         "values in key order",
@@ -265,60 +239,56 @@ async fn keys_are_bytes_in_byte_order(scene: Scene) -> Result<()> {
     )
 }
 
-async fn an_answer_may_be_larger_than_any_default_limit(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn response_may_exceed_grpc_default_limits(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     for n in 0..6 {
-        client
-            .put(ask::put(scene.key(&n.to_string()), vec![n; 1 << 20]))
-            .await?;
+        client.write(ctx.key(&n.to_string()), vec![n; 1 << 20]).await?;
     }
     for serializable in [false, true] {
-        let answer = client
+        let response = client
             .range(RangeRequest {
                 serializable,
-                ..ask::list(&scene.prefix())
+                ..ask::list(&ctx.prefix())
             })
             .await?;
         expect::same(
             "bytes",
-            answer.kvs.iter().map(|kv| kv.value.len()).sum::<usize>(),
+            response.kvs.iter().map(|kv| kv.value.len()).sum::<usize>(),
             6 << 20,
         )?;
     }
-    client.delete(ask::delete_all(&scene.prefix())).await?;
+    client.delete(ask::delete_all(&ctx.prefix())).await?;
     Ok(())
 }
 
-async fn serializable_sees_what_is_settled(scene: Scene) -> Result<()> {
-    let client = three(&scene).await?;
-    // A linearizable read first: from then on the connection may not go back.
-    let fresh = client.range(ask::list(&scene.prefix())).await?;
+async fn serializable_read_matches_an_earlier_linearizable_one(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    // After a linearizable read, the connection must not see an older state.
+    let fresh = client.range(ask::list(&ctx.prefix())).await?;
     let settled = client
         .range(RangeRequest {
             serializable: true,
-            ..ask::list(&scene.prefix())
+            ..ask::list(&ctx.prefix())
         })
         .await?;
     expect::same("keys", settled.kvs, fresh.kvs)
 }
 
-async fn pages_at_one_revision_are_one_state(scene: Scene) -> Result<()> {
-    let client = three(&scene).await?;
-    let whole = client.range(ask::list(&scene.prefix())).await?;
+async fn pages_at_one_revision_are_consistent(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    let whole = client.range(ask::list(&ctx.prefix())).await?;
     let revision = expect::revision(whole.header.as_ref())?;
     let mut request = RangeRequest {
         limit: 1,
         revision,
-        ..ask::list(&scene.prefix())
+        ..ask::list(&ctx.prefix())
     };
     let mut found = Vec::new();
     loop {
         let page = client.range(request.clone()).await?;
-        // Changes between pages must not show.
-        client.put(ask::put(scene.key("b"), "later")).await?;
-        client
-            .put(ask::put(scene.key(&format!("new{}", found.len())), "later"))
-            .await?;
+        // Writes between pages must not appear.
+        client.write(ctx.key("b"), "later").await?;
+        client.write(ctx.key(&format!("new{}", found.len())), "later").await?;
         found.extend(page.kvs);
         if !page.more {
             break;
@@ -326,4 +296,96 @@ async fn pages_at_one_revision_are_one_state(scene: Scene) -> Result<()> {
         request.key = [&found[found.len() - 1].key[..], b"\0"].concat().into();
     }
     expect::same("keys", found, whole.kvs)
+}
+
+async fn empty_key_is_refused(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let text = "etcdserver: key is not provided";
+    for serializable in [false, true] {
+        let request = RangeRequest {
+            serializable,
+            ..ask::get("")
+        };
+        expect::refused(client.range(request).await, Code::InvalidArgument, text)?;
+        let request = RangeRequest {
+            serializable,
+            range_end: "z".into(),
+            ..ask::get("")
+        };
+        expect::refused(client.range(request).await, Code::InvalidArgument, text)?;
+    }
+    Ok(())
+}
+
+async fn future_revision_is_refused(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let now = client.write(ctx.key("k"), "").await?;
+    let text = "etcdserver: mvcc: required revision is a future revision";
+    for revision in [now + 1, i64::MAX] {
+        for serializable in [false, true] {
+            let request = RangeRequest {
+                revision,
+                serializable,
+                ..ask::get(ctx.key("k"))
+            };
+            expect::refused(client.range(request).await, Code::OutOfRange, text)?;
+            let request = RangeRequest {
+                revision,
+                serializable,
+                count_only: true,
+                ..ask::get(ctx.key("k"))
+            };
+            expect::refused(client.range(request).await, Code::OutOfRange, text)?;
+        }
+    }
+    Ok(())
+}
+
+async fn unknown_sort_order_is_refused(ctx: CaseContext) -> Result<()> {
+    let request = RangeRequest {
+        sort_order: 9,
+        ..ask::list(&ctx.prefix())
+    };
+    let text = "etcdserver: invalid sort option";
+    expect::refused(
+        ctx.client()?.range(request).await,
+        Code::InvalidArgument,
+        text,
+    )
+}
+
+// These two cases need a dedicated target, because they crash etcd 3.4.23.
+
+async fn unknown_sort_target_is_refused(ctx: CaseContext) -> Result<()> {
+    let target = ctx.start_target().await?;
+    let request = RangeRequest {
+        sort_target: 9,
+        ..ask::list(&ctx.prefix())
+    };
+    let text = "etcdserver: invalid sort option";
+    expect::refused(
+        target.connect()?.range(request).await,
+        Code::InvalidArgument,
+        text,
+    )
+}
+
+async fn unknown_sort_target_inside_a_txn_is_refused(ctx: CaseContext) -> Result<()> {
+    let target = ctx.start_target().await?;
+    let read = ask::op_range(RangeRequest {
+        sort_target: 9,
+        ..ask::list(&ctx.prefix())
+    });
+    let text = "etcdserver: invalid sort option";
+    for txn in [
+        vec![read.clone()],
+        vec![ask::op_put(ctx.key("k"), ""), read],
+    ] {
+        expect::refused(
+            target.connect()?.txn(ask::txn(txn)).await,
+            Code::InvalidArgument,
+            text,
+        )?;
+    }
+    Ok(())
 }

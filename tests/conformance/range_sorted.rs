@@ -1,17 +1,12 @@
-//! KV.Range: sorting by every target, filters by revision, and how both meet limit and count.
+//! `KV.Range`: sorting and revision filters, combined with limit and count.
 
-use anyhow::Result;
-use meridian_etcd_api::etcdserverpb::{
-    RangeRequest, RangeResponse,
-    range_request::{SortOrder, SortTarget},
-};
-use meridian_tests::{ask, cases, client::Client, expect, suite::Scene};
+use crate::prelude::*;
 
 cases!("range_sorted";
-    Alone: every_target_in_every_order, a_target_without_an_order_ascends, sorting_comes_before_the_limit,
-        mod_revision_bounds_are_inclusive, create_revision_bounds_are_inclusive,
-        filters_leave_the_count_alone, a_limit_cuts_after_the_filters, filters_that_take_all_set_no_more,
-        filters_and_sorting_together,
+    Exclusive: every_target_in_every_order, target_without_an_order_ascends, sorting_comes_before_the_limit,
+        mod_revision_bounds_are_inclusive, create_revision_bounds_are_inclusive, filters_leave_the_count_alone,
+        limit_applies_after_the_filters, filtering_out_everything_does_not_set_more,
+        filters_and_sorting_together;
 );
 
 /// Keys whose orders by key, version, creation, change and value all differ:
@@ -21,8 +16,8 @@ cases!("range_sorted";
 /// | a | 2nd | 2nd | 2 | z |
 /// | b | 3rd | 1st | 1 | x |
 /// | c | 1st | 3rd | 3 | y |
-async fn different_orders(scene: &Scene) -> Result<(Client, Vec<i64>)> {
-    let client = scene.client()?;
+async fn different_orders(ctx: &CaseContext) -> Result<(Client, Vec<i64>)> {
+    let client = ctx.client()?;
     let mut revisions = Vec::new();
     for (key, value) in [
         ("c", "1"),
@@ -32,26 +27,26 @@ async fn different_orders(scene: &Scene) -> Result<(Client, Vec<i64>)> {
         ("c", "2"),
         ("c", "y"),
     ] {
-        let answer = client.put(ask::put(scene.key(key), value)).await?;
-        revisions.push(expect::revision(answer.header.as_ref())?);
+        let response = client.put(ask::put(ctx.key(key), value)).await?;
+        revisions.push(expect::revision(response.header.as_ref())?);
     }
     Ok((client, revisions))
 }
 
-fn names(scene: &Scene, answer: &RangeResponse) -> String {
-    let start = scene.prefix().len();
-    answer
+fn names(ctx: &CaseContext, response: &RangeResponse) -> String {
+    let start = ctx.prefix().len();
+    response
         .kvs
         .iter()
         .map(|kv| String::from_utf8_lossy(&kv.key[start..]).into_owned())
         .collect()
 }
 
-fn sorted(scene: &Scene, target: SortTarget, order: SortOrder) -> RangeRequest {
+fn sorted(ctx: &CaseContext, target: SortTarget, order: SortOrder) -> RangeRequest {
     RangeRequest {
         sort_target: target.into(),
         sort_order: order.into(),
-        ..ask::list(&scene.prefix())
+        ..ask::list(&ctx.prefix())
     }
 }
 
@@ -63,68 +58,68 @@ const ASCENDING: [(SortTarget, &str); 5] = [
     (SortTarget::Value, "bca"),
 ];
 
-async fn every_target_in_every_order(scene: Scene) -> Result<()> {
-    let (client, _) = different_orders(&scene).await?;
+async fn every_target_in_every_order(ctx: CaseContext) -> Result<()> {
+    let (client, _) = different_orders(&ctx).await?;
     for (target, ascending) in ASCENDING {
-        let answer = client
-            .range(sorted(&scene, target, SortOrder::Ascend))
+        let response = client
+            .range(sorted(&ctx, target, SortOrder::Ascend))
             .await?;
         expect::same(
             &format!("{target:?} ascending"),
-            names(&scene, &answer),
+            names(&ctx, &response),
             ascending,
         )?;
-        let answer = client
-            .range(sorted(&scene, target, SortOrder::Descend))
+        let response = client
+            .range(sorted(&ctx, target, SortOrder::Descend))
             .await?;
         let descending: String = ascending.chars().rev().collect();
         expect::same(
             &format!("{target:?} descending"),
-            names(&scene, &answer),
+            names(&ctx, &response),
             descending,
         )?;
     }
     Ok(())
 }
 
-async fn a_target_without_an_order_ascends(scene: Scene) -> Result<()> {
-    let (client, _) = different_orders(&scene).await?;
+async fn target_without_an_order_ascends(ctx: CaseContext) -> Result<()> {
+    let (client, _) = different_orders(&ctx).await?;
     for (target, ascending) in ASCENDING {
-        let answer = client
-            .range(sorted(&scene, target, SortOrder::None))
+        let response = client
+            .range(sorted(&ctx, target, SortOrder::None))
             .await?;
-        expect::same(&format!("{target:?}"), names(&scene, &answer), ascending)?;
+        expect::same(&format!("{target:?}"), names(&ctx, &response), ascending)?;
     }
     Ok(())
 }
 
-async fn sorting_comes_before_the_limit(scene: Scene) -> Result<()> {
-    let (client, _) = different_orders(&scene).await?;
+async fn sorting_comes_before_the_limit(ctx: CaseContext) -> Result<()> {
+    let (client, _) = different_orders(&ctx).await?;
     let request = RangeRequest {
         limit: 1,
-        ..sorted(&scene, SortTarget::Key, SortOrder::Descend)
+        ..sorted(&ctx, SortTarget::Key, SortOrder::Descend)
     };
-    let answer = client.range(request).await?;
+    let response = client.range(request).await?;
     expect::same(
         "keys",
-        (names(&scene, &answer).as_str(), answer.more, answer.count),
+        (names(&ctx, &response).as_str(), response.more, response.count),
         ("c", true, 3),
     )?;
     let request = RangeRequest {
         limit: 2,
-        ..sorted(&scene, SortTarget::Value, SortOrder::Ascend)
+        ..sorted(&ctx, SortTarget::Value, SortOrder::Ascend)
     };
-    let answer = client.range(request).await?;
+    let response = client.range(request).await?;
     expect::same(
         "keys",
-        (names(&scene, &answer).as_str(), answer.more, answer.count),
+        (names(&ctx, &response).as_str(), response.more, response.count),
         ("bc", true, 3),
     )
 }
 
-async fn mod_revision_bounds_are_inclusive(scene: Scene) -> Result<()> {
-    let (client, at) = different_orders(&scene).await?;
-    let all = ask::list(&scene.prefix());
+async fn mod_revision_bounds_are_inclusive(ctx: CaseContext) -> Result<()> {
+    let (client, at) = different_orders(&ctx).await?;
+    let all = ask::list(&ctx.prefix());
     // b changed at at[2], a at at[3], c at at[5].
     let min = client
         .range(RangeRequest {
@@ -132,25 +127,25 @@ async fn mod_revision_bounds_are_inclusive(scene: Scene) -> Result<()> {
             ..all.clone()
         })
         .await?;
-    expect::same("from a's", names(&scene, &min), "ac")?;
+    expect::same("from a's", names(&ctx, &min), "ac")?;
     let max = client
         .range(RangeRequest {
             max_mod_revision: at[3],
             ..all.clone()
         })
         .await?;
-    expect::same("to a's", names(&scene, &max), "ab")?;
+    expect::same("to a's", names(&ctx, &max), "ab")?;
     let both = RangeRequest {
         min_mod_revision: at[3],
         max_mod_revision: at[3],
         ..all
     };
-    expect::same("only a's", names(&scene, &client.range(both).await?), "a")
+    expect::same("only a's", names(&ctx, &client.range(both).await?), "a")
 }
 
-async fn create_revision_bounds_are_inclusive(scene: Scene) -> Result<()> {
-    let (client, at) = different_orders(&scene).await?;
-    let all = ask::list(&scene.prefix());
+async fn create_revision_bounds_are_inclusive(ctx: CaseContext) -> Result<()> {
+    let (client, at) = different_orders(&ctx).await?;
+    let all = ask::list(&ctx.prefix());
     // c was created at at[0], a at at[1], b at at[2].
     let min = client
         .range(RangeRequest {
@@ -158,91 +153,91 @@ async fn create_revision_bounds_are_inclusive(scene: Scene) -> Result<()> {
             ..all.clone()
         })
         .await?;
-    expect::same("from a's", names(&scene, &min), "ab")?;
+    expect::same("from a's", names(&ctx, &min), "ab")?;
     let max = client
         .range(RangeRequest {
             max_create_revision: at[1],
             ..all.clone()
         })
         .await?;
-    expect::same("to a's", names(&scene, &max), "ac")?;
+    expect::same("to a's", names(&ctx, &max), "ac")?;
     let both = RangeRequest {
         min_create_revision: at[1],
         max_create_revision: at[1],
         ..all
     };
-    expect::same("only a's", names(&scene, &client.range(both).await?), "a")
+    expect::same("only a's", names(&ctx, &client.range(both).await?), "a")
 }
 
-async fn filters_leave_the_count_alone(scene: Scene) -> Result<()> {
-    let (client, at) = different_orders(&scene).await?;
-    let answer = client
+async fn filters_leave_the_count_alone(ctx: CaseContext) -> Result<()> {
+    let (client, at) = different_orders(&ctx).await?;
+    let response = client
         .range(RangeRequest {
             min_mod_revision: at[5],
-            ..ask::list(&scene.prefix())
+            ..ask::list(&ctx.prefix())
         })
         .await?;
     expect::same(
-        "answer",
-        (answer.kvs.len(), answer.count, answer.more),
+        "response",
+        (response.kvs.len(), response.count, response.more),
         (1, 3, false),
     )
 }
 
-async fn filters_that_take_all_set_no_more(scene: Scene) -> Result<()> {
-    let (client, at) = different_orders(&scene).await?;
+async fn filtering_out_everything_does_not_set_more(ctx: CaseContext) -> Result<()> {
+    let (client, at) = different_orders(&ctx).await?;
     let request = RangeRequest {
         min_mod_revision: at[5] + 1,
         limit: 1,
-        ..ask::list(&scene.prefix())
+        ..ask::list(&ctx.prefix())
     };
-    let answer = client.range(request).await?;
+    let response = client.range(request).await?;
     expect::same(
-        "answer",
-        (answer.kvs.len(), answer.count, answer.more),
+        "response",
+        (response.kvs.len(), response.count, response.more),
         (0, 3, false),
     )
 }
 
-async fn a_limit_cuts_after_the_filters(scene: Scene) -> Result<()> {
-    let (client, at) = different_orders(&scene).await?;
-    // Were the limit applied first, only a would be looked at, and nothing be left.
+async fn limit_applies_after_the_filters(ctx: CaseContext) -> Result<()> {
+    let (client, at) = different_orders(&ctx).await?;
+    // If the limit were applied first, only `a` would reach the filter, and the result would be empty.
     let request = RangeRequest {
         max_mod_revision: at[2],
         limit: 1,
-        ..ask::list(&scene.prefix())
+        ..ask::list(&ctx.prefix())
     };
-    let answer = client.range(request).await?;
+    let response = client.range(request).await?;
     expect::same(
         "one left",
-        (names(&scene, &answer).as_str(), answer.more, answer.count),
+        (names(&ctx, &response).as_str(), response.more, response.count),
         ("b", false, 3),
     )?;
     let request = RangeRequest {
         min_mod_revision: at[3],
         limit: 1,
-        ..ask::list(&scene.prefix())
+        ..ask::list(&ctx.prefix())
     };
-    let answer = client.range(request).await?;
+    let response = client.range(request).await?;
     expect::same(
         "two left",
-        (names(&scene, &answer).as_str(), answer.more, answer.count),
+        (names(&ctx, &response).as_str(), response.more, response.count),
         ("a", true, 3),
     )
 }
 
-async fn filters_and_sorting_together(scene: Scene) -> Result<()> {
-    let (client, at) = different_orders(&scene).await?;
-    let request = sorted(&scene, SortTarget::Mod, SortOrder::Descend);
+async fn filters_and_sorting_together(ctx: CaseContext) -> Result<()> {
+    let (client, at) = different_orders(&ctx).await?;
+    let request = sorted(&ctx, SortTarget::Mod, SortOrder::Descend);
     let request = RangeRequest {
         min_mod_revision: at[3],
         limit: 1,
         ..request
     };
-    let answer = client.range(request).await?;
+    let response = client.range(request).await?;
     expect::same(
-        "answer",
-        (names(&scene, &answer).as_str(), answer.more, answer.count),
+        "response",
+        (names(&ctx, &response).as_str(), response.more, response.count),
         ("c", true, 3),
     )
 }

@@ -1,44 +1,35 @@
-//! KV.Txn: branches, order of operations, nesting, revisions, what answers look like.
+//! `KV.Txn`: branches, order of operations, nesting, revisions and responses.
 
-use anyhow::{Context, Result};
-use meridian_etcd_api::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse,
-    response_op::Response,
-};
-use meridian_tests::{ask, cases, client::Client, expect, suite::Scene};
+use crate::prelude::*;
 
 cases!("txn";
-    Alone: the_branch_follows_the_conditions, all_of_it_is_one_revision, a_txn_without_change_uses_no_revision,
-        an_empty_txn_succeeds, operations_see_those_before_them, answers_come_in_the_order_of_operations,
-        every_answer_inside_has_a_header, a_txn_inside_a_txn_chooses_for_itself, both_branches_may_put_one_key,
-        a_hundred_and_twenty_eight_operations_are_allowed, nesting_lifts_the_limit,
-        a_delete_that_finds_nothing_uses_no_revision, a_read_may_look_back, a_read_only_txn_can_be_serializable,
-        prev_kv_inside,
+    Exclusive: branch_follows_the_conditions, all_changes_share_one_revision,
+        txn_without_change_uses_no_revision, empty_txn_succeeds, operations_see_those_before_them,
+        responses_follow_operation_order, inner_responses_have_headers, nested_conditions_see_the_initial_state,
+        both_branches_may_put_one_key, up_to_128_operations_are_allowed, nesting_lifts_the_limit,
+        delete_that_finds_nothing_uses_no_revision, read_may_use_a_past_revision,
+        read_only_txn_can_be_serializable, operations_return_prev_kv;
 );
 
-async fn now(client: &Client) -> Result<i64> {
-    expect::revision(client.range(ask::get("now")).await?.header.as_ref())
+fn revision(response: &TxnResponse) -> Result<i64> {
+    expect::revision(response.header.as_ref())
 }
 
-fn revision(answer: &TxnResponse) -> Result<i64> {
-    expect::revision(answer.header.as_ref())
-}
-
-async fn the_branch_follows_the_conditions(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn branch_follows_the_conditions(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let txn = |mod_revision| {
         let (yes, no) = (
-            ask::op_put(scene.key("yes"), ""),
-            ask::op_put(scene.key("no"), ""),
+            ask::op_put(ctx.key("yes"), ""),
+            ask::op_put(ctx.key("no"), ""),
         );
         ask::txn_if(
-            vec![ask::unchanged_since(scene.key("k"), mod_revision)],
+            vec![ask::unchanged_since(ctx.key("k"), mod_revision)],
             vec![yes],
             vec![no],
         )
     };
     expect::same("succeeded", client.txn(txn(0)).await?.succeeded, true)?;
-    let found = |key| client.range(ask::get(scene.key(key)));
+    let found = |key| client.range(ask::get(ctx.key(key)));
     expect::same(
         "written",
         (found("yes").await?.count, found("no").await?.count),
@@ -48,96 +39,96 @@ async fn the_branch_follows_the_conditions(scene: Scene) -> Result<()> {
     expect::same("written", found("no").await?.count, 1)
 }
 
-async fn all_of_it_is_one_revision(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
-    let before = now(&client).await?;
+async fn all_changes_share_one_revision(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    let before = client.revision().await?;
     let txn = ask::txn(vec![
-        ask::op_put(scene.key("x"), "1"),
-        ask::op_delete(ask::delete(scene.key("a"))),
-        ask::op_put(scene.key("y"), "2"),
+        ask::op_put(ctx.key("x"), "1"),
+        ask::op_delete(ask::delete(ctx.key("a"))),
+        ask::op_put(ctx.key("y"), "2"),
     ]);
-    let answer = client.txn(txn).await?;
-    expect::same("revision", revision(&answer)?, before + 1)?;
-    let kvs = client.range(ask::list(&scene.key(""))).await?.kvs;
+    let response = client.txn(txn).await?;
+    expect::same("revision", revision(&response)?, before + 1)?;
+    let kvs = client.range(ask::list(&ctx.key(""))).await?.kvs;
     let changed: Vec<_> = kvs
         .iter()
         .filter(|kv| kv.mod_revision == before + 1)
         .map(|kv| kv.key.clone())
         .collect();
-    expect::same("changed", changed, super::range::keys(&scene, &["x", "y"]))
+    expect::same("changed", changed, ctx.keys(&["x", "y"]))
 }
 
-async fn a_txn_without_change_uses_no_revision(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
-    let before = now(&client).await?;
-    let reading = ask::txn(vec![ask::op_range(ask::get(scene.key("a")))]);
+async fn txn_without_change_uses_no_revision(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    let before = client.revision().await?;
+    let reading = ask::txn(vec![ask::op_range(ask::get(ctx.key("a")))]);
     expect::same(
         "revision of a read",
         revision(&client.txn(reading).await?)?,
         before,
     )?;
-    let put = ask::op_put(scene.key("a"), "");
+    let put = ask::op_put(ctx.key("a"), "");
     let failing = ask::txn_if(
-        vec![ask::unchanged_since(scene.key("a"), 1)],
+        vec![ask::unchanged_since(ctx.key("a"), 1)],
         vec![put],
         vec![],
     );
-    let answer = client.txn(failing).await?;
+    let response = client.txn(failing).await?;
     expect::same(
         "refused",
-        (answer.succeeded, revision(&answer)?),
+        (response.succeeded, revision(&response)?),
         (false, before),
     )?;
-    expect::same("revision after", now(&client).await?, before)
+    expect::same("revision after", client.revision().await?, before)
 }
 
-async fn an_empty_txn_succeeds(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let before = now(&client).await?;
-    let answer = client.txn(TxnRequest::default()).await?;
+async fn empty_txn_succeeds(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let before = client.revision().await?;
+    let response = client.txn(TxnRequest::default()).await?;
     expect::same(
-        "answer",
-        (answer.succeeded, answer.responses.len(), revision(&answer)?),
+        "response",
+        (response.succeeded, response.responses.len(), revision(&response)?),
         (true, 0, before),
     )
 }
 
-async fn operations_see_those_before_them(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    client.put(ask::put(scene.key("k"), "old")).await?;
+async fn operations_see_those_before_them(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    client.write(ctx.key("k"), "old").await?;
     let txn = ask::txn(vec![
-        ask::op_range(ask::get(scene.key("k"))),
-        ask::op_put(scene.key("k"), "new"),
-        ask::op_range(ask::get(scene.key("k"))),
+        ask::op_range(ask::get(ctx.key("k"))),
+        ask::op_put(ctx.key("k"), "new"),
+        ask::op_range(ask::get(ctx.key("k"))),
     ]);
-    let answer = client.txn(txn).await?;
+    let response = client.txn(txn).await?;
     expect::same(
         "first read",
-        &range(&answer.responses[0])?.kvs[0].value[..],
+        &range(&response.responses[0])?.kvs[0].value[..],
         &b"old"[..],
     )?;
-    let second = &range(&answer.responses[2])?.kvs[0];
+    let second = &range(&response.responses[2])?.kvs[0];
     expect::same(
         "second read",
         (&second.value[..], second.mod_revision),
-        (&b"new"[..], revision(&answer)?),
+        (&b"new"[..], revision(&response)?),
     )
 }
 
-fn range(op: &ResponseOp) -> Result<&meridian_etcd_api::etcdserverpb::RangeResponse> {
-    match op.response.as_ref().context("an empty answer")? {
+fn range(op: &ResponseOp) -> Result<&RangeResponse> {
+    match op.response.as_ref().context("an empty response")? {
         Response::ResponseRange(range) => Ok(range),
         other => anyhow::bail!("not a range: {other:?}"),
     }
 }
 
-async fn answers_come_in_the_order_of_operations(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
+async fn responses_follow_operation_order(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
     let txn = ask::txn(vec![
-        ask::op_delete(ask::delete(scene.key("a"))),
+        ask::op_delete(ask::delete(ctx.key("a"))),
         ask::op_txn(TxnRequest::default()),
-        ask::op_range(ask::get(scene.key("b"))),
-        ask::op_put(scene.key("z"), ""),
+        ask::op_range(ask::get(ctx.key("b"))),
+        ask::op_put(ctx.key("z"), ""),
     ]);
     let kinds = client
         .txn(txn)
@@ -152,31 +143,31 @@ async fn answers_come_in_the_order_of_operations(scene: Scene) -> Result<()> {
             None => "nothing",
         });
     expect::same(
-        "answers",
+        "responses",
         kinds.collect::<Vec<_>>(),
         ["delete", "txn", "range", "put"],
     )
 }
 
-async fn every_answer_inside_has_a_header(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
+async fn inner_responses_have_headers(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
     let txn = ask::txn(vec![
-        ask::op_range(ask::get(scene.key("b"))),
-        ask::op_put(scene.key("z"), ""),
-        ask::op_delete(ask::delete(scene.key("a"))),
-        ask::op_range(ask::get(scene.key("b"))),
-        ask::op_txn(ask::txn(vec![ask::op_put(scene.key("y"), "")])),
+        ask::op_range(ask::get(ctx.key("b"))),
+        ask::op_put(ctx.key("z"), ""),
+        ask::op_delete(ask::delete(ctx.key("a"))),
+        ask::op_range(ask::get(ctx.key("b"))),
+        ask::op_txn(ask::txn(vec![ask::op_put(ctx.key("y"), "")])),
     ]);
-    let answer = client.txn(txn).await?;
-    let at = revision(&answer)?;
-    let inside = answer.responses.iter().map(|op| {
+    let response = client.txn(txn).await?;
+    let at = revision(&response)?;
+    let inside = response.responses.iter().map(|op| {
         let header = match op.response.as_ref()? {
             Response::ResponseRange(range) => range.header.as_ref(),
             Response::ResponsePut(put) => put.header.as_ref(),
             Response::ResponseDeleteRange(delete) => delete.header.as_ref(),
             Response::ResponseTxn(txn) => txn.header.as_ref(),
         }?;
-        // Only the revision is filled inside: who answered is said once, outside.
+        // Inner headers contain only a revision.
         Some((header.cluster_id, header.revision - at))
     });
     let expected = [
@@ -193,31 +184,31 @@ async fn every_answer_inside_has_a_header(scene: Scene) -> Result<()> {
     )
 }
 
-async fn a_txn_inside_a_txn_chooses_for_itself(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn nested_conditions_see_the_initial_state(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let inner = ask::txn_if(
-        vec![ask::unchanged_since(scene.key("k"), 0)],
-        vec![ask::op_put(scene.key("inner yes"), "")],
-        vec![ask::op_put(scene.key("inner no"), "")],
+        vec![ask::unchanged_since(ctx.key("k"), 0)],
+        vec![ask::op_put(ctx.key("inner yes"), "")],
+        vec![ask::op_put(ctx.key("inner no"), "")],
     );
-    let outer = ask::txn(vec![ask::op_put(scene.key("k"), ""), ask::op_txn(inner)]);
-    let answer = client.txn(outer).await?;
-    expect::same("outer", answer.succeeded, true)?;
-    // All conditions, inner ones too, are looked at before anything is done.
-    match &answer.responses[1].response {
+    let outer = ask::txn(vec![ask::op_put(ctx.key("k"), ""), ask::op_txn(inner)]);
+    let response = client.txn(outer).await?;
+    expect::same("outer", response.succeeded, true)?;
+    // etcd evaluates all conditions, including nested ones, before it applies any operation.
+    match &response.responses[1].response {
         Some(Response::ResponseTxn(inner)) => expect::same("inner", inner.succeeded, true)?,
         other => anyhow::bail!("not a txn: {other:?}"),
     }
     expect::same(
         "inner yes",
-        client.range(ask::get(scene.key("inner yes"))).await?.count,
+        client.range(ask::get(ctx.key("inner yes"))).await?.count,
         1,
     )
 }
 
-async fn both_branches_may_put_one_key(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let put = || vec![ask::op_put(scene.key("k"), "")];
+async fn both_branches_may_put_one_key(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let put = || vec![ask::op_put(ctx.key("k"), "")];
     let inner = ask::txn_if(vec![], put(), put());
     expect::same(
         "outer",
@@ -234,53 +225,53 @@ async fn both_branches_may_put_one_key(scene: Scene) -> Result<()> {
     )
 }
 
-fn puts(scene: &Scene, from: usize, n: usize) -> Vec<RequestOp> {
+fn puts(ctx: &CaseContext, from: usize, n: usize) -> Vec<RequestOp> {
     (from..from + n)
-        .map(|n| ask::op_put(scene.key(&format!("{n:05}")), ""))
+        .map(|n| ask::op_put(ctx.key(&format!("{n:05}")), ""))
         .collect()
 }
 
-async fn a_hundred_and_twenty_eight_operations_are_allowed(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let answer = client.txn(ask::txn(puts(&scene, 0, 128))).await?;
-    expect::same("answers", answer.responses.len(), 128)
+async fn up_to_128_operations_are_allowed(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let response = client.txn(ask::txn(puts(&ctx, 0, 128))).await?;
+    expect::same("responses", response.responses.len(), 128)
 }
 
-async fn nesting_lifts_the_limit(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let before = now(&client).await?;
+async fn nesting_lifts_the_limit(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let before = client.revision().await?;
     let inner = (0..64)
-        .map(|n| ask::op_txn(ask::txn(puts(&scene, n * 64, 64))))
+        .map(|n| ask::op_txn(ask::txn(puts(&ctx, n * 64, 64))))
         .collect();
-    let answer = client.txn(ask::txn(inner)).await?;
-    expect::same("revision", revision(&answer)?, before + 1)?;
+    let response = client.txn(ask::txn(inner)).await?;
+    expect::same("revision", revision(&response)?, before + 1)?;
     let count = RangeRequest {
         count_only: true,
         min_mod_revision: 0,
-        ..ask::list(&scene.prefix())
+        ..ask::list(&ctx.prefix())
     };
     expect::same("keys", client.range(count).await?.count, 64 * 64)
 }
 
-async fn a_delete_that_finds_nothing_uses_no_revision(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let before = now(&client).await?;
-    let answer = client
+async fn delete_that_finds_nothing_uses_no_revision(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let before = client.revision().await?;
+    let response = client
         .txn(ask::txn(vec![ask::op_delete(ask::delete(
-            scene.key("missing"),
+            ctx.key("missing"),
         ))]))
         .await?;
-    expect::same("revision", revision(&answer)?, before)
+    expect::same("revision", revision(&response)?, before)
 }
 
-async fn a_read_may_look_back(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    client.put(ask::put(scene.key("k"), "old")).await?;
-    let then = now(&client).await?;
-    client.put(ask::put(scene.key("k"), "new")).await?;
+async fn read_may_use_a_past_revision(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    client.write(ctx.key("k"), "old").await?;
+    let then = client.revision().await?;
+    client.write(ctx.key("k"), "new").await?;
     let back = RangeRequest {
         revision: then,
-        ..ask::get(scene.key("k"))
+        ..ask::get(ctx.key("k"))
     };
     let reading = client
         .txn(ask::txn(vec![ask::op_range(back.clone())]))
@@ -291,7 +282,7 @@ async fn a_read_may_look_back(scene: Scene) -> Result<()> {
         &b"old"[..],
     )?;
     let writing = ask::txn(vec![
-        ask::op_put(scene.key("other"), ""),
+        ask::op_put(ctx.key("other"), ""),
         ask::op_range(back),
     ]);
     expect::same(
@@ -301,37 +292,37 @@ async fn a_read_may_look_back(scene: Scene) -> Result<()> {
     )
 }
 
-async fn a_read_only_txn_can_be_serializable(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
-    client.range(ask::get(scene.key("a"))).await?;
+async fn read_only_txn_can_be_serializable(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    client.range(ask::get(ctx.key("a"))).await?;
     let reads = ["a", "b"].map(|key| {
         ask::op_range(RangeRequest {
             serializable: true,
-            ..ask::get(scene.key(key))
+            ..ask::get(ctx.key(key))
         })
     });
-    let answer = client.txn(ask::txn(reads.to_vec())).await?;
-    expect::same("count", range(&answer.responses[1])?.count, 1)
+    let response = client.txn(ask::txn(reads.to_vec())).await?;
+    expect::same("count", range(&response.responses[1])?.count, 1)
 }
 
-async fn prev_kv_inside(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
-    let before = client.range(ask::list(&scene.prefix())).await?.kvs;
+async fn operations_return_prev_kv(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    let before = client.range(ask::list(&ctx.prefix())).await?.kvs;
     let put = PutRequest {
         prev_kv: true,
-        ..ask::put(scene.key("a"), "new")
+        ..ask::put(ctx.key("a"), "new")
     };
     let delete = DeleteRangeRequest {
         prev_kv: true,
-        ..ask::delete(scene.key("b"))
+        ..ask::delete(ctx.key("b"))
     };
-    let answer = client
+    let response = client
         .txn(ask::txn(vec![
             ask::op_put_request(put),
             ask::op_delete(delete),
         ]))
         .await?;
-    match (&answer.responses[0].response, &answer.responses[1].response) {
+    match (&response.responses[0].response, &response.responses[1].response) {
         (Some(Response::ResponsePut(put)), Some(Response::ResponseDeleteRange(delete))) => {
             expect::same("put's", put.prev_kv.as_ref(), Some(&before[0]))?;
             expect::same("delete's", &delete.prev_kvs[..], &before[1..2])

@@ -1,17 +1,12 @@
-//! KV.Txn: conditions on every target, with every relation, on present and missing keys and on ranges.
+//! `KV.Txn`: conditions on existing keys, missing keys and ranges.
 
-use anyhow::Result;
-use meridian_etcd_api::etcdserverpb::{
-    Compare, PutRequest,
-    compare::{CompareResult, TargetUnion},
-};
-use meridian_tests::{ask, cases, client::Client, expect, suite::Scene};
+use crate::prelude::*;
 
 cases!("txn_compare";
-    Alone: every_target_with_every_relation, a_missing_key_is_all_zeroes, the_value_of_a_missing_key_fits_nothing,
-        a_range_must_fit_as_a_whole, an_empty_range_is_a_missing_key, values_compare_as_bytes,
-        all_conditions_must_hold, a_condition_without_a_value_means_zero, an_unknown_relation_holds,
-        an_unknown_target_is_equal,
+    Exclusive: every_target_with_every_relation, missing_key_is_all_zeroes,
+        value_comparison_fails_on_a_missing_key, condition_must_hold_for_the_whole_range,
+        empty_range_is_a_missing_key, values_compare_as_bytes, all_conditions_must_hold,
+        condition_without_a_value_means_zero, unknown_relation_holds, unknown_target_is_equal;
 );
 
 const RELATIONS: [CompareResult; 4] = [
@@ -28,7 +23,7 @@ async fn holds(client: &Client, condition: Compare) -> Result<bool> {
         .succeeded)
 }
 
-/// Checks all four relations of a condition whose subject is equal to, one above and one below `union`.
+/// Checks all four relations against operands that are equal to, below and above the actual value.
 async fn check(
     client: &Client,
     key: &bytes::Bytes,
@@ -48,11 +43,11 @@ async fn check(
     Ok(())
 }
 
-async fn every_target_with_every_relation(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let lease = client.lease_grant(ask::lease(100)).await?.id;
-    let key = scene.key("k");
-    client.put(ask::put(key.clone(), "m")).await?;
+async fn every_target_with_every_relation(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let lease = client.grant(100).await?;
+    let key = ctx.key("k");
+    client.write(key.clone(), "m").await?;
     client
         .put(PutRequest {
             lease,
@@ -76,20 +71,20 @@ async fn every_target_with_every_relation(scene: Scene) -> Result<()> {
     .await
 }
 
-async fn a_missing_key_is_all_zeroes(scene: Scene) -> Result<()> {
-    let (client, key) = (scene.client()?, scene.key("missing"));
+async fn missing_key_is_all_zeroes(ctx: CaseContext) -> Result<()> {
+    let (client, key) = (ctx.client()?, ctx.key("missing"));
     check(&client, &key, TargetUnion::Version).await?;
     check(&client, &key, TargetUnion::CreateRevision).await?;
     check(&client, &key, TargetUnion::ModRevision).await?;
     check(&client, &key, TargetUnion::Lease).await
 }
 
-async fn the_value_of_a_missing_key_fits_nothing(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn value_comparison_fails_on_a_missing_key(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     for relation in RELATIONS {
         for value in ["", "v"] {
             let condition = ask::compare(
-                scene.key("missing"),
+                ctx.key("missing"),
                 relation,
                 TargetUnion::Value(value.into()),
             );
@@ -103,71 +98,71 @@ async fn the_value_of_a_missing_key_fits_nothing(scene: Scene) -> Result<()> {
     Ok(())
 }
 
-fn over_all(scene: &Scene, condition: Compare) -> Compare {
-    let prefix = scene.prefix();
+fn over_all(ctx: &CaseContext, condition: Compare) -> Compare {
+    let prefix = ctx.prefix();
     Compare {
-        range_end: meridian_tests::watching::prefix_end(&prefix),
+        range_end: watching::prefix_end(&prefix),
         key: prefix,
         ..condition
     }
 }
 
-async fn a_range_must_fit_as_a_whole(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
+async fn condition_must_hold_for_the_whole_range(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
     let once = || {
         over_all(
-            &scene,
+            &ctx,
             ask::compare("", CompareResult::Equal, TargetUnion::Version(1)),
         )
     };
     expect::same("all once", holds(&client, once()).await?, true)?;
-    client.put(ask::put(scene.key("b"), "")).await?;
+    client.write(ctx.key("b"), "").await?;
     expect::same("one twice", holds(&client, once()).await?, false)?;
     let below = over_all(
-        &scene,
+        &ctx,
         ask::compare("", CompareResult::Less, TargetUnion::Version(3)),
     );
     expect::same("all below three", holds(&client, below).await?, true)
 }
 
-async fn an_empty_range_is_a_missing_key(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn empty_range_is_a_missing_key(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let never = over_all(
-        &scene,
+        &ctx,
         ask::compare("", CompareResult::Equal, TargetUnion::Version(0)),
     );
     expect::same("version 0", holds(&client, never).await?, true)?;
     let once = over_all(
-        &scene,
+        &ctx,
         ask::compare("", CompareResult::Greater, TargetUnion::Version(0)),
     );
     expect::same("above 0", holds(&client, once).await?, false)?;
     let value = over_all(
-        &scene,
+        &ctx,
         ask::compare("", CompareResult::NotEqual, TargetUnion::Value("v".into())),
     );
     expect::same("value", holds(&client, value).await?, false)
 }
 
-async fn values_compare_as_bytes(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    client.put(ask::put(scene.key("k"), "ab")).await?;
+async fn values_compare_as_bytes(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    client.write(ctx.key("k"), "ab").await?;
     for (other, relation) in [
         ("a", CompareResult::Greater),
         ("abc", CompareResult::Less),
         ("\u{ff}", CompareResult::Less),
     ] {
-        let condition = ask::compare(scene.key("k"), relation, TargetUnion::Value(other.into()));
+        let condition = ask::compare(ctx.key("k"), relation, TargetUnion::Value(other.into()));
         expect::same(other, holds(&client, condition).await?, true)?;
     }
     Ok(())
 }
 
-async fn all_conditions_must_hold(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
+async fn all_conditions_must_hold(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
     let version = |key, n| {
         ask::compare(
-            scene.key(key),
+            ctx.key(key),
             CompareResult::Equal,
             TargetUnion::Version(n),
         )
@@ -178,10 +173,10 @@ async fn all_conditions_must_hold(scene: Scene) -> Result<()> {
     expect::same("one", client.txn(one).await?.succeeded, false)
 }
 
-async fn a_condition_without_a_value_means_zero(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
+async fn condition_without_a_value_means_zero(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
     let mut condition = ask::compare(
-        scene.key("missing"),
+        ctx.key("missing"),
         CompareResult::Equal,
         TargetUnion::Version(9),
     );
@@ -199,10 +194,10 @@ async fn a_condition_without_a_value_means_zero(scene: Scene) -> Result<()> {
     )
 }
 
-async fn an_unknown_relation_holds(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
+async fn unknown_relation_holds(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
     let mut condition = ask::compare(
-        scene.key("a"),
+        ctx.key("a"),
         CompareResult::Equal,
         TargetUnion::Version(9),
     );
@@ -210,10 +205,10 @@ async fn an_unknown_relation_holds(scene: Scene) -> Result<()> {
     expect::same("holds", holds(&client, condition).await?, true)
 }
 
-async fn an_unknown_target_is_equal(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
+async fn unknown_target_is_equal(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
     let mut condition = ask::compare(
-        scene.key("a"),
+        ctx.key("a"),
         CompareResult::Equal,
         TargetUnion::Version(9),
     );

@@ -1,19 +1,15 @@
-//! KV.Txn: what is refused as a whole, with which code and words, and that nothing of it is done.
+//! `KV.Txn`: invalid transactions fail with etcd's code and message, and change nothing.
 
-use anyhow::Result;
-use meridian_etcd_api::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-    compare::{CompareResult, TargetUnion},
-};
-use meridian_tests::{ask, cases, client::Client, expect, suite::Scene};
-use tonic::Code;
+use crate::prelude::*;
 
 cases!("txn_refused";
-    Alone: too_many_operations, too_many_conditions, nesting_is_counted_along_the_path, an_empty_operation,
-        empty_keys, one_key_put_twice, a_put_inside_a_deleted_range, one_key_put_in_nested_txns,
-        a_put_beside_a_nested_put, deleting_twice_is_allowed, the_other_branch_is_checked_too, an_unknown_lease,
-        put_flags_are_checked, a_missing_key_for_ignore_value, a_future_revision, a_compacted_revision,
-        refused_means_nothing_done,
+    Exclusive: too_many_operations_are_refused, too_many_conditions_are_refused,
+        nesting_is_counted_along_the_path, empty_operation_is_refused, empty_keys_are_refused,
+        one_key_put_twice_is_refused, put_inside_a_deleted_range_is_refused,
+        one_key_put_in_nested_txns_is_refused, conflict_with_a_nested_put_is_refused, deleting_twice_is_allowed,
+        other_branch_is_checked_too, unknown_lease_is_refused, put_flags_are_checked,
+        missing_key_for_ignore_value_is_refused, future_revision_is_refused, compacted_revision_is_refused,
+        refused_txn_changes_nothing;
 );
 
 async fn invalid(client: &Client, txn: TxnRequest, text: &str) -> Result<()> {
@@ -24,18 +20,18 @@ const DUPLICATE: &str = "etcdserver: duplicate key given in txn request";
 const TOO_MANY: &str = "etcdserver: too many operations in txn request";
 const NO_KEY: &str = "etcdserver: key is not provided";
 
-fn puts(scene: &Scene, n: usize) -> Vec<RequestOp> {
+fn puts(ctx: &CaseContext, n: usize) -> Vec<RequestOp> {
     (0..n)
-        .map(|n| ask::op_put(scene.key(&n.to_string()), ""))
+        .map(|n| ask::op_put(ctx.key(&n.to_string()), ""))
         .collect()
 }
 
-async fn too_many_operations(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    invalid(&client, ask::txn(puts(&scene, 129)), TOO_MANY).await?;
+async fn too_many_operations_are_refused(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    invalid(&client, ask::txn(puts(&ctx, 129)), TOO_MANY).await?;
     invalid(
         &client,
-        ask::txn_if(vec![], vec![], puts(&scene, 129)),
+        ask::txn_if(vec![], vec![], puts(&ctx, 129)),
         TOO_MANY,
     )
     .await?;
@@ -43,21 +39,21 @@ async fn too_many_operations(scene: Scene) -> Result<()> {
     invalid(&client, ask::txn(reads), TOO_MANY).await
 }
 
-async fn too_many_conditions(scene: Scene) -> Result<()> {
-    let condition = ask::unchanged_since(scene.key("k"), 0);
+async fn too_many_conditions_are_refused(ctx: CaseContext) -> Result<()> {
+    let condition = ask::unchanged_since(ctx.key("k"), 0);
     invalid(
-        &scene.client()?,
+        &ctx.client()?,
         ask::txn_if(vec![condition; 129], vec![], vec![]),
         TOO_MANY,
     )
     .await
 }
 
-async fn nesting_is_counted_along_the_path(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    // 64 outside leave 64 inside: 64 pass, 65 do not.
+async fn nesting_is_counted_along_the_path(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    // 64 outer operations leave a budget of 64 for the nested transaction.
     let outer = |inner: usize| {
-        let mut ops = vec![ask::op_txn(ask::txn(puts(&scene, inner)))];
+        let mut ops = vec![ask::op_txn(ask::txn(puts(&ctx, inner)))];
         ops.extend((0..63).map(|_| ask::op_range(ask::get("k"))));
         ask::txn(ops)
     };
@@ -65,20 +61,19 @@ async fn nesting_is_counted_along_the_path(scene: Scene) -> Result<()> {
     invalid(&client, outer(65), TOO_MANY).await
 }
 
-async fn an_empty_operation(scene: Scene) -> Result<()> {
+async fn empty_operation_is_refused(ctx: CaseContext) -> Result<()> {
     let txn = ask::txn(vec![RequestOp { request: None }]);
-    let client = scene.client()?;
+    let client = ctx.client()?;
     invalid(&client, txn, "etcdserver: key not found").await?;
-    // And whoever answered is still there.
+    // This request crashes `etcd grpc-proxy`, so check that the server still runs.
     client
-        .range(ask::get(scene.key("k")))
-        .await
-        .map(drop)
-        .map_err(Into::into)
+        .range(ask::get(ctx.key("k")))
+        .await?;
+    Ok(())
 }
 
-async fn empty_keys(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn empty_keys_are_refused(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     for op in [
         ask::op_put("", "v"),
         ask::op_range(ask::get("")),
@@ -97,54 +92,52 @@ async fn empty_keys(scene: Scene) -> Result<()> {
     invalid(&client, ask::txn_if(vec![condition], vec![], vec![]), NO_KEY).await
 }
 
-async fn one_key_put_twice(scene: Scene) -> Result<()> {
-    let put = ask::op_put(scene.key("k"), "");
+async fn one_key_put_twice_is_refused(ctx: CaseContext) -> Result<()> {
+    let put = ask::op_put(ctx.key("k"), "");
     invalid(
-        &scene.client()?,
+        &ctx.client()?,
         ask::txn(vec![put.clone(), put]),
         DUPLICATE,
     )
     .await
 }
 
-async fn a_put_inside_a_deleted_range(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let put = || ask::op_put(scene.key("k"), "");
+async fn put_inside_a_deleted_range_is_refused(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let put = || ask::op_put(ctx.key("k"), "");
     let range = DeleteRangeRequest {
-        range_end: scene.key("l"),
-        ..ask::delete(scene.key("a"))
+        range_end: ctx.key("l"),
+        ..ask::delete(ctx.key("a"))
     };
-    for delete in [ask::delete(scene.key("k")), range] {
+    for delete in [ask::delete(ctx.key("k")), range] {
         let delete = ask::op_delete(delete);
         invalid(&client, ask::txn(vec![put(), delete.clone()]), DUPLICATE).await?;
         invalid(&client, ask::txn(vec![delete, put()]), DUPLICATE).await?;
     }
-    // The end of a range is not in it.
+    // The range end is exclusive.
     let beside = DeleteRangeRequest {
-        range_end: scene.key("k"),
-        ..ask::delete(scene.key("a"))
+        range_end: ctx.key("k"),
+        ..ask::delete(ctx.key("a"))
     };
     client
         .txn(ask::txn(vec![ask::op_delete(beside), put()]))
-        .await
-        .map(drop)
-        .map_err(Into::into)
+        .await?;
+    Ok(())
 }
 
-async fn one_key_put_in_nested_txns(scene: Scene) -> Result<()> {
-    let inner = || ask::op_txn(ask::txn(vec![ask::op_put(scene.key("k"), "")]));
+async fn one_key_put_in_nested_txns_is_refused(ctx: CaseContext) -> Result<()> {
+    let inner = || ask::op_txn(ask::txn(vec![ask::op_put(ctx.key("k"), "")]));
     invalid(
-        &scene.client()?,
+        &ctx.client()?,
         ask::txn(vec![inner(), inner()]),
         DUPLICATE,
     )
     .await
 }
 
-async fn a_put_beside_a_nested_put(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let put = || ask::op_put(scene.key("k"), "");
-    // In whichever branch the inner one stands.
+async fn conflict_with_a_nested_put_is_refused(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let put = || ask::op_put(ctx.key("k"), "");
     for inner in [
         ask::txn(vec![put()]),
         ask::txn_if(vec![], vec![], vec![put()]),
@@ -155,7 +148,7 @@ async fn a_put_beside_a_nested_put(scene: Scene) -> Result<()> {
             DUPLICATE,
         )
         .await?;
-        let delete = ask::op_delete(ask::delete(scene.key("k")));
+        let delete = ask::op_delete(ask::delete(ctx.key("k")));
         invalid(
             &client,
             ask::txn(vec![delete, ask::op_txn(inner)]),
@@ -166,35 +159,35 @@ async fn a_put_beside_a_nested_put(scene: Scene) -> Result<()> {
     Ok(())
 }
 
-async fn deleting_twice_is_allowed(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
-    let delete = ask::op_delete(ask::delete(scene.key("a")));
-    let answer = client
+async fn deleting_twice_is_allowed(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    let delete = ask::op_delete(ask::delete(ctx.key("a")));
+    let response = client
         .txn(ask::txn(vec![delete.clone(), delete]))
         .await?;
-    expect::same("answers", answer.responses.len(), 2)
+    expect::same("responses", response.responses.len(), 2)
 }
 
-async fn the_other_branch_is_checked_too(scene: Scene) -> Result<()> {
-    let put = ask::op_put(scene.key("k"), "");
+async fn other_branch_is_checked_too(ctx: CaseContext) -> Result<()> {
+    let put = ask::op_put(ctx.key("k"), "");
     invalid(
-        &scene.client()?,
+        &ctx.client()?,
         ask::txn_if(vec![], vec![], vec![put.clone(), put]),
         DUPLICATE,
     )
     .await
 }
 
-async fn an_unknown_lease(scene: Scene) -> Result<()> {
+async fn unknown_lease_is_refused(ctx: CaseContext) -> Result<()> {
     let put = PutRequest {
         lease: 0x7777_0002,
-        ..ask::put(scene.key("k"), "v")
+        ..ask::put(ctx.key("k"), "v")
     };
     let txn = ask::txn(vec![
-        ask::op_put(scene.key("other"), ""),
+        ask::op_put(ctx.key("other"), ""),
         ask::op_put_request(put),
     ]);
-    let client = scene.client()?;
+    let client = ctx.client()?;
     expect::refused(
         client.txn(txn).await,
         Code::NotFound,
@@ -202,16 +195,16 @@ async fn an_unknown_lease(scene: Scene) -> Result<()> {
     )?;
     expect::same(
         "written",
-        client.range(ask::list(&scene.prefix())).await?.count,
+        client.range(ask::list(&ctx.prefix())).await?.count,
         0,
     )
 }
 
-async fn put_flags_are_checked(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn put_flags_are_checked(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let put = PutRequest {
         ignore_value: true,
-        ..ask::put(scene.key("k"), "v")
+        ..ask::put(ctx.key("k"), "v")
     };
     invalid(
         &client,
@@ -222,7 +215,7 @@ async fn put_flags_are_checked(scene: Scene) -> Result<()> {
     let put = PutRequest {
         ignore_lease: true,
         lease: 7,
-        ..ask::put(scene.key("k"), "v")
+        ..ask::put(ctx.key("k"), "v")
     };
     invalid(
         &client,
@@ -232,81 +225,71 @@ async fn put_flags_are_checked(scene: Scene) -> Result<()> {
     .await
 }
 
-async fn a_missing_key_for_ignore_value(scene: Scene) -> Result<()> {
+async fn missing_key_for_ignore_value_is_refused(ctx: CaseContext) -> Result<()> {
     let put = PutRequest {
         ignore_value: true,
-        ..ask::put(scene.key("missing"), "")
+        ..ask::put(ctx.key("missing"), "")
     };
     invalid(
-        &scene.client()?,
+        &ctx.client()?,
         ask::txn(vec![ask::op_put_request(put)]),
         "etcdserver: key not found",
     )
     .await
 }
 
-/// The same read, alone in its Txn and beside a write.
-fn with_and_without_a_write(scene: &Scene, read: RangeRequest) -> [TxnRequest; 2] {
+fn with_and_without_a_write(ctx: &CaseContext, read: RangeRequest) -> [TxnRequest; 2] {
     let read = ask::op_range(read);
     [
         ask::txn(vec![read.clone()]),
-        ask::txn(vec![ask::op_put(scene.key("k"), ""), read]),
+        ask::txn(vec![ask::op_put(ctx.key("k"), ""), read]),
     ]
 }
 
-async fn a_future_revision(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn future_revision_is_refused(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let read = RangeRequest {
         revision: i64::MAX,
-        ..ask::get(scene.key("k"))
+        ..ask::get(ctx.key("k"))
     };
     let text = "etcdserver: mvcc: required revision is a future revision";
-    for txn in with_and_without_a_write(&scene, read) {
+    for txn in with_and_without_a_write(&ctx, read) {
         expect::refused(client.txn(txn).await, Code::OutOfRange, text)?;
     }
     expect::same(
         "written",
-        client.range(ask::list(&scene.prefix())).await?.count,
+        client.range(ask::list(&ctx.prefix())).await?.count,
         0,
     )
 }
 
-async fn a_compacted_revision(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let at = expect::revision(
-        client
-            .put(ask::put(scene.key("x"), ""))
-            .await?
-            .header
-            .as_ref(),
-    )?;
+async fn compacted_revision_is_refused(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let at = client.write(ctx.key("x"), "").await?;
     client
-        .compact(CompactionRequest {
-            revision: at,
-            physical: false,
-        })
+        .compact_at(at)
         .await?;
     let read = RangeRequest {
         revision: at - 1,
-        ..ask::get(scene.key("x"))
+        ..ask::get(ctx.key("x"))
     };
     let text = "etcdserver: mvcc: required revision has been compacted";
-    for txn in with_and_without_a_write(&scene, read) {
+    for txn in with_and_without_a_write(&ctx, read) {
         expect::refused(client.txn(txn).await, Code::OutOfRange, text)?;
     }
     expect::same(
         "written",
-        client.range(ask::get(scene.key("k"))).await?.count,
+        client.range(ask::get(ctx.key("k"))).await?.count,
         0,
     )
 }
 
-async fn refused_means_nothing_done(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let before = expect::revision(client.range(ask::get("k")).await?.header.as_ref())?;
+async fn refused_txn_changes_nothing(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let before = client.revision().await?;
     let (first, second) = (
-        ask::op_put(scene.key("a"), ""),
-        ask::op_put(scene.key("b"), ""),
+        ask::op_put(ctx.key("a"), ""),
+        ask::op_put(ctx.key("b"), ""),
     );
     invalid(
         &client,
@@ -314,10 +297,10 @@ async fn refused_means_nothing_done(scene: Scene) -> Result<()> {
         DUPLICATE,
     )
     .await?;
-    let answer = client.range(ask::list(&scene.prefix())).await?;
+    let response = client.range(ask::list(&ctx.prefix())).await?;
     expect::same(
         "keys and revision",
-        (answer.count, expect::revision(answer.header.as_ref())?),
+        (response.count, expect::revision(response.header.as_ref())?),
         (0, before),
     )
 }

@@ -1,59 +1,50 @@
-//! Watch: which events come, what they look like, in what order, and what comes together.
+//! Watch events: contents, order, batching, key ranges and filters.
 
-use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
-use meridian_etcd_api::{
-    etcdserverpb::WatchCreateRequest,
-    mvccpb::{Event, KeyValue, event::EventType},
-};
-use meridian_tests::{ask, cases, expect, suite::Scene, watching, watching::WatchStream};
+use crate::prelude::*;
 
 cases!("watch_events";
-    Alone: a_put_brings_the_whole_key, a_deletion_brings_key_and_revision_only, prev_kv_is_the_value_before,
-        prev_kv_comes_only_when_asked, every_change_comes_once_in_order, one_revision_comes_together,
-        five_thousand_puts_of_one_revision_come_together,
-        changes_made_at_the_home_come_too, each_watch_gets_its_own_events,
-        a_key_made_anew_begins_anew, big_revisions_split_only_when_asked, the_header_is_never_behind;
+    Exclusive: put_event_has_the_full_key_value, delete_event_has_only_key_and_revision,
+        prev_kv_is_the_value_before, prev_kv_comes_only_when_asked, every_change_comes_once_in_order,
+        revision_arrives_in_one_response, large_revision_arrives_in_one_response,
+        direct_writes_to_the_home_are_delivered, each_watch_gets_its_own_events,
+        recreated_key_starts_at_version_one, big_revisions_split_only_when_asked, header_is_never_behind,
+        single_key_watch_ignores_other_keys, prefix_watch_selects_matching_keys,
+        end_of_zero_byte_is_to_the_last_key, empty_key_to_zero_byte_is_everything, puts_can_be_filtered_out,
+        deletions_can_be_filtered_out, all_can_be_filtered_out;
 );
 
-pub(crate) fn kv(event: &Event) -> Result<&KeyValue> {
+fn kv(event: &Event) -> Result<&KeyValue> {
     event.kv.as_ref().context("an event has a key-value")
 }
 
-async fn a_put_brings_the_whole_key(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let lease = client.lease_grant(ask::lease(100)).await?.id;
-    let (mut watching, created) =
-        WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
-    client.put(ask::put(scene.key("k"), "1")).await?;
+async fn put_event_has_the_full_key_value(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let lease = client.grant(100).await?;
+    let (mut watch, created) =
+        WatchStream::start(&client, watching::of_key(ctx.key("k"))).await?;
+    client.write(ctx.key("k"), "1").await?;
     client
-        .put(meridian_etcd_api::etcdserverpb::PutRequest {
+        .put(PutRequest {
             lease,
-            ..ask::put(scene.key("k"), "2")
+            ..ask::put(ctx.key("k"), "2")
         })
         .await?;
-    let stored = client.range(ask::get(scene.key("k"))).await?.kvs.remove(0);
-    let events = watching.events(2).await?;
+    let stored = client.range(ask::get(ctx.key("k"))).await?.kvs.remove(0);
+    let events = watch.events(2).await?;
     expect::same("type", events[1].r#type(), EventType::Put)?;
     expect::same("key-value", kv(&events[1])?, &stored)?;
     expect::same("lease", stored.lease, lease)?;
     expect::same("id", created.watch_id, 0)
 }
 
-async fn a_deletion_brings_key_and_revision_only(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    client.put(ask::put(scene.key("k"), "1")).await?;
-    let (mut watching, _) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
-    let gone = expect::revision(
-        client
-            .delete(ask::delete(scene.key("k")))
-            .await?
-            .header
-            .as_ref(),
-    )?;
-    let event = watching.events(1).await?.remove(0);
+async fn delete_event_has_only_key_and_revision(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    client.write(ctx.key("k"), "1").await?;
+    let (mut watch, _) = WatchStream::start(&client, watching::of_key(ctx.key("k"))).await?;
+    let gone = client.remove(ctx.key("k")).await?;
+    let event = watch.events(1).await?.remove(0);
     let expected = KeyValue {
-        key: scene.key("k"),
+        key: ctx.key("k"),
         mod_revision: gone,
         ..Default::default()
     };
@@ -64,22 +55,22 @@ async fn a_deletion_brings_key_and_revision_only(scene: Scene) -> Result<()> {
     )
 }
 
-async fn prev_kv_is_the_value_before(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
+async fn prev_kv_is_the_value_before(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
     let request = WatchCreateRequest {
         prev_kv: true,
-        ..watching::of_key(scene.key("k"))
+        ..watching::of_key(ctx.key("k"))
     };
-    let (mut watching, _) = WatchStream::start(&client, request).await?;
+    let (mut watch, _) = WatchStream::start(&client, request).await?;
     let mut states = vec![None];
     for value in ["1", "2"] {
-        client.put(ask::put(scene.key("k"), value)).await?;
-        states.push(client.range(ask::get(scene.key("k"))).await?.kvs.pop());
+        client.write(ctx.key("k"), value).await?;
+        states.push(client.range(ask::get(ctx.key("k"))).await?.kvs.pop());
     }
-    client.delete(ask::delete(scene.key("k"))).await?;
+    client.delete(ask::delete(ctx.key("k"))).await?;
     states.push(None);
-    client.put(ask::put(scene.key("k"), "3")).await?;
-    let found: Vec<_> = watching
+    client.write(ctx.key("k"), "3").await?;
+    let found: Vec<_> = watch
         .events(4)
         .await?
         .into_iter()
@@ -88,41 +79,39 @@ async fn prev_kv_is_the_value_before(scene: Scene) -> Result<()> {
     expect::same("prev_kv", found, states)
 }
 
-async fn prev_kv_comes_only_when_asked(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    client.put(ask::put(scene.key("k"), "1")).await?;
-    let mut watching = WatchStream::open(&client);
-    watching.created(watching::of_key(scene.key("k"))).await?;
-    watching
+async fn prev_kv_comes_only_when_asked(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    client.write(ctx.key("k"), "1").await?;
+    let mut watch = WatchStream::open(&client);
+    watch.created(watching::of_key(ctx.key("k"))).await?;
+    watch
         .created(WatchCreateRequest {
             prev_kv: true,
-            ..watching::of_key(scene.key("k"))
+            ..watching::of_key(ctx.key("k"))
         })
         .await?;
-    client.put(ask::put(scene.key("k"), "2")).await?;
+    client.write(ctx.key("k"), "2").await?;
     for _ in 0..2 {
-        let answer = watching.batch().await?;
+        let response = watch.batch().await?;
         expect::same(
             "has prev_kv",
-            answer.events[0].prev_kv.is_some(),
-            answer.watch_id == 1,
+            response.events[0].prev_kv.is_some(),
+            response.watch_id == 1,
         )?;
     }
     Ok(())
 }
 
-async fn every_change_comes_once_in_order(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let (mut watching, created) =
-        WatchStream::start(&client, watching::of_prefix(&scene.prefix())).await?;
+async fn every_change_comes_once_in_order(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let (mut watch, created) =
+        WatchStream::start(&client, watching::of_prefix(&ctx.prefix())).await?;
     let first = expect::revision(created.header.as_ref())? + 1;
     let writers = (0..8).map(|writer| {
-        let (client, scene) = (client.clone(), scene.clone());
+        let (client, ctx) = (client.clone(), ctx.clone());
         tokio::spawn(async move {
             for n in 0..40 {
-                client
-                    .put(ask::put(scene.key(&format!("{writer}")), n.to_string()))
-                    .await?;
+                client.write(ctx.key(&format!("{writer}")), n.to_string()).await?;
             }
             anyhow::Ok(())
         })
@@ -130,7 +119,7 @@ async fn every_change_comes_once_in_order(scene: Scene) -> Result<()> {
     for writer in writers.collect::<Vec<_>>() {
         writer.await??;
     }
-    let events = watching.events(320).await?;
+    let events = watch.events(320).await?;
     let found: Vec<i64> = events
         .iter()
         .map(|event| kv(event).map(|kv| kv.mod_revision))
@@ -138,38 +127,38 @@ async fn every_change_comes_once_in_order(scene: Scene) -> Result<()> {
     expect::same("revisions", found, (first..first + 320).collect::<Vec<_>>())
 }
 
-async fn one_revision_comes_together(scene: Scene) -> Result<()> {
-    let client = super::range::three(&scene).await?;
-    let (mut watching, _) = WatchStream::start(&client, watching::of_prefix(&scene.prefix())).await?;
+async fn revision_arrives_in_one_response(ctx: CaseContext) -> Result<()> {
+    let client = put_abc(&ctx).await?;
+    let (mut watch, _) = WatchStream::start(&client, watching::of_prefix(&ctx.prefix())).await?;
     for round in 0..20 {
         let txn = ask::txn(vec![
-            ask::op_put(scene.key("z"), round.to_string()),
-            ask::op_delete(ask::delete(scene.key("a"))),
+            ask::op_put(ctx.key("z"), round.to_string()),
+            ask::op_delete(ask::delete(ctx.key("a"))),
             ask::op_txn(ask::txn(vec![ask::op_put(
-                scene.key("b"),
+                ctx.key("b"),
                 round.to_string(),
             )])),
         ]);
         client.txn(txn).await?;
-        let events = watching.batch().await?.events;
-        // In the order of operations, and all of them in one answer.
+        let events = watch.batch().await?.events;
+        // One response contains all events, in the order of the operations.
         let keys: Vec<Bytes> = events
             .iter()
             .map(|event| kv(event).map(|kv| kv.key.clone()))
             .collect::<Result<_>>()?;
-        expect::same("keys", keys, super::range::keys(&scene, &["z", "a", "b"]))?;
-        client.put(ask::put(scene.key("a"), "")).await?;
-        watching.events(1).await?;
+        expect::same("keys", keys, ctx.keys(&["z", "a", "b"]))?;
+        client.write(ctx.key("a"), "").await?;
+        watch.events(1).await?;
     }
     Ok(())
 }
 
-async fn five_thousand_puts_of_one_revision_come_together(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let (mut watching, _) = WatchStream::start(&client, watching::of_prefix(&scene.prefix())).await?;
+async fn large_revision_arrives_in_one_response(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let (mut watch, _) = WatchStream::start(&client, watching::of_prefix(&ctx.prefix())).await?;
     let puts = |from: usize, n: usize| -> Vec<_> {
         (from..from + n)
-            .map(|n| ask::op_put(scene.key(&format!("{n:05}")), "v"))
+            .map(|n| ask::op_put(ctx.key(&format!("{n:05}")), "v"))
             .collect()
     };
     let middle = |m: usize| {
@@ -184,9 +173,9 @@ async fn five_thousand_puts_of_one_revision_come_together(scene: Scene) -> Resul
             (0..5).map(|m| ask::op_txn(middle(m))).collect(),
         ))
         .await?;
-    let answer = watching.batch().await?;
-    expect::same("events", answer.events.len(), 5000)?;
-    let keys: Vec<&Bytes> = answer
+    let response = watch.batch().await?;
+    expect::same("events", response.events.len(), 5000)?;
+    let keys: Vec<&Bytes> = response
         .events
         .iter()
         .filter_map(|event| Some(&event.kv.as_ref()?.key))
@@ -194,45 +183,40 @@ async fn five_thousand_puts_of_one_revision_come_together(scene: Scene) -> Resul
     expect::same("in the order of operations", keys.is_sorted(), true)
 }
 
-async fn changes_made_at_the_home_come_too(scene: Scene) -> Result<()> {
-    let home = scene.target()?.connect_home().await?;
-    let (mut watching, _) =
-        WatchStream::start(&scene.client()?, watching::of_key(scene.key("k"))).await?;
-    let at = expect::revision(
-        home.put(ask::put(scene.key("k"), ""))
-            .await?
-            .header
-            .as_ref(),
-    )?;
+async fn direct_writes_to_the_home_are_delivered(ctx: CaseContext) -> Result<()> {
+    let home = ctx.target.connect_home()?;
+    let (mut watch, _) =
+        WatchStream::start(&ctx.client()?, watching::of_key(ctx.key("k"))).await?;
+    let at = home.write(ctx.key("k"), "").await?;
     expect::same(
         "revision",
-        kv(&watching.events(1).await?[0])?.mod_revision,
+        kv(&watch.events(1).await?[0])?.mod_revision,
         at,
     )
 }
 
-async fn each_watch_gets_its_own_events(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let mut watching = WatchStream::open(&client);
+async fn each_watch_gets_its_own_events(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let mut watch = WatchStream::open(&client);
     for name in ["a", "b", "c"] {
-        watching.created(watching::of_key(scene.key(name))).await?;
+        watch.created(watching::of_key(ctx.key(name))).await?;
     }
     for (id, name) in ["a", "b", "c"].into_iter().enumerate() {
-        client.put(ask::put(scene.key(name), "")).await?;
-        let answer = watching.batch().await?;
-        expect::same("id", answer.watch_id, i64::try_from(id)?)?;
-        expect::same("key", &kv(&answer.events[0])?.key, &scene.key(name))?;
+        client.write(ctx.key(name), "").await?;
+        let response = watch.batch().await?;
+        expect::same("id", response.watch_id, i64::try_from(id)?)?;
+        expect::same("key", &kv(&response.events[0])?.key, &ctx.key(name))?;
     }
     Ok(())
 }
 
-async fn a_key_made_anew_begins_anew(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let (mut watching, _) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
-    client.put(ask::put(scene.key("k"), "")).await?;
-    client.delete(ask::delete(scene.key("k"))).await?;
-    client.put(ask::put(scene.key("k"), "")).await?;
-    let events = watching.events(3).await?;
+async fn recreated_key_starts_at_version_one(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let (mut watch, _) = WatchStream::start(&client, watching::of_key(ctx.key("k"))).await?;
+    client.write(ctx.key("k"), "").await?;
+    client.delete(ask::delete(ctx.key("k"))).await?;
+    client.write(ctx.key("k"), "").await?;
+    let events = watch.events(3).await?;
     let last = kv(&events[2])?;
     expect::same(
         "version and creation",
@@ -241,20 +225,20 @@ async fn a_key_made_anew_begins_anew(scene: Scene) -> Result<()> {
     )
 }
 
-async fn big_revisions_split_only_when_asked(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    // 1.4 MB now and 1.4 MB before are more than the 2 MiB at which etcd splits.
+async fn big_revisions_split_only_when_asked(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    // 1.4 MB of new values and 1.4 MB of previous values exceed etcd's fragment size of 2 MiB.
     let puts = |fill: u8| {
         ask::txn(
             (0..10)
-                .map(|n| ask::op_put(scene.key(&n.to_string()), vec![fill; 140_000]))
+                .map(|n| ask::op_put(ctx.key(&n.to_string()), vec![fill; 140_000]))
                 .collect(),
         )
     };
     client.txn(puts(b'a')).await?;
     let request = WatchCreateRequest {
         prev_kv: true,
-        ..watching::of_prefix(&scene.prefix())
+        ..watching::of_prefix(&ctx.prefix())
     };
     let (mut whole, _) = WatchStream::start(&client, request.clone()).await?;
     let (mut split, _) = WatchStream::start(
@@ -266,40 +250,39 @@ async fn big_revisions_split_only_when_asked(scene: Scene) -> Result<()> {
     )
     .await?;
     let at = expect::revision(client.txn(puts(b'b')).await?.header.as_ref())?;
-    let answer = whole.batch().await?;
-    expect::same("whole", (answer.events.len(), answer.fragment), (10, false))?;
+    let response = whole.batch().await?;
+    expect::same("whole", (response.events.len(), response.fragment), (10, false))?;
     let (mut events, mut parts) = (Vec::new(), 0);
     loop {
-        let answer = split.batch().await?;
+        let response = split.batch().await?;
         expect::same(
             "revision of a part",
-            expect::revision(answer.header.as_ref())?,
+            expect::revision(response.header.as_ref())?,
             at,
         )?;
-        events.extend(answer.events);
+        events.extend(response.events);
         parts += 1;
-        if !answer.fragment {
+        if !response.fragment {
             break;
         }
     }
     ensure!(parts > 1, "not split");
-    expect::same("events", events, answer.events)?;
+    expect::same("events", events, response.events)?;
     client
-        .delete(ask::delete_all(&scene.prefix()))
-        .await
-        .map(drop)
-        .map_err(Into::into)
+        .delete(ask::delete_all(&ctx.prefix()))
+        .await?;
+    Ok(())
 }
 
-async fn the_header_is_never_behind(scene: Scene) -> Result<()> {
-    let client = scene.client()?;
-    let (mut watching, _) = WatchStream::start(&client, watching::of_key(scene.key("k"))).await?;
-    let mut shown = 0;
+async fn header_is_never_behind(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let (mut watch, _) = WatchStream::start(&client, watching::of_key(ctx.key("k"))).await?;
+    let mut latest = 0;
     for _ in 0..20 {
-        client.put(ask::put(scene.key("k"), "")).await?;
-        let answer = watching.batch().await?;
-        let revision = expect::revision(answer.header.as_ref())?;
-        let newest = answer
+        client.write(ctx.key("k"), "").await?;
+        let response = watch.batch().await?;
+        let revision = expect::revision(response.header.as_ref())?;
+        let newest = response
             .events
             .iter()
             .filter_map(|event| Some(event.kv.as_ref()?.mod_revision))
@@ -308,8 +291,168 @@ async fn the_header_is_never_behind(scene: Scene) -> Result<()> {
             newest.is_some_and(|newest| revision >= newest),
             "header {revision}, events to {newest:?}"
         );
-        ensure!(revision >= shown, "header {revision} after {shown}");
-        shown = revision;
+        ensure!(revision >= latest, "header {revision} after {latest}");
+        latest = revision;
     }
     Ok(())
+}
+
+/// Puts `writes` and then `last`. Returns the keys of all events up to `last`.
+async fn seen(
+    client: &Client,
+    watch: &mut WatchStream,
+    writes: &[Bytes],
+    last: &Bytes,
+) -> Result<Vec<Bytes>> {
+    for key in writes {
+        client.write(key.clone(), "").await?;
+    }
+    client.write(last.clone(), "").await?;
+    let mut keys = Vec::new();
+    while keys.last() != Some(last) {
+        for event in watch.batch().await?.events {
+            keys.push(kv(&event)?.key.clone());
+        }
+    }
+    Ok(keys)
+}
+
+async fn single_key_watch_ignores_other_keys(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let (mut watch, _) = WatchStream::start(&client, watching::of_key(ctx.key("k"))).await?;
+    let others = ctx.keys(&["", "j", "k\0", "ka", "l"]);
+    expect::same(
+        "seen",
+        seen(&client, &mut watch, &others, &ctx.key("k")).await?,
+        vec![ctx.key("k")],
+    )
+}
+
+async fn prefix_watch_selects_matching_keys(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let (mut watch, _) = WatchStream::start(&client, watching::of_prefix(&ctx.key("k"))).await?;
+    let writes = ctx.keys(&["j", "k", "k\u{7f}", "l", "kz"]);
+    let found = seen(&client, &mut watch, &writes, &ctx.key("k last")).await?;
+    expect::same(
+        "seen",
+        found,
+        ctx.keys(&["k", "k\u{7f}", "kz", "k last"]),
+    )
+}
+
+async fn end_of_zero_byte_is_to_the_last_key(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    let request = WatchCreateRequest {
+        range_end: Bytes::from_static(b"\0"),
+        ..watching::of_key(ctx.key("k"))
+    };
+    let (mut watch, _) = WatchStream::start(&client, request).await?;
+    let writes = [
+        ctx.key("j"),
+        ctx.key("k"),
+        Bytes::from_static(b"~beyond"),
+    ];
+    let found = seen(&client, &mut watch, &writes, &ctx.key("l")).await?;
+    expect::same(
+        "seen",
+        found,
+        vec![
+            ctx.key("k"),
+            Bytes::from_static(b"~beyond"),
+            ctx.key("l"),
+        ],
+    )
+}
+
+async fn empty_key_to_zero_byte_is_everything(ctx: CaseContext) -> Result<()> {
+    let client = ctx.client()?;
+    for key in [Bytes::new(), Bytes::from_static(b"\0")] {
+        let request = WatchCreateRequest {
+            range_end: Bytes::from_static(b"\0"),
+            ..watching::of_key(key)
+        };
+        let (mut watch, _) = WatchStream::start(&client, request).await?;
+        let writes = [
+            Bytes::from_static(b"\0first"),
+            Bytes::from_static(b"\xff\xff"),
+        ];
+        let found = seen(&client, &mut watch, &writes, &ctx.key("k")).await?;
+        expect::same("seen", found, [&writes[..], &[ctx.key("k")]].concat())?;
+    }
+    client.delete(ask::delete("\0first")).await?;
+    client
+        .delete(ask::delete(Bytes::from_static(b"\xff\xff")))
+        .await?;
+    Ok(())
+}
+
+/// Puts and deletes `k` and `k2`. Returns the events that a watch with `filters` receives.
+async fn filtered(ctx: &CaseContext, filters: &[FilterType]) -> Result<Vec<(EventType, Bytes)>> {
+    let client = ctx.client()?;
+    let filters = filters.iter().map(|filter| i32::from(*filter)).collect();
+    let mut watch = WatchStream::open(&client);
+    watch
+        .created(WatchCreateRequest {
+            filters,
+            ..watching::of_prefix(&ctx.key("k"))
+        })
+        .await?;
+    // An event for a second watch on the same stream marks the end.
+    let marker = watch
+        .created(watching::of_key(ctx.key("marker")))
+        .await?
+        .watch_id;
+    client.write(ctx.key("k"), "").await?;
+    client.delete(ask::delete(ctx.key("k"))).await?;
+    client
+        .txn(ask::txn(vec![ask::op_put(ctx.key("k2"), "")]))
+        .await?;
+    client.delete(ask::delete(ctx.key("k2"))).await?;
+    client.write(ctx.key("marker"), "").await?;
+    let mut found = Vec::new();
+    loop {
+        let response = watch.next().await?;
+        ensure!(
+            !response.events.is_empty(),
+            "a response without events: {response:?}"
+        );
+        if response.watch_id == marker {
+            return Ok(found);
+        }
+        for event in response.events {
+            found.push((event.r#type(), kv(&event)?.key.clone()));
+        }
+    }
+}
+
+async fn puts_can_be_filtered_out(ctx: CaseContext) -> Result<()> {
+    let expected = vec![
+        (EventType::Delete, ctx.key("k")),
+        (EventType::Delete, ctx.key("k2")),
+    ];
+    expect::same(
+        "events",
+        filtered(&ctx, &[FilterType::Noput]).await?,
+        expected,
+    )
+}
+
+async fn deletions_can_be_filtered_out(ctx: CaseContext) -> Result<()> {
+    let expected = vec![
+        (EventType::Put, ctx.key("k")),
+        (EventType::Put, ctx.key("k2")),
+    ];
+    expect::same(
+        "events",
+        filtered(&ctx, &[FilterType::Nodelete]).await?,
+        expected,
+    )
+}
+
+async fn all_can_be_filtered_out(ctx: CaseContext) -> Result<()> {
+    expect::same(
+        "events",
+        filtered(&ctx, &[FilterType::Noput, FilterType::Nodelete]).await?,
+        vec![],
+    )
 }

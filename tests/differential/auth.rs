@@ -42,7 +42,7 @@ async fn simple_tokens_and_certificates_get_the_verdicts_of_every_etcd() -> Resu
         let dir = tempfile::tempdir()?;
         let ca = Authority::new(dir.path(), "ca")?;
         let (trusted, own) = (ca.file(), ca.issue("no-name")?);
-        let mut plan = EtcdConfig::new(release, 1).flag("--bcrypt-cost=4");
+        let mut plan = EtcdConfig::new(release, 1);
         plan.tls = Some(EtcdTls {
             ca: ca.file(),
             server: own.clone(),
@@ -83,7 +83,7 @@ async fn both_kinds_of_token_get_the_verdicts_of_etcd_behind_a_hub() -> Result<(
     let (release, dir) = (Release::newest()?, tempfile::tempdir()?);
     for tokens in [&users::jwt_flag(dir.path(), "1h")?, "--auth-token=simple"] {
         let dir = tempfile::tempdir()?;
-        let plan = EtcdConfig::new(release, 1).flag("--bcrypt-cost=4");
+        let plan = EtcdConfig::new(release, 1);
         let home = Cluster::start(&plan.flag(tokens)).await?;
         users::enable(&home).await?;
         let ca = Authority::new(dir.path(), "link-ca")?;
@@ -129,7 +129,7 @@ async fn run(release: &Release, without_token: &[Caller]) -> Result<()> {
     let gateway = &without_token[0].gateway;
     let admin = &users::login(gateway, "root").await?;
     for key in KEYS {
-        admin.put(ask::put(key, key)).await?;
+        admin.write(key, key).await?;
     }
     users::add_reader(admin, PUBLIC, &[PUBLIC]).await?;
     let (campaign, started, mut counts) = (Campaign::from_env(), Instant::now(), [0; 2]);
@@ -355,7 +355,7 @@ enum Read {
     Watch(pb::WatchCreateRequest),
 }
 
-/// What was read, or the refusal.
+/// What was read, or the error.
 type Verdict = Result<String, String>;
 
 impl Read {

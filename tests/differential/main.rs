@@ -1,11 +1,12 @@
-//! The same random requests to stock etcd and to a gateway, every answer compared field by field.
+//! Sends the same random requests to etcd and to a gateway, and compares all responses and watch events.
 //!
-//! `MERIDIAN_SEED` reruns a seed, `MERIDIAN_STEPS` makes a run as long as one likes, `MERIDIAN_MINUTES` ends it
-//! early. Each run prints seed and steps.
-#![allow(clippy::print_stdout, reason = "a test tells what it saw")]
+//! `MERIDIAN_SEED` sets the seed, `MERIDIAN_STEPS` the number of requests, and `MERIDIAN_MINUTES` a time
+//! limit.
+#![allow(clippy::print_stdout, reason = "tests report progress")]
 
 mod auth;
-mod compared;
+mod generate;
+mod normalize;
 
 use std::time::Instant;
 
@@ -15,20 +16,19 @@ use meridian_tests::{
     ask,
     campaign::{Campaign, env_number},
     client::Client,
-    generate::Generator,
     release::Release,
-    target::{Kind, Target, Wish, retry_if_hub_lost},
+    target::{Kind, Target, retry_if_hub_lost},
     watching::WatchStream,
 };
 
-/// Steps of a run that is not told otherwise: some seconds.
+use generate::Generator;
+
 const STEPS: usize = 700;
 
-/// Watches on each side, of random spans, filters and so on.
 const WATCHES: usize = 8;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gateway_before_every_etcd_answers_as_etcd() -> Result<()> {
+async fn gateway_matches_every_etcd_release() -> Result<()> {
     for release in Release::installed()? {
         compare(Kind::Etcd(release), Kind::Gateway(release)).await?;
     }
@@ -36,27 +36,27 @@ async fn a_gateway_before_every_etcd_answers_as_etcd() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_behind_the_link_answers_as_etcd() -> Result<()> {
+async fn gateway_behind_a_delegate_matches_etcd() -> Result<()> {
     let release = Release::newest()?;
     retry_if_hub_lost(async || compare(Kind::Etcd(release), Kind::Region(release)).await).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gateway_before_the_embedded_home_answers_as_etcd() -> Result<()> {
+async fn embedded_home_matches_etcd() -> Result<()> {
     let etcd = Kind::Etcd(Release::newest()?);
     compare(etcd, Kind::DevUs).await?;
     compare(etcd, Kind::DevEu).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gateway_with_reserved_keys_answers_as_an_etcd_without_them() -> Result<()> {
-    let (release, wish) = (Release::newest()?, Wish::default());
-    let etcd = Target::start(Kind::Etcd(release), &wish).await?;
-    let gateway = Target::start(Kind::Gateway(release), &wish).await?;
+async fn gateway_with_reserved_keys_matches_an_etcd_without_them() -> Result<()> {
+    let release = Release::newest()?;
+    let etcd = Target::start(Kind::Etcd(release)).await?;
+    let gateway = Target::start(Kind::Gateway(release)).await?;
     let (plain, client, home) = (
         etcd.connect()?,
         gateway.connect()?,
-        gateway.connect_home().await?,
+        gateway.connect_home()?,
     );
     let mut puts = vec![ask::op_put("meridian.", "v"), ask::op_put("meridian0", "v")];
     plain.txn(ask::txn(puts.clone())).await?;
@@ -70,13 +70,13 @@ async fn a_gateway_with_reserved_keys_answers_as_an_etcd_without_them() -> Resul
     let mut source = Generator::new(seed);
     for n in 0..env_number("MERIDIAN_STEPS").unwrap_or(3 * STEPS) {
         let step = source.step();
-        let got = compared::execute(&client, &step).await;
+        let got = normalize::execute(&client, &step).await;
         // The documented exception: a put into a range that the same transaction deletes without an end.
-        if matches!(&got, compared::Outcome::Refused(_, text) if text == EtcdError::DUPLICATE_KEY.message())
+        if matches!(&got, normalize::Outcome::Refused(_, text) if text == EtcdError::DUPLICATE_KEY.message())
         {
             continue;
         }
-        let want = compared::execute(&plain, &step).await;
+        let want = normalize::execute(&plain, &step).await;
         ensure!(
             got == want,
             "MERIDIAN_SEED={seed} step {n}: {step:?}\n  got:  {got:?}\n  want: {want:?}"
@@ -90,9 +90,9 @@ async fn a_gateway_with_reserved_keys_answers_as_an_etcd_without_them() -> Resul
     Ok(())
 }
 
-/// Proves the method: two etcds must not be told apart either.
+/// Validates the comparison itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcd_answers_as_etcd() -> Result<()> {
+async fn etcd_matches_itself() -> Result<()> {
     let etcd = Kind::Etcd(Release::newest()?);
     compare(etcd, etcd).await
 }
@@ -113,16 +113,15 @@ async fn compare(left: Kind, right: Kind) -> Result<()> {
 }
 
 async fn run(left: Kind, right: Kind, campaign: Campaign, steps: usize) -> Result<()> {
-    let wish = Wish::default();
     let (mut left, mut right) = (
-        Target::start(left, &wish).await?,
-        Target::start(right, &wish).await?,
+        Target::start(left).await?,
+        Target::start(right).await?,
     );
     match compare_targets(&left, &right, campaign, steps).await {
         Ok(()) => Ok(()),
         Err(error) => Err(error
-            .context(left.log_tails().await)
-            .context(right.log_tails().await)),
+            .context(left.log_tails())
+            .context(right.log_tails())),
     }
 }
 
@@ -149,11 +148,11 @@ async fn compare_targets(
         }
         let step = source.step();
         let (first, second) = tokio::join!(
-            compared::execute(&one, &step),
-            compared::execute(&other, &step)
+            normalize::execute(&one, &step),
+            normalize::execute(&other, &step)
         );
         if first != second {
-            let (left, right) = (compared::keys(&one).await, compared::keys(&other).await);
+            let (left, right) = (normalize::keys(&one).await, normalize::keys(&other).await);
             bail!(
                 "step {n}: {step:?}\n  left:  {first:?}\n  right: {second:?}\n  keys left:  {left:?}\n  keys right: {right:?}"
             );
@@ -161,8 +160,8 @@ async fn compare_targets(
         source.revision = first.revision().max(source.revision);
     }
     for (request, first, second) in watches {
-        let events = compared::events(&one, first, &request).await?;
-        let others = compared::events(&other, second, &request).await?;
+        let events = normalize::events(&one, first, &request).await?;
+        let others = normalize::events(&other, second, &request).await?;
         ensure!(
             events == others,
             "{request:?}\n  left:  {events:?}\n  right: {others:?}"
@@ -170,17 +169,17 @@ async fn compare_targets(
     }
     let keeps = [left, right]
         .iter()
-        .filter_map(|target| target.release())
+        .filter_map(|target| target.kind.release())
         .all(Release::keeps_deletions_at_compactions);
     same_history(&one, &other, keeps).await
 }
 
-/// Everything that either still knows of the past; but for the deletions at a compaction, if the home does not
-/// keep them: a gateway that has them in its own history tells more than it.
+/// Compares the remaining history. Unless the home `keeps` the deletions of the compaction revision, they are
+/// ignored, because a gateway may still have them.
 async fn same_history(one: &Client, other: &Client, keeps: bool) -> Result<()> {
     let (mut first, mut second) = (
-        compared::history(one).await?,
-        compared::history(other).await?,
+        normalize::history(one).await?,
+        normalize::history(other).await?,
     );
     if !keeps {
         first = first.without_deletions_at_the_compaction();

@@ -1,8 +1,6 @@
-//! Callers through the nodes: each writes keys of its own, one after the other, each key once, and reads
-//! what it wrote through another node.
+//! Clients that write through one node and read the key back through another.
 //!
-//! A write with an unknown outcome is not repeated by the caller, so a key with a second version was
-//! written twice by the link.
+//! A client writes each key once and never retries, so a second version means that Meridian repeated a write.
 
 use std::{
     sync::{
@@ -25,29 +23,25 @@ use tonic::Code;
 
 use crate::fault::home_may_be_stale;
 
-/// Between two writes of one caller.
 const WRITE_INTERVAL: Duration = Duration::from_millis(40);
 
-/// A caller's patience; a frozen node answers nothing.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Callers at work.
 #[derive(Debug)]
 pub(crate) struct Callers {
     stopped: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<Result<CallerLog>>>,
 }
 
-/// What one caller was told.
 #[derive(Debug)]
 struct CallerLog {
     name: usize,
-    /// The revision of each acknowledged write; none where the outcome is unknown or it was refused.
+    /// For each write, its revision if it was acknowledged.
     acks: Vec<Option<i64>>,
     reads: usize,
 }
 
-/// One caller on each node, which reads at the next one.
+/// Starts one client per node. It reads from the next node.
 pub(crate) fn start(regions: &Regions) -> Result<Callers> {
     let stopped = Arc::new(AtomicBool::new(false));
     let mut tasks = Vec::new();
@@ -73,10 +67,9 @@ async fn call(name: usize, write: Client, read: Client, stopped: Arc<AtomicBool>
         let key = key(name, log.acks.len());
         let put = write.put(ask::put(key.clone(), "once"));
         let revision = match tokio::time::timeout(CALL_TIMEOUT, put).await {
-            Ok(Ok(answer)) => Some(expect::revision(answer.header.as_ref())?),
+            Ok(Ok(response)) => Some(expect::revision(response.header.as_ref())?),
             Ok(Err(status)) => {
                 let usual = [Code::Unavailable, Code::DeadlineExceeded, Code::Unknown];
-                // What a client sees when its node is killed, too.
                 ensure!(
                     usual.contains(&status.code()) || status.code() == Code::Cancelled,
                     "{key} refused with {status:?}"
@@ -94,13 +87,13 @@ async fn call(name: usize, write: Client, read: Client, stopped: Arc<AtomicBool>
     Ok(log)
 }
 
-/// A linearizable read elsewhere sees what was acknowledged; whether it was answered.
+/// Checks that a linearizable read sees an acknowledged write. Returns `false` if the read was inconclusive.
 async fn read_back(read: &Client, key: &str, revision: i64) -> Result<bool> {
     let range = read.range(ask::get(key.to_owned()));
-    let Ok(Ok(answer)) = tokio::time::timeout(CALL_TIMEOUT, range).await else {
+    let Ok(Ok(response)) = tokio::time::timeout(CALL_TIMEOUT, range).await else {
         return Ok(false);
     };
-    let kv = answer.kvs.first();
+    let kv = response.kvs.first();
     if kv.is_none() && home_may_be_stale() {
         return Ok(false);
     }
@@ -109,15 +102,15 @@ async fn read_back(read: &Client, key: &str, revision: i64) -> Result<bool> {
     Ok(true)
 }
 
-/// No write was made twice, and each that was acknowledged was made.
+/// Stops the clients. Checks that every acknowledged write was applied, and that none was applied twice.
 pub(crate) async fn verify(regions: &Regions, callers: Callers) -> Result<()> {
     callers.stopped.store(true, Ordering::Relaxed);
     let home = regions.home()?;
     for task in callers.tasks {
         let log = within(TIMEOUT, "a caller ends", task).await???;
         let prefix = format!("via/{}/", log.name);
-        let answer = home.range(ask::list(&prefix.into())).await?;
-        let stored: std::collections::HashMap<_, _> = answer
+        let response = home.range(ask::list(&prefix.into())).await?;
+        let stored: std::collections::HashMap<_, _> = response
             .kvs
             .iter()
             .map(|kv| (String::from_utf8_lossy(&kv.key).into_owned(), kv))

@@ -1,4 +1,4 @@
-//! One fault: what it does, whom it hurts, how it is undone.
+//! The kinds of fault.
 
 use std::{
     sync::Mutex,
@@ -8,14 +8,13 @@ use std::{
 use anyhow::Result;
 use meridian_tests::{regions::Regions, wan::Gate};
 
-/// When a member of the home was last frozen or thawed.
+/// When an etcd member was last frozen or resumed.
 static ETCD_FROZEN: Mutex<Option<Instant>> = Mutex::new(None);
 
-/// A leader that wakes up learns within an election, 0.5 s, that it leads no more; several times that.
+/// A resumed leader steps down within one election timeout (0.5 s). This adds a margin.
 const STALE_READ_WINDOW: Duration = Duration::from_secs(4);
 
-/// Whether etcd's own linearizable reads may be stale now: a leader that was frozen answers them from what
-/// it had (etcd #20418).
+/// Whether etcd itself may serve stale linearizable reads, as a resumed leader can (etcd #20418).
 pub(crate) fn home_may_be_stale() -> bool {
     let frozen = *ETCD_FROZEN.lock().expect("no panic under this lock");
     frozen.is_some_and(|at| at.elapsed() < STALE_READ_WINDOW)
@@ -25,42 +24,34 @@ fn note_frozen() {
     *ETCD_FROZEN.lock().expect("no panic under this lock") = Some(Instant::now());
 }
 
-/// What can go wrong.
+/// A fault, with the indexes of the affected hubs, nodes or etcd members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// A hub is killed, and started again when the fault is over.
     KillHub(usize),
-    /// A hub hangs.
     FreezeHub(usize),
-    /// A node is killed, and started again.
     KillNode(usize),
-    /// A node hangs.
     FreezeNode(usize),
-    /// Nothing crosses between a node and all hubs.
+    /// Disconnects a node from all hubs.
     CutNode(usize),
-    /// Nothing crosses between a node and one hub.
+    /// Disconnects a node from one hub.
     CutPair(usize, usize),
-    /// Nothing crosses between a delegate and one member.
+    /// Disconnects a delegate from one member of its region.
     Partition(usize, usize),
-    /// A delegate hears none of its members.
+    /// Disconnects a delegate from all members of its region.
     CutDelegate(usize),
-    /// A member of the home's cluster is killed, and started again.
     KillEtcd(usize),
-    /// A member of the home's cluster hangs.
     FreezeEtcd(usize),
 }
 
-/// When those whom it does not hurt must be served again.
+/// When the unaffected nodes must receive revisions again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recovery {
-    /// While it lasts.
     DuringFault,
-    /// When it is over: the home itself may be away.
     AfterFault,
 }
 
 impl Fault {
-    /// Its kind, as the figures name it.
+    /// Returns the label for the report.
     pub(crate) fn kind(&self, delegates: &[usize]) -> String {
         let who = |n: &usize| match delegates.contains(n) {
             true => "delegate",
@@ -73,18 +64,18 @@ impl Fault {
             Self::FreezeNode(node) => format!("{} frozen", who(node)),
             Self::CutNode(node) => format!("{} cut from the hubs", who(node)),
             Self::CutPair(node, hub) => format!("{} cut from hub {hub}", who(node)),
-            Self::Partition(..) => "delegate and one member parted".to_owned(),
+            Self::Partition(..) => "delegate and one member partitioned".to_owned(),
             Self::CutDelegate(_) => "delegate cut from its members".to_owned(),
             Self::KillEtcd(_) => "etcd leader killed".to_owned(),
             Self::FreezeEtcd(_) => "etcd leader frozen".to_owned(),
         }
     }
 
-    /// The nodes that cannot go on while it lasts.
+    /// Returns the node that may make no progress during the fault.
     pub(crate) fn victim(&self) -> Option<usize> {
         match self {
             Self::KillNode(node) | Self::FreezeNode(node) => Some(*node),
-            // Cut from all hubs a node may still read its delegate; a delegate or a lone node not.
+            // Without hubs, a member can still read from its delegate, but a delegate has no source.
             Self::CutNode(node) => Some(*node),
             Self::KillHub(_)
             | Self::FreezeHub(_)
@@ -98,7 +89,7 @@ impl Fault {
 
     pub(crate) fn recovery(&self) -> Recovery {
         match self {
-            // Who reads the frozen member learns of it by silence, as every client of etcd does.
+            // Like any etcd client, a hub detects a frozen member only after a timeout.
             Self::FreezeEtcd(_) => Recovery::AfterFault,
             Self::KillHub(_)
             | Self::FreezeHub(_)
@@ -112,18 +103,15 @@ impl Fault {
         }
     }
 
-    /// Whether both can last at once and leave somebody to go on: not the same process, not two hubs, not
-    /// two members of three.
+    /// Whether both faults together leave a working hub and an etcd quorum, and affect different processes.
     pub(crate) fn can_overlap(&self, other: &Self) -> bool {
         self.failure_domain() != other.failure_domain()
     }
 
-    /// Whether the home's members may choose another leader.
     pub(crate) fn may_elect(&self) -> bool {
         self.failure_domain() == Self::KillEtcd(0).failure_domain()
     }
 
-    /// Hubs are one place, the home is one, every node is its own.
     fn failure_domain(&self) -> (u8, usize) {
         match self {
             Self::KillHub(_) | Self::FreezeHub(_) | Self::CutPair(..) => (0, 0),
@@ -136,7 +124,6 @@ impl Fault {
         }
     }
 
-    /// Makes it.
     pub(crate) fn inject(&self, regions: &mut Regions) -> Result<()> {
         match *self {
             Self::KillHub(hub) => regions.hubs[hub].machine.kill(),
@@ -156,7 +143,7 @@ impl Fault {
         Ok(())
     }
 
-    /// Undoes it; who was killed is ready again.
+    /// Undoes the fault and waits until restarted processes are ready.
     pub(crate) async fn undo(&self, regions: &mut Regions) -> Result<()> {
         match *self {
             Self::KillHub(hub) => {

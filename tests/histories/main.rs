@@ -1,131 +1,119 @@
-//! Concurrent clients on two gateways before a three-member etcd, with the leader killed, a follower frozen
-//! and gateways restarted in the middle; what the clients saw is then judged.
+//! Checks consistency while etcd members and gateways are killed and frozen.
 //!
-//! Method: every operation on a key is recorded with its call and its return, and the linearizable ones of
-//! each key must have an order (`linearize`). Watches are compared with the home's own history: in order,
-//! nothing missing, nothing twice. Connections may not go back at any level.
+//! Concurrent clients use two gateways of a three-member etcd. Their operations must be linearizable, no
+//! connection may see the revision decrease, and watchers must receive exactly the home's history.
 //!
-//! `MERIDIAN_SECONDS` makes it long, `MERIDIAN_MINUTES` is the most. `MERIDIAN_SEED` decides what the clients try
-//! and which trouble comes first; what comes of it hangs on the machine as well. The leader is only frozen if `MERIDIAN_FREEZE_LEADER` is set: etcd's
-//! own reads can be stale then (etcd #20418).
-#![allow(clippy::print_stdout, reason = "a test tells what it saw")]
+//! `MERIDIAN_SEED` sets the seed, `MERIDIAN_SECONDS` the duration, and `MERIDIAN_MINUTES` an upper limit for it.
+//! `MERIDIAN_FREEZE_LEADER` freezes the leader instead of a follower, after which etcd itself can serve stale
+//! reads (etcd #20418).
+#![allow(clippy::print_stdout, reason = "tests report progress")]
 
-mod chaos;
-mod watchers;
+use std::time::{Duration, Instant};
 
-use std::{sync::Arc, time::Duration};
-
-use anyhow::{Context, Result};
+use anyhow::{Context, Error, Result};
 use meridian_tests::{
     campaign::{Campaign, env_number},
     cluster::{Cluster, UnplannedElection},
     gateway::{Gateway, GatewayPlan},
-    registers::{self, Histories, Registers},
+    regions::{Watcher, compare, home_events},
+    registers::{self, Histories, PREFIX, Registers},
     release::Release,
+    wait::{TIMEOUT, eventually, retry_if},
 };
-use tokio::sync::Mutex;
+use rustix::process::Signal;
+use tokio::time::sleep;
 
-/// Time of trouble, unless told otherwise: three kinds of it fit in.
-const SECONDS: u64 = 14;
+const DEFAULT_SECONDS: u64 = 14;
+const REGISTERS: u64 = 5;
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs, of which all but the last may be spoiled by a machine that stands still.
-const RUNS: usize = 3;
-
-/// A call is given up after this.
-const PATIENCE: Duration = Duration::from_secs(3);
-
-/// Keys the clients meet on.
-pub(crate) const KEYS: u64 = 5;
-
-/// What all parts of the test share.
-#[derive(Debug)]
-pub(crate) struct World {
-    pub(crate) cluster: Mutex<Cluster>,
-    pub(crate) gateways: [Mutex<Gateway>; 2],
-    pub(crate) urls: [String; 2],
-    pub(crate) seed: u64,
-    pub(crate) registers: Arc<Registers>,
-}
-
-impl World {
-    async fn start(release: &'static Release, seed: u64) -> Result<Arc<Self>> {
-        let cluster = Cluster::triple(release).await?;
-        let first = Gateway::start(&GatewayPlan::new(cluster.endpoints())).await?;
-        let second = GatewayPlan {
-            node: "gw-2".to_owned(),
-            ..GatewayPlan::new(cluster.endpoints())
-        };
-        let second = Gateway::start(&second).await?;
-        let urls = [first.endpoint(), second.endpoint()];
-        let gateways = [Mutex::new(first), Mutex::new(second)];
-        let registers = Registers::new(urls.to_vec(), seed, KEYS, PATIENCE);
-        Ok(Arc::new(Self {
-            cluster: Mutex::new(cluster),
-            gateways,
-            urls,
-            seed,
-            registers,
-        }))
-    }
-}
+/// Length of a fault, and of the pause after it. Longer than the election timeout of 0.5 s.
+const FAULT_INTERVAL: Duration = Duration::from_millis(1_200);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn trouble_at_the_home_and_at_gateways_shows_in_no_history() -> Result<()> {
+async fn histories_are_linearizable_under_faults() -> Result<()> {
     let campaign = Campaign::from_env();
     println!("MERIDIAN_SEED={}", campaign.seed);
-    for _ in 1..RUNS {
-        match run(campaign).await {
-            Err(refusal) if refusal.is::<UnplannedElection>() => println!("void, {refusal:#}"),
-            told => return told.with_context(|| format!("MERIDIAN_SEED={}", campaign.seed)),
-        }
-    }
-    run(campaign)
+    retry_if(Error::is::<UnplannedElection>, async || run(campaign).await)
         .await
         .with_context(|| format!("MERIDIAN_SEED={}", campaign.seed))
 }
 
 async fn run(campaign: Campaign) -> Result<()> {
-    let seconds = env_number("MERIDIAN_SECONDS").unwrap_or(SECONDS);
-    let world = World::start(Release::newest()?, campaign.seed).await?;
-    let term = world.cluster.lock().await.term().await?;
-    let mut writing = Vec::new();
-    for client in 0..6 {
-        writing.push(tokio::spawn(registers::run_client(
-            world.registers.clone(),
-            client,
-        )));
+    let mut cluster = Cluster::triple(Release::newest()?).await?;
+    let mut gateways = Vec::new();
+    for node in ["gw-1", "gw-2"] {
+        let plan = GatewayPlan { node: node.to_owned(), ..GatewayPlan::new(cluster.endpoints()) };
+        gateways.push(Gateway::start(&plan).await?);
     }
-    let mut reading = Vec::new();
-    for gateway in 0..2 {
-        reading.push(tokio::spawn(registers::read_levels(
-            world.registers.clone(),
-            gateway,
-        )));
-    }
-    let mut watching = Vec::new();
-    for gateway in [0, 0, 1, 1] {
-        watching.push(tokio::spawn(watchers::follow(world.clone(), gateway)));
-    }
-    let time = campaign.at_most(Duration::from_secs(seconds));
-    let elections = chaos::make(&world, time).await?;
-    world.registers.stop();
-    let mut history = Histories::new();
-    for client in writing {
+    let urls: Vec<_> = gateways.iter().map(Gateway::endpoint).collect();
+    let term = cluster.term().await?;
+    let watchers = [0, 0, 1, 1].map(|n| Watcher::start(&urls[n], &urls[n], PREFIX, 1));
+    let registers = Registers::new(urls, campaign.seed, REGISTERS, CALL_TIMEOUT);
+    let clients = [0, 1, 2, 3, 4, 5].map(|n| tokio::spawn(registers::run_client(registers.clone(), n)));
+    let readers = [0, 1].map(|n| tokio::spawn(registers::read_levels(registers.clone(), n)));
+
+    let elections = inject_faults(campaign, &mut cluster, &mut gateways).await?;
+    registers.stop();
+
+    let mut histories = Histories::new();
+    for client in clients {
         for (key, operation) in client.await?? {
-            history.entry(key).or_default().push(operation);
+            histories.entry(key).or_default().push(operation);
         }
     }
-    for reader in reading {
+    for reader in readers {
         reader.await??;
     }
-    let truth = watchers::truth(&world).await?;
-    for watcher in watching {
-        watchers::compare(&truth, &watcher.await??)?;
+    let home = cluster.connect(0)?;
+    let last = eventually(TIMEOUT, "the final write", || home.write(format!("{PREFIX}end"), "1")).await?;
+    let expected = home_events(&home, PREFIX, 1, last).await?;
+    for watcher in watchers {
+        let (name, reached) = (watcher.name.clone(), watcher.wait_for(last, TIMEOUT).await);
+        compare(&name, &watcher.stop().await?, &expected)?;
+        reached?;
     }
-    let judged = registers::check_linearizable(&history, 500);
-    let unmeant = world.cluster.lock().await.term().await? - term > elections;
-    match judged {
-        Err(refusal) if unmeant => Err(refusal.context(UnplannedElection)),
-        judged => judged,
+    let result = registers::check_linearizable(&histories, 500);
+    if cluster.term().await? - term > elections {
+        return result.context(UnplannedElection);
     }
+    result
+}
+
+/// Cycles through five faults and undoes each. Returns the number of elections that it caused.
+async fn inject_faults(campaign: Campaign, cluster: &mut Cluster, gateways: &mut [Gateway]) -> Result<u64> {
+    let seconds = env_number("MERIDIAN_SECONDS").unwrap_or(DEFAULT_SECONDS);
+    let deadline = Instant::now() + campaign.at_most(Duration::from_secs(seconds));
+    let mut elections = 0;
+    for round in (campaign.seed % 5..).take_while(|_| Instant::now() < deadline) {
+        match round % 5 {
+            0 => {
+                let leader = cluster.leader().await?;
+                cluster.kill(leader);
+                elections += 1;
+                sleep(FAULT_INTERVAL).await;
+                cluster.restart(leader)?;
+                cluster.wait_healthy(leader).await?;
+            }
+            fault @ (1 | 3) => {
+                let gateway = &mut gateways[usize::from(fault == 3)];
+                gateway.restart()?;
+                gateway.ready().await?;
+            }
+            2 => {
+                let offset = usize::from(std::env::var_os("MERIDIAN_FREEZE_LEADER").is_none());
+                let member = (cluster.leader().await? + offset) % cluster.size();
+                cluster.pause(member)?;
+                sleep(FAULT_INTERVAL).await;
+                cluster.resume(member)?;
+            }
+            _ => {
+                gateways[0].process().signal(Signal::STOP)?;
+                sleep(FAULT_INTERVAL).await;
+                gateways[0].process().signal(Signal::CONT)?;
+            }
+        }
+        sleep(FAULT_INTERVAL).await;
+    }
+    Ok(elections)
 }

@@ -24,7 +24,7 @@ const DENIED: &str = "etcdserver: permission denied";
 
 /// A home on which `ann` may read `a`, `b` and `c`, and root's client.
 async fn home(release: &'static Release, flags: &[&str]) -> Result<(Cluster, Client)> {
-    let plan = EtcdConfig::new(release, 1).flag("--bcrypt-cost=4");
+    let plan = EtcdConfig::new(release, 1);
     let home = Cluster::start(&flags.iter().fold(plan, |plan, flag| plan.flag(flag))).await?;
     users::add_reader(&home.connect(0)?, "ann", &["a", "b", "c"]).await?;
     let root = users::enable(&home).await?;
@@ -54,7 +54,7 @@ async fn is_revoked(stream: &mut WatchStream, id: i64) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_revocation_ends_exactly_the_watches_that_needed_the_permission() -> Result<()> {
+async fn revocation_ends_exactly_the_watches_that_needed_the_permission() -> Result<()> {
     let dir = tempfile::tempdir()?;
     for tokens in [&users::jwt_flag(dir.path(), "1h")?, "--auth-token=simple"] {
         let (home, root) = home(Release::newest()?, &[tokens]).await?;
@@ -66,12 +66,12 @@ async fn a_revocation_ends_exactly_the_watches_that_needed_the_permission() -> R
         // Through the gateway: no later write is delivered.
         let admin = users::login(&gateway.connect()?, "root").await?;
         users::revoke(&admin, "ann", "b", "").await?;
-        root.put(ask::put("b", "secret")).await?;
+        root.write("b", "secret").await?;
         is_revoked(&mut stream, 1).await?;
         // Directly at the home, and without any event.
         users::revoke(&root, "ann", "c", "").await?;
         is_revoked(&mut stream, 2).await?;
-        root.put(ask::put("a", "1")).await?;
+        root.write("a", "1").await?;
         expect::same("the remaining watch", stream.batch().await?.watch_id, 0)?;
     }
     Ok(())
@@ -92,7 +92,7 @@ async fn losing_the_operator_or_root_role_ends_access_to_reserved_keys() -> Resu
         bob.range(local(KEY)).await.context("with a new token")?;
         users::reads_locally(&bob, KEY).await?;
         let (mut stream, _) = WatchStream::start(&bob, watching::of_key(KEY)).await?;
-        root.put(ask::put(KEY, "1")).await?;
+        root.write(KEY, "1").await?;
         stream.events(1).await?;
         let revoke = AuthUserRevokeRoleRequest {
             name: "bob".to_owned(),
@@ -129,7 +129,7 @@ async fn changes_made_directly_at_the_home_reach_the_gateway() -> Result<()> {
         // A grant applies at once, and the older local policy does not cancel the watch.
         users::grant_role(&root, "ann", "root").await?;
         let (mut stream, _) = WatchStream::start(&ann, watching::of_key("d")).await?;
-        root.put(ask::put("d", "1")).await?;
+        root.write("d", "1").await?;
         stream.events(1).await?;
         users::reads_locally(&ann, "d").await?;
         users::reset_password(&root, "ann").await?;
@@ -142,7 +142,7 @@ async fn changes_made_directly_at_the_home_reach_the_gateway() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_expired_token_is_refused_on_its_first_use() -> Result<()> {
+async fn expired_token_is_refused_on_its_first_use() -> Result<()> {
     let dir = tempfile::tempdir()?;
     for tokens in [&users::jwt_flag(dir.path(), "4s")?, "--auth-token-ttl=2"] {
         let (home, _) = home(Release::newest()?, &[tokens]).await?;
@@ -188,7 +188,7 @@ async fn local_reads_stop_when_the_permissions_are_too_old() -> Result<()> {
     ensure!(read.is_err(), "served with expired permissions");
     home.resume(0)?;
     users::reads_locally(&ann, "a").await?;
-    root.put(ask::put("a", "1")).await?;
+    root.write("a", "1").await?;
     stream.events(1).await.map(drop)
 }
 
@@ -217,7 +217,7 @@ async fn json_reads_are_local_within_the_permissions() -> Result<()> {
 async fn enabling_authentication_closes_all_gateways_and_old_revisions_stay_watchable() -> Result<()>
 {
     for release in Release::installed()? {
-        let home = Cluster::start(&EtcdConfig::new(release, 1).flag("--bcrypt-cost=4")).await?;
+        let home = Cluster::start(&EtcdConfig::new(release, 1)).await?;
         // Older than both replicas.
         home.connect(0)?.put(ask::put("a", "1")).await?;
         let with_login = gateway(&home, "").await?;

@@ -1,4 +1,4 @@
-//! A replica is whole or it is not used: while it is built, and when the home has gone on without it.
+//! Loading and rebuilding the replica. A gateway never serves an incomplete one.
 
 use std::time::Instant;
 
@@ -20,7 +20,6 @@ use tonic::Code;
 
 use crate::region::{Region, local, plan};
 
-/// Keys of a keyspace that takes a while to fetch.
 const KEYS: i64 = 3_000;
 
 async fn fill(client: &Client) -> Result<()> {
@@ -32,11 +31,11 @@ async fn fill(client: &Client) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_partial_replica_is_never_served() -> Result<()> {
+async fn partial_replica_is_never_served() -> Result<()> {
     let cluster = Cluster::single(Release::newest()?).await?;
     fill(&Client::connect(&cluster.endpoint(0))?).await?;
     let wan = Wan::start(cluster.address(0)).await?;
-    // 1.5 MB of keys: some seconds of building.
+    // Loading 1.5 MB takes a few seconds at this rate.
     wan.set(Network::Slow(600_000));
     let gateway = Gateway::launch(&plan(&wan, ""))?;
     let count = |serializable| RangeRequest {
@@ -49,27 +48,27 @@ async fn a_partial_replica_is_never_served() -> Result<()> {
     let first_count = loop {
         ensure!(
             started.elapsed() < TIMEOUT * 2,
-            "not whole after {refused} refusals"
+            "still loading after {refused} refusals"
         );
         match client.range(count(true)).await {
-            Ok(answer) => break answer.count,
+            Ok(response) => break response.count,
             Err(status) => {
                 expect::same("code", status.code(), Code::Unavailable)?;
                 refused += 1;
-                // Not listening yet, or saying no: but never yes.
+                // `/readyz` must not succeed before reads do.
                 let ready = plain_http::get(gateway.admin, "/readyz").await;
                 let served = client.range(count(true)).await.is_ok();
                 ensure!(
-                    served || !ready.is_ok_and(|answer| answer.status.is_success()),
+                    served || !ready.is_ok_and(|response| response.status.is_success()),
                     "ready, but not serving"
                 );
             }
         }
     };
-    expect::same("keys in the first answer", first_count, KEYS)?;
+    expect::same("keys in the first response", first_count, KEYS)?;
     ensure!(
         refused > 0,
-        "the replica was whole at once: this proves nothing"
+        "the replica loaded immediately, so the test is inconclusive"
     );
     expect::same(
         "linearizable",
@@ -83,7 +82,7 @@ async fn linearizable_calls_are_forwarded_while_the_replica_is_built() -> Result
     let cluster = Cluster::single(Release::newest()?).await?;
     fill(&Client::connect(&cluster.endpoint(0))?).await?;
     let wan = Wan::start(cluster.address(0)).await?;
-    // 1.5 MB of keys: longer than all that is asked meanwhile takes.
+    // Loading 1.5 MB at this rate takes longer than the following calls.
     wan.set(Network::Slow(100_000));
     let gateway = Gateway::launch(&plan(&wan, ""))?;
     let client = gateway.connect()?;
@@ -91,11 +90,11 @@ async fn linearizable_calls_are_forwarded_while_the_replica_is_built() -> Result
         count_only: true,
         ..ask::list(&"k".into())
     };
-    let answer = eventually(TIMEOUT, "it is forwarded", || client.range(read())).await?;
-    expect::same("count", answer.count, KEYS)?;
-    client.put(ask::put("new", "v")).await?;
+    let response = eventually(TIMEOUT, "it is forwarded", || client.range(read())).await?;
+    expect::same("count", response.count, KEYS)?;
+    client.write("new", "v").await?;
     expect::same("own write", client.range(ask::get("new")).await?.count, 1)?;
-    // All that while there was no replica: what is only served from one is refused, and says what to do.
+    // There is still no replica, so serializable reads fail.
     expect::refused_with(
         client.range(local("new")).await,
         Code::Unavailable,
@@ -104,29 +103,24 @@ async fn linearizable_calls_are_forwarded_while_the_replica_is_built() -> Result
     let ready = plain_http::get(gateway.admin, "/readyz").await?;
     ensure!(!ready.status.is_success(), "ready without a replica");
     wan.set(Network::Normal);
-    let answer = eventually(TIMEOUT, "the replica is whole", || client.range(local("new"))).await?;
-    expect::same("local count", answer.count, 1)
+    let response = eventually(TIMEOUT, "the replica is loaded", || client.range(local("new"))).await?;
+    expect::same("local count", response.count, 1)
 }
 
 #[tokio::test]
-async fn a_home_compacted_past_the_replica_makes_it_anew() -> Result<()> {
+async fn replica_is_rebuilt_after_missing_compacted_history() -> Result<()> {
     let mut region = Region::start("").await?;
     let (home, client) = (region.home()?, region.gateway.connect()?);
     for n in 0..20 {
-        home.put(ask::put(format!("k{n}"), "before")).await?;
+        home.write(format!("k{n}"), "before").await?;
     }
-    // The replica is up to date from here on, and so is the watch.
+    // A linearizable read brings the replica up to date.
     client.range(ask::get("k0")).await?;
-    let (mut seeing, _) = WatchStream::start(&client, watching::of_prefix(&"k".into())).await?;
+    let (mut watch, _) = WatchStream::start(&client, watching::of_prefix(&"k".into())).await?;
     region.wan.set(Network::Cut);
     let mut last = 0;
     for n in 0..50 {
-        last = expect::revision(
-            home.put(ask::put(format!("k{n}"), "away"))
-                .await?
-                .header
-                .as_ref(),
-        )?;
+        last = home.write(format!("k{n}"), "away").await?;
     }
     home.delete(ask::delete("k3")).await?;
     let last = last + 1;
@@ -135,7 +129,7 @@ async fn a_home_compacted_past_the_replica_makes_it_anew() -> Result<()> {
         physical: true,
     })
     .await?;
-    // What it has it still serves.
+    // The gateway continues to serve its old state.
     expect::same(
         "old value",
         &client.range(local("k5")).await?.kvs[0].value[..],
@@ -143,37 +137,37 @@ async fn a_home_compacted_past_the_replica_makes_it_anew() -> Result<()> {
     )?;
     region.wan.set(Network::Normal);
     eventually(TIMEOUT, "the replica has caught up", || async {
-        let answer = client
+        let response = client
             .range(RangeRequest {
                 serializable: true,
                 ..ask::list(&"k".into())
             })
             .await?;
-        ensure!(expect::revision(answer.header.as_ref())? >= last, "not yet");
+        ensure!(expect::revision(response.header.as_ref())? >= last, "not yet");
         ensure!(
-            answer.kvs.iter().all(|kv| &kv.value[..] == b"away"),
+            response.kvs.iter().all(|kv| &kv.value[..] == b"away"),
             "a stale value"
         );
-        expect::same("keys", answer.count, 49)
+        expect::same("keys", response.count, 49)
     })
     .await?;
-    // A watch that missed compacted history must be told; silence would be a gap.
+    // A watch that missed compacted history must be cancelled.
     let canceled = loop {
-        let answer = seeing.next().await?;
-        if answer.canceled {
-            break answer;
+        let response = watch.next().await?;
+        if response.canceled {
+            break response;
         }
-        ensure!(answer.events.is_empty(), "events after a gap: {answer:?}");
+        ensure!(response.events.is_empty(), "events after a gap: {response:?}");
     };
     expect::same("compaction", canceled.compact_revision, last)?;
     region.gateway.ready().await
 }
 
 #[tokio::test]
-async fn the_feed_resumes_without_a_gap_after_the_home_was_away() -> Result<()> {
+async fn log_resumes_without_a_gap_after_a_disconnect() -> Result<()> {
     let region = Region::start("").await?;
     let (home, client) = (region.home()?, region.gateway.connect()?);
-    let (mut seeing, created) = WatchStream::start(&client, watching::of_prefix(&"k".into())).await?;
+    let (mut watch, created) = WatchStream::start(&client, watching::of_prefix(&"k".into())).await?;
     let first = expect::revision(created.header.as_ref())? + 1;
     for round in 0..5 {
         region.wan.set(if round % 2 == 0 {
@@ -182,11 +176,11 @@ async fn the_feed_resumes_without_a_gap_after_the_home_was_away() -> Result<()> 
             Network::Normal
         });
         for n in 0..20 {
-            home.put(ask::put(format!("k{n}"), "")).await?;
+            home.write(format!("k{n}"), "").await?;
         }
     }
     region.wan.set(Network::Normal);
-    let events = seeing.events(100).await?;
+    let events = watch.events(100).await?;
     let found: Vec<i64> = events
         .iter()
         .filter_map(|event| Some(event.kv.as_ref()?.mod_revision))
@@ -200,13 +194,7 @@ async fn history_older_than_the_replicas_comes_from_the_home() -> Result<()> {
     let client = region.gateway.connect()?;
     let mut first = 0;
     for n in 0..600 {
-        let at = expect::revision(
-            client
-                .put(ask::put("k", n.to_string()))
-                .await?
-                .header
-                .as_ref(),
-        )?;
+        let at = client.write("k", n.to_string()).await?;
         first = if n == 0 { at } else { first };
     }
     let old = client
@@ -221,18 +209,18 @@ async fn history_older_than_the_replicas_comes_from_the_home() -> Result<()> {
         prev_kv: true,
         ..watching::of_key("k")
     };
-    let (mut seeing, _) = WatchStream::start(&client, request).await?;
-    // Handed over from the home to the replica, while writes go on.
+    let (mut watch, _) = WatchStream::start(&client, request).await?;
+    // The watch moves from the home to the replica while writes continue.
     let writer = tokio::spawn({
         let client = client.clone();
         async move {
             for n in 600..900 {
-                client.put(ask::put("k", n.to_string())).await?;
+                client.write("k", n.to_string()).await?;
             }
             anyhow::Ok(())
         }
     });
-    let events = seeing.events(900).await?;
+    let events = watch.events(900).await?;
     writer.await??;
     for (n, event) in events.iter().enumerate() {
         let kv = event
@@ -255,15 +243,15 @@ async fn readiness_follows_staleness() -> Result<()> {
     region.wan.set(Network::Blackhole);
     let admin = region.gateway.admin;
     eventually(TIMEOUT, "it is not ready", || async {
-        let answer = plain_http::get(admin, "/readyz").await?;
-        ensure!(!answer.status.is_success(), "still ready");
+        let response = plain_http::get(admin, "/readyz").await?;
+        ensure!(!response.status.is_success(), "still ready");
         Ok::<_, anyhow::Error>(())
     })
     .await?;
     let health = plain_http::get(admin, "/healthz").await?;
     ensure!(
         health.status.is_success(),
-        "stale is not broken: {}",
+        "a stale gateway must stay healthy: {}",
         health.status
     );
     region.wan.set(Network::Normal);

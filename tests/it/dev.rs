@@ -1,76 +1,42 @@
-//! `meridian dev`: two regions in one process, and a home that forgets nothing it has acknowledged.
+//! `meridian dev`: latency, durability, startup errors and the tour.
 
 use std::{
-    net::TcpListener,
-    process::Command,
+    collections::BTreeMap,
+    net::{SocketAddr, TcpListener},
+    process::Stdio,
+    sync::{Arc, atomic::{AtomicU64, Ordering}},
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use meridian_etcd_api::{etcdserverpb::PutRequest, mvccpb::KeyValue};
 use meridian_tests::{
     ask,
+    campaign::Campaign,
     client::Client,
     expect,
     gateway::{self, Dev},
-    wait::{TIMEOUT, eventually, faster_than},
+    wait::{TIMEOUT, eventually, faster_than, retry_if, within},
     watching::{self, WatchStream},
 };
 
 use crate::region::local;
 
-fn connect(address: std::net::SocketAddr) -> Result<Client> {
+fn connect(address: SocketAddr) -> Result<Client> {
     Client::connect(&format!("http://{address}"))
 }
 
 #[tokio::test]
-async fn acknowledged_writes_survive_a_kill() -> Result<()> {
-    let mut dev = Dev::start(Duration::from_millis(5)).await?;
-    let mut acknowledged = 0;
-    for round in 0..3 {
-        let client = connect(dev.us)?;
-        let lease = client.lease_grant(ask::lease(500)).await?.id;
-        for n in 0..100 {
-            let put = meridian_etcd_api::etcdserverpb::PutRequest {
-                lease,
-                ..ask::put(format!("k{round}/{n}"), "v")
-            };
-            acknowledged = expect::revision(client.put(put).await?.header.as_ref())?;
-        }
-        dev.restart()?;
-        dev.ready().await?;
-        let client = connect(dev.us)?;
-        let answer = client.range(ask::list(&"k".into())).await?;
-        expect::same("keys", answer.count, 100 * (round + 1))?;
-        ensure!(
-            expect::revision(answer.header.as_ref())? >= acknowledged,
-            "the revision went back"
-        );
-        expect::same(
-            "lease",
-            answer.kvs.iter().filter(|kv| kv.lease == lease).count(),
-            100,
-        )?;
-        let left =
-            client.lease_time_to_live(meridian_etcd_api::etcdserverpb::LeaseTimeToLiveRequest {
-                id: lease,
-                keys: true,
-            });
-        expect::same("keys of the lease", left.await?.keys.len(), 100)?;
-    }
-    Ok(())
-}
-
-#[tokio::test]
-async fn the_far_region_reads_at_once_and_writes_in_a_round_trip() -> Result<()> {
+async fn remote_region_reads_locally_and_writes_in_a_round_trip() -> Result<()> {
     let dev = Dev::start(Duration::from_millis(120)).await?;
     let (us, eu) = (connect(dev.us)?, connect(dev.eu)?);
-    us.put(ask::put("k", "v")).await?;
+    us.write("k", "v").await?;
     eventually(TIMEOUT, "the far region has it", || async {
         ensure!(eu.range(local("k")).await?.count == 1, "not yet");
         anyhow::Ok(())
     })
     .await?;
-    // Twenty that crossed the WAN would take 2.4 s.
+    // Twenty round trips would take 2.4 s.
     faster_than(Duration::from_millis(1_200), "20 local reads", || async {
         for _ in 0..20 {
             eu.range(local("k")).await?;
@@ -79,60 +45,189 @@ async fn the_far_region_reads_at_once_and_writes_in_a_round_trip() -> Result<()>
     })
     .await?;
     let started = Instant::now();
-    eu.put(ask::put("k", "w")).await?;
+    eu.write("k", "w").await?;
     let taken = started.elapsed();
     ensure!(
         taken >= Duration::from_millis(115),
         "a write took only {taken:?} of 120 ms"
     );
-    let (mut seeing, _) = WatchStream::start(&us, watching::of_key("k")).await?;
-    eu.put(ask::put("k", "x")).await?;
-    seeing.events(1).await.map(drop)
+    let (mut watch, _) = WatchStream::start(&us, watching::of_key("k")).await?;
+    eu.write("k", "x").await?;
+    watch.events(1).await.map(drop)
 }
 
 #[test]
-fn a_busy_port_is_one_clear_line() -> Result<()> {
-    let taken = TcpListener::bind("127.0.0.1:0")?;
-    let address = taken.local_addr()?.to_string();
-    let dir = tempfile::tempdir()?;
-    let dir = dir.path().display().to_string();
-    let out = Command::new(gateway::binary())
-        .args([
-            "dev",
-            "--dir",
-            &dir,
-            "--us-listen",
-            &address,
-            "--eu-listen",
-            "127.0.0.1:0",
-        ])
-        .output()?;
-    let text = String::from_utf8_lossy(&out.stderr);
-    ensure!(
-        !out.status.success() && text.contains(&address) && text.lines().count() <= 2,
-        "{text}"
-    );
+fn startup_errors_are_short_and_name_the_port_or_directory() -> Result<()> {
+    let (listener, dir) = (TcpListener::bind("127.0.0.1:0")?, tempfile::tempdir()?);
+    let (busy, writable) = (listener.local_addr()?.to_string(), dir.path().display().to_string());
+    let (any, unwritable) = ("127.0.0.1:0", "/proc/meridian-cannot-be-here");
+    for (dir, listen, cause) in [(&*writable, &*busy, &*busy), (unwritable, any, unwritable)] {
+        let (code, text) = gateway::run_cli(&["dev", "--dir", dir, "--us-listen", listen, "--eu-listen", any], &[])?;
+        ensure!(code != Some(0) && text.contains(cause) && text.lines().count() <= 2, "{text}");
+    }
     Ok(())
 }
 
-#[test]
-fn an_unwritable_folder_is_one_clear_line() -> Result<()> {
-    let dir = "/proc/meridian-cannot-be-here";
-    let out = Command::new(gateway::binary())
-        .args([
-            "dev",
-            "--dir",
-            dir,
-            "--us-listen",
-            "127.0.0.1:0",
-            "--eu-listen",
-            "127.0.0.1:0",
-        ])
-        .output()?;
-    let text = String::from_utf8_lossy(&out.stderr);
-    ensure!(
-        !out.status.success() && text.contains(dir) && text.lines().count() <= 2,
-        "{text}"
-    );
+const ROUNDS: u64 = 12;
+
+/// Per region.
+const WRITERS: u64 = 4;
+
+/// Acknowledged writes per round before the kill.
+const WRITES_MIN: u64 = 60;
+
+const KILL_DELAY_MS_MAX: u64 = 120;
+
+/// Each written key, with its revision if the write was acknowledged.
+type Writes = Vec<(String, Option<i64>)>;
+
+fn value(key: &str) -> String {
+    format!("value of {key}").repeat(5)
+}
+
+async fn write(
+    address: SocketAddr,
+    name: String,
+    lease: i64,
+    done: Arc<AtomicU64>,
+) -> Result<Writes> {
+    let client = Client::connect(&format!("http://{address}"))?;
+    let mut writes = Writes::new();
+    for n in 0_u64.. {
+        let key = format!("k/{name}/{n:05}");
+        let put = PutRequest {
+            // Leases must survive too.
+            lease: if n % 3 == 0 { lease } else { 0 },
+            ..ask::put(key.clone(), value(&key))
+        };
+        match client.put(put).await {
+            Ok(response) => writes.push((key, Some(expect::revision(response.header.as_ref())?))),
+            Err(_) => {
+                writes.push((key, None));
+                break;
+            }
+        }
+        done.fetch_add(1, Ordering::SeqCst);
+    }
+    Ok(writes)
+}
+
+/// Kills and restarts the process during concurrent writes. Returns the lease and the attempted writes.
+async fn write_until_killed(dev: &mut Dev, round: u64, rng: &mut fastrand::Rng) -> Result<(i64, Writes)> {
+    let client = Client::connect(&format!("http://{}", dev.us))?;
+    let lease = client.grant(900).await?;
+    let done = Arc::new(AtomicU64::new(0));
+    let mut writers = Vec::new();
+    for writer in 0..WRITERS {
+        for (region, address) in [("us", dev.us), ("eu", dev.eu)] {
+            let name = format!("{round}/{region}{writer}");
+            writers.push(tokio::spawn(write(address, name, lease, done.clone())));
+        }
+    }
+    eventually(TIMEOUT, "writes are in progress", || async {
+        let so_far = done.load(Ordering::SeqCst);
+        ensure!(so_far >= WRITES_MIN, "{so_far} so far");
+        anyhow::Ok(())
+    })
+    .await?;
+    // Kill at a random moment.
+    tokio::time::sleep(Duration::from_millis(rng.u64(0..KILL_DELAY_MS_MAX))).await;
+    dev.restart()?;
+    let mut writes = Writes::new();
+    for writer in writers {
+        writes.extend(writer.await??);
+    }
+    Ok((lease, writes))
+}
+
+async fn stored(client: &Client) -> Result<(i64, BTreeMap<String, KeyValue>)> {
+    let response = client.range(ask::list(&"k/".into())).await?;
+    let at = expect::revision(response.header.as_ref())?;
+    let by_key = response.kvs.into_iter().map(|kv| {
+        let key = String::from_utf8(kv.key.to_vec()).context("the key is not UTF-8")?;
+        Ok((key, kv))
+    });
+    Ok((at, by_key.collect::<Result<_>>()?))
+}
+
+fn compare(writes: &Writes, at: i64, stored: &BTreeMap<String, KeyValue>) -> Result<()> {
+    for (key, revision) in writes {
+        let found = stored.get(key);
+        if let Some(revision) = revision {
+            let kv = found.with_context(|| format!("{key} was acknowledged and is gone"))?;
+            expect::same(key, (kv.mod_revision, kv.version), (*revision, 1))?;
+            ensure!(at >= *revision, "the revision decreased to {at}");
+        }
+        // Even an unacknowledged write must be atomic.
+        if let Some(kv) = found {
+            ensure!(kv.value == value(key).into_bytes(), "{key} is torn: {kv:?}");
+        }
+    }
+    expect::same("no unexpected keys", stored.len() <= writes.len(), true)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kill_at_any_moment_loses_no_acknowledged_write() -> Result<()> {
+    let seed = Campaign::from_env().seed;
+    println!("MERIDIAN_SEED={seed}");
+    let mut rng = fastrand::Rng::with_seed(seed);
+    let mut dev = Dev::start(Duration::from_millis(4)).await?;
+    let (mut writes, mut leases) = (Writes::new(), Vec::new());
+    for round in 0..ROUNDS {
+        let (lease, new_writes) = write_until_killed(&mut dev, round, &mut rng).await?;
+        writes.extend(new_writes);
+        leases.push(lease);
+        dev.ready().await?;
+        let client = Client::connect(&format!("http://{}", dev.us))?;
+        let (at, stored) = stored(&client).await?;
+        compare(&writes, at, &stored)
+            .with_context(|| format!("round {round}, MERIDIAN_SEED={seed}"))?;
+        for lease in &leases {
+            let attached = stored.values().filter(|kv| kv.lease == *lease).count();
+            let lookup = meridian_etcd_api::etcdserverpb::LeaseTimeToLiveRequest {
+                id: *lease,
+                keys: true,
+            };
+            let left = client.lease_time_to_live(lookup).await?;
+            ensure!(left.ttl > 0, "lease {lease} is gone");
+            expect::same("keys of a lease", left.keys.len(), attached)?;
+        }
+    }
+    Ok(())
+}
+
+/// The tour takes less than a minute on an idle machine.
+const TOUR_TIMEOUT: Duration = Duration::from_secs(180);
+
+#[tokio::test]
+async fn tour_completes_every_step() -> Result<()> {
+    // The tour has short timeouts, which a stalled test machine can exceed.
+    retry_if(|_| true, run_tour).await
+}
+
+async fn run_tour() -> Result<()> {
+    let mut command = tokio::process::Command::new(gateway::binary());
+    command
+        .args(["dev", "--tour", "--rtt", "20ms"])
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
+    let out = within(TOUR_TIMEOUT, "the tour ends", command.output()).await?;
+    let out = out.context("start the tour")?;
+    let output = [out.stdout, out.stderr].map(|output| String::from_utf8_lossy(&output).into_owned());
+    let output = output.concat();
+    ensure!(out.status.success(), "{}: {output}", out.status);
+    for scene in [
+        "its watch saw hello",
+        "eu is home since revision",
+        "in a row, without a gap",
+        "ap is home since revision",
+        "writes go on",
+        "get orphan through its gateway: not there",
+        "2 revisions are lost, with 2 keys",
+        "has all of it again",
+        "all three clusters hold the same",
+    ] {
+        ensure!(output.contains(scene), "{scene:?} is missing from:\n{output}");
+    }
     Ok(())
 }

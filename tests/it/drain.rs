@@ -1,4 +1,4 @@
-//! Stopping in order: what was accepted is answered, what was acknowledged is stored.
+//! Graceful shutdown: a gateway responds to every request that it has accepted.
 
 use std::{
     collections::BTreeSet,
@@ -23,7 +23,7 @@ use tonic::Code;
 
 use crate::region::Region;
 
-/// Writes one key after the other until the gateway refuses; gives those that were acknowledged.
+/// Writes keys until a write fails. Returns the acknowledged keys.
 async fn write(client: Client, writer: u64, acknowledged: Arc<AtomicU64>) -> Result<Vec<String>> {
     let mut keys = Vec::new();
     for n in 0_u64.. {
@@ -33,7 +33,6 @@ async fn write(client: Client, writer: u64, acknowledged: Arc<AtomicU64>) -> Res
                 acknowledged.fetch_add(1, Ordering::SeqCst);
                 keys.push(key);
             }
-            // Refused or cut off: nothing was promised.
             Err(status) => {
                 ensure!(
                     matches!(
@@ -62,7 +61,7 @@ async fn sigterm_loses_no_accepted_write() -> Result<()> {
             acknowledged.clone(),
         )));
     }
-    eventually(TIMEOUT, "writes are under way", || async {
+    eventually(TIMEOUT, "writes are in progress", || async {
         let so_far = acknowledged.load(Ordering::SeqCst);
         ensure!(so_far > 100, "{so_far} so far");
         anyhow::Ok(())
@@ -91,7 +90,8 @@ async fn sigterm_loses_no_accepted_write() -> Result<()> {
             confirmed += 1;
         }
     }
-    // Each of the twelve had one write in flight. Draining answers it: stored and untold is a lost answer.
+    // Each writer had a write in flight. A key that is stored but not acknowledged means that its response
+    // was lost.
     expect::same("stored and not acknowledged", stored.len() - confirmed, 0)
 }
 
@@ -99,10 +99,10 @@ async fn sigterm_loses_no_accepted_write() -> Result<()> {
 async fn sigterm_ends_watches_so_that_clients_resume_elsewhere() -> Result<()> {
     let mut region = Region::start("").await?;
     let client = region.gateway.connect()?;
-    let (mut seeing, _) = WatchStream::start(&client, watching::of_key("k")).await?;
+    let (mut watch, _) = WatchStream::start(&client, watching::of_key("k")).await?;
     region.gateway.terminate()?;
-    // clientv3 resumes on these two; anything else it hands to its user.
-    let (code, text) = seeing.ends(TIMEOUT).await?;
+    // clientv3 resumes a watch after these codes, and reports any other code to the application.
+    let (code, text) = watch.ends(TIMEOUT).await?;
     ensure!(
         matches!(code, Code::Unavailable | Code::Internal | Code::Unknown),
         "{code:?} {text}"
@@ -113,22 +113,21 @@ async fn sigterm_ends_watches_so_that_clients_resume_elsewhere() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_second_signal_ends_it_at_once() -> Result<()> {
-    // Without the second signal it would wait for the stuck call so long.
+async fn second_signal_aborts_the_drain() -> Result<()> {
+    // Without the second signal, the gateway would wait this long for the stuck call.
     let drain_timeout = ("MERIDIAN__NODE__DRAIN_TIMEOUT", "10m");
     let mut region = Region::start_with("", &[drain_timeout]).await?;
     let client = region.gateway.connect()?;
     region.wan.set(Network::Blackhole);
-    // A call that cannot end.
     let stuck = tokio::spawn(async move { client.put(ask::put("k", "v")).await });
     tokio::task::yield_now().await;
     region.gateway.terminate()?;
-    // Two signals at once are one: the second must come when the first has been taken.
+    // The kernel merges pending signals, so wait until the first has been handled.
     let admin = region.gateway.admin;
-    eventually(TIMEOUT, "it has begun to stop", || async {
+    eventually(TIMEOUT, "the gateway is draining", || async {
         let ready = plain_http::get(admin, "/readyz").await;
         ensure!(
-            !ready.is_ok_and(|answer| answer.status.is_success()),
+            !ready.is_ok_and(|response| response.status.is_success()),
             "still ready"
         );
         anyhow::Ok(())

@@ -1,13 +1,9 @@
-//! A drill on a standby with leases: it rehearses the takeover, keeps a record, and leaves both the
-//! standby and no trace of itself.
+//! `meridian move drill` rehearses a takeover on a copy of a standby and records the result.
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
-use meridian_etcd_api::etcdserverpb::{
-    AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, HashKvRequest,
-    LeaseGrantRequest, PutRequest,
-};
+use meridian_etcd_api::etcdserverpb::{HashKvRequest, LeaseGrantRequest, PutRequest};
 use meridian_tests::{
     ask,
     client::Client,
@@ -15,18 +11,19 @@ use meridian_tests::{
     expect, gateway,
     pki::{Authority, NodeCertificate},
     release::Release,
+    users,
 };
 use serde_json::{Value, json};
 
-/// The lease that tells the hold: "meridian" in ASCII, for 31 years and the hold.
+/// The id of the marker lease, "meridian" in ASCII. Its TTL is 31 years plus the lease hold.
 const MARKER: i64 = 0x6d65_7269_6469_616e;
 const MARKER_BASE_S: i64 = 1_000_000_000;
 const HOLD_S: i64 = 3_600;
 
-/// The revision and the hash of all history there.
+/// Returns the revision and the hash of the whole history.
 async fn history(client: &Client) -> Result<(i64, u32)> {
     let hash = client.hash_kv(HashKvRequest { revision: 0 }).await?;
-    Ok((hash.header.context("a header")?.revision, hash.hash))
+    Ok((hash.header.context("no header")?.revision, hash.hash))
 }
 
 fn configuration(dir: &Path, standby: &str) -> Result<String> {
@@ -37,10 +34,10 @@ fn configuration(dir: &Path, standby: &str) -> Result<String> {
     );
     let path = dir.join("standby.toml");
     fs::write(&path, text)?;
-    Ok(path.to_str().context("a path in UTF-8")?.to_owned())
+    Ok(path.to_str().context("the path is not UTF-8")?.to_owned())
 }
 
-/// The file of the hub of ap, a site beside the cluster at `own`.
+/// Writes the configuration of site `ap`, whose cluster is at `own`.
 fn site(dir: &Path, authority: &Authority, own: &str) -> Result<String> {
     let identity = authority.issue_node(&NodeCertificate::hub("ap", "hub-1"))?;
     let text = format!(
@@ -56,10 +53,10 @@ fn site(dir: &Path, authority: &Authority, own: &str) -> Result<String> {
     fs::create_dir(dir.join("state"))?;
     let path = dir.join("site.toml");
     fs::write(&path, text)?;
-    Ok(path.to_str().context("a path in UTF-8")?.to_owned())
+    Ok(path.to_str().context("the path is not UTF-8")?.to_owned())
 }
 
-/// The record that `home` is home, as its copies have it.
+/// Returns a topology record that names `home` as the home.
 fn record(home: &str) -> String {
     let succession = json!([{"epoch": 1, "base": 1, "home": home, "lossy": false}]);
     json!({
@@ -70,19 +67,13 @@ fn record(home: &str) -> String {
 }
 
 fn drill(release: &Release, config: &str, scratch: &Path) -> Result<(Option<i32>, String)> {
-    let bin_dir = release.etcd.parent().context("a folder")?;
+    let bin_dir = release.etcd.parent().context("no parent directory")?;
     let path = format!("{}:{}", bin_dir.display(), std::env::var("PATH")?);
-    let out = Command::new(gateway::binary())
-        .args(["move", "drill", "--config", config, "--scratch"])
-        .arg(scratch)
-        .env("PATH", path)
-        .output()?;
-    let output =
-        String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr);
-    Ok((out.status.code(), output))
+    let args = ["move", "drill", "--config", config, "--scratch", &scratch.to_string_lossy()];
+    gateway::run_cli(&args, &[("PATH", &path)])
 }
 
-/// A standby as a mirror leaves it: its leases last an hour longer, and a marker says so.
+/// Starts a cluster that looks like a standby: it has extended leases and the marker lease.
 async fn standby(release: &'static Release) -> Result<(Cluster, Client)> {
     let cluster = Cluster::single(release).await?;
     let client = cluster.connect(0)?;
@@ -91,7 +82,7 @@ async fn standby(release: &'static Release) -> Result<(Cluster, Client)> {
         client.lease_grant(grant).await?;
     }
     for n in 0..50 {
-        client.put(ask::put(format!("k{n}"), "value")).await?;
+        client.write(format!("k{n}"), "value").await?;
     }
     let leased = PutRequest {
         lease: 71,
@@ -102,7 +93,7 @@ async fn standby(release: &'static Release) -> Result<(Cluster, Client)> {
 }
 
 #[tokio::test]
-async fn a_drill_rehearses_on_a_copy_and_leaves_no_trace() -> Result<()> {
+async fn drill_rehearses_on_a_copy_and_leaves_no_trace() -> Result<()> {
     for release in Release::installed()? {
         let (cluster, client) = standby(release).await?;
         let dir = tempfile::tempdir()?;
@@ -114,7 +105,7 @@ async fn a_drill_rehearses_on_a_copy_and_leaves_no_trace() -> Result<()> {
         let (code, output) = drill(release, &config, &scratch)?;
         expect::same(&format!("{}: {output}", release.version), code, Some(0))?;
         expect::same("the standby's history", history(&client).await?, before)?;
-        ensure!(!scratch.exists(), "the scratch is left");
+        ensure!(!scratch.exists(), "the scratch directory was not deleted");
         let record: Value = serde_json::from_slice(&fs::read(dir.path().join("drill.json"))?)?;
         ensure!(
             record["revision"] == before.0 && record["compared"] == true && record["leases"] == 1,
@@ -130,29 +121,14 @@ async fn a_drill_rehearses_on_a_copy_and_leaves_no_trace() -> Result<()> {
     Ok(())
 }
 
-/// Enables authentication, as an operator does.
-async fn enable(client: &Client, password: &str) -> Result<()> {
-    let (name, role) = ("root".to_owned(), "root".to_owned());
-    let add = AuthUserAddRequest {
-        name: name.clone(),
-        password: password.to_owned(),
-        ..Default::default()
-    };
-    client.user_add(add).await?;
-    let grant = AuthUserGrantRoleRequest { user: name, role };
-    client.user_grant_role(grant).await?;
-    client.auth_enable(AuthEnableRequest {}).await?;
-    Ok(())
-}
-
 #[tokio::test]
-async fn a_standby_with_authentication_is_rehearsed_as_its_user() -> Result<()> {
+async fn standby_with_authentication_is_rehearsed_as_its_user() -> Result<()> {
     for release in Release::installed()? {
         let (cluster, client) = standby(release).await?;
         let dir = tempfile::tempdir()?;
         let config = configuration(dir.path(), &cluster.endpoint(0))?;
-        enable(&client, "secret").await?;
-        fs::write(dir.path().join("password"), "secret")?;
+        users::enable_through(&client).await?;
+        fs::write(dir.path().join("password"), users::PASSWORD)?;
         let user = "user = \"root\"\npassword_file = \"password\"\n";
         fs::write(&config, fs::read_to_string(&config)? + user)?;
         let (code, output) = drill(release, &config, &dir.path().join("scratch"))?;
@@ -162,12 +138,12 @@ async fn a_standby_with_authentication_is_rehearsed_as_its_user() -> Result<()> 
 }
 
 #[tokio::test]
-async fn a_drill_that_cannot_begin_changes_nothing() -> Result<()> {
+async fn drill_that_cannot_begin_changes_nothing() -> Result<()> {
     let release = Release::newest()?;
     let (cluster, _client) = standby(release).await?;
     let dir = tempfile::tempdir()?;
     let config = configuration(dir.path(), &cluster.endpoint(0))?;
-    let occupied = dir.path().join("somebodys");
+    let occupied = dir.path().join("occupied");
     fs::create_dir(&occupied)?;
     fs::write(occupied.join("data"), "data")?;
     let (code, output) = drill(release, &config, &occupied)?;
@@ -176,19 +152,19 @@ async fn a_drill_that_cannot_begin_changes_nothing() -> Result<()> {
     ensure!(occupied.join("data").exists(), "{output}");
     ensure!(!dir.path().join("drill.json").exists(), "a record was kept");
 
-    // A cluster that is no standby could not take over, and the reason is told once.
+    // A cluster that is not a standby fails the drill, and the reason is printed once.
     let other = Cluster::single(release).await?;
     let config = configuration(dir.path(), &other.endpoint(0))?;
     let scratch = dir.path().join("scratch");
     let (code, output) = drill(release, &config, &scratch)?;
     expect::same("exit code", code, Some(1))?;
     expect::same("reasons", output.matches("no marker lease").count(), 1)?;
-    ensure!(!scratch.exists(), "the scratch is left");
+    ensure!(!scratch.exists(), "the scratch directory was not deleted");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_site_that_stands_by_is_rehearsed_and_the_home_is_not() -> Result<()> {
+async fn drill_runs_on_a_standby_site_but_not_on_the_home() -> Result<()> {
     let release = Release::newest()?;
     let (cluster, client) = standby(release).await?;
     let dir = tempfile::tempdir()?;

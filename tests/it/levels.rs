@@ -1,4 +1,4 @@
-//! The four read levels and what they promise with a good network, a slow one and none.
+//! The four read levels, with a normal, a slow and a failed network, on one gateway and across two.
 
 use std::time::{Duration, Instant};
 
@@ -7,39 +7,42 @@ use meridian_etcd_api::etcdserverpb::{RangeRequest, RangeResponse};
 use meridian_tests::{
     ask,
     client::Client,
+    cluster::Cluster,
+    gateway::{Gateway, GatewayPlan},
+    release::Release,
+    watching::{self, WatchStream},
     expect,
     wait::{TIMEOUT, eventually, within},
-    wan::Network,
+    wan::{Network, Wan},
 };
 use tonic::{Code, Response, Status};
 
-use crate::region::{REJECTION_TIMEOUT, Region, local};
+use crate::region::{REJECTION_TIMEOUT, Region, local, plan};
 
-/// A hundred reads that ask nobody, on a machine that stands still now and then.
 const LOCAL_READS_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn read(client: &Client, request: RangeRequest) -> Result<Response<RangeResponse>, Status> {
     client.unary("/etcdserverpb.KV/Range", request).await
 }
 
-fn metadata<'a>(answer: &'a Response<RangeResponse>, name: &str) -> Result<&'a str> {
-    let value = answer
+fn metadata<'a>(response: &'a Response<RangeResponse>, name: &str) -> Result<&'a str> {
+    let value = response
         .metadata()
         .get(name)
-        .with_context(|| format!("no {name} in the answer's metadata"))?;
+        .with_context(|| format!("no {name} in the response's metadata"))?;
     Ok(value.to_str()?)
 }
 
 #[tokio::test]
-async fn an_answer_tells_its_staleness_and_who_served_it() -> Result<()> {
+async fn response_reports_staleness_and_source() -> Result<()> {
     let region = Region::start("").await?;
     let client = region.gateway.connect()?;
-    client.put(ask::put("k", "v")).await?;
+    client.write("k", "v").await?;
     for request in [ask::get("k"), local("k")] {
-        let answer = read(&client, request).await?;
-        expect::same("served by", metadata(&answer, "meridian-served-by")?, "local")?;
-        let staleness: u64 = metadata(&answer, "meridian-staleness-ms")?.parse()?;
-        ensure!(staleness < 30_000, "{staleness} ms stale beside the home");
+        let response = read(&client, request).await?;
+        expect::same("served by", metadata(&response, "meridian-served-by")?, "local")?;
+        let staleness: u64 = metadata(&response, "meridian-staleness-ms")?.parse()?;
+        ensure!(staleness < 30_000, "{staleness} ms stale without any delay");
     }
     Ok(())
 }
@@ -50,9 +53,9 @@ async fn linearizable_sees_every_acknowledged_write() -> Result<()> {
     region.wan.set(Network::Delay(Duration::from_millis(15)));
     let (home, client) = (region.home()?, region.gateway.connect()?);
     for n in 0..40 {
-        home.put(ask::put("k", n.to_string())).await?;
-        let answer = client.range(ask::get("k")).await?;
-        expect::same("value", &answer.kvs[0].value[..], n.to_string().as_bytes())?;
+        home.write("k", n.to_string()).await?;
+        let response = client.range(ask::get("k")).await?;
+        expect::same("value", &response.kvs[0].value[..], n.to_string().as_bytes())?;
     }
     Ok(())
 }
@@ -63,17 +66,12 @@ async fn session_sees_at_least_its_revision() -> Result<()> {
     region.wan.set(Network::Delay(Duration::from_millis(15)));
     let (home, client) = (region.home()?, region.gateway.connect()?);
     for n in 0..40 {
-        let at = expect::revision(
-            home.put(ask::put("k", n.to_string()))
-                .await?
-                .header
-                .as_ref(),
-        )?;
+        let at = home.write("k", n.to_string()).await?;
         let session = client.with("meridian-min-revision", &at.to_string())?;
         for request in [ask::get("k"), local("k")] {
-            let answer = session.range(request).await?;
+            let response = session.range(request).await?;
             ensure!(
-                expect::revision(answer.header.as_ref())? >= at,
+                expect::revision(response.header.as_ref())? >= at,
                 "behind {at}"
             );
         }
@@ -82,14 +80,14 @@ async fn session_sees_at_least_its_revision() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_session_in_the_future_is_refused_in_time() -> Result<()> {
+async fn session_in_the_future_is_refused_in_time() -> Result<()> {
     let region = Region::start("").await?;
     let session = region
         .gateway
         .connect()?
         .with("meridian-min-revision", "1000000")?;
-    let answer = within(REJECTION_TIMEOUT, "an answer", session.range(ask::get("k"))).await?;
-    ensure!(answer.is_err(), "answered {answer:?}");
+    let response = within(REJECTION_TIMEOUT, "a response", session.range(ask::get("k"))).await?;
+    ensure!(response.is_err(), "answered {response:?}");
     Ok(())
 }
 
@@ -97,25 +95,24 @@ async fn a_session_in_the_future_is_refused_in_time() -> Result<()> {
 async fn bounded_waits_or_refuses_when_too_stale() -> Result<()> {
     let region = Region::start("").await?;
     let client = region.gateway.connect()?;
-    client.put(ask::put("k", "v")).await?;
+    client.write("k", "v").await?;
     let bounded = client.with("meridian-max-staleness", "800ms")?;
-    // A replica that has just heard nothing for a second refuses, as it should.
-    let answer = eventually(TIMEOUT, "a bounded read is answered", || {
+    // The read correctly fails if the test machine has just stalled.
+    let response = eventually(TIMEOUT, "a bounded read is answered", || {
         read(&bounded, ask::get("k"))
     })
     .await?;
     ensure!(
-        metadata(&answer, "meridian-staleness-ms")?.parse::<u64>()? <= 800,
+        metadata(&response, "meridian-staleness-ms")?.parse::<u64>()? <= 800,
         "too stale"
     );
     region.wan.set(Network::Blackhole);
     eventually(REJECTION_TIMEOUT, "bounded reads are refused", || async {
         match read(&bounded, ask::get("k")).await {
-            Ok(answer) => {
-                let staleness: u64 = metadata(&answer, "meridian-staleness-ms")?.parse()?;
+            Ok(response) => {
+                let staleness: u64 = metadata(&response, "meridian-staleness-ms")?.parse()?;
                 ensure!(staleness <= 800, "answered {staleness} ms stale");
-                ensure!(false, "still answered");
-                Ok(())
+                anyhow::bail!("still served")
             }
             Err(status) => expect::same("code", status.code(), Code::Unavailable),
         }
@@ -130,25 +127,25 @@ async fn bounded_waits_or_refuses_when_too_stale() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_nonsense_level_is_refused() -> Result<()> {
+async fn malformed_level_is_refused() -> Result<()> {
     let region = Region::start("").await?;
     let client = region.gateway.connect()?;
     for (name, value) in [
         ("meridian-min-revision", "soon"),
         ("meridian-max-staleness", "never"),
     ] {
-        let answer = client.with(name, value)?.range(ask::get("k")).await;
-        expect::refused_with(answer, Code::InvalidArgument, |text| text.contains(name))?;
+        let response = client.with(name, value)?.range(ask::get("k")).await;
+        expect::refused_with(response, Code::InvalidArgument, |text| text.contains(name))?;
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn without_the_network_serializable_reads_go_on_and_others_are_refused() -> Result<()> {
+async fn only_serializable_reads_succeed_without_the_network() -> Result<()> {
     for network in [Network::Cut, Network::Blackhole] {
         let region = Region::start("").await?;
         let client = region.gateway.connect()?;
-        client.put(ask::put("k", "v")).await?;
+        client.write("k", "v").await?;
         expect::same("before", client.range(ask::get("k")).await?.count, 1)?;
         region.wan.set(network);
         let started = Instant::now();
@@ -161,18 +158,132 @@ async fn without_the_network_serializable_reads_go_on_and_others_are_refused() -
         );
         expect::refused_with(strict, Code::Unavailable, |_| true)?;
         expect::refused_with(write, Code::Unavailable, |_| true)?;
-        // A hundred that asked the home first would take minutes.
+        // These would take minutes if each contacted the home.
         let reads = async {
             for _ in 0..100 {
-                let answer = read(&client, local("k")).await?;
-                ensure!(answer.get_ref().count == 1, "the key is gone");
-                expect::same("served by", metadata(&answer, "meridian-served-by")?, "local")?;
+                let response = read(&client, local("k")).await?;
+                ensure!(response.get_ref().count == 1, "the key is gone");
+                expect::same("served by", metadata(&response, "meridian-served-by")?, "local")?;
             }
             Ok(())
         };
         within(LOCAL_READS_TIMEOUT, "local reads", reads).await??;
         region.wan.set(Network::Normal);
-        eventually(TIMEOUT, "all is well again", || client.range(ask::get("k"))).await?;
+        eventually(TIMEOUT, "linearizable reads succeed again", || client.range(ask::get("k"))).await?;
     }
     Ok(())
+}
+
+/// Two gateways of one home. The far one is behind a slow network.
+struct TwoGateways {
+    near: Client,
+    far: Client,
+    _gateways: [Gateway; 2],
+    wan: Wan,
+    _cluster: Cluster,
+}
+
+const DELAY: Duration = Duration::from_millis(40);
+
+impl TwoGateways {
+    async fn start() -> Result<Self> {
+        let cluster = Cluster::single(Release::newest()?).await?;
+        let wan = Wan::start(cluster.address(0)).await?;
+        let near = Gateway::start(&GatewayPlan::new(cluster.endpoints())).await?;
+        let far = GatewayPlan {
+            node: "gw-2".to_owned(),
+            region: "us".to_owned(),
+            ..plan(&wan, "")
+        };
+        let far = Gateway::start(&far).await?;
+        wan.set(Network::Delay(DELAY));
+        Ok(Self {
+            near: near.connect()?,
+            far: far.connect()?,
+            _gateways: [near, far],
+            wan,
+            _cluster: cluster,
+        })
+    }
+}
+
+#[tokio::test]
+async fn session_carries_a_write_from_one_gateway_to_the_other() -> Result<()> {
+    let gateways = TwoGateways::start().await?;
+    let (near, far) = (&gateways.near, &gateways.far);
+    let mut behind = 0;
+    for n in 0..25 {
+        let put = near.put(ask::put("k", n.to_string())).await?;
+        let at = expect::revision(put.header.as_ref())?;
+        // Without a session, the far gateway may return an older state.
+        let bare = far.range(local("k")).await?;
+        behind += usize::from(expect::revision(bare.header.as_ref())? < at);
+        let session = far.with("meridian-min-revision", &at.to_string())?;
+        let response = session.range(local("k")).await?;
+        ensure!(
+            expect::revision(response.header.as_ref())? >= at,
+            "behind {at}"
+        );
+        expect::same("value", &response.kvs[0].value[..], n.to_string().as_bytes())?;
+    }
+    ensure!(
+        behind > 0,
+        "the far gateway was never behind, so the test is inconclusive"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn linearizable_read_at_one_sees_what_the_other_wrote() -> Result<()> {
+    let gateways = TwoGateways::start().await?;
+    let directions = [
+        (&gateways.near, &gateways.far),
+        (&gateways.far, &gateways.near),
+    ];
+    for n in 0..10 {
+        for (writer, reader) in directions {
+            writer.write("k", n.to_string()).await?;
+            let response = reader.range(ask::get("k")).await?;
+            expect::same("value", &response.kvs[0].value[..], n.to_string().as_bytes())?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn session_is_refused_when_the_other_side_is_unreachable() -> Result<()> {
+    let gateways = TwoGateways::start().await?;
+    gateways.far.range(ask::get("k")).await?;
+    gateways.wan.set(Network::Blackhole);
+    let put = gateways.near.put(ask::put("k", "v")).await?;
+    let at = expect::revision(put.header.as_ref())?;
+    let session = gateways
+        .far
+        .with("meridian-min-revision", &at.to_string())?;
+    ensure!(
+        session.range(local("k")).await.is_err(),
+        "the read returned a state older than the session"
+    );
+    // Reads without a session still succeed.
+    gateways.far.range(local("k")).await?;
+    gateways.wan.set(Network::Normal);
+    eventually(TIMEOUT, "the session is served again", || {
+        session.range(local("k"))
+    })
+    .await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn both_watch_the_same_history() -> Result<()> {
+    let gateways = TwoGateways::start().await?;
+    let (near, far) = (&gateways.near, &gateways.far);
+    let prefix = "k".into();
+    let (mut here, _) = WatchStream::start(near, watching::of_prefix(&prefix)).await?;
+    let (mut there, _) = WatchStream::start(far, watching::of_prefix(&prefix)).await?;
+    for n in 0..20 {
+        let client = if n % 2 == 0 { near } else { far };
+        client.write(format!("k{n}"), "v").await?;
+    }
+    expect::same("events", here.events(20).await?, there.events(20).await?)
 }

@@ -36,7 +36,7 @@ use tokio::{
     net::UdpSocket,
 };
 
-use crate::bounds::resident;
+use crate::watchers::resident;
 
 const TOO_MANY: &str = "8 etcdserver: too many requests";
 const MIB: usize = 1 << 20;
@@ -107,7 +107,7 @@ impl Fixture {
         let (mut watch, _) = WatchStream::start(&client, watching::of_key("normal")).await?;
         // Several times, to use every connection to the home.
         for _ in 0..8 {
-            client.put(ask::put("normal", vec![b'v'; 20_000])).await?;
+            client.write("normal", vec![b'v'; 20_000]).await?;
             ensure!(client.range(ask::get("normal")).await?.kvs.len() == 1);
             watch.events(1).await?;
         }
@@ -232,7 +232,7 @@ async fn each_protocol_reports_too_many_requests_to_the_client_over_its_limit() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_defaults_admit_1000_connections_with_10000_watch_streams_from_one_address()
+async fn defaults_admit_1000_connections_with_10000_watch_streams_from_one_address()
 -> Result<()> {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
@@ -368,7 +368,7 @@ async fn hostile_clients_stay_within_the_documented_memory_bound() -> Result<()>
         clients.push(reader);
     }
     let home = Client::connect(&fixture.home.endpoint(0))?;
-    home.put(ask::put("big/0", vec![b'v'; MIB])).await?;
+    home.write("big/0", vec![b'v'; MIB]).await?;
     fixture
         .await_metric("used", "event_bytes", |used| used > (8 * MIB) as f64)
         .await?;

@@ -27,7 +27,7 @@ fn watch_from(start_revision: i64) -> pb::WatchCreateRequest {
 }
 
 #[tokio::test]
-async fn an_acknowledged_write_is_visible_on_every_connection() -> Result<()> {
+async fn acknowledged_write_is_visible_on_every_connection() -> Result<()> {
     let region = Region::start("").await?;
     let (writer, reader) = (region.gateway.connect()?, region.gateway.connect()?);
     for n in 0..300 {
@@ -47,14 +47,14 @@ async fn an_acknowledged_write_is_visible_on_every_connection() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_limits_of_the_home_apply_and_its_http_paths_exist() -> Result<()> {
+async fn limits_of_the_home_apply_and_its_http_paths_exist() -> Result<()> {
     let plan = EtcdConfig::new(Release::newest()?, 1)
         .flag("--max-request-bytes=4000000")
         .flag("--max-txn-ops=300");
     let cluster = Cluster::start(&plan).await?;
     let gateway = Gateway::start(&GatewayPlan::new(cluster.endpoints())).await?;
     let client = gateway.connect()?;
-    client.put(ask::put("large", vec![0; 3_000_000])).await?;
+    client.write("large", vec![0; 3_000_000]).await?;
     let too_large = client.put(ask::put("large", vec![0; 4_100_000])).await;
     expect::refused(
         too_large,
@@ -79,11 +79,11 @@ async fn the_limits_of_the_home_apply_and_its_http_paths_exist() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_compaction_at_the_home_is_followed() -> Result<()> {
+async fn compaction_at_the_home_is_followed() -> Result<()> {
     let region = Region::start("").await?;
     let (home, client) = (region.home()?, region.gateway.connect()?);
     for _ in 0..5 {
-        client.put(ask::put("k", "v")).await?;
+        client.write("k", "v").await?;
     }
     let compact = |revision| {
         home.compact(pb::CompactionRequest {
@@ -149,7 +149,7 @@ async fn history_is_watched_without_a_leader() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_members_are_the_gateways_of_the_region() -> Result<()> {
+async fn members_are_the_gateways_of_the_region() -> Result<()> {
     let mut regions = Regions::start(&RegionsPlan::new(&[("eu", 2), ("ap", 1)])?).await?;
     let eu = regions.nodes_in("eu");
     let clients = [

@@ -285,7 +285,7 @@ async fn every_tls_port_verifies_revokes_and_reloads_certificates() -> Result<()
             );
         }
         logged(&node, "client certificate no longer accepted").await?;
-        valid.put(ask::put("k", "v")).await?;
+        valid.write("k", "v").await?;
         kept.events(1).await?;
         ensure!(
             closed.events(1).await.is_err(),
@@ -369,7 +369,7 @@ async fn actions_need_an_operators_token_or_certificate() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_command_line_sends_no_token_to_a_stranger() -> Result<()> {
+async fn command_line_sends_no_token_to_a_stranger() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path();
     let [admin] = ports::free()?;
@@ -397,7 +397,7 @@ async fn the_command_line_sends_no_token_to_a_stranger() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_admin_port_can_be_a_unix_socket_that_survives_a_crash() -> Result<()> {
+async fn admin_port_can_be_a_unix_socket_that_survives_a_crash() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path();
     let tables = "[gateway.etcd]\nlisten = '127.0.0.1:0'\n[admin]\nlisten = 'unix:admin'";

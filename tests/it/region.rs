@@ -1,4 +1,4 @@
-//! A remote region: one etcd, one bad network, one gateway behind it.
+//! The fixture of most tests: one etcd, a WAN proxy, and one gateway behind it.
 
 use std::time::Duration;
 
@@ -13,7 +13,6 @@ use meridian_tests::{
     wan::Wan,
 };
 
-/// Everything of one region, and a client of either end.
 pub(crate) struct Region {
     pub(crate) gateway: Gateway,
     pub(crate) wan: Wan,
@@ -21,12 +20,11 @@ pub(crate) struct Region {
 }
 
 impl Region {
-    /// A region whose gateway is ready.
+    /// Starts a region with these lines in `[gateway.replica]`.
     pub(crate) async fn start(replica: &str) -> Result<Self> {
         Self::start_with(replica, &[]).await
     }
 
-    /// The same with variables that override the file.
     pub(crate) async fn start_with(replica: &str, env: &[(&str, &str)]) -> Result<Self> {
         let cluster = Cluster::single(Release::newest()?).await?;
         let wan = Wan::start(cluster.address(0)).await?;
@@ -57,7 +55,7 @@ pub(crate) fn plan(wan: &Wan, replica: &str) -> GatewayPlan {
     }
 }
 
-/// A read that needs no network beyond the gateway.
+/// A serializable read.
 pub(crate) fn local(key: &str) -> RangeRequest {
     RangeRequest {
         serializable: true,
@@ -65,5 +63,5 @@ pub(crate) fn local(key: &str) -> RangeRequest {
     }
 }
 
-/// Well above every deadline of ours for one call (12 s).
+/// Twice the longest time that a gateway may take to fail a call (12 s).
 pub(crate) const REJECTION_TIMEOUT: Duration = Duration::from_secs(25);

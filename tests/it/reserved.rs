@@ -43,9 +43,9 @@ async fn anonymous_clients_cannot_reach_reserved_keys() -> Result<()> {
         crafted_encoding_reads_nothing(&client).await?;
         is_hidden(&client, &home, old).await?;
         for path in ["/v3/kv/range", "/v3/kv/put", "/v3/kv/deleterange"] {
-            let answer =
+            let response =
                 plain_http::post(gateway.client, path, r#"{"key":"bWVyaWRpYW4vdGVzdA=="}"#).await?;
-            expect::same(path, answer.json()?["message"].as_str(), Some(DENIED))?;
+            expect::same(path, response.json()?["message"].as_str(), Some(DENIED))?;
         }
     }
     Ok(())
@@ -94,7 +94,7 @@ async fn only_operators_reach_reserved_keys() -> Result<()> {
         for name in ["root", "meridian-operator"] {
             let operator = user(name)?;
             let (mut watch, _) = WatchStream::start(&operator, watching::of_key(KEY)).await?;
-            operator.put(ask::put(KEY, name)).await?;
+            operator.write(KEY, name).await?;
             watch.events(1).await?;
             expect::same(name, operator.range(ask::list(&"m".into())).await?.count, 1)?;
         }
@@ -219,8 +219,8 @@ async fn is_denied(client: &Client) -> Result<()> {
             election::ResignRequest { leader: leader() }.encode_to_vec(),
         ),
     ] {
-        let answer = client.unary_bytes(method.path(), message.into()).await;
-        expect::refused(answer, Code::PermissionDenied, DENIED)
+        let response = client.unary_bytes(method.path(), message.into()).await;
+        expect::refused(response, Code::PermissionDenied, DENIED)
             .map_err(|error| error.context(method.path()))?;
     }
     let mut watch = WatchStream::open(client);
@@ -283,7 +283,7 @@ async fn is_hidden(client: &Client, home: &Client, old: i64) -> Result<()> {
             ..watching::of_key(ALL)
         };
         let (mut watch, _) = WatchStream::start(client, create).await?;
-        home.put(ask::put(KEY, "alone in its revision")).await?;
+        home.write(KEY, "alone in its revision").await?;
         let (last, mut seen) = (seed(home).await?, 0);
         while seen < last {
             let events = watch.next().await?.events;

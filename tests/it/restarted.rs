@@ -1,5 +1,4 @@
-//! A gateway killed and started again, as its clients live through it: they resume, and nothing is lost, told
-//! twice or kept alive that nobody kept alive.
+//! Leases, watches and reads across a crash and restart of the gateway.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +21,7 @@ use meridian_tests::{
 
 use crate::region::Region;
 
-/// The TTL of a lease that outlives the restart of a gateway.
+/// Long enough for a restart.
 const TTL: i64 = 10;
 
 type KeepAlive = GrpcStream<LeaseKeepAliveRequest, LeaseKeepAliveResponse>;
@@ -42,10 +41,10 @@ async fn renewed_on(mut stream: KeepAlive, id: i64) -> Result<(KeepAlive, i64)> 
 }
 
 #[tokio::test]
-async fn a_lease_is_kept_alive_across_a_restart() -> Result<()> {
+async fn lease_is_kept_alive_across_a_restart() -> Result<()> {
     let mut region = Region::start("").await?;
     let client = region.gateway.connect()?;
-    let id = client.lease_grant(ask::lease(TTL)).await?.id;
+    let id = client.grant(TTL).await?;
     let leased = PutRequest {
         lease: id,
         ..ask::put("tied", "v")
@@ -54,12 +53,12 @@ async fn a_lease_is_kept_alive_across_a_restart() -> Result<()> {
     let mut stream = keep_alive(&client);
     expect::same("ttl", renewed(&mut stream, id).await?, TTL)?;
     region.gateway.restart()?;
-    // clientv3 opens a new stream on an error like this one.
+    // clientv3 opens a new stream after this error.
     stream.send(LeaseKeepAliveRequest { id });
     ensure!(stream.next().await.is_err(), "a dead gateway answered");
     let client = region.gateway.connect()?;
     let (home, mut open_stream) = (region.home()?, None);
-    // For more than half of its TTL: the home would show it if only the gateway renewed.
+    // Continue for more than half of the TTL, to detect renewals that do not reach the home.
     for _ in 0..6 {
         let lookup = LeaseTimeToLiveRequest { id, keys: false };
         let (again, sent_at) = eventually(TIMEOUT, "the lease is renewed", || {
@@ -71,7 +70,7 @@ async fn a_lease_is_kept_alive_across_a_restart() -> Result<()> {
         expect::same("ttl", again.1, TTL)?;
         open_stream = Some(again.0);
         let left = home.lease_time_to_live(lookup).await?.ttl;
-        // Told in whole seconds that have not passed.
+        // etcd rounds the remaining TTL down.
         let passed = i64::try_from(sent_at.elapsed().as_secs())? + 2;
         ensure!(
             left + passed >= TTL,
@@ -81,10 +80,10 @@ async fn a_lease_is_kept_alive_across_a_restart() -> Result<()> {
         tokio::time::sleep(Duration::from_millis(900)).await;
     }
     expect::same("tied keys", client.range(ask::get("tied")).await?.count, 1)?;
-    // Nobody keeps it any more: neither does the gateway, although its stream to the home lives on.
+    // When the client stops, the gateway must stop renewing, although its stream to the home stays open.
     drop(open_stream);
-    eventually(TIMEOUT, "the lease dies", || async {
-        ensure!(home.range(ask::get("tied")).await?.count == 0, "it lives");
+    eventually(TIMEOUT, "the lease expires", || async {
+        ensure!(home.range(ask::get("tied")).await?.count == 0, "the key still exists");
         anyhow::Ok(())
     })
     .await
@@ -94,7 +93,7 @@ fn revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// Takes events until one of `last`, beginning anew where it was when the stream breaks, as clients do.
+/// Collects the events of `first..=last`, resuming as clients do. Also returns how often the stream broke.
 async fn follow(url: String, first: i64, last: i64) -> Result<(Vec<Event>, usize)> {
     let (mut events, mut breaks) = (Vec::<Event>::new(), 0);
     while events.last().map_or(0, revision) < last {
@@ -104,12 +103,12 @@ async fn follow(url: String, first: i64, last: i64) -> Result<(Vec<Event>, usize
             ..watching::of_prefix(&"k".into())
         };
         let client = Client::connect(&url)?;
-        let Ok((mut watching, _)) = WatchStream::start(&client, request).await else {
+        let Ok((mut watch, _)) = WatchStream::start(&client, request).await else {
             continue;
         };
-        while let Ok(answer) = watching.next().await {
-            ensure!(!answer.canceled, "cancelled: {answer:?}");
-            events.extend(answer.events);
+        while let Ok(response) = watch.next().await {
+            ensure!(!response.canceled, "cancelled: {response:?}");
+            events.extend(response.events);
             if events.last().map_or(0, revision) >= last {
                 return Ok((events, breaks));
             }
@@ -120,7 +119,7 @@ async fn follow(url: String, first: i64, last: i64) -> Result<(Vec<Event>, usize
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_resumed_watch_has_no_gap_and_no_duplicate() -> Result<()> {
+async fn resumed_watch_has_no_gap_and_no_duplicate() -> Result<()> {
     const WRITES: i64 = 600;
     let mut region = Region::start("history_revisions = 100").await?;
     let home = region.home()?;
@@ -132,9 +131,8 @@ async fn a_resumed_watch_has_no_gap_and_no_duplicate() -> Result<()> {
         followers.push(tokio::spawn(follow(region.gateway.endpoint(), first, last)));
     }
     for n in 0..WRITES {
-        // Put again and again, so that prev_kv tells of the event before.
-        home.put(ask::put(format!("k{}", n % 7), n.to_string()))
-            .await?;
+        // Reuse the keys, so that events have a `prev_kv`.
+        home.write(format!("k{}", n % 7), n.to_string()).await?;
         if n % 200 == 100 {
             region.gateway.restart()?;
         }
@@ -152,12 +150,12 @@ async fn a_resumed_watch_has_no_gap_and_no_duplicate() -> Result<()> {
             expect::same("prev_kv", before, expected)?;
         }
     }
-    ensure!(breaks > 0, "no stream broke: this proves nothing");
+    ensure!(breaks > 0, "no stream broke, so the test is inconclusive");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_restarted_gateway_shows_nothing_older_than_it_did() -> Result<()> {
+async fn restarted_gateway_shows_nothing_older_than_it_did() -> Result<()> {
     let mut region = Region::start("").await?;
     let client = region.gateway.connect()?;
     let mut last_revision = 0;
@@ -168,10 +166,10 @@ async fn a_restarted_gateway_shows_nothing_older_than_it_did() -> Result<()> {
         let local = eventually(TIMEOUT, "it serves again", || {
             client.range(crate::region::local("k"))
         });
-        let answer = local.await?;
-        let revision = expect::revision(answer.header.as_ref())?;
+        let response = local.await?;
+        let revision = expect::revision(response.header.as_ref())?;
         ensure!(revision >= last_revision, "revision {revision} after {last_revision}");
-        let kv = answer.kvs.first().context("the key is gone")?;
+        let kv = response.kvs.first().context("the key is gone")?;
         expect::same("value", &kv.value[..], round.to_string().as_bytes())?;
     }
     Ok(())

@@ -1,7 +1,5 @@
-//! A cluster of four that lost two: what its survivors have is told, and the commands told for it do
-//! make a cluster again.
-//!
-//! Method: the commands are taken from the report and run as they stand, with the release's own tools.
+//! `meridian move survey` on a cluster that lost two of four members. The test runs the recovery commands of
+//! the report unchanged.
 
 use std::{
     path::Path,
@@ -23,7 +21,7 @@ use serde_json::Value;
 
 const KEYS: i64 = 40;
 
-/// The report on `endpoints`, and the exit code.
+/// Returns the report and the exit code.
 fn survey(endpoints: &[String], more: &[&str]) -> Result<(Value, Option<i32>)> {
     let Output {
         status,
@@ -42,9 +40,9 @@ fn survey(endpoints: &[String], more: &[&str]) -> Result<(Value, Option<i32>)> {
     ))
 }
 
-/// The same, once `answered` of them have: one that is starved for a moment is late.
+/// Repeats the survey until `answered` members respond in time.
 async fn answered_by(endpoints: &[String], more: &[&str], answered: i64) -> Result<Value> {
-    eventually(TIMEOUT, "all that live answer", || async {
+    eventually(TIMEOUT, "all surviving members respond", || async {
         let (report, _) = survey(endpoints, more)?;
         expect::same("answered", report["answered"].as_i64(), Some(answered))?;
         anyhow::Ok(report)
@@ -52,7 +50,7 @@ async fn answered_by(endpoints: &[String], more: &[&str], answered: i64) -> Resu
     .await
 }
 
-/// Whether member `n` knows no leader.
+/// Waits until member `n` has no leader.
 async fn leaderless(cluster: &Cluster, n: usize) -> Result<()> {
     eventually(TIMEOUT, "the survivor has no leader", || async {
         let (report, code) = survey(&[cluster.endpoint(n)], &[])?;
@@ -62,9 +60,9 @@ async fn leaderless(cluster: &Cluster, n: usize) -> Result<()> {
     .await
 }
 
-/// Runs the lines of one way until the one that starts etcd, which is left running.
+/// Runs the commands of one recovery method. The last one starts etcd, which is returned.
 fn run_commands(commands: &Value, release: &Release, log: &Path) -> Result<Process> {
-    let bin_dir = release.etcd.parent().context("a folder")?;
+    let bin_dir = release.etcd.parent().context("no parent directory")?;
     let path = format!("{}:{}", bin_dir.display(), std::env::var("PATH")?);
     for line in commands.as_array().context("a list")? {
         let line = line.as_str().context("a text")?;
@@ -86,7 +84,7 @@ fn run_commands(commands: &Value, release: &Release, log: &Path) -> Result<Proce
     bail!("no etcd is started: {commands}")
 }
 
-/// Waits until the member at `url` serves all keys at `revision`, alone.
+/// Waits until the member at `url` serves all keys at `revision`.
 async fn wait_for_data(url: &str, revision: i64) -> Result<()> {
     let client = Client::connect(url)?;
     eventually(TIMEOUT, "the rebuilt cluster serves", || async {
@@ -94,9 +92,9 @@ async fn wait_for_data(url: &str, revision: i64) -> Result<()> {
             count_only: true,
             ..ask::list(&"k".into())
         };
-        let answer = client.range(all).await?;
-        expect::same("keys", answer.count, KEYS)?;
-        let at = answer.header.context("a header")?.revision;
+        let response = client.range(all).await?;
+        expect::same("keys", response.count, KEYS)?;
+        let at = response.header.context("no header")?.revision;
         expect::same("revision", at, revision)
     })
     .await
@@ -108,7 +106,7 @@ async fn lose_quorum_and_rebuild(release: &'static Release) -> Result<()> {
     let mut revision = 0;
     for n in 0..KEYS {
         let put = client.put(ask::put(format!("k{n:02}"), "value")).await?;
-        revision = put.header.context("a header")?.revision;
+        revision = put.header.context("no header")?.revision;
     }
     eventually(TIMEOUT, "it serves", || async {
         let (report, code) = survey(&cluster.endpoints(), &[])?;
@@ -141,12 +139,12 @@ async fn lose_quorum_and_rebuild(release: &'static Release) -> Result<()> {
     let newest = field("newest").and_then(|n| usize::try_from(n).ok());
     let newest = newest.context("the newest")?;
     let dir = cluster.dir().join(format!("m{newest}"));
-    let dir = dir.to_str().context("a path in UTF-8")?;
+    let dir = dir.to_str().context("the path is not UTF-8")?;
     let report = answered_by(&survivors, &["--data-dir", dir], 2).await?;
     for n in [0, 1] {
         cluster.stop(n).await?;
     }
-    // First the restore, which leaves the survivor's own directory as it is.
+    // Try the restore first, because it does not modify the survivor's data directory.
     for method in [1, 0] {
         let log = cluster.dir().join(format!("rebuilt-{method}.log"));
         let commands = &report["rebuild"][method]["commands"];
@@ -160,7 +158,7 @@ async fn lose_quorum_and_rebuild(release: &'static Release) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_cluster_that_lost_its_quorum_is_rebuilt_by_the_commands_told() -> Result<()> {
+async fn reported_commands_rebuild_a_cluster_without_quorum() -> Result<()> {
     for release in Release::installed()? {
         lose_quorum_and_rebuild(release)
             .await
@@ -170,7 +168,7 @@ async fn a_cluster_that_lost_its_quorum_is_rebuilt_by_the_commands_told() -> Res
 }
 
 #[test]
-fn a_survey_of_nobody_says_so() -> Result<()> {
+fn survey_fails_if_no_endpoint_responds() -> Result<()> {
     let unreachable = "http://127.0.0.1:1".to_owned();
     let out = Command::new(gateway::binary())
         .args(["move", "survey", "--endpoints", &unreachable])

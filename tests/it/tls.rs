@@ -1,4 +1,4 @@
-//! A gateway with TLS on both sides: its clients and its home want certificates, and get them.
+//! Mutual TLS between clients and a gateway, and between the gateway and the home.
 
 use std::path::Path;
 
@@ -19,7 +19,7 @@ use tonic::Code;
 
 use crate::region::local;
 
-/// Two worlds that do not trust each other: that of the home, and that of the gateway's clients.
+/// The home and the gateway's clients use different certificate authorities.
 struct Fixture {
     home: Authority,
     frontend: Authority,
@@ -31,7 +31,7 @@ impl Fixture {
     async fn start() -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let home = Authority::new(dir.path(), "home-ca")?;
-        let frontend = Authority::new(dir.path(), "door-ca")?;
+        let frontend = Authority::new(dir.path(), "frontend-ca")?;
         let tls = EtcdTls {
             ca: home.file(),
             server: home.issue("member")?,
@@ -50,7 +50,7 @@ impl Fixture {
         })
     }
 
-    /// A gateway that trusts the home by `ca` and shows it `identity`.
+    /// Returns a plan for a gateway that verifies the home with `ca` and presents `identity` to it.
     fn plan(&self, ca: &Path, identity: &Identity) -> Result<GatewayPlan> {
         let server = self.frontend.issue("server")?;
         let tables = format!(
@@ -74,16 +74,16 @@ fn url(gateway: &Gateway) -> String {
 }
 
 #[tokio::test]
-async fn with_the_right_certificates_all_is_as_without() -> Result<()> {
+async fn calls_succeed_with_valid_certificates() -> Result<()> {
     let fixture = Fixture::start().await?;
     let plan = fixture.plan(&fixture.home.file(), &fixture.home.issue("gateway")?)?;
     let gateway = Gateway::start(&plan).await?;
     let own = fixture.frontend.issue("client")?;
     let client = Client::connect_tls(&url(&gateway), &fixture.frontend.file(), Some(&own))?;
-    let (mut seeing, _) = WatchStream::start(&client, watching::of_key("k")).await?;
-    client.put(ask::put("k", "v")).await?;
+    let (mut watch, _) = WatchStream::start(&client, watching::of_key("k")).await?;
+    client.write("k", "v").await?;
     expect::same("count", client.range(ask::get("k")).await?.count, 1)?;
-    seeing.events(1).await?;
+    watch.events(1).await?;
     expect::same("local count", client.range(local("k")).await?.count, 1)?;
     expect::same(
         "at the home",
@@ -102,7 +102,7 @@ async fn with_the_right_certificates_all_is_as_without() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_home_certificate_with_a_common_name_is_refused_at_start_and_on_reload() -> Result<()> {
+async fn home_certificate_with_a_common_name_is_refused_at_start_and_on_reload() -> Result<()> {
     const REASON: &str = "it has a common name";
     let mut fixture = Fixture::start().await?;
     meridian_tests::users::enable_through(&fixture.cluster.connect(0)?).await?;
@@ -130,8 +130,8 @@ async fn a_home_certificate_with_a_common_name_is_refused_at_start_and_on_reload
         fixture.cluster.restart(0)?;
     }
     for request in [ask::get("k"), local("k")] {
-        let answer = meridian_tests::wait::retry_unavailable(|| client.range(request.clone())).await;
-        expect::refused_with(answer, Code::PermissionDenied, |_| true)?;
+        let response = meridian_tests::wait::retry_unavailable(|| client.range(request.clone())).await;
+        expect::refused_with(response, Code::PermissionDenied, |_| true)?;
     }
     Ok(())
 }
@@ -151,7 +151,7 @@ async fn clients_without_the_right_certificate_get_nothing() -> Result<()> {
             Client::connect_tls(&url, &ca, Some(&foreign))?,
         ),
         (
-            "one that the home would take",
+            "a certificate of the home's authority",
             Client::connect_tls(&url, &ca, Some(&fixture.home.issue("stray")?))?,
         ),
         (
@@ -162,35 +162,35 @@ async fn clients_without_the_right_certificate_get_nothing() -> Result<()> {
     ];
     for (who, client) in refused {
         for request in [ask::get("k"), local("k")] {
-            let answer = client.range(request).await;
-            ensure!(answer.is_err(), "{who} was answered");
+            let response = client.range(request).await;
+            ensure!(response.is_err(), "{who} was answered");
         }
     }
-    // They have spoilt nothing for others.
+    // Valid clients are unaffected.
     let client = Client::connect_tls(&url, &ca, Some(&own))?;
-    client.put(ask::put("k", "v")).await?;
+    client.write("k", "v").await?;
     Ok(())
 }
 
 #[tokio::test]
-async fn a_home_that_is_not_trusted_or_does_not_trust_is_told() -> Result<()> {
+async fn status_reports_a_failed_handshake_with_the_home() -> Result<()> {
     let fixture = Fixture::start().await?;
     let foreign_ca = Authority::new(fixture.dir.path(), "strangers")?;
     let cases = [
-        // The home's certificate is of an authority we were not told of.
+        // The gateway does not trust the home.
         fixture.plan(&foreign_ca.file(), &fixture.home.issue("gateway")?)?,
-        // Ours is of one that the home was not told of.
+        // The home does not trust the gateway.
         fixture.plan(&fixture.home.file(), &foreign_ca.issue("gateway")?)?,
     ];
     let own = fixture.frontend.issue("client")?;
     for plan in cases {
         let gateway = Gateway::launch(&plan)?;
         let admin = format!("http://{}", gateway.admin);
-        eventually(TIMEOUT, "the status tells it", || async {
-            let answer = meridian_tests::plain_http::get(gateway.admin, "/status.json").await?;
-            let home = answer.json()?["home"]["endpoints"][0].clone();
+        eventually(TIMEOUT, "the status reports the error", || async {
+            let response = meridian_tests::plain_http::get(gateway.admin, "/status.json").await?;
+            let home = response.json()?["home"]["endpoints"][0].clone();
             let is_reported = home["healthy"] == false && home["last_error"].is_string();
-            ensure!(is_reported, "{admin} says {home}");
+            ensure!(is_reported, "{admin} printed {home}");
             anyhow::Ok(())
         })
         .await?;

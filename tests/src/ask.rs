@@ -1,4 +1,4 @@
-//! Requests in their shortest form: what a case does not say has etcd's default.
+//! Constructors for etcd requests. All other fields have their default values.
 
 use bytes::Bytes;
 use meridian_etcd_api::etcdserverpb::{
@@ -8,10 +8,6 @@ use meridian_etcd_api::etcdserverpb::{
     request_op::Request,
 };
 
-use crate::watching::prefix_end;
-
-/// A read of one key.
-#[must_use]
 pub fn get(key: impl Into<Bytes>) -> RangeRequest {
     RangeRequest {
         key: key.into(),
@@ -19,8 +15,7 @@ pub fn get(key: impl Into<Bytes>) -> RangeRequest {
     }
 }
 
-/// A read of all keys that begin with `prefix`.
-#[must_use]
+/// Reads all keys that start with `prefix`.
 pub fn list(prefix: &Bytes) -> RangeRequest {
     RangeRequest {
         key: prefix.clone(),
@@ -29,8 +24,6 @@ pub fn list(prefix: &Bytes) -> RangeRequest {
     }
 }
 
-/// A write of one key.
-#[must_use]
 pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
     PutRequest {
         key: key.into(),
@@ -39,8 +32,6 @@ pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
     }
 }
 
-/// The end of one key.
-#[must_use]
 pub fn delete(key: impl Into<Bytes>) -> DeleteRangeRequest {
     DeleteRangeRequest {
         key: key.into(),
@@ -48,8 +39,7 @@ pub fn delete(key: impl Into<Bytes>) -> DeleteRangeRequest {
     }
 }
 
-/// The end of all keys that begin with `prefix`.
-#[must_use]
+/// Deletes all keys that start with `prefix`.
 pub fn delete_all(prefix: &Bytes) -> DeleteRangeRequest {
     DeleteRangeRequest {
         key: prefix.clone(),
@@ -58,14 +48,11 @@ pub fn delete_all(prefix: &Bytes) -> DeleteRangeRequest {
     }
 }
 
-/// A lease that outlives the test.
-#[must_use]
 pub fn lease(ttl: i64) -> LeaseGrantRequest {
     LeaseGrantRequest { ttl, id: 0 }
 }
 
 /// A transaction without conditions.
-#[must_use]
 pub fn txn(success: Vec<RequestOp>) -> TxnRequest {
     TxnRequest {
         compare: Vec::new(),
@@ -74,8 +61,6 @@ pub fn txn(success: Vec<RequestOp>) -> TxnRequest {
     }
 }
 
-/// A transaction with conditions.
-#[must_use]
 pub fn txn_if(compare: Vec<Compare>, success: Vec<RequestOp>, failure: Vec<RequestOp>) -> TxnRequest {
     TxnRequest {
         compare,
@@ -84,48 +69,36 @@ pub fn txn_if(compare: Vec<Compare>, success: Vec<RequestOp>, failure: Vec<Reque
     }
 }
 
-/// A read inside a transaction.
-#[must_use]
 pub fn op_range(range: RangeRequest) -> RequestOp {
     RequestOp {
         request: Some(Request::RequestRange(range)),
     }
 }
 
-/// A write inside a transaction.
-#[must_use]
 pub fn op_put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> RequestOp {
     RequestOp {
         request: Some(Request::RequestPut(put(key, value))),
     }
 }
 
-/// A write inside a transaction, in full.
-#[must_use]
 pub fn op_put_request(put: PutRequest) -> RequestOp {
     RequestOp {
         request: Some(Request::RequestPut(put)),
     }
 }
 
-/// A deletion inside a transaction.
-#[must_use]
 pub fn op_delete(delete: DeleteRangeRequest) -> RequestOp {
     RequestOp {
         request: Some(Request::RequestDeleteRange(delete)),
     }
 }
 
-/// A transaction inside a transaction.
-#[must_use]
 pub fn op_txn(txn: TxnRequest) -> RequestOp {
     RequestOp {
         request: Some(Request::RequestTxn(txn)),
     }
 }
 
-/// One condition.
-#[must_use]
 pub fn compare(key: impl Into<Bytes>, result: CompareResult, union: TargetUnion) -> Compare {
     let target = match &union {
         TargetUnion::Version(_) => CompareTarget::Version,
@@ -143,12 +116,25 @@ pub fn compare(key: impl Into<Bytes>, result: CompareResult, union: TargetUnion)
     }
 }
 
-/// The condition that `key` was last changed at `revision`; 0 means that it does not exist.
-#[must_use]
+/// The condition that `key` has this mod revision. 0 means that the key does not exist.
 pub fn unchanged_since(key: impl Into<Bytes>, revision: i64) -> Compare {
     compare(
         key,
         CompareResult::Equal,
         TargetUnion::ModRevision(revision),
     )
+}
+
+/// Returns the range end that selects all keys that start with `prefix`.
+pub fn prefix_end(prefix: &[u8]) -> Bytes {
+    let mut end = prefix.to_vec();
+    while let Some(last) = end.last_mut() {
+        if *last < u8::MAX {
+            *last += 1;
+            return end.into();
+        }
+        end.pop();
+    }
+    // A single zero byte means that the range has no upper limit.
+    Bytes::from_static(b"\0")
 }

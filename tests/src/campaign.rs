@@ -1,7 +1,4 @@
-//! How long a seeded test goes on and from which seed, as the environment tells.
-//!
-//! `MERIDIAN_SEED` reruns a seed; `MERIDIAN_MINUTES` is the longest a test may go on with one, whatever
-//! else says how much it does.
+//! The seed and the time limit of randomized tests: `MERIDIAN_SEED` and `MERIDIAN_MINUTES`.
 
 use std::{
     env,
@@ -9,21 +6,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The seed unless told: a change is judged by the same chances as the one before it. Other seeds are for
-/// `cargo xtask soak`.
+/// The default seed is fixed, so that CI runs are comparable. `cargo xtask soak` tries other seeds.
 pub const SEED: u64 = 20_261_121;
 
-/// The seed of this run, and when it should come to an end.
 #[derive(Clone, Copy, Debug)]
 pub struct Campaign {
-    /// Where all chances come from.
     pub seed: u64,
     limit: Option<Duration>,
 }
 
 impl Campaign {
-    /// What the environment asks for; [`SEED`] and no limit unless told.
-    #[must_use]
     pub fn from_env() -> Self {
         let minutes: Option<u64> = env_number("MERIDIAN_MINUTES");
         Self {
@@ -32,27 +24,23 @@ impl Campaign {
         }
     }
 
-    /// Whether it was told how long to go on.
-    #[must_use]
+    /// Whether a time limit is set.
     pub fn is_timed(&self) -> bool {
         self.limit.is_some()
     }
 
-    /// `length`, if it is allowed to be that long.
-    #[must_use]
+    /// Caps `length` at the time limit.
     pub fn at_most(&self, length: Duration) -> Duration {
         self.limit.map_or(length, |limit| limit.min(length))
     }
 
-    /// Whether what began at `started` has gone on long enough.
-    #[must_use]
+    /// Whether the time limit has passed since `started`.
     pub fn is_over(&self, started: Instant) -> bool {
         self.limit.is_some_and(|limit| started.elapsed() >= limit)
     }
 }
 
-/// The number in a variable, if it is set and is one.
-#[must_use]
+/// Parses an environment variable. Returns `None` if it is unset or malformed.
 pub fn env_number<T: FromStr>(variable: &str) -> Option<T> {
     env::var(variable).ok()?.trim().parse().ok()
 }

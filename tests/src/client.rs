@@ -1,38 +1,35 @@
-//! A raw etcd client: one connection, every call as it is on the wire, no retries, no cleverness, but for a user's
-//! login.
+//! A minimal etcd client that returns responses, statuses and metadata unchanged.
 //!
-//! A status is handed out untouched, metadata and trailers included, because they are what is tested.
+//! It retries a call only after renewing a rejected token.
 
-mod login;
-mod untouched;
-
-use std::{fs, path::Path, time::Duration};
+use std::{fs, path::Path, sync::{Arc, Mutex, PoisonError}, time::Duration};
 
 use anyhow::{Context, Result};
-use bytes::Bytes;
+use bytes::{Buf, BufMut, Bytes};
 use http::uri::PathAndQuery;
-use meridian_etcd_api::{etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
+use meridian_etcd_api::{EtcdError, etcdserverpb::{self as pb, AuthenticateRequest, AuthenticateResponse}, v3electionpb as election, v3lockpb as lock};
+use meridian_testkit::Identity;
 use prost::Message;
 use tonic::{
     Request, Response, Status,
     client::Grpc,
-    codec::Codec,
+    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
     metadata::{AsciiMetadataValue, MetadataMap},
     transport::{Certificate, Channel, ClientTlsConfig, Endpoint},
 };
 use tonic_prost::ProstCodec;
 
-use crate::{conversation::GrpcStream, pki::Identity};
-use login::{Login, is_token_error};
-use untouched::BytesCodec;
+use crate::{ask, conversation::GrpcStream, expect};
 
-/// Above every deadline a server has for one call (etcd: 5 s + 2 elections).
+/// The password of every user in tests.
+pub const PASSWORD: &str = "long and secret";
+
+/// Longer than any server's own timeout for a call (etcd: 5 s plus two election timeouts).
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A status must not hide behind a slow connect: loopback answers at once or never, but for a starved machine.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// One connection to one endpoint.
+/// One connection to one endpoint. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Client {
     channel: Channel,
@@ -41,13 +38,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client that connects on its first call; it logs in where `url` has a name and a password.
-    ///
-    /// # Errors
-    /// When `url` is none.
+    /// Returns a client that connects on its first call. It logs in if `url` contains `user:password@`.
     pub fn connect(url: &str) -> Result<Self> {
         let (url, login) = Login::from_url(url);
-        let endpoint = Endpoint::from_shared(url).context("an endpoint is a URL")?;
+        let endpoint = Endpoint::from_shared(url).context("invalid endpoint URL")?;
         let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);
         Ok(Self {
             channel: endpoint.connect_lazy(),
@@ -56,17 +50,14 @@ impl Client {
         })
     }
 
-    /// A client over TLS that trusts `ca` and shows `identity`, if it has one.
-    ///
-    /// # Errors
-    /// When `url` is none, or a file cannot be read.
+    /// Returns a TLS client that trusts `ca` and presents `identity`.
     pub fn connect_tls(url: &str, ca: &Path, identity: Option<&Identity>) -> Result<Self> {
         let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(fs::read(ca)?));
         if let Some(Identity { cert, key }) = identity {
             let (cert, key) = (fs::read(cert)?, fs::read(key)?);
             tls = tls.identity(tonic::transport::Identity::from_pem(cert, key));
         }
-        let endpoint = Endpoint::from_shared(url.to_owned()).context("an endpoint is a URL")?;
+        let endpoint = Endpoint::from_shared(url.to_owned()).context("invalid endpoint URL")?;
         let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);
         Ok(Self {
             channel: endpoint.tls_config(tls)?.connect_lazy(),
@@ -75,23 +66,45 @@ impl Client {
         })
     }
 
-    /// The same connection with one more metadata entry on every call.
-    ///
-    /// # Errors
-    /// When `value` cannot be a header.
+    /// Returns a clone that adds this metadata entry to every call.
     pub fn with(&self, key: &'static str, value: &str) -> Result<Self> {
         let mut other = self.clone();
-        let value = AsciiMetadataValue::try_from(value).context("metadata is printable ASCII")?;
+        let value = AsciiMetadataValue::try_from(value).context("metadata must be printable ASCII")?;
         other.metadata.insert(key, value);
         Ok(other)
     }
 
-    /// The same connection, asking to be told when the cluster has no leader.
-    ///
-    /// # Errors
-    /// Never in practice.
+    /// Returns a clone whose calls and streams fail while the cluster has no leader.
     pub fn requiring_leader(&self) -> Result<Self> {
         self.with("hasleader", "true")
+    }
+
+    /// Puts a key and returns the new revision.
+    pub async fn write(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<i64> {
+        expect::revision(self.put(ask::put(key, value)).await?.header.as_ref())
+    }
+
+    /// Deletes a key and returns the new revision.
+    pub async fn remove(&self, key: impl Into<Bytes>) -> Result<i64> {
+        expect::revision(self.delete(ask::delete(key)).await?.header.as_ref())
+    }
+
+    /// Returns the current revision, using a linearizable read.
+    pub async fn revision(&self) -> Result<i64> {
+        expect::revision(self.range(ask::get("any")).await?.header.as_ref())
+    }
+
+    /// Grants a lease and returns its id.
+    pub async fn grant(&self, ttl: i64) -> Result<i64> {
+        Ok(self.lease_grant(ask::lease(ttl)).await?.id)
+    }
+
+    pub async fn revoke(&self, id: i64) -> Result<pb::LeaseRevokeResponse, Status> {
+        self.lease_revoke(pb::LeaseRevokeRequest { id }).await
+    }
+
+    pub async fn compact_at(&self, revision: i64) -> Result<pb::CompactionResponse, Status> {
+        self.compact(pb::CompactionRequest { revision, physical: false }).await
     }
 
     fn grpc(&self) -> Grpc<Channel> {
@@ -114,10 +127,10 @@ impl Client {
         metadata
     }
 
-    /// Whether a call was refused for its token, and there is another now.
-    async fn renew_rejected_token(&self, refusal: Option<&Status>) -> Result<bool, Status> {
+    /// Logs in again if the server rejected the token. Returns whether it did.
+    async fn renew_rejected_token(&self, error: Option<&Status>) -> Result<bool, Status> {
         match &self.login {
-            Some(login) if refusal.is_some_and(is_token_error) => {
+            Some(login) if error.is_some_and(is_token_error) => {
                 login.renew(self).await?;
                 Ok(true)
             }
@@ -125,7 +138,6 @@ impl Client {
         }
     }
 
-    /// What goes with a stream.
     async fn stream_metadata(self) -> Result<MetadataMap, Status> {
         if let Some(login) = &self.login {
             login.renew(&self).await?;
@@ -133,10 +145,7 @@ impl Client {
         Ok(self.metadata())
     }
 
-    /// Calls `path` with one message and takes one back, the metadata of the answer included.
-    ///
-    /// # Errors
-    /// The status that the server answered.
+    /// Makes a unary call and returns the response with its metadata.
     pub async fn unary<Q, A>(&self, path: &'static str, message: Q) -> Result<Response<A>, Status>
     where
         Q: Message + Clone + Send + Sync + 'static,
@@ -144,18 +153,15 @@ impl Client {
     {
         loop {
             let codec = ProstCodec::<Q, A>::default();
-            let answer = self.unary_with_codec(path, message.clone(), codec).await;
-            // The home may move between the two, so this may be so more than once.
-            if !self.renew_rejected_token(answer.as_ref().err()).await? {
-                return answer;
+            let response = self.unary_with_codec(path, message.clone(), codec).await;
+            // This can repeat, because the home may move between the login and the call.
+            if !self.renew_rejected_token(response.as_ref().err()).await? {
+                return response;
             }
         }
     }
 
-    /// Calls `path` with these very bytes.
-    ///
-    /// # Errors
-    /// The status that the server answered.
+    /// Makes a unary call with an already encoded message.
     pub async fn unary_bytes(&self, path: &'static str, message: Bytes) -> Result<Bytes, Status> {
         self.unary_with_codec(path, message, BytesCodec)
             .await
@@ -185,16 +191,15 @@ impl Client {
             )
             .await
         };
-        let answer = tokio::time::timeout(CALL_TIMEOUT, call).await;
-        answer.unwrap_or_else(|_| {
+        let response = tokio::time::timeout(CALL_TIMEOUT, call).await;
+        response.unwrap_or_else(|_| {
             Err(Status::unknown(format!(
-                "no answer within {CALL_TIMEOUT:?} (harness)"
+                "no response within {CALL_TIMEOUT:?} (harness)"
             )))
         })
     }
 
-    /// Opens a stream in both directions.
-    #[must_use]
+    /// Opens a bidirectional stream.
     pub fn stream<Q, A>(&self, path: &'static str) -> GrpcStream<Q, A>
     where
         Q: Message + Send + Sync + 'static,
@@ -204,15 +209,13 @@ impl Client {
         GrpcStream::open(self.grpc(), metadata, path, ProstCodec::default())
     }
 
-    /// Opens a stream in both directions that carries these very bytes.
-    #[must_use]
+    /// Opens a bidirectional stream of encoded messages.
     pub fn stream_bytes(&self, path: &'static str) -> GrpcStream<Bytes, Bytes> {
         let metadata = self.clone().stream_metadata();
         GrpcStream::open(self.grpc(), metadata, path, BytesCodec)
     }
 
-    /// Sends one message and listens to a stream.
-    #[must_use]
+    /// Sends one request and returns the stream of responses.
     pub fn server_stream<Q, A>(&self, path: &'static str, message: Q) -> GrpcStream<Q, A>
     where
         Q: Message + Send + Sync + 'static,
@@ -225,14 +228,15 @@ impl Client {
     }
 }
 
+/// Adds root's credentials to a URL, for [`Client::connect`].
+pub fn as_root(url: &str) -> String {
+    url.replacen("://", &format!("://root:{PASSWORD}@"), 1)
+}
+
 macro_rules! calls {
-    ($($name:ident: $path:literal, $request:ty => $answer:ty;)*) => {
+    ($($name:ident: $path:literal, $request:ty => $response:ty;)*) => {
         impl Client {$(
-            #[doc = concat!("Calls `", $path, "`.")]
-            ///
-            /// # Errors
-            /// The status that the server answered.
-            pub async fn $name(&self, request: $request) -> Result<$answer, Status> {
+            pub async fn $name(&self, request: $request) -> Result<$response, Status> {
                 self.unary($path, request).await.map(Response::into_inner)
             }
         )*}
@@ -260,7 +264,6 @@ calls! {
     hash: "/etcdserverpb.Maintenance/Hash", pb::HashRequest => pb::HashResponse;
     hash_kv: "/etcdserverpb.Maintenance/HashKV", pb::HashKvRequest => pb::HashKvResponse;
     move_leader: "/etcdserverpb.Maintenance/MoveLeader", pb::MoveLeaderRequest => pb::MoveLeaderResponse;
-    downgrade: "/etcdserverpb.Maintenance/Downgrade", pb::DowngradeRequest => pb::DowngradeResponse;
     auth_enable: "/etcdserverpb.Auth/AuthEnable", pb::AuthEnableRequest => pb::AuthEnableResponse;
     auth_disable: "/etcdserverpb.Auth/AuthDisable", pb::AuthDisableRequest => pb::AuthDisableResponse;
     auth_status: "/etcdserverpb.Auth/AuthStatus", pb::AuthStatusRequest => pb::AuthStatusResponse;
@@ -290,4 +293,98 @@ calls! {
     proclaim: "/v3electionpb.Election/Proclaim", election::ProclaimRequest => election::ProclaimResponse;
     election_leader: "/v3electionpb.Election/Leader", election::LeaderRequest => election::LeaderResponse;
     resign: "/v3electionpb.Election/Resign", election::ResignRequest => election::ResignResponse;
+}
+
+/// Credentials and the current token. Like etcd's Go client, it logs in for each stream and after a
+/// rejection.
+#[derive(Clone, Debug)]
+struct Login {
+    credentials: AuthenticateRequest,
+    token: Arc<Mutex<Option<AsciiMetadataValue>>>,
+}
+
+impl Login {
+    /// Splits `http://NAME:PASSWORD@HOST` into a plain URL and a login.
+    fn from_url(url: &str) -> (String, Option<Self>) {
+        let parts = url.split_once("://").and_then(|(scheme, rest)| {
+            let (credentials, host) = rest.rsplit_once('@')?;
+            let (name, password) = credentials.split_once(':')?;
+            Some((format!("{scheme}://{host}"), name, password))
+        });
+        let Some((url, name, password)) = parts else {
+            return (url.to_owned(), None);
+        };
+        let credentials = AuthenticateRequest {
+            name: name.to_owned(),
+            password: password.to_owned(),
+        };
+        let token = Arc::default();
+        (url, Some(Self { credentials, token }))
+    }
+
+    fn token(&self) -> Option<AsciiMetadataValue> {
+        let token = self.token.lock();
+        token.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    async fn renew(&self, client: &Client) -> Result<(), Status> {
+        let codec = ProstCodec::<AuthenticateRequest, AuthenticateResponse>::default();
+        let path = "/etcdserverpb.Auth/Authenticate";
+        let response = client.unary_with_codec(path, self.credentials.clone(), codec).await;
+        let token = response.map(Response::into_inner)?.token;
+        let token = AsciiMetadataValue::try_from(token);
+        let token = token.map_err(|error| Status::internal(error.to_string()))?;
+        *self.token.lock().unwrap_or_else(PoisonError::into_inner) = Some(token);
+        Ok(())
+    }
+}
+
+/// Whether the server rejected the token, and therefore did not execute the call.
+fn is_token_error(status: &Status) -> bool {
+    let stale = [
+        EtcdError::USER_EMPTY,
+        EtcdError::INVALID_AUTH_TOKEN,
+        EtcdError::AUTH_OLD_REVISION,
+    ];
+    stale
+        .iter()
+        .any(|error| error.message() == status.message())
+}
+
+/// Passes encoded messages through unchanged, so that tests can send malformed ones.
+#[derive(Clone, Copy, Debug)]
+struct BytesCodec;
+
+impl Codec for BytesCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for BytesCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, item: Bytes, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        into.put(item);
+        Ok(())
+    }
+}
+
+impl Decoder for BytesCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(from.copy_to_bytes(from.remaining())))
+    }
 }

@@ -1,6 +1,4 @@
-//! Consul's side of gateways: processes with a Consul door, and a client that tells what it was told.
-//!
-//! Owns addresses and the form of requests; what answers should say is the tests' part.
+//! A gateway process with the Consul frontend, and a client for its HTTP API.
 
 use std::net::SocketAddr;
 
@@ -15,103 +13,58 @@ use crate::{
     ports,
 };
 
-/// Starts given up after this many port clashes in a row.
-const START_TRIES: usize = 5;
-
-/// A gateway with a Consul door.
 #[derive(Debug)]
 pub struct ConsulGateway {
-    /// The process.
     pub gateway: Gateway,
-    /// Its Consul door.
     pub consul: Consul,
-    /// Where its DNS is.
     pub dns: SocketAddr,
 }
 
-/// A Consul client of one address.
 #[derive(Clone, Copy, Debug)]
 pub struct Consul {
-    /// Where it asks.
     pub address: SocketAddr,
 }
 
 impl ConsulGateway {
-    /// Starts `plan` with a Consul door that has these further lines, and waits until it is ready.
-    ///
-    /// # Errors
-    /// When it does not come up.
+    /// Starts a gateway with these additional lines in `[gateway.consul]`, and waits until it is ready.
     pub async fn start(plan: &GatewayPlan, lines: &str) -> Result<Self> {
-        let mut last = None;
-        for _ in 0..START_TRIES {
-            let [http, dns] = ports::free::<2>()?;
-            let table = format!("[gateway.consul]\nhttp = \"{http}\"\ndns = \"{dns}\"\n{lines}\n");
-            let plan = GatewayPlan {
-                tables: format!("{}\n{table}", plan.tables),
-                ..plan.clone()
-            };
-            match Gateway::start(&plan).await {
-                Ok(gateway) => {
-                    let consul = Consul { address: http };
-                    return Ok(Self {
-                        gateway,
-                        consul,
-                        dns,
-                    });
-                }
-                Err(error) => last = Some(error),
-            }
-        }
-        Err(last.context("no try was made")?)
+        let [http, dns] = ports::free()?;
+        let mut plan = plan.clone();
+        plan.tables += &format!("\n[gateway.consul]\nhttp = \"{http}\"\ndns = \"{dns}\"\n{lines}\n");
+        Ok(Self { gateway: Gateway::start(&plan).await?, consul: Consul { address: http }, dns })
     }
 }
 
 impl Consul {
-    /// One request.
-    ///
-    /// # Errors
-    /// When no answer comes.
     pub async fn request(&self, method: Method, path: &str, body: &str) -> Result<HttpResponse> {
         let body = Bytes::copy_from_slice(body.as_bytes());
         let request = plain_http::request(self.address, method, path, body)?;
         plain_http::call(self.address, request).await
     }
 
-    /// What `GET path` answers, which must be 200.
-    ///
-    /// # Errors
-    /// When it is not, or no JSON.
+    /// Sends a GET request that must succeed, and returns the body.
     pub async fn get(&self, path: &str) -> Result<Value> {
-        let answer = self.request(Method::GET, path, "").await?;
-        let status = answer.status;
-        ensure!(status.is_success(), "{path}: {status} {:?}", answer.body);
-        answer.json()
+        let response = self.request(Method::GET, path, "").await?;
+        let status = response.status;
+        ensure!(status.is_success(), "{path}: {status} {:?}", response.body);
+        response.json()
     }
 
-    /// What `PUT path` answers, which must be 200.
-    ///
-    /// # Errors
-    /// When it is not.
+    /// Sends a PUT request that must succeed, and returns the body.
     pub async fn put(&self, path: &str, body: &str) -> Result<String> {
-        let answer = self.request(Method::PUT, path, body).await?;
-        let status = answer.status;
-        ensure!(status.is_success(), "{path}: {status} {:?}", answer.body);
-        Ok(String::from_utf8_lossy(&answer.body).into_owned())
+        let response = self.request(Method::PUT, path, body).await?;
+        let status = response.status;
+        ensure!(status.is_success(), "{path}: {status} {:?}", response.body);
+        Ok(String::from_utf8_lossy(&response.body).into_owned())
     }
 
-    /// The index that `GET path` tells.
-    ///
-    /// # Errors
-    /// When it tells none.
+    /// Returns the `X-Consul-Index` of `path`.
     pub async fn index(&self, path: &str) -> Result<u64> {
-        let answer = self.request(Method::GET, path, "").await?;
-        index(&answer)
+        let response = self.request(Method::GET, path, "").await?;
+        index(&response)
     }
 
-    /// The status of each check of a service, by id, as this gateway has it now.
-    ///
-    /// # Errors
-    /// When it cannot be read.
+    /// Returns the id and status of each check of a service, using a stale read.
     pub async fn statuses(&self, service: &str) -> Result<Vec<(String, String)>> {
         let entries = self
             .get(&format!("/v1/health/service/{service}?stale"))
@@ -125,10 +78,7 @@ impl Consul {
             .collect())
     }
 
-    /// Whether all checks of a service have this status here, and there is one.
-    ///
-    /// # Errors
-    /// When not.
+    /// Fails unless the service has checks and all of them have `status`.
     pub async fn expect_status(&self, service: &str, status: &str) -> Result<()> {
         let found = self.statuses(service).await?;
         let all = found.iter().all(|(_, actual)| actual == status);
@@ -137,12 +87,9 @@ impl Consul {
     }
 }
 
-/// The index that an answer tells.
-///
-/// # Errors
-/// When it tells none.
-pub fn index(answer: &HttpResponse) -> Result<u64> {
-    let header = answer.headers.get("x-consul-index");
-    let header = header.with_context(|| format!("no index in {:?}", answer.headers))?;
+/// Returns the `X-Consul-Index` header.
+pub fn index(response: &HttpResponse) -> Result<u64> {
+    let header = response.headers.get("x-consul-index");
+    let header = header.with_context(|| format!("no index in {:?}", response.headers))?;
     Ok(header.to_str()?.parse()?)
 }

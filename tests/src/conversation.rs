@@ -1,7 +1,7 @@
-//! One gRPC stream in both directions, with the client's half in the test's hand.
+//! The client side of a bidirectional gRPC stream.
 //!
-//! The stream is opened by a task, because a server may hold its response headers back until its first
-//! answer. Requests sent before that are kept and go out in order.
+//! A background task opens the stream, because a server may delay its response headers until its first
+//! message. Requests are queued until then.
 
 use std::time::Duration;
 
@@ -14,17 +14,16 @@ use tonic::{
     Code, Request, Status, client::Grpc, codec::Codec, metadata::MetadataMap, transport::Channel,
 };
 
-/// How long an answer that must come may take.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Answers kept for a test that is not reading: above this, flow control reaches the server.
+/// When this many responses are unread, flow control blocks the server.
 const RESPONSE_BUFFER: usize = 16;
 
-/// An open stream; dropping it cancels the stream.
+/// An open stream. Dropping it cancels the call.
 #[derive(Debug)]
 pub struct GrpcStream<Q, A> {
     requests: Option<mpsc::UnboundedSender<Q>>,
-    answers: mpsc::Receiver<Result<A, Status>>,
+    responses: mpsc::Receiver<Result<A, Status>>,
     opened: Option<oneshot::Receiver<MetadataMap>>,
     task: tokio::task::JoinHandle<()>,
 }
@@ -40,7 +39,7 @@ impl<Q: Send + Sync + 'static, A: Send + Sync + 'static> GrpcStream<Q, A> {
         C: Codec<Encode = Q, Decode = A> + Send + Sync + 'static,
     {
         let (requests, outgoing) = mpsc::unbounded_channel();
-        let (incoming, answers) = mpsc::channel(RESPONSE_BUFFER);
+        let (incoming, responses) = mpsc::channel(RESPONSE_BUFFER);
         let (opening, opened) = oneshot::channel();
         let mut request = Request::new(UnboundedReceiverStream::new(outgoing));
         let task = tokio::spawn(async move {
@@ -56,42 +55,37 @@ impl<Q: Send + Sync + 'static, A: Send + Sync + 'static> GrpcStream<Q, A> {
             let mut stream = match started {
                 Ok(response) => {
                     let (metadata, stream, _) = response.into_parts();
-                    // A test that does not look at the headers has dropped its end.
                     drop(opening.send(metadata));
                     stream
                 }
                 Err(status) => return drop(incoming.send(Err(status)).await),
             };
-            while let Some(answer) = stream.next().await {
-                if incoming.send(answer).await.is_err() {
+            while let Some(response) = stream.next().await {
+                if incoming.send(response).await.is_err() {
                     return;
                 }
             }
         });
         Self {
             requests: Some(requests),
-            answers,
+            responses,
             opened: Some(opened),
             task,
         }
     }
 
-    /// Sends one message; a stream that has ended swallows it, as a network would.
+    /// Sends a message. It is discarded if the stream has ended.
     pub fn send(&mut self, message: Q) {
         if let Some(requests) = &self.requests {
             drop(requests.send(message));
         }
     }
 
-    /// Says that no more requests come; the server may go on answering.
+    /// Closes the sending side. The server can continue to respond.
     pub fn half_close(&mut self) {
         self.requests = None;
     }
 
-    /// The response headers.
-    ///
-    /// # Errors
-    /// When the stream could not be opened.
     pub async fn headers(&mut self) -> Result<MetadataMap> {
         let Some(opened) = self.opened.take() else {
             bail!("the headers have been taken")
@@ -99,38 +93,28 @@ impl<Q: Send + Sync + 'static, A: Send + Sync + 'static> GrpcStream<Q, A> {
         Ok(crate::wait::within(RESPONSE_TIMEOUT, "response headers", opened).await??)
     }
 
-    /// The next answer.
-    ///
-    /// # Errors
-    /// When the stream ends instead, or nothing comes for [`RESPONSE_TIMEOUT`].
+    /// Returns the next response. Fails if the stream ends or [`RESPONSE_TIMEOUT`] passes.
     pub async fn next(&mut self) -> Result<A> {
         self.next_within(RESPONSE_TIMEOUT).await
     }
 
-    /// The next answer, if it comes within `patience`.
-    ///
-    /// # Errors
-    /// When the stream ends instead, or nothing comes.
     pub async fn next_within(&mut self, timeout: Duration) -> Result<A> {
-        match tokio::time::timeout(timeout, self.answers.recv()).await {
-            Ok(Some(Ok(answer))) => Ok(answer),
+        match tokio::time::timeout(timeout, self.responses.recv()).await {
+            Ok(Some(Ok(response))) => Ok(response),
             Ok(Some(Err(status))) => {
                 bail!("the stream ended: {:?} {}", status.code(), status.message())
             }
             Ok(None) => bail!("the stream ended: Ok"),
-            Err(_) => bail!("no answer on the stream within {timeout:?}"),
+            Err(_) => bail!("no response on the stream within {timeout:?}"),
         }
     }
 
-    /// How the stream ends: no further answer may come before that.
-    ///
-    /// # Errors
-    /// When an answer comes first, or the stream stays open for `patience`.
+    /// Waits for the end of the stream and returns its status. Fails if a response arrives first.
     pub async fn ends(&mut self, timeout: Duration) -> Result<(Code, String)> {
-        match tokio::time::timeout(timeout, self.answers.recv()).await {
+        match tokio::time::timeout(timeout, self.responses.recv()).await {
             Ok(None) => Ok((Code::Ok, String::new())),
             Ok(Some(Err(status))) => Ok((status.code(), status.message().to_owned())),
-            Ok(Some(Ok(_))) => bail!("an answer came where the stream should have ended"),
+            Ok(Some(Ok(_))) => bail!("expected the end of the stream, got a response"),
             Err(_) => bail!("the stream is still open after {timeout:?}"),
         }
     }

@@ -1,73 +1,41 @@
-//! Gateways as processes: `meridian run` before a real etcd, and `meridian dev` with its embedded home.
+//! Gateway processes: `meridian run` connected directly to etcd, and `meridian dev`.
 
-mod dev;
+use std::{env, fs, net::SocketAddr, path::{Path, PathBuf}, process::Command, time::Duration};
 
-use std::{
-    env, fs,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-};
-
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::Result;
+use meridian_etcd_api::etcdserverpb::RangeRequest;
+use meridian_testkit::{ports, process::Process};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::{
-    client::Client,
-    plain_http, ports,
-    process::Process,
-    wait::{TIMEOUT, eventually},
-};
+use crate::{ask, client::Client, plain_http};
 
-pub use dev::Dev;
-
-/// Starts given up after this many port clashes in a row.
-const START_TRIES: usize = 5;
-
-/// The `meridian` binary: `MERIDIAN_BIN`, else the one built beside this test.
+/// Returns the path of `meridian`: `MERIDIAN_BIN`, or the binary that was built with this test.
 ///
-/// # Panics
-/// When there is none: the text says how to get one.
-#[must_use]
+/// Panics if it does not exist.
 pub fn binary() -> PathBuf {
-    find_binary().unwrap_or_else(|tried| {
-        panic!(
-            "no meridian binary at {tried}: run `cargo build -p meridian-cli`, or set MERIDIAN_BIN"
-        )
-    })
-}
-
-/// Whether there is a binary to test.
-#[must_use]
-pub fn is_built() -> bool {
-    find_binary().is_ok()
-}
-
-fn find_binary() -> Result<PathBuf, String> {
-    let beside = || {
-        let test = env::current_exe().unwrap_or_default();
+    let built = || {
         // target/debug/deps/it-1234 -> target/debug/meridian
-        test.parent()
-            .and_then(Path::parent)
-            .map(|dir| dir.join("meridian"))
-            .unwrap_or_default()
+        let test = env::current_exe().unwrap_or_default();
+        test.parent().unwrap_or(&test).with_file_name("meridian")
     };
-    let path = env::var_os("MERIDIAN_BIN").map_or_else(beside, PathBuf::from);
-    if path.is_file() {
-        Ok(path)
-    } else {
-        Err(path.display().to_string())
-    }
+    let path = env::var_os("MERIDIAN_BIN").map_or_else(built, PathBuf::from);
+    assert!(path.is_file(), "{} does not exist. Run `cargo build -p meridian-cli` or set MERIDIAN_BIN.", path.display());
+    path
 }
 
-/// What to start.
+/// Runs `meridian` and returns its exit code and its combined output. Blocks the thread.
+pub fn run_cli(args: &[&str], env: &[(&str, &str)]) -> Result<(Option<i32>, String)> {
+    let output = Command::new(binary()).args(args).envs(env.iter().copied()).output()?;
+    Ok((output.status.code(), String::from_utf8([output.stdout, output.stderr].concat())?))
+}
+
+/// Configuration of a [`Gateway`].
 #[derive(Clone, Debug)]
 pub struct GatewayPlan {
-    /// Its name.
     pub node: String,
-    /// Its region.
     pub region: String,
-    /// URLs of the home.
+    /// Client URLs of the home cluster.
     pub home: Vec<String>,
     /// Lines added to `[home]`.
     pub home_lines: String,
@@ -75,15 +43,12 @@ pub struct GatewayPlan {
     pub etcd: String,
     /// Lines added to `[gateway.replica]`.
     pub replica: String,
-    /// Tables added at the end.
+    /// Tables added at the end of the file.
     pub tables: String,
-    /// Variables that override the file.
     pub env: Vec<(String, String)>,
 }
 
 impl GatewayPlan {
-    /// A gateway of region `eu` before `home`.
-    #[must_use]
     pub fn new(home: Vec<String>) -> Self {
         Self {
             node: "gw-1".to_owned(),
@@ -114,133 +79,125 @@ impl GatewayPlan {
     }
 }
 
-/// A running gateway.
+/// A gateway that is connected directly to the home cluster.
 #[derive(Debug)]
 pub struct Gateway {
-    /// Where clients connect to.
     pub client: SocketAddr,
-    /// Its admin port.
     pub admin: SocketAddr,
     process: Process,
-    args: Vec<String>,
-    env: Vec<(String, String)>,
+    command: Command,
     dir: TempDir,
 }
 
 impl Gateway {
-    /// Starts `plan` and waits until it is ready.
-    ///
-    /// # Errors
-    /// When it ends or does not become ready; its last log lines are part of the error.
+    /// Starts a gateway and waits until it is ready.
     pub async fn start(plan: &GatewayPlan) -> Result<Self> {
-        for _ in 0..START_TRIES {
-            let mut gateway = Self::launch(plan)?;
-            match gateway.ready().await {
-                Ok(()) => return Ok(gateway),
-                Err(_) if ports::clashed(&gateway.process.log()) => {}
-                Err(refusal) => return Err(refusal.context(gateway.process.log_tail())),
-            }
-        }
-        bail!("no free ports after {START_TRIES} tries")
+        let mut gateway = Self::launch(plan)?;
+        gateway.ready().await?;
+        Ok(gateway)
     }
 
-    /// Starts `plan` and does not wait for it.
-    ///
-    /// # Errors
-    /// When the process cannot be started.
+    /// Starts a gateway without waiting for it.
     pub fn launch(plan: &GatewayPlan) -> Result<Self> {
-        let dir = tempfile::Builder::new()
-            .prefix("meridian-gateway-")
-            .tempdir()
-            .context("make a folder")?;
-        let [client, admin] = ports::free::<2>()?;
+        let dir = TempDir::with_prefix("meridian-gateway-")?;
+        let [client, admin] = ports::free()?;
         let file = dir.path().join("gateway.toml");
-        fs::write(&file, plan.config(client, admin)).context("write the configuration")?;
-        let args = [
-            "run".to_owned(),
-            "--config".to_owned(),
-            file.display().to_string(),
-        ]
-        .to_vec();
-        let process = spawn(&plan.node, &args, &plan.env, dir.path())?;
-        Ok(Self {
-            client,
-            admin,
-            process,
-            args,
-            env: plan.env.clone(),
-            dir,
-        })
+        fs::write(&file, plan.config(client, admin))?;
+        let mut command = Command::new(binary());
+        command.args(["run", "--config"]).arg(file).envs(plan.env.clone());
+        Ok(Self { client, admin, process: spawn(&mut command, dir.path())?, command, dir })
     }
 
-    /// Waits until `/readyz` says yes.
-    ///
-    /// # Errors
-    /// When the process ends, or it does not say so.
+    /// Waits until `/readyz` succeeds.
     pub async fn ready(&mut self) -> Result<()> {
-        let admin = self.admin;
-        eventually(TIMEOUT, "the gateway is ready", || {
-            let ended = self.process.exit_status();
-            async move {
-                // Waiting is in vain then; the log tells why.
-                if ended?.is_some() {
-                    return Ok(Err(anyhow!("it ended")));
-                }
-                let answer = plain_http::get(admin, "/readyz").await?;
-                ensure!(
-                    answer.status.is_success(),
-                    "{} {:?}",
-                    answer.status,
-                    answer.body
-                );
-                anyhow::Ok(Ok(()))
-            }
-        })
-        .await?
+        self.process.wait_ready(|| plain_http::check_ready(self.admin)).await
     }
 
-    /// Its URL for clients.
-    #[must_use]
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.client)
     }
 
-    /// A client of its own connection.
-    ///
-    /// # Errors
-    /// Never in practice.
+    /// Returns a client with a new connection.
     pub fn connect(&self) -> Result<Client> {
         Client::connect(&self.endpoint())
     }
 
-    /// The process.
     pub fn process(&mut self) -> &mut Process {
         &mut self.process
     }
 
-    /// Tells it to stop in order.
-    ///
-    /// # Errors
-    /// When it does not run.
+    /// Sends SIGTERM.
     pub fn terminate(&self) -> Result<()> {
         self.process.signal(Signal::TERM)
     }
 
-    /// Kills it at once and starts it again on the same ports; does not wait for it to be ready.
-    ///
-    /// # Errors
-    /// When it cannot be started.
+    /// Kills the gateway and starts it on the same ports, without waiting for it.
     pub fn restart(&mut self) -> Result<()> {
         self.process.kill();
-        self.process = spawn("gateway", &self.args, &self.env, self.dir.path())?;
+        self.process = spawn(&mut self.command, self.dir.path())?;
         Ok(())
     }
 }
 
-fn spawn(name: &str, args: &[String], env: &[(String, String)], dir: &Path) -> Result<Process> {
-    let env: Vec<(&str, &str)> = env
-        .iter()
-        .map(|(key, value)| (key.as_str(), value.as_str()))
-        .collect();
-    Process::start(name, &binary(), args, &env, &dir.join("meridian.log"))
+/// A running `meridian dev`.
+#[derive(Debug)]
+pub struct Dev {
+    /// The gateway in the home region.
+    pub us: SocketAddr,
+    /// The gateway in the remote region.
+    pub eu: SocketAddr,
+    process: Process,
+    command: Command,
+    dir: TempDir,
+}
+
+impl Dev {
+    /// Starts it with this round-trip time between the regions, and waits until both are ready.
+    pub async fn start(round_trip: Duration) -> Result<Self> {
+        Self::start_with(round_trip, &[]).await
+    }
+
+    /// Like [`Self::start`], with additional flags.
+    pub async fn start_with(round_trip: Duration, flags: &[String]) -> Result<Self> {
+        let dir = TempDir::with_prefix("meridian-dev-")?;
+        let [us, eu] = ports::free()?;
+        let mut command = Command::new(binary());
+        command
+            .args(["dev", "--dir"])
+            .arg(dir.path().join("home"))
+            .arg(format!("--rtt={}ms", round_trip.as_millis()))
+            .args([format!("--us-listen={us}"), format!("--eu-listen={eu}")])
+            .args(flags);
+        let mut dev = Self { us, eu, process: spawn(&mut command, dir.path())?, command, dir };
+        dev.ready().await?;
+        Ok(dev)
+    }
+
+    /// Waits until both regions serve serializable reads.
+    pub async fn ready(&mut self) -> Result<()> {
+        for address in [self.us, self.eu] {
+            let read = || async move {
+                let request = RangeRequest { serializable: true, ..ask::get("health") };
+                Client::connect(&format!("http://{address}"))?.range(request).await?;
+                Ok(())
+            };
+            self.process.wait_ready(read).await?;
+        }
+        Ok(())
+    }
+
+    pub fn process(&mut self) -> &mut Process {
+        &mut self.process
+    }
+
+    /// Kills the process and starts it with the same data and ports, without waiting for it.
+    pub fn restart(&mut self) -> Result<()> {
+        self.process.kill();
+        self.process = spawn(&mut self.command, self.dir.path())?;
+        Ok(())
+    }
+}
+
+fn spawn(command: &mut Command, dir: &Path) -> Result<Process> {
+    Process::spawn("meridian", command, &dir.join("meridian.log"))
 }

@@ -1,67 +1,56 @@
-//! Is a history of one register, with compare-and-set, linearizable?
+//! Linearizability checker for one register with compare-and-swap.
 //!
-//! The search is Wing's and Gong's with Lowe's memory: take any operation that had begun before the first
-//! return still ahead, apply it to the model, and go on; step back where that leads nowhere. A state that
-//! was reached with the same operations done is not tried twice.
+//! It uses the algorithm of Wing and Gong with Lowe's memoization: apply any operation that was called before
+//! the earliest remaining return, continue, and backtrack on failure. Each combination of applied operations
+//! and register value is explored once.
 //!
-//! An operation whose outcome is unknown may have happened at any time after its call, or never. Every write
-//! has a value of its own, so most are settled beforehand: if somebody saw the value, it happened before that;
-//! if nobody did, the history is first tried without it. Only if that fails is it given a return after
-//! everything else, where its effect is seen by nobody.
+//! An operation with an unknown outcome may take effect at any time after its call, or never. Written values
+//! are unique, so if any client observed the value, the write took effect before that. The checker first
+//! tries the history without the unobserved writes. If that fails, it adds them, with a return after all
+//! other operations.
 
 use std::collections::{HashMap, HashSet};
 
-/// Moment in a history: a number from one counter that all clients share.
+/// Logical time, from a counter that all clients share.
 pub type Timestamp = u64;
 
-/// What is stored; every write of a history writes another one.
+/// A register value. Every write in a history uses a different one.
 pub type Value = u64;
 
-/// What a client did and what it was told.
+/// An operation and its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Read; nothing was there, or this.
     Read(Option<Value>),
-    /// Wrote; the outcome may be unknown.
     Write(Value),
-    /// Replaced one value by another, if it was the first; whether it was may be unknown.
     Swap {
-        /// What had to be there.
         expected: Option<Value>,
-        /// What is there then.
         new: Value,
-        /// Whether it was so.
+        /// `None` if the outcome is unknown.
         succeeded: Option<bool>,
     },
 }
 
-/// One operation of a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// What was done.
     pub action: Action,
-    /// When it was called.
     pub called: Timestamp,
-    /// When the answer came; none if the outcome is unknown.
+    /// `None` if the outcome is unknown.
     pub returned: Option<Timestamp>,
 }
 
-/// What the search found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is an order that explains all answers.
     Linearizable,
-    /// There is none; the longest explained part ends before this operation.
+    /// No valid order exists. The longest valid prefix ends before this operation.
     Violated(Operation),
-    /// The search was given up: too many operations at once.
+    /// The search reached its step limit.
     Undecided,
 }
 
-/// Steps after which a search is given up: some seconds.
+/// Limits a search to a few seconds.
 const STEPS_MAX: usize = 5_000_000;
 
-/// Judges a history that begins with nothing stored.
-#[must_use]
+/// Checks a history that starts with an empty register.
 pub fn check(history: &[Operation]) -> Verdict {
     let (settled, open) = resolve_unknown(history);
     let without = Search::new(&settled).run();
@@ -71,7 +60,8 @@ pub fn check(history: &[Operation]) -> Verdict {
     Search::new(&[settled, open].concat()).run()
 }
 
-/// What certainly happened, with a return for each; and what nobody saw.
+/// Splits the history into operations that certainly took effect, each with a return time, and unobserved
+/// writes.
 fn resolve_unknown(history: &[Operation]) -> (Vec<Operation>, Vec<Operation>) {
     let mut seen_by: HashMap<Value, Timestamp> = HashMap::new();
     for operation in history {
@@ -86,7 +76,7 @@ fn resolve_unknown(history: &[Operation]) -> (Vec<Operation>, Vec<Operation>) {
         let happened = written_value(operation.action).and_then(|value| seen_by.get(&value));
         match (operation.returned, happened) {
             (Some(_), _) => settled.push(*operation),
-            // Seen before its call it is a violation, which the search shall find.
+            // If the value was observed before the call, the search reports the violation.
             (None, Some(moment)) => {
                 let (action, returned) =
                     (as_succeeded(operation.action), Some(operation.called.max(*moment)));
@@ -102,7 +92,6 @@ fn resolve_unknown(history: &[Operation]) -> (Vec<Operation>, Vec<Operation>) {
     (settled, open)
 }
 
-/// The value that the operation proves to have been there.
 fn observed_value(action: Action) -> Option<Value> {
     match action {
         Action::Read(found) => found,
@@ -149,11 +138,11 @@ fn apply(state: Option<Value>, action: Action) -> Option<Option<Value>> {
     }
 }
 
-/// A call or a return, in a list from which done operations are taken out and put back.
+/// A call or a return in the doubly linked list of operations that are not applied yet.
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     operation: usize,
-    /// For a call: where its return stands.
+    /// For a call, the index of its return.
     returns_at: Option<usize>,
     before: usize,
     after: usize,
@@ -165,13 +154,12 @@ struct Search<'a> {
     entries: Vec<Entry>,
     done: Vec<u64>,
     state: Option<Value>,
-    /// Calls applied, with the state before each.
+    /// The applied calls, each with the previous register value.
     path: Vec<(usize, Option<Value>)>,
     seen: HashSet<(Vec<u64>, Option<Value>)>,
     deepest: (usize, usize),
 }
 
-/// Index of the sentinel at both ends of the list.
 const SENTINEL: usize = 0;
 
 impl<'a> Search<'a> {
@@ -181,7 +169,7 @@ impl<'a> Search<'a> {
             moments.push((operation.called, n, false));
             moments.push((operation.returned.unwrap_or(Timestamp::MAX), n, true));
         }
-        // A call at the moment of a return comes first: then the two overlap.
+        // At equal times the call sorts first, so the two operations overlap.
         moments.sort_unstable_by_key(|(moment, n, is_return)| (*moment, *is_return, *n));
         let last = moments.len();
         let mut entries = vec![Entry {
@@ -231,7 +219,7 @@ impl<'a> Search<'a> {
                 };
                 continue;
             }
-            // A return whose call is not done: nothing beyond it may come first. Step back.
+            // This is the return of an unapplied operation. No later call can precede it, so backtrack.
             if self.path.len() >= self.deepest.0 {
                 self.deepest = (self.path.len(), entry.operation);
             }
@@ -243,7 +231,7 @@ impl<'a> Search<'a> {
         Verdict::Undecided
     }
 
-    /// Applies the operation called at `call`, if the model allows it and it leads to something new.
+    /// Applies the operation if the model allows it and the resulting state is new.
     fn try_apply(&mut self, call: usize) -> bool {
         let operation = self.entries[call].operation;
         let Some(state) = apply(self.state, self.history[operation].action) else {
@@ -289,4 +277,238 @@ impl<'a> Search<'a> {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    fn op(called: Timestamp, returned: Timestamp, action: Action) -> Operation {
+        Operation {
+            action,
+            called,
+            returned: Some(returned),
+        }
+    }
+
+    fn unknown(called: Timestamp, action: Action) -> Operation {
+        Operation {
+            action,
+            called,
+            returned: None,
+        }
+    }
+
+    fn swap(expected: Option<Value>, new: Value, held: impl Into<Option<bool>>) -> Action {
+        Action::Swap {
+            expected,
+            new,
+            succeeded: held.into(),
+        }
+    }
+
+    use Action::{Read, Write};
+
+    fn assert_violated(history: &[Operation]) {
+        assert!(
+            matches!(check(history), Verdict::Violated(_)),
+            "{history:?}"
+        );
+    }
+
+    fn assert_linearizable(history: &[Operation]) {
+        assert_eq!(check(history), Verdict::Linearizable, "{history:?}");
+    }
+
+    #[test]
+    fn empty_history_is_linearizable() {
+        assert_linearizable(&[]);
+    }
+
+    #[test]
+    fn sequential_history_is_linearizable() {
+        assert_linearizable(&[
+            op(1, 2, Read(None)),
+            op(3, 4, Write(1)),
+            op(5, 6, Read(Some(1))),
+            op(7, 8, swap(Some(1), 2, true)),
+        ]);
+    }
+
+    #[test]
+    fn stale_read_is_found() {
+        assert_violated(&[
+            op(1, 2, Write(1)),
+            op(3, 4, Write(2)),
+            op(5, 6, Read(Some(1))),
+        ]);
+    }
+
+    #[test]
+    fn read_before_the_first_write_is_nothing() {
+        assert_violated(&[op(1, 2, Read(Some(1))), op(3, 4, Write(1))]);
+        assert_violated(&[op(1, 2, Write(1)), op(3, 4, Read(None))]);
+    }
+
+    #[test]
+    fn concurrent_read_may_see_either_value() {
+        for found in [None, Some(1)] {
+            assert_linearizable(&[op(1, 10, Write(1)), op(2, 3, Read(found))]);
+        }
+    }
+
+    #[test]
+    fn reads_during_a_write_must_be_monotonic() {
+        assert_linearizable(&[
+            op(1, 10, Write(1)),
+            op(2, 3, Read(None)),
+            op(4, 5, Read(Some(1))),
+        ]);
+        assert_violated(&[
+            op(1, 10, Write(1)),
+            op(2, 3, Read(Some(1))),
+            op(4, 5, Read(None)),
+        ]);
+    }
+
+    #[test]
+    fn value_that_nobody_wrote_is_found() {
+        assert_violated(&[op(1, 2, Write(1)), op(3, 4, Read(Some(9)))]);
+    }
+
+    #[test]
+    fn two_swaps_of_one_value_cannot_both_hold() {
+        assert_violated(&[
+            op(1, 2, Write(1)),
+            op(3, 9, swap(Some(1), 2, true)),
+            op(4, 8, swap(Some(1), 3, true)),
+        ]);
+        assert_linearizable(&[
+            op(1, 2, Write(1)),
+            op(3, 9, swap(Some(1), 2, true)),
+            op(4, 8, swap(Some(1), 3, false)),
+        ]);
+    }
+
+    #[test]
+    fn refused_swap_needs_another_value() {
+        assert_violated(&[op(1, 2, Write(1)), op(3, 4, swap(Some(1), 2, false))]);
+    }
+
+    #[test]
+    fn unknown_write_may_have_happened_or_not() {
+        assert_linearizable(&[
+            op(1, 2, Write(1)),
+            unknown(3, Write(2)),
+            op(5, 6, Read(Some(1))),
+        ]);
+        assert_linearizable(&[
+            op(1, 2, Write(1)),
+            unknown(3, Write(2)),
+            op(5, 6, Read(Some(2))),
+        ]);
+        assert_linearizable(&[
+            op(1, 2, Write(1)),
+            unknown(3, Write(2)),
+            op(5, 6, Read(Some(1))),
+            op(7, 8, Read(Some(2))),
+        ]);
+    }
+
+    #[test]
+    fn unknown_write_happens_once_and_not_before_its_call() {
+        let twice = [
+            op(1, 2, Write(1)),
+            unknown(3, Write(2)),
+            op(5, 6, Read(Some(2))),
+            op(7, 8, Write(3)),
+        ];
+        assert_linearizable(&twice);
+        let back = op(9, 10, Read(Some(2)));
+        assert_violated(&[&twice[..], &[back]].concat());
+        assert_violated(&[
+            op(1, 2, Write(1)),
+            op(3, 4, Read(Some(2))),
+            unknown(5, Write(2)),
+        ]);
+    }
+
+    #[test]
+    fn unknown_swap_may_go_either_way() {
+        for found in [1, 2] {
+            assert_linearizable(&[
+                op(1, 2, Write(1)),
+                unknown(3, swap(Some(1), 2, None)),
+                op(5, 6, Read(Some(found))),
+            ]);
+        }
+        assert_violated(&[
+            op(1, 2, Write(1)),
+            unknown(3, swap(Some(7), 2, None)),
+            op(5, 6, Read(Some(2))),
+        ]);
+    }
+
+    /// Returns a history that is linearizable by construction.
+    fn random_history(seed: u64, length: u64) -> Vec<Operation> {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut state = None;
+        (0..length)
+            .map(|n| {
+                let point = 100 * n + 50;
+                let action = match rng.u8(0..4) {
+                    0 | 1 => Read(state),
+                    2 => {
+                        state = Some(n);
+                        Write(n)
+                    }
+                    _ => {
+                        let expected = if rng.bool() { state } else { Some(u64::MAX) };
+                        let held = expected == state;
+                        state = if held { Some(n) } else { state };
+                        swap(expected, n, held)
+                    }
+                };
+                let (called, returned) = (
+                    point.saturating_sub(rng.u64(1..400)),
+                    point + rng.u64(1..400),
+                );
+                let is_known = rng.u8(0..20) > 0 || matches!(action, Read(_));
+                Operation {
+                    action,
+                    called,
+                    returned: is_known.then_some(returned),
+                }
+            })
+            .collect()
+    }
+
+    #[test]
+    fn injected_stale_reads_are_found_in_random_histories() {
+        let mut found = 0;
+        for seed in 0..40 {
+            let mut history = random_history(seed, 300);
+            assert_linearizable(&history);
+            // Make a late read return a value that was overwritten long before. The write must have a known
+            // outcome; otherwise it could legally take effect that late.
+            let settled = history.iter().take(100).filter(|op| op.returned.is_some());
+            let overwritten = settled
+                .filter_map(|op| {
+                    if let Write(value) = op.action {
+                        Some(value)
+                    } else {
+                        None
+                    }
+                })
+                .next();
+            let Some(late) = history
+                .iter_mut()
+                .skip(200)
+                .find(|op| matches!(op.action, Read(_)))
+            else {
+                continue;
+            };
+            late.action = Read(overwritten);
+            assert_violated(&history);
+            found += 1;
+        }
+        assert!(found > 30, "only {found} faults were planted");
+    }
+}

@@ -1,17 +1,13 @@
-//! Nodes of a link as processes: hubs beside a home, and the nodes of regions behind them.
+//! Hubs, nodes and sites as processes.
 //!
-//! Each is `meridian run` with a configuration file and a certificate of the test's own; its ways over the
-//! WAN and to its neighbours lead through emulators, so that every pair can be parted.
+//! Their QUIC traffic passes through WAN emulators, so a test can partition any pair of them.
 
 mod hub;
-mod machine;
 mod node;
+mod process;
 mod site;
-mod status;
-mod udp;
 
 pub use hub::{Hub, HubPlan};
-pub use machine::NodeProcess;
 pub use node::{Node, NodePlan};
+pub use process::{LinkStatus, NodeProcess};
 pub use site::{CommandOutput, PreparedSite, Site, SitePlan};
-pub use status::LinkStatus;

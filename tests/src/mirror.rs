@@ -1,6 +1,5 @@
-//! A mirror as a process: `meridian run` with `[mirror]`, between a home and a standby.
-//!
-//! Its ways to each member of either lead through forwarders, so that it can be cut off from both.
+//! A mirror process. It reaches the home and the standby through proxies, so a test can disconnect it from
+//! either.
 
 use std::{
     net::SocketAddr,
@@ -17,29 +16,22 @@ use crate::{
     gateway::binary,
     link::NodeProcess,
     plain_http, ports,
-    wait::{eventually, within},
+    wait::eventually,
     wan::{Conditions, Gate, Wan},
 };
 
-/// A status comes from memory: later than this, the process is not well, or frozen.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// What to start.
+/// Configuration of a [`Mirror`] in parity mode.
 #[derive(Clone, Debug)]
 pub struct MirrorPlan {
-    /// Its name.
     pub name: String,
-    /// For how long leases outlive it, as the file spells it.
     pub lease_hold: String,
-    /// Who it is at the home, if it is anybody: a user, and the file of the password.
+    /// User name and password file for the home.
     pub home_login: Option<(String, PathBuf)>,
-    /// Whether it sends revisions in rows, by the standby's peer ports.
+    /// Whether to send revisions as raft proposals to the standby's peer ports.
     pub raft_proposals: bool,
 }
 
 impl MirrorPlan {
-    /// One at parity.
-    #[must_use]
     pub fn new(name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -49,8 +41,6 @@ impl MirrorPlan {
         }
     }
 
-    /// Its configuration file.
-    #[must_use]
     pub fn config(&self, home: &[String], standby: &[String], admin: SocketAddr) -> String {
         let login = self.home_login.as_ref().map(|(user, file)| {
             let file = file.display().to_string();
@@ -68,21 +58,16 @@ impl MirrorPlan {
     }
 }
 
-/// A mirror and its ways.
 #[derive(Debug)]
 pub struct Mirror {
-    /// The process.
     pub machine: NodeProcess,
     home: Vec<Wan>,
-    /// To the client ports, then to the peer ports.
+    /// Proxies for the client ports, and for the peer ports.
     standby: [Vec<Wan>; 2],
 }
 
 impl Mirror {
-    /// Gives `plan` its ways and its file in `dir`, and does not start it.
-    ///
-    /// # Errors
-    /// When no port is free.
+    /// Starts the proxies and writes the configuration, but does not start the mirror.
     pub async fn prepare(
         plan: &MirrorPlan,
         home: &Cluster,
@@ -97,7 +82,7 @@ impl Mirror {
         let home = proxies(addresses(home)).await?;
         let standby = [proxies(addresses(standby)).await?, proxies(peers).await?];
         let [admin] = ports::free::<1>()?;
-        let urls = |ways: &[Wan]| -> Vec<String> { ways.iter().map(Wan::endpoint).collect() };
+        let urls = |proxies: &[Wan]| -> Vec<String> { proxies.iter().map(Wan::endpoint).collect() };
         let mut config = plan.config(&urls(&home), &urls(&standby[0]), admin);
         if plan.raft_proposals {
             let peers = urls(&standby[1]);
@@ -112,31 +97,21 @@ impl Mirror {
         })
     }
 
-    /// What nothing gets through, or does again, on its ways to the home.
+    /// Opens or blocks the connections to the home.
     pub fn gate_home(&self, gate: Gate) {
         set(&self.home, gate);
     }
 
-    /// The same on its ways to the standby.
+    /// Opens or blocks the connections to the standby.
     pub fn gate_standby(&self, gate: Gate) {
         self.standby.iter().for_each(|proxies| set(proxies, gate));
     }
 
-    /// `/mirror.json`.
-    ///
-    /// # Errors
-    /// When it does not answer.
+    /// Returns `/mirror.json`.
     pub async fn status(&self) -> Result<Value> {
-        let answer = plain_http::get(self.machine.admin, "/mirror.json");
-        let answer = within(STATUS_TIMEOUT, "a status", answer).await??;
-        ensure!(answer.status.is_success(), "{}", answer.status);
-        answer.json()
+        plain_http::admin_json(self.machine.admin, "/mirror.json").await
     }
 
-    /// Waits until its state is `state`, and gives the whole status.
-    ///
-    /// # Errors
-    /// When it does not come to that by the deadline.
     pub async fn wait_for_state(&self, state: &str, deadline: Duration) -> Result<Value> {
         let what = format!("{} is {state}", self.machine.name);
         let reached = eventually(deadline, &what, || async {
@@ -147,10 +122,7 @@ impl Mirror {
         reached.await.with_context(|| self.machine.log_tail())
     }
 
-    /// `meridian mirror verify`, by the process itself; its report.
-    ///
-    /// # Errors
-    /// When it is not proven that both sides are equal: what it says.
+    /// Runs `meridian mirror verify` and returns its report. Fails unless both clusters are equal.
     pub async fn verify(&self, options: &[&str]) -> Result<Value> {
         let mut command = Command::new(binary());
         command
@@ -158,17 +130,9 @@ impl Mirror {
             .arg(format!("http://{}", self.machine.admin))
             .args(options)
             .stdin(Stdio::null());
-        let ran = tokio::task::spawn_blocking(move || command.output()).await?;
-        let ran = ran.context("start meridian mirror verify")?;
-        let output = String::from_utf8_lossy(&ran.stdout).into_owned();
-        ensure!(
-            ran.status.success(),
-            "meridian mirror verify: {}\n{output}{}",
-            ran.status,
-            String::from_utf8_lossy(&ran.stderr)
-        );
-        let last = output.lines().last().context("it said nothing")?;
-        serde_json::from_str(last).with_context(|| format!("JSON, not {last:?}"))
+        let output = tokio::task::spawn_blocking(move || crate::process::stdout_of(&mut command)).await??;
+        let report = output.lines().last().context("no output")?;
+        serde_json::from_str(report).with_context(|| format!("invalid JSON: {report:?}"))
     }
 }
 

@@ -1,7 +1,6 @@
-//! Two network namespaces with a cable between them, whose byte counters are the kernel's own.
+//! Two network namespaces connected by a veth pair, for measuring traffic with the kernel's counters.
 //!
-//! Made with `ip`, where the machine allows it; what is made here, and nothing else, is removed again. No
-//! delay and no loss: this kernel has no netem, weather is for [`crate::wan`].
+//! The link has no delay or loss, because netem is often unavailable. Use [`crate::wan`] for those.
 
 use std::{
     fs::File,
@@ -18,16 +17,12 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// What one end of the cable has carried since it was laid.
+/// Counters of an interface. Byte counts include the Ethernet, IP and UDP headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InterfaceStats {
-    /// Bytes sent by this end, headers of Ethernet, IP and UDP included.
     pub sent_bytes: u64,
-    /// Packets sent by this end.
     pub sent_packets: u64,
-    /// Bytes received by this end.
     pub received_bytes: u64,
-    /// Packets received by this end.
     pub received_packets: u64,
 }
 
@@ -44,29 +39,22 @@ impl Sub for InterfaceStats {
     }
 }
 
-/// One end: a namespace of its own.
+/// A network namespace, deleted on drop.
 #[derive(Debug)]
 pub struct Namespace {
     name: String,
     interface: String,
-    /// Its address on the cable.
     pub address: Ipv4Addr,
 }
 
-/// Two namespaces and the cable between them.
 #[derive(Debug)]
 pub struct VethPair {
-    /// One end.
     pub near: Namespace,
-    /// The other.
     pub far: Namespace,
 }
 
 impl VethPair {
-    /// Lays a cable; `None`, with a line that says why, where this is not permitted.
-    ///
-    /// # Errors
-    /// When it is permitted and fails nevertheless.
+    /// Creates both namespaces. Prints the reason and returns `None` if the machine does not permit that.
     pub fn create() -> Result<Option<Self>> {
         static NEXT_ID: AtomicU16 = AtomicU16::new(0);
         let name = format!(
@@ -78,8 +66,8 @@ impl VethPair {
             near: Namespace::named(&name, "a", Ipv4Addr::new(10, 203, 0, 1)),
             far: Namespace::named(&name, "b", Ipv4Addr::new(10, 203, 0, 2)),
         };
-        if let Err(refusal) = ip(&["netns", "add", &pair.near.name]) {
-            println!("SKIPPED: network namespaces are not permitted here: {refusal:#}");
+        if let Err(error) = ip(&["netns", "add", &pair.near.name]) {
+            println!("SKIPPED: network namespaces are not permitted here: {error:#}");
             return Ok(None);
         }
         pair.connect()?;
@@ -89,7 +77,7 @@ impl VethPair {
     fn connect(&self) -> Result<()> {
         let (near, far) = (&self.near, &self.far);
         ip(&["netns", "add", &far.name])?;
-        // Made inside a namespace, so that the machine's own network never sees it.
+        // Create the pair inside a namespace, so that it never appears in the host's network.
         let pair = [
             "link",
             "add",
@@ -115,16 +103,13 @@ impl Namespace {
     fn named(pair: &str, end: &str, address: Ipv4Addr) -> Self {
         Self {
             name: format!("{pair}{end}"),
-            // Names of interfaces are short, and each namespace has its own.
             interface: format!("cable-{end}"),
             address,
         }
     }
 
-    /// Runs `work` on a thread of its own in here: its sockets are here, and so is what it starts.
-    ///
-    /// # Errors
-    /// When the namespace cannot be entered, or `work` fails.
+    /// Runs `work` on a new thread inside the namespace. Its sockets and child processes belong to the
+    /// namespace too.
     pub async fn inside<T, F>(&self, work: impl FnOnce() -> F + Send + 'static) -> Result<T>
     where
         T: Send + 'static,
@@ -134,7 +119,6 @@ impl Namespace {
         let (done, result) = tokio::sync::oneshot::channel();
         let thread = thread::Builder::new().name(name.clone());
         thread.spawn(move || {
-            // Who waits may have given up.
             drop(done.send(enter(&name).and_then(|runtime| runtime.block_on(work()))));
         })?;
         result
@@ -142,10 +126,7 @@ impl Namespace {
             .context("the thread in the namespace has ended")?
     }
 
-    /// Takes its end of the cable down.
-    ///
-    /// # Errors
-    /// When `ip` fails.
+    /// Takes the interface down.
     pub fn unplug(&self) -> Result<()> {
         self.ip(&["link", "set", &self.interface, "down"]).map(drop)
     }
@@ -154,10 +135,6 @@ impl Namespace {
         ip(&[["-n", &self.name].as_slice(), args].concat())
     }
 
-    /// What its end of the cable has carried.
-    ///
-    /// # Errors
-    /// When `ip` does not tell.
     pub fn stats(&self) -> Result<InterfaceStats> {
         let stats = self.ip(&["-s", "-j", "link", "show", "dev", &self.interface])?;
         let stats: serde_json::Value = serde_json::from_str(&stats).context("JSON of ip")?;
@@ -178,12 +155,12 @@ impl Namespace {
 
 impl Drop for Namespace {
     fn drop(&mut self) {
-        // It may never have been made; the cable goes with its ends.
+        // Fails if the namespace was never created. Deleting it also deletes the veth pair.
         drop(ip(&["netns", "del", &self.name]));
     }
 }
 
-/// Moves this thread into a namespace; the runtime is for it alone.
+/// Moves the current thread into a namespace and returns a runtime for that thread.
 fn enter(name: &str) -> Result<tokio::runtime::Runtime> {
     let file = File::open(Path::new("/run/netns").join(name)).context("open the namespace")?;
     move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))
@@ -205,4 +182,53 @@ fn ip(args: &[&str]) -> Result<String> {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::{
+        net::UdpSocket,
+        sync::{
+            Arc,
+            atomic::{AtomicBool, Ordering},
+        },
+    };
+
+    use anyhow::{Result, ensure};
+
+    use super::VethPair;
+    use crate::wait::{TIMEOUT, eventually};
+
+    #[tokio::test]
+    async fn kernel_counts_the_datagrams() -> Result<()> {
+        let Some(cable) = VethPair::create()? else {
+            return Ok(());
+        };
+        let (near, far) = (cable.near.address, cable.far.address);
+        let arrived = Arc::new(AtomicBool::new(false));
+        let before = cable.far.stats()?;
+        let tell = arrived.clone();
+        let received = cable.far.inside(move || async move {
+            let socket = UdpSocket::bind((far, 7_379))?;
+            socket.set_read_timeout(Some(TIMEOUT))?;
+            for _ in 0..5 {
+                ensure!(socket.recv(&mut [0; 2_000])? == 100, "another datagram");
+            }
+            tell.store(true, Ordering::Relaxed);
+            Ok(())
+        });
+        let sent = cable.near.inside(move || async move {
+            let socket = UdpSocket::bind((near, 0))?;
+            eventually(TIMEOUT, "datagrams arrive", || async {
+                socket.send_to(&[0; 100], (far, 7_379))?;
+                ensure!(arrived.load(Ordering::Relaxed), "none has arrived");
+                anyhow::Ok(())
+            })
+            .await
+        });
+        let (received, sent) = tokio::join!(received, sent);
+        received.and(sent)?;
+        let after = cable.far.stats()?;
+        // Ethernet 14, IP 20, UDP 8, payload 100.
+        let bytes = after.received_bytes - before.received_bytes;
+        ensure!(bytes >= 5 * 142, "{before:?} {after:?}");
+        Ok(())
+    }
+}

@@ -1,4 +1,4 @@
-//! Certificates of a test's own making, as PEM files in its folder.
+//! Certificate authorities for tests. Certificates and keys are written as PEM files.
 
 use std::{
     fs,
@@ -9,6 +9,7 @@ use std::{
 use anyhow::{Context, Result};
 use meridian_delegate::{Congestion, LinkConfig, link::WINDOW_BYTES};
 use meridian_revlog::topology::{KEY, KeyVersion, Topology};
+pub use meridian_testkit::Identity;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName,
     ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType, date_time_ymd,
@@ -16,31 +17,17 @@ use rcgen::{
 
 use crate::{ask, client::Client};
 
-/// A certificate and its key, as files.
-#[derive(Clone, Debug)]
-pub struct Identity {
-    /// The certificate.
-    pub cert: PathBuf,
-    /// Its private key.
-    pub key: PathBuf,
-}
-
-/// What the certificate of a node of a link says.
+/// The contents of a link certificate.
 #[derive(Clone, Debug)]
 pub struct NodeCertificate {
-    /// The region it names.
     pub region: String,
-    /// The node it names.
     pub name: String,
-    /// Whether it may be a hub.
     pub is_hub: bool,
-    /// The year at whose beginning it ends, if not far away.
+    /// If set, the certificate expires on 1 January of this year.
     pub expiry_year: Option<i32>,
 }
 
 impl NodeCertificate {
-    /// Of an ordinary node of `region`.
-    #[must_use]
     pub fn node(region: &str, name: &str) -> Self {
         Self {
             region: region.to_owned(),
@@ -50,8 +37,6 @@ impl NodeCertificate {
         }
     }
 
-    /// Of a node that may be a hub.
-    #[must_use]
     pub fn hub(region: &str, name: &str) -> Self {
         Self {
             is_hub: true,
@@ -81,17 +66,14 @@ impl NodeCertificate {
     }
 }
 
-/// What an authority has left in its folder, for who does not hold its key.
+/// Paths of the files that an [`Authority`] has written.
 #[derive(Clone, Debug)]
 pub struct IssuedFiles {
-    /// Its own certificate.
     pub ca: PathBuf,
     stem: PathBuf,
 }
 
 impl IssuedFiles {
-    /// The files of a node it has issued a certificate for.
-    #[must_use]
     pub fn identity(&self, region: &str, name: &str) -> Identity {
         let path = |extension: &str| {
             let stem = self.stem.display();
@@ -104,7 +86,6 @@ impl IssuedFiles {
     }
 }
 
-/// An authority that issues certificates for 127.0.0.1.
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     dir: PathBuf,
@@ -120,10 +101,7 @@ impl std::fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// A new one, whose files lie in `dir` and begin with `name`.
-    ///
-    /// # Errors
-    /// When a file cannot be written.
+    /// Creates an authority whose files are in `dir` and start with `name`.
     pub fn new(dir: &Path, name: &str) -> Result<Self> {
         let mut params = CertificateParams::new(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -137,8 +115,6 @@ impl Authority {
         Ok(authority)
     }
 
-    /// What the authority `name` has left in `dir`.
-    #[must_use]
     pub fn issued(dir: &Path, name: &str) -> IssuedFiles {
         IssuedFiles {
             ca: dir.join(format!("{name}.crt")),
@@ -146,27 +122,20 @@ impl Authority {
         }
     }
 
-    /// Its own certificate.
-    #[must_use]
+    /// Returns the path of the CA certificate.
     pub fn file(&self) -> PathBuf {
         self.dir.join(format!("{}.crt", self.name))
     }
 
-    /// A certificate for this machine.
-    ///
-    /// # Errors
-    /// When a file cannot be written.
+    /// Issues a certificate for 127.0.0.1.
     pub fn issue(&self, name: &str) -> Result<Identity> {
         let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()])?;
-        // etcd takes a common name for a user's.
+        // etcd would treat a common name as a user name.
         params.distinguished_name = DistinguishedName::new();
         self.sign(name, params)
     }
 
     /// A client certificate whose common name is an etcd user.
-    ///
-    /// # Errors
-    /// When a file cannot be written.
     pub fn issue_user(&self, user: &str) -> Result<Identity> {
         let mut params = CertificateParams::new(Vec::new())?;
         params
@@ -176,9 +145,6 @@ impl Authority {
     }
 
     /// Issues a certificate for 127.0.0.1 whose common name and serial number are `name`.
-    ///
-    /// # Errors
-    /// When a file cannot be written.
     pub fn issue_named(&self, name: &str, valid_days: u64) -> Result<Identity> {
         let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()])?;
         params
@@ -190,9 +156,6 @@ impl Authority {
     }
 
     /// Appends a list that revokes certificates from [`Self::issue_named`] to the returned file.
-    ///
-    /// # Errors
-    /// When the file cannot be written.
     pub fn revoke_named(&self, names: &[&str]) -> Result<PathBuf> {
         let path = self.file().with_extension("crl");
         let earlier = fs::read_to_string(&path).unwrap_or_default();
@@ -214,19 +177,12 @@ impl Authority {
         Ok(path)
     }
 
-    /// A certificate for a node of a link.
-    ///
-    /// # Errors
-    /// When a file cannot be written.
     pub fn issue_node(&self, node: &NodeCertificate) -> Result<Identity> {
         let file = format!("{}-{}", node.region, node.name);
         self.sign(&file, node.params()?)
     }
 
     /// Writes a topology record to `etcd`, signed by a hub of the home that it names.
-    ///
-    /// # Errors
-    /// If the record is malformed or etcd does not answer.
     pub async fn put_topology(&self, etcd: &Client, record: &str) -> Result<()> {
         let record = Topology::parse(record.as_bytes())?;
         let Identity { cert, key } =
@@ -240,7 +196,7 @@ impl Authority {
             congestion: Congestion::default(),
         };
         let found = etcd.range(ask::get(KEY)).await?;
-        let next = found.header.context("a header")?.revision + 1;
+        let next = found.header.context("no header")?.revision + 1;
         let key = KeyVersion {
             create_revision: found.kvs.first().map_or(next, |kv| kv.create_revision),
             version: found.kvs.first().map_or(1, |kv| kv.version + 1),

@@ -1,8 +1,8 @@
-//! HTTP/1.1 as a simple client speaks it: the JSON form of etcd's calls, `/version`, `/health`.
+//! A minimal HTTP/1.1 client that opens one connection per request.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::Duration};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full};
@@ -13,47 +13,47 @@ use tokio::{net::TcpStream, task::JoinHandle};
 
 use crate::{conversation::RESPONSE_TIMEOUT, wait::within};
 
-/// A whole answer.
+/// The admin port responds from memory, so a slower process is frozen or broken.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
+
 #[derive(Clone, Debug)]
 pub struct HttpResponse {
-    /// Status of the answer.
     pub status: StatusCode,
-    /// Its headers.
     pub headers: HeaderMap,
-    /// Its body.
     pub body: Bytes,
 }
 
 impl HttpResponse {
-    /// The body as JSON.
-    ///
-    /// # Errors
-    /// When it is none.
     pub fn json(&self) -> Result<Value> {
-        serde_json::from_slice(&self.body).with_context(|| format!("JSON, not {:?}", self.body))
+        serde_json::from_slice(&self.body).with_context(|| format!("invalid JSON: {:?}", self.body))
     }
 }
 
-/// `GET path`.
-///
-/// # Errors
-/// When no answer comes.
 pub async fn get(address: SocketAddr, path: &str) -> Result<HttpResponse> {
     call(address, request(address, Method::GET, path, Bytes::new())?).await
 }
 
-/// `POST path` with these bytes.
-///
-/// # Errors
-/// When no answer comes.
+/// Fails unless `/readyz` on this admin port succeeds.
+pub async fn check_ready(admin: SocketAddr) -> Result<()> {
+    admin_get(admin, "/readyz").await.map(drop)
+}
+
+/// Returns a JSON document from an admin port.
+pub async fn admin_json(admin: SocketAddr, path: &str) -> Result<Value> {
+    admin_get(admin, path).await?.json()
+}
+
+async fn admin_get(admin: SocketAddr, path: &str) -> Result<HttpResponse> {
+    let response = within(ADMIN_TIMEOUT, path, get(admin, path)).await??;
+    ensure!(response.status.is_success(), "{path}: {} {:?}", response.status, response.body);
+    Ok(response)
+}
+
 pub async fn post(address: SocketAddr, path: &str, body: impl Into<Bytes>) -> Result<HttpResponse> {
     call(address, request(address, Method::POST, path, body.into())?).await
 }
 
-/// A request to be changed before it is made.
-///
-/// # Errors
-/// When `path` is none.
+/// Builds a request for [`call`].
 pub fn request(
     address: SocketAddr,
     method: Method,
@@ -70,10 +70,6 @@ pub fn request(
         .context("build a request")
 }
 
-/// Makes `request` on a connection of its own.
-///
-/// # Errors
-/// When no answer comes.
 pub async fn call(address: SocketAddr, request: Request<Full<Bytes>>) -> Result<HttpResponse> {
     let work = async {
         let (response, connection) = start(address, request).await?;
@@ -86,7 +82,7 @@ pub async fn call(address: SocketAddr, request: Request<Full<Bytes>>) -> Result<
             body,
         })
     };
-    within(RESPONSE_TIMEOUT, "an HTTP answer", work).await?
+    within(RESPONSE_TIMEOUT, "an HTTP response", work).await?
 }
 
 type Started = (http::Response<Incoming>, JoinHandle<()>);
@@ -104,10 +100,9 @@ async fn start(address: SocketAddr, request: Request<Full<Bytes>>) -> Result<Sta
     Ok((response, connection))
 }
 
-/// An answer that goes on: one JSON value per line.
+/// A streaming response with one JSON value per line.
 #[derive(Debug)]
 pub struct JsonLines {
-    /// Status of the answer.
     pub status: StatusCode,
     body: Incoming,
     buffer: BytesMut,
@@ -115,10 +110,6 @@ pub struct JsonLines {
 }
 
 impl JsonLines {
-    /// `POST path`, leaving the answer open.
-    ///
-    /// # Errors
-    /// When no answer begins.
     pub async fn post(address: SocketAddr, path: &str, body: &str) -> Result<Self> {
         let request = request(
             address,
@@ -127,7 +118,7 @@ impl JsonLines {
             Bytes::copy_from_slice(body.as_bytes()),
         )?;
         let (response, connection) =
-            within(RESPONSE_TIMEOUT, "an answer begins", start(address, request)).await??;
+            within(RESPONSE_TIMEOUT, "a response begins", start(address, request)).await??;
         let (parts, body) = response.into_parts();
         Ok(Self {
             status: parts.status,
@@ -137,24 +128,20 @@ impl JsonLines {
         })
     }
 
-    /// The next line.
-    ///
-    /// # Errors
-    /// When none comes.
     pub async fn next(&mut self) -> Result<Value> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line = self.buffer.split_to(end + 1);
                 return serde_json::from_slice(&line)
-                    .with_context(|| format!("JSON, not {line:?}"));
+                    .with_context(|| format!("invalid JSON: {line:?}"));
             }
             let frame = within(RESPONSE_TIMEOUT, "the next line", self.body.frame()).await?;
             match frame {
                 Some(Ok(frame)) => self
                     .buffer
                     .extend_from_slice(frame.data_ref().unwrap_or(&Bytes::new())),
-                Some(Err(error)) => bail!("the answer broke: {error}"),
-                None if self.buffer.is_empty() => bail!("the answer ended"),
+                Some(Err(error)) => bail!("cannot read the response: {error}"),
+                None if self.buffer.is_empty() => bail!("the response ended"),
                 None => self.buffer.extend_from_slice(b"\n"),
             }
         }

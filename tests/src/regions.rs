@@ -1,57 +1,104 @@
-//! A whole world: an etcd cluster, hubs beside it, and regions of nodes behind an emulated WAN.
-//!
-//! Owns all of its processes and ways; they go when it goes. What is done to it goes through here, so that
-//! a test speaks of "the delegate of eu" and of "the way of ap", not of ports.
+//! A deployment with one home cluster, its hubs, and regions of nodes behind an emulated WAN.
 
-mod follower;
-mod load;
-mod plan;
-mod replicas;
+mod watcher;
+mod writers;
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use meridian_etcd_api::{etcdserverpb::{RangeRequest, RangeResponse}, mvccpb::KeyValue};
 use tempfile::TempDir;
 
 use crate::{
+    ask,
     client::Client,
     cluster::{Cluster, EtcdConfig},
+    expect,
     link::{Hub, HubPlan, Node, NodePlan},
     pki::Authority,
+    release::Release,
     wait::{TIMEOUT, eventually},
-    wan::Volume,
+    wan::{Conditions, Volume},
 };
 
-pub use follower::{Watcher, EventDigest, compare, home_events};
-pub use load::{Load as Writers, PREFIX};
-pub use plan::RegionsPlan;
-pub use replicas::compare_replicas;
+pub use watcher::{EventDigest, Watcher, compare, home_events};
+pub use writers::{PREFIX, Writers};
 
-/// A node that has left its delegate several times in a row goes back to it after up to 16 s
-/// (`machine::source::RETRY_MAX`), reading from the hub meanwhile. With a tick and an attempt that fails
-/// (`FALLBACK_AFTER`) that is 16 + 0.05 + 0.6 s: four such rounds, for on a starved machine attempts fail.
+/// A node that lost its delegate repeatedly reads from the hub and retries after up to 16 s. One tick and a
+/// failed attempt add 0.65 s. This allows four such rounds, because attempts can fail on an overloaded
+/// machine.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(67);
 
-/// The world.
+/// Configuration of [`Regions`].
+#[derive(Clone, Debug)]
+pub struct RegionsPlan {
+    pub release: &'static Release,
+    /// Size of the home cluster.
+    pub members: usize,
+    /// Flags of every etcd member.
+    pub flags: Vec<String>,
+    pub hubs: usize,
+    /// The name and the number of nodes of each region.
+    pub regions: Vec<(String, usize)>,
+    /// WAN conditions between each node and each hub, per direction.
+    pub conditions: Conditions,
+    /// Overrides `link.window.bytes` on all hubs and nodes.
+    pub window_bytes: Option<u64>,
+    /// Lines added to every node's `[gateway.etcd]`.
+    pub etcd: String,
+    /// Seed of the WAN emulators.
+    pub seed: u64,
+}
+
+impl RegionsPlan {
+    /// Returns a plan with one etcd member, one hub and a round-trip time of 10 ms.
+    pub fn new(regions: &[(&str, usize)]) -> Result<Self> {
+        Ok(Self {
+            release: Release::newest()?,
+            members: 1,
+            flags: Vec::new(),
+            hubs: 1,
+            regions: regions
+                .iter()
+                .map(|(name, nodes)| ((*name).to_owned(), *nodes))
+                .collect(),
+            conditions: Conditions::half_of(Duration::from_millis(10)),
+            window_bytes: None,
+            etcd: String::new(),
+            seed: 1,
+        })
+    }
+
+    pub fn hubs(self, hubs: usize) -> Self {
+        Self { hubs, ..self }
+    }
+
+    pub fn with_wan(self, conditions: Conditions) -> Self {
+        Self { conditions, ..self }
+    }
+
+    pub fn window(self, bytes: u64) -> Self {
+        Self {
+            window_bytes: Some(bytes),
+            ..self
+        }
+    }
+}
+
+/// A running deployment. Set `MERIDIAN_KEEP_LOGS` to keep its directory after the test.
 #[derive(Debug)]
 pub struct Regions {
-    /// Nodes of all regions.
     pub nodes: Vec<Node>,
-    /// Hubs, in the order in which nodes prefer them.
+    /// In the order in which nodes prefer them.
     pub hubs: Vec<Hub>,
-    /// The home.
     pub cluster: Cluster,
-    /// Who issues certificates.
     pub authority: Authority,
     plan: RegionsPlan,
     dir: TempDir,
 }
 
 impl Regions {
-    /// Starts all of `plan` and waits until every node is ready.
-    ///
-    /// # Errors
-    /// When something does not come up.
+    /// Starts all processes and waits until every node is ready.
     pub async fn start(plan: &RegionsPlan) -> Result<Self> {
         let mut regions = Self::start_hubs(plan).await?;
         for (region, nodes) in &plan.regions {
@@ -63,16 +110,9 @@ impl Regions {
         Ok(regions)
     }
 
-    /// Starts the home and its hubs, and no region yet.
-    ///
-    /// # Errors
-    /// When something does not come up.
+    /// Starts only the home cluster and its hubs.
     pub async fn start_hubs(plan: &RegionsPlan) -> Result<Self> {
-        let mut dir = tempfile::Builder::new()
-            .prefix("meridian-regions-")
-            .tempdir()
-            .context("make a folder")?;
-        // Who looks for a fault wants the logs.
+        let mut dir = TempDir::with_prefix("meridian-regions-")?;
         dir.disable_cleanup(std::env::var_os("MERIDIAN_KEEP_LOGS").is_some());
         let authority = Authority::new(dir.path(), "link-ca")?;
         let cluster = Cluster::start(&EtcdConfig {
@@ -99,38 +139,27 @@ impl Regions {
         })
     }
 
-    /// A place for files that live as long as this.
-    #[must_use]
     pub fn dir(&self) -> &std::path::Path {
         self.dir.path()
     }
 
-    /// The plan of the next node of `region`.
-    #[must_use]
+    /// Returns the default plan for the next node of `region`.
     pub fn node_plan(&self, region: &str) -> NodePlan {
         let taken = self.nodes.len();
         NodePlan {
             conditions: self.plan.conditions,
             window_bytes: self.plan.window_bytes,
             etcd: self.plan.etcd.clone(),
-            // Chances differ from node to node and are the same in every run of a seed.
             seed: self.plan.seed.wrapping_add(taken as u64 * 1_000),
             ..NodePlan::new(region, &format!("gw-{taken}"))
         }
     }
 
-    /// Starts one more node of `region`, and does not wait for it.
-    ///
-    /// # Errors
-    /// When it cannot be started.
+    /// Starts another node without waiting for it, and returns its index.
     pub fn add(&mut self, region: &str) -> Result<usize> {
         self.add_with(&self.node_plan(region))
     }
 
-    /// The same with a plan of its own.
-    ///
-    /// # Errors
-    /// When it cannot be started.
     pub fn add_with(&mut self, plan: &NodePlan) -> Result<usize> {
         let hubs: Vec<SocketAddr> = self.hubs.iter().map(|hub| hub.listen).collect();
         let node = Node::launch(plan, &hubs, &self.authority, self.dir.path())?;
@@ -138,10 +167,6 @@ impl Regions {
         Ok(self.nodes.len() - 1)
     }
 
-    /// Waits until all nodes are ready.
-    ///
-    /// # Errors
-    /// When one is not.
     pub async fn ready(&mut self) -> Result<()> {
         for node in &mut self.nodes {
             node.machine.ready().await?;
@@ -149,58 +174,46 @@ impl Regions {
         Ok(())
     }
 
-    /// A client of the home itself.
-    ///
-    /// # Errors
-    /// Never in practice.
+    /// Returns a client that is connected directly to the home cluster.
     pub fn home(&self) -> Result<Client> {
         self.cluster.connect(0)
     }
 
-    /// The nodes of `region`.
-    #[must_use]
     pub fn nodes_in(&self, region: &str) -> Vec<usize> {
         let mine = |n: &usize| self.nodes[*n].region == region;
         (0..self.nodes.len()).filter(mine).collect()
     }
 
-    /// The node that most of its region's nodes that can tell name as their delegate, and which is one.
-    ///
-    /// # Errors
-    /// When there is none for long.
+    /// Waits until the node that most nodes of `region` report as their delegate reads from a hub. Returns
+    /// its index.
     pub async fn delegate(&self, region: &str) -> Result<usize> {
         eventually(TIMEOUT, &format!("{region} has a delegate"), || async {
             let reported_delegates = self.reported_delegates(region).await?;
             let votes = |node: &usize| reported_delegates.iter().filter(|reported_delegates| *reported_delegates == node).count();
             let delegate = reported_delegates.iter().copied().max_by_key(votes);
-            let delegate = delegate.context("no node tells")?;
+            let delegate = delegate.context("no node reports a delegate")?;
             let link = self.nodes[delegate].machine.link().await?;
-            ensure!(link.source()? == "hub", "it does not read the hub: {link}");
+            ensure!(link.source()? == "hub", "the delegate does not read from a hub: {link}");
             anyhow::Ok(delegate)
         })
         .await
     }
 
-    /// Whom each node of `region` that can tell names.
     async fn reported_delegates(&self, region: &str) -> Result<Vec<usize>> {
         let mut reported_delegates = Vec::new();
         for n in self.nodes_in(region) {
             if let Ok(link) = self.nodes[n].machine.link().await {
                 let name = link.delegate()?;
                 let found = self.nodes.iter().position(|node| node.machine.name == name);
-                reported_delegates.push(found.with_context(|| format!("{name} is no node"))?);
+                reported_delegates.push(found.with_context(|| format!("unknown node {name}"))?);
             }
         }
         Ok(reported_delegates)
     }
 
-    /// Waits until a region takes no more copies over the WAN than it may: one from each hub that its nodes
-    /// are linked to, as long as these have not come together again.
-    ///
-    /// # Errors
-    /// When it goes on to take more.
+    /// Waits until `region` receives at most one copy of the log per hub that its nodes are connected to.
     pub async fn wait_one_copy_per_hub(&self, region: &str) -> Result<()> {
-        eventually(SETTLE_TIMEOUT, &format!("{region} takes few copies"), || async {
+        eventually(SETTLE_TIMEOUT, &format!("{region} receives one copy per hub"), || async {
             let (mut copies, mut hubs) = (0, BTreeSet::new());
             for n in self.nodes_in(region) {
                 let link = self.nodes[n].machine.link().await?;
@@ -213,31 +226,25 @@ impl Regions {
         .await
     }
 
-    /// A node of `region` that is not its delegate.
-    ///
-    /// # Errors
-    /// When there is none.
+    /// Returns a node of `region` other than its delegate.
     pub async fn member(&self, region: &str) -> Result<usize> {
         let delegate = self.delegate(region).await?;
         let mut others = self.nodes_in(region).into_iter().filter(|n| *n != delegate);
         others.next().context("the region has one node only")
     }
 
-    /// Waits until every node of `region` takes the log from its delegate, and that from a hub.
-    ///
-    /// # Errors
-    /// When it does not come to that.
+    /// Waits until the delegate of `region` reads from a hub and all other nodes read from it. Returns its
+    /// index.
     pub async fn wait_settled(&self, region: &str) -> Result<usize> {
         eventually(SETTLE_TIMEOUT, &format!("{region} is settled"), || async {
             let reported_delegates = self.reported_delegates(region).await?;
-            let delegate = *reported_delegates.first().context("no node tells")?;
-            ensure!(reported_delegates.len() == self.nodes_in(region).len(), "not all tell");
-            ensure!(reported_delegates.iter().all(|n| *n == delegate), "named: {reported_delegates:?}");
+            let delegate = *reported_delegates.first().context("no node reports a delegate")?;
+            ensure!(reported_delegates.len() == self.nodes_in(region).len(), "some nodes do not respond");
+            ensure!(reported_delegates.iter().all(|n| *n == delegate), "nodes disagree: {reported_delegates:?}");
             let link = self.nodes[delegate].machine.link().await?;
-            ensure!(link.source()? == "hub", "it does not read the hub: {link}");
+            ensure!(link.source()? == "hub", "the delegate does not read from a hub: {link}");
             for n in self.nodes_in(region).into_iter().filter(|n| *n != delegate) {
                 let link = self.nodes[n].machine.link().await?;
-                // All name the same one, and each reads whom it names or the hub.
                 ensure!(
                     link.source()?.starts_with("delegate"),
                     "{}: {link}",
@@ -249,23 +256,20 @@ impl Regions {
         .await
     }
 
-    /// Waits until the replica of node `n` holds `revision`.
-    ///
-    /// # Errors
-    /// When it does not by the deadline.
+    /// Waits until the replica of node `n` has reached `revision`.
     pub async fn wait_for_revision(&self, n: usize, revision: i64, deadline: Duration) -> Result<()> {
         let node = &self.nodes[n].machine;
-        let what = format!("{} holds revision {revision}", node.name);
+        let what = format!("{} reaches revision {revision}", node.name);
         eventually(deadline, &what, || async {
             let status = node.status().await?;
             let at = status["revision"].as_i64().context("its revision")?;
-            ensure!(at >= revision, "it is at {at}");
+            ensure!(at >= revision, "stuck at revision {at}");
             Ok(())
         })
         .await
     }
 
-    /// Parts nodes `one` and `other`: neither hears the other as its delegate.
+    /// Drops all traffic between two nodes.
     pub fn partition(&self, one: usize, other: usize) {
         let (one, other) = (&self.nodes[one], &self.nodes[other]);
         for address in other.machine.udp_addresses() {
@@ -276,10 +280,10 @@ impl Regions {
         }
     }
 
-    /// Lets them hear each other again.
+    /// Undoes [`Self::partition`].
     pub fn rejoin(&self, one: usize, other: usize) {
         let (one, other) = (&self.nodes[one], &self.nodes[other]);
-        // A process that was started anew meanwhile has other ports, which nobody has severed.
+        // A process that has restarted since then has a new outgoing port, which was never blocked.
         for address in other.machine.udp_addresses() {
             one.lan.rejoin(address);
         }
@@ -288,8 +292,7 @@ impl Regions {
         }
     }
 
-    /// What the hubs have sent to `region` over the WAN so far, and it to them.
-    #[must_use]
+    /// Returns the region's WAN traffic so far: from the hubs, and to the hubs.
     pub fn wan_load(&self, region: &str) -> (Volume, Volume) {
         let each = self
             .nodes_in(region)
@@ -300,18 +303,88 @@ impl Regions {
         })
     }
 
-    /// Whether a node has given up a hub ([`crate::link::NodeProcess::has_lost_a_hub`]).
-    #[must_use]
+    /// See [`crate::link::NodeProcess::has_lost_a_hub`].
     pub fn has_lost_a_hub(&self) -> bool {
         let mut machines = self.nodes.iter().map(|node| &node.machine);
         machines.any(crate::link::NodeProcess::has_lost_a_hub)
     }
 
-    /// The last log lines of all that may have gone wrong.
-    #[must_use]
     pub fn log_tails(&self) -> String {
         let hubs = self.hubs.iter().map(|hub| hub.machine.log_tail());
         let nodes = self.nodes.iter().map(|node| node.machine.log_tail());
         hubs.chain(nodes).collect::<Vec<_>>().join("\n")
     }
+}
+
+/// Checks that every replica has exactly the home's keys, values and metadata. Writers must have stopped.
+/// Returns the number of keys and the revision.
+pub async fn compare_replicas(regions: &Regions, deadline: Duration) -> Result<(usize, i64)> {
+    let home = regions.home()?;
+    let mut tries = 0;
+    loop {
+        tries += 1;
+        let expected = read_all(&home, RangeRequest::default()).await?;
+        let revision = expect::revision(expected.header.as_ref())?;
+        let result = compare_nodes(regions, &expected, revision, deadline).await;
+        let now = home.range(ask::get("any")).await?;
+        // A write that timed out at its client may have been committed just now.
+        let has_changed = expect::revision(now.header.as_ref())? != revision;
+        if result.is_ok() || !has_changed || tries == 3 {
+            return result.map(|()| (expected.kvs.len(), revision));
+        }
+    }
+}
+
+async fn compare_nodes(
+    regions: &Regions,
+    expected: &RangeResponse,
+    revision: i64,
+    deadline: Duration,
+) -> Result<()> {
+    for (n, node) in regions.nodes.iter().enumerate() {
+        regions.wait_for_revision(n, revision, deadline.max(TIMEOUT)).await?;
+        let local = RangeRequest {
+            serializable: true,
+            ..Default::default()
+        };
+        let replica = read_all(&node.connect()?, local).await?;
+        let at = expect::revision(replica.header.as_ref())?;
+        ensure!(
+            at == revision,
+            "{} is at {at}, not {revision}",
+            node.machine.name
+        );
+        same(&replica.kvs, &expected.kvs).with_context(|| node.machine.name.clone())?;
+    }
+    Ok(())
+}
+
+async fn read_all(client: &Client, request: RangeRequest) -> Result<RangeResponse> {
+    let request = RangeRequest {
+        key: vec![0].into(),
+        range_end: vec![0].into(),
+        ..request
+    };
+    Ok(client.range(request).await?)
+}
+
+fn same(replica: &[KeyValue], expected: &[KeyValue]) -> Result<()> {
+    for (ours, theirs) in replica.iter().zip(expected) {
+        if ours != theirs {
+            bail!("the replica has {}, the home has {}", describe(ours), describe(theirs));
+        }
+    }
+    expect::same("keys", replica.len(), expected.len())
+}
+
+fn describe(kv: &KeyValue) -> String {
+    format!(
+        "{:?} created {} modified {} version {} lease {} of {} bytes",
+        kv.key,
+        kv.create_revision,
+        kv.mod_revision,
+        kv.version,
+        kv.lease,
+        kv.value.len()
+    )
 }

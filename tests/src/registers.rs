@@ -1,6 +1,4 @@
-//! Clients that read, write and compare-and-set a few registers, and remember what they were told.
-//!
-//! Invariant: every write has a value of its own; what was not answered counts as of unknown outcome.
+//! Clients that read, write and compare-and-swap a few keys, and record a history for [`crate::linearize`].
 
 use std::{
     collections::BTreeMap,
@@ -26,30 +24,25 @@ use crate::{
     linearize::{Action, Operation, Value, Verdict, check},
 };
 
-/// Between the operations of one client: six of them make some hundreds a second.
 const OPERATION_INTERVAL: Duration = Duration::from_millis(12);
 
-/// What all keys begin with.
 pub const PREFIX: &str = "register/";
 
-/// What the clients of one test share.
+/// State that the clients of one test share.
 #[derive(Debug)]
 pub struct Registers {
-    /// Where they connect to, one after the other.
+    /// Endpoints, assigned to clients round-robin.
     pub urls: Vec<String>,
-    /// Where their chances come from.
     pub seed: u64,
-    /// Keys they meet on.
+    /// Number of registers.
     pub keys: u64,
-    /// A call is given up after this; what became of it is then unknown.
+    /// The outcome of a call that takes longer is unknown.
     pub timeout: Duration,
     clock: AtomicU64,
     stopped: AtomicBool,
 }
 
 impl Registers {
-    /// Registers at `urls` that nobody has written.
-    #[must_use]
     pub fn new(urls: Vec<String>, seed: u64, keys: u64, timeout: Duration) -> Arc<Self> {
         Arc::new(Self {
             urls,
@@ -61,7 +54,6 @@ impl Registers {
         })
     }
 
-    /// A number above all that have been given.
     fn tick(&self) -> u64 {
         self.clock.fetch_add(1, Ordering::SeqCst)
     }
@@ -70,14 +62,11 @@ impl Registers {
         self.stopped.load(Ordering::SeqCst)
     }
 
-    /// Everybody comes to an end.
     pub fn stop(&self) {
         self.stopped.store(true, Ordering::SeqCst);
     }
 }
 
-/// The key of register `n`.
-#[must_use]
 pub fn key(n: u64) -> Bytes {
     format!("{PREFIX}{n}").into()
 }
@@ -88,10 +77,7 @@ fn value(bytes: &[u8]) -> Result<Value> {
         .context("values are numbers")
 }
 
-/// Works until all is over; gives what it did, by key.
-///
-/// # Errors
-/// An answer that no trouble explains.
+/// Runs one client until [`Registers::stop`]. Returns its operations, each with the number of its register.
 pub async fn run_client(registers: Arc<Registers>, client: u64) -> Result<Vec<(u64, Operation)>> {
     let url = &registers.urls[usize::try_from(client)? % registers.urls.len()];
     let mut connection = Client::connect(url)?;
@@ -103,7 +89,7 @@ pub async fn run_client(registers: Arc<Registers>, client: u64) -> Result<Vec<(u
         pace.tick().await;
         let register = rng.u64(0..registers.keys);
         let at = usize::try_from(register)?;
-        // Values name their writer, so that no two writes are alike.
+        // The checker requires unique values.
         let new = registers.tick() * 10 + client;
         let intent = match rng.u8(0..5) {
             0 | 1 => Action::Read(None),
@@ -130,7 +116,7 @@ pub async fn run_client(registers: Arc<Registers>, client: u64) -> Result<Vec<(u
                 ));
             }
             Ok(Err(status)) => {
-                ensure!(is_transient(&status), "{intent:?} was answered {status:?}");
+                ensure!(is_transient(&status), "{intent:?} failed with {status:?}");
                 record_unknown(&mut history, register, intent, called);
                 connection = Client::connect(url)?;
             }
@@ -143,7 +129,7 @@ pub async fn run_client(registers: Arc<Registers>, client: u64) -> Result<Vec<(u
     Ok(history)
 }
 
-/// What an answer says about the value that is there.
+/// Returns the register's value after `action`, if the result determines it.
 fn current_value(action: Action) -> Option<Option<Value>> {
     match action {
         Action::Read(found) => Some(found),
@@ -157,7 +143,7 @@ fn current_value(action: Action) -> Option<Option<Value>> {
     }
 }
 
-/// A write without an answer may have happened; a read without one tells nothing.
+/// A write without a response may have taken effect. A read without one constrains nothing.
 fn record_unknown(history: &mut Vec<(u64, Operation)>, register: u64, action: Action, called: u64) {
     if !matches!(action, Action::Read(_)) {
         history.push((
@@ -171,7 +157,7 @@ fn record_unknown(history: &mut Vec<(u64, Operation)>, register: u64, action: Ac
     }
 }
 
-/// What may be answered while members and gateways come and go.
+/// Whether this status is expected while members and gateways fail.
 fn is_transient(status: &Status) -> bool {
     matches!(
         status.code(),
@@ -187,8 +173,8 @@ async fn perform(client: &Client, register: u64, intent: Action) -> Result<Actio
     let key = key(register);
     match intent {
         Action::Read(_) => {
-            let answer = client.range(ask::get(key)).await?;
-            let found = answer.kvs.first().map(|kv| value(&kv.value)).transpose();
+            let response = client.range(ask::get(key)).await?;
+            let found = response.kvs.first().map(|kv| value(&kv.value)).transpose();
             Ok(Action::Read(
                 found.map_err(|error| Status::data_loss(error.to_string()))?,
             ))
@@ -221,10 +207,7 @@ async fn perform(client: &Client, register: u64, intent: Action) -> Result<Actio
     }
 }
 
-/// Reads at every level; on one connection revisions and values never go back.
-///
-/// # Errors
-/// They do, or an answer that no trouble explains.
+/// Reads at random consistency levels, and checks that the revision never decreases on a connection.
 pub async fn read_levels(registers: Arc<Registers>, gateway: usize) -> Result<()> {
     let mut rng = fastrand::Rng::with_seed(registers.seed ^ (100 + u64::try_from(gateway)?));
     let mut pace = tokio::time::interval(OPERATION_INTERVAL);
@@ -242,13 +225,13 @@ pub async fn read_levels(registers: Arc<Registers>, gateway: usize) -> Result<()
             _ => client.clone(),
         };
         match tokio::time::timeout(registers.timeout, levelled.range(request.clone())).await {
-            Ok(Ok(answer)) => {
-                let revision = expect::revision(answer.header.as_ref())?;
+            Ok(Ok(response)) => {
+                let revision = expect::revision(response.header.as_ref())?;
                 ensure!(
                     revision >= last_revision,
                     "revision {revision} after {last_revision} on one connection: {request:?}"
                 );
-                let newest = answer
+                let newest = response
                     .kvs
                     .iter()
                     .map(|kv| kv.mod_revision)
@@ -262,7 +245,7 @@ pub async fn read_levels(registers: Arc<Registers>, gateway: usize) -> Result<()
                 answered += 1;
             }
             Ok(Err(status)) => {
-                ensure!(is_transient(&status), "a read was answered {status:?}");
+                ensure!(is_transient(&status), "a read failed with {status:?}");
                 (client, last_revision) = (Client::connect(&registers.urls[gateway])?, 0);
             }
             Err(_) => (client, last_revision) = (Client::connect(&registers.urls[gateway])?, 0),
@@ -272,13 +255,10 @@ pub async fn read_levels(registers: Arc<Registers>, gateway: usize) -> Result<()
     Ok(())
 }
 
-/// What all clients did, by key.
+/// The operations of all clients, by register.
 pub type Histories = BTreeMap<u64, Vec<Operation>>;
 
-/// Every register has an order of its operations that explains all answers.
-///
-/// # Errors
-/// One has none, or there are fewer operations than `at_least`.
+/// Fails if a register's history is not linearizable, or if there are too few operations.
 pub fn check_linearizable(history: &Histories, at_least: usize) -> Result<()> {
     let (mut all, mut unknown) = (0, 0);
     for (key, operations) in history {
@@ -291,17 +271,16 @@ pub fn check_linearizable(history: &Histories, at_least: usize) -> Result<()> {
             Verdict::Linearizable => {}
             Verdict::Violated(at) => {
                 let near: Vec<_> = operations.iter().filter(|other| near(other, &at)).collect();
-                bail!("key {key} is not linearizable at {at:?}; beside it: {near:#?}")
+                bail!("key {key} is not linearizable at {at:?}; nearby operations: {near:#?}")
             }
             Verdict::Undecided => println!("key {key}: undecided, {} operations", operations.len()),
         }
     }
     println!("{all} operations, {unknown} of unknown outcome");
-    ensure!(all > at_least, "only {all} operations: this proves nothing");
+    ensure!(all > at_least, "only {all} operations, so the test is inconclusive");
     Ok(())
 }
 
-/// Whether two operations are within forty moments of each other.
 fn near(one: &Operation, other: &Operation) -> bool {
     one.called.abs_diff(other.called) < 40
 }

@@ -1,4 +1,4 @@
-//! Three sites with an etcd cluster each, whose home moves, and a gateway in each region.
+//! A deployment with three sites, and one gateway in each site's region.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -19,56 +19,51 @@ use anyhow::{Context, Result, ensure};
 use meridian_etcd_api::etcdserverpb::AuthRoleAddRequest;
 use tempfile::TempDir;
 
-/// The regions, the first home first.
+/// The first region is the initial home.
 pub const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 
-/// What a mirror adds to a request.
+/// etcd's default request limit, plus the bytes that a mirror adds to a request.
 const REQUEST_LIMIT_FLAG: &str = "--max-request-bytes=1577000";
 
-/// How long a site may take to be what it is to be, on a machine that is shared.
+/// Maximum time to wait for a site to reach a stage.
 pub const STAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One call of a test's own.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// All of it; it goes when this goes.
+/// A running deployment. Set `MERIDIAN_KEEP_LOGS` to keep its directory after the test.
 #[derive(Debug)]
 pub struct Sites {
-    /// The sites, in the order of [`REGIONS`].
+    /// In the order of [`REGIONS`].
     pub sites: Vec<Site>,
-    /// A gateway of each region, in the same order.
+    /// One gateway per region, in the same order.
     pub nodes: Vec<Node>,
-    /// The authority of all links.
     pub authority: Authority,
     dir: TempDir,
 }
 
-/// Who may call the clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Anybody.
+    /// Authentication is disabled.
     Open,
-    /// Root: authentication is enabled at each, and each site locks direct clients out.
+    /// Authentication and `move.lockout` are enabled. Clients log in as root.
     Users,
 }
 
-/// What to start.
+/// Configuration of [`Sites`].
 #[derive(Clone, Debug)]
 pub struct SitesPlan {
-    /// Members of each cluster.
+    /// Size of each cluster.
     pub members: usize,
-    /// Between any two regions, each direction.
+    /// WAN conditions between any two regions, per direction.
     pub conditions: Conditions,
     /// Lines added to `[move]`.
     pub move_lines: String,
-    /// Who may call the clusters.
     pub access: Access,
 }
 
 impl SitesPlan {
-    /// Regions as far apart as `MERIDIAN_RTT_MS` says, or not at all; clusters of `MERIDIAN_MEMBERS`, or of
-    /// so many; with authentication enabled if `MERIDIAN_USERS` is 1.
-    #[must_use]
+    /// Returns a plan without delay or authentication. `MERIDIAN_RTT_MS`, `MERIDIAN_MEMBERS` and
+    /// `MERIDIAN_USERS=1` override it.
     pub fn new(members: usize) -> Self {
         Self {
             members: env_number("MERIDIAN_MEMBERS").unwrap_or(members),
@@ -85,10 +80,7 @@ impl SitesPlan {
 }
 
 impl Sites {
-    /// A home that has some history, its standbys restored from it, and all sites at their places.
-    ///
-    /// # Errors
-    /// When that does not come to be in time.
+    /// Starts a home with some history, restores the standbys from it, and waits until they follow.
     pub async fn start(plan: &SitesPlan) -> Result<Self> {
         let release = Release::newest()?;
         let cluster = EtcdConfig::new(release, plan.members).flag(REQUEST_LIMIT_FLAG);
@@ -99,11 +91,7 @@ impl Sites {
             clusters.push(standby::restored(&home, &cluster).await?);
         }
         clusters.insert(0, home);
-        let mut dir = tempfile::Builder::new()
-            .prefix("meridian-moves-")
-            .tempdir()
-            .context("make a folder")?;
-        // Who looks for a fault wants the logs.
+        let mut dir = TempDir::with_prefix("meridian-moves-")?;
         dir.disable_cleanup(std::env::var_os("MERIDIAN_KEEP_LOGS").is_some());
         let authority = Authority::new(dir.path(), "link-ca")?;
         let (mut home, mut move_lines) = (String::new(), plan.move_lines.clone());
@@ -126,12 +114,11 @@ impl Sites {
             first: REGIONS[0].to_owned(),
             home,
             move_lines,
-            conditions: plan.conditions,
         };
         let sites = Site::launch(prepared, &site_plan, &authority, dir.path())?;
         let mut nodes = Vec::new();
         for region in REGIONS {
-            // The ways to the hubs are emulated by the sites'.
+            // The sites' emulators already add the WAN conditions.
             let node = NodePlan::new(region, "gw-0");
             let mut node = Node::launch(&node, &hubs, &authority, dir.path())?;
             if plan.access == Access::Users {
@@ -152,35 +139,22 @@ impl Sites {
         Ok(deployment)
     }
 
-    /// The directory with configurations, logs and state.
-    #[must_use]
+    /// Returns the directory with configurations, logs and state.
     pub fn dir(&self) -> &std::path::Path {
         self.dir.path()
     }
 
-    /// The site of `region`.
-    ///
-    /// # Panics
-    /// When the plan has no such region.
-    #[must_use]
     pub fn site(&self, region: &str) -> &Site {
         let found = self.sites.iter().find(|site| site.region == region);
         found.expect("a region of the plan")
     }
 
-    /// The same, to be changed.
-    ///
-    /// # Panics
-    /// When the plan has no such region.
     pub fn site_mut(&mut self, region: &str) -> &mut Site {
         let found = self.sites.iter_mut().find(|site| site.region == region);
         found.expect("a region of the plan")
     }
 
-    /// Waits until `home` leads, and every other site follows it.
-    ///
-    /// # Errors
-    /// When that does not come to be in time.
+    /// Waits until `home` leads and all other sites follow it.
     pub async fn wait_settled(&self, home: &str) -> Result<()> {
         self.site(home).wait_for_stage("leading", STAGE_TIMEOUT).await?;
         for site in self.sites.iter().filter(|site| site.region != home) {
@@ -197,31 +171,25 @@ impl Sites {
         Ok(())
     }
 
-    /// Writes a key more through the gateway of `region`; its revision.
-    ///
-    /// # Errors
-    /// When that does not come to be in time.
+    /// Writes a marker key through the gateway of `region`, and returns its revision.
     pub async fn mark(&self, region: &str) -> Result<i64> {
         let node = self.nodes.iter().find(|node| node.region == region);
         let node = node.context("a region of the plan")?;
-        eventually(STAGE_TIMEOUT, "a write is taken", || async {
+        eventually(STAGE_TIMEOUT, "a write succeeds", || async {
             let put = node.connect()?.put(ask::put("mark", "x")).await?;
             expect::revision(put.header.as_ref())
         })
         .await
     }
 
-    /// Waits until the cluster of every site in `regions` has `revision`.
-    ///
-    /// # Errors
-    /// When that does not come to be in time.
+    /// Waits until the clusters of `regions` have reached `revision`.
     pub async fn wait_for_revision(&self, regions: &[&str], revision: i64) -> Result<()> {
         for region in regions {
             let what = format!("the cluster of {region} has revision {revision}");
             let site = self.site(region);
             let reached = eventually(STAGE_TIMEOUT, &what, || async {
                 let current = cluster_revision(&site.cluster).await?;
-                ensure!(current >= revision, "it is at {current}");
+                ensure!(current >= revision, "stuck at revision {current}");
                 anyhow::Ok(())
             });
             reached.await.with_context(|| self.log_tails())?;
@@ -229,16 +197,13 @@ impl Sites {
         Ok(())
     }
 
-    /// Whether anybody has given up a hub ([`crate::link::NodeProcess::has_lost_a_hub`]).
-    #[must_use]
+    /// See [`NodeProcess::has_lost_a_hub`].
     pub fn has_lost_a_hub(&self) -> bool {
         let sites = self.sites.iter().map(|site| &site.machine);
         let mut machines = sites.chain(self.nodes.iter().map(|node| &node.machine));
         machines.any(NodeProcess::has_lost_a_hub)
     }
 
-    /// The last log lines of all that may have gone wrong.
-    #[must_use]
     pub fn log_tails(&self) -> String {
         let sites = self.sites.iter().map(|site| site.machine.log_tail());
         let nodes = self.nodes.iter().map(|node| node.machine.log_tail());
@@ -246,24 +211,20 @@ impl Sites {
     }
 }
 
-/// A cluster's revision, from whatever member answers linearizably.
-///
-/// # Errors
-/// When no member answers.
+/// Returns the cluster's revision, from the first member that serves a linearizable read.
 pub async fn cluster_revision(cluster: &Cluster) -> Result<i64> {
-    let mut refusal = anyhow::anyhow!("it has no member");
+    let mut error = anyhow::anyhow!("the cluster has no members");
     for member in 0..cluster.size() {
         let client = cluster.connect(member)?;
         match within(READ_TIMEOUT, "a read", client.range(ask::get("any"))).await {
-            Ok(Ok(answer)) => return expect::revision(answer.header.as_ref()),
-            Ok(Err(status)) => refusal = status.into(),
-            Err(late) => refusal = late,
+            Ok(Ok(response)) => return expect::revision(response.header.as_ref()),
+            Ok(Err(status)) => error = status.into(),
+            Err(late) => error = late,
         }
     }
-    Err(refusal)
+    Err(error)
 }
 
-/// What the home has before the standbys begin.
 async fn write_history(home: &Client) -> Result<()> {
     for n in 0..50 {
         home.put(ask::put(format!("old/{n:03}"), format!("value {n}")))

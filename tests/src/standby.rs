@@ -1,8 +1,8 @@
-//! A standby: a cluster that begins as a restore of a home, by `meridian mirror bootstrap`.
+//! Creates standby clusters with `meridian mirror bootstrap`.
 
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 
 use crate::{
     cluster::{Cluster, EtcdConfig},
@@ -10,13 +10,10 @@ use crate::{
     mirror::MirrorPlan,
 };
 
-/// A token of its own: restored, it must not be taken for the home.
+/// Gives the standby a cluster id that differs from the home's.
 const TOKEN: &str = "meridian-standby";
 
-/// A cluster as `plan` says, restored from a snapshot of `home` as it is now.
-///
-/// # Errors
-/// When the bootstrap fails, or a member does not come up.
+/// Starts a cluster from a current snapshot of `home`.
 pub async fn restored(home: &Cluster, plan: &EtcdConfig) -> Result<Cluster> {
     let mut standby = Cluster::prepare(plan)?;
     bootstrap(home, &standby).await?;
@@ -24,10 +21,7 @@ pub async fn restored(home: &Cluster, plan: &EtcdConfig) -> Result<Cluster> {
     Ok(standby)
 }
 
-/// Restores every member of a standby that does not run.
-///
-/// # Errors
-/// When the bootstrap fails: what it said.
+/// Restores the data directories of a stopped cluster from a snapshot of `home`.
 pub async fn bootstrap(home: &Cluster, standby: &Cluster) -> Result<()> {
     let file = standby.dir().join("bootstrap.toml");
     let config = MirrorPlan::new("bootstrap").config(
@@ -41,14 +35,7 @@ pub async fn bootstrap(home: &Cluster, standby: &Cluster) -> Result<()> {
         .iter()
         .map(|(name, peer)| format!("{name}={peer}"))
         .collect();
-    let etcd = &standby.release().etcd;
-    let tool = etcd.with_file_name("etcdutl");
-    let tool = if tool.is_file() {
-        tool
-    } else {
-        standby.release().etcdctl.clone()
-    };
-    // A lone member has the directory itself.
+    // With one member, `--data-dir` is that member's directory. With several, it is their parent.
     let data_dir = match &*standby.members() {
         [(name, _)] => standby.dir().join(name),
         _ => standby.dir().to_owned(),
@@ -70,16 +57,8 @@ pub async fn bootstrap(home: &Cluster, standby: &Cluster) -> Result<()> {
         .arg("--to")
         .arg(standby.dir().join("home.db"))
         .arg("--tool")
-        .arg(tool)
+        .arg(standby.release().restore_tool())
         .stdin(Stdio::null());
-    let ran = tokio::task::spawn_blocking(move || command.output()).await?;
-    let ran = ran.context("start meridian mirror bootstrap")?;
-    ensure!(
-        ran.status.success(),
-        "meridian mirror bootstrap: {}\n{}{}",
-        ran.status,
-        String::from_utf8_lossy(&ran.stdout),
-        String::from_utf8_lossy(&ran.stderr)
-    );
+    tokio::task::spawn_blocking(move || crate::process::stdout_of(&mut command)).await??;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Clusters that have authentication enabled, and their root.
+//! etcd users, roles and logins.
 
 use std::{fs, path::Path};
 
@@ -14,13 +14,9 @@ use crate::{
     wait::{TIMEOUT, eventually},
 };
 
-/// The password of every user.
-pub const PASSWORD: &str = "long and secret";
+pub use crate::client::{PASSWORD, as_root};
 
-/// Enables authentication; a client that is root.
-///
-/// # Errors
-/// When the cluster refuses.
+/// Enables authentication and returns a client that logs in as root.
 pub async fn enable(cluster: &Cluster) -> Result<Client> {
     enable_through(&cluster.connect(0)?).await?;
     Client::connect(&as_root(&cluster.endpoint(0)))
@@ -62,7 +58,6 @@ pub async fn add_reader(admin: &Client, name: &str, keys: &[&'static str]) -> Re
     add(admin, name, name).await
 }
 
-/// Grants a role to a user.
 pub async fn grant_role(admin: &Client, user: &str, role: &str) -> Result<()> {
     let (user, role) = (user.to_owned(), role.to_owned());
     admin
@@ -105,12 +100,12 @@ pub async fn token(client: &Client, user: &str) -> Result<String> {
     Ok(client.authenticate(request).await?.token)
 }
 
-/// The same connection with one token of `user`, which is never renewed.
+/// Returns a clone of `client` with a token of `user` that is never renewed.
 pub async fn login(client: &Client, user: &str) -> Result<Client> {
     client.with("token", &token(client, user).await?)
 }
 
-/// etcd's flag for JWTs that live for `ttl`. The key is written into `folder`.
+/// Returns etcd's flag for JWTs that are valid for `ttl`. Writes the key into `dir`.
 pub fn jwt_flag(dir: &Path, ttl: &str) -> Result<String> {
     let key = dir.join("jwt.key");
     fs::write(&key, PASSWORD)?;
@@ -138,16 +133,7 @@ pub async fn reads_locally(client: &Client, key: &'static str) -> Result<()> {
     .await
 }
 
-/// The URL of an endpoint for who calls it as root.
-#[must_use]
-pub fn as_root(url: &str) -> String {
-    url.replacen("://", &format!("://root:{PASSWORD}@"), 1)
-}
-
-/// The lines of a login as root with this password, in the file `name` of `folder`.
-///
-/// # Errors
-/// When the file cannot be written.
+/// Writes `password` to `dir/name`, and returns the configuration lines that log in as root with it.
 pub fn login_config(dir: &Path, name: &str, password: &str) -> Result<String> {
     let file = dir.join(name);
     fs::write(&file, format!("{password}\n")).context("write a password")?;

@@ -1,77 +1,30 @@
-//! Waiting for a level to be reached, with a deadline: the one place where tests let time pass.
+//! Waits and retries that tolerate a test machine that stalls.
 
-use std::{
-    fmt::Display,
-    future::Future,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Error, Result, bail};
+use meridian_testkit::wait::POLL_INTERVAL;
+pub use meridian_testkit::wait::{TIMEOUT, eventually, within};
 use tonic::{Code, Status};
 
-/// How often a level is looked at: often enough not to be felt, seldom enough for two cores.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const TIMING_ROUNDS: usize = 5;
+const TEST_ATTEMPTS: usize = 3;
 
-/// Enough for anything on one busy machine that is not meant to take long, even if that machine stands still
-/// for seconds now and then. Nobody waits it out: only what has failed takes so long.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Rounds of a work that is to be quick, before it is called slow.
-const ROUNDS: usize = 5;
-
-/// Looks again and again until `look` answers `Ok`, and gives that; after `deadline`, what it last said.
-///
-/// # Errors
-/// The last refusal of `look`, when the deadline has passed.
-pub async fn eventually<T, E, F>(
-    deadline: Duration,
-    what: &str,
-    mut look: impl FnMut() -> F,
-) -> Result<T>
-where
-    E: Display,
-    F: Future<Output = Result<T, E>>,
-{
-    let started = Instant::now();
-    loop {
-        let refusal = match look().await {
-            Ok(value) => return Ok(value),
-            Err(refusal) => refusal,
-        };
-        if started.elapsed() > deadline {
-            bail!("not within {deadline:?}: {what}: {refusal:#}");
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// One round of a work takes less than `bound`: a machine that stands still for a moment lengthens one round, what
-/// is slow itself all of them.
-///
-/// # Errors
-/// When none of a few did, or one fails.
-pub async fn faster_than<F: Future<Output = Result<()>>>(
-    bound: Duration,
-    what: &str,
-    mut round: impl FnMut() -> F,
-) -> Result<()> {
-    let mut shortest = Duration::MAX;
-    for _ in 0..ROUNDS {
+/// Checks that at least one of several rounds takes less than `limit`. A stall slows one round; slow code slows all.
+pub async fn faster_than<F: Future<Output = Result<()>>>(limit: Duration, what: &str, mut round: impl FnMut() -> F) -> Result<()> {
+    let mut fastest = Duration::MAX;
+    for _ in 0..TIMING_ROUNDS {
         let started = Instant::now();
         round().await?;
-        shortest = shortest.min(started.elapsed());
-        if shortest < bound {
+        fastest = fastest.min(started.elapsed());
+        if fastest < limit {
             return Ok(());
         }
     }
-    bail!("{what}: the shortest of {ROUNDS} took {shortest:?}, not less than {bound:?}")
+    bail!("{what}: the fastest of {TIMING_ROUNDS} rounds took {fastest:?}, expected less than {limit:?}")
 }
 
-/// Makes a call that may be made twice until the answer is another than UNAVAILABLE, which is all that a node can say
-/// whose link has just ended.
-///
-/// # Errors
-/// The other refusal; after [`TIMEOUT`], that one.
+/// Repeats an idempotent call while it fails with UNAVAILABLE, for at most [`TIMEOUT`].
 pub async fn retry_unavailable<T, F>(mut call: impl FnMut() -> F) -> Result<T, Status>
 where
     F: Future<Output = Result<T, Status>>,
@@ -82,22 +35,18 @@ where
             Err(status) if status.code() == Code::Unavailable && started.elapsed() < TIMEOUT => {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            told => return told,
+            result => return result,
         }
     }
 }
 
-/// Waits for `future`, at most `deadline`.
-///
-/// # Errors
-/// When the deadline passes first.
-pub async fn within<T>(
-    deadline: Duration,
-    what: &str,
-    future: impl Future<Output = T>,
-) -> Result<T> {
-    match tokio::time::timeout(deadline, future).await {
-        Ok(value) => Ok(value),
-        Err(_) => bail!("not within {deadline:?}: {what}"),
+/// Runs `test`, and repeats it a few times while it fails with an error that a stall explains.
+pub async fn retry_if(is_inconclusive: fn(&Error) -> bool, mut test: impl AsyncFnMut() -> Result<()>) -> Result<()> {
+    for _ in 1..TEST_ATTEMPTS {
+        match test().await {
+            Err(error) if is_inconclusive(&error) => println!("repeating an inconclusive run: {error:#}"),
+            result => return result,
+        }
     }
+    test().await
 }

@@ -1,4 +1,4 @@
-//! A watch stream as tests use it: creations in order, answers one by one.
+//! The client side of an etcd watch stream.
 
 use std::time::Duration;
 
@@ -13,28 +13,23 @@ use meridian_etcd_api::{
 };
 use tonic::Code;
 
+pub use crate::ask::prefix_end;
 use crate::{client::Client, conversation::GrpcStream};
 
-/// One `Watch` stream.
 #[derive(Debug)]
 pub struct WatchStream {
-    /// The stream itself.
     pub stream: GrpcStream<WatchRequest, WatchResponse>,
 }
 
 impl WatchStream {
-    /// Opens a stream without a watch on it.
-    #[must_use]
+    /// Opens a stream without any watch.
     pub fn open(client: &Client) -> Self {
         Self {
             stream: client.stream("/etcdserverpb.Watch/Watch"),
         }
     }
 
-    /// Opens a stream with one watch on it, already created.
-    ///
-    /// # Errors
-    /// When the watch is not created.
+    /// Opens a stream and creates one watch on it.
     pub async fn start(
         client: &Client,
         request: WatchCreateRequest,
@@ -44,28 +39,24 @@ impl WatchStream {
         Ok((watching, created))
     }
 
-    /// Asks for a watch.
+    /// Sends a create request without waiting for the response.
     pub fn create(&mut self, request: WatchCreateRequest) {
         self.stream.send(WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(request)),
         });
     }
 
-    /// Asks for a watch and takes the answer, which must be that it is created.
-    ///
-    /// # Errors
-    /// When it is refused.
+    /// Creates a watch and returns the confirmation. Fails if the server rejects it.
     pub async fn created(&mut self, request: WatchCreateRequest) -> Result<WatchResponse> {
         self.create(request);
-        let answer = self.next().await?;
+        let response = self.next().await?;
         ensure!(
-            answer.created && !answer.canceled,
-            "the watch was not created: {answer:?}"
+            response.created && !response.canceled,
+            "the watch was not created: {response:?}"
         );
-        Ok(answer)
+        Ok(response)
     }
 
-    /// Asks for the end of watch `watch_id`.
     pub fn cancel(&mut self, watch_id: i64) {
         let cancel = WatchCancelRequest { watch_id };
         self.stream.send(WatchRequest {
@@ -73,7 +64,7 @@ impl WatchStream {
         });
     }
 
-    /// Asks how far the stream has come.
+    /// Sends a progress request.
     pub fn progress(&mut self) {
         let progress = WatchProgressRequest {};
         self.stream.send(WatchRequest {
@@ -81,32 +72,22 @@ impl WatchStream {
         });
     }
 
-    /// The next answer, whatever it is.
-    ///
-    /// # Errors
-    /// When none comes.
     pub async fn next(&mut self) -> Result<WatchResponse> {
         self.stream.next().await
     }
 
-    /// The next answer that carries events.
-    ///
-    /// # Errors
-    /// When none comes, or the watch is cancelled.
+    /// Returns the next response that has events. Fails if a watch is cancelled.
     pub async fn batch(&mut self) -> Result<WatchResponse> {
         loop {
-            let answer = self.next().await?;
-            ensure!(!answer.canceled, "the watch was cancelled: {answer:?}");
-            if !answer.events.is_empty() {
-                return Ok(answer);
+            let response = self.next().await?;
+            ensure!(!response.canceled, "the watch was cancelled: {response:?}");
+            if !response.events.is_empty() {
+                return Ok(response);
             }
         }
     }
 
-    /// The next `n` events, of as many answers as they come in.
-    ///
-    /// # Errors
-    /// When fewer come, or the last answer brings more.
+    /// Returns the next `n` events. Fails if the last response has more.
     pub async fn events(&mut self, n: usize) -> Result<Vec<Event>> {
         let mut events = Vec::new();
         while events.len() < n {
@@ -114,23 +95,18 @@ impl WatchStream {
         }
         ensure!(
             events.len() == n,
-            "{} events came where {n} were expected: {events:?}",
+            "{} events, expected {n}: {events:?}",
             events.len()
         );
         Ok(events)
     }
 
-    /// How the stream ends.
-    ///
-    /// # Errors
-    /// When it does not end within `patience`.
+    /// Waits for the end of the stream and returns its status.
     pub async fn ends(&mut self, timeout: Duration) -> Result<(Code, String)> {
         self.stream.ends(timeout).await
     }
 }
 
-/// A watch of one key from now on.
-#[must_use]
 pub fn of_key(key: impl Into<Bytes>) -> WatchCreateRequest {
     WatchCreateRequest {
         key: key.into(),
@@ -138,27 +114,10 @@ pub fn of_key(key: impl Into<Bytes>) -> WatchCreateRequest {
     }
 }
 
-/// A watch of all keys that begin with `prefix`.
-#[must_use]
 pub fn of_prefix(prefix: &Bytes) -> WatchCreateRequest {
     WatchCreateRequest {
         key: prefix.clone(),
         range_end: prefix_end(prefix),
         ..Default::default()
     }
-}
-
-/// The first key after all keys that begin with `prefix`.
-#[must_use]
-pub fn prefix_end(prefix: &[u8]) -> Bytes {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.last_mut() {
-        if *last < u8::MAX {
-            *last += 1;
-            return end.into();
-        }
-        end.pop();
-    }
-    // Nothing lies behind: an end of one zero byte means "to the last key".
-    Bytes::from_static(b"\0")
 }

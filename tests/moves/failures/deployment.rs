@@ -113,7 +113,6 @@ impl Deployment {
             first: "us".to_owned(),
             home: String::new(),
             move_lines: "lease_hold = \"10m\"".to_owned(),
-            conditions: between,
         };
         let mut this = Self {
             sites: Site::launch(places, &plan, &authority, dir.path())?,

@@ -1,41 +1,33 @@
-//! A hub: beside a home, one UDP port for all regions.
+//! A hub process.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     path::Path,
 };
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 
-use super::NodeProcess;
+use super::process::NodeProcess;
 use crate::{
     pki::{Authority, Identity, NodeCertificate},
     ports,
 };
 
-/// Starts given up after this many port clashes in a row.
-const START_TRIES: usize = 5;
-
-/// What to start.
+/// Configuration of a [`Hub`].
 #[derive(Clone, Debug)]
 pub struct HubPlan {
-    /// Its region.
     pub region: String,
-    /// Its name.
     pub name: String,
-    /// URLs of the home.
+    /// Client URLs of the home cluster.
     pub home: Vec<String>,
     /// Lines added to `[home]`.
     pub home_lines: String,
-    /// Where it listens for regions.
     pub address: IpAddr,
-    /// Bytes of its window, if not the default.
+    /// Overrides `link.window.bytes`.
     pub window_bytes: Option<u64>,
 }
 
 impl HubPlan {
-    /// The only hub of region `us`, before `home`.
-    #[must_use]
     pub fn new(home: Vec<String>) -> Self {
         Self {
             region: "us".to_owned(),
@@ -48,37 +40,24 @@ impl HubPlan {
     }
 }
 
-/// A running hub.
 #[derive(Debug)]
 pub struct Hub {
-    /// The process.
     pub machine: NodeProcess,
-    /// UDP: where it serves regions.
+    /// The QUIC address.
     pub listen: SocketAddr,
 }
 
 impl Hub {
-    /// Starts `plan` with a certificate of `authority` and waits until it is ready.
-    ///
-    /// # Errors
-    /// When it does not come up.
+    /// Starts a hub and waits until it is ready.
     pub async fn start(plan: &HubPlan, authority: &Authority, dir: &Path) -> Result<Self> {
         let certificate = NodeCertificate::hub(&plan.region, &plan.name);
         let identity = authority.issue_node(&certificate)?;
-        for _ in 0..START_TRIES {
-            let [mut listen, admin] = ports::free::<2>()?;
-            listen.set_ip(plan.address);
-            let config = plan.config([listen, admin], &authority.file(), &identity);
-            let who = (plan.region.as_str(), plan.name.as_str());
-            let machine = NodeProcess::start(who, admin, &config, dir)?;
-            let mut hub = Self { machine, listen };
-            match hub.machine.ready().await {
-                Ok(()) => return Ok(hub),
-                Err(_) if hub.machine.clashed() => {}
-                Err(refusal) => return Err(refusal),
-            }
-        }
-        bail!("no free ports after {START_TRIES} tries")
+        let [mut listen, admin] = ports::free()?;
+        listen.set_ip(plan.address);
+        let config = plan.config([listen, admin], &authority.file(), &identity);
+        let mut machine = NodeProcess::start((&plan.region, &plan.name), admin, &config, dir)?;
+        machine.ready().await?;
+        Ok(Self { machine, listen })
     }
 }
 

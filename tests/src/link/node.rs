@@ -1,5 +1,4 @@
-//! A node of a region: a gateway whose way to the home leads through hubs, and which may be its region's
-//! delegate.
+//! A gateway process that reaches the home through hubs.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -8,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result};
 
-use super::{NodeProcess, hub::window};
+use super::{hub::window, process::NodeProcess};
 use crate::{
     client::Client,
     pki::{Authority, Identity, NodeCertificate},
@@ -16,32 +15,28 @@ use crate::{
     wan::{Conditions, Gate, Volume, UdpWan},
 };
 
-/// What to start.
+/// Configuration of a [`Node`].
 #[derive(Clone, Debug)]
 pub struct NodePlan {
-    /// Its region.
     pub region: String,
-    /// Its name.
     pub name: String,
-    /// What its certificate says, and of which authority it is, if not the truth.
+    /// Replaces the certificate that would be issued for this region and name.
     pub identity: Option<Identity>,
-    /// Bytes of its window, if not the default.
+    /// Overrides `link.window.bytes`.
     pub window_bytes: Option<u64>,
     /// Lines added to `[gateway.etcd]`.
     pub etcd: String,
     /// Lines added to `[gateway.replica]`.
     pub replica: String,
-    /// What its ways over the WAN are like, each direction.
+    /// WAN conditions between the node and each hub, per direction.
     pub conditions: Conditions,
-    /// Its own address, if it goes to the hubs straight from there, without an emulator.
+    /// If set, the node listens on this address and connects to the hubs without an emulator.
     pub direct: Option<IpAddr>,
-    /// Where the chances of its ways come from.
+    /// Seed of the WAN emulators.
     pub seed: u64,
 }
 
 impl NodePlan {
-    /// An ordinary one.
-    #[must_use]
     pub fn new(region: &str, name: &str) -> Self {
         Self {
             region: region.to_owned(),
@@ -57,32 +52,24 @@ impl NodePlan {
     }
 }
 
-/// A running node and its ways.
 #[derive(Debug)]
 pub struct Node {
-    /// The process.
     pub machine: NodeProcess,
-    /// Its region.
     pub region: String,
-    /// Its name.
     pub name: String,
-    /// Where clients connect to.
     pub client: SocketAddr,
-    /// UDP: where it serves members, and whence it calls.
+    /// The QUIC address for other nodes of the region.
     pub listen: SocketAddr,
-    /// Its way to each hub.
+    /// The emulator between this node and each hub.
     pub wans: Vec<UdpWan>,
-    /// The way of other members to it.
+    /// The emulator through which other nodes of the region reach this one.
     pub lan: UdpWan,
     conditions: Conditions,
     has_users: bool,
 }
 
 impl Node {
-    /// Starts `plan` before these hubs; does not wait for it to be ready.
-    ///
-    /// # Errors
-    /// When it cannot be started.
+    /// Starts a node without waiting for it.
     pub fn launch(
         plan: &NodePlan,
         hubs: &[SocketAddr],
@@ -101,10 +88,7 @@ impl Node {
         Self::launch_trusting(&plan, hubs, &authority.file(), dir)
     }
 
-    /// The same, with an authority that is but a file; the plan has a certificate.
-    ///
-    /// # Errors
-    /// When it has none, or cannot be started.
+    /// Like [`Self::launch`], but needs only the CA's certificate. `plan.identity` must be set.
     pub fn launch_trusting(
         plan: &NodePlan,
         hubs: &[SocketAddr],
@@ -151,21 +135,15 @@ impl Node {
         })
     }
 
-    /// A client of its own connection.
-    ///
-    /// # Errors
-    /// Never in practice.
     pub fn connect(&self) -> Result<Client> {
         Client::connect(&self.endpoint())
     }
 
-    /// Clients of it are root at its home from now on.
+    /// Adds root's credentials to [`Self::endpoint`].
     pub fn log_in_as_root(&mut self) {
         self.has_users = true;
     }
 
-    /// Its URL for clients.
-    #[must_use]
     pub fn endpoint(&self) -> String {
         let url = format!("http://{}", self.client);
         match self.has_users {
@@ -174,25 +152,21 @@ impl Node {
         }
     }
 
-    /// Opens or shuts its ways to all hubs.
+    /// Opens or blocks the paths to all hubs.
     pub fn gate_wan(&self, gate: Gate) {
         self.wans.iter().for_each(|wan| wan.gate(gate));
     }
 
-    /// Changes its ways to all hubs, each direction.
     pub fn set_wan(&mut self, conditions: Conditions) {
         self.conditions = conditions;
         self.wans.iter().for_each(|wan| wan.set(conditions));
     }
 
-    /// What its ways to the hubs were made to be like.
-    #[must_use]
     pub fn conditions(&self) -> Conditions {
         self.conditions
     }
 
-    /// What hubs have sent it over the WAN, and it them.
-    #[must_use]
+    /// Returns the WAN traffic so far: from the hubs, and to the hubs.
     pub fn wan_load(&self) -> (Volume, Volume) {
         let sum = |loads: Vec<Volume>| loads.into_iter().fold(Volume::default(), |a, b| a + b);
         (

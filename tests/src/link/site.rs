@@ -1,4 +1,4 @@
-//! A site: a region whose own cluster can be the home, with its hub beside it.
+//! A site: an etcd cluster that can be the home, and its hub process.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use super::NodeProcess;
+use super::process::NodeProcess;
 use crate::{
     cluster::Cluster,
     gateway::binary,
@@ -21,51 +21,41 @@ use crate::{
     wan::{Conditions, Gate, UdpWan},
 };
 
-/// A move's document comes from memory: later than this, the process is not well, or frozen.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The longest a move is waited for: its own bounds are shorter.
+/// Longer than all timeouts of `meridian move` itself.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A site and its cluster.
 #[derive(Debug)]
 pub struct Site {
-    /// The hub's process.
     pub machine: NodeProcess,
-    /// Its region.
     pub region: String,
-    /// Its own cluster.
     pub cluster: Cluster,
-    /// UDP: where its hub listens.
+    /// The hub's QUIC address.
     pub listen: SocketAddr,
-    /// Everybody's way to its hub.
+    /// The emulator through which all other nodes reach the hub.
     pub wan: UdpWan,
     client: SocketAddr,
 }
 
-/// What a site is told of the others.
+/// Configuration that all sites share.
 #[derive(Clone, Debug)]
 pub struct SitePlan {
-    /// The home before there was any move.
+    /// The initial home.
     pub first: String,
     /// Lines added to `[home]`.
     pub home: String,
     /// Lines added to `[move]`.
     pub move_lines: String,
-    /// What everybody's way to its hub is like, each direction.
-    pub conditions: Conditions,
 }
 
-/// What `meridian move …`, or another command, came to.
 #[derive(Debug)]
 pub struct CommandOutput {
-    /// Whether it says that it went well.
     pub success: bool,
-    /// What it said, and complained of.
+    /// Standard output followed by standard error.
     pub output: String,
 }
 
-/// A site whose process is not made yet: its ports are known, so that all can be told of all.
+/// A site with reserved ports but no hub process yet. Each site's configuration needs the addresses of all
+/// sites.
 #[derive(Debug)]
 pub struct PreparedSite {
     region: String,
@@ -75,10 +65,6 @@ pub struct PreparedSite {
 }
 
 impl PreparedSite {
-    /// Ports for the site of `cluster`.
-    ///
-    /// # Errors
-    /// When none is free.
     pub fn new(region: &str, cluster: Cluster, conditions: Conditions, seed: u64) -> Result<Self> {
         let ports = ports::free::<4>()?;
         let wan = UdpWan::start(ports[0], seed)?;
@@ -91,18 +77,13 @@ impl PreparedSite {
         })
     }
 
-    /// Where its hub is reached.
-    #[must_use]
     pub fn hub(&self) -> SocketAddr {
         self.wan.address()
     }
 }
 
 impl Site {
-    /// Starts the processes of sites that know each other; does not wait for them.
-    ///
-    /// # Errors
-    /// When one cannot be started.
+    /// Starts the hubs of all sites without waiting for them.
     pub fn launch(
         places: Vec<PreparedSite>,
         plan: &SitePlan,
@@ -152,33 +133,21 @@ impl Site {
         places.into_iter().map(site).collect()
     }
 
-    /// URL of its own gateway.
-    #[must_use]
+    /// Returns the URL of the hub's own etcd frontend.
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.client)
     }
 
-    /// What nothing gets through, or does again, on everybody's way to its hub.
+    /// Opens or blocks all traffic to the hub.
     pub fn gate(&self, gate: Gate) {
         self.wan.gate(gate);
     }
 
-    /// `/move.json`.
-    ///
-    /// # Errors
-    /// When it does not answer.
+    /// Returns `/move.json`.
     pub async fn status(&self) -> Result<Value> {
-        let answer = plain_http::get(self.machine.admin, "/move.json");
-        within(STATUS_TIMEOUT, "a site's standing", answer)
-            .await??
-            .json()
-            .and_then(crate::expect::exact_numbers)
+        crate::expect::exact_numbers(plain_http::admin_json(self.machine.admin, "/move.json").await?)
     }
 
-    /// Waits until its stage is `stage`.
-    ///
-    /// # Errors
-    /// When it does not come to it by the deadline.
     pub async fn wait_for_stage(&self, stage: &str, deadline: Duration) -> Result<()> {
         let what = format!("{} is {stage}", self.region);
         eventually(deadline, &what, || async {
@@ -190,18 +159,12 @@ impl Site {
         .with_context(|| self.machine.log_tail())
     }
 
-    /// Runs `meridian move` with `words`, asking this site.
-    ///
-    /// # Errors
-    /// When it cannot be run, or does not end.
+    /// Runs `meridian move` against this site.
     pub async fn run_move(&self, args: &[&str]) -> Result<CommandOutput> {
         self.run(&[&["move"][..], args].concat()).await
     }
 
-    /// Runs `meridian mirror verify`, asking this site.
-    ///
-    /// # Errors
-    /// When it cannot be run, or does not end.
+    /// Runs `meridian mirror verify` against this site.
     pub async fn run_verify(&self) -> Result<CommandOutput> {
         self.run(&["mirror", "verify"]).await
     }
@@ -216,13 +179,8 @@ impl Site {
             output: output.concat(),
         })
     }
-}
 
-impl Site {
-    /// Begins the same, and does not wait for it.
-    ///
-    /// # Errors
-    /// When it cannot be run.
+    /// Starts `meridian move` in the background.
     pub fn spawn_move(&self, args: &[&str]) -> Result<tokio::process::Child> {
         let mut command = self.command(&[&["move"][..], args].concat());
         command.stdout(Stdio::null()).stderr(Stdio::null());
@@ -242,10 +200,7 @@ impl Site {
 }
 
 impl CommandOutput {
-    /// What it said, if it went well.
-    ///
-    /// # Errors
-    /// What it said, if it did not.
+    /// Returns the output, or an error if the command failed.
     pub fn expect_success(self) -> Result<String> {
         ensure!(self.success, "meridian move failed:\n{}", self.output);
         Ok(self.output)

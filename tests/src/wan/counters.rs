@@ -1,4 +1,4 @@
-//! What went over one way, counted where it is put on it.
+//! Traffic counters.
 
 use std::{
     ops::{Add, Sub},
@@ -14,14 +14,13 @@ pub(super) const TCP_HEADERS: u64 = 52;
 /// Payload of a full TCP segment on an Ethernet path: 1,500 - [`TCP_HEADERS`].
 pub(super) const TCP_SEGMENT: u64 = 1_448;
 
-/// Packets and bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Volume {
-    /// Datagrams; of TCP, the segments that the bytes fill (acknowledgements are not seen and not counted).
+    /// Datagrams, or the TCP segments that the payload would fill. Acknowledgements are not counted.
     pub packets: u64,
     /// Payload bytes.
     pub bytes: u64,
-    /// The same with the headers of IP and of UDP or TCP.
+    /// Bytes including the IP and UDP or TCP headers.
     pub wire_bytes: u64,
 }
 
@@ -49,14 +48,13 @@ impl Sub for Volume {
     }
 }
 
-/// One way's counts so far.
+/// The traffic in one direction so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// What was put on the way.
+    /// Includes lost packets, as a network provider's bill would.
     pub sent: Volume,
-    /// What of it never arrives: lost by chance, over the bandwidth, cut.
     pub lost: Volume,
-    /// What was handed out at the other end, duplicates included.
+    /// Includes duplicates.
     pub delivered: Volume,
 }
 
@@ -84,7 +82,6 @@ impl Count {
     }
 }
 
-/// The counters of one way.
 #[derive(Debug)]
 pub(super) struct Counters {
     sent: Count,

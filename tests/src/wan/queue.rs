@@ -1,98 +1,74 @@
-//! What is under way on one way of a UDP forwarder, and the thread that hands it out when it is due.
+//! The sockets of the UDP proxy, and its queue of datagrams in flight.
 //!
-//! One thread and one heap for all packets of a way: a condition variable is precise to some 0.1 ms, where
-//! a timer of the async runtime is to 1 ms, and a busy test runtime delays nothing.
+//! A thread delivers the datagrams, because a condition variable is precise to about 0.1 ms. Tokio's timer has a
+//! resolution of 1 ms, and a busy test runtime would add delay.
 
 use std::{
-    cmp::Reverse,
-    collections::BinaryHeap,
-    net::SocketAddr,
+    collections::BTreeMap,
+    io::{self, IoSliceMut},
+    net::{Ipv4Addr, SocketAddr, UdpSocket},
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
-use super::{counters::Counters, line::PathModel, udp::Socket};
+use anyhow::{Context, Result};
+use quinn_udp::{EcnCodepoint, RecvMeta, Transmit, UdpSocketState};
 
-/// Bytes under way on one way: 1 Gbit/s for 400 ms, above every delay tested.
+use super::{counters::Counters, model::PathModel};
+
+/// Socket buffer size: 30 ms at 1 Gbit/s, so that nothing is lost while a thread waits for a core.
+const KERNEL_BYTES: usize = 4 << 20;
+
+/// The IP length field limits the size of a batch.
+const BATCH_BYTES: usize = 65_536;
+
+/// Per direction: 400 ms at 1 Gbit/s, which exceeds every tested delay.
 const IN_FLIGHT_BYTES_MAX: usize = 50 << 20;
 
-/// How often the thread looks whether it should end, when nothing is due.
+/// How often an idle thread checks whether the proxy has stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A datagram, or a train of them with one arrival and one destination.
+/// One or more datagrams with the same destination and arrival time.
 #[derive(Debug)]
 pub(super) struct Packet {
     pub(super) socket: Arc<Socket>,
     pub(super) to: SocketAddr,
     pub(super) bytes: Vec<u8>,
-    /// Length of each datagram of the train; the last may be shorter.
+    /// Length of each datagram. The last may be shorter.
     pub(super) stride: usize,
     pub(super) packets: u64,
     pub(super) ecn: Option<quinn_udp::EcnCodepoint>,
 }
 
 #[derive(Debug)]
-struct Due {
-    at: Instant,
-    /// What came first goes first among those due at one time.
-    sequence: u64,
-    packet: Packet,
-}
-
-impl PartialEq for Due {
-    fn eq(&self, other: &Self) -> bool {
-        self.sequence == other.sequence
-    }
-}
-
-impl Eq for Due {}
-
-impl PartialOrd for Due {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for Due {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.at, self.sequence).cmp(&(other.at, other.sequence))
-    }
-}
-
-/// What is under way, with the line it is on.
-#[derive(Debug)]
 pub(super) struct InFlight {
     pub(super) line: PathModel,
-    heap: BinaryHeap<Reverse<Due>>,
+    /// Ordered by arrival time, then by sequence number.
+    packets: BTreeMap<(Instant, u64), Packet>,
     bytes: usize,
     sequence: u64,
     stopped: bool,
 }
 
 impl InFlight {
-    /// Takes a parcel that arrives `at`; gives it back when too much is under way.
+    /// Schedules a packet. Returns it if too many bytes are in flight.
     pub(super) fn push(&mut self, at: Instant, packet: Packet) -> Result<(), Packet> {
         if self.bytes + packet.bytes.len() > IN_FLIGHT_BYTES_MAX {
             return Err(packet);
         }
         self.bytes += packet.bytes.len();
         self.sequence += 1;
-        let sequence = self.sequence;
-        self.heap.push(Reverse(Due { at, sequence, packet }));
+        self.packets.insert((at, self.sequence), packet);
         Ok(())
     }
 
     fn take_due(&mut self, now: Instant) -> Option<Packet> {
-        if self.heap.peek()?.0.at > now {
-            return None;
-        }
-        let Reverse(due) = self.heap.pop()?;
-        self.bytes -= due.packet.bytes.len();
-        Some(due.packet)
+        let packet = self.packets.first_entry().filter(|first| first.key().0 <= now)?.remove();
+        self.bytes -= packet.bytes.len();
+        Some(packet)
     }
 }
 
-/// The queue of one way.
 #[derive(Debug)]
 pub(super) struct Queue {
     in_flight: Mutex<InFlight>,
@@ -104,7 +80,7 @@ impl Queue {
         Self {
             in_flight: Mutex::new(InFlight {
                 line: PathModel::new(seed),
-                heap: BinaryHeap::new(),
+                packets: BTreeMap::new(),
                 bytes: 0,
                 sequence: 0,
                 stopped: false,
@@ -114,24 +90,21 @@ impl Queue {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, InFlight> {
-        // No panic happens under the lock; if one did, the test has failed anyway.
         self.in_flight
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells the handing-out thread that something was pushed.
     pub(super) fn wake(&self) {
         self.changed.notify_one();
     }
 
-    /// Ends the handing-out thread.
     pub(super) fn stop(&self) {
         self.lock().stopped = true;
         self.changed.notify_all();
     }
 
-    /// Hands out what is due until the end; nothing while `is_cut`.
+    /// Sends packets when they are due, until the queue is stopped. Drops them while `is_cut`.
     pub(super) fn deliver_loop(&self, counters: &Counters, is_cut: impl Fn() -> bool) {
         while let Some(packet) = self.next() {
             if is_cut() {
@@ -153,15 +126,107 @@ impl Queue {
             if let Some(packet) = in_flight.take_due(now) {
                 return Some(packet);
             }
-            let wait = in_flight
-                .heap
-                .peek()
-                .map_or(POLL_INTERVAL, |Reverse(due)| due.at - now);
+            let wait = in_flight.packets.keys().next().map_or(POLL_INTERVAL, |(at, _)| *at - now);
             in_flight = self
                 .changed
                 .wait_timeout(in_flight, wait.min(POLL_INTERVAL))
                 .unwrap_or_else(PoisonError::into_inner)
                 .0;
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct ReceiveBuffer(Vec<u8>);
+
+impl Default for ReceiveBuffer {
+    fn default() -> Self {
+        Self(vec![0; BATCH_BYTES])
+    }
+}
+
+/// Datagrams from one sender that the kernel coalesced (GRO). All but the last have length `stride`.
+#[derive(Debug)]
+pub(super) struct Batch<'a> {
+    pub(super) from: SocketAddr,
+    pub(super) bytes: &'a [u8],
+    pub(super) stride: usize,
+    pub(super) ecn: Option<EcnCodepoint>,
+}
+
+impl Batch<'_> {
+    pub(super) fn packets_in(&self, bytes: usize) -> u64 {
+        u64::try_from(bytes.div_ceil(self.stride.max(1)).max(1)).unwrap_or(u64::MAX)
+    }
+
+    pub(super) fn packets(&self) -> u64 {
+        self.packets_in(self.bytes.len())
+    }
+
+    pub(super) fn datagrams(&self) -> impl Iterator<Item = &[u8]> {
+        self.bytes.chunks(self.stride.max(1))
+    }
+}
+
+/// A blocking UDP socket that sends and receives batches.
+#[derive(Debug)]
+pub(super) struct Socket {
+    socket: UdpSocket,
+    state: UdpSocketState,
+}
+
+impl Socket {
+    pub(super) fn bind() -> Result<Self> {
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).context("bind a datagram port")?;
+        let state = UdpSocketState::new((&socket).into()).context("prepare a datagram port")?;
+        state.set_recv_buffer_size((&socket).into(), KERNEL_BYTES)?;
+        state.set_send_buffer_size((&socket).into(), KERNEL_BYTES)?;
+        // `UdpSocketState::new` made the socket non-blocking.
+        socket.set_nonblocking(false)?;
+        socket.set_read_timeout(Some(POLL_INTERVAL))?;
+        Ok(Self { socket, state })
+    }
+
+    pub(super) fn address(&self) -> Result<SocketAddr> {
+        self.socket.local_addr().context("read the bound port")
+    }
+
+    /// Returns the next batch, or `None` after a timeout.
+    pub(super) fn receive<'a>(&self, buffer: &'a mut ReceiveBuffer) -> Option<Batch<'a>> {
+        let mut meta = [RecvMeta::default()];
+        let received = {
+            let mut bufs = [IoSliceMut::new(&mut buffer.0)];
+            self.state.recv((&self.socket).into(), &mut bufs, &mut meta)
+        };
+        let [meta] = meta;
+        let is_valid = received.is_ok_and(|batches| batches == 1) && meta.len > 0;
+        is_valid.then(|| Batch {
+            from: meta.addr,
+            bytes: &buffer.0[..meta.len],
+            stride: meta.stride,
+            ecn: meta.ecn,
+        })
+    }
+
+    /// Ignores errors: datagrams that the kernel rejects are lost.
+    pub(super) fn send(&self, packet: &Packet) {
+        let transmit = |contents, segment_size| Transmit {
+            destination: packet.to,
+            ecn: packet.ecn,
+            contents,
+            segment_size,
+            src_ip: None,
+        };
+        let send = |transmit: &Transmit<'_>| -> io::Result<()> {
+            self.state.try_send((&self.socket).into(), transmit)
+        };
+        if packet.bytes.len() <= packet.stride {
+            drop(send(&transmit(&packet.bytes, None)));
+            return;
+        }
+        let at_once = self.state.max_gso_segments().max(1) * packet.stride;
+        for part in packet.bytes.chunks(at_once) {
+            drop(send(&transmit(part, Some(packet.stride))));
         }
     }
 }

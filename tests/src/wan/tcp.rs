@@ -1,9 +1,9 @@
-//! The forwarder of TCP connections.
+//! The TCP proxy.
 //!
-//! Every connection has two pumps; a pump keeps a bounded number of chunks under way, so a far end that
-//! does not read is felt by the near one, as on a real link. A byte stream cannot lose a packet here: what
-//! loss does to TCP is modelled, each lost segment holding its connection for one round trip (that of a
-//! fast retransmission), and the rate bounded as Mathis et al. found it, 1.22 segments / (RTT sqrt(loss)).
+//! Each direction buffers a limited number of chunks, so backpressure reaches the sender. A byte stream
+//! cannot lose packets, so the proxy models the effects of loss: a lost segment stalls the connection for one
+//! round trip (fast retransmit), and throughput is limited to 1.22 segments / (RTT × sqrt(loss)), following
+//! Mathis et al.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -21,25 +21,20 @@ use tokio::{
     time::sleep_until,
 };
 
-use super::{
-    REVERSE, Conditions, Gate, FORWARD, Traffic, Directions,
-    counters::{Counters, TCP_SEGMENT},
-    line::PathModel,
-};
+use super::{counters::{Counters, TCP_SEGMENT, Traffic}, model::{Conditions, Directions, FORWARD, Gate, PathModel, REVERSE}};
 
-/// Bytes read at once.
 const CHUNK_BYTES: usize = 16 * 1024;
 
-/// Chunks under way in one direction on loopback as it is: 4 MiB.
+/// Buffer size per direction without delay: 4 MiB.
 const BUFFER_CHUNKS: usize = 256;
 
-/// And this many more for each millisecond of delay: 125 kB, what 1 Gbit/s brings in that time.
+/// Additional buffer per millisecond of delay: 125 kB, enough for 1 Gbit/s.
 const CHUNKS_PER_MS: usize = 8;
 
-/// Mathis' constant for acknowledgements of every packet.
+/// The constant of the Mathis formula when every packet is acknowledged.
 const MATHIS: f64 = 1.22;
 
-/// A proxy on its own port, in front of one address.
+/// A TCP proxy for one server.
 #[derive(Debug)]
 pub struct Wan {
     address: SocketAddr,
@@ -49,18 +44,11 @@ pub struct Wan {
 }
 
 impl Wan {
-    /// Starts a proxy before `far`, in clear weather.
-    ///
-    /// # Errors
-    /// When no port is free.
+    /// Starts an unimpaired proxy for the server at `far`.
     pub async fn start(far: SocketAddr) -> Result<Self> {
         Self::start_seeded(far, 0).await
     }
 
-    /// The same with its chances from `seed`.
-    ///
-    /// # Errors
-    /// When no port is free.
     pub async fn start_seeded(far: SocketAddr, seed: u64) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
             .await
@@ -82,37 +70,28 @@ impl Wan {
         })
     }
 
-    /// Where to connect to.
-    #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The same as a URL.
-    #[must_use]
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// Changes both ways, for open connections too.
+    /// Sets the conditions of both directions, also for open connections.
     pub fn set(&self, both: impl Into<Conditions>) {
         let both = both.into();
         self.directions.send_replace([both, both]);
     }
 
-    /// Changes each way, for open connections too.
     pub fn set_directions(&self, forward: Conditions, reverse: Conditions) {
         self.directions.send_replace([forward, reverse]);
     }
 
-    /// What went there so far.
-    #[must_use]
     pub fn forward(&self) -> Traffic {
         self.counters[FORWARD].traffic()
     }
 
-    /// What came back so far.
-    #[must_use]
     pub fn reverse(&self) -> Traffic {
         self.counters[REVERSE].traffic()
     }
@@ -130,7 +109,6 @@ fn is_cut(directions: &Directions) -> bool {
     directions.iter().any(|direction| direction.gate == Gate::Cut)
 }
 
-/// What the connections of one proxy share.
 #[derive(Clone, Debug)]
 struct Proxy {
     far: SocketAddr,
@@ -155,7 +133,7 @@ impl Proxy {
         let Ok(far) = TcpStream::connect(self.far).await else {
             return;
         };
-        // Small packets must not wait for each other: the delay is ours to make.
+        // Nagle's algorithm would add delay of its own.
         drop((near.set_nodelay(true), far.set_nodelay(true)));
         let (near_in, near_out) = near.into_split();
         let (far_in, far_out) = far.into_split();
@@ -216,11 +194,9 @@ impl Proxy {
         mut from: mpsc::Receiver<Chunk>,
     ) {
         let mut directions = self.directions.clone();
-        // What leaves the narrow part leaves it one after the other.
         let mut free_at = Instant::now();
         while let Some(chunk) = from.recv().await {
             sleep_until(chunk.due.into()).await;
-            // Its sender is gone only when the proxy is, and then the connection is, too.
             let was_shut = directions.borrow()[direction].gate == Gate::Blackhole;
             let open = directions.wait_for(|directions| directions[direction].gate != Gate::Blackhole);
             let Ok(now) = open.await.map(|now| *now) else {
@@ -231,13 +207,12 @@ impl Proxy {
             }
             if let Some(rate) = rate(direction, &now) {
                 let fraction = Duration::from_secs_f64(chunk.bytes.len() as f64 / rate);
-                // From when it was due, not from now: the timer counts whole milliseconds, and a chunk
-                // of a hundred bytes must not take one.
+                // Count from the due time, not from now. The timer rounds up to milliseconds, which would
+                // throttle small chunks.
                 free_at = free_at.max(chunk.due) + fraction;
                 sleep_until(free_at.into()).await;
             }
-            // What is lost is sent again at once, whatever else was: two losses of one flight cost one
-            // round trip, not two.
+            // Retransmissions overlap: two losses in one window cost one round trip.
             sleep_until((chunk.due + chunk.stall).into()).await;
             self.counters[direction].delivered(segments(chunk.bytes.len()), chunk.bytes.len());
             if to.write_all(&chunk.bytes).await.is_err() {
@@ -250,7 +225,7 @@ impl Proxy {
 
 struct Chunk {
     due: Instant,
-    /// How long it holds what comes behind it.
+    /// Retransmission delay. It also blocks the chunks that follow.
     stall: Duration,
     bytes: Bytes,
 }
@@ -265,7 +240,6 @@ fn round_trip(directions: &Directions) -> Duration {
     directions.iter().map(|direction| direction.delay).sum()
 }
 
-/// How long these segments hold their connection: a round trip, if one of them is lost.
 fn retransmission_delay(line: &mut PathModel, segments: u64, direction: usize, directions: &Directions) -> Duration {
     let lost = (0..segments).any(|_| line.happens(directions[direction].loss));
     if lost {
@@ -275,7 +249,7 @@ fn retransmission_delay(line: &mut PathModel, segments: u64, direction: usize, d
     }
 }
 
-/// Bytes a second of a connection: what the line lets through, and what loss leaves of it.
+/// Returns a connection's throughput limit in bytes per second, given bandwidth and loss.
 fn rate(direction: usize, directions: &Directions) -> Option<f64> {
     let line = directions[direction].bytes_per_second.map(|rate| rate.max(1) as f64);
     let (loss, seconds) = (directions[direction].loss, round_trip(directions).as_secs_f64());
@@ -284,4 +258,59 @@ fn rate(direction: usize, directions: &Directions) -> Option<f64> {
     }
     let lossy = MATHIS * TCP_SEGMENT as f64 / (seconds * loss.sqrt());
     Some(line.map_or(lossy, |line| line.min(lossy)))
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::ensure;
+
+    use super::{super::model::Network, *};
+
+    async fn ends() -> Result<(Wan, TcpStream, TcpStream)> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let wan = Wan::start_seeded(listener.local_addr()?, 5).await?;
+        let near = TcpStream::connect(wan.address()).await?;
+        let (far, _) = listener.accept().await?;
+        Ok((wan, near, far))
+    }
+
+    #[tokio::test]
+    async fn bytes_are_counted_each_way() -> Result<()> {
+        let (wan, mut near, mut far) = ends().await?;
+        near.write_all(&[1; 3_000]).await?;
+        far.read_exact(&mut [0; 3_000]).await?;
+        far.write_all(&[2; 10]).await?;
+        near.read_exact(&mut [0; 10]).await?;
+        assert_eq!(wan.forward().sent.bytes, 3_000);
+        assert_eq!(wan.reverse().sent.bytes, 10);
+        assert_eq!(wan.reverse().sent.wire_bytes, 62);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn lost_segment_holds_the_stream_for_a_round_trip() -> Result<()> {
+        let (wan, mut near, mut far) = ends().await?;
+        let half = Conditions::half_of(Duration::from_millis(60));
+        wan.set(half.with_loss(1.0));
+        let started = Instant::now();
+        near.write_all(&[1; 100]).await?;
+        far.read_exact(&mut [0; 100]).await?;
+        ensure!(
+            started.elapsed() >= Duration::from_millis(90),
+            "{:?}",
+            started.elapsed()
+        );
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn cut_closes_open_connections() -> Result<()> {
+        let (wan, mut near, _far) = ends().await?;
+        wan.set(Network::Cut);
+        ensure!(
+            !matches!(near.read(&mut [0; 1]).await, Ok(1..)),
+            "received data after the cut"
+        );
+        Ok(())
+    }
 }

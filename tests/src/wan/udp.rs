@@ -1,42 +1,38 @@
-//! The forwarder of datagrams: one near socket for all clients, a far socket of its own for each.
+//! The UDP proxy. All clients send to one socket, and each client has its own socket towards the server.
 //!
-//! Threads, not tasks: one that takes in on each socket, one that hands out on each way. Datagrams that
-//! the kernel hands over as a train leave as a train, with the same marks, so a sender at 1 Gbit/s costs
-//! thousands of system calls a second, not a hundred thousand. It ends with its handle.
-
-mod session;
-mod severed;
-mod socket;
+//! One thread reads each socket, and one delivers in each direction. Batches and their ECN marks are preserved,
+//! so 1 Gbit/s costs thousands of system calls per second instead of a hundred thousand.
 
 use std::{
+    collections::{HashMap, HashSet},
     net::SocketAddr,
-    sync::{Arc, atomic::AtomicBool, atomic::Ordering},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::{AtomicBool, Ordering}},
     thread,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result};
 use tokio::sync::watch;
 
 use super::{
-    REVERSE, Conditions, Gate, FORWARD, Traffic, Directions,
-    counters::Counters,
-    line::Delivery,
-    queue::{Packet, Queue, InFlight},
+    counters::{Counters, Traffic},
+    model::{Conditions, Delivery, Directions, FORWARD, Gate, REVERSE},
+    queue::{Batch, InFlight, Packet, Queue, ReceiveBuffer, Socket},
 };
-use session::Sessions;
-use severed::Severed;
-pub(super) use socket::Socket;
-use socket::{Batch, ReceiveBuffer};
 
-/// A forwarder on its own port, in front of one address.
+/// Each client costs a thread. Tests have a few dozen nodes at most.
+const CLIENTS_MAX: usize = 256;
+
+/// Longer than any QUIC idle timeout.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A UDP proxy for one server. Dropping it stops its threads.
 #[derive(Debug)]
 pub struct UdpWan {
     address: SocketAddr,
     shared: Arc<Shared>,
 }
 
-/// What the threads of one forwarder share.
 #[derive(Debug)]
 struct Shared {
     far: SocketAddr,
@@ -44,16 +40,15 @@ struct Shared {
     directions: watch::Sender<Directions>,
     queues: [Queue; 2],
     counters: [Counters; 2],
-    sessions: Sessions,
-    severed: [Severed; 2],
+    /// Each client's socket towards the server, and the time of its last datagram.
+    sessions: Mutex<HashMap<SocketAddr, (Arc<Socket>, Instant)>>,
+    /// The clients whose datagrams are dropped, per direction.
+    severed: [Mutex<HashSet<SocketAddr>>; 2],
     stopped: AtomicBool,
 }
 
 impl UdpWan {
-    /// Starts a forwarder before `far`, in clear weather; its chances come from `seed`.
-    ///
-    /// # Errors
-    /// When no port is free or no thread can be started.
+    /// Starts an unimpaired proxy for the server at `far`.
     pub fn start(far: SocketAddr, seed: u64) -> Result<Self> {
         let near = Arc::new(Socket::bind()?);
         let address = near.address()?;
@@ -61,10 +56,9 @@ impl UdpWan {
             far,
             near,
             directions: watch::Sender::new([Conditions::default(); 2]),
-            // Two streams of chances of one seed.
             queues: [Queue::new(seed), Queue::new(!seed)],
             counters: [Counters::udp(), Counters::udp()],
-            sessions: Sessions::default(),
+            sessions: Mutex::default(),
             severed: Default::default(),
             stopped: AtomicBool::new(false),
         });
@@ -77,68 +71,62 @@ impl UdpWan {
         Ok(Self { address, shared })
     }
 
-    /// Where to send to.
-    #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// What it leads to.
-    #[must_use]
     pub fn far(&self) -> SocketAddr {
         self.shared.far
     }
 
-    /// Changes both ways.
+    /// Sets the conditions of both directions.
     pub fn set(&self, both: impl Into<Conditions>) {
         let both = both.into();
         self.shared.directions.send_replace([both, both]);
     }
 
-    /// Changes each way.
     pub fn set_directions(&self, forward: Conditions, reverse: Conditions) {
         self.shared.directions.send_replace([forward, reverse]);
     }
 
-    /// Opens or shuts both ways, and leaves them else as they are.
+    /// Opens or blocks both directions, and keeps the other conditions.
     pub fn gate(&self, gate: Gate) {
         self.shared
             .directions
             .send_modify(|directions| *directions = directions.map(|direction| direction.with_gate(gate)));
     }
 
-    /// Carries nothing more for the client of this address, either way; others are not touched.
+    /// Drops all datagrams from and to one client.
     pub fn sever(&self, client: SocketAddr) {
         self.sever_directions(client, true, true);
     }
 
-    /// Carries for it again.
+    /// Undoes [`Self::sever`].
     pub fn rejoin(&self, client: SocketAddr) {
         self.sever_directions(client, false, false);
     }
 
     /// Sets, for each direction, whether this client's datagrams are dropped.
     pub fn sever_directions(&self, client: SocketAddr, forward: bool, reverse: bool) {
-        self.shared.severed[FORWARD].set(client, forward);
-        self.shared.severed[REVERSE].set(client, reverse);
+        for (clients, is_severed) in self.shared.severed.iter().zip([forward, reverse]) {
+            if is_severed {
+                lock(clients).insert(client);
+            } else {
+                lock(clients).remove(&client);
+            }
+        }
     }
 
-    /// What went there so far.
-    #[must_use]
     pub fn forward(&self) -> Traffic {
         self.shared.counters[FORWARD].traffic()
     }
 
-    /// What came back so far.
-    #[must_use]
     pub fn reverse(&self) -> Traffic {
         self.shared.counters[REVERSE].traffic()
     }
 
-    /// How many clients it forwards for.
-    #[must_use]
     pub fn clients(&self) -> usize {
-        self.shared.sessions.len()
+        lock(&self.shared.sessions).len()
     }
 }
 
@@ -149,7 +137,11 @@ impl Drop for UdpWan {
     }
 }
 
-pub(super) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
     let thread = thread::Builder::new().name(name.to_owned()).spawn(work);
     thread.context("start a thread of the emulator").map(drop)
 }
@@ -164,47 +156,55 @@ impl Shared {
         self.queues[direction].deliver_loop(&self.counters[direction], is_cut);
     }
 
-    /// The near end: what clients send.
+    /// Forwards the datagrams of all clients.
     fn receive_loop(self: &Arc<Self>) {
         let mut buffer = ReceiveBuffer::default();
         while !self.is_stopped() {
-            let Some(arrived) = self.near.receive(&mut buffer) else {
+            let Some(batch) = self.near.receive(&mut buffer) else {
                 continue;
             };
-            if self.severed[FORWARD].has(arrived.from) {
-                self.lose(FORWARD, &arrived);
-                continue;
+            let is_severed = lock(&self.severed[FORWARD]).contains(&batch.from);
+            if !is_severed && let Some(socket) = self.session(batch.from) {
+                self.forward(FORWARD, &batch, &socket, self.far);
+            } else {
+                self.lose(FORWARD, &batch);
             }
-            // Without a session there is no socket to go on from: too many clients, and so lost.
-            let Some(session) = self.sessions.of(arrived.from, || self.open(arrived.from)) else {
-                self.lose(FORWARD, &arrived);
-                continue;
-            };
-            session.touch();
-            self.forward(FORWARD, &arrived, session.far(), self.far);
         }
     }
 
-    /// A far socket for a new client, and the thread that reads it.
-    fn open(self: &Arc<Self>, client: SocketAddr) -> Result<Arc<Socket>> {
-        let far = Arc::new(Socket::bind()?);
-        let (shared, reading) = (self.clone(), far.clone());
-        spawn("wan-back", move || shared.reply_loop(client, &reading))?;
-        Ok(far)
+    /// Returns the client's socket towards the server, or `None` if a new one cannot be opened.
+    fn session(self: &Arc<Self>, client: SocketAddr) -> Option<Arc<Socket>> {
+        let mut sessions = lock(&self.sessions);
+        if let Some((socket, last_used)) = sessions.get_mut(&client) {
+            *last_used = Instant::now();
+            return Some(socket.clone());
+        }
+        if sessions.len() >= CLIENTS_MAX {
+            return None;
+        }
+        let socket = Arc::new(Socket::bind().ok()?);
+        let (shared, reader) = (self.clone(), socket.clone());
+        spawn("wan-reply", move || shared.reply_loop(client, &reader)).ok()?;
+        sessions.insert(client, (socket.clone(), Instant::now()));
+        Some(socket)
     }
 
-    /// The far end: what comes back for `client`, until it has been quiet for long.
-    fn reply_loop(&self, client: SocketAddr, far: &Arc<Socket>) {
+    /// Forwards the server's datagrams to one client, until the session expires.
+    fn reply_loop(&self, client: SocketAddr, socket: &Socket) {
         let mut buffer = ReceiveBuffer::default();
-        while !self.is_stopped() && !self.sessions.forget_if_quiet(client) {
-            let Some(arrived) = far.receive(&mut buffer) else {
+        while !self.is_stopped() {
+            let Some(batch) = socket.receive(&mut buffer) else {
+                let mut sessions = lock(&self.sessions);
+                if sessions[&client].1.elapsed() > SESSION_TIMEOUT {
+                    sessions.remove(&client);
+                    return;
+                }
                 continue;
             };
-            if self.severed[REVERSE].has(client) {
-                self.lose(REVERSE, &arrived);
-            } else if arrived.from == self.far {
-                self.sessions.touch(client);
-                self.forward(REVERSE, &arrived, &self.near, client);
+            if lock(&self.severed[REVERSE]).contains(&client) {
+                self.lose(REVERSE, &batch);
+            } else if batch.from == self.far {
+                self.forward(REVERSE, &batch, &self.near, client);
             }
         }
     }
@@ -214,7 +214,6 @@ impl Shared {
         self.counters[direction].lost(batch.packets(), batch.bytes.len());
     }
 
-    /// Puts a train on a way.
     fn forward(&self, direction: usize, batch: &Batch<'_>, socket: &Arc<Socket>, to: SocketAddr) {
         let conditions = self.directions.borrow()[direction];
         self.counters[direction].sent(batch.packets(), batch.bytes.len());
@@ -285,3 +284,6 @@ impl Shared {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,189 @@
+//! A steady write load, sent directly to the home cluster.
+//!
+//! It mixes puts, deletes, range deletes, multi-key transactions and lease revocations. After a failed write
+//! it switches to the next member.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use bytes::Bytes;
+use meridian_etcd_api::etcdserverpb::{
+    LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request,
+};
+use tokio::{task::JoinHandle, time::MissedTickBehavior};
+
+use crate::{
+    ask,
+    client::Client,
+    wait::{TIMEOUT, eventually, within},
+};
+
+/// Prefix of all written keys.
+pub const PREFIX: &str = "load/";
+
+const KEYS: u64 = 300;
+
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Long enough that leases end only when they are revoked.
+const TTL_SECONDS: i64 = 3_600;
+
+#[derive(Debug)]
+pub struct Writers {
+    stopped: Arc<AtomicBool>,
+    done: Arc<AtomicU64>,
+    task: JoinHandle<Result<()>>,
+}
+
+impl Writers {
+    pub fn start(urls: &[String], writes_per_second: u32, seed: u64) -> Result<Self> {
+        let (stopped, done) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(AtomicU64::new(0)),
+        );
+        let clients = urls.iter().map(|url| Client::connect(url));
+        let writer = Writer {
+            clients: clients.collect::<Result<_>>()?,
+            member: 0,
+            rng: fastrand::Rng::with_seed(seed),
+            leases: Vec::new(),
+            stopped: stopped.clone(),
+            done: done.clone(),
+        };
+        let every = Duration::from_secs(1) / writes_per_second.max(1);
+        let task = tokio::spawn(writer.run(every));
+        Ok(Self { stopped, done, task })
+    }
+
+    /// Returns the number of acknowledged writes.
+    pub fn done(&self) -> u64 {
+        self.done.load(Ordering::Relaxed)
+    }
+
+    /// Stops writing and returns the number of acknowledged writes.
+    pub async fn stop(self) -> Result<u64> {
+        self.stopped.store(true, Ordering::Relaxed);
+        within(TIMEOUT, "the writer ends", self.task).await???;
+        Ok(self.done.load(Ordering::Relaxed))
+    }
+
+    /// Writes a marker key through any member that responds, and returns its revision.
+    pub async fn mark(urls: &[String]) -> Result<i64> {
+        eventually(TIMEOUT, "the home accepts a write", || async {
+            let mut error = None;
+            for url in urls {
+                let client = Client::connect(url)?;
+                let put = client.put(ask::put(format!("{PREFIX}mark"), "x"));
+                match within(Duration::from_millis(500), "a put", put).await {
+                    Ok(Ok(response)) => return Ok(response.header.context("no header")?.revision),
+                    Ok(Err(status)) => error = Some(anyhow::Error::from(status)),
+                    Err(late) => error = Some(late),
+                }
+            }
+            Err(error.context("no member")?)
+        })
+        .await
+    }
+}
+
+struct Writer {
+    clients: Vec<Client>,
+    member: usize,
+    rng: fastrand::Rng,
+    leases: Vec<i64>,
+    stopped: Arc<AtomicBool>,
+    done: Arc<AtomicU64>,
+}
+
+impl Writer {
+    async fn run(mut self, every: Duration) -> Result<()> {
+        let mut clock = tokio::time::interval(every);
+        // Avoid a burst of writes after an election.
+        clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        while !self.stopped.load(Ordering::Relaxed) {
+            clock.tick().await;
+            let written = tokio::time::timeout(WRITE_TIMEOUT, self.write()).await;
+            if matches!(written, Ok(Ok(()))) {
+                self.done.fetch_add(1, Ordering::Relaxed);
+            } else {
+                self.member += 1;
+            }
+        }
+        Ok(())
+    }
+
+    fn key(&mut self) -> Bytes {
+        format!("{PREFIX}{:04}", self.rng.u64(..KEYS)).into()
+    }
+
+    fn put(&mut self, lease: i64) -> PutRequest {
+        let len = if self.rng.u8(..) < 8 { 20_000 } else { 150 };
+        let value: Bytes = std::iter::repeat_with(|| self.rng.alphanumeric() as u8)
+            .take(len)
+            .collect();
+        PutRequest {
+            key: self.key(),
+            value,
+            lease,
+            ..Default::default()
+        }
+    }
+
+    async fn write(&mut self) -> Result<()> {
+        let client = self.clients[self.member % self.clients.len()].clone();
+        match self.rng.u8(..100) {
+            0..70 => drop(client.put(self.put(0)).await?),
+            70..80 => drop(client.delete(ask::delete(self.key())).await?),
+            80..81 => {
+                let prefix = format!("{PREFIX}{:03}", self.rng.u64(..KEYS / 10));
+                drop(client.delete(ask::delete_all(&prefix.into())).await?);
+            }
+            81..92 => drop(client.txn(self.multi_key_txn()).await?),
+            92..97 => self.put_with_lease(&client).await?,
+            _ => self.revoke(&client).await?,
+        }
+        Ok(())
+    }
+
+    fn multi_key_txn(&mut self) -> TxnRequest {
+        let first = self.rng.u64(..KEYS);
+        let puts = (0..self.rng.u64(2..12)).map(|n| {
+            let put = self.put(0);
+            let key = format!("{PREFIX}{:04}", (first + n) % KEYS).into();
+            RequestOp {
+                request: Some(Request::RequestPut(PutRequest { key, ..put })),
+            }
+        });
+        TxnRequest {
+            success: puts.collect(),
+            ..Default::default()
+        }
+    }
+
+    async fn put_with_lease(&mut self, client: &Client) -> Result<()> {
+        let grant = LeaseGrantRequest {
+            ttl: TTL_SECONDS,
+            id: 0,
+        };
+        let lease = client.lease_grant(grant).await?.id;
+        self.leases.push(lease);
+        for _ in 0..3 {
+            client.put(self.put(lease)).await?;
+        }
+        Ok(())
+    }
+
+    async fn revoke(&mut self, client: &Client) -> Result<()> {
+        if !self.leases.is_empty() {
+            let id = self.leases.remove(0);
+            client.lease_revoke(LeaseRevokeRequest { id }).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,234 @@
+//! Tests of the UDP proxy with real sockets.
+
+use std::{
+    collections::BTreeSet,
+    net::UdpSocket,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::wan::{Conditions, Gate, UdpWan};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+struct Ends {
+    wan: UdpWan,
+    near: UdpSocket,
+    far: UdpSocket,
+}
+
+impl Ends {
+    fn start() -> Result<Self> {
+        let (near, far) = (
+            UdpSocket::bind("127.0.0.1:0")?,
+            UdpSocket::bind("127.0.0.1:0")?,
+        );
+        for socket in [&near, &far] {
+            socket.set_read_timeout(Some(TIMEOUT))?;
+        }
+        let wan = UdpWan::start(far.local_addr()?, 11)?;
+        near.connect(wan.address())?;
+        Ok(Self { wan, near, far })
+    }
+
+    /// Returns the round-trip time of one datagram.
+    fn echo(&self, text: &[u8]) -> Result<Duration> {
+        let (started, mut buffer) = (Instant::now(), [0; 2_000]);
+        self.near.send(text)?;
+        let (len, from) = self.far.recv_from(&mut buffer).context("there")?;
+        ensure!(&buffer[..len] == text, "other bytes arrived");
+        self.far.send_to(&buffer[..len], from)?;
+        let len = self.near.recv(&mut buffer).context("back")?;
+        ensure!(&buffer[..len] == text, "other bytes came back");
+        Ok(started.elapsed())
+    }
+
+    /// Sends `n` numbered datagrams and returns the numbers that arrive.
+    fn burst(&self, n: u64) -> Result<Vec<u64>> {
+        self.far.set_read_timeout(Some(Duration::from_millis(20)))?;
+        let (deadline, mut seen) = (Instant::now() + TIMEOUT, Vec::new());
+        for k in 0..n {
+            let mut datagram = [0; 500];
+            datagram[..8].copy_from_slice(&k.to_le_bytes());
+            self.near.send(&datagram)?;
+            // Read between small bursts, so that the socket buffer does not overflow.
+            if k % 50 == 49 || k + 1 == n {
+                self.take_all(k + 1, &mut seen, deadline)?;
+            }
+        }
+        Ok(seen)
+    }
+
+    /// Receives until `n` datagrams have been delivered or lost.
+    fn take_all(&self, n: u64, seen: &mut Vec<u64>, deadline: Instant) -> Result<()> {
+        while {
+            let forward = self.wan.forward();
+            let distinct: BTreeSet<u64> = seen.iter().copied().collect();
+            let twice = (seen.len() - distinct.len()) as u64;
+            let deliveries = forward.lost.packets + forward.delivered.packets - twice;
+            deliveries < n || (seen.len() as u64) < forward.delivered.packets
+        } {
+            ensure!(
+                Instant::now() < deadline,
+                "{:?}, seen {}",
+                self.wan.forward(),
+                seen.len()
+            );
+            self.take(seen);
+        }
+        Ok(())
+    }
+
+    fn take(&self, seen: &mut Vec<u64>) {
+        let mut buffer = [0; 2_000];
+        while let Ok(len) = self.far.recv(&mut buffer) {
+            assert_eq!(len, 500);
+            let number = buffer[..8].try_into().expect("eight bytes are eight bytes");
+            seen.push(u64::from_le_bytes(number));
+        }
+    }
+}
+
+#[test]
+fn bytes_and_packets_are_counted_each_way() -> Result<()> {
+    let ends = Ends::start()?;
+    for len in [1, 100, 1_400] {
+        ends.echo(&vec![7; len])?;
+    }
+    for traffic in [ends.wan.forward(), ends.wan.reverse()] {
+        assert_eq!(traffic.sent.packets, 3);
+        assert_eq!(traffic.sent.bytes, 1_501);
+        assert_eq!(traffic.sent.wire_bytes, 1_501 + 3 * 28);
+        assert_eq!(traffic.lost.packets, 0);
+    }
+    Ok(())
+}
+
+#[test]
+fn round_trip_time_matches_the_delay() -> Result<()> {
+    let ends = Ends::start()?;
+    ends.wan.set(Conditions::half_of(Duration::from_millis(40)));
+    let mut times = Vec::new();
+    for _ in 0..25 {
+        times.push(ends.echo(b"how far is it?")?);
+    }
+    times.sort_unstable();
+    println!(
+        "40 ms asked: {:?} to {:?}, median {:?}",
+        times[0], times[24], times[12]
+    );
+    ensure!(
+        times[0] >= Duration::from_millis(40),
+        "too early: {times:?}"
+    );
+    // Only the fastest round is independent of the machine's load.
+    ensure!(times[0] <= Duration::from_millis(43), "too late: {times:?}");
+    Ok(())
+}
+
+#[test]
+fn drops_duplicates_and_reorders() -> Result<()> {
+    let ends = Ends::start()?;
+    ends.wan.set(Conditions {
+        loss: 0.1,
+        duplicate: 0.1,
+        reorder: 0.1,
+        ..Conditions::default()
+    });
+    let seen = ends.burst(2_000)?;
+    let forward = ends.wan.forward();
+    assert_eq!(forward.sent.packets, 2_000);
+    assert!((120..280).contains(&forward.lost.packets), "{forward:?}");
+    let twice = forward.delivered.packets + forward.lost.packets - 2_000;
+    assert!((110..260).contains(&twice), "{forward:?}");
+    assert!(seen.windows(2).any(|two| two[0] > two[1]), "nothing was reordered");
+    Ok(())
+}
+
+#[test]
+fn jitter_preserves_order() -> Result<()> {
+    let ends = Ends::start()?;
+    ends.wan.set(Conditions {
+        delay: Duration::from_millis(5),
+        jitter: Duration::from_millis(5),
+        ..Conditions::default()
+    });
+    let seen = ends.burst(500)?;
+    assert_eq!(seen, (0..500).collect::<Vec<_>>());
+    Ok(())
+}
+
+#[test]
+fn bandwidth_is_limited() -> Result<()> {
+    let ends = Ends::start()?;
+    ends.wan.set(Conditions {
+        bytes_per_second: Some(500_000),
+        ..Conditions::default()
+    });
+    let started = Instant::now();
+    // 200 x 500 bytes: 0.2 s.
+    let seen = ends.burst(200)?;
+    assert_eq!(seen.len(), 200);
+    ensure!(
+        started.elapsed() >= Duration::from_millis(195),
+        "{:?}",
+        started.elapsed()
+    );
+    Ok(())
+}
+
+#[test]
+fn closed_gate_drops_everything_until_reopened() -> Result<()> {
+    let ends = Ends::start()?;
+    ends.echo(b"before")?;
+    for gate in [Gate::Cut, Gate::Blackhole] {
+        ends.wan.gate(gate);
+        let seen = ends.burst_lost(5)?;
+        ensure!(seen == 0, "{seen} crossed");
+        ends.wan.gate(Gate::Open);
+        ends.echo(b"after")?;
+    }
+    Ok(())
+}
+
+impl Ends {
+    /// Sends `n` datagrams and returns how many were delivered.
+    fn burst_lost(&self, n: u64) -> Result<u64> {
+        let before = self.wan.forward();
+        for _ in 0..n {
+            self.near.send(b"lost")?;
+        }
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let forward = self.wan.forward();
+            let (lost, through) = (forward.lost - before.lost, forward.delivered - before.delivered);
+            if lost.packets + through.packets >= n {
+                return Ok(through.packets);
+            }
+            ensure!(Instant::now() < deadline, "{forward:?}");
+            std::thread::yield_now();
+        }
+    }
+}
+
+#[test]
+fn clients_have_separate_sockets_and_can_be_severed() -> Result<()> {
+    let ends = Ends::start()?;
+    let other = UdpSocket::bind("127.0.0.1:0")?;
+    let mut buffer = [0; 100];
+    ends.near.send(b"one")?;
+    let (_, first) = ends.far.recv_from(&mut buffer)?;
+    other.send_to(b"two", ends.wan.address())?;
+    let (_, second) = ends.far.recv_from(&mut buffer)?;
+    assert_ne!(first, second);
+    assert_eq!(ends.wan.clients(), 2);
+    ends.wan.sever(other.local_addr()?);
+    other.send_to(b"three", ends.wan.address())?;
+    ends.echo(b"four")?;
+    ends.wan.rejoin(other.local_addr()?);
+    other.send_to(b"five", ends.wan.address())?;
+    let (len, from) = ends.far.recv_from(&mut buffer)?;
+    assert_eq!((&buffer[..len], from), (b"five".as_slice(), second));
+    Ok(())
+}

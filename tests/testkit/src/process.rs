@@ -1,0 +1,132 @@
+//! Child processes.
+
+use std::{
+    env,
+    ffi::OsStr,
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::{Child, Command, ExitStatus, Stdio},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::wait::{TIMEOUT, eventually};
+
+const LOG_TAIL_LINES: usize = 25;
+
+/// A child process that writes its output to a log file. Dropping it kills the process.
+#[derive(Debug)]
+pub struct Process {
+    name: String,
+    child: Child,
+    log: PathBuf,
+}
+
+impl Process {
+    /// Starts `command` and appends its output to `log`.
+    pub fn spawn(name: &str, command: &mut Command, log: &Path) -> Result<Self> {
+        let file = File::options().create(true).append(true).open(log);
+        let file = file.with_context(|| format!("cannot open {}", log.display()))?;
+        let child = command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn();
+        Ok(Self {
+            name: name.to_owned(),
+            child: child.with_context(|| format!("cannot start {command:?}"))?,
+            log: log.to_owned(),
+        })
+    }
+
+    /// Like [`Self::spawn`], but builds the command.
+    pub fn start<A: AsRef<OsStr>>(name: &str, program: &Path, args: impl IntoIterator<Item = A>, env: &[(&str, &str)], log: &Path) -> Result<Self> {
+        Self::spawn(name, Command::new(program).args(args).envs(env.iter().copied()), log)
+    }
+
+    /// Returns the process id.
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Sends a signal.
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        kill_process(Pid::from_child(&self.child), signal).with_context(|| format!("cannot signal {}", self.name))
+    }
+
+    /// Returns the exit status, or `None` while the process runs.
+    pub fn exit_status(&mut self) -> Result<Option<ExitStatus>> {
+        Ok(self.child.try_wait()?)
+    }
+
+    /// Waits until the process exits.
+    pub async fn wait_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
+        eventually(timeout, &format!("{} exits", self.name), || {
+            std::future::ready(self.exit_status().and_then(|status| status.context("still running")))
+        })
+        .await
+    }
+
+    /// Calls `probe` until it succeeds. Fails early if the process exits. The error includes the end of the log.
+    pub async fn wait_ready<F: Future<Output = Result<()>>>(&mut self, mut probe: impl FnMut() -> F) -> Result<()> {
+        let result = eventually(TIMEOUT, &format!("{} is ready", self.name), || {
+            let (status, probe) = (self.exit_status(), probe());
+            async move {
+                match status? {
+                    Some(status) => Ok(Err(anyhow!("the process ended with {status}"))),
+                    None => probe.await.map(Ok),
+                }
+            }
+        })
+        .await;
+        result.flatten().with_context(|| self.log_tail())
+    }
+
+    /// Sends SIGKILL and waits until the process is gone.
+    pub fn kill(&mut self) {
+        // Both fail only if the child has been reaped already.
+        drop(self.child.kill());
+        drop(self.child.wait());
+    }
+
+    /// Returns all output so far.
+    pub fn log(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
+    }
+
+    /// Returns the last lines of the output, under a heading.
+    pub fn log_tail(&self) -> String {
+        let log = self.log();
+        let lines: Vec<_> = log.lines().collect();
+        let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
+        format!("--- last lines of {} ({})\n{tail}", self.name, self.log.display())
+    }
+}
+
+impl Drop for Process {
+    #[expect(clippy::print_stderr, reason = "shows the log of a failed test")]
+    fn drop(&mut self) {
+        self.kill();
+        if std::thread::panicking() {
+            eprintln!("{}", self.log_tail());
+        }
+    }
+}
+
+/// Returns a command that inherits no etcd or Meridian settings from the environment.
+pub fn clean_command(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in env::vars_os() {
+        if ["ETCD_", "ETCDCTL_", "MERIDIAN__"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+/// Runs a command that must succeed, and returns its standard output. Blocks the thread.
+pub fn stdout_of(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("cannot start {command:?}"))?;
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?} failed with {}\n{stdout}{stderr}", output.status);
+    Ok(stdout.into_owned())
+}

@@ -1,0 +1,101 @@
+//! Finds the installed etcd releases: in the workspace's `.meridian/tools`, in `/opt/etcd`, then on `PATH`.
+
+use std::{
+    cmp::Reverse,
+    env, fmt,
+    path::{Path, PathBuf},
+    str::FromStr,
+    sync::LazyLock,
+};
+
+use anyhow::{Result, bail, ensure};
+
+use crate::process::{clean_command, stdout_of};
+
+/// An etcd version: major, minor and patch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Version(pub u32, pub u32, pub u32);
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.0, self.1, self.2)
+    }
+}
+
+impl FromStr for Version {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let [major, minor, patch] = text.trim().split('.').collect::<Vec<_>>()[..] else {
+            bail!("{text:?} is not of the form MAJOR.MINOR.PATCH");
+        };
+        Ok(Self(major.parse()?, minor.parse()?, patch.parse()?))
+    }
+}
+
+/// An installed etcd release.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Release {
+    /// The version that the server reports.
+    pub version: Version,
+    /// Path of the server.
+    pub etcd: PathBuf,
+    /// Path of the command-line client.
+    pub etcdctl: PathBuf,
+}
+
+impl Release {
+    /// Returns one installation of each version, newest first. Fails if there is none.
+    pub fn installed() -> Result<&'static [Self]> {
+        static RELEASES: LazyLock<Vec<Release>> = LazyLock::new(find);
+        ensure!(!RELEASES.is_empty(), "etcd is not installed. Run `cargo xtask setup`.");
+        Ok(&RELEASES)
+    }
+
+    /// Returns the newest installed release.
+    pub fn newest() -> Result<&'static Self> {
+        Ok(&Self::installed()?[0])
+    }
+
+    /// Whether this is version `major.minor` or later.
+    pub fn since(&self, major: u32, minor: u32) -> bool {
+        self.version >= Version(major, minor, 0)
+    }
+
+    /// Whether a watch that starts at the compaction revision receives that revision's deletions (etcd #19179).
+    pub fn keeps_deletions_at_compactions(&self) -> bool {
+        matches!(self.version, Version(3, 4, 36..)) || self.version >= Version(3, 5, 18)
+    }
+
+    /// Returns the program that restores snapshots: `etcdutl`, or `etcdctl` before 3.5.
+    pub fn restore_tool(&self) -> PathBuf {
+        let etcdutl = self.etcd.with_file_name("etcdutl");
+        if etcdutl.is_file() { etcdutl } else { self.etcdctl.clone() }
+    }
+}
+
+/// Returns the directory into which `cargo xtask setup` installs programs.
+pub fn tools_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../.meridian/tools")
+}
+
+fn find() -> Vec<Release> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let entries = [tools_dir(), "/opt/etcd".into()].into_iter().flat_map(|parent| parent.read_dir()).flatten();
+    let dirs = entries.flatten().map(|entry| entry.path()).chain(env::split_paths(&path));
+    let mut releases: Vec<_> = dirs.filter_map(|dir| inspect(&dir)).collect();
+    releases.sort_by_key(|release| Reverse(release.version));
+    releases.dedup_by_key(|release| release.version);
+    releases
+}
+
+/// Returns the release whose `etcd` and `etcdctl` are in `dir`.
+pub fn inspect(dir: &Path) -> Option<Release> {
+    let (etcd, etcdctl) = (dir.join("etcd"), dir.join("etcdctl"));
+    if !etcdctl.is_file() {
+        return None;
+    }
+    let output = stdout_of(clean_command(&etcd).arg("--version")).ok()?;
+    let version = output.lines().find_map(|line| line.strip_prefix("etcd Version: "))?;
+    Some(Release { version: version.parse().ok()?, etcd, etcdctl })
+}
