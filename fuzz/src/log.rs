@@ -16,7 +16,7 @@ pub(crate) fn all(data: &[u8]) {
     changes(data);
 }
 
-/// A frame of this kind around flags and a body, with a checksum that holds.
+/// Wraps a flags byte and a body in a frame with a valid checksum.
 fn with_checksum(magic: [u8; 2], data: &[u8]) -> Option<Bytes> {
     let (flags, body) = data.split_first()?;
     let mut frame = vec![magic[0], magic[1], 1, *flags];
@@ -58,8 +58,8 @@ fn decode(decoder: &mut Decoder, batch: &Batch) {
     assert_eq!(Decoder::new().decode(&again), Ok(commits));
 }
 
-/// Cuts a stream, in pieces of a size that its first byte says, and decodes what comes: the bytes as
-/// they are, and as flags and bodies with two bytes of length before each, which are sealed.
+/// Decodes a stream twice: as it is, and as length-prefixed bodies that get valid frames. The first byte is
+/// the size of the parts in which the stream arrives.
 fn frames(data: &[u8]) {
     let Some((size, mut rest)) = data.split_first() else {
         return;
@@ -85,7 +85,7 @@ fn stream(size: usize, stream: &[u8]) {
     }
 }
 
-/// Cuts out and decodes one chunk.
+/// Extracts and decodes one snapshot chunk.
 fn chunk(data: &[u8]) {
     let frames = [Some(Bytes::copy_from_slice(data)), with_checksum(*b"mC", data)];
     for frame in frames.into_iter().flatten() {

@@ -1,17 +1,13 @@
-//! etcd's own errors: the code and the text it puts on the wire.
+//! etcd's errors. Go clients match on the text and others on the code, so both must be exact.
 //!
-//! Go clients look an error up by its text, all others by its code, so both are etcd's to the letter.
-//! The table is that of 3.6 and 3.7. Releases before 3.6 answer [`EtcdError::NOT_CAPABLE`],
-//! [`EtcdError::NOT_SUPPORTED_FOR_LEARNER`] and [`EtcdError::CLUSTER_VERSION_UNAVAILABLE`] with
-//! `UNAVAILABLE`, and have neither [`EtcdError::INVALID_SORT_OPTION`] nor
-//! [`EtcdError::INVALID_CLIENT_API_VERSION`].
-
-use std::fmt;
+//! The table is that of 3.6 and 3.7. Earlier releases use `UNAVAILABLE` for `NOT_CAPABLE`,
+//! `NOT_SUPPORTED_FOR_LEARNER` and `CLUSTER_VERSION_UNAVAILABLE`.
 
 use tonic::{Code, Status};
 
-/// One error that etcd knows by name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// One of etcd's named errors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct EtcdError {
     code: Code,
     message: &'static str,
@@ -25,11 +21,7 @@ macro_rules! define_errors {
                 pub const $name: Self = Self { code: Code::$code, message: $message };
             )*
 
-            /// Every error, in etcd's order.
-            pub const ALL: &[Self] = &[$(Self::$name),*];
-
-            /// The error of a text, as a Go client looks it up: the text decides, whatever the code.
-            #[must_use]
+            /// Looks up an error by its text, as Go clients do.
             pub fn from_message(message: &str) -> Option<&'static Self> {
                 match message {
                     $($message => Some(&Self::$name),)*
@@ -116,31 +108,18 @@ define_errors! {
 
 impl EtcdError {
     /// The gRPC code.
-    #[must_use]
     pub const fn code(&self) -> Code {
         self.code
     }
 
     /// The gRPC message, `etcdserver: ` included.
-    #[must_use]
     pub const fn message(&self) -> &'static str {
         self.message
     }
 }
-
-impl fmt::Display for EtcdError {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(self.message)
-    }
-}
-
-impl std::error::Error for EtcdError {}
 
 impl From<EtcdError> for Status {
     fn from(error: EtcdError) -> Self {
         Self::new(error.code, error.message)
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,121 +1,281 @@
-//! The methods of etcd's client services: their gRPC paths, JSON routes, shape and effect.
-//!
-//! Knows names and facts only: not who serves a method, nor how. Every answer is a constant taken from
-//! one table, so a path, a route or a variant can neither be forgotten nor stand twice.
+//! The table of etcd's gRPC methods and their properties.
 
-use crate::table::method_table;
-
-/// How many messages flow in each direction of one call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+/// How many messages a call sends in each direction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
     /// One request, one response.
     Unary,
-    /// One request, any number of responses.
+    /// One request, a stream of responses.
     ServerStream,
-    /// Any number of both, interleaved.
+    /// A stream in each direction.
     Bidi,
 }
 
-/// What a call may leave behind, which decides whether it may be sent again after an unknown outcome.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+/// The side effect of a method.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Nothing: sending it again is safe.
+    /// None, so a retry is safe.
     Read,
-    /// It may change the home: its keys, leases, users, members or storage. Judged by method, not by
-    /// message: a transaction of reads only, or `Alarm` with `GET`, counts as a write.
+    /// May change keys, leases, users, members or storage. This includes every `Txn` and `Alarm`.
     Write,
-    /// It changes no data but mints a token, so two sendings do not give one answer.
+    /// Changes no data, but issues a token.
     Token,
 }
 
-macro_rules! define_method {
-    ($($variant:ident $path:literal $shape:ident $effect:ident
-        $request:path => $response:path [$($route:literal),*];)*) => {
-        /// One method of the KV, Watch, Lease, Cluster, Maintenance, Auth, Lock or Election service.
-        ///
-        /// The name is the service's followed by the method's; where the method's own name begins with
-        /// that of the service (`Lease/LeaseGrant`, `Auth/AuthEnable`) it stands once.
+/// How long a unary method may take to respond.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Latency {
+    /// Up to etcd's request timeout.
+    Normal,
+    /// Minutes, depending on the size of the database.
+    Long,
+    /// Indefinitely: the call waits for another client.
+    Blocking,
+}
+
+/// Passes the table to the macro `$apply`. Rows are grouped by service, and have the form
+/// `variant "gRPC name" shape effect latency request => response [JSON routes under /v3/];`.
+macro_rules! method_table {
+    ($apply:ident) => {
+        $apply! {
+            Kv etcdserverpb "/etcdserverpb.KV/" {
+                KvRange "Range" Unary Read Normal
+                    RangeRequest => RangeResponse ["kv/range"];
+                KvRangeStream "RangeStream" ServerStream Read Normal
+                    RangeRequest => RangeStreamResponse [];
+                KvPut "Put" Unary Write Normal
+                    PutRequest => PutResponse ["kv/put"];
+                KvDeleteRange "DeleteRange" Unary Write Normal
+                    DeleteRangeRequest => DeleteRangeResponse ["kv/deleterange"];
+                KvTxn "Txn" Unary Write Normal
+                    TxnRequest => TxnResponse ["kv/txn"];
+                KvCompact "Compact" Unary Write Long
+                    CompactionRequest => CompactionResponse ["kv/compaction"];
+            }
+            Watch etcdserverpb "/etcdserverpb.Watch/" {
+                Watch "Watch" Bidi Read Normal
+                    WatchRequest => WatchResponse ["watch"];
+            }
+            Lease etcdserverpb "/etcdserverpb.Lease/" {
+                LeaseGrant "LeaseGrant" Unary Write Normal
+                    LeaseGrantRequest => LeaseGrantResponse ["lease/grant"];
+                LeaseRevoke "LeaseRevoke" Unary Write Normal
+                    LeaseRevokeRequest => LeaseRevokeResponse ["lease/revoke", "kv/lease/revoke"];
+                LeaseKeepAlive "LeaseKeepAlive" Bidi Write Normal
+                    LeaseKeepAliveRequest => LeaseKeepAliveResponse ["lease/keepalive"];
+                LeaseTimeToLive "LeaseTimeToLive" Unary Read Normal
+                    LeaseTimeToLiveRequest => LeaseTimeToLiveResponse ["lease/timetolive", "kv/lease/timetolive"];
+                LeaseLeases "LeaseLeases" Unary Read Normal
+                    LeaseLeasesRequest => LeaseLeasesResponse ["lease/leases", "kv/lease/leases"];
+            }
+            Cluster etcdserverpb "/etcdserverpb.Cluster/" {
+                ClusterMemberAdd "MemberAdd" Unary Write Normal
+                    MemberAddRequest => MemberAddResponse ["cluster/member/add"];
+                ClusterMemberRemove "MemberRemove" Unary Write Normal
+                    MemberRemoveRequest => MemberRemoveResponse ["cluster/member/remove"];
+                ClusterMemberUpdate "MemberUpdate" Unary Write Normal
+                    MemberUpdateRequest => MemberUpdateResponse ["cluster/member/update"];
+                ClusterMemberList "MemberList" Unary Read Normal
+                    MemberListRequest => MemberListResponse ["cluster/member/list"];
+                ClusterMemberPromote "MemberPromote" Unary Write Long
+                    MemberPromoteRequest => MemberPromoteResponse ["cluster/member/promote"];
+            }
+            Maintenance etcdserverpb "/etcdserverpb.Maintenance/" {
+                MaintenanceAlarm "Alarm" Unary Write Normal
+                    AlarmRequest => AlarmResponse ["maintenance/alarm"];
+                MaintenanceStatus "Status" Unary Read Normal
+                    StatusRequest => StatusResponse ["maintenance/status"];
+                MaintenanceDefragment "Defragment" Unary Write Long
+                    DefragmentRequest => DefragmentResponse ["maintenance/defragment"];
+                MaintenanceHash "Hash" Unary Read Long
+                    HashRequest => HashResponse ["maintenance/hash"];
+                MaintenanceHashKv "HashKV" Unary Read Long
+                    HashKvRequest => HashKvResponse ["maintenance/hashkv"];
+                MaintenanceSnapshot "Snapshot" ServerStream Read Normal
+                    SnapshotRequest => SnapshotResponse ["maintenance/snapshot"];
+                MaintenanceMoveLeader "MoveLeader" Unary Write Long
+                    MoveLeaderRequest => MoveLeaderResponse ["maintenance/transfer-leadership"];
+                MaintenanceDowngrade "Downgrade" Unary Write Long
+                    DowngradeRequest => DowngradeResponse ["maintenance/downgrade"];
+            }
+            Auth etcdserverpb "/etcdserverpb.Auth/" {
+                AuthEnable "AuthEnable" Unary Write Normal
+                    AuthEnableRequest => AuthEnableResponse ["auth/enable"];
+                AuthDisable "AuthDisable" Unary Write Normal
+                    AuthDisableRequest => AuthDisableResponse ["auth/disable"];
+                AuthStatus "AuthStatus" Unary Read Normal
+                    AuthStatusRequest => AuthStatusResponse ["auth/status"];
+                AuthAuthenticate "Authenticate" Unary Token Normal
+                    AuthenticateRequest => AuthenticateResponse ["auth/authenticate"];
+                AuthUserAdd "UserAdd" Unary Write Normal
+                    AuthUserAddRequest => AuthUserAddResponse ["auth/user/add"];
+                AuthUserGet "UserGet" Unary Read Normal
+                    AuthUserGetRequest => AuthUserGetResponse ["auth/user/get"];
+                AuthUserList "UserList" Unary Read Normal
+                    AuthUserListRequest => AuthUserListResponse ["auth/user/list"];
+                AuthUserDelete "UserDelete" Unary Write Normal
+                    AuthUserDeleteRequest => AuthUserDeleteResponse ["auth/user/delete"];
+                AuthUserChangePassword "UserChangePassword" Unary Write Normal
+                    AuthUserChangePasswordRequest => AuthUserChangePasswordResponse ["auth/user/changepw"];
+                AuthUserGrantRole "UserGrantRole" Unary Write Normal
+                    AuthUserGrantRoleRequest => AuthUserGrantRoleResponse ["auth/user/grant"];
+                AuthUserRevokeRole "UserRevokeRole" Unary Write Normal
+                    AuthUserRevokeRoleRequest => AuthUserRevokeRoleResponse ["auth/user/revoke"];
+                AuthRoleAdd "RoleAdd" Unary Write Normal
+                    AuthRoleAddRequest => AuthRoleAddResponse ["auth/role/add"];
+                AuthRoleGet "RoleGet" Unary Read Normal
+                    AuthRoleGetRequest => AuthRoleGetResponse ["auth/role/get"];
+                AuthRoleList "RoleList" Unary Read Normal
+                    AuthRoleListRequest => AuthRoleListResponse ["auth/role/list"];
+                AuthRoleDelete "RoleDelete" Unary Write Normal
+                    AuthRoleDeleteRequest => AuthRoleDeleteResponse ["auth/role/delete"];
+                AuthRoleGrantPermission "RoleGrantPermission" Unary Write Normal
+                    AuthRoleGrantPermissionRequest => AuthRoleGrantPermissionResponse ["auth/role/grant"];
+                AuthRoleRevokePermission "RoleRevokePermission" Unary Write Normal
+                    AuthRoleRevokePermissionRequest => AuthRoleRevokePermissionResponse ["auth/role/revoke"];
+            }
+            Lock v3lockpb "/v3lockpb.Lock/" {
+                LockLock "Lock" Unary Write Blocking
+                    LockRequest => LockResponse ["lock/lock"];
+                LockUnlock "Unlock" Unary Write Normal
+                    UnlockRequest => UnlockResponse ["lock/unlock"];
+            }
+            Election v3electionpb "/v3electionpb.Election/" {
+                ElectionCampaign "Campaign" Unary Write Blocking
+                    CampaignRequest => CampaignResponse ["election/campaign"];
+                ElectionProclaim "Proclaim" Unary Write Normal
+                    ProclaimRequest => ProclaimResponse ["election/proclaim"];
+                ElectionLeader "Leader" Unary Read Normal
+                    LeaderRequest => LeaderResponse ["election/leader"];
+                ElectionObserve "Observe" ServerStream Read Normal
+                    LeaderRequest => LeaderResponse ["election/observe"];
+                ElectionResign "Resign" Unary Write Normal
+                    ResignRequest => ResignResponse ["election/resign"];
+            }
+        }
+    };
+}
+pub(crate) use method_table;
+
+macro_rules! define_methods {
+    ($($service:ident $package:ident $prefix:literal {$(
+        $variant:ident $name:literal $shape:ident $effect:ident $latency:ident
+        $request:ident => $response:ident [$($route:literal),*];
+    )*})*) => {
+        /// One of etcd's gRPC services.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Service {
+            $(#[doc = concat!("`", $prefix, "`")] $service,)*
+        }
+
+        /// One of etcd's gRPC methods.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Method {
-            $(#[doc = concat!("`", $path, "`")] $variant,)*
+            $($(#[doc = concat!("`", $prefix, $name, "`")] $variant,)*)*
         }
 
         impl Method {
-            /// Every method, in the order of the services and of their protos.
-            pub const ALL: &[Self] = &[$(Self::$variant),*];
+            /// All methods, in the order of their discriminants.
+            pub const ALL: &[Self] = &[$($(Self::$variant,)*)*];
 
-            /// The gRPC path: `/package.Service/Method`.
-            #[must_use]
+            /// Returns the gRPC path, `/package.Service/Method`.
             pub const fn path(self) -> &'static str {
-                match self {
-                    $(Self::$variant => $path,)*
-                }
+                match self { $($(Self::$variant => concat!($prefix, $name),)*)* }
             }
 
-            /// The method of a gRPC path, or `None` for a path that is not of these services.
-            #[must_use]
+            /// Returns the service that the method belongs to.
+            pub const fn service(self) -> Service {
+                match self { $($(Self::$variant => Service::$service,)*)* }
+            }
+
+            /// Returns whether the method is unary or streaming.
+            pub const fn shape(self) -> Shape {
+                match self { $($(Self::$variant => Shape::$shape,)*)* }
+            }
+
+            /// Returns the method's side effect.
+            pub const fn effect(self) -> Effect {
+                match self { $($(Self::$variant => Effect::$effect,)*)* }
+            }
+
+            /// Returns how long the response may take.
+            pub const fn latency(self) -> Latency {
+                match self { $($(Self::$variant => Latency::$latency,)*)* }
+            }
+
+            /// Looks up a gRPC path.
             pub fn from_path(path: &str) -> Option<Self> {
                 match path {
-                    $($path => Some(Self::$variant),)*
+                    $($(concat!($prefix, $name) => Some(Self::$variant),)*)*
                     _ => None,
                 }
             }
 
-            /// How many messages flow each way.
-            #[must_use]
-            pub const fn shape(self) -> Shape {
-                match self {
-                    $(Self::$variant => Shape::$shape,)*
-                }
-            }
-
-            /// What the call may leave behind.
-            #[must_use]
-            pub const fn effect(self) -> Effect {
-                match self {
-                    $(Self::$variant => Effect::$effect,)*
-                }
-            }
-
-            /// The JSON gateway's routes, all `POST`; the usual one first, then aliases.
-            ///
-            /// As in 3.5.1 and later. In 3.4 and 3.5.0 `HashKV` is bound to `/v3/maintenance/hash` too,
-            /// and 3.4.23 answers there with `Hash`. 3.4 also serves every route under `/v3beta/`, by
-            /// rewriting the prefix. `AuthStatus` and `Downgrade` came with 3.5; `RangeStream` has none.
-            #[must_use]
-            pub const fn http_routes(self) -> &'static [&'static str] {
-                match self {
-                    $(Self::$variant => &[$($route),*],)*
-                }
-            }
-
-            /// The method of a JSON route, given exactly: no query, no trailing slash.
-            #[must_use]
+            /// Looks up a JSON route of etcd 3.5.1 or later, such as `/v3/kv/range`.
             pub fn from_http_route(route: &str) -> Option<Self> {
-                match route {
-                    $($($route => Some(Self::$variant),)*)*
+                match route.strip_prefix("/v3/")? {
+                    $($($($route => Some(Self::$variant),)*)*)*
                     _ => None,
                 }
+            }
+
+            #[cfg(test)]
+            fn message_names(self) -> [&'static str; 2] {
+                match self { $($(Self::$variant => [stringify!($request), stringify!($response)],)*)* }
             }
         }
     };
 }
 
-method_table!(define_method);
+method_table!(define_methods);
 
 impl Method {
-    /// Whether the call may change the home, see [`Effect::Write`].
-    #[must_use]
+    /// Returns whether the effect is [`Effect::Write`].
     pub const fn is_write(self) -> bool {
         matches!(self.effect(), Effect::Write)
     }
 
-    /// Whether the call may be sent again when its outcome is unknown.
-    #[must_use]
+    /// Returns whether a call with an unknown outcome may be sent again.
     pub const fn is_repeatable(self) -> bool {
         matches!(self.effect(), Effect::Read)
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use prost::Message;
+    use prost_types::FileDescriptorSet;
+
+    use super::*;
+
+    #[test]
+    fn table_matches_the_protos() {
+        let bytes: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+        let short = |name: &str| name.rsplit('.').next().unwrap().to_lowercase();
+        let mut count = 0;
+        for file in FileDescriptorSet::decode(bytes).unwrap().file {
+            for service in &file.service {
+                for rpc in &service.method {
+                    let path = format!("/{}.{}/{}", file.package(), service.name(), rpc.name());
+                    let method = Method::from_path(&path).expect(&path);
+                    assert_eq!(method.path(), path);
+                    assert_eq!(rpc.client_streaming(), method.shape() == Shape::Bidi);
+                    assert_eq!(rpc.server_streaming(), method.shape() != Shape::Unary);
+                    let messages = [rpc.input_type(), rpc.output_type()];
+                    assert_eq!(method.message_names().map(short), messages.map(short));
+                    count += 1;
+                }
+            }
+        }
+        assert_eq!(count, Method::ALL.len());
+    }
+
+    #[test]
+    fn only_methods_without_side_effects_are_repeatable() {
+        let reads = "Range RangeStream Watch LeaseTimeToLive LeaseLeases MemberList Status Hash HashKV \
+                     Snapshot AuthStatus UserGet UserList RoleGet RoleList Leader Observe";
+        let repeatable = Method::ALL.iter().filter(|method| method.is_repeatable());
+        let names: Vec<_> = repeatable.flat_map(|method| method.path().rsplit('/').next()).collect();
+        assert_eq!(names.join(" "), reads);
+    }
+}

@@ -62,6 +62,13 @@ pub struct Replies {
     pub messages: Pin<Box<dyn futures_core::Stream<Item = Result<Bytes, CallError>> + Send>>,
 }
 
+impl Replies {
+    /// Wraps a stream of messages, without metadata.
+    pub fn new(messages: impl futures_core::Stream<Item = Result<Bytes, CallError>> + Send + 'static) -> Self {
+        Self { metadata: MetadataMap::new(), messages: Box::pin(messages) }
+    }
+}
+
 /// Whether a failed call may have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {

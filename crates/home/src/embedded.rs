@@ -28,7 +28,6 @@ mod refuse;
 mod restore;
 mod services;
 mod watch;
-mod wire;
 mod writer;
 
 use std::{path::PathBuf, sync::Arc, time::Instant};

@@ -1,27 +1,22 @@
-//! What a call does to the home's keyspace, as whoever has to stop all writes wants to know it.
-//!
-//! Invariant: whatever may write a revision, or change a lease or who may do what, is never called a
-//! read. It does not know why writes are stopped.
+//! Classifies calls, so that a switchover can pause those that write.
 
 use meridian_etcd_api::{
-    Method,
+    Effect, Latency, Method, Service,
     etcdserverpb::{RequestOp, TxnRequest, request_op::Request},
-    method::Effect,
 };
 use prost::Message;
 
 use crate::Call;
 
-/// Nested deeper than this a transaction counts as a write without a look: etcd evaluates a few.
+/// A transaction that is nested deeper than this counts as a write.
 const DEPTH_MAX: u32 = 16;
 
-/// How far a call reaches.
+/// What a call can do to the home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallClass {
-    /// It leaves nothing behind, and tells keys, members, roles.
+    /// It has no side effects.
     Reads,
-    /// It asks for the times of leases: no answer of another call hangs on them, and a standby that
-    /// is to come to the home's last revision needs them.
+    /// It reads the TTLs of leases, which a standby needs even while other calls are paused.
     Leases,
     /// It may write a revision, a lease or an authorization.
     Writes,
@@ -29,42 +24,26 @@ pub enum CallClass {
     /// etcd deletes the key of a cancelled call. If a call without a lease had just succeeded, its
     /// repetition waits until the lease that etcd granted for it expires, after 60 seconds.
     Waits,
-    /// It acts on the cluster's machines, and on no key.
+    /// It changes the cluster's members or their storage, but no key.
     Maintenance,
 }
 
 impl CallClass {
-    /// That of a unary call.
+    /// Classifies a unary call. A transaction that cannot be decoded counts as a write.
     pub fn of(call: &Call) -> Self {
-        let Call {
-            method, message, ..
-        } = call;
-        match method {
-            Method::KvTxn => match TxnRequest::decode(message.clone()) {
-                Ok(txn) if reads(&txn, DEPTH_MAX) => Self::Reads,
-                // What the home may make of bytes that are none is not known.
-                Ok(_) | Err(_) => Self::Writes,
-            },
-            Method::LockLock | Method::ElectionCampaign => Self::Waits,
-            method => Self::of_method(*method),
+        let txn = || TxnRequest::decode(call.message.clone());
+        match call.method {
+            Method::KvTxn if txn().is_ok_and(|txn| reads(&txn, DEPTH_MAX)) => Self::Reads,
+            method if method.latency() == Latency::Blocking => Self::Waits,
+            method => Self::of_method(method),
         }
     }
 
-    /// That of a method, whatever its message.
+    /// Classifies a method without inspecting the request.
     pub fn of_method(method: Method) -> Self {
-        match (method, method.effect()) {
-            (
-                Method::ClusterMemberAdd
-                | Method::ClusterMemberRemove
-                | Method::ClusterMemberUpdate
-                | Method::ClusterMemberPromote
-                | Method::MaintenanceAlarm
-                | Method::MaintenanceDefragment
-                | Method::MaintenanceMoveLeader
-                | Method::MaintenanceDowngrade,
-                _,
-            ) => Self::Maintenance,
-            (Method::LeaseTimeToLive | Method::LeaseLeases, _) => Self::Leases,
+        match (method.service(), method.effect()) {
+            (Service::Cluster | Service::Maintenance, Effect::Write) => Self::Maintenance,
+            (Service::Lease, Effect::Read) => Self::Leases,
             (_, Effect::Read) => Self::Reads,
             (_, Effect::Write | Effect::Token) => Self::Writes,
         }

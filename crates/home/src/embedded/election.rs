@@ -6,14 +6,14 @@ mod observe;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use meridian_etcd_api::v3electionpb as epb;
+use meridian_etcd_api::{convert, v3electionpb as epb};
 use meridian_keyspace::{Record, Revision, txn::PutOp};
 
 pub(super) use self::observe::observe;
 use super::{
     node::{Node, decode, encode},
     queue::{self, Candidate},
-    refuse, wire,
+    refuse,
 };
 use crate::CallError;
 
@@ -78,7 +78,7 @@ pub(super) async fn leader(node: &Node, message: Bytes) -> Result<Bytes, CallErr
     let holder = holder.ok_or_else(|| refuse::unknown("election: no leader"))?;
     Ok(encode(&epb::LeaderResponse {
         header,
-        kv: Some(wire::key_value(&holder, false)),
+        kv: Some(convert::key_value(&holder, false)),
     }))
 }
 

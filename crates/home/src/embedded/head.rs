@@ -15,7 +15,6 @@ use super::{
     disk::Mutation,
     job::{Granted, AppliedTxn},
     published::update_attachments,
-    refuse,
 };
 
 /// etcd's bounds on a TTL, in seconds: the least is one and a half election timeouts of a second,
@@ -69,7 +68,7 @@ impl PendingState {
         let (answer, change) = self
             .keyspace
             .transact(txn, &|id| leases.exists(id))
-            .map_err(refuse::txn)?;
+            .map_err(EtcdError::from)?;
         if let Some(change) = change {
             self.record(change);
         }

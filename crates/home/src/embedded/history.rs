@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
+use meridian_etcd_api::EtcdError;
 use meridian_keyspace::{Change, Commit, Event, KeyRange, Revision};
 
 use super::{disk::FIRST_REVISION, node::Node, pages::Pages, published::CommittedState, refuse};
@@ -145,7 +146,7 @@ fn filter_change(change: &Change, range: &KeyRange) -> Option<Change> {
 /// The whole keyspace as of now.
 pub(super) fn snapshot(node: &Arc<Node>) -> Result<Snapshot, CallError> {
     let keyspace = &node.committed.keyspace;
-    let refused = |error| refuse::with(refuse::read(error));
+    let refused = |error| refuse::with(EtcdError::from(error));
     // The number of keys is that of the pages' revision: retried while a commit comes between.
     let (pages, keys_total) = loop {
         let (before, keys) = keyspace.read(|keyspace| (keyspace.revision(), keyspace.len()));

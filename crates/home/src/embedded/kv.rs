@@ -4,7 +4,7 @@
 //! before it is published. Everything that may write goes through the writer.
 
 use bytes::Bytes;
-use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
+use meridian_etcd_api::{convert, EtcdError, etcdserverpb as pb};
 use meridian_keyspace::{
     RangeSummary, Record,
     shared::Step,
@@ -16,7 +16,7 @@ use super::{
     head::single_op,
     job::Job,
     node::{Node, TXN_OPS_MAX, check_size, decode, encode},
-    refuse, wire,
+    refuse,
 };
 use crate::CallError;
 
@@ -32,11 +32,11 @@ pub(super) async fn read_range(
     node: &Node,
     request: &pb::RangeRequest,
 ) -> Result<pb::RangeResponse, EtcdError> {
-    let query = wire::range_query(request)?;
-    let mut scan = node.committed.keyspace.scan(query).map_err(refuse::read)?;
+    let query = convert::range_query(request)?;
+    let mut scan = node.committed.keyspace.scan(query).map_err(EtcdError::from)?;
     let mut kvs = Vec::new();
     loop {
-        match scan.step(&mut |record| kvs.push(wire::key_value(record, request.keys_only))) {
+        match scan.step(&mut |record| kvs.push(convert::key_value(record, request.keys_only))) {
             Step::More => tokio::task::yield_now().await,
             Step::Done(RangeSummary {
                 current,
@@ -56,7 +56,7 @@ pub(super) async fn read_range(
 
 pub(super) async fn put(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::PutRequest = decode(message)?;
-    let (response, header) = execute_single(node, wire::put_op(&request), request.encoded_len()).await?;
+    let (response, header) = execute_single(node, convert::put_op(&request), request.encoded_len()).await?;
     let OpResult::Put {
         revision: _,
         previous,
@@ -64,7 +64,7 @@ pub(super) async fn put(node: &Node, message: Bytes) -> Result<Bytes, CallError>
     else {
         unreachable!("a put is answered as a put")
     };
-    let prev_kv = previous.map(|record| wire::key_value(&record, false));
+    let prev_kv = previous.map(|record| convert::key_value(&record, false));
     Ok(encode(&pb::PutResponse { header, prev_kv }))
 }
 
@@ -78,7 +78,7 @@ pub(super) async fn delete(
     node: &Node,
     request: &pb::DeleteRangeRequest,
 ) -> Result<pb::DeleteRangeResponse, CallError> {
-    let (response, header) = execute_single(node, wire::delete_op(request), request.encoded_len()).await?;
+    let (response, header) = execute_single(node, convert::delete_op(request), request.encoded_len()).await?;
     let OpResult::Delete {
         revision: _,
         deleted,
@@ -89,7 +89,7 @@ pub(super) async fn delete(
     };
     let prev_kvs = previous
         .iter()
-        .map(|record| wire::key_value(record, false))
+        .map(|record| convert::key_value(record, false))
         .collect();
     Ok(pb::DeleteRangeResponse {
         header,
@@ -105,7 +105,7 @@ async fn execute_single(
     encoded: usize,
 ) -> Result<(OpResult, Option<pb::ResponseHeader>), CallError> {
     let mut txn = single_op(op);
-    txn::check(&txn, TXN_OPS_MAX).map_err(|refused| refuse::with(refuse::check(refused)))?;
+    txn::check(&txn, TXN_OPS_MAX).map_err(|refused| refuse::with(EtcdError::from(refused)))?;
     check_size(encoded).map_err(refuse::with)?;
     let op = txn.success.pop().expect("`alone` put it there");
     let done = node
@@ -130,21 +130,21 @@ pub(super) async fn execute_txn(
     node: &Node,
     request: &pb::TxnRequest,
 ) -> Result<pb::TxnResponse, CallError> {
-    let txn = wire::txn(request);
-    txn::check(&txn, TXN_OPS_MAX).map_err(|refused| refuse::with(refuse::check(refused)))?;
+    let txn = convert::txn(request);
+    txn::check(&txn, TXN_OPS_MAX).map_err(|refused| refuse::with(EtcdError::from(refused)))?;
     if txn.is_read_only() {
         let read = node
             .committed
             .keyspace
             .read(|keyspace| (keyspace.evaluate(&txn), keyspace.revision()));
-        let response = read.0.map_err(|error| refuse::with(refuse::txn(error)))?;
-        return Ok(wire::txn_response(request, response, node.header_at(read.1)));
+        let response = read.0.map_err(|error| refuse::with(EtcdError::from(error)))?;
+        return Ok(convert::txn_response(request, response, node.header_at(read.1)));
     }
     let encoded = request.encoded_len();
     check_size(encoded).map_err(refuse::with)?;
     let done = node.submit(encoded, |response| Job::Txn(txn, response)).await?;
     let done = done.map_err(refuse::with)?;
-    Ok(wire::txn_response(
+    Ok(convert::txn_response(
         request,
         done.response,
         node.header_at(done.revision),

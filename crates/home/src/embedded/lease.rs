@@ -14,7 +14,7 @@ use meridian_keyspace::LeaseId;
 use super::{
     job::{Granted, Job},
     node::{Node, decode, encode},
-    refuse, wire,
+    refuse,
 };
 use crate::{CallError, Replies, StreamCall};
 
@@ -107,7 +107,7 @@ pub(super) fn leases(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
 /// One answer per request, in order, until the requests end.
 pub(super) fn keep_alive(node: &Arc<Node>, call: StreamCall) -> Replies {
     let node = Arc::clone(node);
-    wire::replies(call.requests.map(move |message| {
+    Replies::new(call.requests.map(move |message| {
         let request: pb::LeaseKeepAliveRequest = decode(message)?;
         let header = node.header();
         let ttl = renew(&node, LeaseId::new(request.id));

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use meridian_etcd_api::EtcdError;
 use meridian_keyspace::{
     KeyRange, LeaseId, RangeQuery, Record, Revision, SortOrder, SortTarget,
     shared::Step,
@@ -185,7 +186,7 @@ pub(super) async fn holder(node: &Node, prefix: &KeyRange) -> Result<Option<Reco
 
 async fn first(node: &Node, query: RangeQuery<'_>) -> Result<Option<Record>, CallError> {
     let scan = node.committed.keyspace.scan(query);
-    let mut scan = scan.map_err(|error| refuse::without_code(refuse::read(error)))?;
+    let mut scan = scan.map_err(|error| refuse::without_code(EtcdError::from(error)))?;
     let mut found = None;
     while scan.step(&mut |record| found = Some(record.clone())) == Step::More {
         tokio::task::yield_now().await;
@@ -232,7 +233,7 @@ pub(super) async fn delete_if_created_at(
 /// Runs a transaction through the writer; etcd's errors come without their code, as these services
 /// pass them on.
 async fn run(node: &Node, txn: Txn) -> Result<AppliedTxn, CallError> {
-    check(&txn, TXN_OPS_MAX).map_err(|refused| refuse::without_code(refuse::check(refused)))?;
+    check(&txn, TXN_OPS_MAX).map_err(|refused| refuse::without_code(EtcdError::from(refused)))?;
     let bytes = txn.success.iter().map(payload).sum();
     check_size(bytes).map_err(refuse::without_code)?;
     node.submit(bytes, |response| Job::Txn(txn, response))

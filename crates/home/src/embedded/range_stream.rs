@@ -8,19 +8,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream;
-use meridian_etcd_api::{EtcdError, etcdserverpb as pb, mvccpb};
+use meridian_etcd_api::{convert, EtcdError, etcdserverpb as pb, mvccpb};
 use meridian_keyspace::{RangeQuery, Revision, shared::Step};
 use tonic::Code;
 
 use super::{
     node::{Node, decode, encode},
-    refuse, wire,
+    refuse,
 };
 use crate::{CallError, Outcome, Replies};
 
 pub(super) fn open(node: &Arc<Node>, message: Bytes) -> Result<Replies, CallError> {
     let mut request: pb::RangeRequest = decode(message)?;
-    let query = wire::range_query(&request).map_err(refuse::with)?;
+    let query = convert::range_query(&request).map_err(refuse::with)?;
     if !query.is_plain_scan() {
         let text = "range stream does not support custom sort orders or revision filters; \
                     use Range";
@@ -30,7 +30,7 @@ pub(super) fn open(node: &Arc<Node>, message: Bytes) -> Result<Replies, CallErro
         .committed
         .keyspace
         .scan(query)
-        .map_err(refuse::read)
+        .map_err(EtcdError::from)
         .map_err(refuse::with)?;
     let at = scan.revision();
     drop(scan);
@@ -42,7 +42,7 @@ pub(super) fn open(node: &Arc<Node>, message: Bytes) -> Result<Replies, CallErro
         sent: 0,
         request,
     };
-    Ok(wire::replies(stream::unfold(
+    Ok(Replies::new(stream::unfold(
         Some(chunks),
         |chunks| async move {
             let mut chunks = chunks?;
@@ -67,7 +67,7 @@ struct Chunks {
 impl Chunks {
     /// The next message, and whether there are more.
     async fn next(&mut self) -> Result<(Bytes, bool), EtcdError> {
-        let limit = wire::range_query(&self.request)?.limit;
+        let limit = convert::range_query(&self.request)?.limit;
         let mut response = pb::RangeResponse::default();
         let mut done = self.request.count_only;
         if !done {
@@ -104,10 +104,10 @@ impl Chunks {
             .committed
             .keyspace
             .scan(query)
-            .map_err(refuse::read)?;
+            .map_err(EtcdError::from)?;
         let mut kvs = Vec::new();
         let step =
-            scan.step(&mut |record| kvs.push(wire::key_value(record, self.request.keys_only)));
+            scan.step(&mut |record| kvs.push(convert::key_value(record, self.request.keys_only)));
         Ok((kvs, matches!(step, Step::Done(_))))
     }
 
@@ -117,14 +117,14 @@ impl Chunks {
 
     /// Keys of the whole range.
     async fn count(&self) -> Result<i64, EtcdError> {
-        let mut query = wire::range_query(&self.request)?;
+        let mut query = convert::range_query(&self.request)?;
         query.count_only = true;
         let mut scan = self
             .node
             .committed
             .keyspace
             .scan(query)
-            .map_err(refuse::read)?;
+            .map_err(EtcdError::from)?;
         loop {
             match scan.step(&mut |_| {}) {
                 Step::More => tokio::task::yield_now().await,

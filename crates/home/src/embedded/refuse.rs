@@ -4,10 +4,6 @@
 //! and what to use instead.
 
 use meridian_etcd_api::EtcdError;
-use meridian_keyspace::{
-    ReadError,
-    txn::{TxnError, InvalidTxn},
-};
 use tonic::Code;
 
 use crate::{CallError, Outcome};
@@ -48,31 +44,4 @@ pub(super) fn unsupported(what: &str) -> CallError {
 pub(super) fn stopped() -> CallError {
     let stopped = EtcdError::STOPPED;
     CallError::new(stopped.code(), stopped.message(), Outcome::Unknown)
-}
-
-pub(super) fn read(error: ReadError) -> EtcdError {
-    match error {
-        ReadError::Compacted { .. } | ReadError::Evicted { .. } => EtcdError::COMPACTED,
-        ReadError::Future { .. } => EtcdError::FUTURE_REVISION,
-    }
-}
-
-pub(super) fn txn(error: TxnError) -> EtcdError {
-    match error {
-        TxnError::Invalid(refused) => check(refused),
-        TxnError::Read(error) => read(error),
-        TxnError::LeaseNotFound => EtcdError::LEASE_NOT_FOUND,
-    }
-}
-
-pub(super) fn check(refused: InvalidTxn) -> EtcdError {
-    match refused {
-        InvalidTxn::EmptyKey => EtcdError::EMPTY_KEY,
-        InvalidTxn::TooManyOps => EtcdError::TOO_MANY_OPS,
-        InvalidTxn::DuplicateKey => EtcdError::DUPLICATE_KEY,
-        InvalidTxn::ValueProvided => EtcdError::VALUE_PROVIDED,
-        InvalidTxn::LeaseProvided => EtcdError::LEASE_PROVIDED,
-        InvalidTxn::KeyNotFound => EtcdError::KEY_NOT_FOUND,
-        InvalidTxn::InvalidSort => EtcdError::INVALID_SORT_OPTION,
-    }
 }

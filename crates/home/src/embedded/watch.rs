@@ -15,13 +15,13 @@ use futures_util::stream::unfold;
 use self::stream::WatchStream;
 #[cfg(test)]
 pub(super) use self::watcher::fragments;
-use super::{node::Node, wire};
+use super::{node::Node};
 use crate::{Replies, StreamCall};
 
 /// Opens a stream.
 pub(super) fn open(node: &Arc<Node>, call: StreamCall) -> Replies {
     let stream = WatchStream::new(Arc::clone(node), call.requests);
-    wire::replies(unfold(Some(stream), |stream| async move {
+    Replies::new(unfold(Some(stream), |stream| async move {
         let mut stream = stream?;
         match stream.next().await {
             Ok(message) => Some((Ok(message), Some(stream))),

@@ -8,13 +8,11 @@ use std::{
     time::Duration,
 };
 
-use meridian_etcd_api::Method;
+use meridian_etcd_api::{Method, fields::{Fields, header_revision}};
 use meridian_keyspace::{Commit, Record, Revision};
 use parking_lot::Mutex;
-use prost::encoding::decode_varint;
 use tokio::time::{Instant, sleep};
 
-use super::patch::field;
 use crate::{CallError, Reply};
 
 /// How long a direct write is reported.
@@ -34,14 +32,12 @@ const UNKNOWN_MAX: usize = 4096;
 const KEY_BYTES_MAX: usize = 1024;
 const TXN_DEPTH_MAX: u32 = 16;
 
-// Protobuf tags, named after their message and field.
-const RESPONSE_HEADER: u64 = 0x0a;
-const HEADER_REVISION: u64 = 0x18;
-const DELETE_DELETED: u64 = 0x10;
-const TXN_RESPONSES: u64 = 0x1a;
-const OP_PUT: u64 = 0x12;
-const OP_DELETE: u64 = 0x1a;
-const OP_TXN: u64 = 0x22;
+// Protobuf field numbers, named after their message and field.
+const DELETE_DELETED: u32 = 2;
+const TXN_RESPONSES: u32 = 3;
+const OP_PUT: u32 = 2;
+const OP_DELETE: u32 = 3;
+const OP_TXN: u32 = 4;
 
 /// A revision that no call through the hub created.
 #[derive(Clone, Debug)]
@@ -301,29 +297,18 @@ fn created_revision(method: Method, response: &[u8]) -> Option<Revision> {
         Method::KvTxn => txn_has_written(response, TXN_DEPTH_MAX),
         _ => true,
     };
-    let mut revision = value(value(response, RESPONSE_HEADER)?, HEADER_REVISION)?;
-    let revision = decode_varint(&mut revision).ok()?;
-    has_written.then(|| Revision::new(revision.cast_signed()))
+    header_revision(response).filter(|_| has_written)
 }
 
-fn txn_has_written(mut response: &[u8], depth: u32) -> bool {
-    while let Some(range) = field(response, TXN_RESPONSES) {
-        let op = &response[range.clone()];
-        if value(op, OP_PUT).is_some()
-            || value(op, OP_DELETE).is_some_and(has_deleted)
-            || value(op, OP_TXN).is_some_and(|txn| depth == 0 || txn_has_written(txn, depth - 1))
-        {
-            return true;
-        }
-        response = &response[range.end..];
-    }
-    false
+fn txn_has_written(response: &[u8], depth: u32) -> bool {
+    Fields(response).repeated(TXN_RESPONSES).any(|op| {
+        let field = |number| Fields(op).bytes(number);
+        field(OP_PUT).is_some()
+            || field(OP_DELETE).is_some_and(has_deleted)
+            || field(OP_TXN).is_some_and(|txn| depth == 0 || txn_has_written(txn, depth - 1))
+    })
 }
 
 fn has_deleted(response: &[u8]) -> bool {
-    value(response, DELETE_DELETED).is_some()
-}
-
-fn value(message: &[u8], tag: u64) -> Option<&[u8]> {
-    message.get(field(message, tag)?)
+    Fields(response).varint(DELETE_DELETED).is_some()
 }

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use meridian_etcd_api::Method;
-
 /// How long an ordinary call may take where the client named no deadline: etcd's own limit is 5 s
 /// plus two election timeouts, 7 s by default; 3 s more for the way and for a slow disk's answer.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -69,31 +67,3 @@ pub(super) const READ_ATTEMPTS_MAX: u32 = 4;
 /// Pauses between sendings of one call.
 pub(super) const RETRY_BACKOFF: (Duration, Duration) =
     (Duration::from_millis(10), Duration::from_millis(250));
-
-/// How long an answer may take.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TimeoutClass {
-    /// As long as an ordinary call.
-    Ordinary,
-    /// As long as work on the whole store.
-    Long,
-    /// For ever: it waits for another client.
-    Endless,
-}
-
-impl TimeoutClass {
-    /// What a method's answer deserves. Most methods are ordinary, so only the others are named.
-    pub(super) const fn of(method: Method) -> Self {
-        match method {
-            Method::LockLock | Method::ElectionCampaign => Self::Endless,
-            Method::KvCompact
-            | Method::MaintenanceDefragment
-            | Method::MaintenanceHash
-            | Method::MaintenanceHashKv
-            | Method::MaintenanceMoveLeader
-            | Method::MaintenanceDowngrade
-            | Method::ClusterMemberPromote => Self::Long,
-            _ => Self::Ordinary,
-        }
-    }
-}

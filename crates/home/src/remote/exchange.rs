@@ -9,14 +9,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use meridian_etcd_api::Method;
+use meridian_etcd_api::{Latency, Method};
 use meridian_runtime::Backoff;
 use tokio::time::timeout_at;
 use tonic::{Code, metadata::MetadataMap};
 
 use super::{
     attempt::{self, Attempt, Failure},
-    bounds::{EJECTION_TIMEOUT, LONG_CALL_TIMEOUT, TimeoutClass, READ_ATTEMPTS_MAX, RETRY_BACKOFF, SLOW_CALL_TIMEOUT},
+    bounds::{EJECTION_TIMEOUT, LONG_CALL_TIMEOUT, READ_ATTEMPTS_MAX, RETRY_BACKOFF, SLOW_CALL_TIMEOUT},
     endpoint::Endpoint,
     fault, headers, metrics,
     pool::{Target, Pool, Route},
@@ -37,10 +37,10 @@ struct Deadlines {
 impl Deadlines {
     fn of(call: &Call, call_timeout: Duration) -> Self {
         let now = Instant::now();
-        let default = match TimeoutClass::of(call.method) {
-            TimeoutClass::Ordinary => Some(now + call_timeout),
-            TimeoutClass::Long => Some(now + LONG_CALL_TIMEOUT.max(call_timeout)),
-            TimeoutClass::Endless => None,
+        let default = match call.method.latency() {
+            Latency::Normal => Some(now + call_timeout),
+            Latency::Long => Some(now + LONG_CALL_TIMEOUT.max(call_timeout)),
+            Latency::Blocking => None,
         };
         let connect_by = now + call_timeout;
         Self {
@@ -188,7 +188,7 @@ fn prepare(
 
 async fn send(target: &Target, attempt: Attempt, deadlines: &Deadlines) -> Result<Reply, Failure> {
     let started = Instant::now();
-    let is_ordinary = TimeoutClass::of(attempt.method) == TimeoutClass::Ordinary;
+    let is_ordinary = attempt.method.latency() == Latency::Normal;
     let response = attempt::unary(&target.connection.client, attempt);
     let outcome = match deadlines.respond_by {
         None => response.await,

@@ -7,13 +7,13 @@ use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::stream::unfold;
-use meridian_etcd_api::v3electionpb as epb;
+use meridian_etcd_api::{convert, v3electionpb as epb};
 use meridian_keyspace::{Change, KeyRange, Record, Revision};
 
 use super::super::{
     history,
     node::{Node, decode, encode},
-    queue, wire,
+    queue,
 };
 use crate::{CallError, Replies};
 
@@ -25,7 +25,7 @@ pub(in super::super) fn observe(node: &Arc<Node>, message: Bytes) -> Result<Repl
         state: ObserverState::Unknown,
         pending: VecDeque::new(),
     };
-    Ok(wire::replies(unfold(
+    Ok(Replies::new(unfold(
         Some(observer),
         |observer| async move {
             let mut observer = observer?;
@@ -60,7 +60,7 @@ impl Observer {
     async fn next(&mut self) -> Result<Option<Bytes>, CallError> {
         loop {
             if let Some((revision, record)) = self.pending.pop_front() {
-                let kv = Some(wire::key_value(&record, false));
+                let kv = Some(convert::key_value(&record, false));
                 let header = self.node.header_at(revision);
                 return Ok(Some(encode(&epb::LeaderResponse { header, kv })));
             }

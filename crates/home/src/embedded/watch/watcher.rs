@@ -1,10 +1,10 @@
 //! One watcher: what it wants to see, and how its events are put into messages.
 
-use meridian_etcd_api::{etcdserverpb as pb, mvccpb};
+use meridian_etcd_api::{convert, etcdserverpb as pb, mvccpb};
 use meridian_keyspace::{Change, KeyRange, Revision};
 use prost::Message;
 
-use super::super::{node::MESSAGE_BYTES_MAX, wire};
+use super::super::{node::MESSAGE_BYTES_MAX};
 
 pub(super) struct Watcher {
     pub(super) range: KeyRange,
@@ -65,7 +65,7 @@ impl Watcher {
             of_kind && self.range.contains(event.record.key())
         });
         requested
-            .map(|event| wire::event(event, self.prev_kv))
+            .map(|event| convert::event(event, self.prev_kv))
             .collect()
     }
 

@@ -19,8 +19,8 @@ fn key_value(key: &'static str, revision: i64) -> KeyValue {
     }
 }
 
-fn header() -> Option<WireHeader> {
-    Some(WireHeader {
+fn header() -> Option<etcdserverpb::ResponseHeader> {
+    Some(etcdserverpb::ResponseHeader {
         cluster_id: 1,
         member_id: 2,
         revision: 30,

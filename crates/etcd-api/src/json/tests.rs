@@ -1,5 +1,4 @@
-//! Goal: bodies and answers are byte for byte those of etcd's gateway. Method: literal expectations; those
-//! marked 3.4.23 were taken from a running etcd of that version, ids shortened.
+//! Compares with literal JSON. A version in a comment names the etcd release that produced it.
 
 use etcdserverpb::{
     Compare, RangeRequest, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
@@ -286,8 +285,8 @@ fn enums_are_accepted_by_name_and_number() {
         assert_eq!(range.sort_order(), SortOrder::Descend);
     }
     assert_eq!(
-        error_for(Method::KvRange, r#"{"sort_order":"descend"}"#).field(),
-        Some("sort_order")
+        error_for(Method::KvRange, r#"{"sort_order":"descend"}"#).field,
+        "sort_order"
     );
 }
 
@@ -362,7 +361,7 @@ fn base64_is_read_as_go_reads_it() {
     }
     for text in ["Zm9", "Zm-_", "Zm8", "-_-_", "Zm9v=", "Zm 9v"] {
         let error = error_for(Method::KvPut, &format!(r#"{{"key":"{text}"}}"#));
-        assert_eq!(error.field(), Some("key"), "{text}");
+        assert_eq!(error.field, "key", "{text}");
     }
 }
 
@@ -392,7 +391,7 @@ fn url_safe_base64_is_rejected_in_all_bytes_fields() {
             "perm.key",
         ),
     ] {
-        assert_eq!(error_for(method, body).field(), Some(field), "{body}");
+        assert_eq!(error_for(method, body).field, field, "{body}");
     }
 }
 
@@ -417,7 +416,7 @@ fn since_3_6_base64_may_be_url_safe_and_unpadded() {
     for text in ["-/8=", "-+8=", "Zm8==", "Zm8=\\n", "Z\\nm8", "Z", "!!"] {
         let body = format!(r#"{{"key":"{text}"}}"#);
         let error = request_from_json(Method::KvPut, body.as_bytes(), Dialect::Lenient);
-        assert_eq!(error.expect_err(text).field(), Some("key"), "{text}");
+        assert_eq!(error.expect_err(text).field, "key", "{text}");
     }
 }
 
@@ -447,10 +446,10 @@ fn since_3_6_unknown_enum_names_are_ignored() {
     assert_eq!(create.filters, [1, 0]);
     for body in [r#"{"sort_order":true}"#, r#"{"sort_order":1.5}"#] {
         let error = request_from_json(Method::KvRange, body.as_bytes(), Dialect::Lenient);
-        assert_eq!(error.expect_err(body).field(), Some("sort_order"));
+        assert_eq!(error.expect_err(body).field, "sort_order");
     }
     for body in [r#"{"sort_order":"SIDEWAYS"}"#, r#"{"sort_order":"2"}"#] {
-        assert_eq!(error_for(Method::KvRange, body).field(), Some("sort_order"));
+        assert_eq!(error_for(Method::KvRange, body).field, "sort_order");
     }
 }
 
@@ -464,55 +463,46 @@ fn errors_name_the_field() {
         error.to_string(),
         "success[0].request_put.lease: invalid digit found in string"
     );
-    assert_eq!(error_for(Method::KvPut, r#"{"key":7}"#).field(), Some("key"));
+    assert_eq!(error_for(Method::KvPut, r#"{"key":7}"#).field, "key");
     assert_eq!(
-        error_for(Method::KvPut, r#"{"prev_kv":"true"}"#).field(),
-        Some("prev_kv")
+        error_for(Method::KvPut, r#"{"prev_kv":"true"}"#).field,
+        "prev_kv"
     );
     assert_eq!(
-        error_for(Method::KvPut, r#"{"lease":1.5}"#).field(),
-        Some("lease")
+        error_for(Method::KvPut, r#"{"lease":1.5}"#).field,
+        "lease"
     );
-    assert_eq!(error_for(Method::KvPut, r#"{"key":"Zm9v""#).field(), None);
-    assert_eq!(error_for(Method::KvPut, "[]").field(), None);
-    assert_eq!(error_for(Method::KvPut, "7").field(), None);
+    assert_eq!(error_for(Method::KvPut, r#"{"key":"Zm9v""#).field, "");
+    assert_eq!(error_for(Method::KvPut, "[]").field, "");
+    assert_eq!(error_for(Method::KvPut, "7").field, "");
 }
 
 /// Deep nesting is refused, not overflowed.
 #[test]
 fn nesting_is_bounded() {
     let body = r#"{"success":[{"request_txn":"#.repeat(100_000);
-    assert_eq!(error_for(Method::KvTxn, &body).field(), None);
+    assert_eq!(error_for(Method::KvTxn, &body).field, "");
 }
 
-macro_rules! request_types {
-    ($($variant:ident $path:literal $shape:ident $effect:ident
-        $request:path => $response:path [$($route:literal),*];)*) => {
-        [$((Method::$variant, $path)),*]
-    };
-}
-
-/// Within the messages a request can hold, a name is of type `bytes`, or an enum with these names, exactly
-/// when the tables say so.
 #[test]
 fn field_tables_match_the_protos() {
     let bytes: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
     let files = FileDescriptorSet::decode(bytes)
         .expect("build.rs wrote it")
         .file;
-    for (method, path) in method_table!(request_types) {
-        let mut open = vec![input_type(&files, path)];
+    for &method in Method::ALL {
+        let mut open = vec![input_type(&files, method.path())];
         let mut seen = Vec::new();
         while let Some(name) = open.pop() {
             for field in &message(&files, &name).expect("declared").field {
                 for spelling in [field.name(), field.json_name()] {
-                    let listed = dialect::bytes_fields(method).contains(&spelling);
+                    let listed = bytes_fields(method).contains(&spelling);
                     assert_eq!(field.r#type() == Type::Bytes, listed, "{name}.{spelling}");
                     let declared = match field.r#type() {
                         Type::Enum => enum_names(&files, field.type_name()),
                         _ => vec![],
                     };
-                    let exists = dialect::enum_validator(method, spelling);
+                    let exists = enum_validator(method, spelling);
                     assert_eq!(declared.is_empty(), exists.is_none(), "{name}.{spelling}");
                     if let Some(exists) = exists {
                         assert!(declared.iter().all(|name| exists(name)) && !exists("NOPE"));
