@@ -1,119 +1,145 @@
-//! `cargo xtask setup`: what the tests need beside the Rust toolchain.
+//! `cargo xtask setup`: installs the programs that tests need. It starts no services.
 //!
-//! Owns the order of the steps and what is told when one is not possible. Invariants: a step that is done is
-//! skipped; what a step makes appears whole or not at all; only when no etcd at all is left does setup fail.
-//! It starts no service.
+//! Setup fails only if no etcd is available afterwards. Tests that need another missing program are skipped.
 
 mod debian;
-mod etcd_build;
-mod found;
-mod python;
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Command, time::Duration};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
+use tempfile::TempDir;
 
-use self::found::Etcd;
-use crate::workspace::Workspace;
+use crate::{process::{self, OnTimeout}, workspace::Workspace};
 
-/// What to get.
-#[derive(Clone, Copy, Debug, Default, clap::Args)]
+const ETCD_VERSION: &str = "3.6.16";
+
+/// Each program and its Go module under `go.etcd.io/etcd`.
+const ETCD_PROGRAMS: [(&str, &str); 3] = [("etcd", "server"), ("etcdctl", "etcdctl"), ("etcdutl", "etcdutl")];
+
+/// etcd3 0.12.0 contains generated code that only protobuf 3 accepts.
+const PYTHON_PACKAGES: [&str; 5] = ["etcd3==0.12.0", "protobuf==3.20.3", "grpcio>=1.60,<2", "tenacity<10", "py-consul==1.8.0"];
+
+/// Allows for a slow network, and for a Rust build that runs at the same time.
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(20);
+
+#[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Only what no test can do without: one etcd of any version.
+    /// Install only one etcd of any version.
     #[arg(long)]
     pub(crate) required_only: bool,
 }
 
-/// How a step ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Outcome {
-    /// It was done before.
-    Kept(String),
-    /// It is done now.
-    Made(String),
-    /// This machine cannot do it, and why.
-    Impossible(String),
-}
-
-struct Step {
+/// Both functions take the tools directory.
+struct Tool {
     name: &'static str,
-    take: fn(&Path) -> Result<Outcome>,
-    without: &'static str,
-    brings_etcd: bool,
+    is_installed: fn(&Path) -> bool,
+    install: fn(&Path) -> Result<()>,
 }
 
-const STEPS: [Step; 3] = [
-    Step {
-        name: "Debian's etcd",
-        take: debian::take,
-        without: "tests on Debian's etcd 3.4 will be skipped",
-        brings_etcd: true,
+const ETCD_RELEASES: [Tool; 2] = [
+    Tool {
+        name: "etcd (Debian)",
+        is_installed: |_| process::on_path("etcd").and(process::on_path("etcdctl")).is_some(),
+        install: |_| debian::install(&["etcd-server", "etcd-client"]),
     },
-    Step {
-        name: "etcd 3.6.16",
-        take: etcd_build::take,
-        without: "tests on a current etcd will be skipped",
-        brings_etcd: true,
-    },
-    Step {
-        name: "Python's etcd3",
-        take: python::take,
-        without: "tests with the Python client will be skipped",
-        brings_etcd: false,
-    },
+    Tool { name: "etcd (built with Go)", is_installed: has_built_etcd, install: build_etcd },
 ];
 
-const NO_ETCD: &str = "no etcd was found and none could be got, and tests need one. Do one of these, then run \
-    `cargo xtask setup` again: install etcd and etcdctl so that they are on PATH (Debian: \
-    `apt-get install etcd-server etcd-client`), or install Go, with which setup builds a current etcd";
+const OPTIONAL_TOOLS: [Tool; 2] = [
+    Tool {
+        name: "ZooKeeper and kazoo (Debian)",
+        is_installed: |_| ["/usr/share/zookeeper/bin/zkCli.sh", "/usr/lib/python3/dist-packages/kazoo"].iter().all(|path| Path::new(path).exists()),
+        install: |_| debian::install(&["zookeeper", "python3-kazoo"]),
+    },
+    Tool { name: "Python clients", is_installed: has_python_clients, install: install_python_clients },
+];
 
-/// Takes every step that is not done yet.
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let tools = workspace.tools();
-    fs::create_dir_all(&tools).with_context(|| format!("make the folder {}", tools.display()))?;
-    for step in &STEPS {
-        let required = || step.brings_etcd && Etcd::installed(&tools).is_empty();
-        if !options.required_only || required() {
-            step.tell(&tools);
+    fs::create_dir_all(&tools).with_context(|| format!("cannot create {}", tools.display()))?;
+    let has_etcd = || ETCD_RELEASES.iter().any(|tool| (tool.is_installed)(&tools));
+    for tool in &ETCD_RELEASES {
+        if !options.required_only || !has_etcd() {
+            tool.provide(&tools);
         }
     }
-    let installed = Etcd::installed(&tools);
-    if installed.is_empty() {
-        bail!(NO_ETCD);
-    }
-    for etcd in installed {
-        println!(
-            "setup: tests find etcd {} at {}",
-            etcd.version,
-            etcd.server.display()
-        );
+    ensure!(has_etcd(), "cannot install etcd. Put etcd and etcdctl on PATH, or install Go, and run `cargo xtask setup` again.");
+    if !options.required_only {
+        OPTIONAL_TOOLS.iter().for_each(|tool| tool.provide(&tools));
     }
     Ok(())
 }
 
-impl Step {
-    /// Takes it, and tells how it ended and what follows.
-    fn tell(&self, tools: &Path) {
-        println!("setup: {} ...", self.name);
-        let end = match (self.take)(tools) {
-            Ok(Outcome::Kept(what)) => format!("already here: {what}"),
-            Ok(Outcome::Made(what)) => format!("done: {what}"),
-            Ok(Outcome::Impossible(why)) => format!("left out, as {why}: {}", self.without),
-            Err(error) => format!("FAILED: {}\n  cause: {error:#}", self.without),
-        };
-        println!("setup: {}: {end}", self.name);
+impl Tool {
+    fn provide(&self, tools: &Path) {
+        let name = self.name;
+        if !(self.is_installed)(tools) {
+            println!("setup: {name}: installing");
+            if let Err(error) = (self.install)(tools) {
+                println!("setup: {name}: {error:#}");
+            }
+        }
+        if (self.is_installed)(tools) {
+            println!("setup: {name}: available");
+        } else {
+            println!("setup: {name}: NOT AVAILABLE; tests that need it will be skipped");
+        }
     }
 }
 
-/// Moves what was made at `made` to `place`, instead of what may be there; both on one file system.
-fn put(made: &Path, place: &Path) -> Result<()> {
-    if place.exists() {
-        let old = made.with_file_name("replaced");
-        fs::rename(place, &old)
-            .with_context(|| format!("move {} out of the way", place.display()))?;
-    }
-    fs::rename(made, place).with_context(|| format!("move {} to its place", place.display()))
+fn has_built_etcd(tools: &Path) -> bool {
+    let dir = tools.join(format!("etcd-{ETCD_VERSION}"));
+    ETCD_PROGRAMS.iter().all(|(name, _)| dir.join(name).is_file())
 }
 
-#[cfg(test)]
-mod tests;
+fn build_etcd(tools: &Path) -> Result<()> {
+    let program = process::on_path("go").unwrap_or_else(|| "/usr/local/go/bin/go".into());
+    ensure!(program.is_file(), "Go is not installed");
+    let module = TempDir::with_prefix_in(".go-module-", tools)?;
+    let go = || {
+        let mut command = Command::new(&program);
+        command.current_dir(&module).env("CGO_ENABLED", "0");
+        command
+    };
+    let package = |module| format!("go.etcd.io/etcd/{module}/v3");
+    execute(go().args(["mod", "init", "meridian.invalid/tools"]))?;
+    execute(go().arg("get").args(ETCD_PROGRAMS.map(|(_, module)| format!("{}@v{ETCD_VERSION}", package(module)))))?;
+    create_atomically(tools, &format!("etcd-{ETCD_VERSION}"), |dir| {
+        for (name, module) in ETCD_PROGRAMS {
+            let flags = ["build", "-trimpath", "-buildvcs=false", "-gcflags=all=-dwarf=false", "-ldflags=-s -w", "-o"];
+            execute(go().args(flags).arg(dir.join(name)).arg(package(module)))?;
+        }
+        Ok(())
+    })
+}
+
+fn has_python_clients(tools: &Path) -> bool {
+    let mut python = Command::new(tools.join("venv/bin/python"));
+    process::output(python.args(["-c", "import etcd3, consul"])).is_ok()
+}
+
+/// Only `bin/python` works afterwards. The environment's other scripts contain the temporary path.
+fn install_python_clients(tools: &Path) -> Result<()> {
+    create_atomically(tools, "venv", |dir| {
+        execute(Command::new("python3").args(["-m", "venv"]).arg(dir))
+            .context("cannot create a virtual environment (on Debian, install python3-venv)")?;
+        let mut pip = Command::new(dir.join("bin/python"));
+        pip.args(["-m", "pip", "install", "--quiet", "--no-input"]);
+        execute(pip.arg("--disable-pip-version-check").args(PYTHON_PACKAGES))
+    })
+}
+
+/// Lets `create` make a directory at a temporary path, then replaces `tools/name` with it.
+fn create_atomically(tools: &Path, name: &str, create: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+    let scratch = TempDir::with_prefix_in(".building-", tools)?;
+    let (new, destination) = (scratch.path().join("new"), tools.join(name));
+    create(&new)?;
+    if destination.exists() {
+        fs::rename(&destination, scratch.path().join("old"))?;
+    }
+    Ok(fs::rename(new, destination)?)
+}
+
+fn execute(command: &mut Command) -> Result<()> {
+    process::run_within(command, COMMAND_TIMEOUT, OnTimeout::Kill)
+}

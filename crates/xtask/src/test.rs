@@ -1,192 +1,189 @@
-//! `cargo xtask test`: everything CI runs, stage by stage.
+//! `cargo xtask test`: everything that CI runs.
 //!
-//! Invariants: the first stage that fails ends the run and is named; the output of cargo's own test runs
-//! reaches standard output as it is. Nothing is built twice: the binary that integration tests start is
-//! built with the same packages and targets selected as the tests, and so with the same features.
+//! Most tests wait for timers and other processes, so running them one binary at a time leaves the CPU idle.
+//! This command runs two test binaries at a time, and runs the linters meanwhile at the lowest priority.
 
 use std::{
-    path::Path,
+    collections::VecDeque,
+    fs,
+    path::PathBuf,
+    process::{Command, Stdio},
+    sync::Mutex,
+    thread,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result};
-use tempfile::TempDir;
+use anyhow::{Context, Result, anyhow, ensure};
+use cargo_metadata::Message;
+use tempfile::{NamedTempFile, TempDir};
 
-use crate::{deny, process, setup, tidy, workspace::Workspace};
+use crate::{deny, process::{self, OnTimeout}, setup, tidy, workspace::Workspace};
 
-/// Integration binaries that take minutes; `--quick` leaves them out.
-const LONG: [&str; 9] = [
-    "conformance",
-    "differential",
-    "histories",
-    "clients",
-    "consul",
-    "regions",
-    "faults",
-    "mirror",
-    "moves",
-];
-
-/// Where integration tests look for the binary.
+/// The variable that gives tests the path of `meridian`.
 pub(crate) const BINARY_VARIABLE: &str = "MERIDIAN_BIN";
 
-/// Linux keeps what lies here in memory. Tests kill processes, not machines: what a disk takes to sync tells them
-/// nothing, and a slow one doubles their time.
-const MEMORY: &str = "/dev/shm";
+/// The suites under `tests/` that `--quick` skips. The first ones start the most processes.
+const SLOW_SUITES: [&str; 9] = ["moves", "regions", "faults", "mirror", "histories", "conformance", "consul", "differential", "clients"];
 
-/// What they may hold at a time, with room to spare.
-const MEMORY_BYTES: u64 = 8 << 30;
+/// Building the binaries together with the tests gives both the same features, so nothing is compiled twice.
+const BUILD: [&str; 5] = ["build", "--workspace", "--bins", "--tests", "--locked"];
 
-/// How much to test.
+/// Tests kill processes, not machines, so they gain nothing from a real disk. A slow one doubles their time.
+const RAM_DISK: &str = "/dev/shm";
+const RAM_DISK_BYTES_MIN: u64 = 8 << 30;
+
+const TEST_BINARY_TIMEOUT: Duration = Duration::from_mins(20);
+
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Leave out optional tools and the integration tests that take minutes.
+    /// Skip optional tools and the slow end-to-end suites.
     #[arg(long)]
     quick: bool,
 }
 
-#[derive(Clone, Copy, Debug)]
-enum Stage {
-    Format,
-    Clippy,
-    Tidy,
-    Deny,
-    Doc,
-    Setup,
-    Build,
-    Test,
-}
-
-const STAGES: [Stage; 8] = [
-    Stage::Format,
-    Stage::Clippy,
-    Stage::Tidy,
-    Stage::Deny,
-    Stage::Doc,
-    Stage::Setup,
-    Stage::Build,
-    Stage::Test,
-];
-
-/// Runs every stage.
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    let mut times = Vec::new();
-    for stage in STAGES {
-        let name = stage.name();
-        println!("==> {name}");
-        let started = Instant::now();
-        let outcome = stage.run(workspace, *options);
-        let seconds = started.elapsed().as_secs_f64();
-        outcome.with_context(|| format!("stage {name} failed after {seconds:.1} s"))?;
-        println!("<== {name} passed in {seconds:.1} s");
-        times.push((name, started.elapsed()));
-    }
-    println!("{}", summary(&times));
+    let started = Instant::now();
+    stage("fmt", || process::run(&mut workspace.cargo(["fmt", "--all", "--check"])).context("run `cargo fmt --all`"))?;
+    stage("tidy", || tidy::run(workspace))?;
+    let tools = setup::Options { required_only: options.quick };
+    concurrently(
+        || stage("build", || build(workspace)),
+        || {
+            stage("deny", || deny::run(workspace, deny::Offline::SkipAdvisories))?;
+            stage("setup", || setup::run(workspace, &tools))
+        },
+    )?;
+    let mut binaries = test_binaries(workspace)?;
+    binaries.retain(|binary| !options.quick || binary.slow_rank.is_none());
+    concurrently(|| stage("test", || run_tests(workspace, binaries)), || lint(workspace))?;
+    println!("all stages passed in {:.0?}", started.elapsed());
     Ok(())
 }
 
-fn summary(times: &[(&str, Duration)]) -> String {
-    let total: Duration = times.iter().map(|(_, time)| *time).sum();
-    let each: Vec<_> = times
-        .iter()
-        .map(|(name, time)| format!("{name} {:.1} s", time.as_secs_f64()))
-        .collect();
-    format!(
-        "all stages passed in {:.1} s: {}",
-        total.as_secs_f64(),
-        each.join(", ")
-    )
-}
-
-impl Stage {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Format => "fmt",
-            Self::Clippy => "clippy",
-            Self::Tidy => "tidy",
-            Self::Deny => "deny",
-            Self::Doc => "doc",
-            Self::Setup => "setup",
-            Self::Build => "build",
-            Self::Test => "test",
-        }
-    }
-
-    fn run(self, workspace: &Workspace, options: Options) -> Result<()> {
-        match self {
-            Self::Format => process::run(&mut workspace.cargo(["fmt", "--all", "--check"]))
-                .context("`cargo fmt --all` mends it"),
-            Self::Clippy => {
-                let arguments = ["clippy", "--workspace", "--all-targets", "--locked"];
-                process::run(workspace.cargo(arguments).args(["--", "-D", "warnings"]))
-            }
-            Self::Tidy => tidy::run(workspace),
-            Self::Deny => deny::run(workspace, deny::Offline::SkipAdvisories),
-            Self::Doc => {
-                let mut doc = workspace.cargo(["doc", "--workspace", "--no-deps", "--locked"]);
-                process::run(doc.env("RUSTDOCFLAGS", "-D warnings"))
-            }
-            Self::Setup => setup::run(
-                workspace,
-                &setup::Options {
-                    required_only: options.quick,
-                },
-            ),
-            Self::Build => build(workspace),
-            Self::Test => test(workspace, options),
-        }
-    }
-}
-
-/// Builds the binaries and tests of the whole workspace, with the features that the tests are run with.
+/// Builds all binaries and tests.
 pub(crate) fn build(workspace: &Workspace) -> Result<()> {
-    process::run(&mut workspace.cargo(["build", "--workspace", "--bins", "--tests", "--locked"]))
+    process::run(&mut workspace.cargo(BUILD))
 }
 
-fn test(workspace: &Workspace, options: Options) -> Result<()> {
-    let mut command = workspace.cargo(["test", "--workspace", "--locked", "--no-fail-fast"]);
-    let scratch = scratch(Path::new(MEMORY), MEMORY_BYTES)?;
-    if let Some(scratch) = &scratch {
-        command.env("TMPDIR", scratch.path());
+fn stage(name: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    println!("==> {name}");
+    let started = Instant::now();
+    let result = work();
+    let verdict = if result.is_ok() { "passed" } else { "FAILED" };
+    println!("<== {name} {verdict} in {:.1?}", started.elapsed());
+    result.with_context(|| format!("stage {name} failed"))
+}
+
+/// Runs both to completion and reports the errors of both.
+fn concurrently(first: impl FnOnce() -> Result<()>, second: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+    thread::scope(|scope| {
+        let second = scope.spawn(second);
+        match (first(), second.join().expect("stages do not panic")) {
+            (Err(first), Err(second)) => Err(anyhow!("{first:#}\n{second:#}")),
+            (first, second) => first.and(second),
+        }
+    })
+}
+
+fn lint(workspace: &Workspace) -> Result<()> {
+    for (name, args) in [
+        ("clippy", "clippy --workspace --all-targets --locked -- -D warnings"),
+        ("doc", "doc --workspace --no-deps --locked"),
+        ("doctest", "test --workspace --doc --locked"),
+    ] {
+        let mut command = workspace.program("nice");
+        command.args(["-n", "19", "cargo"]).args(args.split(' '));
+        stage(name, || run_buffered(name, command.env("RUSTDOCFLAGS", "-D warnings"), Duration::from_hours(1)))?;
     }
-    if options.quick {
-        command.args(["--lib", "--bins"]);
-        for name in short(integration_tests(workspace)) {
-            command.args(["--test", name]);
+    Ok(())
+}
+
+struct TestBinary {
+    name: String,
+    path: PathBuf,
+    package_dir: PathBuf,
+    /// Position in [`SLOW_SUITES`].
+    slow_rank: Option<usize>,
+}
+
+/// Returns the binaries that `cargo test` would run, with the slow suites first.
+fn test_binaries(workspace: &Workspace) -> Result<Vec<TestBinary>> {
+    let mut cargo = workspace.cargo(BUILD);
+    let messages = process::output(cargo.args(["--quiet", "--message-format=json"]).stderr(Stdio::inherit()))?;
+    let mut binaries = Vec::new();
+    for message in Message::parse_stream(messages.as_bytes()) {
+        if let Message::CompilerArtifact(artifact) = message?
+            && artifact.profile.test
+            && let Some(path) = artifact.executable
+        {
+            let name = artifact.target.src_path.strip_prefix(workspace.root())?.to_string();
+            binaries.push(TestBinary {
+                slow_rank: SLOW_SUITES.iter().position(|suite| name.starts_with(&format!("tests/{suite}"))),
+                name,
+                path: path.into(),
+                package_dir: artifact.manifest_path.parent().context("no package directory")?.into(),
+            });
         }
     }
-    process::run(command.env(BINARY_VARIABLE, workspace.binary("debug", "meridian")))
+    ensure!(!binaries.is_empty(), "cargo reported no test binaries");
+    binaries.sort_by_key(|binary| (binary.slow_rank.unwrap_or(usize::MAX), binary.name.clone()));
+    Ok(binaries)
 }
 
-/// A folder of these tests alone, where `memory` has so much room; otherwise they use the usual one.
-fn scratch(memory: &Path, room_bytes: u64) -> Result<Option<TempDir>> {
-    let enough = rustix::fs::statvfs(memory)
-        .is_ok_and(|room| room.f_bavail.saturating_mul(room.f_frsize) >= room_bytes);
-    if !enough {
-        return Ok(None);
-    }
-    let scratch = tempfile::Builder::new()
-        .prefix("meridian-")
-        .tempdir_in(memory);
-    scratch
-        .map(Some)
-        .with_context(|| format!("make a folder in {}", memory.display()))
+/// Runs all binaries, even after a failure. Two workers start at opposite ends of the list, so that the largest
+/// suites run next to small ones.
+fn run_tests(workspace: &Workspace, binaries: Vec<TestBinary>) -> Result<()> {
+    let scratch = scratch_dir()?;
+    let queue = Mutex::new(VecDeque::from(binaries));
+    let worker = |pop: fn(&mut VecDeque<TestBinary>) -> Option<TestBinary>| {
+        let next = || pop(&mut queue.lock().expect("popping does not panic"));
+        let mut failures = Vec::new();
+        while let Some(binary) = next() {
+            let mut command = workspace.program(&binary.path);
+            command
+                .current_dir(&binary.package_dir)
+                .env("CARGO_MANIFEST_DIR", &binary.package_dir)
+                .env("TMPDIR", scratch.path())
+                .env(BINARY_VARIABLE, workspace.binary("debug", "meridian"));
+            if let Err(error) = run_buffered(&binary.name, &mut command, TEST_BINARY_TIMEOUT) {
+                failures.push(format!("{}: {error:#}", binary.name));
+            }
+        }
+        ensure!(failures.is_empty(), failures.join("\n"));
+        Ok(())
+    };
+    concurrently(|| worker(VecDeque::pop_front), || worker(VecDeque::pop_back))
 }
 
-fn integration_tests(workspace: &Workspace) -> impl Iterator<Item = &str> {
-    let targets = workspace
-        .metadata()
-        .workspace_packages()
-        .into_iter()
-        .flat_map(|package| &package.targets);
-    targets
-        .filter(|target| target.is_test())
-        .map(|target| target.name.as_str())
+/// Prints the command's output in one piece when it ends, so that concurrent commands do not interleave.
+fn run_buffered(title: &str, command: &mut Command, timeout: Duration) -> Result<()> {
+    let log = NamedTempFile::new()?;
+    command.stdout(log.as_file().try_clone()?).stderr(log.as_file().try_clone()?);
+    let result = process::run_within(command, timeout, OnTimeout::Kill);
+    println!("     Running {title}\n{}", String::from_utf8_lossy(&fs::read(&log)?));
+    result
 }
 
-fn short<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
-    names.filter(|name| !LONG.contains(name)).collect()
+fn scratch_dir() -> Result<TempDir> {
+    let free_bytes = rustix::fs::statvfs(RAM_DISK).map_or(0, |stats| stats.f_bavail.saturating_mul(stats.f_frsize));
+    let parent = if free_bytes >= RAM_DISK_BYTES_MIN { RAM_DISK.into() } else { std::env::temp_dir() };
+    TempDir::with_prefix_in("meridian-", parent).context("cannot create a temporary directory")
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_failed_binary_is_reported() {
+        let workspace = Workspace::open().unwrap();
+        let run = |programs: &[&str]| {
+            let binary = |(n, program): (usize, &&str)| TestBinary { name: format!("suite-{n}"), path: program.into(), package_dir: "/".into(), slow_rank: None };
+            run_tests(&workspace, programs.iter().enumerate().map(binary).collect())
+        };
+        run(&["true", "true"]).unwrap();
+        let error = run(&["false", "true", "false", "false"]).unwrap_err().to_string();
+        let reported = [0, 1, 2, 3].map(|n| error.contains(&format!("suite-{n}")));
+        assert_eq!(reported, [true, false, true, true]);
+    }
+}

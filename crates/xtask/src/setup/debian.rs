@@ -1,144 +1,73 @@
-//! Debian's etcd by `apt-get`, where that is possible.
-//!
-//! Invariant: installing starts no etcd. For as long as it takes, a `policy-rc.d` says so in Debian's own
-//! way; a policy that the machine already has is left as it is.
+//! Installs Debian packages without starting their services.
 
-use std::{
-    ffi::OsString,
-    fs, io,
-    os::unix::fs::OpenOptionsExt,
-    path::{Path, PathBuf},
-    process::Command,
-    time::Duration,
-};
+use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command, time::Duration};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
-use super::Outcome;
 use crate::process::{self, OnTimeout};
 
-/// 40 MB over a slow line, twice.
-const APT_LIMIT: Duration = Duration::from_secs(10 * 60);
+const APT_TIMEOUT: Duration = Duration::from_mins(10);
 
-const PACKAGES: [&str; 2] = ["etcd-server", "etcd-client"];
+/// A `policy-rc.d` script. Exit code 101 forbids starting a service.
+const POLICY: &str = "#!/bin/sh\n# Created by Meridian's `cargo xtask setup`. Delete it if setup is not running.\nexit 101\n";
 
-/// What stands in our policy; by it we know our own, should an earlier run have been cut off.
-const POLICY: &str = "#!/bin/sh\n# Made by Meridian's `cargo xtask setup` while it installs etcd. If setup is not running, remove it.\nexit 101\n";
-
-/// Installs it if there is no etcd on PATH.
-pub(super) fn take(_tools: &Path) -> Result<Outcome> {
-    if let (Some(server), Some(_)) = (process::on_path("etcd"), process::on_path("etcdctl")) {
-        return Ok(Outcome::Kept(format!(
-            "etcd on PATH is {}",
-            server.display()
-        )));
-    }
-    let Some(apt) = process::on_path("apt-get") else {
-        return Ok(Outcome::Impossible("there is no apt-get here".to_owned()));
-    };
-    if !rustix::process::geteuid().is_root() {
-        return Ok(Outcome::Impossible("only root can run apt-get".to_owned()));
-    }
-    let debian = Debian {
-        apt: vec![apt.into()],
-        policy: "/usr/sbin/policy-rc.d".into(),
-    };
-    debian.install()?;
-    let server = process::on_path("etcd").context("apt-get succeeded, yet no etcd is on PATH")?;
-    Ok(Outcome::Made(format!(
-        "{}; its service was not started",
-        server.display()
-    )))
+pub(super) fn install(packages: &[&str]) -> Result<()> {
+    ensure!(process::on_path("apt-get").is_some(), "apt-get is not available");
+    ensure!(rustix::process::geteuid().is_root(), "apt-get requires root");
+    let install = [&["install", "-y", "--no-install-recommends"], packages].concat();
+    without_services(Path::new("/usr/sbin/policy-rc.d"), || {
+        // On a new machine, the package lists are often missing or outdated.
+        apt_get(&install).or_else(|_| apt_get(&["update"]).and_then(|()| apt_get(&install)))
+    })
 }
 
-/// How packages come in.
-#[derive(Debug)]
-struct Debian {
-    apt: Vec<OsString>,
-    policy: PathBuf,
+fn apt_get(args: &[&str]) -> Result<()> {
+    let mut command = Command::new("apt-get");
+    command.env("DEBIAN_FRONTEND", "noninteractive").args(["-qq", "-o", "DPkg::Lock::Timeout=120"]);
+    process::run_within(command.args(args), APT_TIMEOUT, OnTimeout::Kill)
 }
 
-impl Debian {
-    fn install(&self) -> Result<()> {
-        let _held = Held::hold(&self.policy)
-            .with_context(|| format!("hold services back with {}", self.policy.display()))?;
-        if self.apt("install").is_ok() {
-            return Ok(());
-        }
-        // The usual cause on a new machine: no package list yet, or an old one.
-        self.apt("update")?;
-        self.apt("install")
+/// Runs `work` while `policy` forbids starting services. Never modifies a policy that the machine already has.
+fn without_services(policy: &Path, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    if policy.symlink_metadata().is_ok() && fs::read(policy)? != POLICY.as_bytes() {
+        let status = Command::new(policy).args(["etcd", "start"]).output()?.status;
+        ensure!(status.code() == Some(101), "{} allows services to start. Install the packages manually.", policy.display());
+        return work();
     }
-
-    fn apt(&self, verb: &str) -> Result<()> {
-        let (program, first) = self.apt.split_first().context("apt-get has a name")?;
-        let mut command = Command::new(program);
-        command.args(first).env("DEBIAN_FRONTEND", "noninteractive");
-        command.args(["-qq", "-o", "DPkg::Lock::Timeout=120", verb]);
-        if verb == "install" {
-            command
-                .args(["-y", "--no-install-recommends"])
-                .args(PACKAGES);
-        }
-        process::run_within(&mut command, APT_LIMIT, OnTimeout::Kill)
-    }
-}
-
-/// Services are held back while it lives.
-#[derive(Debug)]
-struct Held {
-    ours: Option<PathBuf>,
-}
-
-impl Held {
-    fn hold(policy: &Path) -> Result<Self> {
-        match fs::OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o755)
-            .open(policy)
-        {
-            Ok(mut file) => {
-                io::Write::write_all(&mut file, POLICY.as_bytes())?;
-                Ok(Self {
-                    ours: Some(policy.to_owned()),
-                })
-            }
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Self::found(policy),
-            Err(error) => Err(error.into()),
-        }
-    }
-
-    fn found(policy: &Path) -> Result<Self> {
-        if fs::read(policy)? == POLICY.as_bytes() {
-            return Ok(Self {
-                ours: Some(policy.to_owned()),
-            });
-        }
-        // 101 is "forbidden"; anything else might start etcd on its port.
-        let verdict = Command::new(policy)
-            .args(["etcd", "start"])
-            .output()?
-            .status
-            .code();
-        ensure!(
-            verdict == Some(101),
-            "the machine's own policy would start etcd: install it by hand"
-        );
-        Ok(Self { ours: None })
-    }
-}
-
-impl Drop for Held {
-    fn drop(&mut self) {
-        if let Some(Err(error)) = self.ours.as_ref().map(fs::remove_file) {
-            eprintln!(
-                "setup: could not remove {:?}, which keeps services from starting: {error}",
-                self.ours
-            );
-        }
-    }
+    fs::write(policy, POLICY)?;
+    fs::set_permissions(policy, fs::Permissions::from_mode(0o755))?;
+    let result = work();
+    fs::remove_file(policy)?;
+    result
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    #[test]
+    fn policy_exists_only_during_the_installation() {
+        let dir = tempfile::tempdir().unwrap();
+        let policy = dir.path().join("policy-rc.d");
+        for was_interrupted in [false, true] {
+            if was_interrupted {
+                fs::write(&policy, POLICY).unwrap();
+            }
+            let result = without_services(&policy, || {
+                assert_eq!(policy.metadata()?.permissions().mode() & 0o777, 0o755);
+                anyhow::bail!("apt-get failed")
+            });
+            assert_eq!(result.unwrap_err().to_string(), "apt-get failed");
+            assert!(!policy.exists());
+        }
+    }
+
+    #[test]
+    fn permissive_policy_of_the_machine_prevents_the_installation() {
+        let dir = tempfile::tempdir().unwrap();
+        let policy = dir.path().join("policy-rc.d");
+        fs::copy("/bin/true", &policy).unwrap();
+        assert!(without_services(&policy, || Ok(())).is_err());
+        assert!(policy.exists());
+    }
+}
