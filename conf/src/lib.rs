@@ -1,33 +1,32 @@
-//! The configuration of a node: files, environment, defaults, checks.
+//! A node's configuration.
 //!
-//! Owns the schema and the rule in which order layers win: defaults, then the file, then the
-//! environment (`MERIDIAN__GATEWAY__ETCD__LISTEN=…`). Invariants: a [`Conf`] is whole and every
-//! value in it is possible; whatever is wrong is reported all together, each problem with its path
-//! and what would be right. It opens no port and knows no room: rooms take plain values.
+//! Environment variables such as `MERIDIAN__GATEWAY__ETCD__LISTEN` override the TOML file, which
+//! overrides the defaults. [`load`] reports all problems at once, each with its key and a fix.
+//!
+//! Every key is declared once, in a `tables!` block. That declaration provides the struct field, the
+//! parser, the output of `meridian config check` and `docs/reference/configuration.md`.
 
-mod endpoint;
-mod host_port;
-mod layers;
-mod problem;
-mod read;
-mod schema;
+mod address;
+mod cluster;
+mod consul;
+mod gateway;
+mod link;
+mod listener;
+mod mirror;
+mod node;
 mod section;
 mod values;
 
-pub use endpoint::{Endpoint, Scheme};
-pub use host_port::{HostPort, HostPortError};
-pub use layers::{LoadError, Surroundings, load, parse};
-pub use problem::{Problem, Problems};
-pub use schema::consul::{ClientNode, ConsulChecks};
-pub use schema::listener::{AdminAddress, Browsers, ClientAuth, DnsTls};
-pub use schema::{
-    Admin, Advertise, ClientTls, Cluster, Conf, Congestion, Consul, ConsulQuery, ConsulZone, Duty,
-    Etcd, EtcdPeer, FilePair, Gateway, GatewayAuth, Hub, Link, LinkWindow, Log, LogFormat,
-    LogicalMirror, Login, Mirror, MirrorMode, MirrorRule, Move, Node, NodeMeta, Replica, Roles,
-    Secret, ServerTls, ServiceTtl, StaleRegions, Standby, Uplink,
-};
-pub use schema::{Limit, Limits};
-pub use values::check_name;
+pub use address::{AddressError, Endpoint, HostPort, Scheme};
+pub use cluster::*;
+pub use consul::*;
+pub use gateway::*;
+pub use link::*;
+pub use listener::*;
+pub use mirror::*;
+pub use node::*;
+pub use section::Environment;
+pub use values::{Secret, check_name};
 
 #[cfg(test)]
 mod tests;

@@ -1,296 +1,311 @@
-//! Reads one table of the configuration, field by field, and collects what is wrong.
+//! Reads TOML tables key by key.
 //!
-//! Invariant: a reader that gives `None` has reported at least one problem; reading goes on, so
-//! that all of them are seen. Keys that no reader asked for are reported when the section ends.
+//! Unlike serde, it continues after an error, so that one run shows every problem. A method that
+//! returns `None` has reported at least one.
 
-mod nearest;
-mod origin;
+use std::{collections::BTreeMap, path::PathBuf};
 
-use std::{cell::RefCell, collections::HashMap};
+use toml::{Table, Value};
 
-use config::{Value, ValueKind};
+use crate::values::{Parser, Raw, wrong_type};
 
-use crate::problem::Problem;
-use nearest::nearest;
-use origin::{comes_from_environment, first_from_environment, whole_path};
-
-/// Why a value is not accepted.
-pub(crate) struct Wrong {
-    pub(crate) wrong: String,
-    pub(crate) right: String,
-}
-
-impl Wrong {
-    pub(crate) fn new(wrong: impl Into<String>, right: impl Into<String>) -> Self {
-        Self {
-            wrong: wrong.into(),
-            right: right.into(),
+/// Declares structs and a `read` function for each.
+///
+/// The right side of a field is a call to a method of [`Key`]. `checked by METHOD` validates the struct
+/// once all of its fields are valid.
+macro_rules! tables {
+    ($(
+        $(#[$attribute:meta])*
+        pub struct $name:ident $(checked by $check:ident)? {
+            $( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $method:ident $arguments:tt, )+
         }
-    }
-}
-
-/// Where problems are collected, and where we are.
-pub(crate) struct Section<'a> {
-    path: String,
-    table: HashMap<String, Value>,
-    known: Vec<&'static str>,
-    problems: &'a RefCell<Vec<Problem>>,
-}
-
-/// A value with where it came from.
-pub(crate) struct Raw {
-    pub(crate) kind: ValueKind,
-    pub(crate) from_environment: bool,
-}
-
-impl Raw {
-    fn new(value: Value) -> Self {
-        let from_environment = origin::is_environment(&value);
-        Self {
-            kind: value.kind,
-            from_environment,
+    )+) => {$(
+        $(#[$attribute])*
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub struct $name {
+            $( $(#[doc = $doc])+ pub $field: $type, )+
         }
-    }
-}
 
-impl<'a> Section<'a> {
-    pub(crate) fn root(
-        table: HashMap<String, Value>,
-        problems: &'a RefCell<Vec<Problem>>,
-    ) -> Section<'a> {
-        Self {
-            path: String::new(),
-            table,
-            known: Vec::new(),
-            problems,
-        }
-    }
-
-    /// Whether there is something at `path`, to be read or not.
-    pub(crate) fn has(&self, path: &[&str]) -> bool {
-        let mut table = &self.table;
-        for (depth, key) in path.iter().enumerate() {
-            match table.get(*key).map(|value| &value.kind) {
-                Some(_) if depth + 1 == path.len() => return true,
-                Some(ValueKind::Table(inner)) => table = inner,
-                Some(_) | None => return false,
+        impl $name {
+            pub(crate) fn read(section: &mut $crate::section::Section<'_>) -> Option<Self> {
+                let ($($field,)+) = ($(
+                    section.key(stringify!($field), concat!($($doc),+)).$method $arguments,
+                )+);
+                Some(Self { $( $field: $field?.into(), )+ }) $( .inspect(|table| table.$check(section)) )?
             }
         }
-        false
-    }
+    )+};
+}
+pub(crate) use tables;
 
-    /// The first value below `key` that the environment sets, should there be one.
-    pub(crate) fn set_by_environment(&self, key: &str) -> Option<String> {
-        let value = self.table.get(key)?;
-        first_from_environment(value).map(|below| match below.is_empty() {
-            true => key.to_owned(),
-            false => format!("{key}.{below}"),
-        })
-    }
+/// The inputs of a configuration other than its file.
+#[derive(Clone, Debug, Default)]
+pub struct Environment {
+    /// Environment variables. Only those that start with `MERIDIAN__` are used.
+    pub variables: BTreeMap<String, String>,
+    /// The default of `node.name`.
+    pub host_name: Option<String>,
+    /// The base of relative paths.
+    pub dir: PathBuf,
+}
 
-    /// Reads a table that need not be there; `Some(None)` if it is not.
-    pub(crate) fn section<T>(
-        &mut self,
-        key: &'static str,
-        read: impl FnOnce(&mut Section<'a>) -> Option<T>,
-    ) -> Option<Option<T>> {
-        let Some(raw) = self.take(key) else {
-            return Some(None);
-        };
-        let path = self.at(key);
-        let ValueKind::Table(table) = raw.kind else {
-            let right = format!("give a table, as in [{path}]");
-            self.report(
-                key,
-                raw.from_environment,
-                Wrong::new(not_a("a table", &raw.kind), right),
-            );
-            return None;
-        };
-        let mut inner = Section {
-            path,
-            table,
-            known: Vec::new(),
-            problems: self.problems,
-        };
-        let outcome = read(&mut inner);
-        inner.finish();
-        outcome.map(Some)
-    }
+/// One pass over a configuration.
+#[derive(Default)]
+pub(crate) struct Reader {
+    environment: Environment,
+    /// The variable that sets each overridden key path.
+    overrides: BTreeMap<String, String>,
+    /// Enters absent tables too, to list every key for the reference.
+    visits_all: bool,
+    pub(crate) tables: Vec<TableInfo>,
+    pub(crate) problems: Vec<String>,
+}
 
-    /// Reads a table that must be there; `why` says what it is for.
-    pub(crate) fn required_section<T>(
-        &mut self,
-        key: &'static str,
-        why: &str,
-        read: impl FnOnce(&mut Section<'a>) -> Option<T>,
-    ) -> Option<T> {
-        let found = self.section(key, read)?;
-        if found.is_none() {
-            let right = format!("add [{}], {why}", self.at(key));
-            self.report(key, false, Wrong::new("is missing", right));
-        }
-        found
-    }
+pub(crate) struct TableInfo {
+    pub(crate) path: String,
+    pub(crate) doc: &'static str,
+    pub(crate) keys: Vec<KeyInfo>,
+}
 
-    /// Reads a value that need not be there; `Some(None)` if it is not.
-    pub(crate) fn optional<T>(
-        &mut self,
-        key: &'static str,
-        parse: impl FnOnce(&Raw) -> Result<T, Wrong>,
-    ) -> Option<Option<T>> {
-        let Some(raw) = self.take(key) else {
-            return Some(None);
-        };
-        match parse(&raw) {
-            Ok(value) => Some(Some(value)),
-            Err(wrong) => {
-                self.report(key, raw.from_environment, wrong);
-                None
+pub(crate) struct KeyInfo {
+    pub(crate) name: String,
+    pub(crate) doc: &'static str,
+    pub(crate) expected: String,
+    pub(crate) fallback: Fallback,
+    /// The effective value.
+    pub(crate) value: Option<Value>,
+}
+
+/// What applies if a key is absent.
+pub(crate) enum Fallback {
+    Error,
+    Nothing,
+    /// Written like the value of an environment variable.
+    Text(String),
+}
+
+impl Reader {
+    /// Applies the environment's overrides to `file` and returns a reader for the result.
+    pub(crate) fn new(file: &mut Table, environment: Environment) -> Self {
+        let mut overrides = BTreeMap::new();
+        for (variable, text) in &environment.variables {
+            if let Some(path) = variable.to_lowercase().strip_prefix("meridian__") {
+                let path = path.replace("__", ".");
+                set(file, &path, text);
+                overrides.insert(path, variable.clone());
             }
         }
+        Self { environment, overrides, ..Self::default() }
     }
 
-    /// Reads a value that must be there, because no default could be right.
-    pub(crate) fn required<T>(
-        &mut self,
-        key: &'static str,
-        right: &str,
-        parse: impl FnOnce(&Raw) -> Result<T, Wrong>,
-    ) -> Option<T> {
-        let found = self.optional(key, parse)?;
-        if found.is_none() {
-            self.report(key, false, Wrong::new("is missing", right));
-        }
-        found
+    /// Returns every table and key that `read` supports.
+    pub(crate) fn describe<T>(read: impl Read<T>) -> Vec<TableInfo> {
+        let mut reader = Self { visits_all: true, ..Self::default() };
+        reader.environment.host_name = Some("HOSTNAME".to_owned());
+        reader.read(String::new(), "", Table::new(), read);
+        reader.tables
     }
 
-    /// Reads a list, or one value that stands for a list of one; a comma-separated text when it
-    /// comes from the environment. Each bad entry is reported with its place; equal entries are
-    /// a problem.
-    pub(crate) fn list<T: PartialEq>(
-        &mut self,
-        key: &'static str,
-        parse: impl Fn(&Raw) -> Result<T, Wrong>,
-    ) -> Option<Option<Vec<T>>> {
-        let Some(raw) = self.take(key) else {
-            return Some(None);
-        };
-        let from_environment = raw.from_environment;
-        let mut list = Vec::new();
-        let mut whole = true;
-        for (place, entry) in entries(raw).into_iter().enumerate() {
-            let outcome = parse(&entry).and_then(|value| match list.contains(&value) {
-                true => Err(Wrong::new("is given twice", "keep one of the two")),
-                false => Ok(value),
-            });
-            match outcome {
-                Ok(value) => list.push(value),
-                Err(wrong) => {
-                    self.report(&format!("{key}[{place}]"), from_environment, wrong);
-                    whole = false;
-                }
-            }
-        }
-        if whole && list.is_empty() {
-            self.report(
-                key,
-                from_environment,
-                Wrong::new("is empty", "give one entry at least"),
-            );
-            return None;
-        }
-        whole.then_some(Some(list))
-    }
-
-    /// Reports a problem with `key` of this section.
-    pub(crate) fn report(&self, key: &str, from_environment: bool, wrong: Wrong) {
-        let Wrong { wrong, right } = wrong;
-        let path = self.at(key);
-        self.problems.borrow_mut().push(Problem {
-            path,
-            from_environment,
-            wrong,
-            right,
-        });
-    }
-
-    /// Reports the keys that nobody asked for.
-    pub(crate) fn finish(self) {
-        let mut unknown: Vec<_> = self.table.iter().collect();
-        unknown.sort_by_key(|(key, _)| *key);
-        for (key, value) in unknown {
-            let right = match nearest(key, &self.known) {
+    /// Reads the table at `path` and reports its unknown keys.
+    pub(crate) fn read<T>(&mut self, path: String, doc: &'static str, table: Table, read: impl Read<T>) -> Option<T> {
+        let (index, keys) = (self.tables.len(), Vec::new());
+        self.tables.push(TableInfo { path, doc, keys });
+        let mut section = Section { reader: self, index, unread: table, known: Vec::new() };
+        let value = read(&mut section);
+        for key in section.unread_keys() {
+            let fix = match suggest(&key, &section.known) {
                 Some(known) => format!("did you mean {known}?"),
-                None => format!("known here: {}", self.known.join(", ")),
+                None => format!("expected one of {}", section.known.join(", ")),
             };
-            let from_environment = comes_from_environment(value);
-            let path = if from_environment {
-                whole_path(key, value)
-            } else {
-                key.clone()
-            };
-            self.report(
-                &path,
-                from_environment,
-                Wrong::new("is not a known key", right),
-            );
+            section.report(&key, format!("is not a known key; {fix}"));
         }
-    }
-
-    fn take(&mut self, key: &'static str) -> Option<Raw> {
-        self.known.push(key);
-        self.table.remove(key).map(Raw::new)
-    }
-
-    pub(crate) fn at(&self, key: &str) -> String {
-        match self.path.is_empty() {
-            true => key.to_owned(),
-            false => format!("{}.{key}", self.path),
-        }
+        value
     }
 }
 
-fn entries(raw: Raw) -> Vec<Raw> {
-    let Raw {
-        kind,
-        from_environment,
-    } = raw;
-    match kind {
-        ValueKind::Array(values) => values
-            .into_iter()
-            .map(|value| Raw {
-                kind: value.kind,
-                from_environment,
-            })
-            .collect(),
-        ValueKind::String(text) if from_environment => text
-            .split(',')
-            .map(|entry| ValueKind::String(entry.trim().to_owned()))
-            .map(|kind| Raw {
-                kind,
-                from_environment,
-            })
-            .collect(),
-        kind => vec![Raw {
-            kind,
-            from_environment,
-        }],
-    }
-}
-
-/// "is a number, not a table".
-pub(crate) fn not_a(wanted: &str, found: &ValueKind) -> String {
-    let found = match found {
-        ValueKind::Nil => "nothing",
-        ValueKind::Boolean(_) => "true or false",
-        ValueKind::I64(_) | ValueKind::I128(_) | ValueKind::U64(_) | ValueKind::U128(_) => {
-            "a number"
-        }
-        ValueKind::Float(_) => "a fraction",
-        ValueKind::String(_) => "a text",
-        ValueKind::Table(_) => "a table",
-        ValueKind::Array(_) => "a list",
+fn set(table: &mut Table, path: &str, text: &str) {
+    let Some((key, rest)) = path.split_once('.') else {
+        table.insert(path.to_owned(), text.into());
+        return;
     };
-    format!("is {found}, not {wanted}")
+    let mut inner = match table.remove(key) {
+        Some(Value::Table(inner)) => inner,
+        _ => Table::new(),
+    };
+    set(&mut inner, rest, text);
+    table.insert(key.to_owned(), Value::Table(inner));
+}
+
+/// Returns the closest known key, allowing one typo per three letters.
+fn suggest<'a>(key: &str, known: &'a [String]) -> Option<&'a String> {
+    let distance = |known: &&String| strsim::levenshtein(&key.to_lowercase(), known);
+    let closest = known.iter().min_by_key(distance)?;
+    (distance(&closest) <= (key.len() / 3).max(1)).then_some(closest)
+}
+
+/// Returns what `read` produces from an empty table.
+pub(crate) fn defaults<T>(read: impl Read<T>) -> T {
+    let value = Reader::default().read(String::new(), "", Table::new(), read);
+    value.expect("every key of the table has a valid default")
+}
+
+/// A function that reads a `T` from a section.
+pub(crate) trait Read<T>: FnOnce(&mut Section<'_>) -> Option<T> {}
+
+impl<T, F: FnOnce(&mut Section<'_>) -> Option<T>> Read<T> for F {}
+
+/// A table that is being read.
+pub(crate) struct Section<'r> {
+    reader: &'r mut Reader,
+    /// Position in [`Reader::tables`].
+    index: usize,
+    unread: Table,
+    known: Vec<String>,
+}
+
+impl<'r> Section<'r> {
+    pub(crate) fn key<'s>(&'s mut self, name: &'s str, doc: &'static str) -> Key<'s, 'r> {
+        Key { section: self, name, doc }
+    }
+
+    /// Returns the value of a key that has not been read yet.
+    pub(crate) fn peek(&self, key: &str) -> Option<&Value> {
+        self.unread.get(key)
+    }
+
+    pub(crate) fn unread_keys(&self) -> Vec<String> {
+        self.unread.keys().cloned().collect()
+    }
+
+    /// Reports `message` if `key` is present.
+    pub(crate) fn forbid(&mut self, key: &str, message: &str) {
+        if self.unread.remove(key).is_some() {
+            self.report(key, message);
+        }
+    }
+
+    /// Reports a problem. `message` has the form "problem; fix".
+    pub(crate) fn report(&mut self, key: &str, message: impl AsRef<str>) {
+        let path = self.path(key);
+        let mut line = format!("{path}: {}", message.as_ref());
+        let prefix = format!("{}.", path.split('[').next().unwrap_or(&path));
+        let mut overrides = self.reader.overrides.iter();
+        if let Some((_, variable)) = overrides.find(|(key, _)| format!("{key}.").starts_with(&prefix)) {
+            line += &format!(" (set by {variable})");
+        }
+        self.reader.problems.push(line);
+    }
+
+    fn path(&self, key: &str) -> String {
+        match self.reader.tables[self.index].path.as_str() {
+            "" => key.to_owned(),
+            table => format!("{table}.{key}"),
+        }
+    }
+
+    fn keys(&mut self) -> &mut Vec<KeyInfo> {
+        &mut self.reader.tables[self.index].keys
+    }
+}
+
+/// A key that is about to be read.
+pub(crate) struct Key<'s, 'r> {
+    section: &'s mut Section<'r>,
+    name: &'s str,
+    doc: &'static str,
+}
+
+impl Key<'_, '_> {
+    pub(crate) fn required<T>(self, parser: Parser<T>) -> Option<T> {
+        self.value(Fallback::Error, parser)?
+    }
+
+    pub(crate) fn optional<T>(self, parser: Parser<T>) -> Option<Option<T>> {
+        self.value(Fallback::Nothing, parser)
+    }
+
+    pub(crate) fn or<T>(self, default: impl ToString, parser: Parser<T>) -> Option<T> {
+        self.value(Fallback::Text(default.to_string()), parser)?
+    }
+
+    pub(crate) fn or_empty<T>(self, list: Parser<Vec<T>>) -> Option<Vec<T>> {
+        self.optional(list).map(Option::unwrap_or_default)
+    }
+
+    pub(crate) fn or_host_name<T>(self, parser: Parser<T>) -> Option<T> {
+        let name = self.section.reader.environment.host_name.clone();
+        self.value(name.map_or(Fallback::Error, Fallback::Text), parser)?
+    }
+
+    /// Reads a nested table. An absent table is read as an empty one.
+    pub(crate) fn table<T>(mut self, read: impl Read<T>) -> Option<T> {
+        let path = self.section.path(self.name);
+        let table = match self.take() {
+            None => Table::new(),
+            Some(Value::Table(table)) => table,
+            Some(other) => {
+                let message = format!("{}; expected the table [{path}]", wrong_type(&other));
+                self.section.report(self.name, message);
+                return None;
+            }
+        };
+        self.section.reader.read(path, self.doc, table, read)
+    }
+
+    pub(crate) fn optional_table<T>(mut self, read: impl Read<T>) -> Option<Option<T>> {
+        if self.section.peek(self.name).is_some() || self.section.reader.visits_all {
+            return self.table(read).map(Some);
+        }
+        self.take();
+        Some(None)
+    }
+
+    /// Reads keys of the enclosing table.
+    pub(crate) fn flatten<T>(self, read: impl Read<T>) -> Option<T> {
+        read(self.section)
+    }
+
+    /// Reads keys of the enclosing table that must be set together or not at all.
+    pub(crate) fn all_or_none<T>(self, read: impl Read<T>) -> Option<Option<T>> {
+        let section = self.section;
+        let (unread, problems) = (section.unread.len(), section.reader.problems.len());
+        let first = section.keys().len();
+        let value = read(section);
+        if section.unread.len() < unread {
+            return value.map(Some);
+        }
+        section.reader.problems.truncate(problems);
+        for key in &mut section.keys()[first..] {
+            key.fallback = Fallback::Nothing;
+        }
+        Some(None)
+    }
+
+    fn take(&mut self) -> Option<Value> {
+        self.section.known.push(self.name.to_owned());
+        self.section.unread.remove(self.name)
+    }
+
+    fn value<T>(mut self, fallback: Fallback, parser: Parser<T>) -> Option<Option<T>> {
+        let mut value = self.take();
+        let Self { section, name, doc } = self;
+        let is_untyped = value.is_none() || section.reader.overrides.contains_key(&section.path(name));
+        if let Fallback::Text(default) = &fallback {
+            value.get_or_insert_with(|| default.as_str().into());
+        }
+        let dir = &section.reader.environment.dir;
+        let result = match (&mut value, &fallback) {
+            (Some(value), _) => (parser.parse)(Raw { value, is_untyped, dir }).map(Some),
+            (None, Fallback::Error) => Err(vec![(None, "is missing".to_owned())]),
+            (None, _) => Ok(None),
+        };
+        let expected = parser.expected;
+        for (index, problem) in result.as_ref().err().into_iter().flatten() {
+            let key = index.map_or(name.to_owned(), |index| format!("{name}[{index}]"));
+            section.report(&key, format!("{problem}; expected {expected}"));
+        }
+        let name = name.to_owned();
+        section.keys().push(KeyInfo { name, doc, expected, fallback, value });
+        result.ok()
+    }
 }

@@ -1,70 +1,264 @@
-//! Goal: every field has a right form, and every wrong one is reported with its path and the
-//! remedy. Method: `check` runs a text through all layers and compares the report.
+use std::{fs, path::Path};
 
-mod consul;
-mod fields;
-mod layering;
-mod mirror;
-mod moving;
-mod roles;
-
-use std::{collections::HashMap, path::Path};
+use toml::{Table, Value};
 
 use super::*;
 
-/// The least there is.
-const LEAST: &str = r#"
-[node]
-name = "gateway-1"
-region = "eu"
-[home]
-endpoints = ["http://127.0.0.1:2379"]
-[gateway.etcd]
-"#;
+const NODE: &str = "node = { name = 'n', region = 'us' }";
+const HOME: &str = "home.endpoints = 'http://a:1'";
+const LINK: &str = "link = { ca = FILE, cert = FILE, key = FILE }";
+const GATEWAY: &[&str] = &[NODE, HOME, "[gateway]"];
+const HUB: &[&str] = &[NODE, HOME, LINK, "[hub]"];
+const REGION: &[&str] = &[NODE, LINK, "link.hubs = 'h:1'", "[gateway]"];
+const MIRROR: &[&str] = &[NODE, HOME, "mirror = { name = 'm', standby.endpoints = 'http://b:1' }"];
+const SITE: &[&str] = &[NODE, HOME, LINK, "[hub]", "move = { first = 'us', state_dir = 's', sites = { us = 'a:1', 'e.u' = 'b:1' } }"];
 
-fn read(text: &str, environment: &[(&str, &str)]) -> Result<Conf, LoadError> {
-    let environment: HashMap<String, String> = environment
-        .iter()
-        .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
-        .collect();
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).to_owned();
-    parse(
-        text,
-        Path::new("test.toml"),
-        &Surroundings {
-            environment,
-            host_name: None,
-            folder,
-        },
-    )
-}
-
-fn good(text: &str) -> Conf {
-    read(text, &[]).unwrap_or_else(|error| panic!("{error}"))
-}
-
-/// The gateway of a text that is right.
-fn gateway(text: &str) -> Gateway {
-    let conf = good(text);
-    let gateway = conf.roles.gateway();
-    gateway
-        .unwrap_or_else(|| panic!("no gateway in:\n{text}"))
-        .clone()
-}
-
-/// The lines of the report on `text`.
-fn report(text: &str, environment: &[(&str, &str)]) -> Vec<String> {
-    match read(text, environment) {
-        Err(LoadError::Problems {
-            problems: Problems(problems),
-            ..
-        }) => problems.iter().map(Problem::to_string).collect(),
-        other => panic!("wanted problems, got {other:?}"),
+fn merge(into: &mut Table, from: Table) {
+    for (key, value) in from {
+        match (into.get_mut(&key), value) {
+            (Some(Value::Table(into)), Value::Table(from)) => merge(into, from),
+            (_, value) => drop(into.insert(key, value)),
+        }
     }
 }
 
-/// `LEAST` with `from` replaced by `to`.
-fn with(from: &str, to: &str) -> String {
-    assert!(LEAST.contains(from), "{from}");
-    LEAST.replace(from, to)
+/// Merges TOML fragments and parses the result. `FILE` stands for a file that exists.
+fn read(base: &[&str], extra: &str, variables: &[(&str, &str)]) -> Result<Conf, Vec<String>> {
+    let mut file = Table::new();
+    for text in base.iter().chain([&extra]) {
+        merge(&mut file, text.replace("FILE", "'Cargo.toml'").parse().unwrap());
+    }
+    let variable = |(key, value): &(&str, &str)| (format!("MERIDIAN__{key}"), (*value).to_owned());
+    let environment = Environment { variables: variables.iter().map(variable).collect(), host_name: Some("host".to_owned()), dir: env!("CARGO_MANIFEST_DIR").into() };
+    parse(&file.to_string(), Path::new("t"), environment).map_err(|error| match error {
+        LoadError::Invalid(_, problems) => problems,
+        other => panic!("{other}"),
+    })
+}
+
+fn assert_round_trip(conf: &Conf) {
+    let again = parse(&conf.effective, Path::new("t"), Environment::default());
+    assert_eq!(&again.unwrap(), conf);
+}
+
+/// Each line is `TOML => start of the first problem`, or valid TOML. Both are relative to `table`.
+fn check(base: &[&str], table: &str, cases: &str) {
+    for case in cases.lines().map(str::trim) {
+        let (keys, expected) = case.split_once(" => ").unwrap_or((case, ""));
+        match (read(base, &format!("{table} = {{ {keys} }}"), &[]), expected) {
+            (Ok(conf), "") => assert_round_trip(&conf),
+            (Err(problems), _) if !expected.is_empty() && problems[0].starts_with(&format!("{table}.{expected}")) => {}
+            (result, _) => panic!("{case}: {result:#?}"),
+        }
+    }
+}
+
+fn problem_keys(base: &[&str], extra: &str) -> String {
+    let problems = read(base, extra, &[]).unwrap_err();
+    Vec::from_iter(problems.iter().map(|line| line.split_once(": ").unwrap().0)).join(" ")
+}
+
+#[test]
+fn node_and_log_keys_are_validated() {
+    check(GATEWAY, "node",
+        r#"name = '' => name: "" is not valid; expected 1 to 63 letters
+        name = 'é' => name:
+        name = '-a' => name:
+        region = 7 => region: is a number
+        drain_timeout = '2h' => drain_timeout: "2h" is not valid; expected a duration from "10ms" to "1h"
+        drain_timeout = 'soon' => drain_timeout:
+        regoin = 'x' => regoin: is not a known key; did you mean region?
+        wormhole = 1 => wormhole: is not a known key; expected one of name, region, drain_timeout"#);
+    assert!(check_name(&"x".repeat(64)).is_err());
+    check(GATEWAY, "log",
+        r#"level = 'warn,meridian_engine=debug', format = 'json'
+        level = 'loud' => level:
+        level = 'info,=debug' => level:
+        format = 'xml' => format: "xml" is not valid; expected "text" or "json""#);
+}
+
+#[test]
+fn cluster_keys_are_validated() {
+    check(SITE, "home",
+        r#"endpoints = 'https://a:1', tls = { cert = FILE, key = FILE }, user = 'u', password_file = FILE
+        peers.endpoints = 'http://a:2'
+        endpoints = [] => endpoints: is empty
+        endpoints = 'a:1' => endpoints[0]: "a:1" has no scheme
+        endpoints = 'ftp://a:1' => endpoints[0]: "ftp://a:1" has an unknown scheme
+        endpoints = 'http://a:1/v3' => endpoints[0]: "http://a:1/v3" has a path
+        endpoints = 'http://root:secret@a:1' => endpoints[0]: the value contains credentials
+        endpoints = ['http://a:1', 'http://A:1/'] => endpoints[1]: is a duplicate
+        tls = true => tls: is a boolean; expected the table [home.tls]
+        tls.ca = FILE => tls: has no effect
+        tls.ca = '/none' => tls.ca: /none cannot be read
+        tls.ca = '/' => tls.ca: / is not a file
+        tls.cert = FILE => tls.key: is missing
+        user = 'u' => password_file: is missing
+        password_file = FILE => user: is missing
+        peers.endpoints = ['http://a:2', 'http://b:2'] => peers.endpoints: has the wrong length"#);
+}
+
+#[test]
+fn gateway_and_admin_keys_are_validated() {
+    check(GATEWAY, "gateway",
+        "etcd = { listen = '0.0.0.0:1', advertise = 'https://a:1', tls = { cert = FILE, key = FILE } }
+        limits.watches.total = 5, etcd.peers = 'g=http://g:1'
+        etcd.listen = 'localhost:1' => etcd.listen:
+        etcd.listen = '0.0.0.0:1' => etcd.advertise: is missing
+        etcd.listen = '10.0.0.1:1' => etcd.listen: 10.0.0.1:1 is reachable from other machines
+        etcd.tls = { cert = FILE, key = FILE, client_crl = FILE } => etcd.tls.client_crl: has no effect
+        etcd.allow_plaintext = 'true' => etcd.allow_plaintext: is a string
+        replica.history_revisions = 0 => replica.history_revisions: 0 is out of range
+        replica.history_bytes = -1 => replica.history_bytes: -1 is out of range
+        replica.history_revisions = '1' => replica.history_revisions: is a string");
+    check(GATEWAY, "admin",
+        "listen = 'unix:admin.sock', token_file = FILE, allowed_hosts = '*.example.org'
+        listen = '[::]:2379' => listen: [::]:2379 is taken by gateway.etcd.listen
+        listen = '10.0.0.1:1' => listen: 10.0.0.1:1 is reachable
+        allowed_origins = 'https://a/b' => allowed_origins[0]:
+        operators = 'ann' => operators: has no effect
+        tls = { cert = FILE, key = FILE, client_ca = FILE } => operators: is missing");
+}
+
+#[test]
+fn client_certificates_are_required_by_default_except_on_the_admin_port() {
+    let tls = "tls = { cert = FILE, key = FILE, client_ca = FILE }";
+    let conf = read(GATEWAY, &format!("gateway.etcd.{tls}\nadmin.{tls}\nadmin.operators = 'ann'"), &[]).unwrap();
+    let modes = [&conf.roles.gateway().unwrap().etcd.tls, &conf.admin.tls].map(|tls| tls.as_ref().unwrap().client_auth.unwrap());
+    assert_eq!(modes, [ClientAuth::Required, ClientAuth::Optional]);
+}
+
+#[test]
+fn consul_keys_are_validated() {
+    check(GATEWAY, "gateway.consul",
+        "http = '10.0.0.1:1', allow_plaintext = true, allow_open = true, kv_prefix = 'consul/'
+        node_id = '5F0D9D6C-7F3B-4D4E-9D5A-0B8A5F6C1E22', node_meta = 'at:10:15', zone.service_ttl = '*=1s'
+        client_nodes = 'db=10.0.0.5', trusted_proxies = ['10.0.9.1', '10.1.0.0/16']
+        http = '10.0.0.1:1', allow_plaintext = true => http: 10.0.0.1:1 is reachable
+        http = '0.0.0.0:1', allow_open = true => advertise: is missing
+        dns = '10.0.0.1:1' => dns: 10.0.0.1:1 is reachable
+        dns = '127.0.0.1:8500' => dns: 127.0.0.1:8500 is taken by gateway.consul.http
+        user = 'u', password_file = FILE => user: would let anyone
+        tokens = 'short' => tokens[0]: is not valid
+        kv_prefix = '' => kv_prefix:
+        kv_prefix = 'mer' => kv_prefix:
+        kv_prefix = 'meridian/v1/consul/' => kv_prefix:
+        domain = 'a..b' => domain:
+        node_id = '7' => node_id:
+        node_meta = 'zone' => node_meta[0]:
+        client_nodes = 'a b' => client_nodes[0]:
+        checks.allow_networks = 'a b' => checks.allow_networks[0]:
+        checks.allow_methods = 'a b' => checks.allow_methods[0]:");
+}
+
+#[test]
+fn tokens_are_never_printed_and_the_placeholder_is_rejected() {
+    let conf = read(GATEWAY, "gateway.consul.tokens = 'a-long-secret'", &[]).unwrap();
+    assert!(!format!("{conf:?}").contains("a-long-secret"));
+    assert_eq!(problem_keys(&[], &conf.effective), "gateway.consul.tokens[0]");
+}
+
+#[test]
+fn link_keys_are_validated() {
+    check(REGION, "link",
+        "listen = '[::]:1', advertise = 'a:1', congestion = 'bbr', window.bytes = 8388608
+        listen = '[::]:1' => advertise: is missing
+        hubs = '127.0.0.1:7380' => hubs: 127.0.0.1:7380 is this node's own address
+        window.bytes = 8388607 => window.bytes:");
+    check(HUB, "link", "hubs = 'a:1' => hubs: is not allowed on a hub");
+}
+
+#[test]
+fn mirror_and_site_keys_are_validated() {
+    check(MIRROR, "mirror",
+        "home = { user = 'u', password_file = FILE }
+        home.user = 'u' => home.password_file: is missing
+        lease_hold = '9s' => lease_hold:
+        lease_hold = '10s500ms' => lease_hold:
+        mode = 'logical' => logical: is missing
+        logical.rules = 'a' => logical: has no effect
+        mode = 'logical', logical.rules = 'a', standby.peers.endpoints = 'http://b:2' => standby.peers:");
+    check(&[MIRROR, &["mirror.mode = 'logical'"]].concat(), "mirror.logical",
+        "rules = ['app/', { prefix = 'jobs/', to = 'us/jobs/' }], exclude = 'app/tmp/'
+        rules = [{ to = 'a' }] => rules[0]: missing field `prefix`
+        rules = [{ prefix = 'a', of = 'b' }] => rules[0]: unknown field `of`
+        rules = ['a', { prefix = 'ab', to = 'x' }] => rules[1]: overlaps rules[0]
+        rules = ['x', { prefix = 'a', to = 'xy' }] => rules[1]: overlaps rules[0]
+        rules = 'meridian/v1/mirror/a' => rules[0]: writes to the mirror's own keys
+        rules = 'a/', exclude = ['a/b', 'c'] => exclude[1]:");
+    check(SITE, "move",
+        "first = 'ap' => first: is not a site
+        sites.ap = [] => sites.ap: is empty
+        sites.ap = 'https://a:1' => sites.ap[0]:");
+    check(HUB, "move", "first = 'us', state_dir = 's', sites.us = 'a:1' => sites: has fewer");
+}
+
+#[test]
+fn invalid_combinations_of_tables_are_rejected() {
+    for (base, extra, keys) in [
+        (REGION, HOME, "home"),
+        (&[NODE], "", "home gateway"),
+        (&[NODE], "[hub]", "home link"),
+        (GATEWAY, LINK, "link.hubs"),
+        (GATEWAY, SITE[4], "move"),
+        (HUB, MIRROR[2], "mirror"),
+        (MIRROR, "home.peers.endpoints = 'http://a:2'", "home.peers"),
+        (SITE, "node.region = 'ap'", "move.sites"),
+    ] {
+        assert_eq!(problem_keys(base, extra), keys);
+    }
+}
+
+#[test]
+fn all_problems_are_reported_together() {
+    let keys = problem_keys(&[], "node.name = ''\nhome.endpoints = ['x', 'y']\nhub.listen = 1");
+    assert_eq!(keys, "link node.name node.region home.endpoints[0] home.endpoints[1] hub.listen");
+}
+
+#[test]
+fn environment_overrides_the_file() {
+    let variables = [
+        ("NODE__REGION", "eu"),
+        ("HOME__ENDPOINTS", "http://b:1, http://c:1"),
+        ("GATEWAY__ETCD__ALLOW_PLAINTEXT", "true"),
+        ("GATEWAY__REPLICA__HISTORY_REVISIONS", "7"),
+    ];
+    let file = "node = { name = 'host', region = 'eu' }
+        home.endpoints = ['http://b:1', 'http://c:1']
+        gateway = { etcd.allow_plaintext = true, replica.history_revisions = 7 }";
+    assert_eq!(read(&[HOME], "", &variables).unwrap(), read(&[], file, &[]).unwrap());
+}
+
+#[test]
+fn problems_name_the_environment_variable() {
+    for (base, key, value) in [(GATEWAY, "HOME__ENDPOINTS", "b"), (GATEWAY, "GATWAY__ETCD__LISTEN", "b"), (REGION, "HOME__ENDPOINTS", "http://a:1")] {
+        let problems = read(base, "", &[(key, value)]).unwrap_err();
+        assert!(problems[0].ends_with(&format!("(set by MERIDIAN__{key})")), "{problems:?}");
+    }
+}
+
+#[test]
+fn syntax_errors_have_a_line_and_column() {
+    let error = parse("[node]\na = 1\na = 2", Path::new("t"), Environment::default());
+    assert_eq!(error.unwrap_err().to_string(), "t:3:1: duplicate key");
+}
+
+#[test]
+fn examples_are_valid() {
+    let root = tempfile::tempdir().unwrap();
+    let (dir, pki) = (root.path().join("conf/examples"), root.path().join(".meridian/pki"));
+    for dir in [&dir, &pki.join("us"), &pki.join("eu")] {
+        fs::create_dir_all(dir).unwrap();
+    }
+    for name in ["ca", "us/hub-1", "eu/hub-1", "eu/gateway-1"] {
+        for extension in ["crt", "key"] {
+            fs::write(pki.join(name).with_extension(extension), "").unwrap();
+        }
+    }
+    let examples = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/examples")).unwrap();
+    for example in examples.flatten().filter(|entry| entry.path().is_file()) {
+        let copy = dir.join(example.file_name());
+        fs::copy(example.path(), &copy).unwrap();
+        assert_round_trip(&load(&copy).unwrap());
+    }
 }

@@ -1,271 +1,227 @@
-//! Parses single values into types that cannot be wrong.
-//!
-//! Each function says what is wrong and what would be right. Numbers in the environment are
-//! texts; everywhere else a number is a number.
+//! Parsers for the value types that several tables use.
 
-use std::{
-    fs,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{fmt, fs::File, net::SocketAddr, ops::RangeInclusive, path::{Path, PathBuf}, time::Duration};
 
-use config::ValueKind;
+use toml::Value;
 
-use crate::{
-    endpoint::Endpoint,
-    host_port::HostPort,
-    schema::{Congestion, LogFormat},
-    section::{Raw, Wrong, not_a},
-};
+use crate::address::{Endpoint, HostPort, is_word};
 
-/// A DNS label's length: names become labels of metrics and, one day, of DNS answers.
-const NAME_CHARS_MAX: usize = 63;
+const NAME: &str = "1 to 63 letters, digits, dots, dashes or underscores, starting with a letter or digit";
+const HIDDEN: &str = "<hidden>";
 
-const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
+/// The input of a parser.
+pub(crate) struct Raw<'a> {
+    /// A parser may replace this with the form that `meridian config check` should print.
+    pub(crate) value: &'a mut Value,
+    /// Environment variables and defaults are strings, whatever the key's type.
+    pub(crate) is_untyped: bool,
+    pub(crate) dir: &'a Path,
+}
 
-const RIGHT_LEVEL: &str = "give off, error, warn, info, debug or trace, or such per target: \"info,meridian_engine=debug\"";
-
-/// A text, whatever it says.
-pub(crate) fn text<'a>(raw: &'a Raw, right: &str) -> Result<&'a str, Wrong> {
-    match &raw.kind {
-        ValueKind::String(text) => Ok(text),
-        other => Err(Wrong::new(not_a("a text", other), right)),
+impl Raw<'_> {
+    pub(crate) fn text(&self) -> Result<&str, String> {
+        self.value.as_str().ok_or_else(|| wrong_type(self.value))
     }
 }
 
-const RIGHT_NAME: &str =
-    "give 1 to 63 letters, digits, dots, dashes or underscores, beginning with a letter or a digit";
+/// Each error has the index of the list entry that it refers to, if any.
+type Parsed<T> = Result<T, Vec<(Option<usize>, String)>>;
 
-/// Whether `text` can be the name of a node or of a region.
-///
-/// # Errors
-/// What is wrong with it and what would be right, as a sentence whose subject is the name.
-pub fn check_name(text: &str) -> Result<(), String> {
-    match wrong_with_name(text) {
-        None => Ok(()),
-        Some(wrong) => Err(format!("{wrong}; {RIGHT_NAME}")),
+pub(crate) struct Parser<T> {
+    /// Describes the valid values, for error messages and the reference.
+    pub(crate) expected: String,
+    pub(crate) parse: Box<dyn Fn(Raw<'_>) -> Parsed<T>>,
+}
+
+impl<T> Parser<T> {
+    pub(crate) fn new(expected: impl Into<String>, parse: impl Fn(Raw<'_>) -> Result<T, String> + 'static) -> Self {
+        Self {
+            expected: expected.into(),
+            parse: Box::new(move |raw| parse(raw).map_err(|problem| vec![(None, problem)])),
+        }
     }
 }
 
-fn wrong_with_name(text: &str) -> Option<String> {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-    if text.is_empty() {
-        Some("is empty".to_owned())
-    } else if text.len() > NAME_CHARS_MAX {
-        Some(format!("is {} characters long", text.chars().count()))
-    } else if let Some(bad) = text.chars().find(|c| !allowed(*c)) {
-        Some(format!("{text:?} has {bad:?} in it"))
-    } else if !text.starts_with(|c: char| c.is_ascii_alphanumeric()) {
-        Some(format!("{text:?} begins with a punctuation mark"))
-    } else {
-        None
+pub(crate) fn wrong_type(value: &Value) -> String {
+    let found = match value {
+        Value::Integer(_) => "number",
+        Value::Array(_) => "list",
+        other => other.type_str(),
+    };
+    format!("is a {found}")
+}
+
+/// Quotes a value for an error message, unless it may contain a password.
+fn quoted(text: &str) -> String {
+    match text.contains('@') {
+        true => "the value".to_owned(),
+        false => format!("{text:?}"),
     }
 }
 
-pub(crate) fn name(raw: &Raw) -> Result<String, Wrong> {
-    let text = text(raw, RIGHT_NAME)?;
-    match wrong_with_name(text) {
-        None => Ok(text.to_owned()),
-        Some(wrong) => Err(Wrong::new(wrong, RIGHT_NAME)),
-    }
-}
-
-pub(crate) fn address(raw: &Raw) -> Result<SocketAddr, Wrong> {
-    const RIGHT: &str = "give ADDRESS:PORT, as in \"127.0.0.1:2379\" or \"[::]:2379\"";
-    let text = text(raw, RIGHT)?;
-    text.parse()
-        .map_err(|_| Wrong::new(format!("{text:?} is not an IP address and a port"), RIGHT))
-}
-
-pub(crate) fn endpoint(raw: &Raw) -> Result<Endpoint, Wrong> {
-    const RIGHT: &str =
-        "give http://HOST:PORT or https://HOST:PORT, as in \"http://127.0.0.1:2379\"";
-    let text = text(raw, RIGHT)?;
-    text.parse().map_err(|error| {
-        // What may hold a password is not repeated.
-        let shown = if text.contains('@') {
-            "the URL".to_owned()
-        } else {
-            format!("{text:?}")
-        };
-        Wrong::new(format!("{shown} {error}"), RIGHT)
+/// A string that `parse` accepts.
+pub(crate) fn string<T>(expected: impl Into<String>, parse: impl Fn(&str) -> Option<T> + 'static) -> Parser<T> {
+    Parser::new(expected, move |raw| {
+        let text = raw.text()?;
+        parse(text).ok_or_else(|| format!("{} is not valid", quoted(text)))
     })
 }
 
-pub(crate) fn host_port(raw: &Raw) -> Result<HostPort, Wrong> {
-    const RIGHT: &str = "give HOST:PORT, as in \"hub-1.us.example.org:7379\"";
-    let text = text(raw, RIGHT)?;
-    text.parse()
-        .map_err(|error| Wrong::new(format!("{text:?} {error}"), RIGHT))
+pub(crate) fn string_if(expected: &str, is_valid: fn(&str) -> bool) -> Parser<String> {
+    string(expected, move |text| is_valid(text).then(|| text.to_owned()))
 }
 
-pub(crate) fn congestion(raw: &Raw) -> Result<Congestion, Wrong> {
-    const RIGHT: &str = "give \"cubic\", \"bbr\" or \"newreno\"";
-    match text(raw, RIGHT)? {
-        "cubic" => Ok(Congestion::Cubic),
-        "bbr" => Ok(Congestion::Bbr),
-        "newreno" => Ok(Congestion::NewReno),
-        other => Err(Wrong::new(
-            format!("{other:?} is no congestion controller of ours"),
-            RIGHT,
-        )),
-    }
-}
-
-/// How a mirror copies, before its rules are looked at.
-pub(crate) enum Mode {
-    /// Revisions and all.
-    Parity,
-    /// What rules select.
-    Logical,
-}
-
-pub(crate) fn mirror_mode(raw: &Raw) -> Result<Mode, Wrong> {
-    const RIGHT: &str = "give \"parity\" or \"logical\"";
-    match text(raw, RIGHT)? {
-        "parity" => Ok(Mode::Parity),
-        "logical" => Ok(Mode::Logical),
-        other => Err(Wrong::new(
-            format!("{other:?} is no mode of a mirror"),
-            RIGHT,
-        )),
-    }
-}
-
-/// The name of an etcd user: etcd takes any that is not empty.
-pub(crate) fn user(raw: &Raw) -> Result<String, Wrong> {
-    const RIGHT: &str = "give the name of a user of the cluster, as in \"root\"";
-    match text(raw, RIGHT)? {
-        "" => Err(Wrong::new("is empty", RIGHT)),
-        user => Ok(user.to_owned()),
-    }
-}
-
-/// Yes or no.
-pub(crate) fn truth(raw: &Raw) -> Result<bool, Wrong> {
-    const RIGHT: &str = "give true or false";
-    match &raw.kind {
-        ValueKind::Boolean(truth) => Ok(*truth),
-        // The environment has nothing but texts.
-        ValueKind::String(text) if raw.from_environment && text == "true" => Ok(true),
-        ValueKind::String(text) if raw.from_environment && text == "false" => Ok(false),
-        other => Err(Wrong::new(not_a("true or false", other), RIGHT)),
-    }
-}
-
-/// A whole number from `least` to `most`.
-pub(crate) fn count(raw: &Raw, least: u64, most: u64) -> Result<u64, Wrong> {
-    let right = || format!("give a whole number from {least} to {most}");
-    let out_of_range =
-        |shown: &dyn std::fmt::Display| Wrong::new(format!("{shown} is out of range"), right());
-    let number = match &raw.kind {
-        ValueKind::I64(n) => u64::try_from(*n).map_err(|_| out_of_range(n))?,
-        ValueKind::U64(n) => *n,
-        ValueKind::String(text) if raw.from_environment => text
-            .parse()
-            .map_err(|_| Wrong::new(format!("{text:?} is not a whole number"), right()))?,
-        other => return Err(Wrong::new(not_a("a whole number", other), right())),
-    };
-    match (least..=most).contains(&number) {
-        true => Ok(number),
-        false => Err(out_of_range(&number)),
-    }
-}
-
-/// A duration from `least` to `most`.
-pub(crate) fn duration(raw: &Raw, least: Duration, most: Duration) -> Result<Duration, Wrong> {
-    let shown = humantime::format_duration;
-    let right = format!(
-        "give a duration from {} to {}, as in \"10s\"",
-        shown(least),
-        shown(most)
-    );
-    let text = text(raw, &right)?;
-    let Ok(value) = humantime::parse_duration(text) else {
-        return Err(Wrong::new(format!("{text:?} is not a duration"), right));
-    };
-    match (least..=most).contains(&value) {
-        true => Ok(value),
-        false => Err(Wrong::new(format!("{text:?} is out of range"), right)),
-    }
-}
-
-/// A file that is there and can be read; a relative path counts from `folder`.
-pub(crate) fn file(raw: &Raw, folder: &Path) -> Result<PathBuf, Wrong> {
-    readable(
-        raw,
-        folder,
-        "give the path of a PEM file that this user may read",
-    )
-}
-
-/// The path of a file that need not be there yet.
-pub(crate) fn path(raw: &Raw, folder: &Path) -> Result<PathBuf, Wrong> {
-    const RIGHT: &str = "give the path of a file that this user may write";
-    match text(raw, RIGHT)? {
-        "" => Err(Wrong::new("is empty", RIGHT)),
-        text => Ok(folder.join(text)),
-    }
-}
-
-/// The same, of a file that holds a password.
-pub(crate) fn password_file(raw: &Raw, folder: &Path) -> Result<PathBuf, Wrong> {
-    let right = "give the path of a file that holds a password and that this user may read";
-    readable(raw, folder, right)
-}
-
-pub(crate) fn readable(raw: &Raw, folder: &Path, right: &str) -> Result<PathBuf, Wrong> {
-    let text = text(raw, right)?;
-    if text.is_empty() {
-        return Err(Wrong::new("is empty", right));
-    }
-    let path = folder.join(text);
-    let opened = fs::File::open(&path).and_then(|file| file.metadata());
-    match opened {
-        Ok(found) if found.is_file() => Ok(path),
-        Ok(_) => Err(Wrong::new(
-            format!("{} is not a file", path.display()),
-            right,
-        )),
-        Err(error) => Err(Wrong::new(
-            format!("{} cannot be read ({error})", path.display()),
-            right,
-        )),
-    }
-}
-
-pub(crate) fn log_format(raw: &Raw) -> Result<LogFormat, Wrong> {
-    const RIGHT: &str = "give \"text\" or \"json\"";
-    match text(raw, RIGHT)? {
-        "text" => Ok(LogFormat::Text),
-        "json" => Ok(LogFormat::Json),
-        other => Err(Wrong::new(format!("{other:?} is not a log format"), RIGHT)),
-    }
-}
-
-pub(crate) fn log_level(raw: &Raw) -> Result<String, Wrong> {
-    let text = text(raw, RIGHT_LEVEL)?;
-    for directive in text.split(',') {
-        let (target, level) = match directive.split_once('=') {
-            Some((target, level)) => (Some(target), level),
-            None => (None, directive),
+/// A non-empty list without duplicates. A single value is a list of one. In environment variables,
+/// commas separate the entries.
+pub(crate) fn list<T: PartialEq + 'static>(entry: Parser<T>) -> Parser<Vec<T>> {
+    let expected = format!("a list, each entry {}", entry.expected);
+    let parse = move |raw: Raw<'_>| {
+        let mut values = match raw.value.clone() {
+            Value::Array(values) => values,
+            Value::String(text) if raw.is_untyped => text.split(',').map(|entry| entry.trim().into()).collect(),
+            single => vec![single],
         };
-        if target.is_some_and(|target| !is_target(target)) {
-            let wrong = format!("{directive:?} names no log target");
-            return Err(Wrong::new(wrong, RIGHT_LEVEL));
+        let (mut list, mut errors) = (Vec::new(), Vec::new());
+        if values.is_empty() {
+            errors.push((None, "is empty".to_owned()));
         }
-        if !LEVELS.contains(&level) {
-            return Err(Wrong::new(
-                format!("{level:?} is not a log level"),
-                RIGHT_LEVEL,
-            ));
+        for (index, value) in values.iter_mut().enumerate() {
+            match (entry.parse)(Raw { value, is_untyped: raw.is_untyped, dir: raw.dir }) {
+                Ok(parsed) if !list.contains(&parsed) => list.push(parsed),
+                Ok(_) => errors.push((Some(index), "is a duplicate".to_owned())),
+                Err(inner) => errors.extend(inner.into_iter().map(|(_, text)| (Some(index), text))),
+            }
         }
-    }
-    Ok(text.to_owned())
+        *raw.value = Value::Array(values);
+        errors.is_empty().then_some(list).ok_or(errors)
+    };
+    let parse = Box::new(parse);
+    Parser { expected, parse }
 }
 
-fn is_target(target: &str) -> bool {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ':' | '-');
-    !target.is_empty() && target.chars().all(allowed)
+pub(crate) fn one_of<T: Copy>(choices: &'static [(&'static str, T)]) -> Parser<T> {
+    let names = Vec::from_iter(choices.iter().map(|(name, _)| quoted(name)));
+    string(names.join(" or "), move |text| Some(choices.iter().find(|(name, _)| *name == text)?.1))
+}
+
+/// Checks the name of a node or region. The error continues a sentence whose subject is the name.
+pub fn check_name(text: &str) -> Result<(), String> {
+    // The length is that of a DNS label.
+    match text.len() <= 63 && is_word(text, ".-_") && is_word(&text[..1], "") {
+        true => Ok(()),
+        false => Err(format!("{text:?} is not valid; expected {NAME}")),
+    }
+}
+
+pub(crate) fn name() -> Parser<String> {
+    string_if(NAME, |text| check_name(text).is_ok())
+}
+
+pub(crate) fn address() -> Parser<SocketAddr> {
+    string("IP:PORT", |text| text.parse().ok())
+}
+
+pub(crate) fn endpoint() -> Parser<Endpoint> {
+    from_str("http://HOST:PORT or https://HOST:PORT")
+}
+
+pub(crate) fn host_port() -> Parser<HostPort> {
+    from_str("HOST:PORT")
+}
+
+fn from_str<T: std::str::FromStr<Err: fmt::Display> + 'static>(expected: &str) -> Parser<T> {
+    Parser::new(expected, |raw| {
+        let text = raw.text()?;
+        text.parse().map_err(|error| format!("{} {error}", quoted(text)))
+    })
+}
+
+pub(crate) fn boolean() -> Parser<bool> {
+    Parser::new("true or false", |raw| {
+        if raw.is_untyped && let Ok(parsed) = raw.text()?.parse() {
+            *raw.value = Value::Boolean(parsed);
+        }
+        raw.value.as_bool().ok_or_else(|| wrong_type(raw.value))
+    })
+}
+
+pub(crate) fn number(range: RangeInclusive<u64>) -> Parser<u64> {
+    let expected = format!("an integer from {} to {}", range.start(), range.end());
+    Parser::new(expected, move |raw| {
+        if raw.is_untyped && let Ok(parsed) = raw.text()?.parse() {
+            *raw.value = Value::Integer(parsed);
+        }
+        let Value::Integer(number) = *raw.value else {
+            return Err(wrong_type(raw.value));
+        };
+        let valid = u64::try_from(number).ok().filter(|n| range.contains(n));
+        valid.ok_or_else(|| format!("{number} is out of range"))
+    })
+}
+
+pub(crate) fn duration(min: &'static str, max: &'static str) -> Parser<Duration> {
+    string(format!("a duration from {min:?} to {max:?}"), move |text| {
+        let [min, value, max] = [min, text, max].map(|text| humantime::parse_duration(text).ok());
+        (min?..=max?).contains(&value?).then_some(value?)
+    })
+}
+
+pub(crate) fn timeout() -> Parser<Duration> {
+    duration("10ms", "1h")
+}
+
+/// A path that need not exist.
+pub(crate) fn path() -> Parser<PathBuf> {
+    Parser::new("a path", resolve)
+}
+
+pub(crate) fn file() -> Parser<PathBuf> {
+    Parser::new("the path of a readable file", |raw| {
+        let path = resolve(raw)?;
+        match File::open(&path).and_then(|file| file.metadata()) {
+            Ok(metadata) if metadata.is_file() => Ok(path),
+            Ok(_) => Err(format!("{} is not a file", path.display())),
+            Err(error) => Err(format!("{} cannot be read ({error})", path.display())),
+        }
+    })
+}
+
+fn resolve(raw: Raw<'_>) -> Result<PathBuf, String> {
+    if raw.text()?.is_empty() {
+        return Err("is empty".to_owned());
+    }
+    let path = raw.dir.join(raw.text()?);
+    *raw.value = path.display().to_string().into();
+    Ok(path)
+}
+
+/// A string that is never printed.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret(String);
+
+impl Secret {
+    /// Returns the secret itself.
+    pub fn reveal(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(HIDDEN)
+    }
+}
+
+pub(crate) fn secret() -> Parser<Secret> {
+    Parser::new("8 or more ASCII characters without spaces", |raw| {
+        let text = raw.text()?.to_owned();
+        *raw.value = HIDDEN.into();
+        if text == HIDDEN {
+            Err("is the placeholder that `meridian config check` prints".to_owned())
+        } else if text.len() < 8 || !text.chars().all(|c| c.is_ascii_graphic()) {
+            Err("is not valid".to_owned())
+        } else {
+            Ok(Secret(text))
+        }
+    })
 }

@@ -29,7 +29,7 @@ pub(crate) fn execute(options: Options) -> Result<Exit> {
     let Some(conf) = read(&file) else {
         return Ok(Exit::InvalidConfig);
     };
-    show(conf.effective().trim_end());
+    show(conf.effective.trim_end());
     Ok(Exit::Success)
 }
 

@@ -50,7 +50,7 @@ impl Upstream {
             name: conf.node.name.clone(),
         };
         match &conf.roles {
-            Roles::Direct { home, duty: _ } => Ok(Self::Direct(remote(conf, home, tasks)?)),
+            Roles::Direct { home, .. } => Ok(Self::Direct(remote(conf, home, tasks)?)),
             Roles::Hub {
                 home,
                 hub,
@@ -94,7 +94,7 @@ impl Upstream {
             Roles::Region {
                 link,
                 uplink,
-                duty: _,
+                ..
             } => {
                 let config = NodeConfig {
                     me,

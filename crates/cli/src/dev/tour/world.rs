@@ -5,7 +5,6 @@
 //! whatever port it listens on.
 
 use std::{
-    collections::HashMap,
     fs,
     net::{Ipv4Addr, SocketAddr, UdpSocket},
     path::PathBuf,
@@ -14,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use meridian_conf::{Conf, Surroundings};
+use meridian_conf::{Conf, Environment};
 use meridian_engine::EngineConfig;
 use meridian_gateway_etcd::ApiConfig;
 use meridian_home::{
@@ -198,14 +197,8 @@ impl Site {
              [admin]\nlisten = \"{admin_at}\"\n",
             REGIONS[0],
         );
-        // Nothing but this text counts: the environment is the operator's, for nodes of their own.
-        let around = Surroundings {
-            environment: HashMap::new(),
-            host_name: None,
-            folder: dir.clone(),
-        };
-        let conf = meridian_conf::parse(&text, &dir.join("hub.toml"), &around);
-        conf.map_err(|error| anyhow::anyhow!("{error}"))
+        // The user's MERIDIAN__ variables are meant for their own nodes.
+        Ok(meridian_conf::parse(&text, &dir.join("hub.toml"), Environment::default())?)
     }
 
     /// Starts its cluster on the data that is there.

@@ -1,0 +1,167 @@
+//! Network addresses that may contain host names. Names are not resolved here.
+
+use std::{fmt, net::Ipv6Addr, str::FromStr};
+
+/// An invalid address. The message continues a sentence whose subject is the address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct AddressError(&'static str);
+
+const BAD_HOST: AddressError = AddressError("has no valid host");
+const BAD_PORT: AddressError = AddressError("has no port from 1 to 65535");
+
+/// A host and a port, such as `hub-1.us.example.org:7379`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct HostPort {
+    host: String,
+    port: u16,
+}
+
+impl HostPort {
+    /// Returns the lowercase name or IP address. IPv6 addresses have no brackets.
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
+    /// Returns the port, which is never 0.
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+}
+
+impl FromStr for HostPort {
+    type Err = AddressError;
+
+    fn from_str(text: &str) -> Result<Self, AddressError> {
+        if text.contains("://") {
+            return Err(AddressError("has a scheme"));
+        }
+        let (host, port) = if let Some(rest) = text.strip_prefix('[') {
+            let (host, port) = rest.split_once(']').ok_or(BAD_HOST)?;
+            let host: Ipv6Addr = host.parse().map_err(|_| BAD_HOST)?;
+            (host.to_string(), port.strip_prefix(':').ok_or(BAD_PORT)?)
+        } else {
+            let (host, port) = text.rsplit_once(':').unwrap_or((text, ""));
+            if !is_word(host, ".-_") {
+                return Err(BAD_HOST);
+            }
+            (host.to_ascii_lowercase(), port)
+        };
+        match port.parse() {
+            Ok(0) | Err(_) => Err(BAD_PORT),
+            Ok(port) => Ok(Self { host, port }),
+        }
+    }
+}
+
+impl fmt::Display for HostPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.host.contains(':') {
+            true => write!(f, "[{}]:{}", self.host, self.port),
+            false => write!(f, "{}:{}", self.host, self.port),
+        }
+    }
+}
+
+/// The scheme of an [`Endpoint`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Scheme {
+    /// Plaintext.
+    Http,
+    /// TLS.
+    Https,
+}
+
+/// A URL that has only a scheme, a host and a port.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Endpoint {
+    scheme: Scheme,
+    address: HostPort,
+}
+
+impl Endpoint {
+    /// Returns the scheme.
+    pub fn scheme(&self) -> Scheme {
+        self.scheme
+    }
+
+    /// Returns the host and port.
+    pub fn address(&self) -> &HostPort {
+        &self.address
+    }
+
+    /// See [`HostPort::host`].
+    pub fn host(&self) -> &str {
+        &self.address.host
+    }
+
+    /// See [`HostPort::port`].
+    pub fn port(&self) -> u16 {
+        self.address.port
+    }
+}
+
+impl FromStr for Endpoint {
+    type Err = AddressError;
+
+    fn from_str(text: &str) -> Result<Self, AddressError> {
+        let (scheme, rest) = match text.split_once("://") {
+            Some(("http", rest)) => (Scheme::Http, rest),
+            Some(("https", rest)) => (Scheme::Https, rest),
+            Some(_) => return Err(AddressError("has an unknown scheme")),
+            None => return Err(AddressError("has no scheme")),
+        };
+        let authority = rest.strip_suffix('/').unwrap_or(rest);
+        if authority.contains(['/', '?', '#']) {
+            return Err(AddressError("has a path after the port"));
+        }
+        if authority.contains('@') {
+            return Err(AddressError("contains credentials"));
+        }
+        let address = authority.parse()?;
+        Ok(Self { scheme, address })
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.scheme {
+            Scheme::Http => write!(f, "http://{}", self.address),
+            Scheme::Https => write!(f, "https://{}", self.address),
+        }
+    }
+}
+
+/// Returns whether `text` is non-empty and has only ASCII letters, digits and `punctuation`.
+pub(crate) fn is_word(text: &str, punctuation: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || punctuation.contains(c);
+    !text.is_empty() && text.chars().all(is_allowed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn valid_urls_round_trip() {
+    for url in [
+        "http://127.0.0.1:2379",
+        "https://etcd-1.example.org:2379",
+        "http://[::1]:1",
+    ] {
+        assert_eq!(url.parse::<Endpoint>().unwrap().to_string(), url);
+    }
+    let tidied: Endpoint = "http://ETCD:2379/".parse().unwrap();
+    assert_eq!(tidied.to_string(), "http://etcd:2379");
+}
+
+    #[test]
+    fn invalid_hosts_and_ports_are_rejected() {
+        for text in ["", ":1", "a b:1", "root:secret@a:1", "a/b:1", "::1:1", "[::g]:1"] {
+            assert_eq!(text.parse::<HostPort>(), Err(BAD_HOST), "{text}");
+        }
+        for text in ["a", "[::1]", "a:0", "a:65536", "a:http"] {
+            assert_eq!(text.parse::<HostPort>(), Err(BAD_PORT), "{text}");
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! `[gateway.consul]`: the Consul frontend.
+
+use std::{net::{IpAddr, SocketAddr}, time::Duration};
+
+use ipnet::IpNet;
+
+use crate::{
+    address::is_word, cluster::Login,
+    listener::{Browsers, Listener, ServerTls, check_advertised, server_tls},
+    section::{Section, defaults, tables},
+    values::{Parser, Secret, address, boolean, check_name, duration, list, name, number, one_of, secret, string, string_if},
+};
+
+const KV_PREFIX: &str = "meridian/v1/consul/kv/";
+const PRIVATE_NETWORKS: &str = "127.0.0.0/8, 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, 100.64.0.0/10, ::1/128, fc00::/7";
+
+tables! {
+    /// The Consul frontend.
+    pub struct Consul checked by check {
+        /// Listen address of the HTTP API.
+        http: SocketAddr = or("127.0.0.1:8500", address()),
+        /// Listen address for DNS over UDP and TCP. DNS is disabled without it.
+        dns: Option<SocketAddr> = optional(address()),
+        /// TLS on the HTTP port.
+        tls: Option<ServerTls> = optional_table(server_tls),
+        /// Enables DNS over TLS.
+        dns_tls: Option<DnsTls> = optional_table(DnsTls::read),
+        /// Allows non-loopback addresses without TLS.
+        allow_plaintext: bool = or(false, boolean()),
+        /// Restrictions on web browsers.
+        browsers: Browsers = flatten(Browsers::read),
+        /// The DNS domain.
+        domain: String = or("consul", domain_name()),
+        /// DNS servers for other domains. Without them, such queries are refused.
+        recursors: Vec<SocketAddr> = or_empty(list(address())),
+        /// The etcd prefix of Consul's KV keys. Use the same value on all gateways.
+        kv_prefix: String = or(KV_PREFIX, string_if("a prefix outside Meridian's own keys", is_kv_prefix)),
+        /// Catalog and health reads without a consistency mode are served locally if the replica is at
+        /// most this stale. "0s" makes them linearizable.
+        discovery_max_stale: Duration = or("0s", duration("0s", "1day")),
+        /// Accepted tokens. Without them, clients are not authenticated.
+        tokens: Vec<Secret> = or_empty(list(secret())),
+        /// Allows a non-loopback `http` address, or `user`, without `tokens`.
+        allow_open: bool = or(false, boolean()),
+        /// The catalog node of this machine. Defaults to `node.name`. Only gateways on the same machine
+        /// may share it.
+        agent: Option<String> = optional(name()),
+        /// That node's address in the catalog. Defaults to the address of the HTTP API.
+        address: Option<String> = optional(string_if("an IP address or host name", is_host)),
+        /// That node's id. By default it is derived from the region and the name.
+        node_id: Option<String> = optional(string("a UUID", uuid)),
+        /// That node's metadata, for filters and prepared queries.
+        node_meta: Vec<NodeMeta> = or_empty(list(string("NAME:VALUE", meta_entry))),
+        /// Node names of client machines. Other machines are named after their address.
+        client_nodes: Vec<ClientNode> = or_empty(list(string("NAME=IP", client_node))),
+        /// Load balancers whose `X-Forwarded-For` header identifies the client machine.
+        trusted_proxies: Vec<IpNet> = or_empty(networks()),
+        /// Address at which other machines reach the HTTP API. Defaults to `http`.
+        advertise: Option<SocketAddr> = optional(address()),
+        /// The etcd user for Consul requests. Defaults to the user in `[home]` if there are tokens.
+        login: Option<Login> = all_or_none(Login::read),
+        /// What health checks may do.
+        checks: ConsulChecks = table(ConsulChecks::read),
+        /// Prepared queries.
+        query: ConsulQuery = table(ConsulQuery::read),
+        /// DNS responses, like Consul's `dns_config`.
+        zone: ConsulZone = table(ConsulZone::read),
+    }
+
+    /// The port for DNS over TLS.
+    pub struct DnsTls {
+        /// Listen address.
+        listen: SocketAddr = required(address()),
+        /// Its certificates.
+        tls: ServerTls = flatten(server_tls),
+    }
+
+    /// The targets, methods and headers that health checks may use.
+    pub struct ConsulChecks {
+        /// Networks that checks may connect to.
+        allow_networks: Vec<IpNet> = or(PRIVATE_NETWORKS, networks()),
+        /// Exceptions to `allow_networks`.
+        deny_networks: Vec<IpNet> = or_empty(networks()),
+        /// Allowed HTTP methods.
+        allow_methods: Vec<String> = or("GET, HEAD, OPTIONS", http_names()),
+        /// Allowed HTTP headers.
+        allow_headers: Vec<String> = or("Accept, Authorization, Content-Type, Host, User-Agent", http_names()),
+    }
+
+    /// Settings of prepared queries.
+    pub struct ConsulQuery {
+        /// A region is stale after this long without contact.
+        staleness_max: Duration = or("30s", duration("1s", "1day")),
+        /// Whether a stale region is tried last, skipped, or served like any other.
+        stale_regions: StaleRegions = or("last", one_of(STALE_REGIONS)),
+    }
+
+    /// Settings of DNS responses.
+    pub struct ConsulZone {
+        /// A second domain to serve.
+        alt_domain: Option<String> = optional(domain_name()),
+        /// Also omits instances whose status is "warning".
+        only_passing: bool = or(false, boolean()),
+        /// TTL of node records.
+        node_ttl: Duration = or("0s", duration("0s", "7days")),
+        /// TTLs of service records, up to 7 days. A name may end in `*`. Other services have TTL 0.
+        service_ttl: Vec<ServiceTtl> = or_empty(list(string("NAME=DURATION", ttl_entry))),
+        /// Maximum number of answers over UDP to a client without EDNS.
+        udp_answer_limit: u64 = or(3, number(1..=8)),
+        /// Maximum number of address records in a response. 0 disables the limit.
+        a_record_limit: u64 = or(0, number(0..=4096)),
+        /// Sets the TC flag on shortened responses, so that the client retries over TCP.
+        truncate: bool = or(false, boolean()),
+        /// Adds node metadata as TXT records.
+        node_meta_txt: bool = or(true, boolean()),
+    }
+}
+
+impl Consul {
+    fn check(&self, section: &mut Section<'_>) {
+        const FIX: &str = "set tokens, or allow_open = true";
+        let is_open = self.tokens.is_empty() && !self.allow_open;
+        if is_open && !self.http.ip().is_loopback() {
+            section.report("http", format!("{} is reachable from other machines and requires no token; {FIX}", self.http));
+        }
+        if is_open && self.login.is_some() {
+            section.report("user", format!("would let anyone who reaches the port act as this user; {FIX}"));
+        }
+        check_advertised(section, self.http, self.advertise.is_some());
+    }
+
+    pub(crate) fn listeners(&self) -> [Listener; 3] {
+        let fix = "add [gateway.consul.tls], or set gateway.consul.allow_plaintext = true";
+        let http = (self.tls.is_none() && !self.allow_plaintext).then_some(fix);
+        let fix = "use [gateway.consul.dns_tls] instead, or set gateway.consul.allow_plaintext = true";
+        let dns = (!self.allow_plaintext).then_some(fix);
+        let dns_tls = self.dns_tls.as_ref().map(|dns| dns.listen);
+        [
+            ("gateway.consul.http", Some(self.http), http),
+            ("gateway.consul.dns", self.dns, dns),
+            ("gateway.consul.dns_tls.listen", dns_tls, None),
+        ]
+    }
+}
+
+impl Default for ConsulChecks {
+    fn default() -> Self {
+        defaults(Self::read)
+    }
+}
+
+impl Default for ConsulQuery {
+    fn default() -> Self {
+        defaults(Self::read)
+    }
+}
+
+impl Default for ConsulZone {
+    fn default() -> Self {
+        defaults(Self::read)
+    }
+}
+
+/// How a prepared query treats a stale region.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StaleRegions {
+    /// Use it only if no fresh region has a result.
+    Last,
+    /// Never use it.
+    Skip,
+    /// Treat it like a fresh region.
+    Serve,
+}
+
+const STALE_REGIONS: &[(&str, StaleRegions)] = &[("last", StaleRegions::Last), ("skip", StaleRegions::Skip), ("serve", StaleRegions::Serve)];
+
+/// The node name of a client machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientNode {
+    /// The name in the catalog.
+    pub name: String,
+    /// The address that the machine connects from.
+    pub address: IpAddr,
+}
+
+fn client_node(text: &str) -> Option<ClientNode> {
+    let (name, address) = text.split_once('=')?;
+    check_name(name).ok()?;
+    Some(ClientNode { name: name.to_owned(), address: address.parse().ok()? })
+}
+
+/// One entry of a node's metadata.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeMeta {
+    /// The key.
+    pub name: String,
+    /// The value.
+    pub value: String,
+}
+
+fn meta_entry(text: &str) -> Option<NodeMeta> {
+    let (name, value) = text.split_once(':').filter(|(name, _)| !name.is_empty())?;
+    Some(NodeMeta { name: name.to_owned(), value: value.to_owned() })
+}
+
+/// The DNS TTL of one or more services.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceTtl {
+    /// A service name, or a prefix followed by `*`.
+    pub service: String,
+    /// The TTL.
+    pub ttl: Duration,
+}
+
+fn ttl_entry(text: &str) -> Option<ServiceTtl> {
+    let (service, ttl) = text.split_once('=')?;
+    let service = service.trim().to_lowercase();
+    let ttl = humantime::parse_duration(ttl.trim()).ok()?;
+    (!service.is_empty() && ttl.as_secs() <= 7 * 86_400).then_some(ServiceTtl { service, ttl })
+}
+
+fn domain_name() -> Parser<String> {
+    string("a domain name", |text| {
+        let text = text.trim_end_matches('.').to_lowercase();
+        let is_label = |label: &str| label.len() <= 63 && is_word(label, "-_");
+        (text.len() <= 200 && text.split('.').all(is_label)).then_some(text)
+    })
+}
+
+fn is_kv_prefix(text: &str) -> bool {
+    text.starts_with(KV_PREFIX) || !("meridian/".starts_with(text) || text.starts_with("meridian/"))
+}
+
+fn is_host(text: &str) -> bool {
+    !text.is_empty() && !text.contains(['/', ' '])
+}
+
+fn uuid(text: &str) -> Option<String> {
+    let is_hex = text.chars().all(|c| c == '-' || c.is_ascii_hexdigit());
+    (is_hex && text.split('-').map(str::len).eq([8, 4, 4, 4, 12])).then(|| text.to_lowercase())
+}
+
+fn networks() -> Parser<Vec<IpNet>> {
+    list(string("an IP address or CIDR network", |text| {
+        let single = text.parse::<IpAddr>().map(IpNet::from);
+        text.parse().ok().or(single.ok())
+    }))
+}
+
+fn http_names() -> Parser<Vec<String>> {
+    list(string_if("a name or *", |text| text == "*" || is_word(text, "-_.")))
+}

@@ -1,0 +1,166 @@
+//! `[gateway]`: the frontends, the replica and the limits on clients.
+
+use std::{net::SocketAddr, time::Duration};
+
+use crate::{
+    address::Endpoint, consul::Consul,
+    listener::{Browsers, Listener, ServerTls, check_advertised, server_tls},
+    section::{Read, Section, tables},
+    values::{address, boolean, check_name, duration, endpoint, list, number, string, timeout},
+};
+
+const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
+
+tables! {
+    /// The gateway role.
+    pub struct Gateway {
+        /// The etcd frontend: gRPC and JSON on one port.
+        etcd: Etcd = table(Etcd::read),
+        /// Enables the Consul frontend: HTTP and DNS.
+        consul: Option<Box<Consul>> = optional_table(|section| Consul::read(section).map(Box::new)),
+        /// The in-memory copy of the keyspace.
+        replica: Replica = table(Replica::read),
+        /// Local authorization, for a home with authentication enabled.
+        auth: GatewayAuth = table(GatewayAuth::read),
+        /// Limits on clients, shared by all frontends.
+        limits: Box<Limits> = table(Limits::read),
+    }
+
+    /// The etcd frontend.
+    pub struct Etcd checked by check {
+        /// Listen address. Port 0 selects a free port.
+        listen: SocketAddr = or("127.0.0.1:2379", address()),
+        /// This gateway's client URLs in the member list. Defaults to `listen`.
+        advertise: Advertise = optional(list(endpoint())),
+        /// Other gateways for the member list. Gateways linked to the same hub need no entry.
+        peers: Vec<EtcdPeer> = or_empty(list(string("NAME=URL", peer))),
+        /// Largest request that is forwarded to the home, which also applies its own limit.
+        // From etcd's default to half of the largest snapshot chunk that a link carries.
+        max_request_bytes: u64 = or(10 * MIB, number(3 * MIB / 2..=32 * MIB)),
+        /// Interval between progress notifications on idle watches that request them.
+        progress_notify_interval: Duration = or("10m", duration("100ms", "1day")),
+        /// TLS for etcd clients.
+        tls: Option<ServerTls> = optional_table(server_tls),
+        /// Allows a non-loopback address without TLS.
+        allow_plaintext: bool = or(false, boolean()),
+        /// Restrictions on web browsers.
+        browsers: Browsers = flatten(Browsers::read),
+    }
+
+    /// The in-memory copy of the keyspace.
+    pub struct Replica {
+        /// Maximum size of the history. The home serves reads and watches of older revisions.
+        history_bytes: u64 = or(256 * MIB, number(2 * MIB..=1024 * GIB)),
+        /// Maximum number of revisions in the history.
+        history_revisions: u64 = or(1_000_000, number(1..=1_000_000_000)),
+        /// How often an idle gateway polls the home's revision. Behind a hub, a region shares one poll.
+        probe_interval: Duration = or("100ms", timeout()),
+        /// `/readyz` fails if the replica is staler than this.
+        ready_staleness: Duration = or("10s", timeout()),
+    }
+
+    /// Local authorization of etcd clients.
+    pub struct GatewayAuth {
+        /// Local reads stop when the home has not confirmed the permissions for this long.
+        max_age: Duration = or("10s", duration("1s", "1day")),
+        /// Uses the common name of a client certificate as the etcd user.
+        client_cert_auth: bool = or(false, boolean()),
+    }
+
+    /// Limits on clients.
+    pub struct Limits {
+        /// Large DNS responses over UDP per second to one network. 0 disables the limit.
+        dns_responses_per_second: u64 = or(1000, number(0..=1_000_000)),
+        /// TCP connections on all client ports.
+        connections: Limit = table(limit(1, 10_240, 32_768)),
+        /// Requests in progress, including open gRPC streams.
+        streams: Limit = table(limit(1, 16_384, 65_536)),
+        /// Calls that stay open at the home: locks, elections and relayed streams.
+        home_streams: Limit = table(limit(1, 2048, 6144)),
+        /// Watches and Consul blocking queries.
+        watches: Limit = table(limit(1, 262_144, 1_048_576)),
+        /// Bytes of requests that are partly received or in progress.
+        request_bytes: Limit = table(limit(16 * MIB, 256 * MIB, GIB)),
+        /// Bytes of responses that are being built or have not been read.
+        response_bytes: Limit = table(limit(16 * MIB, 512 * MIB, 2 * GIB)),
+        /// Bytes of events queued for streams.
+        event_bytes: Limit = table(limit(16 * MIB, 256 * MIB, GIB)),
+    }
+}
+
+/// The limit of one resource.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limit {
+    /// For one IPv4 address or IPv6 /64 network.
+    pub per_client: u64,
+    /// For all clients together.
+    pub total: u64,
+}
+
+fn limit(min: u64, per_client: u64, total: u64) -> impl Read<Limit> {
+    move |section: &mut Section<'_>| {
+        let mut read = |key, default, doc| section.key(key, doc).or(default, number(min..=1 << 40));
+        let per_client = read("per_client", per_client, "For one IPv4 address or IPv6 /64 network.");
+        let total = read("total", total, "For all clients together.");
+        Some(Limit { per_client: per_client?, total: total? })
+    }
+}
+
+/// Another gateway of the region.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EtcdPeer {
+    /// Its `node.name`.
+    pub name: String,
+    /// Its client URL.
+    pub url: Endpoint,
+}
+
+fn peer(text: &str) -> Option<EtcdPeer> {
+    let (name, url) = text.split_once('=')?;
+    check_name(name).ok()?;
+    Some(EtcdPeer { name: name.to_owned(), url: url.parse().ok()? })
+}
+
+/// The client URLs that a gateway advertises.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Advertise {
+    /// The listener's address.
+    Listener,
+    /// One or more configured URLs.
+    Urls(Vec<Endpoint>),
+}
+
+impl From<Option<Vec<Endpoint>>> for Advertise {
+    fn from(urls: Option<Vec<Endpoint>>) -> Self {
+        urls.map_or(Self::Listener, Self::Urls)
+    }
+}
+
+impl Advertise {
+    /// Returns the URLs of a frontend that listens on `bound`.
+    pub fn urls(&self, bound: SocketAddr, tls: Option<&ServerTls>) -> Vec<String> {
+        match (self, tls) {
+            (Self::Urls(urls), _) => urls.iter().map(Endpoint::to_string).collect(),
+            (Self::Listener, None) => vec![format!("http://{bound}")],
+            (Self::Listener, Some(_)) => vec![format!("https://{bound}")],
+        }
+    }
+}
+
+impl Etcd {
+    fn check(&self, section: &mut Section<'_>) {
+        check_advertised(section, self.listen, self.advertise != Advertise::Listener);
+    }
+}
+
+impl Gateway {
+    pub(crate) fn listeners(&self) -> Vec<Listener> {
+        let etcd = &self.etcd;
+        let fix = "add [gateway.etcd.tls], or set gateway.etcd.allow_plaintext = true";
+        let restriction = (etcd.tls.is_none() && !etcd.allow_plaintext).then_some(fix);
+        let mut listeners = vec![("gateway.etcd.listen", Some(etcd.listen), restriction)];
+        listeners.extend(self.consul.iter().flat_map(|consul| consul.listeners()));
+        listeners
+    }
+}

@@ -1,0 +1,80 @@
+//! `[hub]` and `[link]`: the QUIC connections between nodes.
+
+use std::{net::SocketAddr, path::PathBuf};
+
+use crate::{address::HostPort, cluster::FilePair, listener::check_advertised, section::{Section, tables}, values::{address, file, host_port, list, number, one_of}};
+
+tables! {
+    /// The hub role.
+    pub struct Hub {
+        /// UDP address for the nodes of all regions.
+        listen: SocketAddr = or("127.0.0.1:7379", address()),
+    }
+
+    /// The keys of `[link]` that all nodes have.
+    pub struct Link {
+        /// CA certificates (PEM) that all nodes trust. `meridian pki init` creates a CA.
+        ca: PathBuf = required(file()),
+        /// This node's certificate, which contains its region and name.
+        identity: FilePair = flatten(FilePair::read),
+        /// Certificate revocation lists (PEM).
+        crl: Option<PathBuf> = optional(file()),
+        /// Congestion control algorithm. Use "bbr" on paths that lose packets.
+        congestion: Congestion = or("cubic", one_of(CONGESTION)),
+        /// The compressed log that is kept in memory for nodes that reconnect.
+        window: LinkWindow = table(LinkWindow::read),
+    }
+
+    /// The log that a node keeps in memory.
+    #[derive(Copy)]
+    pub struct LinkWindow {
+        /// Maximum size. A node that is further behind gets a snapshot.
+        // It must hold two compression groups of 4 MiB: the current one, and one for readers to start at.
+        bytes: u64 = or(64 << 20, number(8 << 20..=64 << 30)),
+    }
+
+    /// The keys of `[link]` that only nodes behind a hub have.
+    pub struct Uplink checked by check {
+        /// Addresses of the hubs. The first reachable one is used. Not allowed on a hub.
+        hubs: Vec<HostPort> = required(list(host_port())),
+        /// UDP address on which this node relays the log while it is the delegate. Not allowed on a hub.
+        listen: SocketAddr = or("127.0.0.1:7380", address()),
+        /// Address announced to the region's other nodes. Defaults to `listen`. Not allowed on a hub.
+        advertise: Option<HostPort> = optional(host_port()),
+    }
+}
+
+/// A congestion control algorithm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Congestion {
+    /// CUBIC, which shares a path fairly with TCP.
+    Cubic,
+    /// BBR, which keeps its rate despite random packet loss.
+    Bbr,
+    /// NewReno, which is slow on long paths.
+    NewReno,
+}
+
+const CONGESTION: &[(&str, Congestion)] = &[("cubic", Congestion::Cubic), ("bbr", Congestion::Bbr), ("newreno", Congestion::NewReno)];
+
+impl Uplink {
+    fn check(&self, section: &mut Section<'_>) {
+        check_advertised(section, self.listen, self.advertise.is_some());
+        let advertised = self.advertise.as_ref().map(HostPort::to_string);
+        let own = advertised.unwrap_or(self.listen.to_string());
+        if self.hubs.iter().any(|hub| hub.to_string() == own) {
+            section.report("hubs", format!("{own} is this node's own address; list only hubs"));
+        }
+    }
+}
+
+pub(crate) fn read_link(section: &mut Section<'_>, is_hub: bool) -> Option<(Link, Option<Uplink>)> {
+    if !is_hub {
+        let uplink = Uplink::read(section);
+        return Some((Link::read(section)?, Some(uplink?)));
+    }
+    for key in ["hubs", "listen", "advertise"] {
+        section.forbid(key, "is not allowed on a hub; remove it, or remove [hub]");
+    }
+    Some((Link::read(section)?, None))
+}

@@ -1,0 +1,187 @@
+//! `[mirror]` and `[move]`: the two ways to keep a standby cluster.
+
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
+
+use serde::Deserialize;
+
+use crate::{
+    address::HostPort, cluster::{Cluster, Login}, listener::check_advertised, section::{Section, tables},
+    values::{Parser, address, boolean, check_name, duration, host_port, list, name, one_of, path, string, string_if},
+};
+
+tables! {
+    /// The mirror role.
+    pub struct Mirror checked by check {
+        /// Name in status, metrics and a logical mirror's checkpoint. Do not change it later.
+        name: String = required(name()),
+        /// Extra TTL of leases on the standby, so that they survive an outage of the mirror.
+        lease_hold: Duration = or("1h", lease_hold()),
+        /// File for the result of the last `meridian move drill`, which this node exports as metrics.
+        drill_record: Option<PathBuf> = optional(path()),
+        /// What is copied.
+        mode: MirrorMode = flatten(read_mode),
+        /// The cluster that the mirror writes to.
+        standby: Standby = table(Standby::read),
+        /// The mirror's credentials at the home.
+        home: Option<Login> = flatten(read_home_login),
+    }
+
+    /// The cluster that a mirror writes to.
+    pub struct Standby {
+        /// Its connection settings.
+        cluster: Cluster = flatten(Cluster::read),
+    }
+
+    /// The keys that a logical mirror copies.
+    pub struct LogicalMirror checked by check {
+        /// Prefixes to copy. Neither prefixes nor targets may overlap. WARNING: keys under a target are
+        /// deleted unless the home has them.
+        rules: Vec<MirrorRule> = required(list(rule())),
+        /// Prefixes to skip, each under the prefix of a rule.
+        exclude: Vec<String> = or_empty(list(string_if("a key prefix", |_| true))),
+    }
+
+    /// The settings of a site.
+    pub struct Move checked by check {
+        /// The region that is the initial home. Use the same value at every site.
+        first: String = required(name()),
+        /// Directory for this node only. It stores the highest epoch seen, and lost writes.
+        state_dir: PathBuf = required(path()),
+        /// UDP address on which this node relays the log to its region while another site is the home.
+        listen: SocketAddr = or("127.0.0.1:7380", address()),
+        /// Address announced to the region's other nodes. Defaults to `listen`.
+        advertise: Option<HostPort> = optional(host_port()),
+        /// Extra TTL of leases on a standby, so that they survive an outage of the mirror.
+        lease_hold: Duration = or("1h", lease_hold()),
+        /// Lets etcd users with the role `meridian-direct` write to this cluster only while it is the home.
+        lockout: bool = or(false, boolean()),
+        /// How long a switchover may pause writes before it is rolled back.
+        max_pause: Duration = or("5s", duration("500ms", "1m")),
+        /// How long the home's hub waits at start for the other sites to report whether the home has moved.
+        peer_wait: Duration = or("5s", duration("1s", "5m")),
+        /// The addresses of each site's hub, as `REGION = ["HOST:PORT"]`. At least two sites are required,
+        /// including this one.
+        sites: BTreeMap<String, Vec<HostPort>> = table(read_sites),
+    }
+}
+
+/// What a mirror copies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MirrorMode {
+    /// All keys with their revisions.
+    Parity,
+    /// Selected keys, into any running cluster.
+    Logical {
+        /// The selection.
+        logical: LogicalMirror,
+    },
+}
+
+/// One prefix that a logical mirror copies.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MirrorRule {
+    /// The prefix at the home. An empty prefix selects all keys.
+    pub prefix: String,
+    /// Replaces the prefix on the standby.
+    pub to: Option<String>,
+}
+
+impl MirrorRule {
+    /// Returns the prefix on the standby.
+    pub fn target(&self) -> &str {
+        self.to.as_deref().unwrap_or(&self.prefix)
+    }
+}
+
+impl Mirror {
+    fn check(&self, section: &mut Section<'_>) {
+        if self.mode != MirrorMode::Parity && self.standby.cluster.peers.is_some() {
+            section.report("standby.peers", "has no effect in logical mode; remove it");
+        }
+    }
+}
+
+impl LogicalMirror {
+    fn check(&self, section: &mut Section<'_>) {
+        let overlap = |a: &str, b: &str| a.starts_with(b) || b.starts_with(a);
+        for (index, rule) in self.rules.iter().enumerate() {
+            let key = format!("rules[{index}]");
+            if rule.target().starts_with("meridian/v1/mirror/") {
+                section.report(&key, "writes to the mirror's own keys; change `to`");
+            }
+            for (earlier, other) in self.rules[..index].iter().enumerate() {
+                if overlap(&rule.prefix, &other.prefix) || overlap(rule.target(), other.target()) {
+                    section.report(&key, format!("overlaps rules[{earlier}]; no prefix or target may start with another"));
+                }
+            }
+        }
+        for (index, prefix) in self.exclude.iter().enumerate() {
+            let is_under = |rule: &MirrorRule| prefix.starts_with(&rule.prefix);
+            if !self.rules.iter().any(is_under) {
+                section.report(&format!("exclude[{index}]"), "is not under the prefix of a rule; correct or remove it");
+            }
+        }
+    }
+}
+
+impl Move {
+    fn check(&self, section: &mut Section<'_>) {
+        if self.sites.len() < 2 {
+            section.report("sites", "has fewer than two sites; list each as REGION = [\"HOST:PORT\"]");
+        }
+        if !self.sites.contains_key(&self.first) {
+            section.report("first", "is not a site; use a region from [move.sites]");
+        }
+        check_advertised(section, self.listen, self.advertise.is_some());
+    }
+}
+
+fn read_mode(section: &mut Section<'_>) -> Option<MirrorMode> {
+    let doc = "\"parity\" copies all keys with their revisions into a dedicated cluster. \"logical\" copies \
+               selected keys into any running cluster.";
+    let modes = one_of(&[("parity", false), ("logical", true)]);
+    let is_logical = section.key("mode", doc).or("parity", modes);
+    let logical = section.key("logical", "The keys to copy in logical mode.");
+    let problem = match (logical.optional_table(LogicalMirror::read)?, is_logical?) {
+        (None, false) => return Some(MirrorMode::Parity),
+        (Some(logical), true) => return Some(MirrorMode::Logical { logical }),
+        (Some(_), false) => "has no effect in parity mode; set mode = \"logical\", or remove it",
+        (None, true) => "is missing; add [mirror.logical] with rules = [{ prefix = \"app/\" }]",
+    };
+    section.report("logical", problem);
+    None
+}
+
+fn read_home_login(section: &mut Section<'_>) -> Option<Option<Login>> {
+    let doc = "The mirror's credentials at the home. Defaults to those in `[home]`.";
+    let login = |home: &mut Section<'_>| home.key("login", "").all_or_none(Login::read);
+    section.key("home", doc).optional_table(login).map(Option::flatten)
+}
+
+fn read_sites(section: &mut Section<'_>) -> Option<BTreeMap<String, Vec<HostPort>>> {
+    let mut sites = Vec::new();
+    for region in section.unread_keys() {
+        if let Err(problem) = check_name(&region) {
+            section.report(&region, problem);
+        }
+        let hubs = section.key(&region, "").required(list(host_port()));
+        sites.push(Some(region).zip(hubs));
+    }
+    sites.into_iter().collect()
+}
+
+fn rule() -> Parser<MirrorRule> {
+    Parser::new("PREFIX or { prefix = PREFIX, to = TARGET }", |raw| match raw.value.clone() {
+        toml::Value::String(prefix) => Ok(MirrorRule { prefix, to: None }),
+        table @ toml::Value::Table(_) => MirrorRule::deserialize(table).map_err(|error| error.message().to_owned()),
+        other => Err(crate::values::wrong_type(&other)),
+    })
+}
+
+fn lease_hold() -> Parser<Duration> {
+    string("whole seconds from \"10s\" to \"7days\"", |text| {
+        let hold = humantime::parse_duration(text).ok()?;
+        (hold.subsec_nanos() == 0 && (10..=7 * 86_400).contains(&hold.as_secs())).then_some(hold)
+    })
+}

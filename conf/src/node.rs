@@ -1,0 +1,289 @@
+//! The top level of a configuration: loading it, and which tables may be combined.
+
+use std::{fs, io, path::{Path, PathBuf}, time::Duration};
+
+use crate::{
+    address::is_word, cluster::Cluster, gateway::Gateway, link::{Hub, Link, Uplink, read_link},
+    listener::{Admin, check_listeners}, mirror::{Mirror, Move},
+    section::{Environment, Fallback, Reader, Section, TableInfo, tables},
+    values::{Parser, name, one_of, string_if, timeout},
+};
+
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The validated configuration of one node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Conf {
+    /// The node's identity.
+    pub node: Node,
+    /// What the node does, and how it reaches the home.
+    pub roles: Roles,
+    /// The admin port.
+    pub admin: Admin,
+    /// Logging.
+    pub log: Log,
+    /// The configuration as TOML, with defaults and overrides applied and secrets hidden.
+    pub effective: String,
+}
+
+tables! {
+    /// A node's identity.
+    pub struct Node {
+        /// Name of the node, unique in its region.
+        name: String = or_host_name(name()),
+        /// The node's region.
+        region: String = required(name()),
+        /// How long a shutdown waits for requests in progress.
+        drain_timeout: Duration = or("10s", timeout()),
+    }
+
+    /// Logging.
+    pub struct Log {
+        /// Format of log lines.
+        format: LogFormat = or("text", one_of(&[("text", LogFormat::Text), ("json", LogFormat::Json)])),
+        /// Minimum level. `MERIDIAN_LOG` overrides it.
+        level: String = or("info", log_level()),
+    }
+}
+
+/// The format of log lines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogFormat {
+    /// Plain text.
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
+/// The valid combinations of tables. Each field is the table of that name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, clippy::large_enum_variant, reason = "one per process")]
+pub enum Roles {
+    /// A gateway, a mirror or both, connected directly to the home.
+    Direct { home: Cluster, gateway: Option<Gateway>, mirror: Option<Mirror> },
+    /// A hub. With `[move]`, its region is a site.
+    Hub { home: Cluster, hub: Hub, link: Link, gateway: Option<Gateway>, moving: Option<Move> },
+    /// A gateway, a mirror or both, behind hubs.
+    Region { link: Link, uplink: Uplink, gateway: Option<Gateway>, mirror: Option<Mirror> },
+}
+
+impl Roles {
+    /// Returns `[home]`.
+    pub fn home(&self) -> Option<&Cluster> {
+        match self {
+            Self::Direct { home, .. } | Self::Hub { home, .. } => Some(home),
+            Self::Region { .. } => None,
+        }
+    }
+
+    /// Returns `[hub]`.
+    pub fn hub(&self) -> Option<&Hub> {
+        match self {
+            Self::Hub { hub, .. } => Some(hub),
+            Self::Direct { .. } | Self::Region { .. } => None,
+        }
+    }
+
+    /// Returns `[move]`.
+    pub fn moving(&self) -> Option<&Move> {
+        match self {
+            Self::Hub { moving, .. } => moving.as_ref(),
+            Self::Direct { .. } | Self::Region { .. } => None,
+        }
+    }
+
+    /// Returns `[link]`.
+    pub fn link(&self) -> Option<&Link> {
+        match self {
+            Self::Hub { link, .. } | Self::Region { link, .. } => Some(link),
+            Self::Direct { .. } => None,
+        }
+    }
+
+    /// Returns the rest of `[link]`, on a node behind hubs.
+    pub fn uplink(&self) -> Option<&Uplink> {
+        match self {
+            Self::Region { uplink, .. } => Some(uplink),
+            Self::Direct { .. } | Self::Hub { .. } => None,
+        }
+    }
+
+    /// Returns `[gateway]`.
+    pub fn gateway(&self) -> Option<&Gateway> {
+        let (Self::Direct { gateway, .. } | Self::Hub { gateway, .. } | Self::Region { gateway, .. }) = self;
+        gateway.as_ref()
+    }
+
+    /// Returns `[mirror]`.
+    pub fn mirror(&self) -> Option<&Mirror> {
+        match self {
+            Self::Direct { mirror, .. } | Self::Region { mirror, .. } => mirror.as_ref(),
+            Self::Hub { .. } => None,
+        }
+    }
+}
+
+/// An error from loading the configuration file at a path.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// The file cannot be read.
+    #[error("{0}: cannot be read ({1})")]
+    Unreadable(PathBuf, io::Error),
+    /// The file is not TOML. Has the line, the column and the parser's message.
+    #[error("{0}:{1}:{2}: {3}")]
+    Syntax(PathBuf, usize, usize, String),
+    /// Keys are missing or invalid. Has one line for each problem.
+    #[error("{}: invalid configuration:\n  {}", .0.display(), .1.join("\n  "))]
+    Invalid(PathBuf, Vec<String>),
+}
+
+/// Loads the file at `path`, with overrides from this process's environment.
+pub fn load(path: &Path) -> Result<Conf, LoadError> {
+    let unreadable = |error| LoadError::Unreadable(path.to_owned(), error);
+    if fs::metadata(path).map_err(unreadable)?.len() > FILE_BYTES_MAX {
+        return Err(unreadable(io::ErrorKind::FileTooLarge.into()));
+    }
+    let text = fs::read_to_string(path).map_err(unreadable)?;
+    // Absolute, so that the effective configuration works from any directory.
+    let mut dir = std::path::absolute(path).map_err(unreadable)?;
+    dir.pop();
+    let variables = std::env::vars_os().map(|(key, value)| (key.display().to_string(), value.display().to_string()));
+    let host_name = fs::read_to_string("/proc/sys/kernel/hostname").ok();
+    let environment = Environment { variables: variables.collect(), host_name: host_name.map(|name| name.trim().to_owned()), dir };
+    parse(&text, path, environment)
+}
+
+/// Parses a configuration. `path` is used only in errors.
+pub fn parse(text: &str, path: &Path, environment: Environment) -> Result<Conf, LoadError> {
+    // The parser's own Display quotes the line, which may contain a secret.
+    let mut file = text.parse().map_err(|error: toml::de::Error| {
+        let offset = error.span().map_or(0, |span| span.start);
+        let before = text.get(..offset).unwrap_or(text);
+        let line = before.matches('\n').count() + 1;
+        let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
+        LoadError::Syntax(path.into(), line, column, error.message().trim().into())
+    })?;
+    let mut reader = Reader::new(&mut file, environment);
+    match reader.read(String::new(), "", file, read_root) {
+        Some(conf) if reader.problems.is_empty() => Ok(Conf { effective: to_toml(&reader.tables[1..]), ..conf }),
+        _ => Err(LoadError::Invalid(path.to_owned(), reader.problems)),
+    }
+}
+
+/// Returns the reference of all tables and keys as Markdown.
+pub fn reference() -> String {
+    let mut text = String::new();
+    for table in &Reader::describe(read_root)[1..] {
+        let level = if table.path.contains('.') { "###" } else { "##" };
+        text += &format!("\n{level} `[{}]`\n\n{}\n", table.path, table.doc.trim());
+        if !table.keys.is_empty() {
+            text += "\n| key | default | description | value |\n|---|---|---|---|\n";
+        }
+        for key in &table.keys {
+            let default = match (&key.fallback, &key.value) {
+                (Fallback::Error, _) => "required".to_owned(),
+                (_, Some(value)) => format!("`{value}`"),
+                (_, None) => String::new(),
+            };
+            let (name, doc, value) = (&key.name, key.doc.trim(), key.expected.replace('*', "\\*"));
+            text += &format!("| `{name}` | {default} | {doc} | {value} |\n");
+        }
+    }
+    text
+}
+
+fn to_toml(tables: &[TableInfo]) -> String {
+    let mut text = String::new();
+    for table in tables.iter().filter(|table| !table.keys.is_empty()) {
+        text += &format!("[{}]\n", table.path);
+        for key in &table.keys {
+            let Some(value) = &key.value else { continue };
+            let quote = if key.name.contains('.') { "\"" } else { "" };
+            text += &format!("{quote}{}{quote} = {value}\n", key.name);
+        }
+        text.push('\n');
+    }
+    text
+}
+
+fn read_root(root: &mut Section<'_>) -> Option<Conf> {
+    check_combination(root);
+    let is_hub = root.peek("hub").is_some();
+    let node = root.key("node", "The node's identity.").table(Node::read);
+    let doc = "The etcd cluster that accepts writes. On a site, it is the site's own cluster, even while \
+               that is a standby. Nodes behind a hub omit it.";
+    let home = root.key("home", doc).optional_table(Cluster::read);
+    let doc = "Makes this node a hub, which serves other regions. Requires `[home]` and `[link]`.";
+    let hub = root.key("hub", doc).optional_table(Hub::read);
+    let link = root.key("link", "QUIC connections between nodes, with mutual TLS.");
+    let link = link.optional_table(|link| read_link(link, is_hub));
+    let doc = "Makes this node a gateway, which serves clients.";
+    let gateway = root.key("gateway", doc).optional_table(Gateway::read);
+    let doc = "Copies the home into another cluster, in one direction. Use it for a migration, a partial \
+               copy or a spare that you promote by hand. For switchover and failover, use `[move]` instead.";
+    let mirror = root.key("mirror", doc).optional_table(Mirror::read);
+    let doc = "Makes this hub's region a site, which can become the home by switchover or failover. A site \
+               runs its own mirror and needs no `[mirror]`. It has exactly one hub.";
+    let moving = root.key("move", doc).optional_table(Move::read);
+    let doc = "The port for health probes, metrics, status and operator commands.";
+    let admin = root.key("admin", doc).table(Admin::read);
+    let log = root.key("log", "Logging to stderr.").table(Log::read);
+
+    if let (Some(node), Some(Some(moving))) = (&node, &moving) && !moving.sites.contains_key(&node.region) {
+        root.report("move.sites", format!("lacks this node's region; add {} = [\"HOST:PORT\"]", node.region));
+    }
+    let mut listeners = Vec::from_iter(gateway.iter().flatten().flat_map(Gateway::listeners));
+    if let Some(Admin { listen, tls, .. }) = &admin {
+        let fix = "add [admin.tls], or listen on 127.0.0.1 or on \"unix:PATH\"";
+        listeners.push(("admin.listen", listen.tcp(), tls.is_none().then_some(fix)));
+    }
+    check_listeners(root, listeners);
+
+    let (gateway, mirror, moving) = (gateway?, mirror?, moving?);
+    let roles = match (home?, hub?, link?) {
+        (Some(home), None, None) => Roles::Direct { home, gateway, mirror },
+        (Some(home), Some(hub), Some((link, None))) => Roles::Hub { home, hub, link, gateway, moving },
+        (None, None, Some((link, Some(uplink)))) => Roles::Region { link, uplink, gateway, mirror },
+        // Reported by `check_combination`.
+        _ => return None,
+    };
+    Some(Conf { node: node?, roles, admin: admin?, log: log?, effective: String::new() })
+}
+
+fn check_combination(root: &mut Section<'_>) {
+    let [home, hub, link, gateway, mirror, site] = ["home", "hub", "link", "gateway", "mirror", "move"].map(|key| root.peek(key).is_some());
+    let has = |table, key: &str| root.peek(table).and_then(|table| table.get(key)).is_some();
+    let (hubs, peers) = (has("link", "hubs"), has("home", "peers"));
+    if !home && (hub || !link) {
+        root.report("home", "is missing; add [home] with the endpoints of the etcd cluster");
+    }
+    if home && hubs && !hub {
+        root.report("home", "conflicts with link.hubs; remove [home] to use the hubs, or [link] to connect directly");
+    }
+    if hub && !link {
+        root.report("link", "is missing; a hub needs [link] with ca, cert and key (see `meridian pki init`)");
+    }
+    if !hub && !gateway && !mirror {
+        root.report("gateway", "is missing, so this node has no role; add [gateway.etcd], [mirror] or [hub]");
+    }
+    if site && !hub {
+        root.report("move", "requires a hub; add [hub], or remove [move]");
+    }
+    if peers && !site {
+        root.report("home.peers", "has no effect without [move]; remove it (a mirror uses [mirror.standby.peers])");
+    }
+    if hub && mirror {
+        root.report("mirror", "is not allowed on a hub; run it on a node next to the standby, or use [move]");
+    }
+}
+
+fn log_level() -> Parser<String> {
+    const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
+    let expected = format!("{}, optionally per target: \"info,meridian_engine=debug\"", LEVELS.join(", "));
+    string_if(&expected, |text| {
+        text.split(',').all(|part| match part.split_once('=') {
+            Some((target, level)) => is_word(target, "_:-") && LEVELS.contains(&level),
+            None => LEVELS.contains(&part),
+        })
+    })
+}
