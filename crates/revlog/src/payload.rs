@@ -105,7 +105,7 @@ pub(crate) fn parse_record(reader: &mut Reader<'_>) -> Result<Record, PayloadErr
     let bytes = reader
         .string()
         .map_err(|error| invalid(&start, error.reason()))?;
-    Record::from_encoded(bytes).map_err(|error| invalid(&start, error.reason))
+    Record::from_encoded(bytes).map_err(|_| invalid(&start, "invalid record"))
 }
 
 /// A varint.

@@ -1,25 +1,16 @@
-//! The automation: `cargo xtask setup|test|tidy|bench|sim|soak|failures|faults|mirror-faults|moves|consul-cut|fuzz`, a file per
-//! subcommand.
-//!
-//! Owns what a person or CI types to check, test and measure this workspace. Everything it starts has
-//! no standard input, so it runs the same in a terminal and in CI. It knows nothing of what the rooms do:
-//! only their names, their edges and their binaries.
+//! `cargo xtask`: setup, checks, tests and benchmarks, for developers and CI.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "a command tells what it does"
+    reason = "a command-line tool"
 )]
 
 mod bench;
-mod consul_cut;
+mod campaign;
 mod deny;
-mod failures;
-mod faults;
 mod fuzz;
 mod process;
 mod setup;
-mod sim;
-mod soak;
 mod test;
 mod tidy;
 mod workspace;
@@ -41,32 +32,20 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Get what the tests need: etcd (Debian's and a current one), Python's etcd3.
+    /// Install the servers and clients that the tests need.
     Setup(setup::Options),
-    /// Everything CI runs: fmt, clippy, tidy, deny, doc, setup, build, test.
+    /// Run all checks and tests, as CI does.
     Test(test::Options),
-    /// Check the edges between rooms and the layout rules.
+    /// Check dependencies between components, import cycles and source conventions.
     Tidy,
     /// Check dependencies for security advisories, licences and sources.
     Deny,
-    /// Run one benchmark against its peers.
+    /// Compare Meridian's performance with other systems.
     Bench(bench::Options),
-    /// Run the simulated world of the link with one seed after another.
-    Sim(sim::Options),
-    /// Run the seeded tests with one seed after another for a time.
-    Soak(soak::Options),
     /// Fuzz the decoders with libFuzzer.
     Fuzz(fuzz::Options),
-    /// Kill, freeze, cut and restart hubs, delegates, members and the home for a time.
-    Faults(faults::Options),
-    /// Run the scenarios of docs/failures.md and print what was observed.
-    Failures(failures::Options),
-    /// Freeze the home of a Consul door for a time, while instances die and come back.
-    ConsulCut(consul_cut::Options),
-    /// Kill, freeze and cut a mirror, its home and its standby for a time, and compare both.
-    MirrorFaults(faults::Options),
-    /// Move the home from region to region, with somebody killed in the middle, for a time.
-    Moves(faults::Options),
+    #[command(flatten)]
+    Campaign(campaign::Campaign),
 }
 
 fn main() -> ExitCode {
@@ -87,13 +66,7 @@ fn run(cli: Cli) -> Result<()> {
         Command::Deny => deny::run(&workspace, deny::Offline::Fail),
         Command::Tidy => tidy::run(&workspace),
         Command::Bench(options) => bench::run(&workspace, &options),
-        Command::Sim(options) => sim::run(&workspace, &options),
-        Command::Soak(options) => soak::run(&workspace, &options),
         Command::Fuzz(options) => fuzz::run(&workspace, &options),
-        Command::Faults(options) => faults::run(&workspace, &faults::FAULTS, &options),
-        Command::MirrorFaults(options) => faults::run(&workspace, &faults::MIRROR_FAULTS, &options),
-        Command::Moves(options) => faults::run(&workspace, &faults::MOVES, &options),
-        Command::Failures(options) => failures::run(&workspace, &options),
-        Command::ConsulCut(options) => consul_cut::run(&workspace, &options),
+        Command::Campaign(campaign) => campaign.run(&workspace),
     }
 }

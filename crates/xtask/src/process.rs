@@ -1,7 +1,4 @@
-//! Running other programs to their end.
-//!
-//! Invariant: a program gets no standard input, and its failure names the command line as one would type
-//! it. A run with a limit ends its program when the limit is over. Knows nothing of what the programs do.
+//! Runs other programs, without standard input. Errors include the command line.
 
 use std::{
     env,
@@ -14,10 +11,9 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// How often a program with a limit is looked at: short against every limit here (minutes).
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs it, its output shown as it comes.
+/// Runs `command` and shows its output.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let status = command
         .stdin(Stdio::null())
@@ -26,16 +22,15 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
     check_status(command, status)
 }
 
-/// What to do with a program whose limit is over.
+/// What to do with a program that exceeds its timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnTimeout {
-    /// End it.
     Kill,
-    /// Leave it running, to be looked at.
+    /// Leave it running for debugging.
     LeaveRunning,
 }
 
-/// Runs it for no longer than `limit`, its output shown as it comes.
+/// Like [`run`], with a timeout.
 pub(crate) fn run_within(command: &mut Command, timeout: Duration, on_timeout: OnTimeout) -> Result<()> {
     let started = Instant::now();
     let mut child = command
@@ -51,14 +46,14 @@ pub(crate) fn run_within(command: &mut Command, timeout: Duration, on_timeout: O
                 OnTimeout::Kill => {
                     child.kill()?;
                     child.wait()?;
-                    "was ended".to_owned()
+                    "was killed".to_owned()
                 }
                 OnTimeout::LeaveRunning => {
-                    format!("is left running as process {}, to be looked at", child.id())
+                    format!("is left running for debugging (pid {})", child.id())
                 }
             };
             bail!(
-                "`{}` was not done after {} s and {action}",
+                "`{}` timed out after {} s and {action}",
                 command_line(command),
                 timeout.as_secs()
             );
@@ -67,7 +62,7 @@ pub(crate) fn run_within(command: &mut Command, timeout: Duration, on_timeout: O
     }
 }
 
-/// Runs it and returns its standard output; its standard error is part of the error.
+/// Runs `command` and returns its standard output. An error includes its standard error.
 pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output = command
         .stdin(Stdio::null())
@@ -83,14 +78,13 @@ fn check_status(command: &Command, status: ExitStatus) -> Result<()> {
     Ok(())
 }
 
-/// The command as one would type it: what was set in its environment, its program by name, its arguments.
+/// Formats `command`, with its environment, so that it can be pasted into a shell.
 pub(crate) fn command_line(command: &Command) -> String {
     let set = command
         .get_envs()
         .filter_map(|(name, value)| Some((name, value?)));
     let set = set.map(|(name, value)| format!("{}={}", name.display(), quoted(value)));
     let program = Path::new(command.get_program());
-    // A tool of PATH by its name alone; what we built by its path.
     let program = if program.file_name() == Some(OsStr::new("cargo")) {
         Path::new("cargo")
     } else {
@@ -112,7 +106,7 @@ fn quoted(word: &OsStr) -> String {
     }
 }
 
-/// The program of that name on PATH.
+/// Finds a program in PATH.
 pub(crate) fn on_path(name: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH")?;
     env::split_paths(&path)
@@ -121,4 +115,20 @@ pub(crate) fn on_path(name: &str) -> Option<PathBuf> {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_includes_the_command_line_and_stderr() {
+        let mut command = Command::new("sh");
+        command.env("SEED", "7").args(["-c", "echo $SEED$SEED >&2; exit 3"]);
+        let error = format!("{:#}", output(&mut command).unwrap_err());
+        assert!(error.starts_with("77: `SEED=7 sh -c 'echo "), "{error}");
+    }
+
+    #[test]
+    fn a_program_is_killed_after_its_timeout() {
+        let result = run_within(Command::new("sleep").arg("600"), Duration::ZERO, OnTimeout::Kill);
+        assert!(result.unwrap_err().to_string().ends_with("was killed"));
+    }
+}

@@ -1,7 +1,4 @@
-//! Where this workspace is, and its `cargo`.
-//!
-//! Owns the paths the subcommands share. Invariant: a nested `cargo` sees the environment a person's own
-//! would, without what the outer `cargo run` added about this package, so that nothing is built anew.
+//! Paths of the workspace, and commands that run in it.
 
 use std::{
     env,
@@ -13,7 +10,7 @@ use std::{
 use anyhow::{Context, Result};
 use cargo_metadata::{Metadata, MetadataCommand};
 
-/// What `cargo run` tells the program about its own package.
+/// Variables that `cargo run` sets. Passing them to a nested cargo would trigger rebuilds.
 const CARGO_RUN_VARIABLES: [&str; 4] = [
     "CARGO_PKG_",
     "CARGO_MANIFEST_",
@@ -21,7 +18,6 @@ const CARGO_RUN_VARIABLES: [&str; 4] = [
     "CARGO_CRATE_",
 ];
 
-/// An opened workspace.
 #[derive(Debug)]
 pub(crate) struct Workspace {
     root: PathBuf,
@@ -30,7 +26,7 @@ pub(crate) struct Workspace {
 }
 
 impl Workspace {
-    /// The workspace this program was built from.
+    /// Opens the workspace that this program was built from.
     pub(crate) fn open() -> Result<Self> {
         let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let here =
@@ -49,22 +45,20 @@ impl Workspace {
         })
     }
 
-    /// The folder of the root manifest.
     pub(crate) fn root(&self) -> &Path {
         &self.root
     }
 
-    /// What `cargo metadata` says of the members.
     pub(crate) fn metadata(&self) -> &Metadata {
         &self.metadata
     }
 
-    /// Where `setup` puts what it builds; ignored by git.
+    /// Returns the directory where `setup` installs tools.
     pub(crate) fn tools(&self) -> PathBuf {
         self.root.join(".meridian/tools")
     }
 
-    /// A binary of ours in `profile`'s folder, whether it is built or not.
+    /// Returns the path that one of our binaries has when built with `profile`.
     pub(crate) fn binary(&self, profile: &str, name: &str) -> PathBuf {
         self.metadata
             .target_directory
@@ -73,14 +67,13 @@ impl Workspace {
             .join(name)
     }
 
-    /// `cargo` with these arguments, in the root.
     pub(crate) fn cargo<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Command {
         let mut command = self.program(&self.cargo);
         command.args(arguments);
         command
     }
 
-    /// Another program, in the root.
+    /// Returns a command that runs `program` in the workspace root.
     pub(crate) fn program(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new(program);
         command.current_dir(&self.root);

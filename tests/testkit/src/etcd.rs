@@ -106,7 +106,7 @@ impl MemberLayout {
     }
 
     /// Flags that both the server and `snapshot restore` accept.
-    fn bootstrap_flags(&self, cluster: &[Self]) -> [String; 5] {
+    pub fn bootstrap_flags(&self, cluster: &[Self]) -> [String; 5] {
         let peers: Vec<_> = cluster.iter().map(|member| format!("{}={}", member.name, member.peer_url)).collect();
         [
             format!("--name={}", self.name),

@@ -62,7 +62,7 @@ pub(super) fn open(dir: &Path) -> Result<Opened, OpenError> {
         gap = gap.or(applied.err());
     })
     .map_err(storage)?;
-    if let Some(ApplyError { expected, arrived }) = gap {
+    if let Some(ApplyError { expected, received: arrived }) = gap {
         return Err(OpenError::Gap {
             path,
             expected,

@@ -1,0 +1,112 @@
+//! Benchmarks that compare Meridian with other systems in the same run. See `bench/README.md`.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command-line tool")]
+
+mod delay;
+mod gateway;
+mod grpc;
+mod load;
+mod measure;
+mod mirror;
+mod moves;
+mod query;
+mod relay;
+mod report;
+mod servers;
+mod workload;
+
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
+
+use anyhow::{Result, bail};
+use clap::Parser;
+use tokio::{
+    runtime::Builder,
+    signal::unix::{SignalKind, signal},
+};
+
+use crate::{report::Report, servers::Launcher};
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Compare Meridian's performance with other systems. Starts and stops all servers itself.
+#[derive(Parser)]
+#[command(version)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+    /// Use less data and shorter rounds.
+    #[arg(long, global = true)]
+    quick: bool,
+    /// Run only these sections of the benchmark.
+    #[arg(long, global = true, value_delimiter = ',')]
+    sections: Vec<String>,
+    /// Also write the results to this file, as JSON.
+    #[arg(long, global = true)]
+    json: Option<PathBuf>,
+    /// Give up after this long.
+    #[arg(long, global = true, default_value = "1h")]
+    deadline: humantime::Duration,
+    #[command(flatten)]
+    servers: servers::Options,
+}
+
+#[derive(clap::Subcommand)]
+enum Command {
+    /// Compare a gateway with etcd and grpc-proxy.
+    Gateway(gateway::Options),
+    /// Measure the cost and latency of sending the log over a WAN.
+    Relay(relay::Options),
+    /// Compare a mirror with `etcdctl make-mirror`.
+    Mirror(mirror::Options),
+    /// Compare the Consul frontend with Consul.
+    Query(query::Options),
+    /// Measure how switchovers and failovers affect clients.
+    Move(moves::Options),
+    /// Send load to any running etcd endpoint without TLS.
+    Load(workload::Options),
+    /// Answer every gRPC call with a fixed response.
+    #[command(hide = true)]
+    Echo { listen: SocketAddr, response_bytes: usize },
+}
+
+fn main() -> Result<()> {
+    let cli = Cli::parse();
+    let mut runtime = match cli.command {
+        // One thread for the load leaves the other cores to the server.
+        Command::Gateway(_) | Command::Query(_) | Command::Load(_) => Builder::new_current_thread(),
+        Command::Relay(_) | Command::Mirror(_) | Command::Move(_) | Command::Echo { .. } => Builder::new_multi_thread(),
+    };
+    let runtime = runtime.enable_all().build()?;
+    let result = runtime.block_on(async {
+        let mut terminate = signal(SignalKind::terminate())?;
+        // Dropping the benchmark kills its servers.
+        tokio::select! {
+            result = Box::pin(run(&cli)) => result,
+            _ = tokio::signal::ctrl_c() => bail!("interrupted"),
+            _ = terminate.recv() => bail!("terminated"),
+            () = tokio::time::sleep(*cli.deadline) => bail!("timed out after {}: raise --deadline", cli.deadline),
+        }
+    });
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    result
+}
+
+async fn run(cli: &Cli) -> Result<()> {
+    let report = &Report::new(&cli.sections);
+    let launcher = || {
+        let launcher = Launcher::new(&cli.servers)?;
+        report.version("etcd", &launcher.etcd);
+        report.version("meridian", &launcher.meridian);
+        anyhow::Ok(launcher)
+    };
+    match &cli.command {
+        Command::Gateway(options) => gateway::run(options, cli.quick, &launcher()?, report).await?,
+        Command::Relay(options) => relay::run(options, cli.quick, &launcher()?, report).await?,
+        Command::Mirror(options) => mirror::run(options, cli.quick, &launcher()?, report).await?,
+        Command::Query(options) => query::run(options, cli.quick, &launcher()?, report).await?,
+        Command::Move(options) => moves::run(options, cli.quick, &launcher()?, report).await?,
+        Command::Load(options) => workload::run(options, report).await?,
+        Command::Echo { listen, response_bytes } => grpc::echo(*listen, *response_bytes).await?,
+    }
+    report.finish(cli.json.as_deref())
+}

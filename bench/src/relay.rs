@@ -1,0 +1,354 @@
+//! Measures the traffic, CPU time and latency of sending the log to another region.
+//!
+//! Fifty gateway processes do not fit on two cores. Most consumers therefore run inside the benchmark: they
+//! receive and decode the log, but have no replica. Latency counts from the home's acknowledgement of a write.
+
+mod objects;
+
+use std::{cell::RefCell, net::SocketAddr, sync::Arc, time::{Duration, Instant}};
+
+use anyhow::{Result, anyhow, ensure};
+use futures_util::StreamExt;
+use meridian_delegate::{
+    Congestion, Endpoint, LinkConfig, Node, NodeConfig, NodeName, StreamKind,
+    link::{WINDOW_BYTES, wire::{LogReply, Subscribe}},
+};
+use meridian_keyspace::Revision;
+use meridian_revlog::FrameReader;
+use meridian_runtime::TaskGroup;
+use meridian_testkit::{Identity, ports, wait::{TIMEOUT, eventually}};
+use meridian_tests::{pki::NodeCertificate, plain_http::admin_json, wan::{Conditions, Wan}};
+use serde::Serialize;
+use serde_json::json;
+
+use self::objects::{Objects, PREFIX};
+use crate::{
+    grpc::{Client, Task, spawn},
+    load::Schedule,
+    measure::{Arrivals, CpuTimer, Delivery, Times, median},
+    report::{Goal, Report},
+    servers::{Cluster, Launcher, Server, udp_wan},
+};
+
+const RTT: Duration = Duration::from_millis(80);
+const PROXIES_MAX: usize = 10;
+const PROXIES: &str = "grpc-proxies";
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Numbers of consumers to measure [default: 1,10,50, or 1,10 with --quick].
+    #[arg(long, value_delimiter = ',')]
+    consumers: Option<Vec<usize>>,
+    /// Writes per second.
+    #[arg(long, default_value_t = 1000.0)]
+    rate: f64,
+    /// Number of objects that are updated.
+    #[arg(long, default_value_t = 1000)]
+    objects: usize,
+    /// Length of a measurement [default: 10s, or 3s with --quick].
+    #[arg(long)]
+    duration: Option<humantime::Duration>,
+    /// Number of subscribers in the fan-out section.
+    #[arg(long, default_value_t = 1000)]
+    subscribers: usize,
+    /// Congestion controller of the hub and the gateway processes, as in `link.congestion`.
+    #[arg(long, default_value = "cubic")]
+    congestion: String,
+    /// Skip grpc-proxy and direct watches.
+    #[arg(long)]
+    no_peers: bool,
+}
+
+/// The consumers in one region, and the processes and tasks behind them.
+struct Region {
+    arrivals: Vec<Arrivals>,
+    servers: Vec<Server>,
+    readers: Vec<Task>,
+    tasks: TaskGroup,
+}
+
+impl Region {
+    fn new() -> Self {
+        Self { arrivals: Vec::new(), servers: Vec::new(), readers: Vec::new(), tasks: TaskGroup::root("region") }
+    }
+
+    fn add_consumer(&mut self) -> Arrivals {
+        let arrivals = Arrivals::default();
+        self.arrivals.push(arrivals.clone());
+        arrivals
+    }
+
+    async fn watch(&mut self, address: SocketAddr) -> Result<()> {
+        let (client, arrivals) = (Client::connect(address).await?, self.add_consumer());
+        self.readers.push(client.watch(PREFIX, 1, move |event| arrivals.record(event.revision())).await?);
+        Ok(())
+    }
+}
+
+impl Drop for Region {
+    fn drop(&mut self) {
+        self.tasks.token().cancel();
+    }
+}
+
+#[derive(Serialize)]
+struct Sample {
+    bytes_per_revision: f64,
+    idle_bytes_per_second: f64,
+    steady: Delivery,
+    burst: Delivery,
+    burst_per_second: f64,
+}
+
+struct Benchmark<'a> {
+    options: &'a Options,
+    launcher: &'a Launcher,
+    report: &'a Report,
+    duration: Duration,
+    home: Cluster,
+    objects: RefCell<Objects>,
+}
+
+pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, report: &Report) -> Result<()> {
+    let (seconds, counts) = if quick { (3, vec![1, 10]) } else { (10, vec![1, 10, 50]) };
+    let counts = options.consumers.as_ref().unwrap_or(&counts);
+    let benchmark = Benchmark {
+        options,
+        launcher,
+        report,
+        duration: options.duration.map_or(Duration::from_secs(seconds), Into::into),
+        // Without fsync, the disk does not add to the latencies.
+        home: launcher.cluster(1, false).await?,
+        objects: RefCell::new(Objects::new(options.objects, 11_357)),
+    };
+    benchmark.write(Schedule::Count(3 * options.objects as u64), &[]).await?;
+    report.section("consumers", benchmark.consumers(counts)).await;
+    report.section("hub-cpu", benchmark.hub_cpu(counts)).await;
+    report.section("hop", benchmark.hop()).await;
+    report.section("fan-out", benchmark.fan_out()).await;
+    Ok(())
+}
+
+impl Benchmark<'_> {
+    async fn consumers(&self, counts: &[usize]) -> Result<()> {
+        for &count in counts {
+            let mut samples = vec![("meridian", self.through_delegate(count).await?)];
+            if !self.options.no_peers {
+                samples.push(("direct watches", self.through_grpc(count, false).await?));
+                if count <= PROXIES_MAX {
+                    samples.push((PROXIES, self.through_grpc(count, true).await?));
+                }
+            }
+            for (name, sample) in &samples {
+                self.report.detail(format!("{count} consumers, {name}"), sample);
+            }
+            let row = |metric, unit, value: fn(&Sample) -> f64, goal| {
+                let values = samples.iter().map(|(name, sample)| (*name, value(sample)));
+                self.report.compare(format!("{count} consumers, {metric}"), unit, values, goal);
+            };
+            let goal = if count == PROXIES_MAX { Goal::AtMostTimes(1.0 / 40.0, PROXIES) } else { Goal::None };
+            row("WAN bytes per revision", "B", |sample| sample.bytes_per_revision, goal);
+            row("p99 at 80 ms RTT", "ms", |sample| sample.steady.latency_ms.p99, Goal::AtMost(55.0));
+            row("missing or duplicate", "rev", |sample| sample.steady.errors() + sample.burst.errors(), Goal::AtMost(0.0));
+        }
+        Ok(())
+    }
+
+    async fn through_delegate(&self, count: usize) -> Result<Sample> {
+        let hub = self.hub().await?;
+        let wan = udp_wan(hub.address, RTT)?;
+        let region = self.region("eu", wan.address(), count.min(2), count).await?;
+        self.sample(&region.arrivals, || wan.forward().sent.wire_bytes + wan.reverse().sent.wire_bytes).await
+    }
+
+    async fn through_grpc(&self, count: usize, use_proxies: bool) -> Result<Sample> {
+        let (wan, mut region) = (Wan::start(self.home.leader()).await?, Region::new());
+        wan.set(Conditions::half_of(RTT));
+        for _ in 0..count {
+            if use_proxies {
+                region.servers.push(self.launcher.grpc_proxy(wan.address()).await?);
+            }
+            region.watch(region.servers.last().map_or(wan.address(), |proxy| proxy.address)).await?;
+        }
+        self.sample(&region.arrivals, || wan.forward().sent.wire_bytes + wan.reverse().sent.wire_bytes).await
+    }
+
+    /// Measures steady writes, then a burst, then an idle period.
+    async fn sample(&self, consumers: &[Arrivals], wan_bytes: impl Fn() -> u64) -> Result<Sample> {
+        self.warm_up(consumers).await?;
+        let before = wan_bytes();
+        let written = self.write(self.steady(), consumers).await?;
+        let bytes_per_revision = (wan_bytes() - before) as f64 / written.len() as f64;
+        let steady = Delivery::take(&written, consumers);
+
+        let period = self.duration / 3;
+        let written = self.write(Schedule::For(period), consumers).await?;
+        let burst = Delivery::take(&written, consumers);
+        let burst_per_second = written.len() as f64 / period.as_secs_f64();
+
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let before = wan_bytes();
+        tokio::time::sleep(period).await;
+        let idle_bytes_per_second = (wan_bytes() - before) as f64 / period.as_secs_f64();
+        Ok(Sample { bytes_per_revision, idle_bytes_per_second, steady, burst, burst_per_second })
+    }
+
+    /// Runs a hub with many consumers and a hub with one at the same time, so that noise affects both.
+    async fn hub_cpu(&self, counts: &[usize]) -> Result<()> {
+        for &count in counts.iter().filter(|count| **count > 1) {
+            let hubs = [self.hub().await?, self.hub().await?];
+            let wans = [udp_wan(hubs[0].address, RTT)?, udp_wan(hubs[1].address, RTT)?];
+            let region = self.region("eu", wans[0].address(), 1, count).await?;
+            let _baseline = self.region("ap", wans[1].address(), 1, 1).await?;
+            let mut ratios = Vec::new();
+            self.warm_up(&region.arrivals).await?;
+            for _ in 0..3 {
+                let [many, one] = hubs.each_ref().map(|hub| CpuTimer::start([hub.process.id()]));
+                let written = self.write(self.steady(), &region.arrivals).await?;
+                let (many, one) = (many?.micros_per(written.len() as u64)?, one?.micros_per(written.len() as u64)?);
+                ensure!(Delivery::take(&written, &region.arrivals).missing == 0, "revisions are missing");
+                self.report.detail(format!("{count} consumers"), json!({"hub_cpu_us": many, "baseline_cpu_us": one}));
+                ratios.push(many / one);
+            }
+            self.report.value(format!("hub CPU, {count} consumers relative to 1"), "×", median(ratios), Goal::AtMost(1.1));
+        }
+        Ok(())
+    }
+
+    /// Compares a node behind a delegate with a node that reads from the hub, revision by revision.
+    async fn hop(&self) -> Result<()> {
+        let hub = self.hub().await?;
+        let (direct, relayed) = (self.region("ap", hub.address, 0, 1).await?, self.region("eu", hub.address, 1, 2).await?);
+        let both = [direct.arrivals[0].clone(), relayed.arrivals[1].clone()];
+        self.warm_up(&both).await?;
+        for rate in [self.options.rate, 100.0] {
+            let written = self.write(Schedule::Rate(rate, self.duration), &both).await?;
+            let added = Delivery::take(&both[0].times(), &both[1..]);
+            self.report.detail(format!("{rate} rev/s"), json!({"direct": Delivery::take(&written, &both[..1]), "added": added}));
+            self.report.value(format!("latency added by a delegate, {rate} rev/s, p99"), "ms", added.latency_ms.p99, Goal::AtMost(1.0));
+        }
+        Ok(())
+    }
+
+    /// Connects many subscribers to one delegate. They verify checksums but do not decode the log.
+    async fn fan_out(&self) -> Result<()> {
+        const LINKS_PER_PORT: usize = 100;
+        let (hub, count) = (self.hub().await?, self.options.subscribers);
+        let mut region = self.region("eu", hub.address, 1, 1).await?;
+        let (address, from) = (region.servers[0].address.to_string(), self.home.client.revision().await? + 1);
+        for first in (0..count).step_by(LINKS_PER_PORT) {
+            let name = node_name("eu", first + 1);
+            let endpoint = Arc::new(Endpoint::open(None, &self.link_config(&name)?, &name, &region.tasks)?);
+            for _ in (first..count).take(LINKS_PER_PORT) {
+                let link = endpoint.connect_node(&address, &node_name("eu", 0)).await?;
+                let (mut send, mut receive) = link.open(StreamKind::Log).await?;
+                send.message(&Subscribe { from, ..Subscribe::default() }).await?;
+                let reply: LogReply = receive.message_within(TIMEOUT).await?;
+                reply.into_result().map_err(|error| anyhow!("subscription rejected: {error:?}"))?;
+                let (arrivals, endpoint) = (region.add_consumer(), Arc::clone(&endpoint));
+                region.readers.push(spawn(async move {
+                    let (_keep_open, mut frames) = ((endpoint, link, send), FrameReader::new());
+                    while let Some(chunk) = receive.chunk().await? {
+                        frames.push(chunk);
+                        while let Some(batch) = frames.next()? {
+                            (batch.first().get().max(from)..=batch.last().get()).for_each(|revision| arrivals.record(revision));
+                        }
+                    }
+                    Ok(())
+                }));
+            }
+        }
+        self.warm_up(&region.arrivals).await?;
+        let cpu = CpuTimer::start([region.servers[0].process.id()])?;
+        let written = self.write(self.steady(), &region.arrivals).await?;
+        let row = |metric, unit, value, goal| self.report.value(format!("{count} subscribers, {metric}"), unit, value, goal);
+        row("delegate CPU per revision", "µs", cpu.micros_per(written.len() as u64)?, Goal::None);
+        let delivery = Delivery::take(&written, &region.arrivals);
+        row("maximum latency", "ms", delivery.latency_ms.max, Goal::AtMost(1000.0));
+        row("missing or duplicate", "rev", delivery.errors(), Goal::AtMost(0.0));
+        Ok(())
+    }
+
+    async fn hub(&self) -> Result<Server> {
+        self.launcher.hub(&self.home, &format!("congestion = '{}'", self.options.congestion)).await
+    }
+
+    /// Starts `count` consumers, of which the first `processes` are gateways. The first is the delegate.
+    async fn region(&self, name: &str, hub: SocketAddr, processes: usize, count: usize) -> Result<Region> {
+        let (mut region, from) = (Region::new(), Revision::new(self.home.client.revision().await? + 1));
+        let expected_source = |n| if n == 0 { "hub" } else { "delegate" };
+        for n in 0..processes {
+            let ([address, client], node) = (ports::free()?, node_name(name, n).name);
+            let link = self.launcher.link_table(&NodeCertificate::node(name, &node))?;
+            let congestion = &self.options.congestion;
+            let tables = format!("{link}hubs = ['{hub}']\nlisten = '{address}'\ncongestion = '{congestion}'\n[gateway.etcd]\nlisten = '{client}'");
+            let file = self.launcher.configure(name, &node, &tables)?;
+            region.servers.push(Server { process: self.launcher.node(&file).await?, address });
+            region.watch(client).await?;
+            eventually(TIMEOUT, "the gateway follows the log", || async {
+                ensure!(admin_json(file.admin, "/status.json").await?["link"]["source"] == expected_source(n));
+                Ok(())
+            })
+            .await?;
+        }
+        for n in processes..count {
+            let config = NodeConfig {
+                link: self.link_config(&node_name(name, n))?,
+                me: node_name(name, n),
+                hubs: vec![hub.to_string()],
+                listen: ([127, 0, 0, 1], 0).into(),
+                advertise: None,
+                window_bytes: 16 << 20,
+            };
+            let (node, arrivals) = (Node::start(config, &region.tasks)?, region.add_consumer());
+            let log = node.log();
+            let mut commits = eventually(TIMEOUT, "the node connects", || log.follow(from, None)).await?;
+            eventually(TIMEOUT, "the node follows the log", || async {
+                ensure!(node.status().source == expected_source(n));
+                Ok(())
+            })
+            .await?;
+            region.readers.push(spawn(async move {
+                let _keep_running = node;
+                while let Some(batch) = commits.next().await {
+                    batch?.iter().for_each(|commit| arrivals.record(commit.revision.get()));
+                }
+                Ok(())
+            }));
+        }
+        Ok(region)
+    }
+
+    fn link_config(&self, node: &NodeName) -> Result<LinkConfig> {
+        let authority = &self.launcher.authority;
+        let Identity { cert, key } = authority.issue_node(&NodeCertificate::node(&node.region, &node.name))?;
+        Ok(LinkConfig { crl: None, ca: authority.file(), cert, key, window_bytes: WINDOW_BYTES, congestion: Congestion::Cubic })
+    }
+
+    fn steady(&self) -> Schedule {
+        Schedule::Rate(self.options.rate, self.duration)
+    }
+
+    async fn warm_up(&self, consumers: &[Arrivals]) -> Result<()> {
+        let written = self.write(Schedule::Rate(self.options.rate, self.duration / 3), consumers).await?;
+        ensure!(Delivery::take(&written, consumers).missing == 0, "the warm-up writes did not arrive");
+        Ok(())
+    }
+
+    /// Updates objects, waits for `consumers` to receive them, and returns when each revision was acknowledged.
+    async fn write(&self, schedule: Schedule, consumers: &[Arrivals]) -> Result<Times> {
+        let written = RefCell::new(Times::new());
+        let put = async |_| {
+            let (key, value) = self.objects.borrow_mut().write();
+            let revision = self.home.client.put(key, value).await?;
+            written.borrow_mut().insert(revision, Instant::now());
+            Ok(())
+        };
+        Delivery::wait(schedule.run(64, put).await?.operations as usize, consumers).await;
+        Ok(written.take())
+    }
+}
+
+fn node_name(region: &str, n: usize) -> NodeName {
+    NodeName { region: region.to_owned(), name: format!("node-{n}") }
+}

@@ -1,0 +1,220 @@
+//! Starts the servers under test on loopback. Dropping a server kills its process.
+
+use std::{
+    env, fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use meridian_etcd_api::{Method, etcdserverpb::StatusResponse};
+use meridian_testkit::{Identity, MemberLayout, Release, ports, process::{Process, clean_command}};
+use meridian_tests::{
+    pki::{Authority, NodeCertificate},
+    plain_http,
+    wan::{Conditions, UdpWan},
+};
+use tempfile::TempDir;
+
+use crate::grpc::Client;
+
+/// Slow elections, because members and load share the cores, and room for millions of keys.
+const ETCD_FLAGS: &str = "--heartbeat-interval=250 --election-timeout=2500 --quota-backend-bytes=8589934592 --logger=zap --log-level=warn";
+
+#[derive(clap::Args)]
+#[group(id = "servers")]
+pub(crate) struct Options {
+    /// The etcd binary, with etcdctl and etcdutl next to it [default: the newest installed].
+    #[arg(long, global = true)]
+    etcd_bin: Option<PathBuf>,
+    /// The Meridian binary [default: the one next to this program].
+    #[arg(long, global = true, env = "MERIDIAN_BIN")]
+    meridian_bin: Option<PathBuf>,
+    /// Where to create the temporary directory for data and logs.
+    #[arg(long, global = true, default_value_os_t = env::temp_dir())]
+    dir: PathBuf,
+    /// Keep the temporary directory.
+    #[arg(long, global = true)]
+    keep: bool,
+}
+
+pub(crate) struct Launcher {
+    pub(crate) etcd: PathBuf,
+    pub(crate) meridian: PathBuf,
+    pub(crate) authority: Authority,
+    dir: TempDir,
+}
+
+/// A process and the address that its clients use.
+pub(crate) struct Server {
+    pub(crate) process: Process,
+    pub(crate) address: SocketAddr,
+}
+
+/// A running etcd cluster. The first member was the leader when it started.
+pub(crate) struct Cluster {
+    pub(crate) members: Vec<Server>,
+    /// A connection to the leader.
+    pub(crate) client: Client,
+}
+
+impl Cluster {
+    pub(crate) fn leader(&self) -> SocketAddr {
+        self.members[0].address
+    }
+
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.members.iter().map(|member| member.address)
+    }
+
+    pub(crate) fn pids(&self) -> impl Iterator<Item = u32> {
+        self.members.iter().map(|member| member.process.id())
+    }
+}
+
+/// A Meridian configuration file.
+pub(crate) struct NodeFile {
+    pub(crate) path: PathBuf,
+    pub(crate) admin: SocketAddr,
+}
+
+impl Launcher {
+    pub(crate) fn new(options: &Options) -> Result<Self> {
+        let etcd = match &options.etcd_bin {
+            Some(etcd) => etcd.clone(),
+            None => Release::newest()?.etcd.clone(),
+        };
+        let meridian = options.meridian_bin.clone().unwrap_or(env::current_exe()?.with_file_name("meridian"));
+        ensure!(meridian.is_file(), "{} does not exist: use `cargo xtask bench` or --meridian-bin", meridian.display());
+        let mut dir = TempDir::with_prefix_in("meridian-bench-", &options.dir)?;
+        dir.disable_cleanup(options.keep);
+        let authority = Authority::new(dir.path(), "ca")?;
+        Ok(Self { etcd, meridian, authority, dir })
+    }
+
+    /// Creates a directory with a unique name.
+    pub(crate) fn new_dir(&self, prefix: &str) -> Result<PathBuf> {
+        Ok(TempDir::with_prefix_in(format!("{prefix}-"), &self.dir)?.keep())
+    }
+
+    /// Returns a command for `etcd`, `etcdctl` or `etcdutl`, with space-separated arguments.
+    pub(crate) fn etcd_tool(&self, name: &str, arguments: &str) -> Command {
+        let mut command = clean_command(&self.etcd.with_file_name(name));
+        command.args(arguments.split_whitespace());
+        command
+    }
+
+    /// Starts `command` with a log file of its own.
+    pub(crate) fn spawn(&self, name: &str, command: &mut Command) -> Result<Process> {
+        Process::spawn(name, command, &self.new_dir(name)?.join("log"))
+    }
+
+    /// Starts an empty cluster.
+    pub(crate) async fn cluster(&self, size: usize, fsync: bool) -> Result<Cluster> {
+        self.start_cluster(&layout(size, &self.new_dir("cluster")?)?, fsync).await
+    }
+
+    pub(crate) async fn start_cluster(&self, layout: &[MemberLayout], fsync: bool) -> Result<Cluster> {
+        let mut members = Vec::new();
+        for member in layout {
+            let mut command = member.command(&self.etcd, layout);
+            command.args(ETCD_FLAGS.split(' ')).args((!fsync).then_some("--unsafe-no-fsync"));
+            members.push(Server { process: self.spawn("etcd", &mut command)?, address: member.client });
+        }
+        let mut leader = None;
+        for (n, Server { process, address }) in members.iter_mut().enumerate() {
+            process.wait_ready(|| async { is_leader(*address).await.map(drop) }).await?;
+            leader = leader.or(is_leader(*address).await?.then_some(n));
+        }
+        members.swap(0, leader.context("the cluster has no leader")?);
+        let client = Client::connect(members[0].address).await?;
+        Ok(Cluster { members, client })
+    }
+
+    pub(crate) async fn grpc_proxy(&self, home: SocketAddr) -> Result<Server> {
+        let [address] = ports::free()?;
+        let arguments = format!(
+            "grpc-proxy start --endpoints {home} --listen-addr {address} --advertise-client-url {address} --max-send-bytes 67108864 --data-dir"
+        );
+        let mut process = self.spawn("grpc-proxy", self.etcd_tool("etcd", &arguments).arg(self.new_dir("proxy")?))?;
+        process.wait_ready(|| async { Client::connect(address).await?.revision().await.map(drop) }).await?;
+        Ok(Server { process, address })
+    }
+
+    pub(crate) async fn echo(&self, response_bytes: usize) -> Result<Server> {
+        let [address] = ports::free()?;
+        let mut command = Command::new(env::current_exe()?);
+        let mut process = self.spawn("echo", command.args(["echo", &address.to_string(), &response_bytes.to_string()]))?;
+        process.wait_ready(|| async { Client::connect(address).await.map(drop) }).await?;
+        Ok(Server { process, address })
+    }
+
+    /// Writes a configuration that consists of `[node]`, `[admin]` and `tables`.
+    pub(crate) fn configure(&self, region: &str, name: &str, tables: &str) -> Result<NodeFile> {
+        let ([admin], path) = (ports::free()?, self.new_dir(name)?.join("meridian.toml"));
+        fs::write(&path, format!("[node]\nname = '{name}'\nregion = '{region}'\n[admin]\nlisten = '{admin}'\n{tables}"))?;
+        Ok(NodeFile { path, admin })
+    }
+
+    /// Starts `meridian run` without waiting for it.
+    pub(crate) fn spawn_node(&self, file: &NodeFile) -> Result<Process> {
+        let mut command = clean_command(&self.meridian);
+        command.args(["run", "--config"]).arg(&file.path);
+        Process::spawn("meridian", &mut command, &file.path.with_extension("log"))
+    }
+
+    /// Starts `meridian run` and waits until it is ready.
+    pub(crate) async fn node(&self, file: &NodeFile) -> Result<Process> {
+        let mut process = self.spawn_node(file)?;
+        process.wait_ready(|| plain_http::check_ready(file.admin)).await?;
+        Ok(process)
+    }
+
+    /// Starts a gateway for etcd clients. `tables` connects it to the home.
+    pub(crate) async fn gateway(&self, region: &str, tables: &str) -> Result<Server> {
+        let [address] = ports::free()?;
+        let file = self.configure(region, &format!("bench-{region}"), &format!("[gateway.etcd]\nlisten = '{address}'\n{tables}"))?;
+        Ok(Server { process: self.node(&file).await?, address })
+    }
+
+    /// Starts a hub in region `us`. `link_keys` is added to its `[link]` table.
+    pub(crate) async fn hub(&self, home: &Cluster, link_keys: &str) -> Result<Server> {
+        let [address] = ports::free()?;
+        let name = format!("hub-{}", address.port());
+        let link = self.link_table(&NodeCertificate { is_hub: true, ..NodeCertificate::node("us", &name) })?;
+        let tables = format!("[home]\n{}[hub]\nlisten = '{address}'\n{link}{link_keys}", endpoints(home.addresses()));
+        Ok(Server { process: self.node(&self.configure("us", &name, &tables)?).await?, address })
+    }
+
+    /// Issues `certificate` and returns the start of a `[link]` table that uses it.
+    pub(crate) fn link_table(&self, certificate: &NodeCertificate) -> Result<String> {
+        let (ca, Identity { cert, key }) = (self.authority.file(), self.authority.issue_node(certificate)?);
+        Ok(format!("[link]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n"))
+    }
+}
+
+pub(crate) fn layout(size: usize, dir: &Path) -> Result<Vec<MemberLayout>> {
+    (0..size).map(|n| MemberLayout::new(&format!("m{n}"), dir)).collect()
+}
+
+/// Returns the `endpoints` line of a configuration table.
+pub(crate) fn endpoints(addresses: impl IntoIterator<Item = SocketAddr>) -> String {
+    let urls: Vec<_> = addresses.into_iter().map(|address| format!("http://{address}")).collect();
+    format!("endpoints = {urls:?}\n")
+}
+
+/// Starts an emulated WAN in front of a hub.
+pub(crate) fn udp_wan(hub: SocketAddr, rtt: Duration) -> Result<UdpWan> {
+    let wan = UdpWan::start(hub, 1)?;
+    wan.set(Conditions::half_of(rtt));
+    Ok(wan)
+}
+
+/// Fails until the cluster has a leader.
+async fn is_leader(member: SocketAddr) -> Result<bool> {
+    let status: StatusResponse = Client::connect(member).await?.call(Method::MaintenanceStatus, &()).await?;
+    ensure!(status.leader != 0, "no leader yet");
+    Ok(status.leader == status.header.unwrap_or_default().member_id)
+}

@@ -1,0 +1,130 @@
+//! Long runs of tests that CI runs only briefly. The tests read their settings from the environment.
+
+use std::{
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{
+    process::{self, OnTimeout},
+    test,
+    workspace::Workspace,
+};
+
+/// Time allowed beyond a round's length for starting clusters and checking results.
+const GRACE_MINUTES: u64 = 20;
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Campaign {
+    /// Run the differential and linearizability tests with many seeds.
+    Soak(Options),
+    /// Kill, freeze, partition and restart hubs, gateways and the home.
+    Faults(Options),
+    /// Kill, freeze and partition a mirror and both its clusters, then compare the clusters.
+    MirrorFaults(Options),
+    /// Move the home between regions while killing processes.
+    Moves(Options),
+    /// Run the deterministic simulation of hubs and delegates.
+    Sim {
+        /// Number of seeds.
+        #[arg(long, default_value_t = 2000)]
+        seeds: u64,
+        /// First seed.
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+    },
+    /// Run the scenarios of docs/failures.md and print the observations.
+    Failures {
+        /// Run only scenarios whose name contains one of these words.
+        names: Vec<String>,
+        /// Number of scenarios to run in parallel.
+        #[arg(long, default_value_t = 4)]
+        jobs: usize,
+    },
+    /// Freeze the home while Consul service instances fail and recover.
+    ConsulCut {
+        /// How long the home stays frozen.
+        #[arg(long, default_value_t = 10)]
+        minutes: u64,
+    },
+}
+
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct Options {
+    /// How long to run. The last round is completed.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    minutes: u64,
+    /// First seed. Each round uses the next one.
+    #[arg(long)]
+    seed: u64,
+}
+
+// Arguments of `cargo test`. Selecting the whole workspace reuses the build of `cargo xtask test`.
+const SOAK: &str = "--workspace --test differential --test histories";
+const FAULTS: &str = "--workspace --test faults";
+const MIRROR_FAULTS: &str = "--workspace --test mirror the_standby_is_the_home_through_all_faults";
+const MOVES: &str = "--workspace --test moves whoever_is_killed";
+const FAILURES: &str = "--workspace --test moves failures::scenarios";
+const CONSUL_CUT: &str = "--workspace --test consul a_home_that_freezes";
+const SIM: &str = "--release --package meridian-delegate --test sim every_seed";
+
+impl Campaign {
+    pub(crate) fn run(self, workspace: &Workspace) -> Result<()> {
+        if !matches!(self, Self::Sim { .. }) {
+            test::build(workspace)?;
+        }
+        let once = |tests, settings: String| process::run(&mut command(workspace, tests, &settings)?);
+        match self {
+            Self::Soak(options) => options.repeat(workspace, SOAK, 1, &[""]),
+            Self::Faults(options) => {
+                let networks = ["RTT_MS=80 LOSS=0", "RTT_MS=220 LOSS=0", "RTT_MS=80 LOSS=1", "RTT_MS=20 LOSS=0"];
+                options.repeat(workspace, FAULTS, 10, &networks)
+            }
+            Self::MirrorFaults(options) => options.repeat(workspace, MIRROR_FAULTS, 10, &["ETCD=3.", "ETCD=3.4."]),
+            Self::Moves(options) => {
+                let sites = ["RTT_MS=0 MEMBERS=1", "RTT_MS=40 MEMBERS=3", "RTT_MS=0 MEMBERS=1 USERS=1"];
+                options.repeat(workspace, MOVES, 10, &sites)
+            }
+            Self::Sim { seeds, seed } => once(SIM, format!("SEEDS={seeds} SEED={seed}")),
+            Self::Failures { names, jobs } => once(FAILURES, format!("SCENARIOS={} JOBS={jobs}", names.join(","))),
+            Self::ConsulCut { minutes } => once(CONSUL_CUT, format!("MINUTES={minutes}")),
+        }
+    }
+}
+
+impl Options {
+    /// Runs rounds of at most `round_minutes`, cycling through `variants`, until one fails or time is up.
+    fn repeat(self, workspace: &Workspace, tests: &str, round_minutes: u64, variants: &[&str]) -> Result<()> {
+        let end = Instant::now() + Duration::from_mins(self.minutes);
+        for (round, variant) in (0..).zip(variants.iter().cycle()) {
+            let minutes_left = end.saturating_duration_since(Instant::now()).as_secs().div_ceil(60);
+            if minutes_left == 0 {
+                println!("{round} rounds passed, starting at seed {}", self.seed);
+                break;
+            }
+            let (seed, minutes) = (self.seed.wrapping_add(round), minutes_left.min(round_minutes));
+            let settings = format!("SEED={seed} MINUTES={minutes} {variant}");
+            println!("{minutes_left} minutes left: {settings}");
+            let timeout = Duration::from_mins(minutes + GRACE_MINUTES);
+            let mut command = command(workspace, tests, &settings)?;
+            process::run_within(&mut command, timeout, OnTimeout::LeaveRunning).with_context(|| format!("seed {seed} failed"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Builds a `cargo test` command. Each `NAME=value` in `settings` becomes the variable `MERIDIAN_NAME`.
+fn command(workspace: &Workspace, tests: &str, settings: &str) -> Result<Command> {
+    let cargo = |flag| workspace.cargo(["test", "--locked"].into_iter().chain(tests.split(' ')).chain(["--", flag]));
+    // cargo reports success if a renamed test no longer matches the filter.
+    let selected = process::output(&mut cargo("--list"))?;
+    ensure!(selected.contains(": test"), "no test matches `{tests}`");
+    let mut command = cargo("--nocapture");
+    command.env(test::BINARY_VARIABLE, workspace.binary("debug", "meridian"));
+    for (name, value) in settings.split(' ').filter_map(|pair| pair.split_once('=')) {
+        command.env(format!("MERIDIAN_{name}"), value);
+    }
+    Ok(command)
+}
