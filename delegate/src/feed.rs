@@ -9,16 +9,14 @@ mod reader;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, stream};
-use meridian_keyspace::{Commit, Revision};
+use meridian_keyspace::Revision;
 use meridian_revlog::{Epoch, Log, LogError, LogSnapshot};
 
 use self::reader::Reader;
 use crate::relay::Relay;
 
-/// Commits in order, in batches that are never empty.
-pub(crate) type Commits = BoxStream<'static, Result<Vec<Commit>, LogError>>;
+pub(crate) use meridian_revlog::Commits;
 
 /// Where a window is filled from.
 #[async_trait]
@@ -61,17 +59,7 @@ impl Log for RelayLog {
         self.origin.snapshot().await
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, LogError> {
-        Ok(self.read(from, None))
-    }
-
-    async fn follow_since(&self, from: Revision, epoch: Epoch) -> Result<Commits, LogError> {
-        Ok(self.read(from, Some(epoch)))
-    }
-}
-
-impl RelayLog {
-    fn read(&self, from: Revision, epoch: Option<Epoch>) -> Commits {
+    async fn follow(&self, from: Revision, epoch: Option<Epoch>) -> Result<Commits, LogError> {
         let (relay, origin) = (Arc::clone(&self.relay), Arc::clone(&self.origin));
         let reader = Reader::new(relay, origin, from, epoch);
         let commits = stream::unfold(Some(reader), |reader| async {
@@ -81,7 +69,7 @@ impl RelayLog {
                 Err(error) => Some((Err(error), None)),
             }
         });
-        commits.boxed()
+        Ok(commits.boxed())
     }
 }
 

@@ -80,6 +80,7 @@ impl Hub {
     pub fn start(
         config: HubConfig,
         home: Arc<dyn Home>,
+        log: Arc<dyn Log>,
         tasks: &TaskGroup,
     ) -> Result<Self, OpenError> {
         let HubConfig {
@@ -95,7 +96,7 @@ impl Hub {
             address: listen,
             source,
         })?;
-        let presented = Arc::new(VirtualCluster::new(home));
+        let presented = Arc::new(VirtualCluster::new(home, log));
         let home: Arc<dyn Home> = Arc::clone(&presented) as Arc<dyn Home>;
         let relay = Relay::new(window_bytes);
         let replica = Arc::<ReplicaSlot>::default();
@@ -106,7 +107,7 @@ impl Hub {
         let server = LogServer {
             relay: Arc::clone(&relay),
             replica,
-            home: Some(Arc::clone(&home)),
+            home: Some(presented.clone()),
             // A hub that leads serves whoever has a certificate.
             gate: admission.gate(),
             encoder,
@@ -137,7 +138,7 @@ impl Hub {
         });
         let replaced = Arc::new(Notify::new());
         let pump = Pump::new(
-            Arc::clone(&home),
+            presented.clone(),
             Arc::clone(&relay),
             encoder,
             Arc::clone(&replaced),
@@ -166,7 +167,7 @@ impl Hub {
                 crate::status::sample(Arc::clone(&nodes.tracker)),
             ),
         );
-        let upstream = Arc::new(HubOrigin(home));
+        let upstream = Arc::new(HubOrigin(presented.clone()));
         Ok(Self {
             log: Arc::new(RelayLog::new(relay, upstream)),
             nodes,
@@ -188,7 +189,7 @@ impl Hub {
         Arc::clone(&self.log) as Arc<dyn Log>
     }
 
-    /// The home as calls that come over links find it: what calls of this process's own go to. Its log and snapshots are this hub's own home's.
+    /// The home as calls that come over links find it: what calls of this process's own go to.
     pub fn home(&self) -> Arc<dyn Home> {
         Arc::clone(&self.nodes.home)
     }

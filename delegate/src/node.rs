@@ -137,7 +137,6 @@ impl Node {
         ));
         let home = LinkHome::new(
             Arc::clone(&published) as Arc<dyn calls::LinkProvider>,
-            Arc::clone(&log) as Arc<dyn Log>,
             &tasks,
         );
         let (tell, happened) = mpsc::channel(EVENTS_MAX);

@@ -5,13 +5,13 @@
 //! is natural: what arrived while the last batch was coded makes the next one, and an idle pump
 //! adds no delay. It does not know who reads.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use futures_util::{FutureExt, StreamExt};
-use meridian_home::{CallError, WatchError, Home};
+use futures_util::FutureExt;
+use meridian_home::{Follower, Home, ReadIndex, ResponseHeader, Watchdog};
 use meridian_keyspace::{Commit, Revision};
 use meridian_revlog::{
-    Continuity, Encoder, EncoderConfig, Epoch, GroupId, Position, PushError, Verdict, batch_commits,
+    Encoder, EncoderConfig, Epoch, GroupId, Log, LogError, Position, PushError, batch_commits,
 };
 use meridian_runtime::Backoff;
 use tokio::{
@@ -34,12 +34,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// (3 s and 10 s), so that its error is seen rather than ours.
 const HOME_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// How long the home's log may stay silent before the home is asked whether it is ahead; if it is, and
-/// the log stays silent for as long again, it is opened anew: a member that is cut off from its
-/// cluster keeps its streams. Doubles each time it was in vain, for a gigantic revision takes long
-/// too: the largest that etcd takes in its default limits 4 s at 1 Mbit/s. Tests have less time.
-const SILENCE: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 2000 });
-const SILENCE_MAX: Duration = Duration::from_secs(32);
+/// Range of the [`Watchdog`]'s interval.
+const MIN_STALL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 2000 });
+const MAX_STALL_INTERVAL: Duration = Duration::from_secs(32);
 
 /// Commits put into one batch: with records of a kilobyte some 4 MiB, which is one group.
 const BATCH_COMMITS_MAX: usize = 4096;
@@ -47,12 +44,13 @@ const BATCH_COMMITS_MAX: usize = 4096;
 /// Keeps a relay filled from a home.
 pub(crate) struct Pump {
     home: Arc<dyn Home>,
+    log: Arc<dyn Log>,
     relay: Arc<Relay>,
     encoder: Encoder,
     config: EncoderConfig,
     /// Told when the home turned out to be another one.
     replaced: Arc<Notify>,
-    silence: Duration,
+    watchdog: Watchdog,
     replica: Arc<ReplicaSlot>,
     /// Open while the hub leads. Otherwise the replica follows another cluster than the pump.
     gate: watch::Receiver<Gate>,
@@ -66,9 +64,23 @@ enum Interruption {
     Reset(String),
 }
 
+impl From<LogError> for Interruption {
+    fn from(error: LogError) -> Self {
+        match error {
+            LogError::Compacted { .. } | LogError::Diverged { .. } => Self::Reset(error.to_string()),
+            LogError::Denied(_) | LogError::Unavailable(_) => Self::Resume(error.to_string()),
+        }
+    }
+}
+
+async fn read_index(home: &dyn Home) -> Result<ResponseHeader, LogError> {
+    let header = timeout(HOME_TIMEOUT, home.read_index(ReadIndex::Node)).await;
+    Ok(header.map_err(|_| LogError::Unavailable("the read index timed out".to_owned()))??)
+}
+
 impl Pump {
     pub(crate) fn new(
-        home: Arc<dyn Home>,
+        home: Arc<impl Home + Log>,
         relay: Arc<Relay>,
         config: EncoderConfig,
         replaced: Arc<Notify>,
@@ -76,12 +88,13 @@ impl Pump {
         gate: watch::Receiver<Gate>,
     ) -> Self {
         Self {
+            log: home.clone(),
             home,
             relay,
             encoder: encoder(config),
             config,
             replaced,
-            silence: SILENCE,
+            watchdog: Watchdog::new(MIN_STALL_INTERVAL, MAX_STALL_INTERVAL),
             replica,
             gate,
         }
@@ -94,7 +107,7 @@ impl Pump {
         let mut logged = None;
         loop {
             let ended = tokio::select! {
-                ended = self.pump(&mut backoff) => ended,
+                Err(ended) = self.pump(&mut backoff) => ended,
                 () = replaced.notified() => Interruption::Reset("the home was replaced".to_owned()),
             };
             // The context of the last group ended with a batch that may never be pushed.
@@ -116,55 +129,22 @@ impl Pump {
         }
     }
 
-    async fn pump(&mut self, backoff: &mut Backoff) -> Interruption {
-        let from = match self.next_revision().await {
-            Ok(from) => from,
-            Err(error) => return Interruption::Resume(error.to_string()),
-        };
-        if let Err(ended) = self.check_history().await {
-            return ended;
-        }
-        let opened = timeout(HOME_TIMEOUT, self.home.follow(from)).await;
-        let mut commits = match opened {
-            Ok(Ok(commits)) => commits,
-            Ok(Err(error)) => return ended(error),
-            Err(_) => return Interruption::Resume("the home does not open its log".to_owned()),
-        };
-        let mut continuity = Continuity::at(from.previous());
+    async fn pump(&mut self, backoff: &mut Backoff) -> Result<std::convert::Infallible, Interruption> {
+        let from = self.next_revision().await?;
+        self.check_history().await?;
+        let mut follower = Follower::open(&*self.log, from, None, HOME_TIMEOUT).await?;
         loop {
-            let next = match self.unless_silent(commits.next()).await {
-                Ok(next) => next,
-                Err(ended) => return ended,
-            };
-            let mut received = match next {
-                Some(Ok(received)) => received,
-                Some(Err(error)) => return ended(error),
-                None => return log_ended(),
-            };
+            let home = &*self.home;
+            let home_revision = || async { Some(read_index(home).await.ok()?.revision) };
+            let mut commits = self.watchdog.next(&mut follower, home_revision).await?;
             backoff.reset();
-            self.silence = SILENCE;
-            // What else is here already goes along; what comes after it is seen in the next round.
-            let mut failed = None;
-            while received.len() < BATCH_COMMITS_MAX {
-                match commits.next().now_or_never() {
-                    Some(Some(Ok(more))) => received.extend(more),
-                    Some(Some(Err(error))) => {
-                        failed = Some(ended(error));
-                        break;
-                    }
-                    Some(None) => {
-                        failed = Some(log_ended());
-                        break;
-                    }
-                    None => break,
-                }
+            // Batch what has already arrived, without waiting for more.
+            let mut result = Ok(());
+            while result.is_ok() && commits.len() < BATCH_COMMITS_MAX && let Some(more) = follower.next().now_or_never() {
+                result = more.map(|more| commits.extend(more));
             }
-            if let Err(ended) = self.push(&mut continuity, received) {
-                return ended;
-            }
-            if let Some(failed) = failed {
-                return failed;
-            }
+            self.push(commits)?;
+            result?;
         }
     }
 
@@ -175,7 +155,7 @@ impl Pump {
         let Some(write) = write.filter(|_| leads) else {
             return Ok(());
         };
-        match self.home.has_lost(&write).await {
+        match self.log.has_lost(&write).await {
             Ok(false) => Ok(()),
             Ok(true) => {
                 self.replica.discard();
@@ -188,36 +168,12 @@ impl Pump {
         }
     }
 
-    /// What comes next, unless nothing comes though the home is ahead.
-    async fn unless_silent<T>(&mut self, next: impl Future<Output = T>) -> Result<T, Interruption> {
-        let mut next = pin!(next);
-        let mut owed = None;
-        loop {
-            if let Ok(next) = timeout(self.silence, &mut next).await {
-                return Ok(next);
-            }
-            if let Some(revision) = owed {
-                self.silence = (self.silence * 2).min(SILENCE_MAX);
-                let reason = format!("the home's log is silent short of revision {revision}");
-                return Err(Interruption::Resume(reason));
-            }
-            // No answer says nothing of the log.
-            if let Ok(Ok(header)) = timeout(HOME_TIMEOUT, self.home.own_read_index()).await {
-                let at = self.relay.at().map(|at| at.revision);
-                owed = Some(header.revision).filter(|revision| Some(*revision) > at);
-            }
-        }
-    }
-
     /// The revision that is due; an empty relay is positioned at the home's current one.
-    async fn next_revision(&self) -> Result<Revision, CallError> {
+    async fn next_revision(&self) -> Result<Revision, LogError> {
         if let Some(position) = self.relay.at() {
             return Ok(position.revision.next());
         }
-        let header = match timeout(HOME_TIMEOUT, self.home.own_read_index()).await {
-            Ok(header) => header?,
-            Err(_) => return Err(no_answer()),
-        };
+        let header = read_index(&*self.home).await?;
         let unmoved = (ClusterId(header.cluster_id), Epoch::ZERO);
         let (cluster_id, epoch) = self.relay.leading().unwrap_or(unmoved);
         let position = Position {
@@ -230,18 +186,7 @@ impl Pump {
         Ok(header.revision.next())
     }
 
-    fn push(&mut self, continuity: &mut Continuity, received: Vec<Commit>) -> Result<(), Interruption> {
-        let mut fresh = Vec::with_capacity(received.len());
-        for commit in received {
-            match continuity.admit(commit.revision) {
-                Ok(Verdict::Next) => fresh.push(commit),
-                Ok(Verdict::Duplicate) => {}
-                Err(gap) => return Err(Interruption::Resume(gap.to_string())),
-            }
-        }
-        if fresh.is_empty() {
-            return Ok(());
-        }
+    fn push(&mut self, mut fresh: Vec<Commit>) -> Result<(), Interruption> {
         while !fresh.is_empty() {
             let rest = fresh.split_off(batch_commits(&fresh));
             let epoch = self.relay.epoch();
@@ -279,27 +224,6 @@ impl Pump {
 /// them apart, so it must not come again.
 fn encoder(config: EncoderConfig) -> Encoder {
     Encoder::new(config, GroupId::new(fastrand::u64(..)))
-}
-
-fn ended(error: WatchError) -> Interruption {
-    match error {
-        WatchError::Compacted { compacted } => Interruption::Reset(format!(
-            "the home has compacted its history up to revision {compacted}"
-        )),
-        WatchError::Call(error) => Interruption::Resume(error.to_string()),
-    }
-}
-
-fn log_ended() -> Interruption {
-    Interruption::Resume("the log ended".to_owned())
-}
-
-fn no_answer() -> CallError {
-    CallError::new(
-        tonic::Code::Unavailable,
-        "the home does not answer a read index",
-        meridian_home::Outcome::Unknown,
-    )
 }
 
 #[cfg(test)]

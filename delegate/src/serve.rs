@@ -19,8 +19,7 @@ use std::{
     time::Duration,
 };
 
-use meridian_home::Home;
-use meridian_revlog::EncoderConfig;
+use meridian_revlog::{EncoderConfig, Log};
 use tokio::sync::{Semaphore, watch};
 
 use crate::{machine::Term, metrics, relay::Relay, replica::ReplicaSlot};
@@ -65,7 +64,7 @@ pub(crate) struct LogServer {
     pub(crate) relay: Arc<Relay>,
     pub(crate) replica: Arc<ReplicaSlot>,
     /// The home, whose own history reaches further back than ours: at a hub.
-    pub(crate) home: Option<Arc<dyn Home>>,
+    pub(crate) home: Option<Arc<dyn Log>>,
     pub(crate) gate: watch::Receiver<Gate>,
     /// How history is coded for one reader.
     pub(crate) encoder: EncoderConfig,

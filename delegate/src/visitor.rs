@@ -10,10 +10,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use futures_core::stream::BoxStream;
 use meridian_home::{CallError, Home};
-use meridian_keyspace::{Commit, Revision};
-use meridian_revlog::{Log, LogError, LogSnapshot};
 use meridian_runtime::{Backoff, TaskGroup};
 use tokio::{sync::Mutex, time::timeout_at};
 use tonic::metadata::MetadataMap;
@@ -57,7 +54,7 @@ impl PeerClient {
 
     /// The home, for calls. It has neither log nor snapshots.
     pub fn home(self: &Arc<Self>, tasks: &TaskGroup) -> Arc<dyn Home> {
-        LinkHome::new(Arc::clone(self) as Arc<dyn LinkProvider>, Arc::new(NoLog), tasks)
+        LinkHome::new(Arc::clone(self) as Arc<dyn LinkProvider>, tasks)
     }
 
     /// The home's database, or the rest of it.
@@ -122,23 +119,4 @@ impl LinkProvider for PeerClient {
     }
 }
 
-/// The log that a visitor does not follow.
-struct NoLog;
 
-#[async_trait]
-impl Log for NoLog {
-    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
-        Err(unfollowed())
-    }
-
-    async fn follow(
-        &self,
-        _from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
-        Err(unfollowed())
-    }
-}
-
-fn unfollowed() -> LogError {
-    LogError::Unavailable("a visitor of a hub follows no log".to_owned())
-}

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_engine::{Engine, EngineConfig, HomeFeed, Mode};
+use meridian_engine::{Engine, EngineConfig, Mode};
 use meridian_etcd_api::{Method, etcdserverpb::PutRequest};
 use meridian_gateway_consul::{
     self as consul,
@@ -192,9 +192,9 @@ impl Gateway {
             name: "home".to_owned(),
             client_urls: Vec::new(),
         };
-        let home: Arc<dyn Home> = EmbeddedHome::open(config, &tasks)?;
+        let home = EmbeddedHome::open(config, &tasks)?;
         let catalog = Catalog::new(consul::keys::KV_PREFIX.as_bytes());
-        let log = Arc::new(HomeFeed(home.clone()));
+        let log = home.clone();
         let config = EngineConfig::new("gateway", "us");
         let engine =
             Engine::start_with_derived(config, home.clone(), log, vec![catalog.clone()], &tasks);

@@ -96,7 +96,7 @@ pub async fn run(survivors: &[(String, Cluster)]) -> Survey {
         let (status, members, read) = tokio::join!(
             with_timeout(cluster.status()),
             with_timeout(cluster.members_serializable()),
-            with_timeout(home.read_index())
+            with_timeout(home.read_index(meridian_home::ReadIndex::Anonymous))
         );
         let status = status.map(|status| seen(status, read.is_ok()));
         let probe = Probe {

@@ -28,9 +28,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_core::stream::BoxStream;
 use meridian_home::cluster::Cluster;
-use meridian_keyspace::{Commit, KeyRange, LeaseId, Revision};
+use meridian_keyspace::{KeyRange, LeaseId, Revision};
 use meridian_mirror::{
     Source, Standby,
     bootstrap::{
@@ -38,7 +37,7 @@ use meridian_mirror::{
     },
     leases::{Hold, MARKER, hold_of_marker},
 };
-use meridian_revlog::{Log, LogError, LogSnapshot};
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 
 use self::etcd::{Calls, LIMIT, Release, Running, begun, members, releases};
 
@@ -53,10 +52,7 @@ impl Log for NoFeed {
         Err(LogError::Unavailable("there is none".to_owned()))
     }
 
-    async fn follow(
-        &self,
-        _from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
+    async fn follow(&self, _from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
         Err(LogError::Unavailable("there is none".to_owned()))
     }
 }

@@ -17,10 +17,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
 use meridian_conf::LogFormat;
-use meridian_home::{
-    Home,
-    embedded::{EmbeddedConfig, EmbeddedHome, restore},
-};
+use meridian_home::embedded::{EmbeddedConfig, EmbeddedHome, restore};
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 
 use crate::{
@@ -194,7 +191,7 @@ async fn open_home(
     dir: PathBuf,
     client_urls: Vec<String>,
     tasks: &TaskGroup,
-) -> Result<Arc<dyn Home>> {
+) -> Result<Arc<EmbeddedHome>> {
     let config = EmbeddedConfig {
         dir,
         name: "dev".to_owned(),

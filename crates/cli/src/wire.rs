@@ -23,7 +23,9 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use meridian_conf::{ClientTls, Cluster, Conf, FilePair, Replica, Scheme};
-use meridian_delegate::NodeName;
+use meridian_conf::Roles;
+use meridian_delegate::{Hub, HubConfig, NodeConfig, NodeName};
+use meridian_home::remote::RemoteHome;
 use meridian_engine::{EngineConfig, auth::AuthConfig};
 use meridian_gateway_etcd::{ApiConfig, Peer};
 use meridian_home::remote::{RemoteConfig, RemoteTls};
@@ -46,6 +48,7 @@ pub(crate) use site::{MoveQuery as AskedMove, MoveView, NO_HASHKV, drill_record,
 pub(crate) use standby::{MirrorEnds, of_site, part, source, standby, standby_of};
 pub(crate) use visit::HomeClient;
 pub(crate) use way::{Upstream, trust};
+use way::link_config;
 
 /// What engine and home get after the doors are drained: their tasks only look at their token.
 pub(crate) const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -156,6 +159,52 @@ pub(crate) struct Node {
     drain: Duration,
 }
 
+/// Connects to the home as configured. Also returns the site, if this node is one.
+async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<(Upstream, Option<Arc<site::Site>>)> {
+        let me = NodeName {
+            region: conf.node.region.clone(),
+            name: conf.node.name.clone(),
+        };
+    let remote = |home| {
+        let config = remote_config(home).context("use [home]")?;
+        let config = RemoteConfig { forwards_clients: login::forwards_clients(conf), ..config };
+        RemoteHome::connect(config, tasks).context("use [home]")
+    };
+    let upstream = match &conf.roles {
+        Roles::Direct { home, .. } => Upstream::direct(remote(home)?),
+        Roles::Hub { home, hub, link, moving, .. } => {
+            let (credentials, home) = (login::read_login(home.login.as_ref())?, remote(home)?);
+                let config = HubConfig {
+                    me,
+                    listen: hub.listen,
+                    link: link_config(link),
+                    window_bytes: to_usize(link.window.bytes),
+                };
+            if let Some(moving) = moving {
+                let site = site::Site::open(config, home, credentials, moving, tasks).await?;
+                return Ok((site.upstream(), Some(site)));
+            }
+            let cluster = meridian_home::cluster::Cluster::new(home.clone(), credentials);
+            let record = follow::read_record(&cluster).await;
+            let hub = Arc::new(Hub::start(config, home.clone(), home, tasks).context("open [hub]")?);
+            follow::set_initial_role(&hub, &conf.node.region, cluster, record, tasks);
+            Upstream::of_hub(hub)
+        }
+        Roles::Region { link, uplink, .. } => {
+                let config = NodeConfig {
+                    me,
+                    hubs: uplink.hubs.iter().map(ToString::to_string).collect(),
+                    listen: uplink.listen,
+                    advertise: uplink.advertise.as_ref().map(ToString::to_string),
+                    link: link_config(link),
+                    window_bytes: to_usize(link.window.bytes),
+                };
+            Upstream::of_node(meridian_delegate::Node::start(config, tasks).context("open [link]")?)
+        }
+    };
+    Ok((upstream, None))
+}
+
 /// Starts every room of a node.
 pub(crate) async fn start_node(
     conf: &Conf,
@@ -170,7 +219,7 @@ pub(crate) async fn start_node(
         admin,
     } = ports;
     let upstream_tasks = root.child("upstream");
-    let way = Upstream::open(conf, &upstream_tasks).await?;
+    let (upstream, site) = connect(conf, &upstream_tasks).await?;
     let frontend = match (conf.roles.gateway(), etcd) {
         (Some(gateway), Some(listener)) => {
             let listen = listener.local_addr().context("look at the open port")?;
@@ -189,17 +238,12 @@ pub(crate) async fn start_node(
     let mirror = conf.roles.mirror().map(|mirror| {
         let credentials = login::home_login(conf)?;
         let home = (conf.roles.home(), credentials);
-        let plan = MirrorPlan::new(mirror, home, &way, &upstream_tasks)?;
+        let plan = MirrorPlan::new(mirror, home, &upstream, &upstream_tasks)?;
         anyhow::Ok(MirrorView::start(plan, &mirror_tasks))
     });
-    let moving = match &way {
-        Upstream::Site(site) => {
-            let record = conf.roles.moving().map(drill_record).unwrap_or_default();
-            let begun = site.start_driver(conf, &mirror_tasks)?;
-            Some(MoveView::new(begun, record, &mirror_tasks))
-        }
-        Upstream::Direct(_) | Upstream::Hub(..) | Upstream::Linked(_) => None,
-    };
+    let moving = site.map(|site| site.start_driver(conf, &mirror_tasks)).transpose()?.map(|driver| {
+        MoveView::new(driver, conf.roles.moving().map(drill_record).unwrap_or_default(), &mirror_tasks)
+    });
     let plan = GatewayPlan {
         engine: EngineConfig {
             credentials: login::consul_login(conf)?,
@@ -219,7 +263,7 @@ pub(crate) async fn start_node(
             .gateway()
             .map_or(READY_STALENESS, |gateway| gateway.replica.ready_staleness),
     };
-    let gateway = Gateway::start(plan, way, root)?;
+    let gateway = Gateway::start(plan, upstream, root)?;
     let access = listener::admin_access(&conf.admin)?;
     // Last, so that its first check covers all certificates.
     metrics.start_upkeep(root);

@@ -8,6 +8,8 @@ use std::{pin::Pin, time::Instant};
 use bytes::Bytes;
 use futures_core::stream::BoxStream;
 use meridian_etcd_api::{EtcdError, Method};
+use meridian_keyspace::Revision;
+use meridian_revlog::LogError;
 use tonic::{Code, Status, metadata::MetadataMap};
 
 /// One unary call.
@@ -67,6 +69,19 @@ impl Replies {
     pub fn new(messages: impl futures_core::Stream<Item = Result<Bytes, CallError>> + Send + 'static) -> Self {
         Self { metadata: MetadataMap::new(), messages: Box::pin(messages) }
     }
+}
+
+/// etcd's response header.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ResponseHeader {
+    /// The cluster's id.
+    pub cluster_id: u64,
+    /// The id of the responding member.
+    pub member_id: u64,
+    /// The member's raft term.
+    pub raft_term: u64,
+    /// The member's revision.
+    pub revision: Revision,
 }
 
 /// Whether a failed call may have taken effect.
@@ -174,5 +189,11 @@ impl CallError {
 impl From<CallError> for Status {
     fn from(error: CallError) -> Self {
         Status::with_metadata(error.code, error.message, error.metadata)
+    }
+}
+
+impl From<CallError> for LogError {
+    fn from(error: CallError) -> Self {
+        if error.is_auth_required() { Self::Denied(error.message) } else { Self::Unavailable(error.message) }
     }
 }

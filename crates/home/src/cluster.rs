@@ -27,6 +27,7 @@ use prost::Message;
 use tonic::{Code, metadata::MetadataMap};
 
 use crate::{Call, CallError, ResponseHeader, Outcome, Home, remote::PeerPort};
+use crate::ReadIndex;
 
 pub use auth::*;
 pub use fold::*;
@@ -36,7 +37,7 @@ pub(crate) use login::{Login, is_token_rejected};
 pub use maintenance::*;
 pub use pass_on::{Proposer, ProposerError};
 pub(crate) use policy::PolicyCache;
-pub use policy::{AuthPolicy, PolicyRequest, PolicyRole, PolicyUser, ReadRange};
+pub use crate::api::{AuthPolicy, PolicyRequest, PolicyRole, PolicyUser, ReadRange};
 pub use read::*;
 pub use token::TokenCheck;
 pub use transact::*;
@@ -85,7 +86,7 @@ impl Cluster {
     /// # Errors
     /// As for [`Home::read_index`].
     pub async fn read_index(&self) -> Result<ResponseHeader, CallError> {
-        self.retry_with_login(self.home.read_index().await).await
+        self.retry_with_login(self.home.read_index(ReadIndex::Anonymous).await).await
     }
 
     /// The same of [`Home::shared_read_index`].
@@ -93,7 +94,7 @@ impl Cluster {
     /// # Errors
     /// As for [`Home::read_index`].
     pub async fn shared_read_index(&self) -> Result<ResponseHeader, CallError> {
-        self.retry_with_login(self.home.shared_read_index().await).await
+        self.retry_with_login(self.home.read_index(ReadIndex::Shared).await).await
     }
 
     async fn retry_with_login(&self, response: Result<ResponseHeader, CallError>) -> Result<ResponseHeader, CallError> {

@@ -20,7 +20,6 @@ mod lock;
 mod maintenance;
 mod node;
 mod open;
-mod pages;
 mod published;
 mod queue;
 mod range_stream;
@@ -42,10 +41,8 @@ use tonic::metadata::MetadataMap;
 pub use self::restore::{RestoreError, restore};
 
 use self::node::Node;
-use crate::{
-    Call, CallError, Commits, HomeStatus, EndpointStatus, ResponseHeader, Outcome, WatchError, Home,
-    RangeChanges, Replies, Reply, Snapshot, StreamCall,
-};
+use crate::{Call, CallError, EndpointStatus, Home, HomeStatus, Outcome, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError};
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 
 /// How an embedded home is set up.
 #[derive(Clone, Debug)]
@@ -190,19 +187,11 @@ impl Home for EmbeddedHome {
         services::stream(&self.node, call).await
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
+    async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
         if self.node.jobs.is_closed() {
             return Err(refuse::with(EtcdError::STOPPED));
         }
         Ok(self.node.committed.header())
-    }
-
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        history::snapshot(&self.node)
-    }
-
-    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
-        history::follow(&self.node, from)
     }
 
     async fn watch_range(
@@ -210,11 +199,22 @@ impl Home for EmbeddedHome {
         range: KeyRange,
         from: Revision,
     ) -> Result<RangeChanges, WatchError> {
-        history::watch_range(&self.node, range, from)
+        history::watch_range(&self.node.committed, range, from)
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {
         Ok(false)
+    }
+}
+
+#[async_trait]
+impl Log for EmbeddedHome {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        history::snapshot(&self.node.committed)
+    }
+
+    async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
+        history::follow(&self.node.committed, from)
     }
 }
 

@@ -10,14 +10,15 @@ use std::sync::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{StreamExt, TryStreamExt};
 use meridian_etcd_api::Method;
 use meridian_keyspace::{Fingerprint, KeyRange, Revision};
 
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
+
 use crate::{
-    Call, CallError, Commits, HomeStatus, ResponseHeader, WatchError, Home, RangeChanges, Replies, Reply,
-    Snapshot, StreamCall,
-    cluster::{AuthPolicy, PolicyRequest},
+    Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError,
+    api::{AuthPolicy, PolicyRequest},
 };
 
 mod audit;
@@ -39,6 +40,7 @@ pub const EPOCH: &str = "meridian-epoch";
 /// A home whose answers carry one cluster id.
 pub struct VirtualCluster {
     home: Arc<dyn Home>,
+    log: Arc<dyn Log>,
     id: Arc<AtomicU64>,
     epoch: AtomicU64,
     audit: Arc<WriteAudit>,
@@ -56,9 +58,10 @@ pub(crate) enum HeaderAt {
 
 impl VirtualCluster {
     /// The home as it is, until an id is set.
-    pub fn new(home: Arc<dyn Home>) -> Self {
+    pub fn new(home: Arc<dyn Home>, log: Arc<dyn Log>) -> Self {
         Self {
             home,
+            log,
             id: Arc::new(AtomicU64::new(UNSET)),
             epoch: AtomicU64::new(0),
             audit: Arc::new(WriteAudit::new()),
@@ -163,45 +166,14 @@ impl Home for VirtualCluster {
         })
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
-        Ok(self.rewrite_header(self.home.read_index().await?))
-    }
-
-    async fn shared_read_index(&self) -> Result<ResponseHeader, CallError> {
-        Ok(self.rewrite_header(self.home.shared_read_index().await?))
-    }
-
-    async fn own_read_index(&self) -> Result<ResponseHeader, CallError> {
-        let audited = self.audit.position();
-        let header = self.home.own_read_index().await?;
+    async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
+        let audited = (kind == ReadIndex::Node).then(|| self.audit.position());
+        let header = self.home.read_index(kind).await?;
         // The first call, or the cluster was restored to an earlier revision.
-        if header.revision < audited {
+        if audited.is_some_and(|audited| header.revision < audited) {
             self.audit.restart(header.revision);
         }
         Ok(self.rewrite_header(header))
-    }
-
-    async fn has_lost(&self, write: &Fingerprint) -> Result<bool, CallError> {
-        self.home.has_lost(write).await
-    }
-
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        let snapshot = self.home.snapshot().await?;
-        Ok(Snapshot {
-            header: self.rewrite_header(snapshot.header),
-            ..snapshot
-        })
-    }
-
-    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
-        let audit = Arc::clone(&self.audit);
-        let commits = self.home.follow(from).await?;
-        let audited = commits.inspect(move |batch| {
-            if let Ok(batch) = batch {
-                audit.observe(batch);
-            }
-        });
-        Ok(audited.boxed())
     }
 
     async fn watch_range(
@@ -218,6 +190,22 @@ impl Home for VirtualCluster {
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {
         self.home.auth_enabled().await
+    }
+}
+
+#[async_trait]
+impl Log for VirtualCluster {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        self.log.snapshot().await
+    }
+
+    async fn follow(&self, from: Revision, epoch: Option<Epoch>) -> Result<Commits, LogError> {
+        let audit = Arc::clone(&self.audit);
+        Ok(self.log.follow(from, epoch).await?.inspect_ok(move |batch| audit.observe(batch)).boxed())
+    }
+
+    async fn has_lost(&self, write: &Fingerprint) -> Result<bool, LogError> {
+        self.log.has_lost(write).await
     }
 }
 

@@ -47,10 +47,8 @@ pub use url::{EndpointUrl, Scheme, UrlError};
 pub use version::Version;
 
 use crate::cluster::{AuthPolicy, Cluster, Credentials, PolicyCache, PolicyRequest};
-use crate::{
-    Call, CallError, Commits, HomeStatus, ResponseHeader, WatchError, Home, RangeChanges, Replies, Reply,
-    Snapshot, StreamCall,
-};
+use crate::{Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError};
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use dial::Dialer;
 use endpoint::Endpoint;
 use keeper::Connector;
@@ -246,24 +244,11 @@ impl Home for RemoteHome {
         streams::open(&self.pool, call, self.call_timeout).await
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
-        probe::read_index(&self.pool).await
-    }
-
-    async fn own_read_index(&self) -> Result<ResponseHeader, CallError> {
-        self.client.read_index().await
-    }
-
-    async fn has_lost(&self, write: &Fingerprint) -> Result<bool, CallError> {
-        self.client.has_lost(write).await
-    }
-
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        pages::snapshot(&self.client, &self.tasks).await
-    }
-
-    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
-        follow::follow(&self.client, &self.tasks, from).await
+    async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
+        match kind {
+            ReadIndex::Anonymous | ReadIndex::Shared => probe::read_index(&self.pool).await,
+            ReadIndex::Node => self.client.read_index().await,
+        }
     }
 
     async fn watch_range(
@@ -286,6 +271,21 @@ impl Home for RemoteHome {
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {
         probe::auth_enabled(&self.pool, self.call_timeout).await
+    }
+}
+
+#[async_trait]
+impl Log for RemoteHome {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        pages::snapshot(&self.client, &self.tasks).await
+    }
+
+    async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
+        follow::follow(&self.client, &self.tasks, from).await
+    }
+
+    async fn has_lost(&self, write: &Fingerprint) -> Result<bool, LogError> {
+        Ok(self.client.has_lost(write).await?)
     }
 }
 

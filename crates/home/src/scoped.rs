@@ -15,8 +15,7 @@ use prost::Message;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Call, CallError, Commits, HomeStatus, EtcdError, ResponseHeader, Outcome, WatchError, Home, Method,
-    RangeChanges, Replies, Reply, Snapshot, StreamCall,
+    Call, CallError, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError,
     cluster::decode,
     cluster::{AuthPolicy, PolicyRequest},
 };
@@ -191,16 +190,8 @@ impl Home for Scoped {
         Ok(replies)
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
-        self.home.read_index().await
-    }
-
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        Err(denied())
-    }
-
-    async fn follow(&self, _: Revision) -> Result<Commits, WatchError> {
-        Err(denied().into())
+    async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
+        self.home.read_index(ReadIndex::Anonymous).await
     }
 
     async fn watch_range(

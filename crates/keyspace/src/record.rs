@@ -152,6 +152,12 @@ pub struct Commit {
     pub records: Vec<Record>,
 }
 
+impl From<&Change> for Commit {
+    fn from(change: &Change) -> Self {
+        Self { revision: change.revision, records: change.events.iter().map(|event| event.record.clone()).collect() }
+    }
+}
+
 /// One revision, after the keyspace has applied it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {

@@ -1,4 +1,4 @@
-//! Where a replica takes the log from: a home beside it, or (later) a delegate over a link.
+//! The [`Log`] trait and the check for gaps in what it delivers.
 
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
@@ -6,84 +6,64 @@ use meridian_keyspace::{Commit, Fingerprint, Record, Revision};
 
 use crate::Epoch;
 
-/// A source of the revision log.
+/// A source of the revision log: an etcd cluster, or a relay behind a link.
 #[async_trait]
 pub trait Log: Send + Sync + 'static {
-    /// The whole keyspace at one revision.
-    ///
-    /// # Errors
-    /// [`LogError::Unavailable`] or [`LogError::Denied`], here or later in the pages.
+    /// Returns the whole keyspace at one revision.
     async fn snapshot(&self) -> Result<LogSnapshot, LogError>;
 
-    /// Commits from `from` on, in order, in batches that are never empty; ends with an error.
+    /// Returns the commits starting at revision `from`.
     ///
-    /// # Errors
-    /// [`LogError`], here or later in the stream.
-    async fn follow(
-        &self,
-        from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError>;
+    /// `epoch` is the epoch of the reader's revisions before `from`; `None` means the source's own. A source
+    /// that tracks epochs returns [`LogError::Diverged`] if a failover has lost some of those revisions.
+    async fn follow(&self, from: Revision, epoch: Option<Epoch>) -> Result<Commits, LogError>;
 
-    /// As [`Log::follow`], for a reader that knows of which epoch the log is that it has, up to the
-    /// revision before `from`. If a later epoch began at or below that revision, it is told so
-    /// ([`LogError::Diverged`]); [`Log::follow`] takes the reader to be of the source's own epoch.
+    /// Whether the source no longer has a write that it once delivered, as after a restore from a backup.
+    /// Returns false if that cannot be determined, for example because the revision is compacted.
     ///
-    /// # Errors
-    /// [`LogError`], here or later in the stream.
-    async fn follow_since(
-        &self,
-        from: Revision,
-        epoch: Epoch,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
-        let _ = epoch;
-        self.follow(from).await
-    }
-
-    /// Whether the source no longer has a write that it once delivered. A reader calls this before it
-    /// resumes. The default suits a feed that makes this check itself whenever it reconnects.
-    ///
-    /// # Errors
-    /// As for [`Log::snapshot`].
+    /// A reader calls this before it resumes. The default suits a source that checks whenever it reconnects.
     async fn has_lost(&self, _write: &Fingerprint) -> Result<bool, LogError> {
         Ok(false)
     }
 }
 
-/// Pages of a snapshot: live records in key order, each key once.
+/// Commits in revision order, in non-empty batches. The stream ends only with an error.
+pub type Commits = BoxStream<'static, Result<Vec<Commit>, LogError>>;
+
+/// The live records of a snapshot, in key order.
 pub type SnapshotPages = BoxStream<'static, Result<Vec<Record>, LogError>>;
 
 /// The whole keyspace at one revision.
 pub struct LogSnapshot {
     /// The revision of every page.
     pub revision: Revision,
-    /// Keys in it.
+    /// The number of keys in all pages.
     pub keys_total: u64,
-    /// Its records.
+    /// The records.
     pub pages: SnapshotPages,
 }
 
-/// Why the log cannot be read (further).
+/// An error from reading the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
-    /// The wanted revision is gone from the source; a snapshot is needed.
+    /// The source no longer has the requested revision. The reader needs a snapshot.
     #[error("history up to revision {compacted} is compacted")]
     Compacted {
-        /// The compacted revision, zero if unknown.
+        /// The compacted revision, or zero if it is unknown.
         compacted: Revision,
     },
-    /// The home has moved, and what the reader has from `base` on is not of the log that goes on:
-    /// go back to the revision before `base` and follow from there, or begin from a snapshot.
-    #[error("epoch {epoch} began at revision {base}; what is held from there on is of another log")]
+    /// A failover lost the reader's revisions starting at `base`. It must roll them back or load a snapshot.
+    #[error("the log diverged at revision {base}, where epoch {epoch} began")]
     Diverged {
-        /// The epoch of the log that goes on.
+        /// The source's epoch.
         epoch: Epoch,
-        /// The first revision that is not the one the reader has.
+        /// The first revision that differs.
         base: Revision,
     },
-    /// The source wants credentials that we do not have.
-    #[error("the home wants authentication: {0}")]
+    /// The source rejected this node's credentials.
+    #[error("the home requires authentication: {0}")]
     Denied(String),
-    /// The source cannot be reached or failed; try again.
+    /// A temporary failure. The reader should retry.
     #[error("{0}")]
     Unavailable(String),
 }

@@ -35,7 +35,7 @@ pub use continuity::{Continuity, Gap, Verdict};
 pub use decoder::Decoder;
 pub use encoder::{BATCH_RAW_BYTES, Encoder, EncoderConfig, batch_commits};
 pub use epochs::{EpochStart, EPOCHS_MAX, Epochs};
-pub use feed::{Log, LogError, SnapshotPages, LogSnapshot};
+pub use feed::{Commits, Log, LogError, LogSnapshot, SnapshotPages};
 pub use frame::{CHUNK_BYTES_MAX, FRAME_BYTES_MAX, FrameError};
 pub use payload::PayloadError;
 pub use position::{Epoch, Position};

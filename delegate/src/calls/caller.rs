@@ -10,7 +10,6 @@ use std::{
 use async_trait::async_trait;
 use meridian_home::{CallError, EtcdError, ResponseHeader, Outcome};
 use meridian_runtime::Backoff;
-use parking_lot::Mutex;
 use tokio::time::timeout_at;
 
 use super::{LinkProvider, REGION_PROBE_INTERVAL, convert, index::Probe};
@@ -35,8 +34,6 @@ const ATTEMPTS_MAX: u32 = 3;
 /// Opens streams on the links as they are, and asks small questions.
 pub(super) struct Caller {
     pub(super) links: Arc<dyn LinkProvider>,
-    /// Who answered last.
-    pub(super) header: Mutex<Option<ResponseHeader>>,
 }
 
 impl Caller {
@@ -131,7 +128,6 @@ impl Caller {
         match answer {
             answer::Body::ReadIndex(header) => {
                 let header = convert::header(header);
-                *self.header.lock() = Some(header);
                 Ok(header)
             }
             answer::Body::Failure(_)

@@ -10,7 +10,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use meridian_home::{CallError, ResponseHeader, Home};
+use meridian_home::{CallError, Home, ReadIndex, ResponseHeader};
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use tokio::{
@@ -43,7 +43,7 @@ struct OfHome(Arc<dyn Home>);
 #[async_trait]
 impl Probe for OfHome {
     async fn probe(&self) -> Result<ResponseHeader, CallError> {
-        self.0.read_index().await
+        self.0.read_index(ReadIndex::Anonymous).await
     }
 }
 
@@ -53,7 +53,7 @@ struct WithLogin(Arc<dyn Home>);
 #[async_trait]
 impl Probe for WithLogin {
     async fn probe(&self) -> Result<ResponseHeader, CallError> {
-        self.0.own_read_index().await
+        self.0.read_index(ReadIndex::Node).await
     }
 }
 

@@ -10,7 +10,7 @@ mod world;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use meridian_home::{Call, CallError, Outcome, Home, Method};
+use meridian_home::{Call, CallError, Home, Method, Outcome, ReadIndex};
 use meridian_keyspace::Revision;
 use tokio::time::timeout;
 use tonic::{Code, metadata::MetadataValue};
@@ -74,7 +74,7 @@ async fn waiting_read_indexes_share_the_next_probe() {
     let scripted = fixture.scripted.clone();
     let read_index = || {
         let home = fixture.home.clone();
-        tokio::spawn(async move { home.read_index().await })
+        tokio::spawn(async move { home.read_index(ReadIndex::Anonymous).await })
     };
     scripted.hold_probes();
     let first = read_index();
@@ -102,11 +102,11 @@ async fn probe_survives_cancellation_of_its_first_caller() {
     let fixture = Fixture::new().await;
     fixture.scripted.hold_probes();
     let home = fixture.home.clone();
-    let first = tokio::spawn(async move { home.read_index().await });
+    let first = tokio::spawn(async move { home.read_index(ReadIndex::Anonymous).await });
     eventually(|| fixture.scripted.probes() == 1).await;
     first.abort();
     fixture.scripted.release_probes();
-    timeout(TIMEOUT, fixture.home.read_index())
+    timeout(TIMEOUT, fixture.home.read_index(ReadIndex::Anonymous))
         .await
         .unwrap()
         .unwrap();
@@ -115,7 +115,7 @@ async fn probe_survives_cancellation_of_its_first_caller() {
 #[tokio::test]
 async fn node_without_delegate_probes_the_hub() {
     let fixture = Fixture::new().await;
-    let header = fixture.home.shared_read_index().await.unwrap();
+    let header = fixture.home.read_index(ReadIndex::Shared).await.unwrap();
     assert_eq!(header.cluster_id, ScriptedHome::CLUSTER);
 }
 
@@ -127,7 +127,7 @@ async fn members_share_the_probes_of_their_delegate() {
     let started = Instant::now();
     let requests = (0..40).map(|_| {
         let member = member.clone();
-        tokio::spawn(async move { member.shared_read_index().await })
+        tokio::spawn(async move { member.read_index(ReadIndex::Shared).await })
     });
     for request in requests.collect::<Vec<_>>() {
         request.await.unwrap().unwrap();
@@ -151,6 +151,6 @@ async fn auth_status_and_description_are_forwarded() {
 async fn auth_required_error_is_forwarded() {
     let fixture = Fixture::new().await;
     fixture.scripted.deny_probes();
-    let error: CallError = fixture.home.read_index().await.unwrap_err();
+    let error: CallError = fixture.home.read_index(ReadIndex::Anonymous).await.unwrap_err();
     assert!(error.is_auth_required(), "{error}");
 }

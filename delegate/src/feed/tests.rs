@@ -3,10 +3,11 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use meridian_revlog::{EpochStart, Encoder, EncoderConfig, GroupId, Position};
+use meridian_revlog::{Commits, Encoder, EncoderConfig, Epoch, EpochStart, GroupId, Log, LogError, LogSnapshot, Position};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use meridian_keyspace::Commit;
 use super::*;
 use crate::{
     relay::ClusterId,
@@ -103,7 +104,7 @@ fn all(range: std::ops::RangeInclusive<i64>) -> Vec<i64> {
 async fn the_window_is_read_from_the_middle_of_a_group() {
     let fixture = Fixture::new(64 << 20);
     fixture.fill(4 << 20, 11..=60);
-    let mut reader = fixture.log.follow(rev(37)).await.unwrap();
+    let mut reader = fixture.log.follow(rev(37), None).await.unwrap();
     assert_eq!(take(&mut reader, 60).await, all(37..=60));
     fixture.push(2, 61..=65);
     assert_eq!(take(&mut reader, 65).await, all(61..=65));
@@ -120,7 +121,7 @@ async fn reader_alternates_between_cached_and_decoded_batches() {
         let cached = (10..20).contains(&n).then(|| Arc::from([commit]));
         fixture.relay.push(batch, cached).unwrap();
     }
-    let mut reader = fixture.log.follow(rev(11)).await.unwrap();
+    let mut reader = fixture.log.follow(rev(11), None).await.unwrap();
     assert_eq!(take(&mut reader, 40).await, all(11..=40));
 }
 
@@ -129,10 +130,10 @@ async fn reader_switches_from_history_to_the_window() {
     let fixture = Fixture::new(64 << 20);
     *fixture.origin.commits.lock() = commits(5..=55);
     fixture.fill(4 << 20, 31..=60);
-    let mut reader = fixture.log.follow(rev(8)).await.unwrap();
+    let mut reader = fixture.log.follow(rev(8), None).await.unwrap();
     assert_eq!(take(&mut reader, 60).await, all(8..=60));
     assert_eq!(fixture.origin.requests.load(Ordering::SeqCst), 1);
-    let mut reader = fixture.log.follow(rev(2)).await.unwrap();
+    let mut reader = fixture.log.follow(rev(2), None).await.unwrap();
     assert!(matches!(
         next_error(&mut reader).await,
         LogError::Compacted { .. }
@@ -144,7 +145,7 @@ async fn slow_reader_falls_back_to_history() {
     let fixture = Fixture::new(2 << 10);
     *fixture.origin.commits.lock() = commits(11..=300);
     fixture.fill(1, 11..=14);
-    let mut reader = fixture.log.follow(rev(11)).await.unwrap();
+    let mut reader = fixture.log.follow(rev(11), None).await.unwrap();
     assert_eq!(take(&mut reader, 14).await, all(11..=14));
     fixture.push(2, 15..=300);
     assert_eq!(take(&mut reader, 300).await, all(15..=300));
@@ -155,7 +156,7 @@ async fn slow_reader_falls_back_to_history() {
 async fn empty_window_starts_at_its_first_reader() {
     let fixture = Fixture::new(64 << 20);
     *fixture.origin.relay.lock() = Some(Arc::clone(&fixture.relay));
-    let mut reader = fixture.log.follow(rev(51)).await.unwrap();
+    let mut reader = fixture.log.follow(rev(51), None).await.unwrap();
     let (got, ()) = tokio::join!(take(&mut reader, 53), async {
         while fixture.relay.at().is_none() {
             tokio::task::yield_now().await;
@@ -170,7 +171,7 @@ async fn reader_continues_after_reset_within_the_same_cluster() {
     let fixture = Fixture::new(64 << 20);
     *fixture.origin.commits.lock() = commits(11..=30);
     fixture.fill(1, 11..=20);
-    let mut reader = fixture.log.follow(rev(11)).await.unwrap();
+    let mut reader = fixture.log.follow(rev(11), None).await.unwrap();
     assert_eq!(take(&mut reader, 20).await, all(11..=20));
     fixture.relay.reset();
     fixture.fill(1, 28..=40);
@@ -181,7 +182,7 @@ async fn reader_continues_after_reset_within_the_same_cluster() {
 async fn reader_fails_when_the_cluster_changes() {
     let fixture = Fixture::new(64 << 20);
     fixture.fill(1, 11..=20);
-    let mut reader = fixture.log.follow(rev(11)).await.unwrap();
+    let mut reader = fixture.log.follow(rev(11), None).await.unwrap();
     assert_eq!(take(&mut reader, 20).await, all(11..=20));
     fixture.relay.position(ClusterId(2), at(20));
     fixture.push(2, 21..=22);
@@ -225,7 +226,7 @@ impl Fixture {
 #[tokio::test]
 async fn reader_continues_across_epochs() {
     let fixture = Fixture::with_epochs(&[(2, 21), (3, 31)], 10);
-    let mut reader = fixture.log.follow(rev(11)).await.unwrap();
+    let mut reader = fixture.log.follow(rev(11), None).await.unwrap();
     fixture.push_in_epoch(1, 11..=20);
     fixture.push_in_epoch(2, 21..=30);
     assert_eq!(take(&mut reader, 30).await, all(11..=30));
@@ -238,10 +239,10 @@ async fn reader_continues_across_epochs() {
 #[tokio::test]
 async fn reader_past_the_divergence_gets_an_error() {
     let fixture = Fixture::with_epochs(&[(2, 15)], 10);
-    let mut reader = fixture.log.follow(rev(11)).await.unwrap();
+    let mut reader = fixture.log.follow(rev(11), None).await.unwrap();
     fixture.push_in_epoch(1, 11..=20);
     assert_eq!(take(&mut reader, 20).await, all(11..=20));
-    let mut behind = fixture.log.follow(rev(11)).await.unwrap();
+    let mut behind = fixture.log.follow(rev(11), None).await.unwrap();
     fixture.relay.position(ClusterId(1), position(2, 14));
     let diverged = LogError::Diverged {
         epoch: Epoch::new(2),
@@ -252,13 +253,13 @@ async fn reader_past_the_divergence_gets_an_error() {
     // Who goes back to there reads on, and who says where it stands is told at once.
     let mut reader = fixture
         .log
-        .follow_since(rev(15), Epoch::new(1))
+        .follow(rev(15), Some(Epoch::new(1)))
         .await
         .unwrap();
     assert_eq!(take(&mut reader, 16).await, all(15..=16));
     let mut reader = fixture
         .log
-        .follow_since(rev(16), Epoch::new(1))
+        .follow(rev(16), Some(Epoch::new(1)))
         .await
         .unwrap();
     assert_eq!(next_error(&mut reader).await, diverged);
@@ -270,7 +271,7 @@ async fn reader_past_the_divergence_gets_an_error() {
 async fn reader_at_a_hub_continues_when_the_hub_leads_again() {
     let fixture = Fixture::with_epochs(&[(2, 15), (3, 21)], 10);
     fixture.relay.lead(ClusterId(1), Epoch::new(1));
-    let mut reader = fixture.log.follow(rev(11)).await.unwrap();
+    let mut reader = fixture.log.follow(rev(11), None).await.unwrap();
     fixture.push_in_epoch(1, 11..=20);
     assert_eq!(take(&mut reader, 20).await, all(11..=20));
     fixture.relay.lead(ClusterId(1), Epoch::new(3));

@@ -15,11 +15,7 @@ use std::{
 
 use async_trait::async_trait;
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
-use meridian_home::{
-    Call, CallError, Commits, HomeStatus, EtcdError, ResponseHeader, Outcome, WatchError, Home, Method,
-    RangeChanges, CallClass, Replies, Reply, Snapshot, StreamCall,
-    cluster::{AuthPolicy, PolicyRequest},
-};
+use meridian_home::{Call, CallClass, CallError, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError, cluster::{AuthPolicy, PolicyRequest}};
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::TaskGroup;
 use tonic::Code;
@@ -165,17 +161,11 @@ impl Home for RoutedHome {
         }
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
-        let request = |home: Arc<dyn Home>| async move { home.read_index().await }.boxed();
+    async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
+        // A hub is no member of a region, so it has nobody to share a request with.
+        let kind = if kind == ReadIndex::Shared { ReadIndex::Anonymous } else { kind };
+        let request = move |home: Arc<dyn Home>| async move { home.read_index(kind).await }.boxed();
         self.query(request).await
-    }
-
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        self.home.snapshot().await
-    }
-
-    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
-        self.home.follow(from).await
     }
 
     async fn watch_range(
@@ -190,11 +180,6 @@ impl Home for RoutedHome {
             }
             Route::Forward(home) => home.watch_range(range, from).await,
         }
-    }
-
-    async fn own_read_index(&self) -> Result<ResponseHeader, CallError> {
-        let request = |home: Arc<dyn Home>| async move { home.own_read_index().await }.boxed();
-        self.query(request).await
     }
 
     async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {

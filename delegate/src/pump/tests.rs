@@ -31,7 +31,7 @@ impl Fixture {
         home.faults(faults);
         let (replaced, tasks) = (Arc::new(Notify::new()), TaskGroup::root("test"));
         let config = EncoderConfig::new(Epoch::ZERO);
-        let as_home = Arc::clone(&home) as Arc<dyn Home>;
+        let as_home = Arc::clone(&home);
         let (_, gate) = tokio::sync::watch::channel(crate::serve::Gate::Open);
         let pump = Pump::new(
             as_home,

@@ -5,9 +5,8 @@
 //! between batches.
 
 use futures_util::StreamExt;
-use meridian_home::{Commits, WatchError};
 use meridian_keyspace::{Commit, Revision};
-use meridian_revlog::{Batch, Encoder, LogError, GroupId, batch_commits};
+use meridian_revlog::{Batch, Commits, Encoder, GroupId, LogError, batch_commits};
 
 use super::LogServer;
 use crate::{metrics, relay::READABLE_BYTES_MAX, replica};
@@ -53,12 +52,12 @@ impl<'s> History<'s> {
             Some(commits) => commits,
             none => {
                 metrics::history_from("home");
-                none.insert(home.follow(self.from).await.map_err(failed)?)
+                none.insert(home.follow(self.from, None).await?)
             }
         };
         match commits.next().await {
             Some(commits) => {
-                let commits = commits.map_err(failed)?;
+                let commits = commits?;
                 self.encode(&commits)
             }
             None => Err(LogError::Unavailable("the home's log ended".to_owned())),
@@ -90,12 +89,5 @@ impl<'s> History<'s> {
             self.home = None;
         }
         Ok(batches)
-    }
-}
-
-fn failed(error: WatchError) -> LogError {
-    match error {
-        WatchError::Compacted { compacted } => LogError::Compacted { compacted },
-        WatchError::Call(error) => LogError::Unavailable(error.message),
     }
 }

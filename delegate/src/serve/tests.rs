@@ -42,7 +42,7 @@ impl Fixture {
         let server = Arc::new(LogServer {
             relay: Arc::clone(&relay),
             replica: slot,
-            home: home.map(|home| home as Arc<dyn Home>),
+            home: home.map(|home| home as _),
             gate: gate.subscribe(),
             encoder: EncoderConfig::new(Epoch::ZERO),
             served: Arc::default(),

@@ -10,10 +10,7 @@ use std::sync::{
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
-use meridian_home::{
-    CallError, Commits, HomeStatus, ResponseHeader, Outcome, WatchError, RangeChanges, Replies, Reply,
-    Snapshot, StreamCall,
-};
+use meridian_home::{CallError, HomeStatus, Outcome, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError};
 use meridian_keyspace::{KeyRange, Revision};
 use prost::Message;
 use tokio::sync::watch;
@@ -134,16 +131,8 @@ impl Home for DatabaseHome {
         })
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
-        self.log.read_index().await
-    }
-
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        self.log.snapshot().await
-    }
-
-    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
-        self.log.follow(from).await
+    async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
+        self.log.read_index(kind).await
     }
 
     async fn watch_range(
@@ -178,7 +167,7 @@ impl Fixture {
             listen: ([127, 0, 0, 1], 0).into(),
             window_bytes: 1 << 20,
         };
-        let hub = Hub::start(config, Arc::clone(&home) as Arc<dyn Home>, &tasks).unwrap();
+        let hub = Hub::start(config, home.clone(), home.log.clone(), &tasks).unwrap();
         let dir = tempfile::tempdir().unwrap();
         hub.set_spool_dir(dir.path().to_owned());
         Self {

@@ -8,13 +8,11 @@ use std::{
     },
 };
 
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
-use meridian_home::{
-    Call, CallError, Commits, HomeStatus, ResponseHeader, Outcome, WatchError, Home, RangeChanges, Replies,
-    Reply, Snapshot, StreamCall,
-};
-use meridian_keyspace::{Commit, KeyRange, Revision};
+use meridian_home::{Call, CallError, Home, Outcome, ReadIndex, Replies, Reply, ResponseHeader, StreamCall};
+use meridian_keyspace::{Commit, Revision};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Code;
@@ -113,7 +111,7 @@ impl LogHome {
         self: &Arc<Self>,
         from: i64,
         fault: Option<Fault>,
-    ) -> Option<(Result<Vec<Commit>, WatchError>, i64)> {
+    ) -> Option<(Result<Vec<Commit>, LogError>, i64)> {
         let mut head = self.head.subscribe();
         if let Some(Fault::FailsAfter(after)) = fault
             && from > after
@@ -153,15 +151,6 @@ fn unimplemented() -> CallError {
 
 #[async_trait]
 impl Home for LogHome {
-    fn describe(&self) -> HomeStatus {
-        HomeStatus {
-            kind: "scripted",
-            replicated: false,
-            version: None,
-            endpoints: Vec::new(),
-        }
-    }
-
     async fn unary(&self, _call: Call) -> Result<Reply, CallError> {
         Err(unimplemented())
     }
@@ -170,7 +159,7 @@ impl Home for LogHome {
         Err(unimplemented())
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
+    async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
         Ok(ResponseHeader {
             cluster_id: self.cluster.load(Ordering::SeqCst),
             member_id: 1,
@@ -179,11 +168,15 @@ impl Home for LogHome {
         })
     }
 
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        Err(unimplemented())
+}
+
+#[async_trait]
+impl Log for LogHome {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        Err(unimplemented().into())
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
+    async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
         self.opened.fetch_add(1, Ordering::SeqCst);
         let fault = self.faults.lock().pop_front();
         if fault == Some(Fault::Hangs) {
@@ -191,7 +184,7 @@ impl Home for LogHome {
         }
         let compacted = rev(self.compacted.load(Ordering::SeqCst));
         if from <= compacted {
-            return Err(WatchError::Compacted { compacted });
+            return Err(LogError::Compacted { compacted });
         }
         let home = self.me.upgrade().expect("whoever calls has a reference");
         Ok(
@@ -201,17 +194,5 @@ impl Home for LogHome {
             })
             .boxed(),
         )
-    }
-
-    async fn watch_range(
-        &self,
-        _range: KeyRange,
-        _from: Revision,
-    ) -> Result<RangeChanges, WatchError> {
-        Err(unimplemented().into())
-    }
-
-    async fn auth_enabled(&self) -> Result<bool, CallError> {
-        Ok(false)
     }
 }

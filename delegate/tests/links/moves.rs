@@ -13,7 +13,7 @@ use meridian_delegate::{
     Endpoint, StreamKind, Role,
     link::wire::{self, control::Body},
 };
-use meridian_home::{Call, CallError, EPOCH, Outcome, Home, Method};
+use meridian_home::{Call, CallError, EPOCH, Home, Method, Outcome, ReadIndex};
 use meridian_keyspace::Revision;
 use meridian_revlog::Epoch;
 use meridian_runtime::TaskGroup;
@@ -55,7 +55,7 @@ async fn writes(
 async fn reads(home: Arc<dyn Home>, acked: Arc<AtomicI64>, stop: Arc<AtomicBool>) {
     while !stop.load(Ordering::SeqCst) {
         let before = acked.load(Ordering::SeqCst);
-        let header = home.read_index().await.unwrap();
+        let header = home.read_index(ReadIndex::Anonymous).await.unwrap();
         assert!(
             header.revision.get() >= before,
             "{} < {before}",
@@ -178,16 +178,16 @@ async fn responses_carry_the_first_cluster_id_and_the_current_epoch() {
             .unwrap()
             .to_owned()
     };
-    let header = us.hub.home().read_index().await.unwrap();
+    let header = us.hub.home().read_index(ReadIndex::Anonymous).await.unwrap();
     for home in [us.hub.home(), remote.node.home(), ap.hub.home()] {
         assert_eq!(response_epoch(Arc::clone(&home)).await, "1");
-        let actual = home.read_index().await.unwrap();
+        let actual = home.read_index(ReadIndex::Anonymous).await.unwrap();
         assert_eq!(actual.cluster_id, header.cluster_id);
     }
     switch_over(&[&us, &ap], &us, &ap, &first).await;
     for home in [us.hub.home(), remote.node.home(), ap.hub.home()] {
         assert_eq!(response_epoch(Arc::clone(&home)).await, "2");
-        let actual = home.read_index().await.unwrap();
+        let actual = home.read_index(ReadIndex::Anonymous).await.unwrap();
         assert_eq!(actual.cluster_id, header.cluster_id);
     }
     sites.stop().await;

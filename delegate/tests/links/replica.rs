@@ -130,7 +130,7 @@ impl Replica {
         continuity: &mut Continuity,
         backoff: &mut Backoff,
     ) -> LogError {
-        let mut commits = match self.log.follow(continuity.expected()).await {
+        let mut commits = match self.log.follow(continuity.expected(), None).await {
             Ok(commits) => commits,
             Err(error) => return error,
         };

@@ -8,16 +8,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use meridian_delegate::{
     Hub, HubConfig, Node, NodeConfig, NodeName, Phase, Role, ReplicaSource, Succession, Topology,
 };
-use meridian_home::{
-    Call, CallError, Commits, HomeStatus, ResponseHeader, WatchError, Home, RangeChanges, Replies, Reply,
-    Snapshot, StreamCall,
-};
-use meridian_keyspace::{Commit, KeyRange, Record, Revision, record::Fields};
+use meridian_home::{Call, CallError, Home, HomeStatus, ReadIndex, Replies, Reply, ResponseHeader, StreamCall};
+use meridian_keyspace::{Commit, Record, Revision, record::Fields};
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use prost::Message;
@@ -171,7 +169,7 @@ impl Home for ClusterHome {
         Err(CallError::no_connection())
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
+    async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
         Ok(ResponseHeader {
             cluster_id: self.0.id,
             member_id: 1,
@@ -180,22 +178,26 @@ impl Home for ClusterHome {
         })
     }
 
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        let header = self.read_index().await?;
+}
+
+#[async_trait]
+impl Log for ClusterHome {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        let header = self.read_index(ReadIndex::Node).await?;
         let mut records = BTreeMap::new();
         for commit in self.0.from(0) {
             if commit.revision <= header.revision {
                 records.insert(commit.records[0].key().to_vec(), commit.records[0].clone());
             }
         }
-        Ok(Snapshot {
-            header,
+        Ok(LogSnapshot {
+            revision: header.revision,
             keys_total: records.len() as u64,
             pages: stream::iter([Ok(records.into_values().collect())]).boxed(),
         })
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
+    async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
         let cluster = Arc::clone(&self.0);
         Ok(stream::unfold(from.get(), move |first| {
             let cluster = Arc::clone(&cluster);
@@ -208,18 +210,6 @@ impl Home for ClusterHome {
             }
         })
         .boxed())
-    }
-
-    async fn watch_range(
-        &self,
-        _range: KeyRange,
-        _from: Revision,
-    ) -> Result<RangeChanges, WatchError> {
-        Err(CallError::no_connection().into())
-    }
-
-    async fn auth_enabled(&self) -> Result<bool, CallError> {
-        Ok(false)
     }
 }
 
@@ -269,7 +259,8 @@ impl Sites {
             window_bytes: super::LARGE,
             me,
         };
-        let hub = Hub::start(config, Arc::new(ClusterHome(Arc::clone(&cluster))), &tasks).unwrap();
+        let home = Arc::new(ClusterHome(Arc::clone(&cluster)));
+        let hub = Hub::start(config, home.clone(), home, &tasks).unwrap();
         let replica = Replica::start(
             hub.log(),
             meridian_keyspace::WindowLimits::UNLIMITED,

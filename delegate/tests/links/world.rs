@@ -7,13 +7,11 @@ use std::{
     time::Duration,
 };
 
+use meridian_revlog::Log;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use meridian_delegate::{Hub, HubConfig, LinkStatus, NodeConfig, NodeName, ReplicaSource};
-use meridian_home::{
-    Call, Home, Method,
-    embedded::{EmbeddedConfig, EmbeddedHome},
-};
+use meridian_home::{Call, Home, Method, ReadIndex, embedded::{EmbeddedConfig, EmbeddedHome}};
 use meridian_keyspace::{
     KeySpan, RangeQuery, Record, Revision, SharedKeyspace, WindowLimits, shared::Step,
 };
@@ -115,9 +113,9 @@ impl World {
             window_bytes: self.setup.window_bytes,
             me,
         };
-        let home = Arc::clone(&self.home) as Arc<dyn Home>;
+        let home = Arc::clone(&self.home);
         let document = format!("\"us/{name}\"");
-        let hub = Hub::start(config, home, &tasks).unwrap();
+        let hub = Hub::start(config, home.clone(), home, &tasks).unwrap();
         let replica = Replica::start(hub.log(), self.setup.history, &tasks);
         hub.set_replica(Arc::clone(&replica) as Arc<dyn ReplicaSource>);
         hub.set_status(Arc::new(move || document.clone()));
@@ -196,7 +194,7 @@ impl World {
     }
 
     pub(crate) async fn revision(&self) -> Revision {
-        self.home.read_index().await.unwrap().revision
+        self.home.read_index(ReadIndex::Anonymous).await.unwrap().revision
     }
 
     /// Waits until a replica is where the home is, and compares them key by key.

@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use meridian_home::{CallError, ResponseHeader, Outcome, Home, cluster::Cluster};
+use meridian_home::{CallError, Home, Outcome, ReadIndex, ResponseHeader, cluster::Cluster};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -59,11 +59,11 @@ pub(crate) enum Asked<'a> {
 impl Asked<'_> {
     async fn answer(self, urgency: Urgency) -> Result<ResponseHeader, CallError> {
         match (self, urgency) {
-            (Self::Anybody(home), Urgency::Awaited) => home.read_index().await,
-            (Self::Anybody(home), Urgency::Idle) => home.shared_read_index().await,
+            (Self::Anybody(home), Urgency::Awaited) => home.read_index(ReadIndex::Anonymous).await,
+            (Self::Anybody(home), Urgency::Idle) => home.read_index(ReadIndex::Shared).await,
             (Self::AsUser(cluster), Urgency::Awaited) => cluster.read_index().await,
             (Self::AsUser(cluster), Urgency::Idle) => cluster.shared_read_index().await,
-            (Self::AsNode(home), _) => home.own_read_index().await,
+            (Self::AsNode(home), _) => home.read_index(ReadIndex::Node).await,
             (Self::AsClient(home, request), _) => request.send(home).await,
         }
     }

@@ -13,7 +13,8 @@ use std::{
 
 use futures_util::StreamExt;
 use meridian_keyspace::{Commit, Keyspace, Revision, SharedKeyspace};
-use meridian_revlog::{Continuity, LogError, Verdict};
+use meridian_home::{Anomaly, Follower, Watchdog};
+use meridian_revlog::LogError;
 use meridian_runtime::Backoff;
 use tokio::time::timeout;
 
@@ -43,10 +44,9 @@ const AUTH_DEADLINE: Duration = Duration::from_secs(15);
 /// log: twice a home's own bound on a page (25 s).
 const SOURCE_DEADLINE: Duration = Duration::from_secs(50);
 
-/// How long the log may stay silent while the home is known to be ahead of it, before it is
-/// opened anew: the largest commit that etcd takes in its default limits (1.5 MiB) needs 12 s at
-/// 1 Mbit/s. It is counted in whole halves. Tests have less time.
-const SILENCE_HALF: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 8000 });
+/// The log is reopened after two idle intervals while the home is ahead. etcd's largest default commit
+/// (1.5 MiB) takes 12 s at 1 Mbit/s.
+const STALL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 8000 });
 
 /// Revisions applied before others get a turn.
 const APPLY_TURN: usize = 256;
@@ -79,20 +79,29 @@ pub(crate) async fn run(engine: Arc<Engine>) {
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         let mut origin = Origin::default();
         let mut outage = Outage::default();
+        let mut replica: Option<Following> = None;
+        // The only retry loop between the log and the replica.
         loop {
-            origin.replaced = *engine.home_replaced.borrow();
-            match bootstrap(&engine, origin).await {
-                Ok(keyspace) => {
-                    origin.last = origin.replaced;
-                    outage.end();
-                    let installed = keyspace.revision();
-                    let why = follow(&engine, &keyspace, origin.replaced).await;
-                    tracing::warn!(%why, "rebuilding the replica from a snapshot");
-                    metrics::rebuild();
-                    if keyspace.revision() > installed {
-                        backoff.reset();
+            if let Some(following) = &mut replica {
+                match resume(&engine, following, origin.replaced, &mut backoff).await {
+                    Ok(Retry::Now) => continue,
+                    Ok(Retry::Later) => {}
+                    Err(why) => {
+                        tracing::warn!(%why, "rebuilding the replica from a snapshot");
+                        metrics::rebuild();
+                        replica = None;
                     }
                 }
+            } else {
+                origin.replaced = *engine.home_replaced.borrow();
+                match bootstrap(&engine, origin).await {
+                    Ok(keyspace) => {
+                        origin.last = origin.replaced;
+                        outage.end();
+                        let held = moved::Held::of(&engine, &keyspace);
+                        replica = Some(Following { keyspace, held, last_rollback: None, logged: None });
+                        continue;
+                    }
                 Err(error) => {
                     if outage.should_warn(Instant::now()) {
                         tracing::warn!(error = %error, "cannot bootstrap the replica; trying again");
@@ -100,6 +109,7 @@ pub(crate) async fn run(engine: Arc<Engine>) {
                     engine.leadership.set_bootstrap(None);
                     denied(&engine, &error);
                 }
+            }
             }
             backoff.pause().await;
         }
@@ -221,140 +231,94 @@ fn applied(engine: &Engine, keyspace: &SharedKeyspace, revision: Revision) {
     metrics::applied(revision);
 }
 
-/// Applies the log until the replica cannot go on from where it stands.
-async fn follow(engine: &Arc<Engine>, keyspace: &Arc<SharedKeyspace>, replaced: u64) -> Rebuild {
-    let mut replacements = engine.home_replaced.subscribe();
-    let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
-    let held = moved::Held::of(engine, keyspace);
-    let mut last = None;
-    let mut logged = None;
-    loop {
-        if let Some(epoch_start) = held.diverged(engine, keyspace) {
-            if !moved::go_back(engine, keyspace, epoch_start).await {
-                return Rebuild::Parted(epoch_start);
-            }
-            // A source that gives the lost log again has not heard of the move.
-            if last.replace(epoch_start) == Some(epoch_start) {
-                tokio::time::sleep(backoff.next()).await;
-            }
+struct Following {
+    keyspace: Arc<SharedKeyspace>,
+    held: moved::Held,
+    last_rollback: Option<EpochBase>,
+    /// The revision at which a failure was last logged.
+    logged: Option<Revision>,
+}
+
+enum Retry {
+    Now,
+    Later,
+}
+
+/// Rolls back lost revisions, then applies the log until it fails.
+async fn resume(engine: &Arc<Engine>, following: &mut Following, replaced: u64, backoff: &mut Backoff) -> Result<Retry, Rebuild> {
+    let Following { keyspace, held, last_rollback, logged } = following;
+    if let Some(epoch_start) = held.diverged(engine, keyspace) {
+        if !moved::go_back(engine, keyspace, epoch_start).await {
+            return Err(Rebuild::Parted(epoch_start));
         }
-        held.read_again(engine, keyspace);
-        let mut continuity = Continuity::at(keyspace.revision());
-        let ended = tokio::select! {
-            ended = follow_once(engine, keyspace, &mut continuity, &mut backoff, &held) => ended,
-            () = held.has_parted(engine, keyspace) => continue,
-            _ = replacements.wait_for(|times| *times != replaced) => return Rebuild::HomeReplaced,
-        };
-        match ended {
-            LogError::Compacted { compacted } => return Rebuild::Compacted(compacted),
-            LogError::Diverged { epoch, base } => {
-                let epoch_start = EpochBase { epoch, base };
-                engine.observe_epochs([epoch_start]);
-                if held.diverged(engine, keyspace).is_none() {
-                    return Rebuild::Parted(epoch_start);
-                }
-            }
-            error => {
-                let from = continuity.expected();
+        // The source has sent the lost revisions again, so it has not seen the move yet.
+        if last_rollback.replace(epoch_start) == Some(epoch_start) {
+            return Ok(Retry::Later);
+        }
+        backoff.reset();
+    }
+    held.read_again(engine, keyspace);
+    let mut replacements = engine.home_replaced.subscribe();
+    let Err(error) = tokio::select! {
+        ended = follow(engine, keyspace, backoff, held) => ended,
+        () = held.has_parted(engine, keyspace) => return Ok(Retry::Now),
+        _ = replacements.wait_for(|times| *times != replaced) => return Err(Rebuild::HomeReplaced),
+    };
+    match error {
+        LogError::Compacted { compacted } => Err(Rebuild::Compacted(compacted)),
+        LogError::Diverged { epoch, base } => {
+            let epoch_start = EpochBase { epoch, base };
+            engine.observe_epochs([epoch_start]);
+            held.diverged(engine, keyspace).map(|_| Retry::Now).ok_or(Rebuild::Parted(epoch_start))
+        }
+        LogError::Denied(_) | LogError::Unavailable(_) => {
+            let from = keyspace.revision().next();
                 if logged.replace(from) != Some(from) {
                     tracing::info!(error = %error, %from, "the log stream ended; resuming");
                 }
                 denied(engine, &error);
-                tokio::time::sleep(backoff.next()).await;
-            }
+            Ok(Retry::Later)
         }
     }
 }
 
-async fn follow_once(
-    engine: &Arc<Engine>,
-    keyspace: &Arc<SharedKeyspace>,
-    continuity: &mut Continuity,
-    backoff: &mut Backoff,
-    held: &moved::Held,
-) -> LogError {
-    if let Some(write) = engine.last_write() {
-        match in_time(engine.log.has_lost(&write)).await {
-            Ok(Ok(false)) => {}
-            Ok(Ok(true)) => {
-                engine.discard_replica();
-                return LogError::Compacted {
-                    compacted: Revision::ZERO,
-                };
-            }
-            Ok(Err(error)) | Err(error) => return error,
-        }
+async fn follow(engine: &Engine, keyspace: &SharedKeyspace, backoff: &mut Backoff, held: &moved::Held) -> Result<std::convert::Infallible, LogError> {
+    if let Some(write) = engine.last_write() && in_time(engine.log.has_lost(&write)).await?? {
+        engine.discard_replica();
+        return Err(LogError::Compacted { compacted: Revision::ZERO });
     }
-    let opening = engine
-        .log
-        .follow_since(continuity.expected(), held.epoch());
-    let mut batches = match in_time(opening).await {
-        Ok(Ok(batches)) => batches,
-        Ok(Err(error)) | Err(error) => return error,
-    };
+    let follower = Follower::open(&*engine.log, keyspace.revision().next(), Some(held.epoch()), SOURCE_DEADLINE).await?;
+    let mut follower = follower.on_anomaly(|anomaly| match anomaly {
+        Anomaly::Duplicate => metrics::duplicate(),
+        Anomaly::Gap => metrics::gap(),
+    });
     metrics::log_opened();
-    let mut owed = None;
+    let mut watchdog = Watchdog::new(STALL_INTERVAL, STALL_INTERVAL);
     loop {
-        let Ok(batch) = timeout(SILENCE_HALF, batches.next()).await else {
-            match owed.replace(engine.freshness.lock().owed()) {
-                Some(Some(revision)) => {
-                    let text = format!("the log is silent short of revision {revision}");
-                    return LogError::Unavailable(text);
-                }
-                Some(None) | None => continue,
-            }
-        };
-        owed = None;
-        let Some(batch) = batch else { break };
-        match batch {
-            Ok(commits) => {
-                backoff.reset();
-                if let Err(gap) = apply(engine, keyspace, continuity, commits, held).await {
-                    metrics::gap();
-                    return LogError::Unavailable(gap);
-                }
-            }
-            Err(error) => return error,
+        let commits = watchdog.next(&mut follower, || async { engine.freshness.lock().owed() }).await?;
+        backoff.reset();
+        for (n, commit) in commits.into_iter().enumerate() {
+            apply(engine, keyspace, commit, held)?;
+        if n % APPLY_TURN == APPLY_TURN - 1 {
+            tokio::task::yield_now().await;
         }
     }
-    LogError::Unavailable("the log ended".to_owned())
+    }
 }
 
-/// Applies a batch; a gap is mended by following anew from the revision that is due.
-async fn apply(
-    engine: &Engine,
-    keyspace: &SharedKeyspace,
-    continuity: &mut Continuity,
-    commits: Vec<Commit>,
-    held: &moved::Held,
-) -> Result<(), String> {
-    for (n, commit) in commits.into_iter().enumerate() {
-        match continuity.admit(commit.revision) {
-            Ok(Verdict::Duplicate) => metrics::duplicate(),
-            Err(gap) => return Err(gap.to_string()),
-            Ok(Verdict::Next) if held.is_lost(engine, &commit) => {
-                return Err(format!(
-                    "the source still offers revision {}, which was lost in a failover",
-                    commit.revision
-                ));
-            }
-            Ok(Verdict::Next) => {
-                let revision = commit.revision;
-                let change = keyspace
-                    .apply(commit)
-                    .expect("continuity admits the next revision");
+fn apply(engine: &Engine, keyspace: &SharedKeyspace, commit: Commit, held: &moved::Held) -> Result<(), LogError> {
+    let revision = commit.revision;
+    if held.is_lost(engine, &commit) {
+        metrics::gap();
+        return Err(LogError::Unavailable(format!("the source still offers revision {revision}, which was lost in a failover")));
+    }
+    let change = keyspace.apply(commit).expect("the follower delivers consecutive revisions");
                 held.applied(engine, &change);
                 for derived in &engine.derived {
                     derived.apply(&change);
                 }
                 engine.watches.dispatch(&change);
                 applied(engine, keyspace, revision);
-            }
-        }
-        if n % APPLY_TURN == APPLY_TURN - 1 {
-            tokio::task::yield_now().await;
-        }
-    }
     Ok(())
 }
 

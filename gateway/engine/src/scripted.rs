@@ -11,21 +11,17 @@ use std::{
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
-use meridian_home::{
-    Call, CallError, Commits, HomeStatus, EtcdError, ResponseHeader, Outcome, WatchError, Home, Method,
-    RangeChanges, RangeProgress, Replies, Reply, Snapshot, StreamCall,
-    keepalive::{self, Renewal},
-};
+use meridian_home::{Call, CallError, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, RangeProgress, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError, keepalive::{Renewal, self}};
 use meridian_keyspace::{
     Change, Commit, KeyRange, Keyspace, Record, Revision, SharedKeyspace, WindowLimits,
     record::Fields,
 };
-use meridian_revlog::topology::{KEY, Topology};
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot, topology::{KEY, Topology}};
 use meridian_runtime::TaskGroup;
 use tokio::sync::watch;
 use tonic::{Code, metadata::MetadataMap};
 
-use crate::{Derived, Engine, EngineConfig, HomeFeed, Mode};
+use crate::{Derived, Engine, EngineConfig, Mode};
 
 pub(crate) struct ScriptedHome {
     pub(crate) keyspace: SharedKeyspace,
@@ -273,7 +269,7 @@ impl Home for Handle {
         })
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
+    async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
         self.0.probes.fetch_add(1, Ordering::SeqCst);
         self.0.check_up()?;
         self.0.check_leader()?;
@@ -285,48 +281,6 @@ impl Home for Handle {
         let header = self.0.header();
         tokio::time::sleep(self.0.probe_delay / 2).await;
         Ok(header)
-    }
-
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        self.0.check_up()?;
-        let mut records = Vec::new();
-        let header = self.0.keyspace.read(|k| {
-            let query = meridian_keyspace::RangeQuery::of(meridian_keyspace::KeySpan::ALL);
-            k.range(&query, &mut |record| records.push(record.clone()))
-                .unwrap();
-            ResponseHeader {
-                revision: k.revision(),
-                ..ResponseHeader::default()
-            }
-        });
-        let keys_total = records.len() as u64;
-        Ok(Snapshot {
-            header,
-            keys_total,
-            pages: stream::iter([Ok(records)]).boxed(),
-        })
-    }
-
-    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
-        self.0.check_up()?;
-        let home = Arc::clone(&self.0);
-        let log = 1 + home.logs.fetch_add(1, Ordering::SeqCst);
-        Ok(
-            stream::try_unfold((home, from), move |(home, from)| async move {
-                let changes = home.changes(from).await?;
-                if log <= home.logs_stalled.load(Ordering::SeqCst) {
-                    std::future::pending::<()>().await;
-                }
-                let next = changes.last().map_or(from, |c| c.revision.next());
-                let skip = home.skip_once.swap(0, Ordering::SeqCst) as usize;
-                let commits = changes.iter().skip(skip).map(|change| Commit {
-                    revision: change.revision,
-                    records: change.events.iter().map(|e| e.record.clone()).collect(),
-                });
-                Ok(Some((commits.collect(), (home, next))))
-            })
-            .boxed(),
-        )
     }
 
     async fn watch_range(
@@ -364,6 +318,51 @@ impl Home for Handle {
     }
 }
 
+#[async_trait]
+impl Log for Handle {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        self.0.check_up()?;
+        let mut records = Vec::new();
+        let header = self.0.keyspace.read(|k| {
+            let query = meridian_keyspace::RangeQuery::of(meridian_keyspace::KeySpan::ALL);
+            k.range(&query, &mut |record| records.push(record.clone()))
+                .unwrap();
+            ResponseHeader {
+                revision: k.revision(),
+                ..ResponseHeader::default()
+            }
+        });
+        let keys_total = records.len() as u64;
+        Ok(LogSnapshot {
+            revision: header.revision,
+            keys_total,
+            pages: stream::iter([Ok(records)]).boxed(),
+        })
+    }
+
+    async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
+        self.0.check_up()?;
+        let home = Arc::clone(&self.0);
+        let log = 1 + home.logs.fetch_add(1, Ordering::SeqCst);
+        Ok(
+            stream::try_unfold((home, from), move |(home, from)| async move {
+                let changes = home.changes(from).await?;
+                if log <= home.logs_stalled.load(Ordering::SeqCst) {
+                    std::future::pending::<()>().await;
+                }
+                let next = changes.last().map_or(from, |c| c.revision.next());
+                let skip = home.skip_once.swap(0, Ordering::SeqCst) as usize;
+                let commits = changes.iter().skip(skip).map(|change| Commit {
+                    revision: change.revision,
+                    records: change.events.iter().map(|e| e.record.clone()).collect(),
+                });
+                Ok(Some((commits.collect(), (home, next))))
+            })
+            .boxed(),
+        )
+    }
+}
+
 /// An engine over a scripted home, its replica complete.
 pub(crate) async fn ready_engine(
     home: &Arc<ScriptedHome>,
@@ -392,8 +391,8 @@ pub(crate) fn start_with_derived(
     derived: Vec<Arc<dyn Derived>>,
 ) -> (Arc<Engine>, TaskGroup) {
     let tasks = TaskGroup::root("test");
-    let handle: Arc<dyn Home> = Arc::new(Handle(Arc::clone(home)));
-    let log = Arc::new(HomeFeed(Arc::clone(&handle)));
+    let handle = Arc::new(Handle(Arc::clone(home)));
+    let log = handle.clone();
     let engine = Engine::start_with_derived(config, handle, log, derived, &tasks);
     (engine, tasks)
 }

@@ -32,7 +32,7 @@ pub(super) async fn run(
     let place = seat.checkpoint.position();
     let epoch = Epoch::new(seat.checkpoint.epoch.unwrap_or_default());
     let from = place.revision.next();
-    let mut log = match context.source.log.follow_since(from, epoch).await {
+    let mut log = match context.source.log.follow(from, Some(epoch)).await {
         Ok(log) => log,
         Err(error) => return ended(context, error),
     };

@@ -95,8 +95,8 @@ pub(super) async fn commit_at(
     let reading = async {
         let feed = &ground.source.log;
         let mut log = match epoch {
-            Some(epoch) => feed.follow_since(at, Epoch::new(epoch)).await?,
-            None => feed.follow(at).await?,
+            Some(epoch) => feed.follow(at, Some(Epoch::new(epoch))).await?,
+            None => feed.follow(at, None).await?,
         };
         log.next().await.transpose()
     };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use meridian_keyspace::{Commit, Record, Revision};
-use meridian_revlog::topology::KEY as RECORD;
+use meridian_revlog::{Log, topology::KEY as RECORD};
 use tokio::time::timeout;
 
 use crate::{Standby, reserved::GUARD};
@@ -32,8 +32,7 @@ pub(super) async fn first(standby: &Standby, from: Revision) -> String {
 }
 
 async fn find(standby: &Standby, from: Revision) -> Result<Commit, String> {
-    let home = standby.cluster.home();
-    let told = home.follow(from).await;
+    let told = standby.cluster.follow(from, None).await;
     let mut commits = told.map_err(|error| error.to_string())?;
     while let Some(batch) = commits.next().await {
         let batch = batch.map_err(|error| error.to_string())?;

@@ -6,14 +6,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream::BoxStream};
+use meridian_home::Follower;
 use meridian_keyspace::{Commit, Revision};
-use meridian_revlog::{Continuity, LogError, Verdict};
+use meridian_revlog::LogError;
 use meridian_runtime::TaskGroup;
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
-    time::timeout,
-};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::{Source, status::StatusTracker};
 
@@ -28,7 +25,6 @@ const OPENED: Duration = Duration::from_secs(30);
 /// A feed being read.
 pub(super) struct Intake {
     batches: mpsc::Receiver<Arrived>,
-    continuity: Continuity,
 }
 
 /// A batch, and the room that it takes until it is taken.
@@ -42,53 +38,31 @@ impl Intake {
         board: StatusTracker,
         tasks: &TaskGroup,
     ) -> Result<Self, LogError> {
-        let opened = timeout(OPENED, source.log.follow(from)).await;
-        let silent = || LogError::Unavailable("the home's log did not open in time".to_owned());
-        let stream = opened.map_err(|_| silent())??;
+        let stream = Follower::open(&*source.log, from, None, OPENED).await?;
         let (sender, batches) = mpsc::channel(AHEAD_BATCHES);
         tasks.spawn("intake", read(stream, sender, board));
         Ok(Self {
             batches,
-            continuity: Continuity::at(from.previous()),
         })
     }
 
     /// The next revisions; waits for them. Cancel-safe.
     pub(super) async fn next(&mut self) -> Result<Vec<Commit>, LogError> {
         let ended = || LogError::Unavailable("the home's log has ended".to_owned());
-        loop {
-            let (commits, _room) = self.batches.recv().await.ok_or_else(ended)??;
-            let new = unseen(&mut self.continuity, commits)?;
-            if !new.is_empty() {
-                return Ok(new);
-            }
-        }
+        Ok(self.batches.recv().await.ok_or_else(ended)??.0)
     }
 
     /// The next revisions, if some have come already.
     pub(super) fn try_next(&mut self) -> Result<Option<Vec<Commit>>, LogError> {
         match self.batches.try_recv() {
-            Ok(arrived) => unseen(&mut self.continuity, arrived?.0).map(Some),
+            Ok(arrived) => Ok(Some(arrived?.0)),
             Err(_) => Ok(None),
         }
     }
 }
 
-/// Those of a batch that have not come before.
-fn unseen(continuity: &mut Continuity, commits: Vec<Commit>) -> Result<Vec<Commit>, LogError> {
-    let mut new = Vec::with_capacity(commits.len());
-    for commit in commits {
-        let verdict = continuity.admit(commit.revision);
-        match verdict.map_err(|gap| LogError::Unavailable(format!("the home's log: {gap}")))? {
-            Verdict::Next => new.push(commit),
-            Verdict::Duplicate => {}
-        }
-    }
-    Ok(new)
-}
-
 async fn read(
-    mut stream: BoxStream<'static, Result<Vec<Commit>, LogError>>,
+    mut stream: Follower,
     batches: mpsc::Sender<Arrived>,
     board: StatusTracker,
 ) {
@@ -98,8 +72,8 @@ async fn read(
             next = stream.next() => next,
             () = batches.closed() => return,
         };
-        let Some(batch) = next else { return };
-        let arrived = match batch {
+        let failed = next.is_err();
+        let arrived = match next {
             Ok(commits) => {
                 if let Some(last) = commits.last() {
                     board.set_home_revision(last.revision);
@@ -111,7 +85,7 @@ async fn read(
             }
             Err(error) => Err(error),
         };
-        if batches.send(arrived).await.is_err() {
+        if batches.send(arrived).await.is_err() || failed {
             return;
         }
     }
@@ -131,6 +105,3 @@ async fn take(
         () = batches.closed() => None,
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -11,7 +11,7 @@ use meridian_home::{
     cluster::{Cluster, RangeRead, is_compacted, is_future},
 };
 use meridian_keyspace::{Commit, KeyRange, Record, Revision};
-use meridian_revlog::topology::Phase;
+use meridian_revlog::{Log, topology::Phase};
 use tokio::time::timeout;
 
 use super::{
@@ -265,13 +265,13 @@ async fn same_commit(source: &Source, standby: &Standby, at: Revision) -> Result
 }
 
 async fn of_feed(source: &Source, at: Revision) -> Option<Commit> {
-    let mut stream = source.log.follow(at).await.ok()?;
+    let mut stream = source.log.follow(at, None).await.ok()?;
     let first = stream.next().await?.ok()?.into_iter().next()?;
     Some(first).filter(|commit| commit.revision == at)
 }
 
 async fn of_standby(standby: &Standby, at: Revision) -> Option<Commit> {
-    let mut stream = standby.cluster.home().follow(at).await.ok()?;
+    let mut stream = standby.cluster.follow(at, None).await.ok()?;
     let first = stream.next().await?.ok()?.into_iter().next()?;
     Some(first).filter(|commit| commit.revision == at)
 }

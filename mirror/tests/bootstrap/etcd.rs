@@ -175,7 +175,7 @@ impl Calls {
             .collect();
         let deadline = Instant::now() + LIMIT;
         for member in &members {
-            while member.home().read_index().await.is_err() {
+            while member.home().read_index(meridian_home::ReadIndex::Anonymous).await.is_err() {
                 assert!(Instant::now() < deadline, "a member does not come up");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }

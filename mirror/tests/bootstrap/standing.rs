@@ -157,7 +157,7 @@ async fn a_home_is_no_standby_of_its_own_whichever_member_is_named() {
     home.ctl(&["put", "k", "v"]);
     let one = &calls.members[0];
     // A home that has moved goes by the cluster id of the one before it.
-    let moved = VirtualCluster::new(one.home().clone());
+    let moved = VirtualCluster::new(one.home().clone(), std::sync::Arc::new(one.clone()));
     moved.set_cluster_id(7);
     for source in [source(one), source(&Cluster::new(Arc::new(moved), None))] {
         for member in &calls.members {

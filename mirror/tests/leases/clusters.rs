@@ -107,14 +107,14 @@ impl Served {
             alive,
         };
         eventually("the cluster answers", async || {
-            served.home.read_index().await.is_ok()
+            served.home.read_index(meridian_home::ReadIndex::Anonymous).await.is_ok()
         })
         .await;
         served
     }
 
     pub(super) async fn revision(&self) -> Revision {
-        self.home.read_index().await.unwrap().revision
+        self.home.read_index(meridian_home::ReadIndex::Anonymous).await.unwrap().revision
     }
 
     pub(super) async fn grant(&self, id: i64, ttl: i64) {

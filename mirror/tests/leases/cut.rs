@@ -7,10 +7,7 @@ use std::sync::{
 };
 
 use async_trait::async_trait;
-use meridian_home::{
-    Call, CallError, Commits, HomeStatus, ResponseHeader, Outcome, WatchError, Home, RangeChanges, Replies,
-    Reply, Snapshot, StreamCall, cluster::Cluster,
-};
+use meridian_home::{Call, CallError, Home, HomeStatus, Outcome, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError, cluster::Cluster};
 use meridian_keyspace::{KeyRange, Revision};
 use tokio::sync::watch;
 use tonic::Code;
@@ -90,16 +87,8 @@ impl Home for Cut {
         self.home.stream(call).await
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
-        self.home.read_index().await
-    }
-
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        self.home.snapshot().await
-    }
-
-    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
-        self.home.follow(from).await
+    async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
+        self.home.read_index(kind).await
     }
 
     async fn watch_range(

@@ -74,12 +74,12 @@ async fn a_fold_that_is_done_and_whose_answer_is_lost_is_not_done_again() {
         world.home.put("app/0", "v").await;
         world.equal(&mirror, &rules, &[]).await;
         for round in 0..2 {
-            let before = direct.home().read_index().await.unwrap().revision;
+            let before = direct.home().read_index(meridian_home::ReadIndex::Anonymous).await.unwrap().revision;
             way.mute();
             world.home.put("app/1", &format!("{round}")).await;
             mirror.shows(State::Waiting).await;
             // It is there, which the mirror does not know.
-            let now = direct.home().read_index().await.unwrap().revision;
+            let now = direct.home().read_index(meridian_home::ReadIndex::Anonymous).await.unwrap().revision;
             assert_eq!(now, before.next());
             way.unmute();
             world.equal(&mirror, &rules, &[]).await;
@@ -160,7 +160,7 @@ async fn a_home_that_is_away_is_waited_for() {
         mirror.shows(State::Waiting).await;
         world.home.members[0].start_again();
         eventually("the home is back", async || {
-            world.home.cluster.home().read_index().await.is_ok()
+            world.home.cluster.home().read_index(meridian_home::ReadIndex::Anonymous).await.is_ok()
         })
         .await;
         world.home.put("app/1", "v").await;

@@ -78,7 +78,7 @@ async fn revisions_per_second_by_size_of_the_fold() {
 /// The home's whole log.
 async fn recorded(world: &World) -> Vec<Commit> {
     let now = world.home.revision().await;
-    let mut log = world.source().log.follow(Revision::new(2)).await.unwrap();
+    let mut log = world.source().log.follow(Revision::new(2), None).await.unwrap();
     let mut commits: Vec<Commit> = vec![];
     while commits.last().is_none_or(|last| last.revision < now) {
         commits.extend(log.next().await.unwrap().unwrap());

@@ -9,14 +9,8 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
-use meridian_home::{
-    CallError, WatchError, Home,
-    cluster::{Cluster, WriteOp, RangeRead, Step},
-    embedded::{EmbeddedConfig, EmbeddedHome},
-    remote::{RemoteConfig, RemoteHome},
-};
+use meridian_home::{Home, cluster::{Cluster, RangeRead, Step, WriteOp}, embedded::{EmbeddedConfig, EmbeddedHome}, remote::{RemoteConfig, RemoteHome}};
 use meridian_keyspace::{Commit, KeyRange, LeaseId, Record, Revision};
 use meridian_mirror::{
     Source, Standby,
@@ -25,7 +19,7 @@ use meridian_mirror::{
     reserved,
     status::{StatusTracker, Mode, State},
 };
-use meridian_revlog::{Log, LogError, LogSnapshot};
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use meridian_runtime::TaskGroup;
 use tempfile::TempDir;
 
@@ -43,33 +37,6 @@ pub(super) const HOLD: Duration = Duration::from_secs(3600);
 /// A call to the clusters of tests fails sooner than an operator's would.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The log straight from a home.
-struct HomeFeed(Arc<dyn Home>);
-
-#[async_trait]
-impl Log for HomeFeed {
-    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
-        let snapshot = self.0.snapshot().await.map_err(failed)?;
-        Ok(LogSnapshot {
-            revision: snapshot.header.revision,
-            keys_total: snapshot.keys_total,
-            pages: snapshot.pages.map(|page| page.map_err(failed)).boxed(),
-        })
-    }
-
-    async fn follow(
-        &self,
-        from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
-        let map = |error| match error {
-            WatchError::Compacted { compacted } => LogError::Compacted { compacted },
-            WatchError::Call(call) => failed(call),
-        };
-        let commits = self.0.follow(from).await.map_err(map)?;
-        Ok(commits.map(move |batch| batch.map_err(map)).boxed())
-    }
-}
-
 /// A log that is in memory already, as a delegate's window is: etcd serves one that is behind a
 /// thousand revisions each tenth of a second.
 pub(super) struct Recorded(pub(super) Vec<Commit>);
@@ -80,10 +47,7 @@ impl Log for Recorded {
         Err(LogError::Unavailable("only the log is recorded".into()))
     }
 
-    async fn follow(
-        &self,
-        from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
+    async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
         let rest = self.0.iter().filter(|commit| commit.revision >= from);
         let rest: Vec<Commit> = rest.cloned().collect();
         let batches: Vec<_> = rest.chunks(500).map(|b| Ok(b.to_vec())).collect();
@@ -91,10 +55,6 @@ impl Log for Recorded {
             .chain(futures_util::stream::pending())
             .boxed())
     }
-}
-
-fn failed(error: CallError) -> LogError {
-    LogError::Unavailable(error.message)
 }
 
 /// One cluster.
@@ -112,7 +72,7 @@ async fn connect(urls: Vec<String>, tasks: &TaskGroup) -> Cluster {
     };
     let home = RemoteHome::connect(config, tasks).unwrap();
     eventually("the cluster answers", async || {
-        home.read_index().await.is_ok()
+        home.read_index(meridian_home::ReadIndex::Anonymous).await.is_ok()
     })
     .await;
     Cluster::new(home, None)
@@ -196,7 +156,7 @@ impl Side {
     }
 
     pub(super) async fn revision(&self) -> Revision {
-        self.cluster.home().read_index().await.unwrap().revision
+        self.cluster.home().read_index(meridian_home::ReadIndex::Anonymous).await.unwrap().revision
     }
 
     /// Every key but those that mirrors keep.
@@ -280,7 +240,7 @@ impl World {
     pub(super) fn source(&self) -> Source {
         Source {
             trust: meridian_revlog::topology::Trust::insecure(),
-            log: Arc::new(HomeFeed(self.home.cluster.home().clone())),
+            log: Arc::new(self.home.cluster.clone()),
             home: self.home.cluster.clone(),
         }
     }

@@ -6,12 +6,11 @@ use std::sync::{
 };
 
 use async_trait::async_trait;
-use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, stream};
-use meridian_home::{Home, cluster::Cluster};
+use meridian_home::cluster::Cluster;
 use meridian_keyspace::{Commit, Revision};
 use meridian_mirror::status::State;
-use meridian_revlog::{Log, LogError, LogSnapshot};
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use tokio::time::timeout;
 
 use super::{
@@ -29,10 +28,7 @@ impl Log for Kept {
         Err(LogError::Unavailable("parity takes none".to_owned()))
     }
 
-    async fn follow(
-        &self,
-        from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
+    async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
         let rest = self.0.iter().filter(|commit| commit.revision >= from);
         let rest = Ok(rest.cloned().collect());
         Ok(stream::iter([rest]).chain(stream::pending()).boxed())
@@ -42,7 +38,7 @@ impl Log for Kept {
 /// All that the home still knows, from its second revision on.
 async fn kept(home: &Cluster) -> Kept {
     let last = revision(home).await;
-    let mut stream = home.home().follow(Revision::new(2)).await.unwrap();
+    let mut stream = home.follow(Revision::new(2), None).await.unwrap();
     let mut commits: Vec<Commit> = Vec::new();
     while commits.last().is_none_or(|commit| commit.revision < last) {
         let batch = timeout(LIMIT, stream.next()).await.unwrap();
@@ -90,7 +86,7 @@ async fn a_gap_that_the_log_covers_needs_no_bootstrap_though_the_home_has_compac
 
 /// A home's log until the home is lost.
 struct Ending {
-    home: Arc<dyn Home>,
+    home: meridian_home::cluster::Cluster,
     told: Arc<AtomicI64>,
     is_lost: AtomicBool,
 }
@@ -101,15 +97,12 @@ impl Log for Ending {
         Err(LogError::Unavailable("parity takes none".to_owned()))
     }
 
-    async fn follow(
-        &self,
-        from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
+    async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
         let lost = |_| LogError::Unavailable("the home is lost".to_owned());
         if self.is_lost.load(Ordering::Relaxed) {
             return Err(lost(()));
         }
-        let commits = self.home.follow(from).await.map_err(|_| lost(()))?;
+        let commits = self.home.follow(from, None).await.map_err(|_| lost(()))?;
         let told = self.told.clone();
         let seen = commits.map(move |batch| {
             let batch = batch.map_err(|_| lost(()))?;
@@ -126,7 +119,7 @@ async fn what_was_told_before_the_home_was_lost_outlasts_a_standby_that_is_away(
     let pair = Pair::embedded(4);
     write(&pair, 5).await;
     let feed = Arc::new(Ending {
-        home: pair.home.home().clone(),
+        home: pair.home.clone(),
         told: Arc::default(),
         is_lost: false.into(),
     });

@@ -13,10 +13,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use meridian_home::{
-    Call, CallError, Commits, HomeStatus, ResponseHeader, WatchError, Home, Method, RangeChanges, Replies,
-    Reply, Snapshot, StreamCall,
-};
+use meridian_home::{Call, CallError, Home, HomeStatus, Method, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError};
 use meridian_keyspace::{KeyRange, Revision};
 use parking_lot::Mutex;
 use tokio::{sync::watch, task::JoinHandle, time::sleep};
@@ -199,16 +196,8 @@ impl Home for Hostile {
         self.inner.stream(call).await
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
-        self.inner.read_index().await
-    }
-
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        self.inner.snapshot().await
-    }
-
-    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
-        self.inner.follow(from).await
+    async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
+        self.inner.read_index(kind).await
     }
 
     async fn watch_range(

@@ -6,21 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use async_trait::async_trait;
-use futures_core::stream::BoxStream;
-use futures_util::StreamExt;
-use meridian_home::{
-    WatchError, Home,
-    cluster::Cluster,
-    embedded::{EmbeddedConfig, EmbeddedHome},
-    remote::{PeerPort, RemoteConfig, RemoteHome},
-};
-use meridian_keyspace::{Commit, Revision};
+use meridian_home::{Home, cluster::Cluster, embedded::{EmbeddedConfig, EmbeddedHome}, remote::{PeerPort, RemoteConfig, RemoteHome}};
+use meridian_keyspace::Revision;
 use meridian_mirror::{
     Mirror, MirrorConfig, MirrorMode, Source, Standby,
     status::{MirrorStatus, State},
 };
-use meridian_revlog::{Log, LogError, LogSnapshot};
+use meridian_revlog::Log;
 use meridian_runtime::TaskGroup;
 use tempfile::TempDir;
 
@@ -31,31 +23,6 @@ pub(super) const LIMIT: Duration = Duration::from_secs(60);
 
 /// How often a level is looked at.
 pub(super) const LOOK: Duration = Duration::from_millis(5);
-
-/// The log straight from a home.
-struct Straight(Arc<dyn Home>);
-
-#[async_trait]
-impl Log for Straight {
-    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
-        Err(LogError::Unavailable("parity takes none".to_owned()))
-    }
-
-    async fn follow(
-        &self,
-        from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
-        let commits = self.0.follow(from).await.map_err(failed)?;
-        Ok(commits.map(|batch| batch.map_err(failed)).boxed())
-    }
-}
-
-fn failed(error: WatchError) -> LogError {
-    match error {
-        WatchError::Compacted { compacted } => LogError::Compacted { compacted },
-        WatchError::Call(error) => LogError::Unavailable(error.to_string()),
-    }
-}
 
 /// Two clusters.
 pub(super) struct Pair {
@@ -94,7 +61,7 @@ impl Pair {
             let config = RemoteConfig::of(std::slice::from_ref(&etcd.url));
             let home = RemoteHome::connect(config, &tasks).unwrap();
             let deadline = Instant::now() + LIMIT;
-            while let Err(error) = home.read_index().await {
+            while let Err(error) = home.read_index(meridian_home::ReadIndex::Anonymous).await {
                 assert!(Instant::now() < deadline, "{error}");
                 tokio::time::sleep(LOOK).await;
             }
@@ -148,7 +115,7 @@ impl Pair {
 
     /// A mirror at work, until it is stopped.
     pub(super) fn mirror(&self, name: &str) -> Running {
-        self.mirror_by(name, Arc::new(Straight(self.home.home().clone())))
+        self.mirror_by(name, Arc::new(self.home.clone()))
     }
 
     /// One that gets the log from elsewhere.

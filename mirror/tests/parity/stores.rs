@@ -1,5 +1,6 @@
 //! Two stores compared in full: every key with every field at a revision, and every commit up to it.
 
+use meridian_revlog::Log;
 use futures_util::StreamExt;
 use meridian_home::cluster::{Cluster, RangeRead};
 use meridian_keyspace::{Commit, KeyRange, Record, Revision};
@@ -25,7 +26,7 @@ pub(super) async fn commits(cluster: &Cluster, until: Revision) -> Vec<(Revision
     if until <= Revision::new(1) {
         return Vec::new();
     }
-    let mut stream = cluster.home().follow(Revision::new(2)).await.unwrap();
+    let mut stream = cluster.follow(Revision::new(2), None).await.unwrap();
     while seen.last().is_none_or(|last| last.revision < until) {
         let batch = timeout(LIMIT, stream.next()).await.unwrap();
         seen.extend(batch.unwrap().unwrap());

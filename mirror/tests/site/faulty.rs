@@ -3,10 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use meridian_home::{
-    Call, CallError, Commits, HomeStatus, ResponseHeader, WatchError, Home, RangeChanges, Replies, Reply,
-    Snapshot, StreamCall,
-};
+use meridian_home::{Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError};
 use meridian_keyspace::{KeyRange, Revision};
 
 /// What becomes of calls, by the names of their methods.
@@ -50,16 +47,8 @@ impl<F: Fault> Home for Faulty<F> {
         }
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
-        self.0.read_index().await
-    }
-
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        self.0.snapshot().await
-    }
-
-    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
-        self.0.follow(from).await
+    async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
+        self.0.read_index(kind).await
     }
 
     async fn watch_range(

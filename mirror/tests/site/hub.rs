@@ -26,7 +26,7 @@ use meridian_revlog::topology::{Phase, Role, Topology};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout_at};
 
-use super::link::{Link, Straight};
+use super::link::Link;
 
 /// What two hubs have in common: the link between them.
 pub(super) struct Network {
@@ -352,9 +352,7 @@ impl SiteHub for HubHandle {
         Source {
             trust: meridian_revlog::topology::Trust::insecure(),
             home: Cluster::new(link(&peer.serves_calls), self.0.credentials.clone()),
-            log: Arc::new(Straight {
-                link: link(&peer.serves_log),
-            }),
+            log: Arc::new(Cluster::new(link(&peer.serves_log), None)),
         }
     }
 

@@ -5,12 +5,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, future, stream};
-use meridian_home::{
-    Call, CallError, Commits, HomeStatus, ResponseHeader, WatchError, Home, RangeChanges, Replies, Reply,
-    Snapshot, StreamCall,
-};
-use meridian_keyspace::{Commit, KeyRange, Revision};
-use meridian_revlog::{Log, LogError, LogSnapshot};
+use meridian_home::{Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError};
+use meridian_keyspace::{KeyRange, Revision};
 use tokio::sync::watch;
 
 /// A home behind a link.
@@ -64,19 +60,8 @@ impl Home for Link {
         self.over(self.home.stream(call)).await
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
-        self.over(self.home.read_index()).await
-    }
-
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        self.over(self.home.snapshot()).await
-    }
-
-    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
-        if !*self.is_open.borrow() {
-            return Err(CallError::no_connection().into());
-        }
-        Ok(self.until_cut(self.home.follow(from).await?))
+    async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
+        self.over(self.home.read_index(kind)).await
     }
 
     async fn watch_range(
@@ -92,32 +77,5 @@ impl Home for Link {
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {
         self.over(self.home.auth_enabled()).await
-    }
-}
-
-/// The log straight from a home, while `serves` is so.
-pub(super) struct Straight {
-    pub(super) link: Arc<Link>,
-}
-
-#[async_trait]
-impl Log for Straight {
-    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
-        Err(LogError::Unavailable("parity takes none".to_owned()))
-    }
-
-    async fn follow(
-        &self,
-        from: Revision,
-    ) -> Result<BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError> {
-        let commits = self.link.follow(from).await.map_err(failed)?;
-        Ok(commits.map(|batch| batch.map_err(failed)).boxed())
-    }
-}
-
-fn failed(error: WatchError) -> LogError {
-    match error {
-        WatchError::Compacted { compacted } => LogError::Compacted { compacted },
-        WatchError::Call(error) => LogError::Unavailable(error.to_string()),
     }
 }

@@ -22,7 +22,7 @@ use meridian_mirror::{
     reserved::GUARD,
     site::{Progress, SiteConfig, SiteError, SiteHandle, SiteStatus},
 };
-use meridian_revlog::topology::{KEY, Topology};
+use meridian_revlog::{Log, topology::{KEY, Topology}};
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -291,7 +291,7 @@ async fn side(
     };
     let home = RemoteHome::connect(config, tasks).unwrap();
     let deadline = Instant::now() + TIMEOUT;
-    while let Err(error) = home.read_index().await {
+    while let Err(error) = home.read_index(meridian_home::ReadIndex::Anonymous).await {
         assert!(Instant::now() < deadline, "{error}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -347,7 +347,7 @@ pub(super) async fn records(cluster: &Cluster, at: Revision) -> Vec<Record> {
 /// Every commit from the first to `until`, without the guard.
 pub(super) async fn commits(cluster: &Cluster, until: Revision) -> Vec<(Revision, Vec<Record>)> {
     let mut seen: Vec<Commit> = Vec::new();
-    let mut stream = cluster.home().follow(Revision::new(2)).await.unwrap();
+    let mut stream = cluster.follow(Revision::new(2), None).await.unwrap();
     while seen.last().is_none_or(|last| last.revision < until) {
         let batch = timeout(TIMEOUT, stream.next()).await.unwrap();
         seen.extend(batch.unwrap().unwrap());

@@ -1,6 +1,7 @@
 //! A small replay: each revision of the home becomes one transaction on the standby that also
 //! writes the guard, and builds on the guard as the one before left it. Faults are planted here.
 
+use meridian_revlog::Log;
 use futures_util::StreamExt;
 use meridian_home::cluster::{Cluster, ExpectedKey, CheckpointedWrite, WriteOp, CheckpointResult, Step};
 use meridian_keyspace::{Commit, Record, Revision};
@@ -42,7 +43,7 @@ struct Follower {
 
 impl Follower {
     async fn follow(mut self, home: Cluster) {
-        let mut commits = home.home().follow(self.at.next()).await.unwrap();
+        let mut commits = home.follow(self.at.next(), None).await.unwrap();
         while let Some(batch) = commits.next().await {
             // The home is gone at a test's end.
             let Ok(commits) = batch else { return };

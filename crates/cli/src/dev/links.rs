@@ -11,8 +11,8 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use meridian_delegate::{Congestion, HubConfig, LinkConfig, NodeConfig, NodeName};
-use meridian_home::Home;
+use meridian_delegate::{Congestion, Hub, HubConfig, Node, LinkConfig, NodeConfig, NodeName};
+use meridian_home::embedded::EmbeddedHome;
 use meridian_runtime::TaskGroup;
 
 use super::path::DelayProxy;
@@ -41,7 +41,7 @@ impl Links {
     }
 
     /// The hub of the region beside `home`.
-    pub(super) fn hub(&self, region: &str, home: Arc<dyn Home>) -> Result<Upstream> {
+    pub(super) fn hub(&self, region: &str, home: Arc<EmbeddedHome>) -> Result<Upstream> {
         let (me, link) = self.identity(region, Privilege::Hub)?;
         let config = HubConfig {
             me,
@@ -49,7 +49,8 @@ impl Links {
             link,
             window_bytes: WINDOW_BYTES,
         };
-        Upstream::hub(config, home, &self.tasks).context("start the hub")
+        let hub = Hub::start(config, home.clone(), home, &self.tasks).context("start the hub")?;
+        Ok(Upstream::of_hub(Arc::new(hub)))
     }
 
     /// A region that is `round_trip` away from `hub`.
@@ -59,7 +60,7 @@ impl Links {
         hub: &Upstream,
         round_trip: Duration,
     ) -> Result<Upstream> {
-        let Upstream::Hub(hub) = hub else {
+        let Some(hub) = hub.links.as_ref().and_then(|links| links.hub()) else {
             anyhow::bail!("only a hub can be linked to");
         };
         let (me, link) = self.identity(region, Privilege::Node)?;
@@ -73,14 +74,12 @@ impl Links {
             link,
             window_bytes: WINDOW_BYTES,
         };
-        let way = Upstream::linked(config, &self.tasks).context("start the link")?;
-        if let Upstream::Linked(node) = &way {
+        let node = Node::start(config, &self.tasks).context("start the link")?;
             // Other regions measure as far to here as the hub is.
             let path = DelayProxy::open(node.local_addr(), round_trip / 2, &self.tasks);
             let path = path.await.context("open the emulated path")?;
             node.set_rtt_address(path.address().to_string());
-        }
-        Ok(way)
+        Ok(Upstream::of_node(node))
     }
 
     fn identity(&self, region: &str, right: Privilege) -> Result<(NodeName, LinkConfig)> {

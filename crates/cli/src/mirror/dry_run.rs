@@ -2,7 +2,6 @@
 //!
 //! Invariant: nothing is written, on either side.
 
-mod pages;
 
 use std::{fmt::Write, sync::Arc};
 
@@ -15,7 +14,6 @@ use meridian_mirror::{
 };
 use meridian_runtime::TaskGroup;
 
-use pages::Pages;
 
 use crate::{
     Exit, show,
@@ -30,7 +28,7 @@ pub(crate) async fn show_start(conf: &Conf) -> Result<Exit> {
     let tasks = TaskGroup::root("dry-run");
     let HomeClient { home, .. } = HomeClient::open(conf, &tasks)?;
     let source = Source {
-        log: Arc::new(Pages(home.clone())),
+        log: Arc::new(home.clone()),
         home,
         trust: wire::trust(conf)?,
     };

@@ -156,7 +156,7 @@ async fn standby(options: &Options, tasks: &TaskGroup) -> Result<Option<Revision
         None if options.standby.is_empty() => Ok(None),
         None => {
             let urls = options.standby.iter().map(ToString::to_string);
-            let header = cluster(options, urls, tasks)?.home().read_index().await;
+            let header = cluster(options, urls, tasks)?.home().read_index(meridian_home::ReadIndex::Anonymous).await;
             let header = header.context("ask the standby for its revision")?;
             Ok(Some(header.revision))
         }

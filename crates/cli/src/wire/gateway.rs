@@ -16,6 +16,7 @@ use anyhow::{Context, Result};
 use meridian_delegate::{LinkStatus, NodeDocument, LinkRole};
 use meridian_engine::{Engine, EngineConfig};
 use meridian_gateway_consul::{FrontendHandle as ConsulHandle, FrontendReader as ConsulReader};
+use meridian_gateway_consul::rtt::{NoRttSource, RttSource};
 use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle, StatusReader, FrontendStatus};
 use meridian_mirror::status::MirrorStatus;
 use meridian_runtime::{
@@ -33,7 +34,7 @@ use crate::status::all::{AllNodes, NodeResponse};
 use super::{
     ConsulFrontend, ConsulPlan, MirrorView, MoveView, COMPONENT_STOP_TIMEOUT, Upstream,
     consul::derived,
-    follow::follow,
+    ranging::LinkRtt,
     problems,
     report::{ConsulReport, NodeStatus, all_ended, with_link_advice},
 };
@@ -119,15 +120,18 @@ impl Gateway {
             trust: upstream.trust(),
             ..engine
         };
-        let engine = Engine::start_with_derived(engine, upstream.home(), upstream.log(), derived, &core);
-        upstream.serve_from(&engine, &core);
-        follow(&upstream, &engine, &core);
+        let engine = Engine::start_with_derived(engine, upstream.home.clone(), upstream.log.clone(), derived, &core);
+        let mut rtt: Arc<dyn RttSource> = Arc::new(NoRttSource);
+        if let Some(links) = &upstream.links {
+            links.clone().attach(&engine, &core);
+            rtt = Arc::new(LinkRtt(links.clone()));
+        }
         let limiter = Limiter::new(limits.fit_to_process());
         let etcd = etcd
             .map(|plan| start_etcd(plan, &engine, &limiter, &upstream, tasks))
             .transpose()?;
         let consul = consul.zip(catalog).map(|(plan, catalog)| {
-            ConsulFrontend::open(plan, catalog, &engine, &limiter, upstream.rtt(), tasks)
+            ConsulFrontend::open(plan, catalog, &engine, &limiter, rtt, tasks)
         });
         let consul = consul.transpose()?;
         let view = GatewayView {
@@ -146,12 +150,13 @@ impl Gateway {
             started: Instant::now(),
             stopping: Arc::default(),
         };
-        // The way holds this for good, and the view holds the way: it is to hold no view itself.
-        if let Some(mirror) = view.mirror.clone() {
-            view.upstream.set_mirror(Arc::new(move || mirror.position()));
+        if let Some(links) = &view.upstream.links {
+            if let Some(mirror) = view.mirror.clone() {
+                links.set_mirror(Arc::new(move || mirror.position()));
+            }
+            let view = view.clone();
+            links.set_status(Arc::new(move || view.status().to_json()));
         }
-        let (seen, upstream) = (view.clone(), view.upstream.clone());
-        upstream.set_status(Arc::new(move || seen.status().to_json()));
         Ok(Self {
             view,
             etcd: etcd.map(|(etcd, _)| etcd),
@@ -188,7 +193,9 @@ impl Gateway {
         };
         let (etcd, consul) = tokio::join!(etcd, consul);
         // After the frontends, whose calls also go through the hub.
-        view.upstream.drain(drain).await;
+        if let Some(links) = &view.upstream.links {
+            links.drain(drain).await;
+        }
         let engine = all_ended("engine", &core.stop(COMPONENT_STOP_TIMEOUT).await);
         etcd && consul && engine
     }
@@ -281,8 +288,8 @@ impl GatewayView {
 
     /// Every node's status, as the hub gathers it; of a node that has no links, its own.
     async fn gather(&self) -> Result<String, String> {
-        let nodes = match self.upstream.status_all().await? {
-            Some(documents) => documents
+        let nodes = match &self.upstream.links {
+            Some(links) => links.status_all().await?
                 .into_iter()
                 .map(|NodeDocument { node, document: answer }| {
                     NodeResponse::new(node.region, node.name, answer)
@@ -308,10 +315,8 @@ impl GatewayView {
         let lacks_hub = link.is_some_and(|link| link.role != LinkRole::Hub && link.hub.is_none());
         let mut all = problems::home_problems(&self.engine, lacks_hub);
         all.extend(self.mirror_status().iter().flat_map(problems::mirror_problems));
-        if let Upstream::Site(site) = &self.upstream
-            && !site.leads()
-        {
-            all.extend(problems::member_problems("local etcd", &site.cluster.describe()));
+        if let Some(members) = self.upstream.links.as_ref().and_then(|links| links.standby_members()) {
+            all.extend(problems::member_problems("local etcd", &members));
         }
         all.extend(self.moving.iter().flat_map(MoveView::problems));
         all
@@ -362,9 +367,11 @@ fn start_etcd(
         advertise,
         mut api,
     } = plan;
-    upstream.advertise_gateway(&advertise);
-    let (configured, upstream) = (api.peers, upstream.clone());
-    api.peers = Arc::new(move || [configured(), upstream.region_gateways()].concat());
+    if let Some(links) = upstream.links.clone() {
+        links.advertise_gateway(&advertise);
+        let configured = api.peers;
+        api.peers = Arc::new(move || [configured(), links.region_gateways()].concat());
+    }
     let listen = listener.local_addr().context("look at the open port")?;
     let config = FrontendConfig {
         limiter: Arc::clone(limiter),

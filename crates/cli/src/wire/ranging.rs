@@ -5,47 +5,22 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use meridian_delegate::{LinkStatus, Node, NodeName};
-use meridian_gateway_consul::rtt::{NoRttSource, RttSource, RttTarget};
+use meridian_delegate::NodeName;
+use meridian_gateway_consul::rtt::{RttSource, RttTarget};
 
-use super::Upstream;
+use super::way::Links;
 
-impl Upstream {
-    /// What measures the way to other regions.
-    pub(crate) fn rtt(&self) -> Arc<dyn RttSource> {
-        match self {
-            Self::Direct(_) => Arc::new(NoRttSource),
-            Self::Hub(..) | Self::Linked(_) | Self::Site(_) => Arc::new(LinkRanging(self.clone())),
-        }
-    }
-}
+/// Gives the Consul frontend the round-trip times that the links measure.
+pub(super) struct LinkRtt(pub(super) Arc<dyn Links>);
 
-struct LinkRanging(Upstream);
-
-impl LinkRanging {
-    fn node(&self) -> Option<&Node> {
-        match &self.0 {
-            Upstream::Linked(node) => Some(node),
-            Upstream::Site(site) => Some(&site.node),
-            Upstream::Direct(_) | Upstream::Hub(..) => None,
-        }
-    }
-}
-
-impl RttSource for LinkRanging {
+impl RttSource for LinkRtt {
+    /// A hub needs no address, because all other regions have a link to it.
     fn address(&self) -> Option<String> {
-        match &self.0 {
-            Upstream::Linked(node) => Some(node.rtt_address().to_owned()),
-            Upstream::Site(site) => Some(site.node.rtt_address().to_owned()),
-            // Whoever is not of a hub's region is linked to it anyway.
-            Upstream::Direct(_) | Upstream::Hub(..) => None,
-        }
+        Some(self.0.node()?.rtt_address().to_owned())
     }
 
     fn set_targets(&self, stations: &[RttTarget]) {
-        let Some(node) = self.node() else {
-            return;
-        };
+        let Some(node) = self.0.node() else { return };
         let targets = stations.iter().map(|station| {
             let name = NodeName {
                 region: station.region.clone(),
@@ -62,13 +37,13 @@ impl RttSource for LinkRanging {
             let least: &mut Duration = measured.entry(Arc::from(region)).or_insert(rtt);
             *least = rtt.min(*least);
         };
-        for peer in self.0.status().iter().flat_map(LinkStatus::wan_peers) {
+        for peer in self.0.link_status().wan_peers() {
             let region = peer.peer.split('/').next().unwrap_or_default();
             if let Ok(rtt) = Duration::try_from_secs_f64(peer.rtt_ms / 1e3) {
                 add(region, rtt);
             }
         }
-        if let Some(node) = self.node() {
+        if let Some(node) = self.0.node() {
             for (name, rtt) in node.rtt_monitor().measured() {
                 add(&name.region, rtt);
             }

@@ -17,10 +17,11 @@ use std::{
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
-use meridian_conf::{Cluster as ClusterConf, Conf, Hub as HubConf, Link, Move};
-use meridian_delegate::{WritePause, Hub, HubConfig, LinkStatus, Node, NodeConfig, NodeName};
+use meridian_conf::{Conf, Move};
+use meridian_delegate::{Hub, HubConfig, LinkStatus, Node, NodeConfig, WritePause};
 use meridian_home::{
     DirectWrite, Home,
+    HomeStatus, remote::RemoteHome,
     cluster::{Cluster, Credentials},
 };
 use meridian_keyspace::Revision;
@@ -28,13 +29,13 @@ use meridian_mirror::{
     Source, Standby,
     site::{Fitness, WritePause as SitePause, SiteConfig, SiteHandle, SiteHub},
 };
-use meridian_revlog::Log;
 use meridian_revlog::topology::{Role, Topology, Trust};
 use meridian_runtime::TaskGroup;
 use serde::Deserialize;
 use tokio::{sync::watch, time::timeout};
 
-use super::{to_usize, follow, login, standby, way};
+use super::{follow, standby};
+use super::way::{Links, Side, Upstream};
 use feed::{HomeLocation, SiteLog};
 pub(crate) use moves::{MoveQuery, MoveView, NO_HASHKV, describe_metrics};
 
@@ -50,46 +51,29 @@ pub(crate) struct Site {
     responding_regions: watch::Sender<BTreeSet<String>>,
 }
 
-/// What a site is made from.
-pub(super) struct SitePlan<'a> {
-    pub(super) me: NodeName,
-    pub(super) home: (&'a ClusterConf, Arc<dyn Home>),
-    pub(super) hub: &'a HubConf,
-    pub(super) link: &'a Link,
-    pub(super) moving: &'a Move,
-}
-
 impl Site {
-    /// Opens hub and node; nobody is served before the driver says so.
-    pub(super) async fn open(plan: SitePlan<'_>, tasks: &TaskGroup) -> Result<Arc<Self>> {
-        let SitePlan {
-            me,
-            home: (conf, home),
-            hub,
-            link,
-            moving,
-        } = plan;
-        let window_bytes = to_usize(link.window.bytes);
-        let hub_config = HubConfig {
-            me: me.clone(),
-            listen: hub.listen,
-            link: way::link_config(link),
-            window_bytes,
-        };
-        let hubs = hubs_elsewhere(moving, &me.region);
-        let region = me.region.clone();
+    /// Starts the hub and the node. They serve no requests until the driver sets a role.
+    pub(super) async fn open(
+        config: HubConfig,
+        home: Arc<RemoteHome>,
+        home_login: Option<Credentials>,
+        moving: &Move,
+        tasks: &TaskGroup,
+    ) -> Result<Arc<Self>> {
+        let region = config.me.region.clone();
+        let hubs = hubs_elsewhere(moving, &region);
         let node_config = NodeConfig {
-            me,
+            me: config.me.clone(),
             hubs: hubs.clone(),
             listen: moving.listen,
             advertise: moving.advertise.as_ref().map(ToString::to_string),
-            link: way::link_config(link),
-            window_bytes,
+            link: config.link.clone(),
+            window_bytes: config.window_bytes,
         };
-        let cluster = Cluster::new(Arc::clone(&home), login::read_login(conf.login.as_ref())?);
+        let cluster = Cluster::new(home.clone(), home_login.clone());
         let record = timeout(sole_hub::PROBE_TIMEOUT, follow::read_record(&cluster)).await;
         let record = record.ok().and_then(Result::ok).flatten();
-        let hub = Arc::new(Hub::start(hub_config, home, tasks).context("open [hub]")?);
+        let hub = Arc::new(Hub::start(config, home.clone(), home, tasks).context("open [hub]")?);
         hub.set_role(&Role::Unknown);
         let record = record.and_then(|stored| hub.trust().read_key(&stored));
         let addresses = hubs_of(moving).remove(&region).unwrap_or_default();
@@ -97,12 +81,12 @@ impl Site {
         let node =
             Node::start_with(node_config, hub.trust().clone(), tasks).context("open [move]")?;
         hub.set_uplink(&node);
-        tracing::info!(listen = %hub.local_addr(), ?hubs, "a site of the home");
+        tracing::info!(listen = %hub.local_addr(), other_sites = hubs.join(","), "site started");
         let site = Arc::new(Self {
             hub,
             node: Arc::new(node),
             cluster: Arc::clone(cluster.home()),
-            home_login: login::read_login(conf.login.as_ref())?,
+            home_login,
             location: watch::Sender::new(HomeLocation::Unknown),
             newest_record: watch::Sender::new(None),
             responding_regions: watch::Sender::default(),
@@ -130,36 +114,13 @@ impl Site {
         Ok(driver)
     }
 
-    /// The home, for calls: wherever it is.
-    pub(super) fn home(&self) -> Arc<dyn Home> {
-        self.hub.home()
+    pub(super) fn upstream(self: &Arc<Self>) -> Upstream {
+        let log = SiteLog::new(self.hub.log(), self.node.log(), self.location.subscribe());
+        Upstream { home: self.hub.home(), log: Arc::new(log), links: Some(self.clone()) }
     }
 
-    /// The log, from wherever the home is.
-    pub(super) fn log(&self) -> Arc<dyn Log> {
-        let (own, elsewhere) = (self.hub.log(), self.node.log());
-        Arc::new(SiteLog::new(own, elsewhere, self.location.subscribe()))
-    }
-
-    /// Whether this site's own cluster is the home.
-    pub(super) fn leads(&self) -> bool {
+    fn leads(&self) -> bool {
         *self.location.borrow() == HomeLocation::Here
-    }
-
-    /// How the links stand: those of the hub while it leads, else those of the node.
-    pub(super) fn status(&self) -> LinkStatus {
-        match self.leads() {
-            true => self.hub.status(),
-            false => LinkStatus {
-                posture: self.hub.status().posture,
-                ..self.node.status()
-            },
-        }
-    }
-
-    /// The newest record that hub or node has heard.
-    pub(super) fn topologies(&self) -> watch::Receiver<Option<Topology>> {
-        self.newest_record.subscribe()
     }
 
     /// What one of the two hears, the other is told.
@@ -185,6 +146,43 @@ impl Site {
                 else => return,
             }
         }
+    }
+}
+
+impl Links for Site {
+    fn hub(&self) -> Option<&Hub> {
+        Some(&self.hub)
+    }
+
+    fn node(&self) -> Option<&Node> {
+        Some(&self.node)
+    }
+
+    fn active(&self) -> Side<'_> {
+        if self.leads() { Side::Hub(&self.hub) } else { Side::Node(&self.node) }
+    }
+
+    fn newest_topology(&self) -> watch::Receiver<Option<Topology>> {
+        self.newest_record.subscribe()
+    }
+
+    /// Only the driver sets the hub's role.
+    fn on_log_topology(&self, record: &Topology, _: &str) {
+        self.broadcast(record);
+    }
+
+    fn link_status(&self) -> LinkStatus {
+        match self.leads() {
+            true => self.hub.status(),
+            false => LinkStatus {
+                posture: self.hub.status().posture,
+                ..self.node.status()
+            },
+        }
+    }
+
+    fn standby_members(&self) -> Option<HomeStatus> {
+        (!self.leads()).then(|| self.cluster.describe())
     }
 }
 

@@ -51,8 +51,8 @@ impl MirrorEnds {
 /// The log and the home, as `way` leads to them.
 pub(crate) fn source(upstream: &Upstream, home_login: Option<Credentials>) -> Source {
     Source {
-        log: upstream.log(),
-        home: Cluster::new(upstream.home(), home_login),
+        log: upstream.log.clone(),
+        home: Cluster::new(upstream.home.clone(), home_login),
         trust: upstream.trust(),
     }
 }

@@ -6,12 +6,12 @@ use meridian_etcd_api::{
     EtcdError, Method,
     etcdserverpb::{AuthStatusRequest, AuthStatusResponse},
 };
-use prost::Message;
 use tokio::sync::Mutex;
 use tonic::Code;
 
 use super::{Access, AuthInventory, Cluster, TokenCheck, parse_header};
 use crate::{CallError, Outcome};
+use crate::api::{AuthPolicy, PolicyRequest, PolicyRole, PolicyUser, ReadRange};
 
 /// Attempts to read users and roles without a concurrent change.
 const READ_ATTEMPTS: usize = 4;
@@ -26,69 +26,6 @@ const IDLE_LAST: Duration = Duration::from_secs(128);
 /// Pause between two measurements of the token TTL.
 const MEASUREMENT_PAUSE: Duration = Duration::from_secs(60);
 
-/// A request for the [`AuthPolicy`].
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct PolicyRequest {
-    /// The version that the caller has; zero for none.
-    #[prost(uint64, tag = "1")]
-    pub known_version: u64,
-    /// The response includes every change acknowledged at least this long before the request.
-    #[prost(uint64, tag = "2")]
-    pub max_age_ms: u64,
-}
-
-/// A consistent copy of a cluster's users and read permissions. It holds no passwords or tokens.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct AuthPolicy {
-    /// Identifies this copy. If the caller has it already, `users` and `roles` are left out.
-    #[prost(uint64, tag = "1")]
-    pub version: u64,
-    /// Whether a password change also changes `version`. etcd 3.4 has no auth revision to show it.
-    #[prost(bool, tag = "2")]
-    pub has_revision: bool,
-    /// A lower bound on etcd's `--auth-token-ttl`.
-    #[prost(uint32, tag = "3")]
-    pub token_ttl_seconds: u32,
-    /// All users.
-    #[prost(message, repeated, tag = "4")]
-    pub users: Vec<PolicyUser>,
-    /// All roles.
-    #[prost(message, repeated, tag = "5")]
-    pub roles: Vec<PolicyRole>,
-}
-
-/// A user in an [`AuthPolicy`].
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct PolicyUser {
-    /// The user's name.
-    #[prost(string, tag = "1")]
-    pub name: String,
-    /// The names of the user's roles.
-    #[prost(string, repeated, tag = "2")]
-    pub roles: Vec<String>,
-}
-
-/// A role in an [`AuthPolicy`].
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct PolicyRole {
-    /// The role's name.
-    #[prost(string, tag = "1")]
-    pub name: String,
-    /// The ranges that it may read.
-    #[prost(message, repeated, tag = "2")]
-    pub reads: Vec<ReadRange>,
-}
-
-/// A key range in the form of etcd's requests.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct ReadRange {
-    /// The first key.
-    #[prost(bytes = "vec", tag = "1")]
-    pub key: Vec<u8>,
-    /// The exclusive end; empty for a single key, one zero byte for no end.
-    #[prost(bytes = "vec", tag = "2")]
-    pub range_end: Vec<u8>,
-}
 
 /// Shares reads of the policy between all callers, because each costs etcd raft proposals.
 #[derive(Default)]

@@ -15,7 +15,7 @@ use meridian_keyspace::Revision;
 
 use super::{
     Cluster, parse_header,
-    fold::{WriteOp, leaves},
+    fold::{WriteOp, operations},
 };
 use crate::{CallError, ResponseHeader};
 
@@ -65,7 +65,7 @@ impl Cluster {
     ) -> Result<AppliedTxn, CallError> {
         let request = TxnRequest {
             compare: guards.iter().map(compare).collect(),
-            success: leaves(ops),
+            success: operations(ops),
             failure: Vec::new(),
         };
         let response: TxnResponse = self.call(Method::KvTxn, &request).await?;

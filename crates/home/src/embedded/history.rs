@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
-use futures_util::{StreamExt, stream};
-use meridian_etcd_api::EtcdError;
-use meridian_keyspace::{Change, Commit, Event, KeyRange, Revision};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use meridian_keyspace::{Change, Commit, Event, KeyRange, KeySpan, RangeQuery, Revision, shared::Step};
+use meridian_revlog::{Commits, LogError, LogSnapshot};
 
-use super::{disk::FIRST_REVISION, node::Node, pages::Pages, published::CommittedState, refuse};
-use crate::{CallError, Commits, WatchError, RangeChanges, RangeProgress, Snapshot};
+use super::{disk::FIRST_REVISION, published::CommittedState};
+use crate::{RangeChanges, RangeProgress, WatchError};
 
 /// One piece at most, unless a single change is larger: some 100 microseconds under the read lock
 /// and a few MiB in flight per reader.
@@ -65,68 +65,33 @@ pub(super) async fn next(committed: &CommittedState, from: Revision) -> Result<V
     }
 }
 
-/// Every commit from `from` on.
-pub(super) fn follow(node: &Arc<Node>, from: Revision) -> Result<Commits, WatchError> {
-    available(&node.committed, from)?;
-    let pieces = batches(node, from, |changes| {
-        changes
-            .iter()
-            .map(|change| commit_of(change))
-            .collect::<Vec<Commit>>()
+pub(super) fn follow(committed: &Arc<CommittedState>, from: Revision) -> Result<Commits, LogError> {
+    let commits = batches(committed, from)?.map_ok(|batch| batch.iter().map(|change| Commit::from(&**change)).collect());
+    Ok(commits.err_into().boxed())
+}
+
+pub(super) fn watch_range(committed: &Arc<CommittedState>, range: KeyRange, from: Revision) -> Result<RangeChanges, WatchError> {
+    let changes = batches(committed, from)?.map_ok(move |batch| RangeProgress {
+        complete_to: last_revision(&batch),
+        changes: batch.iter().filter_map(|change| filter_change(change, &range)).collect(),
     });
-    Ok(pieces.boxed())
+    Ok(changes.boxed())
 }
 
-/// The changes of one range from `from` on.
-pub(super) fn watch_range(
-    node: &Arc<Node>,
-    range: KeyRange,
+fn batches(
+    committed: &Arc<CommittedState>,
     from: Revision,
-) -> Result<RangeChanges, WatchError> {
-    available(&node.committed, from)?;
-    let pieces = batches(node, from, move |changes| RangeProgress {
-        complete_to: changes.last().expect("a piece is not empty").revision,
-        changes: changes
-            .iter()
-            .filter_map(|change| filter_change(change, &range))
-            .collect(),
-    });
-    Ok(pieces.boxed())
+) -> Result<impl Stream<Item = Result<Vec<Arc<Change>>, WatchError>> + use<>, WatchError> {
+    available(committed, from)?;
+    Ok(stream::try_unfold((Arc::clone(committed), from), |(committed, from)| async move {
+        let batch = next(&committed, from).await?;
+        let from = last_revision(&batch).next();
+        Ok(Some((batch, (committed, from))))
+    }))
 }
 
-fn batches<T: Send + 'static>(
-    node: &Arc<Node>,
-    from: Revision,
-    batch: impl Fn(Vec<Arc<Change>>) -> T + Send + 'static,
-) -> impl futures_core::Stream<Item = Result<T, WatchError>> + Send + 'static {
-    let node = Arc::clone(node);
-    stream::unfold(Some((node, from, batch)), |state| async move {
-        let (node, from, batch) = state?;
-        match next(&node.committed, from).await {
-            Ok(changes) => {
-                let from = changes
-                    .last()
-                    .expect("a piece is not empty")
-                    .revision
-                    .next();
-                let item = batch(changes);
-                Some((Ok(item), Some((node, from, batch))))
-            }
-            Err(error) => Some((Err(error.into()), None)),
-        }
-    })
-}
-
-fn commit_of(change: &Change) -> Commit {
-    let records = change
-        .events
-        .iter()
-        .map(|event| event.record.clone())
-        .collect();
-    Commit {
-        revision: change.revision,
-        records,
-    }
+pub(super) fn last_revision(batch: &[Arc<Change>]) -> Revision {
+    batch.last().expect("batches are not empty").revision
 }
 
 /// The events of a change in one range; none if it has none there.
@@ -143,29 +108,16 @@ fn filter_change(change: &Change, range: &KeyRange) -> Option<Change> {
     })
 }
 
-/// The whole keyspace as of now.
-pub(super) fn snapshot(node: &Arc<Node>) -> Result<Snapshot, CallError> {
-    let keyspace = &node.committed.keyspace;
-    let refused = |error| refuse::with(EtcdError::from(error));
-    // The number of keys is that of the pages' revision: retried while a commit comes between.
-    let (pages, keys_total) = loop {
-        let (before, keys) = keyspace.read(|keyspace| (keyspace.revision(), keyspace.len()));
-        let pages = Pages::all(keyspace).map_err(refused)?;
-        if pages.revision() == before {
-            break (pages, keys as u64);
-        }
-    };
-    let header = node.committed.header_at(pages.revision());
-    let pages = stream::unfold(Some(pages), |pages| async move {
-        let mut pages = pages?;
-        let (records, response) = pages.next();
+pub(super) fn snapshot(committed: &CommittedState) -> Result<LogSnapshot, LogError> {
+    let (revision, keys) = committed.keyspace.read(|keyspace| (keyspace.revision(), keyspace.len()));
+    let scan = committed.keyspace.scan(RangeQuery { revision: Some(revision), ..RangeQuery::of(KeySpan::ALL) });
+    let scan = scan.map_err(|error| LogError::Unavailable(error.to_string()))?;
+    let pages = stream::unfold(Some(scan), |scan| async move {
+        let (mut scan, mut records) = (scan?, Vec::new());
+        let step = scan.step(&mut |record| records.push(record.clone()));
         tokio::task::yield_now().await;
-        Some((records, response.is_none().then_some(pages)))
+        Some((records, (step == Step::More).then_some(scan)))
     });
     let pages = pages.filter(|records| std::future::ready(!records.is_empty()));
-    Ok(Snapshot {
-        header,
-        keys_total,
-        pages: pages.map(Ok).boxed(),
-    })
+    Ok(LogSnapshot { revision, keys_total: keys as u64, pages: pages.map(Ok).boxed() })
 }

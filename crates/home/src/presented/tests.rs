@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use prost::Message;
 
 use super::*;
-use crate::embedded::{EmbeddedConfig, EmbeddedHome};
+use crate::{ReadIndex, embedded::{EmbeddedConfig, EmbeddedHome}};
 
 const VIRTUAL: u64 = 0xfeed_5eed_0dd5_ca1e;
 
@@ -122,8 +122,8 @@ async fn calls_streams_and_read_indices_carry_the_id_from_when_it_is_set() {
         client_urls: Vec::new(),
     };
     let home = EmbeddedHome::open(config, &tasks).unwrap();
-    let home = VirtualCluster::new(home as Arc<dyn Home>);
-    let own = home.read_index().await.unwrap();
+    let home = VirtualCluster::new(home.clone(), home);
+    let own = home.read_index(ReadIndex::Anonymous).await.unwrap();
     let watch = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
             key: b"a".to_vec().into(),
@@ -151,10 +151,8 @@ async fn calls_streams_and_read_indices_carry_the_id_from_when_it_is_set() {
     home.set_epoch(3);
     assert_eq!(response.header.unwrap().cluster_id, VIRTUAL);
     assert_eq!(watched(&mut replies).await, VIRTUAL);
-    let observed = home.read_index().await.unwrap();
+    let observed = home.read_index(ReadIndex::Anonymous).await.unwrap();
     assert_eq!((observed.cluster_id, observed.member_id), (VIRTUAL, own.member_id));
-    let snapshot = home.snapshot().await.unwrap();
-    assert_eq!(snapshot.header.cluster_id, VIRTUAL);
     let read = RangeRequest {
         key: b"a".to_vec().into(),
         ..RangeRequest::default()

@@ -27,7 +27,8 @@ use super::{
     watch::{HomeWatch, Progress, is_too_large},
     wire::WatchBatch,
 };
-use crate::{CallError, Commits, EtcdError, Outcome, WatchError, RangeChanges, RangeProgress};
+use crate::{CallError, EtcdError, Outcome, RangeChanges, RangeProgress, WatchError};
+use meridian_revlog::{Commits, LogError};
 use ahead::{CatchUp, SEGMENT_REVISIONS};
 use drained::BufferedWatch;
 
@@ -46,7 +47,7 @@ pub(super) async fn follow(
     client: &NodeClient,
     tasks: &TaskGroup,
     from: Revision,
-) -> Result<Commits, WatchError> {
+) -> Result<Commits, LogError> {
     let mut follower = LogReader {
         client: client.clone(),
         tasks: tasks.clone(),
@@ -58,14 +59,7 @@ pub(super) async fn follow(
         single_watch_until: None,
     };
     follower.reader = follower.open().await?;
-    Ok(stream::unfold(Some(follower), |follower| async {
-        let mut follower = follower?;
-        match follower.next().await {
-            Ok(commits) => Some((Ok(commits), Some(follower))),
-            Err(error) => Some((Err(error), None)),
-        }
-    })
-    .boxed())
+    Ok(stream::try_unfold(follower, |mut follower| async { Ok(Some((follower.next().await?, follower))) }).boxed())
 }
 
 /// Follows the whole keyspace.

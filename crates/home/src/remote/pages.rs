@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use meridian_etcd_api::{Method, etcdserverpb::RangeRequest};
 use meridian_keyspace::{Record, Revision};
+use meridian_revlog::{LogError, LogSnapshot};
 use meridian_runtime::TaskGroup;
 use prost::Message;
 use tokio::sync::mpsc;
@@ -23,7 +24,7 @@ use super::{
     wire::{self, RangePage},
 };
 use crate::{
-    Call, CallError, Snapshot,
+    Call, CallError,
     stride::{PageCursor, NextPage, PageSummary},
 };
 
@@ -41,7 +42,7 @@ const PAGE_KEYS_MAX: i64 = 50_000;
 const PAGES_AHEAD: usize = 1;
 
 /// Begins a snapshot.
-pub(super) async fn snapshot(client: &NodeClient, tasks: &TaskGroup) -> Result<Snapshot, CallError> {
+pub(super) async fn snapshot(client: &NodeClient, tasks: &TaskGroup) -> Result<LogSnapshot, LogError> {
     client.read_index().await?;
     let mut reader = Reader::new(client.clone());
     let (first, then) = reader.next_page().await?;
@@ -49,11 +50,7 @@ pub(super) async fn snapshot(client: &NodeClient, tasks: &TaskGroup) -> Result<S
     let (header, keys_total) = (first.header, u64::try_from(first.count).unwrap_or(0));
     let (pages, queue) = mpsc::channel(PAGES_AHEAD);
     tasks.spawn("home-snapshot", reader.send_pages(first, then, pages));
-    Ok(Snapshot {
-        header,
-        keys_total,
-        pages: ReceiverStream::new(queue).boxed(),
-    })
+    Ok(LogSnapshot { revision: header.revision, keys_total, pages: ReceiverStream::new(queue).map(|page| Ok(page?)).boxed() })
 }
 
 /// Reads the keyspace from the lowest key on.

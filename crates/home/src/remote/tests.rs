@@ -18,7 +18,7 @@ use self::{
     member::{Behavior, Member},
 };
 use super::{bounds::READ_ATTEMPTS_MAX, *};
-use crate::Outcome;
+use crate::{Outcome, ReadIndex};
 
 /// Far more than any call here needs; a test that gets here has failed.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -320,7 +320,7 @@ async fn a_read_index_asks_the_next_endpoint_when_one_is_silent() {
     let healthy = Member::start(Behavior::Range { revision: 41 }).await;
     let home = TestHome::of([silent.url(), healthy.url()]).await;
     for _ in 0..3 {
-        let header = home.home.read_index().await.unwrap();
+        let header = home.home.read_index(ReadIndex::Anonymous).await.unwrap();
         assert_eq!(header.revision, Revision::new(41));
     }
     assert!(silent.calls() <= 1, "silence sets it aside");
@@ -335,7 +335,7 @@ async fn rejection_shows_that_auth_is_enabled() {
     assert!(home.home.auth_enabled().await.unwrap());
     assert!(
         home.home
-            .read_index()
+            .read_index(ReadIndex::Anonymous)
             .await
             .unwrap_err()
             .is_auth_required()

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use meridian_revlog::Log;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use meridian_etcd_api::etcdserverpb as pb;
-use meridian_home::{Call, Outcome, Home, Method};
+use meridian_home::{Call, Home, Method, Outcome, ReadIndex};
 use meridian_keyspace::Revision;
 use prost::Message;
 use tokio::time::timeout;
@@ -76,7 +77,7 @@ async fn log_resumes_on_another_member() {
         let home = TestHome::of(&members).await;
         home.put("k", "0").await.unwrap();
         // Streams go to the first endpoint while it is well.
-        let mut commits = home.home.follow(Revision::new(2)).await.unwrap();
+        let mut commits = home.home.follow(Revision::new(2), None).await.unwrap();
         let first = timeout(TIMEOUT, commits.next())
             .await
             .unwrap()
@@ -93,7 +94,7 @@ async fn log_resumes_on_another_member() {
                 Err(error) => assert!(Instant::now() < deadline, "{error}"),
             }
         };
-        let mut commits = home.home.follow(Revision::new(3)).await.unwrap();
+        let mut commits = home.home.follow(Revision::new(3), None).await.unwrap();
         let mut expected = 3;
         while expected <= last {
             for commit in timeout(TIMEOUT, commits.next())
@@ -118,7 +119,7 @@ async fn read_index_times_out_without_quorum() {
         members[0].kill();
         members[1].kill();
         let started = Instant::now();
-        let error = home.home.read_index().await.unwrap_err();
+        let error = home.home.read_index(ReadIndex::Anonymous).await.unwrap_err();
         assert_eq!(error.code, tonic::Code::Unavailable, "{error}");
         // Its own bound is 4 s, and that of other calls 10.
         assert!(started.elapsed() < Duration::from_secs(9));

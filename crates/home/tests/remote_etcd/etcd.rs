@@ -10,10 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use meridian_etcd_api::etcdserverpb as pb;
-use meridian_home::{
-    Call, CallError, Home, Method,
-    remote::{RemoteConfig, RemoteHome, RemoteTls},
-};
+use meridian_home::{Call, CallError, Home, Method, ReadIndex, remote::{RemoteConfig, RemoteHome, RemoteTls}};
 use meridian_runtime::TaskGroup;
 use prost::Message;
 use tempfile::TempDir;
@@ -172,7 +169,7 @@ impl TestHome {
                 .endpoints
                 .iter()
                 .all(|e| e.version.is_some());
-            if all_told && home.read_index().await.is_ok() {
+            if all_told && home.read_index(ReadIndex::Anonymous).await.is_ok() {
                 return Self { home, tasks };
             }
             assert!(Instant::now() < deadline, "{:?}", home.describe());

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use meridian_revlog::Log;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use meridian_etcd_api::etcdserverpb as pb;
@@ -121,7 +122,7 @@ async fn a_history_of_small_and_then_large_values_is_read_in_little_memory() {
                 .await;
         }
         let (before, started) = (peak_bytes(), Instant::now());
-        let mut commits = home.home.follow(Revision::new(2)).await.unwrap();
+        let mut commits = home.home.follow(Revision::new(2), None).await.unwrap();
         let (mut due, mut part) = (2, Instant::now());
         while due <= last {
             for commit in commits.next().await.unwrap().unwrap() {

@@ -2,14 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use meridian_revlog::{Commits, Log, LogError};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
-use meridian_home::{
-    Call, Commits, Outcome, WatchError, Home, Method, RangeChanges,
-    cluster::{Cluster, Credentials, ProposerError},
-    remote::{PeerPort, RemoteConfig, RemoteHome},
-};
+use meridian_home::{Call, Home, Method, Outcome, RangeChanges, ReadIndex, cluster::{Cluster, Credentials, ProposerError}, remote::{PeerPort, RemoteConfig, RemoteHome}};
 use meridian_keyspace::{Commit, KeyRange, Revision};
 use meridian_runtime::TaskGroup;
 use prost::Message;
@@ -76,7 +73,7 @@ async fn calls_and_refusals_come_through_untouched() {
         let members = start(&binary, 1);
         let home = TestHome::of(&members).await;
         let revision = home.put("a", "1").await.unwrap();
-        let header = home.home.read_index().await.unwrap();
+        let header = home.home.read_index(ReadIndex::Anonymous).await.unwrap();
         assert_eq!(header.revision, Revision::new(revision));
         assert!(header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0);
         let error = home.put("", "1").await.unwrap_err();
@@ -104,7 +101,7 @@ async fn a_snapshot_is_the_whole_keyspace_at_one_revision() {
         }
         let snapshot = home.home.snapshot().await.unwrap();
         home.put("later", "x").await.unwrap();
-        assert_eq!(snapshot.header.revision, Revision::new(401));
+        assert_eq!(snapshot.revision, Revision::new(401));
         assert_eq!(snapshot.keys_total, 400);
         let pages: Vec<_> = timeout(TIMEOUT, snapshot.pages.collect()).await.unwrap();
         assert!(pages.len() > 2);
@@ -126,7 +123,7 @@ async fn an_empty_keyspace_has_a_snapshot_of_nothing() {
         let home = TestHome::of(&members).await;
         let snapshot = home.home.snapshot().await.unwrap();
         assert_eq!(
-            (snapshot.header.revision, snapshot.keys_total),
+            (snapshot.revision, snapshot.keys_total),
             (Revision::new(1), 0)
         );
         let pages: Vec<_> = timeout(TIMEOUT, snapshot.pages.collect()).await.unwrap();
@@ -142,7 +139,7 @@ async fn commits_are_whole_and_contiguous_from_the_wanted_revision_on() {
         let home = TestHome::of(&members).await;
         home.put("a", "1").await.unwrap();
         home.put("b", "2").await.unwrap();
-        let mut commits = home.home.follow(Revision::new(3)).await.unwrap();
+        let mut commits = home.home.follow(Revision::new(3), None).await.unwrap();
         let op = |request| pb::RequestOp {
             request: Some(request),
         };
@@ -200,7 +197,7 @@ async fn a_compacted_revision_cannot_be_followed() {
             physical: true,
         };
         let _: pb::CompactionResponse = home.call(Method::KvCompact, &compact).await.unwrap();
-        let error = match home.home.follow(Revision::new(2)).await {
+        let error = match home.home.follow(Revision::new(2), None).await {
             Ok(mut commits) => timeout(TIMEOUT, commits.next())
                 .await
                 .unwrap()
@@ -209,11 +206,11 @@ async fn a_compacted_revision_cannot_be_followed() {
                 .unwrap(),
             Err(error) => error,
         };
-        let WatchError::Compacted { compacted } = error else {
+        let LogError::Compacted { compacted } = error else {
             panic!("{error}")
         };
         assert_eq!(compacted, Revision::new(5));
-        let mut commits = home.home.follow(Revision::new(5)).await.unwrap();
+        let mut commits = home.home.follow(Revision::new(5), None).await.unwrap();
         assert_eq!(show(&next(&mut commits, 1).await[0]), "5: a=3");
         home.stop().await;
     }
@@ -230,7 +227,7 @@ async fn a_node_with_a_user_reads_the_log(members: &[Member]) {
         ..RemoteConfig::of(members.iter().map(|member| member.url.clone()))
     };
     let home = RemoteHome::connect(config("secret"), &tasks).unwrap();
-    let header = home.own_read_index().await.unwrap();
+    let header = home.read_index(ReadIndex::Node).await.unwrap();
     assert!(header.revision >= Revision::new(1));
     let mut snapshot = home.snapshot().await.unwrap();
     assert!(snapshot.pages.next().await.is_none_or(|page| page.is_ok()));
@@ -241,7 +238,7 @@ async fn a_node_with_a_user_reads_the_log(members: &[Member]) {
             password: "secret".to_owned(),
         }),
     );
-    let mut commits = home.follow(header.revision.next()).await.unwrap();
+    let mut commits = home.follow(header.revision.next(), None).await.unwrap();
     let before = cluster.read_index().await.unwrap().revision;
     let login = cluster.login_metadata().await.unwrap();
     let message = Bytes::from(put("by", "user").encode_to_vec());
@@ -252,7 +249,7 @@ async fn a_node_with_a_user_reads_the_log(members: &[Member]) {
     home.unary(call).await.unwrap();
     assert_eq!(next(&mut commits, 1).await[0].revision, before.next());
     // A client's call and the probe of the gateways stay without it.
-    assert!(home.read_index().await.unwrap_err().is_auth_required());
+    assert!(home.read_index(ReadIndex::Anonymous).await.unwrap_err().is_auth_required());
     assert!(home.auth_enabled().await.unwrap());
     let message = Bytes::from(put("by", "nobody").encode_to_vec());
     assert!(home.unary(Call::new(Method::KvPut, message)).await.is_err());
@@ -267,7 +264,7 @@ async fn a_node_with_a_user_reads_the_log(members: &[Member]) {
         "{named:?}"
     );
     let wrong = RemoteHome::connect(config("guessed"), &tasks).unwrap();
-    assert!(wrong.follow(Revision::new(1)).await.is_err());
+    assert!(wrong.follow(Revision::new(1), None).await.is_err());
     assert!(tasks.stop(TIMEOUT).await.is_clean());
 }
 
@@ -294,13 +291,13 @@ async fn authentication_is_noticed_with_and_without_auth_status() {
         assert!(home.home.auth_enabled().await.unwrap(), "{binary:?}");
         assert!(
             home.home
-                .read_index()
+                .read_index(ReadIndex::Anonymous)
                 .await
                 .unwrap_err()
                 .is_auth_required()
         );
         let error = home.home.snapshot().await.err().unwrap();
-        assert!(error.is_auth_required(), "{error}");
+        assert!(matches!(error, LogError::Denied(_)), "{error}");
         a_node_with_a_user_reads_the_log(&members).await;
         home.stop().await;
     }
@@ -320,7 +317,7 @@ async fn fill(home: &TestHome, revisions: i64, value: &str) -> i64 {
 /// Writes `revisions` puts and reads them all and one more from the first on.
 async fn check_long_history(home: &TestHome, revisions: i64, value: &str) {
     let first = fill(home, revisions, value).await;
-    let mut commits = home.home.follow(Revision::new(first)).await.unwrap();
+    let mut commits = home.home.follow(Revision::new(first), None).await.unwrap();
     let live = home.put("live", "now").await.unwrap();
     assert_eq!(live, first + revisions);
     let all = next(&mut commits, usize::try_from(revisions).unwrap() + 1).await;
@@ -352,7 +349,7 @@ async fn large_values_amid_a_history_of_small_ones_are_read_whole_and_in_order()
         fill(&home, 2_000, &"v".repeat(5_000)).await;
         fill(&home, 2_000, &"v".repeat(10_000)).await;
         let last = fill(&home, 9_000, "v").await + 8_999;
-        let mut commits = home.home.follow(Revision::new(first)).await.unwrap();
+        let mut commits = home.home.follow(Revision::new(first), None).await.unwrap();
         let all = next(&mut commits, usize::try_from(last - first).unwrap() + 1).await;
         let received = all.iter().map(|commit| commit.revision.get());
         assert!(received.eq(first..=last), "not each once and in order");
@@ -367,14 +364,14 @@ const IDLE_READERS: usize = 8;
 async fn check_idle_readers(home: &TestHome, first: i64, value: &str) {
     let mut readers = Vec::new();
     for _ in 0..IDLE_READERS {
-        let mut commits = home.home.follow(Revision::new(first)).await.unwrap();
+        let mut commits = home.home.follow(Revision::new(first), None).await.unwrap();
         let started = next(&mut commits, 1).await;
         readers.push((commits, started));
     }
     let mut last = 0;
     for n in 0..6_000 {
         if n % 30 == 0 {
-            home.home.read_index().await.unwrap();
+            home.home.read_index(ReadIndex::Anonymous).await.unwrap();
         }
         last = home.put(&format!("meanwhile-{n}"), value).await.unwrap();
     }

@@ -2,10 +2,7 @@
 
 use std::{fs, path::Path, time::Instant};
 
-use meridian_home::{
-    Home,
-    remote::{RemoteConfig, RemoteHome, RemoteTls},
-};
+use meridian_home::{Home, ReadIndex, remote::{RemoteConfig, RemoteHome, RemoteTls}};
 use meridian_keyspace::Revision;
 use meridian_runtime::{TaskGroup, tls::Identity};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
@@ -61,7 +58,7 @@ async fn mutual_tls_works() {
         let home = TestHome::with_tls(&members, Some(tls)).await;
         let revision = home.put("a", "1").await.unwrap();
         assert_eq!(
-            home.home.read_index().await.unwrap().revision,
+            home.home.read_index(ReadIndex::Anonymous).await.unwrap().revision,
             Revision::new(revision)
         );
         home.stop().await;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::StreamExt;
-use meridian_home::embedded::{EmbeddedConfig, EmbeddedHome};
+use meridian_home::{ReadIndex, embedded::{EmbeddedConfig, EmbeddedHome}};
 use meridian_keyspace::KeyRange;
 use prost::Message;
 use tempfile::TempDir;
@@ -59,9 +59,9 @@ async fn put(home: &LinkHome, key: &str, value: &str) {
 async fn what_is_written_over_the_link_is_read_over_it() {
     let dir = TempDir::new().unwrap();
     let (_pair, home) = open(&dir).await;
-    let before = home.read_index().await.unwrap().revision;
+    let before = home.read_index(ReadIndex::Anonymous).await.unwrap().revision;
     put(&home, "key", "value").await;
-    assert_eq!(home.read_index().await.unwrap().revision, before.next());
+    assert_eq!(home.read_index(ReadIndex::Anonymous).await.unwrap().revision, before.next());
     let range = Put {
         key: Bytes::from_static(b"key"),
         value: Bytes::new(),
@@ -77,13 +77,13 @@ async fn what_is_written_over_the_link_is_read_over_it() {
 async fn range_changes_are_forwarded() {
     let dir = TempDir::new().unwrap();
     let (_pair, home) = open(&dir).await;
-    let from = home.read_index().await.unwrap().revision.next();
+    let from = home.read_index(ReadIndex::Anonymous).await.unwrap().revision.next();
     put(&home, "a", "1").await;
     put(&home, "x", "not of the range").await;
     let range = KeyRange::from_wire(b"a", b"b");
     let mut changes = home.watch_range(range, from).await.unwrap();
     put(&home, "a", "2").await;
-    let until = home.read_index().await.unwrap().revision;
+    let until = home.read_index(ReadIndex::Anonymous).await.unwrap().revision;
     let mut events = Vec::new();
     let mut complete_to = Revision::ZERO;
     while complete_to < until {
@@ -96,16 +96,4 @@ async fn range_changes_are_forwarded() {
     assert_eq!(values, [b"1", b"2"]);
     let previous = events[1].previous.as_ref().unwrap();
     assert_eq!(previous.fields().value, b"1");
-}
-
-#[tokio::test]
-async fn the_log_and_its_errors_come_from_the_feed() {
-    let dir = TempDir::new().unwrap();
-    let (_pair, home) = open(&dir).await;
-    let error = home.snapshot().await.map(drop).unwrap_err();
-    assert_eq!(error.code, Code::Unavailable);
-    let error = home.follow(Revision::new(2)).await.map(drop).unwrap_err();
-    assert!(
-        matches!(error, meridian_home::WatchError::Compacted { compacted } if compacted.get() == 3)
-    );
 }

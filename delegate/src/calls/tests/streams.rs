@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use futures_util::{StreamExt, stream};
-use meridian_home::{WatchError, Replies, StreamCall};
+use meridian_home::{ReadIndex, Replies, StreamCall, WatchError};
 use meridian_keyspace::KeyRange;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -130,7 +130,7 @@ async fn unread_streams_are_bounded_and_do_not_block_other_calls() {
             .await
             .unwrap()
             .unwrap();
-        timeout(TIMEOUT, fixture.home.read_index())
+        timeout(TIMEOUT, fixture.home.read_index(ReadIndex::Anonymous))
             .await
             .unwrap()
             .unwrap();

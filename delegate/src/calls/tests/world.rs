@@ -11,12 +11,8 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use meridian_home::{
-    Call, CallError, Commits, HomeStatus, EndpointStatus, EtcdError, ResponseHeader, Outcome, WatchError,
-    Home, Method, RangeChanges, Replies, Reply, Snapshot, StreamCall,
-};
-use meridian_keyspace::{Commit, KeyRange, Revision};
-use meridian_revlog::{Log, LogError, LogSnapshot};
+use meridian_home::{Call, CallError, EndpointStatus, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError};
+use meridian_keyspace::{KeyRange, Revision};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -76,26 +72,6 @@ impl LinkProvider for TestLinks {
 
     fn delegate(&self) -> Option<Link> {
         self.delegate.lock().clone()
-    }
-}
-
-/// A feed that has nothing.
-pub(super) struct NoFeed;
-
-#[async_trait]
-impl Log for NoFeed {
-    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
-        Err(LogError::Unavailable("nothing here".to_owned()))
-    }
-
-    async fn follow(
-        &self,
-        _from: Revision,
-    ) -> Result<futures_core::stream::BoxStream<'static, Result<Vec<Commit>, LogError>>, LogError>
-    {
-        Err(LogError::Compacted {
-            compacted: Revision::new(3),
-        })
     }
 }
 
@@ -250,7 +226,7 @@ impl Home for ScriptedHome {
         Ok(Replies { metadata, messages })
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
+    async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
         self.probes.fetch_add(1, Ordering::SeqCst);
         if self.denies.load(Ordering::SeqCst) {
             let error = EtcdError::USER_EMPTY;
@@ -265,14 +241,6 @@ impl Home for ScriptedHome {
             raft_term: 3,
             revision,
         })
-    }
-
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        Err(Self::refusal())
-    }
-
-    async fn follow(&self, _from: Revision) -> Result<Commits, WatchError> {
-        Err(Self::refusal().into())
     }
 
     async fn watch_range(
@@ -355,7 +323,7 @@ impl Fixture {
         serve_all(delegate, accepted, self.home.clone(), region);
         let links = TestLinks::new(None);
         *links.delegate.lock() = Some(to_delegate);
-        (LinkHome::new(links, Arc::new(NoFeed), &port.tasks), port)
+        (LinkHome::new(links, &port.tasks), port)
     }
 
     /// Opens a stream of its own on the node's link.
@@ -373,6 +341,6 @@ pub(super) async fn connect(
     let batcher = ReadIndexBatcher::of_home(home.clone(), &pair.hub.tasks);
     serve_all(&pair.hub, pair.accepted.clone(), home, batcher.clone());
     let links = TestLinks::new(Some(pair.link.clone()));
-    let home = LinkHome::new(links.clone(), Arc::new(NoFeed), &pair.node.tasks);
+    let home = LinkHome::new(links.clone(), &pair.node.tasks);
     (pair, links, home, batcher)
 }

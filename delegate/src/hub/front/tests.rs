@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
+use meridian_home::ReadIndex;
 use bytes::Bytes;
 use tokio::sync::watch;
 
@@ -94,20 +95,12 @@ impl Home for NamedHome {
         })
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
+    async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
         self.respond().await;
         Ok(ResponseHeader {
             cluster_id: self.name.len() as u64,
             ..ResponseHeader::default()
         })
-    }
-
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        unreachable!("nobody asks")
-    }
-
-    async fn follow(&self, _from: Revision) -> Result<Commits, WatchError> {
-        unreachable!("nobody asks")
     }
 
     async fn watch_range(
@@ -238,11 +231,11 @@ async fn paused_writes_go_to_the_next_leader() {
 #[tokio::test]
 async fn read_index_follows_the_home() {
     let fixture = Fixture::new();
-    assert_eq!(fixture.home.read_index().await.unwrap().cluster_id, 4);
+    assert_eq!(fixture.home.read_index(ReadIndex::Anonymous).await.unwrap().cluster_id, 4);
     fixture.demote();
-    assert_eq!(fixture.home.read_index().await.unwrap().cluster_id, 5);
+    assert_eq!(fixture.home.read_index(ReadIndex::Anonymous).await.unwrap().cluster_id, 5);
     fixture.promote();
-    assert_eq!(fixture.home.read_index().await.unwrap().cluster_id, 4);
+    assert_eq!(fixture.home.read_index(ReadIndex::Anonymous).await.unwrap().cluster_id, 4);
 }
 
 #[tokio::test]

@@ -9,15 +9,11 @@ use std::{
     time::Duration,
 };
 
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use async_trait::async_trait;
-use meridian_engine::{Engine, EngineConfig, HomeFeed, Mode};
+use meridian_engine::{Engine, EngineConfig, Mode};
 use meridian_etcd_api::etcdserverpb::{PutRequest, PutResponse, RangeRequest, kv_client::KvClient};
-use meridian_home::{
-    Call, CallError, Commits, HomeStatus, EtcdError, ResponseHeader, Outcome, WatchError, Home, Method,
-    RangeChanges, Replies, Reply, Snapshot, StreamCall,
-    cluster::{AuthPolicy, PolicyRequest, PolicyUser},
-    embedded::{EmbeddedConfig, EmbeddedHome},
-};
+use meridian_home::{Call, CallError, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError, cluster::{AuthPolicy, PolicyRequest, PolicyUser}, embedded::{EmbeddedConfig, EmbeddedHome}};
 use meridian_keyspace::{KeyRange, Record, Revision};
 use meridian_runtime::{TaskGroup, accept, tls::ReloadableServer};
 use prost::Message;
@@ -79,7 +75,7 @@ impl TestGateway {
         config.trust = meridian_engine::Trust::insecure();
         config.no_leader_after = Duration::from_millis(300);
         config.probe_interval = Duration::from_millis(50);
-        let log = Arc::new(HomeFeed(home.clone()));
+        let log = upstream.clone();
         let engine = Engine::start(config, home, log, &tasks);
         let listener = accept::bind("127.0.0.1:0".parse().expect("an address")).expect("a port");
         let address = listener.local_addr().expect("it is bound");
@@ -285,35 +281,9 @@ impl Home for FaultyHome {
         self.home.stream(call).await
     }
 
-    async fn read_index(&self) -> Result<ResponseHeader, CallError> {
+    async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
         self.check()?;
-        self.home.read_index().await
-    }
-
-    async fn snapshot(&self) -> Result<Snapshot, CallError> {
-        self.check()?;
-        self.home.snapshot().await
-    }
-
-    async fn follow(&self, from: Revision) -> Result<Commits, WatchError> {
-        self.check()?;
-        let stalled = Arc::clone(&self.log_stalled);
-        let commits = self.home.follow(from).await?;
-        let replacement = self.replacement.lock().clone();
-        let commits = futures_util::TryStreamExt::map_ok(commits, move |mut batch| {
-            for commit in &mut batch {
-                if let Some(record) = &replacement
-                    && record.mod_revision() == commit.revision
-                {
-                    commit.records = vec![record.clone()];
-                }
-            }
-            batch
-        });
-        Ok(Box::pin(futures_util::StreamExt::filter(
-            commits,
-            move |_| std::future::ready(!stalled.load(Ordering::SeqCst)),
-        )))
+        self.home.read_index(kind).await
     }
 
     async fn watch_range(
@@ -342,5 +312,34 @@ impl Home for FaultyHome {
     async fn auth_enabled(&self) -> Result<bool, CallError> {
         self.check()?;
         Ok(self.auth.load(Ordering::SeqCst))
+    }
+}
+
+#[async_trait]
+impl Log for FaultyHome {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        self.check()?;
+        self.home.snapshot().await
+    }
+
+    async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
+        self.check()?;
+        let stalled = Arc::clone(&self.log_stalled);
+        let commits = self.home.follow(from, None).await?;
+        let replacement = self.replacement.lock().clone();
+        let commits = futures_util::TryStreamExt::map_ok(commits, move |mut batch| {
+            for commit in &mut batch {
+                if let Some(record) = &replacement
+                    && record.mod_revision() == commit.revision
+                {
+                    commit.records = vec![record.clone()];
+                }
+            }
+            batch
+        });
+        Ok(Box::pin(futures_util::StreamExt::filter(
+            commits,
+            move |_| std::future::ready(!stalled.load(Ordering::SeqCst)),
+        )))
     }
 }

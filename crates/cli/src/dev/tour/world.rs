@@ -225,7 +225,7 @@ impl Site {
             moving: None,
             ready_staleness: READY_STALENESS,
         };
-        let gateway = Gateway::start(plan, Upstream::Direct(home), &tasks)?;
+        let gateway = Gateway::start(plan, Upstream::direct(home), &tasks)?;
         self.cluster = Some((gateway, tasks));
         Ok(())
     }

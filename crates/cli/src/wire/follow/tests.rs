@@ -11,7 +11,7 @@ fn first() -> Topology {
 }
 
 #[test]
-fn the_record_in_the_log_says_how_a_hub_stands() {
+fn role_follows_the_record() {
     let (to, id) = ("us".to_owned(), "m1".to_owned());
     let open = first();
     assert_eq!(hub_role(&open, "eu"), Role::Leading(open.clone()));
@@ -25,34 +25,10 @@ fn the_record_in_the_log_says_how_a_hub_stands() {
 }
 
 #[test]
-fn beside_a_sites_cluster_a_hub_without_move_serves_nobody() {
+fn hub_without_move_never_serves_a_site() {
     let hubs = vec!["hub-1.eu:7379".to_owned()];
     let sites = BTreeMap::from([("eu".to_owned(), hubs)]);
     let record = Topology { sites, ..first() };
     let role = hub_role(&record, "eu");
     assert_eq!(role, Role::Standby(record));
-}
-
-#[tokio::test]
-async fn what_was_there_before_is_told_too_and_nothing_is_told_of_a_home_that_never_moved() {
-    let tasks = TaskGroup::root("follow");
-    let records = watch::Sender::new(None);
-    let (callback, mut view) = tokio::sync::mpsc::unbounded_channel();
-    let tell = |callback: tokio::sync::mpsc::UnboundedSender<u64>| {
-        move |record: &Topology| callback.send(record.epoch).expect("the test listens")
-    };
-    for_each_record(records.subscribe(), "before", &tasks, tell(callback.clone()));
-    records.send_replace(Some(first()));
-    assert_eq!(view.recv().await, Some(1));
-    for_each_record(records.subscribe(), "after", &tasks, tell(callback));
-    assert_eq!(view.recv().await, Some(1));
-    let next = first().successor("us", Revision::new(40), false);
-    records.send_replace(Some(next));
-    assert_eq!(
-        (view.recv().await, view.recv().await),
-        (Some(2), Some(2)),
-        "both are told of the next"
-    );
-    tasks.stop(Duration::from_secs(5)).await;
-    assert!(view.try_recv().is_err());
 }

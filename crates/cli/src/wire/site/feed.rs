@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use futures_util::{StreamExt, stream::BoxStream};
-use meridian_keyspace::{Commit, Revision};
-use meridian_revlog::{Epoch, Log, LogError, LogSnapshot};
+use futures_util::StreamExt;
+use meridian_keyspace::Revision;
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use tokio::sync::watch;
 
 /// Where the home is.
@@ -71,8 +71,6 @@ async fn opened<T>(
     }
 }
 
-type Commits = BoxStream<'static, Result<Vec<Commit>, LogError>>;
-
 /// The commits, and that it is over when the place changes.
 fn until_moved(commits: Commits, mut location: watch::Receiver<HomeLocation>) -> Commits {
     let changed = async move {
@@ -91,15 +89,9 @@ impl Log for SiteLog {
         opened(&mut location, log.snapshot()).await
     }
 
-    async fn follow(&self, from: Revision) -> Result<Commits, LogError> {
+    async fn follow(&self, from: Revision, epoch: Option<Epoch>) -> Result<Commits, LogError> {
         let (log, mut location) = self.current().await?;
-        let commits = opened(&mut location, log.follow(from)).await?;
-        Ok(until_moved(commits, location))
-    }
-
-    async fn follow_since(&self, from: Revision, epoch: Epoch) -> Result<Commits, LogError> {
-        let (log, mut location) = self.current().await?;
-        let commits = opened(&mut location, log.follow_since(from, epoch)).await?;
+        let commits = opened(&mut location, log.follow(from, epoch)).await?;
         Ok(until_moved(commits, location))
     }
 }

@@ -6,6 +6,10 @@
 //! over, with etcd's own error.
 
 use meridian_keyspace::{KeyRange, KeySpan, Record, Revision, SpanEnd};
+use async_trait::async_trait;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use meridian_keyspace::Commit;
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 
 use super::{Cluster, RangePage, RangeRead};
 use crate::{
@@ -42,6 +46,27 @@ impl Cluster {
             at,
             page_keys: FIRST_PAGE_KEYS,
         }
+    }
+}
+
+/// Reads the log through ordinary calls. This works over any home, but catches up more slowly than the log of a
+/// [`RemoteHome`](crate::remote::RemoteHome) and does not detect a restored cluster.
+#[async_trait]
+impl Log for Cluster {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        let revision = self.read_index().await?.revision;
+        let all = KeySpan::ALL.to_owned();
+        let keys_total = self.count(&all, Some(revision)).await?.unsigned_abs();
+        let pages = stream::try_unfold(self.scan(&all, revision), |mut scan| async {
+            Ok(scan.next_page().await?.map(|page| (page, scan)))
+        });
+        Ok(LogSnapshot { revision, keys_total, pages: pages.boxed() })
+    }
+
+    async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
+        let changes = self.home.watch_range(KeySpan::ALL.to_owned(), from).await?;
+        let commits = changes.map_ok(|progress| progress.changes.iter().map(Commit::from).collect::<Vec<_>>());
+        Ok(commits.try_filter(|commits| std::future::ready(!commits.is_empty())).err_into().boxed())
     }
 }
 

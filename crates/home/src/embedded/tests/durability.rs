@@ -2,6 +2,7 @@
 //! Method: restarts, copies of the file of a running home, and a child process killed in the middle
 //! of its writes; group commit is measured by the transactions it took.
 
+use crate::ReadIndex;
 use super::*;
 use std::{
     io::{BufRead, BufReader},
@@ -61,9 +62,9 @@ async fn acknowledged_writes_survive_a_crash() {
 #[tokio::test]
 async fn identity_stays_and_the_term_grows_with_each_start() {
     let f = Fixture::new();
-    let before = f.home.read_index().await.unwrap();
+    let before = f.home.read_index(ReadIndex::Anonymous).await.unwrap();
     let f = f.restart().await;
-    let after = f.home.read_index().await.unwrap();
+    let after = f.home.read_index(ReadIndex::Anonymous).await.unwrap();
     assert_eq!(
         (after.cluster_id, after.member_id),
         (before.cluster_id, before.member_id)
@@ -298,7 +299,7 @@ async fn restore_keeps_history_and_assigns_new_ids() {
     assert_eq!(restored.everything().await.kvs, f.everything().await.kvs);
     assert_eq!(history(&restored, 2).await, history(&f, 2).await);
     let ids = async |f: &Fixture| {
-        let header = f.home.read_index().await.unwrap();
+        let header = f.home.read_index(ReadIndex::Anonymous).await.unwrap();
         (header.cluster_id, header.member_id)
     };
     assert_ne!(ids(&restored).await, ids(&f).await);

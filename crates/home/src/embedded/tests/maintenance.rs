@@ -2,6 +2,7 @@
 
 use super::*;
 use futures_util::StreamExt;
+use meridian_revlog::{Log, LogError};
 use tonic::Code;
 
 async fn hash_kv(f: &Fixture, revision: i64) -> (u32, i64, i64) {
@@ -233,7 +234,7 @@ async fn log_continues_from_the_snapshot() {
         }
     }
     let snapshot = f.home.snapshot().await.unwrap();
-    let from = snapshot.header.revision;
+    let from = snapshot.revision;
     f.put("after", "1").await;
     f.delete("after").await;
     let pages: Vec<_> = snapshot.pages.map(Result::unwrap).collect().await;
@@ -242,7 +243,7 @@ async fn log_continues_from_the_snapshot() {
     assert_eq!(keys.len() as u64, snapshot.keys_total);
     assert!(keys.is_sorted() && keys.len() == 1500);
 
-    let mut commits = f.home.follow(from.next()).await.unwrap();
+    let mut commits = f.home.follow(from.next(), None).await.unwrap();
     let mut revisions = Vec::new();
     while revisions.len() < 2 {
         let batch = commits.next().await.unwrap().unwrap();
@@ -269,6 +270,5 @@ async fn log_continues_from_the_snapshot() {
     };
     assert_eq!((observed, complete.get()), (2, f.revision()));
     f.compact(f.revision()).await;
-    let error = f.home.follow(from).await.err().unwrap();
-    assert!(matches!(error, crate::WatchError::Compacted { compacted } if compacted == complete));
+    assert_eq!(f.home.follow(from, None).await.err(), Some(LogError::Compacted { compacted: complete }));
 }

@@ -1,5 +1,6 @@
 //! Goal: a reader gets the log of wherever the home is, and is told to follow anew when that changes.
 
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use futures_util::StreamExt;
 use meridian_keyspace::Commit;
 
@@ -18,7 +19,7 @@ impl Log for Fixed {
         })
     }
 
-    async fn follow(&self, _: Revision) -> Result<Commits, LogError> {
+    async fn follow(&self, _: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
         let commit = Commit {
             revision: Revision::new(self.0),
             records: Vec::new(),
@@ -41,11 +42,11 @@ async fn log_ends_and_switches_source_when_the_home_moves() {
     let (location, view) = watch::channel(HomeLocation::Elsewhere);
     let log = SiteLog::new(Arc::new(Fixed(OWN)), Arc::new(Fixed(OTHER)), view);
     let from = Revision::new(1);
-    let mut commits = log.follow(from).await.unwrap();
+    let mut commits = log.follow(from, None).await.unwrap();
     assert_eq!(next(&mut commits).await, Ok(OTHER));
     location.send_replace(HomeLocation::Here);
     assert_eq!(next(&mut commits).await, Err(moved()));
-    let mut commits = log.follow_since(from, Epoch::new(2)).await.unwrap();
+    let mut commits = log.follow(from, Some(Epoch::new(2))).await.unwrap();
     assert_eq!(next(&mut commits).await, Ok(OWN));
     assert_eq!(log.snapshot().await.unwrap().revision.get(), OWN);
 }
