@@ -1,10 +1,8 @@
-//! The accept loop of all protocol frontends.
-//!
-//! A [`Limiter`] bounds the open connections. Draining closes the port first, then gives the open
-//! connections until the deadline.
+//! The TCP server of all protocol frontends: accept loop, connection limits, TLS and graceful shutdown.
 
 use std::{
-    future::Future,
+    fmt::Display,
+    io::{self, ErrorKind},
     net::SocketAddr,
     sync::{
         Arc,
@@ -13,72 +11,49 @@ use std::{
     time::Duration,
 };
 
+use hyper_util::server::graceful::GracefulConnection;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     Backoff, StopReport, TaskGroup,
     limits::{Account, Limiter},
+    tls::{self, ReloadableServer},
 };
 
 /// How long a connection over the limit stays open so that its client can read the error.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Connections the kernel may hold for us between two accepts; its own cap is usually 4096.
 const BACKLOG: u32 = 1024;
 
-/// After a failed accept (no file descriptors, say): long enough not to spin, short enough not
-/// to be noticed once it is over.
-const ACCEPT_PAUSE_FIRST: Duration = Duration::from_millis(10);
-const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
-
-/// A listener that could not be opened.
+/// A port could not be opened.
 #[derive(Debug, thiserror::Error)]
-pub enum BindError {
-    /// Somebody listens there already.
-    #[error(
-        "{0}: address already in use; stop what listens there or choose another port, 0 for any"
-    )]
-    InUse(SocketAddr),
-    /// A port below 1024, as a rule.
-    #[error("{0}: may not be opened by this user; choose a port from 1024 on")]
-    Denied(SocketAddr),
-    /// The host has no such address.
-    #[error("{0}: is no address of this machine; choose one of its own, or 0.0.0.0")]
-    NotLocal(SocketAddr),
-    /// Anything else.
-    #[error("cannot listen on {address}: {error}")]
-    Other {
-        /// Where.
-        address: SocketAddr,
-        /// What the system said.
-        error: std::io::Error,
-    },
+#[error("{address}: {problem}")]
+pub struct BindError {
+    address: SocketAddr,
+    problem: String,
 }
 
 impl BindError {
-    fn new(address: SocketAddr, error: std::io::Error) -> Self {
-        use std::io::ErrorKind;
-        match error.kind() {
-            ErrorKind::AddrInUse => Self::InUse(address),
-            ErrorKind::PermissionDenied => Self::Denied(address),
-            ErrorKind::AddrNotAvailable => Self::NotLocal(address),
-            _ => Self::Other { address, error },
-        }
+    fn new(address: SocketAddr, error: io::Error) -> Self {
+        let problem = match error.kind() {
+            ErrorKind::AddrInUse => "address already in use. Stop the process that uses it or choose another port.",
+            ErrorKind::PermissionDenied => "permission denied. Choose a port above 1023.",
+            ErrorKind::AddrNotAvailable => "not an address of this machine. Use a local address or 0.0.0.0.",
+            _ => &format!("cannot listen: {error}"),
+        };
+        Self { address, problem: problem.to_owned() }
     }
 }
 
 static BOUND: parking_lot::Mutex<Vec<SocketAddr>> = parking_lot::Mutex::new(Vec::new());
 
-/// Every address that this process has opened with [`bind`]. Health checks must not connect to them.
+/// Returns every address that this process has opened with [`bind`]. Health checks must not connect to them.
 pub fn bound_addresses() -> Vec<SocketAddr> {
     BOUND.lock().clone()
 }
 
-/// Opens a listening port. Needs a tokio runtime.
-///
-/// # Errors
-/// [`BindError`], which says what to do.
+/// Opens a listening port. Must be called within a Tokio runtime.
 pub fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
     let open = || {
         let socket = match address {
@@ -96,212 +71,268 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
     open().map_err(|error| BindError::new(address, error))
 }
 
-/// One accepted connection, as the door's handler gets it.
+/// An accepted connection, after the TLS handshake.
 #[derive(Debug)]
 pub struct Connection {
-    /// The socket, with `TCP_NODELAY` set.
-    pub stream: TcpStream,
-    /// Who connected.
+    /// The socket, with `TCP_NODELAY` set. TLS buffers writes, so flush them.
+    pub stream: tls::Stream<TcpStream>,
+    /// The client's address.
     pub peer: SocketAddr,
-    /// Cancelled when the door drains: finish what is under way, refuse what is new.
+    /// The common name of the verified client certificate.
+    pub common_name: Option<String>,
+    /// The client's limits.
+    pub account: Arc<Account>,
+    /// Cancelled on shutdown. The handler should finish running requests and return.
     pub draining: CancellationToken,
 }
 
-/// Counters of an accept loop; each only rises.
-#[derive(Debug, Default)]
-pub struct Counters {
-    opened: AtomicU64,
-    closed: AtomicU64,
-    refused: AtomicU64,
+/// The ports, connections and background tasks of one frontend. Clones refer to the same server.
+#[derive(Clone, Debug)]
+pub struct Server {
+    tasks: TaskGroup,
+    listeners: TaskGroup,
+    connections: TaskGroup,
+    refused: Arc<AtomicU64>,
 }
 
-impl Counters {
-    /// Connections ever opened.
-    pub fn opened(&self) -> u64 {
-        self.opened.load(Ordering::Relaxed)
+impl Server {
+    /// Creates a server without ports. It stops with `parent` at the latest.
+    pub fn new(name: &str, parent: &TaskGroup) -> Self {
+        let tasks = parent.child(name);
+        let listeners = tasks.child("tcp");
+        Self { connections: listeners.child("clients"), listeners, tasks, refused: Arc::default() }
     }
 
-    /// Connections closed since.
-    pub fn closed(&self) -> u64 {
-        self.closed.load(Ordering::Relaxed)
+    /// Returns the group for background tasks, which stops after the last connection.
+    pub fn tasks(&self) -> &TaskGroup {
+        &self.tasks
     }
 
-    /// Connections turned away because the limit was reached.
-    pub fn refused(&self) -> u64 {
+    /// Returns a token that is cancelled when shutdown begins.
+    pub fn draining(&self) -> CancellationToken {
+        self.listeners.token()
+    }
+
+    /// Returns the number of open connections.
+    pub fn open_connections(&self) -> u64 {
+        self.connections.task_count() as u64
+    }
+
+    /// Returns how many connections have exceeded a limit so far.
+    pub fn refused_connections(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// Connections open now.
-    pub fn open(&self) -> u64 {
-        // Closed first: between the two loads it can only be too high, never below zero.
-        let closed = self.closed();
-        self.opened().saturating_sub(closed)
-    }
-}
-
-/// A running accept loop.
-#[derive(Debug)]
-pub struct Acceptor {
-    group: TaskGroup,
-    counters: Arc<Counters>,
-}
-
-/// Accepts on `listener` until drained, and runs `handler` in a task for each connection. `limiter`
-/// decides how many connections each client may have.
-///
-/// The handler also gets some of the connections over the limit, for a short time, to answer "too
-/// many requests" (see [`Account::is_rejected`]).
-pub fn serve_clients<H, F>(
-    name: &'static str,
-    listener: TcpListener,
-    limiter: &Arc<Limiter>,
-    tasks: &TaskGroup,
-    handler: H,
-) -> Acceptor
-where
-    H: Fn(Connection, Arc<Account>) -> F + Send + Sync + 'static,
-    F: Future<Output = ()> + Send + 'static,
-{
-    let limiter = Arc::clone(limiter);
-    let counters = Arc::new(Counters::default());
-    start(name, listener, tasks, counters.clone(), move |connection| {
-        let charge = limiter.connect(connection.peer.ip());
-        if charge
-            .as_ref()
-            .is_none_or(|charge| charge.account.is_rejected())
-        {
-            counters.refused.fetch_add(1, Ordering::Relaxed);
-        }
-        let charge = charge?;
-        let serving = Box::pin(handler(connection, Arc::clone(&charge.account)));
-        Some(async move {
-            tokio::select! {
-                () = serving => {}
-                () = charge.account.evicted.notified() => {}
-                () = tokio::time::sleep(REJECTION_TIMEOUT), if charge.account.is_rejected() => {}
-            }
-            drop(charge);
-        })
-    })
-}
-
-/// Starts the loop. A connection is closed at once if `handler` returns `None`.
-fn start<H, F>(
-    name: &'static str,
-    listener: TcpListener,
-    tasks: &TaskGroup,
-    counters: Arc<Counters>,
-    handler: H,
-) -> Acceptor
-where
-    H: Fn(Connection) -> Option<F> + Send + Sync + 'static,
-    F: Future<Output = ()> + Send + 'static,
-{
-    let group = tasks.child(name);
-    let accepting = Accepting {
-        group: group.clone(),
-        counters: counters.clone(),
-        handler,
-    };
-    group.spawn_permanent("accept", accepting.run(listener));
-    Acceptor { group, counters }
-}
-
-impl Acceptor {
-    /// Its counters, to read at any time.
-    pub fn counters(&self) -> &Arc<Counters> {
-        &self.counters
-    }
-
-    /// Closes the port, lets the open connections finish until `deadline` from now, aborts the
-    /// rest.
-    pub async fn drain(self, deadline: Duration) -> StopReport {
-        self.group.stop(deadline).await
-    }
-}
-
-struct Accepting<H> {
-    group: TaskGroup,
-    counters: Arc<Counters>,
-    handler: H,
-}
-
-impl<H, F> Accepting<H>
-where
-    H: Fn(Connection) -> Option<F> + Send + Sync + 'static,
-    F: Future<Output = ()> + Send + 'static,
-{
-    async fn run(self, listener: TcpListener) {
-        let token = self.group.token();
-        let mut backoff = Backoff::new(ACCEPT_PAUSE_FIRST, ACCEPT_PAUSE_MAX);
-        loop {
-            let accepted = tokio::select! {
-                () = token.cancelled() => return,
-                accepted = listener.accept() => accepted,
-            };
-            match accepted {
-                Ok((stream, peer)) => {
-                    backoff.reset();
-                    self.admit(stream, peer);
+    /// Accepts connections until shutdown, and runs `handler` in a new task for each.
+    ///
+    /// The handler also gets some of the connections over the limit, for a short time, to report the error
+    /// (see [`Account::is_rejected`]). It is cancelled when the client's certificate is revoked.
+    pub fn listen<H, F>(&self, listener: TcpListener, tls: Option<Arc<ReloadableServer>>, limiter: &Arc<Limiter>, handler: H)
+    where
+        H: Fn(Connection) -> F + Send + Sync + 'static,
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let (server, limiter, handler) = (self.clone(), Arc::clone(limiter), Arc::new(handler));
+        self.listeners.spawn_until_stopped("accept", async move {
+            loop {
+                let (stream, peer) = next_connection(|| listener.accept(), || {}).await;
+                let charge = limiter.connect(peer.ip());
+                if charge.as_ref().is_none_or(|charge| charge.account.is_rejected()) {
+                    server.refused.fetch_add(1, Ordering::Relaxed);
                 }
-                Err(error) if is_of_the_peer(&error) => {}
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept connections, trying again");
+                // Setting the option fails only if the client has disconnected.
+                let (Some(charge), Ok(())) = (charge, stream.set_nodelay(true)) else {
+                    continue;
+                };
+                let (tls, handler, draining) = (tls.clone(), Arc::clone(&handler), server.draining());
+                server.connections.spawn("connection", async move {
+                    let account = Arc::clone(charge.account());
+                    let serving = Box::pin(tls::serve(tls.as_deref(), stream, move |stream, common_name| {
+                        handler(Connection { stream, peer, common_name, account, draining })
+                    }));
                     tokio::select! {
-                        () = token.cancelled() => return,
-                        () = backoff.pause() => {}
+                        () = serving => {}
+                        () = charge.account.evicted.notified() => {}
+                        () = tokio::time::sleep(REJECTION_TIMEOUT), if charge.account.is_rejected() => {}
                     }
-                }
+                });
             }
-        }
-    }
-
-    fn admit(&self, stream: TcpStream, peer: SocketAddr) {
-        if stream.set_nodelay(true).is_err() {
-            // The peer is gone already.
-            return;
-        }
-        let draining = self.group.token();
-        let handled = (self.handler)(Connection {
-            stream,
-            peer,
-            draining,
-        });
-        let Some(handled) = handled else { return };
-        let open = Open::new(self.counters.clone());
-        self.group.spawn("connection", async move {
-            let _open = open;
-            handled.await;
         });
     }
-}
 
-/// Counts a connection from its opening to its close, however it ends.
-struct Open {
-    counters: Arc<Counters>,
-}
-
-impl Open {
-    fn new(counters: Arc<Counters>) -> Self {
-        counters.opened.fetch_add(1, Ordering::Relaxed);
-        Self { counters }
+    /// Closes the ports, waits for the connections and then for the background tasks. Each of the two steps
+    /// aborts what is still running after `timeout`.
+    pub async fn drain(&self, timeout: Duration) -> StopReport {
+        let mut report = self.listeners.clone().stop(timeout).await;
+        let background = self.tasks.clone().stop(timeout).await;
+        report.aborted.extend(background.aborted);
+        report.stuck = background.stuck;
+        report
     }
 }
 
-impl Drop for Open {
-    fn drop(&mut self) {
-        self.counters.closed.fetch_add(1, Ordering::Relaxed);
+/// Drives a hyper connection until the client closes it or, after `draining`, its last request ends.
+pub async fn serve_http(connection: impl GracefulConnection<Error: Display>, draining: &CancellationToken) {
+    let mut connection = std::pin::pin!(connection);
+    let result = tokio::select! {
+        result = connection.as_mut() => result,
+        () = draining.cancelled() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = result {
+        tracing::trace!(%error, "connection failed");
     }
 }
 
-/// Faults of one connection that died before we took it; the listener is well.
-fn is_of_the_peer(error: &std::io::Error) -> bool {
-    use std::io::ErrorKind;
-    matches!(
-        error.kind(),
-        ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset | ErrorKind::ConnectionRefused
-    )
+/// Retries `accept` until it succeeds. Calls `on_error` when the listener fails, which usually means that no
+/// file descriptor is left.
+pub(crate) async fn next_connection<T, F>(accept: impl Fn() -> F, mut on_error: impl FnMut()) -> T
+where
+    F: Future<Output = io::Result<T>>,
+{
+    use ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
+    let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
+    loop {
+        match accept().await {
+            Ok(accepted) => return accepted,
+            Err(error) if matches!(error.kind(), ConnectionAborted | ConnectionReset | ConnectionRefused) => continue,
+            Err(error) => tracing::warn!(%error, "accept failed; retrying"),
+        }
+        on_error();
+        backoff.pause().await;
+    }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        time::timeout,
+    };
+
+    use super::*;
+    use crate::limits::{ClientLimits, Limit, Resource};
+
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    fn any_port() -> TcpListener {
+        bind("127.0.0.1:0".parse().unwrap()).unwrap()
+    }
+
+    fn serve<F: Future<Output = ()> + Send + 'static>(
+        listener: TcpListener,
+        per_client: usize,
+        tasks: &TaskGroup,
+        handler: impl Fn(Connection) -> F + Send + Sync + 'static,
+    ) -> Server {
+        let limit = Limit {
+            per_client,
+            total: 64,
+        };
+        let limiter = Limiter::new(ClientLimits::default().with(Resource::Connections, limit));
+        let server = Server::new("echo", tasks);
+        server.listen(listener, None, &limiter, handler);
+        server
+    }
+
+    /// Echoes bytes, and sends `!` on shutdown.
+    async fn echo(mut connection: Connection) {
+        let mut byte = [0];
+        loop {
+            tokio::select! {
+                read = connection.stream.read(&mut byte) => match read {
+                    Ok(1..) => connection.stream.write_all(&byte).await.unwrap(),
+                    Ok(0) | Err(_) => return,
+                },
+                () = connection.draining.cancelled() => {
+                    let _ = connection.stream.write_all(b"!").await;
+                    return;
+                }
+            }
+        }
+    }
+
+    async fn eventually(what: &str, condition: impl Fn() -> bool) {
+        let poll = async {
+            while !condition() {
+                tokio::task::yield_now().await;
+            }
+        };
+        timeout(TIMEOUT, poll)
+            .await
+            .unwrap_or_else(|_| panic!("timed out: {what}"));
+    }
+
+    async fn read_byte(stream: &mut TcpStream) -> Option<u8> {
+        let mut byte = [0];
+        match timeout(TIMEOUT, stream.read(&mut byte)).await.unwrap() {
+            Ok(1..) => Some(byte[0]),
+            Ok(0) | Err(_) => None,
+        }
+    }
+
+    #[tokio::test]
+    async fn connection_over_the_limit_is_closed() {
+        let root = TaskGroup::root("test");
+        let listener = any_port();
+        let address = listener.local_addr().unwrap();
+        let server = serve(listener, 1, &root, echo);
+
+        let mut first = TcpStream::connect(address).await.unwrap();
+        eventually("the first is open", || server.open_connections() == 1).await;
+        let mut second = TcpStream::connect(address).await.unwrap();
+        assert_eq!(read_byte(&mut second).await, None);
+        assert_eq!(server.refused_connections(), 1);
+
+        first.write_all(b"a").await.unwrap();
+        assert_eq!(read_byte(&mut first).await, Some(b'a'));
+        drop(first);
+        eventually("the first is closed", || server.open_connections() == 0).await;
+        let mut third = TcpStream::connect(address).await.unwrap();
+        third.write_all(b"c").await.unwrap();
+        assert_eq!(read_byte(&mut third).await, Some(b'c'));
+    }
+
+    #[tokio::test]
+    async fn draining_closes_the_port_and_lets_connections_finish() {
+        let root = TaskGroup::root("test");
+        let listener = any_port();
+        let address = listener.local_addr().unwrap();
+        let server = serve(listener, 8, &root, echo);
+        let mut client = TcpStream::connect(address).await.unwrap();
+        eventually("it is open", || server.open_connections() == 1).await;
+
+        assert!(server.drain(TIMEOUT).await.is_clean());
+        assert_eq!(read_byte(&mut client).await, Some(b'!'));
+        assert!(TcpStream::connect(address).await.is_err());
+        assert_eq!(root.failure(), None);
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_does_not_finish_is_aborted_at_the_deadline() {
+        let root = TaskGroup::root("test");
+        let listener = any_port();
+        let address = listener.local_addr().unwrap();
+        let ignores_drain = |connection: Connection| async move {
+            let _open = connection;
+            std::future::pending::<()>().await;
+        };
+        let server = serve(listener, 8, &root, ignores_drain);
+        let mut client = TcpStream::connect(address).await.unwrap();
+        eventually("it is open", || server.open_connections() == 1).await;
+
+        let report = server.drain(Duration::from_millis(10)).await;
+        assert_eq!(report.aborted, ["test/echo/tcp/clients/connection"]);
+        assert_eq!((server.open_connections(), read_byte(&mut client).await), (0, None));
+    }
+
+    #[tokio::test]
+    async fn bind_error_for_a_busy_port_suggests_a_fix() {
+        let holder = any_port();
+        let taken = holder.local_addr().unwrap();
+        let refused = bind(taken).unwrap_err();
+        assert!(refused.to_string().starts_with(&format!("{taken}: address already in use. Stop")));
+    }
+}

@@ -6,12 +6,10 @@
 
 mod access;
 mod connections;
-mod lines;
 pub mod local;
 
 use std::{
     convert::Infallible,
-    future::Future,
     io,
     net::{IpAddr, SocketAddr},
     path::Path,
@@ -23,7 +21,7 @@ use std::{
 
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, header, request::Parts};
-use http_body_util::{Either, Full};
+use http_body_util::{BodyExt, Full, combinators::UnsyncBoxBody};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
@@ -34,58 +32,45 @@ use tokio::{
 
 use crate::{TaskGroup, browser::Verdict, tls};
 pub use access::{Access, read_tokens};
-pub use lines::Lines;
-use lines::{LineBody, Streaming};
+pub use connections::Lines;
+use connections::{LineBody, Streaming};
 
-/// From accept to the last byte of the answer; a scrape takes milliseconds.
+/// Maximum lifetime of a connection, unless it streams the output of an action.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A stop waits this long for answers under way.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Request heads here are a few hundred bytes; hyper's least is 8 KiB.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-/// Asking every node of every region takes the longest round trip and a node's own moment; nodes
-/// that take longer are told of as missing, so the gatherer answers in time by itself.
-pub const STATUS_ALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longer than the time that a hub waits for each node, so that it can report slow nodes as missing.
+const STATUS_ALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// One gathering asks every node; two at once serve two people, more would be a flood.
+/// Maximum number of concurrent `/status-all.json` requests. Each one contacts every node.
 const STATUS_ALL_MAX: usize = 2;
 
 const ROUTES: &str =
     "routes: /healthz /readyz /metrics /status.json /status-all.json /mirror.json /move.json\n";
 
-/// A verification reads all of two clusters.
-const VERIFICATIONS_MAX: usize = 1;
-
-/// The home moves once at a time; looking at what was lost goes the same way.
-const MOVES_MAX: usize = 1;
-
 /// The routes that anyone may read.
 const PUBLIC: [&str; 3] = ["/healthz", "/readyz", "/metrics"];
 
-const UNAUTHORIZED: &str = "this request needs an operator's token or client certificate\n";
-
 const TEXT: &str = "text/plain; charset=utf-8";
-
 const JSON: &str = "application/json";
+const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-const JSON_LINES: &str = "application/jsonl";
-
-/// Whether this node should get traffic.
+/// Whether this node should get traffic, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// It should; why, in a few words.
+    /// `/readyz` returns 200.
     Ready(String),
-    /// It should not (yet, or any more); why.
+    /// `/readyz` returns 503.
     NotReady(String),
 }
 
-/// The status of all nodes, being gathered: a JSON document, or why there is none.
+/// Resolves to the status of all nodes as JSON, or to an error message.
 pub type StatusFuture = Pin<Box<dyn Future<Output = Result<String, String>> + Send>>;
 
-/// What the routes answer; each is called on the admin thread and must not block.
+/// The route handlers. They run on the admin thread and must not block.
 pub struct Routes {
     /// `/readyz`.
     pub ready: Box<dyn Fn() -> Readiness + Send + Sync>,
@@ -93,39 +78,33 @@ pub struct Routes {
     pub metrics: Box<dyn Fn() -> String + Send + Sync>,
     /// `/status.json`: a JSON document.
     pub status: Box<dyn Fn() -> String + Send + Sync>,
-    /// `/status-all.json`: begins to gather; dropped after [`STATUS_ALL_TIMEOUT`]. It is polled on
-    /// the admin thread, so what takes long or needs the runtime's timers belongs in a task of its
-    /// own.
+    /// `/status-all.json`. The future is polled on the admin thread, so slow work belongs in a separate task.
     pub status_all: Box<dyn Fn() -> StatusFuture + Send + Sync>,
-    /// What a node with a mirror answers besides.
+    /// Present on a node with a mirror.
     pub mirror: Option<MirrorRoutes>,
-    /// What a node of a site that can be home answers besides.
+    /// Present on the hub of a site.
     pub moving: Option<MoveRoutes>,
 }
 
-/// What a node of a site that can be home answers besides.
+/// The routes for moving the home.
 pub struct MoveRoutes {
     /// `/move.json`: a JSON document.
     pub status: Box<dyn Fn() -> String + Send + Sync>,
-    /// `POST /move?QUERY`: begins what the query says, in a task of its own.
-    pub act: Box<dyn Fn(&str) -> Acting + Send + Sync>,
+    /// `POST /move?QUERY`.
+    pub act: Action,
 }
 
-/// What was asked for has begun, or why the query asks for nothing.
-pub type Acting = Result<Lines, String>;
+/// Starts an operator action from a query string. Returns its output, or why the query is invalid.
+pub type Action = Box<dyn Fn(&str) -> Result<Lines, String> + Send + Sync>;
 
-/// What a node with a mirror answers besides.
+/// The routes of a mirror.
 pub struct MirrorRoutes {
     /// `/mirror.json`: a JSON document.
     pub status: Box<dyn Fn() -> String + Send + Sync>,
-    /// `POST /mirror/verify?QUERY`: begins a verification, in a task of its own.
-    pub verify: Box<dyn Fn(&str) -> Verifying + Send + Sync>,
+    /// `POST /mirror/verify?QUERY`.
+    pub verify: Action,
 }
 
-/// A verification that has begun, or why the query names none.
-pub type Verifying = Result<Lines, String>;
-
-/// The routes of a running server.
 struct State {
     routes: Routes,
     access: Access,
@@ -135,7 +114,7 @@ struct State {
     moves: Arc<Semaphore>,
 }
 
-type AdminResponse = Response<Either<Full<Bytes>, LineBody>>;
+type AdminResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
 /// Where an admin server listens.
 #[derive(Debug)]
@@ -155,10 +134,7 @@ pub struct AdminServer {
     thread: JoinHandle<()>,
 }
 
-/// Serves `routes` on `listener`, on a thread of its own.
-///
-/// # Errors
-/// If a thread or a runtime cannot be started.
+/// Serves `routes` on `listener` in a new thread.
 pub fn serve(listener: Listener, access: Access, routes: Routes) -> io::Result<AdminServer> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -185,8 +161,8 @@ pub fn serve(listener: Listener, access: Access, routes: Routes) -> io::Result<A
         access,
         local_token: socket.as_ref().map(|socket| socket.token.clone()),
         status_all: Semaphore::new(STATUS_ALL_MAX),
-        verifications: Arc::new(Semaphore::new(VERIFICATIONS_MAX)),
-        moves: Arc::new(Semaphore::new(MOVES_MAX)),
+        verifications: Arc::new(Semaphore::new(1)),
+        moves: Arc::new(Semaphore::new(1)),
     });
     let tasks = TaskGroup::root("admin");
     let group = tasks.clone();
@@ -212,7 +188,7 @@ impl AdminServer {
         self.socket.as_ref().map(|socket| socket.path.as_path())
     }
 
-    /// Stops it and waits for its thread, two seconds at most; blocks.
+    /// Stops the server. Blocks for at most two seconds.
     pub fn stop(self) {
         self.tasks.token().cancel();
         if self.thread.join().is_err() {
@@ -229,18 +205,18 @@ async fn run(
 ) {
     let tcp = async {
         let Some(listener) = tcp else { return };
-        let accept = async || {
+        let accept = || async {
             let (stream, peer) = listener.accept().await?;
             // Fails only if the client has disconnected.
             let _ = stream.set_nodelay(true);
             Ok((stream, Some(peer.ip().to_canonical())))
         };
-        connections::listen(accept, &state, &tasks).await;
+        connections::listen(accept, &tasks, |stream, peer, streaming| serve_connection(stream, peer, Arc::clone(&state), streaming)).await;
     };
     let unix = async {
         let Some(listener) = unix else { return };
-        let accept = async || Ok((listener.accept().await?.0, None));
-        connections::listen(accept, &state, &tasks).await;
+        let accept = || async { Ok((listener.accept().await?.0, None)) };
+        connections::listen(accept, &tasks, |stream, peer, streaming| serve_connection(stream, peer, Arc::clone(&state), streaming)).await;
     };
     tasks
         .token()
@@ -278,7 +254,7 @@ async fn serve_connection<S>(
                 Verdict::Allow(cors) => {
                     cors.apply(respond(&request, client, state, streaming.clone()).await)
                 }
-                Verdict::Respond(response) => response.map(Full::new).map(Either::Left),
+                Verdict::Respond(response) => response.map(|body| Full::new(body).boxed_unsync()),
             })
         });
         http1::Builder::new()
@@ -295,7 +271,6 @@ async fn serve_connection<S>(
     }
 }
 
-/// Returns when a connection has had its time, that of lines under way not counted.
 async fn timed_out(streaming: &Streaming) {
     loop {
         tokio::time::sleep(CONNECTION_TIMEOUT).await;
@@ -318,118 +293,85 @@ async fn respond(request: &Parts, client: &Client, state: &State, streaming: Str
             .access
             .is_operator(&request.headers, name, state.local_token.as_ref())
     {
-        let mut response = reply(StatusCode::UNAUTHORIZED, TEXT, UNAUTHORIZED.to_owned());
-        let challenge = header::HeaderValue::from_static("Bearer");
-        response
-            .headers_mut()
-            .insert(header::WWW_AUTHENTICATE, challenge);
-        return response.map(Either::Left);
+        let response = text(StatusCode::UNAUTHORIZED, "this request needs an operator's token or client certificate");
+        return with_header(response, header::WWW_AUTHENTICATE, "Bearer");
     }
     if request.method == Method::POST {
         tracing::info!(action = %request.uri, operator = name, local = client.is_local, "operator action requested");
     }
     let Routes { mirror, moving, .. } = &state.routes;
-    let action = match (request.uri.path(), mirror, moving) {
-        ("/mirror/verify", Some(mirror), _) => Action {
-            begin: &*mirror.verify,
-            places: &state.verifications,
-            busy: "a verification is under way; ask again when it has ended",
-        },
-        ("/move", _, Some(moving)) => Action {
-            begin: &*moving.act,
-            places: &state.moves,
-            busy: "a move is under way; /move.json shows it, ask again when it has ended",
-        },
-        (_, _, _) => return look(request, state).await.map(Either::Left),
+    let (action, permits, busy) = match (request.uri.path(), mirror, moving) {
+        ("/mirror/verify", Some(mirror), _) => (&mirror.verify, &state.verifications, "a verification is in progress; retry when it has ended"),
+        ("/move", _, Some(moving)) => (&moving.act, &state.moves, "a move is in progress (see /move.json); retry when it has ended"),
+        _ => return read(request, state).await,
     };
-    act(request, &action, streaming)
-}
-
-/// What a request can begin.
-struct Action<'a> {
-    begin: &'a (dyn Fn(&str) -> Result<Lines, String> + Send + Sync),
-    places: &'a Arc<Semaphore>,
-    busy: &'static str,
-}
-
-fn act(request: &Parts, action: &Action<'_>, streaming: Streaming) -> AdminResponse {
-    let refuse = |status, why: &str| reply(status, TEXT, format!("{why}\n")).map(Either::Left);
     if request.method != Method::POST {
-        return not_allowed("POST").map(Either::Left);
+        return method_not_allowed("POST");
     }
-    let Ok(turn) = action.places.clone().try_acquire_owned() else {
-        return refuse(StatusCode::CONFLICT, action.busy);
+    let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
+        return text(StatusCode::CONFLICT, busy);
     };
-    match (action.begin)(request.uri.query().unwrap_or_default()) {
+    match action(request.uri.query().unwrap_or_default()) {
         Ok(lines) => {
-            let body = LineBody::new(lines, streaming, turn);
-            let mut response = Response::new(Either::Right(body));
-            let kind = header::HeaderValue::from_static(JSON_LINES);
-            response.headers_mut().insert(header::CONTENT_TYPE, kind);
-            response
+            let body = LineBody::new(lines, streaming, permit).boxed_unsync();
+            with_header(Response::new(body), header::CONTENT_TYPE, "application/jsonl")
         }
-        Err(why) => refuse(StatusCode::BAD_REQUEST, &why),
+        Err(problem) => text(StatusCode::BAD_REQUEST, &problem),
     }
 }
 
-fn not_allowed(allowed: &'static str) -> Response<Full<Bytes>> {
-    let told = format!("only {}\n", allowed.replace(", ", " and "));
-    let mut refused = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, told);
-    let allowed = header::HeaderValue::from_static(allowed);
-    refused.headers_mut().insert(header::ALLOW, allowed);
-    refused
-}
-
-async fn look(request: &Parts, state: &State) -> Response<Full<Bytes>> {
-    const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
+async fn read(request: &Parts, state: &State) -> AdminResponse {
     if !matches!(request.method, Method::GET | Method::HEAD) {
-        return not_allowed("GET, HEAD");
+        return method_not_allowed("GET, HEAD");
     }
     let routes = &state.routes;
     match request.uri.path() {
-        "/healthz" => reply(StatusCode::OK, TEXT, "ok\n".into()),
+        "/healthz" => text(StatusCode::OK, "ok"),
         "/readyz" => match (routes.ready)() {
-            Readiness::Ready(why) => reply(StatusCode::OK, TEXT, why + "\n"),
-            Readiness::NotReady(why) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, why + "\n"),
+            Readiness::Ready(reason) => text(StatusCode::OK, &reason),
+            Readiness::NotReady(reason) => text(StatusCode::SERVICE_UNAVAILABLE, &reason),
         },
         "/metrics" => reply(StatusCode::OK, PROMETHEUS, (routes.metrics)()),
         "/status.json" => reply(StatusCode::OK, JSON, (routes.status)()),
-        "/status-all.json" => gather(state).await,
+        "/status-all.json" => match status_all(state).await {
+            Ok(document) => reply(StatusCode::OK, JSON, document),
+            Err(problem) => text(StatusCode::SERVICE_UNAVAILABLE, &problem),
+        },
         "/mirror.json" => match &routes.mirror {
             Some(mirror) => reply(StatusCode::OK, JSON, (mirror.status)()),
-            None => {
-                let told = "this node has no mirror: ask one whose configuration has [mirror]\n";
-                reply(StatusCode::NOT_FOUND, TEXT, told.to_owned())
-            }
+            None => text(StatusCode::NOT_FOUND, "this node has no mirror: use a node whose configuration has [mirror]"),
         },
         "/move.json" => match &routes.moving {
             Some(moving) => reply(StatusCode::OK, JSON, (moving.status)()),
-            None => {
-                let told = "this node is of no site: ask a hub whose configuration has [move]\n";
-                reply(StatusCode::NOT_FOUND, TEXT, told.to_owned())
-            }
+            None => text(StatusCode::NOT_FOUND, "this node is not part of a site: use a hub whose configuration has [move]"),
         },
         _ => reply(StatusCode::NOT_FOUND, TEXT, ROUTES.to_owned()),
     }
 }
 
-async fn gather(state: &State) -> Response<Full<Bytes>> {
-    let unavailable = |why: &str| reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{why}\n"));
-    let Ok(_turn) = state.status_all.try_acquire() else {
-        return unavailable("others are asking all nodes already; ask again");
-    };
-    match tokio::time::timeout(STATUS_ALL_TIMEOUT, (state.routes.status_all)()).await {
-        Ok(Ok(document)) => reply(StatusCode::OK, JSON, document),
-        Ok(Err(why)) => unavailable(&why),
-        Err(_) => unavailable("not gathered in time; ask again, or ask a node of another region"),
-    }
+async fn status_all(state: &State) -> Result<String, String> {
+    let _permit = state.status_all.try_acquire().map_err(|_| "too many status requests in progress; retry")?;
+    let result = tokio::time::timeout(STATUS_ALL_TIMEOUT, (state.routes.status_all)()).await;
+    result.map_err(|_| "status request timed out; retry, or use a node in another region")?
 }
 
-fn reply(status: StatusCode, kind: &'static str, body: String) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::new(Bytes::from(body)));
+fn method_not_allowed(allowed: &'static str) -> AdminResponse {
+    let message = format!("only {}", allowed.replace(", ", " and "));
+    with_header(text(StatusCode::METHOD_NOT_ALLOWED, &message), header::ALLOW, allowed)
+}
+
+fn text(status: StatusCode, line: &str) -> AdminResponse {
+    reply(status, TEXT, format!("{line}\n"))
+}
+
+fn reply(status: StatusCode, content_type: &'static str, body: String) -> AdminResponse {
+    let mut response = Response::new(Full::from(body).boxed_unsync());
     *response.status_mut() = status;
-    let kind = header::HeaderValue::from_static(kind);
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    with_header(response, header::CONTENT_TYPE, content_type)
+}
+
+fn with_header(mut response: AdminResponse, name: header::HeaderName, value: &'static str) -> AdminResponse {
+    response.headers_mut().insert(name, header::HeaderValue::from_static(value));
     response
 }
 

@@ -1,11 +1,8 @@
-//! Pauses between attempts: exponential, jittered, bounded.
-//!
-//! Invariant: the n-th pause after a reset lies between half of and the whole of
-//! `first * 2^n`, and is never longer than `max`. It does not know what is attempted.
+//! Exponential backoff with jitter.
 
 use std::time::Duration;
 
-/// A sequence of growing pauses; one per thing that is retried.
+/// Delays between retries. The n-th delay is 50 % to 100 % of `min(first * 2^n, max)`.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     first: Duration,
@@ -14,7 +11,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Pauses from about `first` up to `max`, doubling.
+    /// Creates a backoff that doubles from `first` up to `max`.
     pub fn new(first: Duration, max: Duration) -> Self {
         let ceiling = first.min(max);
         Self {
@@ -24,27 +21,54 @@ impl Backoff {
         }
     }
 
-    /// The pause to make before the next attempt.
-    #[expect(
-        clippy::should_implement_trait,
-        reason = "it never ends, so it is no iterator"
-    )]
+    /// Returns the next delay.
+    #[expect(clippy::should_implement_trait, reason = "it never returns None")]
     pub fn next(&mut self) -> Duration {
         let ceiling = self.ceiling;
         self.ceiling = ceiling.saturating_mul(2).min(self.max);
         ceiling.mul_f64(0.5 + fastrand::f64() / 2.0)
     }
 
-    /// Makes that pause. Cancel-safe: a dropped pause counts as made.
+    /// Sleeps for the next delay.
     pub async fn pause(&mut self) {
         tokio::time::sleep(self.next()).await;
     }
 
-    /// Starts over, after an attempt that worked.
+    /// Returns to the first delay. Call it after a successful attempt.
     pub fn reset(&mut self) {
         self.ceiling = self.first.min(self.max);
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    const FIRST: Duration = Duration::from_millis(100);
+    const MAX: Duration = Duration::from_secs(5);
+
+    #[test]
+    fn pauses_double_inside_their_band_up_to_the_maximum() {
+        for _ in 0..200 {
+            let mut backoff = Backoff::new(FIRST, MAX);
+            for n in 0..20 {
+                let ceiling = (FIRST * 2u32.pow(n.min(10))).min(MAX);
+                let pause = backoff.next();
+                assert!(
+                    pause >= ceiling / 2 && pause <= ceiling,
+                    "pause {n}: {pause:?} of {ceiling:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn reset_starts_over() {
+        let mut backoff = Backoff::new(FIRST, MAX);
+        for _ in 0..10 {
+            backoff.next();
+        }
+        backoff.reset();
+        assert!(backoff.next() <= FIRST);
+    }
+}

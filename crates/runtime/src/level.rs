@@ -1,8 +1,4 @@
-//! A number that only rises, and waits for it to reach a mark.
-//!
-//! Invariant: a wait ends with `Ok` only if the level has reached its mark. A rise wakes exactly
-//! the waits it satisfies, so thousands of waits for later marks cost a rise nothing. It does not
-//! know what is counted.
+//! A monotonic counter that tasks can wait on.
 
 use std::{
     collections::BTreeMap,
@@ -12,29 +8,31 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
 
-/// A monotone level; share it by `Arc` or reference.
+/// A number that only increases, such as the revision of a replica.
+///
+/// An increase wakes only the waiters that it satisfies, so waiters for later values cost nothing.
 #[derive(Debug)]
 pub struct Level {
     current: AtomicI64,
-    /// The lowest mark anyone waits for; `i64::MAX` when nobody does.
+    /// The lowest target of any waiter, or `i64::MAX`.
     lowest: AtomicI64,
     next_id: AtomicU64,
-    /// One entry per wait under way: bounded by the callers' own request limits.
+    /// Waiters by target and id. The callers' request limits bound their number.
     waiting: Mutex<BTreeMap<(i64, u64), oneshot::Sender<()>>>,
 }
 
-/// The deadline passed first.
+/// The deadline passed before a [`Level`] reached the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("waited for {wanted}, but only {reached} was reached in time")]
+#[error("timed out at {reached} while waiting for {wanted}")]
 pub struct NotReached {
-    /// The mark waited for.
+    /// The target.
     pub wanted: i64,
-    /// Where the level stood at the deadline.
+    /// The value at the deadline.
     pub reached: i64,
 }
 
 impl Level {
-    /// A level that stands at `now`.
+    /// Creates a level with an initial value.
     pub fn new(current: i64) -> Self {
         Self {
             current: AtomicI64::new(current),
@@ -44,25 +42,21 @@ impl Level {
         }
     }
 
-    /// Where it stands.
+    /// Returns the current value.
     pub fn get(&self) -> i64 {
         self.current.load(Ordering::SeqCst)
     }
 
-    /// Raises it to `to`; lower than it stands changes nothing.
+    /// Raises the value to `to`. A lower value is ignored.
     pub fn set(&self, to: i64) {
         let before = self.current.fetch_max(to, Ordering::SeqCst);
-        // Pairs with `enlist`: it publishes `lowest` and then reads `now`; here the other way.
+        // `reached` stores `lowest` and then loads `current`. The opposite order here loses no wakeup.
         if to > before && to >= self.lowest.load(Ordering::SeqCst) {
             self.release(to);
         }
     }
 
-    /// Waits until the level is at or above `mark`; returns where it stands then. Costs one load
-    /// when it is reached already. Cancel-safe.
-    ///
-    /// # Errors
-    /// [`NotReached`] at the deadline.
+    /// Waits until the value is at least `target`, and returns the value. Cancel-safe.
     pub async fn reached(
         &self,
         target: i64,
@@ -72,40 +66,23 @@ impl Level {
         if current >= target {
             return Ok(current);
         }
-        let Some((waiting, released)) = self.register(target) else {
-            return Ok(self.get());
-        };
-        let outcome = tokio::time::timeout_at(deadline.into(), released).await;
-        drop(waiting);
-        let reached = self.get();
-        match outcome {
-            Ok(_) => Ok(reached),
-            Err(_) if reached >= target => Ok(reached),
-            Err(_) => Err(NotReached {
-                wanted: target,
-                reached,
-            }),
+        let (sender, released) = oneshot::channel();
+        let _guard = self.register(target, sender);
+        if self.get() < target {
+            let _ = tokio::time::timeout_at(deadline.into(), released).await;
+        }
+        match self.get() {
+            reached if reached >= target => Ok(reached),
+            reached => Err(NotReached { wanted: target, reached }),
         }
     }
 
-    /// Waits under way.
-    pub fn waits(&self) -> usize {
-        self.waiting.lock().len()
-    }
-
-    /// Adds a wait, unless the mark was reached meanwhile.
-    fn register(&self, target: i64) -> Option<(WaitGuard<'_>, oneshot::Receiver<()>)> {
-        let (release, released) = oneshot::channel();
+    fn register(&self, target: i64, sender: oneshot::Sender<()>) -> WaitGuard<'_> {
         let key = (target, self.next_id.fetch_add(1, Ordering::Relaxed));
         let mut waiting = self.waiting.lock();
-        waiting.insert(key, release);
+        waiting.insert(key, sender);
         self.publish_lowest(&waiting);
-        if self.get() >= target {
-            waiting.remove(&key);
-            self.publish_lowest(&waiting);
-            return None;
-        }
-        Some((WaitGuard { level: self, key }, released))
+        WaitGuard { level: self, key }
     }
 
     fn release(&self, to: i64) {
@@ -115,7 +92,7 @@ impl Level {
         self.publish_lowest(&waiting);
         drop(waiting);
         for release in reached.into_values() {
-            // The wait may have ended at its deadline: then nobody listens, which is fine.
+            // Fails only if the waiter has just timed out.
             let _ = release.send(());
         }
     }
@@ -128,7 +105,7 @@ impl Level {
     }
 }
 
-/// Takes its wait off the list when dropped.
+/// Removes a waiter when dropped.
 struct WaitGuard<'a> {
     level: &'a Level,
     key: (i64, u64),
@@ -144,4 +121,91 @@ impl Drop for WaitGuard<'_> {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use super::*;
+
+    fn deadline() -> Instant {
+        Instant::now() + Duration::from_secs(5)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_for_a_reached_target_returns_immediately() {
+        let level = Level::new(7);
+        assert_eq!(level.reached(7, Instant::now()).await, Ok(7));
+        assert_eq!(level.waiting.lock().len(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn level_never_decreases() {
+        let level = Level::new(7);
+        level.set(3);
+        assert_eq!(level.get(), 7);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_reports_the_current_value_and_removes_the_waiter() {
+        let level = Level::new(1);
+        level.set(2);
+        let error = level.reached(9, deadline()).await.unwrap_err();
+        assert_eq!(
+            error,
+            NotReached {
+                wanted: 9,
+                reached: 2
+            }
+        );
+        assert_eq!(level.waiting.lock().len(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn increase_wakes_only_satisfied_waiters() {
+        let level = Arc::new(Level::new(0));
+        let mut waits = Vec::new();
+        for target in 1..=1000 {
+            let level = level.clone();
+            waits.push(tokio::spawn(
+                async move { level.reached(target, deadline()).await },
+            ));
+        }
+        while level.waiting.lock().len() < 1000 {
+            tokio::task::yield_now().await;
+        }
+        level.set(600);
+        assert_eq!(level.waiting.lock().len(), 400);
+        for wait in waits.drain(..600) {
+            assert_eq!(wait.await.unwrap(), Ok(600));
+        }
+        level.set(i64::MAX);
+        for wait in waits {
+            assert!(wait.await.unwrap().is_ok());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dropped_wait_is_removed() {
+        let level = Level::new(0);
+        let dropped = tokio::time::timeout(Duration::from_millis(1), level.reached(1, deadline())).await;
+        assert!(dropped.is_err());
+        assert_eq!(level.waiting.lock().len(), 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn no_wake_is_lost_between_threads() {
+        let level = Arc::new(Level::new(0));
+        let mut waits = Vec::new();
+        for target in 1..=2000 {
+            let level = level.clone();
+            waits.push(tokio::spawn(
+                async move { level.reached(target, deadline()).await },
+            ));
+        }
+        let raise = level.clone();
+        let raised = tokio::task::spawn_blocking(move || (1..=2000).for_each(|to| raise.set(to)));
+        for wait in waits {
+            assert!(wait.await.unwrap().is_ok());
+        }
+        raised.await.unwrap();
+    }
+}

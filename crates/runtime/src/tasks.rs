@@ -1,249 +1,353 @@
-//! Tasks: where they start, how they stop, and what happens when one fails.
+//! Structured concurrency: every task belongs to a [`TaskGroup`] and ends with it.
 //!
-//! A [`TaskGroup`] is a node of a tree; its tasks and its children's end with it. Invariants: a
-//! task is on the root's list from before its first poll until after its drop; once
-//! [`TaskGroup::stop`] has returned, no task of the group runs (what would not yield is named in
-//! the report). A permanent task that ends early, or any task that panics, is a [`Failure`] of the
-//! whole process. It does not know in which order groups stop: the composition root does.
-
-mod running;
+//! Groups form a tree. A panic in any task, or the early end of a permanent task, is a [`Failure`] of the
+//! whole tree. The binary then stops the groups in order.
 
 use std::{
     borrow::Cow,
+    collections::HashMap,
     fmt,
-    future::Future,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
-use tokio::sync::watch;
+use parking_lot::Mutex;
+use tokio::{sync::watch, task::AbortHandle};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use running::{Kind, Root};
+/// Maximum time to wait for aborted tasks. Only a task that blocks its thread takes longer.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is left of the deadline of [`TaskGroup::stop`] after an abort: a task that yields at all
-/// is gone within one poll, so this is generous.
-const ABORT_GRACE: Duration = Duration::from_secs(1);
-
-/// A handle to a group of tasks; cloning it gives another handle to the same group.
+/// A group of tasks. Clones refer to the same group.
 #[derive(Clone)]
 pub struct TaskGroup {
     group: Arc<Group>,
 }
 
-/// Why the process must stop.
+/// A task failure that must stop the process.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("task {task} {kind}")]
 pub struct Failure {
-    /// The path of the task, from the root.
+    /// The path of the task from the root group.
     pub task: String,
-    /// What it did.
+    /// How it failed.
     pub kind: FailureKind,
 }
 
-/// What a failed task did.
+/// How a task failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FailureKind {
-    /// It panicked; the message went where panics go.
+    /// The task panicked.
     #[error("panicked")]
     Panicked,
-    /// It is permanent, and ended without being told to.
-    #[error("ended, which it must not before it is told to")]
+    /// A permanent task ended before its group was cancelled.
+    #[error("ended unexpectedly")]
     Ended,
 }
 
-/// How a stop went.
+/// The result of [`TaskGroup::stop`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StopReport {
-    /// Tasks that were still at work at the deadline and were aborted, by path.
+    /// The paths of the tasks that were still running at the deadline.
     pub aborted: Vec<String>,
-    /// Of those, the tasks that did not yield even then: they hold a thread.
+    /// The aborted tasks that still block a thread.
     pub stuck: Vec<String>,
 }
 
 impl StopReport {
-    /// Whether every task ended by itself in time.
+    /// Returns whether every task ended in time.
     pub fn is_clean(&self) -> bool {
         self.aborted.is_empty()
     }
 }
 
-/// One node of the tree.
+#[derive(Default)]
 struct Group {
     path: String,
     token: CancellationToken,
     parent: Option<Arc<Group>>,
-    root: Arc<Root>,
-    /// Tasks at work in this group and below it.
+    tree: Arc<Tree>,
+    /// Running tasks in this group and its descendants.
     task_count: watch::Sender<usize>,
     closed: AtomicBool,
 }
 
+#[derive(Default)]
+struct Tree {
+    next_id: AtomicU64,
+    tasks: Mutex<HashMap<u64, Task>>,
+    failure: watch::Sender<Option<Failure>>,
+}
+
+#[derive(Clone)]
+struct Task {
+    path: String,
+    group: Arc<Group>,
+    abort: Option<AbortHandle>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Transient,
+    Permanent,
+}
+
 impl TaskGroup {
-    /// The root of a new tree.
+    /// Creates the root of a new tree.
     pub fn root(name: impl Into<String>) -> Self {
-        let token = CancellationToken::new();
-        let root = Arc::new(Root::new(token.clone()));
-        Self {
-            group: Group::new(name.into(), token, None, root),
-        }
+        let group = Arc::new(Group { path: name.into(), ..Group::default() });
+        Self { group }
     }
 
-    /// A group below this one: it is cancelled with it and can be stopped before it.
+    /// Creates a group that is cancelled with this one, and can also be stopped on its own.
     pub fn child(&self, name: impl fmt::Display) -> Self {
-        let parent = &self.group;
-        let path = format!("{}/{name}", parent.path);
-        let token = parent.token.child_token();
-        Self {
-            group: Group::new(path, token, Some(parent.clone()), parent.root.clone()),
-        }
+        let group = Arc::new(Group {
+            path: format!("{}/{name}", self.group.path),
+            token: self.group.token.child_token(),
+            parent: Some(Arc::clone(&self.group)),
+            tree: Arc::clone(&self.group.tree),
+            ..Group::default()
+        });
+        Self { group }
     }
 
-    /// Cancelled when this group is to stop. Tasks watch it; they may also be dropped later.
+    /// Returns a token that is cancelled when the group's tasks should end.
     pub fn token(&self) -> CancellationToken {
         self.group.token.clone()
     }
 
-    /// Starts a task that may end at any time. A group that has stopped drops it unstarted.
-    pub fn spawn(
-        &self,
-        name: impl Into<Cow<'static, str>>,
-        task: impl Future<Output = ()> + Send + 'static,
-    ) {
-        self.start(name.into(), Kind::Passing, task);
+    /// Starts a task that may end at any time. A stopped group drops the task without running it.
+    pub fn spawn(&self, name: impl Into<Cow<'static, str>>, task: impl Future<Output = ()> + Send + 'static) {
+        self.start(&name.into(), Kind::Transient, task);
     }
 
-    /// Starts a task that must run until the group's token is cancelled: ending earlier is a
-    /// [`Failure`].
-    pub fn spawn_permanent(
-        &self,
-        name: impl Into<Cow<'static, str>>,
-        task: impl Future<Output = ()> + Send + 'static,
-    ) {
-        self.start(name.into(), Kind::Permanent, task);
+    /// Starts a task that must run until the group's token is cancelled. Ending earlier is a [`Failure`].
+    pub fn spawn_permanent(&self, name: impl Into<Cow<'static, str>>, task: impl Future<Output = ()> + Send + 'static) {
+        self.start(&name.into(), Kind::Permanent, task);
     }
 
-    /// Tasks at work in this group and below it.
+    /// Starts a permanent task that needs no cleanup. It is dropped when the group's token is cancelled.
+    pub fn spawn_until_stopped(&self, name: &str, task: impl Future<Output = ()> + Send + 'static) {
+        let token = self.token();
+        self.start(name, Kind::Permanent, async move {
+            token.run_until_cancelled(task).await;
+        });
+    }
+
+    /// Returns the number of running tasks in this group and its descendants.
     pub fn task_count(&self) -> usize {
         *self.group.task_count.borrow()
     }
 
-    /// Waits for the first failure anywhere in the tree. Whoever waits here stops the groups in
-    /// order; if nobody does, a failure cancels the root's token by itself. Cancel-safe.
+    /// Waits for the first failure in the tree. The caller must then stop the groups. If nobody is waiting,
+    /// a failure cancels the whole tree at once. Cancel-safe.
     pub async fn failed(&self) -> Failure {
-        self.group.root.failed().await
+        let _ = self.group.tree.failure.subscribe().wait_for(Option::is_some).await;
+        self.failure().expect("the channel stays open until a failure is stored")
     }
 
-    /// The first failure, if there was one.
+    /// Returns the first failure in the tree, if any.
     pub fn failure(&self) -> Option<Failure> {
-        self.group.root.failure()
+        self.group.tree.failure.borrow().clone()
     }
 
-    /// Stops the group and everything below it: cancels the token, lets the tasks end until
-    /// `deadline` from now, aborts the rest. Never called from a task of the group itself.
-    pub async fn stop(self, deadline: Duration) -> StopReport {
+    /// Cancels the group and its descendants, waits up to `timeout` for their tasks, and aborts the rest.
+    /// Must not be called from one of those tasks.
+    pub async fn stop(self, timeout: Duration) -> StopReport {
         let group = &self.group;
         group.token.cancel();
-        let ended = group.ended_within(deadline).await;
+        group.wait_until_empty(timeout).await;
         group.closed.store(true, Ordering::SeqCst);
-        if ended {
-            return StopReport::default();
+        let mut aborted = Vec::new();
+        for task in group.tasks() {
+            task.abort.iter().for_each(AbortHandle::abort);
+            aborted.push(task.path);
         }
-        let aborted = group.root.abort(group);
-        if group.ended_within(ABORT_GRACE).await {
-            return StopReport {
-                aborted,
-                stuck: Vec::new(),
-            };
-        }
-        let stuck = group.root.names(group);
+        aborted.sort();
+        group.wait_until_empty(ABORT_TIMEOUT).await;
+        let stuck = group.tasks().into_iter().map(|task| task.path).collect();
         StopReport { aborted, stuck }
     }
 
-    fn start(
-        &self,
-        name: Cow<'static, str>,
-        kind: Kind,
-        task: impl Future<Output = ()> + Send + 'static,
-    ) {
-        if self.group.is_closed() {
-            tracing::debug!(group = self.group.path, task = %name, "stopped, not starting it");
-            return;
-        }
+    fn start(&self, name: &str, kind: Kind, task: impl Future<Output = ()> + Send + 'static) {
         let path = format!("{}/{name}", self.group.path);
-        // A span costs its entering and leaving at each poll. Passing tasks, of which every
-        // connection is one, have theirs only where somebody debugs.
-        let span = match kind {
-            Kind::Permanent => tracing::info_span!("task", path),
-            Kind::Passing => tracing::debug_span!("task", path),
-        };
-        let running = running::enlist(&self.group, name, kind);
-        let id = running.id();
+        if self.group.ancestors().any(|group| group.closed.load(Ordering::SeqCst)) {
+            return tracing::debug!(task = path, "task not started: its group has stopped");
+        }
+        // Debug level, because a span costs time on every poll and lengthens every log line.
+        let span = tracing::debug_span!("task", path);
+        let guard = TaskGuard::register(&self.group, path);
+        let id = guard.id;
         let body = async move {
-            // Declared first, so dropped last: the task is off the list only after its own drop.
-            let mut running = running;
+            // Declared first, so that the task is unregistered only after it is dropped.
+            let guard = guard;
             task.await;
-            running.completed();
+            if kind == Kind::Permanent && !guard.group.token.is_cancelled() {
+                guard.fail(FailureKind::Ended);
+            }
         };
         let handle = tokio::spawn(body.instrument(span));
-        self.group.root.attach(id, handle.abort_handle());
+        if let Some(task) = self.group.tree.tasks.lock().get_mut(&id) {
+            task.abort = Some(handle.abort_handle());
+        }
     }
 }
 
 impl fmt::Debug for TaskGroup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "TaskGroup({}, {} at work)",
-            self.group.path,
-            self.task_count()
-        )
+        write!(f, "TaskGroup({})", self.group.path)
     }
 }
 
 impl Group {
-    fn new(
-        path: String,
-        token: CancellationToken,
-        parent: Option<Arc<Group>>,
-        root: Arc<Root>,
-    ) -> Arc<Self> {
-        let (task_count, _) = watch::channel(0);
-        Arc::new(Self {
-            path,
-            token,
-            parent,
-            root,
-            task_count,
-            closed: AtomicBool::new(false),
-        })
-    }
-
-    /// This group and those above it.
+    /// Iterates from this group up to the root.
     fn ancestors(&self) -> impl Iterator<Item = &Group> {
         std::iter::successors(Some(self), |group| group.parent.as_deref())
     }
 
-    fn is_closed(&self) -> bool {
-        self.ancestors().any(|group| group.closed.load(Ordering::SeqCst))
+    /// Returns copies, because aborting a task may drop it at once, which takes the lock again.
+    fn tasks(&self) -> Vec<Task> {
+        let is_member = |task: &&Task| task.group.ancestors().any(|group| std::ptr::eq(group, self));
+        self.tree.tasks.lock().values().filter(is_member).cloned().collect()
     }
 
-    fn is_within(&self, ancestor: &Group) -> bool {
-        self.ancestors().any(|group| std::ptr::eq(group, ancestor))
+    async fn wait_until_empty(&self, timeout: Duration) {
+        let mut count = self.task_count.subscribe();
+        let _ = tokio::time::timeout(timeout, count.wait_for(|count| *count == 0)).await;
+    }
+}
+
+/// Keeps a task registered until its future is dropped, whether it completed, panicked or was aborted.
+struct TaskGuard {
+    id: u64,
+    group: Arc<Group>,
+}
+
+impl TaskGuard {
+    fn register(group: &Arc<Group>, path: String) -> Self {
+        let id = group.tree.next_id.fetch_add(1, Ordering::Relaxed);
+        let task = Task { path, group: Arc::clone(group), abort: None };
+        group.tree.tasks.lock().insert(id, task);
+        for group in group.ancestors() {
+            group.task_count.send_modify(|count| *count += 1);
+        }
+        Self { id, group: Arc::clone(group) }
     }
 
-    async fn ended_within(&self, limit: Duration) -> bool {
-        let mut task_count = self.task_count.subscribe();
-        // The sender lives in `self`, so the channel cannot close while we wait.
-        tokio::time::timeout(limit, task_count.wait_for(|tasks| *tasks == 0))
-            .await
-            .is_ok()
+    fn fail(&self, kind: FailureKind) {
+        let tree = &self.group.tree;
+        let task = tree.tasks.lock()[&self.id].path.clone();
+        tracing::error!(task, "task {kind}; stopping the process");
+        let is_handled = tree.failure.receiver_count() > 0;
+        tree.failure.send_modify(|first| {
+            first.get_or_insert(Failure { task, kind });
+        });
+        if !is_handled && let Some(root) = self.group.ancestors().last() {
+            root.token.cancel();
+        }
+    }
+}
+
+impl Drop for TaskGuard {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.fail(FailureKind::Panicked);
+        }
+        let _task = self.group.tree.tasks.lock().remove(&self.id);
+        for group in self.group.ancestors() {
+            group.task_count.send_modify(|count| *count -= 1);
+        }
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(3);
+
+    fn until_cancelled(group: &TaskGroup) -> impl Future<Output = ()> + Send + 'static {
+        let token = group.token();
+        async move { token.cancelled().await }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stop_waits_for_the_whole_subtree() {
+        let root = TaskGroup::root("node");
+        let frontends = root.child("frontends");
+        let etcd = frontends.child("etcd");
+        frontends.spawn("a", until_cancelled(&frontends));
+        etcd.spawn_permanent("b", until_cancelled(&etcd));
+        root.spawn("c", until_cancelled(&root));
+        assert_eq!((root.task_count(), frontends.task_count(), etcd.task_count()), (3, 2, 1));
+
+        assert!(frontends.stop(TIMEOUT).await.is_clean());
+        assert_eq!((root.task_count(), etcd.task_count()), (1, 0));
+        assert_eq!(root.failure(), None);
+        assert!(!root.token().is_cancelled());
+        assert!(root.stop(TIMEOUT).await.is_clean());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn tasks_are_aborted_and_reported_after_the_timeout() {
+        let root = TaskGroup::root("node");
+        let frontends = root.child("frontends");
+        frontends.spawn("stuck", std::future::pending());
+        frontends.spawn_permanent("stuck too", std::future::pending());
+        let report = root.clone().stop(TIMEOUT).await;
+        assert_eq!(report.aborted, ["node/frontends/stuck", "node/frontends/stuck too"]);
+        assert_eq!(report.stuck, Vec::<String>::new());
+        assert_eq!((root.task_count(), root.failure()), (0, None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stopped_group_starts_nothing() {
+        let root = TaskGroup::root("node");
+        let frontends = root.child("frontends");
+        frontends.clone().stop(TIMEOUT).await;
+        frontends.spawn("late", std::future::pending());
+        frontends.child("etcd").spawn("later", std::future::pending());
+        assert_eq!(root.task_count(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_permanent_task_that_ends_is_a_failure_of_the_tree() {
+        let root = TaskGroup::root("node");
+        let engine = root.child("engine");
+        engine.spawn_permanent("apply", async {});
+        let failure = root.failed().await;
+        assert_eq!(
+            failure.to_string(),
+            "task node/engine/apply ended unexpectedly"
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_panic_is_a_failure_and_cancels_the_root_when_nobody_handles_it() {
+        let root = TaskGroup::root("node");
+        root.child("frontends")
+            .spawn("connection", async { panic!("expected in this test") });
+        root.token().cancelled().await;
+        let failure = root.failure().unwrap();
+        assert_eq!(
+            (failure.task.as_str(), failure.kind),
+            ("node/frontends/connection", FailureKind::Panicked)
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_handled_failure_leaves_the_stop_order_to_the_handler() {
+        let root = TaskGroup::root("node");
+        let engine = root.child("engine");
+        engine.spawn("wait", until_cancelled(&engine));
+        let (failure, ()) = tokio::join!(root.failed(), async {
+            root.spawn("bad", async { panic!("expected in this test") });
+        });
+        assert_eq!(failure.kind, FailureKind::Panicked);
+        assert!(!engine.token().is_cancelled());
+    }
+}

@@ -1,42 +1,33 @@
-//! The metrics recorder: what rooms count, as Prometheus text.
-//!
-//! Invariant: one recorder per process. Rooms count through the `metrics` crate and know nothing
-//! of this. Histograms are in seconds, with fixed buckets, so that a sum over nodes makes sense.
+//! The process's Prometheus recorder. Components record their metrics through the `metrics` crate.
 
 use std::time::Duration;
 
-use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandle};
 
-use crate::{TaskGroup, tls::expiry};
+use crate::{TaskGroup, tls::ExpiryMonitor};
 
-mod process;
-
-/// From a local read (tens of microseconds) to a call that is given up (seconds).
+/// All histograms have the same buckets, so that they can be summed over nodes.
 const BUCKETS_SECONDS: [f64; 15] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 5.0,
 ];
 
-/// Histogram samples wait in memory until they are folded; every five seconds keeps them few.
+/// How often buffered histogram samples are moved into their buckets.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A second recorder was to be installed.
-#[derive(Debug, thiserror::Error)]
-#[error("install the metrics recorder")]
-pub struct RecorderError(#[from] metrics_exporter_prometheus::BuildError);
+/// Linux reports CPU times in this unit, whatever the kernel's clock rate is.
+const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The process's metrics.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Metrics {
     handle: PrometheusHandle,
 }
 
 impl Metrics {
-    /// Makes the process's recorder; `node` and `region` become labels of every sample.
-    ///
-    /// # Errors
-    /// [`RecorderError`] when there is one already.
-    pub fn install(node: &str, region: &str) -> Result<Self, RecorderError> {
+    /// Installs the global recorder, with `node` and `region` as labels of every sample. Fails if called
+    /// twice.
+    pub fn install(node: &str, region: &str) -> Result<Self, BuildError> {
         let builder = PrometheusBuilder::new()
             .set_buckets(&BUCKETS_SECONDS)?
             .add_global_label("node", node)
@@ -49,33 +40,73 @@ impl Metrics {
     /// Keeps the recorder's memory small and monitors certificate expiry, until the group stops.
     pub fn start_upkeep(&self, tasks: &TaskGroup) {
         let handle = self.handle.clone();
-        let token = tasks.token();
-        tasks.spawn_permanent("metrics upkeep", async move {
+        tasks.spawn_until_stopped("metrics upkeep", async move {
             let mut ticks = tokio::time::interval(UPKEEP_INTERVAL);
-            let mut certificates = expiry::Monitor::default();
+            let mut certificates = ExpiryMonitor::default();
             loop {
-                tokio::select! {
-                    () = token.cancelled() => return,
-                    _ = ticks.tick() => handle.run_upkeep(),
-                }
+                ticks.tick().await;
+                handle.run_upkeep();
                 certificates.check();
             }
         });
     }
 
-    /// Everything counted, as Prometheus text, with the process's own figures.
+    /// Returns all metrics as Prometheus text. The `process_` metrics need `/proc`.
     pub fn render(&self) -> String {
         let mut text = self.handle.render();
-        process::append(&mut text);
+        let mut append = |name: &str, kind: &str, help: &str, value: Option<f64>| {
+            text.extend(value.map(|value| format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n\n")));
+        };
+        let resident = proc_bytes("/proc/self/status", "VmRSS:").map(|bytes| bytes as f64);
+        let open_files = std::fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as f64);
+        append("process_resident_memory_bytes", "gauge", "Resident memory.", resident);
+        append("process_cpu_seconds_total", "counter", "User and system CPU time.", cpu_seconds());
+        append("process_open_fds", "gauge", "Open file descriptors.", open_files);
         text
     }
 }
 
-impl std::fmt::Debug for Metrics {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Metrics")
-    }
+/// Reads a size from a `/proc` file with lines such as `VmRSS: 1024 kB`.
+pub fn proc_bytes(file: &str, field: &str) -> Option<u64> {
+    let text = std::fs::read_to_string(file).ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix(field))?;
+    Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
+}
+
+fn cpu_seconds() -> Option<f64> {
+    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    // The second field is the program's name in parentheses and may hold spaces; after it, user
+    // and system time are the 12th and 13th.
+    let (_, fields) = stat.rsplit_once(')')?;
+    let ticks = fields
+        .split_whitespace()
+        .skip(11)
+        .take(2)
+        .map(str::parse::<f64>);
+    Some(ticks.sum::<Result<f64, _>>().ok()? / TICKS_PER_SECOND)
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_are_rendered_with_labels_and_process_figures() {
+        let recorder = Metrics::install("gw-1", "eu").unwrap();
+        metrics::describe_counter!("meridian_reads_total", "Reads answered.");
+        metrics::counter!("meridian_reads_total", "served_by" => "local").increment(3);
+        metrics::histogram!("meridian_read_seconds").record(0.002);
+        let text = recorder.render();
+        for wanted in [
+            "# HELP meridian_reads_total Reads answered.",
+            "meridian_reads_total{node=\"gw-1\",region=\"eu\",served_by=\"local\"} 3",
+            "meridian_read_seconds_bucket{node=\"gw-1\",region=\"eu\",le=\"0.0025\"} 1",
+            "process_resident_memory_bytes ",
+            "process_cpu_seconds_total ",
+            "process_open_fds ",
+        ] {
+            assert!(text.contains(wanted), "{wanted} is not in\n{text}");
+        }
+        assert!(Metrics::install("gw-2", "eu").is_err());
+    }
+}

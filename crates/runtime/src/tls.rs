@@ -1,11 +1,7 @@
-//! Transport security: certificates from PEM files, read again when they change.
+//! TLS configurations that are loaded from PEM files and reloaded when the files change.
 //!
-//! One provider, aws-lc-rs, named in every configuration. Invariant: a configuration in use is
-//! always whole; a rotation that cannot be read leaves the last good one in use and says so. Every
-//! error names the file, what is wrong with it and what would be right. It does not know who
-//! listens or connects.
+//! All of them use the aws-lc-rs provider. If changed files are invalid, the previous ones stay in use.
 
-pub(crate) mod expiry;
 pub mod pem;
 mod reload;
 mod server;
@@ -18,19 +14,12 @@ use std::{
 use rustls::{ClientConfig, RootCertStore, crypto::CryptoProvider};
 use rustls_pki_types::CertificateDer;
 
+use pem::SYSTEM_AUTHORITIES;
+pub use pem::TlsError;
+pub(crate) use reload::ExpiryMonitor;
 pub use reload::Reloading;
-pub use server::{ClientAuth, Protocol, ReloadableServer, Stream, serve};
-
-/// A client of ours speaks gRPC only, so it asks for nothing else.
-const CLIENT_ALPN: [&[u8]; 1] = [b"h2"];
-
-/// Where distributions keep the public certificate authorities, as one PEM file.
-const SYSTEM_AUTHORITIES: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
+pub(crate) use server::serve;
+pub use server::{ClientAuth, Protocol, ReloadableServer, Stream, server_config};
 
 /// A client's configuration; the files are read again when they change.
 pub type ReloadableClient = Reloading<ClientConfig>;
@@ -44,56 +33,9 @@ pub struct Identity {
     pub key: PathBuf,
 }
 
-/// Why a TLS configuration cannot be made.
-#[derive(Debug, thiserror::Error)]
-#[error("{}: {problem}; {remedy}", path.display())]
-pub struct TlsError {
-    /// The file at fault.
-    pub path: PathBuf,
-    /// What is wrong with it.
-    pub problem: String,
-    /// What would be right.
-    pub remedy: &'static str,
-}
-
-impl TlsError {
-    /// Says what is wrong with a file and what would be right.
-    pub fn new(path: &Path, problem: impl ToString, remedy: &'static str) -> Self {
-        Self {
-            path: path.to_owned(),
-            problem: problem.to_string(),
-            remedy,
-        }
-    }
-}
-
-/// Makes aws-lc-rs the process's provider, for what does not name one. Call it first in `main`;
-/// calling it again changes nothing.
+/// Installs aws-lc-rs as the default provider of the process, unless there already is one.
 pub fn install_provider() {
-    // An error only says that a provider is installed already.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-}
-
-/// A server that shows `cert` and, given `client_ca`, admits only clients with a certificate of
-/// that authority.
-///
-/// # Errors
-/// [`TlsError`] for the first file that cannot be used.
-pub fn server_config(
-    cert: &Path,
-    key: &Path,
-    client_ca: Option<&Path>,
-) -> Result<ReloadableServer, TlsError> {
-    let identity = Identity {
-        cert: cert.to_owned(),
-        key: key.to_owned(),
-    };
-    let clients = client_ca.map(|ca| ClientAuth {
-        ca: ca.to_owned(),
-        crl: None,
-        required: true,
-    });
-    ReloadableServer::new(identity, clients, Protocol::Http)
 }
 
 /// Returns the subject's common name, unless it is missing or empty. Of several it returns the last,
@@ -104,10 +46,7 @@ pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     (!name.is_empty()).then(|| name.to_owned())
 }
 
-/// A client that trusts `ca` (or, without one, the system's authorities) and shows `identity`.
-///
-/// # Errors
-/// [`TlsError`] for the first file that cannot be used.
+/// Loads a gRPC client's configuration. Without `ca`, it trusts the system's CAs.
 pub fn client_config(
     ca: Option<&Path>,
     identity: Option<Identity>,
@@ -116,9 +55,6 @@ pub fn client_config(
 }
 
 /// Like [`client_config`], but refuses a certificate with a common name, also when it is reloaded.
-///
-/// # Errors
-/// [`TlsError`] for the first file that cannot be used.
 pub fn anonymous_client_config(
     ca: Option<&Path>,
     identity: Option<Identity>,
@@ -159,7 +95,7 @@ fn reloading_client(
     Reloading::new(files, move || read(&ca, identity.as_ref()))
 }
 
-/// The one provider, for configurations that are made elsewhere.
+/// Returns the crypto provider.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
@@ -179,7 +115,7 @@ fn read_client(ca: &Path, identity: Option<&Identity>) -> Result<ClientConfig, T
                 .map_err(|e| mismatch(identity, e))?
         }
     };
-    config.alpn_protocols = CLIENT_ALPN.map(<[u8]>::to_vec).to_vec();
+    config.alpn_protocols = vec!["h2".into()];
     Ok(config)
 }
 
@@ -196,22 +132,19 @@ fn mismatch(identity: &Identity, error: rustls::Error) -> TlsError {
     TlsError::new(
         &identity.key,
         problem,
-        "give a certificate and the key it was issued for",
+        "use a certificate and the key it was issued for",
     )
 }
 
-/// The authorities in a PEM file; at least one.
-///
-/// # Errors
-/// [`TlsError`] if the file has none that can be a root.
+/// Reads the CA certificates in a PEM file. Fails if there are none.
 pub fn authorities(ca: &Path) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     let (added, _) = roots.add_parsable_certificates(pem::certificates(ca)?);
     if added == 0 {
-        let remedy = "give a PEM file of CA certificates";
+        let remedy = "use a PEM file of CA certificates";
         return Err(TlsError::new(
             ca,
-            "has no certificate that can be a root",
+            "contains no usable CA certificate",
             remedy,
         ));
     }
@@ -227,7 +160,7 @@ fn system_authorities() -> Result<PathBuf, TlsError> {
         let remedy = "install the package ca-certificates or name a CA file";
         TlsError::new(
             Path::new(SYSTEM_AUTHORITIES[0]),
-            "no system authorities are here",
+            "system CA bundle not found",
             remedy,
         )
     })

@@ -6,7 +6,7 @@ use meridian_engine::{Engine, Reader};
 use meridian_home::cluster::Cluster;
 use meridian_runtime::{
     StopReport, TaskGroup,
-    accept::{Acceptor, Counters},
+    accept::Server,
     browser::BrowserPolicy,
     limits::Limiter,
     tls::ReloadableServer,
@@ -97,16 +97,14 @@ pub(crate) struct Store {
 /// A door that is open.
 pub struct FrontendHandle {
     store: Arc<Store>,
-    acceptor: Acceptor,
-    connections: Arc<Counters>,
-    tasks: TaskGroup,
+    server: Server,
 }
 
 /// Reads a door's counters; outlives its drain.
 #[derive(Clone)]
 pub struct FrontendReader {
     store: Arc<Store>,
-    connections: Arc<Counters>,
+    server: Server,
 }
 
 /// What `status` shows of a door.
@@ -139,7 +137,8 @@ pub fn serve(
         settings,
         rtt,
     } = config;
-    let tasks = tasks.child("consul-door");
+    let server = Server::new("consul", tasks);
+    let tasks = server.tasks();
     let node = engine.node().to_owned();
     let region = engine.region().to_lowercase();
     let store = Arc::new(Store {
@@ -149,7 +148,7 @@ pub fn serve(
         checks: Checks::new(settings.checks.clone()),
         config: settings,
         regions,
-        draining: CancellationToken::new(),
+        draining: server.draining(),
         asked: watch::Sender::new(false),
         introduced: watch::Sender::new(false),
         listen: listener.local_addr()?,
@@ -166,14 +165,8 @@ pub fn serve(
     );
     tasks.spawn("carry", checks::write_results(Arc::clone(&store)));
     tasks.spawn("sessions", sessions::reap(Arc::clone(&store)));
-    let acceptor = http::serve(listener, &limiter, &store, &tasks);
-    let connections = Arc::clone(acceptor.counters());
-    Ok(FrontendHandle {
-        store,
-        acceptor,
-        connections,
-        tasks,
-    })
+    http::serve(listener, &limiter, &store, &server);
+    Ok(FrontendHandle { store, server })
 }
 
 impl FrontendHandle {
@@ -181,7 +174,7 @@ impl FrontendHandle {
     pub fn reader(&self) -> FrontendReader {
         FrontendReader {
             store: Arc::clone(&self.store),
-            connections: Arc::clone(&self.connections),
+            server: self.server.clone(),
         }
     }
 
@@ -193,12 +186,7 @@ impl FrontendHandle {
     /// Closes the port, answers who waits, lets requests finish until `deadline` from now, and
     /// aborts the rest.
     pub async fn drain(self, deadline: Duration) -> StopReport {
-        self.store.draining.cancel();
-        let report = self.acceptor.drain(deadline).await;
-        let mut rest = self.tasks.stop(deadline).await;
-        rest.aborted.extend(report.aborted);
-        rest.stuck.extend(report.stuck);
-        rest
+        self.server.drain(deadline).await
     }
 }
 
@@ -211,7 +199,7 @@ impl FrontendReader {
     pub fn status(&self) -> FrontendStatus {
         let region = self.store.region();
         self.store.catalog.read(|index| FrontendStatus {
-            connections: self.connections.open(),
+            connections: self.server.open_connections(),
             nodes: index.region(region).map_or(0, |r| r.nodes().count() as u64),
             services: index
                 .region(region)

@@ -16,11 +16,9 @@ use http_body_util::{BodyExt, Full};
 use hyper::{Method, Request as HttpRequest, Response as HttpResponse, body::Incoming, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use meridian_runtime::{
-    TaskGroup,
-    accept::{self, Acceptor},
+    accept::{self, Server},
     browser::Verdict,
-    limits::{self, Account, LimitExceeded, Limiter, Resource, ResponseKind},
-    tls,
+    limits::{self, LimitExceeded, Limiter, Resource, ResponseKind},
 };
 use tokio::net::TcpListener;
 
@@ -49,28 +47,17 @@ pub(crate) fn serve(
     listener: TcpListener,
     limiter: &Arc<Limiter>,
     store: &Arc<Store>,
-    tasks: &TaskGroup,
-) -> Acceptor {
-    let store = Arc::clone(store);
-    accept::serve_clients(
-        "http",
-        listener,
-        limiter,
-        tasks,
-        move |accepted, account| connect(accepted, account, Arc::clone(&store)),
-    )
+    server: &Server,
+) {
+    // Accepted sockets inherit this.
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(&listener).set_tcp_user_timeout(Some(UNREAD_DEADLINE));
+    let (tls, store) = (store.config.tls.clone(), Arc::clone(store));
+    server.listen(listener, tls, limiter, move |accepted| connect(accepted, Arc::clone(&store)));
 }
 
-async fn connect(accepted: accept::Connection, account: Arc<Account>, store: Arc<Store>) {
-    let accept::Connection {
-        stream,
-        peer,
-        draining,
-    } = accepted;
-    // The kernel sees who takes nothing, without a timer for each write.
-    #[cfg(target_os = "linux")]
-    let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNREAD_DEADLINE));
-    let tls = store.config.tls.clone();
+async fn connect(accepted: accept::Connection, store: Arc<Store>) {
+    let accept::Connection { stream, peer, account, draining, .. } = accepted;
     let service = service_fn(move |request| {
         let store = Arc::clone(&store);
         limits::serve(&account, request, rejection, move |request| {
@@ -86,20 +73,7 @@ async fn connect(accepted: accept::Connection, account: Arc<Account>, store: Arc
         // Queue response buffers with their charges instead of copying them.
         .writev(true)
         .half_close(false);
-    tls::serve(tls.as_deref(), stream, |stream, _| async move {
-        let mut serving = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
-        let ended = tokio::select! {
-            ended = serving.as_mut() => ended,
-            () = draining.cancelled() => {
-                serving.as_mut().graceful_shutdown();
-                serving.await
-            }
-        };
-        if let Err(error) = ended {
-            tracing::trace!(%error, "connection ended");
-        }
-    })
-    .await;
+    accept::serve_http(http.serve_connection(TokioIo::new(stream), service), &draining).await;
 }
 
 async fn answer(

@@ -13,16 +13,12 @@ use hyper_util::{
 use meridian_engine::Engine;
 use meridian_runtime::{
     StopReport, TaskGroup,
-    accept::{self, Acceptor, Counters},
+    accept::{self, Server},
     browser::BrowserPolicy,
     limits::{self, Limiter},
-    tls::{self, ReloadableServer},
+    tls::ReloadableServer,
 };
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpListener,
-};
-use tokio_util::sync::CancellationToken;
+use tokio::net::TcpListener;
 
 use crate::{
     ApiConfig, authority,
@@ -78,9 +74,7 @@ pub struct FrontendConfig {
 /// A door that is open.
 pub struct FrontendHandle {
     frontend: Arc<Frontend>,
-    acceptor: Acceptor,
-    connections: Arc<Counters>,
-    tasks: TaskGroup,
+    server: Server,
 }
 
 /// Opens the door.
@@ -93,7 +87,8 @@ pub fn serve(config: FrontendConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> 
         advertise,
         api,
     } = config;
-    let tasks = tasks.child("etcd-door");
+    let server = Server::new("etcd", tasks);
+    let tasks = server.tasks();
     let frontend = Arc::new(Frontend {
         engine,
         browsers,
@@ -102,28 +97,15 @@ pub fn serve(config: FrontendConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> 
         compaction: compaction::CompactionChecks::default(),
         metrics: FrontendMetrics::new(),
         tasks: tasks.child("calls"),
-        draining: CancellationToken::new(),
+        draining: server.draining(),
     });
     tasks.spawn("compactions", compaction::poll(Arc::clone(&frontend)));
     let http = Arc::new(http());
-    let of_connections = Arc::clone(&frontend);
-    let acceptor = accept::serve_clients(
-        "connections",
-        listener,
-        &limiter,
-        &tasks,
-        move |accepted, account| {
-            let connection = Connection::new(Arc::clone(&of_connections), account);
-            connect(accepted, tls.clone(), Arc::clone(&http), connection)
-        },
-    );
-    let connections = Arc::clone(acceptor.counters());
-    FrontendHandle {
-        frontend,
-        acceptor,
-        connections,
-        tasks,
-    }
+    let shared = Arc::clone(&frontend);
+    server.listen(listener, tls, &limiter, move |accepted| {
+        serve_connection(accepted, Arc::clone(&http), Arc::clone(&shared))
+    });
+    FrontendHandle { frontend, server }
 }
 
 impl FrontendHandle {
@@ -136,20 +118,14 @@ impl FrontendHandle {
     pub fn reader(&self) -> StatusReader {
         StatusReader {
             frontend: Arc::clone(&self.frontend),
-            connections: Arc::clone(&self.connections),
+            server: self.server.clone(),
         }
     }
 
     /// Closes the port, ends the streams, lets calls in flight finish until `deadline` from now,
     /// and aborts the rest.
     pub async fn drain(self, deadline: Duration) -> StopReport {
-        self.frontend.draining.cancel();
-        let report = self.acceptor.drain(deadline).await;
-        // What the connections left behind: calls whose outcome the engine must learn of.
-        let mut rest = self.tasks.stop(deadline).await;
-        rest.aborted.extend(report.aborted);
-        rest.stuck.extend(report.stuck);
-        rest
+        self.server.drain(deadline).await
     }
 }
 
@@ -157,15 +133,15 @@ impl FrontendHandle {
 #[derive(Clone)]
 pub struct StatusReader {
     frontend: Arc<Frontend>,
-    connections: Arc<Counters>,
+    server: Server,
 }
 
 impl StatusReader {
     /// The counters now.
     pub fn status(&self) -> FrontendStatus {
         FrontendStatus {
-            connections: self.connections.open(),
-            connections_refused: self.connections.refused(),
+            connections: self.server.open_connections(),
+            connections_refused: self.server.refused_connections(),
             ..self.frontend.metrics.status()
         }
     }
@@ -200,33 +176,10 @@ fn http() -> Http {
     builder
 }
 
-async fn connect(
-    accepted: accept::Connection,
-    tls: Option<Arc<ReloadableServer>>,
-    http: Arc<Http>,
-    mut connection: Connection,
-) {
-    let accept::Connection {
-        stream,
-        peer: _,
-        draining,
-    } = accepted;
-    tls::serve(tls.as_deref(), stream, |stream, common_name| {
-        connection.common_name = common_name;
-        serve_connection(stream, http, Arc::new(connection), draining)
-    })
-    .await;
-}
-
-/// Serves one connection until the client leaves or, once the door drains, its last call is done.
-async fn serve_connection<S>(
-    stream: S,
-    http: Arc<Http>,
-    connection: Arc<Connection>,
-    draining: CancellationToken,
-) where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
+async fn serve_connection(accepted: accept::Connection, http: Arc<Http>, frontend: Arc<Frontend>) {
+    let mut connection = Connection::new(frontend, accepted.account);
+    connection.common_name = accepted.common_name;
+    let connection = Arc::new(connection);
     let service = service_fn(move |request| {
         let shared = Arc::clone(&connection);
         let handle = move |request| handle_request(shared, request);
@@ -237,19 +190,8 @@ async fn serve_connection<S>(
             handle,
         )
     });
-    let socket = TokioIo::new(authority::Socket::new(stream));
-    let mut serving = std::pin::pin!(http.serve_connection(socket, service));
-    let ended = tokio::select! {
-        ended = serving.as_mut() => ended,
-        () = draining.cancelled() => {
-            serving.as_mut().graceful_shutdown();
-            serving.await
-        }
-    };
-    if let Err(error) = ended {
-        // The client's doing: it left, or spoke no HTTP.
-        tracing::trace!(%error, "connection ended");
-    }
+    let socket = TokioIo::new(authority::Socket::new(accepted.stream));
+    accept::serve_http(http.serve_connection(socket, service), &accepted.draining).await;
 }
 
 /// Not an `async fn`, so that the request is kept but once, in parts: the future of a call is moved

@@ -1,19 +1,28 @@
 //! Accepts admin connections. At the limit it closes an old connection instead of refusing the new
 //! one, so that idle connections cannot block a health probe.
 
-use std::{collections::HashMap, io, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    convert::Infallible,
+    io,
+    net::IpAddr,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll},
+};
 
-use tokio::io::{AsyncRead, AsyncWrite};
+use bytes::Bytes;
+use hyper::body::{Body, Frame};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use super::{State, lines::Streaming, serve_connection};
-use crate::TaskGroup;
+use crate::{TaskGroup, accept::next_connection};
 
 /// Open connections per listener.
 pub(super) const CONNECTIONS_MAX: usize = 128;
-
-/// The pause after a failed accept, which usually means that no file descriptor is left.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 struct OpenConnection {
     /// `None` on the Unix socket.
@@ -23,26 +32,20 @@ struct OpenConnection {
 }
 
 /// Serves the connections that `accept` returns, until the future is dropped.
-pub(super) async fn listen<S>(
-    accept: impl AsyncFn() -> io::Result<(S, Option<IpAddr>)>,
-    served: &Arc<State>,
-    tasks: &TaskGroup,
-) where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+pub(super) async fn listen<S, A, F>(accept: impl Fn() -> A, tasks: &TaskGroup, serve: impl Fn(S, Option<IpAddr>, Streaming) -> F)
+where
+    A: Future<Output = io::Result<(S, Option<IpAddr>)>>,
+    F: Future<Output = ()> + Send + 'static,
 {
     let mut open: Vec<OpenConnection> = Vec::new();
     loop {
-        let Ok((stream, peer)) = accept().await else {
-            evict(&mut open);
-            tokio::time::sleep(ACCEPT_BACKOFF).await;
-            continue;
-        };
+        let (stream, peer) = next_connection(&accept, || evict(&mut open)).await;
         open.retain(|connection| !connection.closed.is_cancelled());
         if open.len() >= CONNECTIONS_MAX {
             evict(&mut open);
         }
         let (action, closed) = (Streaming::default(), CancellationToken::new());
-        let serving = serve_connection(stream, peer, Arc::clone(served), action.clone());
+        let serving = serve(stream, peer, action.clone());
         open.push(OpenConnection {
             peer,
             action,
@@ -68,5 +71,54 @@ fn evict(open: &mut Vec<OpenConnection>) {
         .filter(|&index| !open[index].action.get());
     if let Some(index) = candidates.max_by_key(|&index| counts[&open[index].peer]) {
         open.remove(index).closed.cancel();
+    }
+}
+
+/// The output of an action, as newline-terminated lines. The channel closes when the client disconnects.
+pub type Lines = mpsc::Receiver<String>;
+
+/// Set while a connection streams an action's output. Such a connection is never timed out or evicted.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Streaming(Arc<AtomicBool>);
+
+impl Streaming {
+    pub(super) fn get(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+pub(super) struct LineBody {
+    lines: Lines,
+    streaming: Streaming,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl LineBody {
+    pub(super) fn new(lines: Lines, streaming: Streaming, permit: OwnedSemaphorePermit) -> Self {
+        streaming.0.store(true, Ordering::Relaxed);
+        Self {
+            lines,
+            streaming,
+            _permit: permit,
+        }
+    }
+}
+
+impl Body for LineBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let line = self.lines.poll_recv(context);
+        line.map(|line| line.map(|line| Ok(Frame::data(Bytes::from(line)))))
+    }
+}
+
+impl Drop for LineBody {
+    fn drop(&mut self) {
+        self.streaming.0.store(false, Ordering::Relaxed);
     }
 }

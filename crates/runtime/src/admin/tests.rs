@@ -1,5 +1,4 @@
-//! Goal: each route answers as probes, scrapers and people expect. Method: raw requests to a real
-//! port.
+//! Raw HTTP requests to a real admin port.
 
 use std::{
     io::{Read, Write},
@@ -132,20 +131,20 @@ fn status_all_times_out_and_does_not_block_probes() {
     );
     std::thread::scope(|threads| {
         for _ in 0..STATUS_ALL_MAX {
-            let end = "ask a node of another region\n";
+            let end = "use a node in another region\n";
             threads.spawn(|| check(&admin, "GET /status-all.json", 503, end));
         }
         for _ in 0..STATUS_ALL_MAX {
             seen.recv_timeout(CONNECTION_TIMEOUT).unwrap();
         }
         check(&admin, "GET /healthz", 200, "\r\n\r\nok\n");
-        let end = "others are asking all nodes already; ask again\n";
+        let end = "too many status requests in progress; retry\n";
         check(&admin, "GET /status-all.json", 503, end);
     });
     admin.stop();
 }
 
-/// A node whose verification says two lines, the second when the test lets it.
+/// Starts a node whose verification outputs the lines that the test sends.
 fn start_mirror() -> (AdminServer, tokio::sync::mpsc::Sender<String>) {
     let (output, lines) = tokio::sync::mpsc::channel(8);
     let lines = parking_lot::Mutex::new(Some(lines));

@@ -1,23 +1,48 @@
-//! Reads certificates and keys from PEM files, with errors a person can act on.
+//! Reads certificates, keys and revocation lists from PEM files.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustls_pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer,
     pem::{self, PemObject},
 };
 
-use super::TlsError;
-
-/// Certificates are kilobytes; a file larger than this is a mistake, not read into memory.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// Every certificate in the file; at least one.
-///
-/// # Errors
-/// [`TlsError`] if the file cannot be read or has none.
+/// The CA bundles of common Linux distributions.
+pub(super) const SYSTEM_AUTHORITIES: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
+
+/// A certificate, key or token file cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {problem}; {remedy}", path.display())]
+pub struct TlsError {
+    /// The file.
+    pub path: PathBuf,
+    /// What is wrong with it.
+    pub problem: String,
+    /// How to fix it.
+    pub remedy: &'static str,
+}
+
+impl TlsError {
+    /// Creates an error for the file at `path`.
+    pub fn new(path: &Path, problem: impl ToString, remedy: &'static str) -> Self {
+        Self {
+            path: path.to_owned(),
+            problem: problem.to_string(),
+            remedy,
+        }
+    }
+}
+
+/// Reads all certificates in a file. Fails if there are none.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    const REMEDY: &str = "give a PEM file with -----BEGIN CERTIFICATE----- blocks";
+    const REMEDY: &str = "use a PEM file with -----BEGIN CERTIFICATE----- blocks";
     let text = contents(path)?;
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     let chain = parsed.map_err(|e| TlsError::new(path, malformed(&e), REMEDY))?;
@@ -29,9 +54,6 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
 
 /// Reads all certificate revocation lists in a PEM file, newest first: rustls consults only the
 /// first list of each issuer.
-///
-/// # Errors
-/// [`TlsError`] if the file cannot be read or contains no list.
 pub fn revocation_lists(
     path: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
@@ -49,34 +71,18 @@ pub fn revocation_lists(
     Ok(lists)
 }
 
-/// The first private key in the file.
-///
-/// # Errors
-/// [`TlsError`] if the file cannot be read, or has none that is not encrypted.
+/// Reads the first unencrypted private key in a file.
 pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    const REMEDY: &str = "use a PEM file with a -----BEGIN PRIVATE KEY----- block";
     let text = contents(path)?;
     PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
-        pem::Error::NoItemsFound if is_encrypted(&text) => TlsError::new(
-            path,
-            "has only an encrypted private key",
-            "decrypt it first, as with `openssl pkey -in FILE -out FILE.plain`",
-        ),
-        pem::Error::NoItemsFound => TlsError::new(
-            path,
-            "has no private key in it",
-            "give a PEM file with a -----BEGIN PRIVATE KEY----- block",
-        ),
-        other => TlsError::new(
-            path,
-            malformed(&other),
-            "give a PEM file with a -----BEGIN PRIVATE KEY----- block",
-        ),
+        pem::Error::NoItemsFound if String::from_utf8_lossy(&text).contains("BEGIN ENCRYPTED") => {
+            let remedy = "decrypt it first with `openssl pkey -in FILE -out FILE.plain`";
+            TlsError::new(path, "the private key is encrypted", remedy)
+        }
+        pem::Error::NoItemsFound => TlsError::new(path, "has no private key in it", REMEDY),
+        other => TlsError::new(path, malformed(&other), REMEDY),
     })
-}
-
-fn is_encrypted(text: &[u8]) -> bool {
-    const MARK: &[u8] = b"BEGIN ENCRYPTED PRIVATE KEY";
-    text.windows(MARK.len()).any(|window| window == MARK)
 }
 
 fn malformed(error: &pem::Error) -> String {
@@ -84,12 +90,12 @@ fn malformed(error: &pem::Error) -> String {
 }
 
 fn contents(path: &Path) -> Result<Vec<u8>, TlsError> {
-    const REMEDY: &str = "name a file that exists and that this user may read";
+    const REMEDY: &str = "check the path and the file's permissions";
     let unreadable = |e: std::io::Error| TlsError::new(path, format!("cannot be read ({e})"), REMEDY);
     let bytes = std::fs::metadata(path).map_err(unreadable)?.len();
     if bytes > FILE_BYTES_MAX {
         let problem = format!("has {bytes} bytes, more than the {FILE_BYTES_MAX} allowed");
-        return Err(TlsError::new(path, problem, "give a PEM file"));
+        return Err(TlsError::new(path, problem, "use a PEM file"));
     }
     std::fs::read(path).map_err(unreadable)
 }

@@ -1,29 +1,30 @@
-//! A value made from files, made again when one of them changes.
+//! Reloads credentials when their files change, and reports certificates that are about to expire.
 //!
-//! The files are checked when the value is requested, at most once per [`RELOAD_INTERVAL`], and
-//! periodically by the expiry monitor. If they cannot be loaded, the previous value stays in use.
+//! The files are checked when the value is requested, at most once per [`RELOAD_INTERVAL`], and periodically
+//! by the [`ExpiryMonitor`].
 
 use std::{
+    collections::BTreeMap,
     fmt,
-    path::PathBuf,
-    sync::Arc,
+    path::{Path, PathBuf},
+    sync::{Arc, Weak},
     time::{Duration, Instant, SystemTime},
 };
 
 use parking_lot::{Mutex, MutexGuard};
+use x509_parser::time::ASN1Time;
 
-use super::{
-    TlsError,
-    expiry::{self, Expiries},
-};
+use super::pem::{self, SYSTEM_AUTHORITIES, TlsError};
 
-/// Files are looked at no more often than this: three `stat` calls in two seconds are nothing,
-/// and a rotation is taken up within two seconds of the next connection.
+const METRIC: &str = "meridian_certificate_expiry_timestamp_seconds";
+const DAY_SECONDS: i64 = 86_400;
+const WARNING_DAYS: i64 = 30;
+
 pub(super) const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 type Loader<T> = Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>;
 
-/// A value kept up with its files; share it by `Arc`.
+/// A value that is reloaded when its files change.
 pub struct Reloading<T>(Arc<Shared<T>>);
 
 struct Shared<T> {
@@ -34,21 +35,19 @@ struct Shared<T> {
 
 struct State<T> {
     value: Arc<T>,
-    /// Of the certificates in `value`, which may be older than the files.
+    /// The expiries of the certificates in `value`, which may be older than the files.
     expiries: Expiries,
-    /// What the files looked like when they were last read, well or not.
+    /// The stamps at the last attempt to load, successful or not.
     loaded_stamps: Stamps,
     checked_at: Instant,
 }
 
-/// Per file: when it was modified and how long it is; nothing if it is not there.
+/// The modification time and length of each file that exists.
 type Stamps = Vec<Option<(SystemTime, u64)>>;
 
 impl<T: Send + Sync + 'static> Reloading<T> {
-    /// What `make` makes of `files`, now and whenever they change.
-    ///
-    /// # Errors
-    /// What `make` says the first time; later it is logged, and the last good value kept.
+    /// Calls `load` now and whenever one of `files` changes. Later errors are logged and keep the previous
+    /// value.
     pub fn new(
         files: Vec<PathBuf>,
         load: impl Fn() -> Result<T, TlsError> + Send + Sync + 'static,
@@ -56,7 +55,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         let loaded_stamps = stamps(&files);
         let state = State {
             value: Arc::new(load()?),
-            expiries: expiry::read(&files),
+            expiries: read_expiries(&files),
             loaded_stamps,
             checked_at: Instant::now(),
         };
@@ -65,22 +64,21 @@ impl<T: Send + Sync + 'static> Reloading<T> {
             load: Box::new(load),
             state: Mutex::new(state),
         });
-        expiry::register(Arc::<Shared<T>>::downgrade(&shared));
+        register(Arc::<Shared<T>>::downgrade(&shared));
         Ok(Self(shared))
     }
 
-    /// The value as the files are now, give or take two seconds.
+    /// Returns the value, at most two seconds behind the files.
     pub fn current(&self) -> Arc<T> {
         self.current_at(Instant::now())
     }
 
-    /// As [`Reloading::current`], at a time of the caller's (tests move it).
-    pub fn current_at(&self, now: Instant) -> Arc<T> {
+    pub(super) fn current_at(&self, now: Instant) -> Arc<T> {
         self.0.refresh(now).value.clone()
     }
 }
 
-impl<T: Send + Sync> expiry::Source for Shared<T> {
+impl<T: Send + Sync> Source for Shared<T> {
     fn expiries(&self) -> Expiries {
         self.refresh(Instant::now()).expiries.clone()
     }
@@ -106,8 +104,9 @@ impl<T> Shared<T> {
         match (self.load)() {
             Ok(value) => {
                 state.value = Arc::new(value);
-                state.expiries = expiry::read(&self.files);
-                tracing::info!(files = ?self.files, "credential files reloaded");
+                state.expiries = read_expiries(&self.files);
+                let files: Vec<_> = self.files.iter().map(|file| file.to_string_lossy()).collect();
+                tracing::info!(files = files.join(","), "credential files reloaded");
             }
             Err(error) => {
                 tracing::warn!(%error, "credential files changed but cannot be loaded; the previous ones stay in use");
@@ -128,4 +127,78 @@ fn stamps(files: &[PathBuf]) -> Stamps {
         Some((found.modified().ok()?, found.len()))
     };
     files.iter().map(stamp).collect()
+}
+
+/// For each file, the earliest expiry of its certificates.
+type Expiries = Vec<(PathBuf, ASN1Time)>;
+
+/// A holder of loaded certificates.
+trait Source: Send + Sync {
+    /// Reloads changed files and returns the expiries of the certificates in use.
+    fn expiries(&self) -> Expiries;
+}
+
+static SOURCES: Mutex<Vec<Weak<dyn Source>>> = Mutex::new(Vec::new());
+
+fn register(source: Weak<dyn Source>) {
+    let mut sources = SOURCES.lock();
+    sources.retain(|source| source.strong_count() > 0);
+    sources.push(source);
+}
+
+/// Reads the expiries. Skips files without certificates, and the system's CA bundle, which nearly
+/// always contains an expired one.
+fn read_expiries(files: &[PathBuf]) -> Expiries {
+    let earliest = |file: &PathBuf| {
+        let certificates = pem::certificates(file).ok()?;
+        let parsed = certificates
+            .iter()
+            .flat_map(|der| x509_parser::parse_x509_certificate(der));
+        let expiry = parsed
+            .map(|(_, parsed)| parsed.validity().not_after)
+            .min()?;
+        Some((file.clone(), expiry))
+    };
+    let system = SYSTEM_AUTHORITIES.map(Path::new);
+    let own = files
+        .iter()
+        .filter(|file| !system.contains(&file.as_path()));
+    own.filter_map(earliest).collect()
+}
+
+/// Updates the metric, and warns once a day per file.
+#[derive(Default)]
+pub(crate) struct ExpiryMonitor {
+    /// The days that were left at the previous check.
+    days_left: BTreeMap<PathBuf, i64>,
+}
+
+impl ExpiryMonitor {
+    pub(crate) fn check(&mut self) {
+        metrics::describe_gauge!(
+            METRIC,
+            "Unix time of the earliest expiry among the certificates loaded from a file"
+        );
+        let sources: Vec<_> = SOURCES.lock().iter().filter_map(Weak::upgrade).collect();
+        let mut expiries: Expiries = sources
+            .iter()
+            .flat_map(|source| source.expiries())
+            .collect();
+        expiries.sort();
+        expiries.dedup_by(|later, earlier| later.0 == earlier.0);
+        let now = ASN1Time::now().timestamp();
+        for (path, expiry) in expiries {
+            let file = path.display().to_string();
+            metrics::gauge!(METRIC, "file" => file.clone()).set(expiry.timestamp() as f64);
+            let days_left = (expiry.timestamp() - now).div_euclid(DAY_SECONDS);
+            if self.days_left.insert(path, days_left) == Some(days_left) {
+                continue;
+            }
+            if days_left < 0 {
+                tracing::error!(file, %expiry, "certificate has expired; replace the file");
+            } else if days_left < WARNING_DAYS {
+                tracing::warn!(file, %expiry, days_left, "certificate expires soon; replace the file");
+            }
+        }
+    }
 }

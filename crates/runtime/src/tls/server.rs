@@ -1,7 +1,7 @@
 //! The server side of TLS, shared by all TCP ports: handshake, client certificates and revocation.
 
 use std::{
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -45,6 +45,8 @@ pub enum Protocol {
     Http1,
     /// DNS over TLS.
     Dns,
+    /// A protocol that does not use ALPN.
+    Raw,
 }
 
 impl Protocol {
@@ -53,6 +55,7 @@ impl Protocol {
             Self::Http => vec!["h2".into(), "http/1.1".into(), "http/1.0".into()],
             Self::Http1 => vec!["http/1.1".into(), "http/1.0".into()],
             Self::Dns => vec!["dot".into()],
+            Self::Raw => Vec::new(),
         }
     }
 }
@@ -71,9 +74,6 @@ pub type Stream<S> = Either<S, Box<TlsStream<S>>>;
 
 impl ReloadableServer {
     /// Loads the files. Without `clients`, the server requests no client certificate.
-    ///
-    /// # Errors
-    /// [`TlsError`] for the first file that cannot be used.
     pub fn new(
         identity: Identity,
         clients: Option<ClientAuth>,
@@ -122,11 +122,29 @@ impl ReloadableServer {
     }
 }
 
+/// Loads an HTTP server's configuration. With `client_ca`, clients need a certificate from that CA.
+pub fn server_config(
+    cert: &Path,
+    key: &Path,
+    client_ca: Option<&Path>,
+) -> Result<ReloadableServer, TlsError> {
+    let identity = Identity {
+        cert: cert.to_owned(),
+        key: key.to_owned(),
+    };
+    let clients = client_ca.map(|ca| ClientAuth {
+        ca: ca.to_owned(),
+        crl: None,
+        required: true,
+    });
+    ReloadableServer::new(identity, clients, Protocol::Http)
+}
+
 /// Runs `handler` on an accepted connection, after a handshake if the port has TLS.
 ///
 /// The handler also receives the common name of the verified client certificate. It is cancelled
 /// when that certificate is revoked or its CA is removed.
-pub async fn serve<S, F>(
+pub(crate) async fn serve<S, F>(
     tls: Option<&ReloadableServer>,
     stream: S,
     handler: impl FnOnce(Stream<S>, Option<String>) -> F,
@@ -202,8 +220,8 @@ fn verifier(clients: &ClientAuth) -> Result<Arc<dyn ClientCertVerifier>, TlsErro
         (VerifierBuilderError::InvalidCrl(_), Some(crl)) => TlsError::new(
             crl,
             error,
-            "give version 2 revocation lists with a CRL number",
+            "use version 2 revocation lists with a CRL number",
         ),
-        _ => TlsError::new(ca, error, "give a PEM file of CA certificates"),
+        _ => TlsError::new(ca, error, "use a PEM file of CA certificates"),
     })
 }

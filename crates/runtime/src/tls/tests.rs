@@ -1,5 +1,4 @@
-//! Goal: good files make working connections, bad ones an error that helps, and a rotation is
-//! taken up. Method: certificates made on the spot, handshakes over an in-memory pipe.
+//! Handshakes over an in-memory pipe, with generated certificates.
 
 use std::{
     fs,
@@ -41,7 +40,7 @@ fn write_authority(dir: &TempDir, authority: &Authority, name: &str) -> PathBuf 
     path
 }
 
-/// A handshake between the two; the certificate the client saw and the protocol agreed on.
+/// Returns the server's certificate and the negotiated protocol.
 async fn handshake(
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,

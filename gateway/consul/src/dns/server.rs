@@ -254,22 +254,13 @@ fn send_later(
 
 fn serve_tcp(shared: &Arc<Shared>, listener: TcpListener, tls: Option<Arc<ReloadableServer>>) {
     let server = Arc::clone(shared);
-    let handler = move |accepted: accept::Connection, account| {
-        let (server, tls) = (Arc::clone(&server), tls.clone());
-        let accept::Connection {
-            stream,
-            peer,
-            draining,
-        } = accepted;
+    accept::Server::new("port", &shared.tasks).listen(listener, tls, &shared.limiter, move |accepted| {
+        let serving = serve_stream(Arc::clone(&server), accepted.account, accepted.stream, accepted.peer);
         async move {
-            let serving = tls::serve(tls.as_deref(), stream, |stream, _| {
-                serve_stream(server, account, stream, peer)
-            });
             let _open = OpenConnection::opened();
-            draining.run_until_cancelled(serving).await;
+            accepted.draining.run_until_cancelled(serving).await;
         }
-    };
-    accept::serve_clients("tcp", listener, &shared.limiter, &shared.tasks, handler);
+    });
 }
 
 /// Answers one question after the other; whatever is wrong ends the connection.
