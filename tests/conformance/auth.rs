@@ -257,8 +257,8 @@ async fn member_list_requires_a_login(ctx: CaseContext) -> Result<()> {
     let list = || MemberListRequest::default();
     let anybody = login(&target, "eve").await?.member_list(list()).await?;
     ensure!(!anybody.members.is_empty(), "no member");
-    let nobody = target.connect()?.member_list(list()).await;
-    expect::refused(nobody, Code::InvalidArgument, NO_USER)
+    let anonymous = target.connect()?.member_list(list()).await;
+    expect::refused(anonymous, Code::InvalidArgument, NO_USER)
 }
 
 async fn json_calls_carry_tokens(ctx: CaseContext) -> Result<()> {

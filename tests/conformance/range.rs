@@ -276,8 +276,8 @@ async fn serializable_read_matches_an_earlier_linearizable_one(ctx: CaseContext)
 
 async fn pages_at_one_revision_are_consistent(ctx: CaseContext) -> Result<()> {
     let client = put_abc(&ctx).await?;
-    let whole = client.range(ask::list(&ctx.prefix())).await?;
-    let revision = expect::revision(whole.header.as_ref())?;
+    let unpaged = client.range(ask::list(&ctx.prefix())).await?;
+    let revision = expect::revision(unpaged.header.as_ref())?;
     let mut request = RangeRequest {
         limit: 1,
         revision,
@@ -295,7 +295,7 @@ async fn pages_at_one_revision_are_consistent(ctx: CaseContext) -> Result<()> {
         }
         request.key = [&found[found.len() - 1].key[..], b"\0"].concat().into();
     }
-    expect::same("keys", found, whole.kvs)
+    expect::same("keys", found, unpaged.kvs)
 }
 
 async fn empty_key_is_refused(ctx: CaseContext) -> Result<()> {

@@ -286,7 +286,7 @@ async fn read_may_use_a_past_revision(ctx: CaseContext) -> Result<()> {
         ask::op_range(back),
     ]);
     expect::same(
-        "beside a write",
+        "with a write",
         &range(&client.txn(writing).await?.responses[1])?.kvs[0].value[..],
         &b"old"[..],
     )

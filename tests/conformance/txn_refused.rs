@@ -115,12 +115,12 @@ async fn put_inside_a_deleted_range_is_refused(ctx: CaseContext) -> Result<()> {
         invalid(&client, ask::txn(vec![delete, put()]), DUPLICATE).await?;
     }
     // The range end is exclusive.
-    let beside = DeleteRangeRequest {
+    let adjacent = DeleteRangeRequest {
         range_end: ctx.key("k"),
         ..ask::delete(ctx.key("a"))
     };
     client
-        .txn(ask::txn(vec![ask::op_delete(beside), put()]))
+        .txn(ask::txn(vec![ask::op_delete(adjacent), put()]))
         .await?;
     Ok(())
 }

@@ -240,7 +240,7 @@ async fn big_revisions_split_only_when_asked(ctx: CaseContext) -> Result<()> {
         prev_kv: true,
         ..watching::of_prefix(&ctx.prefix())
     };
-    let (mut whole, _) = WatchStream::start(&client, request.clone()).await?;
+    let (mut unsplit, _) = WatchStream::start(&client, request.clone()).await?;
     let (mut split, _) = WatchStream::start(
         &client,
         WatchCreateRequest {
@@ -250,8 +250,8 @@ async fn big_revisions_split_only_when_asked(ctx: CaseContext) -> Result<()> {
     )
     .await?;
     let at = expect::revision(client.txn(puts(b'b')).await?.header.as_ref())?;
-    let response = whole.batch().await?;
-    expect::same("whole", (response.events.len(), response.fragment), (10, false))?;
+    let response = unsplit.batch().await?;
+    expect::same("unsplit", (response.events.len(), response.fragment), (10, false))?;
     let (mut events, mut parts) = (Vec::new(), 0);
     loop {
         let response = split.batch().await?;

@@ -53,17 +53,17 @@ pub(crate) enum Recovery {
 impl Fault {
     /// Returns the label for the report.
     pub(crate) fn kind(&self, delegates: &[usize]) -> String {
-        let who = |n: &usize| match delegates.contains(n) {
+        let role = |n: &usize| match delegates.contains(n) {
             true => "delegate",
             false => "member",
         };
         match self {
             Self::KillHub(hub) => format!("hub {hub} killed"),
             Self::FreezeHub(hub) => format!("hub {hub} frozen"),
-            Self::KillNode(node) => format!("{} killed", who(node)),
-            Self::FreezeNode(node) => format!("{} frozen", who(node)),
-            Self::CutNode(node) => format!("{} cut from the hubs", who(node)),
-            Self::CutPair(node, hub) => format!("{} cut from hub {hub}", who(node)),
+            Self::KillNode(node) => format!("{} killed", role(node)),
+            Self::FreezeNode(node) => format!("{} frozen", role(node)),
+            Self::CutNode(node) => format!("{} cut from the hubs", role(node)),
+            Self::CutPair(node, hub) => format!("{} cut from hub {hub}", role(node)),
             Self::Partition(..) => "delegate and one member partitioned".to_owned(),
             Self::CutDelegate(_) => "delegate cut from its members".to_owned(),
             Self::KillEtcd(_) => "etcd leader killed".to_owned(),

@@ -69,12 +69,12 @@ fn run_commands(commands: &Value, release: &Release, log: &Path) -> Result<Proce
         if line.starts_with('#') {
             continue;
         }
-        let words: Vec<&str> = line.split(' ').collect();
-        if words[0] == "etcd" {
-            return Process::start("the rebuilt etcd", &release.etcd, &words[1..], &[], log);
+        let args: Vec<&str> = line.split(' ').collect();
+        if args[0] == "etcd" {
+            return Process::start("the rebuilt etcd", &release.etcd, &args[1..], &[], log);
         }
-        let out = Command::new(words[0])
-            .args(&words[1..])
+        let out = Command::new(args[0])
+            .args(&args[1..])
             .env("PATH", &path)
             .output()
             .with_context(|| line.to_owned())?;

@@ -160,10 +160,10 @@ async fn clients_without_the_right_certificate_get_nothing() -> Result<()> {
         ),
         ("no TLS at all", Client::connect(&gateway.endpoint())?),
     ];
-    for (who, client) in refused {
+    for (case, client) in refused {
         for request in [ask::get("k"), local("k")] {
             let response = client.range(request).await;
-            ensure!(response.is_err(), "{who} was answered");
+            ensure!(response.is_err(), "{case} was answered");
         }
     }
     // Valid clients are unaffected.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use futures_util::StreamExt;
 use http::uri::PathAndQuery;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{
     Code, Request, Status, client::Grpc, codec::Codec, metadata::MetadataMap, transport::Channel,
@@ -24,7 +24,6 @@ const RESPONSE_BUFFER: usize = 16;
 pub struct GrpcStream<Q, A> {
     requests: Option<mpsc::UnboundedSender<Q>>,
     responses: mpsc::Receiver<Result<A, Status>>,
-    opened: Option<oneshot::Receiver<MetadataMap>>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -40,7 +39,6 @@ impl<Q: Send + Sync + 'static, A: Send + Sync + 'static> GrpcStream<Q, A> {
     {
         let (requests, outgoing) = mpsc::unbounded_channel();
         let (incoming, responses) = mpsc::channel(RESPONSE_BUFFER);
-        let (opening, opened) = oneshot::channel();
         let mut request = Request::new(UnboundedReceiverStream::new(outgoing));
         let task = tokio::spawn(async move {
             match metadata.await {
@@ -53,11 +51,7 @@ impl<Q: Send + Sync + 'static, A: Send + Sync + 'static> GrpcStream<Q, A> {
                 Err(error) => Err(Status::unavailable(format!("connect: {error}"))),
             };
             let mut stream = match started {
-                Ok(response) => {
-                    let (metadata, stream, _) = response.into_parts();
-                    drop(opening.send(metadata));
-                    stream
-                }
+                Ok(response) => response.into_inner(),
                 Err(status) => return drop(incoming.send(Err(status)).await),
             };
             while let Some(response) = stream.next().await {
@@ -69,7 +63,6 @@ impl<Q: Send + Sync + 'static, A: Send + Sync + 'static> GrpcStream<Q, A> {
         Self {
             requests: Some(requests),
             responses,
-            opened: Some(opened),
             task,
         }
     }
@@ -84,13 +77,6 @@ impl<Q: Send + Sync + 'static, A: Send + Sync + 'static> GrpcStream<Q, A> {
     /// Closes the sending side. The server can continue to respond.
     pub fn half_close(&mut self) {
         self.requests = None;
-    }
-
-    pub async fn headers(&mut self) -> Result<MetadataMap> {
-        let Some(opened) = self.opened.take() else {
-            bail!("the headers have been taken")
-        };
-        Ok(crate::wait::within(RESPONSE_TIMEOUT, "response headers", opened).await??)
     }
 
     /// Returns the next response. Fails if the stream ends or [`RESPONSE_TIMEOUT`] passes.

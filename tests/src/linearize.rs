@@ -296,11 +296,11 @@ mod tests {
         }
     }
 
-    fn swap(expected: Option<Value>, new: Value, held: impl Into<Option<bool>>) -> Action {
+    fn swap(expected: Option<Value>, new: Value, succeeded: impl Into<Option<bool>>) -> Action {
         Action::Swap {
             expected,
             new,
-            succeeded: held.into(),
+            succeeded: succeeded.into(),
         }
     }
 
@@ -461,9 +461,9 @@ mod tests {
                     }
                     _ => {
                         let expected = if rng.bool() { state } else { Some(u64::MAX) };
-                        let held = expected == state;
-                        state = if held { Some(n) } else { state };
-                        swap(expected, n, held)
+                        let succeeded = expected == state;
+                        state = if succeeded { Some(n) } else { state };
+                        swap(expected, n, succeeded)
                     }
                 };
                 let (called, returned) = (

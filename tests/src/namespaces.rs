@@ -103,7 +103,7 @@ impl Namespace {
     fn named(pair: &str, end: &str, address: Ipv4Addr) -> Self {
         Self {
             name: format!("{pair}{end}"),
-            interface: format!("cable-{end}"),
+            interface: format!("veth-{end}"),
             address,
         }
     }
@@ -198,23 +198,23 @@ mod tests {
 
     #[tokio::test]
     async fn kernel_counts_the_datagrams() -> Result<()> {
-        let Some(cable) = VethPair::create()? else {
+        let Some(pair) = VethPair::create()? else {
             return Ok(());
         };
-        let (near, far) = (cable.near.address, cable.far.address);
+        let (near, far) = (pair.near.address, pair.far.address);
         let arrived = Arc::new(AtomicBool::new(false));
-        let before = cable.far.stats()?;
-        let tell = arrived.clone();
-        let received = cable.far.inside(move || async move {
+        let before = pair.far.stats()?;
+        let done = arrived.clone();
+        let received = pair.far.inside(move || async move {
             let socket = UdpSocket::bind((far, 7_379))?;
             socket.set_read_timeout(Some(TIMEOUT))?;
             for _ in 0..5 {
                 ensure!(socket.recv(&mut [0; 2_000])? == 100, "another datagram");
             }
-            tell.store(true, Ordering::Relaxed);
+            done.store(true, Ordering::Relaxed);
             Ok(())
         });
-        let sent = cable.near.inside(move || async move {
+        let sent = pair.near.inside(move || async move {
             let socket = UdpSocket::bind((near, 0))?;
             eventually(TIMEOUT, "datagrams arrive", || async {
                 socket.send_to(&[0; 100], (far, 7_379))?;
@@ -225,7 +225,7 @@ mod tests {
         });
         let (received, sent) = tokio::join!(received, sent);
         received.and(sent)?;
-        let after = cable.far.stats()?;
+        let after = pair.far.stats()?;
         // Ethernet 14, IP 20, UDP 8, payload 100.
         let bytes = after.received_bytes - before.received_bytes;
         ensure!(bytes >= 5 * 142, "{before:?} {after:?}");

@@ -38,6 +38,25 @@ impl HubPlan {
             window_bytes: None,
         }
     }
+
+    fn config(&self, [listen, admin]: [SocketAddr; 2], ca: &Path, own: &Identity) -> String {
+        let Self {
+            region,
+            name,
+            home,
+            home_lines,
+            ..
+        } = self;
+        format!(
+            "[node]\nname = \"{name}\"\nregion = \"{region}\"\n\n[home]\nendpoints = {home:?}\n{home_lines}\n\n\
+             [hub]\nlisten = \"{listen}\"\n\n\
+             [link]\nca = {ca:?}\ncert = {:?}\nkey = {:?}\n{}\n\
+             [admin]\nlisten = \"{admin}\"\n\n[log]\nformat = \"text\"\nlevel = \"info\"\n",
+            own.cert,
+            own.key,
+            window(self.window_bytes),
+        )
+    }
 }
 
 #[derive(Debug)]
@@ -58,27 +77,6 @@ impl Hub {
         let mut machine = NodeProcess::start((&plan.region, &plan.name), admin, &config, dir)?;
         machine.ready().await?;
         Ok(Self { machine, listen })
-    }
-}
-
-impl HubPlan {
-    fn config(&self, [listen, admin]: [SocketAddr; 2], ca: &Path, own: &Identity) -> String {
-        let Self {
-            region,
-            name,
-            home,
-            home_lines,
-            ..
-        } = self;
-        format!(
-            "[node]\nname = \"{name}\"\nregion = \"{region}\"\n\n[home]\nendpoints = {home:?}\n{home_lines}\n\n\
-             [hub]\nlisten = \"{listen}\"\n\n\
-             [link]\nca = {ca:?}\ncert = {:?}\nkey = {:?}\n{}\n\
-             [admin]\nlisten = \"{admin}\"\n\n[log]\nformat = \"text\"\nlevel = \"info\"\n",
-            own.cert,
-            own.key,
-            window(self.window_bytes),
-        )
     }
 }
 

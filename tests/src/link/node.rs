@@ -121,9 +121,9 @@ impl Node {
             },
         };
         let config = plan.config(&addresses, ca, identity);
-        let who = (plan.region.as_str(), plan.name.as_str());
+        let id = (plan.region.as_str(), plan.name.as_str());
         Ok(Self {
-            machine: NodeProcess::start(who, admin, &config, dir)?,
+            machine: NodeProcess::start(id, admin, &config, dir)?,
             region: plan.region.clone(),
             name: plan.name.clone(),
             client,

@@ -24,12 +24,12 @@ pub struct NodeProcess {
 
 impl NodeProcess {
     pub(super) fn start(
-        who: (&str, &str),
+        id: (&str, &str),
         admin: SocketAddr,
         config: &str,
         dir: &Path,
     ) -> Result<Self> {
-        let mut machine = Self::prepare(who, admin, config, dir)?;
+        let mut machine = Self::prepare(id, admin, config, dir)?;
         machine.launch()?;
         Ok(machine)
     }

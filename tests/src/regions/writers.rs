@@ -61,11 +61,6 @@ impl Writers {
         Ok(Self { stopped, done, task })
     }
 
-    /// Returns the number of acknowledged writes.
-    pub fn done(&self) -> u64 {
-        self.done.load(Ordering::Relaxed)
-    }
-
     /// Stops writing and returns the number of acknowledged writes.
     pub async fn stop(self) -> Result<u64> {
         self.stopped.store(true, Ordering::Relaxed);

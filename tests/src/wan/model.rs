@@ -184,9 +184,9 @@ mod tests {
     use super::*;
 
     fn deliveries(seed: u64, conditions: Conditions) -> Vec<Delivery> {
-        let (mut line, start) = (PathModel::new(seed), Instant::now());
+        let (mut path, start) = (PathModel::new(seed), Instant::now());
         (0..10_000u64)
-            .map(|n| line.schedule(start + Duration::from_micros(n * 100), 1_200, &conditions))
+            .map(|n| path.schedule(start + Duration::from_micros(n * 100), 1_200, &conditions))
             .collect()
     }
 
@@ -231,11 +231,11 @@ mod tests {
             jitter: Duration::from_millis(5),
             ..Conditions::default()
         };
-        let (mut line, start) = (PathModel::new(1), Instant::now());
+        let (mut path, start) = (PathModel::new(1), Instant::now());
         let mut before = start;
         for n in 0..1_000u64 {
             let now = start + Duration::from_micros(n * 50);
-            let Delivery::Once(due) = line.schedule(now, 100, &conditions) else {
+            let Delivery::Once(due) = path.schedule(now, 100, &conditions) else {
                 panic!("lost");
             };
             assert!(due >= before && due >= now + conditions.delay && due <= now + conditions.delay + conditions.jitter);
@@ -267,8 +267,8 @@ mod tests {
             bytes_per_second: Some(125_000),
             ..Conditions::default()
         };
-        let (mut line, now) = (PathModel::new(1), Instant::now());
-        let deliveries: Vec<Delivery> = (0..100).map(|_| line.schedule(now, 1_250, &conditions)).collect();
+        let (mut path, now) = (PathModel::new(1), Instant::now());
+        let deliveries: Vec<Delivery> = (0..100).map(|_| path.schedule(now, 1_250, &conditions)).collect();
         let through: Vec<Instant> = deliveries
             .iter()
             .filter_map(|delivery| match delivery {

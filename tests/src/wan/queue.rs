@@ -42,7 +42,7 @@ pub(super) struct Packet {
 
 #[derive(Debug)]
 pub(super) struct InFlight {
-    pub(super) line: PathModel,
+    pub(super) path: PathModel,
     /// Ordered by arrival time, then by sequence number.
     packets: BTreeMap<(Instant, u64), Packet>,
     bytes: usize,
@@ -79,7 +79,7 @@ impl Queue {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             in_flight: Mutex::new(InFlight {
-                line: PathModel::new(seed),
+                path: PathModel::new(seed),
                 packets: BTreeMap::new(),
                 bytes: 0,
                 sequence: 0,

@@ -166,7 +166,7 @@ impl Proxy {
     async fn receive_loop(
         &self,
         direction: usize,
-        mut line: PathModel,
+        mut path: PathModel,
         mut from: impl AsyncRead + Unpin,
         to: mpsc::Sender<Chunk>,
     ) {
@@ -179,8 +179,8 @@ impl Proxy {
             let bytes = buffer.split().freeze();
             self.counters[direction].sent(segments(bytes.len()), bytes.len());
             let directions = *self.directions.borrow();
-            let due = line.arrival(Instant::now(), &directions[direction]);
-            let stall = retransmission_delay(&mut line, segments(bytes.len()), direction, &directions);
+            let due = path.arrival(Instant::now(), &directions[direction]);
+            let stall = retransmission_delay(&mut path, segments(bytes.len()), direction, &directions);
             if to.send(Chunk { due, stall, bytes }).await.is_err() {
                 return;
             }
@@ -240,8 +240,8 @@ fn round_trip(directions: &Directions) -> Duration {
     directions.iter().map(|direction| direction.delay).sum()
 }
 
-fn retransmission_delay(line: &mut PathModel, segments: u64, direction: usize, directions: &Directions) -> Duration {
-    let lost = (0..segments).any(|_| line.happens(directions[direction].loss));
+fn retransmission_delay(path: &mut PathModel, segments: u64, direction: usize, directions: &Directions) -> Duration {
+    let lost = (0..segments).any(|_| path.happens(directions[direction].loss));
     if lost {
         round_trip(directions)
     } else {
@@ -251,13 +251,13 @@ fn retransmission_delay(line: &mut PathModel, segments: u64, direction: usize, d
 
 /// Returns a connection's throughput limit in bytes per second, given bandwidth and loss.
 fn rate(direction: usize, directions: &Directions) -> Option<f64> {
-    let line = directions[direction].bytes_per_second.map(|rate| rate.max(1) as f64);
+    let path = directions[direction].bytes_per_second.map(|rate| rate.max(1) as f64);
     let (loss, seconds) = (directions[direction].loss, round_trip(directions).as_secs_f64());
     if loss <= 0.0 || seconds <= 0.0 {
-        return line;
+        return path;
     }
     let lossy = MATHIS * TCP_SEGMENT as f64 / (seconds * loss.sqrt());
-    Some(line.map_or(lossy, |line| line.min(lossy)))
+    Some(path.map_or(lossy, |path| path.min(lossy)))
 }
 
 #[cfg(test)]
@@ -266,7 +266,7 @@ mod tests {
 
     use super::{super::model::Network, *};
 
-    async fn ends() -> Result<(Wan, TcpStream, TcpStream)> {
+    async fn connect() -> Result<(Wan, TcpStream, TcpStream)> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let wan = Wan::start_seeded(listener.local_addr()?, 5).await?;
         let near = TcpStream::connect(wan.address()).await?;
@@ -276,7 +276,7 @@ mod tests {
 
     #[tokio::test]
     async fn bytes_are_counted_each_way() -> Result<()> {
-        let (wan, mut near, mut far) = ends().await?;
+        let (wan, mut near, mut far) = connect().await?;
         near.write_all(&[1; 3_000]).await?;
         far.read_exact(&mut [0; 3_000]).await?;
         far.write_all(&[2; 10]).await?;
@@ -289,7 +289,7 @@ mod tests {
 
     #[tokio::test]
     async fn lost_segment_holds_the_stream_for_a_round_trip() -> Result<()> {
-        let (wan, mut near, mut far) = ends().await?;
+        let (wan, mut near, mut far) = connect().await?;
         let half = Conditions::half_of(Duration::from_millis(60));
         wan.set(half.with_loss(1.0));
         let started = Instant::now();
@@ -305,7 +305,7 @@ mod tests {
 
     #[tokio::test]
     async fn cut_closes_open_connections() -> Result<()> {
-        let (wan, mut near, _far) = ends().await?;
+        let (wan, mut near, _far) = connect().await?;
         wan.set(Network::Cut);
         ensure!(
             !matches!(near.read(&mut [0; 1]).await, Ok(1..)),

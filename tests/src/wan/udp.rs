@@ -248,14 +248,14 @@ impl Shared {
     ) {
         let mut left = Vec::with_capacity(batch.bytes.len());
         for datagram in batch.datagrams() {
-            if in_flight.line.loses(conditions) {
+            if in_flight.path.loses(conditions) {
                 self.counters[direction].lost(1, datagram.len());
             } else {
                 left.extend_from_slice(datagram);
             }
         }
         if !left.is_empty() {
-            let due = in_flight.line.arrival(Instant::now(), conditions);
+            let due = in_flight.path.arrival(Instant::now(), conditions);
             self.push(direction, in_flight, due, packet(left));
         }
     }
@@ -268,7 +268,7 @@ impl Shared {
         datagram: &[u8],
         packet: impl Fn(Vec<u8>) -> Packet,
     ) {
-        match in_flight.line.schedule(Instant::now(), datagram.len(), conditions) {
+        match in_flight.path.schedule(Instant::now(), datagram.len(), conditions) {
             Delivery::Lost => self.counters[direction].lost(1, datagram.len()),
             Delivery::Once(due) => self.push(direction, in_flight, due, packet(datagram.to_vec())),
             Delivery::Twice(due, again) => {

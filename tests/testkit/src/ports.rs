@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context, Result};
 
-/// The range, 23,000 to 31,999, also avoids the ports that `meridian dev` and the examples use.
+/// Linux uses ports from 32,768 for outgoing connections; this range ends at 31,999.
 const FIRST_PORT: u16 = 23_000;
 const BLOCK_PORTS: u16 = 50;
 const BLOCKS: u16 = 180;

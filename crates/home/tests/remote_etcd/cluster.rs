@@ -11,7 +11,9 @@ use meridian_keyspace::Revision;
 use prost::Message;
 use tokio::time::timeout;
 
-use super::etcd::{TIMEOUT, TestHome, binaries, put, start};
+use meridian_testkit::Release;
+
+use super::etcd::{TIMEOUT, TestHome, put, start};
 
 fn short_put(i: usize) -> Call {
     let message = put(&format!("k{i}"), "v").encode_to_vec();
@@ -22,10 +24,10 @@ fn short_put(i: usize) -> Call {
 
 #[tokio::test]
 async fn a_paused_member_fails_a_few_calls_and_then_none() {
-    for binary in binaries() {
-        let members = start(&binary, 3);
-        let home = TestHome::of(&members).await;
-        members[1].signal("-STOP");
+    for release in Release::installed().unwrap() {
+        let etcd = start(release, 3).await;
+        let home = TestHome::of(&etcd).await;
+        etcd.pause(1).unwrap();
         // If it led, the others elect; whatever fails meanwhile, the run of successes must come.
         let (mut failed, mut in_a_row, mut sent) = (0, 0, 0);
         while in_a_row < 300 {
@@ -44,20 +46,20 @@ async fn a_paused_member_fails_a_few_calls_and_then_none() {
             );
         }
         assert!(!home.home.describe().endpoints[1].healthy);
-        members[1].signal("-CONT");
+        etcd.resume(1).unwrap();
         home.stop().await;
     }
 }
 
 #[tokio::test]
 async fn reads_do_not_notice_a_killed_member() {
-    for binary in binaries() {
-        let mut members = start(&binary, 3);
-        let home = TestHome::of(&members).await;
+    for release in Release::installed().unwrap() {
+        let mut etcd = start(release, 3).await;
+        let home = TestHome::of(&etcd).await;
         home.put("k", "v").await.unwrap();
         for i in 0..300 {
             if i == 100 {
-                members[2].kill();
+                etcd.kill(2);
             }
             let range = pb::RangeRequest {
                 key: Bytes::from("k"),
@@ -72,9 +74,9 @@ async fn reads_do_not_notice_a_killed_member() {
 
 #[tokio::test]
 async fn log_resumes_on_another_member() {
-    for binary in binaries() {
-        let mut members = start(&binary, 3);
-        let home = TestHome::of(&members).await;
+    for release in Release::installed().unwrap() {
+        let mut etcd = start(release, 3).await;
+        let home = TestHome::of(&etcd).await;
         home.put("k", "0").await.unwrap();
         // Streams go to the first endpoint while it is well.
         let mut commits = home.home.follow(Revision::new(2), None).await.unwrap();
@@ -84,7 +86,7 @@ async fn log_resumes_on_another_member() {
             .unwrap()
             .unwrap();
         assert_eq!(first.len(), 1);
-        members[0].kill();
+        etcd.kill(0);
         let end = timeout(TIMEOUT, commits.next()).await.unwrap().unwrap();
         assert!(end.is_err());
         let deadline = Instant::now() + TIMEOUT;
@@ -113,11 +115,11 @@ async fn log_resumes_on_another_member() {
 
 #[tokio::test]
 async fn read_index_times_out_without_quorum() {
-    for binary in binaries() {
-        let mut members = start(&binary, 3);
-        let home = TestHome::of(&members).await;
-        members[0].kill();
-        members[1].kill();
+    for release in Release::installed().unwrap() {
+        let mut etcd = start(release, 3).await;
+        let home = TestHome::of(&etcd).await;
+        etcd.kill(0);
+        etcd.kill(1);
         let started = Instant::now();
         let error = home.home.read_index(ReadIndex::Anonymous).await.unwrap_err();
         assert_eq!(error.code, tonic::Code::Unavailable, "{error}");

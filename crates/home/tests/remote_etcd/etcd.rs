@@ -1,147 +1,21 @@
-//! Starting etcd, and a home connected to it.
+//! A `RemoteHome` that is connected to a test cluster.
 
-use std::{
-    net::TcpListener,
-    path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::{Duration, Instant}};
 
 use bytes::Bytes;
 use meridian_etcd_api::etcdserverpb as pb;
 use meridian_home::{Call, CallError, Home, Method, ReadIndex, remote::{RemoteConfig, RemoteHome, RemoteTls}};
 use meridian_runtime::TaskGroup;
 use prost::Message;
-use tempfile::TempDir;
+use meridian_testkit::{Etcd, EtcdConfig, Release};
 
 /// No wait of a test is longer.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Every etcd that is here; says so if there is none.
-pub(super) fn binaries() -> Vec<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut found: Vec<PathBuf> = std::env::split_paths(&path)
-        .map(|dir| dir.join("etcd"))
-        .collect();
-    found.truncate(found.len().min(64));
-    found.retain(|binary| binary.is_file());
-    found.truncate(1);
-    if let Ok(versions) = std::fs::read_dir("/opt/etcd") {
-        found.extend(
-            versions
-                .flatten()
-                .map(|dir| dir.path().join("etcd"))
-                .filter(|b| b.is_file()),
-        );
-    }
-    if found.is_empty() {
-        eprintln!("skipped: no etcd in PATH or /opt/etcd; Debian has it as etcd-server");
-    }
-    found
+pub(super) async fn start(release: &'static Release, members: usize) -> Etcd {
+    Etcd::start(&EtcdConfig::new(release, members)).await.unwrap()
 }
 
-/// One etcd process; killed when dropped.
-pub(super) struct Member {
-    process: Child,
-    pub(super) url: String,
-    _dir: TempDir,
-}
-
-impl Member {
-    pub(super) fn signal(&self, name: &str) {
-        let kill = Command::new("kill")
-            .args([name, &self.pid().to_string()])
-            .status();
-        assert!(kill.unwrap().success());
-    }
-
-    pub(super) fn pid(&self) -> u32 {
-        self.process.id()
-    }
-
-    pub(super) fn kill(&mut self) {
-        self.process.kill().unwrap();
-        self.process.wait().unwrap();
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
-/// Starts a cluster of so many members.
-pub(super) fn start(binary: &Path, members: usize) -> Vec<Member> {
-    start_with(binary, members, "http", &[])
-}
-
-/// Starts a cluster whose client URLs have this scheme, with further arguments for each member.
-pub(super) fn start_with(
-    binary: &Path,
-    members: usize,
-    scheme: &str,
-    args: &[String],
-) -> Vec<Member> {
-    let listeners: Vec<TcpListener> = (0..2 * members)
-        .map(|_| TcpListener::bind(("127.0.0.1", 0)).unwrap())
-        .collect();
-    let ports: Vec<u16> = listeners
-        .iter()
-        .map(|l| l.local_addr().unwrap().port())
-        .collect();
-    drop(listeners);
-    let clients: Vec<String> = ports[..members]
-        .iter()
-        .map(|port| format!("{scheme}://127.0.0.1:{port}"))
-        .collect();
-    let peers: Vec<String> = ports[members..]
-        .iter()
-        .map(|port| format!("http://127.0.0.1:{port}"))
-        .collect();
-    let named: Vec<String> = peers
-        .iter()
-        .enumerate()
-        .map(|(i, url)| format!("m{i}={url}"))
-        .collect();
-    let cluster = named.join(",");
-    let start_one = |i: usize| {
-        let dir = TempDir::new().unwrap();
-        let process = Command::new(binary)
-            .args(["--name", &format!("m{i}"), "--initial-cluster", &cluster])
-            .args([
-                "--listen-client-urls",
-                &clients[i],
-                "--advertise-client-urls",
-                &clients[i],
-            ])
-            .args([
-                "--listen-peer-urls",
-                &peers[i],
-                "--initial-advertise-peer-urls",
-                &peers[i],
-            ])
-            .args(["--quota-backend-bytes", "4294967296"])
-            .args(args)
-            .arg("--data-dir")
-            .arg(dir.path())
-            .env_remove("ETCD_NAME")
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        Member {
-            process,
-            url: clients[i].clone(),
-            _dir: dir,
-        }
-    };
-    (0..members).map(start_one).collect()
-}
-
-/// A home connected to `members`.
 pub(super) struct TestHome {
     pub(super) home: Arc<RemoteHome>,
     tasks: TaskGroup,
@@ -149,14 +23,14 @@ pub(super) struct TestHome {
 
 impl TestHome {
     /// Returns when every member has told its version and a read index is answered.
-    pub(super) async fn of(members: &[Member]) -> Self {
-        Self::with_tls(members, None).await
+    pub(super) async fn of(etcd: &Etcd) -> Self {
+        Self::with_tls(etcd, None).await
     }
 
     /// The same over TLS, if given.
-    pub(super) async fn with_tls(members: &[Member], tls: Option<RemoteTls>) -> Self {
+    pub(super) async fn with_tls(etcd: &Etcd, tls: Option<RemoteTls>) -> Self {
         let tasks = TaskGroup::root("test");
-        let urls = members.iter().map(|member| member.url.clone());
+        let urls = etcd.endpoints();
         let config = RemoteConfig {
             tls,
             ..RemoteConfig::of(urls)

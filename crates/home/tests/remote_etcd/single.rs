@@ -12,7 +12,9 @@ use meridian_runtime::TaskGroup;
 use prost::Message;
 use tokio::time::timeout;
 
-use super::etcd::{TIMEOUT, Member, TestHome, binaries, put, start};
+use meridian_testkit::{Etcd, Release};
+
+use super::etcd::{TIMEOUT, TestHome, put, start};
 
 /// As `revision: key=value ...`, a deleted key with a minus.
 fn show(commit: &Commit) -> String {
@@ -69,9 +71,9 @@ async fn until(changes: &mut RangeChanges, revision: i64) -> Vec<String> {
 
 #[tokio::test]
 async fn calls_and_refusals_come_through_untouched() {
-    for binary in binaries() {
-        let members = start(&binary, 1);
-        let home = TestHome::of(&members).await;
+    for release in Release::installed().unwrap() {
+        let etcd = start(release, 1).await;
+        let home = TestHome::of(&etcd).await;
         let revision = home.put("a", "1").await.unwrap();
         let header = home.home.read_index(ReadIndex::Anonymous).await.unwrap();
         assert_eq!(header.revision, Revision::new(revision));
@@ -89,9 +91,9 @@ async fn calls_and_refusals_come_through_untouched() {
 
 #[tokio::test]
 async fn a_snapshot_is_the_whole_keyspace_at_one_revision() {
-    for binary in binaries() {
-        let members = start(&binary, 1);
-        let home = TestHome::of(&members).await;
+    for release in Release::installed().unwrap() {
+        let etcd = start(release, 1).await;
+        let home = TestHome::of(&etcd).await;
         let mut expected = BTreeMap::new();
         for i in 0..400usize {
             // From empty to 60 KiB, so that pages of several sizes come out.
@@ -118,9 +120,9 @@ async fn a_snapshot_is_the_whole_keyspace_at_one_revision() {
 
 #[tokio::test]
 async fn an_empty_keyspace_has_a_snapshot_of_nothing() {
-    for binary in binaries() {
-        let members = start(&binary, 1);
-        let home = TestHome::of(&members).await;
+    for release in Release::installed().unwrap() {
+        let etcd = start(release, 1).await;
+        let home = TestHome::of(&etcd).await;
         let snapshot = home.home.snapshot().await.unwrap();
         assert_eq!(
             (snapshot.revision, snapshot.keys_total),
@@ -134,9 +136,9 @@ async fn an_empty_keyspace_has_a_snapshot_of_nothing() {
 
 #[tokio::test]
 async fn commits_are_whole_and_contiguous_from_the_wanted_revision_on() {
-    for binary in binaries() {
-        let members = start(&binary, 1);
-        let home = TestHome::of(&members).await;
+    for release in Release::installed().unwrap() {
+        let etcd = start(release, 1).await;
+        let home = TestHome::of(&etcd).await;
         home.put("a", "1").await.unwrap();
         home.put("b", "2").await.unwrap();
         let mut commits = home.home.follow(Revision::new(3), None).await.unwrap();
@@ -164,9 +166,9 @@ async fn commits_are_whole_and_contiguous_from_the_wanted_revision_on() {
 
 #[tokio::test]
 async fn watch_range_reports_previous_values_and_progress() {
-    for binary in binaries() {
-        let members = start(&binary, 1);
-        let home = TestHome::of(&members).await;
+    for release in Release::installed().unwrap() {
+        let etcd = start(release, 1).await;
+        let home = TestHome::of(&etcd).await;
         for (key, value) in [("a", "1"), ("b", "1"), ("a", "2"), ("c", "1")] {
             home.put(key, value).await.unwrap();
         }
@@ -177,7 +179,7 @@ async fn watch_range_reports_previous_values_and_progress() {
             .await
             .unwrap();
         let shown = until(&mut changes, 5).await;
-        assert_eq!(shown, ["2:1 0 replaced", "4:1 1 replaced"], "{binary:?}");
+        assert_eq!(shown, ["2:1 0 replaced", "4:1 1 replaced"], "{release:?}");
         let last = home.put("a", "3").await.unwrap();
         assert_eq!(until(&mut changes, last).await, ["6:1 1 replaced"]);
         home.stop().await;
@@ -186,9 +188,9 @@ async fn watch_range_reports_previous_values_and_progress() {
 
 #[tokio::test]
 async fn a_compacted_revision_cannot_be_followed() {
-    for binary in binaries() {
-        let members = start(&binary, 1);
-        let home = TestHome::of(&members).await;
+    for release in Release::installed().unwrap() {
+        let etcd = start(release, 1).await;
+        let home = TestHome::of(&etcd).await;
         for i in 0..5 {
             home.put("a", &i.to_string()).await.unwrap();
         }
@@ -217,14 +219,14 @@ async fn a_compacted_revision_cannot_be_followed() {
 }
 
 /// What the node itself needs goes with its user; what says whether authentication is on does not.
-async fn a_node_with_a_user_reads_the_log(members: &[Member]) {
+async fn a_node_with_a_user_reads_the_log(etcd: &Etcd) {
     let tasks = TaskGroup::root("user");
     let config = |password: &str| RemoteConfig {
         credentials: Some(Credentials {
             user: "root".to_owned(),
             password: password.to_owned(),
         }),
-        ..RemoteConfig::of(members.iter().map(|member| member.url.clone()))
+        ..RemoteConfig::of(etcd.endpoints())
     };
     let home = RemoteHome::connect(config("secret"), &tasks).unwrap();
     let header = home.read_index(ReadIndex::Node).await.unwrap();
@@ -270,9 +272,9 @@ async fn a_node_with_a_user_reads_the_log(members: &[Member]) {
 
 #[tokio::test]
 async fn authentication_is_noticed_with_and_without_auth_status() {
-    for binary in binaries() {
-        let members = start(&binary, 1);
-        let home = TestHome::of(&members).await;
+    for release in Release::installed().unwrap() {
+        let etcd = start(release, 1).await;
+        let home = TestHome::of(&etcd).await;
         assert!(!home.home.auth_enabled().await.unwrap());
         let user = pb::AuthUserAddRequest {
             name: "root".into(),
@@ -288,7 +290,7 @@ async fn authentication_is_noticed_with_and_without_auth_status() {
             home.call(Method::AuthUserGrantRole, &grant).await.unwrap();
         let enable = pb::AuthEnableRequest {};
         let _: pb::AuthEnableResponse = home.call(Method::AuthEnable, &enable).await.unwrap();
-        assert!(home.home.auth_enabled().await.unwrap(), "{binary:?}");
+        assert!(home.home.auth_enabled().await.unwrap(), "{release:?}");
         assert!(
             home.home
                 .read_index(ReadIndex::Anonymous)
@@ -298,7 +300,7 @@ async fn authentication_is_noticed_with_and_without_auth_status() {
         );
         let error = home.home.snapshot().await.err().unwrap();
         assert!(matches!(error, LogError::Denied(_)), "{error}");
-        a_node_with_a_user_reads_the_log(&members).await;
+        a_node_with_a_user_reads_the_log(&etcd).await;
         home.stop().await;
     }
 }
@@ -329,9 +331,9 @@ async fn check_long_history(home: &TestHome, revisions: i64, value: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_history_far_behind_is_read_whole_and_in_order() {
-    for binary in binaries() {
-        let members = start(&binary, 1);
-        let home = TestHome::of(&members).await;
+    for release in Release::installed().unwrap() {
+        let etcd = start(release, 1).await;
+        let home = TestHome::of(&etcd).await;
         // Ten whole segments and a part; then large values, which no segment holds a thousand of.
         check_long_history(&home, 10_321, "v").await;
         check_long_history(&home, 5_000, &"v".repeat(12_000)).await;
@@ -341,9 +343,9 @@ async fn a_history_far_behind_is_read_whole_and_in_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_values_amid_a_history_of_small_ones_are_read_whole_and_in_order() {
-    for binary in binaries() {
-        let members = start(&binary, 1);
-        let home = TestHome::of(&members).await;
+    for release in Release::installed().unwrap() {
+        let etcd = start(release, 1).await;
+        let home = TestHome::of(&etcd).await;
         let first = fill(&home, 9_000, "v").await;
         // Too large for so many readers as small ones have, and then for any but one.
         fill(&home, 2_000, &"v".repeat(5_000)).await;
@@ -386,9 +388,9 @@ async fn check_idle_readers(home: &TestHome, first: i64, value: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_history_readers_do_not_block_calls() {
-    for binary in binaries() {
-        let members = start(&binary, 1);
-        let home = TestHome::of(&members).await;
+    for release in Release::installed().unwrap() {
+        let etcd = start(release, 1).await;
+        let home = TestHome::of(&etcd).await;
         let value = "v".repeat(3_000);
         let first = fill(&home, 10_000, &value).await;
         check_idle_readers(&home, first, &value).await;
@@ -398,9 +400,9 @@ async fn idle_history_readers_do_not_block_calls() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_live_readers_do_not_block_calls() {
-    for binary in binaries() {
-        let members = start(&binary, 1);
-        let home = TestHome::of(&members).await;
+    for release in Release::installed().unwrap() {
+        let etcd = start(release, 1).await;
+        let home = TestHome::of(&etcd).await;
         let value = "v".repeat(3_000);
         let first = home.put("first", &value).await.unwrap();
         check_idle_readers(&home, first, &value).await;

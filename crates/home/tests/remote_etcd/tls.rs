@@ -5,10 +5,11 @@ use std::{fs, path::Path, time::Instant};
 use meridian_home::{Home, ReadIndex, remote::{RemoteConfig, RemoteHome, RemoteTls}};
 use meridian_keyspace::Revision;
 use meridian_runtime::{TaskGroup, tls::Identity};
+use meridian_testkit::{Etcd, EtcdConfig, EtcdTls, Release};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tempfile::TempDir;
 
-use super::etcd::{TIMEOUT, TestHome, binaries, start_with};
+use super::etcd::{TIMEOUT, TestHome};
 
 type Authority = CertifiedIssuer<'static, KeyPair>;
 
@@ -38,31 +39,28 @@ fn issue(dir: &Path, authority: &Authority, name: &str) -> Identity {
 
 #[tokio::test]
 async fn mutual_tls_works() {
-    for binary in binaries() {
+    for release in Release::installed().unwrap() {
         let dir = TempDir::new().unwrap();
         let authority = authority(dir.path());
         let server = issue(dir.path(), &authority, "server");
         let client = issue(dir.path(), &authority, "client");
         let ca = dir.path().join("ca.crt");
-        let args = [
-            "--client-cert-auth".to_owned(),
-            format!("--trusted-ca-file={}", ca.display()),
-            format!("--cert-file={}", server.cert.display()),
-            format!("--key-file={}", server.key.display()),
-        ];
-        let members = start_with(&binary, 1, "https", &args);
+        let [server, test] = [&server, &client].map(|files| meridian_testkit::Identity { cert: files.cert.clone(), key: files.key.clone() });
+        let mut config = EtcdConfig::new(release, 1);
+        config.tls = Some(EtcdTls { ca: ca.clone(), server, client: test });
+        let etcd = Etcd::start(&config).await.unwrap();
         let tls = RemoteTls {
             ca: Some(ca.clone()),
             identity: Some(client),
         };
-        let home = TestHome::with_tls(&members, Some(tls)).await;
+        let home = TestHome::with_tls(&etcd, Some(tls)).await;
         let revision = home.put("a", "1").await.unwrap();
         assert_eq!(
             home.home.read_index(ReadIndex::Anonymous).await.unwrap().revision,
             Revision::new(revision)
         );
         home.stop().await;
-        without_a_certificate(&members[0].url, ca).await;
+        without_a_certificate(&etcd.endpoint(0), ca).await;
     }
 }
 

@@ -12,13 +12,13 @@ use crate::wan::{Conditions, Gate, UdpWan};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-struct Ends {
+struct Fixture {
     wan: UdpWan,
     near: UdpSocket,
     far: UdpSocket,
 }
 
-impl Ends {
+impl Fixture {
     fn start() -> Result<Self> {
         let (near, far) = (
             UdpSocket::bind("127.0.0.1:0")?,
@@ -92,11 +92,11 @@ impl Ends {
 
 #[test]
 fn bytes_and_packets_are_counted_each_way() -> Result<()> {
-    let ends = Ends::start()?;
+    let fixture = Fixture::start()?;
     for len in [1, 100, 1_400] {
-        ends.echo(&vec![7; len])?;
+        fixture.echo(&vec![7; len])?;
     }
-    for traffic in [ends.wan.forward(), ends.wan.reverse()] {
+    for traffic in [fixture.wan.forward(), fixture.wan.reverse()] {
         assert_eq!(traffic.sent.packets, 3);
         assert_eq!(traffic.sent.bytes, 1_501);
         assert_eq!(traffic.sent.wire_bytes, 1_501 + 3 * 28);
@@ -107,15 +107,15 @@ fn bytes_and_packets_are_counted_each_way() -> Result<()> {
 
 #[test]
 fn round_trip_time_matches_the_delay() -> Result<()> {
-    let ends = Ends::start()?;
-    ends.wan.set(Conditions::half_of(Duration::from_millis(40)));
+    let fixture = Fixture::start()?;
+    fixture.wan.set(Conditions::half_of(Duration::from_millis(40)));
     let mut times = Vec::new();
     for _ in 0..25 {
-        times.push(ends.echo(b"how far is it?")?);
+        times.push(fixture.echo(b"how far is it?")?);
     }
     times.sort_unstable();
     println!(
-        "40 ms asked: {:?} to {:?}, median {:?}",
+        "40 ms configured: {:?} to {:?}, median {:?}",
         times[0], times[24], times[12]
     );
     ensure!(
@@ -129,15 +129,15 @@ fn round_trip_time_matches_the_delay() -> Result<()> {
 
 #[test]
 fn drops_duplicates_and_reorders() -> Result<()> {
-    let ends = Ends::start()?;
-    ends.wan.set(Conditions {
+    let fixture = Fixture::start()?;
+    fixture.wan.set(Conditions {
         loss: 0.1,
         duplicate: 0.1,
         reorder: 0.1,
         ..Conditions::default()
     });
-    let seen = ends.burst(2_000)?;
-    let forward = ends.wan.forward();
+    let seen = fixture.burst(2_000)?;
+    let forward = fixture.wan.forward();
     assert_eq!(forward.sent.packets, 2_000);
     assert!((120..280).contains(&forward.lost.packets), "{forward:?}");
     let twice = forward.delivered.packets + forward.lost.packets - 2_000;
@@ -148,27 +148,27 @@ fn drops_duplicates_and_reorders() -> Result<()> {
 
 #[test]
 fn jitter_preserves_order() -> Result<()> {
-    let ends = Ends::start()?;
-    ends.wan.set(Conditions {
+    let fixture = Fixture::start()?;
+    fixture.wan.set(Conditions {
         delay: Duration::from_millis(5),
         jitter: Duration::from_millis(5),
         ..Conditions::default()
     });
-    let seen = ends.burst(500)?;
+    let seen = fixture.burst(500)?;
     assert_eq!(seen, (0..500).collect::<Vec<_>>());
     Ok(())
 }
 
 #[test]
 fn bandwidth_is_limited() -> Result<()> {
-    let ends = Ends::start()?;
-    ends.wan.set(Conditions {
+    let fixture = Fixture::start()?;
+    fixture.wan.set(Conditions {
         bytes_per_second: Some(500_000),
         ..Conditions::default()
     });
     let started = Instant::now();
     // 200 x 500 bytes: 0.2 s.
-    let seen = ends.burst(200)?;
+    let seen = fixture.burst(200)?;
     assert_eq!(seen.len(), 200);
     ensure!(
         started.elapsed() >= Duration::from_millis(195),
@@ -180,19 +180,19 @@ fn bandwidth_is_limited() -> Result<()> {
 
 #[test]
 fn closed_gate_drops_everything_until_reopened() -> Result<()> {
-    let ends = Ends::start()?;
-    ends.echo(b"before")?;
+    let fixture = Fixture::start()?;
+    fixture.echo(b"before")?;
     for gate in [Gate::Cut, Gate::Blackhole] {
-        ends.wan.gate(gate);
-        let seen = ends.burst_lost(5)?;
+        fixture.wan.gate(gate);
+        let seen = fixture.burst_lost(5)?;
         ensure!(seen == 0, "{seen} crossed");
-        ends.wan.gate(Gate::Open);
-        ends.echo(b"after")?;
+        fixture.wan.gate(Gate::Open);
+        fixture.echo(b"after")?;
     }
     Ok(())
 }
 
-impl Ends {
+impl Fixture {
     /// Sends `n` datagrams and returns how many were delivered.
     fn burst_lost(&self, n: u64) -> Result<u64> {
         let before = self.wan.forward();
@@ -214,21 +214,21 @@ impl Ends {
 
 #[test]
 fn clients_have_separate_sockets_and_can_be_severed() -> Result<()> {
-    let ends = Ends::start()?;
+    let fixture = Fixture::start()?;
     let other = UdpSocket::bind("127.0.0.1:0")?;
     let mut buffer = [0; 100];
-    ends.near.send(b"one")?;
-    let (_, first) = ends.far.recv_from(&mut buffer)?;
-    other.send_to(b"two", ends.wan.address())?;
-    let (_, second) = ends.far.recv_from(&mut buffer)?;
+    fixture.near.send(b"one")?;
+    let (_, first) = fixture.far.recv_from(&mut buffer)?;
+    other.send_to(b"two", fixture.wan.address())?;
+    let (_, second) = fixture.far.recv_from(&mut buffer)?;
     assert_ne!(first, second);
-    assert_eq!(ends.wan.clients(), 2);
-    ends.wan.sever(other.local_addr()?);
-    other.send_to(b"three", ends.wan.address())?;
-    ends.echo(b"four")?;
-    ends.wan.rejoin(other.local_addr()?);
-    other.send_to(b"five", ends.wan.address())?;
-    let (len, from) = ends.far.recv_from(&mut buffer)?;
+    assert_eq!(fixture.wan.clients(), 2);
+    fixture.wan.sever(other.local_addr()?);
+    other.send_to(b"three", fixture.wan.address())?;
+    fixture.echo(b"four")?;
+    fixture.wan.rejoin(other.local_addr()?);
+    other.send_to(b"five", fixture.wan.address())?;
+    let (len, from) = fixture.far.recv_from(&mut buffer)?;
     assert_eq!((&buffer[..len], from), (b"five".as_slice(), second));
     Ok(())
 }
