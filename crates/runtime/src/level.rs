@@ -31,6 +31,12 @@ pub struct NotReached {
     pub reached: i64,
 }
 
+impl Default for Level {
+    fn default() -> Self {
+        Self::new(0)
+    }
+}
+
 impl Level {
     /// Creates a level with an initial value.
     pub fn new(current: i64) -> Self {

@@ -1,82 +1,95 @@
-//! Admission: where a read is answered, and the wait until it may be.
+//! Decides whether the replica serves a read, and waits until it can.
 //!
-//! A read gets a view only if the replica is complete, its [`Reader`] may see the replica, and the
-//! guarantee of its level holds.
+//! A read gets a view only if the replica is complete, its [`Reader`] may read the replica, and the
+//! guarantee of its [`Level`] holds.
 
 use std::{
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, atomic::Ordering::SeqCst},
     time::{Duration, Instant},
 };
 
-use meridian_home::{CallError, Outcome};
-use meridian_keyspace::Revision;
+use meridian_home::{EtcdError, ResponseHeader};
+use meridian_keyspace::{Revision, SharedKeyspace};
+use meridian_revlog::Position;
+use tokio::time::timeout_at;
 
-use crate::{AdmitError, Admission, Engine, Level, Mode, View, auth::Permissions};
+use crate::{
+    auth::{Permissions, UserProbes},
+    engine::Engine,
+    error::{AdmitError, REQUEST_TIMEOUT, no_response},
+    mode::Mode,
+    probe::{Probe, ProbeResult, Probes},
+    replica::FLOOR_TIMEOUT,
+};
 
-/// How long a read waits in all, when its client sets no deadline: etcd's own request time-out
-/// with default flags (5 s + 2 election time-outs of 1 s).
-pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(7);
-
-/// How long a read waits for the replica to reach a revision that the home has confirmed, before
-/// it is carried home instead: far above the log's lag, far below a client's patience.
+/// How long a linearizable read waits for the replica to reach its read index before it is forwarded.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a read that must not go back waits for the replica to reach what its connection has
-/// seen: the log delivers it within milliseconds, or the home is cut off.
-const FLOOR_TIMEOUT: Duration = Duration::from_secs(2);
+/// How fresh a read must be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Level {
+    /// Sees every write acknowledged before the read began.
+    Linearizable,
+    /// Sees at least this revision.
+    Session(Revision),
+    /// Is at most this stale.
+    Bounded(Duration),
+    /// A consistent state, possibly old.
+    Serializable,
+}
 
-/// Whose permission a read needs.
+/// On whose behalf a read is made. This matters only while the home has authentication enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reader {
-    /// The home's: its users are the readers.
+    /// An etcd client without credentials. It may not read the replica.
     Anonymous,
-    /// The door's own: it has asked for a token, and shows what this node may read.
+    /// A frontend with its own access control. It may read while the home accepts the node's login.
     Node,
-    /// None: the caller has checked the client's [`Permissions`].
+    /// An etcd user whose [`Permissions`] the caller has checked.
     Authorized,
 }
 
-impl Engine {
-    /// Admits a read that need not wait: none if it has to, or is to be carried home. `floor` is
-    /// the highest revision that the client's connection has seen.
-    #[inline]
-    pub fn admit_now(&self, level: &Level, floor: Revision) -> Option<View> {
-        self.admit_now_for(Reader::Anonymous, level, floor)
-    }
+/// Where a read is served.
+#[derive(Clone, Debug)]
+pub enum Admission {
+    /// From the replica.
+    Local(View),
+    /// By the home, because the replica is incomplete, lags, or is closed to this reader.
+    Forward,
+}
 
-    /// The same for a reader of this kind.
+/// Access to the replica for one read.
+#[derive(Clone, Debug)]
+pub struct View {
+    /// The replica, which continues to change.
+    pub keyspace: Arc<SharedKeyspace>,
+    /// The response header, with the replica's revision when the read was admitted.
+    pub header: ResponseHeader,
+    /// The replica's staleness at that time; `Duration::MAX` if it is unknown.
+    pub staleness: Duration,
+}
+
+/// A read that is waiting for admission.
+struct PendingRead<'a> {
+    engine: &'a Engine,
+    reader: Reader,
+    floor: Revision,
+    deadline: Instant,
+}
+
+impl Engine {
+    /// Admits a read if that needs no waiting. The view has at least revision `floor`.
     #[inline]
     pub fn admit_now_for(&self, reader: Reader, level: &Level, floor: Revision) -> Option<View> {
-        let required = match level {
-            Level::Serializable => floor,
-            Level::Session(revision) => floor.max(*revision),
-            Level::Bounded(age) => {
-                let since = Instant::now().checked_sub(*age)?;
-                self.fresh_since(since).then_some(floor)?
-            }
-            Level::Linearizable => return None,
-        };
-        let view = self.view(reader)?;
-        (view.header.revision >= required).then_some(view)
+        match *level {
+            Level::Serializable => self.view(reader, floor),
+            Level::Session(revision) => self.view(reader, floor.max(revision)),
+            Level::Bounded(age) if self.staleness()? <= age => self.view(reader, floor),
+            Level::Bounded(_) | Level::Linearizable => None,
+        }
     }
 
-    /// Admits a read, waiting as its level needs, at most until `deadline`.
-    ///
-    /// # Errors
-    /// [`AdmitError`]: what the client is told.
-    pub async fn admit(
-        &self,
-        level: Level,
-        floor: Revision,
-        deadline: Option<Instant>,
-    ) -> Result<Admission, AdmitError> {
-        self.admit_for(Reader::Anonymous, level, floor, deadline).await
-    }
-
-    /// The same for a reader of this kind.
-    ///
-    /// # Errors
-    /// [`AdmitError`]: what the client is told.
+    /// Admits a read, waiting at most until `deadline`. A view has at least revision `floor`.
     pub async fn admit_for(
         &self,
         reader: Reader,
@@ -84,31 +97,23 @@ impl Engine {
         floor: Revision,
         deadline: Option<Instant>,
     ) -> Result<Admission, AdmitError> {
-        let started = Instant::now();
-        let limit = deadline.map_or(started + READ_TIMEOUT, |d| d.min(started + READ_TIMEOUT));
-        match self.mode() {
-            Mode::Local => {}
-            Mode::Authorizing if reader == Reader::Node && self.own.is_open() => {}
-            Mode::Authorizing if reader == Reader::Authorized && self.is_readable_by(reader) => {}
-            Mode::Authorizing => return Ok(Admission::Forward),
-            Mode::Starting if level == Level::Serializable => return Err(AdmitError::Incomplete),
-            Mode::Starting => return Ok(Admission::Forward),
+        match (self.mode(), reader) {
+            (Mode::Local, _) => {}
+            (Mode::Authorizing, Reader::Node) if self.mode.login_accepted.load(SeqCst) => {}
+            (Mode::Authorizing, Reader::Authorized) if self.is_readable_by(reader) => {}
+            (Mode::Starting, _) if level == Level::Serializable => return Err(AdmitError::Incomplete),
+            (Mode::Starting | Mode::Authorizing, _) => return Ok(Admission::Forward),
         }
+        let read = PendingRead::new(self, reader, floor, deadline);
         match level {
-            Level::Serializable => self.wait_for_revision(reader, floor, limit, FLOOR_TIMEOUT).await,
-            Level::Session(revision) => {
-                self.wait_for_revision(reader, floor.max(revision), limit, READ_TIMEOUT)
-                    .await
-            }
-            Level::Bounded(age) => self.bounded(reader, age, (floor, started), limit).await,
-            Level::Linearizable => self.linearizable(reader, floor, limit).await,
+            Level::Serializable => read.at_least(floor, FLOOR_TIMEOUT).await,
+            Level::Session(revision) => read.at_least(floor.max(revision), REQUEST_TIMEOUT).await,
+            Level::Bounded(age) => read.bounded(age).await,
+            Level::Linearizable => read.linearizable().await,
         }
     }
 
     /// Admits a read that `user` permits. For a linearizable read, etcd confirms the permissions.
-    ///
-    /// # Errors
-    /// As [`Engine::admit`].
     pub async fn admit_with_token(
         self: &Arc<Self>,
         user: &Permissions,
@@ -121,143 +126,114 @@ impl Engine {
         if level != Level::Linearizable || !self.is_readable_by(reader) {
             return self.admit_for(reader, level, floor, deadline).await;
         }
-        let limit = Instant::now() + READ_TIMEOUT;
-        let limit = deadline.map_or(limit, |deadline| deadline.min(limit));
-        match tokio::time::timeout_at(limit.into(), self.join_user_probe(user, token)).await {
-            Ok(Ok(probe)) => {
-                self.catch_up_or_forward(reader, probe.header.revision.max(floor), limit)
-                    .await
-            }
-            // The refusal may be about another token or another range of this user.
-            Ok(Err(_)) => Ok(Admission::Forward),
-            Err(_) => Err(out_of_time().into()),
+        let (probes, _) = user.probes.get_or_init(|| {
+            let probes = Arc::new(UserProbes::new(user, token));
+            let (engine, running) = (Arc::clone(self), Arc::clone(&probes));
+            let stop = self.tasks.token().child_token();
+            let stop_on_drop = stop.clone().drop_guard();
+            self.tasks.spawn("user-probes", async move {
+                let probing = running.run(&**engine.home(), |result| engine.record_probe(result));
+                stop.run_until_cancelled(probing).await;
+            });
+            (probes, stop_on_drop)
+        });
+        let read = PendingRead::new(self, reader, floor, deadline);
+        Ok(match read.join(probes.with_token(token)).await? {
+            Ok(probe) => read.catch_up(probe).await,
+            // The error may be about another token or another range of this user.
+            Err(_) => Admission::Forward,
+        })
+    }
+
+    /// Waits until the epoch of a client's position is known, and fails if the position is lost.
+    pub async fn check_position(&self, position: Position, deadline: Option<Instant>) -> Result<(), AdmitError> {
+        let known = self.replica.epochs.wait_until(|| self.epoch() >= position.epoch);
+        if timeout_at(limit(deadline).into(), known).await.is_err() {
+            let at = self.epoch();
+            return Err(AdmitError::EpochUnknown { at, position });
         }
+        self.find_lost(position).map_or(Ok(()), |lost| Err(lost.into()))
     }
 
-    async fn wait_for_revision(
-        &self,
-        reader: Reader,
-        required: Revision,
-        limit: Instant,
-        timeout: Duration,
-    ) -> Result<Admission, AdmitError> {
-        let until = limit.min(Instant::now() + timeout);
-        match self.reached.load_full().reached(required.get(), until).await {
-            Ok(_) => self.admitted(reader, required),
-            Err(short) => Err(AdmitError::NotReached {
-                at: Revision::new(short.reached),
-                required,
-            }),
-        }
-    }
-
-    /// A read no staler than `age` when it arrived: the replica is known to be, or a probe that
-    /// left after the arrival is waited for.
-    async fn bounded(
-        &self,
-        reader: Reader,
-        age: Duration,
-        (floor, started): (Revision, Instant),
-        limit: Instant,
-    ) -> Result<Admission, AdmitError> {
-        let fresh = started
-            .checked_sub(age)
-            .is_some_and(|since| self.fresh_since(since));
-        if fresh {
-            return self.wait_for_revision(reader, floor, limit, FLOOR_TIMEOUT).await;
-        }
-        match self.linearizable(reader, floor, limit).await {
-            Err(AdmitError::Home(error)) => Err(AdmitError::TooStale {
-                staleness_ms: self.staleness().unwrap_or(Duration::MAX).as_millis(),
-                allowed_ms: age.as_millis(),
-                cause: error.message,
-            }),
-            other => other,
-        }
-    }
-
-    async fn linearizable(
-        &self,
-        reader: Reader,
-        floor: Revision,
-        limit: Instant,
-    ) -> Result<Admission, AdmitError> {
-        let probes = match reader {
-            Reader::Node if !self.serves_locally() => self.own.probes(),
-            Reader::Authorized if self.requires_auth() => &self.auth.probes,
-            Reader::Node | Reader::Anonymous | Reader::Authorized => &self.probes,
-        };
-        let probe = match tokio::time::timeout_at(limit.into(), probes.join()).await {
-            Ok(Ok(probe)) => probe,
-            Ok(Err(error)) if error.is_auth_required() => return Ok(Admission::Forward),
-            Ok(Err(error)) => return Err(error.into()),
-            Err(_) => return Err(out_of_time().into()),
-        };
-        self.catch_up_or_forward(reader, probe.header.revision.max(floor), limit)
-            .await
-    }
-
-    /// Waits for the replica to reach a revision that the home has confirmed.
-    async fn catch_up_or_forward(
-        &self,
-        reader: Reader,
-        required: Revision,
-        limit: Instant,
-    ) -> Result<Admission, AdmitError> {
-        let until = limit.min(Instant::now() + CATCH_UP_TIMEOUT);
-        match self.reached.load_full().reached(required.get(), until).await {
-            Ok(_) => self.admitted(reader, required),
-            Err(_) => Ok(Admission::Forward),
-        }
-    }
-
-    /// The replica, unless it was closed or replaced by another home's since it had `wanted`.
-    fn admitted(&self, reader: Reader, required: Revision) -> Result<Admission, AdmitError> {
-        let view = self
-            .view(reader)
-            .filter(|view| view.header.revision >= required);
-        Ok(view.map_or(Admission::Forward, Admission::Local))
-    }
-
-    /// Whether such a reader may be shown the replica, if there is one.
+    /// Whether `reader` may read the replica now.
     #[inline]
     pub fn is_readable_by(&self, reader: Reader) -> bool {
-        if self.serves_locally() {
-            return true;
-        }
-        let may_read = match reader {
-            Reader::Anonymous => false,
-            Reader::Node => self.own.is_open(),
+        let is_allowed = match (self.mode(), reader) {
+            (Mode::Local, _) => return true,
+            (Mode::Starting, _) | (_, Reader::Anonymous) => false,
+            (Mode::Authorizing, Reader::Node) => self.mode.login_accepted.load(SeqCst),
             // Response headers need the cluster id, which the first probe provides.
-            Reader::Authorized => self.requires_auth() && self.header().cluster_id != 0,
+            (Mode::Authorizing, Reader::Authorized) => self.health.cluster_id.load(SeqCst) != 0,
         };
-        may_read && !self.rewinding.load(Ordering::SeqCst) && self.replica.load().is_some()
+        is_allowed && !self.replica.is_rolling_back.load(SeqCst) && self.replica.is_loaded()
     }
 
-    /// The replica as it may be shown now.
     #[inline]
-    fn view(&self, reader: Reader) -> Option<View> {
-        if !self.is_readable_by(reader) {
-            return None;
-        }
-        let keyspace = self.replica.load();
-        let keyspace = Arc::clone(keyspace.as_ref()?);
-        let mut header = self.header();
-        header.revision = keyspace.revision();
-        let staleness = self.staleness().unwrap_or(Duration::MAX);
-        Some(View {
+    fn view(&self, reader: Reader, required: Revision) -> Option<View> {
+        let keyspace = self.is_readable_by(reader).then(|| self.replica())??;
+        let header = self.header_at(keyspace.revision());
+        (header.revision >= required).then(|| View {
             keyspace,
             header,
-            staleness,
+            staleness: self.staleness().unwrap_or(Duration::MAX),
         })
     }
 }
 
-/// What etcd's server answers when a request's time is up.
-fn out_of_time() -> CallError {
-    CallError::new(
-        tonic::Code::Unavailable,
-        "etcdserver: request timed out",
-        Outcome::Unknown,
-    )
+fn limit(deadline: Option<Instant>) -> Instant {
+    let latest = Instant::now() + REQUEST_TIMEOUT;
+    deadline.map_or(latest, |deadline| deadline.min(latest))
+}
+
+impl<'a> PendingRead<'a> {
+    fn new(engine: &'a Engine, reader: Reader, floor: Revision, deadline: Option<Instant>) -> Self {
+        Self { engine, reader, floor, deadline: limit(deadline) }
+    }
+
+    async fn at_least(&self, required: Revision, wait: Duration) -> Result<Admission, AdmitError> {
+        let until = self.deadline.min(Instant::now() + wait);
+        if !self.engine.replica.wait_for(required, until).await {
+            let at = self.engine.revision();
+            return Err(AdmitError::NotReached { at, required });
+        }
+        // The replica may have been closed or replaced during the wait.
+        let view = self.engine.view(self.reader, required);
+        Ok(view.map_or(Admission::Forward, Admission::Local))
+    }
+
+    async fn bounded(&self, allowed: Duration) -> Result<Admission, AdmitError> {
+        if self.engine.staleness().is_some_and(|age| age <= allowed) {
+            return self.at_least(self.floor, FLOOR_TIMEOUT).await;
+        }
+        match self.linearizable().await {
+            Err(AdmitError::Home(error)) => Err(AdmitError::TooStale {
+                staleness_ms: self.engine.staleness().unwrap_or(Duration::MAX).as_millis(),
+                allowed_ms: allowed.as_millis(),
+                cause: error.message,
+            }),
+            result => result,
+        }
+    }
+
+    async fn linearizable(&self) -> Result<Admission, AdmitError> {
+        let probes = match (self.engine.mode(), self.reader) {
+            (Mode::Authorizing, Reader::Node) => &self.engine.probes.node,
+            (Mode::Authorizing, Reader::Authorized) => &self.engine.probes.authorized,
+            _ => &self.engine.probes.anonymous,
+        };
+        match self.join(probes).await? {
+            Err(error) if error.is_auth_required() => Ok(Admission::Forward),
+            result => Ok(self.catch_up(result?).await),
+        }
+    }
+
+    async fn join(&self, probes: &Probes) -> Result<ProbeResult, AdmitError> {
+        let result = timeout_at(self.deadline.into(), probes.join()).await;
+        result.map_err(|_| no_response(EtcdError::TIMEOUT).into())
+    }
+
+    async fn catch_up(&self, probe: Probe) -> Admission {
+        let admission = self.at_least(probe.header.revision.max(self.floor), CATCH_UP_TIMEOUT);
+        admission.await.unwrap_or(Admission::Forward)
+    }
 }

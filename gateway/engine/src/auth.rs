@@ -6,7 +6,6 @@
 
 mod policy;
 mod tokens;
-mod user_probes;
 
 use std::{
     sync::Arc,
@@ -14,10 +13,12 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use dashmap::{DashMap, Entry};
 use meridian_home::{
-    CallError, EtcdError,
-    cluster::{AuthPolicy, PolicyRequest},
+    CallError, EtcdError, Home,
+    cluster::{PolicyRequest, TokenCheck},
 };
+use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
@@ -26,11 +27,14 @@ use tokio::{
 use tonic::Code;
 
 pub use self::policy::{Identity, OPERATOR_ROLE, Permissions};
-pub(crate) use self::user_probes::UserProbeRequest;
-use self::{policy::Policy, tokens::Tokens};
+pub(crate) use self::policy::UserProbes;
+use self::{
+    policy::{Policy, PolicyState},
+    tokens::{Claims, TOKEN_BYTES_MAX, Tokens},
+};
 use crate::{
-    Engine, Mode,
-    probe::{Asked, Probes},
+    error::{no_response, with_timeout},
+    mode::{Mode, ModeState},
 };
 
 /// How often the policy is confirmed. A hub may answer from a copy that is equally old.
@@ -41,6 +45,19 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Longer than the home's own timeout for a call.
 const POLL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Background checks beyond which tokens that are not in the cache get none.
+const CHECKS_MAX: usize = 256;
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Pause before a token is checked again after a failure.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A token in use is sent to the home this often, so that its idle timer there is reset.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+type CheckResult = Result<Identity, CallError>;
+type PendingCheck = watch::Receiver<Option<CheckResult>>;
 
 /// Settings of local authorization.
 #[derive(Clone, Copy, Debug)]
@@ -80,7 +97,12 @@ pub enum Access {
     HomeOnly,
 }
 
-pub(crate) struct Auth {
+/// Looks up the permissions of clients.
+pub struct Authorizer {
+    config: AuthConfig,
+    mode: Arc<ModeState>,
+    home: Arc<dyn Home>,
+    tasks: TaskGroup,
     state: ArcSwap<PolicyState>,
     /// Serializes changes of `state`, and signals each.
     updates: watch::Sender<()>,
@@ -90,67 +112,96 @@ pub(crate) struct Auth {
     required_as_of: Mutex<Instant>,
     poll_now: Notify,
     tokens: Tokens,
-    /// Read-index probes with the login of this node or of its hub.
-    pub(crate) probes: Probes,
+    checks: DashMap<Box<[u8]>, PendingCheck>,
 }
 
-#[derive(Clone)]
-struct PolicyState {
-    policy: Option<Arc<Policy>>,
-    /// The home refuses to show its users to this node.
-    is_refused: bool,
-    /// The policy includes every change acknowledged before this time.
-    as_of: Instant,
-    /// When this gateway last saw a change acknowledged.
-    changed: Instant,
-    /// Tokens accepted before this time must be checked again.
-    tokens_after: Instant,
-    has_revision: bool,
-    token_ttl: Duration,
-}
-
-impl PolicyState {
-    fn confirmed(&self, now: Instant, max_age: Duration) -> Option<&Policy> {
-        let is_current = self.as_of >= self.changed && now.duration_since(self.as_of) <= max_age;
-        self.policy.as_deref().filter(|_| is_current)
-    }
-
-    fn version(&self) -> u64 {
-        self.policy.as_ref().map_or(0, |policy| policy.version)
-    }
-
-    fn confirm(&mut self, response: &AuthPolicy, as_of: Instant) {
-        if response.version != self.version() {
-            self.policy = Some(Arc::new(Policy::new(response)));
-            self.tokens_after = Instant::now();
-        }
-        self.is_refused = false;
-        self.as_of = as_of;
-        self.has_revision = response.has_revision;
-        self.token_ttl = Duration::from_secs(response.token_ttl_seconds.into());
-    }
-}
-
-impl Auth {
-    pub(crate) fn new() -> Self {
+// The policy.
+impl Authorizer {
+    pub(crate) fn new(config: AuthConfig, mode: Arc<ModeState>, home: Arc<dyn Home>, tasks: TaskGroup) -> Arc<Self> {
         let now = Instant::now();
-        Self {
-            state: ArcSwap::from_pointee(PolicyState {
-                policy: None,
-                is_refused: false,
-                as_of: now,
-                changed: now,
-                tokens_after: now,
-                has_revision: false,
-                token_ttl: Duration::ZERO,
-            }),
+        Arc::new(Self {
+            config,
+            mode,
+            home,
+            tasks,
+            state: ArcSwap::from_pointee(PolicyState::new(now)),
             updates: watch::Sender::new(()),
             versions: watch::Sender::new(()),
             required_as_of: Mutex::new(now),
             poll_now: Notify::new(),
             tokens: Tokens::default(),
-            probes: Probes::new(),
+            checks: DashMap::new(),
+        })
+    }
+
+    /// The settings of local authorization.
+    pub fn config(&self) -> &AuthConfig {
+        &self.config
+    }
+
+    /// The client's permissions, if they are known without asking the home.
+    pub fn permissions(self: &Arc<Self>, credential: Credential<'_>) -> Option<Arc<Permissions>> {
+        let (state, now) = (self.state.load(), Instant::now());
+        let policy = state.confirmed(now, self.config.max_age)?;
+        match credential {
+            Credential::Token(token) => self.token_permissions(token, &state, policy, now),
+            Credential::CommonName(name) => Some(Arc::clone(policy.of_user(name))),
         }
+    }
+
+    /// What `identity` may read; none while the permissions are not confirmed.
+    pub fn access_now(&self, identity: &Identity) -> Option<Access> {
+        if self.mode.get() != Mode::Authorizing {
+            return Some(Access::Open);
+        }
+        let state = self.state.load();
+        if state.is_refused {
+            return Some(Access::HomeOnly);
+        }
+        let policy = state.confirmed(Instant::now(), self.config.max_age)?;
+        let permissions = policy.permissions_or_none(identity);
+        Some(Access::Limited(Arc::clone(permissions)))
+    }
+
+    /// Waits until [`Self::access_now`] has a result, without a timeout. Cancel-safe.
+    pub async fn access(&self, identity: &Identity) -> Access {
+        self.wait_for(|| self.access_now(identity)).await
+    }
+
+    /// Waits until the policy includes every change acknowledged before this call, or there is none.
+    pub async fn refresh_policy(&self) {
+        let now = Instant::now();
+        self.request_poll();
+        let refreshed = || {
+            let state = self.state.load();
+            (state.as_of >= now || state.policy.is_none()).then_some(())
+        };
+        self.wait_for(refreshed).await;
+    }
+
+    /// Signals each change of users or roles.
+    pub fn policy_changes(&self) -> watch::Receiver<()> {
+        self.versions.subscribe()
+    }
+
+    /// How long ago the home confirmed the permissions; none if this node has no copy of them.
+    pub fn policy_age(&self) -> Option<Duration> {
+        let state = self.state.load();
+        state.policy.as_ref().map(|_| state.as_of.elapsed())
+    }
+
+    /// Suspends local authorization until the policy and the tokens are confirmed again. Call this
+    /// before a change of users or roles is acknowledged to the client.
+    pub fn note_policy_changed(&self) {
+        self.update(|state| {
+            state.changed = Instant::now();
+            state.tokens_after = state.changed;
+        });
+        self.request_poll();
+    }
+
+    pub(crate) fn clear_policy(&self) {
+        self.update(|state| (state.policy, state.is_refused) = (None, false));
     }
 
     fn update(&self, change: impl FnOnce(&mut PolicyState)) {
@@ -170,128 +221,40 @@ impl Auth {
         self.poll_now.notify_one();
     }
 
-    /// Waits until `look` finds something; it is called again after each update.
-    async fn wait_for<T>(&self, check: impl Fn() -> Option<T>) -> T {
-        let mut updates = self.updates.subscribe();
+    /// Waits until `check` returns a value. It is called again after each update.
+    pub(crate) async fn wait_for<T>(&self, check: impl Fn() -> Option<T>) -> T {
+        // Watch streams call this for every batch, so subscribe only if the first check fails.
+        let mut updates = None;
         loop {
-            if let Some(found) = check() {
-                return found;
+            match (check(), &mut updates) {
+                (Some(value), _) => return value,
+                (None, None) => updates = Some(self.updates.subscribe()),
+                (None, Some(updates)) => _ = updates.changed().await,
             }
-            // Cannot fail: `self` holds the sender.
-            let _ = updates.changed().await;
-        }
-    }
-}
-
-impl Engine {
-    /// The settings of local authorization.
-    pub fn auth_config(&self) -> &AuthConfig {
-        &self.config.auth
-    }
-
-    /// The client's permissions, if they are known without asking the home.
-    pub fn permissions(self: &Arc<Self>, credential: Credential<'_>) -> Option<Arc<Permissions>> {
-        let (state, now) = (self.auth.state.load(), Instant::now());
-        let policy = state.confirmed(now, self.config.auth.max_age)?;
-        match credential {
-            Credential::Token(token) => self.token_permissions(token, &state, policy, now),
-            Credential::CommonName(name) => Some(Arc::clone(policy.of_user(name))),
         }
     }
 
-    /// What `identity` may read; none while the permissions are not confirmed.
-    pub fn access_now(&self, identity: &Identity) -> Option<Access> {
-        if !self.requires_auth() {
-            return Some(Access::Open);
-        }
-        let state = self.auth.state.load();
-        if state.is_refused {
-            return Some(Access::HomeOnly);
-        }
-        let policy = state.confirmed(Instant::now(), self.config.auth.max_age)?;
-        let permissions = policy.permissions_or_none(identity);
-        Some(Access::Limited(Arc::clone(permissions)))
-    }
-
-    /// Waits until [`Engine::access_now`] has a result, without a timeout. Cancel-safe.
-    pub async fn access(&self, identity: &Identity) -> Access {
-        self.auth.wait_for(|| self.access_now(identity)).await
-    }
-
-    /// Waits until the policy includes every change acknowledged before this call, or there is none.
-    pub async fn refresh_policy(&self) {
-        let now = Instant::now();
-        self.auth.request_poll();
-        let refreshed = || {
-            let state = self.auth.state.load();
-            (state.as_of >= now || state.policy.is_none()).then_some(())
-        };
-        self.auth.wait_for(refreshed).await;
-    }
-
-    /// Signals each change of users or roles.
-    pub fn policy_changes(&self) -> watch::Receiver<()> {
-        self.auth.versions.subscribe()
-    }
-
-    /// How long ago the home confirmed the permissions; none if this node has no copy of them.
-    pub fn policy_age(&self) -> Option<Duration> {
-        let state = self.auth.state.load();
-        state.policy.as_ref().map(|_| state.as_of.elapsed())
-    }
-
-    /// Suspends local authorization until the policy and the tokens are confirmed again. Call this
-    /// before a change of users or roles is acknowledged to the client.
-    pub fn note_policy_changed(&self) {
-        self.auth.update(|state| {
-            state.changed = Instant::now();
-            state.tokens_after = state.changed;
-        });
-        self.auth.request_poll();
-    }
-}
-
-/// Keeps the policy and the replica's staleness current while authentication is enabled.
-pub(crate) async fn run(engine: Arc<Engine>) {
-    let running = async {
-        let mut mode = engine.mode();
-        loop {
-            while mode != Mode::Authorizing {
-                mode = engine.wait_for_mode_change(mode).await;
-            }
-            tokio::select! {
-                now = engine.wait_for_mode_change(mode) => mode = now,
-                () = poll_policy(&engine) => {}
-                () = probe(&engine) => return,
-            }
-            let clear = |state: &mut PolicyState| (state.policy, state.is_refused) = (None, false);
-            engine.auth.update(clear);
-        }
-    };
-    engine.tasks.token().run_until_cancelled(running).await;
-}
-
-async fn poll_policy(engine: &Engine) {
-    let auth = &engine.auth;
+    /// Keeps the policy confirmed. Never returns.
+    pub(crate) async fn poll_policy(&self) {
     let mut interval = Duration::ZERO;
     loop {
-        let before = auth.state.load_full();
-        let at_least = before.as_of.max(*auth.required_as_of.lock());
+        let before = self.state.load_full();
+        let at_least = before.as_of.max(*self.required_as_of.lock());
         let sent = Instant::now();
         let request = PolicyRequest {
             known_version: before.version(),
             max_age_ms: interval.min(sent.duration_since(at_least)).as_millis() as u64,
         };
         let as_of = sent - Duration::from_millis(request.max_age_ms);
-        interval = match timeout(POLL_TIMEOUT, engine.home.auth_policy(request)).await {
-            Ok(Ok(response)) => {
-                auth.update(|state| state.confirm(&response, as_of));
+        interval = match with_timeout(POLL_TIMEOUT, self.home.auth_policy(request)).await {
+            Ok(response) => {
+                self.update(|state| state.confirm(&response, as_of));
                 match response.has_revision {
                     true => POLL_INTERVAL,
                     false => SLOW_POLL_INTERVAL,
                 }
             }
-            Ok(Err(error)) if is_refusal(&error) => {
+            Err(error) if is_refusal(&error) => {
                 if !before.is_refused {
                     tracing::warn!(
                         error = error.message,
@@ -300,17 +263,137 @@ async fn poll_policy(engine: &Engine) {
                          to a user with the role root"
                     );
                 }
-                auth.update(|state| (state.policy, state.is_refused) = (None, true));
+                self.update(|state| (state.policy, state.is_refused) = (None, true));
                 SLOW_POLL_INTERVAL
             }
-            failed => {
-                tracing::debug!(?failed, "permissions not confirmed");
+            Err(error) => {
+                tracing::debug!(%error, "permissions not confirmed");
                 POLL_INTERVAL
             }
         };
-        interval = interval.min(engine.config.auth.max_age / 4);
-        if timeout(interval, auth.poll_now.notified()).await.is_err() {
-            auth.tokens.drop_idle();
+        interval = interval.min(self.config.max_age / 4);
+        if timeout(interval, self.poll_now.notified()).await.is_err() {
+            self.tokens.drop_idle();
+        }
+    }
+}
+}
+
+// Tokens. Only the home decides whether a token is valid.
+impl Authorizer {
+    /// Records that the home issued `token` to `user`, in a call that was sent at `sent`.
+    pub fn note_login(&self, user: &str, token: &[u8], sent: Instant) {
+        let identity = Identity::User(user.into());
+        self.tokens.insert(token, identity, sent);
+    }
+
+    /// Whether the home is known to have issued `token`. It may have expired since.
+    pub fn is_issued_token(&self, token: &[u8]) -> bool {
+        self.tokens.accepted.contains_key(token)
+    }
+
+    /// Finds the user that a token was issued to. The token may have expired since.
+    pub async fn identify(self: &Arc<Self>, token: &[u8]) -> Result<Identity, CallError> {
+        if let Some(identity) = self.tokens.identity(token, &self.state.load()) {
+            return Ok(identity);
+        }
+        let Some(mut check) = self.start_check(token) else {
+            return self.check_token(token).await;
+        };
+        let _ = check.wait_for(Option::is_some).await;
+        let result = check.borrow().clone();
+        result.unwrap_or_else(|| Err(no_response(EtcdError::TIMEOUT)))
+    }
+
+    /// The permissions of a token that is certainly still valid. Starts a check if one is due.
+    fn token_permissions(
+        self: &Arc<Self>,
+        token: &[u8],
+        state: &PolicyState,
+        policy: &Policy,
+        now: Instant,
+    ) -> Option<Arc<Permissions>> {
+        let (mut permissions, mut is_due) = (None, true);
+        if let Some(accepted) = self.tokens.accepted.get(token) {
+            let mut ttl = accepted.jwt_ttl.unwrap_or(state.token_ttl);
+            if !state.has_revision {
+                ttl = ttl.min(self.config.max_age);
+            }
+            let age = now.duration_since(accepted.checked);
+            if accepted.checked >= state.tokens_after && age < ttl {
+                permissions = policy.permissions(&accepted.identity).cloned();
+                is_due = age >= RECHECK_INTERVAL.min(ttl / 4);
+            }
+        }
+        if is_due {
+            self.start_check(token);
+        }
+        permissions
+    }
+
+    /// Starts or joins a background check. Returns `None` if too many are running.
+    fn start_check(self: &Arc<Self>, token: &[u8]) -> Option<PendingCheck> {
+        if let Some(running) = self.checks.get(token) {
+            return Some(running.clone());
+        }
+        let is_full = self.checks.len() >= CHECKS_MAX && !self.is_issued_token(token);
+        if is_full || token.len() > TOKEN_BYTES_MAX {
+            return None;
+        }
+        let (done, check) = watch::channel(None);
+        match self.checks.entry(token.into()) {
+            Entry::Occupied(running) => return Some(running.get().clone()),
+            Entry::Vacant(free) => drop(free.insert(check.clone())),
+        }
+        let (this, token) = (Arc::clone(self), Box::<[u8]>::from(token));
+        self.tasks.spawn("token-check", async move {
+            let checking = async {
+                let result = this.check_token(&token).await;
+                let has_failed = result.is_err();
+                done.send_replace(Some(result));
+                if has_failed {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            };
+            this.tasks.token().run_until_cancelled(checking).await;
+            this.checks.remove(&token);
+        });
+        Some(check)
+    }
+
+    async fn check_token(&self, token: &[u8]) -> CheckResult {
+        let (tokens, home, sent) = (&self.tokens, self.home.as_ref(), Instant::now());
+        let check = TokenCheck { home, token };
+        let checking = async {
+            check.validate().await?;
+            let known = tokens.identity(token, &self.state.load());
+            let claimed = || Some(Identity::User(Claims::parse(token)?.username.into()));
+            match known.or_else(claimed) {
+                Some(identity) => Ok(identity),
+                None => self.find_user(check).await,
+            }
+        };
+        let result = with_timeout(CHECK_TIMEOUT, checking).await;
+        match &result {
+            Ok(identity) => tokens.insert(token, identity.clone(), sent),
+            Err(error) if error.is_transient() => {}
+            Err(_) => drop(tokens.accepted.remove(token)),
+        }
+        result
+    }
+
+    /// Finds the user of a simple token that did not pass through this gateway when it was issued.
+    async fn find_user(&self, check: TokenCheck<'_>) -> CheckResult {
+        let unavailable = || no_response(EtcdError::TIMEOUT);
+        let current = || self.state.load().policy.clone().ok_or_else(unavailable);
+        loop {
+            let policy = current()?;
+            let identity = self.tokens.try_users(check, &policy).await?;
+            // The result is wrong if the token's user gained or lost the role root meanwhile.
+            self.refresh_policy().await;
+            if current()?.version == policy.version {
+                return Ok(identity);
+            }
         }
     }
 }
@@ -320,23 +403,3 @@ fn is_refusal(error: &CallError) -> bool {
     matches!(error.code, Code::PermissionDenied | Code::Unimplemented)
         || error.message == EtcdError::AUTH_FAILED.message()
 }
-
-/// Probes while there is a policy, which shows that the login works. Returns when the engine stops.
-async fn probe(engine: &Engine) {
-    let (auth, stop) = (&engine.auth, engine.tasks.token());
-    loop {
-        auth.wait_for(|| engine.policy_age()).await;
-        let asked = Asked::AsNode(engine.home.as_ref());
-        let interval = engine.config.probe_interval;
-        let probing = auth.probes.run(asked, interval, &stop, |outcome, _| {
-            outcome.iter().for_each(|probe| engine.record_probe(probe));
-        });
-        tokio::select! {
-            () = probing => return,
-            () = auth.wait_for(|| engine.policy_age().is_none().then_some(())) => {}
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests;

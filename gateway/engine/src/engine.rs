@@ -1,61 +1,60 @@
-//! The engine as doors hold it: its parts, its life, and the calls that go home.
+//! The engine's configuration and shared state.
 
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
+        atomic::{AtomicI64, Ordering::{Relaxed, SeqCst}},
     },
     time::{Duration, Instant},
 };
 
-use arc_swap::{ArcSwap, ArcSwapOption};
 use meridian_home::{
-    Call, CallError, ResponseHeader, Home, Replies, Reply, StreamCall,
+    CallError, Home, ResponseHeader,
     cluster::{Cluster, Credentials},
+    keepalive::Renewal,
 };
-use meridian_keyspace::{Fingerprint, KeyScope, Revision, SharedKeyspace, WindowLimits};
-use meridian_revlog::topology::{Topology, Trust};
-use meridian_revlog::{Epoch, Log};
-use meridian_runtime::{Level as ReachedLevel, TaskGroup};
-use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, watch};
+use meridian_keyspace::{Fingerprint, KeyScope, LeaseId, Revision, SharedKeyspace, WindowLimits};
+use meridian_revlog::{
+    Epoch, Position,
+    topology::{Topology, Trust},
+};
+use meridian_runtime::{TaskGroup, limits::Account};
+use tokio::sync::watch;
 
 use crate::{
-    auth::{self, Auth, AuthConfig},
-    derived::Derived,
-    epoch::EpochHistory,
-    freshness::Freshness,
+    auth::{AuthConfig, Authorizer},
+    epoch::{EpochBase, LostPosition},
+    error::{REQUEST_TIMEOUT, with_timeout},
+    health::HomeHealth,
     keepalive::KeepAlives,
-    metrics,
-    own::{self, Own},
-    probe::{Asked, Probe, Probes},
-    replica,
-    status::Leadership,
-    watch::Dispatcher,
+    mode::{Mode, ModeState},
+    probe::{ProbeResult, Probes},
+    replica::Replica,
+    watch::{WatchStream, Watches},
 };
 
-/// Watches that the home serves at once because local history is too short for them: each is one
-/// stream there.
-const OLD_WATCHES_MAX: usize = 64;
+/// How long a write's response waits for the replica. The log normally arrives with the response.
+const APPLY_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// What an engine is told by configuration.
+/// The home counts as reachable for this long after a probe was due.
+const PROBE_GRACE: Duration = Duration::from_secs(1);
+
+/// Settings of an engine.
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
-    /// The node's name; its member id in headers is derived from it.
+    /// The node's name, from which its member id is derived.
     pub node: String,
-    /// The region it stands in.
+    /// The node's region.
     pub region: String,
     /// How much history the replica keeps.
     pub history: WindowLimits,
-    /// How often the home's revision is asked for at rest; bounds the staleness that an idle
-    /// replica can show.
+    /// How often an idle gateway fetches the home's revision to measure its staleness.
     pub probe_interval: Duration,
-    /// How long the home may go without answering before it counts as having no leader.
+    /// How long probes must fail before the home counts as having no leader.
     pub no_leader_after: Duration,
-    /// How often a quiet watcher that asked for progress is told.
+    /// The interval of progress notifications on idle watches.
     pub progress_interval: Duration,
-    /// Who this node is at a home with authentication enabled, for doors that have permissions of
-    /// their own; none where no door has.
+    /// The node's etcd login, for frontends that have their own access control.
     pub credentials: Option<Credentials>,
     /// Settings of local authorization.
     pub auth: AuthConfig,
@@ -66,8 +65,7 @@ pub struct EngineConfig {
 }
 
 impl EngineConfig {
-    /// The defaults for a node: 256 MiB or a million revisions of history, a probe every 100 ms,
-    /// no leader after 3 s, progress every 10 minutes (etcd's own interval).
+    /// Returns the default settings for a node.
     pub fn new(node: impl Into<String>, region: impl Into<String>) -> Self {
         Self {
             node: node.into(),
@@ -87,143 +85,64 @@ impl EngineConfig {
     }
 }
 
-/// Where calls may be answered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
-    /// The replica is not complete: linearizable calls go home, others wait or fail.
-    Starting,
-    /// The replica serves.
-    Local,
-    /// Authentication is enabled on the home: calls go there, except the reads and watches that
-    /// [`auth`] permits locally.
-    Authorizing,
-}
-
 /// The engine of one gateway.
 pub struct Engine {
     pub(crate) config: EngineConfig,
-    pub(crate) home: Arc<dyn Home>,
-    pub(crate) log: Arc<dyn Log>,
     pub(crate) tasks: TaskGroup,
-    /// The complete replica, and none before the first is.
-    pub(crate) replica: ArcSwapOption<SharedKeyspace>,
-    /// The newest write in the snapshot that the replica was built from.
-    pub(crate) snapshot_write: Mutex<Option<Fingerprint>>,
-    /// The replica's revision, for waiting; another level when the home is another.
-    pub(crate) reached: ArcSwap<ReachedLevel>,
-    pub(crate) mode: watch::Sender<Mode>,
-    pub(crate) auth: Auth,
-    pub(crate) probes: Probes,
-    pub(crate) own: Own,
-    pub(crate) freshness: Mutex<Freshness>,
-    /// `Freshness::as_of` as nanoseconds since `origin`, plus one; zero for never. Read on every
-    /// local answer.
-    fresh_as_of: AtomicU64,
-    origin: Instant,
-    pub(crate) leadership: Leadership,
-    pub(crate) watches: Dispatcher,
-    /// Places for watches from before local history, which the home serves meanwhile.
-    pub(crate) old_watches: Semaphore,
-    keepalives: KeepAlives,
-    cluster_id: AtomicU64,
     member_id: u64,
-    raft_term: AtomicU64,
-    /// Raised when a client changes authentication, so that an answer asked for before it is void.
-    pub(crate) auth_generation: AtomicU64,
-    pub(crate) replica_installed: Notify,
-    /// How often the home turned out to be another cluster, or to have gone back in time.
-    pub(crate) home_replaced: watch::Sender<u64>,
-    /// The same count, for the hot path.
-    pub(crate) replacements: AtomicU64,
-    regress: Mutex<RegressionDetector>,
-    /// `mode` as a number, for the hot path: whether it is [`Mode::Local`].
-    local: AtomicBool,
-    /// Whether `mode` is [`Mode::Authorizing`].
-    forwarding: AtomicBool,
-    /// Set while lost revisions are removed from the replica.
-    pub(crate) rewinding: AtomicBool,
-    /// The homes that were, and the newest epoch known: for the hot path, and to wait for.
-    pub(crate) succession: EpochHistory,
-    pub(crate) epoch: AtomicU64,
-    pub(crate) moves: watch::Sender<Epoch>,
-    /// The record of the home that the replica's log carries.
-    pub(crate) records: watch::Sender<Option<Topology>>,
-    /// The highest revision of a write that this gateway has acknowledged to a client.
-    pub(crate) acknowledged: AtomicI64,
-    /// The last write that gave up waiting for the replica.
-    pub(crate) overdue: AtomicI64,
-    /// The newest known compaction of the home.
-    pub(crate) compacted: AtomicI64,
-    /// What doors derive from the replica.
-    pub(crate) derived: Vec<Arc<dyn Derived>>,
+    home: Arc<dyn Home>,
+    cluster: Cluster,
+    pub(crate) health: HomeHealth,
+    pub(crate) probes: ProbesByReader,
+    pub(crate) mode: Arc<ModeState>,
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) watches: Arc<Watches>,
+    auth: Arc<Authorizer>,
+    keepalives: KeepAlives,
+    writes: Writes,
 }
 
-impl Engine {
-    /// Starts an engine; it bootstraps in the background.
-    pub fn start(
-        config: EngineConfig,
-        home: Arc<dyn Home>,
-        log: Arc<dyn Log>,
-        tasks: &TaskGroup,
-    ) -> Arc<Self> {
-        Self::start_with_derived(config, home, log, Vec::new(), tasks)
-    }
+#[derive(Default)]
+pub(crate) struct ProbesByReader {
+    pub(crate) anonymous: Probes,
+    /// Sent with [`EngineConfig::credentials`].
+    pub(crate) node: Probes,
+    /// Sent with the login that reads the log: this node's, or its hub's.
+    pub(crate) authorized: Probes,
+}
 
-    /// Starts an engine that keeps `derived` in step with its replica.
-    pub fn start_with_derived(
-        config: EngineConfig,
-        home: Arc<dyn Home>,
-        log: Arc<dyn Log>,
-        derived: Vec<Arc<dyn Derived>>,
-        tasks: &TaskGroup,
-    ) -> Arc<Self> {
-        let tasks = tasks.child("engine");
-        let engine = Arc::new(Self {
+/// Revisions of writes that passed through this gateway.
+#[derive(Default)]
+struct Writes {
+    acknowledged: AtomicI64,
+    /// The last write that gave up waiting for the replica.
+    overdue: AtomicI64,
+}
+
+/// Returns the member id of the gateway with this name. It is never zero.
+pub fn member_id_of(node: &str) -> u64 {
+    meridian_keyspace::fnv1a(node.as_bytes()).max(1)
+}
+
+// Configuration and components.
+impl Engine {
+    pub(crate) fn new(config: EngineConfig, home: Arc<dyn Home>, tasks: TaskGroup) -> Self {
+        let (mode, replica) = (Arc::<ModeState>::default(), Arc::<Replica>::default());
+        Self {
             member_id: member_id_of(&config.node),
-            keepalives: KeepAlives::new(Arc::clone(&home), &tasks),
-            watches: Dispatcher::new(config.progress_interval),
-            old_watches: Semaphore::new(OLD_WATCHES_MAX),
-            own: Own::new(&home, config.credentials.clone()),
+            cluster: Cluster::new(home.clone(), config.credentials.clone()),
+            health: HomeHealth::new(),
+            probes: ProbesByReader::default(),
+            watches: Arc::new(Watches::new(replica.clone(), home.clone(), tasks.clone())),
+            auth: Authorizer::new(config.auth, mode.clone(), home.clone(), tasks.clone()),
+            keepalives: KeepAlives::new(&home, &tasks),
+            writes: Writes::default(),
             config,
+            tasks,
             home,
-            log,
-            replica: ArcSwapOption::empty(),
-            snapshot_write: Mutex::new(None),
-            reached: ArcSwap::from_pointee(ReachedLevel::new(0)),
-            mode: watch::Sender::new(Mode::Starting),
-            auth: Auth::new(),
-            probes: Probes::new(),
-            freshness: Mutex::new(Freshness::default()),
-            fresh_as_of: AtomicU64::new(0),
-            origin: Instant::now(),
-            leadership: Leadership::new(),
-            cluster_id: AtomicU64::new(0),
-            raft_term: AtomicU64::new(0),
-            auth_generation: AtomicU64::new(0),
-            replica_installed: Notify::new(),
-            home_replaced: watch::Sender::new(0),
-            replacements: AtomicU64::new(0),
-            regress: Mutex::default(),
-            local: AtomicBool::new(false),
-            forwarding: AtomicBool::new(false),
-            rewinding: AtomicBool::new(false),
-            succession: EpochHistory::default(),
-            epoch: AtomicU64::new(0),
-            moves: watch::Sender::new(Epoch::ZERO),
-            records: watch::Sender::new(None),
-            acknowledged: AtomicI64::new(0),
-            overdue: AtomicI64::new(0),
-            compacted: AtomicI64::new(0),
-            derived,
-            tasks: tasks.clone(),
-        });
-        tasks.spawn_permanent("replica", replica::run(Arc::clone(&engine)));
-        tasks.spawn_permanent("probes", run_probes(Arc::clone(&engine)));
-        tasks.spawn_permanent("auth", auth::run(Arc::clone(&engine)));
-        if engine.own.has_user() {
-            tasks.spawn_permanent("own-probes", own::run(Arc::clone(&engine)));
+            mode,
+            replica,
         }
-        engine
     }
 
     /// The node's name.
@@ -231,7 +150,7 @@ impl Engine {
         &self.config.node
     }
 
-    /// The region the node stands in.
+    /// The node's region.
     pub fn region(&self) -> &str {
         &self.config.region
     }
@@ -246,55 +165,24 @@ impl Engine {
         &self.config.trust
     }
 
-    /// The home that calls go to.
+    /// How often an idle replica confirms that it is current.
+    pub fn probe_interval(&self) -> Duration {
+        self.config.probe_interval
+    }
+
+    /// The home, for calls on behalf of clients.
     pub fn home(&self) -> &Arc<dyn Home> {
         &self.home
     }
 
-    /// The home as this node itself calls it: with its login where one is needed.
+    /// The home, for calls with this node's login.
     pub fn cluster(&self) -> &Cluster {
-        self.own.cluster()
+        &self.cluster
     }
 
-    /// The complete replica, none before the first is: what joiners of a relay are served from.
-    pub fn replica(&self) -> Option<Arc<SharedKeyspace>> {
-        self.replica.load_full()
-    }
-
-    /// Counts how often the home turned out to be another cluster, or to have gone back in time:
-    /// what the log held until then is not of this home.
-    pub fn home_replaced(&self) -> watch::Receiver<u64> {
-        self.home_replaced.subscribe()
-    }
-
-    /// What a response header says now: the home cluster's id, this gateway's member id, the
-    /// newest raft term seen, the replica's revision.
-    pub fn header(&self) -> ResponseHeader {
-        ResponseHeader {
-            cluster_id: self.cluster_id.load(Ordering::Relaxed),
-            member_id: self.member_id,
-            raft_term: self.raft_term.load(Ordering::Relaxed),
-            revision: self.revision(),
-        }
-    }
-
-    /// The replica's revision; zero before it is complete.
-    pub fn revision(&self) -> Revision {
-        Revision::new(self.reached.load().get())
-    }
-
-    /// Where calls may be answered now.
-    pub fn mode(&self) -> Mode {
-        *self.mode.borrow()
-    }
-
-    /// Waits until the mode is another than `mode`.
-    pub async fn wait_for_mode_change(&self, mode: Mode) -> Mode {
-        let mut changes = self.mode.subscribe();
-        match changes.wait_for(|now| *now != mode).await {
-            Ok(now) => *now,
-            Err(_) => mode,
-        }
+    /// The local copy of the home's users and permissions.
+    pub fn auth(&self) -> &Arc<Authorizer> {
+        &self.auth
     }
 
     /// The keepalive streams to the home.
@@ -302,327 +190,243 @@ impl Engine {
         &self.keepalives
     }
 
-    /// The watches served here.
-    pub fn watches(self: &Arc<Self>) -> crate::watch::Watches {
-        crate::watch::Watches::of(self)
-    }
-
-    /// Whether the home has answered a linearizable call lately enough to count as having a leader.
-    pub fn has_leader(&self) -> bool {
-        self.leadership.present(self.config.no_leader_after)
-    }
-
-    /// How often an idle replica confirms that it is current.
-    pub fn probe_interval(&self) -> Duration {
-        self.config.probe_interval
-    }
-
-    /// Waits until the home counts as having no leader.
-    pub async fn leader_lost(&self) {
-        self.leadership.lost(self.config.no_leader_after).await;
-    }
-
-    /// Carries a unary call home.
-    ///
-    /// # Errors
-    /// As [`Home::unary`].
-    pub async fn forward(&self, call: Call) -> Result<Reply, CallError> {
-        self.home.unary(call).await
-    }
-
-    /// Carries a streaming call home.
-    ///
-    /// # Errors
-    /// As [`Home::stream`].
-    pub async fn forward_stream(&self, call: StreamCall) -> Result<Replies, CallError> {
-        self.home.stream(call).await
-    }
-
-    /// Records a raft term from a response of the home. Returns the term to present to clients, which
-    /// never decreases, although the home's members can lag behind each other.
-    pub fn observe_term(&self, term: u64) -> u64 {
-        match self.raft_term.load(Ordering::Relaxed) {
-            known if known >= term => known,
-            _ => self.raft_term.fetch_max(term, Ordering::Relaxed).max(term),
+    /// Like [`KeepAlives::renew`], but uses this node's login if the home may require one.
+    pub async fn renew_as_node(&self, lease: LeaseId) -> Result<Renewal, CallError> {
+        if self.mode() == Mode::Local {
+            return self.keepalives.renew(lease).await;
         }
+        let renewals = with_timeout(REQUEST_TIMEOUT, self.cluster.lease_keep_alive(&[lease])).await;
+        renewals?.pop().ok_or_else(CallError::connection_lost)
     }
 
-    /// Compacts the replica, because the home was compacted up to `revision`.
-    pub fn note_compaction(&self, revision: Revision) {
-        self.compacted.fetch_max(revision.get(), Ordering::SeqCst);
-        if let Some(keyspace) = self.replica.load_full() {
-            keyspace.compact(revision.min(keyspace.revision()));
-        }
+    /// Opens a watch stream whose watchers and queued events count towards the limits of `account`.
+    pub fn open_watch_stream(&self, account: Option<&Arc<Account>>) -> WatchStream {
+        WatchStream::new(self.watches.clone(), account, self.config.progress_interval)
+    }
+}
+
+// The mode and the state of the home.
+impl Engine {
+    /// Returns the current mode.
+    #[inline]
+    pub fn mode(&self) -> Mode {
+        self.mode.get()
     }
 
-    /// A client enabled authentication on the home through this gateway.
-    pub fn note_auth_enabled(&self) {
-        // Until the home says otherwise, nothing is shown from the replica.
-        self.forward_all();
+    /// Waits until the mode is `mode`.
+    pub async fn wait_for_mode(&self, mode: Mode) {
+        self.mode.wait_for(|current| *current == mode).await;
     }
 
-    /// Shows nothing from the replica until an answer of the home, asked for after this call,
-    /// says that authentication is off.
-    pub(crate) fn forward_all(&self) {
-        self.auth_generation.fetch_add(1, Ordering::SeqCst);
-        self.set_mode(|_| Some(Mode::Authorizing));
-    }
-
-    /// Takes in what the home said of authentication, unless that was asked for before the last
-    /// reason to doubt it.
-    pub(crate) fn auth_is(&self, enabled: bool, generation: u64) {
-        self.set_mode(|_| {
-            let current = self.auth_generation.load(Ordering::SeqCst) == generation;
-            current.then(|| match (enabled, self.replica.load().is_some()) {
-                (true, _) => Mode::Authorizing,
-                (false, true) => Mode::Local,
-                (false, false) => Mode::Starting,
-            })
-        });
-    }
-
-    /// How long ago the replica was surely current; none before the first probe was applied.
-    pub fn staleness(&self) -> Option<Duration> {
-        match self.fresh_as_of.load(Ordering::Acquire) {
-            0 => None,
-            nanos => Some(
-                self.origin
-                    .elapsed()
-                    .saturating_sub(Duration::from_nanos(nanos - 1)),
-            ),
-        }
-    }
-
-    /// Whether the replica is surely fresh as of `instant`.
-    pub(crate) fn fresh_since(&self, instant: Instant) -> bool {
-        let wanted = instant.saturating_duration_since(self.origin).as_nanos() as u64 + 1;
-        // Pairs with `publish_freshness`: whoever sees it sees the replica that it speaks of.
-        let known = self.fresh_as_of.load(Ordering::Acquire);
-        known != 0 && known >= wanted
-    }
-
-    /// The home has answered a linearizable question: what that says of it, and of the replica.
-    pub(crate) fn record_probe(&self, probe: &Probe) {
-        self.note_probe(probe);
-        let mut freshness = self.freshness.lock();
-        freshness.answered(probe.sent, probe.header.revision);
-        self.publish_freshness(&freshness);
-    }
-
-    /// Publishes what the freshness machine knows.
-    pub(crate) fn publish_freshness(&self, freshness: &Freshness) {
-        if let Some(as_of) = freshness.as_of() {
-            let nanos = as_of.saturating_duration_since(self.origin).as_nanos() as u64 + 1;
-            self.fresh_as_of.fetch_max(nanos, Ordering::Release);
-        }
-    }
-
-    /// Forgets how far and how fresh the replica was: the next is of another home.
-    pub(crate) fn begin_anew(&self) {
-        let mut freshness = self.freshness.lock();
-        *freshness = Freshness::default();
-        self.fresh_as_of.store(0, Ordering::Release);
-        self.reached.store(Arc::new(ReachedLevel::new(0)));
-        self.acknowledged.store(0, Ordering::SeqCst);
-        self.compacted.store(0, Ordering::SeqCst);
-    }
-
-    /// Shows nothing from the replica until [`Engine::show_again`]; whether it was shown.
-    pub(crate) fn show_nothing(&self) -> bool {
-        let mut shown = false;
-        self.set_mode(|now| {
-            shown = now == Mode::Local;
-            shown.then_some(Mode::Starting)
-        });
-        shown
-    }
-
-    /// Shows the replica as before [`Engine::show_nothing`], unless something else has shut it.
-    pub(crate) fn show_again(&self) {
-        self.set_mode(|now| (now == Mode::Starting).then_some(Mode::Local));
-    }
-
-    /// The replica stands at an earlier revision than it did: how fresh it was says nothing now, and
-    /// whoever waited for a later one asks again.
-    pub(crate) fn stand_at(&self, revision: Revision) {
-        let mut freshness = self.freshness.lock();
-        *freshness = Freshness::default();
-        freshness.applied(revision);
-        self.fresh_as_of.store(0, Ordering::Release);
-        let stood = self
-            .reached
-            .swap(Arc::new(ReachedLevel::new(revision.get())));
-        drop(stood);
-        self.compacted.fetch_min(revision.get(), Ordering::SeqCst);
-        *self.regress.lock() = RegressionDetector::default();
-    }
-
-    /// Takes the replica away because it is of a log that is lost; another follows.
-    pub(crate) fn drop_replica(&self) {
-        let _forgetting = self.regress.lock();
-        self.replica.store(None);
-    }
-
-    /// Changes the mode to what `judge` says, if that differs. `judge` runs under the mode's lock,
-    /// so that nothing it has looked at is overtaken by another change of the mode.
-    fn set_mode(&self, judge: impl FnOnce(Mode) -> Option<Mode>) {
-        self.mode.send_if_modified(|now| {
-            let mode = judge(*now).unwrap_or(*now);
-            let changed = *now != mode;
-            if changed {
-                tracing::info!(from = ?*now, to = ?mode, "gateway mode changed");
-                *now = mode;
-                self.forwarding
-                    .store(mode == Mode::Authorizing, Ordering::SeqCst);
-                self.local.store(mode == Mode::Local, Ordering::SeqCst);
-                // Until the home has taken this node's own login.
-                self.own.set_open(false);
-            }
-            changed
-        });
+    /// Waits until the mode differs from `mode`, and returns it.
+    pub async fn wait_for_mode_change(&self, mode: Mode) -> Mode {
+        self.mode.wait_for(|current| *current != mode).await
     }
 
     /// Whether the home has authentication enabled, as far as this gateway has detected.
     #[inline]
     pub fn requires_auth(&self) -> bool {
-        self.forwarding.load(Ordering::SeqCst)
+        self.mode() == Mode::Authorizing
     }
 
-    /// Whether the mode is [`Mode::Local`].
+    /// Stops anonymous reads at once, because a client has enabled authentication.
+    pub fn note_auth_enabled(&self) {
+        self.mode.require_auth();
+    }
+
+    /// Whether the home's leader has responded within [`EngineConfig::no_leader_after`].
+    pub fn has_leader(&self) -> bool {
+        self.health.leader_seen().elapsed() < self.config.no_leader_after
+    }
+
+    /// Waits until [`Engine::has_leader`] is false.
+    pub async fn leader_lost(&self) {
+        // Many streams wait here, so they poll instead of being woken by every probe.
+        while self.has_leader() {
+            let expiry = self.health.leader_seen() + self.config.no_leader_after;
+            tokio::time::sleep_until(expiry.into()).await;
+        }
+    }
+
+    /// Returns the header for a local response at the replica's current revision.
+    pub fn header(&self) -> ResponseHeader {
+        self.header_at(self.revision())
+    }
+
     #[inline]
-    pub(crate) fn serves_locally(&self) -> bool {
-        self.local.load(Ordering::SeqCst)
-    }
-
-    /// Takes in who answered a probe; a home that is another cluster, or that has gone back
-    /// behind the replica for good, has the replica rebuilt.
-    pub(crate) fn note_probe(&self, probe: &Probe) {
-        let header = &probe.header;
-        let known = self.note_home(header);
-        let replica = self.replica.load();
-        let regressed = match &*replica {
-            Some(replica) => {
-                let mut regress = self.regress.lock();
-                regress.observe(Instant::now(), probe, replica.revision())
-            }
-            None => false,
-        };
-        if is_replaced(known, header) || regressed {
-            self.forget_replica(known, header);
+    pub(crate) fn header_at(&self, revision: Revision) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: self.health.cluster_id.load(Relaxed),
+            member_id: self.member_id,
+            raft_term: self.health.raft_term.load(Relaxed),
+            revision,
         }
     }
 
-    /// Takes in which cluster has answered; the one that did before, zero for none.
-    fn note_home(&self, header: &ResponseHeader) -> u64 {
-        self.raft_term.fetch_max(header.raft_term, Ordering::Relaxed);
-        self.cluster_id.swap(header.cluster_id, Ordering::Relaxed)
-    }
-
-    /// Shows nothing of the home that was, cluster `known`: the replica is built anew.
-    fn forget_replica(&self, known: u64, header: &ResponseHeader) {
-        tracing::error!(
-            replica = %self.revision(), home = %header.revision,
-            cluster = format!("{:x}", header.cluster_id), cluster_before = format!("{known:x}"),
-            "the home is another cluster or went back in time; check what was restored there"
-        );
-        self.invalidate_replica();
-    }
-
-    /// Stops serving from the replica and makes the replica task build a new one.
-    pub(crate) fn invalidate_replica(&self) {
-        let mut regress = self.regress.lock();
-        *regress = RegressionDetector::default();
-        self.home_replaced.send_modify(|times| *times += 1);
-        self.replica.store(None);
-        self.replacements.fetch_add(1, Ordering::Release);
-        self.set_mode(|now| (now == Mode::Local).then_some(Mode::Starting));
-    }
-
-    /// Puts a replica in place whose snapshot began after the home was replaced `times`; false if
-    /// it was again meanwhile.
-    pub(crate) fn install(&self, replica: &Arc<SharedKeyspace>, times: u64) -> bool {
-        let _forgetting = self.regress.lock();
-        let of_this_home = *self.home_replaced.borrow() == times;
-        if of_this_home {
-            self.replica.store(Some(Arc::clone(replica)));
+    /// Records a raft term from a response of the home. Returns the term to present to clients, which
+    /// never decreases, although the home's members can lag behind each other.
+    pub fn observe_term(&self, term: u64) -> u64 {
+        match self.health.raft_term.load(Relaxed) {
+            known if known >= term => known,
+            _ => self.health.raft_term.fetch_max(term, Relaxed).max(term),
         }
-        of_this_home
     }
-}
 
-/// Tells a home that went back in time from one answer that is merely odd (etcd issue 20418: a
-/// paused member may answer old revisions for a moment).
-#[derive(Debug, Default)]
-struct RegressionDetector {
-    /// The replica's revision at some moment before the last probes left.
-    baseline: Option<(Instant, Revision)>,
-    consecutive: u32,
-    /// When the first of these was judged.
-    since: Option<Instant>,
-}
-
-impl RegressionDetector {
-    /// Probes in a row, from different moments, that must be behind the replica.
-    const MIN_PROBES: u32 = 8;
-
-    /// And for how long: beside the home eight probes are over in milliseconds, while a member
-    /// that was paused takes up to an election time-out (1 s by default) to notice.
-    const MIN_DURATION: Duration = Duration::from_secs(2);
-
-    fn observe(&mut self, now: Instant, probe: &Probe, replica: Revision) -> bool {
-        let Some((at, revision)) = self.baseline.filter(|(at, _)| *at < probe.sent) else {
-            self.baseline.get_or_insert((now, replica));
-            return false;
-        };
-        debug_assert!(at < now);
-        self.baseline = Some((now, replica));
-        if probe.header.revision >= revision {
-            (self.consecutive, self.since) = (0, None);
-            return false;
+    /// Updates the staleness, and invalidates the replica if the home was replaced or restored.
+    pub(crate) fn record_probe(&self, result: &ProbeResult) {
+        let Ok(probe) = result else { return };
+        let (cluster, revision) = (probe.header.cluster_id, probe.header.revision);
+        self.observe_term(probe.header.raft_term);
+        let previous = self.health.cluster_id.swap(cluster, Relaxed);
+        let has_regressed = self.replica().is_some_and(|keyspace| {
+            let mut detector = self.health.regression.lock();
+            detector.observe(Instant::now(), probe, keyspace.revision())
+        });
+        if has_regressed || (previous != 0 && previous != cluster) {
+            tracing::error!(
+                replica = %self.revision(), home = %revision,
+                cluster = format!("{cluster:x}"), previous_cluster = format!("{previous:x}"),
+                "the home is another cluster or has an older revision; check whether it was restored from a backup"
+            );
+            self.invalidate_replica();
         }
-        self.consecutive += 1;
-        let since = *self.since.get_or_insert(now);
-        self.consecutive >= Self::MIN_PROBES && now - since >= Self::MIN_DURATION
+        self.replica.freshness.record_probe(probe.sent, revision);
     }
 }
 
-/// Whether an answer is another cluster's than the one `known`.
-fn is_replaced(known: u64, header: &ResponseHeader) -> bool {
-    known != 0 && known != header.cluster_id
-}
+// The replica.
+impl Engine {
+    /// Returns the replica, if it is loaded. This bypasses read levels and authorization.
+    pub fn replica(&self) -> Option<Arc<SharedKeyspace>> {
+        self.replica.keyspace()
+    }
 
-/// The member id of a gateway: FNV-1a of its name, never zero.
-pub fn member_id_of(node: &str) -> u64 {
-    let hash = node.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-    });
-    hash.max(1)
-}
+    /// Returns the replica's revision; zero until it is loaded.
+    pub fn revision(&self) -> Revision {
+        self.replica.revision()
+    }
 
-/// Keeps probing, and draws from each outcome what it says of the home.
-async fn run_probes(engine: Arc<Engine>) {
-    let stop = engine.tasks.token();
-    let probing = engine.probes.run(
-        Asked::Anybody(engine.home.as_ref()),
-        engine.config.probe_interval,
-        &stop,
-        |outcome, elapsed| match outcome {
-            Ok(probe) => {
-                metrics::probe_answered(elapsed);
-                engine.record_probe(probe);
-                engine.leadership.confirmed();
+    /// Returns how long ago the replica was certainly current; `None` before the first probe.
+    pub fn staleness(&self) -> Option<Duration> {
+        Some(self.replica.freshness.as_of()?.elapsed())
+    }
+
+    /// Compacts the replica, because the home was compacted up to `revision`.
+    pub fn note_compaction(&self, revision: Revision) {
+        self.replica.compact(revision);
+    }
+
+    /// How often the home was restored or replaced. Revisions from before and after are not comparable.
+    #[inline]
+    pub fn replacements(&self) -> u64 {
+        self.replica.replacements.load(SeqCst)
+    }
+
+    /// Subscribes to [`Engine::replacements`].
+    pub fn home_replaced(&self) -> watch::Receiver<u64> {
+        self.replica.home_replaced.subscribe()
+    }
+
+    /// The replica's latest write that was not a deletion, if there is a recent one.
+    pub fn last_write(&self) -> Option<Fingerprint> {
+        self.replica.last_write()
+    }
+
+    /// Discards the replica because it belongs to another history than the home's. The engine rebuilds it
+    /// from a snapshot and cancels its watches.
+    pub fn discard_replica(&self) {
+        if self.replica().is_some() {
+            tracing::error!(replica = %self.revision(),
+                "the home no longer has writes that this node received; check whether it was restored from a backup");
+            self.invalidate_replica();
+        }
+    }
+
+    fn invalidate_replica(&self) {
+        self.replica.invalidate();
+        *self.health.regression.lock() = Default::default();
+        self.mode.transition(Mode::Local, Mode::Starting);
+    }
+
+    /// Waits until the replica has applied a write, so that every connection sees it, as on an etcd member.
+    ///
+    /// The wait is short, and ends well before `deadline`. [`Engine::misses_acknowledged_write`] reports a timeout.
+    pub async fn acknowledge(&self, revision: Revision, deadline: Option<Instant>) {
+        // A replica that is absent or already late must not slow down every write. Writes wait
+        // again once it has the overdue one: under load it would never have the newest.
+        let overdue = Revision::new(self.writes.overdue.load(Relaxed));
+        if self.replica.is_loaded() && overdue.min(self.acknowledged()) <= self.revision() {
+            let now = Instant::now();
+            let wait = deadline.map_or(APPLY_TIMEOUT, |at| APPLY_TIMEOUT.min((at - now) / 2));
+            if !self.replica.wait_for(revision, now + wait).await {
+                self.writes.overdue.store(revision.get(), Relaxed);
             }
-            Err(error) => {
-                metrics::probe_failed();
-                engine.leadership.failed(error);
-                if error.is_auth_required() {
-                    engine.forward_all();
-                }
-            }
-        },
-    );
-    probing.await;
+        }
+        self.writes.acknowledged.fetch_max(revision.get(), SeqCst);
+    }
+
+    /// The highest revision passed to [`Engine::acknowledge`].
+    #[inline]
+    pub fn acknowledged(&self) -> Revision {
+        Revision::new(self.writes.acknowledged.load(SeqCst))
+    }
+
+    /// Whether the replica lacks an acknowledged write, and the home can be asked instead.
+    #[inline]
+    pub fn misses_acknowledged_write(&self) -> bool {
+        self.acknowledged() > self.revision()
+            && self.replica.is_loaded()
+            && self.health.leader_seen().elapsed() < self.config.probe_interval + PROBE_GRACE
+    }
+
+    /// Stops expecting acknowledged writes after `revision`, because the home has lost them.
+    pub(crate) fn discard_writes_after(&self, revision: Revision) {
+        self.writes.acknowledged.fetch_min(revision.get(), SeqCst);
+    }
 }
 
-#[cfg(test)]
-mod tests;
+// Epochs.
+impl Engine {
+    /// Returns the newest known epoch; zero if the home has no topology record.
+    #[inline]
+    pub fn epoch(&self) -> Epoch {
+        self.replica.epochs.newest()
+    }
+
+    /// The epoch of the replica's own log. [`Engine::epoch`] may already be a later one.
+    pub fn replica_epoch(&self) -> Epoch {
+        let record = self.replica.topology.borrow();
+        record.as_ref().map_or(Epoch::ZERO, Topology::epoch)
+    }
+
+    /// Subscribes to the last topology record in the replica's own log.
+    pub fn topology(&self) -> watch::Receiver<Option<Topology>> {
+        self.replica.topology.subscribe()
+    }
+
+    /// Records the epochs of a verified topology record, which need not be in the log yet.
+    pub fn observe_topology(&self, record: &Topology) {
+        self.observe_epochs(self.replica.epochs.link(record));
+    }
+
+    /// Records epochs in any order. The replica then rolls back any revisions that they have lost.
+    pub fn observe_epochs(&self, starts: impl IntoIterator<Item = EpochBase>) {
+        if let Some(epoch) = self.replica.epochs.insert(starts) {
+            let revision = self.acknowledged();
+            if let Some(start) = self.replica.epochs.divergence(Position { epoch, revision }) {
+                self.discard_writes_after(start.base.previous());
+            }
+        }
+    }
+
+    /// Returns the details if a failover has lost `position`.
+    pub fn find_lost(&self, position: Position) -> Option<LostPosition> {
+        let diverged_at = self.replica.epochs.divergence(position)?;
+        Some(LostPosition { position, diverged_at })
+    }
+
+    /// Returns the last revision up to `position` that no failover has lost.
+    pub fn surviving_revision(&self, position: Position) -> Revision {
+        self.replica.epochs.surviving_revision(position)
+    }
+}

@@ -1,174 +1,161 @@
-//! Which epoch of the home is followed, and where the logs of earlier ones part from it.
-//!
-//! Owns the succession of homes and the judgement of a position in it. Invariant: the epoch known
-//! never falls. A position is lost if its log and the newest epoch's part at or below its revision: the
-//! number is another revision there. It does not know who decides a move, nor how that is written down.
+//! Tracks the home's epochs, and decides which positions a failover has lost.
 
-pub(crate) mod record;
-
-use std::{sync::atomic::Ordering, time::Instant};
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 use meridian_keyspace::Revision;
-use meridian_revlog::topology::Topology;
-use meridian_revlog::{EpochStart, Epoch, Epochs, Position};
+use meridian_revlog::{Epoch, EpochStart, Epochs, Position, topology::Topology};
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
-use crate::{AdmitError, Engine, admission::READ_TIMEOUT};
-
-/// The epoch that begins with the first record of all: nothing moved, so no position parts from it.
-const FIRST: Epoch = Epoch::new(1);
-
-/// Epochs that are remembered: as many as the record itself names, and more.
+/// Epochs to remember; more than a topology record lists.
 const EPOCHS_MAX: usize = 64;
 
-/// One epoch of the home.
+/// Where an epoch begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EpochBase {
-    /// Its number.
+    /// The epoch.
     pub epoch: Epoch,
     /// Its first revision.
     pub base: Revision,
 }
 
-/// A position that the home's succession has passed over.
+/// A position that a failover has lost. The current epoch uses its revision number for another change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "meridian: {position} was lost: epoch {} began at revision {}; read again, then go on from there",
+    "meridian: {position} was lost: epoch {} began at revision {}; read the keys again",
     diverged_at.epoch, diverged_at.base
 )]
 pub struct LostPosition {
     /// The position.
     pub position: Position,
-    /// The later epoch that began lowest: what was held is good below its base.
+    /// Where the logs diverge. Revisions below the base have survived.
     pub diverged_at: EpochBase,
 }
 
-/// What is known of the homes that were.
-#[derive(Debug, Default)]
-pub(crate) struct EpochHistory(RwLock<Known>);
-
-#[derive(Debug, Default)]
-struct Known {
-    /// Rising, each once.
-    starts: Vec<EpochBase>,
-    /// Which of them goes on from which, as records tell it: two homes may both have gone on from one.
-    epochs: Epochs,
+#[derive(Default)]
+pub(crate) struct EpochHistory {
+    bases: RwLock<BTreeMap<Epoch, Revision>>,
+    /// Which epoch continues which, according to topology records. Two can continue the same one.
+    lineage: RwLock<Epochs>,
+    newest: AtomicU64,
+    changes: watch::Sender<()>,
 }
 
 impl EpochHistory {
-    /// Takes in one epoch. An epoch that is known keeps its base: it is a fact of the log.
-    fn insert(&self, epoch_start: EpochBase) {
-        let starts = &mut self.0.write().starts;
-        if let Err(at) = starts.binary_search_by_key(&epoch_start.epoch, |known| known.epoch) {
-            starts.insert(at, epoch_start);
-            if starts.len() > EPOCHS_MAX {
-                starts.remove(0);
-            }
-        }
-    }
-
-    /// Takes in that each of a record's epochs goes on from the one before it.
-    fn link(&self, record: &Topology) {
-        let epochs = &mut self.0.write().epochs;
-        EpochStart::succession(record.bases()).for_each(|begun| epochs.insert(begun));
-    }
-
-    /// Where the newest epoch's log parts from `held`, if it does: the epoch that began there.
-    fn divergence(&self, position: Position) -> Option<EpochBase> {
-        let known = self.0.read();
-        let now = known.starts.last()?.epoch;
-        let later = known.starts.iter().filter(|epoch_start| epoch_start.epoch > position.epoch);
-        match known.epochs.divergence(position, now)? {
-            // No record has told how the two hang together: each later epoch is taken to be of one log.
-            Revision::ZERO => later
-                .filter(|epoch_start| epoch_start.epoch > FIRST && epoch_start.base <= position.revision)
-                .min_by_key(|epoch_start| epoch_start.base)
-                .copied(),
-            base => {
-                let begun = later.copied().find(|epoch_start| epoch_start.base == base);
-                Some(begun.unwrap_or(EpochBase { epoch: now, base }))
-            }
-        }
-    }
-}
-
-impl Engine {
-    /// The epoch of the home as far as is known here; zero where homes do not move.
     #[inline]
-    pub fn epoch(&self) -> Epoch {
-        Epoch::new(self.epoch.load(Ordering::Acquire))
+    pub(crate) fn newest(&self) -> Epoch {
+        Epoch::new(self.newest.load(Ordering::Acquire))
     }
 
-    /// Takes in the home's succession, newest or not, in any order: replica, watches, reads and
-    /// answers keep to it from here on.
-    pub fn observe_epochs(&self, starts: impl IntoIterator<Item = EpochBase>) {
-        let mut newest = self.epoch();
-        for epoch_start in starts {
-            self.succession.insert(epoch_start);
-            newest = newest.max(epoch_start.epoch);
+    /// Records epochs in any order. If that raises the newest epoch, returns the previous one.
+    pub(crate) fn insert(&self, starts: impl IntoIterator<Item = EpochBase>) -> Option<Epoch> {
+        let mut bases = self.bases.write();
+        for start in starts {
+            bases.entry(start.epoch).or_insert(start.base);
+            if bases.len() > EPOCHS_MAX {
+                bases.pop_first();
+            }
         }
-        let before = self.epoch.fetch_max(newest.get(), Ordering::AcqRel);
-        if before < newest.get() {
-            self.discard_lost_acknowledgements(Epoch::new(before));
-            tracing::info!(epoch = %newest, before, "the home is of a later epoch");
-            self.moves
-                .send_modify(|epoch| *epoch = (*epoch).max(newest));
+        let epoch = *bases.last_key_value()?.0;
+        let previous = Epoch::new(self.newest.swap(epoch.get(), Ordering::AcqRel));
+        drop(bases);
+        (previous < epoch).then(|| {
+            tracing::info!(%epoch, %previous, "epoch changed");
+            self.changes.send_replace(());
+            previous
+        })
+    }
+
+    /// Records the lineage of a record's epochs, and returns them for [`Self::insert`].
+    pub(crate) fn link(&self, record: &Topology) -> impl Iterator<Item = EpochBase> {
+        let mut lineage = self.lineage.write();
+        EpochStart::succession(record.bases()).for_each(|start| lineage.insert(start));
+        record.bases().map(|(epoch, base)| EpochBase { epoch, base })
+    }
+
+    /// Waits until `condition` holds. It is checked whenever the newest epoch changes.
+    pub(crate) async fn wait_until(&self, condition: impl Fn() -> bool) {
+        let mut changes = self.changes.subscribe();
+        while !condition() && changes.changed().await.is_ok() {}
+    }
+
+    /// If `position` is lost, returns where the newest epoch's log diverges from its log.
+    pub(crate) fn divergence(&self, position: Position) -> Option<EpochBase> {
+        let bases = self.bases.read();
+        let epoch = *bases.last_key_value()?.0;
+        let starts = bases.iter().map(|(&epoch, &base)| EpochBase { epoch, base });
+        let mut later = starts.filter(|start| start.epoch > position.epoch);
+        match self.lineage.read().divergence(position, epoch)? {
+            // The lineage is unknown, so assume that each later epoch continues the one before it.
+            Revision::ZERO => later
+                .filter(|start| start.epoch > Epoch::FIRST && start.base <= position.revision)
+                .min_by_key(|start| start.base),
+            base => later.find(|start| start.base == base).or(Some(EpochBase { epoch, base })),
         }
     }
 
-    /// Takes in a record of the home that was heard elsewhere than in the log: on a link, say.
-    pub fn observe_topology(&self, record: &Topology) {
-        self.succession.link(record);
-        self.observe_epochs(record::starts(record));
-    }
-
-    /// The record of the home that the replica's own log carries, as it changes there; none before
-    /// there is one.
-    pub fn topology(&self) -> watch::Receiver<Option<Topology>> {
-        self.records.subscribe()
-    }
-
-    /// The epochs known, newer each time it changes.
-    pub fn epochs(&self) -> watch::Receiver<Epoch> {
-        self.moves.subscribe()
-    }
-
-    /// Where the home's log parts from what is held, if it does.
-    pub fn find_lost(&self, position: Position) -> Option<LostPosition> {
-        let diverged = self.succession.divergence(position)?;
-        Some(LostPosition { position, diverged_at: diverged })
-    }
-
-    /// What is left of a floor: its revision, or the last one below where the home's log parts from it.
-    pub fn surviving_revision(&self, floor: Position) -> Revision {
-        let diverged = self.succession.divergence(floor);
-        diverged.map_or(floor.revision, |epoch_start| epoch_start.base.previous())
-    }
-
-    /// Waits until an epoch that a client names is known here, at most until `deadline`.
-    ///
-    /// # Errors
-    /// It is not known in time, or the position is lost.
-    pub async fn check_position(&self, position: Position, deadline: Option<Instant>) -> Result<(), AdmitError> {
-        let limit = Instant::now() + READ_TIMEOUT;
-        let deadline = deadline.map_or(limit, |deadline| deadline.min(limit));
-        let mut moves = self.moves.subscribe();
-        let known = moves.wait_for(|epoch| *epoch >= position.epoch);
-        if self.epoch() < position.epoch
-            && tokio::time::timeout_at(deadline.into(), known)
-                .await
-                .is_err()
-        {
-            let at = self.epoch();
-            return Err(AdmitError::EpochUnknown { at, position });
-        }
-        match self.find_lost(position) {
-            None => Ok(()),
-            Some(lost) => Err(lost.into()),
-        }
+    pub(crate) fn surviving_revision(&self, position: Position) -> Revision {
+        let divergence = self.divergence(position);
+        divergence.map_or(position.revision, |start| start.base.previous())
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::tests::{at, epoch_start, rev};
+
+    fn history(starts: impl IntoIterator<Item = (u64, i64)>) -> EpochHistory {
+        let history = EpochHistory::default();
+        history.insert(starts.into_iter().map(|(epoch, base)| epoch_start(epoch, rev(base))));
+        history
+    }
+
+    fn divergence(history: &EpochHistory, epoch: u64, revision: i64) -> Option<(u64, i64)> {
+        let start = history.divergence(at(epoch, rev(revision)))?;
+        Some((start.epoch.get(), start.base.get()))
+    }
+
+    #[test]
+    fn positions_from_the_lowest_later_base_are_lost() {
+        let history = history([(3, 151), (1, 10), (2, 200)]);
+        assert_eq!(divergence(&history, 1, 150), None);
+        assert_eq!(divergence(&history, 1, 151), Some((3, 151)));
+        assert_eq!(divergence(&history, 2, 250), Some((3, 151)));
+        assert_eq!(divergence(&history, 3, 9_999), None);
+    }
+
+    #[test]
+    fn concurrent_failovers_lose_the_lower_epoch() {
+    let first = Topology::first("us", Revision::new(10), 7, BTreeMap::new());
+    let lower = first.successor("ap", Revision::new(50), true);
+    let mut higher = first.successor("eu", Revision::new(60), true);
+    higher.epoch += 100;
+    higher.succession[1].epoch = higher.epoch;
+    let history = EpochHistory::default();
+    for record in [&higher, &lower] {
+            history.insert(history.link(record));
+        }
+        assert_eq!(divergence(&history, lower.epoch, 49), None);
+        assert_eq!(divergence(&history, lower.epoch, 55), Some((higher.epoch, 50)));
+        assert_eq!(divergence(&history, 1, 59), None);
+        assert_eq!(divergence(&history, 1, 60), Some((higher.epoch, 60)));
+    }
+
+    #[test]
+    fn first_epoch_loses_nothing() {
+        let history = history([(1, 10), (2, 400)]);
+        assert_eq!(divergence(&history, 0, 399), None);
+        assert_eq!(divergence(&history, 0, 400), Some((2, 400)));
+    }
+
+    #[test]
+    fn bases_are_immutable_and_history_is_bounded() {
+        assert_eq!(divergence(&history([(2, 100), (2, 50)]), 1, 99), None);
+        let long = history((1..1000).map(|epoch| (epoch, 5)));
+        assert_eq!(long.bases.read().len(), EPOCHS_MAX);
+    }
+}

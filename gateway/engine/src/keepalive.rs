@@ -1,196 +1,112 @@
-//! Lease keepalives: many leases over few streams to the home.
+//! Multiplexes lease renewals over a few streams to the home.
 //!
-//! Invariants: a renewal is sent once for each that a client asked for, so no lease lives longer
-//! than its clients want; an answer is given only when the home has given it. The home answers the
-//! requests of one stream in order, so answers are paired by place.
+//! Each renewal is sent at most once, and only while its client waits, so a lease never lives longer than
+//! its client intends. Every response comes from the home.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream};
-use meridian_home::{CallError, Outcome, Home, Method, Replies, StreamCall, keepalive};
+use futures_util::StreamExt;
+use meridian_home::{
+    CallError, EtcdError, Home, Method, StreamCall,
+    keepalive::{self, Renewal},
+};
 use meridian_keyspace::LeaseId;
 use meridian_runtime::TaskGroup;
 use tokio::{
     sync::{mpsc, oneshot},
-    time::Instant,
+    time::{Instant, sleep_until},
 };
-use tokio_util::sync::CancellationToken;
-use tonic::{Code, metadata::MetadataMap};
+use tokio_stream::wrappers::ReceiverStream;
 
-use crate::metrics;
+use crate::{
+    error::{REQUEST_TIMEOUT, no_response, with_timeout},
+    metrics::HANDLES,
+};
 
-pub use meridian_home::keepalive::Renewal;
-
-/// Streams to the home. It works through the requests of one stream one after another, so a few
-/// streams keep one slow renewal from holding up the rest.
+/// etcd handles the requests of a stream one at a time. With several, one slow renewal delays fewer others.
 const STREAMS: usize = 4;
 
-/// Renewals under way on one stream: a 100 B request and answer each.
+/// Renewals in flight per stream.
 const IN_FLIGHT_MAX: usize = 1024;
-
-/// A renewal that is not answered by then is given up, and its stream with it: etcd's own request
-/// time-out with default flags.
-const RENEWAL_TIMEOUT: Duration = Duration::from_secs(7);
-
-/// A stream without renewals is closed after this.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-type Answer = oneshot::Sender<Result<Renewal, CallError>>;
+type Responder = oneshot::Sender<Result<Renewal, CallError>>;
+type Request = (LeaseId, Responder);
 
-struct Wanted {
-    lease: LeaseId,
-    answer: Answer,
-}
-
-impl Wanted {
-    /// Whether its client waits no longer: a renewal sent now would lengthen the lease's life
-    /// beyond what the client asked for.
-    fn is_given_up(&self) -> bool {
-        self.answer.is_closed()
-    }
-}
-
-/// The streams that carry keepalives home.
-pub struct KeepAlives {
-    lanes: Vec<mpsc::Sender<Wanted>>,
-}
+/// The shared keepalive streams. They carry no credentials.
+pub struct KeepAlives([mpsc::Sender<Request>; STREAMS]);
 
 impl KeepAlives {
-    pub(crate) fn new(home: Arc<dyn Home>, tasks: &TaskGroup) -> Self {
-        let lanes = (0..STREAMS).map(|n| {
-            let (wanted, queue) = mpsc::channel(IN_FLIGHT_MAX);
-            let (home, stop) = (Arc::clone(&home), tasks.token());
-            tasks.spawn_permanent(format!("keepalive-{n}"), async move {
-                tokio::select! {
-                    () = stop.cancelled() => {}
-                    () = run_lane(home, queue, stop.clone()) => {}
+    pub(crate) fn new(home: &Arc<dyn Home>, tasks: &TaskGroup) -> Self {
+        Self(std::array::from_fn(|n| {
+            let (sender, mut queue) = mpsc::channel::<Request>(IN_FLIGHT_MAX);
+            let home = Arc::clone(home);
+            tasks.spawn_until_stopped(&format!("keepalive-{n}"), async move {
+                while let Some(first) = queue.recv().await {
+                    run_stream(&*home, first, &mut queue).await;
                 }
             });
-            wanted
-        });
-        Self {
-            lanes: lanes.collect(),
-        }
+            sender
+        }))
     }
 
-    /// Renews a lease once; the answer's TTL is zero for a lease that the home does not know.
-    ///
-    /// # Errors
-    /// The home's refusal, or a fault on the way; the lease may have been renewed then.
+    /// Renews a lease once. The TTL is zero if the lease does not exist. After an error, the lease
+    /// may still have been renewed.
     pub async fn renew(&self, lease: LeaseId) -> Result<Renewal, CallError> {
-        metrics::keepalive();
-        let (answer, answered) = oneshot::channel();
-        let lane = &self.lanes[lease.get().rem_euclid(STREAMS as i64) as usize];
-        let renewed = async {
-            lane.send(Wanted { lease, answer })
-                .await
-                .map_err(|_| lost("server stopped"))?;
-            answered.await.map_err(|_| lost("server stopped"))?
+        HANDLES.keepalives.increment(1);
+        let (responder, response) = oneshot::channel();
+        let queue = &self.0[lease.get().rem_euclid(STREAMS as i64) as usize];
+        let renewal = async {
+            // A failed send drops the responder.
+            let _ = queue.send((lease, responder)).await;
+            response.await.map_err(|_| no_response(EtcdError::STOPPED))?
         };
-        match tokio::time::timeout(RENEWAL_TIMEOUT, renewed).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(lost("request timed out")),
-        }
+        with_timeout(REQUEST_TIMEOUT, renewal).await
     }
 }
 
-/// Opens a stream whenever renewals are wanted, until the engine stops.
-async fn run_lane(home: Arc<dyn Home>, mut queue: mpsc::Receiver<Wanted>, stop: CancellationToken) {
-    while let Some(first) = queue.recv().await {
-        if first.is_given_up() {
-            continue;
+/// Sends renewals on a new stream until it fails, stalls or is idle.
+async fn run_stream(home: &dyn Home, first: Request, queue: &mut mpsc::Receiver<Request>) {
+    let (sender, receiver) = mpsc::channel(IN_FLIGHT_MAX);
+    // etcd responds in the order of the requests.
+    let mut pending = VecDeque::new();
+    let send = |pending: &mut VecDeque<_>, (lease, responder): Request| {
+        if !responder.is_closed() && sender.try_send(keepalive::request(lease)).is_ok() {
+            pending.push_back((Instant::now() + REQUEST_TIMEOUT, responder));
         }
-        let (requests, sent) = mpsc::channel(IN_FLIGHT_MAX);
-        let call = StreamCall {
-            method: Method::LeaseKeepAlive,
-            metadata: MetadataMap::new(),
-            requests: stream::unfold(sent, |mut sent: mpsc::Receiver<_>| async {
-                sent.recv().await.map(|request| (request, sent))
-            })
-            .boxed(),
-        };
-        let mut lane = Lane {
-            requests,
-            waiting: VecDeque::new(),
-        };
-        // The first request is on its way before the home answers: it may wait for one.
-        lane.send(first).await;
-        match tokio::time::timeout(RENEWAL_TIMEOUT, home.stream(call)).await {
-            Ok(Ok(replies)) => lane.run(replies, &mut queue).await,
-            Ok(Err(error)) => lane.fail(&error),
-            Err(_) => lane.fail(&lost("request timed out")),
-        }
-        if stop.is_cancelled() {
-            return;
-        }
+    };
+    // The home may not open the stream before it has a request.
+    send(&mut pending, first);
+    if pending.is_empty() {
+        return;
     }
-    stop.cancelled().await;
-}
-
-/// One stream and the renewals under way on it.
-struct Lane {
-    requests: mpsc::Sender<bytes::Bytes>,
-    waiting: VecDeque<(Instant, Answer)>,
-}
-
-impl Lane {
-    async fn send(&mut self, wanted: Wanted) {
-        if wanted.is_given_up() {
-            return;
-        }
-        if self
-            .requests
-            .send(keepalive::request(wanted.lease))
-            .await
-            .is_ok()
-        {
-            self.waiting.push_back((Instant::now(), wanted.answer));
-        } else {
-            let _ = wanted.answer.send(Err(lost("server stopped")));
-        }
-    }
-
-    /// Carries renewals until the stream ends, stalls or is idle.
-    async fn run(&mut self, mut replies: Replies, queue: &mut mpsc::Receiver<Wanted>) {
-        loop {
-            let due = match self.waiting.front() {
-                Some((sent, _)) => *sent + RENEWAL_TIMEOUT,
-                None => Instant::now() + IDLE_TIMEOUT,
-            };
+    let opening = home.stream(StreamCall {
+        method: Method::LeaseKeepAlive,
+        metadata: Default::default(),
+        requests: ReceiverStream::new(receiver).boxed(),
+    });
+    let error = match with_timeout(REQUEST_TIMEOUT, opening).await {
+        Err(error) => error,
+        Ok(mut replies) => loop {
+            let deadline = pending.front().map(|(deadline, _)| *deadline);
             tokio::select! {
-                wanted = queue.recv(), if self.waiting.len() < IN_FLIGHT_MAX => match wanted {
-                    Some(wanted) => self.send(wanted).await,
-                    None => return self.fail(&lost("server stopped")),
-                },
+                Some(request) = queue.recv(), if pending.len() < IN_FLIGHT_MAX => send(&mut pending, request),
                 reply = replies.messages.next() => match reply {
-                    Some(Ok(message)) => self.answer(&message),
-                    Some(Err(error)) => return self.fail(&error),
-                    None => return self.fail(&lost("request timed out, possibly due to connection lost")),
+                    Some(Ok(message)) => {
+                        if let Some((_, responder)) = pending.pop_front() {
+                            let _ = responder.send(keepalive::renewal(&message));
+                        }
+                    }
+                    Some(Err(error)) => break error,
+                    None => break CallError::connection_lost(),
                 },
-                () = tokio::time::sleep_until(due) => return self.fail(&lost("request timed out")),
+                () = sleep_until(deadline.unwrap_or_else(|| Instant::now() + IDLE_TIMEOUT)) => {
+                    break no_response(EtcdError::TIMEOUT);
+                }
             }
-        }
+        },
+    };
+    for (_, responder) in pending {
+        let _ = responder.send(Err(error.clone()));
     }
-
-    fn answer(&mut self, message: &[u8]) {
-        let outcome = keepalive::renewal(message);
-        if let Some((_, answer)) = self.waiting.pop_front() {
-            // The client may have gone meanwhile.
-            let _ = answer.send(outcome);
-        }
-    }
-
-    fn fail(&mut self, error: &CallError) {
-        for (_, answer) in self.waiting.drain(..) {
-            let _ = answer.send(Err(error.clone()));
-        }
-    }
-}
-
-fn lost(what: &str) -> CallError {
-    CallError::new(
-        Code::Unavailable,
-        format!("etcdserver: {what}"),
-        Outcome::Unknown,
-    )
 }

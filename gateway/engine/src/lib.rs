@@ -1,39 +1,37 @@
-//! The gateway's engine: one replica of the keyspace, the read levels, and the way home.
+//! The gateway's engine: a replica of the keyspace, and the reads and watches that it serves.
 //!
-//! Owns the replica's life (bootstrap, follow, mend, rebuild), admission of reads by level, shared
-//! read-index probes, measured staleness, watch fan-out and the shared keepalive streams.
-//! Invariants: an incomplete replica serves nothing; a read is admitted only at a revision its
-//! level allows; revisions reach watchers whole, in order, once. It knows no wire format of any
-//! door, and nothing of QUIC: it takes a [`Feed`](meridian_revlog::Feed) and a
-//! [`Home`](meridian_home::Home).
+//! The engine follows a [`Log`](meridian_revlog::Log) and calls a [`Home`](meridian_home::Home). Protocol
+//! frontends are built on top of it.
+//!
+//! [`Engine`] holds the shared state. `admission` decides where a read is served, `replication` keeps
+//! the replica current, and `monitor` probes the home.
 
-mod acknowledge;
 mod admission;
 pub mod auth;
-mod derived;
 mod engine;
 mod epoch;
-mod freshness;
+mod error;
+mod health;
 mod keepalive;
-mod level;
 mod metrics;
-mod own;
+mod mode;
+mod monitor;
 mod probe;
 mod replica;
-#[cfg(test)]
-mod scripted;
+mod replication;
 mod status;
-#[cfg(test)]
-mod tests;
 pub mod watch;
 
-pub use admission::Reader;
-pub use derived::Derived;
-pub use engine::{Engine, EngineConfig, Mode, member_id_of};
+pub use admission::{Admission, Level, Reader, View};
+pub use engine::{Engine, EngineConfig, member_id_of};
 pub use epoch::{EpochBase, LostPosition};
-pub use keepalive::{KeepAlives, Renewal};
-pub use level::{AdmitError, Admission, Level, View};
-pub use meridian_revlog::topology::Trust;
-pub use meridian_revlog::{Epoch, Position};
-pub use metrics::describe as describe_metrics;
+pub use error::AdmitError;
+pub use keepalive::KeepAlives;
+pub use meridian_revlog::{Epoch, Position, topology::Trust};
+pub use metrics::describe_metrics;
+pub use mode::Mode;
+pub use replication::Derived;
 pub use status::EngineStatus;
+
+#[cfg(test)]
+mod tests;

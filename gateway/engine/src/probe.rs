@@ -1,233 +1,221 @@
-//! Read-index probes, shared by all reads that wait for one.
+//! Read-index probes, which fetch the home's current revision for a batch of waiting reads.
 //!
-//! Owns the batches of waiting reads and when the next probe leaves. Invariant: a read is answered
-//! by a probe that left after the read began (Raft thesis, section 6.4: the read index must be
-//! taken after the read arrives). It knows no replica: the driver tells what came back.
+//! A read uses only a probe that was sent after the read began (Raft thesis, section 6.4).
+//! Decision 0003 explains the rate limit.
 
-mod pacer;
+use std::time::{Duration, Instant};
 
-use std::{
-    future::Future,
-    sync::Arc,
-    time::{Duration, Instant},
-};
-
-use futures_util::{StreamExt, stream::FuturesUnordered};
-use meridian_home::{CallError, Home, Outcome, ReadIndex, ResponseHeader, cluster::Cluster};
+use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
+use meridian_home::{CallError, EtcdError, ResponseHeader};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio_util::sync::CancellationToken;
 
-use self::pacer::Pacer;
-use crate::auth::UserProbeRequest;
+use crate::error::{no_response, with_timeout};
 
-/// A probe that has no answer by then counts as failed: above the home's own bound on a read
-/// index (3 s), so that its error is seen rather than ours.
+/// Longer than the `Home`'s own timeout (3 s), whose error is more specific.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Probes under way at once. The pacer sends at most 15 in a round trip; a home that answers more
-/// slowly than usual gets no more than twice that.
+/// The size of the token bucket, and how many tokens it gains per round trip.
+const PER_ROUND_TRIP: u32 = 15;
+
+/// Limits the load on a home that becomes slower than its measured round trip.
 const IN_FLIGHT_MAX: usize = 32;
 
-/// Waits up to here are slept by a thread: as long as the timer may be late.
-const THREAD_SLEEP_MAX: Duration = Duration::from_millis(2);
+/// Limits the rate to 2,000 probes per second, however near the home is.
+const MIN_REFILL_INTERVAL: Duration = Duration::from_micros(500);
 
-/// An answered probe.
+/// While tokens are scarce, a probe waits this fraction of a round trip for more reads to join.
+const LINGER_DIVISOR: u32 = 160;
+const MAX_LINGER_DELAY: Duration = Duration::from_micros(500);
+
+/// Shorter delays are skipped, because handing them to a thread takes as long.
+const MIN_DELAY: Duration = Duration::from_micros(100);
+
+/// Tokio's timer fires up to this late, so a blocking thread sleeps for shorter delays.
+const TIMER_PRECISION: Duration = Duration::from_millis(2);
+
+/// A successful probe.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Probe {
-    /// When it left.
     pub(crate) sent: Instant,
-    /// What the home answered.
     pub(crate) header: ResponseHeader,
 }
 
-type ProbeResult = Result<Probe, CallError>;
+pub(crate) type ProbeResult = Result<Probe, CallError>;
 
-/// Whom probes ask.
-#[derive(Clone, Copy)]
-pub(crate) enum Asked<'a> {
-    /// The home, with no credentials.
-    Anybody(&'a dyn Home),
-    /// The home, as the user that this node has there.
-    AsUser(&'a Cluster),
-    /// The home, with the login that reads the log: this node's, or its hub's.
-    AsNode(&'a dyn Home),
-    /// The home, with a client's token.
-    AsClient(&'a dyn Home, &'a UserProbeRequest),
-}
-
-impl Asked<'_> {
-    async fn answer(self, urgency: Urgency) -> Result<ResponseHeader, CallError> {
-        match (self, urgency) {
-            (Self::Anybody(home), Urgency::Awaited) => home.read_index(ReadIndex::Anonymous).await,
-            (Self::Anybody(home), Urgency::Idle) => home.read_index(ReadIndex::Shared).await,
-            (Self::AsUser(cluster), Urgency::Awaited) => cluster.read_index().await,
-            (Self::AsUser(cluster), Urgency::Idle) => cluster.shared_read_index().await,
-            (Self::AsNode(home), _) => home.read_index(ReadIndex::Node).await,
-            (Self::AsClient(home, request), _) => request.send(home).await,
-        }
-    }
-}
-
-/// Who waits for a probe.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Urgency {
-    /// Reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    /// Reads wait for the probe.
     Awaited,
-    /// Nobody: it tells how fresh an idle replica is, and may share its way with others.
+    /// The probe only measures staleness, so it may be delayed and combined with those of other nodes.
     Idle,
 }
 
-/// A probe's batch, what came back, how long it took, and who waited.
-type Answered = (Arc<Batch>, ProbeResult, Duration, Urgency);
-
-/// The reads that wait for the same probe.
-struct Batch {
-    done: watch::Sender<Option<ProbeResult>>,
-}
-
-impl Batch {
-    fn new() -> Arc<Self> {
-        Arc::new(Self {
-            done: watch::Sender::new(None),
-        })
-    }
-}
-
-/// Where reads join the next probe.
+#[derive(Default)]
 pub(crate) struct Probes {
-    next: Mutex<Arc<Batch>>,
+    /// Reads subscribe to the result of the next probe.
+    next: Mutex<watch::Sender<Option<ProbeResult>>>,
     requested: Notify,
 }
 
 impl Probes {
-    pub(crate) fn new() -> Self {
-        Self {
-            next: Mutex::new(Batch::new()),
-            requested: Notify::new(),
-        }
-    }
-
-    /// Waits for the answer of a probe that leaves after this call began.
+    /// Waits for the result of a probe that is sent after this call.
     pub(crate) async fn join(&self) -> ProbeResult {
-        let mut done = self.next.lock().done.subscribe();
+        let mut batch = self.next.lock().subscribe();
         self.requested.notify_one();
-        match done.wait_for(Option::is_some).await {
-            Ok(outcome) => outcome.clone().expect("waited for an outcome"),
-            Err(_) => Err(stopping()),
-        }
+        let _ = batch.changed().await;
+        let result = batch.borrow().clone();
+        result.unwrap_or_else(|| Err(no_response(EtcdError::STOPPED)))
     }
 
-    /// Sends probes until `stop`: when reads wait, as the pacer allows, and at least every
-    /// `interval`. `seen` hears each outcome before the waiting reads do.
-    pub(crate) async fn run(
+    /// Sends probes forever: for waiting reads, and at least every `interval`. `observe` gets each
+    /// result before the reads do.
+    pub(crate) async fn run<F: Future<Output = Result<ResponseHeader, CallError>>>(
         &self,
-        home: Asked<'_>,
         interval: Duration,
-        stop: &CancellationToken,
-        mut seen: impl FnMut(&ProbeResult, Duration),
+        send: impl Fn(Urgency) -> F,
+        observe: impl Fn(&ProbeResult),
     ) {
-        let mut pacer = Pacer::new(Instant::now());
+        let (mut pacer, mut idle_due) = (Pacer::new(Instant::now()), None);
         let mut in_flight = FuturesUnordered::new();
         loop {
-            let due = self.due(&mut pacer, interval);
             tokio::select! {
                 biased;
-                () = stop.cancelled() => return,
-                Some(answered) = in_flight.next(), if !in_flight.is_empty() => {
-                    let (batch, outcome, elapsed, urgency): Answered = answered;
-                    // A probe that shares its way with a region's waits for the others.
-                    if outcome.is_ok() && urgency == Urgency::Awaited {
-                        pacer.record_round_trip(elapsed);
+                Some(done) = in_flight.next() => {
+                    let (batch, urgency, result): (watch::Sender<_>, _, ProbeResult) = done;
+                    if let (Ok(probe), Urgency::Awaited) = (&result, urgency) {
+                        pacer.record_round_trip(probe.sent.elapsed());
                     }
-                    seen(&outcome, elapsed);
-                    batch.done.send_replace(Some(outcome));
+                    observe(&result);
+                    batch.send_replace(Some(result));
                 }
-                () = due, if in_flight.len() < IN_FLIGHT_MAX => {
-                    in_flight.push(self.depart(home, &mut pacer));
+                () = self.wait_until_due(&mut pacer, idle_due), if in_flight.len() < IN_FLIGHT_MAX => {
+                    let batch = std::mem::take(&mut *self.next.lock());
+                    let urgency = if batch.is_closed() { Urgency::Idle } else { Urgency::Awaited };
+                    let sent = Instant::now();
+                    pacer.record_sent(sent);
+                    idle_due = Some(sent + interval);
+                    in_flight.push(with_timeout(PROBE_TIMEOUT, send(urgency)).map(move |result| {
+                        (batch, urgency, result.map(|header| Probe { sent, header }))
+                    }));
                 }
             }
         }
     }
 
-    /// Waits until a probe is wanted (or the interval is over) and may leave. Dropping it loses
-    /// nothing: the wish is put back.
-    async fn due(&self, pacer: &mut Pacer, interval: Duration) {
-        // A wish that an earlier probe has fulfilled may still be noted: it is no wish.
-        while !self.has_waiting() {
-            let idle = match pacer.last_sent() {
-                Some(last) => last + interval,
-                // The first leaves at once.
-                None => return,
-            };
+    /// Waits until a probe is needed and allowed. The first is due at once. Cancel-safe.
+    async fn wait_until_due(&self, pacer: &mut Pacer, idle_due: Option<Instant>) {
+        // A notification can be left over from reads that an earlier probe has served.
+        while self.next.lock().is_closed() {
+            let Some(idle_due) = idle_due else { return };
             tokio::select! {
-                () = self.requested.notified() => {}
-                () = tokio::time::sleep_until(idle.into()) => return,
+                // Yielding lets reads that arrived at the same time join.
+                () = self.requested.notified() => tokio::task::yield_now().await,
+                () = tokio::time::sleep_until(idle_due.into()) => return,
             }
-            // Let reads that arrived in the same moment join.
-            tokio::task::yield_now().await;
         }
-        precise_sleep(pacer.delay(Instant::now())).await;
-    }
-
-    fn has_waiting(&self) -> bool {
-        self.next.lock().done.receiver_count() > 0
-    }
-
-    fn depart<'a>(
-        &self,
-        home: Asked<'a>,
-        pacer: &mut Pacer,
-    ) -> impl Future<Output = Answered> + use<'a> {
-        let batch = std::mem::replace(&mut *self.next.lock(), Batch::new());
-        // Who joins from now on joins the next one, so this count is final.
-        let urgency = match batch.done.receiver_count() {
-            0 => Urgency::Idle,
-            _ => Urgency::Awaited,
-        };
-        let sent = Instant::now();
-        pacer.record_sent(sent);
-        async move {
-            let answer = tokio::time::timeout(PROBE_TIMEOUT, home.answer(urgency)).await;
-            let outcome = match answer {
-                Ok(Ok(header)) => Ok(Probe { sent, header }),
-                Ok(Err(error)) => Err(error),
-                Err(_) => Err(unanswered()),
-            };
-            (batch, outcome, sent.elapsed(), urgency)
+        match pacer.delay(Instant::now()) {
+            Duration::ZERO => tokio::task::yield_now().await,
+            delay if delay > TIMER_PRECISION => tokio::time::sleep(delay).await,
+            delay => _ = tokio::task::spawn_blocking(move || std::thread::sleep(delay)).await,
         }
     }
 }
 
-/// Waits for some microseconds or milliseconds. The runtime's timer fires up to two milliseconds
-/// late, which is longer than a linger: short waits are slept by a thread of the blocking pool.
-async fn precise_sleep(wait: Duration) {
-    if wait.is_zero() {
-        tokio::task::yield_now().await;
-    } else if wait <= THREAD_SLEEP_MAX {
-        let slept = tokio::task::spawn_blocking(move || std::thread::sleep(wait));
-        // It cannot panic, and is not aborted: only the runtime's end cuts it short.
-        let _ = slept.await;
-    } else {
-        tokio::time::sleep(wait).await;
+/// A token bucket whose rate depends on the round trip.
+struct Pacer {
+    round_trip: Duration,
+    tokens: f64,
+    refilled: Instant,
+    requested_at: Option<Instant>,
+}
+
+impl Pacer {
+    fn new(now: Instant) -> Self {
+        Self {
+            round_trip: MIN_REFILL_INTERVAL * PER_ROUND_TRIP,
+            tokens: f64::from(PER_ROUND_TRIP),
+            refilled: now,
+            requested_at: None,
+        }
     }
-}
 
-fn unanswered() -> CallError {
-    CallError::new(
-        tonic::Code::Unavailable,
-        "etcdserver: request timed out",
-        Outcome::Unknown,
-    )
-}
+    /// Smooths the estimate like TCP (RFC 6298).
+    fn record_round_trip(&mut self, sample: Duration) {
+        self.round_trip = (self.round_trip * 7 + sample) / 8;
+    }
 
-fn stopping() -> CallError {
-    CallError::new(
-        tonic::Code::Unavailable,
-        "etcdserver: server stopped",
-        Outcome::NotSent,
-    )
+    /// Returns how much longer the next probe must wait. The linger starts at the first call for a probe.
+    fn delay(&mut self, now: Instant) -> Duration {
+        self.refill(now);
+        let waited = now - *self.requested_at.get_or_insert(now);
+        let mut delay = self.refill_interval().mul_f64((1.0 - self.tokens).max(0.0));
+        if self.tokens < f64::from(PER_ROUND_TRIP) / 2.0 {
+            let linger = (self.round_trip / LINGER_DIVISOR).min(MAX_LINGER_DELAY);
+            delay = delay.max(linger.saturating_sub(waited));
+        }
+        if delay < MIN_DELAY { Duration::ZERO } else { delay }
+    }
+
+    fn record_sent(&mut self, now: Instant) {
+        self.refill(now);
+        self.tokens = (self.tokens - 1.0).max(-1.0);
+        self.requested_at = None;
+    }
+
+    fn refill_interval(&self) -> Duration {
+        (self.round_trip / PER_ROUND_TRIP).max(MIN_REFILL_INTERVAL)
+    }
+
+    fn refill(&mut self, now: Instant) {
+        let gained = (now - self.refilled).div_duration_f64(self.refill_interval());
+        self.tokens = (self.tokens + gained).min(f64::from(PER_ROUND_TRIP));
+        self.refilled = now;
+    }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    /// Simulates constant demand.
+fn probes_sent_in(seconds: u64, round_trip: Duration) -> usize {
+    let start = Instant::now();
+    let mut pacer = Pacer::new(start);
+    for _ in 0..100 {
+        pacer.record_round_trip(round_trip);
+    }
+    let (mut now, mut sent) = (start, 0);
+    while now < start + Duration::from_secs(seconds) {
+        let wait = pacer.delay(now);
+        now += wait;
+        if wait.is_zero() {
+            pacer.record_sent(now);
+            sent += 1;
+            now += Duration::from_micros(50);
+        }
+    }
+    sent
+}
+
+#[test]
+fn at_most_200_probes_per_second_at_80_ms_rtt() {
+    let sent = probes_sent_in(10, Duration::from_millis(80));
+    assert!(sent <= 2000, "{sent}");
+    assert!(sent >= 1500, "{sent}");
+}
+
+#[test]
+fn single_reader_near_the_home_is_not_delayed() {
+    let start = Instant::now();
+    let mut pacer = Pacer::new(start);
+    for _ in 0..100 {
+        pacer.record_round_trip(Duration::from_micros(400));
+    }
+    for n in 0..50 {
+        let now = start + Duration::from_millis(n);
+        assert_eq!(pacer.delay(now), Duration::ZERO);
+        pacer.record_sent(now);
+    }
+}
+}

@@ -1,193 +1,230 @@
-//! Requests whose `:authority` is a URL, made acceptable before HTTP/2 sees them.
+//! Accepts HTTP/2 requests whose `:authority` is a URL.
 //!
-//! clientv3 3.4 calls a member that is named by URL with the whole URL as `:authority`
-//! (`http://10.0.0.1:2379`). Go's HTTP/2 does not look at it; ours resets the stream before anybody
-//! is asked. So a connection's first header block is looked at on its way in, and an authority that
-//! HTTP/2 would refuse is replaced by a stand-in of the same length, decoded and encoded: no frame
-//! changes its size, and both sides' header tables stay equal.
+//! clientv3 3.4 sends the whole endpoint URL (`http://10.0.0.1:2379`) as `:authority`. Go ignores the
+//! value, but the `h2` crate resets the stream. This module replaces such a value in the incoming
+//! bytes with a valid one of the same length, so frame sizes and HPACK tables do not change.
 //!
-//! Owns a pure machine, bytes in and bytes out, and the socket around it. Invariants: every byte
-//! leaves in order and unchanged but for those of such an authority; at most [`BUFFER_BYTES_MAX`] are
-//! kept back; what is not understood passes untouched, for HTTP/2 to judge. A gRPC connection has
-//! one authority: when the first is fine, nothing is looked at any more.
+//! All other bytes pass through, including malformed ones. A gRPC connection has one authority, so
+//! inspection stops if the first one is valid.
 
-mod block;
-mod frames;
-mod huffman;
-mod socket;
+mod hpack;
 
-use std::ops::Range;
+use std::{
+    io::{self, IoSlice},
+    ops::Range,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
 
 use bytes::{Buf, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use frames::{FRAME_HEAD_BYTES, First};
-pub(crate) use socket::Socket;
-
-/// What every HTTP/2 connection begins with.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Bytes of a header block that are kept back until it is whole: one frame of the largest size that
-/// HTTP/2 takes here (16 KiB) and as much again in continuations. A larger one passes as it is.
+/// A larger header block passes through. This is two frames of the maximum size.
 const BUFFER_BYTES_MAX: usize = 32 << 10;
 
-/// The machine for one connection's incoming bytes.
-pub(crate) struct Rewriter {
+/// A header block with more frames passes through, because it is scanned again after each frame.
+const FRAMES_MAX: usize = 128;
+
+const FRAME_HEADER_BYTES: usize = 9;
+const PRIORITY_BYTES: usize = 5;
+
+// Frame types and flags.
+const HEADERS: u8 = 1;
+const CONTINUATION: u8 = 9;
+const END_HEADERS: u8 = 0x04;
+const PADDED: u8 = 0x08;
+const PRIORITY: u8 = 0x20;
+
+/// A socket that rewrites invalid authorities in its input.
+pub(crate) struct Socket<S> {
+    stream: S,
+    rewriter: Option<Rewriter>,
+}
+
+impl<S> Socket<S> {
+    pub(crate) fn new(stream: S) -> Self {
+        let rewriter = Some(Rewriter::default());
+        Self { stream, rewriter }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let mut stream = Pin::new(&mut this.stream);
+        let Some(rewriter) = &mut this.rewriter else {
+            return stream.poll_read(cx, buf);
+        };
+        while rewriter.ready().is_empty() && !rewriter.is_done() {
+            let mut input = [0; 4096];
+            let mut input = ReadBuf::new(&mut input);
+            ready!(stream.as_mut().poll_read(cx, &mut input))?;
+            match input.filled() {
+                [] => rewriter.finish(),
+                input => rewriter.push(input),
+            }
+        }
+    let len = rewriter.ready().len().min(buf.remaining());
+    buf.put_slice(&rewriter.ready()[..len]);
+    rewriter.consume(len);
+        this.rewriter.take_if(|rewriter| rewriter.is_done());
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().stream).poll_write(cx, buf)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().stream).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+}
+
+#[derive(Default)]
+struct Rewriter {
     state: State,
-    /// What arrived and was not taken.
     bytes: BytesMut,
-    /// Of these, how many may leave. What follows begins with a frame.
-    ready: usize,
-    /// Bytes still to arrive that may leave unseen: the rest of a frame.
-    skip: usize,
-    /// Bytes that must be there before another look is of use.
+    /// Where the next frame starts in `bytes`; it can be beyond the end. Earlier bytes are final.
+    next_frame: usize,
+    /// How many bytes of the next frame must arrive before it is scanned again.
     needed: usize,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum State {
-    /// At the preface, of which this much was seen.
-    Preface(usize),
-    /// At frames, the first header block still to come.
+    #[default]
+    Preface,
     FirstHeaders,
-    /// At frames: this client's authority is a URL, and it says so again whenever its header table
-    /// has forgotten.
+    /// The authority is a URL, which the client sends again whenever its HPACK table evicts it.
     AllHeaders,
-    /// No more.
     Done,
 }
 
 impl Rewriter {
-    /// At the beginning of a connection.
-    pub(crate) fn new() -> Self {
-        Self {
-            state: State::Preface(0),
-            bytes: BytesMut::new(),
-            ready: 0,
-            skip: 0,
-            needed: FRAME_HEAD_BYTES,
+    fn push(&mut self, input: &[u8]) {
+        self.bytes.extend_from_slice(input);
+        if self.state == State::Preface {
+            if self.bytes.starts_with(PREFACE) {
+                (self.state, self.next_frame) = (State::FirstHeaders, PREFACE.len());
+            } else if !PREFACE.starts_with(&self.bytes) {
+                self.finish();
+            }
+        }
+        while matches!(self.state, State::FirstHeaders | State::AllHeaders)
+            && self.bytes.len() >= self.next_frame + self.needed
+        {
+            let pending = &mut self.bytes[self.next_frame..];
+            self.needed = 0;
+            match scan(pending) {
+                Some(Scanned::OtherFrame { len }) => self.next_frame += len,
+                Some(Scanned::Incomplete { len }) if len <= BUFFER_BYTES_MAX => self.needed = len,
+                Some(Scanned::HeaderBlock { len, fragments }) => {
+                    self.next_frame += len;
+                    if rewrite(pending, fragments).is_some() {
+                        self.state = State::AllHeaders;
+                    } else if self.state == State::FirstHeaders {
+                        self.finish();
+                    }
+                }
+                Some(Scanned::Incomplete { .. }) | None => self.finish(),
+            }
         }
     }
 
-    /// Takes what has arrived.
-    pub(crate) fn push(&mut self, input: &[u8]) {
-        self.bytes.extend_from_slice(input);
-        while self.step() {}
+    /// Stops inspecting, and releases all buffered bytes.
+    fn finish(&mut self) {
+        (self.state, self.next_frame) = (State::Done, usize::MAX);
     }
 
-    /// Looks no more: whatever is kept back may leave.
-    pub(crate) fn finish(&mut self) {
-        self.state = State::Done;
-        self.ready = self.bytes.len();
+    fn ready(&self) -> &[u8] {
+        &self.bytes[..self.next_frame.min(self.bytes.len())]
     }
 
-    /// What may leave now.
-    pub(crate) fn ready(&self) -> &[u8] {
-        &self.bytes[..self.ready]
-    }
-
-    /// So much of [`Self::ready`] has left.
-    pub(crate) fn consume(&mut self, len: usize) {
-        assert!(len <= self.ready, "only what is ready leaves");
+    fn consume(&mut self, len: usize) {
         self.bytes.advance(len);
-        self.ready -= len;
+        self.next_frame -= len;
     }
 
-    /// Whether everything has left and the rest of the connection need not come here.
-    pub(crate) fn is_done(&self) -> bool {
+    fn is_done(&self) -> bool {
         self.state == State::Done && self.bytes.is_empty()
     }
+}
 
-    /// Looks at what is not ready; whether another look may tell more.
-    fn step(&mut self) -> bool {
-        let skip = self.skip.min(self.bytes.len() - self.ready);
-        self.ready += skip;
-        self.skip -= skip;
-        match self.state {
-            State::Preface(seen) => self.preface(seen),
-            State::FirstHeaders | State::AllHeaders => self.frame(),
-            State::Done => {
-                self.finish();
-                false
-            }
-        }
-    }
+enum Scanned {
+    OtherFrame { len: usize },
+    /// The scan needs at least `len` bytes.
+    Incomplete { len: usize },
+    HeaderBlock { len: usize, fragments: Vec<Range<usize>> },
+}
 
-    fn preface(&mut self, seen: usize) -> bool {
-        let pending = &self.bytes[self.ready..];
-        let rest = &PREFACE[seen..];
-        let len = rest.len().min(pending.len());
-        if pending[..len] != rest[..len] {
-            self.finish();
-            return false;
-        }
-        self.ready += len;
-        self.state = if len == rest.len() {
-            State::FirstHeaders
-        } else {
-            State::Preface(seen + len)
+/// Scans the frame or header block at the start of `bytes`. Returns `None` if it is invalid.
+fn scan(bytes: &[u8]) -> Option<Scanned> {
+    let (mut fragments, mut len) = (Vec::new(), 0);
+    loop {
+        let start = len + FRAME_HEADER_BYTES;
+        let Some(&[a, b, c, kind, flags, ..]) = bytes.get(len..start) else {
+            return Some(Scanned::Incomplete { len: start });
         };
-        self.state == State::FirstHeaders
-    }
-
-    fn frame(&mut self) -> bool {
-        let pending = &mut self.bytes[self.ready..];
-        if pending.len() < self.needed {
-            return false;
+        len = start + u32::from_be_bytes([0, a, b, c]) as usize;
+        match (fragments.len(), kind) {
+            (0, HEADERS) | (1..FRAMES_MAX, CONTINUATION) => {}
+            (0, _) => return Some(Scanned::OtherFrame { len }),
+            _ => return None,
         }
-        match frames::first(pending) {
-            First::Other(len) => self.skip = len,
-            First::Part(needed) if needed <= BUFFER_BYTES_MAX => {
-                self.needed = needed;
-                return false;
-            }
-            First::Part(_) | First::Broken => {
-                self.finish();
-                return false;
-            }
-            First::Block(block) => {
-                let rewritten = rewrite(pending, &block.chunks);
-                self.skip = block.end;
-                self.state = match (self.state, rewritten) {
-                    (State::AllHeaders, _) | (_, Mended::Yes) => State::AllHeaders,
-                    (State::Preface(_) | State::FirstHeaders | State::Done, Mended::No) => {
-                        State::Done
-                    }
-                };
-            }
+        let mut fragment = start..len;
+        let Some(payload) = bytes.get(start..len) else {
+            return Some(Scanned::Incomplete { len });
+        };
+        if kind == HEADERS && flags & PADDED != 0 {
+            fragment = start + 1..len.checked_sub(usize::from(*payload.first()?))?;
         }
-        self.needed = FRAME_HEAD_BYTES;
-        true
+        if kind == HEADERS && flags & PRIORITY != 0 {
+            fragment.start += PRIORITY_BYTES;
+        }
+        fragments.push((fragment.start <= fragment.end).then_some(fragment)?);
+        if flags & END_HEADERS != 0 {
+            return Some(Scanned::HeaderBlock { len, fragments });
+        }
     }
 }
 
-/// Whether a header block had an authority to replace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mended {
-    Yes,
-    No,
-}
-
-/// Replaces the authority in the header block that lies in these pieces, if it needs that and there
-/// is a stand-in.
-fn rewrite(bytes: &mut [u8], chunks: &[Range<usize>]) -> Mended {
-    let mut joined: Vec<u8> = Vec::new();
-    for chunk in chunks {
-        joined.extend_from_slice(&bytes[chunk.clone()]);
+/// Returns `None` if the header block is unchanged.
+fn rewrite(bytes: &mut [u8], fragments: Vec<Range<usize>>) -> Option<()> {
+    let offsets = fragments.into_iter().flatten();
+    let mut block: Vec<u8> = offsets.clone().map(|offset| bytes[offset]).collect();
+    hpack::replace_authority(&mut block)?;
+    for (offset, byte) in offsets.zip(block) {
+        bytes[offset] = byte;
     }
-    let Some(literal) = block::authority(&joined) else {
-        return Mended::No;
-    };
-    let Some(replacement) = literal.replacement(&joined) else {
-        return Mended::No;
-    };
-    joined[literal.place].copy_from_slice(&replacement);
-    let mut rest = joined.as_slice();
-    for chunk in chunks {
-        let (part, after) = rest.split_at(chunk.len());
-        bytes[chunk.clone()].copy_from_slice(part);
-        rest = after;
-    }
-    Mended::Yes
+    Some(())
 }
 
 #[cfg(test)]

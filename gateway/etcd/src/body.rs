@@ -1,72 +1,74 @@
-//! The one response body of this door.
-//!
-//! Invariant: a gRPC body ends with exactly one set of trailers; a body polled after its end says
-//! that it ended.
+//! HTTP bodies: the response body, and a reader of the gRPC messages in a request body.
 
 use std::{
     convert::Infallible,
+    io::Read,
     pin::Pin,
     task::{Context, Poll, ready},
 };
 
-use bytes::Bytes;
-use futures_core::Stream;
-use http::{HeaderMap, HeaderName, HeaderValue};
+use bytes::{Buf, Bytes, BytesMut};
+use flate2::bufread::MultiGzDecoder;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use http_body::{Body, Frame, SizeHint};
+use http_body_util::BodyExt;
+use meridian_runtime::limits;
+use tonic::Code;
 
-use crate::failure::Failure;
+use crate::{
+    failure::{Failure, check_size},
+    wire::PREFIX_BYTES,
+};
 
-/// What a streaming call sends: framed messages, several in one piece where that saves writes. An
-/// error is the last item.
-pub(crate) type Frames = Pin<Box<dyn Stream<Item = Result<Bytes, Failure>> + Send>>;
+/// etcd's default limit on a received message: `--max-request-bytes` (1.5 MiB) plus 512 KiB.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 2 << 20;
 
-/// Bytes of a body that ends without trailers.
-pub(crate) type Chunks = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
+pub(crate) const JSON: &str = "application/json";
+pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
 
-const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
-const STATUS_OK: HeaderValue = HeaderValue::from_static("0");
+/// The request messages of a streaming call, without their prefixes. An error ends the stream.
+pub(crate) type Requests = BoxStream<'static, Result<Bytes, Failure>>;
 
-/// A response body.
+/// The responses of a streaming call. Each item is one or more frames. An error ends the stream.
+pub(crate) type Frames = BoxStream<'static, Result<Bytes, Failure>>;
+
+pub(crate) type Response = http::Response<ResponseBody>;
+
 pub(crate) enum ResponseBody {
-    /// Nothing (more).
     Empty,
-    /// Plain bytes.
     Full(Bytes),
-    /// One gRPC message, then status OK.
+    /// A streamed body without trailers.
+    Chunks(BoxStream<'static, Bytes>),
+    /// One gRPC frame, followed by `StatusOk`.
     Message(Bytes),
-    /// The trailers of a call that went well.
     StatusOk,
-    /// The messages of a streaming call, then its status.
+    /// gRPC frames, followed by their status.
     Stream(Frames),
-    /// Pieces of a body without trailers.
-    Chunks(Chunks),
 }
 
 impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let (frame, next) = match std::mem::replace(&mut *self, Self::Empty) {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let (frame, next) = match &mut *self {
             Self::Empty => return Poll::Ready(None),
-            Self::Full(bytes) => (Frame::data(bytes), Self::Empty),
-            Self::Message(frame) => (Frame::data(frame), Self::StatusOk),
-            Self::StatusOk => (Frame::trailers(ok_trailers()), Self::Empty),
-            Self::Stream(frames) => return self.poll_stream(frames, cx),
-            Self::Chunks(mut chunks) => match chunks.as_mut().poll_next(cx) {
-                Poll::Pending => {
-                    *self = Self::Chunks(chunks);
-                    return Poll::Pending;
-                }
-                Poll::Ready(None) => return Poll::Ready(None),
-                Poll::Ready(Some(chunk)) => (Frame::data(chunk), Self::Chunks(chunks)),
+            Self::Full(bytes) => (Some(Frame::data(std::mem::take(bytes))), Self::Empty),
+            Self::Message(bytes) => (Some(Frame::data(std::mem::take(bytes))), Self::StatusOk),
+            Self::StatusOk => (Some(status_ok()), Self::Empty),
+            Self::Chunks(chunks) => match ready!(chunks.poll_next_unpin(cx)) {
+                Some(bytes) => return Poll::Ready(Some(Ok(Frame::data(bytes)))),
+                None => (None, Self::Empty),
+            },
+            Self::Stream(frames) => match ready!(frames.poll_next_unpin(cx)) {
+                Some(Ok(bytes)) => return Poll::Ready(Some(Ok(Frame::data(bytes)))),
+                Some(Err(failure)) => (Some(Frame::trailers(failure.into_trailers())), Self::Empty),
+                None => (Some(status_ok()), Self::Empty),
             },
         };
         *self = next;
-        Poll::Ready(Some(Ok(frame)))
+        Poll::Ready(frame.map(Ok))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -77,14 +79,12 @@ impl Body for ResponseBody {
         match self {
             Self::Empty => SizeHint::with_exact(0),
             Self::Full(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Self::Message(_) | Self::StatusOk | Self::Stream(_) | Self::Chunks(_) => {
-                SizeHint::default()
-            }
+            _ => SizeHint::default(),
         }
     }
 }
 
-impl meridian_runtime::limits::ResponseBody for ResponseBody {
+impl limits::ResponseBody for ResponseBody {
     fn buffered_bytes(&self) -> Option<usize> {
         match self {
             Self::Empty | Self::StatusOk => Some(0),
@@ -94,38 +94,214 @@ impl meridian_runtime::limits::ResponseBody for ResponseBody {
     }
 }
 
-impl ResponseBody {
-    fn poll_stream(
-        mut self: Pin<&mut Self>,
-        mut frames: Frames,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let polled = frames.as_mut().poll_next(cx);
-        if polled.is_pending() {
-            *self = Self::Stream(frames);
-            return Poll::Pending;
+fn status_ok() -> Frame<Bytes> {
+    const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+    let mut trailers = HeaderMap::with_capacity(1);
+    trailers.insert(GRPC_STATUS, const { HeaderValue::from_static("0") });
+    Frame::trailers(trailers)
+}
+
+pub(crate) fn respond(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response {
+    let mut response = Response::new(ResponseBody::Full(body.into()));
+    *response.status_mut() = status;
+    with_header(response, header::CONTENT_TYPE, kind)
+}
+
+/// Builds a response like Go's `http.Error`.
+pub(crate) fn plain(status: StatusCode, text: impl Into<Bytes>) -> Response {
+    let response = respond(status, TEXT, text);
+    with_header(response, header::X_CONTENT_TYPE_OPTIONS, "nosniff")
+}
+
+pub(crate) fn with_header(mut response: Response, name: HeaderName, value: &'static str) -> Response {
+    let value = HeaderValue::from_static(value);
+    response.headers_mut().insert(name, value);
+    response
+}
+
+/// Returns the request of a server-streaming call.
+pub(crate) async fn first_request(mut requests: Requests) -> Result<Bytes, Failure> {
+    requests.next().await.ok_or_else(Failure::missing_request)?
+}
+
+pub(crate) fn single_request(message: Bytes) -> Requests {
+    stream::iter([Ok(message)]).boxed()
+}
+
+/// Returns the next data of a request body. Cancel-safe.
+pub(crate) async fn next_chunk(body: &mut (impl Body<Data = Bytes> + Unpin)) -> Result<Option<Bytes>, Failure> {
+    while !body.is_end_stream() {
+        match body.frame().await.map(|frame| frame.map(Frame::into_data)) {
+            Some(Ok(Ok(chunk))) => return Ok(Some(chunk)),
+            Some(Ok(Err(_trailers))) => {}
+            Some(Err(_)) => return Err(Failure::new(Code::Cancelled, "context canceled")),
+            None => break,
         }
-        let trailers = match ready!(polled) {
-            Some(Ok(chunk)) => {
-                *self = Self::Stream(frames);
-                return Poll::Ready(Some(Ok(Frame::data(chunk))));
+    }
+    Ok(None)
+}
+
+/// Reads gRPC messages from a request body. A message that arrives in one chunk is not copied.
+pub(crate) struct MessageReader<B> {
+    body: B,
+    gzip: bool,
+    /// Maximum size of a message, before and after decompression.
+    limit: usize,
+    buffer: Bytes,
+}
+
+impl<B: Body<Data = Bytes> + Send + Unpin + 'static> MessageReader<B> {
+    pub(crate) fn new(body: B, gzip: bool, limit: usize) -> Self {
+        Self { body, gzip, limit, buffer: Bytes::new() }
+    }
+
+    /// Reads the message of a unary call. Like etcd, it discards the rest of the body.
+    pub(crate) async fn single(&mut self) -> Result<Bytes, Failure> {
+        let message = self.next().await?.ok_or_else(Failure::missing_request)?;
+        while next_chunk(&mut self.body).await?.is_some() {}
+        Ok(message)
+    }
+
+    pub(crate) fn into_stream(self) -> Requests {
+        Box::pin(stream::try_unfold(self, async |mut reader| {
+            Ok(reader.next().await?.map(|message| (message, reader)))
+        }))
+    }
+
+    async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
+        loop {
+            if let Some(message) = self.split_message()? {
+                return Ok(Some(message));
             }
-            Some(Err(failure)) => {
-                let mut trailers = HeaderMap::new();
-                failure.write_to(&mut trailers);
-                trailers
+            let Some(chunk) = next_chunk(&mut self.body).await? else {
+                return match self.buffer.len() {
+                    0 => Ok(None),
+                    1..=PREFIX_BYTES => Err(Failure::missing_request()),
+                    _ => Err(Failure::new(Code::Unknown, "unexpected EOF")),
+                };
+            };
+            limits::add_request_bytes(chunk.len())?;
+            if self.buffer.is_empty() {
+                self.buffer = chunk;
+            } else {
+                let mut joined = BytesMut::from(std::mem::take(&mut self.buffer));
+                joined.extend_from_slice(&chunk);
+                self.buffer = joined.freeze();
             }
-            None => ok_trailers(),
+        }
+    }
+
+    fn split_message(&mut self) -> Result<Option<Bytes>, Failure> {
+        let Some(&[flag, ref len @ ..]) = self.buffer.first_chunk::<PREFIX_BYTES>() else {
+            return Ok(None);
         };
-        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+        if flag > u8::from(self.gzip) {
+            let text = match flag {
+                1 => "grpc: compressed flag set with identity or empty encoding".to_owned(),
+                _ => format!("grpc: received unexpected payload format {flag}"),
+            };
+            return Err(Failure::new(Code::Internal, text));
+        }
+        let len = u32::from_be_bytes(*len) as usize;
+        check_size("received message", len, self.limit)?;
+        if self.buffer.len() < PREFIX_BYTES + len {
+            return Ok(None);
+        }
+        self.buffer.advance(PREFIX_BYTES);
+        let message = self.buffer.split_to(len);
+        if self.buffer.len() < len {
+            // A short remainder must not keep the buffer of a large message alive.
+            self.buffer = Bytes::copy_from_slice(&self.buffer);
+        }
+        match flag {
+            0 => Ok(Some(message)),
+            _ => decompress(&message, self.limit).map(Some),
+        }
     }
 }
 
-fn ok_trailers() -> HeaderMap {
-    let mut trailers = HeaderMap::with_capacity(1);
-    trailers.insert(GRPC_STATUS, STATUS_OK);
-    trailers
+/// Decompresses a gzip message, and stops as soon as it exceeds `limit`.
+fn decompress(compressed: &[u8], limit: usize) -> Result<Bytes, Failure> {
+    let mut message = Vec::new();
+    let mut decoder = MultiGzDecoder::new(compressed).take(limit as u64 + 1);
+    let len = decoder.read_to_end(&mut message).map_err(|error| {
+        let text = format!("grpc: failed to decompress the received message: {error}");
+        Failure::new(Code::Internal, text)
+    })?;
+    check_size("received message after decompression", len, limit)?;
+    limits::add_request_bytes(len)?;
+    Ok(message.into_boxed_slice().into())
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use futures_util::FutureExt;
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+    use crate::wire::frame_bytes;
+
+    fn reader(bytes: &[u8], chunk_len: usize) -> MessageReader<ResponseBody> {
+        let chunks: Vec<_> = bytes.chunks(chunk_len).map(Bytes::copy_from_slice).collect();
+        MessageReader::new(ResponseBody::Chunks(stream::iter(chunks).boxed()), true, 10_000)
+    }
+
+    fn single(bytes: &[u8]) -> Result<Bytes, Failure> {
+        reader(bytes, 7).single().now_or_never().unwrap()
+    }
+
+    fn all(bytes: &[u8], chunk_len: usize) -> Vec<Result<Bytes, Failure>> {
+        let messages = reader(bytes, chunk_len).into_stream();
+        messages.collect().now_or_never().unwrap()
+    }
+
+    proptest! {
+        #[test]
+        fn messages_are_reassembled(messages in vec(vec(any::<u8>(), 0..40), 0..6), chunk_len in 1_usize..50) {
+            let bytes: Vec<u8> = messages.iter().flat_map(|message| frame_bytes(message)).collect();
+            prop_assert!(all(&bytes, chunk_len).into_iter().map(Result::unwrap).eq(messages));
+        }
+    }
+
+    #[test]
+    fn unary_call_discards_extra_messages() {
+        assert_eq!(single(b"\0\0\0\0\x03one\0\0\0\0\x03two").unwrap(), "one");
+    }
+
+    #[test]
+    fn framing_errors_match_grpc_go() {
+        let format = "grpc: received unexpected payload format 2";
+        let size = "grpc: received message larger than max (10001 vs. 10000)";
+        for (bytes, code, text) in [
+            (&b"\0\0\0"[..], Code::Unknown, "EOF"),
+            (b"\0\0\0\0\x09foo", Code::Unknown, "unexpected EOF"),
+            (b"\x02\0\0\0\0", Code::Internal, format),
+            (b"\0\0\0\x27\x11", Code::ResourceExhausted, size),
+        ] {
+            let failure = single(bytes).unwrap_err();
+            assert_eq!((failure.code, &*failure.message), (code, text));
+        }
+    }
+
+    #[test]
+    fn nothing_is_read_after_an_error() {
+        assert!(matches!(all(b"\x02\0\0\0\0\0\0\0\0\0", 64)[..], [Err(_)]));
+    }
+
+    #[test]
+    fn gzip_is_decompressed_up_to_the_limit() {
+        let read = |len: usize, missing: usize| {
+            let (plain, mut packed) = (vec![7; len], Vec::new());
+            let mut encoder = flate2::read::GzEncoder::new(&plain[..], flate2::Compression::fast());
+            encoder.read_to_end(&mut packed).unwrap();
+            let mut bytes = frame_bytes(&packed[..packed.len() - missing]).to_vec();
+            bytes[0] = 1;
+            single(&bytes)
+        };
+        assert_eq!(read(10_000, 0).unwrap(), vec![7; 10_000]);
+        let bomb = read(500_000, 0).unwrap_err();
+        assert_eq!(bomb.code, Code::ResourceExhausted);
+        assert!(bomb.message.ends_with("(10001 vs. 10000)"), "{bomb:?}");
+        assert_eq!(read(100, 3).unwrap_err().code, Code::Internal);
+    }
+}

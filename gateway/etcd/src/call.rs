@@ -1,100 +1,133 @@
-//! One call, whatever carried it: gRPC or JSON.
-//!
-//! Owns what handlers see of a call and of its connection. Invariant: a connection's floor is at
-//! least every revision that an answer on it has shown, so a serializable read never goes back.
+//! The state that handlers work with: the frontend, a connection and a call.
 
 use std::{
-    future::Future,
     sync::{
         Arc,
-        atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use http::HeaderMap;
-use meridian_engine::{Engine, Epoch, LostPosition, Position};
+use http::{HeaderMap, HeaderName};
+use meridian_engine::{Engine, Epoch, LostPosition, Position, View, auth::Credential};
 use meridian_etcd_api::{EtcdError, Method};
-use meridian_home::ResponseHeader;
 use meridian_keyspace::Revision;
-use meridian_runtime::{TaskGroup, browser::BrowserPolicy, limits::Account};
-use tokio_util::sync::CancellationToken;
+use meridian_runtime::{accept::Server, browser::BrowserPolicy, limits::Account, telemetry::Metrics};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::SemaphorePermit;
 
 use crate::{
-    ApiConfig, compaction,
+    body::Frames,
     failure::Failure,
-    metadata::{LeaderWanted, ReadOptions, CallOptions},
+    metadata::{CallOptions, ServedBy},
     metrics::FrontendMetrics,
     wire,
 };
 
-/// One call in so many is timed: a clock read and a histogram cost more than a cached get does.
+/// One call in this many is timed, because timing costs more than a local read.
 const LATENCY_SAMPLE_RATE: u32 = 64;
 
-/// What all connections of a door share.
-pub(crate) struct Frontend {
-    pub(crate) engine: Arc<Engine>,
-    pub(crate) browsers: BrowserPolicy,
-    /// The client URLs that member lists show.
-    pub(crate) advertise: Vec<String>,
-    pub(crate) api: ApiConfig,
-    pub(crate) compaction: compaction::CompactionChecks,
-    pub(crate) metrics: FrontendMetrics,
-    pub(crate) tasks: TaskGroup,
-    /// Cancelled when the door drains: streams end then.
-    pub(crate) draining: CancellationToken,
+/// What etcd adds to `--max-request-bytes` to get its limit for a gRPC message.
+const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
+
+/// Metadata that marks a call of the JSON API. As in etcd, such a call is never authenticated by its
+/// certificate: a browser would present one for any web page.
+pub(crate) const VIA_JSON: &str = "meridian-via-json";
+
+/// Settings of the etcd API.
+pub struct ApiConfig {
+    /// Returns the region's gateways. The list may include this one; the first entry of a name counts.
+    pub peers: Arc<dyn Fn() -> Vec<Peer> + Send + Sync>,
+    /// The largest unary request that is passed to the home, which then applies its own limit.
+    pub max_request_bytes: usize,
+    /// What `/metrics` serves; without it the path does not exist.
+    pub metrics: Option<Metrics>,
+    /// Gives every client access to the reserved keys. Only for a port that stands in for an etcd cluster.
+    pub expose_reserved_keys: bool,
 }
 
-impl Frontend {
-    /// Waits for `work`, though not once the door drains.
-    ///
-    /// # Errors
-    /// Those of `work`, or that the server stops.
-    pub(crate) async fn unless_draining<T>(
-        &self,
-        work: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
-        tokio::select! {
-            () = self.draining.cancelled() => Err(EtcdError::STOPPED.into()),
-            done = work => done,
+impl Default for ApiConfig {
+    fn default() -> Self {
+        Self {
+            peers: Arc::new(Vec::new),
+            max_request_bytes: 1536 << 10,
+            metrics: None,
+            expose_reserved_keys: false,
         }
     }
 }
 
-/// One client connection.
+impl ApiConfig {
+    pub(crate) fn max_message_bytes(&self) -> usize {
+        self.max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES)
+    }
+}
+
+/// A gateway in the member list.
+#[derive(Clone, Debug)]
+pub struct Peer {
+    /// Its node name, from which its member id is derived.
+    pub name: String,
+    /// Its client URLs.
+    pub urls: Vec<String>,
+}
+
+/// State shared by all connections.
+pub(crate) struct Frontend {
+    pub(crate) engine: Arc<Engine>,
+    pub(crate) server: Server,
+    pub(crate) browsers: BrowserPolicy,
+    pub(crate) advertise: Vec<String>,
+    pub(crate) api: ApiConfig,
+    pub(crate) compaction: CompactionChecks,
+    pub(crate) metrics: FrontendMetrics,
+}
+
+/// State of the periodic check for compactions of the home.
+#[derive(Default)]
+pub(crate) struct CompactionChecks {
+    pub(crate) needs_credentials: AtomicBool,
+    pub(crate) last_by_client: Mutex<Option<Instant>>,
+    /// Held while the compacted revision is looked up, which takes a new connection to etcd.
+    pub(crate) lookup: tokio::sync::Mutex<()>,
+}
+
+impl Frontend {
+    /// Runs `work`, but fails as soon as the frontend starts to drain.
+    pub(crate) async fn unless_draining<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+        let result = self.server.draining().run_until_cancelled(work).await;
+        result.ok_or(EtcdError::STOPPED)?
+    }
+}
+
+/// A client connection.
 pub(crate) struct Connection {
     pub(crate) frontend: Arc<Frontend>,
-    /// The common name of the verified client certificate.
-    pub(crate) common_name: Option<String>,
     pub(crate) account: Arc<Account>,
+    /// The common name of the verified client certificate.
+    common_name: Option<String>,
+    /// The highest revision in any response. Later reads must see at least this revision.
     floor: AtomicI64,
-    /// The newest epoch in which the floor is known to be good.
+    /// The newest epoch in which the floor is known to exist.
     epoch: AtomicU64,
     /// [`Engine::replacements`] when the floor was set.
     replacements: AtomicU64,
     calls: AtomicU32,
 }
 
-/// What a connection must not go behind.
-pub(crate) enum Floor {
-    /// This revision.
-    At(Revision),
-    /// It has seen what was lost; its client has not been told so.
-    Lost(LostPosition),
-}
-
 impl Connection {
-    pub(crate) fn new(frontend: Arc<Frontend>, account: Arc<Account>) -> Self {
-        frontend.metrics.connection_opened();
+    pub(crate) fn new(frontend: Arc<Frontend>, account: Arc<Account>, common_name: Option<String>) -> Self {
+        frontend.metrics.connections_opened.increment(1);
         Self {
-            common_name: None,
             floor: AtomicI64::new(0),
-            replacements: AtomicU64::new(frontend.engine.replacements()),
             epoch: AtomicU64::new(frontend.engine.epoch().get()),
+            replacements: AtomicU64::new(frontend.engine.replacements()),
+            calls: AtomicU32::new(0),
             frontend,
             account,
-            calls: AtomicU32::new(0),
+            common_name,
         }
     }
 
@@ -102,61 +135,52 @@ impl Connection {
         &self.frontend.engine
     }
 
-    /// A restored home may never reach the old floor, and reads would wait for it in vain.
-    fn reset_floor_after_restore(&self) {
-        let now = self.engine().replacements();
-        if self.replacements.load(Ordering::Relaxed) < now
-            && self.replacements.fetch_max(now, Ordering::Relaxed) < now
+    /// Returns the floor, or an error if that revision was lost in a failover.
+    #[inline]
+    pub(crate) fn floor(&self) -> Result<Revision, LostPosition> {
+        let replacements = self.engine().replacements();
+        if self.replacements.load(Ordering::Relaxed) < replacements
+            && self.replacements.fetch_max(replacements, Ordering::Relaxed) < replacements
         {
+            // A restored home may never reach the old floor.
             self.floor.store(0, Ordering::Relaxed);
         }
-    }
-
-    /// The highest revision shown on it, unless that was lost.
-    pub(crate) fn floor(&self) -> Floor {
-        self.reset_floor_after_restore();
         let revision = Revision::new(self.floor.load(Ordering::Relaxed));
-        let now = self.engine().epoch();
+        let current = self.engine().epoch();
         let epoch = Epoch::new(self.epoch.load(Ordering::Acquire));
-        if epoch == now {
-            return Floor::At(revision);
-        }
-        match self.engine().find_lost(Position { epoch, revision }) {
-            Some(lost) => Floor::Lost(lost),
-            None => {
-                self.epoch.fetch_max(now.get(), Ordering::AcqRel);
-                Floor::At(revision)
+        if epoch != current {
+            if let Some(lost) = self.engine().find_lost(Position { epoch, revision }) {
+                return Err(lost);
             }
+            self.epoch.fetch_max(current.get(), Ordering::AcqRel);
         }
+        Ok(revision)
     }
 
-    /// Its client is told what was lost: from here on it sees the log that goes on.
-    pub(crate) fn reset_floor_after_loss(&self, lost: &LostPosition) {
-        let surviving = lost.diverged_at.base.previous();
-        let seen = lost.position.revision.get();
-        // Another call may have told it already, and shown more.
-        let _ = self
-            .floor
-            .compare_exchange(seen, surviving.get(), Ordering::AcqRel, Ordering::Relaxed);
-        self.epoch
-            .fetch_max(lost.diverged_at.epoch.get(), Ordering::AcqRel);
-    }
-
-    /// An answer shows `revision`.
+    /// Records the revision of a response. A lost floor stays until the client gets an error for it.
     pub(crate) fn raise_floor(&self, revision: Revision) {
-        self.reset_floor_after_restore();
-        let known = self.epoch.load(Ordering::Acquire) == self.engine().epoch().get();
-        if !known && matches!(self.floor(), Floor::Lost(_)) {
-            // What it has seen stays what its client has yet to be told of.
-            return;
-        }
-        // Most answers show what the one before did: look before writing.
-        if self.floor.load(Ordering::Relaxed) < revision.get() {
+        if self.floor().is_ok_and(|floor| floor < revision) {
             self.floor.fetch_max(revision.get(), Ordering::Relaxed);
         }
     }
 
-    /// The time, if this call is one of those that are timed.
+    /// Lowers a lost floor to the last revision that survived.
+    pub(crate) fn reset_floor(&self, lost: &LostPosition) {
+        let (from, to) = (lost.position.revision, lost.diverged_at.base.previous());
+        // A concurrent call may already have reset the floor and raised it again.
+        let _ = self.floor.compare_exchange(from.get(), to.get(), Ordering::AcqRel, Ordering::Relaxed);
+        self.epoch.fetch_max(lost.diverged_at.epoch.get(), Ordering::AcqRel);
+    }
+
+    /// Sets the epoch header, unless the home did. `epoch` must have been read before the call
+    /// started, so that a revision is never attributed to a later epoch than its own.
+    pub(crate) fn put_epoch(&self, headers: &mut HeaderMap, name: HeaderName, epoch: Epoch) {
+        if self.engine().epoch() > Epoch::ZERO {
+            headers.entry(name).or_insert_with(|| epoch.get().into());
+        }
+    }
+
+    /// Returns the current time if this call's latency is sampled.
     pub(crate) fn sample_time(&self) -> Option<Instant> {
         let call = self.calls.fetch_add(1, Ordering::Relaxed);
         call.is_multiple_of(LATENCY_SAMPLE_RATE).then(Instant::now)
@@ -165,11 +189,11 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.frontend.metrics.connection_closed();
+        self.frontend.metrics.connections_closed.increment(1);
     }
 }
 
-/// One call being answered.
+/// A gRPC or JSON call in progress.
 #[derive(Clone, Copy)]
 pub(crate) struct Call<'a> {
     pub(crate) connection: &'a Arc<Connection>,
@@ -178,122 +202,119 @@ pub(crate) struct Call<'a> {
     pub(crate) headers: &'a HeaderMap,
 }
 
-impl Call<'_> {
-    /// Another request on behalf of the same client, with the same credentials and deadline.
+impl<'a> Call<'a> {
+    /// Returns another call with the same credentials and deadline.
     pub(crate) fn with_method(&self, method: Method) -> Self {
         Self { method, ..*self }
     }
 
-    pub(crate) fn engine(&self) -> &Arc<Engine> {
+    pub(crate) fn frontend(&self) -> &'a Arc<Frontend> {
+        &self.connection.frontend
+    }
+
+    pub(crate) fn engine(&self) -> &'a Arc<Engine> {
         self.connection.engine()
     }
 
-    /// The terms of a read whose message says `serializable`.
-    pub(crate) fn read_options(&self, serializable: bool) -> ReadOptions {
-        match self.connection.floor() {
-            Floor::At(floor) => ReadOptions {
-                replica_is_late: self.engine().misses_acknowledged_write(),
-                ..self.options.of_read(serializable, floor)
-            },
-            Floor::Lost(lost) => ReadOptions {
-                lost: Some(lost),
-                ..self.options.of_read(serializable, Revision::ZERO)
-            },
+    /// Returns the credential, in etcd's order of precedence; `None` while authentication is off.
+    pub(crate) fn credential(&self) -> Option<Credential<'a>> {
+        if !self.engine().requires_auth() {
+            return None;
         }
+        let header = |name| self.headers.get(name);
+        if let Some(token) = header("token").or_else(|| header("authorization")) {
+            return Some(Credential::Token(token.as_bytes()));
+        }
+        let name = self.connection.common_name.as_deref()?;
+        let is_json = header(VIA_JSON).is_some() || header("grpcgateway-accept").is_some();
+        let is_user = self.engine().auth().config().client_cert_auth && !is_json;
+        is_user.then_some(Credential::CommonName(name))
     }
 
-    /// Refuses a call that is late already, or that wants a leader while the home has none.
+    /// Waits for one of the client's slots if its token is unknown. Hold the result while calling the home.
     ///
-    /// # Errors
-    /// `context deadline exceeded`, `etcdserver: no leader`.
-    pub(crate) fn check_options(&self) -> Result<(), Failure> {
-        if self.is_past_deadline() {
-            return Err(Failure::deadline());
+    /// etcd holds a call whose token names a future raft index until the call's deadline. Without this
+    /// limit, an anonymous client could occupy every stream of the link to the home.
+    pub(crate) async fn throttle(&self) -> Option<SemaphorePermit<'a>> {
+        let (auth, credential) = (self.engine().auth(), self.credential()?);
+        if !matches!(credential, Credential::Token(token) if !auth.is_issued_token(token)) {
+            return None;
         }
-        match self.options.leader {
-            LeaderWanted::Yes if !self.engine().has_leader() => Err(EtcdError::NO_LEADER.into()),
-            LeaderWanted::Yes | LeaderWanted::No => Ok(()),
+        let slots = self.connection.account.unverified_calls();
+        if slots.available_permits() == 0 {
+            // Starts a check, after which a valid token needs no slot.
+            auth.permissions(credential);
         }
+        slots.acquire().await.ok()
     }
 
-    /// Denies a request for keys that this node's certificate does not allow. The hub enforces the
-    /// same rule; without this check the replica would report such keys as missing.
-    pub(crate) fn check_scope(&self, message: &Bytes) -> Result<(), Failure> {
-        let scope = self.engine().scope();
-        if scope.is_restricted()
-            && meridian_home::scoped::confine(scope, self.method, message.clone()).is_none()
-        {
-            return Err(EtcdError::PERMISSION_DENIED.into());
-        }
-        Ok(())
-    }
-
-    /// Whether the client's deadline has passed.
-    pub(crate) fn is_past_deadline(&self) -> bool {
-        self.options
-            .deadline
-            .is_some_and(|deadline| deadline <= Instant::now())
-    }
-
-    /// Waits for `work`, though not beyond the client's deadline.
-    ///
-    /// # Errors
-    /// Those of `work`, or that the deadline has passed.
-    pub(crate) async fn with_deadline<T>(
-        &self,
-        work: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
+    pub(crate) fn check_deadline(&self) -> Result<(), Failure> {
         match self.options.deadline {
-            None => work.await,
-            Some(deadline) => tokio::time::timeout_at(deadline.into(), work)
-                .await
-                .unwrap_or_else(|_| Err(Failure::deadline())),
+            Some(deadline) if deadline <= Instant::now() => Err(Failure::deadline()),
+            _ => Ok(()),
         }
+    }
+
+    /// Runs `work` until the client's deadline.
+    pub(crate) async fn with_deadline<T>(&self, work: impl Future<Output = T>) -> Result<T, Failure> {
+        let Some(deadline) = self.options.deadline else {
+            return Ok(work.await);
+        };
+        let result = tokio::time::timeout_at(deadline.into(), work).await;
+        result.map_err(|_| Failure::deadline())
+    }
+
+    /// Resolves when a stream must end: the frontend drains, or a required leader is lost. Both errors
+    /// are `UNAVAILABLE`, so that clients reconnect.
+    pub(crate) fn interrupted(&self) -> impl Future<Output = Failure> + use<> {
+        let (engine, require_leader) = (Arc::clone(self.engine()), self.options.require_leader);
+        let draining = self.frontend().server.draining();
+        async move {
+            tokio::select! {
+                () = draining.cancelled() => EtcdError::STOPPED.into(),
+                () = engine.leader_lost(), if require_leader => EtcdError::NO_LEADER.into(),
+            }
+        }
+    }
+
+    /// Completes a read of `view` at `revision`. Returns `None` if the replica was rolled back after
+    /// the read was admitted.
+    pub(crate) fn local_reply<B>(&self, view: &View, revision: Revision, body: B) -> Option<Reply<B>> {
+        if revision < view.header.revision {
+            return None;
+        }
+        self.connection.raise_floor(revision);
+        let served_by = ServedBy::Local(Some(view.staleness).filter(|age| *age != Duration::MAX));
+        Some(Reply { body, served_by })
     }
 }
 
-/// The answer to a unary call.
-#[derive(Debug)]
-pub(crate) struct ForwardedReply {
-    /// The message with its gRPC prefix.
-    pub(crate) frame: Bytes,
+/// A successful response. The body of a unary call is one gRPC frame.
+pub(crate) struct Reply<B = Bytes> {
+    pub(crate) body: B,
     pub(crate) served_by: ServedBy,
 }
 
-impl ForwardedReply {
-    /// Decodes the response.
-    pub(crate) fn decode<M: prost::Message + Default>(&self) -> Result<M, Failure> {
-        M::decode(self.frame.slice(wire::PREFIX_BYTES..)).map_err(|_| Failure::malformed_response())
+pub(crate) type UnaryResult = Result<Reply, Failure>;
+pub(crate) type StreamResult = Result<Reply<Frames>, Failure>;
+
+impl<B> Reply<B> {
+    pub(crate) fn local(engine: &Engine, body: B) -> Self {
+        let served_by = ServedBy::Local(engine.staleness());
+        Self { body, served_by }
     }
 
-    /// Replaces the response.
-    pub(crate) fn with_message(self, message: &impl prost::Message) -> Self {
-        Self {
-            frame: wire::framed(message),
-            ..self
-        }
+    pub(crate) fn map<T>(self, convert: impl FnOnce(B) -> T) -> Reply<T> {
+        Reply { body: convert(self.body), served_by: self.served_by }
     }
 }
 
-/// Who answered.
-#[derive(Debug)]
-pub(crate) enum ServedBy {
-    /// This gateway, from a replica so old.
-    Local {
-        /// None while it is not known.
-        staleness: Option<Duration>,
-    },
-    /// The home, with its response metadata.
-    Home {
-        /// Without what belongs to the hop between us.
-        metadata: HeaderMap,
-    },
-}
+impl Reply {
+    pub(crate) fn decode<M: Message + Default>(&self) -> Result<M, Failure> {
+        M::decode(self.body.slice(wire::PREFIX_BYTES..)).map_err(|_| Failure::malformed_response())
+    }
 
-/// A header's facts for an answer that does not meet the keyspace.
-pub(crate) fn without_revision(header: ResponseHeader) -> ResponseHeader {
-    ResponseHeader {
-        revision: Revision::ZERO,
-        ..header
+    pub(crate) fn with_message(self, message: &impl Message) -> Self {
+        self.map(|_| wire::frame(message))
     }
 }

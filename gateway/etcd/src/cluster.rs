@@ -10,64 +10,37 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use http::Uri;
-use meridian_engine::{Mode, member_id_of};
+use meridian_engine::member_id_of;
 use meridian_etcd_api::{
     EtcdError, Method,
     etcdserverpb::{
         Member, MemberListResponse, MoveLeaderRequest, MoveLeaderResponse, PutRequest,
-        ResponseHeader, StatusResponse,
+        StatusResponse,
     },
 };
+use meridian_keyspace::Revision;
 use prost::Message;
 
 use crate::{
-    Peer,
-    call::{ForwardedReply, Call, Frontend, ServedBy, without_revision},
+    call::{Call, Frontend, Peer, Reply, UnaryResult},
     failure::Failure,
-    forward, wire,
+    forward,
+    metadata::ServedBy,
+    wire,
 };
 
-/// The member list, if the client may see it: with authentication enabled the home decides that.
-///
-/// # Errors
-/// The home's refusal, or a fault on the way.
-pub(crate) async fn members_if_allowed(
-    call: &Call<'_>,
-    message: Bytes,
-) -> Result<ForwardedReply, Failure> {
-    let allowed = forward::unary(call, message).await?;
-    Ok(ForwardedReply {
-        served_by: allowed.served_by,
-        ..members(call)
-    })
-}
-
-/// Whether a client may see the member list is for the home to say.
-pub(crate) fn asks_home(call: &Call<'_>) -> bool {
-    call.engine().mode() == Mode::Authorizing
-}
-
-/// The member list; its header has no revision, as etcd's has none.
-pub(crate) fn members(call: &Call<'_>) -> ForwardedReply {
-    let frontend = &call.connection.frontend;
-    let fields = without_revision(frontend.engine.header());
-    let header = ResponseHeader {
-        cluster_id: fields.cluster_id,
-        member_id: fields.member_id,
-        revision: fields.revision.get(),
-        raft_term: fields.raft_term,
+/// Handles `MemberList`. With authentication enabled, the home checks the client's permission.
+pub(crate) async fn member_list(call: &Call<'_>, message: Bytes) -> UnaryResult {
+    let served_by = match call.engine().requires_auth() {
+        true => forward::unary(call, message).await?.served_by,
+        false => ServedBy::Local(call.engine().staleness()),
     };
-    let response = MemberListResponse {
-        header: Some(header),
-        members: gateways(frontend),
-    };
-    let served_by = ServedBy::Local {
-        staleness: frontend.engine.staleness(),
-    };
-    ForwardedReply {
-        frame: wire::framed(&response),
-        served_by,
-    }
+    let response = MemberListResponse { header: None, members: gateways(call.frontend()) };
+    let mut header = call.engine().header();
+    // etcd sends no revision here.
+    header.revision = Revision::ZERO;
+    let body = wire::frame_with_header(&header, &response);
+    Ok(Reply { body, served_by })
 }
 
 /// The region's gateways, this one included, sorted by id.
@@ -126,33 +99,28 @@ fn leader(frontend: &Frontend) -> u64 {
     chosen.or(members.first()).map_or(0, |member| member.id)
 }
 
-/// Answers `Maintenance.Status`. The leader is zero while the home has none.
-pub(crate) async fn status(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
+/// Handles `Status`. The leader is zero while the home has none.
+pub(crate) async fn status(call: &Call<'_>, message: Bytes) -> UnaryResult {
     let response = forward::unary(call, message).await?;
     let mut status: StatusResponse = response.decode()?;
     if status.leader != 0 {
-        status.leader = leader(&call.connection.frontend);
+        status.leader = leader(call.frontend());
     }
     status.raft_term = call.engine().observe_term(status.raft_term);
     status.is_learner = false;
     Ok(response.with_message(&status))
 }
 
-/// Answers `Maintenance.MoveLeader`.
-pub(crate) async fn move_leader(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
-    let request =
-        MoveLeaderRequest::decode(message.clone()).map_err(|error| Failure::unmarshal(&error))?;
+/// Handles `MoveLeader`.
+pub(crate) async fn move_leader(call: &Call<'_>, message: Bytes) -> UnaryResult {
+    let request = MoveLeaderRequest::decode(message.clone()).map_err(Failure::malformed_request)?;
     // The home checks the client's permission first, and then rejects a gateway's id.
     let rejected = match forward::unary(call, message).await {
-        Err(failure)
-            if failure.is(EtcdError::BAD_LEADER_TRANSFEREE)
-                || failure.is(EtcdError::NOT_LEADER) =>
-        {
-            failure
-        }
+        Err(failure) if failure.is(EtcdError::BAD_LEADER_TRANSFEREE) => failure,
+        Err(failure) if failure.is(EtcdError::NOT_LEADER) => failure,
         result => return result,
     };
-    let frontend = &call.connection.frontend;
+    let frontend = call.frontend();
     let target = gateways(frontend)
         .into_iter()
         .find(|member| member.id == request.target_id);

@@ -1,4 +1,4 @@
-//! Follows compactions that did not pass through this gateway.
+//! Keeps the replica compacted as far as the home.
 //!
 //! etcd does not announce a compaction. The gateway finds one by reading a key from the home at the
 //! oldest revision that the replica still serves: once a second, and with every linearizable read of
@@ -6,10 +6,7 @@
 //! client asks for history, with that client's credentials.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -18,20 +15,19 @@ use futures_util::{StreamExt, TryStreamExt, future::join};
 use meridian_engine::Level;
 use meridian_etcd_api::{
     EtcdError, Method,
-    etcdserverpb::{RangeRequest, WatchRequest, watch_request::RequestUnion},
+    etcdserverpb::{CompactionRequest, RangeRequest, WatchRequest, watch_request::RequestUnion},
 };
 use meridian_home::{Call as HomeCall, CallError, WatchError};
-use meridian_keyspace::KeySpan;
-use parking_lot::Mutex;
+use meridian_keyspace::{KeySpan, Revision};
+use meridian_runtime::limits::Resource;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 use tonic::metadata::MetadataMap;
 
 use crate::{
-    call::{ForwardedReply, Call, Frontend, ServedBy},
-    failure::Failure,
-    metadata,
-    stream::Requests,
+    body::Requests,
+    call::{Call, Frontend, UnaryResult},
+    forward, metadata,
 };
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -44,13 +40,33 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 const LOWEST_KEY: Bytes = Bytes::from_static(&[0]);
 
-/// The state of the periodic check.
-#[derive(Default)]
-pub(crate) struct CompactionChecks {
-    needs_credentials: AtomicBool,
-    last_by_client: Mutex<Option<Instant>>,
-    /// Held while the compacted revision is looked up, which takes a new connection to etcd.
-    lookup: tokio::sync::Mutex<()>,
+/// Forwards `Compact` and applies it to the replica, even if the client disconnects first.
+pub(crate) async fn compact(call: &Call<'_>, message: Bytes) -> UnaryResult {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    let (engine, tasks) = (call.engine().clone(), call.frontend().server.tasks());
+    // The task can outlive the request, so it has charges of its own.
+    let account = &call.connection.account;
+    let charges = (
+        account.charge(Resource::HomeStreams, 1)?,
+        account.charge(Resource::RequestBytes, message.len())?,
+    );
+    let home_call = forward::home_call(call, message.clone());
+    tasks.spawn("compact", async move {
+        let _charges = charges;
+        let result = engine.home().unary(home_call).await;
+        if result.as_ref().err().is_none_or(is_compacted)
+            && let Ok(request) = CompactionRequest::decode(message)
+        {
+            engine.note_compaction(Revision::new(request.revision));
+        }
+        let _ = sender.send(result);
+    });
+    let result = call.with_deadline(receiver).await?;
+    Ok(forward::finish(call, result.or(Err(EtcdError::STOPPED))??).await)
+}
+
+fn is_compacted(error: &CallError) -> bool {
+    error.message == EtcdError::COMPACTED.message()
 }
 
 /// Whether the calling client has to run the periodic check now.
@@ -73,66 +89,50 @@ pub(crate) async fn poll(frontend: Arc<Frontend>) {
         loop {
             let checked = check(&frontend, &LOWEST_KEY, MetadataMap::new(), true).await;
             let rejected = checked.is_err_and(|error| error.is_auth_required());
-            frontend.compaction
-                .needs_credentials
-                .store(rejected, Ordering::Relaxed);
-            sleep(if rejected {
-                REJECTED_INTERVAL
-            } else {
-                INTERVAL
-            })
-            .await;
+            let checks = &frontend.compaction;
+            checks.needs_credentials.store(rejected, Ordering::Relaxed);
+            match rejected {
+                true => sleep(REJECTED_INTERVAL).await,
+                false => sleep(INTERVAL).await,
+            }
         }
     };
-    frontend.draining.run_until_cancelled(polling).await;
+    let draining = frontend.server.draining();
+    draining.run_until_cancelled(polling).await;
 }
 
 /// Runs a read of an explicit revision concurrently with [`refresh`]. Repeats the read if the replica
 /// served it and was then compacted.
-pub(crate) async fn checked<F>(
+pub(crate) async fn checked<F: Future<Output = UnaryResult>>(
     call: &Call<'_>,
     key: &Bytes,
     serializable: bool,
     read: impl Fn() -> F,
-) -> Result<ForwardedReply, Failure>
-where
-    F: Future<Output = Result<ForwardedReply, Failure>>,
-{
-    let (compacted, response) = join(refresh(call, key, serializable), read()).await;
-    match response? {
-        ForwardedReply {
-            served_by: ServedBy::Local { .. },
-            ..
-        } if compacted => read().await,
-        response => Ok(response),
+) -> UnaryResult {
+    match join(refresh(call, key, serializable), read()).await {
+        (true, Ok(reply)) if reply.served_by.is_local() => read().await,
+        (_, result) => result,
     }
 }
 
 /// Checks for a compaction if the read's level requires it. Returns whether there was a new one.
 pub(crate) async fn refresh(call: &Call<'_>, key: &Bytes, serializable: bool) -> bool {
-    let linearizable = call.read_options(serializable).level == Level::Linearizable;
-    if !linearizable && !take_turn(&call.connection.frontend) {
+    let (level, _) = call.options.read_level(serializable, Revision::ZERO);
+    let serializable = level != Level::Linearizable;
+    if serializable && !take_turn(call.frontend()) {
         return false;
     }
-    let checking = check(
-        &call.connection.frontend,
-        key,
-        metadata::to_home(call.headers),
-        !linearizable,
-    );
     let checked = call.with_deadline(async {
-        let _slot = crate::auth::throttle(call).await;
-        Ok(checking.await?)
+        let _slot = call.throttle().await;
+        let metadata = metadata::to_home(call.headers);
+        check(call.frontend(), key, metadata, serializable).await
     });
-    checked.await.unwrap_or(false)
+    matches!(checked.await, Ok(Ok(true)))
 }
 
 /// Runs the periodic check, if it is this client's turn, before each watch that starts in the past.
 pub(crate) fn before_watches(call: &Call<'_>, requests: Requests) -> Requests {
-    let client = Arc::new((
-        Arc::clone(&call.connection.frontend),
-        metadata::to_home(call.headers),
-    ));
+    let client = Arc::new((call.frontend().clone(), metadata::to_home(call.headers)));
     let checked = requests.and_then(move |message| {
         let client = Arc::clone(&client);
         async move {
@@ -179,8 +179,8 @@ async fn check(
     };
     let mut lookup = None;
     let checking = async {
-        match engine.forward(read).await {
-            Err(error) if error.message == EtcdError::COMPACTED.message() => {}
+        match engine.home().unary(read).await {
+            Err(error) if is_compacted(&error) => {}
             result => return result.map(drop).map_err(WatchError::Call),
         }
         lookup = Some(frontend.compaction.lookup.lock().await);
@@ -189,10 +189,8 @@ async fn check(
             return Err(WatchError::Compacted { compacted });
         }
         // etcd names the compacted revision only when it cancels a watch.
-        let mut changes = engine
-            .home()
-            .watch_range(KeySpan::single(key).to_owned(), oldest)
-            .await?;
+        let range = KeySpan::single(key).to_owned();
+        let mut changes = engine.home().watch_range(range, oldest).await?;
         while changes.try_next().await?.is_some() {}
         Ok(())
     };

@@ -1,93 +1,110 @@
-//! A call that failed, and every error's place on gRPC's wire.
+//! Maps all errors to gRPC statuses.
 //!
-//! Owns the mapping of the engine's and the keyspace's errors to etcd's codes and texts, in this
-//! one file, exhaustively. Clients match on both, so both are etcd's wherever etcd has a word for
-//! what happened; what only a gateway can say begins with `meridian: `.
+//! Clients match on both code and text, so errors that etcd or grpc-go also have use their exact words.
+//! All other messages start with `meridian: `.
 
 use std::borrow::Cow;
 
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use meridian_engine::AdmitError;
 use meridian_etcd_api::EtcdError;
 use meridian_home::CallError;
-use meridian_keyspace::ReadError;
-use tonic::Code;
+use meridian_runtime::limits::LimitExceeded;
+use tonic::{Code, metadata::MetadataMap};
 
-use crate::metadata;
-
-/// Why a call failed, as its client is told.
+/// The status of a failed call.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) code: Code,
     pub(crate) message: Cow<'static, str>,
-    /// The home's trailing metadata, if it was the home that refused.
-    pub(crate) metadata: Option<Box<HeaderMap>>,
+    /// The home's trailers, if the home rejected the call.
+    metadata: Option<Box<HeaderMap>>,
 }
 
 impl Failure {
     pub(crate) fn new(code: Code, message: impl Into<Cow<'static, str>>) -> Self {
-        Self {
-            code,
-            message: message.into(),
-            metadata: None,
-        }
+        Self { code, message: message.into(), metadata: None }
     }
 
-    /// The client's deadline has passed.
     pub(crate) fn deadline() -> Self {
         Self::new(Code::DeadlineExceeded, "context deadline exceeded")
     }
 
-    /// The home's response cannot be decoded or does not match the request.
-    pub(crate) fn malformed_response() -> Self {
-        Self::new(
-            Code::Internal,
-            "meridian: the home cluster sent a malformed response",
-        )
+    pub(crate) fn missing_request() -> Self {
+        Self::new(Code::Unknown, "EOF")
     }
 
-    /// Whether this is the given etcd error.
+    pub(crate) fn malformed_response() -> Self {
+        let text = "meridian: the home cluster sent a malformed response";
+        Self::new(Code::Internal, text)
+    }
+
+    pub(crate) fn malformed_request(error: prost::DecodeError) -> Self {
+        Self::undecodable("error unmarshalling request", &error)
+    }
+
+    pub(crate) fn malformed_stream_request(error: prost::DecodeError) -> Self {
+        Self::undecodable("failed to unmarshal the received message", &error)
+    }
+
+    fn undecodable(problem: &str, error: &prost::DecodeError) -> Self {
+        let mut reason = error.to_string();
+        if reason.contains("underflow") {
+            reason = "unexpected EOF".to_owned();
+        }
+        Self::new(Code::Internal, format!("grpc: {problem}: {reason}"))
+    }
+
     pub(crate) fn is(&self, error: EtcdError) -> bool {
         self.message == error.message()
     }
 
-    /// A request message that is not what its method takes, as grpc-go tells it.
-    pub(crate) fn unmarshal(error: &prost::DecodeError) -> Self {
-        let text = error.to_string();
-        let reason = if text.contains("underflow") {
-            "unexpected EOF"
-        } else {
-            text.as_str()
-        };
-        Self::new(
-            Code::Internal,
-            format!("grpc: error unmarshalling request: {reason}"),
-        )
-    }
-
-    /// `grpc-status`, `grpc-message` and the home's metadata, as headers or trailers.
-    pub(crate) fn write_to(&self, headers: &mut HeaderMap) {
-        if let Some(metadata) = &self.metadata {
-            headers.extend(metadata.iter().map(|(k, v)| (k.clone(), v.clone())));
-        }
-        headers.insert("grpc-status", HeaderValue::from(self.code as i32));
+    /// Returns `grpc-status`, `grpc-message` and the home's metadata.
+    pub(crate) fn into_trailers(self) -> HeaderMap {
+        let mut trailers = *self.metadata.unwrap_or_default();
+        trailers.insert("grpc-status", HeaderValue::from(self.code as i32));
         if !self.message.is_empty() {
-            headers.insert("grpc-message", percent_encoded(&self.message));
+            trailers.insert("grpc-message", percent_encode(&self.message));
         }
+        trailers
     }
 }
 
-/// gRPC's `grpc-message`: printable ASCII but `%` as it is, every other byte as `%XX`.
-fn percent_encoded(message: &str) -> HeaderValue {
-    use std::fmt::Write as _;
+/// Fails with grpc-go's error if a message, described by `what`, is longer than `limit`.
+pub(crate) fn check_size(what: &str, len: usize, limit: usize) -> Result<(), Failure> {
+    if len > limit {
+        let text = format!("grpc: {what} larger than max ({len} vs. {limit})");
+        return Err(Failure::new(Code::ResourceExhausted, text));
+    }
+    Ok(())
+}
+
+fn percent_encode(message: &str) -> HeaderValue {
     let mut text = String::with_capacity(message.len());
     for byte in message.bytes() {
         match byte {
             b' '..=b'~' if byte != b'%' => text.push(char::from(byte)),
-            _ => write!(text, "%{byte:02X}").expect("a String takes everything"),
+            _ => text += &format!("%{byte:02X}"),
         }
     }
-    HeaderValue::from_str(&text).expect("printable ASCII is a header value")
+    HeaderValue::from_str(&text).expect("printable ASCII is a valid header value")
+}
+
+/// Returns the headers or trailers of the home that are passed on to the client.
+pub(crate) fn end_to_end(metadata: MetadataMap) -> HeaderMap {
+    let mut headers = metadata.into_headers();
+    while let Some(name) = headers.keys().find(|name| is_hop_by_hop(name)).cloned() {
+        headers.remove(name);
+    }
+    headers
+}
+
+pub(crate) fn is_hop_by_hop(name: &HeaderName) -> bool {
+    match name.as_str() {
+        "te" | "content-type" | "content-length" | "user-agent" | "host" | "date" | "server"
+        | "connection" | "trailer" | "transfer-encoding" => true,
+        name => name.starts_with("grpc-"),
+    }
 }
 
 impl From<EtcdError> for Failure {
@@ -96,14 +113,17 @@ impl From<EtcdError> for Failure {
     }
 }
 
+impl From<LimitExceeded> for Failure {
+    fn from(_: LimitExceeded) -> Self {
+        EtcdError::TOO_MANY_REQUESTS.into()
+    }
+}
+
 impl From<CallError> for Failure {
     fn from(error: CallError) -> Self {
-        let metadata = metadata::from_home(error.metadata);
-        let metadata = (!metadata.is_empty()).then(|| Box::new(metadata));
         Self {
-            code: error.code,
-            message: error.message.into(),
-            metadata,
+            metadata: Some(Box::new(end_to_end(error.metadata))),
+            ..Self::new(error.code, error.message)
         }
     }
 }
@@ -121,24 +141,14 @@ impl From<AdmitError> for Failure {
     }
 }
 
-/// What a failed read at a revision means for the call.
-#[derive(Debug)]
-pub(crate) enum Unread {
-    /// The home may still have the revision.
-    AskHome,
-    /// So the client is told.
-    Failed(Failure),
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl From<ReadError> for Unread {
-    fn from(error: ReadError) -> Self {
-        match error {
-            ReadError::Compacted { compacted: _ } => Self::Failed(EtcdError::COMPACTED.into()),
-            ReadError::Future { current: _ } => Self::Failed(EtcdError::FUTURE_REVISION.into()),
-            ReadError::Evicted { floor: _ } => Self::AskHome,
-        }
+    #[test]
+    fn message_is_percent_encoded() {
+        let trailers = Failure::new(Code::Unavailable, "100% of ü\n").into_trailers();
+        assert_eq!(trailers["grpc-status"], "14");
+        assert_eq!(trailers["grpc-message"], "100%25 of %C3%BC%0A");
     }
 }
-
-#[cfg(test)]
-mod tests;

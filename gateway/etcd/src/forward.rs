@@ -1,116 +1,60 @@
 //! Forwards calls to the home. Responses get this gateway's member id and raft term.
 //!
-//! Invariant: a call is sent at most once, whatever its outcome.
+//! A call is sent at most once, whatever its outcome.
 
-use bytes::{Buf, Bytes};
-use meridian_etcd_api::{EtcdError, Method, etcdserverpb::ResponseHeader as WireHeader};
-use meridian_home::{Call as HomeCall, CallError, ResponseHeader, Replies, Reply, StreamCall};
-use meridian_keyspace::Revision;
+use std::{future::ready, sync::Arc};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use meridian_engine::Mode;
+use meridian_etcd_api::{
+    Latency, Method,
+    etcdserverpb::{self, LeaseKeepAliveRequest, LeaseKeepAliveResponse},
+    fields::{Fields, Value, header_revision},
+};
+use meridian_home::{self as home, ResponseHeader, StreamCall};
+use meridian_keyspace::{LeaseId, Revision};
 use meridian_runtime::limits::{self, Resource, ResponseKind};
 use prost::Message;
-use tokio::sync::oneshot;
 
 use crate::{
-    call::{ForwardedReply, Call, Connection, ServedBy},
-    failure::Failure,
-    metadata, read,
-    stream::Requests,
-    wire,
+    body::{Frames, Requests},
+    call::{Call, Connection, Reply, StreamResult, UnaryResult},
+    failure::{Failure, end_to_end},
+    limits::{read_ahead, response_dropped},
+    metadata::{self, ServedBy},
+    wire::{self, ResponseBuilder},
 };
 
-/// Sends a call home.
-///
-/// # Errors
-/// The home's, or a fault on the way.
-pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
-    let reply = call.with_deadline(send_within_limits(call, message)).await?;
-    Ok(into_reply(call, reply).await)
+/// Renewals in flight per stream. Enough to renew 10,000 leases in 40 round trips.
+const RENEWALS_MAX: usize = 256;
+
+/// Memory of a renewal in flight.
+const RENEWAL_BYTES: usize = 1024;
+
+pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
+    let reply = call.with_deadline(send(call, message)).await??;
+    Ok(finish(call, reply).await)
 }
 
-async fn send_within_limits(call: &Call<'_>, message: Bytes) -> Result<Reply, Failure> {
-    let _held = match call.method {
-        Method::LockLock | Method::ElectionCampaign => {
-            (limits::charge_current(Resource::HomeStreams)?, None)
-        }
-        _ => (None, crate::auth::throttle(call).await),
+async fn send(call: &Call<'_>, message: Bytes) -> Result<home::Reply, Failure> {
+    let _permits = match call.method.latency() {
+        Latency::Blocking => (limits::charge_current(Resource::HomeStreams)?, None),
+        Latency::Normal | Latency::Long => (None, call.throttle().await),
     };
     let kind = match call.method {
         Method::KvTxn => ResponseKind::Other,
         _ => ResponseKind::Range,
     };
-    let sent = std::pin::pin!(call.engine().forward(home_call(call, message)));
-    match limits::meter_upstream(kind, sent).await {
+    let response = call.engine().home().unary(home_call(call, message));
+    match limits::meter_upstream(kind, response).await {
         Ok(result) => Ok(result?),
-        Err(exceeded) => Err(crate::limits::response_dropped(call.method, exceeded)),
+        Err(exceeded) => Err(response_dropped(call.method, exceeded)),
     }
 }
 
-/// Forwards a compaction and applies it to the replica, even if the client disconnects first.
-///
-/// # Errors
-/// As [`unary`].
-pub(crate) async fn noted(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
-    let (tell, told) = oneshot::channel();
-    let engine = call.engine().clone();
-    let sent = home_call(call, message.clone());
-    // The task can outlive the request, so it has charges of its own.
-    let account = &call.connection.account;
-    let charges = (
-        account.charge(Resource::HomeStreams, 1)?,
-        account.charge(Resource::RequestBytes, message.len())?,
-    );
-    call.connection.frontend.tasks.spawn("noted call", async move {
-        let _charges = charges;
-        let result = engine.forward(sent).await;
-        match &result {
-            Ok(_) => note(&engine, &message),
-            // Somebody else has compacted it: the same news.
-            Err(error) if error.message == EtcdError::COMPACTED.message() => {
-                note(&engine, &message);
-            }
-            Err(_) => {}
-        }
-        // The client may be gone.
-        let _ = tell.send(result);
-    });
-    let result = call.with_deadline(async { Ok(told.await) }).await?;
-    let reply = result.unwrap_or_else(|_| Err(stopped()))?;
-    Ok(into_reply(call, reply).await)
-}
-
-fn note(engine: &meridian_engine::Engine, compaction: &[u8]) {
-    // `CompactionRequest.revision` is field 1.
-    if let Some(revision) = number_field(compaction, 1) {
-        engine.note_compaction(Revision::new(revision as i64));
-    }
-}
-
-fn stopped() -> CallError {
-    CallError::rejected(EtcdError::STOPPED.into())
-}
-
-/// Opens a streaming call at home.
-///
-/// # Errors
-/// As [`unary`].
-pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> Result<Replies, Failure> {
-    use futures_util::StreamExt;
-    let sent = StreamCall {
-        method: call.method,
-        metadata: metadata::to_home(call.headers),
-        // A broken message half-closes: the client, whose fault it is, hears of it from us.
-        requests: requests
-            .take_while(|message| std::future::ready(message.is_ok()))
-            .filter_map(async |message| message.ok())
-            .boxed(),
-    };
-    let opened = call.engine().forward_stream(sent);
-    call.with_deadline(async { opened.await.map_err(Failure::from) })
-        .await
-}
-
-fn home_call(call: &Call<'_>, message: Bytes) -> HomeCall {
-    HomeCall {
+pub(crate) fn home_call(call: &Call<'_>, message: Bytes) -> home::Call {
+    home::Call {
         method: call.method,
         metadata: metadata::to_home(call.headers),
         message,
@@ -118,118 +62,107 @@ fn home_call(call: &Call<'_>, message: Bytes) -> HomeCall {
     }
 }
 
-async fn into_reply(call: &Call<'_>, reply: Reply) -> ForwardedReply {
+/// Converts the home's reply. For a write, it first waits until the replica has applied it.
+pub(crate) async fn finish(call: &Call<'_>, reply: home::Reply) -> Reply {
     if call.method.is_write()
         && let Some(revision) = header_revision(&reply.message)
     {
-        call.engine()
-            .acknowledge(revision, call.options.deadline)
-            .await;
+        let deadline = call.options.deadline;
+        call.engine().acknowledge(revision, deadline).await;
     }
-    ForwardedReply {
-        frame: present(call.connection, &reply.message),
-        served_by: ServedBy::Home {
-            metadata: metadata::from_home(reply.metadata),
-        },
+    Reply {
+        body: frame_response(call.connection, &reply.message),
+        served_by: ServedBy::Home(end_to_end(reply.metadata)),
     }
+}
+
+pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> StreamResult {
+    let method = call.method;
+    let resource = match method {
+        Method::MaintenanceSnapshot | Method::KvRangeStream => Resource::Downloads,
+        _ => Resource::HomeStreams,
+    };
+    let charge = call.connection.account.charge(resource, 1)?;
+    let opening = call.engine().home().stream(StreamCall {
+        method,
+        metadata: metadata::to_home(call.headers),
+        // A malformed request half-closes the stream.
+        requests: requests.scan((), |(), request| ready(request.ok())).boxed(),
+    });
+    let replies = call.with_deadline(opening).await??;
+    let connection = Arc::clone(call.connection);
+    let frames = replies.messages.map(move |message| {
+        let _held_until_the_stream_ends = &charge;
+        if method != Method::KvRangeStream {
+            return Ok(frame_response(&connection, &message?));
+        }
+        let inner = frame_response(&connection, Fields(&message?).bytes(1).unwrap_or_default());
+        Ok(wire::frame_range_chunk(&inner[wire::PREFIX_BYTES..]))
+    });
+    let frames = match resource {
+        // A download can be larger than memory, so its client sets the pace.
+        Resource::Downloads => frames.boxed(),
+        _ => read_ahead(call, Resource::EventBytes, frames.boxed()),
+    };
+    Ok(Reply {
+        body: until_interrupted(call, frames),
+        served_by: ServedBy::Home(end_to_end(replies.metadata)),
+    })
+}
+
+/// Handles `LeaseKeepAlive` over the engine's shared streams. Responses keep the order of the requests.
+pub(crate) async fn keep_alive(call: &Call<'_>, requests: Requests) -> StreamResult {
+    // The shared streams carry no credentials.
+    if call.engine().mode() != Mode::Local {
+        return stream(call, requests).await;
+    }
+    let connection = Arc::clone(call.connection);
+    let renewals = requests.map(move |request| renew(Arc::clone(&connection), request));
+    let frames = until_interrupted(call, renewals.buffered(RENEWALS_MAX).boxed());
+    Ok(Reply::local(call.engine(), frames))
+}
+
+async fn renew(client: Arc<Connection>, request: Result<Bytes, Failure>) -> Result<Bytes, Failure> {
+    let _charge = client.account.charge(Resource::RequestBytes, RENEWAL_BYTES)?;
+    let LeaseKeepAliveRequest { id } = Message::decode(request?).map_err(Failure::malformed_stream_request)?;
+    let renewal = client.engine().keepalives().renew(LeaseId::new(id)).await?;
+    let response = LeaseKeepAliveResponse { header: None, id, ttl: renewal.ttl };
+    let header = rewrite_header(&client, renewal.header);
+    Ok(wire::frame_with_header(&header, &response))
+}
+
+fn until_interrupted(call: &Call<'_>, frames: Frames) -> Frames {
+    let state = (frames, Box::pin(call.interrupted()));
+    Box::pin(stream::try_unfold(state, async |(mut frames, mut stop)| {
+        tokio::select! {
+            biased;
+            failure = &mut stop => Err(failure),
+            frame = frames.next() => Ok(frame.transpose()?.map(|frame| (frame, (frames, stop)))),
+        }
+    }))
 }
 
 /// Frames a response of the home as this gateway's own. etcd encodes the header first.
-pub(crate) fn present(connection: &Connection, message: &[u8]) -> Bytes {
-    let mut body = message;
-    let header = match field(&mut body) {
-        Some((1, Value::Slice(header))) => WireHeader::decode(header).ok(),
-        Some(_) | None => None,
-    };
-    let Some(header) = header.filter(|header| header.member_id != 0) else {
-        return wire::framed_bytes(message);
-    };
-    let engine = connection.engine();
-    let fields = ResponseHeader {
-        cluster_id: header.cluster_id,
-        member_id: engine.header().member_id,
-        raft_term: engine.observe_term(header.raft_term),
-        revision: Revision::new(header.revision),
-    };
-    connection.raise_floor(fields.revision);
-    let mut answer = wire::ResponseBuilder::with_capacity(body.len());
-    answer.body().extend_from_slice(body);
-    answer.finish(&fields)
-}
-
-/// As [`present`], for a piece of a `RangeStream`, which wraps a range response.
-pub(crate) fn present_piece(connection: &Connection, message: &[u8]) -> Bytes {
-    let inner = present(connection, slice_field(message, 1).unwrap_or_default());
-    read::frame_chunk(&inner[wire::PREFIX_BYTES..])
-}
-
-/// The revision in an answer's header: field 3 of field 1, in every answer of etcd's.
-pub(crate) fn header_revision(message: &[u8]) -> Option<Revision> {
-    let header = slice_field(message, 1)?;
-    number_field(header, 3).map(|number| Revision::new(number as i64))
-}
-
-/// The first field with this number, if it is a message.
-fn slice_field(mut message: &[u8], wanted: u64) -> Option<&[u8]> {
-    while message.has_remaining() {
-        let (number, value) = field(&mut message)?;
-        match value {
-            Value::Slice(slice) if number == wanted => return Some(slice),
-            Value::Slice(_) | Value::Number(_) | Value::Fixed => {}
-        }
+fn frame_response(connection: &Connection, message: &[u8]) -> Bytes {
+    let mut fields = Fields(message);
+    if let Some((1, Value::Bytes(header))) = fields.next()
+        && let Ok(header) = etcdserverpb::ResponseHeader::decode(header)
+        && header.member_id != 0
+    {
+        let header = ResponseHeader {
+            cluster_id: header.cluster_id,
+            member_id: header.member_id,
+            raft_term: header.raft_term,
+            revision: Revision::new(header.revision),
+        };
+        return ResponseBuilder::from_body(fields.0).finish(&rewrite_header(connection, header));
     }
-    None
+    wire::frame_bytes(message)
 }
 
-/// The first field with this number, if it is a varint.
-fn number_field(mut message: &[u8], wanted: u64) -> Option<u64> {
-    while message.has_remaining() {
-        let (number, value) = field(&mut message)?;
-        match value {
-            Value::Number(value) if number == wanted => return Some(value),
-            Value::Slice(_) | Value::Number(_) | Value::Fixed => {}
-        }
-    }
-    None
+fn rewrite_header(connection: &Connection, mut header: ResponseHeader) -> ResponseHeader {
+    connection.raise_floor(header.revision);
+    header.member_id = connection.engine().header().member_id;
+    header.raft_term = connection.engine().observe_term(header.raft_term);
+    header
 }
-
-enum Value<'a> {
-    Number(u64),
-    Slice(&'a [u8]),
-    Fixed,
-}
-
-/// Takes one field off; none where the bytes make no sense.
-fn field<'a>(message: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
-    let tag = varint(message)?;
-    let value = match tag & 7 {
-        0 => Value::Number(varint(message)?),
-        1 => {
-            take(message, 8)?;
-            Value::Fixed
-        }
-        2 => {
-            let len = usize::try_from(varint(message)?).ok()?;
-            Value::Slice(take(message, len)?)
-        }
-        5 => {
-            take(message, 4)?;
-            Value::Fixed
-        }
-        _ => return None,
-    };
-    Some((tag >> 3, value))
-}
-
-fn take<'a>(message: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
-    let (taken, rest) = message.split_at_checked(len)?;
-    *message = rest;
-    Some(taken)
-}
-
-fn varint(message: &mut &[u8]) -> Option<u64> {
-    prost::encoding::decode_varint(message).ok()
-}
-
-#[cfg(test)]
-mod tests;

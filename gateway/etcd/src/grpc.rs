@@ -1,254 +1,133 @@
-//! gRPC over HTTP/2: a request to a call, an answer to a response.
-//!
-//! Owns the paths, the response headers and the two shapes of a response: a message and trailers,
-//! or trailers alone. It decides nothing about a call but where it goes.
+//! Maps gRPC requests to calls, and their results to HTTP/2 responses.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
-use bytes::Bytes;
-use http::request::Parts;
-use http::{
-    HeaderMap, HeaderName, HeaderValue, Method as HttpMethod, Response, StatusCode, header,
-};
-use http_body::Body;
-use meridian_engine::Epoch;
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Version, header, request::Parts};
+use hyper::body::Incoming;
 use meridian_etcd_api::{Method, Shape};
 use tonic::Code;
 
 use crate::{
-    body::ResponseBody,
-    call::{ForwardedReply, Call, Connection, ServedBy},
+    body::{MESSAGE_BYTES_MAX, MessageReader, Response, ResponseBody, with_header},
+    call::{Call, Connection, Reply},
     failure::Failure,
-    frame::Messages,
     health,
     metadata::CallOptions,
-    stream::{self, ReplyStream, Requests},
-    unary,
+    route,
 };
 
-const CONTENT_TYPE: &str = "application/grpc";
-const SERVED_BY: HeaderName = HeaderName::from_static("meridian-served-by");
+const GRPC: &str = "application/grpc";
 const EPOCH: HeaderName = HeaderName::from_static("meridian-epoch");
-const STALENESS_MS: HeaderName = HeaderName::from_static("meridian-staleness-ms");
+const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
+const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
 
-/// Ages in milliseconds that have a header value ready: a healthy replica's, and more.
-const READY_AGES_MS: u64 = 1024;
+type GrpcResult = Result<Reply<ResponseBody>, Failure>;
 
-/// Ages below this come again and again, and may have a place in HTTP/2's header table: with name and
-/// overhead 54 bytes each, of the 4 KiB that a table has. Others would only push out what does.
-const INDEXED_AGES_MS: u64 = 8;
-
-static AGES: LazyLock<Vec<HeaderValue>> =
-    LazyLock::new(|| (0..READY_AGES_MS).map(age_value).collect());
-
-fn age_value(ms: u64) -> HeaderValue {
-    let mut value = HeaderValue::from(ms);
-    value.set_sensitive(ms >= INDEXED_AGES_MS);
-    value
+pub(crate) fn is_grpc(version: Version, headers: &HeaderMap) -> bool {
+    let is_grpc = |value: &HeaderValue| value.as_bytes().starts_with(GRPC.as_bytes());
+    version == Version::HTTP_2 && headers.get(header::CONTENT_TYPE).is_some_and(is_grpc)
 }
 
-/// Whether a request is a gRPC call, as etcd's listener tells them apart.
-pub(crate) fn is_grpc(version: http::Version, headers: &HeaderMap) -> bool {
-    version == http::Version::HTTP_2
-        && headers
-            .get(header::CONTENT_TYPE)
-            .is_some_and(|value| value.as_bytes().starts_with(CONTENT_TYPE.as_bytes()))
-}
-
-/// Answers one call.
-pub(crate) async fn handle<B>(
-    connection: &Arc<Connection>,
-    parts: &Parts,
-    body: B,
-) -> Response<ResponseBody>
-where
-    B: Body<Data = Bytes> + Send + Unpin + 'static,
-{
-    let before = connection.engine().epoch();
-    let result = match Method::from_path(parts.uri.path()) {
-        Some(method) if parts.method == HttpMethod::POST => {
-            serve(connection, method, parts, body).await
-        }
-        Some(_) | None => Box::pin(serve_other(connection, parts, body)).await,
-    };
-    let content_type = content_type(&parts.headers);
-    match result {
-        Ok(mut response) => {
-            let headers = response.headers_mut();
-            headers.insert(header::CONTENT_TYPE, content_type);
-            put_epoch(headers, EPOCH, before, connection);
+pub(crate) async fn handle(client: &Arc<Connection>, parts: &Parts, body: Incoming) -> Response {
+    let epoch = client.engine().epoch();
+    let mut response = match serve(client, parts, body).await {
+        Ok(reply) => {
+            let mut response = Response::new(reply.body);
+            *response.headers_mut() = reply.served_by.into_headers();
+            client.put_epoch(response.headers_mut(), EPOCH, epoch);
             response
         }
-        Err(failure) => trailers_only(&failure, content_type),
-    }
-}
-
-async fn serve<B>(
-    connection: &Arc<Connection>,
-    method: Method,
-    parts: &Parts,
-    body: B,
-) -> Result<Response<ResponseBody>, Failure>
-where
-    B: Body<Data = Bytes> + Send + Unpin + 'static,
-{
-    let options = CallOptions::parse(&parts.headers)?;
-    let call = Call {
-        connection,
-        method,
-        options: &options,
-        headers: &parts.headers,
+        Err(failure) => trailers_only(failure),
     };
-    let mut messages = Messages::new(body, options.encoding);
-    match method.shape() {
-        Shape::Unary => {
-            messages.set_limit(connection.frontend.api.max_message_bytes());
-            let message = messages.single().await?;
-            Ok(one_message(unary::answer(&call, message).await?))
-        }
-        Shape::ServerStream | Shape::Bidi => {
-            let requests = stream::requests_of(messages);
-            Box::pin(open(&call, requests)).await
-        }
+    if parts.method != http::Method::POST {
+        *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
     }
-}
-
-async fn open(call: &Call<'_>, requests: Requests) -> Result<Response<ResponseBody>, Failure> {
-    let ReplyStream { frames, served_by } = stream::open(call, requests).await?;
-    Ok(respond(served_by, ResponseBody::Stream(frames)))
-}
-
-/// What is no method of etcd's: the health service, and what does not exist.
-async fn serve_other<B>(
-    connection: &Arc<Connection>,
-    parts: &Parts,
-    body: B,
-) -> Result<Response<ResponseBody>, Failure>
-where
-    B: Body<Data = Bytes> + Send + Unpin + 'static,
-{
-    if parts.method != HttpMethod::POST {
-        return Ok(wrong_http_method(&parts.method));
-    }
-    let options = CallOptions::parse(&parts.headers)?;
-    let engine = connection.engine();
-    let frontend = &connection.frontend;
-    let mut messages = Messages::new(body, options.encoding);
-    match parts.uri.path() {
-        health::CHECK => {
-            let frame = health::check(engine, &messages.single().await?)?;
-            let served_by = ServedBy::Local {
-                staleness: engine.staleness(),
-            };
-            Ok(one_message(ForwardedReply { frame, served_by }))
-        }
-        health::WATCH => {
-            let message = frontend.unless_draining(messages.single()).await?;
-            let frames = health::watch(engine, &frontend.draining, &message)?;
-            let served_by = ServedBy::Local {
-                staleness: engine.staleness(),
-            };
-            Ok(respond(served_by, ResponseBody::Stream(frames)))
-        }
-        path => Err(unknown_path(path)),
-    }
-}
-
-/// grpc-go's words for a path that is nothing here.
-fn unknown_path(path: &str) -> Failure {
-    let Some((service, method)) = path
-        .strip_prefix('/')
-        .and_then(|name| name.rsplit_once('/'))
-    else {
-        let text = format!("malformed method name: {path:?}");
-        return Failure::new(Code::Unimplemented, text);
+    // etcd echoes a subtype such as `+proto`.
+    let kind = match parts.headers.get(header::CONTENT_TYPE) {
+        Some(kind) if kind != GRPC => kind.clone(),
+        _ => const { HeaderValue::from_static(GRPC) },
     };
-    let of_service = |known: &str| {
-        known[1..]
-            .strip_prefix(service)
-            .is_some_and(|rest| rest.starts_with('/'))
-    };
-    let known = Method::ALL.iter().any(|method| of_service(method.path()));
-    let text = if known || of_service(health::CHECK) {
-        format!("unknown method {method} for service {service}")
-    } else {
-        format!("unknown service {service}")
-    };
-    Failure::new(Code::Unimplemented, text)
-}
-
-fn wrong_http_method(method: &HttpMethod) -> Response<ResponseBody> {
-    let text = format!(
-        "Received a HEADERS frame with :method {:?} which should be POST",
-        method.as_str()
-    );
-    let failure = Failure::new(Code::Internal, text);
-    let mut response = trailers_only(&failure, HeaderValue::from_static(CONTENT_TYPE));
-    *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
+    response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response
 }
 
-fn one_message(response: ForwardedReply) -> Response<ResponseBody> {
-    respond(response.served_by, ResponseBody::Message(response.frame))
-}
-
-fn respond(served_by: ServedBy, body: ResponseBody) -> Response<ResponseBody> {
-    let mut response = Response::new(body);
-    let headers = response.headers_mut();
-    match served_by {
-        ServedBy::Local { staleness } => {
-            headers.reserve(3);
-            headers.insert(SERVED_BY, HeaderValue::from_static("local"));
-            if let Some(age) = staleness {
-                headers.insert(STALENESS_MS, age_ms(age));
-            }
-        }
-        ServedBy::Home { metadata } => {
-            *headers = metadata;
-            headers.insert(SERVED_BY, HeaderValue::from_static("home"));
-        }
-    }
-    response
-}
-
-/// The epoch that an answer is of, where homes move at all: what the home says of its own answers, and
-/// for others the epoch known before they were made, as a position must not claim too late an epoch.
-pub(crate) fn put_epoch(
-    headers: &mut HeaderMap,
-    name: HeaderName,
-    before: Epoch,
-    connection: &Connection,
-) {
-    if connection.engine().epoch() > Epoch::ZERO && !headers.contains_key(&name) {
-        headers.insert(name, HeaderValue::from(before.get()));
-    }
-}
-
-/// Whole milliseconds, rounded up: an age shown is never too low.
-pub(crate) fn age_ms(age: std::time::Duration) -> HeaderValue {
-    let ms = age.as_nanos().div_ceil(1_000_000).min(u128::from(u64::MAX)) as u64;
-    match AGES.get(ms as usize) {
-        Some(ready) => ready.clone(),
-        None => age_value(ms),
-    }
-}
-
-fn trailers_only(failure: &Failure, content_type: HeaderValue) -> Response<ResponseBody> {
+/// Returns the response to a call that fails before its first message.
+pub(crate) fn trailers_only(failure: Failure) -> Response {
     let mut response = Response::new(ResponseBody::Empty);
-    failure.write_to(response.headers_mut());
-    response
-        .headers_mut()
-        .insert(header::CONTENT_TYPE, content_type);
-    response
+    *response.headers_mut() = failure.into_trailers();
+    with_header(response, header::CONTENT_TYPE, GRPC)
 }
 
-/// The client's own, as etcd answers it.
-fn content_type(headers: &HeaderMap) -> HeaderValue {
-    match headers.get(header::CONTENT_TYPE) {
-        Some(value) if value != CONTENT_TYPE => value.clone(),
-        Some(_) | None => HeaderValue::from_static(CONTENT_TYPE),
+async fn serve(connection: &Arc<Connection>, parts: &Parts, body: Incoming) -> GrpcResult {
+    if parts.method != http::Method::POST {
+        let method = parts.method.as_str();
+        let text = format!("Received a HEADERS frame with :method {method:?} which should be POST");
+        return Err(Failure::new(Code::Internal, text));
+    }
+    let options = CallOptions::parse(&parts.headers)?;
+    let reader = |limit| MessageReader::new(body, options.gzip, limit);
+    let Some(method) = Method::from_path(parts.uri.path()) else {
+        let reader = reader(MESSAGE_BYTES_MAX);
+        return Box::pin(serve_health(connection, parts.uri.path(), reader)).await;
+    };
+    let call = Call { connection, method, options: &options, headers: &parts.headers };
+    if method.shape() == Shape::Unary {
+        let limit = call.frontend().api.max_message_bytes();
+        let message = reader(limit).single().await?;
+        let reply = route::unary(&call, message).await?;
+        return Ok(reply.map(ResponseBody::Message));
+    }
+    let requests = reader(MESSAGE_BYTES_MAX).into_stream();
+    let reply = Box::pin(route::stream(&call, requests)).await?;
+    Ok(reply.map(ResponseBody::Stream))
+}
+
+async fn serve_health(connection: &Connection, path: &str, mut reader: MessageReader<Incoming>) -> GrpcResult {
+    let (frontend, engine) = (&connection.frontend, connection.engine());
+    let body = match path {
+        HEALTH_CHECK => ResponseBody::Message(health::grpc_check(engine, reader.single().await?)?),
+        HEALTH_WATCH => {
+            let message = frontend.unless_draining(reader.single()).await?;
+            ResponseBody::Stream(health::grpc_watch(frontend, message)?)
+        }
+        _ => return Err(Failure::new(Code::Unimplemented, unknown_path(path))),
+    };
+    Ok(Reply::local(engine, body))
+}
+
+/// Returns grpc-go's error text.
+fn unknown_path(path: &str) -> String {
+    let Some((service, method)) = path.strip_prefix('/').and_then(|p| p.rsplit_once('/')) else {
+        return format!("malformed method name: {path:?}");
+    };
+    let mut paths = Method::ALL.iter().map(|m| m.path()).chain([HEALTH_CHECK]);
+    match paths.any(|known| known.split('/').nth(1) == Some(service)) {
+        true => format!("unknown method {method} for service {service}"),
+        false => format!("unknown service {service}"),
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+#[test]
+fn unknown_path_errors_match_grpc_go() {
+    let cases = [
+        (
+            "/etcdserverpb.KV/Nope",
+            "unknown method Nope for service etcdserverpb.KV",
+        ),
+        (
+            "/grpc.health.v1.Health/List",
+            "unknown method List for service grpc.health.v1.Health",
+        ),
+        ("/etcdserverpb.K/Range", "unknown service etcdserverpb.K"),
+        ("/a/b/c", "unknown service a/b"),
+        ("/nope", "malformed method name: \"/nope\""),
+    ];
+    for (path, text) in cases {
+            assert_eq!(unknown_path(path), text);
+        }
+    }
+}

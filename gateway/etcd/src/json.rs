@@ -1,110 +1,186 @@
-//! The HTTP side of the port: etcd's JSON gateway, `/version`, `/metrics` and the health endpoints.
+//! Everything on the port that is not gRPC: the JSON API, `/version`, `/metrics` and health endpoints.
 //!
-//! Owns routes, statuses and headers; everything a call means is the gRPC side's, through the same
-//! handlers. Shapes were taken from running etcds, 3.4.23 and 3.6.16: where they differ, the
-//! home's version decides.
+//! JSON calls are converted to protobuf and use the same handlers as gRPC calls.
 
-mod body;
 mod dialect;
-mod gateway;
-mod probe;
+mod request;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use http::{HeaderValue, Method as HttpMethod, Response, StatusCode, header, request::Parts};
-use http_body::Body;
-use meridian_etcd_api::Method;
-use meridian_runtime::browser::Verdict;
+use bytes::{Buf, Bytes};
+use futures_util::{StreamExt, stream};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header, request::Parts};
+use hyper::body::Incoming;
+use meridian_etcd_api::{Method, Shape, response_to_json};
+use meridian_runtime::{browser::Verdict, limits::add_request_bytes};
+use tonic::Code;
 
-use crate::{body::ResponseBody, call::Connection};
-use dialect::Dialect;
+use self::{dialect::Dialect, request::JsonReader};
+use crate::{
+    body::{JSON, MESSAGE_BYTES_MAX, Response, ResponseBody, plain, respond, single_request, with_header},
+    call::{Call, Connection, Reply, VIA_JSON},
+    failure::Failure,
+    health, limits,
+    metadata::{CallOptions, parse_timeout},
+    route,
+    wire::PREFIX_BYTES,
+};
 
-const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
-const PROMETHEUS: HeaderValue =
-    HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-const JSON: HeaderValue = HeaderValue::from_static("application/json");
+const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Answers one request.
-pub(crate) async fn handle<B>(
-    connection: Arc<Connection>,
-    parts: Parts,
-    body: B,
-) -> Response<ResponseBody>
-where
-    B: Body<Data = Bytes> + Send + Unpin + 'static,
-{
-    match connection.frontend.browsers.check(&parts) {
-        Verdict::Allow(cors) => cors.apply(route(connection, parts, body).await),
+/// The prefix of HTTP headers that carry gRPC metadata.
+const METADATA_PREFIX: &str = "grpc-metadata-";
+const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
+const EPOCH: HeaderName = HeaderName::from_static("grpc-metadata-meridian-epoch");
+
+pub(crate) async fn handle(client: &Arc<Connection>, parts: &Parts, body: Incoming) -> Response {
+    match client.frontend.browsers.check(parts) {
+        Verdict::Allow(cors) => cors.apply(serve(client, parts, body).await),
         Verdict::Respond(response) => response.map(ResponseBody::Full),
     }
 }
 
-async fn route<B>(connection: Arc<Connection>, parts: Parts, body: B) -> Response<ResponseBody>
-where
-    B: Body<Data = Bytes> + Send + Unpin + 'static,
-{
-    if parts.method == HttpMethod::OPTIONS {
+/// Returns the response to a request that exceeds a limit before it starts.
+pub(crate) fn rejection(failure: Failure) -> Response {
+    // etcd 3.4 and 3.5 send `error` as well as `message`.
+    let (code, text) = (failure.code as i32, failure.message);
+    let body = serde_json::json!({"error": text, "code": code, "message": text});
+    respond(StatusCode::TOO_MANY_REQUESTS, JSON, body.to_string())
+}
+
+async fn serve(connection: &Arc<Connection>, parts: &Parts, body: Incoming) -> Response {
+    if parts.method == http::Method::OPTIONS {
         return Response::new(ResponseBody::Empty);
     }
-    let version = connection.engine().home().describe().version;
-    let dialect = Dialect::for_version(version.as_deref());
-    let path = parts.uri.path();
-    if let Some(probe) = probe::Probe::of(path, dialect) {
-        // A probe can wait, and an unread body would be buffered meanwhile.
-        drop(body);
-        let query = parts.uri.query().unwrap_or_default();
-        return match parts.method {
-            HttpMethod::GET => probe::answer(&connection, probe, query, dialect).await,
-            _ => get_only(),
+    let (engine, path) = (connection.engine(), parts.uri.path());
+    let version = engine.home().describe().version.unwrap_or_default();
+    let dialect = Dialect::new(&version);
+    if let Some(rest) = path.strip_prefix("/v3/").or(path.strip_prefix("/v3beta/")) {
+        let method = Method::from_http_route(&format!("/v3/{rest}"));
+        return match method.filter(|method| dialect.has_route(*method)) {
+            None => dialect.not_found(),
+            Some(_) if parts.method != http::Method::POST => dialect.wrong_method(),
+            Some(method) => serve_call(connection, method, &parts.headers, body, dialect)
+                .await
+                .unwrap_or_else(|failure| dialect.error_response(&failure, method.shape())),
         };
     }
-    if path == "/metrics"
-        && let Some(metrics) = &connection.frontend.api.metrics
-    {
-        return respond(StatusCode::OK, PROMETHEUS, metrics.render().into());
+    // A health check can wait, and an unread body would be buffered meanwhile.
+    drop(body);
+    let query = parts.uri.query().unwrap_or_default();
+    let checks = health::checks_at(path).filter(|_| dialect.has_livez());
+    match (path, checks, &connection.frontend.api.metrics) {
+        ("/version" | "/health", ..) | (_, Some(_), _) if parts.method != http::Method::GET => {
+            let response = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+            with_header(response, header::ALLOW, "GET")
+        }
+        ("/version", ..) => dialect.version_response(&version),
+        ("/health", ..) => health::health(engine, query, dialect.since(5, 0)).await,
+        (_, Some(checks), _) => health::run_checks(engine, checks, query).await,
+        ("/metrics", _, Some(metrics)) => respond(StatusCode::OK, PROMETHEUS, metrics.render()),
+        ("/v3", ..) => dialect.redirect(),
+        _ => plain(StatusCode::NOT_FOUND, "404 page not found\n"),
     }
-    if path == "/v3" {
-        return dialect.redirect();
+}
+
+async fn serve_call(
+    connection: &Arc<Connection>,
+    method: Method,
+    headers: &HeaderMap,
+    body: Incoming,
+    dialect: Dialect,
+) -> Result<Response, Failure> {
+    let (epoch, metadata) = (connection.engine().epoch(), request_metadata(headers));
+    let mut options = CallOptions::parse(&metadata)?;
+    if let Some(timeout) = headers.get("grpc-timeout") {
+        let timeout = String::from_utf8_lossy(timeout.as_bytes());
+        options.deadline = Some(parse_timeout(&timeout).map_err(|_| {
+            let text = format!("invalid grpc-timeout: {timeout}");
+            Failure::new(Code::InvalidArgument, text)
+        })?);
     }
-    let Some(rest) = path
-        .strip_prefix("/v3/")
-        .or_else(|| path.strip_prefix("/v3beta/"))
-    else {
-        return plain(StatusCode::NOT_FOUND, "404 page not found\n");
+    let call = Call { connection, method, options: &options, headers: &metadata };
+    let reader = JsonReader::new(body, method, dialect.for_requests());
+    let mut response = match method.shape() {
+        Shape::Unary => unary(&call, reader).await?,
+        Shape::ServerStream | Shape::Bidi => streaming(&call, reader, dialect).await?,
     };
-    match Method::from_http_route(&format!("/v3/{rest}")) {
-        None => dialect.not_found(),
-        Some(method) if !dialect.has_route(method) => dialect.not_found(),
-        Some(_) if parts.method != HttpMethod::POST => dialect.wrong_method(),
-        Some(method) => gateway::answer(connection, method, parts.headers, body, dialect).await,
+    connection.put_epoch(response.headers_mut(), EPOCH, epoch);
+    Ok(response)
+}
+
+async fn unary(call: &Call<'_>, reader: JsonReader) -> Result<Response, Failure> {
+    let limit = call.frontend().api.max_message_bytes();
+    let reply = route::unary(call, reader.single(limit).await?).await?;
+    let text = to_json(call.method, &reply.body[PREFIX_BYTES..])?;
+    limits::reserve_response(call.method, text.len())?;
+    Ok(to_response(reply.map(|_| ResponseBody::Full(text.into()))))
+}
+
+/// As in etcd, the headers are sent with the first message, so that an early error sets the status.
+async fn streaming(call: &Call<'_>, reader: JsonReader, dialect: Dialect) -> Result<Response, Failure> {
+    let method = call.method;
+    let requests = if method.shape() == Shape::Bidi {
+        reader.into_stream()
+    } else {
+        let message = reader.single(MESSAGE_BYTES_MAX);
+        single_request(call.frontend().unless_draining(message).await?)
+    };
+    let mut reply = route::stream(call, requests).await?;
+    let Some(first) = reply.body.next().await.transpose()? else {
+        return Ok(dialect.empty_stream());
+    };
+    add_request_bytes(first.len())?;
+    Ok(to_response(reply.map(|rest| {
+        let lines = stream::iter([Ok(first)]).chain(rest).map(move |frames| {
+            let lines = frames.and_then(|frames| to_lines(method, frames));
+            lines.unwrap_or_else(|failure| (dialect.stream_error(&failure) + "\n").into())
+        });
+        ResponseBody::Chunks(lines.boxed())
+    })))
+}
+
+fn to_lines(method: Method, mut frames: Bytes) -> Result<Bytes, Failure> {
+    let mut text = Vec::new();
+    while !frames.is_empty() {
+        let (_flag, len) = (frames.get_u8(), frames.get_u32());
+        text.extend(b"{\"result\":");
+        text.extend(to_json(method, &frames.split_to(len as usize))?);
+        text.extend(b"}\n");
     }
+    Ok(text.into())
 }
 
-/// What Go's `http.Error` writes.
-fn plain(status: StatusCode, text: impl Into<Bytes>) -> Response<ResponseBody> {
-    let mut response = respond(status, PLAIN, text.into());
-    response.headers_mut().insert(
-        header::X_CONTENT_TYPE_OPTIONS,
-        HeaderValue::from_static("nosniff"),
-    );
-    response
+fn to_json(method: Method, message: &[u8]) -> Result<Vec<u8>, Failure> {
+    response_to_json(method, message).map_err(|error| {
+        tracing::warn!(%error, "response conversion to JSON failed");
+        let text = "meridian: the home's response cannot be converted to JSON; use gRPC";
+        Failure::new(Code::Internal, text)
+    })
 }
 
-fn respond(status: StatusCode, content_type: HeaderValue, body: Bytes) -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Full(body));
-    *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-    response
+/// Turns `Grpc-Metadata-X` into `x`, and keeps `Authorization`.
+fn request_metadata(headers: &HeaderMap) -> HeaderMap {
+    let entries = headers.iter().filter_map(|(name, value)| {
+        let metadata = match name.as_str().strip_prefix(METADATA_PREFIX) {
+            Some(rest) => HeaderName::from_bytes(rest.as_bytes()).ok()?,
+            None if *name == header::AUTHORIZATION => name.clone(),
+            None => return None,
+        };
+        Some((metadata, value.clone()))
+    });
+    let mut metadata: HeaderMap = entries.collect();
+    metadata.insert(VIA_JSON, HeaderValue::from_static("true"));
+    metadata
 }
 
-fn get_only() -> Response<ResponseBody> {
-    let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-    response
-        .headers_mut()
-        .insert(header::ALLOW, HeaderValue::from_static("GET"));
+fn to_response(reply: Reply<ResponseBody>) -> Response {
+    let response = with_header(Response::new(reply.body), header::CONTENT_TYPE, JSON);
+    let mut response = with_header(response, GRPC_CONTENT_TYPE, "application/grpc");
+    for (name, value) in &reply.served_by.into_headers() {
+        if let Ok(name) = HeaderName::try_from([METADATA_PREFIX, name.as_str()].concat()) {
+            response.headers_mut().append(name, value.clone());
+        }
+    }
     response
 }
-
-#[cfg(test)]
-mod tests;

@@ -2,20 +2,16 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use http::{HeaderValue, Request, Response, StatusCode, header};
-use meridian_etcd_api::{EtcdError, Method};
+use meridian_etcd_api::{Method, fields::Fields};
 use meridian_runtime::limits::{self, LimitExceeded, Resource, ResponseKind};
-use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tonic::Code;
 
 use crate::{
-    body::{ResponseBody, Frames},
-    call::Connection,
-    failure::Failure,
-    grpc,
+    body::Frames,
+    call::Call,
+    failure::{Failure, check_size},
 };
 
 /// Memory of one decoded operation or comparison, which can be two bytes on the wire.
@@ -24,37 +20,12 @@ const TXN_ITEM_BYTES: usize = 512;
 /// prost rejects messages that are nested deeper than this.
 const DEPTH_MAX: usize = 100;
 
-impl From<LimitExceeded> for Failure {
-    fn from(_: LimitExceeded) -> Self {
-        EtcdError::TOO_MANY_REQUESTS.into()
-    }
-}
-
-/// The response to a request that is not started.
-pub(crate) fn rejection<B>(request: &Request<B>, exceeded: LimitExceeded) -> Response<ResponseBody> {
-    let failure = Failure::from(exceeded);
-    let mut response = Response::new(ResponseBody::Empty);
-    let content_type = if grpc::is_grpc(request.version(), request.headers()) {
-        failure.write_to(response.headers_mut());
-        "application/grpc"
-    } else {
-        // etcd 3.4 and 3.5 send `error` as well as `message`.
-        let (code, text) = (failure.code as i32, failure.message);
-        let body = serde_json::json!({"error": text, "code": code, "message": text});
-        *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
-        *response.body_mut() = ResponseBody::Full(body.to_string().into());
-        "application/json"
-    };
-    response
-        .headers_mut()
-        .insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response
+/// Enforces etcd's limit on a response, `math.MaxInt32`.
+pub(crate) fn check_response_size(bytes: usize) -> Result<(), Failure> {
+    check_size("trying to send message", bytes, i32::MAX as usize)
 }
 
 /// Reserves memory for the finished response to a call.
-///
-/// # Errors
-/// See [`response_dropped`].
 pub(crate) fn reserve_response(method: Method, bytes: usize) -> Result<(), Failure> {
     limits::reserve_response(bytes, ResponseKind::Complete)
         .map_err(|exceeded| response_dropped(method, exceeded))
@@ -76,15 +47,12 @@ pub(crate) fn response_dropped(method: Method, exceeded: LimitExceeded) -> Failu
 ///
 /// Unread messages would otherwise fill HTTP/2 receive windows. No limit applies to them there, and
 /// on a connection to the home they would block the calls of all other clients.
-pub(crate) fn read_ahead(
-    connection: &Connection,
-    resource: Resource,
-    mut messages: Frames,
-) -> Frames {
-    // The charge of each message bounds the queue.
-    let (sender, mut receiver) = mpsc::channel(tokio::sync::Semaphore::MAX_PERMITS);
-    let account = Arc::clone(&connection.account);
-    connection.frontend.tasks.spawn("read ahead", async move {
+pub(crate) fn read_ahead(call: &Call<'_>, resource: Resource, mut messages: Frames) -> Frames {
+    // The charge of each message limits the queue.
+    let (sender, mut receiver) = mpsc::channel(Semaphore::MAX_PERMITS);
+    let account = Arc::clone(&call.connection.account);
+    let tasks = call.frontend().server.tasks();
+    tasks.spawn("read-ahead", async move {
         loop {
             let message = tokio::select! {
                 () = sender.closed() => return,
@@ -101,42 +69,22 @@ pub(crate) fn read_ahead(
 }
 
 /// Charges the memory that decoding a `TxnRequest` will take.
-///
-/// # Errors
-/// Too many requests.
-pub(crate) fn charge_txn(message: &Bytes) -> Result<(), Failure> {
-    Ok(limits::add_request_bytes(
-        txn_items(message) * TXN_ITEM_BYTES,
-    )?)
+pub(crate) fn charge_txn(message: &[u8]) -> Result<(), LimitExceeded> {
+    limits::add_request_bytes(txn_items(message) * TXN_ITEM_BYTES)
 }
 
 /// Counts the operations and comparisons of an encoded `TxnRequest`, including nested ones.
 pub(crate) fn txn_items(message: &[u8]) -> usize {
     fn count(txn: &[u8], depth: usize) -> usize {
         // `success` and `failure` are fields 2 and 3; `RequestOp.request_txn` is field 4.
-        let nested = |(number, op)| match number {
-            2 | 3 if depth < DEPTH_MAX => submessages(op)
-                .filter(|(number, _)| *number == 4)
-                .map(|(_, txn)| count(txn, depth + 2))
-                .sum(),
-            _ => 0_usize,
-        };
-        submessages(txn).map(|item| 1 + nested(item)).sum()
+        let items = Fields(txn).map(|(number, value)| match (number, value.bytes()) {
+            (2 | 3, Some(op)) if depth < DEPTH_MAX => {
+                let nested = Fields(op).repeated(4).map(|txn| count(txn, depth + 2));
+                1 + nested.sum::<usize>()
+            }
+            (_, item) => usize::from(item.is_some()),
+        });
+        items.sum()
     }
     count(message, 0)
-}
-
-/// The length-delimited fields of a message, up to its first error.
-fn submessages(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
-    std::iter::from_fn(move || {
-        while !message.is_empty() {
-            let (number, wire_type) = decode_key(&mut message).ok()?;
-            if wire_type == WireType::LengthDelimited {
-                let len = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
-                return Some((number, message.split_off(..len)?));
-            }
-            skip_field(wire_type, number, &mut message, DecodeContext::default()).ok()?;
-        }
-        None
-    })
 }

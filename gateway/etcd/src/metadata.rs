@@ -1,248 +1,246 @@
-//! What a call's metadata asks of a gateway, and metadata on its way home and back.
-//!
-//! Owns the names `hasleader`, `client-api-version`, `grpc-timeout`, `grpc-encoding`,
-//! `meridian-min-revision` (a revision, or `EPOCH:REVISION`) and `meridian-max-staleness`. Invariant: what cannot be understood is
-//! refused by name, never ignored. It knows no message.
+//! Parses request metadata and builds response metadata.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::LazyLock,
+    time::{Duration, Instant},
+};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
-use meridian_engine::{Epoch, Level, LostPosition, Position};
+use meridian_engine::{Epoch, Level};
 use meridian_etcd_api::EtcdError;
 use meridian_keyspace::Revision;
 use tonic::{Code, metadata::MetadataMap};
 
-use crate::{failure::Failure, frame};
+use crate::failure::{Failure, is_hop_by_hop};
 
 const MIN_REVISION: &str = "meridian-min-revision";
 const MAX_STALENESS: &str = "meridian-max-staleness";
+const SERVED_BY: HeaderName = HeaderName::from_static("meridian-served-by");
+const STALENESS_MS: HeaderName = HeaderName::from_static("meridian-staleness-ms");
 
-/// What all metadata of a call comes to.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The options that a client sets in a call's metadata.
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CallOptions {
-    /// When the client stops waiting.
     pub(crate) deadline: Option<Instant>,
-    /// Whether the call is to fail while the home has no leader.
-    pub(crate) leader: LeaderWanted,
-    /// Whether messages may come compressed.
-    pub(crate) encoding: Encoding,
-    min_revision: Option<Token>,
+    /// Fail while the home has no leader.
+    pub(crate) require_leader: bool,
+    /// Request messages may be compressed.
+    pub(crate) gzip: bool,
+    pub(crate) min_revision: Option<(Option<Epoch>, Revision)>,
     max_staleness: Option<Duration>,
 }
 
-/// The metadata `hasleader: true`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum LeaderWanted {
-    /// It is there.
-    Yes,
-    /// It is not.
-    #[default]
-    No,
-}
-
-/// The metadata `grpc-encoding`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Encoding {
-    /// Absent, or `identity`.
-    #[default]
-    Identity,
-    /// `gzip`: each message says whether it is compressed.
-    Gzip,
-}
-
-/// What a client has seen: a revision, and of which epoch if it says so.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Token {
-    epoch: Option<Epoch>,
-    revision: Revision,
-}
-
-/// How fresh a read must be: its level, and the revision it must see whatever the level.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ReadOptions {
-    pub(crate) level: Level,
-    pub(crate) floor: Revision,
-    /// A position that must be of the log that is followed.
-    pub(crate) held: Option<Position>,
-    /// What the connection has seen was lost.
-    pub(crate) lost: Option<LostPosition>,
-    /// The replica lacks a write that this gateway has acknowledged.
-    pub(crate) replica_is_late: bool,
-}
-
-impl ReadOptions {
-    /// Whether level and floor are all there is to judge.
-    pub(crate) fn is_plain(&self) -> bool {
-        self.held.is_none() && self.lost.is_none() && !self.replica_is_late
-    }
-}
-
 impl CallOptions {
-    /// Reads a call's headers.
-    ///
-    /// # Errors
-    /// Metadata that cannot be understood, naming it and what would be right.
+    /// Parses the metadata. An invalid value is an error; it is never ignored.
     pub(crate) fn parse(headers: &HeaderMap) -> Result<Self, Failure> {
         let mut options = Self::default();
         for (name, value) in headers {
+            let text = || String::from_utf8_lossy(value.as_bytes());
+            let invalid = |expected: &str| {
+                let text = format!("meridian: metadata {name}: {:?} is not {expected}", text());
+                Failure::new(Code::InvalidArgument, text)
+            };
             match name.as_str() {
-                "grpc-timeout" => options.deadline = Some(deadline(value)?),
-                "grpc-encoding" => options.encoding = encoding(value)?,
-                "hasleader" if value == "true" => options.leader = LeaderWanted::Yes,
+                "grpc-timeout" => options.deadline = Some(parse_timeout(&text())?),
+                "grpc-encoding" => options.gzip = is_gzip(&text())?,
+                "hasleader" if value == "true" => options.require_leader = true,
                 "client-api-version" if std::str::from_utf8(value.as_bytes()).is_err() => {
                     return Err(EtcdError::INVALID_CLIENT_API_VERSION.into());
                 }
-                MIN_REVISION => options.min_revision = Some(min_revision(value)?),
-                MAX_STALENESS => options.max_staleness = Some(max_staleness(value)?),
+                MIN_REVISION => {
+                    let expected = "a revision, such as 1042, or EPOCH:REVISION, such as 3:1042";
+                    let position = parse_position(&text()).ok_or_else(|| invalid(expected))?;
+                    options.min_revision = Some(position);
+                }
+                MAX_STALENESS => {
+                    let age = humantime::parse_duration(&text())
+                        .map_err(|_| invalid("a duration, such as 500ms or 2s"))?;
+                    options.max_staleness = Some(age);
+                }
                 _ => {}
             }
         }
         Ok(options)
     }
 
-    /// The terms of a read whose message says `serializable`, on a connection that has seen
-    /// `floor`. Metadata, if given, names the level; given both, the read keeps to both.
-    pub(crate) fn of_read(&self, serializable: bool, floor: Revision) -> ReadOptions {
-        let token = self.min_revision;
-        let (level, floor) = match (token, self.max_staleness) {
+    /// Returns the level of a read and the lowest revision that it may see.
+    ///
+    /// Metadata overrides the request's `serializable` flag. If both entries are present, both apply.
+    pub(crate) fn read_level(&self, serializable: bool, floor: Revision) -> (Level, Revision) {
+        match (self.min_revision, self.max_staleness) {
             (None, None) if serializable => (Level::Serializable, floor),
             (None, None) => (Level::Linearizable, floor),
-            (Some(token), None) => (Level::Session(token.revision), floor),
+            (Some((_, revision)), None) => (Level::Session(revision), floor),
             (None, Some(age)) => (Level::Bounded(age), floor),
-            (Some(token), Some(age)) => (Level::Bounded(age), floor.max(token.revision)),
-        };
-        let held = token.and_then(|token| {
-            let epoch = token.epoch?;
-            let revision = token.revision;
-            Some(Position { epoch, revision })
-        });
-        ReadOptions {
-            level,
-            floor,
-            held,
-            lost: None,
-            replica_is_late: false,
+            (Some((_, revision)), Some(age)) => (Level::Bounded(age), floor.max(revision)),
         }
     }
 }
 
-fn invalid(name: &str, value: &HeaderValue, expected: &str) -> Failure {
-    let shown = String::from_utf8_lossy(value.as_bytes());
-    let text = format!("meridian: metadata {name}: {shown:?} is not {expected}");
-    Failure::new(Code::InvalidArgument, text)
+fn parse_position(text: &str) -> Option<(Option<Epoch>, Revision)> {
+    let (epoch, revision) = match text.split_once(':') {
+        Some((epoch, revision)) => (Some(Epoch::new(epoch.parse().ok()?)), revision),
+        None => (None, text),
+    };
+    let revision = revision.parse().ok().filter(|number| *number >= 0)?;
+    Some((epoch, Revision::new(revision)))
 }
 
-fn min_revision(value: &HeaderValue) -> Result<Token, Failure> {
-    let token = value.to_str().ok().and_then(|text| {
-        let (epoch, revision) = match text.split_once(':') {
-            Some((epoch, revision)) => (Some(epoch.parse().ok()?), revision),
-            None => (None, text),
-        };
-        let revision = revision.parse::<i64>().ok().filter(|number| *number >= 0)?;
-        Some(Token {
-            epoch: epoch.map(Epoch::new),
-            revision: Revision::new(revision),
-        })
-    });
-    let expected = "a revision, such as 1042, or EPOCH:REVISION, such as 3:1042";
-    token.ok_or_else(|| invalid(MIN_REVISION, value, expected))
-}
-
-fn max_staleness(value: &HeaderValue) -> Result<Duration, Failure> {
-    value
-        .to_str()
-        .ok()
-        .and_then(|text| humantime::parse_duration(text).ok())
-        .ok_or_else(|| invalid(MAX_STALENESS, value, "a duration, such as 500ms or 2s"))
-}
-
-fn encoding(value: &HeaderValue) -> Result<Encoding, Failure> {
-    match value.as_bytes() {
-        b"" | b"identity" => Ok(Encoding::Identity),
-        b"gzip" => Ok(Encoding::Gzip),
-        other => Err(frame::no_decompressor(&String::from_utf8_lossy(other))),
+fn is_gzip(encoding: &str) -> Result<bool, Failure> {
+    if !matches!(encoding, "" | "identity" | "gzip") {
+        let text = format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
+        return Err(Failure::new(Code::Unimplemented, text));
     }
+    Ok(encoding == "gzip")
 }
 
-/// gRPC's `grpc-timeout`: at most eight digits and a unit.
-fn deadline(value: &HeaderValue) -> Result<Instant, Failure> {
-    let text = String::from_utf8_lossy(value.as_bytes());
-    let malformed =
-        |reason: String| Failure::new(Code::Internal, format!("malformed grpc-timeout: {reason}"));
-    if text.len() < 2 {
-        return Err(malformed(format!(
-            "transport: timeout string is too short: {text:?}"
-        )));
-    }
-    if text.len() > 9 {
-        return Err(malformed(format!(
-            "transport: timeout string is too long: {text:?}"
-        )));
-    }
-    let unit = match text.as_bytes()[text.len() - 1] {
-        b'H' => Duration::from_secs(3600),
-        b'M' => Duration::from_secs(60),
-        b'S' => Duration::from_secs(1),
-        b'm' => Duration::from_millis(1),
-        b'u' => Duration::from_micros(1),
-        b'n' => Duration::from_nanos(1),
-        _ => {
-            let reason = format!("transport: timeout unit is not recognized: {text:?}");
-            return Err(malformed(reason));
-        }
+/// Parses a `grpc-timeout` (up to eight digits and a unit) into a deadline.
+pub(crate) fn parse_timeout(text: &str) -> Result<Instant, Failure> {
+    let error = |reason| Failure::new(Code::Internal, format!("malformed grpc-timeout: {reason}"));
+    let invalid = |problem| Err(error(format!("transport: timeout {problem}: {text:?}")));
+    let unit = match text.as_bytes() {
+        [] | [_] => return invalid("string is too short"),
+        _ if text.len() > 9 => return invalid("string is too long"),
+        [.., b'H'] => Duration::from_secs(3600),
+        [.., b'M'] => Duration::from_secs(60),
+        [.., b'S'] => Duration::from_secs(1),
+        [.., b'm'] => Duration::from_millis(1),
+        [.., b'u'] => Duration::from_micros(1),
+        [.., b'n'] => Duration::from_nanos(1),
+        _ => return invalid("unit is not recognized"),
     };
     let digits = &text[..text.len() - 1];
-    // Eight digits of hours at most: far from any overflow of a duration.
-    let count = digits.parse::<u32>().map_err(|_| {
-        malformed(format!(
-            "strconv.ParseInt: parsing {digits:?}: invalid syntax"
-        ))
-    })?;
+    let not_a_number = |_| format!("strconv.ParseInt: parsing {digits:?}: invalid syntax");
+    let count: u32 = digits.parse().map_err(not_a_number).map_err(error)?;
     Ok(Instant::now() + unit * count)
 }
 
-/// The client's metadata as the home is to see it: all but what belongs to this hop, and ours.
+/// Returns the client's metadata that is passed on to the home.
 pub(crate) fn to_home(headers: &HeaderMap) -> MetadataMap {
-    let kept = headers
+    let forwarded = headers
         .iter()
-        .filter(|(name, _)| !is_hop_by_hop(name) && !is_ours(name));
-    MetadataMap::from_headers(kept.map(|(k, v)| (k.clone(), v.clone())).collect())
+        .filter(|(name, _)| !is_hop_by_hop(name) && !name.as_str().starts_with("meridian-"));
+    MetadataMap::from_headers(forwarded.map(|(k, v)| (k.clone(), v.clone())).collect())
 }
 
-/// The home's metadata as the client is to see it.
-pub(crate) fn from_home(metadata: MetadataMap) -> HeaderMap {
-    let mut headers = metadata.into_headers();
-    let drop: Vec<_> = headers
-        .keys()
-        .filter(|name| is_hop_by_hop(name))
-        .cloned()
-        .collect();
-    for name in drop {
-        headers.remove(name);
+/// Where a response came from.
+#[derive(Debug)]
+pub(crate) enum ServedBy {
+    /// This gateway, with the replica's staleness if it is known.
+    Local(Option<Duration>),
+    /// The home, with its response metadata.
+    Home(HeaderMap),
+}
+
+impl ServedBy {
+    pub(crate) fn is_local(&self) -> bool {
+        matches!(self, Self::Local(_))
     }
-    headers
+
+    pub(crate) fn into_headers(self) -> HeaderMap {
+        match self {
+            Self::Local(staleness) => {
+                let mut headers = HeaderMap::with_capacity(3);
+                headers.insert(SERVED_BY, HeaderValue::from_static("local"));
+                if let Some(age) = staleness {
+                    headers.insert(STALENESS_MS, staleness_ms(age));
+                }
+                headers
+            }
+            Self::Home(mut headers) => {
+                headers.insert(SERVED_BY, HeaderValue::from_static("home"));
+                headers
+            }
+        }
+    }
 }
 
-fn is_hop_by_hop(name: &HeaderName) -> bool {
-    let name = name.as_str();
-    name.starts_with("grpc-")
-        || matches!(
-            name,
-            "te" | "content-type"
-                | "content-length"
-                | "user-agent"
-                | "host"
-                | "date"
-                | "server"
-                | "connection"
-                | "trailer"
-                | "transfer-encoding"
-        )
-}
-
-fn is_ours(name: &HeaderName) -> bool {
-    name.as_str().starts_with("meridian-")
+/// Rounds up, so that the reported staleness is never too low.
+fn staleness_ms(age: Duration) -> HeaderValue {
+    fn value(ms: usize) -> HeaderValue {
+        let mut value = HeaderValue::from(ms);
+        // Larger values rarely repeat, and would evict useful entries from the HPACK table.
+        value.set_sensitive(ms >= 8);
+        value
+    }
+    static CACHE: LazyLock<Vec<HeaderValue>> = LazyLock::new(|| (0..1024).map(value).collect());
+    let ms = usize::try_from(age.as_nanos().div_ceil(1_000_000)).unwrap_or(usize::MAX);
+    CACHE.get(ms).cloned().unwrap_or_else(|| value(ms))
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    fn headers(pairs: &[(&str, &str)]) -> HeaderMap {
+        let parse = |(name, value): &(&str, &str)| (name.parse().unwrap(), value.parse().unwrap());
+        pairs.iter().map(parse).collect()
+    }
+
+    fn parse(pairs: &[(&str, &str)]) -> Result<CallOptions, Failure> {
+        CallOptions::parse(&headers(pairs))
+    }
+
+    #[test]
+    fn metadata_overrides_the_read_level() {
+        let (floor, min) = (Revision::new(5), Revision::new(42));
+        let level = |pairs: &[_], serializable| parse(pairs).unwrap().read_level(serializable, floor);
+        let (revision, staleness) = ((MIN_REVISION, "42"), (MAX_STALENESS, "1s 500ms"));
+        let bounded = Level::Bounded(Duration::from_millis(1500));
+        assert_eq!(level(&[], false), (Level::Linearizable, floor));
+        assert_eq!(level(&[], true), (Level::Serializable, floor));
+        assert_eq!(level(&[revision], true), (Level::Session(min), floor));
+        assert_eq!(level(&[staleness], false), (bounded, floor));
+        assert_eq!(level(&[revision, staleness], false), (bounded, min));
+    }
+
+    #[test]
+    fn errors_name_the_invalid_metadata() {
+        for (name, values) in [
+            (MIN_REVISION, ["", "-1", "x", "9999999999999999999999"]),
+            (MAX_STALENESS, ["", "5", "-1s", "soon"]),
+        ] {
+            for value in values {
+                let failure = parse(&[(name, value)]).unwrap_err();
+                assert_eq!(failure.code, Code::InvalidArgument);
+                assert!(failure.message.contains(name), "{failure:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn standard_metadata_is_parsed_like_etcd() {
+        let left = parse_timeout("90S").unwrap() - Instant::now();
+        assert!((60..=90).contains(&left.as_secs()));
+        assert!(parse_timeout("99999999H").is_ok());
+        assert!(!parse(&[("hasleader", "false")]).unwrap().require_leader);
+        for (name, value, code, text) in [
+            ("grpc-timeout", "zz", Code::Internal, "unit is not"),
+            ("grpc-timeout", "S", Code::Internal, "too short"),
+            ("grpc-timeout", "123456789S", Code::Internal, "too long"),
+            ("grpc-encoding", "lz", Code::Unimplemented, "not installed"),
+        ] {
+            let failure = parse(&[(name, value)]).unwrap_err();
+            assert!(failure.code == code && failure.message.contains(text));
+        }
+        let mut headers = HeaderMap::new();
+        let version = HeaderValue::from_bytes(b"3.\xff").unwrap();
+        headers.insert("client-api-version", version);
+        let failure = CallOptions::parse(&headers).unwrap_err();
+        assert!(failure.is(EtcdError::INVALID_CLIENT_API_VERSION));
+    }
+
+    #[test]
+    fn hop_by_hop_metadata_is_not_forwarded() {
+        let names = ["te", "content-type", "grpc-timeout", MIN_REVISION, "token"];
+        let forwarded = to_home(&headers(&names.map(|name| (name, "x"))));
+        assert_eq!(forwarded.into_headers(), headers(&[("token", "x")]));
+    }
+
+    #[test]
+    fn staleness_is_rounded_up() {
+        for (micros, ms) in [(0, "0"), (1, "1"), (250_000, "250"), (5_000_000, "5000")] {
+            assert_eq!(staleness_ms(Duration::from_micros(micros)), ms);
+        }
+    }
+}

@@ -1,22 +1,19 @@
-//! The door's metrics and the counters that `status` shows.
-//!
-//! Labels are bounded: the method table, gRPC's codes, `local` or `home`. A handle is looked up at
-//! its first use and kept, so that a call costs two additions.
+//! The frontend's Prometheus metrics and status counters.
 
 use std::{
     sync::{
         OnceLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use meridian_etcd_api::{Effect, Method};
+use meridian_etcd_api::Method;
 use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_histogram, histogram};
 use serde::Serialize;
 use tonic::Code;
 
-use crate::call::ServedBy;
+use crate::{failure::Failure, metadata::ServedBy};
 
 const CALLS: &str = "meridian_etcd_calls_total";
 const SECONDS: &str = "meridian_etcd_call_seconds";
@@ -26,178 +23,134 @@ const EVENTS: &str = "meridian_etcd_watch_events_total";
 const CONNECTIONS_OPENED: &str = "meridian_etcd_connections_opened_total";
 const CONNECTIONS_CLOSED: &str = "meridian_etcd_connections_closed_total";
 
-/// gRPC has 17 codes, 0 to 16.
-const CODES: usize = 17;
+/// Values of the `served_by` label, indexed by whether the call was local.
+const SERVED_BY: [&str; 2] = ["home", "local"];
 
-/// Describes the metrics to the recorder that is installed.
+/// Registers the help texts of the frontend's metrics.
 pub fn describe_metrics() {
-    describe_counter!(
-        CALLS,
-        "Calls answered, by method, who served them, and gRPC code."
-    );
-    describe_histogram!(
-        SECONDS,
-        Unit::Seconds,
-        "Time a call took in the door, one call in 64, by method and who served it."
-    );
-    describe_counter!(STREAMS_OPENED, "Watch streams opened on the local replica.");
-    describe_counter!(STREAMS_CLOSED, "Of these, streams closed.");
+    describe_counter!(CALLS, "Calls by method, source and gRPC code.");
+    describe_histogram!(SECONDS, Unit::Seconds, "Latency of one in 64 calls.");
+    describe_counter!(STREAMS_OPENED, "Local watch streams opened.");
+    describe_counter!(STREAMS_CLOSED, "Local watch streams closed.");
     describe_counter!(EVENTS, "Watch events delivered.");
     describe_counter!(CONNECTIONS_OPENED, "Client connections opened.");
-    describe_counter!(CONNECTIONS_CLOSED, "Of these, connections closed.");
+    describe_counter!(CONNECTIONS_CLOSED, "Client connections closed.");
 }
 
-/// What `status` shows of a door; each but `connections` only rises.
+/// The frontend's part of `/status.json`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct FrontendStatus {
-    /// Client connections open.
+    /// Open client connections.
     pub connections: u64,
-    /// Connections turned away because too many were open.
+    /// Connections rejected by a connection limit.
     pub connections_refused: u64,
-    /// Reads answered from the replica.
+    /// Reads served from the replica.
     pub reads_local: u64,
-    /// Reads carried home.
+    /// Reads forwarded to the home.
     pub reads_home: u64,
-    /// Writes carried home, all of which the home answered well.
+    /// Successful writes.
     pub writes: u64,
-    /// Calls that failed, whoever refused them.
+    /// Failed calls.
     pub failures: u64,
-    /// Watch streams open on the replica.
+    /// Open watch streams that the replica serves.
     pub watch_streams: u64,
     /// Watch events delivered.
     pub watch_events: u64,
 }
 
-/// One method's handles.
+/// Handles are registered on first use and cached, so that a call needs no lookup by name.
 #[derive(Default)]
 struct MethodMetrics {
-    local: OnceLock<Counter>,
-    home: OnceLock<Counter>,
-    failed: [OnceLock<Counter>; CODES],
-    local_seconds: OnceLock<Histogram>,
-    home_seconds: OnceLock<Histogram>,
+    succeeded: [OnceLock<Counter>; 2],
+    failed: [OnceLock<Counter>; Code::Unauthenticated as usize + 1],
+    seconds: [OnceLock<Histogram>; 2],
 }
 
-/// The handles and counters of a door.
-pub(crate) struct FrontendMetrics {
-    methods: Vec<MethodMetrics>,
+#[derive(Default)]
+struct Totals {
     reads_local: AtomicU64,
     reads_home: AtomicU64,
     writes: AtomicU64,
     failures: AtomicU64,
-    streams_opened: AtomicU64,
-    streams_closed: AtomicU64,
-    events: AtomicU64,
-    opened: Counter,
-    closed: Counter,
-    delivered: Counter,
-    connections_opened: Counter,
-    connections_closed: Counter,
+    watch_streams: AtomicU64,
+    watch_events: AtomicU64,
+}
+
+pub(crate) struct FrontendMetrics {
+    methods: Vec<MethodMetrics>,
+    totals: Totals,
+    streams_opened: Counter,
+    streams_closed: Counter,
+    events: Counter,
+    pub(crate) connections_opened: Counter,
+    pub(crate) connections_closed: Counter,
 }
 
 impl FrontendMetrics {
     pub(crate) fn new() -> Self {
         Self {
-            methods: Method::ALL
-                .iter()
-                .map(|_| MethodMetrics::default())
-                .collect(),
-            reads_local: AtomicU64::new(0),
-            reads_home: AtomicU64::new(0),
-            writes: AtomicU64::new(0),
-            failures: AtomicU64::new(0),
-            streams_opened: AtomicU64::new(0),
-            streams_closed: AtomicU64::new(0),
-            events: AtomicU64::new(0),
-            opened: counter!(STREAMS_OPENED),
-            closed: counter!(STREAMS_CLOSED),
-            delivered: counter!(EVENTS),
+            methods: Method::ALL.iter().map(|_| Default::default()).collect(),
+            totals: Totals::default(),
+            streams_opened: counter!(STREAMS_OPENED),
+            streams_closed: counter!(STREAMS_CLOSED),
+            events: counter!(EVENTS),
             connections_opened: counter!(CONNECTIONS_OPENED),
             connections_closed: counter!(CONNECTIONS_CLOSED),
         }
     }
 
-    /// A call went well.
-    pub(crate) fn succeeded(&self, method: Method, served_by: &ServedBy) {
-        let metrics = &self.methods[method as usize];
-        let (counter, label) = match served_by {
-            ServedBy::Local { .. } => (&metrics.local, "local"),
-            ServedBy::Home { .. } => (&metrics.home, "home"),
+    pub(crate) fn record_call(&self, method: Method, result: Result<&ServedBy, &Failure>) {
+        let handles = &self.methods[method as usize];
+        let (handle, label, code) = match result.map(|source| usize::from(source.is_local())) {
+            Ok(source) => (&handles.succeeded[source], SERVED_BY[source], Code::Ok),
+            Err(failure) => (&handles.failed[failure.code as usize], "none", failure.code),
         };
-        counter
-            .get_or_init(|| calls(method, label, Code::Ok))
-            .increment(1);
-        let counted = match (served_by, method.effect()) {
-            (ServedBy::Local { .. }, _) => &self.reads_local,
-            (ServedBy::Home { .. }, Effect::Read) => &self.reads_home,
-            (ServedBy::Home { .. }, Effect::Write | Effect::Token) => &self.writes,
+        let counter = handle.get_or_init(|| {
+            let code = format!("{code:?}");
+            counter!(CALLS, "method" => method.path(), "served_by" => label, "code" => code)
+        });
+        counter.increment(1);
+        let total = match result {
+            Ok(ServedBy::Local(_)) => &self.totals.reads_local,
+            Ok(ServedBy::Home(_)) if method.is_repeatable() => &self.totals.reads_home,
+            Ok(ServedBy::Home(_)) => &self.totals.writes,
+            Err(_) => &self.totals.failures,
         };
-        counted.fetch_add(1, Ordering::Relaxed);
+        total.fetch_add(1, Relaxed);
     }
 
-    /// A call failed.
-    pub(crate) fn failed(&self, method: Method, code: Code) {
-        let counter = &self.methods[method as usize].failed[code as usize];
-        counter
-            .get_or_init(|| calls(method, "none", code))
-            .increment(1);
-        self.failures.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// How long a call took; told for a sample of them.
-    pub(crate) fn took(&self, method: Method, local: bool, time: Duration) {
-        let metrics = &self.methods[method as usize];
-        let (histogram, label) = if local {
-            (&metrics.local_seconds, "local")
-        } else {
-            (&metrics.home_seconds, "home")
-        };
-        histogram
+    pub(crate) fn record_latency(&self, method: Method, is_local: bool, latency: Duration) {
+        let label = SERVED_BY[usize::from(is_local)];
+        self.methods[method as usize].seconds[usize::from(is_local)]
             .get_or_init(|| histogram!(SECONDS, "method" => method.path(), "served_by" => label))
-            .record(time.as_secs_f64());
-    }
-
-    pub(crate) fn connection_opened(&self) {
-        self.connections_opened.increment(1);
-    }
-
-    pub(crate) fn connection_closed(&self) {
-        self.connections_closed.increment(1);
+            .record(latency);
     }
 
     pub(crate) fn watch_stream_opened(&self) {
-        self.opened.increment(1);
-        self.streams_opened.fetch_add(1, Ordering::Relaxed);
+        self.streams_opened.increment(1);
+        self.totals.watch_streams.fetch_add(1, Relaxed);
     }
 
     pub(crate) fn watch_stream_closed(&self) {
-        self.closed.increment(1);
-        self.streams_closed.fetch_add(1, Ordering::Relaxed);
+        self.streams_closed.increment(1);
+        self.totals.watch_streams.fetch_sub(1, Relaxed);
     }
 
-    pub(crate) fn watch_events(&self, count: usize) {
-        self.delivered.increment(count as u64);
-        self.events.fetch_add(count as u64, Ordering::Relaxed);
+    pub(crate) fn record_events(&self, count: usize) {
+        self.events.increment(count as u64);
+        self.totals.watch_events.fetch_add(count as u64, Relaxed);
     }
 
-    /// What `status` shows; connections are the accept loop's to count.
-    pub(crate) fn status(&self) -> FrontendStatus {
-        let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let closed = get(&self.streams_closed);
+    pub(crate) fn status(&self, connections: u64, connections_refused: u64) -> FrontendStatus {
         FrontendStatus {
-            connections: 0,
-            connections_refused: 0,
-            reads_local: get(&self.reads_local),
-            reads_home: get(&self.reads_home),
-            writes: get(&self.writes),
-            failures: get(&self.failures),
-            watch_streams: get(&self.streams_opened).saturating_sub(closed),
-            watch_events: get(&self.events),
+            connections,
+            connections_refused,
+            reads_local: self.totals.reads_local.load(Relaxed),
+            reads_home: self.totals.reads_home.load(Relaxed),
+            writes: self.totals.writes.load(Relaxed),
+            failures: self.totals.failures.load(Relaxed),
+            watch_streams: self.totals.watch_streams.load(Relaxed),
+            watch_events: self.totals.watch_events.load(Relaxed),
         }
     }
-}
-
-fn calls(method: Method, served_by: &'static str, code: Code) -> Counter {
-    let code = format!("{code:?}");
-    counter!(CALLS, "method" => method.path(), "served_by" => served_by, "code" => code)
 }

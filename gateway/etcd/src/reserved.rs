@@ -3,16 +3,12 @@
 //! A request inside the prefix is denied. A range that extends beyond the prefix behaves as if the
 //! reserved keys did not exist. Operators are exempt from both rules.
 
-mod split;
-pub(crate) mod watch;
-
 use bytes::Bytes;
 use meridian_etcd_api::{
     EtcdError, Method,
     etcdserverpb::{
-        DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
-        LeaseTimeToLiveResponse, PutRequest, RangeRequest, RequestOp, TxnRequest,
-        request_op::Request, response_op::Response,
+        LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+        PutRequest, TxnRequest, request_op::Request,
     },
     v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
     v3lockpb::{LockRequest, UnlockRequest},
@@ -21,14 +17,14 @@ use meridian_keyspace::{KeySpan, RangeQuery, SpanEnd, shared::Step};
 use prost::Message;
 
 use crate::{
-    auth,
-    call::{ForwardedReply, Call},
+    auth::is_operator,
+    call::{Call, UnaryResult},
     failure::Failure,
-    forward, txn, wire,
+    forward,
 };
 
-const PREFIX: &[u8] = b"meridian/";
-const PREFIX_END: &[u8] = b"meridian0";
+pub(crate) const PREFIX: &[u8] = b"meridian/";
+pub(crate) const PREFIX_END: &[u8] = b"meridian0";
 
 /// The ids of the leases with which a mirror marks a standby.
 const LEASES: [i64; 2] = [
@@ -41,6 +37,9 @@ pub(crate) const SPAN: KeySpan<'static> = KeySpan {
     start: PREFIX,
     end: SpanEnd::Before(PREFIX_END),
 };
+
+/// The keys to leave out of a response, if any.
+pub(crate) type Hidden = Option<KeySpan<'static>>;
 
 /// Whether `key` is reserved.
 pub(crate) fn contains(key: &[u8]) -> bool {
@@ -69,21 +68,13 @@ impl Overlap {
     }
 
     /// The largest overlap in a transaction, in either branch and at any depth.
-    fn of_txn(txn: &TxnRequest) -> Self {
-        let compares = txn
-            .compare
-            .iter()
-            .map(|compare| Self::of(&compare.key, &compare.range_end));
-        let ops = txn
-            .success
-            .iter()
-            .chain(&txn.failure)
-            .map(|op| match &op.request {
-                Some(Request::RequestRange(range)) => Self::of(&range.key, &range.range_end),
-                Some(Request::RequestPut(put)) => Self::of(&put.key, &[]),
-                Some(Request::RequestDeleteRange(delete)) => {
-                    Self::of(&delete.key, &delete.range_end)
-                }
+    pub(crate) fn of_txn(txn: &TxnRequest) -> Self {
+        let compares = txn.compare.iter().map(|c| Self::of(&c.key, &c.range_end));
+        let ops = txn.success.iter().chain(&txn.failure);
+        let ops = ops.map(|op| match &op.request {
+            Some(Request::RequestRange(range)) => Self::of(&range.key, &range.range_end),
+            Some(Request::RequestPut(put)) => Self::of(&put.key, &[]),
+            Some(Request::RequestDeleteRange(delete)) => Self::of(&delete.key, &delete.range_end),
                 Some(Request::RequestTxn(nested)) => Self::of_txn(nested),
                 None => Self::Outside,
             });
@@ -91,7 +82,7 @@ impl Overlap {
     }
 
     /// Denies the call, or returns the keys to hide from it.
-    async fn enforce(self, call: &Call<'_>) -> Result<Option<KeySpan<'static>>, Failure> {
+    pub(crate) async fn enforce(self, call: &Call<'_>) -> Result<Hidden, Failure> {
         match self {
             Self::Outside => Ok(None),
             _ if Box::pin(is_operator(call)).await? => Ok(None),
@@ -101,89 +92,21 @@ impl Overlap {
     }
 }
 
-/// Whether the client may use the reserved keys.
-pub(crate) async fn is_operator(call: &Call<'_>) -> Result<bool, Failure> {
-    Ok(call.connection.frontend.api.expose_reserved_keys || auth::is_operator(call).await?)
-}
-
 /// Denies access to a key range, or returns the keys to hide from it.
-pub(crate) async fn check(
-    call: &Call<'_>,
-    key: &[u8],
-    range_end: &[u8],
-) -> Result<Option<KeySpan<'static>>, Failure> {
-    Overlap::of(key, range_end).enforce(call).await
+pub(crate) async fn check(call: &Call<'_>, key: &[u8], end: &[u8]) -> Result<Hidden, Failure> {
+    Overlap::of(key, end).enforce(call).await
 }
 
 /// Decodes a request, and makes sure that the home decodes the same from `message`.
 ///
 /// A message with redundant fields is longer than its canonical form, which then replaces it. This
 /// holds only for messages without enums: a negative enum value can be shorter than its canonical form.
-fn decode<M: Message + Default>(message: &mut Bytes) -> Result<M, Failure> {
-    let request = M::decode(message.clone()).map_err(|error| Failure::unmarshal(&error))?;
+pub(crate) fn decode<M: Message + Default>(message: &mut Bytes) -> Result<M, Failure> {
+    let request = M::decode(message.clone()).map_err(Failure::malformed_request)?;
     if request.encoded_len() != message.len() {
         *message = request.encode_to_vec().into();
     }
     Ok(request)
-}
-
-/// Answers a `Txn`.
-pub(crate) async fn txn(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
-    let request = TxnRequest::decode(message).map_err(|error| Failure::unmarshal(&error))?;
-    if Overlap::of_txn(&request).enforce(call).await?.is_none() {
-        // Never the client's bytes. Unlike prost, etcd takes a `range_end` that is present but empty
-        // for "no end", and does not merge a `oneof` member that occurs twice.
-        return txn::answer(call, &request, request.encode_to_vec().into()).await;
-    }
-    let (reply, response) = Box::pin(split::run(call, &request)).await?;
-    Ok(reply.with_message(&response))
-}
-
-/// Forwards a `Range` that has passed [`check`].
-pub(crate) async fn forward_range(
-    call: &Call<'_>,
-    request: &RangeRequest,
-    hidden: Option<KeySpan<'static>>,
-) -> Result<ForwardedReply, Failure> {
-    let acknowledged = call.engine().acknowledged();
-    // In a transaction a negative revision would not mean "the newest".
-    let mut request = RangeRequest {
-        revision: request.revision.max(0),
-        ..request.clone()
-    };
-    loop {
-        let reply = match hidden {
-            None => forward::unary(call, request.encode_to_vec().into()).await?,
-            Some(_) => Box::pin(as_txn(call, Request::RequestRange(request.clone()))).await?,
-        };
-        let revision = forward::header_revision(&reply.frame[wire::PREFIX_BYTES..]);
-        if !request.serializable || revision >= Some(acknowledged) {
-            return Ok(reply);
-        }
-        // The member that answered lags behind the one that acknowledged a write.
-        request.serializable = false;
-    }
-}
-
-/// Forwards any unary call other than `Range` and `Txn`.
-pub(crate) async fn forward(call: &Call<'_>, mut message: Bytes) -> Result<ForwardedReply, Failure> {
-    match call.method {
-        Method::KvDeleteRange => {
-            let delete: DeleteRangeRequest = decode(&mut message)?;
-            if check(call, &delete.key, &delete.range_end).await?.is_some() {
-                return Box::pin(as_txn(call, Request::RequestDeleteRange(delete))).await;
-            }
-        }
-        Method::LeaseTimeToLive => return Box::pin(time_to_live(call, message)).await,
-        Method::LeaseRevoke => {
-            let LeaseRevokeRequest { id } = decode(&mut message)?;
-            if LEASES.contains(&id) || Box::pin(holds_reserved_keys(call, id)).await? {
-                Overlap::Inside.enforce(call).await?;
-            }
-        }
-        _ => message = check_names(call, message).await?,
-    }
-    forward::unary(call, message).await
 }
 
 /// Denies a request that names one reserved key, lease, lock or election. Returns the message to forward.
@@ -213,29 +136,8 @@ pub(crate) async fn check_names(call: &Call<'_>, mut message: Bytes) -> Result<B
     Ok(message)
 }
 
-/// Runs a spanning read or delete as one transaction on the keys before and after the prefix.
-async fn as_txn(call: &Call<'_>, request: Request) -> Result<ForwardedReply, Failure> {
-    let txn = TxnRequest {
-        success: vec![RequestOp {
-            request: Some(request),
-        }],
-        ..Default::default()
-    };
-    let (reply, mut response) = split::run(&call.with_method(Method::KvTxn), &txn).await?;
-    match response.responses.pop().and_then(|op| op.response) {
-        Some(Response::ResponseRange(mut range)) => {
-            range.header = response.header;
-            Ok(reply.with_message(&range))
-        }
-        Some(Response::ResponseDeleteRange(mut delete)) => {
-            delete.header = response.header;
-            Ok(reply.with_message(&delete))
-        }
-        Some(_) | None => Err(Failure::malformed_response()),
-    }
-}
-
-async fn time_to_live(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply, Failure> {
+/// Handles `LeaseTimeToLive`, and hides the lease's reserved keys.
+pub(crate) async fn time_to_live(call: &Call<'_>, message: Bytes) -> UnaryResult {
     let reply = forward::unary(call, message).await?;
     let mut lease: LeaseTimeToLiveResponse = reply.decode()?;
     if !lease.keys.iter().any(|key| contains(key)) || is_operator(call).await? {
@@ -243,6 +145,15 @@ async fn time_to_live(call: &Call<'_>, message: Bytes) -> Result<ForwardedReply,
     }
     lease.keys.retain(|key| !contains(key));
     Ok(reply.with_message(&lease))
+}
+
+/// Handles `LeaseRevoke`.
+pub(crate) async fn revoke_lease(call: &Call<'_>, mut message: Bytes) -> UnaryResult {
+    let LeaseRevokeRequest { id } = decode(&mut message)?;
+    if LEASES.contains(&id) || holds_reserved_keys(call, id).await? {
+        Overlap::Inside.enforce(call).await?;
+    }
+    forward::unary(call, message).await
 }
 
 /// Whether revoking a lease would delete reserved keys. The home is asked, because the replica may lag.

@@ -1,11 +1,9 @@
-//! Goal: over a real socket, a stock client sees etcd. Method: an embedded home, an engine and this
-//! door in one process; tonic as the gRPC client, bare sockets for what tonic would not send.
+//! Tests of the frontend over real sockets, with an engine and an embedded home in the same process.
 
-mod admitted;
+mod auth;
+mod failover;
+mod harness;
 mod json;
 mod kv;
-mod moved;
-mod raw;
 mod streams;
-mod tls;
-mod world;
+mod transport;

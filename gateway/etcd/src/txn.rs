@@ -1,24 +1,30 @@
-//! `KV.Txn`: answers read-only transactions locally and forwards the others to the home.
-//!
-//! A transaction that would crash etcd is rejected.
+//! `KV.Txn`: serves small read-only transactions locally and forwards the others.
 
-mod answer;
-mod deadly;
-mod request;
-
-use bytes::Bytes;
 use meridian_engine::{Admission, View};
-use meridian_etcd_api::{EtcdError, etcdserverpb::TxnRequest};
-use meridian_keyspace::txn::{self, Txn, TxnError, InvalidTxn};
+use meridian_etcd_api::{
+    EtcdError, convert,
+    etcdserverpb::{
+        RangeRequest, TxnRequest,
+        compare::{CompareResult, CompareTarget},
+        request_op::Request,
+    },
+};
+use meridian_keyspace::{
+    ReadError, SpanEnd,
+    txn::{self, InvalidTxn, Op, OpResult, Txn, TxnError, TxnResult},
+};
 use meridian_runtime::limits::{self, ResponseKind};
+use prost::Message;
 
 use crate::{
-    call::{ForwardedReply, Call},
+    admission::{ReadRequest, admit},
+    body::MESSAGE_BYTES_MAX,
+    call::{Call, Reply, UnaryResult},
     compaction,
-    failure::{Failure, Unread},
+    failure::Failure,
     forward,
-    frame::MESSAGE_BYTES_MAX,
-    read, wire,
+    limits::{check_response_size, txn_items},
+    wire,
 };
 
 /// etcd's default `--max-txn-ops`. The home decides about larger transactions.
@@ -27,128 +33,262 @@ const OPS_MAX: usize = 128;
 /// Operations and comparisons evaluated under the replica's lock. Nesting multiplies etcd's own limit.
 const LOCAL_ITEMS_MAX: usize = 1024;
 
-/// Answers a `Txn`.
-///
-/// # Errors
-/// As etcd's.
-pub(crate) async fn answer(
-    call: &Call<'_>,
-    request: &TxnRequest,
-    message: Bytes,
-) -> Result<ForwardedReply, Failure> {
-    let Some(range) = request::historical_read(request) else {
-        return execute(call, request, message).await;
+/// Records per range that are read under the lock. 128 such ranges take a few milliseconds.
+const LOCAL_RECORDS_MAX: i64 = 64;
+
+/// Runs a transaction that has passed the check for reserved keys.
+pub(crate) async fn run(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
+    let attempt = || execute(call, request);
+    let Some(range) = historical_read(request) else {
+        return attempt().await;
     };
-    let read = || execute(call, request, message.clone());
-    Box::pin(compaction::checked(
-        call,
-        &range.key,
-        request::is_serializable(request),
-        read,
-    ))
-    .await
+    let checked = compaction::checked(call, &range.key, request.is_serializable(), attempt);
+    Box::pin(checked).await
 }
 
-async fn execute(
-    call: &Call<'_>,
-    request: &TxnRequest,
-    message: Bytes,
-) -> Result<ForwardedReply, Failure> {
-    let txn = request::txn_of(request);
-    if !txn.is_read_only() {
-        return write(call, &txn, message).await;
-    }
-    match txn::check(&txn, OPS_MAX) {
-        // The home may have a higher `--max-txn-ops`.
-        Err(InvalidTxn::TooManyOps) => return write(call, &txn, message).await,
-        checked => checked.map_err(refused)?,
-    }
-    if !request::is_light(request)
-        || message.len() > MESSAGE_BYTES_MAX
-        || crate::limits::txn_items(&message) > LOCAL_ITEMS_MAX
-    {
-        return forward::unary(call, message).await;
-    }
-    let options = call.read_options(request::is_serializable(request));
-    match read::admit(call, options, request).await? {
-        Admission::Forward => forward::unary(call, message).await,
-        Admission::Local(view) => match evaluate(&view, &txn, request) {
-            Ok((frame, revision)) => {
-                call.connection.raise_floor(revision);
-                Ok(ForwardedReply {
-                    frame,
-                    served_by: read::local(&view),
-                })
+async fn execute(call: &Call<'_>, request: &TxnRequest) -> UnaryResult {
+    // Never the client's bytes. Unlike prost, etcd takes a `range_end` that is present but empty
+    // for "no end", and does not merge a `oneof` member that occurs twice.
+    let message = request.encode_to_vec();
+    let txn = convert::txn(request);
+    match txn.is_read_only().then(|| txn::check(&txn, OPS_MAX)) {
+        None | Some(Err(InvalidTxn::TooManyOps)) => reject_crashes(&txn)?,
+        Some(Err(error)) => return Err(EtcdError::from(error).into()),
+        Some(Ok(())) => {
+            if is_cheap(request)
+                && message.len() <= MESSAGE_BYTES_MAX
+                && txn_items(&message) <= LOCAL_ITEMS_MAX
+                && let Admission::Local(view) = admit(call, request).await?
+                && let Some(reply) = evaluate(call, &view, &txn, request)?
+            {
+                return Ok(reply);
             }
-            Err(Unread::AskHome) => forward::unary(call, message).await,
-            Err(Unread::Failed(failure)) => Err(failure),
-        },
+        }
     }
+    forward::unary(call, message.into()).await
 }
 
-/// A transaction that may write goes home, unless it would kill it: etcd 3.4 dies of a sort target
-/// that it does not know, and every etcd of what [`deadly`] finds, which is refused as etcd refuses
-/// the same with a bounded delete.
-async fn write(call: &Call<'_>, txn: &Txn, message: Bytes) -> Result<ForwardedReply, Failure> {
-    let deadly = deadly::crashes_etcd(txn);
-    if deadly || request::has_unknown_sort(txn) {
-        txn::check(txn, OPS_MAX).map_err(refused)?;
-    }
-    if deadly {
-        return Err(refused(InvalidTxn::DuplicateKey));
-    }
-    forward::unary(call, message).await
-}
-
-/// One lock for the whole of it: at most [`OPS_MAX`] light reads at one revision.
-fn evaluate(
-    view: &View,
-    txn: &Txn,
-    request: &TxnRequest,
-) -> Result<(Bytes, meridian_keyspace::Revision), Unread> {
-    let (evaluated, revision) = view
-        .keyspace
-        .read(|keyspace| (keyspace.evaluate(txn), keyspace.revision()));
-    let evaluated = evaluated.map_err(unread)?;
-    if revision < view.header.revision {
-        // The home has moved since the view was given.
-        return Err(Unread::AskHome);
-    }
-    let bytes = answer::record_bytes(&evaluated);
-    if bytes > read::ANSWER_BYTES_MAX {
-        return Err(Unread::Failed(read::too_large(bytes)));
-    }
-    // The records are copied twice: into the message, and into its encoding.
-    limits::reserve_response(2 * bytes, ResponseKind::Other)
-        .map_err(|exceeded| Unread::Failed(exceeded.into()))?;
+/// Evaluates a read-only transaction under one lock. Returns `None` if it must be forwarded.
+fn evaluate(call: &Call<'_>, view: &View, txn: &Txn, request: &TxnRequest) -> Result<Option<Reply>, Failure> {
     let mut header = view.header;
-    header.revision = revision;
-    Ok((
-        wire::framed(&answer::response(&header, &evaluated, request)),
-        revision,
-    ))
-}
-
-fn unread(error: TxnError) -> Unread {
-    match error {
-        TxnError::Invalid(refusal) => Unread::Failed(refused(refusal)),
-        TxnError::Read(error) => error.into(),
-        TxnError::LeaseNotFound => Unread::Failed(EtcdError::LEASE_NOT_FOUND.into()),
-    }
-}
-
-fn refused(refusal: InvalidTxn) -> Failure {
-    let error = match refusal {
-        InvalidTxn::EmptyKey => EtcdError::EMPTY_KEY,
-        InvalidTxn::TooManyOps => EtcdError::TOO_MANY_OPS,
-        InvalidTxn::DuplicateKey => EtcdError::DUPLICATE_KEY,
-        InvalidTxn::ValueProvided => EtcdError::VALUE_PROVIDED,
-        InvalidTxn::LeaseProvided => EtcdError::LEASE_PROVIDED,
-        InvalidTxn::KeyNotFound => EtcdError::KEY_NOT_FOUND,
-        InvalidTxn::InvalidSort => EtcdError::INVALID_SORT_OPTION,
+    let result = view.keyspace.read(|keyspace| {
+        header.revision = keyspace.revision();
+        keyspace.evaluate(txn)
+    });
+    let result = match result {
+        Err(TxnError::Read(ReadError::Evicted { .. })) => return Ok(None),
+        result => result.map_err(EtcdError::from)?,
     };
-    error.into()
+    let bytes = record_bytes(&result);
+    check_response_size(bytes)?;
+    // The records are copied twice: into the message, and into its encoding.
+    limits::reserve_response(2 * bytes, ResponseKind::Other)?;
+    let frame = wire::frame_with_header(&header, &convert::txn_response(request, result, None));
+    Ok(call.local_reply(view, header.revision, frame))
+}
+
+/// Returns the size of all records in a result. A transaction can read the same record many times.
+fn record_bytes(result: &TxnResult) -> usize {
+    let bytes = |result: &OpResult| match result {
+        OpResult::Range { records, .. } => records.iter().map(|r| r.encoded().len()).sum(),
+        OpResult::Txn(nested) => record_bytes(nested),
+        OpResult::Put { .. } | OpResult::Delete { .. } => 0,
+    };
+    result.results.iter().map(bytes).sum()
+}
+
+/// Whether the transaction reads only single keys and short unsorted ranges, and has only known enum values.
+fn is_cheap(request: &TxnRequest) -> bool {
+    let mut ops = request.success.iter().chain(&request.failure);
+    request.compare.iter().all(|compare| {
+        compare.range_end.is_empty()
+            && CompareTarget::is_valid(compare.target)
+            && CompareResult::is_valid(compare.result)
+    }) && ops.all(|op| match &op.request {
+        Some(Request::RequestRange(range)) if range.range_end.is_empty() => true,
+        Some(Request::RequestRange(range)) => {
+            (1..=LOCAL_RECORDS_MAX).contains(&range.limit)
+                && !range.count_only
+                && convert::range_query(range).is_ok_and(|query| query.is_plain_scan())
+        }
+        Some(Request::RequestTxn(nested)) => is_cheap(nested),
+        Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) | None => false,
+    })
+}
+
+/// Finds a read at an explicit revision.
+fn historical_read(request: &TxnRequest) -> Option<&RangeRequest> {
+    let mut ops = request.success.iter().chain(&request.failure);
+    ops.find_map(|op| match op.request.as_ref()? {
+        Request::RequestRange(range) => (range.revision > 0).then_some(range),
+        Request::RequestTxn(txn) => historical_read(txn),
+        Request::RequestPut(_) | Request::RequestDeleteRange(_) => None,
+    })
+}
+
+/// Rejects a transaction that would crash etcd. Errors that etcd detects itself take precedence.
+fn reject_crashes(txn: &Txn) -> Result<(), EtcdError> {
+    let checked = check_crashes(txn, None);
+    if checked.is_err() {
+        txn::check(txn, OPS_MAX)?;
+    }
+    Ok(checked.map(drop)?)
+}
+
+/// Searches both branches, in execution order, for the two known ways to crash etcd:
+///
+/// - An unknown sort target crashes 3.4.
+/// - A put with `ignore_value` or `ignore_lease` after a delete of its key crashes every member of 3.4.23
+///   and 3.6.16, and again at each restart. etcd's own check misses deletes that have no end.
+///
+/// `deleted_from` and the result are the lowest start of such a delete, before and after `txn`.
+fn check_crashes<'a>(txn: &'a Txn, deleted_from: Option<&'a [u8]>) -> Result<Option<&'a [u8]>, InvalidTxn> {
+    let mut lowest = deleted_from;
+    for branch in [&txn.success, &txn.failure] {
+        let mut deleted = deleted_from;
+        for op in branch {
+            match op {
+                Op::Delete(delete) if delete.range.span().end == SpanEnd::Unbounded => {
+                    deleted = deleted.into_iter().chain([delete.range.span().start]).min();
+                }
+                Op::Put(put) if (put.ignore_value || put.ignore_lease) && deleted.is_some_and(|start| start <= &put.key[..]) => {
+                    return Err(InvalidTxn::DuplicateKey);
+                }
+                Op::Invalid(InvalidTxn::InvalidSort) => return Err(InvalidTxn::InvalidSort),
+                Op::Txn(nested) => deleted = check_crashes(nested, deleted)?,
+                Op::Delete(_) | Op::Put(_) | Op::Range(_) | Op::Invalid(_) => {}
+            }
+        }
+        lowest = lowest.into_iter().chain(deleted).min();
+    }
+    Ok(lowest)
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use meridian_keyspace::{KeyRange, LeaseId, txn::{DeleteOp, PutOp}};
+
+    use super::*;
+
+    fn request(ops: &[Request]) -> TxnRequest {
+        TxnRequest { success: ops.iter().cloned().map(Into::into).collect(), ..Default::default() }
+    }
+
+    fn range(limit: i64, sort_target: i32, serializable: bool) -> Request {
+        let (key, range_end) = ("a".into(), "z".into());
+        Request::RequestRange(RangeRequest { key, range_end, limit, sort_target, serializable, ..Default::default() })
+    }
+
+    #[test]
+    fn txn_is_serializable_only_if_every_operation_is() {
+        let serializable = request(&[range(1, 0, true)]);
+        assert!(serializable.is_serializable() && request(&[]).is_serializable());
+        assert!(!request(&[range(1, 0, true), range(1, 0, false)]).is_serializable());
+        assert!(!request(&[Request::RequestTxn(serializable)]).is_serializable());
+    }
+
+    #[test]
+    fn unlimited_and_sorted_ranges_are_forwarded() {
+        assert!(is_cheap(&request(&[range(10, 0, false)])));
+        assert!(!is_cheap(&request(&[range(0, 0, false)])));
+        assert!(!is_cheap(&request(&[range(10, 2, false)])));
+    }
+
+    #[test]
+    fn nested_unknown_sort_target_is_rejected() {
+        let nested = Request::RequestTxn(request(&[range(0, 9, false)]));
+        let result = reject_crashes(&convert::txn(&request(&[nested])));
+        assert_eq!(result, Err(EtcdError::INVALID_SORT_OPTION));
+    }
+
+    fn crashes_etcd(txn: &Txn) -> bool {
+        check_crashes(txn, None).is_err()
+    }
+
+fn delete(key: &str, end: &[u8]) -> Op {
+    Op::Delete(DeleteOp {
+        range: KeyRange::from_wire(key.as_bytes(), end),
+        prev_kv: false,
+    })
+}
+
+fn from(key: &str) -> Op {
+    delete(key, b"\0")
+}
+
+fn put(key: &str, ignore_value: bool, ignore_lease: bool) -> Op {
+    Op::Put(PutOp {
+        key: key.to_owned().into(),
+        value: bytes::Bytes::new(),
+        lease: LeaseId::NONE,
+        prev_kv: false,
+        ignore_value,
+        ignore_lease,
+    })
+}
+
+fn keep() -> Op {
+    put("k", true, false)
+}
+
+fn branches(success: Vec<Op>, failure: Vec<Op>) -> Txn {
+    Txn {
+        compare: vec![],
+        success,
+        failure,
+    }
+}
+
+fn then(ops: Vec<Op>) -> Op {
+    Op::Txn(branches(ops, vec![]))
+}
+
+fn or_else(ops: Vec<Op>) -> Op {
+    Op::Txn(branches(vec![], ops))
+}
+
+    /// Each case here and below was run against etcd 3.4.23 and 3.6.16.
+#[test]
+fn put_that_reuses_a_deleted_key_is_detected() {
+    for ops in [
+        vec![from("a"), keep()],
+        vec![from("a"), put("k", false, true)],
+        vec![from("\0"), keep()],
+        vec![from("k"), keep()],
+        vec![delete("b", b"c"), from("a"), keep()],
+        vec![from("z"), from("a"), keep()],
+        vec![from("a"), then(vec![keep()])],
+        vec![then(vec![from("a")]), keep()],
+        vec![then(vec![from("a")]), then(vec![keep()])],
+        vec![then(vec![then(vec![from("a")])]), then(vec![keep()])],
+        vec![or_else(vec![from("a")]), keep()],
+        vec![from("a"), or_else(vec![keep()])],
+    ] {
+        assert!(crashes_etcd(&branches(ops.clone(), vec![])), "{ops:?}");
+        assert!(crashes_etcd(&branches(vec![], ops.clone())), "{ops:?}");
+    }
+}
+
+#[test]
+fn harmless_transactions_pass() {
+    for ops in [
+        vec![],
+        vec![keep(), from("a")],
+        vec![from("z"), keep()],
+        vec![from("a"), put("k", false, false)],
+        vec![then(vec![keep()]), from("a")],
+        vec![then(vec![keep()]), then(vec![from("a")])],
+        vec![keep(), then(vec![from("a")])],
+        // etcd rejects the next two itself, and the third deletes nothing.
+        vec![delete("a", b"z"), keep()],
+        vec![delete("k", b""), keep()],
+        vec![delete("z", b"a"), keep()],
+    ] {
+        assert!(!crashes_etcd(&branches(ops.clone(), vec![])), "{ops:?}");
+    }
+    // Only one of two branches runs.
+    let either = branches(vec![from("a")], vec![keep()]);
+    assert!(!crashes_etcd(&either));
+    assert!(!crashes_etcd(&branches(vec![Op::Txn(either)], vec![])));
+}
+}

@@ -1,179 +1,364 @@
-//! etcd's answers written by hand: header, then slices of records as the log delivered them.
+//! Encodes responses as gRPC frames.
 //!
-//! Owns the few protobuf primitives that takes and the one buffer an answer is written into.
-//! Invariant: what is written here decodes to the message prost would have encoded, fields in
-//! number order, zero fields left out. It knows no transport but gRPC's five-byte message prefix.
-
-pub(crate) mod range;
-pub(crate) mod watch;
+//! Range and watch responses are encoded by hand: the replica stores each record as an encoded
+//! `KeyValue`, which only needs to be copied. The output is identical to prost's.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use meridian_home::ResponseHeader;
+use meridian_keyspace::{Event, RangeSummary, Record};
+use prost::{
+    Message,
+    encoding::{encode_varint, encoded_len_varint},
+};
 
-/// gRPC's message prefix: one byte of flags, four of length.
+/// Length of gRPC's message prefix: a flag byte and a 32-bit length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
-/// Longest encoding of a 64-bit varint.
-const VARINT_BYTES_MAX: usize = 10;
+/// Space for the prefix and the longest header: its tag, its length and four tagged varints.
+const HEADROOM_BYTES: usize = PREFIX_BYTES + 2 + 4 * (1 + 10);
 
-/// Room left in front of a message for what is known last: the prefix, the header field's tag and
-/// length (2), and the header's four numbers with their tags.
-const HEADROOM_BYTES: usize = PREFIX_BYTES + 2 + 4 * (1 + VARINT_BYTES_MAX);
+/// Length of a field whose value is 1 or `true`.
+const FLAG_BYTES: usize = 2;
 
-/// Field 1 of every answer: the header.
-const TAG_HEADER: u8 = 0x0a;
+// Protobuf tags, named after their message and field.
+const HEADER: u8 = 0x0a;
+const RANGE_KVS: u8 = 0x12;
+const RANGE_MORE: u8 = 0x18;
+const RANGE_COUNT: u8 = 0x20;
+const RANGE_STREAM_RESPONSE: u8 = 0x0a;
+const KV_KEY: u8 = 0x0a;
+const KV_CREATE_REVISION: u8 = 0x10;
+const KV_MOD_REVISION: u8 = 0x18;
+const KV_VERSION: u8 = 0x20;
+const KV_LEASE: u8 = 0x30;
+const WATCH_ID: u8 = 0x10;
+const WATCH_FRAGMENT: u8 = 0x38;
+const WATCH_EVENTS: u8 = 0x5a;
+const EVENT_TYPE: u8 = 0x08;
+const EVENT_KV: u8 = 0x12;
+const EVENT_PREV_KV: u8 = 0x1a;
 
-/// One answer that opens with a header, written in one pass: the body first, the header and the
-/// prefix into the room before it when the revision and the length are known.
-pub(crate) struct ResponseBuilder {
-    bytes: BytesMut,
-}
+/// Builds a frame in one buffer. The header and the prefix are written last, in front of the body.
+pub(crate) struct ResponseBuilder(BytesMut);
 
 impl ResponseBuilder {
-    /// Room for a body of about `body_bytes`.
     pub(crate) fn with_capacity(body_bytes: usize) -> Self {
         let mut bytes = BytesMut::with_capacity(HEADROOM_BYTES + body_bytes);
         bytes.put_bytes(0, HEADROOM_BYTES);
-        Self { bytes }
+        Self(bytes)
     }
 
-    /// Where the fields after the header go.
-    pub(crate) fn body(&mut self) -> &mut BytesMut {
-        &mut self.bytes
+    /// Starts with the encoded fields that follow the header.
+    pub(crate) fn from_body(body: &[u8]) -> Self {
+        let mut builder = Self::with_capacity(body.len());
+        builder.0.extend_from_slice(body);
+        builder
     }
 
-    /// Bytes of body written so far.
-    pub(crate) fn body_bytes(&self) -> usize {
-        self.bytes.len() - HEADROOM_BYTES
+    /// Starts with the body of a `RangeResponse` for a single key.
+    pub(crate) fn point(record: Option<&Record>) -> Self {
+        let Some(record) = record else {
+            return Self::with_capacity(0);
+        };
+        // The capacity is exact, because `Bytes` allocates again to take over a buffer with spare space.
+        let mut builder = Self::with_capacity(slice_bytes(record.encoded().len()) + FLAG_BYTES);
+        put_slice(&mut builder.0, RANGE_KVS, record.encoded());
+        put_number(&mut builder.0, RANGE_COUNT, 1);
+        builder
     }
 
-    /// The body alone: a message without a header or a prefix.
-    pub(crate) fn into_body(mut self) -> Bytes {
-        self.bytes.advance(HEADROOM_BYTES);
-        self.bytes.freeze()
+    pub(crate) fn body(&self) -> &[u8] {
+        &self.0[HEADROOM_BYTES..]
     }
 
-    /// The framed message.
-    pub(crate) fn finish(mut self, facts: &ResponseHeader) -> Bytes {
-        let encoded = EncodedHeader::new(facts);
-        let message_start = HEADROOM_BYTES - encoded.len();
-        self.bytes[message_start..HEADROOM_BYTES].copy_from_slice(encoded.as_slice());
-        let start = message_start - PREFIX_BYTES;
-        write_prefix(&mut self.bytes[start..]);
-        self.bytes.advance(start);
-        self.bytes.freeze()
+    /// Adds a record to a `RangeResponse`.
+    pub(crate) fn put_record(&mut self, record: &Record, keys_only: bool) {
+        match keys_only {
+            false => put_slice(&mut self.0, RANGE_KVS, record.encoded()),
+            true => put_without_value(&mut self.0, record),
+        }
+    }
+
+    pub(crate) fn finish_range(mut self, mut header: ResponseHeader, summary: &RangeSummary) -> Bytes {
+        put_number(&mut self.0, RANGE_MORE, summary.more.into());
+        put_number(&mut self.0, RANGE_COUNT, summary.count as u64);
+        header.revision = summary.current;
+        self.finish(&header)
+    }
+
+    pub(crate) fn finish(mut self, header: &ResponseHeader) -> Bytes {
+        let header = EncodedHeader::new(header);
+        let start = HEADROOM_BYTES - header.len;
+        self.0[start..HEADROOM_BYTES].copy_from_slice(header.as_slice());
+        self.0.advance(start - PREFIX_BYTES);
+        write_prefix(&mut self.0);
+        self.0.freeze()
     }
 }
 
-/// The encoded header field, tag and length included; at most [`HEADROOM_BYTES`] less the prefix.
-#[derive(Clone, Copy)]
+/// The `header` field of a response, including its tag and length.
 pub(crate) struct EncodedHeader {
     bytes: [u8; HEADROOM_BYTES],
     len: usize,
 }
 
 impl EncodedHeader {
-    pub(crate) fn new(facts: &ResponseHeader) -> Self {
-        let mut encoded = Self {
-            bytes: [0; HEADROOM_BYTES],
-            len: 2,
-        };
-        encoded.put(0x08, facts.cluster_id);
-        encoded.put(0x10, facts.member_id);
-        encoded.put(0x18, facts.revision.get() as u64);
-        encoded.put(0x20, facts.raft_term);
-        encoded.bytes[0] = TAG_HEADER;
-        // At most 44, so one byte of length.
-        encoded.bytes[1] = (encoded.len - 2) as u8;
-        encoded
+    pub(crate) fn new(header: &ResponseHeader) -> Self {
+        let mut bytes = [0; HEADROOM_BYTES];
+        let mut rest = &mut bytes[2..];
+        put_number(&mut rest, 0x08, header.cluster_id);
+        put_number(&mut rest, 0x10, header.member_id);
+        put_number(&mut rest, 0x18, header.revision.get() as u64);
+        put_number(&mut rest, 0x20, header.raft_term);
+        let len = HEADROOM_BYTES - rest.len();
+        (bytes[0], bytes[1]) = (HEADER, (len - 2) as u8);
+        Self { bytes, len }
     }
 
     pub(crate) fn as_slice(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
+}
 
-    pub(crate) fn len(&self) -> usize {
-        self.len
+/// Encodes events as `WatchResponse` frames for one watcher.
+pub(crate) struct EventEncoder<'a> {
+    pub(crate) header: &'a EncodedHeader,
+    pub(crate) watch_id: i64,
+    pub(crate) prev_kv: bool,
+}
+
+impl EventEncoder<'_> {
+    /// Appends one frame, or none if there are no events. Returns the number of events.
+    pub(crate) fn put<'e>(&self, out: &mut BytesMut, events: impl Iterator<Item = &'e Event>, is_fragment: bool) -> usize {
+        let (start, mut count) = (out.len(), 0);
+        put_frame(out, |out| {
+            out.extend_from_slice(self.header.as_slice());
+            put_number(out, WATCH_ID, self.watch_id as u64);
+            put_number(out, WATCH_FRAGMENT, is_fragment.into());
+            for event in events {
+                self.put_event(out, event);
+                count += 1;
+            }
+        });
+        if count == 0 {
+            out.truncate(start);
+        }
+        count
     }
 
-    fn put(&mut self, tag: u8, mut value: u64) {
-        if value == 0 {
-            return;
+    /// Like [`Self::put`], but each frame has less than `limit` bytes or only one event.
+    pub(crate) fn put_split(&self, out: &mut BytesMut, events: &[&Event], limit: usize) -> usize {
+        let fixed = self.header.len + number_bytes(self.watch_id as u64);
+        let fitting = |events: &[&Event], mut bytes: usize| {
+            let overflow = events.iter().position(|event| {
+                bytes += slice_bytes(self.event_bytes(event));
+                bytes >= limit
+            });
+            overflow.map_or(events.len(), |count| count.max(1))
+        };
+        if fitting(events, fixed) == events.len() {
+            return self.put(out, events.iter().copied(), false);
         }
-        self.push(tag);
-        while value >= 0x80 {
-            self.push(value as u8 | 0x80);
-            value >>= 7;
+        let mut rest = events;
+        while !rest.is_empty() {
+            let (now, later) = rest.split_at(fitting(rest, fixed + FLAG_BYTES));
+            self.put(out, now.iter().copied(), !later.is_empty());
+            rest = later;
         }
-        self.push(value as u8);
+        events.len()
     }
 
-    fn push(&mut self, byte: u8) {
-        self.bytes[self.len] = byte;
-        self.len += 1;
+    fn event_bytes(&self, event: &Event) -> usize {
+        let previous = event.previous.as_ref().filter(|_| self.prev_kv);
+        usize::from(event.record.is_tombstone()) * FLAG_BYTES
+            + slice_bytes(event.record.encoded().len())
+            + previous.map_or(0, |record| slice_bytes(record.encoded().len()))
+    }
+
+    fn put_event(&self, out: &mut BytesMut, event: &Event) {
+        out.put_u8(WATCH_EVENTS);
+        encode_varint(self.event_bytes(event) as u64, out);
+        put_number(out, EVENT_TYPE, event.record.is_tombstone().into());
+        put_slice(out, EVENT_KV, event.record.encoded());
+        if let Some(record) = event.previous.as_ref().filter(|_| self.prev_kv) {
+            put_slice(out, EVENT_PREV_KV, record.encoded());
+        }
     }
 }
 
-/// Writes the prefix of an uncompressed message into the first bytes of `frame`, whose remainder is
-/// the message.
-pub(crate) fn write_prefix(frame: &mut [u8]) {
-    let len = frame.len() - PREFIX_BYTES;
-    let len = u32::try_from(len).expect("messages are bounded far below 4 GiB");
-    frame[0] = 0;
+pub(crate) fn frame(message: &impl Message) -> Bytes {
+    new_frame(message.encoded_len(), |out| message.encode_raw(out))
+}
+
+pub(crate) fn frame_bytes(message: &[u8]) -> Bytes {
+    new_frame(message.len(), |out| out.extend_from_slice(message))
+}
+
+/// Frames a response whose own `header` field is unset.
+pub(crate) fn frame_with_header(header: &ResponseHeader, message: &impl Message) -> Bytes {
+    let mut builder = ResponseBuilder::with_capacity(message.encoded_len());
+    message.encode_raw(&mut builder.0);
+    builder.finish(header)
+}
+
+/// Frames an encoded `RangeResponse` as a `RangeStreamResponse`.
+pub(crate) fn frame_range_chunk(response: &[u8]) -> Bytes {
+    let len = slice_bytes(response.len());
+    new_frame(len, |out| put_slice(out, RANGE_STREAM_RESPONSE, response))
+}
+
+fn new_frame(len: usize, write: impl FnOnce(&mut BytesMut)) -> Bytes {
+    let mut frame = BytesMut::with_capacity(PREFIX_BYTES + len);
+    put_frame(&mut frame, write);
+    frame.freeze()
+}
+
+/// Appends a frame with the message that `write` produces.
+pub(crate) fn put_frame(out: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) {
+    let start = out.len();
+    out.put_bytes(0, PREFIX_BYTES);
+    write(out);
+    write_prefix(&mut out[start..]);
+}
+
+fn write_prefix(frame: &mut [u8]) {
+    let len = u32::try_from(frame.len() - PREFIX_BYTES).expect("messages are smaller than 4 GiB");
     frame[1..PREFIX_BYTES].copy_from_slice(&len.to_be_bytes());
 }
 
-/// A message with its prefix.
-pub(crate) fn framed(message: &impl prost::Message) -> Bytes {
-    let mut frame = BytesMut::with_capacity(PREFIX_BYTES + message.encoded_len());
-    frame.put_bytes(0, PREFIX_BYTES);
-    message.encode_raw(&mut frame);
-    write_prefix(&mut frame);
-    frame.freeze()
-}
-
-/// Encoded bytes with their prefix.
-pub(crate) fn framed_bytes(message: &[u8]) -> Bytes {
-    let mut frame = BytesMut::with_capacity(PREFIX_BYTES + message.len());
-    frame.put_bytes(0, PREFIX_BYTES);
-    frame.extend_from_slice(message);
-    write_prefix(&mut frame);
-    frame.freeze()
-}
-
-pub(crate) fn put_varint(out: &mut BytesMut, mut value: u64) {
-    while value >= 0x80 {
-        out.put_u8(value as u8 | 0x80);
-        value >>= 7;
+fn put_without_value(out: &mut BytesMut, record: &Record) {
+    let fields = record.fields();
+    let numbers = [
+        (KV_CREATE_REVISION, fields.create_revision.get() as u64),
+        (KV_MOD_REVISION, fields.mod_revision.get() as u64),
+        (KV_VERSION, fields.version as u64),
+        (KV_LEASE, fields.lease.get() as u64),
+    ];
+    let len: usize = numbers.iter().map(|(_, value)| number_bytes(*value)).sum();
+    out.put_u8(RANGE_KVS);
+    encode_varint((slice_bytes(fields.key.len()) + len) as u64, out);
+    put_slice(out, KV_KEY, fields.key);
+    for (tag, value) in numbers {
+        put_number(out, tag, value);
     }
-    out.put_u8(value as u8);
 }
 
-/// A number field; zero is left out.
-pub(crate) fn put_number(out: &mut BytesMut, tag: u8, value: u64) {
+#[inline]
+fn put_number(out: &mut impl BufMut, tag: u8, value: u64) {
     if value != 0 {
         out.put_u8(tag);
-        put_varint(out, value);
+        encode_varint(value, out);
     }
 }
 
-/// A bytes or message field.
-pub(crate) fn put_slice(out: &mut BytesMut, tag: u8, value: &[u8]) {
+fn put_slice(out: &mut BytesMut, tag: u8, value: &[u8]) {
     out.put_u8(tag);
-    put_varint(out, value.len() as u64);
+    encode_varint(value.len() as u64, out);
     out.extend_from_slice(value);
 }
 
-/// Bytes of a varint.
-pub(crate) fn varint_bytes(value: u64) -> usize {
-    // Seven bits a byte; zero takes one.
-    (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
+fn number_bytes(value: u64) -> usize {
+    match value {
+        0 => 0,
+        _ => 1 + encoded_len_varint(value),
+    }
 }
 
-/// Bytes of a bytes or message field with a one-byte tag.
-pub(crate) fn slice_bytes(len: usize) -> usize {
-    1 + varint_bytes(len as u64) + len
+fn slice_bytes(len: usize) -> usize {
+    1 + encoded_len_varint(len as u64) + len
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use meridian_etcd_api::{convert, etcdserverpb as pb};
+    use meridian_keyspace::{LeaseId, Revision, record::Fields};
+    use proptest::{collection::vec, option, prelude::*};
+
+    use super::*;
+
+    fn headers(revision: i64) -> (ResponseHeader, Option<pb::ResponseHeader>) {
+        let (cluster_id, member_id, raft_term) = (u64::MAX, 7, 300);
+        let expected = pb::ResponseHeader { cluster_id, member_id, raft_term, revision };
+        let revision = Revision::new(revision);
+        let header = ResponseHeader { cluster_id, member_id, raft_term, revision };
+        (header, Some(expected))
+    }
+
+    prop_compose! {
+        fn record()(
+            key in vec(any::<u8>(), 1..40),
+            value in vec(any::<u8>(), 1..300),
+            numbers in [1..i64::MAX, 1..i64::MAX, 1..1000, 0..3],
+        ) -> Record {
+            Record::new(Fields {
+                key: &key,
+                value: &value,
+                create_revision: Revision::new(numbers[0]),
+                mod_revision: Revision::new(numbers[1]),
+                version: numbers[2],
+                lease: LeaseId::new(numbers[3] << 40),
+            })
+        }
+    }
+
+    prop_compose! {
+        fn event()(put in record(), previous in option::of(record()), deleted in any::<bool>()) -> Event {
+            let record = if deleted { Record::tombstone(put.key(), put.mod_revision()) } else { put };
+            Event { record, previous }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn range_response_matches_prost(
+            records in vec(record(), 0..8),
+            keys_only: bool,
+            more: bool,
+            count in 0..i64::MAX,
+            revision in 1..i64::MAX,
+        ) {
+            let mut builder = ResponseBuilder::with_capacity(0);
+            records.iter().for_each(|record| builder.put_record(record, keys_only));
+            let summary = RangeSummary { current: Revision::new(revision), count, more };
+            let kvs = records.iter().map(|record| convert::key_value(record, keys_only)).collect();
+            let expected = pb::RangeResponse { header: headers(revision).1, kvs, more, count };
+            prop_assert_eq!(builder.finish_range(headers(1).0, &summary), frame(&expected));
+        }
+
+        #[test]
+        fn point_response_matches_prost(record in option::of(record())) {
+            let (ours, header) = headers(5);
+            let kvs: Vec<_> = record.iter().map(|record| convert::key_value(record, false)).collect();
+            let expected = pb::RangeResponse { header, count: kvs.len() as i64, kvs, more: false };
+            prop_assert_eq!(ResponseBuilder::point(record.as_ref()).finish(&ours), frame(&expected));
+        }
+
+        #[test]
+        fn watch_response_matches_prost(events in vec(event(), 0..6), watch_id: i64, prev_kv: bool) {
+            let (ours, header) = headers(8);
+            let mut out = BytesMut::from("earlier");
+            let encoder = EventEncoder { header: &EncodedHeader::new(&ours), watch_id, prev_kv };
+            prop_assert_eq!(encoder.put(&mut out, events.iter(), false), events.len());
+            let events = events.iter().map(|event| convert::event(event, prev_kv)).collect();
+            let expected = pb::WatchResponse { header, watch_id, events, ..Default::default() };
+            let expected = if expected.events.is_empty() { Bytes::new() } else { frame(&expected) };
+            prop_assert_eq!(out.strip_prefix(b"earlier"), Some(&expected[..]));
+        }
+
+        #[test]
+        fn fragments_contain_each_event_once(events in vec(event(), 1..30), limit in 200_usize..3000) {
+            let (ours, header) = headers(8);
+            let (mut out, mut received) = (BytesMut::new(), Vec::new());
+            let encoder = EventEncoder { header: &EncodedHeader::new(&ours), watch_id: 2, prev_kv: true };
+            encoder.put_split(&mut out, &events.iter().collect::<Vec<_>>(), limit);
+            while !out.is_empty() {
+                let len = out.get_uint(PREFIX_BYTES) as usize;
+                let response = pb::WatchResponse::decode(out.split_to(len)).unwrap();
+                prop_assert_eq!((response.header, response.fragment), (header, !out.is_empty()));
+                prop_assert!(len < limit || response.events.len() == 1);
+                received.extend(response.events);
+            }
+            prop_assert!(events.iter().map(|event| convert::event(event, true)).eq(received));
+        }
+    }
+}

@@ -17,7 +17,7 @@ use meridian_delegate::{LinkStatus, NodeDocument, LinkRole};
 use meridian_engine::{Engine, EngineConfig};
 use meridian_gateway_consul::{FrontendHandle as ConsulHandle, FrontendReader as ConsulReader};
 use meridian_gateway_consul::rtt::{NoRttSource, RttSource};
-use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle, StatusReader, FrontendStatus};
+use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle, FrontendStatus};
 use meridian_mirror::status::MirrorStatus;
 use meridian_runtime::{
     TaskGroup,
@@ -84,7 +84,7 @@ pub(crate) struct GatewayView {
     engine: Arc<Engine>,
     limiter: Arc<Limiter>,
     upstream: Upstream,
-    etcd: Option<(StatusReader, SocketAddr)>,
+    etcd: Option<(FrontendHandle, SocketAddr)>,
     consul: Option<ConsulView>,
     mirror: Option<MirrorView>,
     moving: Option<MoveView>,
@@ -138,7 +138,7 @@ impl Gateway {
             limiter,
             engine,
             upstream,
-            etcd: etcd.as_ref().map(|(etcd, listen)| (etcd.reader(), *listen)),
+            etcd: etcd.as_ref().map(|(etcd, listen)| (etcd.clone(), *listen)),
             consul: consul.as_ref().map(|consul| ConsulView {
                 reader: consul.http.reader(),
                 http: consul.http.listen(),

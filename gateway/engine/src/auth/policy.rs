@@ -3,11 +3,17 @@
 use std::{
     collections::HashMap,
     sync::{Arc, OnceLock},
+    time::{Duration, Instant},
 };
 
-use meridian_home::cluster::{AuthPolicy, ReadRange};
+use meridian_home::{
+    CallError, Home,
+    cluster::{AuthPolicy, ReadRange, TokenCheck},
+};
+use parking_lot::Mutex;
+use tokio_util::sync::DropGuard;
 
-use super::user_probes::UserProbes;
+use crate::probe::{ProbeResult, Probes};
 
 /// etcd's administrator role, and the user that always has it.
 pub(super) const ROOT: &str = "root";
@@ -17,6 +23,9 @@ pub const OPERATOR_ROLE: &str = "meridian-operator";
 
 /// The `range_end` of a range without an end.
 const UNBOUNDED: &[u8] = &[0];
+
+/// Ranges checked in one call: etcd's default `--max-txn-ops`.
+const RANGES_PER_CALL: usize = 128;
 
 /// Who a client is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +52,58 @@ pub struct Permissions {
     is_operator: bool,
     /// Sorted, neither overlapping nor adjacent. No `range_end` is empty.
     pub(super) ranges: Vec<ReadRange>,
-    pub(super) probes: OnceLock<UserProbes>,
+    /// Started by the user's first linearizable read. The guard ends their task.
+    pub(crate) probes: OnceLock<(Arc<UserProbes>, DropGuard)>,
+}
+
+/// The current policy, and when it may be used.
+#[derive(Clone)]
+pub(super) struct PolicyState {
+    pub(super) policy: Option<Arc<Policy>>,
+    /// The home refuses to show its users to this node.
+    pub(super) is_refused: bool,
+    /// The policy includes every change acknowledged before this time.
+    pub(super) as_of: Instant,
+    /// When this gateway last saw a change acknowledged.
+    pub(super) changed: Instant,
+    /// Tokens accepted before this time must be checked again.
+    pub(super) tokens_after: Instant,
+    pub(super) has_revision: bool,
+    pub(super) token_ttl: Duration,
+}
+
+impl PolicyState {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+                policy: None,
+                is_refused: false,
+                as_of: now,
+                changed: now,
+                tokens_after: now,
+                has_revision: false,
+                token_ttl: Duration::ZERO,
+        }
+    }
+
+    pub(super) fn confirmed(&self, now: Instant, max_age: Duration) -> Option<&Policy> {
+        let is_current = self.as_of >= self.changed && now.duration_since(self.as_of) <= max_age;
+        self.policy.as_deref().filter(|_| is_current)
+    }
+
+    pub(super) fn version(&self) -> u64 {
+        self.policy.as_ref().map_or(0, |policy| policy.version)
+    }
+
+    pub(super) fn confirm(&mut self, response: &AuthPolicy, as_of: Instant) {
+        if response.version != self.version() {
+            self.policy = Some(Arc::new(Policy::new(response)));
+            self.tokens_after = Instant::now();
+        }
+        self.is_refused = false;
+        self.as_of = as_of;
+        self.has_revision = response.has_revision;
+        self.token_ttl = Duration::from_secs(response.token_ttl_seconds.into());
+    }
 }
 
 impl Policy {
@@ -137,4 +197,45 @@ fn merge(mut granted: Vec<ReadRange>) -> Vec<ReadRange> {
         }
     }
     merged
+}
+
+/// Read-index probes that carry a user's token and also check that user's permissions.
+///
+/// A linearizable read needs a round trip to the home anyway. Because etcd checks the permissions in
+/// the same call, such a read never succeeds after a revocation, however old the local policy is.
+pub(crate) struct UserProbes {
+    probes: Probes,
+    ranges: Vec<ReadRange>,
+    /// The token of the read that joined last.
+    token: Mutex<Vec<u8>>,
+}
+
+impl UserProbes {
+    pub(crate) fn new(user: &Permissions, token: &[u8]) -> Self {
+        Self {
+            probes: Probes::default(),
+            ranges: user.ranges.clone(),
+            token: Mutex::new(token.to_vec()),
+        }
+    }
+
+    pub(crate) fn with_token(&self, token: &[u8]) -> &Probes {
+        token.clone_into(&mut self.token.lock());
+        &self.probes
+    }
+
+    /// Sends probes for waiting reads only. Never returns.
+    pub(crate) async fn run(&self, home: &dyn Home, observe: impl Fn(&ProbeResult)) {
+        const NEVER: Duration = Duration::from_secs(365 * 86_400);
+        let send = |_| async move {
+        let token = &self.token.lock().clone();
+        let check = TokenCheck { home, token };
+        let chunks = self.ranges.chunks(RANGES_PER_CALL);
+        let calls: Vec<_> = chunks.map(|ranges| check.read_index(ranges)).collect();
+        let responses = futures_util::future::try_join_all(calls).await?;
+        let oldest = responses.into_iter().min_by_key(|header| header.revision);
+        oldest.ok_or_else(CallError::no_connection)
+        };
+        self.probes.run(NEVER, send, observe).await;
+    }
 }

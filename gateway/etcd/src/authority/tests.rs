@@ -1,6 +1,4 @@
-//! Goal: an authority that is a URL becomes one that HTTP/2 takes, and every other byte is left as
-//! it was, however the bytes are cut. Method: bytes written by hand or by the h2 client, and h2's
-//! server as the judge.
+//! Checks that only invalid authorities change, however the input is split into chunks.
 
 use bytes::Bytes;
 use http::{Request, uri::Authority};
@@ -27,7 +25,7 @@ fn frame((kind, flags): (u8, u8), payload: &[u8]) -> Vec<u8> {
 
 fn string(bytes: &[u8], huffman: bool) -> Vec<u8> {
     let (flag, bytes) = if huffman {
-        (0x80, huffman::encode(bytes).unwrap())
+        (0x80, hpack::huffman_encode(bytes).unwrap())
     } else {
         (0, bytes.to_vec())
     };
@@ -56,9 +54,9 @@ fn opening(frames: &[Vec<u8>]) -> Vec<u8> {
     [PREFACE, &frame(SETTINGS, b""), &frames.concat()].concat()
 }
 
-/// What comes out, all told, when bytes arrive in these pieces.
+/// Returns the output for input that arrives in these chunks.
 fn rewrite_all<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec<u8>, Rewriter) {
-    let mut rewriter = Rewriter::new();
+    let mut rewriter = Rewriter::default();
     let mut out = Vec::new();
     for chunk in chunks {
         rewriter.push(chunk);
@@ -164,7 +162,7 @@ fn malformed_frames_pass_through() {
         // A Huffman code that no address has, and wrong padding.
         frame(COMPLETE_HEADERS, &[0x41, 0x84, 0xff, 0xff, 0xff, 0xff]),
         frame(COMPLETE_HEADERS, &[0x41, 0x81, 0x00]),
-        // No stand-in makes an authority of it.
+        // Values that cannot be made valid.
         frame(COMPLETE_HEADERS, &header_block(b"a b/", false)),
         frame(COMPLETE_HEADERS, &header_block(b"", false)),
     ];
@@ -204,7 +202,7 @@ fn url_byte() -> impl Strategy<Value = u8> {
     (0..all.len()).prop_map(|index| all[index])
 }
 
-/// Bytes of which none begins a literal authority.
+/// Random bytes that cannot start a literal authority.
 fn garbage() -> impl Strategy<Value = Vec<u8>> {
     let byte = any::<u8>().prop_filter("begins an authority", |b| ![0x41, 0x11, 0x01].contains(b));
     prop::collection::vec(byte, 0..40)
@@ -269,7 +267,7 @@ proptest! {
 
     #[test]
     fn huffman_round_trips(bytes in prop::collection::vec(url_byte(), 0..60)) {
-        prop_assert_eq!(huffman::decode(&huffman::encode(&bytes).unwrap()), Some(bytes));
+        prop_assert_eq!(hpack::huffman_decode(&hpack::huffman_encode(&bytes).unwrap()), Some(bytes));
     }
 }
 
@@ -297,14 +295,14 @@ async fn huffman_code_matches_h2() {
     let path = "/:/@-._~!$&'()*+,;=|azAZ09%20[]";
     let bytes = client_opening(authority, path).await;
     for text in [authority, path] {
-        let coded = huffman::encode(text.as_bytes()).unwrap();
+        let coded = hpack::huffman_encode(text.as_bytes()).unwrap();
         let found = bytes.windows(coded.len()).any(|some| some == coded);
         assert!(found, "{text} is coded in another way");
     }
     check(&bytes, &bytes);
 }
 
-/// Serves what arrives and gives the authorities of the requests.
+/// Runs an h2 server and returns the authorities of its first `count` requests.
 async fn accepted_authorities(stream: Socket<DuplexStream>, count: usize) -> Vec<String> {
     let mut server = h2::server::handshake(stream).await.unwrap();
     let mut seen = Vec::new();

@@ -1,173 +1,94 @@
-//! How etcd's HTTP side speaks, by version: grpc-gateway 1 before 3.6, 2 from then on.
+//! HTTP behavior that depends on the home's version, as observed on etcd 3.4.23 and 3.6.16.
 
-use bytes::Bytes;
-use http::{HeaderValue, Response, StatusCode, header};
-use meridian_etcd_api::{Dialect as RequestDialect, Method};
-use serde::Serialize;
+use http::{StatusCode, header};
+use meridian_etcd_api::{Dialect as RequestDialect, Method, Shape};
+use serde_json::Value;
 use tonic::Code;
 
-use super::{JSON, plain, respond};
-use crate::{body::ResponseBody, failure::Failure};
+use crate::{
+    body::{JSON, Response, ResponseBody, plain, respond, with_header},
+    failure::Failure,
+};
 
-/// The home's version, as far as shapes depend on it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Dialect {
-    minor: u32,
-    patch: u32,
-}
-
-/// What an error is within.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ErrorPlacement {
-    /// A unary call: the error is the body.
-    Body,
-    /// A stream: it is one of its lines.
-    Stream,
-}
-
-#[derive(Serialize)]
-struct BodyV1<'a> {
-    error: &'a str,
-    message: &'a str,
-    code: i32,
-}
-
-#[derive(Serialize)]
-struct StreamV1<'a> {
-    grpc_code: i32,
-    http_code: u16,
-    message: &'a str,
-    http_status: &'a str,
-}
-
-#[derive(Serialize)]
-struct ErrorV2<'a> {
-    code: i32,
-    message: &'a str,
-}
-
-#[derive(Serialize)]
-struct Line<T> {
-    error: T,
-}
+/// The minor and patch version of etcd 3.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+pub(super) struct Dialect(u32, u32);
 
 impl Dialect {
-    /// The dialect of a version such as `3.6.16`; the newest if it is not known.
-    pub(super) fn for_version(version: Option<&str>) -> Self {
-        let newest = Self {
-            minor: u32::MAX,
-            patch: 0,
-        };
-        let Some(version) = version else {
-            return newest;
-        };
-        let mut numbers = version.split(['.', '-', '+']).map(str::parse::<u32>);
+    /// Parses a version such as `3.6.16`. Anything else counts as the newest version.
+    pub(super) fn new(version: &str) -> Self {
+        let mut numbers = version.split(['.', '-', '+']).map(str::parse);
         match (numbers.next(), numbers.next(), numbers.next()) {
-            (Some(Ok(3)), Some(Ok(minor)), Some(Ok(patch))) => Self { minor, patch },
-            _ => newest,
+            (Some(Ok(3)), Some(Ok(minor)), Some(Ok(patch))) => Self(minor, patch),
+            _ => Self(u32::MAX, 0),
         }
     }
 
-    /// Whether errors and unknown routes look as grpc-gateway 2 has them.
+    pub(super) fn since(self, minor: u32, patch: u32) -> bool {
+        self >= Self(minor, patch)
+    }
+
+    /// etcd 3.6 switched to version 2 of grpc-gateway.
     fn is_gateway_v2(self) -> bool {
-        self.minor >= 6
+        self.since(6, 0)
     }
 
-    /// What requests may look like.
     pub(super) fn for_requests(self) -> RequestDialect {
-        if self.is_gateway_v2() {
-            RequestDialect::Lenient
-        } else {
-            RequestDialect::Strict
+        match self.is_gateway_v2() {
+            true => RequestDialect::Lenient,
+            false => RequestDialect::Strict,
         }
-    }
-
-    /// Whether `/health` gives its reason.
-    pub(super) fn has_reason(self) -> bool {
-        self.minor >= 5
-    }
-
-    /// Whether `/version` tells the storage version.
-    pub(super) fn has_storage_version(self) -> bool {
-        self.minor >= 6
     }
 
     /// Whether `/livez` and `/readyz` exist.
-    pub(super) fn has_probes(self) -> bool {
-        match self.minor {
-            0..4 => false,
-            4 => self.patch >= 29,
-            5 => self.patch >= 11,
-            6.. => true,
-        }
+    pub(super) fn has_livez(self) -> bool {
+        self.since(5, 11) || (self.since(4, 29) && !self.since(5, 0))
     }
 
-    /// Whether that version's gateway has a method's routes.
     pub(super) fn has_route(self, method: Method) -> bool {
-        let since = if matches!(method, Method::AuthStatus | Method::MaintenanceDowngrade) {
-            Self { minor: 5, patch: 0 }
-        } else if method == Method::MaintenanceHashKv {
-            // Before, its route was that of `Hash`.
-            Self { minor: 5, patch: 1 }
-        } else {
-            return true;
-        };
-        self >= since
-    }
-
-    /// What a stream without a message says it is.
-    pub(super) fn empty_stream_content_type(self) -> Option<HeaderValue> {
-        (!self.is_gateway_v2()).then_some(JSON)
-    }
-
-    /// A failed call.
-    pub(super) fn failure(self, failure: &Failure, placement: ErrorPlacement) -> Response<ResponseBody> {
-        let mut text = self.failure_text(failure, placement);
-        if placement == ErrorPlacement::Stream && self.is_gateway_v2() {
-            text.push(b'\n');
+        match method {
+            Method::AuthStatus | Method::MaintenanceDowngrade => self.since(5, 0),
+            Method::MaintenanceHashKv => self.since(5, 1),
+            _ => true,
         }
-        respond(self.http_status(failure.code), JSON, text.into())
     }
 
-    /// The line that ends a stream which had begun well.
-    pub(super) fn failure_line(self, failure: &Failure) -> Bytes {
-        let mut text = self.failure_text(failure, ErrorPlacement::Stream);
-        text.push(b'\n');
-        text.into()
-    }
-
-    fn failure_text(self, failure: &Failure, placement: ErrorPlacement) -> Vec<u8> {
-        let (code, message) = (failure.code as i32, failure.message.as_ref());
-        let status = self.http_status(failure.code);
-        let written = match (self.is_gateway_v2(), placement) {
-            (false, ErrorPlacement::Body) => serde_json::to_string(&BodyV1 {
-                error: message,
-                message,
-                code,
-            }),
-            (false, ErrorPlacement::Stream) => {
-                let http_status = status.canonical_reason().unwrap_or_default();
-                let http_code = status.as_u16();
-                let error = StreamV1 {
-                    grpc_code: code,
-                    http_code,
-                    message,
-                    http_status,
-                };
-                serde_json::to_string(&Line { error })
-            }
-            (true, ErrorPlacement::Body) => serde_json::to_string(&ErrorV2 { code, message }),
-            (true, ErrorPlacement::Stream) => serde_json::to_string(&Line {
-                error: ErrorV2 { code, message },
-            }),
+    /// Returns the response to a call that fails before its first message.
+    pub(super) fn error_response(self, failure: &Failure, shape: Shape) -> Response {
+        let (code, message) = (failure.code as i32, self.quote(&failure.message));
+        let text = match (shape == Shape::Unary, self.is_gateway_v2()) {
+            (true, true) => format!(r#"{{"code":{code},"message":{message}}}"#),
+            (true, false) => format!(r#"{{"error":{message},"message":{message},"code":{code}}}"#),
+            (false, true) => self.stream_error(failure) + "\n",
+            (false, false) => self.stream_error(failure),
         };
-        let text = written.expect("strings and numbers are always JSON");
+        respond(self.http_status(failure.code), JSON, text)
+    }
+
+    /// Returns the last line of a failed stream, without a newline.
+    pub(super) fn stream_error(self, failure: &Failure) -> String {
+        let (code, message) = (failure.code as i32, self.quote(&failure.message));
         if self.is_gateway_v2() {
-            text.into_bytes()
-        } else {
-            escaped_for_html(&text).into_bytes()
+            return format!(r#"{{"error":{{"code":{code},"message":{message}}}}}"#);
         }
+        let status = self.http_status(failure.code);
+        format!(
+            r#"{{"error":{{"grpc_code":{code},"http_code":{},"message":{message},"http_status":"{}"}}}}"#,
+            status.as_u16(),
+            status.canonical_reason().unwrap_or_default(),
+        )
     }
+
+    /// Returns `text` as a JSON string. Before 3.6, etcd also escapes it for HTML.
+    fn quote(self, text: &str) -> String {
+        let text = Value::from(text).to_string();
+        if self.is_gateway_v2() {
+            return text;
+        }
+    text.replace('<', "\\u003c")
+        .replace('>', "\\u003e")
+        .replace('&', "\\u0026")
+}
 
     fn http_status(self, code: Code) -> StatusCode {
         match code {
@@ -192,51 +113,93 @@ impl Dialect {
         }
     }
 
-    /// A path below `/v3/` that is no route.
-    pub(super) fn not_found(self) -> Response<ResponseBody> {
-        if self.is_gateway_v2() {
-            let body = Bytes::from_static(br#"{"code":5,"message":"Not Found"}"#);
-            respond(StatusCode::NOT_FOUND, JSON, body)
-        } else {
-            plain(StatusCode::NOT_FOUND, "Not Found\n")
+    pub(super) fn empty_stream(self) -> Response {
+        let chunks = Box::pin(futures_util::stream::empty());
+        let response = Response::new(ResponseBody::Chunks(chunks));
+        match self.is_gateway_v2() {
+            true => response,
+            false => with_header(response, header::CONTENT_TYPE, JSON),
         }
     }
 
-    /// A route asked with another method than `POST`.
-    pub(super) fn wrong_method(self) -> Response<ResponseBody> {
-        if self.is_gateway_v2() {
-            let body = Bytes::from_static(br#"{"code":12,"message":"Method Not Allowed"}"#);
-            respond(StatusCode::NOT_IMPLEMENTED, JSON, body)
-        } else {
-            plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n")
+    pub(super) fn not_found(self) -> Response {
+        match self.is_gateway_v2() {
+            true => self.error_response(&Failure::new(Code::NotFound, "Not Found"), Shape::Unary),
+            false => plain(StatusCode::NOT_FOUND, "Not Found\n"),
         }
     }
 
-    /// `/v3`, as Go's mux sends it on.
-    pub(super) fn redirect(self) -> Response<ResponseBody> {
-        let (status, text) = if self.is_gateway_v2() {
-            (
-                StatusCode::TEMPORARY_REDIRECT,
-                "<a href=\"/v3/\">Temporary Redirect</a>.\n\n",
-            )
-        } else {
-            (
-                StatusCode::MOVED_PERMANENTLY,
-                "<a href=\"/v3/\">Moved Permanently</a>.\n\n",
-            )
+    pub(super) fn wrong_method(self) -> Response {
+        let failure = Failure::new(Code::Unimplemented, "Method Not Allowed");
+        match self.is_gateway_v2() {
+            true => self.error_response(&failure, Shape::Unary),
+            false => plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
+        }
+    }
+
+    /// Redirects `/v3` to `/v3/`, like Go's router.
+    pub(super) fn redirect(self) -> Response {
+        let (status, text) = match self.is_gateway_v2() {
+            true => (StatusCode::TEMPORARY_REDIRECT, "Temporary Redirect"),
+            false => (StatusCode::MOVED_PERMANENTLY, "Moved Permanently"),
         };
-        let content_type = HeaderValue::from_static("text/html; charset=utf-8");
-        let mut response = respond(status, content_type, text.into());
-        response
-            .headers_mut()
-            .insert(header::LOCATION, HeaderValue::from_static("/v3/"));
-        response
+        let link = format!("<a href=\"/v3/\">{text}</a>.\n\n");
+        let response = respond(status, "text/html; charset=utf-8", link);
+        with_header(response, header::LOCATION, "/v3/")
+    }
+
+    pub(super) fn version_response(self, server: &str) -> Response {
+    let cluster = match server.rsplit_once('.') {
+        Some((minor, _)) => format!("{minor}.0"),
+        None => "not_decided".to_owned(),
+    };
+    let mut text = format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}""#);
+        if self.since(6, 0) && !server.is_empty() {
+            text += &format!(r#","storage":"{cluster}""#);
+        }
+        respond(StatusCode::OK, JSON, text + "}")
     }
 }
 
-/// Go's JSON writes these three as escapes.
-fn escaped_for_html(text: &str) -> String {
-    text.replace('<', "\\u003c")
-        .replace('>', "\\u003e")
-        .replace('&', "\\u0026")
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD: Dialect = Dialect(4, 23);
+    const NEW: Dialect = Dialect(6, 16);
+
+    fn text(response: Response) -> String {
+        let ResponseBody::Full(body) = response.body() else {
+            panic!("the body is streamed")
+        };
+        format!("{} {}", response.status().as_u16(), String::from_utf8_lossy(body))
+    }
+
+    #[test]
+    fn errors_match_the_etcd_version() {
+        let failure = Failure::new(Code::FailedPrecondition, "a<b");
+        let error = |dialect: Dialect, shape| text(dialect.error_response(&failure, shape));
+        assert_eq!(error(OLD, Shape::Unary), r#"412 {"error":"a\u003cb","message":"a\u003cb","code":9}"#);
+        assert_eq!(error(NEW, Shape::Unary), r#"400 {"code":9,"message":"a<b"}"#);
+        assert_eq!(
+            error(OLD, Shape::Bidi),
+            r#"412 {"error":{"grpc_code":9,"http_code":412,"message":"a\u003cb","http_status":"Precondition Failed"}}"#
+        );
+        assert_eq!(error(NEW, Shape::Bidi), "400 {\"error\":{\"code\":9,\"message\":\"a<b\"}}\n");
+    }
+
+    #[test]
+    fn routing_errors_match_the_etcd_version() {
+        assert_eq!(text(OLD.not_found()), "404 Not Found\n");
+        assert_eq!(text(NEW.not_found()), r#"404 {"code":5,"message":"Not Found"}"#);
+        assert_eq!(text(OLD.wrong_method()), "405 Method Not Allowed\n");
+        assert_eq!(text(NEW.wrong_method()), r#"501 {"code":12,"message":"Method Not Allowed"}"#);
+    }
+
+    #[test]
+    fn livez_exists_since_3_4_29_and_3_5_11() {
+        let has_livez = |version| Dialect::new(version).has_livez();
+        assert!(["3.4.29", "3.5.11", "3.6.0", ""].into_iter().all(has_livez));
+        assert!(!["3.4.23", "3.5.10"].into_iter().any(has_livez));
+    }
 }

@@ -1,14 +1,14 @@
-//! The HTTP side, over bare sockets.
+//! The JSON API and the health endpoints, over raw sockets.
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
 
-use super::world::{TestGateway, put, with_timeout};
+use super::harness::{TestGateway, put, with_timeout};
 
-/// Sends a request and gives status and headers, and the body as it stands when `until` is in it
-/// or the server closes.
+/// Sends a request and returns the response's head and body. Reads until the body contains `until` or, if
+/// that is empty, is complete.
 async fn exchange(gateway: &TestGateway, head: &str, body: &str, until: &str) -> (String, String) {
     let mut socket = TcpStream::connect(gateway.address).await.unwrap();
     let len = body.len();
@@ -26,7 +26,7 @@ async fn exchange(gateway: &TestGateway, head: &str, body: &str, until: &str) ->
         }
     })
     .await;
-    let (head, body) = text.split_once("\r\n\r\n").expect("a whole head");
+    let (head, body) = text.split_once("\r\n\r\n").unwrap();
     (head.to_owned(), body.to_owned())
 }
 

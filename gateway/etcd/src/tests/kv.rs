@@ -13,7 +13,7 @@ use meridian_etcd_api::{
 };
 use tonic::{Code, Status, metadata::MetadataValue};
 
-use super::world::{ADVERTISED, NODE, TestGateway, get, put, with_timeout};
+use super::harness::{ADVERTISED, NODE, TestGateway, get, put, with_timeout};
 
 fn all() -> RangeRequest {
     RangeRequest {
@@ -31,7 +31,7 @@ fn serializable(request: RangeRequest) -> RangeRequest {
 }
 
 fn assert_error(result: Result<impl Sized, Status>, error: EtcdError) {
-    let status = result.err().expect("it is refused");
+    let status = result.err().unwrap();
     assert_eq!(
         (status.code(), status.message()),
         (error.code(), error.message())
@@ -302,7 +302,7 @@ async fn transaction_that_would_crash_etcd_is_rejected() {
     };
     let crashing = of(vec![delete.clone(), keep("k")]);
     assert_error(kv.txn(crashing).await, EtcdError::DUPLICATE_KEY);
-    // What etcd finds first is told first.
+    // Errors that etcd detects itself take precedence.
     let crashing = of(vec![delete.clone(), keep("k"), keep("")]);
     assert_error(kv.txn(crashing).await, EtcdError::EMPTY_KEY);
     let harmless = of(vec![keep("k"), delete]);

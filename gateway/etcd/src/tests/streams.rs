@@ -20,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming, metadata::MetadataValue, transport::Channel};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
-use super::world::{TestGateway, put, with_timeout};
+use super::harness::{TestGateway, put, with_timeout};
 
 /// One client watch stream.
 pub(super) struct WatchStream {
@@ -32,7 +32,7 @@ impl WatchStream {
     pub(super) async fn open(gateway: &TestGateway) -> Self {
         Self::open_with(gateway, false)
             .await
-            .expect("the door opens it")
+            .unwrap()
     }
 
     async fn open_with(gateway: &TestGateway, hasleader: bool) -> Result<Self, Status> {
@@ -62,7 +62,7 @@ impl WatchStream {
         self.requests
             .send(request)
             .await
-            .expect("the stream is open");
+            .unwrap();
     }
 
     pub(super) async fn create(&self, create: WatchCreateRequest) {
@@ -72,8 +72,8 @@ impl WatchStream {
     pub(super) async fn next(&mut self) -> WatchResponse {
         with_timeout(self.responses.message())
             .await
-            .expect("no error")
-            .expect("not the end")
+            .unwrap()
+            .unwrap()
     }
 
     pub(super) async fn failed(&mut self) -> Status {
@@ -341,7 +341,7 @@ async fn leader_loss_ends_only_streams_that_require_a_leader() {
     let refused = WatchStream::open_with(&gateway, true)
         .await
         .err()
-        .expect("it is refused");
+        .unwrap();
     assert_eq!(refused.message(), "etcdserver: no leader");
     gateway.upstream.reconnect();
     let mut kv = gateway.kv().await;
@@ -361,7 +361,7 @@ async fn enabling_auth_ends_anonymous_watches() {
     let status = stream.failed().await;
     assert_eq!(status.code(), Code::Unavailable);
     assert!(status.message().contains("authentication"), "{status:?}");
-    // From now on everything is the home's to answer, and a watch its to admit.
+    // An anonymous read is now forwarded, and a new watch needs a token.
     let mut kv = gateway.kv().await;
     let request = RangeRequest {
         key: "foo".into(),
@@ -372,7 +372,7 @@ async fn enabling_auth_ends_anonymous_watches() {
     assert_eq!(response.metadata().get("meridian-served-by").unwrap(), "home");
     gateway
         .engine
-        .note_login("root", b"secret.1", std::time::Instant::now());
+        .auth().note_login("root", b"secret.1", std::time::Instant::now());
     let mut stream = WatchStream::open(&gateway).await;
     stream.create(watch_key("foo")).await;
     assert!(stream.next().await.created);
@@ -389,7 +389,7 @@ async fn draining_ends_streams_as_unavailable() {
     stream.create(watch_key("foo")).await;
     stream.next().await;
     assert_eq!(gateway.frontend.status().watch_streams, 1);
-    let reader = gateway.frontend.reader();
+    let reader = gateway.frontend.clone();
     let (status, ()) = tokio::join!(stream.failed(), gateway.stop());
     assert_eq!(status.code(), Code::Unavailable);
     assert_eq!(reader.status().watch_streams, 0);

@@ -1,0 +1,176 @@
+//! Starts the engine, and runs the tasks that probe the home and track its authentication setting.
+
+use std::{
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::Duration,
+};
+
+use futures_util::FutureExt;
+use meridian_home::{EtcdError, Home, ReadIndex};
+use meridian_revlog::Log;
+use meridian_runtime::TaskGroup;
+use metrics::counter;
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    engine::{Engine, EngineConfig},
+    metrics::{HANDLES, PROBE_FAILURES},
+    mode::Mode,
+    probe::{ProbeResult, Urgency},
+    replication::{Derived, Replicator},
+};
+
+/// How often the authentication setting is checked. In local mode, rejected probes normally detect
+/// it first; the slow check covers a home that accepts this node's certificate as a login.
+const AUTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const LOCAL_AUTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Longer than the `Home`'s timeouts for a call and a read index together.
+const AUTH_CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+
+impl Engine {
+    /// Starts an engine. It loads the replica in the background.
+    pub fn start(
+        config: EngineConfig,
+        home: Arc<dyn Home>,
+        log: Arc<dyn Log>,
+        tasks: &TaskGroup,
+    ) -> Arc<Self> {
+        Self::start_with_derived(config, home, log, Vec::new(), tasks)
+    }
+
+    /// Starts an engine that also keeps `derived` up to date.
+    pub fn start_with_derived(
+        config: EngineConfig,
+        home: Arc<dyn Home>,
+        log: Arc<dyn Log>,
+        derived: Vec<Arc<dyn Derived>>,
+        tasks: &TaskGroup,
+    ) -> Arc<Self> {
+        let engine = Arc::new(Self::new(config, home, tasks.child("engine")));
+        let tasks = &engine.tasks;
+        let replicator = Replicator::new(engine.clone(), log, derived);
+        let installed = Arc::clone(&replicator.installed);
+        tasks.spawn_until_stopped("replica", replicator.run());
+        tasks.spawn_until_stopped("probes", probe_anonymously(engine.clone()));
+        tasks.spawn_until_stopped("mode", track_mode(engine.clone(), installed));
+        tasks.spawn_until_stopped("auth", authorize(engine.clone()));
+        engine
+    }
+}
+
+async fn probe_anonymously(engine: Arc<Engine>) {
+    let send = |urgency| match urgency {
+        Urgency::Awaited => engine.home().read_index(ReadIndex::Anonymous),
+        Urgency::Idle => engine.home().read_index(ReadIndex::Shared),
+    };
+    let observe = |result: &ProbeResult| {
+        engine.record_probe(result);
+        engine.health.record(result.as_ref().err());
+        match result {
+            Ok(probe) => {
+                HANDLES.probes.increment(1);
+                HANDLES.probe_seconds.record(probe.sent.elapsed());
+            }
+            Err(error) => {
+                counter!(PROBE_FAILURES).increment(1);
+                if error.is_auth_required() {
+                    engine.mode.require_auth();
+                }
+            }
+        }
+    };
+    let interval = engine.probe_interval();
+    engine.probes.anonymous.run(interval, send, observe).await;
+}
+
+/// Opens the replica to anonymous clients only while the home reports that authentication is off.
+async fn track_mode(engine: Arc<Engine>, replica_installed: Arc<Notify>) {
+    loop {
+        let generation = engine.mode.auth_generation.load(SeqCst);
+        if let Ok(Some(enabled)) = timeout(AUTH_CHECK_TIMEOUT, is_auth_enabled(&engine)).await {
+            engine.mode.apply_auth_check(generation, || match enabled {
+                true => Mode::Authorizing,
+                false if engine.replica.is_loaded() => Mode::Local,
+                false => Mode::Starting,
+            });
+        }
+        let mode = engine.mode();
+        let interval = match mode {
+            Mode::Local => LOCAL_AUTH_CHECK_INTERVAL,
+            Mode::Starting | Mode::Authorizing => AUTH_CHECK_INTERVAL,
+        };
+        tokio::select! {
+            () = sleep(interval) => {}
+            () = replica_installed.notified() => {}
+            _ = engine.wait_for_mode_change(mode) => {}
+        }
+    }
+}
+
+/// Returns `None` if the home is unavailable.
+async fn is_auth_enabled(engine: &Engine) -> Option<bool> {
+    // A rejected probe is proof enough, and saves etcd a raft proposal.
+    let is_rejected = engine.requires_auth() && engine.health.rejects_anonymous_probes();
+    if is_rejected || engine.home().auth_enabled().await.ok()? {
+        return Some(true);
+    }
+    if engine.mode() == Mode::Local {
+        return Some(false);
+    }
+    // A lagging member can wrongly report "off", so confirm it with a linearizable call. That also
+    // provides the cluster id before the first local response.
+    match engine.probes.anonymous.join().await {
+        Ok(_) => Some(false),
+        Err(error) => error.is_auth_required().then_some(true),
+    }
+}
+
+/// Keeps the permissions and the staleness current while authentication is enabled.
+async fn authorize(engine: Arc<Engine>) {
+    loop {
+        engine.wait_for_mode(Mode::Authorizing).await;
+        tokio::select! {
+            _ = engine.wait_for_mode_change(Mode::Authorizing) => {}
+            () = engine.auth().poll_policy() => {}
+            () = probe_for_users(&engine) => {}
+            () = probe_as_node(&engine), if engine.config.credentials.is_some() => {}
+        }
+        engine.auth().clear_policy();
+    }
+}
+
+/// Probes while there is a policy, which shows that the login works.
+async fn probe_for_users(engine: &Engine) {
+    let send = |_| engine.home().read_index(ReadIndex::Node);
+    let (auth, probes) = (engine.auth(), &engine.probes.authorized);
+    loop {
+        auth.wait_for(|| auth.policy_age()).await;
+        tokio::select! {
+            () = probes.run(engine.probe_interval(), send, |result| engine.record_probe(result)) => {}
+            () = auth.wait_for(|| auth.policy_age().is_none().then_some(())) => {}
+        }
+    }
+}
+
+/// Opens the replica to `Reader::Node` while the home accepts the node's login.
+async fn probe_as_node(engine: &Engine) {
+    let send = |urgency| match urgency {
+        Urgency::Awaited => engine.cluster().read_index().left_future(),
+        Urgency::Idle => engine.cluster().shared_read_index().right_future(),
+    };
+    let observe = |result: &ProbeResult| {
+        engine.record_probe(result);
+        let is_conclusive = result.as_ref().err().is_none_or(|error| {
+            error.is_auth_required() || error.message == EtcdError::AUTH_FAILED.message()
+        });
+        if is_conclusive {
+            engine.mode.login_accepted.store(result.is_ok(), SeqCst);
+        }
+    };
+    let interval = engine.probe_interval();
+    engine.probes.node.run(interval, send, observe).await;
+}

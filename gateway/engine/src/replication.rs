@@ -1,0 +1,404 @@
+//! Keeps the replica current: loads a snapshot, applies the log, and rolls back what a failover has lost.
+//!
+//! A snapshot is installed only when it is complete. The old replica keeps serving until then, unless
+//! it contains lost revisions.
+
+use std::{
+    convert::Infallible,
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::{Duration, Instant},
+};
+
+use futures_util::StreamExt;
+use meridian_home::{Anomaly, Follower, Watchdog};
+use meridian_keyspace::{Change, Commit, Fingerprint, Keyspace, Record, Revision, RewindError, SharedKeyspace};
+use meridian_revlog::{
+    Epoch, Log, LogError, Position,
+    topology::{self, Topology},
+};
+use meridian_runtime::Backoff;
+use metrics::{counter, gauge};
+use tokio::{sync::Notify, task::spawn_blocking};
+
+use crate::{
+    engine::Engine,
+    epoch::EpochBase,
+    health::Outage,
+    metrics::{self as names, HANDLES},
+    mode::Mode,
+    replica::BootstrapProgress,
+    watch::LostTail,
+};
+
+const MIN_BACKOFF: Duration = Duration::from_millis(25);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Timeout for opening the log or a snapshot, and for each page: twice the `Home`'s own page timeout.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(50);
+
+/// The log is reopened after two idle intervals while the home is ahead. etcd's largest default commit
+/// (1.5 MiB) takes 12 s at 1 Mbit/s.
+const STALL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 8000 });
+
+const REVISIONS_PER_YIELD: usize = 256;
+
+/// How long open scans may delay a rollback before the replica is rebuilt instead.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(1);
+const ROLLBACK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+/// State that a frontend derives from the replica, such as an index.
+///
+/// It is updated before waiting reads are admitted at a revision. The calls are never concurrent.
+pub trait Derived: Send + Sync + 'static {
+    /// Rebuilds the state from a new or rolled-back replica. May block.
+    fn rebuild(&self, keyspace: &Arc<SharedKeyspace>);
+
+    /// Applies the next revision. Must be fast, because reads wait for it.
+    fn apply(&self, change: &Arc<Change>);
+}
+
+pub(crate) struct Replicator {
+    engine: Arc<Engine>,
+    log: Arc<dyn Log>,
+    derived: Vec<Arc<dyn Derived>>,
+    /// [`Engine::replacements`] when the last installed snapshot began.
+    replacements: u64,
+    /// Notified after each snapshot.
+    pub(crate) installed: Arc<Notify>,
+}
+
+/// An installed keyspace.
+struct Following {
+    keyspace: Arc<SharedKeyspace>,
+    epoch: Epoch,
+    last_rollback: Option<EpochBase>,
+    /// The revision at which an error was last logged.
+    logged: Option<Revision>,
+}
+
+enum Retry {
+    Now,
+    Later,
+}
+
+/// Why the replica needs a new snapshot.
+#[derive(Debug, thiserror::Error)]
+enum Rebuild {
+    #[error("the home is compacted up to revision {0}")]
+    Compacted(Revision),
+    #[error("the home was restored or replaced")]
+    HomeReplaced,
+    #[error("cannot roll back to revision {}, where epoch {} began", .0.base, .0.epoch)]
+    Diverged(EpochBase),
+}
+
+impl Replicator {
+    pub(crate) fn new(engine: Arc<Engine>, log: Arc<dyn Log>, derived: Vec<Arc<dyn Derived>>) -> Self {
+        Self { engine, log, derived, replacements: 0, installed: Arc::default() }
+    }
+
+    /// The only retry loop between the log and the replica.
+    pub(crate) async fn run(mut self) {
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+        let (mut current, mut outage) = (None, Outage::default());
+        loop {
+            match &mut current {
+                Some(following) => match self.resume(following, &mut backoff).await {
+                    Ok(Retry::Now) => continue,
+                    Ok(Retry::Later) => {}
+                    Err(reason) => {
+                        tracing::warn!(%reason, "rebuilding the replica from a snapshot");
+                        counter!(names::REBUILDS).increment(1);
+                        (current, outage) = (None, Outage::default());
+                    }
+                },
+                None => {
+                    let result = self.bootstrap().await;
+                    *self.engine.replica.bootstrap.lock() = None;
+                    let Err(error) = result.map(|following| current = Some(following)) else {
+                        continue;
+                    };
+                    if outage.should_warn() {
+                        tracing::warn!(%error, "snapshot failed; retrying");
+                    }
+                    self.check_denied(&error);
+                }
+            }
+            backoff.pause().await;
+        }
+    }
+
+    fn check_denied(&self, error: &LogError) {
+        if matches!(error, LogError::Denied(_)) {
+            self.engine.mode.require_auth();
+        }
+    }
+
+    async fn bootstrap(&mut self) -> Result<Following, LogError> {
+        let (started, replacements) = (Instant::now(), self.engine.replacements());
+        let (revision, records) = self.download().await?;
+        let writes = records.iter().filter(|record| Fingerprint::accepts(record));
+        let newest = writes.max_by_key(|record| record.mod_revision());
+        *self.engine.replica.snapshot_write.lock() = newest.map(|r| Fingerprint::new(revision, r));
+        let (keys, limits) = (records.len(), self.engine.config.history);
+        let restored = spawn_blocking(move || Keyspace::restore(limits, revision, records));
+        let keyspace = Arc::new(SharedKeyspace::new(restored.await.map_err(unavailable)?));
+        // Before the installation, so that no view is ahead of the derived state.
+        self.rebuild_derived(&keyspace).await?;
+        let epoch = self.epoch_of(&keyspace);
+        self.discard_if_diverged();
+        self.install(&keyspace, started, replacements)?;
+        let took_ms = started.elapsed().as_millis() as u64;
+        tracing::info!(%revision, keys, took_ms, "replica loaded");
+        gauge!(names::BOOTSTRAP_SECONDS).set(started.elapsed());
+        Ok(Following { keyspace, epoch, last_rollback: None, logged: None })
+    }
+
+    async fn download(&self) -> Result<(Revision, Vec<Record>), LogError> {
+        let started = Instant::now();
+        let mut snapshot = with_timeout(self.log.snapshot()).await??;
+        let (revision, keys_total) = (snapshot.revision, snapshot.keys_total);
+        let (mut records, mut keys_done, mut logged) = (Vec::new(), 0, started);
+        while keys_done <= keys_total
+            && let Some(page) = with_timeout(snapshot.pages.next()).await?
+        {
+            records.extend(page?);
+            keys_done = records.len() as u64;
+            *self.engine.replica.bootstrap.lock() = Some(BootstrapProgress { keys_done, keys_total });
+            if logged.elapsed() >= PROGRESS_LOG_INTERVAL {
+                logged = Instant::now();
+                let keys_per_second = (keys_done as f64 / started.elapsed().as_secs_f64()) as u64;
+                tracing::info!(keys_done, keys_total, keys_per_second, "loading snapshot");
+            }
+        }
+        if keys_done != keys_total {
+            let text = format!("snapshot {revision} has {keys_done} of {keys_total} keys");
+            return Err(unavailable(text));
+        }
+        Ok((revision, records))
+    }
+
+    async fn rebuild_derived(&self, keyspace: &Arc<SharedKeyspace>) -> Result<(), LogError> {
+        let (derived, keyspace) = (self.derived.clone(), Arc::clone(keyspace));
+        let rebuild = move || derived.iter().for_each(|state| state.rebuild(&keyspace));
+        spawn_blocking(rebuild).await.map_err(unavailable)
+    }
+
+    /// Installs a snapshot that was requested at `started`. Like a probe, it includes all earlier writes.
+    fn install(&mut self, keyspace: &Arc<SharedKeyspace>, started: Instant, replacements: u64) -> Result<(), LogError> {
+        let (replica, revision) = (&self.engine.replica, keyspace.revision());
+        let is_same_history = replacements == self.replacements && revision >= replica.revision();
+        if !is_same_history {
+            replica.reset_to(Revision::ZERO);
+            self.engine.discard_writes_after(Revision::ZERO);
+        }
+        replica.freshness.record_probe(started, revision);
+        if !replica.install(keyspace, replacements) {
+            return Err(unavailable("the home was replaced during the snapshot"));
+        }
+        self.replacements = replacements;
+        match is_same_history {
+            true => self.engine.watches.dispatcher.lock().skip_to(revision),
+            false => self.engine.watches.dispatcher.lock().reset(revision),
+        }
+        self.publish(keyspace);
+        self.installed.notify_one();
+        Ok(())
+    }
+
+    fn publish(&self, keyspace: &SharedKeyspace) {
+        self.engine.replica.publish(keyspace);
+        HANDLES.revision.set(keyspace.revision().get() as f64);
+        HANDLES.applied.increment(1);
+    }
+
+    /// Rolls back lost revisions, then applies the log until it fails.
+    async fn resume(&self, state: &mut Following, backoff: &mut Backoff) -> Result<Retry, Rebuild> {
+        let (engine, keyspace) = (&self.engine, &state.keyspace);
+        if let Some(start) = self.divergence(state.epoch, keyspace.revision()) {
+            self.roll_back(keyspace, start).await?;
+            // The source has sent the lost revisions again, so it has not seen the move yet.
+            if state.last_rollback.replace(start) == Some(start) {
+                return Ok(Retry::Later);
+            }
+            backoff.reset();
+        }
+        if let Some(record) = self.topology_in(keyspace) {
+            self.adopt_topology(record);
+        }
+        let has_diverged = || self.divergence(engine.replica_epoch(), keyspace.revision()).is_some();
+        let mut replaced = engine.home_replaced();
+        let error = tokio::select! {
+            result = self.follow(keyspace, backoff) => result.err(),
+            () = engine.replica.epochs.wait_until(has_diverged) => None,
+            _ = replaced.wait_for(|count| *count != self.replacements) => return Err(Rebuild::HomeReplaced),
+        };
+        state.epoch = engine.replica_epoch();
+        match error {
+            _ if engine.replacements() != self.replacements => Err(Rebuild::HomeReplaced),
+            None => Ok(Retry::Now),
+            Some(LogError::Compacted { compacted }) => Err(Rebuild::Compacted(compacted)),
+            Some(LogError::Diverged { epoch, base }) => {
+                let start = EpochBase { epoch, base };
+                engine.observe_epochs([start]);
+                has_diverged().then_some(Retry::Now).ok_or(Rebuild::Diverged(start))
+            }
+            Some(error @ (LogError::Denied(_) | LogError::Unavailable(_))) => {
+                let from = keyspace.revision().next();
+                if state.logged.replace(from) != Some(from) {
+                    tracing::info!(%error, %from, "log stream ended; resuming");
+                }
+                self.check_denied(&error);
+                Ok(Retry::Later)
+            }
+        }
+    }
+
+    async fn follow(&self, keyspace: &SharedKeyspace, backoff: &mut Backoff) -> Result<Infallible, LogError> {
+        if let Some(write) = self.engine.last_write()
+            && with_timeout(self.log.has_lost(&write)).await??
+        {
+            self.engine.discard_replica();
+            return Err(unavailable("the home has lost the replica's last write"));
+        }
+        let (from, epoch) = (keyspace.revision().next(), self.engine.replica_epoch());
+        let follower = Follower::open(&*self.log, from, Some(epoch), SOURCE_TIMEOUT).await?;
+        let mut follower = follower.on_anomaly(|anomaly| match anomaly {
+            Anomaly::Duplicate => counter!(names::DUPLICATES).increment(1),
+            Anomaly::Gap => counter!(names::GAPS).increment(1),
+        });
+        counter!(names::LOGS_OPENED).increment(1);
+        let mut watchdog = Watchdog::new(STALL_INTERVAL, STALL_INTERVAL);
+        let missing = || async { self.engine.replica.freshness.missing_revision() };
+        loop {
+            let commits = watchdog.next(&mut follower, missing).await?;
+            backoff.reset();
+            for (count, commit) in (1..).zip(commits) {
+                self.apply(keyspace, commit)?;
+                if count % REVISIONS_PER_YIELD == 0 {
+                    tokio::task::yield_now().await;
+                }
+            }
+        }
+    }
+
+    fn apply(&self, keyspace: &SharedKeyspace, commit: Commit) -> Result<(), LogError> {
+        let (engine, revision) = (&self.engine, commit.revision);
+        let current = engine.replica_epoch();
+        // The first revision of an epoch carries its topology record. Deleting the record does not end an epoch.
+        let is_topology = |put: &&Record| put.key() == topology::KEY && !put.is_tombstone();
+        let record = commit.records.iter().find(is_topology);
+        let record = record.and_then(|put| engine.trust().read_key(put));
+        let epoch = record.as_ref().map_or(current, Topology::epoch);
+        if current < engine.epoch() && self.divergence(epoch, revision).is_some() {
+            counter!(names::GAPS).increment(1);
+            let text = format!("the source sent revision {revision}, which was lost in a failover");
+            return Err(unavailable(text));
+        }
+        let change = keyspace.apply(commit).expect("revisions are consecutive");
+        // Epochs never decrease within one log.
+        if let Some(record) = record.filter(|_| epoch >= current) {
+            if record.base == revision.get() {
+                engine.watches.dispatcher.lock().begin_epoch(revision);
+            }
+            self.adopt_topology(record);
+        }
+        self.derived.iter().for_each(|state| state.apply(&change));
+        engine.watches.dispatcher.lock().dispatch(&change);
+        self.publish(keyspace);
+        Ok(())
+    }
+
+    fn topology_in(&self, keyspace: &SharedKeyspace) -> Option<Topology> {
+        let record = keyspace.read(|keyspace| keyspace.get(topology::KEY).cloned())?;
+        self.engine.trust().read_key(&record)
+    }
+
+    fn adopt_topology(&self, record: Topology) {
+        self.engine.observe_topology(&record);
+        let topology = &self.engine.replica.topology;
+        topology.send_if_modified(|current| current.replace(record) != *current);
+    }
+
+    /// Returns the epoch of the keyspace's topology record, or else that of the last record in the log.
+    fn epoch_of(&self, keyspace: &SharedKeyspace) -> Epoch {
+        let record = self.topology_in(keyspace);
+        let record = record.inspect(|record| self.engine.observe_topology(record));
+        record.map_or(self.engine.replica_epoch(), |record| record.epoch())
+    }
+
+    fn divergence(&self, epoch: Epoch, revision: Revision) -> Option<EpochBase> {
+        let epochs = &self.engine.replica.epochs;
+        epochs.divergence(Position { epoch, revision })
+    }
+
+    /// Removes the revisions from `start.base` on. If that fails, the whole keyspace is discarded.
+    async fn roll_back(&self, keyspace: &Arc<SharedKeyspace>, start: EpochBase) -> Result<(), Rebuild> {
+        let (mode, replica) = (&self.engine.mode, &self.engine.replica);
+        let was_local = mode.transition(Mode::Local, Mode::Starting);
+        replica.is_rolling_back.store(true, SeqCst);
+        let tail = lost_tail(keyspace, start);
+        let rewound = rewind(keyspace, start.base.previous()).await;
+        if let Err(error) = &rewound {
+            tracing::warn!(%error, "replica rollback failed");
+            replica.keyspace.store(None);
+        }
+        self.record_loss(start, &tail);
+        let is_usable = rewound.is_ok() && self.rebuild_derived(keyspace).await.is_ok();
+        replica.is_rolling_back.store(false, SeqCst);
+        if is_usable && was_local {
+            mode.transition(Mode::Starting, Mode::Local);
+        }
+        is_usable.then_some(()).ok_or(Rebuild::Diverged(start))
+    }
+
+    /// Handles a failover that became known only through a new snapshot.
+    fn discard_if_diverged(&self) {
+        if let Some(old) = self.engine.replica()
+            && let Some(start) = self.divergence(self.epoch_of(&old), old.revision())
+        {
+            self.engine.mode.transition(Mode::Local, Mode::Starting);
+            self.engine.replica.keyspace.store(None);
+            self.record_loss(start, &lost_tail(&old, start));
+        }
+    }
+
+    fn record_loss(&self, start: EpochBase, tail: &LostTail) {
+        let (engine, from, to) = (&self.engine, self.engine.revision(), start.base.previous());
+        engine.replica.reset_to(to);
+        *engine.health.regression.lock() = Default::default();
+        let watches_canceled = engine.watches.dispatcher.lock().roll_back(start, tail);
+        counter!(names::ROLLBACKS).increment(1);
+        counter!(names::WATCHES_LOST).increment(watches_canceled);
+        tracing::warn!(epoch = %start.epoch, %from, %to, watches_canceled, "revisions lost in a failover");
+    }
+}
+
+fn lost_tail(keyspace: &SharedKeyspace, start: EpochBase) -> LostTail {
+    keyspace.read(|keyspace| LostTail {
+        changes: keyspace.changes(start.base).cloned().collect(),
+        complete_from: keyspace.first_change(),
+    })
+}
+
+/// Rewinds as soon as no scan reads a later revision.
+async fn rewind(keyspace: &SharedKeyspace, to: Revision) -> Result<(), RewindError> {
+    let started = Instant::now();
+    loop {
+        match keyspace.rewind(to) {
+            Err(RewindError::Pinned { .. }) if started.elapsed() < ROLLBACK_TIMEOUT => {}
+            result => return result.map(drop),
+        }
+        tokio::time::sleep(ROLLBACK_RETRY_INTERVAL).await;
+    }
+}
+
+async fn with_timeout<T>(work: impl Future<Output = T>) -> Result<T, LogError> {
+    let result = tokio::time::timeout(SOURCE_TIMEOUT, work).await;
+    result.map_err(|_| unavailable("the log source timed out"))
+}
+
+fn unavailable(reason: impl ToString) -> LogError {
+    LogError::Unavailable(reason.to_string())
+}

@@ -1,0 +1,361 @@
+//! Watches: live, from local history and from the home.
+
+use super::*;
+
+#[tokio::test]
+async fn a_watch_gets_each_matching_revision_once_from_its_start_on() {
+    let home = ScriptedHome::new();
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    for n in 0..10 {
+        home.commit(&[("a", &n.to_string()), ("z", "1")]);
+        home.commit(&[("z", "2")]);
+    }
+    eventually("applied", || engine.revision() == home.keyspace.revision()).await;
+    let stream = watch_from(&engine, 8).await;
+    for n in 0..10 {
+        home.commit(&[("a", &n.to_string())]);
+    }
+    let received = events(&stream, 17).await;
+    let expected: Vec<String> = (8..=31)
+        .filter(|r| *r > 21 || r % 2 == 0)
+        .map(|r| format!("a@{r}"))
+        .collect();
+    assert_eq!(received, expected);
+}
+
+#[tokio::test]
+async fn watch_can_start_at_a_future_revision() {
+    let home = ScriptedHome::new();
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let stream = watch_from(&engine, 5).await;
+    for n in 0..6 {
+        home.commit(&[("a", &n.to_string())]);
+    }
+    assert_eq!(events(&stream, 3).await, ["a@5", "a@6", "a@7"]);
+}
+
+#[tokio::test]
+async fn a_watch_older_than_local_history_is_handed_over_without_gap_or_duplicate() {
+    let home = ScriptedHome::new();
+    for n in 0..300 {
+        home.commit(&[("a", &n.to_string())]);
+        home.commit(&[("z", "1")]);
+    }
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let stream = watch_from(&engine, 2).await;
+    for n in 0..300 {
+        home.commit(&[("a", &n.to_string())]);
+    }
+    let received = events(&stream, 600).await;
+    let expected: Vec<String> = (2..=901)
+        .filter(|r| *r > 601 || r % 2 == 0)
+        .map(|r| format!("a@{r}"))
+        .collect();
+    assert_eq!(received, expected);
+}
+
+#[tokio::test]
+async fn watch_at_a_compacted_revision_is_canceled() {
+    let home = ScriptedHome::new();
+    for n in 0..10 {
+        home.commit(&[("a", &n.to_string())]);
+    }
+    home.keyspace.compact(rev(6));
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let stream = watch_from(&engine, 3).await;
+    let mut all = next_delivery(&stream).await;
+    while all.len() < 2 {
+        all.extend(next_delivery(&stream).await);
+    }
+    assert!(
+        matches!(all[0].kind, Created(WatchId(0))),
+        "{all:?}"
+    );
+    let Canceled(_, reason) = &all[1].kind else {
+        panic!("{all:?}")
+    };
+    assert_eq!(*reason, Cancellation::Compacted(rev(6)));
+}
+
+#[tokio::test]
+async fn a_stalled_stream_is_bounded_and_catches_up_from_history() {
+    let home = ScriptedHome::new();
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let slow = watch_from(&engine, 0).await;
+    let quick = watch_from(&engine, 0).await;
+    let value = "v".repeat(64 << 10);
+    for _ in 0..200 {
+        home.commit(&[("a", &value)]);
+    }
+    let expected: Vec<String> = (2..=201).map(|r| format!("a@{r}")).collect();
+    assert_eq!(events(&quick, 200).await, expected);
+    assert!(slow.queued_bytes() <= 5 << 20, "{}", slow.queued_bytes());
+    assert_eq!(events(&slow, 200).await, expected);
+}
+
+#[tokio::test]
+async fn progress_comes_only_after_every_event_up_to_it() {
+    let home = ScriptedHome::new();
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let stream = watch_from(&engine, 0).await;
+    let mut newest = Revision::ZERO;
+    for n in 0..200 {
+        home.commit(&[("a", &n.to_string())]);
+        stream.request_progress();
+        for delivery in next_delivery(&stream).await {
+            match delivery {
+                Delivery { kind: Events(_, _, changes), .. } => {
+                    for change in changes {
+                        assert_eq!(change.revision.get(), newest.get().max(1) + 1);
+                        newest = change.revision;
+                    }
+                }
+                Delivery { kind: Progress(None), revision } => {
+                    assert!(revision <= newest.max(rev(1)), "{revision} before {newest}");
+                }
+                Delivery { kind: Created(..), .. } => {}
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn compaction_past_the_replica_rebuilds_it_and_cancels_watches() {
+    let home = ScriptedHome::new();
+    home.commit(&[("a", "1")]);
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let stream = watch_from(&engine, 0).await;
+    eventually("created", || engine.status().watchers == 1).await;
+    home.set_up(false);
+    for n in 0..20 {
+        home.commit(&[("a", &n.to_string())]);
+    }
+    home.keyspace.compact(rev(15));
+    home.set_up(true);
+    eventually("rebuilt", || engine.revision() == rev(22)).await;
+    let mut all = Vec::new();
+    while all.len() < 2 {
+        all.extend(next_delivery(&stream).await);
+    }
+    let Canceled(_, reason) = &all[1].kind else {
+        panic!("{all:?}")
+    };
+    assert_eq!(*reason, Cancellation::Compacted(rev(15)));
+}
+
+#[tokio::test]
+async fn log_is_reopened_after_a_gap() {
+    let home = ScriptedHome::new();
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let stream = watch_from(&engine, 0).await;
+    eventually("created", || engine.status().watchers == 1).await;
+    home.commit(&[("a", "1")]);
+    assert_eq!(events(&stream, 1).await, ["a@2"]);
+    home.skip_once.store(2, Ordering::SeqCst);
+    for n in 0..5 {
+        home.commit(&[("a", &n.to_string())]);
+    }
+    assert_eq!(
+        events(&stream, 5).await,
+        ["a@3", "a@4", "a@5", "a@6", "a@7"]
+    );
+}
+
+#[tokio::test]
+async fn replica_is_rebuilt_when_the_cluster_id_changes() {
+    let home = ScriptedHome::new();
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    for n in 0..20 {
+        home.commit(&[("a", &n.to_string())]);
+    }
+    eventually("applied", || engine.revision() == rev(21)).await;
+    let stream = watch_from(&engine, 0).await;
+    assert!(matches!(
+        next_delivery(&stream).await[0].kind, Created(..)
+    ));
+    home.replace();
+    eventually("rebuilt", || {
+        engine.mode() == Mode::Local && engine.header().cluster_id == 8
+    })
+    .await;
+    assert_eq!(engine.revision(), rev(1));
+    let gone = next_delivery(&stream).await;
+    let Canceled(_, reason) = &gone[0].kind else {
+        panic!("{gone:?}")
+    };
+    assert_eq!(*reason, Cancellation::Compacted(rev(1)));
+    for n in 0..30 {
+        let written = home.commit(&[("a", &n.to_string())]);
+        assert!(read(&engine, Level::Linearizable).await.unwrap() >= written);
+    }
+    assert_eq!(engine.replacements(), 1);
+}
+
+#[tokio::test]
+async fn watch_without_a_start_revision_begins_after_the_floor() {
+    let home = ScriptedHome::new();
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    home.set_up(false);
+    home.commit(&[("a", "1")]);
+    let received = home.commit(&[("a", "2")]);
+    let stream = engine.open_watch_stream(None);
+    stream.create(prefix(0), at(0, received)).await;
+    home.set_up(true);
+    home.commit(&[("a", "3")]);
+    assert_eq!(events(&stream, 1).await, ["a@4"]);
+}
+
+#[tokio::test]
+async fn remote_watch_is_retried_with_backoff() {
+    let home = ScriptedHome::new();
+    for n in 0..5 {
+        home.commit(&[("a", &n.to_string())]);
+    }
+    home.remote_watches_end.store(true, Ordering::SeqCst);
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let stream = watch_from(&engine, 2).await;
+    let started = Instant::now();
+    let reading = tokio::spawn(async move { events(&stream, 5).await });
+    eventually("retried", || home.remote_watches.load(Ordering::SeqCst) >= 3).await;
+    // Half of 50 ms and half of 100 ms are the shortest pauses.
+    assert!(started.elapsed() >= Duration::from_millis(75));
+    home.remote_watches_end.store(false, Ordering::SeqCst);
+    assert_eq!(reading.await.unwrap()[4], "a@6");
+}
+
+#[tokio::test]
+async fn canceled_remote_watch_sends_nothing_to_a_reused_id() {
+    let home = ScriptedHome::new();
+    // More than the queue holds, so the read is still in progress when it is canceled.
+    for _ in 0..300 {
+        home.commit(&[("a", &"v".repeat(32 << 10))]);
+    }
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let stream = engine.open_watch_stream(None);
+    let id = Some(WatchId(5));
+    let old = WatchSpec { id, ..prefix(2) };
+    stream.create(old, Position::default()).await;
+    // Reading the `Created` delivery also starts the remote watch.
+    next_delivery(&stream).await;
+    let opened = || home.remote_watches.load(Ordering::SeqCst) == 1;
+    eventually("served by the home", opened).await;
+    stream.cancel(WatchId(5)).await;
+    let new = WatchSpec { id, ..prefix(0) };
+    stream.create(new, Position::default()).await;
+    // Events that were queued before the cancellation precede the new watcher's confirmation.
+    let mut received = Vec::new();
+    while !received
+        .iter()
+        .any(|delivery: &Delivery| matches!(delivery.kind, Created(..)))
+    {
+        stream.next(&mut received).await;
+    }
+    assert!(matches!(
+        received[..],
+        [.., Delivery { kind: Canceled(..), .. }, Delivery { kind: Created(..), .. }]
+    ));
+    home.commit(&[("a", "new")]);
+    assert_eq!(events(&stream, 1).await, ["a@302"]);
+}
+
+#[tokio::test]
+async fn remote_watch_yields_while_its_queue_is_full() {
+    let home = ScriptedHome::new();
+    for size in [3 << 19, 3 << 20, 3 << 20, 3 << 20] {
+        home.commit(&[("a", &"v".repeat(size))]);
+    }
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let stream = watch_from(&engine, 2).await;
+    next_delivery(&stream).await;
+    eventually("queued", || stream.queued_bytes() >= 3 << 19).await;
+    assert_eq!(
+        events(&stream, 4).await,
+        ["a@2", "a@3", "a@4", "a@5"]
+    );
+}
+
+#[tokio::test]
+async fn stalled_remote_watches_release_their_permits() {
+    let home = ScriptedHome::new();
+    for _ in 0..3 {
+        home.commit(&[("a", &"v".repeat(3 << 20))]);
+    }
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let mut stalled = Vec::new();
+    for _ in 0..64 {
+        let stream = watch_from(&engine, 2).await;
+        // Reading the `Created` delivery also starts the remote watch.
+        next_delivery(&stream).await;
+        stalled.push(stream);
+    }
+    let stream = watch_from(&engine, 2).await;
+    let expected = ["a@2", "a@3", "a@4"];
+    assert_eq!(events(&stream, 3).await, expected);
+    for stream in stalled {
+        assert_eq!(events(&stream, 3).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn progress_is_sent_when_a_remote_watch_catches_up() {
+    let home = ScriptedHome::new();
+    for n in 0..5 {
+        home.commit(&[("z", &n.to_string())]);
+    }
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let stream = watch_from(&engine, 2).await;
+    stream.request_progress();
+    next_delivery(&stream).await;
+    let progress = next_delivery(&stream).await;
+    assert!(
+        matches!(progress[0], Delivery { kind: Progress(None), revision } if revision == rev(6)),
+        "{progress:?}"
+    );
+}
+
+#[tokio::test]
+async fn progress_follows_queued_events() {
+    let home = ScriptedHome::new();
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let stream = watch_from(&engine, 0).await;
+    next_delivery(&stream).await;
+    let written = home.commit(&[("a", "1")]);
+    eventually("applied", || engine.revision() == written).await;
+    stream.request_progress();
+    let received = next_delivery(&stream).await;
+    assert!(
+        matches!(
+            received[..],
+            [
+                Delivery { kind: Events(..), .. },
+                Delivery { kind: Progress(None), revision }
+            ] if revision == written
+        ),
+        "{received:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_watch_whose_history_cannot_fit_the_limits_is_cancelled() {
+    use meridian_runtime::limits::{ClientLimits, Limit, Limiter, Resource};
+    let home = ScriptedHome::new();
+    let start = home.commit(&[("a", &"x".repeat(1 << 20))]);
+    home.commit(&[("a", "small")]);
+    let (engine, _tasks) = ready_engine(&home, |_| {}).await;
+    let limit = Limit {
+        per_client: 5 << 20,
+        total: 5 << 20,
+    };
+    let limiter = Limiter::new(ClientLimits::default().with(Resource::ResponseBytes, limit));
+    let stream = engine.open_watch_stream(Some(&limiter.account(std::net::Ipv4Addr::LOCALHOST.into())));
+    stream.create(prefix(start.get()), at(0, Revision::ZERO)).await;
+    loop {
+        if let Some(Delivery { kind: Canceled(_, reason), .. }) = next_delivery(&stream).await.pop()
+        {
+            assert!(matches!(reason, Cancellation::Failed(text) if text.contains("response_bytes")));
+            return;
+        }
+    }
+}
+

@@ -1,0 +1,399 @@
+//! Tracks all watchers, and queues each applied change for those that match it.
+//!
+//! Every live watcher has been given each matching change from its `next` up to `dispatched`.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::Arc,
+};
+
+use meridian_keyspace::{Change, Revision, watch::WatchIndex};
+use slab::Slab;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{
+    delivery::{Cancellation, DeliveryKind, WatchId, WatchSpec},
+    queue::{Handle, StreamQueue},
+};
+use crate::epoch::EpochBase;
+
+/// Rollbacks to remember. A catch-up read takes seconds, and failovers are much rarer.
+const ROLLBACKS_MAX: usize = 64;
+
+#[derive(Default)]
+pub(crate) struct Dispatcher {
+    index: WatchIndex<u32>,
+    watchers: Slab<Watcher>,
+    pub(super) dispatched: Revision,
+    last_serial: u64,
+    /// The number of rollbacks so far.
+    generation: usize,
+    /// The latest rollbacks, newest first.
+    rollbacks: VecDeque<EpochBase>,
+}
+
+struct Watcher {
+    id: WatchId,
+    handle: Handle,
+    spec: Arc<WatchSpec>,
+    queue: Arc<StreamQueue>,
+    phase: Phase,
+    /// The effective start revision.
+    first: Revision,
+    /// Revisions below this one are not delivered (again).
+    next: Revision,
+    /// Prevents a second delivery of a revision that has several matching events.
+    last_matched: Revision,
+    last_event: Revision,
+    last_progress: Revision,
+    /// Cancels the task that reads from the home for this watcher.
+    remote_task: Option<DropGuard>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// Receives each change as it is applied.
+    Live,
+    /// Reads local history.
+    Lagging,
+    /// Needs local history, and waits for a new replica.
+    Parked,
+    /// Reads from the home until it reaches local history.
+    Remote,
+    /// Its cancellation is scheduled.
+    Ended,
+}
+
+/// The position of a watcher that is catching up.
+pub(super) struct Backlog {
+    pub(super) id: WatchId,
+    pub(super) handle: Handle,
+    pub(super) spec: Arc<WatchSpec>,
+    pub(super) next: Revision,
+    /// Detects a rollback during the read.
+    generation: usize,
+}
+
+/// The changes that a failover lost, as far as the replica still has them.
+pub(crate) struct LostTail {
+    pub(crate) changes: Vec<Arc<Change>>,
+    /// `changes` has no gaps from this revision on.
+    pub(crate) complete_from: Revision,
+}
+
+impl Dispatcher {
+    pub(crate) fn len(&self) -> usize {
+        self.watchers.len()
+    }
+
+    /// Queues a change for the watchers that match it. Must be called for each revision, in order.
+    pub(crate) fn dispatch(&mut self, change: &Arc<Change>) {
+        let bytes = change.bytes();
+        self.dispatched = change.revision;
+        for event in &change.events {
+            self.index.matches(event.record.key(), &mut |slot| {
+                self.watchers[slot as usize].deliver(change, bytes);
+            });
+        }
+    }
+
+    /// Continues with a rebuilt replica at `revision`. Watchers catch up on the revisions in between.
+    pub(crate) fn skip_to(&mut self, revision: Revision) {
+        for (_, watcher) in &mut self.watchers {
+            let next = watcher.next.max(self.dispatched.next());
+            match watcher.phase {
+                Phase::Live if next <= revision => watcher.catch_up_from(next),
+                Phase::Parked => watcher.catch_up_from(watcher.next),
+                Phase::Live | Phase::Lagging | Phase::Remote | Phase::Ended => {}
+            }
+        }
+        self.dispatched = self.dispatched.max(revision);
+    }
+
+    /// Continues with a replica of an unrelated history at `revision`, and cancels all watchers.
+    pub(crate) fn reset(&mut self, revision: Revision) {
+        self.dispatched = revision;
+        for (_, watcher) in &mut self.watchers {
+            watcher.cancel(Cancellation::Compacted(revision));
+        }
+    }
+
+    /// Handles the loss of all revisions from `start.base` on. Returns the number of canceled watchers.
+    ///
+    /// A watcher is canceled only if its client has seen a lost revision. All others continue with the
+    /// new epoch's revisions, without a gap or a duplicate.
+    pub(crate) fn roll_back(&mut self, start: EpochBase, tail: &LostTail) -> u64 {
+        let old_next = self.dispatched.next();
+        self.dispatched = self.dispatched.min(start.base.previous());
+        self.generation += 1;
+        self.rollbacks.push_front(start);
+        self.rollbacks.truncate(ROLLBACKS_MAX);
+        let (mut discarded, mut canceled) = (HashMap::new(), 0);
+        for (_, watcher) in &mut self.watchers {
+            let unsent = discarded
+                .entry(Arc::as_ptr(&watcher.queue))
+                .or_insert_with(|| watcher.queue.discard_from(start.base));
+            if watcher.phase == Phase::Ended {
+                continue;
+            }
+            if watcher.has_seen(start.base, old_next, tail, unsent.get(&watcher.id).copied()) {
+                canceled += 1;
+                watcher.cancel(Cancellation::Lost(start));
+            } else {
+                watcher.resume_from(start.base, old_next);
+            }
+        }
+        canceled
+    }
+
+    /// Announces that the next change, at `base`, starts an epoch. Watchers that wait for a revision
+    /// that only the former home had start here instead.
+    pub(crate) fn begin_epoch(&mut self, base: Revision) {
+        for (_, watcher) in &mut self.watchers {
+            if watcher.spec.start == Revision::ZERO && watcher.next > base {
+                (watcher.next, watcher.first) = (base, base);
+            }
+        }
+    }
+
+    /// Adds a watcher and queues its `Created` delivery, which no event can overtake. Without a start
+    /// revision, it begins after both `floor` and the last dispatched revision.
+    pub(super) fn add(&mut self, queue: &Arc<StreamQueue>, id: WatchId, spec: Arc<WatchSpec>, floor: Revision) -> Handle {
+        let next = match spec.start {
+            Revision::ZERO => self.dispatched.max(floor).next(),
+            start => start,
+        };
+        self.last_serial += 1;
+        let (slot, serial) = (self.watchers.vacant_key() as u32, self.last_serial);
+        self.index.insert(&spec.range, slot);
+        let watcher = self.watchers.vacant_entry().insert(Watcher {
+            id,
+            handle: Handle { slot, serial },
+            spec,
+            queue: Arc::clone(queue),
+            phase: Phase::Live,
+            first: next,
+            next,
+            last_matched: Revision::ZERO,
+            last_event: Revision::ZERO,
+            last_progress: Revision::ZERO,
+            remote_task: None,
+        });
+        queue.push_control(DeliveryKind::Created(id).at(self.dispatched));
+        if next <= self.dispatched {
+            watcher.catch_up_from(next);
+        }
+        watcher.handle
+    }
+
+    /// Removes a watcher, which must exist.
+    pub(super) fn remove(&mut self, handle: Handle) {
+        let watcher = self.watchers.remove(handle.slot as usize);
+        self.index.remove(&watcher.spec.range, handle.slot);
+    }
+
+    /// Returns the watcher if it still exists and is in one of `phases`.
+    fn find(&mut self, handle: Handle, phases: &[Phase]) -> Option<&mut Watcher> {
+        let watcher = self.watchers.get_mut(handle.slot as usize)?;
+        (watcher.handle == handle && phases.contains(&watcher.phase)).then_some(watcher)
+    }
+
+    pub(super) fn backlog(&mut self, handle: Handle) -> Option<Backlog> {
+        let generation = self.generation;
+        self.find(handle, &[Phase::Lagging]).map(|watcher| Backlog {
+            id: watcher.id,
+            handle,
+            spec: Arc::clone(&watcher.spec),
+            next: watcher.next,
+            generation,
+        })
+    }
+
+    pub(super) fn park(&mut self, handle: Handle) {
+        if let Some(watcher) = self.find(handle, &[Phase::Lagging]) {
+            watcher.phase = Phase::Parked;
+        }
+    }
+
+    /// Records that a watcher has received everything below `read.next`. `last_event` is the last revision
+    /// that bypassed the queue, or zero.
+    pub(super) fn advance(&mut self, read: &Backlog, last_event: Revision) {
+        let rollbacks = self.rollbacks.iter().take(self.generation - read.generation);
+        let rollback = rollbacks.min_by_key(|start| start.base).copied();
+        let is_current = read.next > self.dispatched;
+        let Some(watcher) = self.find(read.handle, &[Phase::Lagging, Phase::Remote]) else {
+            return;
+        };
+        watcher.last_event = watcher.last_event.max(last_event);
+        match rollback {
+            None if is_current => {
+                (watcher.phase, watcher.next) = (Phase::Live, read.next);
+                // A progress request may be waiting for this.
+                watcher.queue.wake.notify_one();
+            }
+            None => watcher.catch_up_from(read.next),
+            // Another read has replaced this one since the rollback.
+            Some(_) if watcher.phase == Phase::Remote => {}
+            Some(start) if last_event >= start.base => watcher.cancel(Cancellation::Lost(start)),
+            Some(start) => {
+                watcher.catch_up_from(watcher.last_event.next().max(watcher.next).min(start.base));
+            }
+        }
+    }
+
+    /// Marks a lagging watcher as served by the home. The token is cancelled when the watcher is removed.
+    pub(super) fn mark_remote(&mut self, handle: Handle) -> Option<CancellationToken> {
+        let watcher = self.find(handle, &[Phase::Lagging])?;
+        let removed = CancellationToken::new();
+        watcher.phase = Phase::Remote;
+        watcher.remote_task = Some(removed.clone().drop_guard());
+        Some(removed)
+    }
+
+    /// Queues a change from the home. Returns whether it fit, or `None` if the read is obsolete.
+    pub(super) fn offer(&mut self, read: &Backlog, change: &Arc<Change>, bytes: usize) -> Option<bool> {
+        if read.generation != self.generation {
+            return None;
+        }
+        let watcher = self.find(read.handle, &[Phase::Remote])?;
+        let fits = watcher.push(change, bytes);
+        if fits {
+            watcher.next = change.revision.next();
+        }
+        Some(fits)
+    }
+
+    /// Returns the revision for a progress notification, if these watchers have received everything.
+    pub(super) fn confirm_progress(&mut self, queue: &StreamQueue, handles: impl Iterator<Item = Handle> + Clone) -> Option<Revision> {
+        let is_current = |handle: Handle| {
+            let watcher = &self.watchers[handle.slot as usize];
+            watcher.phase == Phase::Live && watcher.next <= self.dispatched.next()
+        };
+        if !queue.is_drained() || !handles.clone().all(is_current) {
+            return None;
+        }
+        for handle in handles {
+            self.watchers[handle.slot as usize].last_progress = self.dispatched;
+        }
+        Some(self.dispatched)
+    }
+}
+
+impl Watcher {
+    fn deliver(&mut self, change: &Arc<Change>, bytes: usize) {
+        let (spec, revision) = (&self.spec, change.revision);
+        if std::mem::replace(&mut self.last_matched, revision) == revision
+            || self.phase != Phase::Live
+            || revision < self.next
+        {
+            return;
+        }
+        // The index has already matched the range.
+        let is_unfiltered = spec.puts && spec.deletes && spec.excluded.is_none();
+        if (is_unfiltered || spec.matches_any(change)) && !self.push(change, bytes) {
+            self.catch_up_from(revision);
+        }
+    }
+
+    fn push(&mut self, change: &Arc<Change>, bytes: usize) -> bool {
+        let fits = self.queue.push_change(self.id, &self.spec, change, bytes);
+        if fits {
+            self.last_event = change.revision;
+        }
+        fits
+    }
+
+    fn catch_up_from(&mut self, next: Revision) {
+        (self.phase, self.next) = (Phase::Lagging, next);
+        self.queue.schedule_catch_up(self.handle);
+    }
+
+    fn cancel(&mut self, reason: Cancellation) {
+        self.phase = Phase::Ended;
+        self.queue.schedule_cancel(self.id, self.handle, reason);
+    }
+
+    /// Whether the client has seen a revision in `base..old_next`. `unsent` is the lowest of them that
+    /// was still queued.
+    fn has_seen(&self, base: Revision, old_next: Revision, tail: &LostTail, unsent: Option<Revision>) -> bool {
+        // A client that starts after a revision has read at that revision.
+        if (base.next()..=old_next).contains(&self.spec.start) || self.last_progress >= base {
+            return true;
+        }
+        let sent = self.first..unsent.unwrap_or(self.last_event.next());
+        let mut changes = tail.changes.iter().filter(|c| sent.contains(&c.revision));
+        self.last_event >= base
+            && sent.end > base
+            && (tail.complete_from > base || changes.any(|change| self.spec.matches_any(change)))
+    }
+
+    fn resume_from(&mut self, base: Revision, old_next: Revision) {
+        // The new epoch reuses the revision numbers.
+        self.last_matched = Revision::ZERO;
+        self.last_event = self.last_event.min(base.previous());
+        // A start revision in the future stays as the client chose it.
+        if self.spec.start <= old_next {
+            (self.next, self.first) = (self.next.min(base), self.first.min(base));
+        }
+        if self.phase == Phase::Remote {
+            self.catch_up_from(self.next);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{epoch_start, prefix, rev};
+
+    /// Returns a dispatcher at revision 7, and a catch-up read of revisions 3 to 7 that is still unreported.
+    fn lagging() -> (Dispatcher, Backlog) {
+        let mut dispatcher = Dispatcher::default();
+        dispatcher.skip_to(rev(7));
+        let handle = dispatcher.add(&Arc::default(), WatchId(0), prefix(3).into(), rev(0));
+        let mut read = dispatcher.backlog(handle).unwrap();
+        read.next = rev(8);
+        (dispatcher, read)
+    }
+
+    fn lose_from_revision_5(dispatcher: &mut Dispatcher) {
+        let tail = LostTail { changes: Vec::new(), complete_from: rev(1) };
+        assert_eq!(dispatcher.roll_back(epoch_start(2, rev(5)), &tail), 0);
+        assert_eq!(dispatcher.dispatched, rev(4));
+    }
+
+    #[test]
+    fn catch_up_restarts_at_the_rollback_point() {
+        let (mut dispatcher, read) = lagging();
+        lose_from_revision_5(&mut dispatcher);
+        dispatcher.advance(&read, rev(4));
+        let again = dispatcher.backlog(read.handle).unwrap();
+        assert_eq!(again.next, rev(5));
+        dispatcher.advance(&again, rev(0));
+        assert!(dispatcher.find(read.handle, &[Phase::Live]).is_some());
+    }
+
+    #[test]
+    fn catch_up_that_sent_lost_events_cancels_the_watcher() {
+        let (mut dispatcher, mut read) = lagging();
+        lose_from_revision_5(&mut dispatcher);
+        dispatcher.advance(&read, rev(5));
+        read.generation = dispatcher.generation;
+        dispatcher.advance(&read, rev(0));
+        assert!(dispatcher.find(read.handle, &[Phase::Ended]).is_some());
+    }
+
+    #[test]
+    fn late_changes_from_the_former_home_are_dropped() {
+        let (mut dispatcher, read) = lagging();
+        dispatcher.mark_remote(read.handle).unwrap();
+        lose_from_revision_5(&mut dispatcher);
+        let again = dispatcher.backlog(read.handle).unwrap();
+        assert_eq!(again.next, rev(3));
+        dispatcher.mark_remote(read.handle).unwrap();
+        let change = Arc::new(Change { revision: rev(5), events: Box::new([]) });
+        assert_eq!(dispatcher.offer(&read, &change, 1), None);
+        dispatcher.advance(&read, rev(0));
+        assert_eq!(dispatcher.offer(&again, &change, 1), Some(true));
+    }
+}

@@ -1,0 +1,167 @@
+//! Decides whether the replica may serve a read, given the client's options and permissions.
+//!
+//! A call with a token is served locally only if it is certainly permitted. Every other call is
+//! forwarded, so denials are etcd's own. A certificate cannot be forwarded, so calls that have
+//! only a certificate are also denied here.
+
+use std::time::{Duration, Instant};
+
+use meridian_engine::{
+    Admission, AdmitError, Level, Position, Reader, View,
+    auth::{Access, Credential, Permissions},
+};
+use meridian_etcd_api::{
+    EtcdError,
+    etcdserverpb::{RangeRequest, TxnRequest, request_op::Request},
+};
+use meridian_keyspace::Revision;
+use tokio::time::timeout_at;
+use tonic::Code;
+
+use crate::{auth, call::Call, failure::Failure};
+
+/// How long a read tries to catch up with an acknowledged write before it accepts the replica as it is.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A request that only reads.
+pub(crate) trait ReadRequest: Sync {
+    fn is_serializable(&self) -> bool;
+
+    /// Whether `user` may read every key that the request names.
+    fn is_permitted(&self, user: &Permissions) -> bool;
+}
+
+impl ReadRequest for RangeRequest {
+    fn is_serializable(&self) -> bool {
+        self.serializable
+    }
+
+    fn is_permitted(&self, user: &Permissions) -> bool {
+        user.can_read(&self.key, &self.range_end)
+    }
+}
+
+impl ReadRequest for TxnRequest {
+    /// As in etcd, a nested transaction is never serializable.
+    fn is_serializable(&self) -> bool {
+        let mut ops = self.success.iter().chain(&self.failure);
+        ops.all(|op| matches!(&op.request, Some(Request::RequestRange(read)) if read.serializable))
+    }
+
+    fn is_permitted(&self, user: &Permissions) -> bool {
+        let mut compares = self.compare.iter();
+        let mut ops = self.success.iter().chain(&self.failure);
+        compares.all(|compare| user.can_read(&compare.key, &compare.range_end))
+            && ops.all(|op| match &op.request {
+                Some(Request::RequestRange(range)) => range.is_permitted(user),
+                Some(Request::RequestTxn(nested)) => nested.is_permitted(user),
+                Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) | None => false,
+            })
+    }
+}
+
+/// Admits a read that is permitted and does not need to wait.
+#[inline]
+pub(crate) fn admit_now(call: &Call<'_>, request: &impl ReadRequest) -> Option<View> {
+    let (engine, floor) = (call.engine(), call.connection.floor().ok()?);
+    let names_epoch = matches!(call.options.min_revision, Some((Some(_), _)));
+    if names_epoch || engine.misses_acknowledged_write() {
+        return None;
+    }
+    let (level, floor) = call.options.read_level(request.is_serializable(), floor);
+    let Some(credential) = call.credential() else {
+        return engine.admit_now_for(Reader::Anonymous, &level, floor);
+    };
+    let view = engine.admit_now_for(Reader::Authorized, &level, floor)?;
+    let user = engine.auth().permissions(credential)?;
+    request.is_permitted(&user).then_some(view)
+}
+
+/// Waits until a read can be served, at most until the client's deadline.
+pub(crate) async fn admit(call: &Call<'_>, request: &impl ReadRequest) -> Result<Admission, Failure> {
+    if let Some(view) = admit_now(call, request) {
+        return Ok(Admission::Local(view));
+    }
+    let (seen, serializable) = (call.connection.floor(), request.is_serializable());
+    let (level, floor) = call.options.read_level(serializable, seen.unwrap_or_default());
+    if let (Err(lost), false) = (seen, level == Level::Linearizable) {
+        call.connection.reset_floor(&lost);
+        return Err(AdmitError::Lost(lost).into());
+    }
+    let result = wait(call, request, level, floor).await;
+    result.or_else(|failure| call.check_deadline().and(Err(failure)))
+}
+
+async fn wait(call: &Call<'_>, request: &impl ReadRequest, level: Level, floor: Revision) -> Result<Admission, Failure> {
+    let (engine, deadline) = (call.engine(), call.options.deadline);
+    let anonymous = |level, deadline| engine.admit_for(Reader::Anonymous, level, floor, deadline);
+    let as_user = |credential, level| Box::pin(authorize(call, credential, request, level, floor));
+    if let Some((Some(epoch), revision)) = call.options.min_revision {
+        let position = Position { epoch, revision };
+        engine.check_position(position, deadline).await?;
+    }
+    if level != Level::Linearizable && engine.misses_acknowledged_write() {
+        let until = Instant::now() + CATCH_UP_TIMEOUT;
+        let until = deadline.map_or(until, |deadline| deadline.min(until));
+        let caught_up = match call.credential() {
+            None => anonymous(Level::Linearizable, Some(until)).await.ok(),
+            Some(credential) => {
+                let result = timeout_at(until.into(), as_user(credential, Level::Linearizable));
+                result.await.ok().and_then(Result::ok)
+            }
+        };
+        if let Some(admission) = caught_up {
+            return Ok(admission);
+        }
+    }
+    match call.credential() {
+        None => Ok(anonymous(level, deadline).await?),
+        Some(credential) => as_user(credential, level).await,
+    }
+}
+
+/// Admits a read that has a credential. The permissions are checked again after the wait for the
+/// replica, because the client controls how long that takes.
+async fn authorize(
+    call: &Call<'_>,
+    credential: Credential<'_>,
+    request: &impl ReadRequest,
+    level: Level,
+    floor: Revision,
+) -> Result<Admission, Failure> {
+    let (engine, deadline) = (call.engine(), call.options.deadline);
+    match credential {
+        Credential::Token(token) => {
+            let permissions = || engine.auth().permissions(credential);
+            let permitted = || permissions().filter(|user| request.is_permitted(user));
+            let Some(user) = permitted() else {
+                return Ok(Admission::Forward);
+            };
+            let admission = engine.admit_with_token(&user, token, level, floor, deadline);
+            let admission = admission.await?;
+            Ok(permitted().map_or(Admission::Forward, |_| admission))
+        }
+        Credential::CommonName(name) => {
+            let check = || async {
+                match auth::certificate_access(call, name).await? {
+                    Access::Limited(user) if request.is_permitted(&user) => Ok(true),
+                    Access::Limited(_) => Err(Failure::from(EtcdError::PERMISSION_DENIED)),
+                    Access::Open | Access::HomeOnly => Ok(false),
+                }
+            };
+            if !check().await? {
+                return Ok(Admission::Forward);
+            }
+            let admission = engine.admit_for(Reader::Authorized, level, floor, deadline);
+            match (admission.await?, check().await?) {
+                (_, false) => Ok(Admission::Forward),
+                (Admission::Forward, true) => {
+                    let text = "meridian: this gateway's replica is behind the home, and a client \
+                                certificate cannot be forwarded; retry, or use a token";
+                    Err(Failure::new(Code::Unavailable, text))
+                }
+                (local, true) => Ok(local),
+            }
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Reads JSON requests from a body, and converts them to protobuf.
+
+use bytes::{Bytes, BytesMut};
+use futures_util::stream;
+use hyper::body::Incoming;
+use meridian_etcd_api::{Dialect, Method, request_from_json};
+use meridian_runtime::limits;
+use serde::de::IgnoredAny;
+use tonic::Code;
+
+use crate::{
+    body::{MESSAGE_BYTES_MAX, Requests, next_chunk},
+    failure::{Failure, check_size},
+};
+
+/// How much longer than the message limit a request's text may be. The margin beyond base64's 4/3
+/// lets most oversized requests fail with etcd's error for the message size.
+const TEXT_FACTOR: usize = 4;
+
+pub(super) struct JsonReader {
+    body: Incoming,
+    method: Method,
+    dialect: Dialect,
+    text: BytesMut,
+}
+
+impl JsonReader {
+    pub(super) fn new(body: Incoming, method: Method, dialect: Dialect) -> Self {
+        Self { body, method, dialect, text: BytesMut::new() }
+    }
+
+    /// Reads the whole body as one request of at most `limit` encoded bytes.
+    pub(super) async fn single(mut self, limit: usize) -> Result<Bytes, Failure> {
+        while self.read_more(limit).await? {}
+        self.encode(&self.text, limit)
+    }
+
+    /// Yields each of the body's concatenated values as soon as it is complete.
+    pub(super) fn into_stream(self) -> Requests {
+        Box::pin(stream::try_unfold(self, async |mut reader| {
+            let Some(end) = reader.read_value().await? else {
+                return Ok(None);
+            };
+            let value = reader.text.split_to(end);
+            if reader.text.len() < end {
+                // A short remainder must not keep the buffer of a large value alive.
+                reader.text = BytesMut::from(&reader.text[..]);
+            }
+            Ok(Some((reader.encode(&value, MESSAGE_BYTES_MAX)?, reader)))
+        }))
+    }
+
+    /// Reads until the text starts with a complete value, and returns its length.
+    async fn read_value(&mut self) -> Result<Option<usize>, Failure> {
+        let (mut boundary, mut is_open) = (Boundary::default(), true);
+        loop {
+            if !is_open || boundary.advance(&self.text) {
+                let mut values = serde_json::Deserializer::from_slice(&self.text).into_iter();
+                match values.next() {
+                    Some(Ok(IgnoredAny)) => return Ok(Some(values.byte_offset())),
+                    Some(Err(error)) if !error.is_eof() || !is_open => return Err(invalid(error)),
+                    None if !is_open => return Ok(None),
+                    Some(Err(_)) | None => {}
+                }
+            }
+            is_open = self.read_more(MESSAGE_BYTES_MAX).await?;
+        }
+    }
+
+    /// Returns false at the end of the body.
+    async fn read_more(&mut self, limit: usize) -> Result<bool, Failure> {
+        let Some(chunk) = next_chunk(&mut self.body).await? else {
+            return Ok(false);
+        };
+        let limit = limit.saturating_mul(TEXT_FACTOR);
+        if self.text.len() + chunk.len() > limit {
+            let text = format!("meridian: request body larger than {limit} bytes");
+            return Err(Failure::new(Code::ResourceExhausted, text));
+        }
+        limits::add_request_bytes(chunk.len())?;
+        self.text.extend_from_slice(&chunk);
+        Ok(true)
+    }
+
+    fn encode(&self, text: &[u8], limit: usize) -> Result<Bytes, Failure> {
+        limits::add_json_tree(text)?;
+        let message = request_from_json(self.method, text, self.dialect).map_err(invalid)?;
+        check_size("received message", message.len(), limit)?;
+        Ok(message)
+    }
+}
+
+fn invalid(error: impl ToString) -> Failure {
+    Failure::new(Code::InvalidArgument, error.to_string())
+}
+
+/// Finds where a JSON value ends, looking at each byte once. It does not validate the value.
+#[derive(Default)]
+struct Boundary {
+    scanned: usize,
+    depth: usize,
+    in_string: bool,
+    escaped: bool,
+}
+
+impl Boundary {
+    /// Scans the new bytes of `text`. Returns whether it is worth running the parser.
+    fn advance(&mut self, text: &[u8]) -> bool {
+        let before = self.scanned;
+        while let Some(&byte) = text.get(self.scanned) {
+            self.scanned += 1;
+            match (self.in_string, byte) {
+                (true, _) if self.escaped => self.escaped = false,
+                (true, b'\\') => self.escaped = true,
+                (_, b'"') => self.in_string = !self.in_string,
+                (false, b'{' | b'[') => self.depth += 1,
+                (false, b'}' | b']') => self.depth = self.depth.saturating_sub(1),
+                (true, _) | (false, b' ' | b'\t' | b'\r' | b'\n') => continue,
+                (false, _) => {}
+            }
+            if self.depth == 0 && !self.in_string {
+                return true;
+            }
+        }
+        // Attempts at doubling lengths report a syntax error early, at linear cost.
+        text.len().checked_ilog2() > before.checked_ilog2()
+    }
+}

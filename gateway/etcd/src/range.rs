@@ -1,0 +1,243 @@
+//! `KV.Range` and `KV.RangeStream`.
+//!
+//! Functions that read the replica return `None` if the request must be forwarded instead.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use meridian_engine::{Admission, View};
+use meridian_etcd_api::{
+    EtcdError, convert,
+    etcdserverpb::{RangeRequest, RangeResponse, request_op::Request},
+    fields::header_revision,
+};
+use meridian_keyspace::{
+    ReadError, RevisionFilter,
+    shared::{Scan, Step},
+};
+use meridian_runtime::limits::{self, ResponseKind};
+use prost::Message;
+use tokio::{sync::mpsc, time::timeout};
+use tonic::Code;
+
+use crate::{
+    admission::{admit, admit_now},
+    body::{self, MESSAGE_BYTES_MAX},
+    call::{Call, Reply, StreamResult, UnaryResult},
+    compaction,
+    failure::Failure,
+    forward,
+    limits::check_response_size,
+    reserved::{self, Hidden},
+    split,
+    wire::{self, PREFIX_BYTES, ResponseBuilder},
+};
+
+const INITIAL_CAPACITY: usize = 16 << 10;
+
+/// Memory that one step of a sorted scan can add: handles of 512 records.
+const SORT_STEP_BYTES: usize = 8 << 10;
+
+/// Chunks of a `RangeStream` that are read ahead of the client. Each has up to 1 MiB.
+const CHUNKS_AHEAD: usize = 2;
+
+/// Time limit of a `RangeStream`. The replica keeps all history since the start of an open scan.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Records per chunk of a `RangeStream` that was read from the home in one call.
+const CHUNK_RECORDS: usize = 64;
+
+/// The fast path: serves a read of one key that does not need to wait, with one lock and one allocation.
+pub(crate) fn get_now(call: &Call<'_>, message: &Bytes) -> Option<Reply> {
+    let request = decode(message).ok().filter(is_point)?;
+    if reserved::contains(&request.key) || message.len() > MESSAGE_BYTES_MAX {
+        return None;
+    }
+    get(call, &admit_now(call, &request)?, &request.key)
+}
+
+/// Handles `Range`.
+pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
+    let request = decode(&message)?;
+    let hidden = reserved::check(call, &request.key, &request.range_end).await?;
+    let read = || serve(call, &request, hidden);
+    if message.len() > MESSAGE_BYTES_MAX {
+        // The home decides whether it accepts a request of this size.
+        Box::pin(forward_range(call, &request, hidden)).await
+    } else if request.revision > 0 {
+        let checked = compaction::checked(call, &request.key, request.serializable, read);
+        Box::pin(checked).await
+    } else {
+        read().await
+    }
+}
+
+fn decode(message: &Bytes) -> Result<RangeRequest, Failure> {
+    let request = RangeRequest::decode(message.clone()).map_err(Failure::malformed_request)?;
+    convert::range_query(&request)?;
+    Ok(request)
+}
+
+/// Whether the request reads the complete, current record of one key.
+fn is_point(request: &RangeRequest) -> bool {
+    request.range_end.is_empty()
+        && request.revision <= 0
+        && !request.keys_only
+        && !request.count_only
+        && convert::filter(request) == RevisionFilter::default()
+}
+
+async fn serve(call: &Call<'_>, request: &RangeRequest, hidden: Hidden) -> UnaryResult {
+    let reply = match admit(call, request).await? {
+        Admission::Local(view) if is_point(request) => get(call, &view, &request.key),
+        Admission::Local(view) => {
+            let reading = Box::pin(read_range(call, &view, request, hidden));
+            call.with_deadline(reading).await??
+        }
+        Admission::Forward => None,
+    };
+    match reply {
+        Some(reply) => Ok(reply),
+        None => Box::pin(forward_range(call, request, hidden)).await,
+    }
+}
+
+fn get(call: &Call<'_>, view: &View, key: &[u8]) -> Option<Reply> {
+    let (mut response, mut header) = (None, view.header);
+    header.revision = view.keyspace.get_into(key, |record| {
+        response = Some(ResponseBuilder::point(record));
+    });
+    call.local_reply(view, header.revision, response?.finish(&header))
+}
+
+fn start_scan<'a>(view: &View, request: &'a RangeRequest, hidden: Hidden) -> Result<Option<Scan<'a>>, EtcdError> {
+    let mut scan = match view.keyspace.scan(convert::range_query(request)?) {
+        Err(ReadError::Evicted { .. }) => return Ok(None),
+        result => result?,
+    };
+    scan.exclude(hidden);
+    Ok(Some(scan))
+}
+
+async fn read_range(call: &Call<'_>, view: &View, request: &RangeRequest, hidden: Hidden) -> Result<Option<Reply>, Failure> {
+    let attempt = || try_read_range(call, view, request, hidden);
+    match attempt().await {
+        // Ranges that do not fit the client's limit are served one at a time.
+        Err(failure) if failure.is(EtcdError::TOO_MANY_REQUESTS) => {
+            match limits::wait_for_oversize_slot().await {
+                true => attempt().await,
+                false => Err(failure),
+            }
+        }
+        result => result,
+    }
+}
+
+async fn try_read_range(call: &Call<'_>, view: &View, request: &RangeRequest, hidden: Hidden) -> Result<Option<Reply>, Failure> {
+    let Some(mut scan) = start_scan(view, request, hidden)? else {
+        return Ok(None);
+    };
+    let mut response = ResponseBuilder::with_capacity(INITIAL_CAPACITY);
+    let mut sort_bytes = 0;
+    loop {
+        let step = scan.step(&mut |record| response.put_record(record, request.keys_only));
+        if let Step::Done(summary) = step {
+            let frame = response.finish_range(view.header, &summary);
+            return Ok(call.local_reply(view, summary.current, frame));
+        }
+        if request.sort_order != 0 || request.sort_target != 0 {
+            sort_bytes += SORT_STEP_BYTES;
+        }
+        check_response_size(response.body().len())?;
+        limits::reserve_response(response.body().len() + sort_bytes, ResponseKind::Range)?;
+        tokio::task::yield_now().await;
+    }
+}
+
+async fn forward_range(call: &Call<'_>, request: &RangeRequest, hidden: Hidden) -> UnaryResult {
+    let acknowledged = call.engine().acknowledged();
+    let mut request = request.clone();
+    // In a transaction a negative revision would not mean "the newest".
+    request.revision = request.revision.max(0);
+    loop {
+        let reply = match hidden {
+            None => forward::unary(call, request.encode_to_vec().into()).await?,
+            Some(_) => Box::pin(split::as_txn(call, Request::RequestRange(request.clone()))).await?,
+        };
+        let revision = header_revision(&reply.body[PREFIX_BYTES..]);
+        if !request.serializable || revision >= Some(acknowledged) {
+            return Ok(reply);
+        }
+        // The member that responded lags behind the one that acknowledged a write.
+        request.serializable = false;
+    }
+}
+
+/// Handles `RangeStream` (etcd 3.7). Merging all chunks gives the response of `Range`.
+pub(crate) async fn streaming(call: &Call<'_>, message: Bytes) -> StreamResult {
+    let request = decode(&message)?;
+    if !convert::range_query(&request)?.is_plain_scan() {
+        let text = "etcdserver: range stream supports neither sorting nor revision filters";
+        return Err(Failure::new(Code::Unimplemented, text));
+    }
+    let hidden = reserved::check(call, &request.key, &request.range_end).await?;
+    if request.revision > 0 {
+        compaction::refresh(call, &request.key, request.serializable).await;
+    }
+    if let Admission::Local(view) = admit(call, &request).await? {
+        limits::reserve_response((CHUNKS_AHEAD + 2) << 20, ResponseKind::Other)?;
+        let mut frames = spawn_scan(call, view.clone(), request.clone(), hidden);
+        if let Some(first) = frames.next().await.transpose()?
+            && let Some(reply) = call.local_reply(&view, view.header.revision, first)
+        {
+            return Ok(reply.map(|first| stream::iter([Ok(first)]).chain(frames).boxed()));
+        }
+    }
+    forward_streaming(call, &request, hidden).await
+}
+
+/// Scans in a separate task, so that the timeout also ends the scan of a client that stops reading.
+/// The stream is empty if the request must be forwarded.
+fn spawn_scan(call: &Call<'_>, view: View, request: RangeRequest, hidden: Hidden) -> body::Frames {
+    let (sender, mut receiver) = mpsc::channel(CHUNKS_AHEAD);
+    let tasks = call.frontend().server.tasks();
+    tasks.spawn("range-stream", async move {
+        let mut scan = match start_scan(&view, &request, hidden) {
+            Ok(Some(scan)) => scan,
+            Ok(None) => return,
+            Err(error) => return drop(sender.try_send(Err(error.into()))),
+        };
+        let sending = async {
+            while let Ok(slot) = sender.reserve().await {
+                let mut chunk = ResponseBuilder::with_capacity(INITIAL_CAPACITY);
+                match scan.step(&mut |record| chunk.put_record(record, request.keys_only)) {
+                    Step::More => slot.send(Ok(wire::frame_range_chunk(chunk.body()))),
+                    Step::Done(summary) => {
+                        let last = chunk.finish_range(view.header, &summary);
+                        return slot.send(Ok(wire::frame_range_chunk(&last[PREFIX_BYTES..])));
+                    }
+                }
+            }
+        };
+        if timeout(STREAM_TIMEOUT, sending).await.is_err() {
+            drop(scan);
+            let _ = sender.send(Err(Failure::deadline())).await;
+        }
+    });
+    stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed()
+}
+
+async fn forward_streaming(call: &Call<'_>, request: &RangeRequest, hidden: Hidden) -> StreamResult {
+    if hidden.is_none() {
+        return forward::stream(call, body::single_request(request.encode_to_vec().into())).await;
+    }
+    let reply = forward_range(call, request, hidden).await?;
+    let mut last: RangeResponse = reply.decode()?;
+    let frames = stream::iter(std::mem::take(&mut last.kvs))
+        .chunks(CHUNK_RECORDS)
+        .map(|kvs| RangeResponse { kvs, ..Default::default() })
+        .chain(stream::iter([last]))
+        .map(|response| Ok(wire::frame_range_chunk(&response.encode_to_vec())));
+    Ok(reply.map(|_| frames.boxed()))
+}

@@ -1,0 +1,110 @@
+//! Passes each call to the handler of its method, and records its metrics.
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use meridian_etcd_api::{EtcdError, Method, Service};
+use meridian_home::scoped;
+use meridian_runtime::limits::Resource;
+
+use crate::{
+    auth,
+    body::{Requests, first_request, single_request},
+    call::{Call, StreamResult, UnaryResult},
+    cluster, compaction,
+    failure::Failure,
+    forward, limits, range, reserved, split, watch,
+};
+
+pub(crate) async fn unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
+    let started = call.connection.sample_time();
+    let result = dispatch_unary(call, message).await.and_then(|reply| {
+        limits::reserve_response(call.method, reply.body.len())?;
+        Ok(reply)
+    });
+    let metrics = &call.frontend().metrics;
+    let source = result.as_ref().map(|reply| &reply.served_by);
+    metrics.record_call(call.method, source);
+    if let Some(started) = started {
+        let is_local = source.is_ok_and(|source| source.is_local());
+        metrics.record_latency(call.method, is_local, started.elapsed());
+    }
+    result
+}
+
+async fn dispatch_unary(call: &Call<'_>, message: Bytes) -> UnaryResult {
+    // Before the scope check, which decodes the message.
+    if call.method == Method::KvTxn {
+        limits::charge_txn(&message)?;
+    }
+    check_options(call)?;
+    check_scope(call, &message)?;
+    // Handlers are boxed to keep the future of the fast path small.
+    let handler = match call.method {
+        Method::KvRange => match range::get_now(call, &message) {
+            Some(reply) => return Ok(reply),
+            None => range::unary(call, message).boxed(),
+        },
+        Method::KvTxn => split::txn(call, message).boxed(),
+        Method::KvDeleteRange => split::delete_range(call, message).boxed(),
+        Method::KvCompact => compaction::compact(call, message).boxed(),
+        Method::LeaseRevoke => reserved::revoke_lease(call, message).boxed(),
+        Method::LeaseTimeToLive => reserved::time_to_live(call, message).boxed(),
+        Method::ClusterMemberList => cluster::member_list(call, message).boxed(),
+        Method::MaintenanceStatus => cluster::status(call, message).boxed(),
+        Method::MaintenanceMoveLeader => cluster::move_leader(call, message).boxed(),
+        Method::AuthAuthenticate => auth::authenticate(call, message).boxed(),
+        method if method.service() == Service::Auth && method.is_write() => {
+            auth::change(call, message).boxed()
+        }
+        _ => Box::pin(async {
+            let message = reserved::check_names(call, message).await?;
+            forward::unary(call, message).await
+        }),
+    };
+    handler.await
+}
+
+pub(crate) async fn stream(call: &Call<'_>, requests: Requests) -> StreamResult {
+    let opening = dispatch_stream(call, requests).boxed();
+    let result = call.frontend().unless_draining(opening).await;
+    let source = result.as_ref().map(|reply| &reply.served_by);
+    call.frontend().metrics.record_call(call.method, source);
+    result
+}
+
+async fn dispatch_stream(call: &Call<'_>, requests: Requests) -> StreamResult {
+    check_options(call)?;
+    let requests = limits::read_ahead(call, Resource::RequestBytes, requests);
+    match call.method {
+        Method::Watch => watch::open(call, requests).await,
+        Method::LeaseKeepAlive => forward::keep_alive(call, requests).await,
+        Method::KvRangeStream => {
+            let message = first_request(requests).await?;
+            check_scope(call, &message)?;
+            range::streaming(call, message).await
+        }
+        Method::ElectionObserve => {
+            let message = reserved::check_names(call, first_request(requests).await?).await?;
+            forward::stream(call, single_request(message)).await
+        }
+        _ => forward::stream(call, requests).await,
+    }
+}
+
+fn check_options(call: &Call<'_>) -> Result<(), Failure> {
+    call.check_deadline()?;
+    if call.options.require_leader && !call.engine().has_leader() {
+        return Err(EtcdError::NO_LEADER.into());
+    }
+    Ok(())
+}
+
+/// Denies a request for keys that this node's certificate does not allow. The hub enforces the
+/// same rule; without this check the replica would report such keys as missing.
+fn check_scope(call: &Call<'_>, message: &Bytes) -> Result<(), EtcdError> {
+    let scope = call.engine().scope();
+    if scope.is_restricted() && scoped::confine(scope, call.method, message.clone()).is_none() {
+        return Err(EtcdError::PERMISSION_DENIED);
+    }
+    Ok(())
+}

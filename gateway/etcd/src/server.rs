@@ -1,0 +1,151 @@
+//! Starts the frontend and serves its connections. HTTP/1.1 and HTTP/2 share the port.
+
+use std::{sync::Arc, time::Duration};
+
+use hyper::{Request, body::Incoming, service::service_fn};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+    server::conn::auto,
+};
+use meridian_engine::Engine;
+use meridian_runtime::{
+    StopReport, TaskGroup,
+    accept::{self, Server},
+    browser::BrowserPolicy,
+    limits::{self, LimitExceeded, Limiter},
+    tls::ReloadableServer,
+};
+use tokio::net::TcpListener;
+
+use crate::{
+    authority,
+    body::Response,
+    call::{ApiConfig, Connection, Frontend},
+    compaction, grpc, json,
+    metrics::{FrontendMetrics, FrontendStatus},
+};
+
+/// Concurrent calls per connection. Kubernetes opens hundreds, and an idle one takes about 2 KiB.
+const STREAMS_MAX: u32 = 10_000;
+
+/// HTTP/2 flow control. A stream's window holds half a message of the maximum size.
+const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+const SEND_BUFFER_BYTES: usize = 1 << 20;
+
+/// Limits on a request's headers. The largest in practice is a JWT of about 1 KiB.
+const HEADER_BYTES_MAX: u32 = 64 << 10;
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// etcd's default `--grpc-keepalive-interval` and `--grpc-keepalive-timeout`.
+const PING_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Settings of the etcd frontend.
+pub struct FrontendConfig {
+    /// The limits on clients, shared with the other frontends.
+    pub limiter: Arc<Limiter>,
+    /// The listening socket.
+    pub listener: TcpListener,
+    /// The TLS settings; `None` for plaintext.
+    pub tls: Option<Arc<ReloadableServer>>,
+    /// The origins and host names that the JSON API accepts.
+    pub browsers: BrowserPolicy,
+    /// This gateway's client URLs in the member list.
+    pub advertise: Vec<String>,
+    /// Settings of the API.
+    pub api: ApiConfig,
+}
+
+/// A running frontend.
+#[derive(Clone)]
+pub struct FrontendHandle(Arc<Frontend>);
+
+impl FrontendHandle {
+    /// Returns the current counters.
+    pub fn status(&self) -> FrontendStatus {
+        let (server, metrics) = (&self.0.server, &self.0.metrics);
+        metrics.status(server.open_connections(), server.refused_connections())
+    }
+
+    /// Closes the port and ends all streams. Calls that do not finish within `timeout` are aborted.
+    pub async fn drain(&self, timeout: Duration) -> StopReport {
+        self.0.server.drain(timeout).await
+    }
+}
+
+/// Starts the frontend.
+pub fn serve(config: FrontendConfig, engine: Arc<Engine>, tasks: &TaskGroup) -> FrontendHandle {
+    let server = Server::new("etcd", tasks);
+    let frontend = Arc::new(Frontend {
+        engine,
+        server: server.clone(),
+        browsers: config.browsers,
+        advertise: config.advertise,
+        api: config.api,
+        compaction: Default::default(),
+        metrics: FrontendMetrics::new(),
+    });
+    let handle = FrontendHandle(Arc::clone(&frontend));
+    let polling = compaction::poll(Arc::clone(&frontend));
+    server.tasks().spawn("compactions", polling);
+    let accept = move |client| serve_connection(Arc::clone(&frontend), client);
+    server.listen(config.listener, config.tls, &config.limiter, accept);
+    handle
+}
+
+async fn serve_connection(frontend: Arc<Frontend>, client: accept::Connection) {
+    let connection = Arc::new(Connection::new(frontend, client.account, client.common_name));
+    let service = service_fn(move |request| {
+        let shared = Arc::clone(&connection);
+        let handler = move |request| handle(shared, request);
+        limits::serve(&connection.account, request, reject, handler)
+    });
+    let socket = TokioIo::new(authority::Socket::new(client.stream));
+    accept::serve_http(http().serve_connection(socket, service), &client.draining).await;
+}
+
+/// Not an `async fn`, which would store the request twice in a future that is moved several times.
+fn handle(client: Arc<Connection>, request: Request<Incoming>) -> impl Future<Output = Response> {
+    let (parts, body) = request.into_parts();
+    async move {
+        match grpc::is_grpc(parts.version, &parts.headers) {
+            true => grpc::handle(&client, &parts, body).await,
+            false => Box::pin(json::handle(&client, &parts, body)).await,
+        }
+    }
+}
+
+fn reject(request: &Request<Incoming>, exceeded: LimitExceeded) -> Response {
+    match grpc::is_grpc(request.version(), request.headers()) {
+        true => grpc::trailers_only(exceeded.into()),
+        false => json::rejection(exceeded.into()),
+    }
+}
+
+fn http() -> auto::Builder<TokioExecutor> {
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        // Otherwise a client that disconnects from a quiet watch or a lock would never be noticed.
+        .half_close(false)
+        .max_buf_size(HEADER_BYTES_MAX as usize)
+        // Queue response buffers with their charges instead of copying them.
+        .writev(true)
+        .title_case_headers(true);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .auto_date_header(false)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_send_buf_size(SEND_BUFFER_BYTES)
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT);
+    builder
+}

@@ -1,0 +1,161 @@
+//! What clients see of a failover.
+
+use meridian_engine::{Engine, Epoch, EpochBase};
+use meridian_etcd_api::etcdserverpb::{RangeResponse, WatchCreateRequest, kv_client::KvClient};
+use meridian_keyspace::{Record, Revision, record::Fields};
+use tonic::{Code, Response, Status, transport::Channel};
+
+use super::{
+    streams::WatchStream,
+    harness::{TestGateway, get, put, with_timeout},
+};
+
+pub(super) const RECORD: &str = "meridian/v1/topology";
+
+pub(super) fn record(epoch: u64, base: i64) -> String {
+    format!(
+        r#"{{"v":1,"epoch":{epoch},"base":{base},"home":"ap","cluster_id":1,"phase":"open","succession":[],"sites":{{}}}}"#
+    )
+}
+
+async fn wait_for_epoch(engine: &Engine, epoch: u64) {
+    let mut records = engine.topology();
+    let known = records.wait_for(|record| record.as_ref().is_some_and(|r| r.epoch >= epoch));
+    with_timeout(known).await.unwrap();
+}
+
+async fn start_in_epoch_one() -> TestGateway {
+    let gateway = TestGateway::start().await;
+    gateway.upstream.put(RECORD, record(1, 2)).await;
+    wait_for_epoch(&gateway.engine, 1).await;
+    gateway
+}
+
+/// Announces epoch 2, and puts its topology record in the log in place of revision `lost`.
+async fn fail_over(gateway: &TestGateway, lost: i64) -> i64 {
+    let base = Revision::new(lost);
+    let epoch = Epoch::new(2);
+    *gateway.upstream.replacement.lock() = Some(Record::new(Fields {
+        key: RECORD.as_bytes(),
+        value: record(2, lost).as_bytes(),
+        create_revision: Revision::new(2),
+        mod_revision: base,
+        version: 2,
+        ..Fields::default()
+    }));
+    gateway.engine.observe_epochs([EpochBase { epoch, base }]);
+    let at = gateway.upstream.put("after", "the move".to_owned()).await;
+    let caught_up = async {
+        while gateway.engine.revision() < at || gateway.engine.mode() != meridian_engine::Mode::Local {
+            tokio::task::yield_now().await;
+        }
+    };
+    with_timeout(caught_up).await;
+    at.get()
+}
+
+async fn read(
+    kv: &mut KvClient<Channel>,
+    token: Option<&str>,
+    serializable: bool,
+) -> Result<Response<RangeResponse>, Status> {
+    let mut request = get("foo");
+    request.serializable = serializable;
+    let mut request = tonic::Request::new(request);
+    if let Some(token) = token {
+        let token = token.parse().unwrap();
+        request
+            .metadata_mut()
+            .insert("meridian-min-revision", token);
+    }
+    with_timeout(kv.range(request)).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn responses_carry_a_nonzero_epoch() {
+    let gateway = TestGateway::start().await;
+    let mut kv = gateway.kv().await;
+    let response = read(&mut kv, None, false).await.unwrap();
+    assert!(!response.metadata().contains_key("meridian-epoch"));
+    gateway.upstream.put(RECORD, record(1, 2)).await;
+    wait_for_epoch(&gateway.engine, 1).await;
+    for serializable in [false, true] {
+        let response = read(&mut kv, None, serializable).await.unwrap();
+        assert_eq!(response.metadata().get("meridian-epoch").unwrap(), "1");
+    }
+    gateway.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_lost_positions_are_rejected() {
+    let gateway = start_in_epoch_one().await;
+    let mut kv = gateway.kv().await;
+    let kept = put(&mut kv, "foo", "1").await.header.unwrap().revision;
+    let lost = put(&mut kv, "foo", "lost").await.header.unwrap().revision;
+    let now = fail_over(&gateway, lost).await;
+    let mut kv = gateway.kv().await;
+    for good in [format!("1:{kept}"), format!("2:{now}"), now.to_string()] {
+        let response = read(&mut kv, Some(&good), false).await;
+        assert!(response.is_ok(), "{good}: {response:?}");
+    }
+    let refused = read(&mut kv, Some(&format!("1:{lost}")), false).await;
+    let refused = refused.unwrap_err();
+    assert_eq!(refused.code(), Code::FailedPrecondition);
+    let names = [format!("revision {lost} of epoch 1"), "epoch 2".to_owned()];
+    for named in names {
+        assert!(refused.message().contains(&named), "{}", refused.message());
+    }
+    for wrong in ["1:", ":5", "1:-5", "-1:5", "1:2:3"] {
+        let refused = read(&mut kv, Some(wrong), false).await.unwrap_err();
+        assert_eq!(refused.code(), Code::InvalidArgument, "{wrong}");
+        assert!(refused.message().contains("EPOCH:REVISION"));
+    }
+    gateway.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connection_that_read_a_lost_revision_gets_one_error() {
+    let gateway = start_in_epoch_one().await;
+    let (mut affected, mut other) = (gateway.kv().await, gateway.kv().await);
+    let kept = put(&mut other, "foo", "1").await.header.unwrap().revision;
+    let lost = put(&mut affected, "foo", "lost").await.header.unwrap().revision;
+    assert!(kept < lost);
+    fail_over(&gateway, lost).await;
+    // A linearizable read does not depend on what the connection has seen.
+    assert!(read(&mut affected, None, false).await.is_ok());
+    let refused = read(&mut affected, None, true).await.unwrap_err();
+    assert_eq!(refused.code(), Code::FailedPrecondition);
+    assert!(refused.message().contains(&lost.to_string()));
+    assert!(read(&mut affected, None, true).await.is_ok(), "only one error");
+    assert!(read(&mut other, None, true).await.is_ok(), "unaffected");
+    gateway.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watch_that_delivered_a_lost_revision_is_canceled_as_compacted() {
+    let gateway = start_in_epoch_one().await;
+    let mut kv = gateway.kv().await;
+    let mut stream = WatchStream::open(&gateway).await;
+    for key in ["foo", "quiet"] {
+        let create = WatchCreateRequest {
+            key: key.to_owned().into(),
+            ..Default::default()
+        };
+        stream.create(create).await;
+        assert!(stream.next().await.created);
+    }
+    let lost = put(&mut kv, "foo", "lost").await.header.unwrap().revision;
+    let received = stream.next().await;
+    assert_eq!(received.events[0].kv.as_ref().unwrap().mod_revision, lost);
+    fail_over(&gateway, lost).await;
+    let canceled = stream.next().await;
+    assert!(canceled.canceled, "{canceled:?}");
+    assert_eq!((canceled.watch_id, canceled.compact_revision), (0, lost));
+    let why = &canceled.cancel_reason;
+    assert!(why.contains("epoch 2") && why.contains("lost"), "{why}");
+    put(&mut kv, "quiet", "1").await;
+    let event = stream.next().await;
+    assert_eq!((event.watch_id, event.events.len()), (1, 1));
+    drop(stream);
+    gateway.stop().await;
+}

@@ -1,0 +1,326 @@
+//! Starts a home and a gateway in this process.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
+use async_trait::async_trait;
+use meridian_engine::{Engine, EngineConfig, Mode};
+use meridian_etcd_api::etcdserverpb::{PutRequest, PutResponse, RangeRequest, kv_client::KvClient};
+use meridian_home::{Call, CallError, EtcdError, Home, HomeStatus, Method, Outcome, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError, cluster::{AuthPolicy, PolicyRequest, PolicyUser}, embedded::{EmbeddedConfig, EmbeddedHome}};
+use meridian_keyspace::{KeyRange, Record, Revision};
+use meridian_runtime::{TaskGroup, accept, tls::ReloadableServer};
+use prost::Message;
+use tokio::sync::watch;
+use tonic::{Code, transport::Channel};
+
+use crate::{FrontendConfig, FrontendHandle, serve};
+
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(super) const NODE: &str = "gate-1";
+
+pub(super) const ADVERTISED: &str = "http://gate.example:2379";
+
+/// A token with a future raft index. Like etcd, the home does not respond to a put that has it.
+pub(super) const FUTURE_TOKEN: &str = "forged.999999999";
+
+pub(super) struct TestGateway {
+    pub(super) address: SocketAddr,
+    pub(super) engine: Arc<Engine>,
+    pub(super) frontend: FrontendHandle,
+    pub(super) upstream: Arc<FaultyHome>,
+    tasks: TaskGroup,
+    _dir: tempfile::TempDir,
+}
+
+impl TestGateway {
+    /// Starts a gateway and waits until its replica serves.
+    pub(super) async fn start() -> Self {
+        Self::start_with(None).await
+    }
+
+    pub(super) async fn start_with(tls: Option<Arc<ReloadableServer>>) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let tasks = TaskGroup::root("test");
+        let config = EmbeddedConfig {
+            dir: dir.path().to_owned(),
+            name: "home".to_owned(),
+            client_urls: vec!["http://home.example:2379".to_owned()],
+        };
+        let home = EmbeddedHome::open(config, &tasks).unwrap();
+        let upstream = Arc::new(FaultyHome {
+            home,
+            disconnected: AtomicBool::new(false),
+            log_stalled: Arc::default(),
+            replacement: parking_lot::Mutex::new(None),
+            hung: watch::Sender::new(None),
+            forged_puts: watch::Sender::new(0),
+            auth: AtomicBool::new(false),
+            txn_error: parking_lot::Mutex::new(None),
+        });
+        let home: Arc<dyn Home> = upstream.clone();
+        let mut config = EngineConfig::new(NODE, "test");
+        config.trust = meridian_engine::Trust::insecure();
+        config.no_leader_after = Duration::from_millis(300);
+        config.probe_interval = Duration::from_millis(50);
+        let log = upstream.clone();
+        let engine = Engine::start(config, home, log, &tasks);
+        let listener = accept::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = listener.local_addr().unwrap();
+        let config = FrontendConfig {
+            limiter: meridian_runtime::limits::Limiter::new(Default::default()),
+            listener,
+            tls,
+            browsers: Default::default(),
+            advertise: vec![ADVERTISED.to_owned()],
+            api: crate::ApiConfig::default(),
+        };
+        let frontend = serve(config, engine.clone(), &tasks);
+        let gateway = Self {
+            address,
+            engine,
+            frontend,
+            upstream,
+            tasks,
+            _dir: dir,
+        };
+        gateway.wait_for_mode(Mode::Local).await;
+        gateway
+    }
+
+    pub(super) async fn wait_for_mode(&self, mode: Mode) {
+        with_timeout(self.engine.wait_for_mode(mode)).await;
+    }
+
+    /// A new connection.
+    pub(super) async fn channel(&self) -> Channel {
+        let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", self.address));
+        endpoint
+            .unwrap()
+            .connect()
+            .await
+            .unwrap()
+    }
+
+    pub(super) async fn kv(&self) -> KvClient<Channel> {
+        KvClient::new(self.channel().await)
+            .max_decoding_message_size(usize::MAX)
+            .max_encoding_message_size(usize::MAX)
+    }
+
+    /// Stops everything in order; the test fails if something had to be aborted.
+    pub(super) async fn stop(self) {
+        let Self { frontend, tasks, .. } = self;
+        let report = frontend.drain(TIMEOUT).await;
+        assert!(report.is_clean(), "{report:?}");
+        let report = tasks.stop(TIMEOUT).await;
+        assert!(report.is_clean(), "{report:?}");
+    }
+}
+
+pub(super) async fn put(kv: &mut KvClient<Channel>, key: &str, value: &str) -> PutResponse {
+    let request = PutRequest {
+        key: key.to_owned().into(),
+        value: value.to_owned().into(),
+        ..Default::default()
+    };
+    kv.put(request)
+        .await
+        .unwrap()
+        .into_inner()
+}
+
+pub(super) fn get(key: &str) -> RangeRequest {
+    RangeRequest {
+        key: key.to_owned().into(),
+        ..Default::default()
+    }
+}
+
+pub(super) async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, future)
+        .await
+        .expect("timed out")
+}
+
+/// The embedded home, with switchable faults.
+pub(super) struct FaultyHome {
+    home: Arc<EmbeddedHome>,
+    disconnected: AtomicBool,
+    log_stalled: Arc<AtomicBool>,
+    /// New log streams deliver this record in place of what its revision wrote, as after a failover.
+    pub(super) replacement: parking_lot::Mutex<Option<Record>>,
+    /// `Some` while new streams hang, with their number.
+    hung: watch::Sender<Option<usize>>,
+    /// How many puts with [`FUTURE_TOKEN`] have arrived.
+    pub(super) forged_puts: watch::Sender<usize>,
+    auth: AtomicBool,
+    txn_error: parking_lot::Mutex<Option<EtcdError>>,
+}
+
+impl FaultyHome {
+    /// Writes directly to the home.
+    pub(super) async fn put(&self, key: &str, value: String) -> Revision {
+        let request = PutRequest {
+            key: key.to_owned().into(),
+            value: value.into(),
+            ..Default::default()
+        };
+        let call = Call::new(Method::KvPut, request.encode_to_vec().into());
+        let reply = self.home.unary(call).await.unwrap();
+        let response = PutResponse::decode(reply.message).unwrap();
+        Revision::new(response.header.unwrap().revision)
+    }
+
+    pub(super) fn enable_auth(&self) {
+        self.auth.store(true, Ordering::SeqCst);
+    }
+
+    /// Rejects all transactions from now on, including permission checks.
+    pub(super) fn reject_txns(&self, txn_error: EtcdError) {
+        *self.txn_error.lock() = Some(txn_error);
+    }
+
+    /// From now on the log delivers nothing, while calls still work.
+    pub(super) fn stall_log(&self) {
+        self.log_stalled.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn disconnect(&self) {
+        self.disconnected.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn reconnect(&self) {
+        self.disconnected.store(false, Ordering::SeqCst);
+    }
+
+    pub(super) fn hang_streams(&self) {
+        self.hung.send_replace(Some(0));
+    }
+
+    pub(super) async fn wait_for_hung_streams(&self, streams: usize) {
+        let mut hung = self.hung.subscribe();
+        with_timeout(hung.wait_for(|hung| hung.is_some_and(|hung| hung >= streams)))
+            .await
+            .unwrap();
+    }
+
+    fn streams_hang(&self) -> bool {
+        self.hung.borrow().is_some()
+    }
+
+    fn check(&self) -> Result<(), CallError> {
+        if self.disconnected.load(Ordering::SeqCst) {
+            return Err(CallError::new(
+                Code::Unavailable,
+                "disconnected",
+                Outcome::NotSent,
+            ));
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Home for FaultyHome {
+    fn describe(&self) -> HomeStatus {
+        self.home.describe()
+    }
+
+    async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+        self.check()?;
+        if call.method == Method::KvPut
+            && call
+                .metadata
+                .get("token")
+                .is_some_and(|token| token == FUTURE_TOKEN)
+        {
+            self.forged_puts.send_modify(|forged_puts| *forged_puts += 1);
+            std::future::pending::<()>().await;
+        }
+        let txn_error = *self.txn_error.lock();
+        if let Some(txn_error) = txn_error.filter(|_| call.method == Method::KvTxn) {
+            return Err(CallError::rejected(txn_error.into()));
+        }
+        self.home.unary(call).await
+    }
+
+    async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
+        self.check()?;
+        if self.streams_hang() {
+            self.hung
+                .send_modify(|hung| *hung = hung.map(|hung| hung + 1));
+            std::future::pending::<()>().await;
+        }
+        self.home.stream(call).await
+    }
+
+    async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
+        self.check()?;
+        self.home.read_index(kind).await
+    }
+
+    async fn watch_range(
+        &self,
+        range: KeyRange,
+        from: Revision,
+    ) -> Result<RangeChanges, WatchError> {
+        self.check()?;
+        self.home.watch_range(range, from).await
+    }
+
+    async fn auth_policy(&self, _: PolicyRequest) -> Result<AuthPolicy, CallError> {
+        self.check()?;
+        let root = PolicyUser {
+            name: "root".to_owned(),
+            roles: vec!["root".to_owned()],
+        };
+        // With a token TTL of zero, the home is asked about every watch.
+        Ok(AuthPolicy {
+            version: 1,
+            users: vec![root],
+            ..Default::default()
+        })
+    }
+
+    async fn auth_enabled(&self) -> Result<bool, CallError> {
+        self.check()?;
+        Ok(self.auth.load(Ordering::SeqCst))
+    }
+}
+
+#[async_trait]
+impl Log for FaultyHome {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        self.check()?;
+        self.home.snapshot().await
+    }
+
+    async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
+        self.check()?;
+        let stalled = Arc::clone(&self.log_stalled);
+        let commits = self.home.follow(from, None).await?;
+        let replacement = self.replacement.lock().clone();
+        let commits = futures_util::TryStreamExt::map_ok(commits, move |mut batch| {
+            for commit in &mut batch {
+                if let Some(record) = &replacement
+                    && record.mod_revision() == commit.revision
+                {
+                    commit.records = vec![record.clone()];
+                }
+            }
+            batch
+        });
+        Ok(Box::pin(futures_util::StreamExt::filter(
+            commits,
+            move |_| std::future::ready(!stalled.load(Ordering::SeqCst)),
+        )))
+    }
+}
