@@ -26,7 +26,8 @@ pub use error::BootstrapError;
 pub use fetch::SnapshotInfo;
 pub use plan::{Bootstrapped, Fetch, Plan, BootstrapOptions};
 pub use restore::{Commands, LocalMembers, Member, MemberError};
-pub(crate) use restore::{drill_restore_arguments, shell_command};
+pub(crate) use restore::drill_restore_arguments;
+pub use restore::shell_command;
 pub use source::{DownloadError, Download, ResumePoint, SnapshotSource, DirectSnapshots};
 pub use tool::Tool;
 

@@ -1,235 +1,129 @@
-//! A drill: the standby's takeover rehearsed on a scratch restore of it, step by step, with times.
+//! Tests a takeover on a temporary copy of the standby, and times each step.
 //!
-//! Owns the order of the steps and the judgement. Invariant: neither the standby nor its home is
-//! written to; what is made lies in one scratch directory and one process of our own, and both go
-//! with the drill, however it ends.
+//! A drill writes to neither the standby nor the home. Its directory and its etcd process are always removed.
 
 mod record;
 mod scratch;
 
 use std::{
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use bytes::Bytes;
-use meridian_home::{
-    CallError,
-    cluster::{Cluster, CheckpointedWrite, SnapshotDownload, is_compacted},
-};
+use meridian_home::{CallError, cluster::{CheckpointedWrite, Cluster, is_compacted}};
 use meridian_keyspace::Revision;
-use tokio::{fs::File, io::AsyncWriteExt, time::timeout};
+use meridian_revlog::topology::Trust;
+use tokio::{fs::File, io::AsyncWriteExt};
 
-use crate::{
-    bootstrap::{BootstrapError, Tool},
-    promote::{self, PromoteError, PromoteOptions},
-    reserved::DRILL,
-};
+use crate::{bootstrap::Tool, promote::{self, PromoteOptions}, reserved::DRILL, site::{progress::unix_now, record::{self as topology, with_timeout}, state::StateFile}};
 
-pub use record::{Record, RecordError, Step, describe_metrics, publish};
-use scratch::Scratch;
+pub use record::{Record, Step, describe_metrics, publish};
+pub use scratch::DrillError;
+use scratch::{Scratch, disk_error};
 
-/// How long the standby may take to answer a question.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// What a drill works with.
+/// The options of a drill.
 #[derive(Clone, Debug)]
 pub struct DrillConfig {
-    /// An empty directory, or one to be made, for the restored cluster; it is removed.
+    /// An empty or new directory, which is removed afterwards.
     pub scratch: PathBuf,
-    /// etcd itself, if not in the search path.
+    /// The etcd binary.
     pub etcd: PathBuf,
-    /// etcd's restoring tool, if not in the search path.
+    /// etcd's restore tool, if it is not in `PATH`.
     pub tool: Option<PathBuf>,
-    /// What the standby's leases are promoted by.
+    /// How to promote the copy.
     pub promote: PromoteOptions,
 }
 
-/// What is going on, for people.
-pub trait Watcher: Sync {
-    /// A step begins.
-    fn begins(&self, step: &str);
-    /// Bytes of the snapshot that are here, and still to come.
-    fn bytes(&self, received: u64, remaining: u64);
-    /// It has ended, after so long.
-    fn ended(&self, step: &Step);
+/// The progress of a drill.
+pub enum Progress<'a> {
+    /// The received and total bytes of the snapshot.
+    Download(u64, u64),
+    /// A step has finished.
+    Finished(&'a Step),
 }
 
-/// Why a drill came to no end.
-#[derive(Debug, thiserror::Error)]
-pub enum DrillError {
-    /// The standby did not answer, or refused.
-    #[error("the standby: {0}")]
-    Standby(CallError),
-    /// The standby is a home without a database to copy.
-    #[error("the standby gives no snapshot of itself: {0}; a drill needs an etcd cluster")]
-    NoSnapshot(CallError),
-    /// A file or the scratch directory.
-    #[error("{path} cannot be used; give another --scratch, or make room")]
-    Disk {
-        /// Which.
-        path: PathBuf,
-        /// What is wrong.
-        source: std::io::Error,
-    },
-    /// The scratch directory holds something.
-    #[error("{0} is not empty, and a drill removes its scratch; give another --scratch")]
-    NotEmpty(PathBuf),
-    /// etcd's tool.
-    #[error(transparent)]
-    Tool(#[from] BootstrapError),
-    /// The scratch cluster does not serve.
-    #[error("the restored etcd does not serve: {0}")]
-    Scratch(String),
-    /// Its promotion failed: a failover now would fail in the same way.
-    #[error("the restored standby cannot be promoted")]
-    Promote(#[from] PromoteError),
-    /// What was restored is not what the standby holds.
-    #[error(
-        "the restored history differs: at revision {revision} its hash is {scratch}, the standby's is {standby}; look for a bad disk with `meridian mirror verify --hashkv`"
-    )]
-    Differs {
-        /// Where.
-        revision: Revision,
-        /// The scratch cluster's hash.
-        scratch: u32,
-        /// The standby's.
-        standby: u32,
-    },
+/// Checks that the site in `region` is a standby, and returns the options that it would promote with.
+pub async fn site_options(cluster: &Cluster, trust: &Trust, region: &str, state_dir: &Path) -> Result<PromoteOptions, DrillError> {
+    let local = topology::read(cluster, trust, region).await?;
+    if local.record.ok_or(DrillError::NoRecord)?.0.home == region {
+        return Err(DrillError::IsHome(region.to_owned()));
+    }
+    let mut options = PromoteOptions::default();
+    // The drill may run on another machine, where the directory must not be created.
+    if state_dir.is_dir() {
+        options.without_hold = StateFile::open(state_dir)?.unheld();
+    }
+    Ok(options)
 }
 
-/// Rehearses a takeover of `standby`.
-///
-/// # Errors
-/// [`DrillError`]; the scratch is gone all the same.
-pub async fn run(
-    config: &DrillConfig,
-    standby: &Cluster,
-    watcher: &dyn Watcher,
-) -> Result<Record, DrillError> {
-    let mut steps = Steps {
-        watcher,
-        done: Vec::new(),
-    };
+/// Runs a drill of `standby`.
+pub async fn run(config: &DrillConfig, standby: &Cluster, progress: impl Fn(Progress<'_>)) -> Result<Record, DrillError> {
     let scratch = Scratch::create(&config.scratch)?;
     let status = with_timeout(standby.status()).await?;
     let tool = Tool::find(config.tool.as_deref(), &status.version).await?;
+    let (mut steps, mut start) = (Vec::new(), Instant::now());
+    let mut finished = |name: &str| {
+        let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let name = name.to_owned();
+        let step = Step { name, ms };
+        progress(Progress::Finished(&step));
+        steps.push(step);
+        start = Instant::now();
+        ms
+    };
 
-    let began = steps.begin("fetch a snapshot of the standby");
-    let bytes = fetch(standby, &scratch.snapshot(), watcher).await?;
-    steps.end(began, "fetch a snapshot of the standby");
-
-    let began = steps.begin("restore it");
+    let bytes = fetch(standby, &scratch.snapshot(), &progress).await?;
+    finished("fetch a snapshot of the standby");
     scratch.restore(&tool).await?;
-    steps.end(began, "restore it");
+    finished("restore the snapshot");
+    let (etcd, copy) = scratch.start(&config.etcd, standby).await?;
+    finished("start a temporary etcd");
+    let (revision, compared) = compare(standby, &copy).await?;
+    finished("compare its hash with the standby's");
 
-    let began = steps.begin("start etcd on it");
-    let (etcd, cluster) = scratch.start(&config.etcd, standby).await?;
-    steps.end(began, "start etcd on it");
-
-    let began = steps.begin("compare its history with the standby's");
-    let (revision, compared) = compare(standby, &cluster).await?;
-    steps.end(began, "compare its history with the standby's");
-
-    // From here on it is what a failover does, too: the time that counts.
-    let takeover = Instant::now();
-    let began = steps.begin("promote it");
-    let promoted = promote::run(&cluster, &config.promote, &|_| {}).await?;
-    steps.end(began, "promote it");
-
-    let began = steps.begin("write and read on it");
-    write(&cluster).await?;
-    steps.end(began, "write and read on it");
-    let takeover = takeover.elapsed();
+    // Only these steps are part of a real failover.
+    let promoted = promote::run(&copy, &config.promote, &|_| {}).await?;
+    let mut takeover_ms = finished("promote the copy");
+    write(&copy).await?;
+    takeover_ms += finished("write and read a key");
 
     etcd.stop().await;
-    scratch.remove()?;
-    Ok(Record::new(
-        revision,
-        bytes,
-        compared,
-        promoted.leases,
-        takeover,
-        steps.done,
-    ))
+    std::fs::remove_dir_all(&config.scratch).map_err(disk_error(&config.scratch))?;
+    Ok(Record { at_unix: unix_now(), revision: revision.get(), bytes, compared, leases: promoted.leases, takeover_ms, steps })
 }
 
-/// The steps so far.
-struct Steps<'a> {
-    watcher: &'a dyn Watcher,
-    done: Vec<Step>,
-}
-
-impl Steps<'_> {
-    fn begin(&self, name: &str) -> Instant {
-        self.watcher.begins(name);
-        Instant::now()
-    }
-
-    fn end(&mut self, began: Instant, name: &str) {
-        let step = Step {
-            name: name.to_owned(),
-            ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
-        };
-        self.watcher.ended(&step);
-        self.done.push(step);
-    }
-}
-
-async fn with_timeout<T>(call: impl Future<Output = Result<T, CallError>>) -> Result<T, DrillError> {
-    match timeout(CALL_TIMEOUT, call).await {
-        Ok(answer) => answer.map_err(DrillError::Standby),
-        Err(_) => Err(DrillError::Standby(CallError::connection_lost())),
-    }
-}
-
-/// Writes the standby's database to `path` as it comes; its length. etcd's tool checks the hash at
-/// its end.
-async fn fetch(standby: &Cluster, path: &Path, watcher: &dyn Watcher) -> Result<u64, DrillError> {
-    let disk = |source| DrillError::Disk {
-        path: path.to_owned(),
-        source,
-    };
-    let mut parts: SnapshotDownload = standby.snapshot().await.map_err(DrillError::NoSnapshot)?;
-    let mut file = File::options()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(path)
-        .await
-        .map_err(disk)?;
+/// Downloads a snapshot and returns its size. The restore tool verifies its hash.
+async fn fetch(standby: &Cluster, path: &Path, progress: impl Fn(Progress<'_>)) -> Result<u64, DrillError> {
+    let disk = disk_error(path);
+    let mut parts = standby.snapshot().await.map_err(DrillError::NoSnapshot)?;
+    let mut options = File::options();
+    options.write(true).create_new(true).mode(0o600);
+    let mut file = options.open(path).await.map_err(disk)?;
     let mut received = 0;
     while let Some(part) = parts.next().await.map_err(DrillError::NoSnapshot)? {
         file.write_all(&part.bytes).await.map_err(disk)?;
         received += part.bytes.len() as u64;
-        watcher.bytes(received, part.remaining);
+        progress(Progress::Download(received, received + part.remaining));
     }
     file.sync_all().await.map_err(disk)?;
     Ok(received)
 }
 
-/// Compares the restored history with the standby's at the restored revision; that, and whether they
-/// could be compared: a standby that compacted meanwhile hashes less history.
+/// Returns the copy's revision, and false if the standby has compacted since, which changes its hash.
 async fn compare(standby: &Cluster, scratch: &Cluster) -> Result<(Revision, bool), DrillError> {
     let restored = scratch.hash_kv(Revision::ZERO).await;
     let restored = restored.map_err(|error| DrillError::Scratch(error.to_string()))?;
     let revision = restored.header.revision;
-    match timeout(CALL_TIMEOUT, standby.hash_kv(revision)).await {
-        Ok(Ok(hash)) if hash.compact_revision != restored.compact_revision => Ok((revision, false)),
-        Ok(Ok(hash)) if hash.hash == restored.hash => Ok((revision, true)),
-        Ok(Ok(hash)) => Err(DrillError::Differs {
-            revision,
-            scratch: restored.hash,
-            standby: hash.hash,
-        }),
-        Ok(Err(error)) if is_compacted(&error) => Ok((revision, false)),
-        Ok(Err(error)) => Err(DrillError::Standby(error)),
-        Err(_) => Err(DrillError::Standby(CallError::connection_lost())),
+    match with_timeout(standby.hash_kv(revision)).await {
+        Ok(hash) if hash.compact_revision != restored.compact_revision => Ok((revision, false)),
+        Ok(hash) if hash.hash == restored.hash => Ok((revision, true)),
+        Ok(_) => Err(DrillError::Differs(revision)),
+        Err(error) if is_compacted(&error) => Ok((revision, false)),
+        Err(error) => Err(error.into()),
     }
 }
 
-/// The first write after a takeover, and a linearizable read of it.
 async fn write(scratch: &Cluster) -> Result<(), DrillError> {
     let failed = |error: CallError| DrillError::Scratch(error.to_string());
     let put = CheckpointedWrite {
@@ -244,6 +138,3 @@ async fn write(scratch: &Cluster) -> Result<(), DrillError> {
         (_, None) => Err(DrillError::Scratch("it lost a write".to_owned())),
     }
 }
-
-#[cfg(test)]
-mod tests;

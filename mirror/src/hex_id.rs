@@ -4,17 +4,13 @@
 
 use std::fmt::LowerHex;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
+use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
 pub(crate) fn serialize<S: Serializer>(
     id: &impl LowerHex,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&format_args!("{id:x}"))
-}
-
-pub(crate) fn optional<S: Serializer>(id: &Option<u64>, serializer: S) -> Result<S::Ok, S::Error> {
-    id.map(|id| format!("{id:x}")).serialize(serializer)
 }
 
 /// Reads a lease id. Also accepts a number, which earlier releases wrote.

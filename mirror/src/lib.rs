@@ -17,7 +17,6 @@ pub mod reserved;
 mod run;
 pub mod site;
 pub mod status;
-pub mod survey;
 pub mod verify;
 
 use std::sync::Arc;

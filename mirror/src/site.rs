@@ -1,248 +1,270 @@
-//! A site: a region that can be the home, with an etcd cluster of its own.
+//! A site: a region whose etcd cluster can be the home.
 //!
-//! Owns the driver of the pure machine [`machine::Site`]: it reads and writes the record in
-//! the site's own cluster, mirrors into that cluster while another region is home, gives its leases
-//! their own time when it becomes home, and tells its hub how to stand. Invariants: the home moves
-//! only as the machine says; what it has told its hub is what the machine said last; a mirror never
-//! runs while the site leads. It knows no link: hub and node are a [`SiteHub`].
+//! `machine` decides the site's role, and `driver` performs its commands. `worker` runs the mirror on a
+//! standby and the promotion on a new home. `monitor` observes etcd and the other sites. A move passes
+//! `checks` before the driver starts it. See `docs/decisions/0010-moving-the-home.md`.
 
-mod begin;
 mod checks;
+mod context;
 mod drain;
 mod driver;
-mod fit;
-mod health;
-mod journal;
+mod fitness;
 mod lockout;
+mod loss;
 mod lost;
-pub mod machine;
-mod own;
+mod machine;
+mod monitor;
+pub(crate) mod progress;
 mod promotion_cost;
-mod rehearsal;
+pub(crate) mod record;
 mod repair;
-mod role;
-mod signing;
-mod state;
-mod status;
+pub(crate) mod state;
+mod verification;
+mod worker;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
-use async_trait::async_trait;
-use meridian_home::DirectWrite;
+use futures_util::FutureExt;
 use meridian_keyspace::Revision;
-use meridian_revlog::topology::{Role, Topology, Trust};
+use meridian_revlog::topology::{Role, Topology};
 use meridian_runtime::TaskGroup;
-use tokio::sync::{mpsc, watch};
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::sync::{Notify, mpsc, watch};
 
-use crate::{Source, Standby, status::StatusTracker};
-use driver::Input;
+use crate::{Source, Standby, leases, status::{MirrorStatus, Mode, State, StatusTracker}};
+use context::{Context, Input, Snapshot, record_of};
+use progress::{Move, Refused};
 
-pub use begin::{MoveRequest, SiteError};
-pub use checks::Loss;
-pub use fit::{Fitness, MemberHealth};
-pub use journal::{MoveKind, MoveStatus, MoveStep, Progress, StepRecord};
+pub use context::{Divergence, SiteConfig, SiteHub, WritePause};
+pub use fitness::Fitness;
 pub use lockout::DIRECT_ROLE;
-pub use lost::{LostKey, LostRevision, LostTail, LostTailError};
-pub use rehearsal::{NotRehearsed, rehearsal};
+pub use loss::Loss;
+pub use lost::{LostTail, history::{Blob, LostKey, LostRevision, LostTailError}};
+pub use machine::Stage;
+pub use progress::{MoveKind, MoveStatus, MoveStep, Progress, StepRecord, TAKEOVER_TIMEOUT};
 pub use repair::{Repair, RepairError};
 pub use state::StateError;
-pub use status::{Divergence, SiteStatus};
 
-/// How long a move may take after the home was handed over until it is told to have failed: the other
-/// site has what it needs by then, and goes on by itself once it can.
-pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
+const INPUTS_MAX: usize = 64;
 
-/// What a site is to know of itself.
+/// A move that an operator requests.
 #[derive(Clone, Debug)]
-pub struct SiteConfig {
-    /// Its name, for the status of its mirror.
-    pub name: String,
-    /// Its region.
+pub enum MoveRequest {
+    /// Move the home from this site to another.
+    Switchover {
+        /// The target region.
+        to: String,
+        /// Overrides [`SiteConfig::max_pause`].
+        max_pause: Option<Duration>,
+        /// Proceed although clients have recently bypassed the hub.
+        allow_direct_writes: bool,
+    },
+    /// Make this site the home.
+    Failover {
+        /// How much may be lost.
+        accept_loss: Option<Loss>,
+        /// Proceed although the home responds.
+        force: bool,
+    },
+}
+
+/// The contents of `/move.json`.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct SiteStatus {
+    /// The site's region.
     pub region: String,
-    /// The home while nothing is written about it.
-    pub first_home: String,
-    /// The hubs (host:port) of every region that can be the home, this one too.
-    pub sites: BTreeMap<String, Vec<String>>,
-    /// Where it keeps the highest epoch that it has seen; one process alone uses it.
-    pub state_dir: PathBuf,
-    /// How long writes may wait for a switchover before it is undone.
-    pub max_pause: Duration,
-    /// How long a site that would lead waits for the word of each other site first.
-    pub peer_wait: Duration,
-    /// How long leases outlive their time on this cluster while nothing mirrors into it.
-    pub lease_hold: Duration,
-    /// Whether the role [`DIRECT_ROLE`] of its own cluster may write only while it leads.
-    pub lockout: bool,
-    /// Signs and verifies topology records.
-    pub trust: Trust,
+    /// What it is doing.
+    pub stage: Stage,
+    /// The home region, if known.
+    pub home: Option<String>,
+    /// The highest epoch seen.
+    pub epoch: u64,
+    /// The record in the site's own cluster.
+    pub record: Option<Topology>,
+    /// See [`SiteHandle::position`].
+    pub position: i64,
+    /// The lag in revisions, while the home responds.
+    pub lag: Option<u64>,
+    /// Time since the standby was last known to be up to date.
+    pub incomplete_seconds: Option<f64>,
+    /// The mirror, if one is running.
+    pub mirror: Option<MirrorStatus>,
+    /// Set if the cluster has diverged and must be rebuilt.
+    #[serde(rename = "parted")]
+    pub divergence: Option<Divergence>,
+    /// The current or last move of this process.
+    pub moving: Option<MoveStatus>,
+    /// What currently blocks the site.
+    pub problem: Option<String>,
 }
 
-/// Writes that wait at the hub, as long as this lives.
-#[async_trait]
-pub trait WritePause: Send + Sync + 'static {
-    /// Waits until no write is under way at the home; whether that came to be before `deadline`.
-    async fn drained(&self, deadline: Instant) -> bool;
-
-    /// Writes that are under way.
-    fn in_flight(&self) -> usize;
-
-    /// Calls that wait.
-    fn waiting(&self) -> usize;
-}
-
-/// The hub and the node of this process.
-#[async_trait]
-pub trait SiteHub: Send + Sync + 'static {
-    /// Tells the hub how to stand.
-    fn set_role(&self, role: &Role);
-
-    /// Tells hub and node a record, which goes on to every peer.
-    fn broadcast(&self, record: &Topology);
-
-    /// Tells the record in the site's own cluster to whoever asks the hub, before it is known how that
-    /// stands.
-    fn advertise(&self, record: &Topology);
-
-    /// The newest record that one of them has heard.
-    fn newest_record(&self) -> watch::Receiver<Option<Topology>>;
-
-    /// The regions of which a hub has said, since this process began, what its own home says of who
-    /// leads. What it said is heard before.
-    fn responded_sites(&self) -> watch::Receiver<BTreeSet<String>>;
-
-    /// A switchover is about to begin that may hold writes for so long.
-    fn announce_pause(&self, pause: Duration);
-
-    /// Holds new writes until what is returned is dropped.
-    fn pause_writes(&self) -> Box<dyn WritePause>;
-
-    /// How far the mirror of a region's site says to be; none while none says anything.
-    fn standby_position(&self, region: &str) -> watch::Receiver<Option<Revision>>;
-
-    /// What the site of a region tells of its own cluster; none if it tells nothing.
-    async fn fitness(&self, region: &str) -> Option<Fitness>;
-
-    /// Recent revisions of this site's cluster that no call through the hub created, oldest first.
-    async fn direct_writes(&self) -> Vec<DirectWrite>;
-
-    /// The log, and the calls, of the home wherever else it is.
-    fn source(&self) -> Source;
-
-    /// The position of this site's mirror has changed ([`SiteHandle::position`]): the home is to know.
-    fn report_position(&self);
-}
-
-/// A site at work.
+/// A running site.
 #[derive(Clone)]
 pub struct SiteHandle {
     cx: Arc<Context>,
-    inputs: mpsc::Sender<Input>,
-    snapshot: watch::Receiver<status::Snapshot>,
-    tasks: TaskGroup,
-}
-
-/// What all parts of a site work with.
-struct Context {
-    config: SiteConfig,
-    hub: Arc<dyn SiteHub>,
-    local: Standby,
-    state: state::StateFile,
-    mirror: role::MirrorView,
-    lockout: lockout::Lockout,
-    members: fit::Members,
-    verification: fit::Proof,
 }
 
 impl SiteHandle {
-    /// Starts a site whose own cluster is `own`, under `tasks`. When it returns, the hub has been told
-    /// that nobody knows how it is to stand.
-    ///
-    /// # Errors
-    /// Its own region is not one of the sites; its state cannot be read or written.
-    pub fn start(
-        config: SiteConfig,
-        hub: Arc<dyn SiteHub>,
-        local: Standby,
-        tasks: &TaskGroup,
-    ) -> Result<Self, SiteError> {
-        begin::start(config, hub, local, tasks)
+    /// Starts the site of the cluster `local`. The hub rejects requests until its role is determined.
+    pub fn start(config: SiteConfig, hub: Arc<dyn SiteHub>, local: Standby, tasks: &TaskGroup) -> Result<Self, StateError> {
+        let state = state::StateFile::open(&config.state_dir)?;
+        state.verify(&config.trust);
+        // A hub leads by default.
+        hub.set_role(&Role::Unknown);
+        let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
+        let cx = Arc::new(Context {
+            tasks: tasks.child("site"),
+            lockout: lockout::Lockout::new(config.lockout.then(|| local.cluster.clone())),
+            verification: verification::LastVerification::open(&config.state_dir),
+            read_requests: Notify::new(),
+            snapshot: Mutex::new(Snapshot { stage: Stage::Reading, epoch: state.get().epoch, record: None, role: Role::Unknown, last_move: None, problem: None }),
+            mirror: Mutex::default(), fitness: Mutex::default(), home_auth: Mutex::default(),
+            config, hub, local, state, inputs,
+        });
+        let (jobs, job) = watch::channel(worker::Job::Idle);
+        let (driver, shared) = (driver::Driver::new(cx.clone(), jobs), cx.clone());
+        for (name, task) in [
+            ("monitor", monitor::run(cx.clone()).boxed()),
+            ("lockout", async move { shared.lockout.run().await }.boxed()),
+            ("worker", worker::run(cx.clone(), job).boxed()),
+            ("driver", driver.run(receiver).boxed()),
+        ] {
+            let task = cx.tasks.token().run_until_cancelled_owned(task);
+            cx.tasks.spawn_permanent(name, task.map(drop));
+        }
+        Ok(Self { cx })
     }
 
-    /// What it tells of itself.
-    pub fn status(&self) -> SiteStatus {
-        let snapshot = self.snapshot.borrow().clone();
-        status::message(&self.cx, &snapshot)
+    /// Checks a move and, unless `dry_run` is set, starts it. The last line reports the outcome. The move
+    /// continues if the receiver is dropped.
+    pub fn begin(&self, request: MoveRequest, dry_run: bool) -> mpsc::Receiver<Progress> {
+        let cx = self.cx.clone();
+        let (mut report, progress) = match &request {
+            MoveRequest::Switchover { to, .. } => Move::new(MoveKind::Switchover, to),
+            MoveRequest::Failover { .. } => Move::new(MoveKind::Failover, &cx.config.region),
+        };
+        self.cx.spawn("move", async move {
+            let mut pause = None;
+            let checked = match request {
+                MoveRequest::Switchover { max_pause, allow_direct_writes, .. } => {
+                    let max_pause = *pause.insert(max_pause.unwrap_or(cx.config.max_pause));
+                    checks::switchover(&cx, &mut report, max_pause, allow_direct_writes).await
+                }
+                MoveRequest::Failover { accept_loss, force } => checks::failover(&cx, &mut report, accept_loss, force, dry_run).await,
+            };
+            if let Err(Refused { reason, fix }) = checked {
+                return report.fail(format!("refused: {reason}"), fix);
+            }
+            if dry_run {
+                return report.succeed(None);
+            }
+            if let Some(pause) = pause {
+                // If etcd does not respond, the fence fails and reports it.
+                let _ = record::with_timeout(leases::revoke_forged_marker(&cx.local.cluster)).await;
+                cx.hub.announce_pause(pause);
+            }
+            report.start_timers(pause.unwrap_or(Duration::ZERO));
+            cx.send(Input::Start(report)).await;
+        });
+        progress
     }
 
-    /// What it tells of its own cluster to whoever would make it the home.
+    /// Opens the list of revisions that exist only in this site's cluster.
+    pub async fn lost_tail(&self) -> Result<LostTail, LostTailError> {
+        LostTail::open(&self.cx).await
+    }
+
+    /// Returns the revision up to which the standby equals the home. Zero if unknown, and on the home.
+    pub fn position(&self) -> Revision {
+        self.cx.position()
+    }
+
+    /// Returns the last observed health of the site's cluster.
     pub fn fitness(&self) -> Fitness {
-        Fitness {
-            members: self.cx.members.seen(),
-            verified: self.cx.verification.last(),
-            auth: self.cx.members.auth(),
-            per_lease: self.cx.members.per_lease(),
-            disk_problem: self.cx.members.disk_problem(),
+        Fitness { verified: self.cx.verification.last(), ..self.cx.fitness.lock().clone() }
+    }
+
+    /// Returns the two sides of a verification and the tracker for its result, if a mirror is running.
+    pub fn verifiable(&self) -> Option<(Source, Standby, StatusTracker)> {
+        self.cx.tracker()?;
+        let tracker = self.cx.verification.tracker.clone();
+        Some((self.cx.hub.source(), self.cx.local.clone(), tracker))
+    }
+
+    /// Returns the site's status, without I/O.
+    pub fn status(&self) -> SiteStatus {
+        let cx = &self.cx;
+        let snapshot = cx.snapshot.lock().clone();
+        let problem = snapshot.problem.or(cx.mirror.lock().problem.clone());
+        let incomplete_for = cx.tracker().and_then(|mirror| mirror.incomplete_for());
+        SiteStatus {
+            region: cx.config.region.clone(),
+            stage: snapshot.stage,
+            home: record_of(&snapshot.role).map(|record| record.home.clone()),
+            epoch: snapshot.epoch,
+            record: snapshot.record,
+            position: cx.position().get(),
+            lag: cx.lag(),
+            incomplete_seconds: incomplete_for.map(|time| time.as_secs_f64()),
+            mirror: cx.mirror_status().map(|mirror| MirrorStatus { last_verify: cx.verification.last(), ..mirror }),
+            divergence: cx.divergence(),
+            moving: snapshot.last_move,
+            problem: problem.or(cx.lockout.problem()),
         }
     }
 
-    /// What a verification compares, and where it writes how it ended; none while nothing is mirrored
-    /// into this cluster.
-    pub fn verifiable(&self) -> Option<(Source, Standby, StatusTracker)> {
-        self.cx.mirror.status()?;
-        let (source, board) = (self.cx.hub.source(), self.cx.verification.board().clone());
-        Some((source, self.cx.local.clone(), board))
+    /// The state of this site's cluster as a standby, even while no mirror runs. `None` on the home.
+    pub fn standby_status(&self) -> Option<MirrorStatus> {
+        let site = self.status();
+        if site.home.as_ref() == Some(&site.region) {
+            return None;
+        }
+        let mut status = site.mirror.unwrap_or_else(|| MirrorStatus {
+            last_verify: self.cx.verification.last(),
+            ..StatusTracker::new(&self.cx.config.name, Mode::Parity).status()
+        });
+        if let Some(diverged) = site.divergence {
+            status.state = State::Diverged;
+            status.reason = diverged.to_string();
+            status.mirrored_revision = diverged.base - 1;
+            status.standby_revision = diverged.last;
+        } else if let Some(reason) = self.cx.mismatch()
+            && !status.state.needs_operator()
+        {
+            // Found before a restart; the mirror cannot check it again while the home is down.
+            status.state = State::Diverged;
+            status.reason = reason;
+        }
+        Some(status)
     }
 
-    /// How far its own cluster is known to be what the home was; zero while that is not known.
-    pub fn position(&self) -> Revision {
-        self.cx.mirror.position()
-    }
-
-    /// Moves the home from here to `to`; with `dry_run` it only says what it would check. The last
-    /// line says how it ended; it goes on though nobody reads them.
-    pub fn switchover(
-        &self,
-        to: &str,
-        dry_run: bool,
-        max_pause: Option<Duration>,
-    ) -> mpsc::Receiver<Progress> {
-        let to = to.to_owned();
-        self.begin(
-            MoveRequest::Switchover {
-                to,
-                max_pause,
-                allow_direct_writes: false,
-            },
-            dry_run,
-        )
-    }
-
-    /// Takes the home to here, from a home that is lost, if no more is lost with it than is accepted.
-    pub fn failover(&self, accept_loss: Option<Loss>, dry_run: bool) -> mpsc::Receiver<Progress> {
-        self.begin(
-            MoveRequest::Failover {
-                accept_loss,
-                force: false,
-            },
-            dry_run,
-        )
-    }
-
-    /// What this cluster has and the home, which is another since, has not: in pages.
-    ///
-    /// # Errors
-    /// [`LostTailError`], here or later in the pages.
-    pub async fn lost_tail(&self) -> Result<LostTail, LostTailError> {
-        lost::open(&self.cx, &self.tasks).await
-    }
-
-    /// Checks a move and, unless `dry_run` is set, starts it. The last line reports the outcome.
-    pub fn begin(&self, begin: MoveRequest, dry_run: bool) -> mpsc::Receiver<Progress> {
-        begin::begin(self, begin, dry_run)
+    /// What is wrong with this site, apart from the state of its mirror.
+    pub fn problems(&self) -> Vec<String> {
+        let site = self.status();
+        let mut problems = Vec::from_iter(site.problem);
+        let is_outdated = site.record.is_none_or(|record| record.epoch < site.epoch);
+        if is_outdated && site.stage == Stage::Following && site.home.as_ref() == Some(&site.region)
+        {
+            problems.push(
+                "this site should be the home, but its etcd is older than its last move. Restore a newer backup, or \
+                 run `meridian move failover` at another site".to_owned(),
+            );
+        }
+        if site.stage != Stage::Leading {
+            return problems;
+        }
+        let standbys = self.cx.config.sites.keys();
+        for region in standbys.filter(|region| **region != site.region) {
+            let problem = match *self.cx.hub.standby_position(region).borrow() {
+                None => "is not connected",
+                Some(Revision::ZERO) => "has no usable copy",
+                Some(_) => continue,
+            };
+            problems.push(format!(
+                "standby site {region} {problem}: run `meridian status` on its hub"
+            ));
+        }
+        problems
     }
 }

@@ -1,8 +1,7 @@
-//! Sites that move the home between them, on real etcds.
+//! Moves the home between two real etcd clusters, with fake hubs whose link can be cut.
 //!
-//! Goal: nothing acknowledged is lost but what a failover says is lost, both clusters are equal at
-//! every revision, and one site at most leads in an epoch, wherever a driver was ended. Method: two
-//! clusters of one etcd each, and hubs that are plain state in this process, whose links can be cut.
+//! Only writes that a failover reports may be lost, the clusters must be equal at every revision, and at most
+//! one site may lead in an epoch.
 
 #![allow(
     clippy::unwrap_used,
@@ -10,11 +9,7 @@
     reason = "a test may stop at a broken expectation, and says what it skipped"
 )]
 
-#[path = "support/ports.rs"]
-mod ports;
-
 mod site {
-    mod etcd;
     mod failing;
     mod faulty;
     mod hub;

@@ -217,14 +217,14 @@ async fn run_tour() -> Result<()> {
     let output = output.concat();
     ensure!(out.status.success(), "{}: {output}", out.status);
     for scene in [
-        "its watch saw hello",
-        "eu is home since revision",
-        "in a row, without a gap",
-        "ap is home since revision",
-        "writes go on",
-        "get orphan through its gateway: not there",
+        "watch received hello",
+        "eu is now the home",
+        "in order, without a gap",
+        "ap is now the home",
+        "writes resumed",
+        "get orphan through its gateway: not found",
         "2 revisions are lost, with 2 keys",
-        "has all of it again",
+        "eu   caught up",
         "all three clusters hold the same",
     ] {
         ensure!(output.contains(scene), "{scene:?} is missing from:\n{output}");

@@ -181,6 +181,6 @@ async fn drill_runs_on_a_standby_site_but_not_on_the_home() -> Result<()> {
     authority.put_topology(&client, &record("ap")).await?;
     let (code, output) = drill(release, &config, &scratch)?;
     expect::same("exit code", code, Some(1))?;
-    ensure!(output.contains("run it at another site"), "{output}");
+    ensure!(output.contains("Run it at another site"), "{output}");
     Ok(())
 }

@@ -175,6 +175,6 @@ fn survey_fails_if_no_endpoint_responds() -> Result<()> {
         .output()?;
     let stderr = String::from_utf8_lossy(&out.stderr).into_owned();
     expect::same("exit code", out.status.code(), Some(1))?;
-    ensure!(stderr.contains("no endpoint answered"), "{stderr}");
+    ensure!(stderr.contains("no endpoint responded"), "{stderr}");
     Ok(())
 }

@@ -1,9 +1,7 @@
-//! Switchovers in a row, with a participant killed in the middle of each: the home's or the target's hub, a
-//! gateway, a member of either's etcd, the command itself.
+//! Kills a hub, a gateway, an etcd member or the command during each of a series of switchovers.
 //!
-//! Judged: an interrupted move is resumed or undone, never half done (one site leads, all others follow);
-//! every acknowledged write is in the log, once; watchers saw the log; registers are linearizable; all clusters
-//! are equal at the end; leases have their keys, and their own time.
+//! Every move must complete or roll back. No acknowledged write or watch event may be lost, registers must be
+//! linearizable, the clusters must end up equal, and leases must keep their keys and TTLs.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -27,19 +25,16 @@ use crate::{
     start_watchers,
 };
 
-/// Interrupted moves, unless told otherwise.
 const MOVES: u64 = 4;
 
-/// The latest moment of a move at which somebody is killed: most take less.
+/// Most moves take less time than this.
 const KILL_DELAY_MAX_MS: u64 = 250;
 
-/// Of the leases, in seconds: nobody renews them, and they outlive the test.
+/// Longer than the test, because nothing renews the leases.
 const TTL: i64 = 3_600;
 
-/// A call of a register's client is of unknown outcome after this.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Who is killed.
 #[derive(Clone, Copy, Debug)]
 enum Victim {
     Nobody,
@@ -91,7 +86,7 @@ async fn killing_any_process_during_a_switchover_loses_no_write() -> Result<()> 
         let others: Vec<&str> = REGIONS.into_iter().filter(|r| *r != home).collect();
         let to = others[rng.usize(..others.len())];
         let victim = match turn {
-            // A short run meets the likeliest first.
+            // A short run covers the most important victims.
             0..4 => VICTIMS[usize::try_from(turn)?],
             _ => VICTIMS[rng.usize(..VICTIMS.len())],
         };
@@ -128,7 +123,7 @@ async fn killing_any_process_during_a_switchover_loses_no_write() -> Result<()> 
     assert_leases(&world.site(home).cluster.connect(0)?, &leases).await
 }
 
-/// A key with a lease of its own, made at each gateway.
+/// Creates a leased key through each gateway.
 async fn leased(world: &Sites) -> Result<Vec<i64>> {
     let mut leases = Vec::new();
     for node in &world.nodes {
@@ -150,13 +145,13 @@ async fn assert_leases(home: &Client, leases: &[i64]) -> Result<()> {
         };
         let found = home.lease_time_to_live(request).await?;
         let key = format!("leased/{id}");
-        expect::same("what a lease was granted for", found.granted_ttl, TTL)?;
+        expect::same("granted TTL", found.granted_ttl, TTL)?;
         expect::same("its keys", found.keys, vec![key])?;
     }
     Ok(())
 }
 
-/// Begins a move, kills somebody in the middle of it, and brings it back.
+/// Starts a move, then kills and restarts `victim`.
 async fn interrupted(
     world: &mut Sites,
     (home, to): (&str, &str),
@@ -164,7 +159,7 @@ async fn interrupted(
     after: Duration,
 ) -> Result<()> {
     let mut command = world.site(home).spawn_move(&["switchover", "--to", to])?;
-    // The moment is the fault's: nothing is waited for.
+    // The delay is part of the fault, not a wait for a state.
     tokio::time::sleep(after).await;
     let other = REGIONS.into_iter().find(|r| *r != home && *r != to);
     match victim {
@@ -195,7 +190,7 @@ async fn restart_member(site: &mut Site) -> Result<()> {
     site.cluster.wait_healthy(0).await
 }
 
-/// Waits until one site leads, all others follow it, and nothing is under way; which leads.
+/// Waits until one site leads and the others follow. Returns the home.
 async fn wait_settled(world: &Sites) -> Result<&'static str> {
     eventually(STAGE_TIMEOUT, "one site leads and all others follow", || async {
         let mut leads = Vec::new();
@@ -254,7 +249,7 @@ async fn check_history(
             "only {acknowledged} writes: this proves nothing"
         );
         println!(
-            "{acknowledged} writes acknowledged, {} refused, {} without an answer, the longest took {:?}",
+            "{acknowledged} writes acknowledged, {} refused, {} with an unknown outcome, the longest took {:?}",
             report.refused.len(),
             report.unknown.len(),
             report.longest

@@ -1,4 +1,4 @@
-//! Failovers: the home is gone, the standby is behind, and each lost revision is told.
+//! Failovers to a standby that is behind the home.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ use crate::{
 /// Writes that the standbys do not get.
 const LOST: i64 = 7;
 
-/// Writes that one standby alone gets: more than the other makes revisions as it takes the home.
+/// Writes that only one standby gets. More than the revisions that a takeover creates.
 const AHEAD: i64 = 30;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -33,7 +33,7 @@ async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
     let mut world = Sites::start(&SitesPlan::new(1)).await?;
     let kept = world.mark("us").await?;
     world.wait_for_revision(&REGIONS, kept).await?;
-    // The home goes on where nobody hears it any more; its clients there are acknowledged.
+    // The home is cut off, but still acknowledges writes.
     world.site("us").gate(Gate::Blackhole);
     let mut lost = BTreeSet::new();
     let home = world.site("us").cluster.connect(0)?;
@@ -53,8 +53,8 @@ async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
     let eu = world.site("eu");
     let refused = eu.run_move(&["failover", "--to", "eu"]).await?;
     ensure!(
-        !refused.success && refused.output.contains("how much loss is accepted"),
-        "it did not ask what may be lost: {}",
+        !refused.success && refused.output.contains("--accept-loss"),
+        "the failover was not refused: {}",
         refused.output
     );
     let report = eu
@@ -81,7 +81,7 @@ async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
     world.site("eu").wait_for_stage("leading", STAGE_TIMEOUT).await?;
     world.wait_for_revision(&["eu", "ap"], written).await?;
 
-    // The old home comes back: it serves nobody in its epoch, and tells what was lost.
+    // The former home returns as a standby and lists what was lost.
     world.site("us").gate(Gate::Open);
     world.site_mut("us").cluster.restart(0)?;
     world.site_mut("us").cluster.wait_healthy(0).await?;
@@ -103,10 +103,9 @@ async fn failover_reports_exactly_the_lost_keys() -> Result<()> {
     let mark = mark.context("the key that both wrote")?;
     ensure!(
         mark["overwritten"] == true,
-        "not told that it was written again: {mark}"
+        "not marked as overwritten: {mark}"
     );
 
-    // Clients that go by eu and ap agree, and the clusters too.
     let (eu, ap) = (
         world.site("eu").cluster.connect(0)?,
         world.site("ap").cluster.connect(0)?,
@@ -145,8 +144,7 @@ fn parse_tail(tail: &str) -> Result<BTreeSet<(i64, String, String)>> {
         .collect()
 }
 
-/// A gateway has seen revisions that no standby got: it goes back, and so do those of its watches alone that
-/// had delivered one.
+/// A gateway has applied revisions that no standby received, and must rewind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_watches_that_saw_a_lost_revision_are_cancelled() -> Result<()> {
     let _permit = permit().await;
@@ -180,7 +178,7 @@ pub(crate) async fn check_watch_cancellation(mut sites: Sites) -> Result<()> {
     );
     ensure!(
         cancelled.compact_revision > 0 && cancelled.compact_revision <= lost,
-        "where to go on from: {cancelled:?}"
+        "wrong compact revision: {cancelled:?}"
     );
     let found = retry_unavailable(|| gateway.range(ask::list(&"lost/".into()))).await?;
     ensure!(found.kvs.is_empty(), "a lost write is served: {found:?}");
@@ -203,8 +201,8 @@ pub(crate) async fn check_watch_cancellation(mut sites: Sites) -> Result<()> {
     Ok(())
 }
 
-/// Two sites take the home, and neither hears of the other: one stands down when it does, and whoever followed
-/// it is told what was lost, though the other began further on.
+/// The loser steps down when the partition heals. Its watches are cancelled even though the winner's epoch
+/// started at a higher revision.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_of_two_concurrent_failovers_wins() -> Result<()> {
     let _permit = permit().await;
@@ -274,24 +272,23 @@ async fn one_of_two_concurrent_failovers_wins() -> Result<()> {
     Ok(())
 }
 
-/// The home and the gateway of its region hear each other; nobody else hears the home.
+/// Only the gateway in the home's region can still reach the home.
 fn isolate_home(sites: &Sites) {
     cut_off(sites, 1);
     cut_off(sites, 2);
 }
 
-/// The region of this place in [`REGIONS`] hears nothing of the home any more.
+/// Cuts `REGIONS[at]` off from the home.
 fn cut_off(sites: &Sites, at: usize) {
     let (site, node) = (&sites.sites[at], &sites.nodes[at]);
     let addresses = [site.machine.udp_addresses(), node.machine.udp_addresses()];
     for address in addresses.into_iter().flatten() {
         sites.site("us").wan.sever(address);
     }
-    // It may have come by the first address that it was told, too.
+    // The gateway may also use its configured hub address.
     node.wans[0].gate(Gate::Blackhole);
 }
 
-/// Clients write on and on, through gateways, and what they were told is all that the test knows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()>
 {
@@ -339,7 +336,7 @@ async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()>
         .collect();
     println!("{} writes lost, {} reported", lost.len(), reported.len());
     ensure!(!lost.is_empty(), "nothing was lost: this proves nothing");
-    // What was made and never answered is in the tail too, and in no client's record.
+    // The tail also has writes that were applied but never acknowledged.
     let unknown: BTreeSet<_> = report.iter().flat_map(|report| &report.unknown).collect();
     reported.retain(|(revision, key, value)| {
         let is_known = lost.contains(&(*revision, key.clone(), value.clone()));
@@ -349,7 +346,7 @@ async fn lost_tail_matches_acknowledged_writes_under_load() -> Result<()>
     Ok(())
 }
 
-/// Every write of the writers that a cluster has had.
+/// Returns all writes in a cluster's history.
 async fn written_there(
     home: &Client,
     from: i64,

@@ -1,5 +1,4 @@
-//! What clients hold through a gateway is held across a switchover: a lock and who waits for it, an office, a lease
-//! with its keepalives; and a lease that nobody renews ends at the new home.
+//! Locks, elections and leases across a switchover.
 
 use std::{
     sync::{
@@ -26,11 +25,9 @@ use meridian_tests::{
 
 use crate::{permit, without_faults};
 
-/// The TTL of a lease that is renewed all the time; a move takes less, even where the machine stands still.
-const TTL: i64 = 20;
-
-/// How long renewals go on after the move: longer than the TTL.
-const RENEW_FOR: Duration = Duration::from_secs(22);
+/// Longer than a move takes on a busy machine.
+const TTL: i64 = 12;
+const RENEW_FOR: Duration = Duration::from_secs(TTL as u64 + 2);
 
 type KeepAlive = GrpcStream<LeaseKeepAliveRequest, LeaseKeepAliveResponse>;
 
@@ -65,7 +62,7 @@ async fn hold(sites: &Sites) -> Result<()> {
     })
     .await?;
     let campaign = CampaignRequest {
-        name: "office".into(),
+        name: "election".into(),
         lease: election,
         value: "first".into(),
     };
@@ -78,7 +75,7 @@ async fn hold(sites: &Sites) -> Result<()> {
     let mut renewals = keep_alive(&client);
     renewed(&mut renewals, kept).await?;
     renewed(&mut renewals, left).await?;
-    // In no revision: only the home's own list tells of them. They are granted until the move is over.
+    // Leases without keys do not appear in the log. Keep granting them during the move.
     let moved = Arc::new(AtomicBool::new(false));
     let granting = tokio::spawn({
         let (client, moved) = (client.clone(), moved.clone());
@@ -111,7 +108,7 @@ async fn hold(sites: &Sites) -> Result<()> {
             .context("a lease without keys is here")?;
     }
 
-    // The holder and the office are who they were.
+    // The lock holder and the leader are unchanged.
     let found = client.range(ask::get(held.key.clone())).await?;
     expect::same(
         "the lock's lease",
@@ -119,11 +116,11 @@ async fn hold(sites: &Sites) -> Result<()> {
         Some(holder),
     )?;
     let leader = LeaderRequest {
-        name: "office".into(),
+        name: "election".into(),
     };
     let leads = client.election_leader(leader).await?;
     let leads = leads.kv.context("somebody leads")?;
-    expect::same("the office's lease", leads.lease, election)?;
+    expect::same("the election's lease", leads.lease, election)?;
     let proclaim = ProclaimRequest {
         leader: elected.leader,
         value: "still".into(),
@@ -139,9 +136,9 @@ async fn hold(sites: &Sites) -> Result<()> {
         Some(waiter),
     )?;
 
-    // One lease is renewed for longer than it lives; the other is not, and ends at the new home.
+    // One lease is renewed past its TTL. The other expires at the new home.
     if let Err(end) = renewed(&mut renewals, kept).await {
-        // Of a home that has users: it does not know the stream's token.
+        // With authentication, the new home rejects the stream's token.
         ensure!(end.to_string().contains("invalid auth token"), "{end}");
         renewals = keep_alive(&client);
     }
@@ -158,7 +155,7 @@ async fn hold(sites: &Sites) -> Result<()> {
         || async {
             let home: Client = sites.site("eu").cluster.connect(0)?;
             let leases = home.lease_leases(LeaseLeasesRequest {}).await?.leases;
-            ensure!(leases.iter().all(|lease| lease.id != left), "it lives");
+            ensure!(leases.iter().all(|lease| lease.id != left), "not expired");
             let found = client.range(ask::get("held/left")).await?;
             ensure!(found.count == 0, "its key is there");
             anyhow::Ok(())

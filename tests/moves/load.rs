@@ -1,4 +1,4 @@
-//! Clients that write through a gateway and remember what they were told.
+//! Clients that write through a gateway and record the outcomes.
 
 use std::{
     sync::{
@@ -18,16 +18,13 @@ use meridian_tests::{
 use tokio::task::JoinHandle;
 use tonic::{Code, Status};
 
-/// What all keys written begin with.
 pub(crate) const PREFIX: &str = "load/";
 
-/// A writer goes on after this; what it asked for is of unknown outcome then.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Between two writes of one writer.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Keys of one writer, written again and again.
+/// Each writer cycles through this many keys.
 const KEYS: u64 = 20;
 
 /// A write that was acknowledged.
@@ -38,18 +35,16 @@ pub(crate) struct Written {
     pub(crate) revision: i64,
 }
 
-/// What a writer was told.
 #[derive(Debug, Default)]
 pub(crate) struct WriteReport {
     pub(crate) acknowledged: Vec<Written>,
     pub(crate) refused: Vec<Status>,
-    /// Writes without an answer: they may have been made.
+    /// Writes that may or may not have been applied.
     pub(crate) unknown: Vec<(String, String)>,
     /// The longest that an acknowledged write took.
     pub(crate) longest: Duration,
 }
 
-/// A writer at work.
 #[derive(Debug)]
 pub(crate) struct Writer {
     stop: Arc<AtomicBool>,
@@ -57,14 +52,13 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Begins to write at `url`; keys and values name it.
+    /// Starts writing keys and values that contain `name`.
     pub(crate) fn start(name: &str, url: &str) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let task = tokio::spawn(work(name.to_owned(), url.to_owned(), stop.clone()));
         Self { stop, task }
     }
 
-    /// Ends it; what it was told.
     pub(crate) async fn end(self) -> Result<WriteReport> {
         self.stop.store(true, Ordering::Relaxed);
         within(WRITE_TIMEOUT + TIMEOUT, "a writer ends", self.task).await??
@@ -106,18 +100,16 @@ async fn work(name: String, url: String, stop: Arc<AtomicBool>) -> Result<WriteR
     Ok(report)
 }
 
-/// Whether a refusal says that nothing was written.
 fn was_not_sent(status: &Status) -> bool {
     status.code() == Code::Unavailable && status.message().contains("no leader")
 }
 
 impl WriteReport {
-    /// It was always acknowledged.
     pub(crate) fn assert_all_acknowledged(&self) -> Result<()> {
         let first = self.refused.first();
         anyhow::ensure!(
             first.is_none() && self.unknown.is_empty(),
-            "{} writes refused, {} without an answer; the first: {first:?}",
+            "{} writes refused, {} with an unknown outcome; the first: {first:?}",
             self.refused.len(),
             self.unknown.len()
         );

@@ -1,13 +1,11 @@
-//! Goal: the home goes from region to region and no client of a gateway meets an error, a gap or a duplicate;
-//! when it is lost, each lost revision is told, and nothing else is lost.
+//! Moves the home between three real sites, with writers and watchers at every gateway.
 //!
-//! Method: three sites with an etcd cluster each, three gateways, writers and watchers at each, and the
-//! command as an operator gives it. What clients were told is compared with what the clusters hold.
+//! In a switchover no client may see an error, a gap or a duplicate. A failover must report every revision
+//! that it loses.
 //!
-//! `MERIDIAN_MOVES` sets how many switchovers follow one another; `MERIDIAN_SEED` where they go,
-//! `MERIDIAN_RTT_MS` how far apart the regions are, `MERIDIAN_USERS=1` that the clusters have authentication enabled;
-//! `cargo xtask moves` is for long runs.
-#![allow(clippy::print_stdout, reason = "a test tells what it saw")]
+//! `MERIDIAN_MOVES` sets the number of switchovers, `MERIDIAN_SEED` their targets, and `MERIDIAN_RTT_MS` the
+//! distance between regions. `MERIDIAN_USERS=1` enables authentication.
+#![allow(clippy::print_stdout, reason = "tests print what they observe")]
 
 mod campaign;
 mod failover;
@@ -31,23 +29,19 @@ use meridian_tests::{
 
 use crate::load::PREFIX;
 
-/// One test at a time: each has three clusters and six processes.
-pub(crate) async fn permit() -> tokio::sync::MutexGuard<'static, ()> {
-    static MACHINE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-    MACHINE.lock().await
+/// Limits how many tests run at once: each has three clusters and six Meridian processes.
+pub(crate) async fn permit() -> tokio::sync::SemaphorePermit<'static> {
+    static PERMITS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(2);
+    PERMITS.acquire().await.expect("it is never closed")
 }
 
-/// Runs of a test without faults, of which all but the last may be spoiled by a machine that stands still.
 const RUNS: usize = 3;
 
-/// A `test` of sites that nobody hurts; a run that fails after a node has lost a hub tells nothing and is made again.
-///
-/// What the sites are told lets a switchover last as long as a busy machine needs.
+/// Runs a test that injects no faults. It is repeated if an overloaded machine made a link time out.
 pub(crate) async fn without_faults(test: impl AsyncFn(&Sites) -> Result<()>) -> Result<()> {
     run_without_faults(SitesPlan::new(1), test).await
 }
 
-/// The same of sites whose clusters have authentication enabled.
 pub(crate) async fn without_faults_with_auth(test: impl AsyncFn(&Sites) -> Result<()>) -> Result<()> {
     let plan = SitesPlan {
         access: Access::Users,
@@ -65,7 +59,7 @@ async fn run_without_faults(plan: SitesPlan, test: impl AsyncFn(&Sites) -> Resul
         let sites = Sites::start(&plan).await?;
         match test(&sites).await {
             Err(error) if sites.has_lost_a_hub() => {
-                println!("void, for a hub was silent: {error:#}");
+                println!("repeating the test after a link timed out: {error:#}");
             }
             result => return result,
         }
@@ -73,7 +67,7 @@ async fn run_without_faults(plan: SitesPlan, test: impl AsyncFn(&Sites) -> Resul
     test(&Sites::start(&plan).await?).await
 }
 
-/// A watcher of what writers write, at each gateway.
+/// Starts a watcher of the writers' keys at each gateway.
 pub(crate) fn start_watchers(world: &Sites, from: i64) -> Vec<Watcher> {
     let nodes = world.nodes.iter();
     nodes
@@ -84,7 +78,7 @@ pub(crate) fn start_watchers(world: &Sites, from: i64) -> Vec<Watcher> {
 /// A key's value, create and mod revision, version and lease.
 pub(crate) type Fields = (Vec<u8>, i64, i64, i64, i64);
 
-/// Everything a cluster holds but what mirrors keep for themselves.
+/// Returns all keys except the mirrors' own.
 pub(crate) async fn contents(client: &Client, revision: i64) -> Result<BTreeMap<Vec<u8>, Fields>> {
     let mut all = ask::list(&"".into());
     (all.key, all.range_end) = (vec![0].into(), vec![0].into());
@@ -106,7 +100,6 @@ pub(crate) async fn contents(client: &Client, revision: i64) -> Result<BTreeMap<
         .collect())
 }
 
-/// Two clusters hold the same at `revision`.
 pub(crate) async fn assert_equal(one: &Client, other: &Client, revision: i64) -> Result<()> {
     let (one, other) = (
         contents(one, revision).await?,

@@ -88,7 +88,7 @@ async fn direct_writes_block_a_switchover_and_are_all_reported_as_lost_after_a_f
         .txn(ask::txn(vec![ask::op_delete(ask::delete("absent"))]))
         .await?;
     sites.wait_for_revision(&REGIONS, cluster_revision(&us.cluster).await?).await?;
-    fails(us, "switchover --to eu", r#"such as "old/001", "direct";"#).await?;
+    fails(us, "switchover --to eu", r#"such as "old/001", "direct"."#).await?;
     succeeds(us, &format!("{DRY_RUN} --allow-direct-writes")).await?;
 
     fails(eu, "failover --to eu --accept-loss any", "has a quorum").await?;

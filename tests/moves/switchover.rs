@@ -14,7 +14,6 @@ use crate::{
     without_faults, start_watchers,
 };
 
-/// Moves one after the other, unless told otherwise: out, on and back.
 const MOVES: usize = 3;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -43,7 +42,7 @@ async fn switch_repeatedly(world: &Sites, mut rng: fastrand::Rng) -> Result<()> 
         println!("{turn}: {home} to {to}\n{output}");
         world.wait_settled(to).await?;
         home = to;
-        // Each move is one under load: every gateway has written at the new home.
+        // Every gateway must write at the new home before the next move.
         for region in REGIONS {
             world.mark(region).await?;
         }
@@ -78,7 +77,7 @@ async fn raft_terms(world: &Sites) -> Result<Vec<u64>> {
     Ok(terms)
 }
 
-/// A site that stands by is verified at its own hub, and the home's hub knows of it before a move.
+/// The checks of a switchover show the target's last verification.
 async fn check_verification(world: &Sites, home: &str) -> Result<()> {
     let standby = world.sites.iter().find(|site| site.region != home);
     let standby = standby.context("two sites")?;
@@ -92,21 +91,21 @@ async fn check_verification(world: &Sites, home: &str) -> Result<()> {
         .expect_success()?;
     println!("{checked}");
     for report in [" members of", "was verified to equal the home", "flags"] {
-        ensure!(checked.contains(report), "nothing of {report:?} in:\n{checked}");
+        ensure!(checked.contains(report), "no {report:?} in:\n{checked}");
     }
     let refused = home.run_verify().await?;
     ensure!(
         !refused.success
             && refused
                 .output
-                .contains("ask the hub of a site that stands by"),
+                .contains("nothing is mirrored"),
         "the home was verified: {}",
         refused.output
     );
     Ok(())
 }
 
-/// Everything acknowledged is there, once; all clusters are equal; no watcher missed anything.
+/// Checks that each acknowledged write was applied once and reached every cluster and watcher.
 async fn check_history(
     world: &Sites,
     home: &str,

@@ -1,7 +1,5 @@
-//! Goal: what watches are promised when the home moves holds for the users of a home with authentication enabled.
-//!
-//! Method: as without users, but each watcher has one stream, with a token that no other home knows. What becomes of a
-//! stream that needs another token is asked of Go's client.
+//! Watches across moves with authentication enabled. Each watcher has one stream, whose token is valid only
+//! at the home that issued it.
 
 use std::process::Stdio;
 
@@ -32,7 +30,7 @@ use crate::{
     without_faults_with_auth,
 };
 
-/// To homes that have given no token yet.
+/// Each target has issued no token yet.
 const MOVES: [(&str, &str); 2] = [("us", "eu"), ("eu", "ap")];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -93,8 +91,7 @@ async fn check_watches(sites: &Sites) -> Result<()> {
         revoked.cancel_reason.ends_with("permission denied"),
         "{revoked:?}"
     );
-    // A further watch is asked for with a token that no longer is one: the stream ends in the way after which
-    // clients log in, and open their watches again.
+    // A new watch with the old token ends the stream with the error that makes clients log in again.
     old.create(quiet());
     let (code, text) = old.ends(STAGE_TIMEOUT).await?;
     ensure!(
@@ -136,7 +133,7 @@ async fn check_go_client(sites: &Sites) -> Result<()> {
         .await?;
     moved.expect_success().with_context(|| sites.log_tails())?;
     sites.wait_settled("eu").await?;
-    // Its stream has a token that eu does not know.
+    // The stream's token is not valid at eu.
     go.send(&format!("watch go/2 --rev={from}\n")).await?;
     node.connect()?.put(ask::put("go/2", "after")).await?;
     expect::same("seen", go.next_event().await?, "go/2 after".to_owned())?;

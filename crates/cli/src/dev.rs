@@ -1,51 +1,36 @@
 //! `meridian dev`: an embedded home and three regions in one process, to try things out.
 //!
-//! `us` stands beside the home; `eu` and `ap` have a long way to it; `ap` has a standby of it.
-//! Everything listens on 127.0.0.1 unless told otherwise. Order of start: ports, homes, mirror,
-//! gateways; of stop: doors, engines, mirror, homes, admin.
+//! `us` is next to the home. `eu` and `ap` reach it with a simulated delay, and `ap` has a standby.
 
 mod links;
 mod live;
-mod page;
-mod path;
+mod wan;
 mod region;
 mod standby;
 mod tour;
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use clap::Args;
 use meridian_conf::LogFormat;
-use meridian_home::embedded::{EmbeddedConfig, EmbeddedHome, restore};
+use meridian_home::embedded::restore;
 use meridian_runtime::{TaskGroup, telemetry::Metrics};
 
 use crate::{
-    Exit, logging, runtime,
-    signals::Signals,
+    command::{Exit, Signals, block_on}, logging,
     wire::{self, COMPONENT_STOP_TIMEOUT, all_ended},
 };
 use links::Links;
 use live::Live;
-use region::{Region, RegionPlan, RegionPorts};
+use region::{Region, RegionPlan, RegionPorts, open_home};
 
-/// Development calls are short; a stop should be too.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The home's writer finishes its last batch: one sync of a disk.
 const HOME_STOP_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// What the runtime's own threads get after everything has stopped.
-const LAST_THREADS: Duration = Duration::from_secs(1);
-
-/// Half a minute is farther than the moon and back ten times; more is a slip of the unit.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(30);
-
-/// The bounds of `gateway.etcd.progress_notify_interval`: the least is that of etcd's own flag.
 const PROGRESS_MIN: Duration = Duration::from_millis(100);
 const PROGRESS_MAX: Duration = Duration::from_secs(86_400);
 
-/// Options of `dev`.
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
@@ -83,80 +68,66 @@ pub(crate) struct Options {
 }
 
 fn round_trip(text: &str) -> Result<Duration, String> {
-    let right = "give a time up to 30s, as in 80ms";
-    let time = humantime::parse_duration(text).map_err(|_| right.to_owned())?;
-    if time > ROUND_TRIP_MAX {
-        Err(right.to_owned())
-    } else {
-        Ok(time)
-    }
+    let time = humantime::parse_duration(text).ok();
+    time.filter(|time| *time <= ROUND_TRIP_MAX).ok_or_else(|| "expected a duration of up to 30s, such as 80ms".to_owned())
 }
 
 fn progress_interval(text: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(text).ok();
     time.filter(|time| (PROGRESS_MIN..=PROGRESS_MAX).contains(time))
-        .ok_or_else(|| "give a time from 100ms to 1day, as in 10m".to_owned())
+        .ok_or_else(|| "expected a duration from 100ms to 1day".to_owned())
 }
 
 pub(crate) fn execute(options: Options) -> Result<Exit> {
     let live = Live::open();
-    // The tour tells by itself what goes wrong on purpose.
+    // The tour causes failures on purpose, and explains them itself.
     let level = if options.tour { "error" } else { "warn" };
-    logging::install_to(LogFormat::Text, level, live.log_writer())?;
-    let runtime = runtime().context("start the runtime")?;
-    let outcome = match options.tour {
-        true => runtime.block_on(tour::run(options.rtt)),
-        false => runtime.block_on(run(options, live)),
-    };
-    runtime.shutdown_timeout(LAST_THREADS);
-    outcome
+    let writer = live.clone();
+    logging::install_to(LogFormat::Text, level, move || writer.clone())?;
+    block_on(async |_| match options.tour {
+        true => tour::run(options.rtt).await,
+        false => run(options, live).await,
+    })
 }
 
-async fn run(options: Options, mut live: Live) -> Result<Exit> {
-    let Options {
-        dir,
-        rtt,
-        progress_notify_interval,
-        demo_services,
-        tour: _,
-        ports,
-    } = options;
+async fn run(options: Options, live: Live) -> Result<Exit> {
+    let Options { dir, rtt, .. } = options;
     let mut signals = Signals::listen()?;
-    let [us, eu, ap] = ports.open()?;
+    let [us, eu, ap] = options.ports.open()?;
     let root = TaskGroup::root("dev");
     let metrics = Metrics::install("dev", "dev")?;
     wire::describe_metrics();
     metrics.start_upkeep(&root);
 
     let upstream = root.child("home");
-    restore(&dir, &standby::folder(&dir)).context("begin the standby as the home is")?;
+    restore(&dir, &dir.join("standby")).context("cannot create the standby")?;
     let home = open_home(dir.clone(), vec![us.client_url()?], &upstream).await?;
-    // Nobody reaches it but its mirror: ap's gateway leads to the home.
-    let copy = open_home(standby::folder(&dir), Vec::new(), &upstream).await?;
+    // Only the mirror uses the standby. The gateway in ap serves the home.
+    let copy = open_home(dir.join("standby"), Vec::new(), &upstream).await?;
     let links = root.child("links");
-    let builder = Links::found(&dir, links.clone())?;
+    let builder = Links::new(&dir, links.clone())?;
     let us_upstream = builder.hub("us", home)?;
     let eu_upstream = builder.region("eu", &us_upstream, rtt).await?;
     let ap_upstream = builder.region("ap", &us_upstream, rtt).await?;
     let mirroring = root.child("mirror");
     let mirror = standby::mirror(&ap_upstream, copy, &mirroring);
-    let plan = |name, ports, way, mirror| RegionPlan {
+    let plan = |name, ports, upstream, mirror| RegionPlan {
         name,
         ports,
-        upstream: way,
-        progress_interval: progress_notify_interval,
+        upstream,
+        progress_interval: options.progress_notify_interval,
         mirror,
     };
     let us = Region::start(plan("us", us, us_upstream, None), &metrics, &root)?;
     let eu = Region::start(plan("eu", eu, eu_upstream, None), &metrics, &root)?;
     let ap = Region::start(plan("ap", ap, ap_upstream, Some(mirror)), &metrics, &root)?;
-    if demo_services {
-        for (third, region) in [(1, &us), (2, &eu), (3, &ap)] {
+    if options.demo_services {
+        for (subnet, region) in [(1, &us), (2, &eu), (3, &ap)] {
             let view = region.view().clone();
-            root.spawn("demo", async move { view.seed_demo(third).await });
+            root.spawn("demo", async move { view.seed_demo(subnet).await });
         }
     }
-    live.print(&page::of(&dir, rtt, [&us, &eu, &ap]));
+    live.print(&welcome(&dir, rtt, [&us, &eu, &ap]));
 
     let failed = tokio::select! {
         _ = signals.next() => false,
@@ -164,7 +135,7 @@ async fn run(options: Options, mut live: Live) -> Result<Exit> {
         never = live.run([&us, &eu, &ap]) => match never {},
     };
     live.close();
-    live.print("stopping in order; Ctrl-C again stops at once");
+    live.print("shutting down; press Ctrl-C again to stop at once");
     let stopping = async {
         let (us, eu, ap) = tokio::join!(us.stop(DRAIN_TIMEOUT), eu.stop(DRAIN_TIMEOUT), ap.stop(DRAIN_TIMEOUT));
         let (ended, admins): (Vec<bool>, Vec<_>) = [us, eu, ap].into_iter().unzip();
@@ -187,24 +158,40 @@ async fn run(options: Options, mut live: Live) -> Result<Exit> {
     }
 }
 
-async fn open_home(
-    dir: PathBuf,
-    client_urls: Vec<String>,
-    tasks: &TaskGroup,
-) -> Result<Arc<EmbeddedHome>> {
-    let config = EmbeddedConfig {
-        dir,
-        name: "dev".to_owned(),
-        client_urls,
-    };
-    let tasks = tasks.clone();
-    let opened = tokio::task::spawn_blocking(move || EmbeddedHome::open(config, &tasks)).await;
-    // Its text holds what the system said, so the chain would say it twice.
-    let home = opened
-        .context("open the home")?
-        .map_err(|error| anyhow!("--dir: {error}"))?;
-    Ok(home)
-}
+fn welcome(dir: &std::path::Path, rtt: Duration, regions @ [us, eu, ap]: [&Region; 3]) -> String {
+    let remote = format!("{} round trip, simulated", humantime::format_duration(rtt));
+    let (mut etcd, mut consul) = (String::new(), String::new());
+    for (region, distance) in regions.into_iter().zip(["local", &remote, &remote]) {
+        let (name, listen, admin) = (region.name, region.listen, region.admin_address);
+        etcd += &format!("  {name:<8}http://{listen:<19}http://{admin:<19}{distance}\n");
+        if let Some((http, Some(dns))) = region.view().consul() {
+            consul += &format!("  {name:<8}http://{http:<19}{dns}\n");
+        }
+    }
+    let [us_http, eu_http] = [us, eu].map(|region| {
+        let consul = region.view().consul();
+        consul.expect("every dev region serves Consul").0
+    });
+    let (dir, us, eu, ap) = (dir.display(), us.listen, eu.listen, ap.admin_address);
+    format!(
+        r#"One embedded home (NOT replicated: for development only), data in {dir}
 
-#[cfg(test)]
-mod tests;
+  region  etcd endpoint             admin                     distance to the home
+{etcd}
+  region  Consul HTTP               Consul DNS
+{consul}
+A mirror in ap keeps a standby at the same revisions, data in {dir}/standby.
+
+Try these in another terminal (Z3JlZXRpbmc= is `greeting` in base64):
+
+  etcdctl --endpoints={us} put greeting hello
+  etcdctl --endpoints={eu} get greeting --consistency=s
+  curl -s http://{eu}/v3/kv/range -d '{{"key":"Z3JlZXRpbmc="}}'
+  curl -s -X PUT http://{us_http}/v1/kv/greeting -d hello
+  curl -s 'http://{eu_http}/v1/kv/greeting?raw&stale'
+  meridian mirror status --admin=http://{ap} --watch
+
+Press Ctrl-C to stop.
+"#
+    )
+}

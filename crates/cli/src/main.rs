@@ -1,54 +1,25 @@
-//! `meridian`, the one binary: parses the command line and hands over to a subcommand's file.
-//!
-//! Owns the exit codes: 0 well, 1 could not start or failed, 2 wrong configuration or arguments,
-//! 130 stopped by a second signal before the drain was over. It knows no room; `wire` does.
+//! The `meridian` binary. It parses the command line; `wire` connects the components.
 
-mod config;
+mod command;
 mod dev;
 mod logging;
 mod mirror;
 mod moving;
 mod pki;
 mod run;
-mod signals;
 mod status;
 mod wire;
 
-use std::{
-    io::Write,
-    process::{ExitCode, Termination},
-};
+use std::{path::PathBuf, process::ExitCode};
 
 use clap::{Parser, Subcommand};
+
+use command::{Exit, block_on, runtime, show, show_error, with_config};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// How a command ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Exit {
-    /// All is well.
-    Success,
-    /// It could not start, or failed.
-    Failure,
-    /// The configuration is wrong.
-    InvalidConfig,
-    /// A second signal cut the drain short.
-    Interrupted,
-}
-
-impl Termination for Exit {
-    fn report(self) -> ExitCode {
-        match self {
-            Self::Success => ExitCode::SUCCESS,
-            Self::Failure => ExitCode::FAILURE,
-            Self::InvalidConfig => ExitCode::from(2),
-            Self::Interrupted => ExitCode::from(130),
-        }
-    }
-}
-
-/// Carries one etcd keyspace across regions: local reads and watches, writes to the home cluster.
+/// A multi-region gateway and mirror for etcd
 #[derive(Parser)]
 #[command(name = "meridian", version, arg_required_else_help = true, after_help = EXAMPLES)]
 struct Arguments {
@@ -81,7 +52,8 @@ enum Command {
     /// Create and revoke certificates for the links between nodes
     Pki(pki::Options),
     /// Check configuration files
-    Config(config::Options),
+    #[command(subcommand)]
+    Config(ConfigCommand),
     /// Show the status of a running node
     Status(status::Options),
     /// Create, monitor, verify or promote a standby cluster
@@ -90,7 +62,16 @@ enum Command {
     Move(moving::Options),
 }
 
-fn main() -> Exit {
+#[derive(Subcommand)]
+enum ConfigCommand {
+    /// Validate a configuration and print it with defaults and environment overrides applied
+    Check {
+        /// The configuration file
+        file: PathBuf,
+    },
+}
+
+fn main() -> ExitCode {
     meridian_runtime::tls::install_provider();
     let command = Arguments::parse().command;
     // Snapshots, exports and state files hold cluster data, and so do the files that child processes
@@ -102,35 +83,19 @@ fn main() -> Exit {
         Command::Run(options) => run::execute(&options),
         Command::Dev(options) => dev::execute(options),
         Command::Pki(options) => pki::execute(options),
-        Command::Config(options) => config::execute(options),
-        Command::Status(options) => status::execute(&options),
+        Command::Config(ConfigCommand::Check { file }) => with_config(&file, async |conf, _| {
+            show(conf.effective.trim_end());
+            Ok(Exit::Success)
+        }),
+        Command::Status(options) => block_on(async |_| status::run(&options).await),
         Command::Mirror(options) => mirror::execute(options),
         Command::Move(options) => moving::execute(options),
     };
-    exit.unwrap_or_else(|error| {
+    let exit = exit.unwrap_or_else(|error| {
         show_error(&format!("{error:#}"));
         Exit::Failure
-    })
-}
-
-/// One line to the person who started us, on standard error.
-pub(crate) fn show_error(text: &str) {
-    // If nobody reads it, nobody can be told.
-    let _ = writeln!(std::io::stderr(), "error: {text}");
-}
-
-/// What a command was asked for, on standard output.
-pub(crate) fn show(text: &str) {
-    // A reader that went away (`| head`) has seen enough.
-    let _ = writeln!(std::io::stdout(), "{text}");
-}
-
-/// The runtime that nodes run on.
-pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .thread_name("meridian")
-        .build()
+    });
+    ExitCode::from(exit as u8)
 }
 
 #[cfg(test)]

@@ -1,22 +1,25 @@
-//! `meridian move`: where the home is, and where it can go.
+//! `meridian move`: the subcommands, and those that run through a hub's admin port.
 
-mod ask;
 mod drill;
-mod failover;
-pub(crate) mod lines;
-pub(crate) mod loss;
-mod lost_tail;
-mod rebuild;
+pub(crate) mod protocol;
 mod repair;
 mod survey;
-mod switchover;
 
-use anyhow::Result;
+use std::{
+    fs::{File, Permissions},
+    io::{BufWriter, Write},
+    os::unix::fs::{OpenOptionsExt, PermissionsExt},
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
+use meridian_conf::Conf;
+use meridian_runtime::TaskGroup;
 
-use crate::Exit;
+use crate::{command::{Exit, block_on, show, with_config}, mirror::bootstrap::{self, Target}, status::fetch::{self, AdminClient}};
+use protocol::{Failover, Line, Query, Switchover};
 
-/// Options of `move`.
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
@@ -38,13 +41,49 @@ pub(crate) struct Options {
 #[derive(Subcommand)]
 enum Command {
     /// Move the home to another region, without losing a write or a watch
-    Switchover(switchover::Options),
+#[command(after_help = "\
+Run this against the hub of the home region. The hub runs its checks, pauses writes, waits for the \
+standby to catch up and hands over. The former home then becomes a standby. If the pause would \
+exceed --max-pause, the switchover is rolled back.
+
+Examples:
+  # Run the checks only
+  meridian move switchover --to eu --dry-run
+  # Switch over from another machine
+  meridian move switchover --to eu \\
+      --admin hub-1.us.example.org:19379 --admin-token-file token")]
+    Switchover(Remote<Switchover>),
     /// Make another region the home after the home is lost
-    Failover(failover::Options),
+#[command(after_help = "\
+Run this against the hub of the region that becomes the home. Writes that have not reached this \
+region's standby are lost. The failover is refused if the loss exceeds --accept-loss, or if it is \
+unknown and no loss was accepted. Lost revisions can be counted only for a few seconds after the \
+last contact with the home; after that, also give a time.
+
+With two regions, a failed home looks the same as a network partition. Make sure that the home is \
+down or cut off from its clients.
+
+When the former home returns, `meridian move lost-tail` lists the lost writes and `meridian move \
+rebuild` makes it a standby.
+
+Examples:
+  meridian move failover --to eu --dry-run
+  meridian move failover --to eu --accept-loss 30s
+  meridian move failover --to eu --accept-loss 1000revs,10m \\
+      --admin hub-1.eu.example.org:19379 --admin-token-file token")]
+    Failover(Remote<Failover>),
     /// List writes that exist only on the former home after a failover
-    LostTail(lost_tail::Options),
+#[command(after_help = "\
+Run this against the hub of the former home. It lists each revision that exists only there: the \
+keys, their old and new values, and whether the new home has written them since.
+
+Examples:
+  meridian move lost-tail --admin 127.0.0.1:29379
+  # Also write them to a file, one revision per line
+  meridian move lost-tail --export lost.jsonl")]
+    LostTail(Remote<LostTail>),
     /// Make a former home a standby again, from a snapshot of the home
-    Rebuild(rebuild::Options),
+    Rebuild(Rebuild),
     /// Repair a site whose topology record or state file is unsigned or damaged
     Repair(repair::Options),
     /// Inspect a cluster that has lost its quorum and show the recovery options
@@ -53,14 +92,147 @@ enum Command {
     Drill(drill::Options),
 }
 
+#[derive(Args)]
+struct Remote<T: Args> {
+    #[command(flatten)]
+    args: T,
+    #[command(flatten)]
+    admin: AdminClient,
+    /// Print one JSON object per line
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args)]
+struct LostTail {
+    /// Also write the list to this file, one revision per line
+    #[arg(long, value_name = "FILE")]
+    export: Option<PathBuf>,
+}
+
+#[derive(Args)]
+#[command(after_help = "\
+Counts the writes that exist only in this site's etcd. Stop direct clients first and leave etcd \
+running, so that the count is exact. With --discard, it then fetches a new snapshot of the home \
+and restores it, or prints the commands to do so. Restart etcd on the new data directory \
+afterwards. The old directory is never changed.
+
+Examples:
+  # Show what would be discarded
+  meridian move rebuild --config us.toml --member default=http://10.0.0.1:2380
+  # Discard it and rebuild
+  meridian move rebuild --config us.toml --member default=http://10.0.0.1:2380 \\
+      --data-dir /var/lib/etcd-new --discard")]
+struct Rebuild {
+    #[command(flatten)]
+    bootstrap: bootstrap::Options,
+    /// Discard the writes that exist only on the former home
+    #[arg(long)]
+    discard: bool,
+    #[command(flatten)]
+    admin: fetch::AdminClient,
+}
+
 pub(crate) fn execute(options: Options) -> Result<Exit> {
-    match options.command {
-        Command::Switchover(options) => switchover::execute(options),
-        Command::Failover(options) => failover::execute(options),
-        Command::LostTail(options) => lost_tail::execute(&options),
-        Command::Rebuild(options) => rebuild::execute(&options),
-        Command::Repair(options) => repair::execute(&options),
-        Command::Survey(options) => survey::execute(&options),
-        Command::Drill(options) => drill::execute(&options),
+    match &options.command {
+        Command::Switchover(remote) => start_move(remote, Query::Switchover(remote.args.clone())),
+        Command::Failover(remote) => start_move(remote, Query::Failover(remote.args.clone())),
+        Command::LostTail(remote) => block_on(async |_| lost_tail(remote).await),
+        Command::Survey(options) => block_on(async |tasks| survey::run(options, tasks).await),
+        Command::Rebuild(options) => with_config(&options.bootstrap.config, async |conf, tasks| rebuild(options, conf, tasks).await),
+        Command::Repair(options) => with_config(&options.config, async |conf, tasks| repair::run(options, conf, tasks).await),
+        Command::Drill(options) => with_config(&options.config, async |conf, tasks| drill::run(options, conf, tasks).await),
     }
+}
+
+/// Sends `query` to a hub and passes each line to `each`. A failure line is also returned as an error.
+pub(crate) async fn request(admin: &AdminClient, query: &Query, mut each: impl FnMut(&Line) -> Result<()> + Send) -> Result<Exit> {
+    let mut last = None;
+    let mut parse = |text: &str| {
+        let line = serde_json::from_str(text).with_context(|| format!("invalid response {text}"))?;
+        each(last.insert(line))
+    };
+    fetch::lines(admin, &format!("/move?{query}"), &mut parse).await?;
+    match last {
+        Some(line) if line.is_failure() => bail!("{line}"),
+        Some(line) if line.is_last() => Ok(Exit::Success),
+        _ => bail!("the hub's response ended early. A move may continue: check {admin}/move.json"),
+    }
+}
+
+fn start_move(remote: &Remote<impl Args + Sync>, query: Query) -> Result<Exit> {
+    let print = |line: &Line| {
+        if remote.json {
+            show(&serde_json::to_string(line)?);
+        } else if !line.is_failure() {
+            show(&line.to_string());
+        }
+        Ok(())
+    };
+    block_on(async |_| request(&remote.admin, &query, print).await)
+}
+
+async fn lost_tail(Remote { args, admin, json }: &Remote<LostTail>) -> Result<Exit> {
+    const EXPORT: &str = "cannot write the --export file";
+    let file = args.export.as_deref().map(create_private).transpose();
+    let mut file = file.context(EXPORT)?.map(BufWriter::new);
+    let print = |line: &Line| {
+        if let Line::Lost(lost) = line {
+            let text = serde_json::to_string(lost)?;
+            if let Some(file) = &mut file {
+                writeln!(file, "{text}").context(EXPORT)?;
+            }
+            if *json {
+                show(&text);
+            }
+        }
+        if !json && !line.is_failure() {
+            show(&line.to_string());
+        }
+        Ok(())
+    };
+    let result = request(admin, &Query::LostTail, print).await;
+    // An incomplete list is worth keeping too.
+    if let Some(mut file) = file {
+        file.flush().context(EXPORT)?;
+        file.get_ref().sync_all().context(EXPORT)?;
+    }
+    result
+}
+
+/// Creates or truncates a file that only its owner can read: the export contains values.
+fn create_private(path: &Path) -> std::io::Result<File> {
+    let file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(path)?;
+    if file.metadata()?.is_file() {
+        file.set_permissions(Permissions::from_mode(0o600))?;
+    }
+    Ok(file)
+}
+
+async fn rebuild(options: &Rebuild, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
+    let (Some(_), Some(target)) = (conf.roles.moving(), Target::of(conf)) else {
+        bail!("--config has no [move]. Use the configuration of a site's hub");
+    };
+    let admin = options.admin.or_configured(&conf.admin)?;
+    let mut revisions = 0;
+    let count = |line: &Line| {
+        revisions += u64::from(matches!(line, Line::Lost(_)));
+        Ok(())
+    };
+    show(&match request(&admin, &Query::LostTail, count).await {
+        Ok(_) if revisions == 0 => "nothing would be discarded: the home has every write".into(),
+        Ok(_) => format!("{revisions} revisions would be discarded. Save them with `meridian move lost-tail --export FILE`"),
+        Err(error) if revisions == 0 => format!("what would be discarded is not known: {error:#}"),
+        Err(error) => format!("at least {revisions} revisions would be discarded, and the rest is not known: {error:#}"),
+    });
+    if !options.discard && !options.bootstrap.dry_run {
+        show("Nothing was changed. Add --discard to continue.");
+        return Ok(Exit::Failure);
+    }
+    bootstrap::run(&options.bootstrap, conf, &target, tasks).await
 }

@@ -1,14 +1,12 @@
-//! `meridian pki`: an authority for development, and certificates for nodes.
+//! `meridian pki`: a simple CA, and certificates for nodes.
 //!
-//! For production, any authority does that issues the same names: the URI
-//! `meridian://REGION/NAME`, the DNS name `node.meridian.internal`, and `hub.meridian.internal` too
-//! where the node may be a hub. Nothing is overwritten unless `--force` says so.
+//! Any other CA works if it issues the same names: the URI `meridian://REGION/NAME`, the DNS name
+//! `node.meridian.internal` and, for a hub, also `hub.meridian.internal`.
 
 mod authority;
-mod folder;
+mod directory;
 
 use std::{
-    io,
     path::{Path, PathBuf, absolute},
 };
 
@@ -17,21 +15,15 @@ use clap::{Args, Subcommand};
 use meridian_delegate::NodeName;
 
 pub(crate) use authority::{Privilege, Subject};
-pub(crate) use folder::{Existing, CaDirectory, NodeFiles};
+pub(crate) use directory::{CaDirectory, Existing, NodeFiles};
 
-use crate::{Exit, show};
+use crate::command::{Exit, show};
 
-/// The folder that the examples name.
+/// The directory that the example configurations use.
 const DEFAULT_DIR: &str = ".meridian/pki";
-
-/// Long enough not to be in the way of development, short enough to be renewed once by whoever
-/// forgot it.
 pub(crate) const NODE_DAYS: u32 = 365;
-
-/// A node's certificate need not outlast its authority.
 const NODE_DAYS_MAX: u32 = authority::AUTHORITY_DAYS;
 
-/// Options of `pki`.
 #[derive(Args)]
 pub(crate) struct Options {
     #[command(subcommand)]
@@ -120,7 +112,7 @@ fn name(text: &str) -> Result<String, String> {
 fn node_name(text: &str) -> Result<NodeName, String> {
     let (region, name) = text
         .split_once('/')
-        .ok_or("give REGION/NAME, as in eu/gateway-1")?;
+        .ok_or("expected REGION/NAME, such as eu/gateway-1")?;
     Ok(NodeName {
         region: self::name(region).map_err(|problem| format!("the region {problem}"))?,
         name: self::name(name).map_err(|problem| format!("the name {problem}"))?,
@@ -138,88 +130,57 @@ pub(crate) fn execute(options: Options) -> Result<Exit> {
 }
 
 fn init(options: Init) -> Result<String> {
-    let Init {
-        dir,
-        nodes,
-        hubs,
-        force,
-    } = options;
-    let subjects = subjects(nodes, hubs);
-    let existing = Existing::from_force(force);
-    let dir = absolute(&dir).context("find --dir")?;
+    let subjects = subjects(options.nodes, options.hubs);
+    let existing = Existing::from_force(options.force);
+    let dir = absolute(&options.dir).context("invalid --dir")?;
     CaDirectory::check_free(&dir, &subjects, existing)?;
     let ca = CaDirectory::create(&dir, existing)?;
     let mut output = format!(
-        "wrote {}   the authority, which every node trusts\n\
-         wrote {}   its key, which signs certificates: keep it off the nodes\n",
+        "wrote {}   CA certificate, for every node\n\
+         wrote {}   CA key; do not copy it to the nodes\n",
         display_path(&ca.ca()),
         display_path(&ca.ca_key()),
     );
-    let issued = subjects.iter().map(|subject| {
+    let mut snippets = String::new();
+    for subject in &subjects {
         let files = ca.issue(subject, existing)?;
-        Ok((subject, files))
-    });
-    let issued = issued.collect::<Result<Vec<_>>>()?;
-    for (subject, files) in &issued {
-        output += &describe_files(subject, files);
+        output += &describe_files(subject, &files);
+        snippets += &config_snippet(subject, &files);
     }
-    for (subject, files) in &issued {
-        output += &config_snippet(subject, files);
-    }
-    Ok(output)
+    Ok(output + &snippets)
 }
 
-/// Who gets a certificate: the nodes of the examples, unless others are named.
-fn subjects(nodes: Vec<NodeName>, hubs: Vec<NodeName>) -> Vec<Subject> {
-    let subject = |node: NodeName, right| Subject {
-        node,
-        privilege: right,
-        days: NODE_DAYS,
-    };
-    let of_examples = nodes.is_empty() && hubs.is_empty();
-    if of_examples {
-        let named = |region: &str, name: &str| NodeName {
-            region: region.to_owned(),
-            name: name.to_owned(),
-        };
-        return vec![
-            subject(named("us", "hub-1"), Privilege::Hub),
-            subject(named("eu", "gateway-1"), Privilege::Node),
-        ];
+/// Defaults to the nodes of the example configurations.
+fn subjects(mut nodes: Vec<NodeName>, mut hubs: Vec<NodeName>) -> Vec<Subject> {
+    if nodes.is_empty() && hubs.is_empty() {
+        hubs.extend(node_name("us/hub-1"));
+        nodes.extend(node_name("eu/gateway-1"));
     }
-    let hubs = hubs.into_iter().map(|node| subject(node, Privilege::Hub));
-    let nodes = nodes.into_iter().map(|node| subject(node, Privilege::Node));
+    let hubs = hubs.into_iter().map(|node| (node, Privilege::Hub));
+    let nodes = nodes.into_iter().map(|node| (node, Privilege::Node));
     let mut subjects: Vec<Subject> = Vec::new();
-    for one in hubs.chain(nodes) {
-        // A hub that is named as a node too is a hub.
-        if subjects.iter().all(|known| known.node != one.node) {
-            subjects.push(one);
+    for (node, privilege) in hubs.chain(nodes) {
+        // A name that is listed as both is a hub.
+        if subjects.iter().all(|known| known.node != node) {
+            subjects.push(Subject { node, privilege, days: NODE_DAYS });
         }
     }
     subjects
 }
 
 fn issue(options: Issue) -> Result<String> {
-    let Issue {
-        dir,
-        region,
-        name,
-        hub,
-        prefixes,
-        days,
-        force,
-    } = options;
+    let (region, name) = (options.region, options.name);
     let subject = Subject {
         node: NodeName { region, name },
-        privilege: match (hub, prefixes.is_empty()) {
+        privilege: match (options.hub, options.prefixes.is_empty()) {
             (true, _) => Privilege::Hub,
             (false, true) => Privilege::Node,
-            (false, false) => Privilege::Restricted(prefixes),
+            (false, false) => Privilege::Restricted(options.prefixes),
         },
-        days,
+        days: options.days,
     };
-    let dir = absolute(&dir).context("find --dir")?;
-    let files = CaDirectory::open(&dir)?.issue(&subject, Existing::from_force(force))?;
+    let dir = absolute(&options.dir).context("invalid --dir")?;
+    let files = CaDirectory::open(&dir)?.issue(&subject, Existing::from_force(options.force))?;
     Ok(describe_files(&subject, &files) + &config_snippet(&subject, &files))
 }
 
@@ -234,14 +195,14 @@ fn revoke(Revoke { dir, certificate }: &Revoke) -> Result<String> {
 }
 
 fn describe_files(subject: &Subject, files: &NodeFiles) -> String {
-    let Subject { node, privilege: right, days } = subject;
-    let right = match right {
+    let Subject { node, privilege, days } = subject;
+    let privilege = match privilege {
         Privilege::Node => "",
         Privilege::Restricted(prefixes) => &format!(", restricted to {}", prefixes.join(" and ")),
         Privilege::Hub => ", may be a hub",
     };
     format!(
-        "wrote {}   {node}{right}, good for {days} days\nwrote {}   its key\n",
+        "wrote {}   {node}{privilege}, valid for {days} days\nwrote {}   its key\n",
         display_path(&files.cert),
         display_path(&files.key)
     )
@@ -270,14 +231,10 @@ fn config_snippet(subject: &Subject, files: &NodeFiles) -> String {
     )
 }
 
-/// A path as a person would type it here.
+/// Shortens paths under the current directory.
 fn display_path(path: &Path) -> String {
-    let here = std::env::current_dir();
-    let short = |here: PathBuf| path.strip_prefix(here).map(Path::to_owned);
-    match here.map(short) {
-        Ok(Ok(short)) => short.display().to_string(),
-        Ok(Err(_)) | Err(io::Error { .. }) => path.display().to_string(),
-    }
+    let here = std::env::current_dir().unwrap_or_default();
+    path.strip_prefix(here).unwrap_or(path).display().to_string()
 }
 
 #[cfg(test)]

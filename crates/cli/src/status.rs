@@ -1,19 +1,14 @@
-//! `meridian status`: what a running node says of itself, or all of them through one.
+//! `meridian status`: shows one node, or all nodes through one of them.
 
 pub(crate) mod all;
 pub(crate) mod fetch;
-pub(crate) mod link;
-mod page;
-mod seen;
-mod table;
-mod units;
+mod render;
 
 use anyhow::{Context, Result};
 use clap::Args;
 
-use crate::{Exit, show};
+use crate::command::{Exit, show};
 
-/// Options of `status`.
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
@@ -33,25 +28,21 @@ pub(crate) struct Options {
     json: bool,
 }
 
-pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+pub(crate) async fn run(options: &Options) -> Result<Exit> {
     let path = match options.all {
         true => "/status-all.json",
         false => "/status.json",
     };
-    let document = runtime.block_on(fetch::get(&options.admin, path))?;
+    let document = fetch::get(&options.admin, path).await?;
     if options.json {
         show(document.trim_end());
         return Ok(Exit::Success);
     }
-    let page = match options.all {
-        true => table::of(&document),
-        false => page::of(&document),
+    let status = serde_json::from_str(&document).unwrap_or_default();
+    let text = match options.all {
+        true => render::table(&status),
+        false => render::page(&status),
     };
-    let page = page
-        .with_context(|| format!("{} is no Meridian admin port, by its answer", options.admin))?;
-    show(&page);
+    show(&text.with_context(|| format!("{} is not a Meridian admin port", options.admin))?);
     Ok(Exit::Success)
 }

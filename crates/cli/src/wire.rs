@@ -44,7 +44,7 @@ pub(crate) use gateway::{EtcdPlan, Gateway, GatewayPlan, GatewayView};
 pub(crate) use login::home_login;
 pub(crate) use mirror::{VerifyRequest, MirrorPlan, MirrorView, Verification, mirror_config};
 pub(crate) use report::all_ended;
-pub(crate) use site::{MoveQuery as AskedMove, MoveView, NO_HASHKV, drill_record, site_config};
+pub(crate) use site::{MoveView, NO_HASHKV, drill_record, site_config};
 pub(crate) use standby::{MirrorEnds, of_site, part, source, standby, standby_of};
 pub(crate) use visit::HomeClient;
 pub(crate) use way::{Upstream, trust};

@@ -1,5 +1,4 @@
-//! Goal: the binary as scripts and service managers meet it: exit codes, one clear line for each
-//! thing that is wrong, a stop in order. Method: real processes on free ports; no etcd is needed.
+//! Runs the binary as scripts and service managers do: exit codes, error messages and signals. Needs no etcd.
 #![expect(
     clippy::unwrap_used,
     reason = "a test may stop at a broken expectation"
@@ -16,7 +15,6 @@ use std::{
 
 use tempfile::TempDir;
 
-/// How long a level may take on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn meridian() -> Command {
@@ -42,7 +40,6 @@ fn check(output: &Output, code: i32, stderr: &[&str]) {
     }
 }
 
-/// A configuration whose home does not answer.
 fn config_without_home(dir: &TempDir, etcd: &str, admin: &str) -> std::path::PathBuf {
     let file = dir.path().join("gateway.toml");
     let text = format!(
@@ -90,24 +87,6 @@ fn certificates_are_validated_before_binding() {
         &output,
         2,
         &["gateway.etcd.tls: ", "has no certificate in it"],
-    );
-}
-
-#[test]
-fn config_check_prints_what_is_in_effect() {
-    let dir = TempDir::new().unwrap();
-    let file = config_without_home(&dir, "127.0.0.1:0", "127.0.0.1:0");
-    let output = meridian()
-        .args(["config", "check"])
-        .arg(&file)
-        .env("MERIDIAN__NODE__REGION", "us")
-        .output()
-        .unwrap();
-    check(&output, 0, &[]);
-    let shown = text(&output.stdout);
-    assert!(
-        shown.contains("region = \"us\"") && shown.contains("history_bytes = "),
-        "{shown}"
     );
 }
 
@@ -166,7 +145,7 @@ fn status_of_an_unreachable_node_exits_with_1() {
     check(
         &output,
         1,
-        &["cannot ask http://127.0.0.1:1; is the node running"],
+        &["cannot query http://127.0.0.1:1; is the node running"],
     );
 }
 
@@ -232,7 +211,7 @@ fn read_until(stdout: &mut BufReader<ChildStdout>, start: &str) -> Vec<String> {
     }
 }
 
-/// Asks with these arguments until the answer holds all of `wanted`.
+/// Repeats the command until its output contains all of `expected`.
 fn wait_for_output(arguments: &[&str], expected: &[&str]) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -254,7 +233,6 @@ fn signal(child: &Child, name: &str) {
     assert!(sent.success());
 }
 
-/// A `meridian dev` that runs.
 struct Dev {
     child: Child,
     stdout: BufReader<ChildStdout>,
@@ -292,7 +270,7 @@ impl Dev {
         signal(&child, "INT");
         let mut rest = String::new();
         stdout.read_to_string(&mut rest).unwrap();
-        assert!(rest.contains("stopping in order"), "{rest}");
+        assert!(rest.contains("shutting down"), "{rest}");
         let mut errors = String::new();
         let mut stderr = child.stderr.take().unwrap();
         stderr.read_to_string(&mut errors).unwrap();
@@ -306,7 +284,7 @@ fn dev_runs_three_regions_and_stops_gracefully() {
     let dir = TempDir::new().unwrap();
     let dev = Dev::start(dir.path());
     let admin = dev.admin("eu");
-    // The region links to its hub in a moment, and then knows of the home and of everybody.
+    // The link to the hub takes a moment.
     wait_for_output(
         &["status", "--admin", &admin],
         &["region       eu", "not replicated"],
@@ -328,7 +306,7 @@ fn dev_standby_passes_verification() {
             &["mirror", "status", "--admin", &admin],
             &["us-to-ap, parity", "state        following"],
         );
-        // It writes on the home, so the second time there is something to begin from.
+        // This writes to the home, so the second round starts with data.
         wait_for_output(
             &["mirror", "verify", "--hashkv", "--admin", &admin],
             &["equal: ", "on every member asked"],

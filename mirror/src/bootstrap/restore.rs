@@ -366,7 +366,7 @@ pub(crate) fn drill_restore_arguments(file: &Path, peer_url: &str, dir: &Path) -
 }
 
 /// A command line that a shell takes as these words.
-pub(crate) fn shell_command(words: &[String]) -> String {
+pub fn shell_command(words: &[String]) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
     let quoted = words.iter().map(|word| match word.chars().all(plain) {
         true if !word.is_empty() => word.clone(),

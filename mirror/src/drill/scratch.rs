@@ -1,21 +1,9 @@
-//! The scratch cluster: one etcd process on loopback, over a directory of its own.
-//!
-//! Invariant: the directory was empty or made here, so it may be removed; the process is ours and
-//! dies with its handle.
+//! The drill's temporary cluster: one etcd process on loopback.
 
-use std::{
-    fs,
-    net::{Ipv4Addr, TcpListener},
-    path::{Path, PathBuf},
-    process::Stdio,
-    sync::Arc,
-    time::Duration,
-};
+use std::{fs, io, net::{Ipv4Addr, TcpListener}, path::{Path, PathBuf}, process::Stdio, time::Duration};
 
-use meridian_home::{
-    Home,
-    cluster::Cluster,
-    remote::{RemoteConfig, RemoteHome},
+use meridian_keyspace::Revision;
+use meridian_home::{CallError, cluster::Cluster, remote::{RemoteConfig, RemoteHome},
 };
 use meridian_runtime::TaskGroup;
 use tokio::{
@@ -23,30 +11,54 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::DrillError;
-use crate::bootstrap::{Tool, drill_restore_arguments};
+use crate::{bootstrap::{BootstrapError, Tool, drill_restore_arguments}, promote::PromoteError, site::state::StateError};
 
-/// etcd opens 8 GiB, the most that is advised, in less.
+/// Enough for 8 GiB, the largest database that etcd recommends.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Between two looks at whether it serves.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How long it has to end after it was asked to.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// What is kept of its log for an error.
 const LOG_TAIL_BYTES: usize = 1500;
 
-/// A directory for one drill; removed when this is dropped.
-pub(super) struct Scratch {
-    dir: PathBuf,
-    /// Taken when it was made, given to etcd when it starts.
-    ports: [u16; 2],
-    removed: bool,
+/// Why a drill failed.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum DrillError {
+    #[error("{0} is the home, and a drill tests a standby. Run it at another site")]
+    IsHome(String),
+    #[error("this site's etcd is not a standby. Create one with `meridian mirror bootstrap`")]
+    NoRecord,
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error("a request to the standby failed")]
+    Standby(#[from] CallError),
+    #[error("cannot fetch a snapshot of the standby: {0}")]
+    NoSnapshot(CallError),
+    #[error("cannot use {0}: {1}")]
+    Disk(PathBuf, io::Error),
+    #[error("{0} is not empty, and the drill would delete it; give another --scratch")]
+    NotEmpty(PathBuf),
+    #[error(transparent)]
+    Tool(#[from] BootstrapError),
+    #[error("the temporary etcd failed: {0}")]
+    Scratch(String),
+    #[error("cannot promote the copy, so a real takeover would fail too")]
+    Promote(#[from] PromoteError),
+    #[error("the copy's hash differs from the standby's at revision {0}. Check the standby's disks")]
+    Differs(Revision),
 }
 
-/// A running scratch etcd.
+pub(super) fn disk_error(path: &Path) -> impl Fn(io::Error) -> DrillError + Copy {
+    move |error| DrillError::Disk(path.to_owned(), error)
+}
+
+/// The drill's directory, which is removed on drop.
+pub(super) struct Scratch {
+    dir: PathBuf,
+    client_url: String,
+    peer_url: String,
+}
+
+/// The etcd process, which is killed on drop.
 pub(super) struct Etcd {
     child: Child,
     tasks: TaskGroup,
@@ -54,19 +66,13 @@ pub(super) struct Etcd {
 
 impl Scratch {
     pub(super) fn create(dir: &Path) -> Result<Self, DrillError> {
-        let disk = |source| DrillError::Disk {
-            path: dir.to_owned(),
-            source,
-        };
+        let disk = disk_error(dir);
         if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
             return Err(DrillError::NotEmpty(dir.to_owned()));
         }
         fs::create_dir_all(dir).map_err(disk)?;
-        Ok(Self {
-            dir: dir.to_owned(),
-            ports: free_ports().map_err(disk)?,
-            removed: false,
-        })
+        let [client_url, peer_url] = free_urls().map_err(disk)?;
+        Ok(Self { dir: dir.to_owned(), client_url, peer_url })
     }
 
     pub(super) fn snapshot(&self) -> PathBuf {
@@ -77,22 +83,14 @@ impl Scratch {
         self.dir.join("data")
     }
 
-    fn peer_url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.ports[1])
-    }
-
-    /// Makes a data directory of the snapshot.
     pub(super) async fn restore(&self, tool: &Tool) -> Result<(), DrillError> {
         let snapshot = self.snapshot();
-        let arguments = drill_restore_arguments(&snapshot, &self.peer_url(), &self.data());
-        let file = fs::File::open(&snapshot).map_err(|source| DrillError::Disk {
-            path: snapshot,
-            source,
-        })?;
+        let arguments = drill_restore_arguments(&snapshot, &self.peer_url, &self.data());
+        let file = fs::File::open(&snapshot).map_err(disk_error(&snapshot))?;
         Ok(tool.run(&arguments, file).await?)
     }
 
-    /// Starts etcd over it, and waits until it serves; with the users of `standby`, whose copy it is.
+    /// Starts etcd and waits until it is ready. The returned client has the credentials of `standby`.
     pub(super) async fn start(
         &self,
         etcd: &Path,
@@ -101,10 +99,10 @@ impl Scratch {
         let log = self.dir.join("etcd.log");
         let mut child = self.spawn(etcd, &log)?;
         let tasks = TaskGroup::root("drill");
-        let url = format!("http://127.0.0.1:{}", self.ports[0]);
+        let url = self.client_url.clone();
         let home = RemoteHome::connect(RemoteConfig::of([url]), &tasks)
             .map_err(|error| DrillError::Scratch(error.to_string()))?;
-        let cluster = standby.with_home(home as Arc<dyn Home>);
+        let cluster = standby.with_home(home);
         let until = Instant::now() + START_TIMEOUT;
         loop {
             if cluster.read_index().await.is_ok() {
@@ -114,26 +112,16 @@ impl Scratch {
             if ended.is_some() || Instant::now() > until {
                 let output = fs::read_to_string(&log).unwrap_or_default();
                 let from = output.ceil_char_boundary(output.len().saturating_sub(LOG_TAIL_BYTES));
-                return Err(DrillError::Scratch(format!(
-                    "it said: {}",
-                    output[from..].trim()
-                )));
+                return Err(DrillError::Scratch(output[from..].trim().to_owned()));
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
     fn spawn(&self, etcd: &Path, log: &Path) -> Result<Child, DrillError> {
-        let disk = |path: &Path| {
-            let path = path.to_owned();
-            move |source| DrillError::Disk { path, source }
-        };
-        let out = fs::File::create(log).map_err(disk(log))?;
-        let err = out.try_clone().map_err(disk(log))?;
-        let (client, peer) = (
-            format!("http://127.0.0.1:{}", self.ports[0]),
-            self.peer_url(),
-        );
+        let out = fs::File::create(log).map_err(disk_error(log))?;
+        let err = out.try_clone().map_err(disk_error(log))?;
+        let (client, peer) = (self.client_url.clone(), self.peer_url.clone());
         let mut command = Command::new(etcd);
         for (flag, value) in [
             ("name", "drill"),
@@ -143,12 +131,12 @@ impl Scratch {
             ("listen-peer-urls", &peer),
             ("initial-advertise-peer-urls", &peer),
             ("initial-cluster", &format!("drill={peer}")),
-            // What a promotion writes back at once may be larger than a client's request.
+            // A promotion's transactions can be larger than a client's request.
             ("max-request-bytes", "10485760"),
         ] {
             command.arg(format!("--{flag}={value}"));
         }
-        // Flags that are given twice, there and in the environment, are refused.
+        // etcd rejects a setting that is both a flag and a variable.
         for (name, _) in std::env::vars_os() {
             if name.as_encoded_bytes().starts_with(b"ETCD_") && name != "ETCD_UNSUPPORTED_ARCH" {
                 command.env_remove(&name);
@@ -159,43 +147,47 @@ impl Scratch {
             .stdout(out)
             .stderr(err)
             .kill_on_drop(true);
-        command.spawn().map_err(disk(etcd))
-    }
-
-    /// Removes it, saying so if it cannot be.
-    pub(super) fn remove(mut self) -> Result<(), DrillError> {
-        self.removed = true;
-        fs::remove_dir_all(&self.dir).map_err(|source| DrillError::Disk {
-            path: self.dir.clone(),
-            source,
-        })
+        command.spawn().map_err(disk_error(etcd))
     }
 }
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        if !self.removed
+        if self.dir.exists()
             && let Err(error) = fs::remove_dir_all(&self.dir)
         {
-            tracing::warn!(dir = %self.dir.display(), %error, "the drill's scratch is left");
+            tracing::warn!(dir = %self.dir.display(), %error, "cannot remove the drill's directory");
         }
     }
 }
 
 impl Etcd {
-    /// Ends it.
     pub(super) async fn stop(mut self) {
         self.tasks.stop(STOP_TIMEOUT).await;
-        // Nothing in it is to last, so it need not end in order.
         if let Err(error) = self.child.kill().await {
-            tracing::warn!(%error, "the drill's etcd does not end");
+            tracing::warn!(%error, "cannot stop the drill's etcd");
         }
     }
 }
 
-/// Two ports that are free now.
-fn free_ports() -> std::io::Result<[u16; 2]> {
+fn free_urls() -> io::Result<[String; 2]> {
     let bind = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
     let (one, other) = (bind()?, bind()?);
-    Ok([one.local_addr()?.port(), other.local_addr()?.port()])
+    Ok([one.local_addr()?, other.local_addr()?].map(|address| format!("http://{address}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_directory_that_was_empty_is_used_and_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("scratch");
+        let scratch = Scratch::create(&path).unwrap();
+        assert!(matches!(Scratch::create(dir.path()), Err(DrillError::NotEmpty(_))));
+        assert!(path.exists());
+        drop(scratch);
+        assert!(!path.exists() && dir.path().exists());
+    }
 }

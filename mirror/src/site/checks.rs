@@ -1,31 +1,14 @@
-//! Whether a move may be begun, each thing that is looked at said.
-//!
-//! Invariant: nothing is changed here. What is refused says what to do instead.
+//! The checks before a switchover or failover. They change nothing, and a dry run consists only of them.
 
-mod direct;
-mod loss;
+use std::time::Duration;
 
-use std::time::{Duration, SystemTime};
-
-use crate::site::machine::Stage;
-use meridian_keyspace::Revision;
+use futures_util::{StreamExt, stream};
+use meridian_home::{CallError, DIRECT_WRITE_WINDOW, DirectWrite, Outcome, cluster::{Cluster, RangeRead}};
+use meridian_keyspace::{KeyRange, Revision};
 use meridian_revlog::topology::{Phase, Role, Topology};
-use tokio::{sync::watch, time::timeout};
+use tokio::time::timeout;
 
-use super::{
-    Context,
-    fit::{self, Candidate},
-    journal::{Reporter, MoveStep},
-    own,
-    promotion_cost::{self, PromotionCost},
-    status::Snapshot,
-};
-use loss::PossibleLoss;
-
-pub use loss::Loss;
-
-/// How long the own cluster may take to tell its revision.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+use super::{context::{Context, Snapshot, record_of}, lockout::{self, DIRECT_ROLE}, loss::{Loss, PossibleLoss}, machine::Stage, monitor, progress::{Move, Refused, refuse}, promotion_cost, record::{self, with_timeout}};
 
 /// How long a failover waits for the home to confirm that it has a quorum.
 const HOME_PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -36,369 +19,283 @@ const HOME_DOWN_AFTER: Duration = Duration::from_secs(10);
 /// How long counting the leased keys may take.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Revisions that a mirror is sure to bring over in a second of the pause: a third of what one
-/// transaction at a time has been measured to do.
+/// Revisions that a mirror reliably replays per second: a third of the rate measured without pipelining.
 const CATCH_UP_PER_SECOND: u64 = 500;
 
-/// Why a move is not begun.
-pub(super) struct Refused {
-    pub(super) reason: String,
-    pub(super) fix: String,
-}
+const KEYS_SHOWN: usize = 5;
+const CONCURRENCY: usize = 32;
 
-pub(super) fn refused(reason: impl Into<String>, fix: impl Into<String>) -> Refused {
-    Refused {
-        reason: reason.into(),
-        fix: fix.into(),
+const RETRY_LATER: &str = "Check `meridian status`, then retry";
+const USE_OTHER_SITE: &str = "Fail over to another site or recover the home. Then run `meridian move rebuild` here";
+
+impl From<CallError> for Refused {
+    fn from(error: CallError) -> Self {
+        Self { reason: record::etcd_problem(error), fix: RETRY_LATER.to_owned() }
     }
 }
 
-/// Whether the home can be moved from here to `to`.
-pub(super) async fn switchover(
-    cx: &Context,
-    snapshot: &watch::Receiver<Snapshot>,
-    (to, max_pause): (&str, Duration),
-    allow_direct_writes: bool,
-    lines: &Reporter,
-) -> Result<PromotionCost, Refused> {
-    let snapshot = snapshot.borrow().clone();
-    let region = &cx.config.region;
-    let check = |text: String| {
-        lines.step(MoveStep::Check, text);
-    };
-    leads(region, &snapshot)?;
-    check(format!("{region} is home, with epoch {}", snapshot.epoch));
-    let lockout = cx.lockout.check().await;
-    let lockout = lockout.map_err(|reason| {
-        let fix = "see that this site's cluster has authentication on and that [home] user has \
-                          the role root, or set move.lockout = false";
-        refused(reason, fix)
-    })?;
-    lockout.into_iter().for_each(&check);
-    let sites = snapshot
-        .newest()
-        .map_or(&cx.config.sites, |record| &record.sites);
+/// Checks a switchover from this site, and sets `report.cost`.
+pub(super) async fn switchover(cx: &Context, report: &mut Move, max_pause: Duration, allow_direct_writes: bool) -> Result<(), Refused> {
+    let (region, to) = (&cx.config.region, &report.status.to.clone());
+    let record = leading_record(cx)?;
+    report.note(format!("{region} is the home (epoch {})", record.epoch));
     if to == region {
-        return Err(refused(
-            format!("{to} is home already"),
-            "name the region that is to be home",
-        ));
+        return refuse(format!("{to} is already the home"), "Choose another site");
     }
-    if !sites.contains_key(to) {
-        let known: Vec<&str> = sites.keys().map(String::as_str).collect();
-        return Err(refused(
-            format!("{to} is none of the sites: {}", known.join(", ")),
-            "name one of them",
-        ));
+    if !record.sites.contains_key(to) {
+        let sites = Vec::from_iter(record.sites.into_keys()).join(", ");
+        return refuse(format!("{to} is not a configured site"), format!("The sites are {sites}"));
     }
-    check(format!("{to} is a site"));
-    fit::refresh(cx).await;
-    is_writable(cx)?;
-    check(format!(
-        "{region}'s etcd has no alarm and is within its quota"
-    ));
-    let base = snapshot.record.as_ref().map_or(0, |record| record.base);
-    check(direct::check_direct_writes(cx, base, allow_direct_writes).await?);
-    let per_lease = fits(cx, to, &check).await?;
+    if cx.config.lockout {
+        if let Err(reason) = lockout::check(&cx.local.cluster).await {
+            return refuse(reason, "Enable authentication with a root user in [home], or set move.lockout = false");
+        }
+        report.note(format!("the role {DIRECT_ROLE} will lose write access"));
+    }
+    let mut home = monitor::refresh(cx).await;
+    home.check_writable(region)?;
+    report.note(format!("{region}'s etcd has no alarm and is within its quota"));
+    report.note(check_direct_writes(cx, record.base, allow_direct_writes).await?);
+
+    let (target, auth) = tokio::join!(cx.hub.fitness(to), monitor::auth_enabled(&cx.local.cluster));
+    home.auth = auth;
+    if let Some(target) = target.filter(|target| !target.members.is_empty()) {
+        for line in target.describe(to, home.oldest()) {
+            report.note(line);
+        }
+        report.note(target.describe_verification(to));
+        target.check_target(to, &home)?;
+        report.cost.per_lease = target.per_lease;
+    } else {
+        report.note(format!("warning: {to} has not reported its etcd's health"));
+    }
+    report.note(format!("not checked: {to}'s etcd flags --max-request-bytes and --max-txn-ops must be at least {region}'s"));
+    check_lag(cx, report, to, max_pause).await?;
+    check_promotion_time(cx, report, to, max_pause).await?;
+    report.note(format!("writes will pause for at most {max_pause:?}"));
+    Ok(())
+}
+
+fn leading_record(cx: &Context) -> Result<Topology, Refused> {
+    let (snapshot, region) = (cx.snapshot.lock().clone(), &cx.config.region);
+    match (snapshot.stage, snapshot.role) {
+        (Stage::Leading, Role::Leading(record)) if record.phase == Phase::Open => Ok(record),
+        (Stage::Leading | Stage::Draining | Stage::Writing, _) => refuse("a move or topology update is in progress", RETRY_LATER),
+        (_, Role::Standby(record) | Role::Paused(record)) => refuse(format!("{region} is not the home"), format!("Point --admin at the hub of {}", record.home)),
+        _ => refuse(format!("{region} is not the home yet"), RETRY_LATER),
+    }
+}
+
+async fn check_lag(cx: &Context, report: &mut Move, to: &str, max_pause: Duration) -> Result<(), Refused> {
     let standby = *cx.hub.standby_position(to).borrow();
-    let Some(standby) = standby.filter(|standby| standby.get() > 0) else {
-        return Err(refused(
-            format!("no mirror of {to} says how far it is"),
-            format!("see that the site of {to} runs, is linked to this one, and mirrors"),
-        ));
+    let Some(standby) = standby.filter(|at| *at > Revision::ZERO) else {
+        return refuse(format!("{to} has not reported its position"), "Check that its hub is running, connected and mirroring");
     };
-    let home = timeout(CALL_TIMEOUT, own::revision(&cx.local.cluster)).await;
-    let home = match home {
-        Ok(Ok(home)) => home,
-        Ok(Err(error)) => return Err(own_silent(error.to_string())),
-        Err(_) => return Err(own_silent("no answer in time".to_owned())),
-    };
-    let lag = home.get().saturating_sub(standby.get()).max(0).unsigned_abs();
-    check(format!(
-        "the mirror of {to} is at revision {standby}, {lag} behind {home}"
-    ));
-    let lag_max = CATCH_UP_PER_SECOND.saturating_mul(max_pause.as_secs().max(1));
-    if lag > lag_max {
-        return Err(refused(
-            format!(
-                "the mirror of {to} is {lag} revisions behind, and {lag_max} can be caught up in the pause"
-            ),
-            "wait until it has caught up, or allow a longer pause",
-        ));
+    let home = record::revision(&cx.local.cluster).await?;
+    let lag = u64::try_from(home.get() - standby.get()).unwrap_or(0);
+    report.note(format!("{to} is at revision {standby}, {lag} behind"));
+    if lag > CATCH_UP_PER_SECOND.saturating_mul(max_pause.as_secs().max(1)) {
+        return refuse(format!("{to} cannot catch up {lag} revisions within the pause"), "Wait for it, or raise --max-pause");
     }
-    let counting = async {
-        let (_, leases) = cx.local.cluster.leases().await?;
-        let count = leases.len();
-        promotion_cost::count_keys(&cx.local.cluster, leases)
-            .await
-            .map(|keys| (count, keys))
+    Ok(())
+}
+
+async fn check_promotion_time(cx: &Context, report: &mut Move, to: &str, max_pause: Duration) -> Result<(), Refused> {
+    let cluster = &cx.local.cluster;
+    let (_, ids) = with_timeout(cluster.leases()).await?;
+    let leases = ids.len();
+    let keys = timeout(COUNT_TIMEOUT, promotion_cost::count_keys(cluster, ids)).await;
+    let keys = keys.map_err(|_| CallError::deadline_exceeded(Outcome::Unknown))??;
+    report.cost.keys = keys;
+    let needed = report.cost.total(leases);
+    let speed = match report.cost.per_lease {
+        Some(each) => format!("measured: {each:.1?} per lease"),
+        None => "speed not measured".to_owned(),
     };
-    let (leases, keys) = timeout(COUNT_TIMEOUT, counting)
-        .await
-        .map_err(|_| own_silent("listing its leases timed out".to_owned()))?
-        .map_err(|error| own_silent(error.to_string()))?;
-    let cost = PromotionCost { per_lease, keys };
-    let needed = cost.total(leases);
-    let estimate = format!(
-        "{to} needs up to {} ms of the pause to restore {leases} leases with {keys} keys ({})",
-        needed.as_millis(),
-        per_lease.map_or("speed not measured".to_owned(), |each| format!(
-            "measured: {each:.1?} per lease"
-        )),
-    );
+    let estimate = format!("{to} needs up to {} ms of the pause to restore {leases} leases with {keys} keys ({speed})", needed.as_millis());
     if needed >= max_pause {
         let seconds = needed.as_secs().saturating_add(3);
-        return Err(refused(
-            estimate,
-            format!("retry with --max-pause {seconds}s, or with fewer leases"),
+        return refuse(estimate, format!("Retry with --max-pause {seconds}s"));
+    }
+    report.note(estimate);
+    Ok(())
+}
+
+/// Looks for clients that bypass the hub, which a switchover can neither pause nor redirect. Revisions
+/// before the epoch's `base` may have come from another home.
+pub(super) async fn check_direct_writes(cx: &Context, base: i64, is_allowed: bool) -> Result<String, Refused> {
+    let mut writes = cx.hub.direct_writes().await;
+    writes.retain(|write| write.revision.get() >= base);
+    let writes: Vec<DirectWrite> = stream::iter(writes)
+        .map(|write| unless_lease_end(&cx.local.cluster, write))
+        .buffered(CONCURRENCY)
+        .filter_map(std::future::ready)
+        .collect()
+        .await;
+    let (region, minutes) = (&cx.config.region, DIRECT_WRITE_WINDOW.as_secs() / 60);
+    let Some(last) = writes.last() else {
+        return Ok(format!(
+            "all writes came through the hub (in the last {minutes} minutes, or since it began to lead)"
         ));
-    }
-    check(estimate);
-    check(format!(
-        "writes will wait for {} ms at most, or it is undone",
-        max_pause.as_millis()
-    ));
-    Ok(cost)
-}
-
-fn is_writable(cx: &Context) -> Result<(), Refused> {
-    let (members, disk) = (cx.members.seen(), cx.members.disk_problem());
-    fit::check_writable(&cx.config.region, &members, disk.as_deref()).map_or(Ok(()), Err)
-}
-
-/// Whether the home completes a linearizable read now.
-async fn home_responds(cx: &Context) -> bool {
-    if cx.mirror.no_contact_for() > Some(HOME_DOWN_AFTER) {
-        return false;
-    }
-    let response = timeout(HOME_PROBE_TIMEOUT, cx.hub.source().home.read_index()).await;
-    response.is_ok_and(|response| {
-        response
-            .err()
-            .is_none_or(|error| error.is_auth_required())
-    })
-}
-
-/// Checks that the target's etcd can be the home. Returns its measured time per lease.
-async fn fits(
-    cx: &Context,
-    to: &str,
-    check: &impl Fn(String),
-) -> Result<Option<Duration>, Refused> {
-    let (message, home_auth) = tokio::join!(cx.hub.fitness(to), fit::auth(cx));
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    let (lines, unfit) = fit::candidate(&Candidate {
-        region: to,
-        message: message.as_ref(),
-        home: &cx.members.seen(),
-        home_auth,
-        now: since.map_or(0, |since| since.as_secs()),
-    });
-    lines.into_iter().for_each(check);
-    unfit.map_or(Ok(message.and_then(|message| message.per_lease)), Err)
-}
-
-fn own_silent(reason: String) -> Refused {
-    refused(
-        format!("this site's own cluster: {reason}"),
-        "see that it answers, then ask again",
-    )
-}
-
-fn leads(region: &str, snapshot: &Snapshot) -> Result<(), Refused> {
-    match (&snapshot.stage, &snapshot.role) {
-        (Stage::Leading, Role::Leading(record)) => match &record.phase {
-            Phase::Open => Ok(()),
-            Phase::Fenced { to, .. } | Phase::Handed { to, .. } => Err(refused(
-                format!("a move to {to} is under way"),
-                "wait until it has ended",
-            )),
-        },
-        (Stage::Draining | Stage::Writing, _) => Err(refused(
-            "a move is under way, or the record is being written",
-            "look at the status, and ask again when it has ended",
-        )),
-        (_, Role::Standby(record) | Role::Paused(record)) => Err(refused(
-            format!(
-                "{region} is not home; {} is, with epoch {}",
-                record.home, record.epoch
-            ),
-            format!("ask the site of {}", record.home),
-        )),
-        _ => Err(refused(
-            format!("{region} does not lead yet"),
-            "look at its status, and ask again when it does",
-        )),
-    }
-}
-
-/// Whether the home can be taken to here, with no more loss than is accepted.
-pub(super) async fn failover(
-    cx: &Context,
-    snapshot: &watch::Receiver<Snapshot>,
-    (accept_loss, dry_run): (Option<Loss>, bool),
-    force: bool,
-    lines: &Reporter,
-) -> Result<(), Refused> {
-    let snapshot = snapshot.borrow().clone();
-    let region = &cx.config.region;
-    let check = |text: String| {
-        lines.step(MoveStep::Check, text);
     };
-    let local = follows(cx, &snapshot).await?;
-    is_copy(cx).await?;
-    let newest = snapshot.newest().unwrap_or(&local).clone();
-    check(format!(
-        "{region} stands by; {} is home, with epoch {}",
-        newest.home, newest.epoch
-    ));
-    is_writable(cx)?;
+    let mut keys = Vec::new();
+    for write in writes.iter().rev() {
+        let key = format!("\"{}\"", write.key.escape_ascii());
+        if keys.len() < KEYS_SHOWN && !keys.contains(&key) {
+            keys.push(key);
+        }
+    }
+    let found = format!(
+        "clients write directly to {region}'s etcd: at least {} revisions in the last {minutes} minutes, the \
+         latest {} s ago, with keys such as {}",
+        writes.len(),
+        last.time.elapsed().as_secs(),
+        keys.join(", ")
+    );
+    if cx.config.lockout {
+        Ok(format!(
+            "warning: {found}. Lockout stops them only if {DIRECT_ROLE} is their only role that can write"
+        ))
+    } else if is_allowed {
+        Ok(format!(
+            "warning: {found}; continuing because of --allow-direct-writes"
+        ))
+    } else {
+        refuse(
+            found,
+            "Their writes after a switchover would be lost. Point them at a gateway (docs/moving.md). If they \
+             have stopped, retry with --allow-direct-writes",
+        )
+    }
+}
+
+/// Drops a delete unless its key is known to have had no lease.
+async fn unless_lease_end(cluster: &Cluster, write: DirectWrite) -> Option<DirectWrite> {
+    if !write.is_delete {
+        return Some(write);
+    }
+    let before = RangeRead {
+        at: Some(write.revision.previous()),
+        ..RangeRead::of(KeyRange::from_wire(&write.key, &[]))
+    };
+    let page = with_timeout(cluster.range(before)).await.ok()?;
+    let lease = page.records.first()?.fields().lease;
+    lease.is_none().then_some(write)
+}
+
+/// Checks a failover to this site.
+pub(super) async fn failover(cx: &Context, report: &mut Move, accept_loss: Option<Loss>, force: bool, dry_run: bool) -> Result<(), Refused> {
+    let (snapshot, region) = (cx.snapshot.lock().clone(), &cx.config.region);
+    let local = standby_record(cx, &snapshot).await?;
+    check_is_copy(cx).await?;
+    let newest = record_of(&snapshot.role).unwrap_or(&local);
+    let (home, epoch) = (&newest.home, snapshot.epoch.max(newest.epoch));
+    report.note(format!("{region} is a standby of {home} (epoch {epoch})"));
+    let fitness = cx.fitness.lock().clone();
+    fitness.check_writable(region)?;
     let is_reachable = home_responds(cx).await;
     if !is_reachable {
-        let age = cx
-            .mirror
-            .no_contact_for()
-            .map(|age| format!("; last response {age:.1?} ago"));
-        check(format!(
-            "{} does not respond{}",
-            newest.home,
-            age.unwrap_or_default()
-        ));
+        report.note(match possible_loss(cx).no_contact_for {
+            Some(age) => format!("{home} does not respond; last response {age:.1?} ago"),
+            None => format!("{home} does not respond"),
+        });
     }
-    // It waits for whoever is silent, the home among them; a real failover has no time for that.
+    // A real failover has no time to wait for members that are down.
     if dry_run {
-        let message = fit::look(cx, is_reachable).await;
-        message.into_iter().for_each(check);
-    }
-    fit::unguarded(cx).into_iter().for_each(check);
-    let known = snapshot.epoch.max(newest.epoch);
-    if known > local.epoch {
-        let reason = format!(
-            "this site has heard of epoch {known}, and its cluster is of epoch {}",
-            local.epoch
-        );
-        if is_reachable || accept_loss != Some(Loss::Any) {
-            return Err(refused(
-                reason,
-                "ask a site that has that epoch; if all of them are lost, accept any loss",
-            ));
+        let home = match is_reachable {
+            true => monitor::member_health(&cx.hub.source().home).await.ok(),
+            false => None,
+        };
+        for line in monitor::refresh(cx).await.describe(region, home.as_ref()) {
+            report.note(line);
         }
-        check(format!("{reason}: all of that epoch is lost"));
+    }
+    if let Some(warning) = fitness.auth_warning(region, *cx.home_auth.lock()) {
+        report.note(format!("warning: {warning}"));
+    }
+    if epoch > local.epoch {
+        let reason = format!("{region} has no revision of epoch {epoch}, so all would be lost");
+        if is_reachable || accept_loss != Some(Loss::Any) {
+            return refuse(reason, "Use a site that has that epoch. If all of those are down, add `--accept-loss any`");
+        }
+        report.note(reason);
         return Ok(());
     }
-    if is_handed_to(&local, region) {
-        check("the home was handed over to this site: nothing is lost".to_owned());
+    if matches!(&local.phase, Phase::Handed { to, .. } if to == region) {
+        report.note("the home has already handed over to this site, so nothing is lost");
         return Ok(());
     }
     if is_reachable {
         if let Phase::Fenced { to, .. } | Phase::Handed { to, .. } = &newest.phase {
-            return Err(refused(
-                format!(
-                    "{} answers, and a switchover to {to} is under way",
-                    newest.home
-                ),
-                "wait until it has ended or is undone; it takes seconds",
-            ));
+            return refuse(format!("a switchover to {to} is in progress"), RETRY_LATER);
         }
-        let reason = format!("the home, {}, responds and has a quorum", newest.home);
+        let reason = format!("the home, {home}, responds and has a quorum");
         if !force {
-            return Err(refused(
-                reason,
-                format!(
-                    "run `meridian move switchover --to {region}` against its hub, which loses no write. If \
-                     that is impossible, repeat this command with --force"
-                ),
-            ));
+            let fix = format!(
+                "Run `meridian move switchover --to {region}` against its hub, which loses no write. If that \
+                 is impossible, add --force"
+            );
+            return refuse(reason, fix);
         }
-        check(format!("{reason}; continuing because of --force"));
+        report.note(format!("{reason}; continuing because of --force"));
     }
-    loss(cx, accept_loss, &check)
+    let loss = possible_loss(cx);
+    loss.check(accept_loss)?;
+    report.note(loss.describe());
+    Ok(())
 }
 
-async fn follows(cx: &Context, snapshot: &Snapshot) -> Result<Topology, Refused> {
-    let region = &cx.config.region;
-    if let Some(parted) = cx.mirror.divergence() {
-        return Err(refused(
-            format!(
-                "this site's cluster has parted from the home at revision {}",
-                parted.base
-            ),
-            "fail over to another site; look at this one's lost tail, then begin it anew with `meridian \
-             move rebuild`",
-        ));
+fn possible_loss(cx: &Context) -> PossibleLoss {
+    let status = cx.mirror_status().filter(|status| status.home_revision > 0);
+    PossibleLoss {
+        revisions: status.map(|status| status.lag_revisions.unsigned_abs()),
+        no_contact_for: cx.tracker().and_then(|mirror| mirror.since_last_contact()),
+        since: cx.tracker().and_then(|mirror| mirror.incomplete_for()),
     }
+}
+
+/// Whether the home completes a linearizable read now.
+async fn home_responds(cx: &Context) -> bool {
+    if possible_loss(cx).no_contact_for > Some(HOME_DOWN_AFTER) {
+        return false;
+    }
+    let response = timeout(HOME_PROBE_TIMEOUT, cx.hub.source().home.read_index()).await;
+    response.is_ok_and(|response| response.err().is_none_or(|error| error.is_auth_required()))
+}
+
+async fn standby_record(cx: &Context, snapshot: &Snapshot) -> Result<Topology, Refused> {
+    if let Some(divergence) = cx.divergence() {
+        let reason = format!("this site's etcd diverged at revision {}", divergence.base);
+        return refuse(reason, USE_OTHER_SITE);
+    }
+    match snapshot.stage {
+        Stage::Following => {}
+        Stage::Leading | Stage::Draining | Stage::Writing | Stage::Promoting => return refuse("this site is already the home, or is becoming it", "Check `meridian status`"),
+        Stage::Reading | Stage::Asking | Stage::Taking | Stage::Leaving => return refuse("this site's role is not determined yet", RETRY_LATER),
+    }
+    let cluster = &cx.local.cluster;
+    match (&snapshot.record, record_of(&snapshot.role)) {
+        (Some(record), _) => Ok(record.clone()),
     // The record may be deleted, forged, or signed with a certificate that is revoked by now. The
     // cluster is still a copy if a mirror has brought it into the newest epoch.
-    let mut is_copy = cx.mirror.position().get() > 0;
-    if let (false, None, Some(newest)) = (is_copy, &snapshot.record, snapshot.newest()) {
-        let cluster = &cx.local.cluster;
-        let (revision, is_standby) =
-            tokio::try_join!(own::revision(cluster), own::is_standby(cluster))
-                .map_err(|error| own_silent(error.to_string()))?;
-        is_copy = is_standby && revision.get() >= newest.base;
-    }
-    let known = snapshot.newest().filter(|_| is_copy);
-    match (&snapshot.stage, snapshot.record.as_ref().or(known)) {
-        (Stage::Following, Some(record)) => Ok(record.clone()),
-        (Stage::Following, None) => Err(refused(
-            "this site's cluster has no record of where the home is: it is no copy of the home's",
-            "fail over to another site; begin this one anew with `meridian mirror bootstrap`",
-        )),
-        (Stage::Leading | Stage::Draining | Stage::Writing | Stage::Promoting, _) => Err(refused(
-            format!("{region} is home, or about to be"),
-            "look at its status",
-        )),
-        (Stage::Reading | Stage::Asking | Stage::Taking | Stage::Leaving, _) => Err(refused(
-            "this site is not ready: it has yet to learn how it stands",
-            "look at its status, and ask again",
-        )),
+        (None, Some(newest)) if cx.position() > Revision::ZERO || (record::is_standby(cluster).await? && record::revision(cluster).await?.get() >= newest.base) => Ok(newest.clone()),
+        (None, _) => not_a_copy("it has no topology record"),
     }
 }
 
-fn is_handed_to(record: &Topology, region: &str) -> bool {
-    match &record.phase {
-        Phase::Handed { to, .. } => to == region,
-        Phase::Open | Phase::Fenced { .. } => false,
-    }
-}
-
-/// Whether this cluster is a prefix of what the home was: of another one nobody could tell what is lost.
-async fn is_copy(cx: &Context) -> Result<(), Refused> {
-    const ANEW: &str = "fail over to another site, or bring back the home; begin this one anew with `meridian \
-                        mirror bootstrap`";
+/// The loss can be determined only if this cluster's history is a prefix of the home's.
+async fn check_is_copy(cx: &Context) -> Result<(), Refused> {
     if let Some(reason) = cx.mismatch() {
-        return Err(refused(
-            format!("this site's cluster is no copy of the home: {reason}"),
-            ANEW,
-        ));
+        return not_a_copy(&reason);
     }
-    if cx.mirror.position() > Revision::ZERO {
-        return Ok(());
+    // Without a position, the mirror has not compared the two since this process started.
+    if cx.position() == Revision::ZERO && let Some(mirrored) = cx.read_local().await?.foreign_since() {
+        return not_a_copy(&format!("a client wrote to it after revision {mirrored}"));
     }
-    // The mirror has not compared them since this process began, and may have nobody to compare with.
-    let local = timeout(CALL_TIMEOUT, cx.read_local()).await;
-    let local = local
-        .map_err(|_| own_silent("no answer in time".to_owned()))?
-        .map_err(|error| own_silent(error.to_string()))?;
-    match local.foreign_since() {
-        None => Ok(()),
-        Some(since) => Err(refused(
-            format!(
-                "this site's cluster is no copy of the home: a mirror brought it to revision {since}, and \
-                 somebody else to {}",
-                local.revision
-            ),
-            ANEW,
-        )),
-    }
+    Ok(())
 }
 
-fn loss(cx: &Context, accepted: Option<Loss>, check: &dyn Fn(String)) -> Result<(), Refused> {
-    let lacking = PossibleLoss {
-        revisions: cx.mirror.last_known_lag(),
-        no_contact_for: cx.mirror.no_contact_for(),
-        since: cx.mirror.incomplete_for(),
-    };
-    check(lacking.describe());
-    lacking.check(accepted)
+fn not_a_copy<T>(reason: &str) -> Result<T, Refused> {
+    let reason = format!("this site's etcd is not a copy of the home: {reason}");
+    refuse(reason, USE_OTHER_SITE)
 }

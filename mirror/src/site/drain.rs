@@ -1,15 +1,12 @@
-//! The pause of a switchover: what is under way is answered, leases are renewed, the other site's
-//! mirror comes to the last revision.
-//!
-//! Invariant: it ends, by its deadline at the latest. It decides nothing: what it finds it tells the
-//! driver, until that has no more use for it.
+//! Drains the home during a switchover: waits for writes in flight, renews the leases, and waits for the
+//! target to catch up. It reports each step to the driver, which cancels it at the hand-over.
 
 use std::{sync::Arc, time::Instant};
 
 use meridian_keyspace::Revision;
-use tokio::{sync::mpsc, time::timeout_at};
+use tokio::time::timeout_at;
 
-use super::{WritePause, Context, driver::Input, own, promotion_cost::PromotionCost};
+use super::{context::{Context, DrainEvent, Input, WritePause}, promotion_cost::PromotionCost, record};
 use crate::leases;
 
 /// The latest time for the hand-over that lets the target restore its leases before `deadline`.
@@ -19,68 +16,44 @@ fn hand_over_deadline(leases: usize, cost: PromotionCost, deadline: Instant) -> 
         .ok_or_else(|| format!("the rest of the pause is too short to restore {leases} leases"))
 }
 
-/// What a drain tells.
-#[derive(Clone, Debug)]
-pub(super) enum DrainEvent {
-    /// No write is under way any more; the cluster's revision, so many leases were renewed.
-    Drained { at: Revision, leases: usize },
-    /// The other site's mirror is at a revision.
-    Mirrored(Revision),
-    /// It cannot be brought to its end, and why.
-    Failed(String),
-}
-
-/// A drain.
 pub(super) struct Drain {
     pub(super) cx: Arc<Context>,
     pub(super) pause: Arc<dyn WritePause>,
-    pub(super) inputs: mpsc::Sender<Input>,
-    /// Which of the driver's drains it is.
+    /// Lets the driver ignore the events of earlier drains.
     pub(super) number: u64,
 }
 
 impl Drain {
-    /// For a switchover to `to`.
     pub(super) async fn run_switchover(self, deadline: Instant, to: String, cost: PromotionCost) {
-        let event = match self.drain_writes(deadline).await {
-            Ok((at, leases)) => {
-                self.send(DrainEvent::Drained { at, leases }).await;
-                match hand_over_deadline(leases, cost, deadline) {
-                    Ok(by) => self.mirrored(by, (&to, at)).await,
-                    Err(reason) => reason,
-                }
-            }
-            Err(reason) => reason,
+        let drain = async {
+            let (at, leases) = self.drain_writes(deadline).await?;
+            self.send(DrainEvent::Drained { at, leases }).await;
+            let deadline = hand_over_deadline(leases, cost, deadline)?;
+            Err::<std::convert::Infallible, _>(self.track_standby(deadline, &to, at).await)
         };
-        self.send(DrainEvent::Failed(event)).await;
+        let Err(reason) = drain.await;
+        self.send(DrainEvent::Failed(reason)).await;
     }
 
-    /// For a home that is no more: however long it takes.
+    /// Waits for the writes in flight at a demoted home. Each has its own timeout.
     pub(super) async fn run_demotion(self) {
-        loop {
-            // Each call has its own end, so this does not go on for ever.
-            let soon = Instant::now() + self.cx.config.max_pause;
-            if self.pause.drained(soon).await {
-                break;
-            }
-        }
+        let interval = self.cx.config.max_pause;
+        while !self.pause.drained(Instant::now() + interval).await {}
         let (at, leases) = (Revision::ZERO, 0);
         self.send(DrainEvent::Drained { at, leases }).await;
     }
 
     async fn send(&self, event: DrainEvent) {
-        // The driver is gone only when all ends.
-        let _ = self.inputs.send(Input::Drain(self.number, event)).await;
+        self.cx.send(Input::Drain(self.number, event)).await;
     }
 
     async fn drain_writes(&self, deadline: Instant) -> Result<(Revision, usize), String> {
         let cluster = &self.cx.local.cluster;
         let renewing = timeout_at(deadline.into(), leases::renew_all(cluster));
-        // Beside it: what is under way goes on meanwhile.
         let (is_drained, renewed) = tokio::join!(self.pause.drained(deadline), renewing);
         if !is_drained {
             return Err(format!(
-                "{} writes were still under way at the end of the pause",
+                "{} writes were still in flight at the end of the pause",
                 self.pause.in_flight()
             ));
         }
@@ -89,18 +62,18 @@ impl Drain {
             Ok(Err(error)) => return Err(format!("the leases could not be renewed: {error}")),
             Err(_) => return Err("the leases could not be renewed within the pause".to_owned()),
         };
-        // The revision is read after it: nothing of theirs is behind the revision.
+        // Lock first, so that the revision includes every direct write.
         let locked = self.cx.lockout.lock(deadline).await;
         locked.map_err(|reason| format!("direct clients could not be locked out: {reason}"))?;
-        match timeout_at(deadline.into(), own::revision(cluster)).await {
+        match timeout_at(deadline.into(), record::revision(cluster)).await {
             Ok(Ok(at)) => Ok((at, renewed.len())),
             Ok(Err(error)) => Err(format!("the cluster's revision could not be read: {error}")),
             Err(_) => Err("the cluster's revision could not be read within the pause".to_owned()),
         }
     }
 
-    /// Tells how far the other mirror is, until nobody needs to know any more; why that was too late.
-    async fn mirrored(&self, deadline: Instant, (to, due): (&str, Revision)) -> String {
+    /// Reports the target's position until the deadline. Returns the reason for the rollback.
+    async fn track_standby(&self, deadline: Instant, to: &str, due: Revision) -> String {
         let mut mirrored = self.cx.hub.standby_position(to);
         let mut last = None;
         let forwarding = async {
@@ -117,13 +90,28 @@ impl Drain {
         };
         let _: Result<(), _> = timeout_at(deadline.into(), forwarding).await;
         match last {
-            Some(at) => {
-                format!("the mirror of {to} was at revision {at} of {due} at the end of the pause")
-            }
-            None => format!("no mirror of {to} told anything within the pause"),
+            Some(at) => format!("{to} reached only revision {at} of {due} within the pause"),
+            None => format!("{to} did not report its position within the pause"),
         }
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn the_hand_over_leaves_time_for_leases_at_the_measured_speed_and_for_their_keys() {
+        let deadline = Instant::now() + Duration::from_secs(5);
+        let by = |leases, millis, keys| {
+            let per_lease = Some(Duration::from_millis(millis));
+            hand_over_deadline(leases, PromotionCost { per_lease, keys }, deadline)
+        };
+        assert_eq!(by(0, 8, 0), Ok(deadline));
+        assert_eq!(by(500, 1, 0), Ok(deadline - Duration::from_secs(1)));
+        assert!(by(1500, 8, 0).unwrap_err().contains("1500 leases"));
+        assert!(by(1, 1, 1_000_000).is_err());
+    }
+}

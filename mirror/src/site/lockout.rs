@@ -1,11 +1,8 @@
-//! The role of clients that write to the site's own cluster themselves, past its hub: it may do
-//! everything there while the site leads, and write nothing from a fence on.
+//! Locks direct etcd clients out of the site's cluster while it is not the home.
 //!
-//! Owns every change of that role. Invariants: changes are made by one task, one after the other, the
-//! last that was asked for last. Clients are said to be locked out only once the cluster has
-//! acknowledged it, with authentication on, and no permission that this process has asked for can be
-//! given later. Nothing is given before the driver says that it may be, and nothing after it says how
-//! else the site stands. It knows no user, and no other cluster.
+//! The role [`DIRECT_ROLE`] may write while the site leads, and loses that permission at a fence. One task
+//! applies all changes, in order. The lockout counts as complete only if etcd has acknowledged it,
+//! authentication is enabled, and no earlier grant can still take effect.
 
 use std::{
     collections::BTreeSet,
@@ -13,58 +10,48 @@ use std::{
 };
 
 use meridian_home::{
-    CallError, Outcome,
+    CallError,
     cluster::{Access, Cluster, Permission},
 };
-use meridian_revlog::topology::{Phase, Role, Topology};
-use meridian_runtime::Backoff;
+use meridian_revlog::topology::{Phase, Role};
 use tokio::{
     sync::watch,
     time::{timeout, timeout_at},
 };
 use tonic::Code;
 
-/// The role.
+use super::record::{backoff, with_timeout};
+
+/// The etcd role of clients that bypass the hub.
 pub const DIRECT_ROLE: &str = "meridian-direct";
 
-/// How long one call may take: etcd gives up on a proposal after 7 s.
-const ANSWERED: Duration = Duration::from_secs(8);
-
-/// How long a site that is about to lead waits for its direct clients to be let in, and one that is to
-/// mirror for them to be out. It goes on without: what was not done is tried on.
+/// How long a promotion or a mirror waits for the role to change. The change then continues in the
+/// background.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often the role is looked at again: others may change it too.
+/// Someone else may change the role too.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How long a permission may be given after its caller was told nothing: twice what a member waits with a
-/// proposal for a leader. One that reached a leader earlier is ordered before what is acknowledged since.
+/// How long a grant with an unknown outcome may still take effect: twice the time that a member holds a
+/// proposal while it has no leader. A proposal that reached a leader is ordered before later ones.
 const LATE_GRANT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Between tries.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(3));
-
-/// What the role is to be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Target {
-    /// As it is: nobody knows yet how the site stands.
+    /// The site's role is not determined yet.
     Unchanged,
-    /// One that reads and writes everything.
     Unlocked,
-    /// One that writes nothing.
     Locked,
 }
 
-/// What was asked for last.
 #[derive(Clone, Copy, Debug)]
 struct Request {
     number: u64,
     target: Target,
-    /// Whether it may be opened, when what comes before is done.
+    /// Set by [`Lockout::allow_unlock`] and cleared by the next request.
     may_unlock: bool,
 }
 
-/// What came of it.
 #[derive(Clone, Debug)]
 struct Applied {
     number: u64,
@@ -72,7 +59,6 @@ struct Applied {
     outcome: Result<(), String>,
 }
 
-/// The role of a site's direct clients; of a site without lockout, nothing at all.
 pub(super) struct Lockout {
     cluster: Option<Cluster>,
     requested: watch::Sender<Request>,
@@ -80,7 +66,7 @@ pub(super) struct Lockout {
 }
 
 impl Lockout {
-    /// Of this cluster, or of none: then everything is as it is to be.
+    /// Without a cluster, lockout is disabled and every method succeeds at once.
     pub(super) fn new(cluster: Option<Cluster>) -> Self {
         let (number, target) = (0, Target::Unchanged);
         Self {
@@ -98,7 +84,7 @@ impl Lockout {
         }
     }
 
-    /// The site has become home, or is it again, as soon as something that is under way is done.
+    /// Permits the [`Lockout::unlock`] at the end of a promotion or rollback that is starting now.
     pub(super) fn allow_unlock(&self) {
         self.requested.send_if_modified(|now| {
             now.may_unlock = true;
@@ -106,29 +92,26 @@ impl Lockout {
         });
     }
 
-    /// That is done: direct clients are let in, unless the driver has said something else since. Returns
-    /// when they are, or are not soon.
+    /// Unlocks direct clients, unless the site was demoted since [`Lockout::allow_unlock`].
     pub(super) async fn unlock(&self) {
         let number = self.request_if(Target::Unlocked, |now| now.may_unlock);
-        if let Some(number) = number.filter(|_| self.cluster.is_some()) {
-            let _ = timeout(APPLY_TIMEOUT, self.wait_applied(number)).await;
+        if number.is_some() {
+            self.settle().await;
         }
     }
 
-    /// The hub has been told how to stand.
     pub(super) fn set_role(&self, role: &Role) {
-        match role {
-            Role::Leading(_) => self.request_if(Target::Unlocked, |now| now.target != Target::Unlocked),
-            Role::Standby(_) => self.request_if(Target::Locked, |now| now.target != Target::Locked),
-            // It was not written otherwise; after a restart nobody has said so yet.
-            Role::Paused(record) if matches!(record.phase, Phase::Handed { .. }) => {
-                self.request_if(Target::Locked, |now| now.target != Target::Locked)
-            }
-            Role::Paused(_) | Role::Unknown => None,
+        let target = match role {
+            Role::Leading(_) => Target::Unlocked,
+            Role::Standby(_) => Target::Locked,
+            // Needed after a restart. Otherwise the drain has already locked.
+            Role::Paused(record) if matches!(record.phase, Phase::Handed { .. }) => Target::Locked,
+            Role::Paused(_) | Role::Unknown => return,
         };
+        self.request_if(target, |now| now.target != target);
     }
 
-    /// Locks direct clients out, for a fence; when this returns, nothing that they write is taken.
+    /// Locks direct clients out. Once this succeeds, etcd rejects their writes.
     pub(super) async fn lock(&self, deadline: Instant) -> Result<(), String> {
         if self.cluster.is_none() {
             return Ok(());
@@ -137,14 +120,14 @@ impl Lockout {
             return Ok(());
         };
         let applied = timeout_at(deadline.into(), self.wait_applied(number)).await;
-        let applied = applied.map_err(|_| "no answer within the pause".to_owned())?;
+        let applied = applied.map_err(|_| "etcd did not respond within the pause".to_owned())?;
         if applied.target != Target::Locked {
             return Err("this site leads again".to_owned());
         }
         applied.outcome
     }
 
-    /// Returns when direct clients are locked out of a cluster that stands by, or are not soon.
+    /// Waits briefly for the last request to be applied.
     pub(super) async fn settle(&self) {
         let number = self.requested.borrow().number;
         if self.cluster.is_some() {
@@ -152,31 +135,19 @@ impl Lockout {
         }
     }
 
-    /// Whether direct clients could be locked out; what to say of it.
-    pub(super) async fn check(&self) -> Result<Option<String>, String> {
-        let Some(cluster) = &self.cluster else {
-            return Ok(None);
-        };
-        require_auth(cluster).await?;
-        within(cluster.role(DIRECT_ROLE)).await.map_err(describe)?;
-        Ok(Some(format!(
-            "users of the role {DIRECT_ROLE} will be locked out of this site's cluster"
-        )))
-    }
 
-    /// What cannot be done at the moment, and why.
     pub(super) fn problem(&self) -> Option<String> {
         self.applied.borrow().outcome.clone().err()
     }
 
-    /// Does what is asked for, and sees that it stays so.
+    /// Applies requests and keeps them in effect. Never returns.
     pub(super) async fn run(&self) {
         let Some(cluster) = &self.cluster else {
             return std::future::pending().await;
         };
         let mut requested = self.requested.subscribe();
-        let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
-        // Until when a permission may be given that nobody was told of.
+        let mut backoff = backoff();
+        // Until this time, a grant with an unknown outcome may still take effect.
         let mut in_doubt = None;
         loop {
             let Request { number, target, .. } = *requested.borrow_and_update();
@@ -203,21 +174,18 @@ impl Lockout {
 
     fn publish(&self, applied: Applied) {
         let before = self.applied.send_replace(applied.clone());
-        match (&applied.outcome, applied.target) {
-            (Err(reason), _) if before.outcome.as_ref().err() != Some(reason) => {
-                tracing::error!("{reason}");
-            }
-            (Ok(()), Target::Unlocked) if before.target != Target::Unlocked || before.outcome.is_err() => {
-                tracing::info!("users of the role {DIRECT_ROLE} may write to this site's cluster");
-            }
-            (Ok(()), Target::Locked) if before.target != Target::Locked || before.outcome.is_err() => {
-                tracing::info!("users of the role {DIRECT_ROLE} are locked out of this site's cluster");
-            }
-            _ => {}
+        if (before.target, &before.outcome) == (applied.target, &applied.outcome) {
+            return;
+        }
+        match (applied.outcome, applied.target) {
+            (Err(error), _) => tracing::error!(%error, "lockout failed"),
+            (_, Target::Unlocked) => tracing::info!("direct clients unlocked"),
+            (_, Target::Locked) => tracing::info!("direct clients locked out"),
+            (_, Target::Unchanged) => {}
         }
     }
 
-    /// Asks for something if it is to be; its number.
+    /// Returns the number of the new request.
     fn request_if(&self, request_if: Target, condition: impl FnOnce(&Request) -> bool) -> Option<u64> {
         let mut number = None;
         self.requested.send_if_modified(|now| {
@@ -227,7 +195,6 @@ impl Lockout {
             *now = Request {
                 number: now.number + 1,
                 target: request_if,
-                // What was said to be under way is done, or is of no account any more.
                 may_unlock: false,
             };
             number = Some(now.number);
@@ -239,14 +206,15 @@ impl Lockout {
     async fn wait_applied(&self, number: u64) -> Applied {
         let mut applied = self.applied.subscribe();
         let found = applied.wait_for(|applied| applied.number >= number).await;
-        // It is told by the same that waits.
-        found.map_or_else(|_| self.applied.borrow().clone(), |applied| applied.clone())
+        found.expect("self owns the sender").clone()
     }
 }
 
-/// Whether a record that is written makes a site home again which has been it before.
-pub(super) fn reopens(record: &Topology, region: &str, takes: bool) -> bool {
-    !takes && record.phase == Phase::Open && record.home == region
+/// Checks that direct clients could be locked out.
+pub(super) async fn check(cluster: &Cluster) -> Result<(), String> {
+    require_auth(cluster).await?;
+    let role = with_timeout(cluster.role(DIRECT_ROLE)).await;
+    role.map(drop).map_err(describe)
 }
 
 async fn grant_writes(cluster: &Cluster, in_doubt: &mut Option<Instant>) -> Result<(), String> {
@@ -255,7 +223,7 @@ async fn grant_writes(cluster: &Cluster, in_doubt: &mut Option<Instant>) -> Resu
     if ensure_role(cluster).await?.contains(&everything) {
         return Ok(());
     }
-    let granted = within(cluster.role_grant(DIRECT_ROLE, &everything)).await;
+    let granted = with_timeout(cluster.role_grant(DIRECT_ROLE, &everything)).await;
     if granted.as_ref().is_err_and(|error| !error.is_final()) {
         *in_doubt = Some(Instant::now() + LATE_GRANT_TIMEOUT);
     }
@@ -264,41 +232,36 @@ async fn grant_writes(cluster: &Cluster, in_doubt: &mut Option<Instant>) -> Resu
 
 async fn revoke_writes(cluster: &Cluster, in_doubt: Option<Instant>) -> Result<(), String> {
     require_auth(cluster).await?;
-    // What an operator lets it read, it may read on.
+    // Read permissions that an operator has granted stay.
     let permissions = ensure_role(cluster).await?;
     for permission in permissions.iter().filter(|one| one.access != Access::Read) {
-        let revoked = within(cluster.role_revoke(DIRECT_ROLE, permission)).await;
+        let revoked = with_timeout(cluster.role_revoke(DIRECT_ROLE, permission)).await;
         revoked.map_err(describe)?;
     }
     let left = in_doubt.and_then(|until| until.checked_duration_since(Instant::now()));
     match left {
         None => Ok(()),
         Some(left) => Err(format!(
-            "the role {DIRECT_ROLE} may be given a permission yet that this site's cluster did not \
-             acknowledge; in {} s it cannot any more",
+            "an unacknowledged grant to the role {DIRECT_ROLE} may still take effect for {} s",
             left.as_secs() + 1
         )),
     }
 }
 
 async fn require_auth(cluster: &Cluster) -> Result<(), String> {
-    match within(cluster.home().auth_enabled()).await {
+    match with_timeout(cluster.home().auth_enabled()).await {
         Ok(true) => Ok(()),
-        Ok(false) => Err(
-            "move.lockout is true, and this site's own cluster has authentication off: whoever \
-             reaches it can write to it"
-                .to_owned(),
-        ),
+        Ok(false) => Err("move.lockout is set, but etcd has authentication disabled".to_owned()),
         Err(error) => Err(describe(error)),
     }
 }
 
-/// The role's permissions; it is made if it is missing.
+/// Creates the role if it is missing, and returns its permissions.
 async fn ensure_role(cluster: &Cluster) -> Result<BTreeSet<Permission>, String> {
-    if let Some(permissions) = within(cluster.role(DIRECT_ROLE)).await.map_err(describe)? {
+    if let Some(permissions) = with_timeout(cluster.role(DIRECT_ROLE)).await.map_err(describe)? {
         return Ok(permissions);
     }
-    within(cluster.role_add(DIRECT_ROLE)).await.map_err(describe)?;
+    with_timeout(cluster.role_add(DIRECT_ROLE)).await.map_err(describe)?;
     Ok(BTreeSet::new())
 }
 
@@ -309,14 +272,74 @@ fn describe(error: CallError) -> String {
         }
         _ => error.to_string(),
     };
-    format!("the role {DIRECT_ROLE} of this site's own cluster: {error}")
-}
-
-async fn within<T>(call: impl Future<Output = Result<T, CallError>>) -> Result<T, CallError> {
-    timeout(ANSWERED, call)
-        .await
-        .unwrap_or_else(|_| Err(CallError::deadline_exceeded(Outcome::Unknown)))
+    format!("cannot manage the role {DIRECT_ROLE} in this site's etcd: {error}")
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::collections::BTreeMap;
+
+    use meridian_revlog::topology::Topology;
+
+    use super::*;
+
+    fn record(phase: Phase) -> Topology {
+        let first = Topology::first(
+            "us",
+            meridian_keyspace::Revision::new(1),
+            7,
+            BTreeMap::new(),
+        );
+        first.with_phase(phase)
+    }
+
+    fn to_eu() -> (String, String) {
+        ("eu".to_owned(), "1".to_owned())
+    }
+
+    fn fenced() -> Topology {
+        let (to, id) = to_eu();
+        record(Phase::Fenced { to, id })
+    }
+
+    fn handed() -> Topology {
+        let (to, id) = to_eu();
+        record(Phase::Handed { to, id })
+    }
+
+    fn requested(lockout: &Lockout) -> (u64, Target) {
+        let now = lockout.requested.borrow();
+        (now.number, now.target)
+    }
+
+    #[tokio::test]
+    async fn late_unlock_is_ignored_after_demotion() {
+        let lockout = Lockout::new(None);
+        lockout.unlock().await;
+        assert_eq!(
+            requested(&lockout),
+            (0, Target::Unchanged),
+        );
+        lockout.allow_unlock();
+        lockout.unlock().await;
+        assert_eq!(requested(&lockout), (1, Target::Unlocked));
+        lockout.allow_unlock();
+        lockout.set_role(&Role::Standby(record(Phase::Open)));
+        lockout.unlock().await;
+        assert_eq!(requested(&lockout), (2, Target::Locked));
+        lockout.set_role(&Role::Standby(record(Phase::Open)));
+        assert_eq!(requested(&lockout), (2, Target::Locked));
+        lockout.set_role(&Role::Leading(record(Phase::Open)));
+        assert_eq!(requested(&lockout), (3, Target::Unlocked));
+    }
+
+    #[tokio::test]
+    async fn hand_over_locks_after_a_restart_but_a_fence_does_not() {
+        let lockout = Lockout::new(None);
+        lockout.set_role(&Role::Unknown);
+        lockout.set_role(&Role::Paused(fenced()));
+        assert_eq!(requested(&lockout), (0, Target::Unchanged));
+        lockout.set_role(&Role::Paused(handed()));
+        assert_eq!(requested(&lockout), (1, Target::Locked));
+    }
+}

@@ -1,346 +1,333 @@
-//! The machine of a site: what it does about the home, from what it reads, hears and is told.
+//! The state machine that decides a site's role. It has no I/O and no clock.
 //!
-//! Invariant: a site acts on the record in its own cluster alone; what it hears from others can
-//! only make it stand down. After a crash, and after a write whose outcome is unknown, it reads that
-//! record and decides anew, so both go one way. It knows no cluster, link or clock: the driver
-//! performs the commands, and tells how each has ended.
+//! A site leads only because of the topology record in its own cluster. A record from a peer can only demote
+//! it. After a crash, or a write with an unknown outcome, the site reads its record and decides again, so
+//! both cases share one recovery path.
 
 use std::collections::BTreeMap;
 
 use meridian_keyspace::Revision;
+use meridian_revlog::topology::{Phase, Role, Topology};
 use serde::{Deserialize, Serialize};
 
-use meridian_revlog::topology::{Phase, Role, Topology};
-
-/// What the machine is to know of its site.
 #[derive(Clone, Debug)]
-pub struct MachineConfig {
-    /// Its region.
-    pub region: String,
-    /// The home while there is no record.
-    pub configured_home: String,
-    /// The id of its own cluster, for the first record; zero until it is known ([`Machine::set_cluster_id`]).
-    pub cluster_id: u64,
-    /// The hubs of all sites.
-    pub sites: BTreeMap<String, Vec<String>>,
+pub(super) struct MachineConfig {
+    pub(super) region: String,
+    /// The home while no record exists.
+    pub(super) configured_home: String,
+    /// The local cluster's id, for the first record.
+    pub(super) cluster_id: u64,
+    pub(super) sites: BTreeMap<String, Vec<String>>,
 }
 
-/// What became of a write of the record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WriteOutcome {
-    /// It was taken, at this revision.
+pub(super) enum WriteOutcome {
     Applied(Revision),
-    /// What it compares was not so.
+    /// The record or the guard has changed since it was read.
     Conflict,
     /// The cluster rejected it, or it was never sent. It was not applied and never will be.
     Rejected,
-    /// Nobody knows; it may be taken yet.
+    /// It may have been applied, or may still be.
     Unknown,
 }
 
-/// What happens to a site.
 #[derive(Clone, Debug)]
-pub enum Event {
-    /// The process starts; the highest epoch that its state file has, and the record it was known by.
+pub(super) enum Event {
+    /// The process started, with the epoch and the record from the state file.
     Started(u64, Option<Topology>),
-    /// The other sites have answered, or have been waited for long enough.
+    /// All other sites have responded, or `peer_wait` has passed.
     PeersQueried,
-    /// The record in its own cluster with its mod_revision, and the cluster's revision; linearizable.
+    /// A linearizable read returned the record with its mod revision, and the cluster's revision.
     Read(Option<(Topology, Revision)>, Revision),
-    /// The cluster could not be read, and is asked on.
+    /// The read failed and will be retried.
     ReadFailed,
     /// The record that is being written, with its signature. Precedes [`Event::WriteOutcome`].
     Signed(Topology),
     /// The hub has a new certificate, so the home must sign its record again.
     CertificateChanged,
-    /// How the last write ended.
     Wrote(WriteOutcome),
     /// The state file has this epoch.
     Persisted(u64),
-    /// A record that someone else has seen.
     PeerRecord(Topology),
-    /// No write of the hub is in flight any more; the revision of its cluster then.
+    /// No write is in flight any more, and the cluster is at this revision.
     Drained(Revision),
-    /// The target's mirror says to be at this revision.
+    /// The target of the switchover has reached this revision.
     Mirrored(Revision),
-    /// The pause has become too long, or the drain failed.
+    /// The pause has timed out, or the drain failed.
     PauseOver,
-    /// No transaction of the mirror is begun any more.
     MirrorStopped,
-    /// The leases have their own time again.
+    /// The leases have their original TTLs again.
     Promoted,
-    /// An operator moves the home to another site.
-    Switchover {
-        /// The region that is to be home.
-        to: String,
-        /// Which move it is.
-        id: String,
-    },
-    /// An operator takes the home to this site, within the loss that was accepted.
+    Switchover { to: String, id: String },
     Failover,
 }
 
-/// What a site is to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Command {
-    /// Read the record, linearizably.
+pub(super) enum Command {
     Read,
-    /// Write the record if it is still at `expect` (zero: not there).
     Write {
-        /// The record.
         record: Topology,
-        /// The mod_revision it is compared with.
+        /// The current record's mod revision, or zero if there is none.
         expect: Revision,
-        /// The site takes the home: compare the mirror's guard as last read too, and put it.
+        /// The record starts an epoch, so the mirror's guard must be unchanged too.
         takes_over: bool,
     },
-    /// Keep the record's epoch in the state file, and the record.
+    /// Save the record in the state file.
     Persist(Topology),
-    /// Tell the hub how to stand.
     SetRole(Role),
     /// Wait until no write is in flight, and for the target's mirror.
     Drain,
-    /// Mirror into the own cluster.
     StartMirror,
-    /// Stop the mirror.
     StopMirror,
-    /// Give the leases their own time.
+    /// Restore the leases' original TTLs.
     Promote,
 }
 
-/// How far a site is.
+/// A site's state, as shown in `/move.json`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Stage {
-    /// It has not read its record since it started, or since a doubt.
+    /// Reading the record in the local cluster.
     Reading,
-    /// It would lead, and asks its peers first.
+    /// Asking the other sites for a newer epoch before leading.
     Asking,
-    /// A write of the record is under way.
+    /// Writing the record.
     Writing,
-    /// It is home.
+    /// Serving as the home.
     Leading,
-    /// It is home, writes wait.
+    /// Writes are paused for a switchover.
     Draining,
-    /// It takes the home: the mirror is being stopped, then the record is read.
+    /// Stopping the mirror in order to take over.
     Taking,
-    /// It has taken the home: leases and the state file come first.
+    /// Restoring leases and saving the epoch before leading.
     Promoting,
-    /// Another site is home since a moment ago: writes of this hub may be in flight yet.
+    /// Demoted, and waiting for writes that are still in flight.
     Leaving,
-    /// Another site is home.
+    /// Serving as a standby.
     Following,
 }
 
-/// A move that this process has begun.
-#[derive(Clone, Debug)]
-struct Switchover {
-    to: String,
-    id: String,
-    drained: Option<Revision>,
-    mirrored: Revision,
+/// [`Stage`], with the data of each stage.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum State {
+    Reading,
+    /// Reading, after a read has failed.
+    Unreachable,
+    Asking,
+    Writing(Topology, Purpose),
+    Leading,
+    Draining { drained: Option<Revision>, mirrored: Revision },
+    StoppingMirror(Takeover),
+    ReadingForTakeover(Takeover),
+    Promoting,
+    Leaving,
+    Following,
 }
 
-/// A site.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    /// The fence or the hand-over of a switchover that clients are waiting for.
+    Switchover,
+    /// The first record of an epoch.
+    Takeover,
+    Other,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Takeover {
+    /// The record makes this site the home.
+    ByRecord,
+    /// An operator has accepted the loss.
+    Failover,
+}
+
 #[derive(Clone, Debug)]
-pub struct Machine {
+pub(super) struct Machine {
     config: MachineConfig,
-    stage: Stage,
-    /// The record in the own cluster, and where; as last read or written.
+    state: State,
+    /// The record in the local cluster and its mod revision, as last read or written.
     local: Option<(Topology, Revision)>,
-    /// The one that was there before it was deleted.
+    /// The local cluster's revision when `local` was read.
+    revision: Revision,
+    /// The local record before a client deleted it.
     deleted: Option<Topology>,
-    writing: Option<Topology>,
+    /// The newest record from a peer, the state file or `deleted`.
     known: Option<Topology>,
+    /// The highest epoch seen.
     epoch: u64,
+    /// The highest epoch in the state file.
     persisted: u64,
-    were_asked: bool,
+    /// The revision of a write that the previous read did not include.
+    missed_write: Option<Revision>,
+    // These three are independent of each other, and outlast the states in which they change.
+    peers_queried: bool,
     is_promoted: bool,
-    is_stopped: bool,
-    has_failed_over: bool,
-    /// Clients' writes may be in flight: it has led, and nothing was drained since.
-    has_served: bool,
-    /// The cluster was read as of before the last write, and is read again.
-    is_doubted: bool,
-    /// Nothing was ever written to the own cluster.
-    is_empty: bool,
-    /// The own cluster has not answered the last read.
-    is_silent: bool,
-    switchover: Option<Switchover>,
+    writes_in_flight: bool,
 }
 
-/// The revision of a cluster that nothing was written to.
+/// The revision of a new cluster.
 const EMPTY: Revision = Revision::new(1);
 
 impl Machine {
-    /// A site that has not started.
-    pub fn new(config: MachineConfig) -> Self {
-        Self {
-            config,
-            stage: Stage::Reading,
-            local: None,
-            deleted: None,
-            writing: None,
-            known: None,
-            epoch: 0,
-            persisted: 0,
-            were_asked: false,
-            is_promoted: false,
-            is_stopped: false,
-            has_failed_over: false,
-            has_served: false,
-            is_doubted: false,
-            is_empty: true,
-            is_silent: false,
-            switchover: None,
-        }
+    pub(super) fn new(config: MachineConfig) -> Self {
+        Self { config, state: State::Reading, local: None, revision: EMPTY, deleted: None, known: None, epoch: 0, persisted: 0, missed_write: None, peers_queried: false, is_promoted: false, writes_in_flight: false }
     }
 
-    /// Its own cluster has this id. To be told before the cluster's first [`Event::Read`].
-    pub const fn set_cluster_id(&mut self, cluster_id: u64) {
+    /// Must be called before the first [`Event::Read`].
+    pub(super) fn set_cluster_id(&mut self, cluster_id: u64) {
         self.config.cluster_id = cluster_id;
     }
 
-    /// How far it is.
-    pub const fn stage(&self) -> Stage {
-        self.stage
+    pub(super) fn stage(&self) -> Stage {
+        match self.state {
+            State::Reading | State::Unreachable => Stage::Reading,
+            State::Asking => Stage::Asking,
+            State::Writing(..) => Stage::Writing,
+            State::Leading => Stage::Leading,
+            State::Draining { .. } => Stage::Draining,
+            State::StoppingMirror(_) | State::ReadingForTakeover(_) => Stage::Taking,
+            State::Promoting => Stage::Promoting,
+            State::Leaving => Stage::Leaving,
+            State::Following => Stage::Following,
+        }
     }
 
-    /// The highest epoch it has seen.
-    pub const fn epoch(&self) -> u64 {
+    pub(super) fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// The record in its own cluster, as last read or written.
-    pub fn record(&self) -> Option<&Topology> {
+    /// Returns the record in the local cluster.
+    pub(super) fn record(&self) -> Option<&Topology> {
         self.local.as_ref().map(|(record, _)| record)
     }
 
-    /// Takes an event; what is to be done about it, in this order.
-    pub fn apply(&mut self, event: Event) -> Vec<Command> {
-        match event {
-            Event::Started(seen, known) => {
-                (self.epoch, self.persisted) = (seen, seen);
-                self.known = known;
+    /// Returns whether clients are waiting for a fence to be written.
+    pub(super) fn is_fencing(&self) -> bool {
+        matches!(&self.state, State::Writing(record, Purpose::Switchover) if !self.has_handed(record))
+    }
+
+    /// Applies an event and returns the commands to perform, in order.
+    pub(super) fn apply(&mut self, event: Event) -> Vec<Command> {
+        match &event {
+            Event::PeersQueried => self.peers_queried = true,
+            Event::Persisted(epoch) => self.persisted = self.persisted.max(*epoch),
+            Event::Promoted => self.is_promoted = true,
+            _ => {}
+        }
+        match (self.state.clone(), event) {
+            (_, Event::Started(epoch, known)) => {
+                (self.epoch, self.persisted, self.known) = (epoch, epoch, known);
                 vec![Command::SetRole(Role::Unknown), Command::Read]
             }
-            Event::PeersQueried => {
-                self.were_asked = true;
-                self.again(Stage::Asking, Self::decide)
+            (_, Event::PeerRecord(record)) => self.peer_record(record),
+            (_, Event::Read(local, at)) => self.read(local, at),
+            (State::Reading, Event::ReadFailed) => {
+                self.state = State::Unreachable;
+                self.follow_known_home()
             }
-            Event::Read(local, at) => {
-                self.is_silent = false;
-                self.read(local, at)
+            (State::Asking, Event::PeersQueried) => self.decide(),
+            (State::Writing(_, purpose), Event::Signed(record)) => self.enter(State::Writing(record, purpose), []),
+            (State::Writing(record, purpose), Event::Wrote(outcome)) => self.wrote(record, purpose, outcome),
+            (State::Writing(fence, _), Event::PauseOver) if self.is_fencing() => {
+                let resume = self.resume_writes(&fence);
+                self.enter(State::Writing(fence, Purpose::Other), resume)
             }
-            Event::ReadFailed => match std::mem::replace(&mut self.is_silent, true) {
-                true => Vec::new(),
-                false => self.follow_known_home(),
-            },
-            Event::Signed(record) => {
-                self.writing = Some(record);
-                Vec::new()
+            (State::Promoting, Event::Persisted(_) | Event::Promoted) => self.lead(),
+            (State::Leading, Event::CertificateChanged) => self.write_phase(Phase::Open, Purpose::Other),
+            (State::Leading, Event::Switchover { to, id }) if to != self.config.region => {
+                let phase = Phase::Fenced { to, id };
+                let pause = Role::Paused(self.home_record().with_phase(phase.clone()));
+                [vec![Command::SetRole(pause)], self.write_phase(phase, Purpose::Switchover)].concat()
             }
-            Event::CertificateChanged => match self.local.clone() {
-                Some((record, at)) if self.stage == Stage::Leading => {
-                    self.write(record.with_phase(Phase::Open), at, false)
-                }
-                Some(_) | None => Vec::new(),
-            },
-            Event::Wrote(outcome) => self.wrote(outcome),
-            Event::Persisted(epoch) => {
-                self.persisted = self.persisted.max(epoch);
-                self.again(Stage::Promoting, Self::lead)
+            (State::Draining { mirrored, .. }, Event::Drained(at)) => {
+                self.writes_in_flight = false;
+                self.hand_over_if_ready(Some(at), mirrored)
             }
-            Event::PeerRecord(record) => self.peer_record(record),
-            Event::Drained(_) if self.stage == Stage::Leaving => {
-                self.has_served = false;
-                self.stage = Stage::Reading;
-                vec![Command::Read]
+            (State::Draining { drained, mirrored }, Event::Mirrored(at)) => self.hand_over_if_ready(drained, mirrored.max(at)),
+            (State::Draining { .. }, Event::PauseOver) => {
+                let resume = self.resume_writes(&self.home_record());
+                [resume, self.write_phase(Phase::Open, Purpose::Other)].concat()
             }
-            Event::Drained(at) => {
-                self.has_served &= self.stage != Stage::Draining;
-                self.draining(|switchover| switchover.drained = Some(at))
+            (State::Leaving, Event::Drained(_)) => {
+                self.writes_in_flight = false;
+                self.enter(State::Reading, [Command::Read])
             }
-            Event::Mirrored(at) => {
-                self.draining(|switchover| switchover.mirrored = switchover.mirrored.max(at))
-            }
-            Event::PauseOver => self.end_pause(),
-            Event::MirrorStopped => {
-                self.is_stopped = true;
-                self.again(Stage::Taking, |_| vec![Command::Read])
-            }
-            Event::Promoted => {
-                self.is_promoted = true;
-                self.again(Stage::Promoting, Self::lead)
-            }
-            Event::Switchover { to, id } => self.start_switchover(to, id),
-            Event::Failover => self.fail_over(),
+            (State::Following, Event::Failover) => self.start_takeover(Takeover::Failover),
+            (State::StoppingMirror(cause) | State::ReadingForTakeover(cause), Event::MirrorStopped) => self.enter(State::ReadingForTakeover(cause), [Command::Read]),
+            // The event is meant for a state that has ended.
+            _ => Vec::new(),
         }
     }
 
-    fn again(&mut self, at: Stage, go_on: fn(&mut Self) -> Vec<Command>) -> Vec<Command> {
-        if self.stage == at {
-            go_on(self)
-        } else {
-            Vec::new()
+    fn enter(&mut self, state: State, commands: impl Into<Vec<Command>>) -> Vec<Command> {
+        self.state = state;
+        commands.into()
+    }
+
+    fn home_record(&self) -> Topology {
+        let record = self.record().cloned();
+        record.expect("promoting, leading and draining all require a local record")
+    }
+
+    fn written_at(&self) -> Revision {
+        self.local.as_ref().map_or(Revision::ZERO, |(_, at)| *at)
+    }
+
+    /// Stores `record` in `known` and returns true if it is newer.
+    fn learn(&mut self, record: &Topology) -> bool {
+        let is_new = self.known.as_ref().is_none_or(|old| record.supersedes(old));
+        if is_new {
+            self.known = Some(record.clone());
         }
+        is_new
     }
 
     fn read(&mut self, local: Option<(Topology, Revision)>, at: Revision) -> Vec<Command> {
-        match self.stage {
-            Stage::Reading | Stage::Asking | Stage::Following => {
+        match self.state {
+            State::Reading | State::Unreachable | State::Asking | State::Following => {
                 self.store_read(local, at);
                 self.decide()
             }
-            Stage::Taking if self.is_stopped => {
+            State::ReadingForTakeover(cause) => {
                 self.store_read(local, at);
-                self.take_over(at)
+                self.take_over(cause)
             }
-            Stage::Promoting | Stage::Leading => self.check_own_record(local, at),
-            // What is written next is compared with what was read.
-            Stage::Taking | Stage::Writing | Stage::Draining | Stage::Leaving => Vec::new(),
+            State::Promoting | State::Leading => self.check_own_record(local, at),
+            // A compare-and-swap or another read follows, and detects any change.
+            State::StoppingMirror(_) | State::Writing(..) | State::Draining { .. } | State::Leaving => Vec::new(),
         }
     }
 
-    /// A record that is gone is known on, as one that was heard of.
     fn store_read(&mut self, local: Option<(Topology, Revision)>, at: Revision) {
-        self.is_empty = at <= EMPTY;
-        let was = std::mem::replace(&mut self.local, local);
-        if let Some((deleted, _)) = was.filter(|_| self.local.is_none()) {
-            if self
-                .known
-                .as_ref()
-                .is_none_or(|known| deleted.supersedes(known))
-            {
-                self.known = Some(deleted.clone());
-            }
+        self.revision = at;
+        let previous = std::mem::replace(&mut self.local, local);
+        if let Some((deleted, _)) = previous.filter(|_| self.local.is_none()) {
+            self.learn(&deleted);
             self.deleted = Some(deleted);
         }
     }
 
-    /// A home looks at its record: one that it has not written ends its lead, and it decides anew; one
-    /// that a client has deleted it writes again, and leads on meanwhile.
+    /// The home pauses if someone else has replaced its record. It rewrites a deleted record without
+    /// pausing.
     fn check_own_record(&mut self, local: Option<(Topology, Revision)>, at: Revision) -> Vec<Command> {
+        let (missed, written) = (self.missed_write.take(), self.written_at());
         if local == self.local {
-            self.is_doubted = false;
             return Vec::new();
         }
-        let written = self.local.as_ref().map_or(Revision::ZERO, |(_, at)| *at);
-        // It was read before that was written, or else the cluster has gone back in time.
-        if at < written && !self.is_doubted {
-            self.is_doubted = true;
+        // Either the read started before the write, or etcd was restored. A second read shows which.
+        if at < written && missed != Some(written) {
+            self.missed_write = Some(written);
             return vec![Command::Read];
         }
-        self.is_doubted = false;
         self.store_read(local, at);
-        let foreign = self.record().filter(|_| self.stage == Stage::Leading);
-        let stops = foreign.map(|foreign| Command::SetRole(Role::Paused(foreign.clone())));
-        stops.into_iter().chain(self.decide()).collect()
+        let foreign = self.record().filter(|_| self.state == State::Leading);
+        let pause = foreign.map(|foreign| Command::SetRole(Role::Paused(foreign.clone())));
+        pause.into_iter().chain(self.decide()).collect()
     }
 
-    /// What the record in the own cluster asks of this site.
+    /// Chooses the next state from the record in the local cluster.
     fn decide(&mut self) -> Vec<Command> {
-        let Some((record, at)) = self.local.clone() else {
+        let Some(record) = self.record().cloned() else {
             return self.decide_without_record();
         };
         self.epoch = self.epoch.max(record.epoch);
@@ -350,113 +337,88 @@ impl Machine {
         match &record.phase {
             Phase::Handed { to, .. } if *to != self.config.region => self.follow(),
             Phase::Open | Phase::Fenced { .. } if record.home != self.config.region => self.follow(),
-            // What was handed over to this site too may have been taken by another since.
-            Phase::Open | Phase::Fenced { .. } | Phase::Handed { .. } if !self.were_asked => {
-                self.stage = Stage::Asking;
-                Vec::new()
-            }
-            Phase::Handed { .. } => self.start_takeover(),
+            // A failover elsewhere may have superseded the record, even a hand-over to this site.
+            _ if !self.peers_queried => self.enter(State::Asking, []),
+            Phase::Handed { .. } => self.start_takeover(Takeover::ByRecord),
             Phase::Open => match self.newer_than(&record).cloned() {
-                Some(newer) if newer.leads(&self.config.region) => {
-                    self.write(self.reopened(&newer), at, false)
-                }
+                Some(newer) if newer.leads(&self.config.region) => self.reopen(&newer),
                 Some(_) => self.follow(),
-                // Once, as it begins to lead: another process of this site may know others.
-                None if !self.is_promoted && record.sites != self.config.sites => {
-                    self.write(self.reopened(&record), at, false)
-                }
+                // Only once, so that two hubs with different site lists do not overwrite each other forever.
+                None if !self.is_promoted && record.sites != self.config.sites => self.reopen(&record),
                 None => self.start_promotion(),
             },
-            // Nobody here goes on with it: it is undone, and until that is sure writes wait.
-            Phase::Fenced { .. } => {
-                self.switchover = None;
-                self.write(self.reopened(&record), at, false)
-            }
+            // The switchover was abandoned, so roll it back.
+            Phase::Fenced { .. } => self.reopen(&record),
         }
     }
 
-    /// The record of a home that goes on with it, in the same epoch.
-    fn reopened(&self, record: &Topology) -> Topology {
-        record.with_sites(&self.config.sites).with_phase(Phase::Open)
-    }
-
-    /// What others have heard from this home later than its record: a fence that was not taken, or what
-    /// was there before it was deleted. They go by it until it is passed; a hand-over stands.
+    /// Returns a later record of the same epoch that peers have: a fence that etcd did not store, or a
+    /// record that was deleted. Peers follow it until it is superseded, and a hand-over is final.
     fn newer_than(&self, local: &Topology) -> Option<&Topology> {
-        let of_it = |newer: &&Topology| (newer.epoch, &newer.home) == (local.epoch, &local.home);
-        let newer = self.known.as_ref().filter(of_it);
-        newer.filter(|newer| newer.supersedes(local))
+        let known = self.known.as_ref()?;
+        ((known.epoch, &known.home) == (local.epoch, &local.home) && known.supersedes(local)).then_some(known)
     }
 
-    /// Nothing has moved yet; or the record was deleted, or the cluster restored from before it. What is
-    /// known to be this site's is written again then, in the same epoch; but an empty cluster is not the
-    /// one that was home.
+    /// The installation is new, the record was deleted, or etcd was restored from an older backup. The
+    /// home rewrites its record, unless its cluster is empty and therefore not the one that was the home.
     fn decide_without_record(&mut self) -> Vec<Command> {
-        let region = &self.config.region;
-        let known = self.known.as_ref().filter(|known| known.epoch >= self.epoch);
-        let record = match known {
-            Some(known) if known.leads(region) && !self.is_empty => Some(self.reopened(known)),
+        let MachineConfig { region, sites, .. } = &self.config;
+        let record = match self.known.as_ref().filter(|known| known.epoch >= self.epoch) {
+            Some(known) if known.leads(region) && self.revision > EMPTY => Some(known.with_sites(sites).with_phase(Phase::Open)),
             Some(_) => return self.follow(),
             None if self.epoch > 0 => None,
             None if self.config.configured_home != *region => return self.follow(),
-            // Its base is corrected by nobody: the first epoch has no predecessor to part from.
-            None => {
-                let sites = self.config.sites.clone();
-                let (base, cluster) = (Revision::new(1), self.config.cluster_id);
-                Some(Topology::first(region, base, cluster, sites))
-            }
+            // The base does not matter: the first epoch has no predecessor to diverge from.
+            None => Some(Topology::first(region, EMPTY, self.config.cluster_id, sites.clone())),
         };
         match record {
-            // Nothing is mirrored into it any more when it is written.
-            Some(_) if self.stage == Stage::Following => self.start_takeover(),
-            _ if !self.were_asked => {
-                self.stage = Stage::Asking;
-                Vec::new()
-            }
-            Some(record) => self.write(record, Revision::ZERO, false),
+            // The mirror must stop first.
+            Some(_) if self.state == State::Following => self.start_takeover(Takeover::ByRecord),
+            _ if !self.peers_queried => self.enter(State::Asking, []),
+            Some(record) => self.write(record, Purpose::Other),
             None => self.follow(),
         }
     }
 
-    fn write(&mut self, record: Topology, expect: Revision, takes_over: bool) -> Vec<Command> {
-        self.stage = Stage::Writing;
-        self.writing = Some(record.clone());
-        vec![Command::Write {
-            record,
-            expect,
-            takes_over,
-        }]
+    fn reopen(&mut self, record: &Topology) -> Vec<Command> {
+        let record = record.with_sites(&self.config.sites);
+        self.write(record.with_phase(Phase::Open), Purpose::Other)
     }
 
-    fn wrote(&mut self, outcome: WriteOutcome) -> Vec<Command> {
-        if self.stage != Stage::Writing {
-            return Vec::new();
-        }
-        let written = self.writing.take();
-        let (WriteOutcome::Applied(at), Some(record)) = (outcome, written.clone()) else {
+    fn write_phase(&mut self, phase: Phase, purpose: Purpose) -> Vec<Command> {
+        self.write(self.home_record().with_phase(phase), purpose)
+    }
+
+    fn write(&mut self, record: Topology, purpose: Purpose) -> Vec<Command> {
+        self.state = State::Writing(record.clone(), purpose);
+        vec![Command::Write { record, expect: self.written_at(), takes_over: purpose == Purpose::Takeover }]
+    }
+
+    fn wrote(&mut self, record: Topology, purpose: Purpose, outcome: WriteOutcome) -> Vec<Command> {
+        let WriteOutcome::Applied(at) = outcome else {
             // A hand-over that may have been applied is the point of no return.
-            let harmless =
-                written.filter(|record| outcome == WriteOutcome::Rejected || !self.has_handed(record));
-            let resume = harmless.and_then(|record| self.resume_writes(&record));
-            self.switchover = None;
-            self.stage = Stage::Reading;
-            return resume.into_iter().chain([Command::Read]).collect();
+            let can_roll_back = outcome == WriteOutcome::Rejected || !self.has_handed(&record);
+            let mut commands = Vec::new();
+            if purpose == Purpose::Switchover && can_roll_back {
+                commands = self.resume_writes(&record);
+            }
+            commands.push(Command::Read);
+            return self.enter(State::Reading, commands);
         };
-        let is_fence = matches!(record.phase, Phase::Fenced { .. }) && record.epoch >= self.epoch;
+        let is_fenced = self.is_fencing() && record.epoch >= self.epoch;
         self.local = Some((record, at));
-        if is_fence && self.switchover.is_some() {
-            self.stage = Stage::Draining;
-            return vec![Command::Drain];
+        if is_fenced {
+            let (drained, mirrored) = (None, Revision::ZERO);
+            return self.enter(State::Draining { drained, mirrored }, [Command::Drain]);
         }
         self.decide()
     }
 
     fn start_promotion(&mut self) -> Vec<Command> {
-        self.stage = Stage::Promoting;
+        self.state = State::Promoting;
         let mut commands = Vec::new();
         if self.persisted < self.epoch {
-            let local = self.record().cloned();
-            commands.extend(local.map(Command::Persist));
+            commands.push(Command::Persist(self.home_record()));
         }
         if !self.is_promoted {
             commands.push(Command::Promote);
@@ -466,229 +428,130 @@ impl Machine {
     }
 
     fn lead(&mut self) -> Vec<Command> {
-        let Some((record, _)) = &self.local else {
-            return Vec::new();
-        };
+        let record = self.home_record();
         if self.persisted < self.epoch || !self.is_promoted || record.epoch < self.epoch {
             return Vec::new();
         }
-        let role = Role::Leading(record.clone());
-        self.stage = Stage::Leading;
-        self.has_served = true;
-        vec![Command::SetRole(role)]
+        self.writes_in_flight = true;
+        self.enter(State::Leading, [Command::SetRole(Role::Leading(record))])
     }
 
     fn follow(&mut self) -> Vec<Command> {
         self.is_promoted = false;
-        self.is_stopped = false;
-        let known = [self.record(), self.known.as_ref()].into_iter().flatten();
-        let newest = known.max_by_key(|record| record.order());
-        // Of its own epoch nobody knows more.
-        let is_last = |local: &&Topology| local.epoch >= self.epoch && self.has_handed(local);
-        let newest = self.record().filter(is_last).or(newest).cloned();
-        // The record here may be deleted as any other key.
-        let unsaved = newest
-            .clone()
-            .filter(|newest| newest.epoch > self.persisted);
-        let role = newest.map_or(Role::Unknown, |newest| self.standby_role(newest));
-        let mut commands = vec![Command::SetRole(role)];
-        commands.extend(unsaved.map(Command::Persist));
-        commands.push(self.leave());
+        let records = [self.record(), self.known.as_ref()].into_iter().flatten();
+        let newest = records.max_by_key(|record| record.order());
+        // This site's hand-over is the last record of its epoch.
+        let is_hand_over = |record: &&Topology| record.epoch >= self.epoch && self.has_handed(record);
+        let newest = self.record().filter(is_hand_over).or(newest);
+        let mut commands = vec![Command::SetRole(match newest {
+            // Keep serving the log: the successor may not have received the hand-over yet.
+            Some(record) if is_hand_over(&record) => Role::Paused(record.clone()),
+            Some(record) => Role::Standby(record.clone()),
+            None => Role::Unknown,
+        })];
+        // A client can delete the record in etcd, so it is saved on a standby too.
+        let unsaved = newest.filter(|newest| newest.epoch > self.persisted);
+        commands.extend(unsaved.cloned().map(Command::Persist));
+        // A write that completed after the mirror had started would diverge unnoticed.
+        commands.extend(match self.writes_in_flight {
+            true => self.enter(State::Leaving, [Command::Drain]),
+            false => self.enter(State::Following, [Command::StartMirror]),
+        });
         commands
-    }
-
-    /// Nothing is mirrored here before the last write is answered: it would part from the new home
-    /// unseen.
-    fn leave(&mut self) -> Command {
-        self.switchover = None;
-        if self.has_served {
-            self.stage = Stage::Leaving;
-            return Command::Drain;
-        }
-        self.stage = Stage::Following;
-        Command::StartMirror
-    }
-
-    /// What was handed over here is served until the next epoch is heard of: the other site has yet to
-    /// read that it was.
-    fn standby_role(&self, newest: Topology) -> Role {
-        if self.has_handed(&newest) && newest.epoch >= self.epoch {
-            Role::Paused(newest)
-        } else {
-            Role::Standby(newest)
-        }
     }
 
     fn has_handed(&self, record: &Topology) -> bool {
         record.home == self.config.region && matches!(record.phase, Phase::Handed { .. })
     }
 
-    /// A site whose own cluster has not been read since it started, and is silent, stands by another home
-    /// that it knows of: its clients are served there.
+    /// If etcd has been down since the start, send clients to the last known home.
     fn follow_known_home(&self) -> Vec<Command> {
-        if self.stage != Stage::Reading || !self.is_silent || self.local.is_some() {
-            return Vec::new();
-        }
-        let is_other =
-            |known: &&Topology| known.epoch >= self.epoch && known.home != self.config.region;
-        let known = self.known.as_ref().filter(is_other);
-        let stands = known.map(|known| Command::SetRole(Role::Standby(known.clone())));
-        stands.into_iter().collect()
-    }
-
-    /// A higher epoch makes any site stand down, whatever it is about.
-    fn peer_record(&mut self, record: Topology) -> Vec<Command> {
-        let is_new = self
-            .known
-            .as_ref()
-            .is_none_or(|known| record.supersedes(known));
-        if is_new {
-            self.known = Some(record.clone());
-        }
-        if record.epoch <= self.epoch {
-            // After a restart the epoch is known and its home is not, until someone tells.
-            let is_outdated = self
-                .record()
-                .is_some_and(|local| self.newer_than(local).is_some());
-            let follows = is_new && self.stage == Stage::Following;
-            return match self.local {
-                None if follows => self.decide_without_record(),
-                None if is_new => self.follow_known_home(),
-                Some(_) if follows => self.follow(),
-                Some(_) if is_outdated && self.stage == Stage::Leading => self.decide(),
-                None | Some(_) => Vec::new(),
-            };
-        }
-        self.epoch = record.epoch;
-        let mut commands = vec![Command::SetRole(Role::Standby(record.clone()))];
-        commands.push(Command::Persist(record));
-        match self.stage {
-            Stage::Reading | Stage::Writing | Stage::Taking => {}
-            Stage::Leading | Stage::Draining => {
-                self.has_served = true;
-                commands.push(self.leave());
-            }
-            Stage::Leaving => {}
-            Stage::Asking | Stage::Promoting => {
-                self.stage = Stage::Reading;
-                commands.push(Command::Read);
-            }
-            // What the cluster has of a lost epoch is its own: the mirror is begun by the new record.
-            Stage::Following => commands.push(Command::StartMirror),
-        }
-        commands
-    }
-
-    fn start_switchover(&mut self, to: String, id: String) -> Vec<Command> {
-        let Some((record, at)) = self.local.clone() else {
-            return Vec::new();
-        };
-        if self.stage != Stage::Leading || to == self.config.region {
-            return Vec::new();
-        }
-        let phase = Phase::Fenced {
-            to: to.clone(),
-            id: id.clone(),
-        };
-        self.switchover = Some(Switchover {
-            to,
-            id,
-            drained: None,
-            mirrored: Revision::ZERO,
-        });
-        let fenced = record.with_phase(phase);
-        let mut commands = vec![Command::SetRole(Role::Paused(fenced.clone()))];
-        commands.extend(self.write(fenced, at, false));
-        commands
-    }
-
-    /// Rolls the switchover back, unless the hand-over has been sent.
-    fn end_pause(&mut self) -> Vec<Command> {
-        match (self.stage, self.local.clone(), self.writing.clone()) {
-            (Stage::Draining, Some((fenced, at)), _) => {
-                let resume = self.resume_writes(&fenced);
-                resume
-                    .into_iter()
-                    .chain(self.write(fenced.with_phase(Phase::Open), at, false))
-                    .collect()
-            }
-            (Stage::Writing, _, Some(record)) if !self.has_handed(&record) => {
-                self.resume_writes(&record).into_iter().collect()
-            }
+        match (&self.state, &self.local, &self.known) {
+            (State::Unreachable, None, Some(known)) if known.epoch >= self.epoch && known.home != self.config.region => vec![Command::SetRole(Role::Standby(known.clone()))],
             _ => Vec::new(),
         }
     }
 
-    /// Abandons this process's switchover and accepts writes at once, because a full or slow cluster may
-    /// not store the rollback for a long time. That is safe: no site takes over from a fence alone.
-    fn resume_writes(&mut self, fenced: &Topology) -> Option<Command> {
-        self.switchover.take().filter(|_| fenced.epoch >= self.epoch)?;
-        self.has_served = true;
-        Some(Command::SetRole(Role::Leading(fenced.with_phase(Phase::Open))))
-    }
-
-    fn draining(&mut self, note: impl FnOnce(&mut Switchover)) -> Vec<Command> {
-        let (Stage::Draining, Some(switchover), Some((record, at))) =
-            (&self.stage, self.switchover.as_mut(), self.local.clone())
-        else {
-            return Vec::new();
+    fn peer_record(&mut self, record: Topology) -> Vec<Command> {
+        let is_new = self.learn(&record);
+        if record.epoch <= self.epoch {
+            // After a restart the site may have the epoch, but not its record.
+            return match (self.record(), &self.state) {
+                (None, State::Following) if is_new => self.decide_without_record(),
+                (None, _) if is_new => self.follow_known_home(),
+                (Some(_), State::Following) if is_new => self.follow(),
+                (Some(local), State::Leading) if self.newer_than(local).is_some() => self.decide(),
+                _ => Vec::new(),
+            };
+        }
+        // A higher epoch demotes the site in every state.
+        self.epoch = record.epoch;
+        let demote = Command::SetRole(Role::Standby(record.clone()));
+        let next = match self.stage() {
+            Stage::Reading | Stage::Writing | Stage::Taking | Stage::Leaving => Vec::new(),
+            Stage::Leading | Stage::Draining => {
+                self.writes_in_flight = true;
+                self.enter(State::Leaving, [Command::Drain])
+            }
+            Stage::Asking | Stage::Promoting => self.enter(State::Reading, [Command::Read]),
+            // The cluster must be checked for divergence from the new home.
+            Stage::Following => vec![Command::StartMirror],
         };
-        note(switchover);
-        let has_all = |drained| switchover.mirrored >= drained;
-        if !switchover.drained.is_some_and(has_all) {
+        [vec![demote, Command::Persist(record)], next].concat()
+    }
+
+    /// Abandons the switchover and accepts writes at once, because a full or slow cluster may not store
+    /// the rollback for a long time. That is safe: no site takes over from a fence alone.
+    fn resume_writes(&mut self, fenced: &Topology) -> Vec<Command> {
+        if fenced.epoch < self.epoch {
             return Vec::new();
         }
-        let (to, id) = (switchover.to.clone(), switchover.id.clone());
-        self.write(record.with_phase(Phase::Handed { to, id }), at, false)
+        self.writes_in_flight = true;
+        let open = fenced.with_phase(Phase::Open);
+        vec![Command::SetRole(Role::Leading(open))]
     }
 
-    fn fail_over(&mut self) -> Vec<Command> {
-        if self.stage != Stage::Following {
-            return Vec::new();
+    fn hand_over_if_ready(&mut self, drained: Option<Revision>, mirrored: Revision) -> Vec<Command> {
+        match self.home_record().phase {
+            Phase::Fenced { to, id } if drained.is_some_and(|last| mirrored >= last) => self.write_phase(Phase::Handed { to, id }, Purpose::Switchover),
+            _ => self.enter(State::Draining { drained, mirrored }, []),
         }
-        self.has_failed_over = true;
-        self.start_takeover()
     }
 
-    fn start_takeover(&mut self) -> Vec<Command> {
-        self.stage = Stage::Taking;
-        self.is_stopped = false;
-        vec![Command::StopMirror]
+    fn start_takeover(&mut self, cause: Takeover) -> Vec<Command> {
+        self.enter(State::StoppingMirror(cause), [Command::StopMirror])
     }
 
-    /// With the mirror stopped and the cluster read: its next revision begins the next epoch.
-    fn take_over(&mut self, at: Revision) -> Vec<Command> {
-        let by_operator = std::mem::take(&mut self.has_failed_over);
-        // A home that is lost may not have written again what a client had deleted. What is heard may be of
-        // another log than this cluster's.
-        let known = self.deleted.as_ref().or(self.known.as_ref());
-        let known = known.filter(|_| !self.is_empty);
-        let known = known.map(|known| (known.clone(), Revision::ZERO));
-        let Some((record, written)) = self.local.clone().or(known) else {
+    /// Starts the next epoch at the cluster's next revision. The mirror has stopped.
+    fn take_over(&mut self, cause: Takeover) -> Vec<Command> {
+        // The lost home may not have rewritten a deleted record. That record is preferred, because one
+        // from a peer may belong to a different history.
+        let fallback = self.deleted.as_ref().or(self.known.as_ref());
+        let Some(record) = self.record().or(fallback.filter(|_| self.revision > EMPTY)) else {
             return self.follow();
         };
-        let is_handed =
-            matches!(&record.phase, Phase::Handed { to, .. } if *to == self.config.region);
-        // An earlier write of this very epoch, thought lost, was taken after all. What was handed to
-        // another site that is lost may be taken back.
-        if record.epoch >= self.epoch && record.leads(&self.config.region) {
+        let (region, is_current) = (&self.config.region, record.epoch >= self.epoch);
+        // An earlier attempt with an unknown outcome was applied after all.
+        if is_current && record.leads(region) {
             return self.decide();
         }
-        // What was handed over at the last revision is all there; an epoch that went on is not ours.
-        let is_complete = is_handed && written == at;
-        let is_due = is_complete && record.epoch >= self.epoch;
-        if !(is_due || by_operator) {
+        let is_lossless = is_current
+            && matches!(&record.phase, Phase::Handed { to, .. } if to == region)
+            && self.written_at() == self.revision;
+        if !is_lossless && cause == Takeover::ByRecord {
             return self.follow();
         }
-        // Others were asked, or an operator does not wait for them.
-        self.were_asked = true;
-        // An operator may take it from an epoch that this site has heard of and has nothing of.
+        // A failover may skip an epoch of which this cluster has no revision.
         let above = self.epoch.max(record.epoch);
         let record = record.with_sites(&self.config.sites);
-        let next = record.successor_above(above, &self.config.region, at.next(), !is_due);
-        self.write(next, written, true)
+        let next = record.successor_above(above, region, self.revision.next(), !is_lossless);
+        // A failover does not wait for the other sites.
+        self.peers_queried = true;
+        self.write(next, Purpose::Takeover)
     }
 }
 
+#[cfg(test)]
+mod simulation;
 #[cfg(test)]
 mod tests;

@@ -4,25 +4,18 @@
 //! Each lease is revoked and granted again, and etcd syncs its database for every revocation. The time
 //! therefore depends on the standby's disks, and the standby measures it.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use meridian_home::{CallError, cluster::Cluster};
-use meridian_keyspace::{LeaseId, Revision};
-use tokio::time::sleep;
+use meridian_keyspace::LeaseId;
 
-use super::Context;
 use crate::leases::{Hold, standby_ttl};
 
 /// Leases in one measurement. A standby that has fewer is not measured.
-const SAMPLE: u32 = 32;
+pub(super) const SAMPLE: u32 = 32;
 /// As in a promotion.
 const CONCURRENCY: usize = 16;
-const MEASURE_INTERVAL: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Assumed without a measurement: a slow network disk.
 const DEFAULT_PER_LEASE: Duration = Duration::from_millis(10);
@@ -63,28 +56,9 @@ pub(super) async fn count_keys(
         .await
 }
 
-/// Measures the site's cluster periodically while it is a standby.
-pub(super) async fn monitor(cx: Arc<Context>) {
-    let cluster = &cx.local.cluster;
-    loop {
-        sleep(POLL_INTERVAL).await;
-        if cx.mirror.position() == Revision::ZERO
-            || !cluster
-                .leases()
-                .await
-                .is_ok_and(|(_, ids)| ids.len() > SAMPLE as usize)
-        {
-            continue;
-        }
-        let measured = measure(cluster, Hold::of(cx.config.lease_hold)).await;
-        cx.members.set_per_lease(measured.ok());
-        sleep(MEASURE_INTERVAL).await;
-    }
-}
-
 /// Makes the calls of a promotion on leases without keys, which creates no revision. The mirror removes
 /// any that are left behind.
-async fn measure(cluster: &Cluster, hold: Hold) -> Result<Duration, CallError> {
+pub(super) async fn measure(cluster: &Cluster, hold: Hold) -> Result<Duration, CallError> {
     let start = Instant::now();
     let cycle = |_| async move {
         let id = LeaseId::new(fastrand::i64(1..));

@@ -10,9 +10,8 @@ use meridian_keyspace::{KeyRange, Revision};
 use meridian_revlog::topology::{EPOCH_MAX, KEY, KeyVersion, Phase, Rejection, Topology, Validity};
 
 use super::{
-    SiteConfig,
-    own::{is_standby, with_timeout},
-    signing::cannot_sign,
+    context::SiteConfig,
+    record::{cannot_sign, is_standby, with_timeout},
     state::{StateError, StateFile},
 };
 
@@ -56,14 +55,11 @@ pub struct Repair {
 
 impl Repair {
     /// Plans the repair, given that `home` is the current home. Changes nothing.
-    ///
-    /// # Errors
-    /// [`RepairError`].
     pub async fn plan(config: &SiteConfig, cluster: &Cluster, home: &str) -> Result<Self, RepairError> {
         let SiteConfig { region, trust, .. } = config;
         let state = StateFile::open_for_repair(&config.state_dir)?;
         let mut records = history(cluster).await?;
-        records.extend(state.record());
+        records.extend(state.get().record);
         records.retain(|record| record.epoch.max(record.turn) < EPOCH_MAX);
         records.sort_by_key(|record| std::cmp::Reverse(record.order()));
         let is_authentic = |record: &&Topology| trust.check(record, Validity::Now).is_ok();
@@ -117,9 +113,6 @@ impl Repair {
     }
 
     /// Replaces the state file, and keeps the old one as `site.json.bak`.
-    ///
-    /// # Errors
-    /// [`StateError`].
     pub async fn apply(self) -> Result<(), StateError> {
         self.state.reset(self.record).await
     }

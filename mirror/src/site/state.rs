@@ -1,9 +1,7 @@
-//! What a site keeps on disk: the highest epoch it has seen with the record it was known by, which
-//! leases of its cluster have no hold on them, and whether a mirror found that cluster to be no copy.
+//! The site's state file, `site.json`.
 //!
-//! Invariant: the file is whole, the old one or the new one, whenever the machine stops; the epoch in
-//! it never falls. A file that cannot be read is an error, never an empty one: a site that forgets an
-//! epoch may serve a lower one.
+//! The file is replaced atomically, and its epoch never decreases. An unreadable file is an error: a site
+//! that lost its epoch could serve an older one.
 
 use std::{
     collections::BTreeMap,
@@ -18,43 +16,34 @@ use meridian_revlog::topology::{EPOCH_MAX, Phase, Topology, Trust};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// Its name.
 const FILE: &str = "site.json";
-
-/// Written, and renamed when it is whole.
 const NEW: &str = "site.json.new";
-
-/// The previous file, kept by a repair.
 const BACKUP: &str = "site.json.bak";
-
-/// The version that this release writes and reads.
 const VERSION: u32 = 1;
 
-/// What is in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Contents {
+pub(super) struct Contents {
     v: u32,
-    /// The highest epoch.
-    epoch: u64,
-    /// The record that told of it: who is home, should the cluster have lost its own.
+    /// The highest epoch seen.
+    pub(super) epoch: u64,
+    /// That epoch's record, in case it is deleted from etcd.
+    pub(super) record: Option<Topology>,
+    /// Why the cluster is not a copy of the home. This cannot be checked again while the home is down.
+    #[serde(rename = "no_copy")]
+    pub(super) mismatch: Option<String>,
+    /// TTLs, by id, of a former home's leases that are so long that they seem to include `lease_hold`.
     #[serde(default)]
-    record: Option<Topology>,
-    /// Why its cluster is no copy of the home, since a mirror found that.
-    #[serde(default)]
-    no_copy: Option<String>,
-    /// Leases with neither hold nor a TTL short enough to see it, and their TTL in seconds.
-    #[serde(default)]
-    unheld: BTreeMap<i64, i64>,
+    pub(super) unheld: BTreeMap<i64, i64>,
     /// The last epoch in which this site finished a promotion.
     #[serde(default)]
-    promoted: u64,
+    pub(super) promoted: u64,
 }
 
 impl Contents {
     /// Within an epoch, a later open record replaces this one: it may have a newer certificate. So does
     /// a hand-over: a former home must not lead again if the record in its cluster becomes unusable.
-    fn is_older_than(&self, record: &Topology) -> bool {
+    pub(super) fn is_older_than(&self, record: &Topology) -> bool {
         let is_later = self
             .record
             .as_ref()
@@ -66,44 +55,29 @@ impl Contents {
     }
 }
 
-/// Why the state cannot be used.
+/// An error from the state file.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// The file cannot be opened or read, or a new one not written.
-    #[error("the site's state in {path}: {source}")]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// What the system says.
-        source: io::Error,
-    },
-    /// It is not what a site writes.
-    #[error(
-        "the state file {path} cannot be read: {reason}. Restore it, or run `meridian move repair`"
-    )]
-    Unreadable {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        reason: String,
-    },
+    /// The file cannot be read or written.
+    #[error("cannot access the state file {0}: {1}")]
+    Io(PathBuf, io::Error),
+    /// The file has invalid contents.
+    #[error("the state file {0} is invalid: {1}. Restore it, or run `meridian move repair`")]
+    Unreadable(PathBuf, String),
 }
 
-/// The file. Cloning shares it.
+/// A shared handle to the file.
 #[derive(Clone, Debug)]
-pub(super) struct StateFile {
+pub(crate) struct StateFile {
     dir: PathBuf,
     contents: Arc<Mutex<Contents>>,
 }
 
 impl StateFile {
-    /// Reads it; none yet is a site that has seen nothing.
-    pub(super) fn open(dir: &Path) -> Result<Self, StateError> {
+    /// Reads the file. A missing file is a new site.
+    pub(crate) fn open(dir: &Path) -> Result<Self, StateError> {
         let path = dir.join(FILE);
-        let io = |source| StateError::Io {
-            path: path.clone(),
-            source,
-        };
+        let io = |error| StateError::Io(path.clone(), error);
         fs::create_dir_all(dir).map_err(io)?;
         let contents = match fs::read(&path) {
             Ok(bytes) => parse(&path, &bytes)?,
@@ -122,7 +96,7 @@ impl StateFile {
     /// Like [`StateFile::open`], but treats an unparsable file as empty.
     pub(super) fn open_for_repair(dir: &Path) -> Result<Self, StateError> {
         match Self::open(dir) {
-            Err(StateError::Unreadable { .. }) => Ok(Self {
+            Err(StateError::Unreadable(..)) => Ok(Self {
                 dir: dir.to_owned(),
                 contents: Arc::default(),
             }),
@@ -136,7 +110,7 @@ impl StateFile {
         if let Ok(bytes) = tokio::fs::read(self.dir.join(FILE)).await {
             let path = self.dir.join(BACKUP);
             let written = tokio::fs::write(&path, bytes).await;
-            written.map_err(|source| StateError::Io { path, source })?;
+            written.map_err(|error| StateError::Io(path, error))?;
         }
         self.update(move |contents| {
             contents.v = VERSION;
@@ -162,36 +136,21 @@ impl StateFile {
         }
     }
 
-    /// Whether [`StateFile::save_record`] would store `record`.
-    pub(super) fn is_older_than(&self, record: &Topology) -> bool {
-        self.contents.lock().is_older_than(record)
+    pub(super) fn get(&self) -> Contents {
+        self.contents.lock().clone()
     }
 
-    /// The highest epoch.
-    pub(super) fn epoch(&self) -> u64 {
-        self.contents.lock().epoch
-    }
-
-    /// The record that told of it.
-    pub(super) fn record(&self) -> Option<Topology> {
-        self.contents.lock().record.clone()
-    }
-
-    /// Why the site's cluster is no copy of the home; none if no mirror has found that, or one has begun
-    /// anew since.
     pub(super) fn mismatch(&self) -> Option<String> {
-        self.contents.lock().no_copy.clone()
+        self.contents.lock().mismatch.clone()
     }
 
-    /// Leases without a hold, and their TTL in seconds.
-    pub(super) fn unheld(&self) -> BTreeMap<LeaseId, i64> {
+    pub(crate) fn unheld(&self) -> BTreeMap<LeaseId, i64> {
         let contents = self.contents.lock();
         let unheld = contents.unheld.iter();
         unheld.map(|(id, ttl)| (LeaseId::new(*id), *ttl)).collect()
     }
 
-    /// Keeps an epoch and its record; a lower one than it has changes nothing. When this returns it is
-    /// on the disk.
+    /// Saves `record`, unless the file has a newer one.
     pub(super) async fn save_record(&self, record: Topology) -> Result<(), StateError> {
         self.update(move |contents| {
             if contents.is_older_than(&record) {
@@ -202,66 +161,35 @@ impl StateFile {
         .await
     }
 
-    /// Keeps whether the cluster is a copy: when there is no home to compare with, nobody can tell anew.
-    pub(super) async fn save_mismatch(&self, reason: Option<String>) -> Result<(), StateError> {
-        self.update(move |contents| contents.no_copy = reason).await
-    }
-
-    /// The last epoch in which this site finished a promotion.
-    pub(super) fn promoted(&self) -> u64 {
-        self.contents.lock().promoted
-    }
-
-    /// Stores that the promotion of `epoch` is finished.
-    pub(super) async fn save_promoted(&self, epoch: u64) -> Result<(), StateError> {
-        self.update(move |contents| contents.promoted = epoch).await
-    }
-
-    /// Keeps which leases have no hold.
-    pub(super) async fn save_unheld(
-        &self,
-        unheld: BTreeMap<LeaseId, i64>,
-    ) -> Result<(), StateError> {
-        let unheld = unheld.iter().map(|(id, ttl)| (id.get(), *ttl)).collect();
-        self.update(move |contents| contents.unheld = unheld).await
-    }
-
-    async fn update(
+    /// Applies `change` and returns once it is on disk.
+    pub(super) async fn update(
         &self,
         change: impl FnOnce(&mut Contents) + Send + 'static,
     ) -> Result<(), StateError> {
         let file = self.clone();
         let changing = tokio::task::spawn_blocking(move || {
-            // For as long as it is written: what is written last is what was changed last.
+            // Held during the write, so that changes reach the disk in order.
             let mut contents = file.contents.lock();
             let mut next = contents.clone();
             change(&mut next);
             if next == *contents && file.dir.join(FILE).exists() {
                 return Ok(());
             }
-            let source = write(&file.dir, &next);
-            let path = file.dir.join(FILE);
-            source.map_err(|source| StateError::Io { path, source })?;
+            write(&file.dir, &next)?;
             *contents = next;
             Ok(())
         });
-        changing.await.unwrap_or_else(|_| {
-            let source = io::Error::other("the write was given up");
-            let path = self.dir.join(FILE);
-            Err(StateError::Io { path, source })
-        })
+        let result = changing.await.unwrap_or_else(|error| Err(error.into()));
+        result.map_err(|error| StateError::Io(self.dir.join(FILE), error))
     }
 }
 
 fn parse(path: &Path, bytes: &[u8]) -> Result<Contents, StateError> {
-    let unreadable = |reason: String| StateError::Unreadable {
-        path: path.to_owned(),
-        reason,
-    };
+    let unreadable = |reason| StateError::Unreadable(path.to_owned(), reason);
     let contents: Contents = serde_json::from_slice(bytes).map_err(|e| unreadable(e.to_string()))?;
     match contents.v {
         VERSION => Ok(contents),
-        other => Err(unreadable(format!("version {other}, of a later release"))),
+        other => Err(unreadable(format!("unsupported version {other}"))),
     }
 }
 
@@ -277,4 +205,75 @@ fn write(dir: &Path, contents: &Contents) -> io::Result<()> {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use tempfile::TempDir;
+
+    use meridian_keyspace::Revision;
+
+    use super::*;
+
+    fn record(epoch: u64) -> Topology {
+        Topology {
+            epoch,
+            ..Topology::first("us", Revision::new(1), 7, BTreeMap::new())
+        }
+    }
+
+    #[tokio::test]
+    async fn saved_epoch_survives_a_restart_and_never_decreases() {
+        let dir = TempDir::new().unwrap();
+        let state = StateFile::open(&dir.path().join("deep/er")).unwrap();
+        assert_eq!(state.get().epoch, 0);
+        state.save_record(record(4)).await.unwrap();
+        state.save_record(record(3)).await.unwrap();
+        let unheld = BTreeMap::from([(LeaseId::new(-7), 3600)]);
+        state.update(|state| state.unheld = [(-7, 3600)].into()).await.unwrap();
+        let again = StateFile::open(&dir.path().join("deep/er")).unwrap();
+        assert_eq!((again.get().epoch, again.unheld()), (4, unheld));
+        assert_eq!(again.get().record, Some(record(4)));
+        // An interrupted write is ignored.
+        fs::write(dir.path().join("deep/er").join(NEW), b"{").unwrap();
+        let again = StateFile::open(&dir.path().join("deep/er")).unwrap();
+        assert_eq!(again.get().epoch, 4);
+        again.save_record(record(5)).await.unwrap();
+        assert!(!dir.path().join("deep/er").join(NEW).exists());
+    }
+
+    #[test]
+    fn unreadable_file_is_an_error() {
+        let dir = TempDir::new().unwrap();
+        for bytes in [
+            b"".as_slice(),
+            b"{",
+            b"null",
+            b"{\"v\":2,\"epoch\":1}",
+            b"{\"v\":1}",
+            b"{\"v\":1,\"epoch\":-1}",
+            b"{\"v\":1,\"epoch\":1,\"other\":1}",
+        ] {
+            fs::write(dir.path().join(FILE), bytes).unwrap();
+            let opened = StateFile::open(dir.path());
+            let error = opened.unwrap_err();
+            assert!(matches!(error, StateError::Unreadable(..)), "{error}");
+            assert!(error.to_string().contains("site.json"), "{error}");
+        }
+        fs::remove_file(dir.path().join(FILE)).unwrap();
+        fs::create_dir(dir.path().join(FILE)).unwrap();
+        assert!(matches!(
+            StateFile::open(dir.path()),
+            Err(StateError::Io(..))
+        ));
+    }
+
+    #[tokio::test]
+    async fn a_hand_over_survives_a_restart() {
+        let dir = TempDir::new().unwrap();
+        let state = StateFile::open(dir.path()).unwrap();
+        let (to, id) = ("eu".to_owned(), "1".to_owned());
+        let handed = record(1).with_phase(Phase::Handed { to, id });
+        for seen in [record(1), handed.clone(), record(1)] {
+            state.save_record(seen).await.unwrap();
+        }
+        assert_eq!(StateFile::open(dir.path()).unwrap().get().record, Some(handed));
+    }
+}

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use meridian_home::cluster::WriteOp;
 use meridian_keyspace::{LeaseId, Revision};
-use meridian_mirror::site::machine::Stage;
+use meridian_mirror::site::Stage;
 use meridian_mirror::{
     site::{Loss, LostKey, LostRevision, LostTailError, MoveRequest, Progress},
     status::State,
 };
 use meridian_revlog::topology::Role;
 
-use super::world::{EU, TIMEOUT, US, World, is_at, finish, put, record};
+use super::world::{EU, Moves, TIMEOUT, US, World, is_at, finish, put, record};
 
-/// The epochs that a failover at `us` and at `eu` begins after switchovers alone.
+/// The epoch of the first failover to `us` and to `eu`.
 const FAILOVER_EPOCH: [u64; 2] = [10_100, 10_000];
 
 fn lost(revision: Revision, keys: Vec<LostKey>) -> LostRevision {
@@ -25,11 +25,11 @@ fn lost(revision: Revision, keys: Vec<LostKey>) -> LostRevision {
 }
 
 fn key(key: &str, (old, new): (Option<&str>, Option<&str>), overwritten: bool) -> LostKey {
-    let bytes = |text: &str| text.as_bytes().to_vec();
+    let bytes = |text: &str| meridian_mirror::site::Blob(text.into());
     LostKey {
         key: bytes(key),
-        old_value: old.map(bytes),
-        new_value: new.map(bytes),
+        old: old.map(bytes),
+        new: new.map(bytes),
         overwritten: Some(overwritten),
     }
 }
@@ -45,17 +45,15 @@ async fn tail(world: &World, at: usize) -> Vec<LostRevision> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn former_home_steps_down_and_lists_its_lost_writes() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     for (at, name) in ["a", "b", "c"].into_iter().enumerate() {
         world.write(name, &format!("{at}")).await;
     }
     world.assert_parity(US).await;
     let caught_up = || world.status(EU).incomplete_seconds.is_some();
-    world.eventually("eu has known to have all", caught_up).await;
+    world.eventually("eu has caught up", caught_up).await;
     world.link(false);
-    // Acknowledged by a home that nobody hears any more.
+    // The home acknowledges these writes, but cannot replicate them.
     let us = &world.sides[US].cluster;
     let first = put(us, "a", "lost", LeaseId::NONE).await;
     let both = [
@@ -101,20 +99,19 @@ async fn former_home_steps_down_and_lists_its_lost_writes() {
     assert!(now.is_lossy());
     world.write("a", "here").await;
     put(&world.sides[EU].cluster, "b", "again", LeaseId::NONE).await;
-    // It leads again where it does not hear; as soon as it does it stands down.
+    // The former home leads while it is cut off, and steps down when the link returns.
     world.start(US);
     world.leads(US).await;
     world.link(true);
     let is_standby = || matches!(&*world.sides[US].hub.role.borrow(), Role::Standby(r) if r.epoch == FAILOVER_EPOCH[EU]);
-    world.eventually("us stands down", is_standby).await;
+    world.eventually("us steps down", is_standby).await;
     world
-        .eventually("us has parted", || world.status(US).parted.is_some())
+        .eventually("us has diverged", || world.status(US).divergence.is_some())
         .await;
     let reported = tail(&world, US).await;
-    // It led for itself in between, and wrote nothing.
     assert_eq!(reported, expected(true));
     assert_eq!(world.status(US).position, 0);
-    // After a restart it asks first, and never leads where it is answered.
+    // After a restart it queries its peers first, and never leads if they respond.
     world.kill(US).await;
     world.link(false);
     world.sides[US].hub.clear_records();
@@ -126,7 +123,7 @@ async fn former_home_steps_down_and_lists_its_lost_writes() {
     world
         .eventually("us asks", || is_at(&world, US, Stage::Asking))
         .await;
-    // A gateway of its own region still has the old record: that is nobody's answer.
+    // The old record from a gateway of its own region does not count as a response.
     world.sides[US].hub.receive(&record(us).await.0);
     world.revision(US).await;
     assert!(is_at(&world, US, Stage::Asking), "{}", world.describe());
@@ -135,7 +132,7 @@ async fn former_home_steps_down_and_lists_its_lost_writes() {
         .eventually("us follows", || is_at(&world, US, Stage::Following))
         .await;
     world
-        .eventually("us has parted", || world.status(US).parted.is_some())
+        .eventually("us has diverged", || world.status(US).divergence.is_some())
         .await;
     let roles = world.sides[US].hub.roles.lock().clone();
     assert!(
@@ -147,10 +144,10 @@ async fn former_home_steps_down_and_lists_its_lost_writes() {
     assert_eq!(
         world.revision(US).await,
         at,
-        "nothing is written into a cluster that has parted"
+        "nothing is written into a cluster that has diverged"
     );
     assert_eq!(tail(&world, US).await, expected(true));
-    // Its etcd forgets it, and the site does not.
+    // The lost tail survives a compaction.
     let saved = format!("lost-tail-{first}.jsonl");
     let saved = world.sides[US].state.path().join(saved);
     let is_saved = || std::fs::read_to_string(&saved).is_ok_and(|text| text.lines().count() == 3);
@@ -163,7 +160,7 @@ async fn former_home_steps_down_and_lists_its_lost_writes() {
     ));
     let (_, refused) = finish(world.site(US).failover(Some(Loss::Revisions(1000)), false)).await;
     assert!(
-        matches!(&refused, Progress::Failed { why, .. } if why.contains("parted")),
+        matches!(&refused, Progress::Failed { why, .. } if why.contains("diverged")),
         "{refused:?}"
     );
     world.stop().await;
@@ -171,13 +168,11 @@ async fn former_home_steps_down_and_lists_its_lost_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn former_home_without_lost_writes_becomes_a_standby() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     world.write("a", "1").await;
     world.assert_parity(US).await;
     let caught_up = || world.status(EU).incomplete_seconds.is_some();
-    world.eventually("eu has known to have all", caught_up).await;
+    world.eventually("eu has caught up", caught_up).await;
     world.kill(US).await;
     world.link(false);
     let no_known_loss = Some(Loss::Both(0, TIMEOUT));
@@ -188,7 +183,7 @@ async fn former_home_without_lost_writes_becomes_a_standby() {
     world.link(true);
     world.start(US);
     world.assert_parity(EU).await;
-    assert_eq!(world.status(US).parted, None);
+    assert_eq!(world.status(US).divergence, None);
     let (now, _) = record(&world.sides[US].cluster).await;
     assert_eq!((now.epoch, now.home.as_str()), (FAILOVER_EPOCH[EU], "eu"));
     let outcome = world.switchover(EU, US).await;
@@ -200,23 +195,21 @@ async fn former_home_without_lost_writes_becomes_a_standby() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_with_a_foreign_write_cannot_become_the_home() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     world.write("a", "1").await;
     world.assert_parity(US).await;
     let outcome = world.switchover(US, EU).await;
     assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
     world.leads(EU).await;
     world.assert_parity(EU).await;
-    // Its mirror is ended, and somebody writes on the old home.
+    // A client writes to the standby while its mirror is down.
     world.kill(US).await;
     put(&world.sides[US].cluster, "foreign", "x", LeaseId::NONE).await;
     world.write("b", "2").await;
     world.write("c", "3").await;
     world.start(US);
     world
-        .eventually("us says so", || {
+        .eventually("the mirror stops", || {
             let mirror = world.status(US).mirror;
             mirror.is_some_and(|mirror| mirror.state.needs_operator())
         })
@@ -226,15 +219,14 @@ async fn standby_with_a_foreign_write_cannot_become_the_home() {
     let (_, outcome) = finish(world.site(EU).switchover("us", false, None)).await;
     assert!(matches!(&outcome, Progress::Failed { .. }), "{outcome:?}");
     assert_eq!(world.revision(US).await, at);
-    // Nor may it take the home, whatever loss is accepted: nobody could tell what that is. It knows that
-    // after a restart as well, when there is no home to compare with.
+    // A failover is refused too, even after a restart without a home to compare with.
     world.kill(EU).await;
     world.link(false);
     assert_failover_refused(&world).await;
     let state = world.sides[US].state.path().join("site.json");
     let is_kept =
         || std::fs::read_to_string(&state).is_ok_and(|saved| saved.contains(r#""no_copy":""#));
-    world.eventually("us keeps that", is_kept).await;
+    world.eventually("us saves the mismatch", is_kept).await;
     world.kill(US).await;
     world.start(US);
     world
@@ -245,23 +237,20 @@ async fn standby_with_a_foreign_write_cannot_become_the_home() {
     world.stop().await;
 }
 
-/// A failover at us is refused, as its cluster has what no mirror made.
 async fn assert_failover_refused(world: &World) {
     let (_, outcome) = finish(world.site(US).failover(Some(Loss::Any), false)).await;
     assert!(
-        matches!(&outcome, Progress::Failed { why, .. } if why.contains("no copy of the home")),
+        matches!(&outcome, Progress::Failed { why, .. } if why.contains("not a copy of the home")),
         "{outcome:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failover_right_after_a_switchover() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     world.write("a", "1").await;
     world.assert_parity(US).await;
-    // Nothing of the new epoch comes over: the mirror of the old home does not get to it.
+    // The former home receives no revision of the new epoch.
     world.sides[EU].hub.blocks_data.send_replace(true);
     let outcome = world.switchover(US, EU).await;
     assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
@@ -285,18 +274,18 @@ async fn failover_right_after_a_switchover() {
     let now = world.leads(US).await;
     assert_eq!(now.epoch, FAILOVER_EPOCH[US]);
     world.write("a", "3").await;
-    // The other comes back, stands down, and tells what it had alone: the record, the leases' part, "a".
+    // eu returns, steps down and lists its whole epoch as lost.
     world.sides[EU].hub.blocks_data.send_replace(false);
     world.start(EU);
     world.link(true);
     world
-        .eventually("eu has parted", || world.status(EU).parted.is_some())
+        .eventually("eu has diverged", || world.status(EU).divergence.is_some())
         .await;
     let reported = tail(&world, EU).await;
     let values: Vec<_> = reported.iter().flat_map(|lost| &lost.keys).collect();
-    let of_a: Vec<_> = values.iter().filter(|one| one.key == b"a").collect();
+    let of_a: Vec<_> = values.iter().filter(|one| one.key.0 == b"a").collect();
     assert_eq!(of_a.len(), 1, "{reported:?}");
-    assert_eq!(of_a[0].new_value.as_deref(), Some(b"2".as_slice()));
+    assert_eq!(of_a[0].new.as_ref().unwrap().0, b"2");
     assert_eq!(reported[0].revision, now.base);
     assert!(world.sides[EU].hub.leads().is_none());
     world.stop().await;
@@ -304,9 +293,7 @@ async fn failover_right_after_a_switchover() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_behind_the_compaction_can_take_over() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     world.write("a", "1").await;
     let had = world.assert_parity(US).await;
     world.kill(EU).await;
@@ -329,7 +316,7 @@ async fn standby_behind_the_compaction_can_take_over() {
     };
     let (_, could) = finish(world.site(EU).begin(forced, true)).await;
     assert!(matches!(&could, Progress::Done { .. }), "{could:?}");
-    // Nor is it kept for a restart without a home.
+    // The same holds after a restart without a home.
     world.kill(US).await;
     world.link(false);
     world.kill(EU).await;
@@ -348,36 +335,32 @@ async fn standby_behind_the_compaction_can_take_over() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_ahead_of_the_new_home_detects_divergence() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     for value in ["1", "2", "3"] {
         world.write("a", value).await;
     }
     let at = world.assert_parity(US).await;
     let (first, _) = record(&world.sides[EU].cluster).await;
-    // Another site had less when it took the home.
+    // A third site has taken over at a lower revision.
     let next = first.successor("ap", at.previous(), true);
     world.sides[EU].hub.receive(&next);
     world
-        .eventually("eu has parted", || world.status(EU).parted.is_some())
+        .eventually("eu has diverged", || world.status(EU).divergence.is_some())
         .await;
-    let divergence = world.status(EU).parted.unwrap();
+    let divergence = world.status(EU).divergence.unwrap();
     assert_eq!(
         (divergence.epoch, divergence.base, divergence.last),
         (next.epoch, next.base, at.get())
     );
     let saved = format!("lost-tail-{}.jsonl", next.base);
     let saved = world.sides[EU].state.path().join(saved);
-    world.eventually("the tail is kept", || saved.exists()).await;
+    world.eventually("the tail is saved", || saved.exists()).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn promotion_does_not_count_as_overwriting_a_lost_key() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     let (us, lease) = (&world.sides[US].cluster, LeaseId::new(4711));
     us.lease_grant(lease, 900).await.unwrap();
     for name in ["idle", "busy"] {
@@ -396,7 +379,7 @@ async fn promotion_does_not_count_as_overwriting_a_lost_key() {
     world.link(true);
     world.start(US);
     world
-        .eventually("us has parted", || world.status(US).parted.is_some())
+        .eventually("us has diverged", || world.status(US).divergence.is_some())
         .await;
     let reported = tail(&world, US).await;
     let reported: Vec<_> = reported.into_iter().flat_map(|lost| lost.keys).collect();

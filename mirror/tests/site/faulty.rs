@@ -1,4 +1,4 @@
-//! A home that fails its callers as a test wants it.
+//! Injects errors into the calls to a cluster.
 
 use std::sync::Arc;
 
@@ -6,20 +6,18 @@ use async_trait::async_trait;
 use meridian_home::{Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError};
 use meridian_keyspace::{KeyRange, Revision};
 
-/// What becomes of calls, by the names of their methods.
 pub(super) trait Fault: Send + Sync + 'static {
-    /// Why this one is not made, if so. Asked for each.
+    /// Returns an error to fail the call before it is sent.
     fn refuses(&self, _method: &str) -> Option<CallError> {
         None
     }
 
-    /// Whether the answer to this one, which was taken, gets lost.
+    /// Returns true to lose the response to a successful call.
     fn loses(&self, _method: &str) -> bool {
         false
     }
 }
 
-/// The home, and its fault.
 pub(super) struct Faulty<F>(pub(super) Arc<dyn Home>, pub(super) Arc<F>);
 
 #[async_trait]

@@ -1,7 +1,5 @@
-//! Hub and node of a site, as state in this process: how it stands, what it has heard, what waits.
-//!
-//! Invariant: a client's write goes to a cluster only while its hub leads and nobody holds it; a log
-//! is served only by a hub that leads or holds.
+//! A fake hub. It accepts writes only while it leads and is not paused, and serves its log only while it is
+//! leading or paused.
 
 use std::{
     collections::BTreeSet,
@@ -28,42 +26,35 @@ use tokio::{sync::watch, time::timeout_at};
 
 use super::link::Link;
 
-/// What two hubs have in common: the link between them.
 pub(super) struct Network {
     pub(super) is_up: watch::Sender<bool>,
-    /// It once was down: then a failover may have made a second home.
+    /// After a partition, two homes are legitimate.
     pub(super) was_cut: watch::Sender<bool>,
 }
 
-/// One hub.
 pub(super) struct FakeHub {
     pub(super) region: &'static str,
     pub(super) role: watch::Sender<Role>,
-    /// Every posture it was ever told, for tests that ask whether it led.
+    /// Every role that it has had.
     pub(super) roles: Mutex<Vec<Role>>,
     newest: watch::Sender<Option<Topology>>,
-    /// Whether its own site has said who leads, so that it can be asked.
     has_role: AtomicBool,
-    /// The other, once it has answered.
     responded: watch::Sender<BTreeSet<String>>,
     pauses: watch::Sender<usize>,
     in_flight: watch::Sender<usize>,
     waiting: AtomicUsize,
-    /// How far the other site's mirror says to be.
+    /// The position that the other site has reported.
     mirrored: watch::Sender<Option<Revision>>,
-    /// Whether its log is there for nodes elsewhere, over a link that is up.
     serves_log: watch::Sender<bool>,
-    /// Whether calls are answered there too: what is handed over answers none.
+    /// False after a hand-over, although the log is still served.
     serves_calls: watch::Sender<bool>,
     network: Arc<Network>,
     own: Arc<dyn Home>,
-    /// Who this process is at both homes.
     credentials: Option<Credentials>,
     peer: OnceLock<Arc<FakeHub>>,
     pub(super) site: Mutex<Option<SiteHandle>>,
-    /// The other's word of its mirror is not passed on.
     pub(super) hides_position: watch::Sender<bool>,
-    /// Its log and its calls do not come over the link, though its word does.
+    /// Blocks the log and calls, but not topology records.
     pub(super) blocks_data: watch::Sender<bool>,
 }
 
@@ -119,7 +110,6 @@ impl FakeHub {
         set(&self.serves_calls, serves_calls && is_open);
     }
 
-    /// The link came up, or went down.
     pub(super) fn link_changed(&self) {
         self.update_access();
         if !*self.network.is_up.borrow() {
@@ -134,7 +124,6 @@ impl FakeHub {
         self.respond();
     }
 
-    /// Answers the other, if it is asked and can say who leads.
     fn respond(&self) {
         if *self.network.is_up.borrow() && self.has_role.load(Ordering::Acquire) {
             let answered = &self.peer().responded;
@@ -142,7 +131,6 @@ impl FakeHub {
         }
     }
 
-    /// Its own site tells a record, which goes on to the other.
     fn broadcast(&self, record: &Topology) {
         self.store(record);
         if *self.network.is_up.borrow() {
@@ -150,7 +138,6 @@ impl FakeHub {
         }
     }
 
-    /// Its own site says who leads.
     fn advertise(&self, record: &Topology) {
         self.broadcast(record);
         self.has_role.store(true, Ordering::Release);
@@ -175,7 +162,7 @@ impl FakeHub {
         })
     }
 
-    /// The process ends: nothing it has heard is known to it any more.
+    /// Resets the hub as a process restart would.
     pub(super) fn crash(&self) {
         *self.site.lock() = None;
         self.role.send_replace(Role::Unknown);
@@ -191,17 +178,16 @@ impl FakeHub {
         self.peer().respond();
     }
 
-    /// A node of its own region tells it a record.
+    /// Receives a record from a gateway of its own region.
     pub(super) fn receive(&self, record: &Topology) {
         self.store(record);
     }
 
-    /// The other site's mirror is said to be at a revision, as a word that was long on its way.
+    /// Simulates a delayed position report.
     pub(super) fn set_standby_position(&self, at: Revision) {
         self.mirrored.send_replace(Some(at));
     }
 
-    /// A process that has ended and is asked by nobody has heard nothing.
     pub(super) fn clear_records(&self) {
         self.newest.send_replace(None);
         self.responded.send_replace(BTreeSet::new());
@@ -214,10 +200,10 @@ impl FakeHub {
         }
     }
 
-    /// Lets a client's write in, if it may.
+    /// Admits a client's write, if the hub accepts writes.
     pub(super) fn enter(self: &Arc<Self>) -> Option<Writing> {
         let mut is_in = false;
-        // Under one lock, as a hub's state is.
+        // The check and the count must be atomic.
         self.pauses.send_if_modified(|pauses| {
             is_in = *pauses == 0 && self.leads().is_some();
             if is_in {
@@ -236,7 +222,7 @@ impl FakeHub {
     }
 }
 
-/// A client's write under way.
+/// A write in flight.
 pub(super) struct Writing(Arc<FakeHub>);
 
 impl Drop for Writing {
@@ -270,7 +256,6 @@ impl Drop for Pause {
     }
 }
 
-/// What the driver is given: the hub behind a handle, as it keeps it.
 pub(super) struct HubHandle(pub(super) Arc<FakeHub>);
 
 #[async_trait]

@@ -1,20 +1,20 @@
-//! Drivers that are ended anywhere in a move, and started again.
+//! Sites that crash and restart during a move.
 
 use std::{sync::Arc, time::Duration};
 
 use meridian_mirror::site::Progress;
-use meridian_mirror::site::machine::Stage;
+use meridian_mirror::site::Stage;
 use meridian_revlog::topology::{Phase, Role};
 
-use super::world::{EU, TIMEOUT, US, World, Writers, is_at, finish};
+use super::world::{EU, Moves, TIMEOUT, US, World, Writers, is_at, finish};
 
-/// How many moves are disturbed; `SITE_ROUNDS` makes it longer.
+/// `SITE_ROUNDS` overrides the number of interrupted moves.
 fn rounds() -> u32 {
     let wanted = std::env::var("SITE_ROUNDS").ok();
     wanted.map_or(12, |rounds| rounds.parse().unwrap())
 }
 
-/// Who leads, once one does and no move is under way.
+/// Waits until exactly one site leads, and returns it.
 async fn home(world: &World) -> usize {
     let leading = |at: usize| world.sides[at].hub.leads().is_some();
     world
@@ -25,9 +25,7 @@ async fn home(world: &World) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_during_the_pause_rolls_back() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     world.sides[EU].hub.hides_position.send_replace(true);
     let _lines = world.site(US).switchover("eu", false, Some(TIMEOUT));
     world
@@ -45,9 +43,7 @@ async fn restart_during_the_pause_rolls_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn successor_takes_over_after_a_restart() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     for write in ["before", "the fence"] {
         world.write("a", write).await;
     }
@@ -79,9 +75,7 @@ async fn successor_takes_over_after_a_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn random_crashes_during_switchovers_lose_nothing() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     let world = Arc::new(world);
     let writers = Writers::start(&world, 3);
     let seed = fastrand::u64(..);
@@ -104,7 +98,7 @@ async fn random_crashes_during_switchovers_lose_nothing() {
         world.start(victim);
         home(&world).await;
         world
-            .eventually("writes go on", || writers.acked() > before + 20)
+            .eventually("writes continue", || writers.acked() > before + 20)
             .await;
     }
     let at = home(&world).await;
@@ -116,9 +110,7 @@ async fn random_crashes_during_switchovers_lose_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_site_whose_state_cannot_be_read_does_not_start() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     world.kill(US).await;
     let path = world.sides[US].state.path().join("site.json");
     assert!(path.exists());

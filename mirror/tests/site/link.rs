@@ -1,4 +1,4 @@
-//! A way to a cluster that can be cut: what is under way over it ends, as a broken link would end it.
+//! A connection to a cluster that can be cut, which also fails the calls and streams in progress.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Clients that write to the etcds themselves, as users of the role that a site's lockout is about.
+//! The lockout of clients that write to etcd directly.
 
 use std::{
     sync::{
@@ -10,16 +10,14 @@ use std::{
 
 use meridian_home::cluster::{Cluster, Credentials};
 use meridian_keyspace::{LeaseId, Revision};
-use meridian_mirror::site::machine::Stage;
+use meridian_mirror::site::Stage;
 use meridian_mirror::site::{DIRECT_ROLE, Progress};
 
 use super::{
-    etcd::Etcd,
     faulty::{Fault, Faulty},
-    world::{EU, TIMEOUT, US, World, commits, is_at, finish, try_put},
+    world::{EU, Moves, TIMEOUT, US, World, commits, is_at, finish, try_put},
 };
 
-/// How often a level is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 fn user(name: &str) -> Credentials {
@@ -29,34 +27,14 @@ fn user(name: &str) -> Credentials {
     }
 }
 
-/// Authentication as an operator enables it, with `app`, a user of the role; a permission is left from
-/// an earlier life.
-pub(super) fn enable(etcd: &Etcd, root: &Credentials) {
-    let named = |user: &str, password: &str| format!("{user}:{password}");
-    let (name, app) = (root.user.as_str(), user("app"));
-    etcd.etcdctl(&["role", "add", "root"]);
-    etcd.etcdctl(&["user", "add", &named(name, &root.password)]);
-    etcd.etcdctl(&["user", "grant-role", name, "root"]);
-    etcd.etcdctl(&["role", "add", DIRECT_ROLE]);
-    etcd.etcdctl(&["role", "grant-permission", DIRECT_ROLE, "readwrite", "a", "z"]);
-    etcd.etcdctl(&["user", "add", &named("app", &app.password)]);
-    etcd.etcdctl(&["user", "grant-role", "app", DIRECT_ROLE]);
-    etcd.etcdctl(&["auth", "enable"]);
-}
-
-/// Two sites at work, and `app` at each of the two etcds.
-async fn running() -> Option<(World, [Cluster; 2])> {
-    let world = World::of(Some(user("root"))).await?;
-    world.start(US);
-    world.start(EU);
-    world.leads(US).await;
-    world.assert_parity(US).await;
+/// Returns the sites, and a direct client of each cluster.
+async fn running() -> (World, [Cluster; 2]) {
+    let world = World::of(Some(user("root"))).await.started().await;
     let direct = [US, EU].map(|at| world.as_user(at, user("app")));
     wait_locked(&world, EU).await;
-    Some((world, direct))
+    (world, direct)
 }
 
-/// What a direct client is told: the revision, or why not. A token is renewed once by itself.
 async fn write(direct: &Cluster, key: &str) -> Result<Revision, String> {
     let put = try_put(direct, key, "direct", LeaseId::NONE).await;
     put.map_err(|error| error.message)
@@ -92,9 +70,7 @@ fn is_done(outcome: &Progress) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn direct_clients_can_write_only_at_the_home() {
-    let Some((world, direct)) = running().await else {
-        return;
-    };
+    let (world, direct) = running().await;
     assert_denied(&direct[EU]).await;
     for (from, to) in [(US, EU), (EU, US)] {
         write(&direct[from], "before").await.unwrap();
@@ -103,14 +79,14 @@ async fn direct_clients_can_write_only_at_the_home() {
         let outcome = world.switchover(from, to).await;
         assert!(is_done(&outcome), "{outcome:?}");
         let base = Revision::new(world.leads(to).await.base);
-        // At once: it is let in before the hub leads.
+        // No wait is needed: the role is unlocked before the hub leads.
         let first = write(&direct[to], "after").await.unwrap();
         assert!(first > base, "{first}, {base}");
         assert_denied(&direct[from]).await;
         stop.store(true, Ordering::Release);
         let acked = writing.await.unwrap();
         assert!(!acked.is_empty());
-        // Each that was acknowledged is in the new home, before it began.
+        // The new home has every acknowledged write.
         let there = commits(&world.sides[to].cluster, base).await;
         for at in acked {
             assert!(at < base, "{at}, {base}");
@@ -127,7 +103,7 @@ async fn direct_clients_can_write_only_at_the_home() {
     world.stop().await;
 }
 
-/// Writes until it is stopped; the revisions that were acknowledged.
+/// Returns the acknowledged revisions.
 async fn write_until_stopped(direct: Cluster, stop: Arc<AtomicBool>) -> Vec<Revision> {
     let mut acked = Vec::new();
     for number in 0.. {
@@ -144,9 +120,7 @@ async fn write_until_stopped(direct: Cluster, stop: Arc<AtomicBool>) -> Vec<Revi
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_unlocks_direct_clients() {
-    let Some((world, direct)) = running().await else {
-        return;
-    };
+    let (world, direct) = running().await;
     world.sides[EU].hub.hides_position.send_replace(true);
     write(&direct[US], "before").await.unwrap();
     let lines = world
@@ -156,12 +130,12 @@ async fn rollback_unlocks_direct_clients() {
     assert_denied(&direct[US]).await;
     let (_, outcome) = finish(lines).await;
     assert!(
-        matches!(&outcome, Progress::Failed { why, .. } if why.contains("the mirror of eu was at")),
+        matches!(&outcome, Progress::Failed { why, .. } if why.contains("eu reached only")),
         "{outcome:?}"
     );
     write(&direct[US], "after").await.unwrap();
     assert_denied(&direct[EU]).await;
-    // One that is not even undone, because the hub has ended: the next one does it.
+    // If the hub crashes during the pause, it unlocks after its restart.
     let lines = world.site(US).switchover("eu", false, Some(TIMEOUT));
     wait_locked(&world, US).await;
     world.kill(US).await;
@@ -176,31 +150,29 @@ async fn rollback_unlocks_direct_clients() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_lockout_rolls_back() {
-    let Some((world, _)) = running().await else {
-        return;
-    };
+    let (world, _) = running().await;
     let off = ["--user", "root:secret", "auth", "disable"];
     let in_flight = world.sides[US].hub.enter().unwrap();
     let lines = world.site(US).switchover("eu", false, Some(TIMEOUT));
     world
         .eventually("the pause", || is_at(&world, US, Stage::Draining))
         .await;
-    world.sides[US].etcd.etcdctl(&off);
+    world.sides[US].etcd.etcdctl(&off).unwrap();
     drop(in_flight);
     let (_, outcome) = finish(lines).await;
-    let is_reported = |why: &str| why.contains("authentication off");
+    let is_reported = |why: &str| why.contains("authentication disabled");
     assert!(
         matches!(&outcome, Progress::Failed { why, .. } if is_reported(why)),
         "{outcome:?}"
     );
     world.leads(US).await;
     let reports = || world.status(US).problem.is_some_and(|why| is_reported(&why));
-    world.eventually("the status says so", reports).await;
-    // That it is undone is told before the record says so, too.
+    world.eventually("the statthe mirror stops", reports).await;
+    // The topology record may still be being written.
     let until = Instant::now() + TIMEOUT;
     let outcome = loop {
         let (_, outcome) = finish(world.site(US).switchover("eu", true, None)).await;
-        let is_early = matches!(&outcome, Progress::Failed { why, .. } if why.contains("under way"));
+        let is_early = matches!(&outcome, Progress::Failed { why, .. } if why.contains("in progress"));
         if !is_early || Instant::now() > until {
             break outcome;
         }
@@ -215,9 +187,7 @@ async fn failed_lockout_rolls_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn grant_with_unknown_outcome_rolls_back() {
-    let Some(mut world) = World::of(Some(user("root"))).await else {
-        return;
-    };
+    let mut world = World::of(Some(user("root"))).await;
     let us = &mut world.sides[US].cluster;
     let unanswered = Arc::new(LostGrantResponse(AtomicBool::new(true)));
     let home = Faulty(us.home().clone(), unanswered);
@@ -228,7 +198,7 @@ async fn grant_with_unknown_outcome_rolls_back() {
     world.wait_caught_up(US).await;
     let outcome = world.switchover(US, EU).await;
     assert!(
-        matches!(&outcome, Progress::Failed { why, .. } if why.contains("may be given")),
+        matches!(&outcome, Progress::Failed { why, .. } if why.contains("unacknowledged grant")),
         "{outcome:?}"
     );
     let direct = world.as_user(US, user("app"));
@@ -236,7 +206,6 @@ async fn grant_with_unknown_outcome_rolls_back() {
     world.stop().await;
 }
 
-/// The answer to the first permission that is given gets lost.
 struct LostGrantResponse(AtomicBool);
 
 impl Fault for LostGrantResponse {
@@ -247,16 +216,14 @@ impl Fault for LostGrantResponse {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn switchover_to_a_site_without_authentication_is_refused() {
-    let Some((world, _)) = running().await else {
-        return;
-    };
+    let (world, _) = running().await;
     let eu = &world.sides[EU].etcd;
-    eu.etcdctl(&["--user", "root:secret", "auth", "disable"]);
+    eu.etcdctl(&["--user", "root:secret", "auth", "disable"]).unwrap();
     let is_reported = || world.site(EU).fitness().auth == Some(false);
-    world.eventually("eu tells that it is off", is_reported).await;
+    world.eventually("eu reports it", is_reported).await;
     let outcome = world.switchover(US, EU).await;
     assert!(
-        matches!(&outcome, Progress::Failed { why, .. } if why.contains("authentication off")),
+        matches!(&outcome, Progress::Failed { why, .. } if why.contains("authentication disabled")),
         "{outcome:?}"
     );
     assert!(world.sides[US].hub.leads().is_some());

@@ -1,23 +1,21 @@
-//! Switchovers: made, undone, refused.
+//! Switchovers that succeed, are rolled back or are refused.
 
 use std::{sync::Arc, time::Duration};
 
 use meridian_home::cluster::WriteOp;
 use meridian_keyspace::LeaseId;
-use meridian_mirror::site::machine::Stage;
+use meridian_mirror::site::Stage;
 use meridian_mirror::{
     promote,
     site::{MoveStep, Progress},
 };
 use meridian_revlog::topology::{KEY, Phase, Role};
 
-use super::world::{EU, TIMEOUT, US, World, Writers, is_at, finish, put, record};
+use super::world::{EU, Moves, TIMEOUT, US, World, Writers, is_at, finish, put, record};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_home_writes_the_first_record_and_the_other_follows() {
-    let Some(world) = World::new().await else {
-        return;
-    };
+    let world = World::new().await;
     world.start(EU);
     world.start(US);
     let first = world.leads(US).await;
@@ -29,7 +27,7 @@ async fn the_first_home_writes_the_first_record_and_the_other_follows() {
     assert_eq!(there, first);
     let is_standby =
         || matches!(&*world.sides[EU].hub.role.borrow(), Role::Standby(r) if *r == first);
-    world.eventually("eu stands by", is_standby).await;
+    world.eventually("eu is a standby", is_standby).await;
     let status = world.status(EU);
     assert_eq!(
         (status.stage, status.position),
@@ -44,9 +42,7 @@ async fn the_first_home_writes_the_first_record_and_the_other_follows() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_home_moves_there_and_back_under_writes_and_nothing_is_lost() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     let world = Arc::new(world);
     let lease = LeaseId::new(4711);
     let us = &world.sides[US].cluster;
@@ -59,7 +55,7 @@ async fn the_home_moves_there_and_back_under_writes_and_nothing_is_lost() {
     let mut epoch = 1;
     for (from, to) in [(US, EU), (EU, US), (US, EU)] {
         let before = writers.acked();
-        // A machine that is shared may take its time with what was written before the fence.
+        // A busy machine may need a long pause.
         let region = ["us", "eu"][to];
         let (_, outcome) = finish(world.site(from).switchover(region, false, Some(TIMEOUT))).await;
         let Progress::Done {
@@ -71,7 +67,7 @@ async fn the_home_moves_there_and_back_under_writes_and_nothing_is_lost() {
         let steps = world.status(from).moving.unwrap().steps;
         let renewed = steps
             .iter()
-            .any(|made| made.text.contains(" 1 leases were renewed"));
+            .any(|made| made.text.contains(" 1 leases renewed"));
         assert!(renewed, "{steps:?}");
         epoch += 1;
         assert_eq!(*began, Some(epoch));
@@ -81,14 +77,14 @@ async fn the_home_moves_there_and_back_under_writes_and_nothing_is_lost() {
         let (there, at) = record(&world.sides[to].cluster).await;
         assert_eq!((there, at.get()), (now.clone(), now.base));
         world
-            .eventually("writes go on", || writers.acked() > before + 200)
+            .eventually("writes continue", || writers.acked() > before + 200)
             .await;
         world.wait_caught_up(to).await;
     }
     let acked = writers.end(&world.sides[EU].cluster).await;
     world.assert_parity(EU).await;
     assert!(acked > 600, "{acked}");
-    // What a mirror granted has its own time again, and is what the first home granted.
+    // The lease has its original TTL again.
     let leases = [US, EU].map(|at| world.sides[at].cluster.clone());
     let home = leases[EU].lease_time_to_live(lease, false).await.unwrap();
     assert_eq!(home.unwrap().granted_ttl, 900);
@@ -105,9 +101,7 @@ async fn the_home_moves_there_and_back_under_writes_and_nothing_is_lost() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn switchover_rolls_back_if_the_standby_does_not_catch_up() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     world.sides[EU].hub.hides_position.send_replace(true);
     let pause = Some(Duration::from_millis(700));
     let lines = world.site(US).switchover("eu", false, pause);
@@ -118,10 +112,10 @@ async fn switchover_rolls_back_if_the_standby_does_not_catch_up() {
     else {
         panic!("{outcome:?}");
     };
-    assert!(why.contains("the mirror of eu was at revision"), "{why}");
-    assert!(what_to_do.contains("us is home as before"), "{what_to_do}");
+    assert!(why.contains("eu reached only"), "{why}");
+    assert!(what_to_do.contains("has not moved"), "{what_to_do}");
     assert!(
-        steps.iter().any(|step| step.contains("writes wait")),
+        steps.iter().any(|step| step.contains("writes paused")),
         "{steps:?}"
     );
     let again = world.leads(US).await;
@@ -133,7 +127,7 @@ async fn switchover_rolls_back_if_the_standby_does_not_catch_up() {
     world.assert_parity(US).await;
     let has_record =
         || matches!(&*world.sides[EU].hub.role.borrow(), Role::Standby(r) if *r == again);
-    world.eventually("eu hears that it was undone", has_record).await;
+    world.eventually("eu sees the rollback", has_record).await;
     let moving = world.status(US).moving.unwrap();
     assert!(
         moving.steps.iter().any(|made| made.step == MoveStep::Undo),
@@ -151,14 +145,12 @@ async fn switchover_rolls_back_if_the_standby_does_not_catch_up() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_moves_and_dry_runs_change_nothing() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     let at = world.revision(US).await;
     for (from, to, because) in [
-        (US, "us", "is home already"),
-        (US, "ap", "none of the sites"),
-        (EU, "us", "eu is not home; us is"),
+        (US, "us", "already the home"),
+        (US, "ap", "not a configured site"),
+        (EU, "us", "eu is not the home"),
     ] {
         let (_, outcome) = finish(world.site(from).switchover(to, false, None)).await;
         let Progress::Failed { why, .. } = &outcome else {
@@ -180,7 +172,7 @@ async fn refused_moves_and_dry_runs_change_nothing() {
     world.kill(EU).await;
     let (_, outcome) = finish(world.site(US).switchover("eu", false, None)).await;
     assert!(
-        matches!(&outcome, Progress::Failed { why, .. } if why.contains("no mirror of eu")),
+        matches!(&outcome, Progress::Failed { why, .. } if why.contains("eu has not reported")),
         "{outcome:?}"
     );
     assert_eq!(world.revision(US).await, at);
@@ -189,9 +181,7 @@ async fn refused_moves_and_dry_runs_change_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_record_is_rewritten() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     let us = &world.sides[US].cluster;
     let (first, at) = record(us).await;
     let delete = WriteOp::Delete { key: KEY.into() };
@@ -226,14 +216,12 @@ async fn deleted_record_is_rewritten() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_old_homes_leases_are_renewed_until_the_next_home_answers() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     let (us, lease) = (&world.sides[US].cluster, LeaseId::new(4711));
     let granted = us.lease_grant(lease, 9).await.unwrap();
     put(us, "leased", "x", lease).await;
     world.wait_caught_up(US).await;
-    // The other takes its time with the home: nobody there does, for now.
+    // The target crashes before it can take over.
     world.sides[EU].hub.hides_position.send_replace(true);
     let _lines = world.site(US).switchover("eu", false, Some(TIMEOUT));
     world
@@ -263,9 +251,7 @@ async fn the_old_homes_leases_are_renewed_until_the_next_home_answers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn added_site_is_recorded_when_the_home_restarts() {
-    let Some(world) = World::running().await else {
-        return;
-    };
+    let world = World::running().await;
     let (first, _) = record(&world.sides[US].cluster).await;
     world.sites.lock().push("ap");
     world.kill(US).await;
@@ -275,15 +261,15 @@ async fn added_site_is_recorded_when_the_home_restarts() {
     assert!(now.sites.contains_key("ap"), "{now:?}");
     let has_record =
         || matches!(&*world.sides[EU].hub.role.borrow(), Role::Standby(r) if *r == now);
-    world.eventually("eu hears of it", has_record).await;
+    world.eventually("eu has the record", has_record).await;
     let (_, refused) = finish(world.site(US).switchover("ap", true, None)).await;
     let Progress::Failed { why, .. } = &refused else {
         panic!("{refused:?}");
     };
-    assert!(why.contains("no mirror of ap"), "{why}");
+    assert!(why.contains("ap has not reported"), "{why}");
     world.write("a", "1").await;
     world.assert_parity(US).await;
-    // What eu was told of sites when it started is what it writes as it takes the home.
+    // A new home writes the site list of its own configuration.
     let outcome = world.switchover(US, EU).await;
     assert!(matches!(&outcome, Progress::Done { .. }), "{outcome:?}");
     assert_eq!(world.leads(EU).await.sites, first.sites);
@@ -293,16 +279,14 @@ async fn added_site_is_recorded_when_the_home_restarts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hub_starts_as_a_standby_while_its_etcd_is_down() {
-    let Some(mut world) = World::running().await else {
-        return;
-    };
+    let mut world = World::running().await;
     world.write("a", "1").await;
     world.assert_parity(US).await;
     world.kill(EU).await;
-    world.sides[EU].etcd.end();
+    world.sides[EU].etcd.kill(0);
     world.start(EU);
     let is_standby = || matches!(&*world.sides[EU].hub.role.borrow(), Role::Standby(r) if r.home == "us");
-    world.eventually("eu stands by", is_standby).await;
+    world.eventually("eu is a standby", is_standby).await;
     assert!(is_at(&world, EU, Stage::Reading), "{}", world.describe());
     world.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Sites whose own etcd is silent, or refuses, at the wrong moment.
+//! Sites whose own etcd fails at a critical moment.
 
 use std::sync::{
     Arc,
@@ -7,28 +7,23 @@ use std::sync::{
 
 use meridian_home::{CallError, EtcdError, Outcome, cluster::Cluster};
 use meridian_keyspace::LeaseId;
-use meridian_mirror::site::machine::Stage;
+use meridian_mirror::site::Stage;
 use meridian_mirror::site::{Loss, Progress};
 use meridian_revlog::topology::Role;
 
 use super::{
     faulty::{Fault, Faulty},
-    world::{EU, US, World, is_at, finish, put},
+    world::{EU, Moves, US, World, is_at, finish, put},
 };
 
-/// Two sites at work; the calls of that at `eu` to its own cluster go by `fault`.
-async fn with(fault: &Arc<impl Fault>) -> Option<World> {
-    let mut world = World::new().await?;
+/// Injects `fault` into eu's calls to its own cluster.
+async fn with(fault: &Arc<impl Fault>) -> World {
+    let mut world = World::new().await;
     let eu = &mut world.sides[EU].cluster;
     *eu = Cluster::new(Arc::new(Faulty(eu.home().clone(), fault.clone())), None);
-    world.start(US);
-    world.start(EU);
-    world.leads(US).await;
-    world.assert_parity(US).await;
-    Some(world)
+    world.started().await
 }
 
-/// Answers nothing while this is so.
 #[derive(Default)]
 struct Unreachable(AtomicBool);
 
@@ -42,9 +37,7 @@ impl Fault for Unreachable {
 #[tokio::test(flavor = "multi_thread")]
 async fn former_home_steps_down_while_the_new_homes_etcd_is_down() {
     let unreachable = Arc::<Unreachable>::default();
-    let Some(world) = with(&unreachable).await else {
-        return;
-    };
+    let world = with(&unreachable).await;
     world.kill(US).await;
     world.link(false);
     world.sides[US].hub.clear_records();
@@ -64,13 +57,13 @@ async fn former_home_steps_down_while_the_new_homes_etcd_is_down() {
     let roles = world.sides[US].hub.roles.lock().clone();
     let leads = |role: &Role| matches!(role, Role::Leading(_) | Role::Paused(_));
     assert!(!roles.iter().any(leads), "{roles:?}");
-    assert!(world.sides[EU].hub.leads().is_none(), "it knows no more");
+    assert!(world.sides[EU].hub.leads().is_none());
     unreachable.0.store(false, Ordering::Release);
     assert_eq!(world.leads(EU).await, taken);
     world.stop().await;
 }
 
-/// Revokes no lease while it is busy; renewals since it first refused that.
+/// Rejects lease revocations while busy, and counts the renewals after the first rejection.
 #[derive(Default)]
 struct Busy {
     is_busy: AtomicBool,
@@ -99,9 +92,7 @@ impl Fault for Busy {
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_are_renewed_while_promotion_keeps_failing() {
     let busy = Arc::<Busy>::default();
-    let Some(world) = with(&busy).await else {
-        return;
-    };
+    let world = with(&busy).await;
     let (us, lease) = (&world.sides[US].cluster, LeaseId::new(4711));
     us.lease_grant(lease, 900).await.unwrap();
     put(us, "leased", "x", lease).await;

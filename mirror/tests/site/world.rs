@@ -1,7 +1,6 @@
 //! Two sites, `us` and `eu`, and clients that write wherever the home is.
 
 use std::{
-    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -16,14 +15,15 @@ use meridian_home::{
     remote::{RemoteConfig, RemoteHome},
 };
 use meridian_keyspace::{Commit, KeyRange, LeaseId, Record, Revision};
-use meridian_mirror::site::machine::Stage;
+use meridian_mirror::site::Stage;
 use meridian_mirror::{
     Standby,
     reserved::GUARD,
-    site::{Progress, SiteConfig, SiteError, SiteHandle, SiteStatus},
+    site::{Loss, MoveRequest, Progress, SiteConfig, SiteHandle, SiteStatus, StateError},
 };
 use meridian_revlog::{Log, topology::{KEY, Topology}};
 use meridian_runtime::TaskGroup;
+use meridian_testkit::{Etcd, Release};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::{
@@ -32,17 +32,13 @@ use tokio::{
 };
 
 use super::{
-    etcd::{Etcd, binary},
     hub::{FakeHub, HubHandle, Network},
 };
 
-/// No wait of a test is longer.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How often a level is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Between two writes of one client: a mirror in a build without optimization keeps up with a few.
+/// Slow enough for a mirror in a debug build to keep up.
 const WRITE_INTERVAL: Duration = Duration::from_millis(8);
 
 pub(super) const US: usize = 0;
@@ -52,7 +48,7 @@ const NAMES: [&str; 2] = ["us", "eu"];
 /// One site: its cluster, its hub, and its driver while it runs.
 pub(super) struct Side {
     pub(super) cluster: Cluster,
-    /// The same over a connection of the clients' own.
+    /// A separate connection for clients.
     clients: Cluster,
     pub(super) hub: Arc<FakeHub>,
     pub(super) state: TempDir,
@@ -60,57 +56,55 @@ pub(super) struct Side {
     pub(super) etcd: Etcd,
 }
 
-/// Both.
 pub(super) struct World {
     pub(super) sides: [Side; 2],
-    /// How long drivers that are started wait for another's word.
+    /// Applies to sites that start later, like `sites`.
     pub(super) peer_wait: Mutex<Duration>,
-    /// The sites that drivers that are started know.
     pub(super) sites: Mutex<Vec<&'static str>>,
-    /// Who the drivers are, and the clients of their hubs: nobody where authentication is off.
     user: Option<Credentials>,
     network: Arc<Network>,
     tasks: TaskGroup,
 }
 
 impl World {
-    /// Two empty clusters and no driver; none if there is no etcd.
-    pub(super) async fn new() -> Option<Self> {
+    /// Starts two empty clusters, but not their sites.
+    pub(super) async fn new() -> Self {
         Self::of(None).await
     }
 
-    /// The same; of a user, authentication is on, and so is lockout.
-    pub(super) async fn of(user: Option<Credentials>) -> Option<Self> {
-        let binary = binary()?;
+    /// A user enables authentication and lockout.
+    pub(super) async fn of(user: Option<Credentials>) -> Self {
         let tasks = TaskGroup::root("world");
         let network = Arc::new(Network {
             is_up: watch::Sender::new(true),
             was_cut: watch::Sender::new(false),
         });
-        let sides = [
-            side((&binary, user.as_ref()), NAMES[US], &network, &tasks).await,
-            side((&binary, user.as_ref()), NAMES[EU], &network, &tasks).await,
-        ];
+        let start = |at: usize| side(user.as_ref(), NAMES[at], &network, &tasks);
+        let sides: [Side; 2] = tokio::join!(start(US), start(EU)).into();
         FakeHub::pair(&sides[US].hub, &sides[EU].hub);
         let peer_wait = Mutex::new(Duration::from_millis(300));
-        Some(Self {
+        Self {
             sides,
             peer_wait,
             sites: Mutex::new(NAMES.to_vec()),
             user,
             network,
             tasks,
-        })
+        }
     }
 
-    /// The same, with both drivers at work and a mirror that follows.
-    pub(super) async fn running() -> Option<Self> {
-        let world = Self::new().await?;
+    pub(super) async fn running() -> Self {
+        Self::new().await.started().await
+    }
+
+    /// Starts both sites, and waits until `eu` mirrors `us`.
+    pub(super) async fn started(self) -> Self {
+        let world = self;
         world.start(US);
         world.start(EU);
         world.leads(US).await;
         world.assert_parity(US).await;
-        Some(world)
+        world
     }
 
     pub(super) fn config(&self, at: usize) -> SiteConfig {
@@ -133,7 +127,7 @@ impl World {
         self.try_start(at).unwrap();
     }
 
-    pub(super) fn try_start(&self, at: usize) -> Result<(), SiteError> {
+    pub(super) fn try_start(&self, at: usize) -> Result<(), StateError> {
         let side = &self.sides[at];
         let tasks = self.tasks.child(NAMES[at]);
         let hub = Arc::new(HubHandle(side.hub.clone()));
@@ -147,7 +141,7 @@ impl World {
         Ok(())
     }
 
-    /// Ends a driver as a crash does: nothing is waited for.
+    /// Stops a site abruptly, like a crash.
     pub(super) async fn kill(&self, at: usize) {
         let running = self.sides[at].running.lock().take();
         if let Some((_, tasks)) = running {
@@ -187,16 +181,15 @@ impl World {
         }
     }
 
-    /// Waits until a site leads; its record.
+    /// Waits until a site leads, and returns its record.
     pub(super) async fn leads(&self, at: usize) -> Topology {
         let hub = &self.sides[at].hub;
         self.eventually(NAMES[at], || hub.leads().is_some()).await;
         hub.leads().unwrap()
     }
 
-    /// A connection of one's own to a cluster, as a user there.
     pub(super) fn as_user(&self, at: usize, user: Credentials) -> Cluster {
-        let config = RemoteConfig::of(std::slice::from_ref(&self.sides[at].etcd.url));
+        let config = RemoteConfig::of(self.sides[at].etcd.endpoints());
         Cluster::new(
             RemoteHome::connect(config, &self.tasks).unwrap(),
             Some(user),
@@ -211,15 +204,15 @@ impl World {
     pub(super) async fn wait_caught_up(&self, home: usize) {
         let at = self.revision(home).await;
         let caught_up = || self.site(1 - home).position() >= at;
-        self.eventually("the other site is level", caught_up).await;
+        self.eventually("the other site has caught up", caught_up).await;
     }
 
-    /// Waits until the other site has all that `home` has, and compares them whole.
+    /// Waits until the standby has caught up, and compares all keys and revisions.
     pub(super) async fn assert_parity(&self, home: usize) -> Revision {
         let other = 1 - home;
         let at = self.revision(home).await;
         let caught_up = || self.site(other).position() >= at;
-        self.eventually("the other site is level", caught_up).await;
+        self.eventually("the other site has caught up", caught_up).await;
         let (one, two) = (&self.sides[home].cluster, &self.sides[other].cluster);
         assert_eq!(records(one, at).await, records(two, at).await);
         let (ours, theirs) = (commits(one, at).await, commits(two, at).await);
@@ -230,12 +223,11 @@ impl World {
         at
     }
 
-    /// A client's write that is acknowledged.
     pub(super) async fn write(&self, key: &str, value: &str) -> Revision {
         self.try_write(key, value).await.unwrap()
     }
 
-    /// A client's write: waits until a hub lets it in.
+    /// Writes through whichever hub accepts writes first.
     async fn try_write(&self, key: &str, value: &str) -> Result<Revision, CallError> {
         let deadline = Instant::now() + TIMEOUT;
         self.sides.iter().for_each(|side| side.hub.waits(true));
@@ -254,7 +246,6 @@ impl World {
         try_put(&side.clients, key, value, LeaseId::NONE).await
     }
 
-    /// Moves the home; how it ended.
     pub(super) async fn switchover(&self, from: usize, to: usize) -> Progress {
         finish(self.site(from).switchover(NAMES[to], false, None))
             .await
@@ -267,27 +258,54 @@ impl World {
     }
 }
 
-/// All lines of a move: the steps, and how it ended.
+/// Shorthands for [`SiteHandle::begin`].
+pub(super) trait Moves {
+    fn switchover(&self, to: &str, dry_run: bool, pause: Option<Duration>) -> Output;
+    fn failover(&self, accept_loss: Option<Loss>, dry_run: bool) -> Output;
+}
+
+type Output = mpsc::Receiver<Progress>;
+
+impl Moves for SiteHandle {
+    fn switchover(&self, to: &str, dry_run: bool, max_pause: Option<Duration>) -> Output {
+        let request = MoveRequest::Switchover { to: to.to_owned(), max_pause, allow_direct_writes: false };
+        self.begin(request, dry_run)
+    }
+
+    fn failover(&self, accept_loss: Option<Loss>, dry_run: bool) -> Output {
+        let force = false;
+        self.begin(MoveRequest::Failover { accept_loss, force }, dry_run)
+    }
+}
+
+/// Also creates the direct client `app`, whose role starts with a leftover permission.
+fn enable_auth(etcd: &Etcd) {
+    for command in ["role add root", "user add root:secret", "user grant-role root root", "role add meridian-direct", "role grant-permission meridian-direct readwrite a z", "user add app:secret", "user grant-role app meridian-direct", "auth enable"] {
+        etcd.etcdctl(&Vec::from_iter(command.split(' '))).unwrap();
+    }
+}
+
+/// Waits for a move to end, and returns its steps and its outcome.
 pub(super) async fn finish(mut lines: mpsc::Receiver<Progress>) -> (Vec<String>, Progress) {
     let mut steps = Vec::new();
     loop {
         match timeout(TIMEOUT, lines.recv()).await.unwrap().unwrap() {
-            Progress::Step { text, .. } => steps.push(text),
+            Progress::Step(step) => steps.push(step.text),
             end @ (Progress::Done { .. } | Progress::Failed { .. }) => return (steps, end),
         }
     }
 }
 
 async fn side(
-    (binary, user): (&Path, Option<&Credentials>),
+    user: Option<&Credentials>,
     region: &'static str,
     network: &Arc<Network>,
     tasks: &TaskGroup,
 ) -> Side {
-    let etcd = Etcd::start(&binary.to_owned());
+    let etcd = Etcd::single(Release::newest().unwrap()).await.unwrap();
     let config = RemoteConfig {
         credentials: user.cloned(),
-        ..RemoteConfig::of(std::slice::from_ref(&etcd.url))
+        ..RemoteConfig::of(etcd.endpoints())
     };
     let home = RemoteHome::connect(config, tasks).unwrap();
     let deadline = Instant::now() + TIMEOUT;
@@ -295,11 +313,11 @@ async fn side(
         assert!(Instant::now() < deadline, "{error}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    if let Some(user) = user {
-        super::lockout::enable(&etcd, user);
+    if user.is_some() {
+        enable_auth(&etcd);
     }
     let home: Arc<dyn Home> = home;
-    let config = RemoteConfig::of(std::slice::from_ref(&etcd.url));
+    let config = RemoteConfig::of(etcd.endpoints());
     let clients = RemoteHome::connect(config, tasks).unwrap();
     Side {
         clients: Cluster::new(clients, user.cloned()),
@@ -368,7 +386,7 @@ pub(super) async fn record(cluster: &Cluster) -> (Topology, Revision) {
     (read, record.mod_revision())
 }
 
-/// Clients that write on and on, and what was acknowledged to them.
+/// Clients that write continuously and record the acknowledgements.
 pub(super) struct Writers {
     stop: Arc<AtomicBool>,
     writes: Arc<AtomicU64>,
@@ -389,7 +407,7 @@ impl Writers {
                     let number = writes.fetch_add(1, Ordering::AcqRel);
                     let key = format!("k{:02}", number % 50);
                     let value = format!("v{number}");
-                    // Of one whose outcome is unknown nothing was promised.
+                    // Nothing is guaranteed for a write that failed.
                     if let Ok(at) = world.try_write(&key, &value).await {
                         let acked: &Mutex<Vec<(String, Revision)>> = &acked;
                         acked.lock().push((format!("{key}={value}"), at));
@@ -410,7 +428,7 @@ impl Writers {
         self.acked.lock().len()
     }
 
-    /// Stops them; each acknowledged write is in `cluster`, at the revision that its client was told.
+    /// Stops the clients, and checks that `cluster` has every acknowledged write at its revision.
     pub(super) async fn end(self, cluster: &Cluster) -> usize {
         self.stop.store(true, Ordering::Release);
         for task in self.tasks {
@@ -437,7 +455,6 @@ fn key_value(record: &Record) -> String {
     format!("{}={}", text(fields.key), text(fields.value))
 }
 
-/// Whether a site is at a stage.
 pub(super) fn is_at(world: &World, at: usize, stage: Stage) -> bool {
     world.status(at).stage == stage
 }

@@ -1,11 +1,8 @@
-//! The links of `meridian dev`: the same hub and the same QUIC as in production, on loopback, with
-//! the distance emulated in the path.
-//!
-//! Certificates are made anew at each start, in the development folder.
+//! The links of `meridian dev`: real QUIC on loopback with a simulated delay, and new certificates at each
+//! start.
 
 use std::{
-    net::{Ipv4Addr, SocketAddr},
-    path::Path as FilePath,
+    path::Path,
     sync::Arc,
     time::Duration,
 };
@@ -15,32 +12,26 @@ use meridian_delegate::{Congestion, Hub, HubConfig, Node, LinkConfig, NodeConfig
 use meridian_home::embedded::EmbeddedHome;
 use meridian_runtime::TaskGroup;
 
-use super::path::DelayProxy;
+use super::wan::{self, ANY_PORT};
 use crate::{
     pki::{Existing, CaDirectory, NODE_DAYS, NodeFiles, Privilege, Subject},
     wire::Upstream,
 };
 
-/// Coded log that a region keeps: as a node's default.
 const WINDOW_BYTES: usize = 64 << 20;
 
-/// Any free port of this machine alone.
-const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-
-/// Makes the links of regions.
 pub(super) struct Links {
-    folder: CaDirectory,
+    authority: CaDirectory,
     tasks: TaskGroup,
 }
 
 impl Links {
-    /// Founds an authority in `dir`.
-    pub(super) fn found(dir: &FilePath, tasks: TaskGroup) -> Result<Self> {
-        let folder = CaDirectory::create(&dir.join("pki"), Existing::Replace)?;
-        Ok(Self { folder, tasks })
+    /// Creates a CA in `dir`.
+    pub(super) fn new(dir: &Path, tasks: TaskGroup) -> Result<Self> {
+        let authority = CaDirectory::create(&dir.join("pki"), Existing::Replace)?;
+        Ok(Self { authority, tasks })
     }
 
-    /// The hub of the region beside `home`.
     pub(super) fn hub(&self, region: &str, home: Arc<EmbeddedHome>) -> Result<Upstream> {
         let (me, link) = self.identity(region, Privilege::Hub)?;
         let config = HubConfig {
@@ -53,7 +44,6 @@ impl Links {
         Ok(Upstream::of_hub(Arc::new(hub)))
     }
 
-    /// A region that is `round_trip` away from `hub`.
     pub(super) async fn region(
         &self,
         region: &str,
@@ -64,35 +54,33 @@ impl Links {
             anyhow::bail!("only a hub can be linked to");
         };
         let (me, link) = self.identity(region, Privilege::Node)?;
-        let path = DelayProxy::open(hub.local_addr(), round_trip / 2, &self.tasks);
-        let path = path.await.context("open the emulated path")?;
+        let proxy = wan::start(ANY_PORT, hub.local_addr(), round_trip / 2, &self.tasks).await?;
         let config = NodeConfig {
             me,
-            hubs: vec![path.address().to_string()],
+            hubs: vec![proxy.to_string()],
             listen: ANY_PORT,
             advertise: None,
             link,
             window_bytes: WINDOW_BYTES,
         };
         let node = Node::start(config, &self.tasks).context("start the link")?;
-            // Other regions measure as far to here as the hub is.
-            let path = DelayProxy::open(node.local_addr(), round_trip / 2, &self.tasks);
-            let path = path.await.context("open the emulated path")?;
-            node.set_rtt_address(path.address().to_string());
+            // Other regions measure the same round trip to this one.
+            let proxy = wan::start(ANY_PORT, node.local_addr(), round_trip / 2, &self.tasks);
+            node.set_rtt_address(proxy.await?.to_string());
         Ok(Upstream::of_node(node))
     }
 
-    fn identity(&self, region: &str, right: Privilege) -> Result<(NodeName, LinkConfig)> {
+    fn identity(&self, region: &str, privilege: Privilege) -> Result<(NodeName, LinkConfig)> {
         let node = NodeName {
             region: region.to_owned(),
             name: format!("dev-{region}"),
         };
         let subject = Subject {
             node: node.clone(),
-            privilege: right,
+            privilege,
             days: NODE_DAYS,
         };
-        let NodeFiles { ca, cert, key } = self.folder.issue(&subject, Existing::Replace)?;
+        let NodeFiles { ca, cert, key } = self.authority.issue(&subject, Existing::Replace)?;
         let link = LinkConfig {
             crl: None,
             ca,

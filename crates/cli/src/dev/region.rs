@@ -2,13 +2,14 @@
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
-    time::Duration,
+    path::PathBuf, sync::Arc, time::Duration,
 };
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Error, Result, anyhow, ensure};
 use clap::Args;
 use meridian_engine::EngineConfig;
 use meridian_gateway_etcd::ApiConfig;
+use meridian_home::{embedded::{EmbeddedConfig, EmbeddedHome}};
 use meridian_runtime::{
     TaskGroup, accept,
     admin::{self, Access, AdminServer, Listener},
@@ -20,25 +21,23 @@ use crate::wire::{
     ConsulPlan, ConsulPorts, EtcdPlan, Gateway, GatewayPlan, GatewayView, MirrorView, Upstream, named,
 };
 
-/// A replica within this staleness is ready: many times the probe's interval and the round trip.
 const READY_STALENESS: Duration = Duration::from_secs(10);
 
-const US: &str = "127.0.0.1:2379";
-const EU: &str = "127.0.0.1:12379";
-const AP: &str = "127.0.0.1:22379";
+const US: SocketAddr = loopback(2379);
+const EU: SocketAddr = loopback(12_379);
+const AP: SocketAddr = loopback(22_379);
 
-/// Where Consul's HTTP is when etcd is where it usually is; DNS is a hundred ports above.
-const CONSUL: [u16; 3] = [8500, 18_500, 28_500];
-const DNS_ABOVE: u16 = 100;
+const fn loopback(port: u16) -> SocketAddr {
+    SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), port)
+}
 
-/// Where the regions listen.
 #[derive(Args)]
 pub(super) struct RegionPorts {
     /// etcd client address of region us
-    #[arg(long, value_name = "ADDRESS", default_value = US)]
+    #[arg(long, value_name = "ADDRESS", default_value_t = US)]
     us_listen: SocketAddr,
     /// etcd client address of region eu
-    #[arg(long, value_name = "ADDRESS", default_value = EU)]
+    #[arg(long, value_name = "ADDRESS", default_value_t = EU)]
     eu_listen: SocketAddr,
     /// etcd client address of region ap [default: 127.0.0.1:22379, or any free port if --us-listen or
     /// --eu-listen is given]
@@ -78,165 +77,66 @@ pub(super) struct Ports {
 }
 
 impl RegionPorts {
-    /// Opens all six: those of us, of eu, of ap.
     pub(super) fn open(&self) -> Result<[Ports; 3]> {
-        let Self {
-            us_listen,
-            eu_listen,
-            ap_listen,
-            us_admin,
-            eu_admin,
-            ap_admin,
-            us_consul,
-            eu_consul,
-            ap_consul,
-            allow_plaintext,
-        } = *self;
-        let ap_listen = ap_listen.unwrap_or_else(|| self.usual_ap());
-        let open = [
-            (
-                "us",
-                us_listen,
-                us_admin.unwrap_or(beside(us_listen, US)),
-                consul(us_consul, us_listen, US, CONSUL[0]),
-            ),
-            (
-                "eu",
-                eu_listen,
-                eu_admin.unwrap_or(beside(eu_listen, EU)),
-                consul(eu_consul, eu_listen, EU, CONSUL[1]),
-            ),
-            (
-                "ap",
-                ap_listen,
-                ap_admin.unwrap_or(beside(ap_listen, AP)),
-                consul(ap_consul, ap_listen, AP, CONSUL[2]),
-            ),
-        ]
-        .map(|(region, etcd, admin, (http, dns))| {
-            let flag = format!("--{region}-consul");
-            let bind = |flag: &str, address, restriction| {
-                check_loopback(flag, address, restriction)?;
-                named(flag, accept::bind(address))
-            };
-            let clients = (!allow_plaintext).then_some("use 127.0.0.1 or pass --allow-plaintext");
-            (
-                bind(&format!("--{region}-listen"), etcd, clients),
-                bind(&format!("--{region}-admin"), admin, Some("use 127.0.0.1")),
-                check_loopback(&flag, http, clients)
-                    .and_then(|()| ConsulPorts::open(http, Some(dns), [&flag, &flag])),
-            )
-        });
-        let problems: Vec<&str> = open
-            .iter()
-            .flat_map(|(etcd, admin, consul)| {
-                [
-                    etcd.as_ref().err(),
-                    admin.as_ref().err(),
-                    consul.as_ref().err(),
-                ]
-            })
-            .flatten()
-            .map(String::as_str)
-            .collect();
-        if !problems.is_empty() {
-            bail!("{}", problems.join("\nerror: "));
-        }
-        let [us, eu, ap] = open.map(|(etcd, admin, consul)| {
-            anyhow::Ok(Ports {
-                etcd: etcd.map_err(|error| anyhow!(error))?,
-                admin: admin.map_err(|error| anyhow!(error))?,
-                consul: consul.map_err(|error| anyhow!(error))?,
-            })
-        });
-        Ok([us?, eu?, ap?])
+        let is_default = (self.us_listen, self.eu_listen) == (US, EU);
+        let ap = self.ap_listen.unwrap_or(if is_default { AP } else { loopback(0) });
+        Ok([
+            self.bind("us", US, self.us_listen, self.us_admin, self.us_consul)?,
+            self.bind("eu", EU, self.eu_listen, self.eu_admin, self.eu_consul)?,
+            self.bind("ap", AP, ap, self.ap_admin, self.ap_consul)?,
+        ])
     }
 
-    /// Where ap listens unless told: two of us on one machine get on when the others were told.
-    fn usual_ap(&self) -> SocketAddr {
-        let told = self.us_listen.to_string() != US || self.eu_listen.to_string() != EU;
-        let usual: SocketAddr = AP.parse().expect("the constant is an address");
-        match told {
-            true => SocketAddr::new(usual.ip(), 0),
-            false => usual,
+    /// A region whose etcd address is not the default uses free ports, so that two instances can run.
+    fn bind(&self, region: &str, default: SocketAddr, etcd: SocketAddr, admin: Option<SocketAddr>, consul: Option<SocketAddr>) -> Result<Ports> {
+        let offset = default.port() - US.port();
+        let port = |in_us| if etcd == default { in_us + offset } else { 0 };
+        let admin = admin.unwrap_or(loopback(port(2378)));
+        let http = consul.unwrap_or(SocketAddr::new(etcd.ip(), port(8500)));
+        let mut dns = http;
+        if http.port() != 0 {
+            dns.set_port(http.port().saturating_add(100));
         }
+        let checked_flag = |name, address: SocketAddr| {
+            let (is_allowed, fix) = match name {
+                "admin" => (false, "use 127.0.0.1"),
+                _ => (self.allow_plaintext, "use 127.0.0.1 or pass --allow-plaintext"),
+            };
+            ensure!(is_allowed || address.ip().to_canonical().is_loopback(), "--{region}-{name}: {address} is reachable from other machines and has no TLS; {fix}");
+            Ok(format!("--{region}-{name}"))
+        };
+        let bind = |name, at| named(&checked_flag(name, at)?, accept::bind(at)).map_err(Error::msg);
+        let (etcd, admin) = (bind("listen", etcd)?, bind("admin", admin)?);
+        let flag = checked_flag("consul", http)?;
+        let consul = ConsulPorts::open(http, Some(dns), [&flag, &flag]).map_err(Error::msg)?;
+        Ok(Ports { etcd, admin, consul })
     }
 }
 
 impl Ports {
-    /// The URL for clients.
     pub(super) fn client_url(&self) -> Result<String> {
-        Ok(format!(
-            "http://{}",
-            self.etcd.local_addr().context("look at the open port")?
-        ))
+        Ok(format!("http://{}", self.etcd.local_addr()?))
     }
 }
 
-/// Rejects a non-loopback address if there is a `restriction`, whose text suggests the fix.
-fn check_loopback(
-    flag: &str,
-    address: SocketAddr,
-    restriction: Option<&str>,
-) -> Result<(), String> {
-    match restriction {
-        Some(fix) if !address.ip().to_canonical().is_loopback() => Err(format!(
-            "{flag}: {address} is reachable from other machines and has no TLS; {fix}"
-        )),
-        Some(_) | None => Ok(()),
-    }
-}
-
-/// The admin address that goes with `listen`: the port below it if that is the `usual` one, so
-/// that it can be remembered; any free port otherwise, so that two of us get on.
-fn beside(listen: SocketAddr, usual: &str) -> SocketAddr {
-    let port = if listen.to_string() == usual {
-        listen.port() - 1
-    } else {
-        0
-    };
-    SocketAddr::from((Ipv4Addr::LOCALHOST, port))
-}
-
-/// Consul's HTTP and DNS addresses of a region: as told, the usual ones if etcd is where it usually
-/// is, any free ones otherwise.
-fn consul(
-    told: Option<SocketAddr>,
-    listen: SocketAddr,
-    usual: &str,
-    port: u16,
-) -> (SocketAddr, SocketAddr) {
-    let at = |port| SocketAddr::new(listen.ip(), port);
-    let http = told.unwrap_or(at(if listen.to_string() == usual { port } else { 0 }));
-    let dns = match http.port() {
-        0 => 0,
-        port => port.saturating_add(DNS_ABOVE),
-    };
-    (http, SocketAddr::new(http.ip(), dns))
-}
-
-/// What a region is made from.
 pub(super) struct RegionPlan {
     pub(super) name: &'static str,
     pub(super) ports: Ports,
-    /// Its way to the home and the log.
     pub(super) upstream: Upstream,
-    /// How often quiet watches are told how far they have come.
     pub(super) progress_interval: Duration,
-    /// The mirror beside it, if this is the standby's region.
     pub(super) mirror: Option<MirrorView>,
 }
 
 /// A running region.
 pub(super) struct Region {
     pub(super) name: &'static str,
-    listen: SocketAddr,
+    pub(super) listen: SocketAddr,
+    pub(super) admin_address: SocketAddr,
     gateway: Gateway,
     admin: AdminServer,
 }
 
 impl Region {
-    /// Starts it.
     pub(super) fn start(plan: RegionPlan, metrics: &Metrics, root: &TaskGroup) -> Result<Self> {
         let RegionPlan {
             name,
@@ -251,7 +151,7 @@ impl Region {
             admin,
             consul,
         } = ports;
-        let listen = etcd.local_addr().context("look at the open port")?;
+        let (listen, admin_address) = (etcd.local_addr()?, admin.local_addr()?);
         let plan = GatewayPlan {
             limits: Default::default(),
             engine: EngineConfig {
@@ -280,6 +180,7 @@ impl Region {
         Ok(Self {
             name,
             listen,
+            admin_address,
             gateway,
             admin,
         })
@@ -289,32 +190,27 @@ impl Region {
         self.gateway.view()
     }
 
-    /// Where its Consul door listens, for HTTP and for DNS.
-    pub(super) fn consul(&self) -> Option<(SocketAddr, Option<SocketAddr>)> {
-        self.view().consul()
-    }
-
-    /// Where its door listens.
-    pub(super) fn listen(&self) -> SocketAddr {
-        self.listen
-    }
-
-    /// Where its admin port is.
-    pub(super) fn admin(&self) -> SocketAddr {
-        self.admin
-            .address()
-            .expect("it was started on a TCP listener")
-    }
-
-    /// Stops its gateway; whether everything has ended. The admin port is left to the caller, to be
-    /// the last that stops.
+    /// Returns whether the gateway stopped cleanly, and the admin port, which must stop last.
     pub(super) async fn stop(self, drain: Duration) -> (bool, AdminServer) {
-        let Self {
-            name: _,
-            listen: _,
-            gateway,
-            admin,
-        } = self;
-        (gateway.stop(drain).await, admin)
+        (self.gateway.stop(drain).await, self.admin)
     }
+}
+
+pub(super) async fn open_home(
+    dir: PathBuf,
+    client_urls: Vec<String>,
+    tasks: &TaskGroup,
+) -> Result<Arc<EmbeddedHome>> {
+    let config = EmbeddedConfig {
+        dir,
+        name: "dev".to_owned(),
+        client_urls,
+    };
+    let tasks = tasks.clone();
+    let opened = tokio::task::spawn_blocking(move || EmbeddedHome::open(config, &tasks)).await;
+    // Flattened, because the message already includes its source.
+    let home = opened
+        .context("open the home")?
+        .map_err(|error| anyhow!("--dir: {error}"))?;
+    Ok(home)
 }

@@ -1,7 +1,5 @@
-//! `meridian dev --tour`: the story of a home that moves, played with real parts on this machine.
-//!
-//! Three sites, each with an embedded cluster; writers, watches, moves and losses are real, and every line says
-//! what was seen. It ends by itself; the data is in a folder that is removed.
+//! `meridian dev --tour`: demonstrates a switchover, a failover and a rebuild on three real sites in one
+//! process.
 
 mod clients;
 mod world;
@@ -16,38 +14,29 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::{
-    Exit,
-    moving::lines::Line,
-    show,
-    signals::Signals,
+    command::{Exit, Signals, show},
+    moving::{self, protocol::Line},
     status::fetch,
-    wire::{self, AskedMove, COMPONENT_STOP_TIMEOUT},
+    wire::{self, COMPONENT_STOP_TIMEOUT},
 };
-use clients::{Watch, Writer, put};
-use world::{REGIONS, World};
+use clients::{COUNTER, Watch, Writer, put};
+use world::World;
 
-/// A step that takes longer has gone wrong: all together take less than a minute.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How often something is looked at again.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a writer writes before something happens to it, for the screen.
+/// How long the writer runs before the switchover.
 const WARM_UP: Duration = Duration::from_secs(1);
 
-/// Where sites are in [`REGIONS`].
+/// Indexes into the sites.
 const US: usize = 0;
 const EU: usize = 1;
 const AP: usize = 2;
 
-/// Plays it.
 pub(super) async fn run(round_trip: Duration) -> Result<Exit> {
     let mut signals = Signals::listen()?;
     let start = Instant::now();
-    let dir = tempfile::Builder::new()
-        .prefix("meridian-tour-")
-        .tempdir()
-        .context("make a folder")?;
+    let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     let root = TaskGroup::root("tour");
     let metrics = Metrics::install("tour", "tour")?;
     wire::describe_metrics();
@@ -61,7 +50,7 @@ pub(super) async fn run(round_trip: Duration) -> Result<Exit> {
     root.stop(COMPONENT_STOP_TIMEOUT).await;
     result?;
     show(&format!(
-        "\nThat was it, in {:.0} s. `meridian move --help` has the commands; docs/moving.md what they promise.",
+        "\nDone in {:.0} s. See `meridian move --help` and docs/moving.md.",
         start.elapsed().as_secs_f64()
     ));
     Ok(Exit::Success)
@@ -75,7 +64,7 @@ async fn play(
 ) -> Result<()> {
     let apart = humantime::format_duration(round_trip);
     show(&format!(
-        "Three regions, {apart} apart, each with a cluster of its own. us is home; eu and ap follow it, revision by revision."
+        "Three regions, {apart} apart, each with its own cluster. us is the home; eu and ap are standbys."
     ));
     let mut world = World::start(dir, round_trip, metrics, root).await?;
     let result = steps(&mut world).await;
@@ -86,13 +75,12 @@ async fn play(
 async fn steps(world: &mut World) -> Result<()> {
     wait_settled(world, US, &[EU, AP]).await?;
     writes_and_watches(world).await?;
-    let mut writer = Writer::start(world.sites[AP].gateway_client()?);
-    switchover(world, &mut writer).await?;
-    let lost = cut_and_fail_over(world, &mut writer).await?;
+    let writer = Writer::start(world.sites[AP].gateway_client()?);
+    switchover(world, &writer).await?;
+    let lost = cut_and_fail_over(world, &writer).await?;
     return_of_old_home(world, lost).await?;
     rebuild(world).await?;
-    let written = writer.end().await?;
-    all_equal(world, written).await
+    all_equal(world, writer.next_write().await?.written).await
 }
 
 async fn writes_and_watches(world: &World) -> Result<()> {
@@ -106,51 +94,36 @@ async fn writes_and_watches(world: &World) -> Result<()> {
         ms(start)
     ));
     for (name, mut watch) in [("eu", eu), ("ap", ap)] {
-        let (at, value) = watch.next(STEP_TIMEOUT).await?;
+        let (at, value) = watch.next().await?;
         ensure!(
             at == revision && value == "hello",
             "{name} saw {value} at {at}"
         );
         show(&format!(
-            "   {name}   its watch saw {value}: revision {at}, {} ms after the put began",
+            "   {name}   watch received {value}: revision {at}, {} ms after the put started",
             ms(start)
         ));
     }
     Ok(())
 }
 
-async fn switchover(world: &mut World, writer: &mut Writer) -> Result<()> {
-    show("\n2. Planned: the home goes from us to eu, while a client in ap writes all the time");
-    let mut watch = Watch::of(&world.sites[US].gateway_client()?, writer.key()).await?;
+async fn switchover(world: &World, writer: &Writer) -> Result<()> {
+    show("\n2. Switchover from us to eu, while a client in ap keeps writing");
+    let mut watch = Watch::of(&world.sites[US].gateway_client()?, COUNTER).await?;
     sleep(WARM_UP).await;
-    writer.longest();
-    let request = AskedMove::Switchover {
-        to: REGIONS[EU].to_owned(),
-        max_pause: None,
-        allow_direct_writes: false,
-        dry_run: false,
-    };
-    run_move(world, US, &request).await?;
+    run_move(world, US, "switchover&to=eu").await?;
     wait_settled(world, EU, &[US, AP]).await?;
-    let after = writer.written();
-    writer.wait_for(after + 1, STEP_TIMEOUT).await?;
-    let seen = watch.count_consecutive(after + 1, STEP_TIMEOUT).await?;
+    let stats = writer.next_write().await?;
+    let seen = watch.count_consecutive(stats.written).await?;
+    show(&format!("   ap   {} writes, {} refused; the longest took {:.0?}", stats.written, stats.refused, stats.longest));
     show(&format!(
-        "   ap   {} writes, {} refused; the longest took {} ms",
-        writer.written(),
-        writer.refused(),
-        writer.longest().as_millis()
-    ));
-    show(&format!(
-        "   us   its watch saw {seen} of them in a row, without a gap or an error"
+        "   us   watch received {seen} of them in order, without a gap or an error"
     ));
     Ok(())
 }
 
-async fn cut_and_fail_over(world: &mut World, writer: &mut Writer) -> Result<u64> {
-    show(
-        "\n3. Unplanned: eu's hub is gone; its cluster takes two more writes that nobody hears of",
-    );
+async fn cut_and_fail_over(world: &mut World, writer: &Writer) -> Result<u64> {
+    show("\n3. Failover: eu's hub fails, and its cluster accepts two writes that no standby gets");
     world.sites[EU].stop_hub().await;
     let client = world.sites[EU].cluster_client()?;
     let mut newest = Revision::ZERO;
@@ -159,53 +132,46 @@ async fn cut_and_fail_over(world: &mut World, writer: &mut Writer) -> Result<u64
         newest = revision;
         show(&format!("   eu   put {key}={value:?}: revision {revision}"));
     }
-    let request = AskedMove::Failover {
-        to: REGIONS[AP].to_owned(),
-        accept_loss: Some(crate::moving::loss::parse("1h").map_err(anyhow::Error::msg)?),
-        force: false,
-        dry_run: false,
-    };
     let start = Instant::now();
-    run_move(world, AP, &request).await?;
-    let after = writer.written();
-    writer.wait_for(after + 1, STEP_TIMEOUT).await?;
+    run_move(world, AP, "failover&to=ap&accept_loss=1h").await?;
+    writer.next_write().await?;
     show(&format!(
-        "   ap   writes go on {} ms after the command",
+        "   ap   writes resumed {} ms after the command",
         ms(start)
     ));
-    // A write of the client in ap may be among them, which eu took as its hub went.
+    // The lost revisions may include a last write from the client in ap.
     let status = fetch::get(&world.sites[AP].admin, "/move.json").await?;
     let status: Value = serde_json::from_str(&status)?;
     let base = status["record"]["base"].as_i64();
-    Ok((newest.get() + 1 - base.context("where the epoch of ap began")?).unsigned_abs())
+    Ok((newest.get() + 1 - base.context("ap has no topology record")?).unsigned_abs())
 }
 
 async fn return_of_old_home(world: &mut World, lost: u64) -> Result<()> {
     show(
-        "\n4. eu is back: it hears that the home has moved before it answers anybody, and tells what it alone has",
+        "\n4. eu returns, steps down before it serves a request, and lists its lost writes",
     );
     world.start_hub(EU).await?;
     wait_for_stage(world, EU, "following").await?;
     let client = world.sites[EU].gateway_client()?;
     let (_, found) = client.get(b"orphan").await?;
     ensure!(found.is_none(), "a lost write is served");
-    show("   eu   get orphan through its gateway: not there");
-    let revisions = run_move(world, EU, &AskedMove::LostTail).await?;
+    show("   eu   get orphan through its gateway: not found");
+    let revisions = run_move(world, EU, "lost-tail").await?;
     ensure!(
         revisions == lost,
-        "{revisions} revisions are told, {lost} were lost"
+        "{revisions} revisions are listed, but {lost} were lost"
     );
     Ok(())
 }
 
 async fn rebuild(world: &mut World) -> Result<()> {
-    show("\n5. eu's cluster begins anew, empty, and follows ap");
+    show("\n5. Rebuild: eu's cluster is erased and becomes a standby of ap");
     world.sites[EU].reset_cluster().await?;
     world.start_hub(EU).await?;
     let start = Instant::now();
     wait_settled(world, AP, &[US, EU]).await?;
     show(&format!(
-        "   eu   has all of it again, {} ms after its hub started",
+        "   eu   caught up {} ms after its hub started",
         ms(start)
     ));
     Ok(())
@@ -221,7 +187,7 @@ async fn all_equal(world: &World, written: u64) -> Result<()> {
             ..RangeRead::of(KeyRange::from_wire(&[0], &[0]))
         };
         let records = site.cluster_client()?.range(read).await?.records;
-        // What mirrors keep for themselves is theirs.
+        // The mirrors' own keys differ by design.
         let own = |key: &[u8]| key.starts_with(b"meridian/v1/mirror/");
         let records = records.into_iter().filter(|record| !own(record.key()));
         all.push(records.collect::<Vec<_>>());
@@ -249,7 +215,7 @@ async fn wait_for_revision(site: &world::Site, revision: Revision) -> Result<()>
     reached.with_context(|| format!("{} does not reach revision {revision}", site.region))?
 }
 
-/// Waits until one site leads and these follow, with mirrors that do.
+/// Waits until `home` leads and `others` mirror it.
 async fn wait_settled(world: &World, home: usize, others: &[usize]) -> Result<()> {
     wait_for_stage(world, home, "leading").await?;
     for other in others {
@@ -282,33 +248,26 @@ async fn wait_until(site: &world::Site, what: &str, holds: impl Fn(&Value) -> bo
         }
         ensure!(
             Instant::now() < deadline,
-            "{}: not in time: {what}; {status}",
+            "timed out waiting for {} ({what}): {status}",
             site.region
         );
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Asks a site's hub as `meridian move` does, and shows what it says; the lost revisions told.
-async fn run_move(world: &World, site: usize, request: &AskedMove) -> Result<u64> {
-    let site = &world.sites[site];
-    let path = format!("/move?{}", request.query());
-    show(&format!("   $ meridian move {}", request.words()));
-    let (mut lost, mut failed) = (0, None);
-    let mut each = |text: &str| {
-        let line: Line = serde_json::from_str(text)?;
+/// Runs a `meridian move` query against a site. Returns the number of lost revisions that it lists.
+async fn run_move(world: &World, site: usize, query: &str) -> Result<u64> {
+    let args = query.replace('&', " --").replace('=', " ");
+    show(&format!("   $ meridian move {}", args.replace('_', "-")));
+    let mut lost = 0;
+    let print = |line: &Line| {
         lost += u64::from(matches!(line, Line::Lost(_)));
-        match line.text_for_people() {
-            Ok(text) => show(&format!("   {text}")),
-            Err(why) => failed = Some(why),
-        }
+        show(&format!("   {line}"));
         Ok(())
     };
-    fetch::lines(&site.admin, &path, &mut each).await?;
-    match failed {
-        None => Ok(lost),
-        Some(why) => Err(anyhow::Error::msg(why)),
-    }
+    let query = query.parse().map_err(anyhow::Error::msg)?;
+    moving::request(&world.sites[site].admin, &query, print).await?;
+    Ok(lost)
 }
 
 fn ms(since: Instant) -> u128 {

@@ -13,7 +13,7 @@ use meridian_mirror::bootstrap::{Commands, Bootstrapped, Fetch, LocalMembers, Me
 use meridian_runtime::TaskGroup;
 
 use crate::{
-    Exit, config, runtime, show,
+    Exit, command, runtime, show,
     wire::{COMPONENT_STOP_TIMEOUT, HomeClient},
 };
 
@@ -71,7 +71,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    let Some(conf) = config::read(&options.config) else {
+    let Some(conf) = command::read_config(&options.config) else {
         return Ok(Exit::InvalidConfig);
     };
     let target = Target::of(&conf).with_context(|| {

@@ -10,7 +10,7 @@ use meridian_runtime::TaskGroup;
 
 use super::status::PATH;
 use crate::{
-    Exit, config, runtime, show,
+    Exit, command, runtime, show,
     status::fetch,
     wire::{self, COMPONENT_STOP_TIMEOUT},
 };
@@ -31,7 +31,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    let Some(conf) = config::read(&options.config) else {
+    let Some(conf) = command::read_config(&options.config) else {
         return Ok(Exit::InvalidConfig);
     };
     let Some(mirror) = conf.roles.mirror() else {

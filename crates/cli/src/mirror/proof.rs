@@ -17,7 +17,7 @@ use super::{
     verify::{self, Sight},
 };
 use crate::{
-    Exit, config, runtime, show,
+    Exit, command, runtime, show,
     status::fetch,
     wire::{self, VerifyRequest, NO_HASHKV, COMPONENT_STOP_TIMEOUT, Verification, HomeClient},
 };
@@ -61,7 +61,7 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
         continuous: options.continuous,
     };
     let conf = match &options.config {
-        Some(file) => match config::read(file) {
+        Some(file) => match command::read_config(file) {
             Some(conf) => Some(conf),
             None => return Ok(Exit::InvalidConfig),
         },

@@ -2,18 +2,14 @@
 
 use std::{net::UdpSocket, path::PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::Args;
 use meridian_conf::{Conf, Roles};
 use meridian_mirror::site::Repair;
 use meridian_runtime::TaskGroup;
 
-use crate::{
-    Exit, config, runtime, show,
-    wire::{self, COMPONENT_STOP_TIMEOUT},
-};
+use crate::{command::{Exit, show}, wire};
 
-/// Options of `move repair`.
 #[derive(Args)]
 #[command(after_help = "\
 Run this on the machine of a site's hub, as the hub's user, while the hub is stopped and its etcd is running. \
@@ -28,7 +24,7 @@ Examples:
 pub(crate) struct Options {
     /// Configuration file of this site's hub
     #[arg(long, value_name = "FILE")]
-    config: PathBuf,
+    pub(super) config: PathBuf,
     /// Region that is the home now; use the same value at every site
     #[arg(long, value_name = "REGION")]
     home: String,
@@ -37,19 +33,7 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    let Some(conf) = config::read(&options.config) else {
-        return Ok(Exit::InvalidConfig);
-    };
-    runtime().context("start the runtime")?.block_on(async {
-        let tasks = TaskGroup::root("repair");
-        let outcome = repair(options, &conf, &tasks).await;
-        tasks.stop(COMPONENT_STOP_TIMEOUT).await;
-        outcome
-    })
-}
-
-async fn repair(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
+pub(super) async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
     let (Roles::Hub { hub, .. }, Some(moving), Some(own)) = (
         &conf.roles,
         conf.roles.moving(),

@@ -1,30 +1,29 @@
-//! `meridian move survey`: asks the survivors of a cluster that lost its quorum, and tells what each
-//! has, what a rebuild would keep and lose, and the commands for either way.
-//!
-//! Invariant: it writes nowhere. Whether the cluster is rebuilt or the standby takes over is an
-//! operator's decision.
+//! `meridian move survey`: shows what each member of a cluster without a quorum has, and how to recover.
+//! It changes nothing.
 
-mod page;
-mod takeover;
+mod members;
+mod recovery;
 
-use std::path::PathBuf;
+use std::{fmt, path::PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use clap::Args;
+use futures_util::future::join_all;
+use indicatif::HumanBytes;
 use meridian_conf::Endpoint;
-use meridian_home::{
+use meridian_home::{ReadIndex, 
     cluster::Cluster,
     remote::{RemoteConfig, RemoteHome, RemoteTls},
 };
 use meridian_keyspace::Revision;
-use meridian_mirror::survey::{self, Changed, QuorumLoss, Rebuild, Survey, Verdict};
 use meridian_runtime::{TaskGroup, tls::Identity};
 use serde::Serialize;
 
-use crate::{Exit, runtime, show, wire::COMPONENT_STOP_TIMEOUT};
-use takeover::Elsewhere;
+use crate::command::{Exit, show};
+use members::{MemberState, Probe, QuorumLoss, Verdict, with_timeout};
 
-/// Options of `move survey`.
+const KEYS_SHOWN: i64 = 20;
+
 #[derive(Args)]
 #[command(after_help = "\
 Queries the members without logging in, because a login needs a quorum. A write acknowledged just \
@@ -63,118 +62,155 @@ pub(crate) struct Options {
     json: bool,
 }
 
-/// All that was found out.
 #[derive(Serialize)]
 struct Report<'a> {
-    asked: &'a [survey::Probe],
+    #[serde(rename = "asked")]
+    probes: &'a [Probe],
+    #[serde(skip)]
+    newest: &'a MemberState,
     #[serde(flatten)]
-    verdict: &'a Verdict,
+    verdict: Verdict,
     #[serde(skip_serializing_if = "Option::is_none")]
     standby_revision: Option<i64>,
-    /// Why that is not known, though it was asked for.
     #[serde(skip_serializing_if = "Option::is_none")]
     standby_error: Option<String>,
-    /// What the standby lacks, as far as live keys show it.
     #[serde(skip_serializing_if = "Option::is_none")]
     changed: Option<Result<Changed, String>>,
-    /// How to make a cluster of the newest survivor again.
     #[serde(skip_serializing_if = "Option::is_none")]
-    rebuild: Option<[survey::Procedure; 2]>,
-    /// How to let another cluster take over.
+    rebuild: Option<[recovery::Procedure; 2]>,
     #[serde(skip_serializing_if = "Option::is_none")]
     takeover: Option<Vec<String>>,
 }
 
-pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    let runtime = runtime().context("start the runtime")?;
-    runtime.block_on(async {
-        let tasks = TaskGroup::root("survey");
-        let ended = run(options, &tasks).await;
-        tasks.stop(COMPONENT_STOP_TIMEOUT).await;
-        ended
-    })
+/// Existing keys that were written after the standby's revision.
+#[derive(Serialize)]
+struct Changed {
+    keys: Vec<String>,
+    more: bool,
 }
 
-async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
-    let survivors: Vec<(String, Cluster)> = options
-        .endpoints
-        .iter()
-        .map(|endpoint| {
-            let name = endpoint.to_string();
-            anyhow::Ok((name.clone(), cluster(options, [name], tasks)?))
-        })
-        .collect::<Result<_>>()?;
-    let (surveyed, standby) = tokio::join!(survey::run(&survivors), standby(options, tasks));
-    let (standby_revision, standby_error) = match standby {
-        Ok(revision) => (revision, None),
-        Err(error) => (None, Some(format!("{error:#}"))),
-    };
-    let verdict = surveyed.verdict(standby_revision)?;
-    let (mut changed, mut rebuild, mut takeover) = (None, None, None);
-    if let Verdict::Lost(lost) = &verdict {
-        rebuild = procedures(options, &surveyed, lost);
-        takeover = Some(Elsewhere::of(&survivors[lost.newest].1).await.commands());
-        if let (Some(revision), Some(1..)) = (standby_revision, lost.standby_lacks) {
-            changed = Some(survey::changed_since(&survivors[lost.newest].1, revision).await);
+pub(super) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
+    let urls = &options.endpoints;
+    let clients = urls.chunks(1).map(|url| connect(options, url, tasks));
+    let clients: Vec<Cluster> = clients.collect::<Result<_>>()?;
+    let probes = urls.iter().zip(&clients).map(|(url, client)| members::probe(url.to_string(), client));
+    let (probes, standby) = tokio::join!(join_all(probes), standby_revision(options, tasks));
+    let standby_revision = *standby.as_ref().unwrap_or(&None);
+    let (verdict, newest) = members::evaluate(&probes, standby_revision)?;
+    let mut report = Report { probes: &probes, newest, verdict, standby_revision, standby_error: standby.err().map(|error| format!("{error:#}")), changed: None, rebuild: None, takeover: None };
+    let mut exit = Exit::Success;
+    if let Verdict::Lost(loss) = &report.verdict {
+        exit = Exit::Failure;
+        let (client, members) = (&clients[loss.newest], members::member_list(&probes));
+        let dir = options.data_dir.as_deref().unwrap_or("DATA_DIR");
+        report.rebuild = Some(recovery::rebuild(newest, members, dir));
+        report.takeover = Some(recovery::takeover(recovery::other_sites(client).await));
+        if let (Some(revision), Some(1..)) = (standby_revision, loss.standby_lacks) {
+            report.changed = Some(changed_since(client, Revision::new(revision)).await);
         }
     }
-    let report = Report {
-        asked: &surveyed.probes,
-        verdict: &verdict,
-        standby_revision: standby_revision.map(Revision::get),
-        standby_error,
-        changed,
-        rebuild,
-        takeover,
-    };
     match options.json {
-        true => show(&serde_json::to_string_pretty(&report).context("write the survey")?),
-        false => show(page::of(&report).trim_end()),
+        true => show(&serde_json::to_string_pretty(&report)?),
+        false => show(report.to_string().trim_end()),
     }
-    Ok(match verdict {
-        Verdict::Serving { .. } => Exit::Success,
-        Verdict::Lost(_) => Exit::Failure,
-    })
+    Ok(exit)
 }
 
-fn procedures(options: &Options, surveyed: &Survey, lost: &QuorumLoss) -> Option<[survey::Procedure; 2]> {
-    let state = surveyed.probes[lost.newest].answer.as_ref().ok()?;
-    let mut members = surveyed.members.iter();
-    let rebuild = Rebuild {
-        state,
-        member: members.find(|member| member.id == state.member_id),
-        data_dir: options.data_dir.as_deref(),
-    };
-    Some(rebuild.procedures())
+async fn changed_since(member: &Cluster, revision: Revision) -> Result<Changed, String> {
+    let page = with_timeout(member.changed_since(revision, KEYS_SHOWN)).await?;
+    let keys = page.records.iter().map(|record| record.key());
+    Ok(Changed { keys: keys.map(|key| key.escape_ascii().to_string()).collect(), more: page.more })
 }
 
-/// The standby's revision; none where no standby was named.
-async fn standby(options: &Options, tasks: &TaskGroup) -> Result<Option<Revision>> {
+async fn standby_revision(options: &Options, tasks: &TaskGroup) -> Result<Option<i64>> {
     match options.standby_revision {
-        Some(revision) if revision < 1 => bail!("--standby-revision: a cluster begins at 1"),
-        Some(revision) => Ok(Some(Revision::new(revision))),
-        None if options.standby.is_empty() => Ok(None),
-        None => {
-            let urls = options.standby.iter().map(ToString::to_string);
-            let header = cluster(options, urls, tasks)?.home().read_index(meridian_home::ReadIndex::Anonymous).await;
-            let header = header.context("ask the standby for its revision")?;
-            Ok(Some(header.revision))
+        Some(..1) => bail!("--standby-revision must be at least 1"),
+        None if !options.standby.is_empty() => {
+            let standby = connect(options, &options.standby, tasks)?;
+            Ok(Some(standby.home().read_index(ReadIndex::Anonymous).await?.revision.get()))
         }
+        given => Ok(given),
     }
 }
 
-fn cluster(
-    options: &Options,
-    urls: impl IntoIterator<Item = String>,
-    tasks: &TaskGroup,
-) -> Result<Cluster> {
+fn connect(options: &Options, urls: &[Endpoint], tasks: &TaskGroup) -> Result<Cluster> {
     let identity = options.cert.clone().zip(options.key.clone());
     let config = RemoteConfig {
         tls: Some(RemoteTls {
             ca: options.cacert.clone(),
             identity: identity.map(|(cert, key)| Identity { cert, key }),
         }),
-        ..RemoteConfig::of(urls)
+        ..RemoteConfig::of(urls.iter().map(Endpoint::to_string))
     };
     Ok(Cluster::new(RemoteHome::connect(config, tasks)?, None))
+}
+
+impl fmt::Display for Report<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for probe in self.probes {
+            match &probe.answer {
+                Ok(state) => writeln!(f, "{}  {}", probe.endpoint, describe_member(state))?,
+                Err(error) => writeln!(f, "{}  does not respond: {error}", probe.endpoint)?,
+            }
+        }
+        let Verdict::Lost(loss) = &self.verdict else {
+            return writeln!(f, "\nThe cluster has a quorum. No recovery is needed.");
+        };
+        writeln!(f, "\n{}", describe_quorum(loss))?;
+        let (url, revision) = (&self.probes[loss.newest].endpoint, self.newest.revision);
+        writeln!(f, "{url} has the newest data, at revision {revision}.")?;
+        for lag in &loss.behind {
+            let (url, revisions) = (&self.probes[lag.index].endpoint, lag.revisions);
+            writeln!(f, "{url} is {} entries and {revisions} revisions behind.", lag.entries)?;
+        }
+        if let Some(error) = &self.standby_error {
+            writeln!(f, "The standby's revision is unknown: {error}")?;
+        }
+        if let Some(standby) = self.standby_revision {
+            write!(f, "The standby is at revision {standby}: ")?;
+            match revision - standby {
+                0 => writeln!(f, "neither a rebuild nor a takeover loses a revision.")?,
+                lag @ 1.. => writeln!(f, "a takeover loses {lag} revisions.")?,
+                lead => writeln!(f, "a rebuild loses {} revisions.", -lead)?,
+            }
+        }
+        match &self.changed {
+            Some(Ok(Changed { keys, more })) => {
+                for key in keys {
+                    writeln!(f, "  written since: {key}")?;
+                }
+                let more = if *more { "further keys and " } else { "" };
+                writeln!(f, "  ({more}deleted keys are not shown)")?;
+            }
+            Some(Err(error)) => writeln!(f, "  cannot list their keys: {error}")?,
+            None => {}
+        }
+        for recovery::Procedure { what, commands } in self.rebuild.iter().flatten() {
+            writeln!(f, "\n{what}:\n  {}", commands.join("\n  "))?;
+        }
+        let takeover = self.takeover.as_deref().unwrap_or_default().join("\n  ");
+        writeln!(f, "\nOr let a standby take over:\n  {takeover}")
+    }
+}
+
+fn describe_member(state: &MemberState) -> String {
+    format!(
+        "{} {}, etcd {}: revision {}, committed {}, applied {}, term {}, {}, last known leader {}{}",
+        if state.is_learner { "learner" } else { "member" },
+        state.member_id, state.version, state.revision, state.committed, state.applied, state.raft_term,
+        HumanBytes(state.db_bytes.unsigned_abs()),
+        state.leader.as_deref().unwrap_or("none"),
+        String::from_iter(state.errors.iter().map(|error| format!("; {error}"))),
+    )
+}
+
+fn describe_quorum(loss: &QuorumLoss) -> String {
+    let (voters, quorum, up) = (loss.voters, loss.quorum, loss.answered);
+    if voters == 0 {
+        format!("No leader; {up} voters responded.")
+    } else if up < quorum {
+        format!("No quorum: {up} of {voters} voters responded, {quorum} are needed.")
+    } else {
+        format!("No leader, although {up} of {voters} voters responded. Check the network between them first.")
+    }
 }

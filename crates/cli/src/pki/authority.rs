@@ -1,7 +1,4 @@
-//! Makes certificates: an authority of its own, and the nodes it signs for.
-//!
-//! All keys are ECDSA P-256. It writes no file. Invariant: an [`Authority`] in hand has the key of
-//! its certificate, so what it issues is trusted by whoever trusts that certificate.
+//! Creates the CA and signs certificates and revocation lists. All keys are ECDSA P-256.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,18 +9,12 @@ use rcgen::{
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, RevokedCertParams, SanType, SerialNumber,
 };
-use rustls::{
-    RootCertStore,
-    pki_types::{CertificateDer, CertificateRevocationListDer, TrustAnchor, pem::PemObject},
-};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemObject};
 
-/// Ten years: longer than anybody keeps a development set-up.
 pub(super) const AUTHORITY_DAYS: u32 = 3650;
-
-/// The name by which we know an authority of ours again.
 const AUTHORITY_NAME: &str = "Meridian development authority";
 
-/// A certificate is good from an hour ago on, for nodes whose clocks are behind.
+/// Certificates are backdated for nodes whose clocks are behind.
 const CLOCK_SLACK: Duration = Duration::from_secs(3600);
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -34,23 +25,19 @@ const NODE_SERVER_NAME: &str = "node.meridian.internal";
 /// The TLS server name of nodes that may be hubs.
 const HUB_SERVER_NAME: &str = "hub.meridian.internal";
 
-/// What a node may be.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Privilege {
-    /// A gateway, a delegate.
+    /// A gateway or mirror.
     Node,
     /// A gateway that may access only keys with these prefixes.
     Restricted(Vec<String>),
-    /// A hub, too.
     Hub,
 }
 
-/// Whom a certificate is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Subject {
     pub(crate) node: NodeName,
     pub(crate) privilege: Privilege,
-    /// For how long it is good.
     pub(crate) days: u32,
 }
 
@@ -66,7 +53,6 @@ pub(super) struct Authority {
 }
 
 impl Authority {
-    /// A new one, with its certificate and key.
     pub(super) fn create() -> Result<(Self, Issued)> {
         let key = new_key()?;
         let params = authority_params()?;
@@ -81,22 +67,20 @@ impl Authority {
         Ok((Self { issuer }, issued))
     }
 
-    /// The one that [`Authority::create`] made.
+    /// Loads a CA that [`Authority::create`] created, and checks that the key matches the certificate.
     pub(super) fn open(files: &Issued) -> Result<Self> {
         let key = KeyPair::from_pem(&files.key).context("read the authority's key")?;
         let cert = CertificateDer::from_pem_slice(files.cert.as_bytes())
             .context("read the authority's certificate")?;
         let params = authority_params()?;
-        // We read no certificates, so we look whether this key would make the same name and key.
-        let ours = params
-            .self_signed(&key)
-            .context("try the authority's key")?;
-        let (given, ours) = (anchor(cert)?, anchor(ours.der().clone())?);
-        if given.subject != ours.subject {
-            bail!("the authority is none that `meridian pki init` made");
+        let expected = params.self_signed(&key).context("use the CA key")?;
+        let (_, expected) = x509_parser::parse_x509_certificate(expected.der())?;
+        let (_, actual) = x509_parser::parse_x509_certificate(&cert).context("parse ca.crt")?;
+        if actual.subject().as_raw() != expected.subject().as_raw() {
+            bail!("ca.crt was not created by `meridian pki init`");
         }
-        if given.subject_public_key_info != ours.subject_public_key_info {
-            bail!("the authority's key is not that of its certificate");
+        if actual.public_key().raw != expected.public_key().raw {
+            bail!("ca.key does not match ca.crt");
         }
         let issuer = Issuer::new(params, key);
         Ok(Self { issuer })
@@ -151,29 +135,23 @@ impl Authority {
         signed.context("sign the revocation list")
     }
 
-    /// A certificate for a node, with a new key.
+    /// Issues a node certificate with a new key.
     pub(super) fn issue(&self, subject: &Subject) -> Result<Issued> {
         let Subject { node, privilege, days } = subject;
         let key = new_key()?;
         let mut params = params(&node.to_string(), *days)?;
         let uri = format!("meridian://{}/{}", node.region, node.name);
-        params.subject_alt_names = vec![
-            SanType::URI(uri.try_into().context("name the node")?),
-            SanType::DnsName(NODE_SERVER_NAME.try_into().context("name the node")?),
-        ];
+        let names = &mut params.subject_alt_names;
+        names.push(SanType::URI(uri.try_into()?));
+        names.push(SanType::DnsName(NODE_SERVER_NAME.try_into()?));
         match privilege {
             Privilege::Node => {}
             Privilege::Restricted(prefixes) => {
                 for prefix in prefixes {
-                    let uri = prefix_uri(prefix.as_bytes())
-                        .try_into()
-                        .context("encode --prefix")?;
-                    params.subject_alt_names.push(SanType::URI(uri));
+                    names.push(SanType::URI(prefix_uri(prefix.as_bytes()).try_into()?));
                 }
             }
-            Privilege::Hub => params.subject_alt_names.push(SanType::DnsName(
-                HUB_SERVER_NAME.try_into().context("name the hub")?,
-            )),
+            Privilege::Hub => names.push(SanType::DnsName(HUB_SERVER_NAME.try_into()?)),
         }
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![
@@ -192,7 +170,7 @@ impl Authority {
 }
 
 fn new_key() -> Result<KeyPair> {
-    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("make a key")
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("create a key")
 }
 
 fn authority_params() -> Result<CertificateParams> {
@@ -205,20 +183,11 @@ fn authority_params() -> Result<CertificateParams> {
 
 fn params(name: &str, days: u32) -> Result<CertificateParams> {
     let mut params = CertificateParams::default();
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .context("read the clock, which is before 1970")?;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(CLOCK_SLACK);
     params.not_after = epoch + now + DAY * days;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     Ok(params)
-}
-
-/// What a verifier keeps of an authority: its name and its key.
-fn anchor(cert: CertificateDer<'_>) -> Result<TrustAnchor<'static>> {
-    let mut store = RootCertStore::empty();
-    store.add(cert).context("use the authority's certificate")?;
-    store.roots.pop().context("use the authority's certificate")
 }

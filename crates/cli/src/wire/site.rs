@@ -37,7 +37,7 @@ use tokio::{sync::watch, time::timeout};
 use super::{follow, standby};
 use super::way::{Links, Side, Upstream};
 use feed::{HomeLocation, SiteLog};
-pub(crate) use moves::{MoveQuery, MoveView, NO_HASHKV, describe_metrics};
+pub(crate) use moves::{MoveView, NO_HASHKV, describe_metrics};
 
 /// The hub and the node of a site.
 pub(crate) struct Site {

@@ -1,719 +1,249 @@
-//! The machine, model-checked: three sites with clusters, mirrors and clients, seeded, with crashes,
-//! unknown outcomes, and late, lost and doubled messages at every step. A bug planted in each
-//! invariant must be found, so that the checks can fail.
+//! Event-by-event tests of one site.
 
-mod own;
+use super::{simulation::config, *};
 
-use super::*;
-
-#[derive(Clone, Copy, PartialEq)]
-enum Bug {
-    None,
-    NoPause,
-    IgnoresPeers,
-    NoStateFile,
-    NoGuard,
-    NoRollback,
-    WrongBase,
-    ReusesSwitchoverEpoch,
-    SharedFailoverEpoch,
-    NoRewrite,
+fn at(revision: i64) -> Revision {
+    Revision::new(revision)
 }
 
-/// How careful the operator is.
-#[derive(Clone, Copy, PartialEq)]
-enum Operator {
-    /// Fails over while no move is under way alone.
-    Careful,
-    /// Fails over beside a switchover, the only one.
-    Hasty,
-    /// Fails over wherever, whatever the site has missed, and elsewhere too before that is heard of.
-    Careless,
+/// Returns site `a` as the home of epoch 1, and its record, written at revision 5.
+fn leading() -> (Machine, Topology) {
+    let mut site = Machine::new(config("a"));
+    site.apply(Event::Started(0, None));
+    site.apply(Event::Read(None, at(4)));
+    let first = match &site.apply(Event::PeersQueried)[..] {
+        [Command::Write { record, .. }] => record.clone(),
+        other => panic!("{other:?}"),
+    };
+    site.apply(Event::Wrote(WriteOutcome::Applied(at(5))));
+    site.apply(Event::Persisted(1));
+    let set_role = site.apply(Event::Promoted);
+    assert_eq!(set_role, [Command::SetRole(Role::Leading(first.clone()))]);
+    (site, first)
 }
 
-#[derive(Clone, Debug, PartialEq)]
-enum Entry {
-    Write(u64),
-    Record(Topology),
-    /// A client has deleted every key, the record among them.
-    Delete,
-}
-
-#[derive(Clone)]
-enum Message {
-    Event(usize, u64, Event),
-    Read(usize, u64),
-    Write(usize, u64, Topology, usize, Option<usize>),
-    Mirror(usize, usize, Entry, (usize, usize)),
-}
-
-struct Node {
-    site: Machine,
-    up: bool,
-    run: u64,
-    log: Vec<Entry>,
-    guard: usize,
-    guard_read: usize,
-    state: Option<Topology>,
-    reported_epoch: u64,
-    role: Role,
-    mirrors: bool,
-    drains: bool,
-    in_flight: Vec<Entry>,
-    lost: Option<usize>,
-}
-
-impl Node {
-    fn record(&self) -> Option<(Topology, usize)> {
-        let found = self.log.iter().enumerate().rev();
-        let found = found.into_iter().find_map(|(at, entry)| match entry {
-            Entry::Record(record) => Some(Some((record.clone(), at + 1))),
-            Entry::Delete => Some(None),
-            Entry::Write(_) => None,
-        });
-        found.flatten()
+fn rewrite(record: &Topology) -> Command {
+    Command::Write {
+        record: record.with_phase(Phase::Open),
+        expect: Revision::ZERO,
+        takes_over: false,
     }
-}
-
-struct World {
-    nodes: Vec<Node>,
-    net: Vec<Message>,
-    random: fastrand::Rng,
-    bug: Bug,
-    acked: Vec<u64>,
-    writes: u64,
-    failed_over: bool,
-    failovers: u64,
-    moves: u64,
-    /// Of the configuration: a site that starts may be given another one.
-    config_version: u64,
-    faults_off: bool,
-    operator: Operator,
-    left: u64,
-}
-
-const NAMES: [&str; 3] = ["a", "b", "c"];
-
-fn number(at: usize) -> Revision {
-    Revision::new(i64::try_from(at).unwrap())
-}
-
-impl World {
-    fn new(seed: u64, bug: Bug, operator: Operator) -> Self {
-        let node = |name: &str| Node {
-            site: Machine::new(versioned_config(name, 0)),
-            up: false,
-            run: 0,
-            log: Vec::new(),
-            guard: 0,
-            guard_read: 0,
-            state: None,
-            reported_epoch: 0,
-            role: Role::Unknown,
-            mirrors: false,
-            drains: false,
-            in_flight: Vec::new(),
-            lost: None,
-        };
-        let mut world = Self {
-            nodes: NAMES.iter().map(|name| node(name)).collect(),
-            net: Vec::new(),
-            random: fastrand::Rng::with_seed(seed),
-            bug,
-            acked: Vec::new(),
-            writes: 0,
-            failed_over: false,
-            failovers: 0,
-            moves: 0,
-            config_version: 0,
-            faults_off: false,
-            operator,
-            left: 0,
-        };
-        (0..3).for_each(|at| world.start(at));
-        world
-    }
-
-    fn start(&mut self, at: usize) {
-        if self.nodes[at].up {
-            return;
-        }
-        self.config_version += u64::from(!self.faults_off && self.random.u8(..4) == 0);
-        let node = &mut self.nodes[at];
-        node.up = true;
-        node.run += 1;
-        node.site = Machine::new(versioned_config(NAMES[at], self.config_version));
-        let (run, state) = (node.run, node.state.clone());
-        let seen = state.as_ref().map_or(0, |state| state.epoch);
-        self.event(at, Event::Started(seen, state));
-        self.net.push(Message::Event(at, run, Event::PeersQueried));
-    }
-
-    fn crash(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
-        node.up = false;
-        node.role = Role::Unknown;
-        (node.mirrors, node.drains) = (false, false);
-        node.in_flight.clear();
-    }
-
-    fn event(&mut self, at: usize, event: Event) {
-        if let Event::PeerRecord(record) = &event {
-            self.nodes[at].reported_epoch = self.nodes[at].reported_epoch.max(record.epoch);
-            if self.bug == Bug::IgnoresPeers {
-                return;
-            }
-        }
-        for command in self.nodes[at].site.apply(event) {
-            self.perform(at, command);
-        }
-    }
-
-    fn perform(&mut self, at: usize, command: Command) {
-        let bug = self.bug;
-        let node = &mut self.nodes[at];
-        let run = node.run;
-        let notify = |event| Message::Event(at, run, event);
-        match command {
-            Command::Read => self.net.push(Message::Read(at, run)),
-            Command::Write {
-                mut record,
-                expect,
-                takes_over,
-            } => {
-                if !self.faults_off && self.random.u8(..10) == 0 {
-                    return self.event(at, Event::Wrote(WriteOutcome::Rejected));
-                }
-                let undoes = record.phase == Phase::Open && !takes_over && expect > Revision::ZERO;
-                let is_again = !takes_over && expect == Revision::ZERO && record.turn > 0;
-                if undoes && bug == Bug::NoRollback || is_again && bug == Bug::NoRewrite {
-                    return;
-                }
-                if takes_over && bug == Bug::WrongBase {
-                    record.base += 1;
-                    record.succession.last_mut().unwrap().base += 1;
-                }
-                if takes_over && record.is_lossy() {
-                    let former = record.succession.iter().rev().nth(1).unwrap().epoch;
-                    record.epoch = match bug {
-                        Bug::ReusesSwitchoverEpoch => former + 1,
-                        Bug::SharedFailoverEpoch => record.epoch / 10_000 * 10_000,
-                        _ => record.epoch,
-                    };
-                    record.succession.last_mut().unwrap().epoch = record.epoch;
-                }
-                let guard = (takes_over && bug != Bug::NoGuard).then_some(node.guard_read);
-                let expect = usize::try_from(expect.get()).unwrap();
-                self.net
-                    .push(Message::Write(at, run, record, expect, guard));
-            }
-            Command::Persist(record) => {
-                let epoch = record.epoch;
-                let is_newer = node.state.as_ref().is_none_or(|kept| kept.epoch < epoch);
-                if is_newer && bug != Bug::NoStateFile {
-                    node.state = Some(record);
-                }
-                self.net.push(notify(Event::Persisted(epoch)));
-            }
-            Command::SetRole(Role::Paused(Topology {
-                phase: Phase::Fenced { .. },
-                ..
-            })) if bug == Bug::NoPause => {}
-            Command::SetRole(role) => node.role = role,
-            Command::Drain => node.drains = true,
-            Command::StartMirror => node.mirrors = true,
-            Command::StopMirror => {
-                node.mirrors = false;
-                self.net.push(notify(Event::MirrorStopped));
-            }
-            Command::Promote => {
-                node.mirrors = false;
-                self.net.push(notify(Event::Promoted));
-            }
-        }
-    }
-
-    fn deliver(&mut self) {
-        if self.net.is_empty() {
-            return;
-        }
-        let pick = if self.faults_off {
-            0
-        } else {
-            self.random.usize(..self.net.len())
-        };
-        let message = self.net.remove(pick);
-        if !self.faults_off && self.random.u8(..10) == 0 {
-            // An answer belongs to its call: what a doubled write is answered reaches nobody.
-            self.net.push(match message.clone() {
-                Message::Write(at, _, record, expect, guard) => {
-                    Message::Write(at, 0, record, expect, guard)
-                }
-                other => other,
-            });
-        }
-        match message {
-            Message::Event(at, run, event) if self.is_live(at, run) => self.event(at, event),
-            Message::Read(at, run) if self.is_live(at, run) => {
-                let node = &mut self.nodes[at];
-                node.guard_read = node.guard;
-                let local = node.record().map(|(record, at)| (record, number(at)));
-                let event = Event::Read(local, number(node.log.len()));
-                self.event(at, event);
-            }
-            Message::Event(..) | Message::Read(..) => {}
-            Message::Write(at, run, record, expect, guard) => {
-                self.write(at, run, (record, expect, guard));
-            }
-            Message::Mirror(at, n, entry, expect) => self.mirrored(at, n, entry, expect),
-        }
-    }
-
-    fn is_live(&self, at: usize, run: u64) -> bool {
-        self.nodes[at].up && self.nodes[at].run == run
-    }
-
-    fn write(&mut self, at: usize, run: u64, write: (Topology, usize, Option<usize>)) {
-        let is_unknown = !self.faults_off && self.random.u8(..4) == 0;
-        if is_unknown && self.random.bool() {
-            // Not taken yet: it may be taken later, when nobody waits for it.
-            let (record, expect, guard) = write;
-            self.net.push(Message::Write(at, 0, record, expect, guard));
-        } else {
-            let (record, expect, guard) = write;
-            let node = &mut self.nodes[at];
-            let matches = node.record().map_or(0, |(_, at)| at) == expect
-                && guard.is_none_or(|guard| guard == node.guard);
-            if matches {
-                let takes_over = record.epoch > 1 && record.phase == Phase::Open && {
-                    node.record()
-                        .is_some_and(|(old, _)| old.epoch < record.epoch)
-                };
-                let base = record.base;
-                node.log.push(Entry::Record(record));
-                if takes_over {
-                    node.guard = node.log.len();
-                    let is_base = base == number(node.log.len()).get();
-                    assert!(
-                        is_base || self.bug == Bug::WrongBase,
-                        "an epoch begins elsewhere"
-                    );
-                }
-            }
-            if matches && self.nodes[at].up {
-                // The driver watches the key.
-                let now = self.nodes[at].run;
-                self.net.push(Message::Read(at, now));
-            }
-            if !is_unknown && self.is_live(at, run) {
-                let revision = number(self.nodes[at].log.len());
-                let outcome = if matches {
-                    WriteOutcome::Applied(revision)
-                } else {
-                    WriteOutcome::Conflict
-                };
-                return self.event(at, Event::Wrote(outcome));
-            }
-        }
-        if self.is_live(at, run) {
-            self.event(at, Event::Wrote(WriteOutcome::Unknown));
-        }
-    }
-
-    fn source(&self, at: usize) -> Option<usize> {
-        let (Role::Standby(record) | Role::Paused(record)) = &self.nodes[at].role
-        else {
-            return None;
-        };
-        let of = match &record.phase {
-            Phase::Handed { to, .. } if to != NAMES[at] => to,
-            Phase::Handed { .. } | Phase::Open | Phase::Fenced { .. } => &record.home,
-        };
-        NAMES
-            .iter()
-            .position(|name| name == of)
-            .filter(|of| *of != at)
-    }
-
-    fn pump(&mut self, at: usize) {
-        let from = match self.source(at) {
-            Some(from) => from,
-            None if self.nodes[at].record().is_none() => 0,
-            None => return,
-        };
-        let (node, source) = (&self.nodes[at], &self.nodes[from]);
-        let n = node.log.len();
-        // A hub serves its home's log while it leads or holds.
-        let serves = matches!(source.role, Role::Leading(_) | Role::Paused(_));
-        if !node.up || !node.mirrors || !source.up || !serves || node.lost.is_some() || at == from {
-            return;
-        }
-        if source.log.len() >= n && source.log[..n] == node.log[..] {
-            let written = node.record().map_or(0, |(_, at)| at);
-            let is_known = node.guard == n || written == n;
-            if let (Some(entry), true) = (source.log.get(n).cloned(), is_known) {
-                let expect = (node.guard, written);
-                self.net.push(Message::Mirror(at, n + 1, entry, expect));
-            }
-            return;
-        }
-        // It parted from the new home: what it has from the new base on is the lost tail.
-        let newer = source.record().filter(|(record, _)| {
-            node.record()
-                .is_none_or(|(local, _)| local.epoch < record.epoch)
-        });
-        if let Some((record, _)) = newer {
-            let local = node.record().and_then(|(local, _)| record.divergence(&local));
-            let base = usize::try_from(local.map_or(1, Revision::get)).unwrap();
-            // Read at the end: what was in flight when it stood down may land later.
-            self.nodes[at].lost = Some(base);
-        }
-    }
-
-    fn mirrored(&mut self, at: usize, n: usize, entry: Entry, expect: (usize, usize)) {
-        let node = &mut self.nodes[at];
-        let written = node.record().map_or(0, |(_, at)| at);
-        if (node.guard, written) != expect {
-            return;
-        }
-        node.log.push(entry.clone());
-        node.guard = node.log.len();
-        assert_eq!(node.log.len(), n, "a mirror's revision landed elsewhere");
-        if !matches!(entry, Entry::Write(_)) && node.up {
-            let run = node.run;
-            self.net.push(Message::Read(at, run));
-        }
-    }
-
-    fn client(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
-        if node.up && matches!(node.role, Role::Leading(_)) {
-            self.writes += 1;
-            node.in_flight.push(match self.random.u8(..30) {
-                0 => Entry::Delete,
-                _ => Entry::Write(self.writes),
-            });
-        }
-    }
-
-    fn commit_write(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
-        let Some(write) = node.in_flight.pop() else {
-            return;
-        };
-        match write {
-            Entry::Write(number) => self.acked.push(number),
-            Entry::Delete | Entry::Record(_) => {
-                let run = node.run;
-                self.net.push(Message::Read(at, run));
-            }
-        }
-        node.log.push(write);
-    }
-
-    fn drain(&mut self, at: usize) {
-        let node = &self.nodes[at];
-        if !node.drains || !node.up || !node.in_flight.is_empty() {
-            return;
-        }
-        let run = node.run;
-        let here = number(node.log.len());
-        if node.site.stage == Stage::Leaving {
-            return self.net.push(Message::Event(at, run, Event::Drained(here)));
-        }
-        let record = node.record().map(|(record, _)| record.phase);
-        let Some(Phase::Fenced { to, .. }) = record else {
-            return;
-        };
-        let to = NAMES.iter().position(|name| *name == to).unwrap();
-        // A mirror tells a revision only while its cluster is a prefix of this one.
-        let copy = &self.nodes[to];
-        let is_parity = copy.up && copy.mirrors && node.log.starts_with(&copy.log);
-        let there = number(if is_parity { copy.log.len() } else { 0 });
-        self.net.push(Message::Event(at, run, Event::Drained(here)));
-        self.net
-            .push(Message::Event(at, run, Event::Mirrored(there)));
-    }
-
-    fn gossip(&mut self, from: usize, to: usize) {
-        let known = self.nodes[from].site.known.clone();
-        let local = self.nodes[from].record().map(|(record, _)| record);
-        let Some(record) = local.or(known) else {
-            return;
-        };
-        if self.nodes[from].up && self.nodes[to].up {
-            let run = self.nodes[to].run;
-            self.net.push(Message::Event(to, run, Event::PeerRecord(record)));
-        }
-    }
-
-    fn operator(&mut self, at: usize, may_fail_over: bool) {
-        if !self.nodes[at].up {
-            return;
-        }
-        // What is checked here: no move is under way when the operator fails over, and a home left
-        // behind is not told to move before it has heard. `two_moves_at_once...` is the rest.
-        let of = |world: &Self, of: usize| world.nodes[of].record().map(|(record, _)| record);
-        let epoch = |of_it: usize| of(self, of_it).map_or(0, |record| record.epoch);
-        let is_newest = (0..3).all(|other| epoch(other) <= epoch(at));
-        let is_open = |other| of(self, other).is_none_or(|record| record.phase == Phase::Open);
-        let is_idle = (0..3).all(is_open)
-            && !self
-                .net
-                .iter()
-                .any(|message| matches!(message, Message::Write(..)));
-        let is_left = self.failed_over && epoch(at) <= self.left;
-        let is_careful = self.operator == Operator::Careful;
-        if (!is_newest || is_left) && is_careful {
-            return;
-        }
-        let is_newest = is_newest || !is_careful;
-        let may_fail_over = may_fail_over && is_newest && (is_idle || !is_careful);
-        let failovers_max = match self.operator {
-            Operator::Careful | Operator::Hasty => 1,
-            Operator::Careless => 3,
-        };
-        // Nobody may at a site that is known to have parted, nor where no record has told of which log it is.
-        let node = &self.nodes[at];
-        let is_known = node.record().is_some() || node.site.deleted.is_some();
-        let is_copy =
-            node.mirrors && node.lost.is_none() && (is_known || self.operator != Operator::Careless);
-        if may_fail_over && self.failovers < failovers_max && self.moves > 0 && is_copy {
-            self.failed_over = true;
-            self.failovers += 1;
-            self.left = self.nodes[at]
-                .record()
-                .map_or(0, |(record, _)| record.epoch);
-            return self.event(at, Event::Failover);
-        }
-        if self.operator == Operator::Hasty && self.moves > 0 {
-            return;
-        }
-        self.moves += 1;
-        let to = NAMES[self.random.usize(..3)].to_owned();
-        let id = self.moves.to_string();
-        self.event(at, Event::Switchover { to, id });
-    }
-
-    fn check(&self) {
-        for node in &self.nodes {
-            if let Role::Leading(record) = &node.role {
-                assert!(
-                    record.epoch >= node.reported_epoch,
-                    "served an epoch below one it has seen"
-                );
-            }
-        }
-        let leads = |node: &&Node| node.up && matches!(node.role, Role::Leading(_));
-        let leading = self.nodes.iter().filter(leads).count();
-        assert!(
-            leading <= 1 || self.failed_over,
-            "two homes: {}",
-            self.describe()
-        );
-    }
-
-    fn run(&mut self, steps: usize, fails_over: bool) {
-        for _ in 0..steps {
-            let at = self.random.usize(..3);
-            match self.random.u8(..40) {
-                0..=15 => self.deliver(),
-                16..=19 => self.client(at),
-                20..=23 => self.commit_write(at),
-                24..=31 => self.pump(at),
-                32..=34 => self.drain(at),
-                35 => self.gossip(at, self.random.clone().usize(..3)),
-                36 if self.random.u8(..4) == 0 => self.crash(at),
-                37 => self.start(at),
-                38 => self.operator(at, fails_over),
-                39 if self.random.u8(..3) == 0 => self.event_if_up(at, Event::PauseOver),
-                _ => {}
-            }
-            self.check();
-        }
-        self.settle();
-    }
-
-    fn event_if_up(&mut self, at: usize, event: Event) {
-        if self.nodes[at].up {
-            self.event(at, event);
-        }
-    }
-
-    fn describe(&self) -> String {
-        let lines = self.nodes.iter().map(|node| {
-            let record = node
-                .record()
-                .map(|(r, at)| (r.epoch, r.home, r.phase, r.base, at));
-            format!(
-                "{:?} seen {} own {:?} guard {} len {} lost {:?} mirrors {} {:?}\n",
-                node.site.stage,
-                node.site.epoch,
-                record,
-                node.guard,
-                node.log.len(),
-                node.lost,
-                node.mirrors,
-                std::mem::discriminant(&node.role)
-            )
-        });
-        lines.collect()
-    }
-
-    fn settle(&mut self) {
-        self.faults_off = true;
-        for round in 0..400 {
-            for at in 0..3 {
-                self.start(at);
-                self.commit_write(at);
-                self.pump(at);
-                self.drain(at);
-                if round % 50 == 49 {
-                    self.event(at, Event::PauseOver);
-                }
-                self.gossip(at, (at + 1 + round % 2) % 3);
-            }
-            while self.net.len() > 3 {
-                self.deliver();
-            }
-            self.check();
-        }
-        let leads = |node: &&Node| matches!(node.role, Role::Leading(_));
-        let leading: Vec<_> = self.nodes.iter().filter(leads).collect();
-        assert_eq!(leading.len(), 1, "a move is half done: {}", self.describe());
-        let home = leading[0];
-        let sites = home.record().map(|(record, _)| record.sites);
-        assert!(sites.is_some(), "half done: the home has no record");
-        assert_eq!(sites.as_ref(), Some(&home.site.config.sites));
-        let tail = |node: &Node| node.lost.map(|base| node.log[base - 1..].to_vec());
-        let reported: Vec<Entry> = self.nodes.iter().filter_map(tail).flatten().collect();
-        for write in &self.acked {
-            let is_there = home.log.contains(&Entry::Write(*write));
-            let is_known = self.failed_over && reported.contains(&Entry::Write(*write));
-            assert!(
-                is_there || is_known,
-                "an acknowledged write is lost: {write}: {}",
-                self.describe()
-            );
-        }
-    }
-}
-
-fn config(name: &str) -> MachineConfig {
-    versioned_config(name, 0)
-}
-
-fn versioned_config(name: &str, config_version: u64) -> MachineConfig {
-    let hubs = |name: &str| (name.to_owned(), vec![format!("{name}:{config_version}")]);
-    MachineConfig {
-        region: name.to_owned(),
-        configured_home: NAMES[0].to_owned(),
-        cluster_id: 7,
-        sites: NAMES.map(hubs).into_iter().collect(),
-    }
-}
-
-fn explore(seeds: u64, bug: Bug, fails_over: bool) -> (u64, u64) {
-    explore_with(seeds, bug, fails_over, Operator::Careful)
-}
-
-fn explore_with(seeds: u64, bug: Bug, fails_over: bool, operator: Operator) -> (u64, u64) {
-    let (mut epochs, mut acked) = (0, 0);
-    for seed in 0..seeds {
-        let run = std::panic::AssertUnwindSafe(|| {
-            let mut world = World::new(seed, bug, operator);
-            world.run(1500, fails_over);
-            let seen = world.nodes.iter().map(|node| node.site.epoch()).max();
-            (seen.unwrap(), world.acked.len() as u64)
-        });
-        match std::panic::catch_unwind(run) {
-            Ok((seen, writes)) => {
-                epochs += seen;
-                acked += writes;
-            }
-            Err(reason) => {
-                eprintln!("seed {seed}");
-                std::panic::resume_unwind(reason)
-            }
-        }
-    }
-    (epochs, acked)
 }
 
 #[test]
-fn switchovers_finish_and_lose_nothing() {
-    let (epochs, acked) = explore(1500, Bug::None, false);
-    assert!(
-        epochs > 3_000 && acked > 25_000,
-        "{epochs} epochs, {acked} writes"
+fn home_rewrites_a_deleted_record() {
+    let (mut site, first) = leading();
+    assert_eq!(site.apply(Event::Read(None, at(9))), [rewrite(&first)]);
+    let set_role = site.apply(Event::Wrote(WriteOutcome::Applied(at(10))));
+    let written = first.with_phase(Phase::Open);
+    assert_eq!(set_role, [Command::SetRole(Role::Leading(written))]);
+}
+
+#[test]
+fn stale_read_is_repeated_once() {
+    let (mut site, first) = leading();
+    assert_eq!(site.apply(Event::Read(None, at(4))), [Command::Read]);
+    let same = Some((first.clone(), at(5)));
+    assert_eq!(site.apply(Event::Read(same, at(7))), []);
+    // Two stale reads in a row mean that etcd was restored.
+    assert_eq!(site.apply(Event::Read(None, at(3))), [Command::Read]);
+    assert_eq!(site.apply(Event::Read(None, at(3))), [rewrite(&first)]);
+}
+
+#[test]
+fn home_pauses_when_it_finds_a_foreign_record() {
+    let (mut site, first) = leading();
+    let (to, id) = ("b".to_owned(), "another's".to_owned());
+    let fenced = first.with_phase(Phase::Fenced {
+        to: to.clone(),
+        id: id.clone(),
+    });
+    let rollback = Command::Write {
+        record: fenced.with_phase(Phase::Open),
+        expect: at(9),
+        takes_over: false,
+    };
+    let read = Event::Read(Some((fenced.clone(), at(9))), at(9));
+    let stops = Command::SetRole(Role::Paused(fenced.clone()));
+    assert_eq!(site.clone().apply(read), [stops, rollback]);
+    // After a hand-over by another hub, the site drains and then mirrors.
+    let handed = fenced.with_phase(Phase::Handed { to, id });
+    let commands = site.apply(Event::Read(Some((handed.clone(), at(9))), at(9)));
+    assert!(commands.contains(&Command::SetRole(Role::Paused(handed.clone()))));
+    assert_eq!(commands.last(), Some(&Command::Drain));
+    assert_eq!(site.apply(Event::Drained(at(9))), [Command::Read]);
+    let follows = site.apply(Event::Read(Some((handed, at(9))), at(9)));
+    assert_eq!(follows.last(), Some(&Command::StartMirror));
+}
+
+#[test]
+fn saved_record_is_rewritten_only_after_querying_peers() {
+    let (_, first) = leading();
+    let mut site = Machine::new(config("a"));
+    site.apply(Event::Started(1, Some(first.clone())));
+    assert_eq!(site.apply(Event::Read(None, at(9))), []);
+    assert_eq!(site.apply(Event::PeersQueried), [rewrite(&first)]);
+}
+
+#[test]
+fn home_recovers_its_record_from_peers() {
+    let (_, first) = leading();
+    let mut site = Machine::new(config("a"));
+    site.apply(Event::Started(1, None));
+    assert_eq!(site.apply(Event::Read(None, at(9))), []);
+    // No peer responded in time, so the site is a standby until one does.
+    let set_role = site.apply(Event::PeersQueried);
+    assert_eq!(set_role.last(), Some(&Command::StartMirror));
+    assert_eq!(
+        site.apply(Event::PeerRecord(first.clone())),
+        [Command::StopMirror]
+    );
+    assert_eq!(site.apply(Event::MirrorStopped), [Command::Read]);
+    assert_eq!(site.apply(Event::Read(None, at(9))), [rewrite(&first)]);
+}
+
+#[test]
+fn empty_cluster_does_not_replace_the_home() {
+    let (_, first) = leading();
+    let mut site = Machine::new(config("a"));
+    site.apply(Event::Started(1, Some(first.clone())));
+    site.apply(Event::PeersQueried);
+    let commands = site.apply(Event::Read(None, EMPTY));
+    let set_role = Command::SetRole(Role::Standby(first));
+    assert_eq!(commands, [set_role, Command::StartMirror]);
+}
+
+/// Returns site `b`, and the record that hands over to it.
+fn successor() -> (Machine, Topology) {
+    let (_, first) = leading();
+    let (to, id) = ("b".to_owned(), "m".to_owned());
+    let mut site = Machine::new(config("b"));
+    site.apply(Event::Started(1, Some(first.clone())));
+    (site, first.with_phase(Phase::Handed { to, id }))
+}
+
+#[test]
+fn restarted_successor_queries_peers_before_taking_over() {
+    let (mut site, handed) = successor();
+    let read = || Event::Read(Some((handed.clone(), at(9))), at(9));
+    assert_eq!(site.apply(read()), []);
+    assert_eq!(site.stage(), Stage::Asking);
+    // The former home has failed over to itself in the meantime.
+    let mut late = site.clone();
+    let taken = handed.successor("a", at(10), true);
+    assert_eq!(late.apply(Event::PeerRecord(taken)).last(), Some(&Command::Read));
+    assert_eq!(late.apply(read()).last(), Some(&Command::StartMirror));
+    assert_eq!(late.apply(Event::PeersQueried), []);
+    // No peer reports a newer epoch.
+    assert_eq!(site.apply(Event::PeersQueried), [Command::StopMirror]);
+    assert_eq!(site.apply(Event::MirrorStopped), [Command::Read]);
+    let takes = site.apply(read());
+    assert!(matches!(&takes[..], [Command::Write { takes_over: true, .. }]));
+}
+
+#[test]
+fn running_successor_takes_over_immediately() {
+    let (mut site, handed) = successor();
+    let (_, first) = leading();
+    site.apply(Event::PeersQueried);
+    let follows = site.apply(Event::Read(Some((first, at(5))), at(8)));
+    assert_eq!(follows.last(), Some(&Command::StartMirror));
+    let taken = site.apply(Event::Read(Some((handed, at(9))), at(9)));
+    assert_eq!(taken, [Command::StopMirror]);
+}
+
+#[test]
+fn site_follows_the_known_home_while_its_etcd_is_down() {
+    let (_, first) = leading();
+    let set_role = |record: &Topology| [Command::SetRole(Role::Standby(record.clone()))];
+    // From the state file.
+    let mut site = Machine::new(config("b"));
+    site.apply(Event::Started(1, Some(first.clone())));
+    assert_eq!(site.apply(Event::ReadFailed), set_role(&first));
+    assert_eq!(site.apply(Event::ReadFailed), []);
+    // From a peer.
+    let mut site = Machine::new(config("b"));
+    site.apply(Event::Started(1, None));
+    assert_eq!(site.apply(Event::ReadFailed), []);
+    assert_eq!(site.apply(Event::PeerRecord(first.clone())), set_role(&first));
+    let follows = site.apply(Event::Read(Some((first.clone(), at(5))), at(8)));
+    assert_eq!(follows.last(), Some(&Command::StartMirror));
+    // The home itself waits for its cluster.
+    let mut home = Machine::new(config("a"));
+    home.apply(Event::Started(1, Some(first)));
+    assert_eq!(home.apply(Event::ReadFailed), []);
+}
+
+#[test]
+fn changed_site_list_is_written_once() {
+    let (_, first) = leading();
+    let mut now = config("a");
+    now.sites.insert("d".to_owned(), vec!["d:7470".to_owned()]);
+    let sites = now.sites.clone();
+    let mut site = Machine::new(now);
+    site.apply(Event::Started(1, Some(first.clone())));
+    site.apply(Event::PeersQueried);
+    let written = match &site.apply(Event::Read(Some((first.clone(), at(5))), at(9)))[..] {
+        [Command::Write { record, expect, .. }] if *expect == at(5) => record.clone(),
+        other => panic!("{other:?}"),
+    };
+    assert_eq!((written.epoch, &written.sites), (first.epoch, &sites));
+    assert!(written.supersedes(&first));
+    assert_eq!(
+        site.apply(Event::Wrote(WriteOutcome::Applied(at(10)))),
+        [Command::Promote]
+    );
+    let set_role = site.apply(Event::Promoted);
+    assert_eq!(set_role, [Command::SetRole(Role::Leading(written))]);
+    // A different list from another hub of this site is not overwritten again.
+    let other = first.with_phase(Phase::Open).with_phase(Phase::Open);
+    let set_role = site.apply(Event::Read(Some((other.clone(), at(11))), at(11)));
+    assert_eq!(
+        set_role.last(),
+        Some(&Command::SetRole(Role::Leading(other)))
     );
 }
 
 #[test]
-fn failovers_report_every_lost_write() {
-    explore(1500, Bug::None, true);
+fn standby_restarts_its_mirror_for_a_newer_epoch() {
+    let (_, first) = leading();
+    let mut site = Machine::new(config("c"));
+    site.apply(Event::Started(1, Some(first.clone())));
+    let follows = site.apply(Event::Read(Some((first.clone(), at(5))), at(9)));
+    assert_eq!(follows.last(), Some(&Command::StartMirror));
+    let next = first.successor("b", at(8), true);
+    let commands = site.apply(Event::PeerRecord(next.clone()));
+    let set_role = Command::SetRole(Role::Standby(next.clone()));
+    assert_eq!(
+        commands,
+        [set_role, Command::Persist(next), Command::StartMirror]
+    );
 }
 
 #[test]
-#[should_panic(expected = "acknowledged write is lost")]
-fn detects_a_missing_write_pause() {
-    explore(300, Bug::NoPause, false);
-}
-
-#[test]
-#[should_panic(expected = "below one it has seen")]
-fn detects_ignored_peer_records() {
-    explore(300, Bug::IgnoresPeers, true);
-}
-
-#[test]
-#[should_panic(expected = "below one it has seen")]
-fn detects_a_missing_state_file() {
-    explore(2000, Bug::NoStateFile, true);
-}
-
-#[test]
-#[should_panic(expected = "elsewhere")]
-fn detects_a_takeover_without_the_guard() {
-    explore(2000, Bug::NoGuard, true);
-}
-
-#[test]
-#[should_panic(expected = "half done")]
-fn detects_a_missing_rollback() {
-    explore(300, Bug::NoRollback, false);
-}
-
-#[test]
-#[should_panic(expected = "half done")]
-fn detects_a_record_that_is_not_rewritten() {
-    explore(300, Bug::NoRewrite, false);
-}
-
-#[test]
-#[should_panic(expected = "acknowledged write is lost")]
-fn detects_a_wrong_base_revision() {
-    explore(2000, Bug::WrongBase, true);
-}
-
-#[test]
-fn failover_during_a_switchover_leaves_one_home() {
-    explore_with(1500, Bug::None, true, Operator::Hasty);
-}
-
-#[test]
-#[should_panic(expected = "half done")]
-fn detects_a_failover_that_reuses_a_switchover_epoch() {
-    explore_with(1500, Bug::ReusesSwitchoverEpoch, true, Operator::Hasty);
-}
-
-#[test]
-fn concurrent_failovers_leave_one_home() {
-    explore_with(1500, Bug::None, true, Operator::Careless);
-}
-
-#[test]
-#[should_panic(expected = "half done")]
-fn detects_failovers_that_share_an_epoch() {
-    explore_with(1500, Bug::SharedFailoverEpoch, true, Operator::Careless);
+fn every_failure_before_the_hand_over_resumes_writes_without_waiting_for_the_cluster() {
+    let resumes = |site: &Machine| {
+        let failures = [
+            Event::PauseOver,
+            Event::Wrote(WriteOutcome::Unknown),
+            Event::Wrote(WriteOutcome::Rejected),
+        ];
+        failures.map(|event| {
+            let commands = site.clone().apply(event);
+            matches!(commands.first(), Some(Command::SetRole(Role::Leading(_))))
+        })
+    };
+    let (mut site, _) = leading();
+    let (to, id) = ("b".to_owned(), "m".to_owned());
+    site.apply(Event::Switchover { to, id });
+    assert_eq!(resumes(&site), [true; 3], "while the fence is written");
+    site.apply(Event::Wrote(WriteOutcome::Applied(at(6))));
+    assert!(resumes(&site)[0], "while draining");
+    site.apply(Event::Drained(at(6)));
+    site.apply(Event::Mirrored(at(6)));
+    assert_eq!(
+        resumes(&site),
+        [false, false, true],
+        "while the hand-over is written"
+    );
 }

@@ -1,14 +1,10 @@
-//! The world of the tour: three sites, each with a cluster that is an embedded home behind a door.
-//!
-//! Invariant: a site's hub reaches its cluster as it reaches an etcd, over its port, so each can be stopped and
-//! started without the other, on the same files. Where a hub is reached stays the same: its way leads to
-//! whatever port it listens on.
+//! The tour's three sites. An embedded home behind an etcd frontend stands in for each site's cluster, so
+//! that the hub and the cluster can be restarted separately.
 
 use std::{
     fs,
-    net::{Ipv4Addr, SocketAddr, UdpSocket},
+    net::{SocketAddr, UdpSocket},
     path::PathBuf,
-    sync::Arc,
     time::Duration,
 };
 
@@ -17,49 +13,43 @@ use meridian_conf::{Conf, Environment};
 use meridian_engine::EngineConfig;
 use meridian_gateway_etcd::ApiConfig;
 use meridian_home::{
-    cluster::Cluster as Calls,
+    cluster::Cluster,
     remote::{RemoteConfig, RemoteHome},
 };
 use meridian_runtime::{TaskGroup, accept, telemetry::Metrics};
 
 use crate::{
-    dev::{open_home, path::DelayProxy},
+    dev::{region::open_home, wan::{self, ANY_PORT}},
     pki::{Existing, CaDirectory, NODE_DAYS, NodeFiles, Privilege, Subject},
     status::fetch::AdminClient,
     wire::{self, EtcdPlan, Gateway, GatewayPlan, Node, Ports, COMPONENT_STOP_TIMEOUT, Upstream},
 };
 
-/// The regions, the first home first.
+/// The first one is the initial home.
 pub(super) const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 
-/// A cluster of the tour is ready at any staleness that its own process can have.
 const READY_STALENESS: Duration = Duration::from_secs(10);
-
-/// What is under way has this long to end.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Three sites.
 pub(super) struct World {
-    pub(super) sites: [Site; 3],
+    pub(super) sites: Vec<Site>,
     metrics: Metrics,
     one_way: Duration,
     root: TaskGroup,
 }
 
-/// One site.
 pub(super) struct Site {
     pub(super) region: &'static str,
     dir: PathBuf,
     files: NodeFiles,
     /// `[move.sites]`.
     table: String,
-    /// Where everybody reaches its hub.
+    /// The address of the proxy in front of the hub.
     public_address: SocketAddr,
     proxy: Option<TaskGroup>,
     cluster_at: SocketAddr,
     gateway_at: SocketAddr,
     admin_at: SocketAddr,
-    /// Where its hub is asked.
     pub(super) admin: AdminClient,
     cluster: Option<(Gateway, TaskGroup)>,
     hub: Option<(Node, TaskGroup)>,
@@ -67,7 +57,6 @@ pub(super) struct Site {
 }
 
 impl World {
-    /// Starts everything, the regions this far apart.
     pub(super) async fn start(
         dir: PathBuf,
         round_trip: Duration,
@@ -75,15 +64,15 @@ impl World {
         root: &TaskGroup,
     ) -> Result<Self> {
         let ca = CaDirectory::create(&dir.join("pki"), Existing::Replace)?;
-        let mut places = Vec::new();
+        let mut addresses = Vec::new();
         let mut table = String::new();
         for region in REGIONS {
             let public_address = free_udp()?;
             table += &format!("{region} = [\"{public_address}\"]\n");
-            places.push((region, public_address));
+            addresses.push((region, public_address));
         }
         let mut sites = Vec::new();
-        for (region, public_address) in places {
+        for (region, public_address) in addresses {
             sites.push(Site::new(
                 region,
                 public_address,
@@ -91,8 +80,6 @@ impl World {
                 root,
             )?);
         }
-        let sites = <[Site; 3]>::try_from(sites);
-        let sites = sites.map_err(|_| anyhow::anyhow!("three regions are three sites"))?;
         let mut world = Self {
             sites,
             metrics,
@@ -108,17 +95,15 @@ impl World {
         Ok(world)
     }
 
-    /// Starts the hub of a site.
     pub(super) async fn start_hub(&mut self, site: usize) -> Result<()> {
         let site = &mut self.sites[site];
         if let Some(proxy) = site.proxy.take() {
             proxy.stop(COMPONENT_STOP_TIMEOUT).await;
         }
-        // A port of its own at each start: what is left of a former one may hold that one's.
+        // A new port at each start, because the previous hub's socket may still be open.
         let hub = free_udp()?;
-        let proxy = self.root.child("way");
-        let path = DelayProxy::between(site.public_address, hub, self.one_way, &proxy);
-        path.await.context("open the emulated path")?;
+        let proxy = self.root.child("wan");
+        wan::start(site.public_address, hub, self.one_way, &proxy).await?;
         site.proxy = Some(proxy);
         let conf = site.conf(hub)?;
         let ports = Ports::open(&conf)?;
@@ -128,7 +113,6 @@ impl World {
         Ok(())
     }
 
-    /// Stops everything.
     pub(super) async fn stop(self) {
         for mut site in self.sites {
             site.stop_hub().await;
@@ -175,7 +159,6 @@ impl Site {
         })
     }
 
-    /// The configuration of its hub, which listens at `hub`.
     fn conf(&self, hub: SocketAddr) -> Result<Conf> {
         let Self {
             region,
@@ -201,7 +184,6 @@ impl Site {
         Ok(meridian_conf::parse(&text, &dir.join("hub.toml"), Environment::default())?)
     }
 
-    /// Starts its cluster on the data that is there.
     pub(super) async fn start_cluster(&mut self) -> Result<()> {
         let tasks = TaskGroup::root(format!("cluster-{}", self.region));
         let url = format!("http://{}", self.cluster_at);
@@ -230,14 +212,12 @@ impl Site {
         Ok(())
     }
 
-    /// Stops its hub.
     pub(super) async fn stop_hub(&mut self) {
         if let Some((node, root)) = self.hub.take() {
             node.stop(root).await;
         }
     }
 
-    /// Stops its cluster.
     pub(super) async fn stop_cluster(&mut self) {
         if let Some((gateway, tasks)) = self.cluster.take() {
             gateway.stop(DRAIN_TIMEOUT).await;
@@ -245,7 +225,7 @@ impl Site {
         }
     }
 
-    /// Throws away what its cluster holds, and begins it anew, empty.
+    /// Restarts the cluster without its data.
     pub(super) async fn reset_cluster(&mut self) -> Result<()> {
         self.stop_hub().await;
         self.stop_cluster().await;
@@ -253,26 +233,21 @@ impl Site {
         self.start_cluster().await
     }
 
-    /// A client of its cluster itself.
-    pub(super) fn cluster_client(&self) -> Result<Calls> {
+    pub(super) fn cluster_client(&self) -> Result<Cluster> {
         self.client(self.cluster_at)
     }
 
-    /// A client of its gateway.
-    pub(super) fn gateway_client(&self) -> Result<Calls> {
+    pub(super) fn gateway_client(&self) -> Result<Cluster> {
         self.client(self.gateway_at)
     }
 
-    fn client(&self, at: SocketAddr) -> Result<Calls> {
+    fn client(&self, at: SocketAddr) -> Result<Cluster> {
         let config = RemoteConfig::of([format!("http://{at}")]);
-        let home: Arc<dyn meridian_home::Home> = RemoteHome::connect(config, &self.calls)?;
-        Ok(Calls::new(home, None))
+        let home = RemoteHome::connect(config, &self.calls)?;
+        Ok(Cluster::new(home, None))
     }
 }
 
-const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-
-/// A port that is free now. Whoever takes it in the moment until it is used is told of with its name.
 fn free_udp() -> Result<SocketAddr> {
     let socket = UdpSocket::bind(ANY_PORT).context("find a free port")?;
     Ok(socket.local_addr()?)

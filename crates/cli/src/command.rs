@@ -1,0 +1,95 @@
+//! What all commands share: exit codes, output, the async runtime, signals and the configuration.
+
+use std::{io::Write, path::Path, time::Duration};
+
+use anyhow::{Context, Result};
+use meridian_conf::Conf;
+use meridian_runtime::TaskGroup;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::wire;
+
+/// How long to wait for blocking threads after everything else has stopped.
+const THREAD_STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Exit {
+    Success = 0,
+    Failure = 1,
+    InvalidConfig = 2,
+    /// A signal interrupted the graceful shutdown.
+    Interrupted = 130,
+}
+
+/// Prints a line. Unlike `println!`, it does not panic on a closed pipe.
+pub(crate) fn show(text: &str) {
+    let _ = writeln!(std::io::stdout(), "{text}");
+}
+
+pub(crate) fn show_error(text: &str) {
+    let _ = writeln!(std::io::stderr(), "error: {text}");
+}
+
+pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_name("meridian")
+        .build()
+}
+
+/// Runs `command` on a new runtime, and then stops the tasks that it started.
+pub(crate) fn block_on<T>(command: impl AsyncFnOnce(&TaskGroup) -> Result<T>) -> Result<T> {
+    let runtime = runtime().context("cannot start the runtime")?;
+    let result = runtime.block_on(async {
+        let tasks = TaskGroup::root("command");
+        let result = command(&tasks).await;
+        tasks.stop(wire::COMPONENT_STOP_TIMEOUT).await;
+        result
+    });
+    runtime.shutdown_timeout(THREAD_STOP_TIMEOUT);
+    result
+}
+
+/// Like [`block_on`], for a command that needs a valid configuration.
+pub(crate) fn with_config(file: &Path, command: impl AsyncFnOnce(&Conf, &TaskGroup) -> Result<Exit>) -> Result<Exit> {
+    match read_config(file) {
+        Some(conf) => block_on(async |tasks| command(&conf, tasks).await),
+        None => Ok(Exit::InvalidConfig),
+    }
+}
+
+/// Loads a configuration and checks the files that it names. Prints every problem.
+pub(crate) fn read_config(file: &Path) -> Option<Conf> {
+    let conf = meridian_conf::load(file)
+        .map_err(|error| show_error(&error.to_string()))
+        .ok()?;
+    let problems = wire::file_problems(&conf);
+    for problem in &problems {
+        show_error(&format!("{}: {problem}", file.display()));
+    }
+    problems.is_empty().then_some(conf)
+}
+
+/// Receives SIGTERM and SIGINT.
+pub(crate) struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl Signals {
+    pub(crate) fn listen() -> Result<Self> {
+        let open = |kind| signal(kind).context("listen for signals");
+        Ok(Self {
+            terminate: open(SignalKind::terminate())?,
+            interrupt: open(SignalKind::interrupt())?,
+        })
+    }
+
+    /// The next signal's name. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> &'static str {
+        tokio::select! {
+            _ = self.terminate.recv() => "SIGTERM",
+            _ = self.interrupt.recv() => "SIGINT",
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! A CA's files: `ca.crt`, `ca.key`, `ca.crl`, and `REGION/NAME.crt` and `.key` for each node.
+//!
+//! Files are replaced atomically, because nodes reload them. Keys are never readable by other users.
+
+use std::{
+    fs::{self, Permissions},
+    io::{self, Write},
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, bail};
+
+use super::authority::{Authority, Issued, Subject};
+
+const KEY_MODE: u32 = 0o600;
+const CERT_MODE: u32 = 0o644;
+
+/// Enough for a revocation list with 70,000 entries.
+const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// What to do if a file exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Existing {
+    /// Fail without writing.
+    Keep,
+    Replace,
+}
+
+impl Existing {
+    pub(super) fn from_force(force: bool) -> Self {
+        if force { Self::Replace } else { Self::Keep }
+    }
+}
+
+/// The paths for a node's `[link]`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NodeFiles {
+    pub(crate) ca: PathBuf,
+    pub(crate) cert: PathBuf,
+    pub(crate) key: PathBuf,
+}
+
+pub(crate) struct CaDirectory {
+    dir: PathBuf,
+    authority: Authority,
+}
+
+impl CaDirectory {
+    /// Fails if creating a CA and certificates for `nodes` would overwrite a file.
+    pub(super) fn check_free(dir: &Path, nodes: &[Subject], existing: Existing) -> Result<()> {
+        let nodes = nodes.iter().map(|subject| files_of(dir, subject));
+        let all = nodes.flat_map(|files| [files.cert, files.key]);
+        refuse_existing([ca(dir), ca_key(dir)].into_iter().chain(all), existing)
+            .context("cannot create a CA (`meridian pki issue` adds a node to an existing one)")
+    }
+
+    pub(crate) fn create(dir: &Path, existing: Existing) -> Result<Self> {
+        refuse_existing([ca(dir), ca_key(dir)], existing)?;
+        let (authority, files) = Authority::create()?;
+        write_pair(&ca(dir), &ca_key(dir), &files, existing)?;
+        let empty = authority.revocation_list(None, None)?;
+        write(&crl(dir), &empty, CERT_MODE, Existing::Replace)?;
+        let dir = dir.to_owned();
+        Ok(Self { dir, authority })
+    }
+
+    pub(crate) fn open(dir: &Path) -> Result<Self> {
+        let shown = dir.display();
+        let missing = || format!("no CA in {shown} (create one with `meridian pki init`)");
+        let files = Issued {
+            cert: read(&ca(dir)).with_context(missing)?,
+            key: read(&ca_key(dir)).with_context(missing)?,
+        };
+        let authority = Authority::open(&files).with_context(|| {
+            format!("invalid CA in {shown} (replace it with `meridian pki init --force`)")
+        })?;
+        let dir = dir.to_owned();
+        Ok(Self { dir, authority })
+    }
+
+    pub(crate) fn issue(&self, subject: &Subject, existing: Existing) -> Result<NodeFiles> {
+        let files = files_of(&self.dir, subject);
+        refuse_existing([files.cert.clone(), files.key.clone()], existing)?;
+        let issued = self.authority.issue(subject)?;
+        write_pair(&files.cert, &files.key, &issued, existing)?;
+        Ok(files)
+    }
+
+    /// Adds the certificate in the file `certificate` to the revocation list.
+    pub(super) fn revoke(&self, certificate: &Path) -> Result<()> {
+        let path = self.crl();
+        let previous = path.exists().then(|| read(&path)).transpose()?;
+        let list =
+            (self.authority).revocation_list(previous.as_deref(), Some(&read(certificate)?))?;
+        write(&path, &list, CERT_MODE, Existing::Replace)
+    }
+
+    pub(super) fn crl(&self) -> PathBuf {
+        crl(&self.dir)
+    }
+
+    pub(super) fn ca(&self) -> PathBuf {
+        ca(&self.dir)
+    }
+
+    pub(super) fn ca_key(&self) -> PathBuf {
+        ca_key(&self.dir)
+    }
+}
+
+fn ca(dir: &Path) -> PathBuf {
+    dir.join("ca.crt")
+}
+
+fn crl(dir: &Path) -> PathBuf {
+    dir.join("ca.crl")
+}
+
+fn ca_key(dir: &Path) -> PathBuf {
+    dir.join("ca.key")
+}
+
+/// Each region has a subdirectory, so that two nodes never share a file name.
+fn files_of(dir: &Path, subject: &Subject) -> NodeFiles {
+    let region = dir.join(&subject.node.region);
+    let name = &subject.node.name;
+    NodeFiles {
+        ca: ca(dir),
+        cert: region.join(format!("{name}.crt")),
+        key: region.join(format!("{name}.key")),
+    }
+}
+
+fn refuse_existing(paths: impl IntoIterator<Item = PathBuf>, existing: Existing) -> Result<()> {
+    let conflicts: Vec<String> = paths
+        .into_iter()
+        .filter(|path| path.symlink_metadata().is_ok())
+        .map(|path| path.display().to_string())
+        .collect();
+    if conflicts.is_empty() || existing == Existing::Replace {
+        return Ok(());
+    }
+    bail!("files exist: {}; --force overwrites them", conflicts.join(", "))
+}
+
+fn read(path: &Path) -> Result<String> {
+    let context = || format!("read {}", path.display());
+    let bytes = fs::metadata(path).with_context(context)?.len();
+    if bytes > FILE_BYTES_MAX {
+        bail!("{} is too large for a PEM file", path.display());
+    }
+    fs::read_to_string(path).with_context(context)
+}
+
+fn write_pair(cert: &Path, key: &Path, issued: &Issued, existing: Existing) -> Result<()> {
+    if let Some(parent) = cert.parent() {
+        fs::create_dir_all(parent).with_context(|| format!("create {}", parent.display()))?;
+    }
+    write(key, &issued.key, KEY_MODE, existing)?;
+    write(cert, &issued.cert, CERT_MODE, existing)
+}
+
+fn write(path: &Path, text: &str, mode: u32, existing: Existing) -> Result<()> {
+    let write = || -> io::Result<fs::File> {
+        let mut file = tempfile::Builder::new().permissions(Permissions::from_mode(mode)).tempfile_in(path.parent().unwrap_or(path))?;
+        file.write_all(text.as_bytes())?;
+        file.as_file().sync_all()?;
+        Ok(match existing {
+            Existing::Replace => file.persist(path)?,
+            Existing::Keep => file.persist_noclobber(path)?,
+        })
+    };
+    write().with_context(|| format!("write {}", path.display()))?;
+    Ok(())
+}
