@@ -89,7 +89,7 @@ async fn is_quiet(world: &Sites) -> Result<()> {
     // An etcd release with known defects deserves its warning.
     let lines = logs
         .lines()
-        .filter(|line| !line.contains("remote::endpoint"));
+        .filter(|line| !line.to_lowercase().contains("upgrade to 3."));
     let warnings: Vec<_> = lines
         .filter(|line| line.contains(" WARN ") || line.contains(" ERROR "))
         .collect();

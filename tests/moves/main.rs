@@ -10,7 +10,7 @@
 mod campaign;
 mod failover;
 mod failures;
-mod held;
+mod leases;
 mod hostile;
 mod load;
 mod safety;
