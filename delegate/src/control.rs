@@ -1,99 +1,163 @@
-//! What both ends of a control stream share: the opened stream and the heartbeats on it.
+//! One end of a session: the control stream, heartbeats and topology updates.
+//!
+//! Heartbeats are datagrams. On a stream, one lost packet would delay all later ones.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 
+use bytes::Bytes;
+use meridian_keyspace::Revision;
+use meridian_revlog::{Epoch, topology::Topology};
 use prost::Message;
+use tokio::{sync::watch, time::Interval};
 
 use crate::{
     link::{
-        CloseReason, Link, RecvStream, SendStream,
-        wire::{Heartbeat, LogPosition, Welcome},
+        Link, RecvStream, SendStream, StreamError,
+        wire::{Control, ControlBody, Heartbeat, PROTOCOL, TopologyUpdate, Welcome},
     },
-    machine::Term,
-    mirrored::{MirrorPosition, Target},
-    relay::Relay,
-    topologies::TopologyStore,
+    local::LocalNode,
+    machine::{HEARTBEAT_INTERVAL, Term},
+    task,
 };
 
-/// A control stream behind its hello.
-pub(crate) struct Opened {
+pub(crate) struct ControlStream<'a> {
+    local: &'a LocalNode,
+    pub(crate) link: &'a Link,
     pub(crate) send: SendStream,
-    pub(crate) recv: RecvStream,
-    pub(crate) welcome: Welcome,
+    recv: RecvStream,
+    topology: watch::Receiver<Option<Topology>>,
+    /// The last record from the peer.
+    peer_topology: Bytes,
+    /// Whether to send the peer's records back to it. This is how a node finds out that its hub has the record.
+    echoes: bool,
+    ticks: Interval,
+    sent: u64,
+    received: u64,
 }
 
-/// The heartbeats of one end: datagrams, so that one that is lost holds up none that follow it, and
-/// bulk holds up none at all.
-pub(crate) struct Heartbeats {
-    link: Link,
-    relay: Arc<Relay>,
-    topologies: Arc<TopologyStore>,
-    received: Arc<AtomicU64>,
-    mirror: Option<Arc<MirrorPosition>>,
-    sequence: u64,
-    last_received: u64,
+pub(crate) enum ControlEvent {
+    Message(ControlBody),
+    Heartbeat(Heartbeat),
+    /// The peer has sent an authentic record with this epoch.
+    PeerEpoch(Epoch),
+    /// The caller must send this message. Sending is not cancel-safe, so [`ControlStream::next`] cannot.
+    Outgoing(ControlBody),
+    /// The caller must send a heartbeat.
+    Tick,
 }
 
-impl Heartbeats {
-    pub(crate) fn new(
-        link: Link,
-        relay: Arc<Relay>,
-        topologies: Arc<TopologyStore>,
-        received: Arc<AtomicU64>,
-    ) -> Self {
+impl<'a> ControlStream<'a> {
+    pub(crate) fn new(local: &'a LocalNode, link: &'a Link, send: SendStream, recv: RecvStream) -> Self {
         Self {
+            local,
             link,
-            relay,
-            topologies,
-            received,
-            mirror: None,
-            sequence: 0,
-            last_received: 0,
+            send,
+            recv,
+            topology: local.topology.subscribe(),
+            peer_topology: Bytes::new(),
+            echoes: false,
+            ticks: task::ticker(HEARTBEAT_INTERVAL),
+            sent: 0,
+            received: 0,
         }
     }
 
-    /// Tells how far a mirror is, too.
-    pub(crate) fn with_mirror(self, mirror: Arc<MirrorPosition>) -> Self {
-        Self {
-            mirror: Some(mirror),
-            ..self
-        }
+    pub(crate) async fn send(&mut self, body: ControlBody) -> Result<(), StreamError> {
+        self.send.message(&Control::from(body)).await
     }
 
-    /// The next one of the other end that is newer than those before it. Cancel-safe.
-    pub(crate) async fn recv(&mut self) -> Result<Heartbeat, CloseReason> {
+    /// Receives the next message of a known type.
+    pub(crate) async fn recv(&mut self, limit: Duration) -> Result<ControlBody, StreamError> {
+        let receiving = async {
+            loop {
+                if let Some(body) = self.recv.message::<Control>().await?.body {
+                    return Ok(body);
+                }
+            }
+        };
+        StreamError::within(limit, receiving).await
+    }
+
+    /// Accepts the peer's hello.
+    pub(crate) async fn welcome(&mut self, epoch: Epoch) -> Result<(), StreamError> {
+        self.echoes = true;
+        self.topology.mark_unchanged();
+        let local = self.local;
+        let welcome = Welcome {
+            protocol: PROTOCOL,
+            name: Some(local.me.clone()),
+            cluster_id: local.relay().cluster_id().0,
+            head: local.relay().at().map(Into::into),
+            instance: local.instance,
+            term: 0,
+            topology: local.topology_bytes(),
+            epoch: epoch.get(),
+        };
+        self.send(ControlBody::Welcome(welcome)).await
+    }
+
+    /// Verifies and stores a record from the peer. Returns its epoch if it is authentic.
+    pub(crate) fn receive_topology(&mut self, bytes: &Bytes) -> Option<Epoch> {
+        if bytes.is_empty() {
+            return None;
+        }
+        let record = self.local.trust.read_message(bytes, self.link.peer())?;
+        self.local.observe_topology(&record);
+        self.peer_topology = bytes.clone();
+        Some(record.epoch())
+    }
+
+    /// Waits for the next event. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> Result<ControlEvent, StreamError> {
         loop {
-            // What is no heartbeat is of another release, and skipped.
-            let Ok(beat) = Heartbeat::decode(self.link.datagram().await?) else {
-                continue;
+            let event = tokio::select! {
+                message = self.recv.message::<Control>() => match message?.body {
+                    Some(ControlBody::TopologyUpdate(update)) => {
+                        self.receive_topology(&update.topology).map(ControlEvent::PeerEpoch)
+                    }
+                    body => body.map(ControlEvent::Message),
+                },
+                datagram = self.link.datagram() => Heartbeat::decode(datagram?)
+                    .ok()
+                    .filter(|heartbeat| heartbeat.sequence > self.received)
+                    .inspect(|heartbeat| self.received = heartbeat.sequence)
+                    .map(ControlEvent::Heartbeat),
+                Ok(()) = self.topology.changed() => {
+                    let topology = self.local.topology_bytes();
+                    let is_needed = self.echoes || topology != self.peer_topology;
+                    let update = ControlBody::TopologyUpdate(TopologyUpdate { topology });
+                    is_needed.then_some(ControlEvent::Outgoing(update))
+                }
+                _ = self.ticks.tick() => Some(ControlEvent::Tick),
             };
-            if beat.sequence > self.last_received {
-                self.last_received = beat.sequence;
-                return Ok(beat);
+            if let Some(event) = event {
+                return Ok(event);
             }
         }
     }
 
-    /// Sends the next one of this end.
-    pub(crate) fn send(&mut self, term: Term) {
-        self.sequence += 1;
-        let mirror = self.mirror.as_ref().and_then(|mirror| mirror.now());
-        let beat = Heartbeat {
-            at: self.relay.at().map(|at| LogPosition {
-                epoch: at.epoch.get(),
-                revision: at.revision.get(),
-            }),
+    pub(crate) fn send_heartbeat(&mut self, term: Term, mirror: Option<&MirrorPosition>) {
+        self.sent += 1;
+        let heartbeat = Heartbeat {
+            at: self.local.relay().at().map(Into::into),
             term: term.get(),
-            sequence: self.sequence,
-            acknowledged: self.last_received,
-            received: self.received.load(Ordering::Relaxed),
-            mirrored: mirror.map(|(_, at)| at.get()),
-            is_site_mirror: mirror.is_some_and(|(into, _)| into == Target::Site),
-            epoch: self.topologies.epoch().get(),
+            sequence: self.sent,
+            acknowledged: self.received,
+            received: self.local.received.load(Ordering::Relaxed),
+            mirrored: mirror.map(|mirror| (mirror.revision)().get()),
+            is_site_mirror: mirror.is_some_and(|mirror| mirror.is_site),
+            epoch: self.local.newest_epoch().get(),
         };
-        self.link.send_datagram(beat.encode_to_vec().into());
+        self.link.send_datagram(heartbeat.encode_to_vec().into());
     }
+}
+
+/// The progress of this process's mirror.
+pub(crate) struct MirrorPosition {
+    pub(crate) revision: Arc<dyn Fn() -> Revision + Send + Sync>,
+    /// Whether the mirror's standby can become the home.
+    pub(crate) is_site: bool,
 }

@@ -1,349 +1,267 @@
-//! The hub: reads the log from the home once, codes it once, and serves every region.
-//!
-//! Owns the relay beside the home, the endpoint that all regions' nodes link to, the naming of each
-//! region's delegate, and the calls that come over links. Invariant: one watch on the home, whatever
-//! the number of regions. It does not know what a call means, nor what a batch holds.
+//! The hub: reads the log from the home with a single watch, serves it to all regions, and forwards their calls.
 
-mod coordinator;
-mod directory;
-mod drain;
-mod front;
-mod nodes;
-mod standing;
-mod upstream;
+mod admission;
+mod keepalive;
+mod pump;
+mod registry;
+mod routing;
+mod server;
+mod spool;
+mod tokens;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{fmt::Debug, net::SocketAddr, sync::Arc, time::Duration};
 
-use meridian_home::{DirectWrite, Home, VirtualCluster};
+use meridian_home::{DirectWrite, Home, ReadIndex, VirtualCluster};
 use meridian_keyspace::Revision;
-use meridian_revlog::{EncoderConfig, Epoch, Log};
+use meridian_revlog::{
+    Log,
+    topology::{Role, Topology, Trust},
+};
 use meridian_runtime::TaskGroup;
-use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
 
 use self::{
-    coordinator::{Coordinator, EVENTS_MAX},
-    front::RoutedHome,
-    nodes::Nodes,
-    standing::Admission,
-    upstream::HubOrigin,
-};
-pub use self::{
-    coordinator::{MemberStatus, RegionStatus},
-    standing::WritePause,
+    admission::Admission,
+    pump::Pump,
+    registry::{GatewayDirectory, Registry},
+    routing::RoutedHome,
+    server::HubServer,
+    spool::Spool,
 };
 use crate::{
-    Node, NodeName,
-    calls::ReadIndexBatcher,
-    feed::RelayLog,
-    link::{Endpoint, StreamKind, LinkConfig, OpenError, wire::GatewayAddress},
-    machine::Term,
-    mirrored::Mirrors,
-    pump::Pump,
-    relay::Relay,
-    replica::{ReplicaSlot, ReplicaSource},
-    serve::{SNAPSHOTS_MAX, LogServer},
-    spool::Spool,
-    status::{LinkStatus, NodeDocument, LinkRole, StatusSource},
-    topologies::{TopologyStore, record_of},
+    calls::read_index::ReadIndexBatcher,
+    link::{Endpoint, LinkConfig, OpenError, StreamKind, wire::GatewayAddress},
+    local::LocalNode,
+    name::NodeName,
+    node::Node,
+    reader::RelayLog,
+    relay::ClusterId,
+    replica::ReplicaSource,
+    serve::LogServer,
+    status::{LinkRole, LinkStatus, NodeDocument},
+    task,
 };
-use meridian_revlog::topology::{Role, Topology, Trust};
 
-/// What a hub is told by configuration.
+pub use self::admission::WritePause;
+
+/// Unlike `/tmp`, this is normally on disk.
+const SPOOL_DIR: &str = "/var/tmp";
+
+/// Settings for a [`Hub`].
 #[derive(Clone, Debug)]
 pub struct HubConfig {
-    /// Who it is; its certificate says the same, and that it may be a hub.
+    /// The hub's name. Its certificate must match and have the hub right.
     pub me: NodeName,
-    /// UDP: where nodes link to.
+    /// The UDP address that nodes connect to.
     pub listen: SocketAddr,
-    /// Certificates and transport.
+    /// Certificates and transport settings.
     pub link: LinkConfig,
-    /// Bytes of coded log that are kept for resuming readers.
+    /// Bytes of compressed log to keep for subscribers that resume.
     pub window_bytes: usize,
 }
 
 /// A running hub.
 pub struct Hub {
-    nodes: Arc<Nodes>,
+    local: Arc<LocalNode>,
+    server: Arc<HubServer>,
+    cluster: Arc<VirtualCluster>,
     log: Arc<RelayLog>,
     replaced: Arc<Notify>,
-    mirrors: Arc<Mirrors>,
-    presented: Arc<VirtualCluster>,
-    endpoint: Arc<Endpoint>,
-    local_addr: SocketAddr,
 }
 
 impl Hub {
-    /// Opens the endpoint, begins to read the log of `home` and to serve it.
-    ///
-    /// # Errors
-    /// [`OpenError`], if certificates or the address cannot be used.
+    /// Starts a hub for the cluster behind `home` and `log`. It leads until [`Hub::set_role`] is called.
     pub fn start(
         config: HubConfig,
         home: Arc<dyn Home>,
         log: Arc<dyn Log>,
         tasks: &TaskGroup,
     ) -> Result<Self, OpenError> {
-        let HubConfig {
-            me,
-            listen,
-            link,
-            window_bytes,
-        } = config;
-        let tasks = tasks.child("hub");
-        let endpoint = Arc::new(Endpoint::open(Some(listen), &link, &me, &tasks)?);
-        let bound = endpoint.local_addr();
-        let local_addr = bound.map_err(|source| OpenError::Bind {
-            address: listen,
-            source,
-        })?;
-        let presented = Arc::new(VirtualCluster::new(home, log));
-        let home: Arc<dyn Home> = Arc::clone(&presented) as Arc<dyn Home>;
-        let relay = Relay::new(window_bytes);
-        let replica = Arc::<ReplicaSlot>::default();
-        let encoder = EncoderConfig::new(Epoch::ZERO);
-        let admission = Admission::new(Arc::clone(&relay));
-        let front = RoutedHome::new(Arc::clone(&home), Arc::clone(&admission), tasks.clone());
-        let front: Arc<dyn Home> = Arc::new(front);
-        let server = LogServer {
-            relay: Arc::clone(&relay),
-            replica,
-            home: Some(presented.clone()),
-            // A hub that leads serves whoever has a certificate.
-            gate: admission.gate(),
-            encoder,
-            served: Arc::default(),
-            snapshots: Semaphore::new(SNAPSHOTS_MAX),
-        };
-        let (events, arriving) = mpsc::channel(EVENTS_MAX);
-        let seen = watch::Sender::new(Vec::new());
-        let nodes = Arc::new(Nodes {
-            me,
-            instance: fastrand::u64(..),
-            server,
+        let tasks = &tasks.child("hub");
+        let endpoint = Endpoint::open(Some(config.listen), &config.link, &config.me, tasks)?;
+        let cluster = Arc::new(VirtualCluster::new(home, log));
+        let log_server = LogServer::new(config.window_bytes, Some(cluster.clone()));
+        let local = LocalNode::start(endpoint, log_server, config.link.trust()?, tasks);
+        let admission = Admission::new(local.server.gate.clone());
+        let home = Arc::new(RoutedHome::new(cluster.clone(), admission.clone(), tasks.clone()));
+        let server = Arc::new(HubServer {
+            local: local.clone(),
             admission,
-            topologies: TopologyStore::new(Arc::clone(&relay), link.trust()?),
-            shared_with_login: ReadIndexBatcher::with_login(Arc::clone(&front), &tasks),
-            shared: ReadIndexBatcher::of_home(Arc::clone(&front), &tasks),
-            spool: Spool::new(Arc::clone(&home), tasks.clone()),
-            open_calls: drain::OpenCalls::default(),
-            home: front,
-            tracker: Arc::default(),
-            events,
-            seen: seen.subscribe(),
-            directory: directory::GatewayDirectory::default(),
-            links: dashmap::DashMap::new(),
-            status: StatusSource::default(),
-            gathered: tokio::sync::Mutex::default(),
-            tasks: tasks.clone(),
+            anonymous_index: ReadIndexBatcher::for_hub(home.clone(), ReadIndex::Anonymous, tasks),
+            node_index: ReadIndexBatcher::for_hub(home.clone(), ReadIndex::Node, tasks),
+            home,
+            spool: Spool::start(cluster.clone(), SPOOL_DIR.into(), tasks),
+            registry: Mutex::new(Registry::new()),
+            directory: GatewayDirectory::default(),
+            open_calls: Default::default(),
+            last_status: Default::default(),
         });
         let replaced = Arc::new(Notify::new());
-        let pump = Pump::new(
-            presented.clone(),
-            Arc::clone(&relay),
-            encoder,
-            Arc::clone(&replaced),
-            Arc::clone(&nodes.server.replica),
-            nodes.admission.gate(),
-        );
-        let mirrors = Arc::<Mirrors>::default();
-        let coordinator =
-            Coordinator::new(Arc::clone(&relay), seen, Arc::clone(&mirrors), first_term());
-        tasks.spawn_permanent("pump", crate::until(tasks.token(), pump.run()));
-        tasks.spawn_permanent(
-            "coordinator",
-            crate::until(tasks.token(), coordinator.run(arriving)),
-        );
-        tasks.spawn_permanent(
-            "accept",
-            crate::until(
-                tasks.token(),
-                nodes::accept(Arc::clone(&nodes), Arc::clone(&endpoint)),
-            ),
-        );
-        tasks.spawn_permanent(
-            "samples",
-            crate::until(
-                tasks.token(),
-                crate::status::sample(Arc::clone(&nodes.tracker)),
-            ),
-        );
-        let upstream = Arc::new(HubOrigin(presented.clone()));
+        let pump = Pump::new(cluster.clone(), &local.server);
+        task::spawn_permanent(tasks, "pump", pump.run(replaced.clone()));
+        task::spawn_permanent(tasks, "server", server.clone().run());
         Ok(Self {
-            log: Arc::new(RelayLog::new(relay, upstream)),
-            nodes,
+            log: Arc::new(RelayLog::new(local.relay().clone(), cluster.clone())),
+            local,
+            server,
+            cluster,
             replaced,
-            mirrors,
-            presented,
-            endpoint,
-            local_addr,
         })
     }
 
-    /// Where nodes link to.
+    /// The bound UDP address.
     pub fn local_addr(&self) -> SocketAddr {
-        self.local_addr
+        self.local.endpoint.local_addr()
     }
 
-    /// The log for this process's own replica: no second watch on the home.
+    /// The log for this process's own replica. It shares the hub's watch.
     pub fn log(&self) -> Arc<dyn Log> {
-        Arc::clone(&self.log) as Arc<dyn Log>
+        self.log.clone()
     }
 
-    /// The home as calls that come over links find it: what calls of this process's own go to.
+    /// The home for this process's own calls. They are routed like calls from other nodes.
     pub fn home(&self) -> Arc<dyn Home> {
-        Arc::clone(&self.nodes.home)
+        self.server.home.clone()
     }
 
-    /// Tells the hub how it stands. One that is told nothing leads, in a home that has never moved.
-    /// While it leads or holds, nodes are served the log in the record's epoch; holding, writes wait,
-    /// and all calls do once the record is handed over; standing by, calls go to the uplink, and nodes
-    /// are told to go to the home of the record; unknown, all calls wait. Whatever the home answers from
-    /// here on carries the record's cluster id and epoch.
+    /// Changes the hub's role. Later responses carry the record's cluster id and epoch.
+    ///
+    /// | role | calls | log |
+    /// |---|---|---|
+    /// | leading | sent to the local cluster | served |
+    /// | paused | writes wait; after the hand-over, reads too | served |
+    /// | standby | forwarded to the uplink | not served |
+    /// | unknown | wait | not served |
     pub fn set_role(&self, role: &Role) {
-        if let Some(record) = record_of(role) {
-            self.nodes.topologies.observe(record);
-            // Before anybody is let in to it.
-            self.presented.set_cluster_id(record.cluster_id);
-            self.presented.set_epoch(record.epoch);
-            if record.home == self.nodes.me.region {
-                self.presented.set_term_epoch(record.epoch);
+        // Responses and the log must have the new epoch before any request is admitted.
+        if let Role::Leading(record) | Role::Paused(record) | Role::Standby(record) = role {
+            self.local.observe_topology(record);
+            self.cluster.set_cluster_id(record.cluster_id);
+            self.cluster.set_epoch(record.epoch);
+            if record.home == self.local.me.region {
+                self.cluster.set_term_epoch(record.epoch);
             }
+            self.local.relay().lead(ClusterId(record.cluster_id), record.epoch());
         }
-        self.nodes.admission.set_role(role);
+        self.server.admission.set_role(role);
     }
 
-    /// Returns recent revisions that no call through this hub created ([`VirtualCluster::direct_writes`]).
+    /// Returns recent revisions that no call through this hub created.
     pub async fn direct_writes(&self) -> Vec<DirectWrite> {
-        self.presented.direct_writes().await
+        self.cluster.direct_writes().await
     }
 
     /// The random number that identifies this hub process.
     pub fn instance(&self) -> u64 {
-        self.nodes.instance
+        self.local.instance
     }
 
     /// Returns the name and [`Hub::instance`] of the hub at `address`, if one of this region responds there.
     /// The caller sets the timeout.
     pub async fn identify(&self, address: &str) -> Option<(NodeName, u64)> {
-        let link = self.endpoint.connect_hub(address).await.ok()?;
-        let (mut send, mut recv) = link.open(StreamKind::Instance).await.ok()?;
-        send.open_and_finish().await.ok()?;
-        let instance = recv.message().await.ok()?;
+        let link = self.local.endpoint.connect_hub(address).await.ok()?;
+        let mut response = link.query(StreamKind::Instance).await.ok()?;
+        let instance = response.message().await.ok()?;
         link.close("hub identified");
-        (link.peer().region == self.nodes.me.region).then(|| (link.peer().clone(), instance))
+        (link.peer().region == self.local.me.region).then(|| (link.peer().clone(), instance))
     }
 
     /// The signer and verifier of topology records.
     pub fn trust(&self) -> &Trust {
-        &self.nodes.topologies.trust
+        &self.local.trust
     }
 
     /// Whether `node` is connected with a certificate that has the hub right.
     pub fn has_hub_right(&self, node: &NodeName) -> bool {
-        let entry = self.nodes.links.get(node);
-        entry.is_some_and(|entry| entry.1.peer_is_hub())
+        let links = self.server.registry.lock().links();
+        links.iter().any(|link| link.peer() == node && link.peer_is_hub())
     }
 
     /// Advertises this process's etcd client URLs to the gateways of its region.
     pub fn advertise_gateway(&self, urls: &[String]) {
-        self.nodes.directory.insert(&self.nodes.me, None, urls);
+        self.server.directory.insert(&self.local.me, None, urls);
     }
 
-    /// The gateways of this hub's region that are linked to it, and its own.
+    /// The gateways of this hub's region that are connected to it, and its own.
     pub fn region_gateways(&self) -> Vec<GatewayAddress> {
-        self.nodes.directory.of_region(&self.nodes.me.region)
+        self.server.directory.of_region(&self.local.me.region)
     }
 
-    /// Holds new writes until what is returned is dropped.
+    /// Makes new writes wait until the returned guard is dropped.
     pub fn pause_writes(&self) -> WritePause {
-        self.nodes.admission.pause_writes()
+        self.server.admission.pause_writes()
     }
 
-    /// Tells that a move is about to begin that may hold writes for so long: they wait until it has ended.
+    /// Extends the timeout of waiting calls to outlast a switchover that may take `pause`.
     pub fn expect_pause(&self, pause: Duration) {
-        self.nodes.admission.expect_pause(pause);
+        self.server.admission.expect_pause(pause);
     }
 
-    /// Names where calls go while this hub stands by: this process's node, which from now on never
-    /// links to this hub. To be called before the hub stands by for the first time.
+    /// Sets the node through which calls are forwarded while this hub is a standby. That node will not connect
+    /// to this hub. Call this before the hub first becomes a standby.
     pub fn set_uplink(&self, node: &Node) {
-        node.is_beside(&self.nodes.me);
-        self.nodes
-            .admission
-            .set_uplink(node.home(), Some(node.hub_link()));
+        let link = node.attach_to_hub(&self.local.me);
+        self.server.admission.set_uplink(node.home(), link);
     }
 
-    /// Tells of a record that was found elsewhere: in a peer's answer, or on disk. If its epoch is above
-    /// the hub's own, the hub serves nobody until it is told how it stands.
+    /// Stores a record from a peer or the state file. A newer epoch stops the hub until its role is set.
     pub fn observe_topology(&self, record: &Topology) {
-        self.nodes.topologies.observe(record);
-        self.nodes.admission.observe_epoch(record.epoch());
+        self.local.observe_topology(record);
+        self.server.admission.observe_epoch(record.epoch());
     }
 
-    /// Tells of the record in this hub's own home, before it is known how the hub stands by it: hubs of
-    /// other sites that ask get it for an answer.
+    /// Stores the record from this hub's own cluster, so that other sites can rely on it before the role is set.
     pub fn confirm_topology(&self, record: &Topology) {
-        self.nodes.topologies.observe(record);
-        self.nodes.admission.confirm();
+        self.local.observe_topology(record);
+        self.server.admission.confirm();
     }
 
-    /// The newest record that this hub was told or has heard of.
+    /// Subscribes to the newest topology record.
     pub fn topologies(&self) -> watch::Receiver<Option<Topology>> {
-        self.nodes.topologies.subscribe()
+        self.local.topology.subscribe()
     }
 
-    /// How far the mirror of a region's site is: the home's revision that its standby has; told within
-    /// 10 ms of the time on the way. None while there is none ([`Node::set_site_mirror`]).
+    /// Subscribes to the revision that a region's standby has reached. See [`Node::set_site_mirror`].
     pub fn site_mirror_position(&self, region: &str) -> watch::Receiver<Option<Revision>> {
-        self.mirrors.of(region)
+        self.server.registry.lock().site_mirror_position(region)
     }
 
-    /// Names who keeps the replica that joiners are served from.
+    /// Sets the replica from which snapshots and history are served.
     pub fn set_replica(&self, replica: Arc<dyn ReplicaSource>) {
-        self.nodes.server.replica.set(replica);
+        self.local.server.replica.set(replica);
     }
 
-    /// Names the directory in which the home's database is kept for standbys that begin; one of the
-    /// system's for large temporary files ([`SPOOL_DIR`](crate::SPOOL_DIR)) otherwise.
-    pub fn set_spool_dir(&self, dir: std::path::PathBuf) {
-        self.nodes.spool.set_dir(dir);
-    }
-
-    /// Says what this process answers when it is asked for its status: a JSON document.
+    /// Sets the function that produces this process's JSON status for peers.
     pub fn set_status(&self, status: Arc<dyn Fn() -> String + Send + Sync>) {
-        self.nodes.status.fill(status);
+        let _ = self.local.status.set(status);
     }
 
-    /// The home turned out to be another cluster, or to have gone back in time: the log begins anew.
+    /// Resets the log because the home was replaced or restored from a backup.
     pub fn home_replaced(&self) {
         self.replaced.notify_one();
     }
 
-    /// The status of every node, each asked now.
+    /// Collects the status of this process and of all connected nodes.
     pub async fn status_all(&self) -> Vec<NodeDocument> {
-        nodes::status_all(&self.nodes).await
+        self.server.status_all().await
     }
 
-    /// How the link stands.
+    /// Returns the state of the links and the log.
     pub fn status(&self) -> LinkStatus {
-        let regions = self.nodes.seen.borrow().clone();
-        let held = self.nodes.server.relay.stats();
+        let regions = self.server.registry.lock().regions();
         LinkStatus {
+            role: LinkRole::Hub,
+            source: "home".to_owned(),
             regions: Some(regions),
-            posture: self.nodes.admission.label(),
-            ..LinkStatus::of(
-                LinkRole::Hub,
-                &held,
-                &self.nodes.tracker,
-                &self.nodes.server.served,
-            )
+            posture: self.server.admission.label(),
+            ..self.local.link_status()
         }
     }
-}
 
-/// Terms of a hub that starts anew are above those of before: it begins at the time of day in
-/// milliseconds, and changes assignments less than a thousand times a second.
-fn first_term() -> Term {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    Term::new(since.map_or(1, |since| since.as_millis() as u64))
+    /// Directs all nodes to another hub, rejects new calls as not sent, and waits up to `limit` for the open
+    /// calls to finish. The hub does not serve calls again.
+    pub async fn drain(&self, limit: Duration) {
+        self.server.drain(limit).await;
+    }
 }

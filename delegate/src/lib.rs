@@ -1,59 +1,37 @@
-//! The log and the calls between regions: hub, delegate and members, over QUIC.
+//! Connects regions over QUIC: distributes the revision log and carries calls to the home.
 //!
-//! Owns the link (endpoints, identity, streams), the relay that each process keeps of the log, the
-//! hub that fills one from the home, the nodes that fill theirs from a hub or from their region's
-//! delegate, and the calls that nodes carry to the home. Invariant: a batch is coded once, at the
-//! hub, and travels as the same bytes to everybody. It knows no door, no replica's inside, and no
-//! configuration: who reads the log takes a [`Feed`](meridian_revlog::Feed), who calls home a
-//! [`Home`](meridian_home::Home).
+//! A [`Hub`] runs next to the home cluster. It compresses the log once and sends it to one [`Node`] per region,
+//! the delegate, which relays the same bytes to the region's other nodes. Every node sends its calls directly to
+//! the hub. Both types provide a [`Log`](meridian_revlog::Log) and a [`Home`](meridian_home::Home).
 
-pub mod calls;
+mod calls;
 mod control;
-mod feed;
 mod hub;
-mod ledger;
 pub mod link;
-pub mod machine;
+mod local;
+mod machine;
 mod metrics;
-mod mirrored;
 mod name;
 mod node;
-mod pump;
-mod ranging;
+mod peer;
+mod reader;
 mod relay;
 mod replica;
 mod serve;
-mod spool;
 mod status;
+mod task;
+mod tracker;
+
 #[cfg(test)]
 mod testing;
-mod topologies;
-mod visitor;
+#[cfg(test)]
+mod tests;
 
-use tokio_util::sync::CancellationToken;
-
-pub use calls::{LinkHome, LinkProvider};
-pub use feed::RelayLog;
-pub use hub::{WritePause, Hub, HubConfig, MemberStatus, RegionStatus};
-pub use ledger::PeerStatus;
-pub use link::{CloseReason, Congestion, Endpoint, StreamKind, Link, LinkConfig, LinkError, OpenError};
-pub use meridian_revlog::topology::{TopologyError, Phase, Role, Succession, Topology};
+pub use hub::{Hub, HubConfig, WritePause};
+pub use link::{Congestion, Endpoint, Link, LinkConfig, OpenError, StreamKind};
 pub use metrics::describe as describe_metrics;
 pub use name::NodeName;
-pub use node::{Node, NodeConfig, SnapshotProgress};
-pub use ranging::{RttTarget, RttMonitor};
-pub use relay::{ClusterId, Relay};
+pub use node::{Node, NodeConfig, RttMonitor, RttTarget};
+pub use peer::{PeerClient, SpoolDownload, SpoolError, SpoolOffset};
 pub use replica::ReplicaSource;
-pub use spool::{SPOOL_DIR, SpoolError, SpoolOffset, SpoolDownload};
-pub use status::{LinkStatus, NodeDocument, LinkRole};
-pub use visitor::PeerClient;
-
-/// Runs a task until it ends or `token` is cancelled. A stop is seen first: what a task would say of
-/// links that the same stop has closed is not said.
-async fn until(token: CancellationToken, task: impl Future<Output = ()>) {
-    tokio::select! {
-        biased;
-        () = token.cancelled() => {}
-        () = task => {}
-    }
-}
+pub use status::{LinkRole, LinkStatus, MemberStatus, NodeDocument, PeerStatus, RegionStatus, SnapshotProgress};

@@ -1,67 +1,32 @@
-//! The link: QUIC between a node and a hub, or a member and its delegate.
+//! QUIC connections between nodes.
 //!
-//! Owns endpoints, who is at the other end, streams and what frames and control messages look like.
-//! Invariants: both ends of a [`Link`] have shown a certificate of the configured authority that
-//! names them, and TLS is 1.3; bulk never holds up control; every queue and frame has a bound. It
-//! does not know what the log holds, who is delegate, nor what a call means.
+//! Both ends of a [`Link`] authenticate with a certificate that names them. Each request has its own stream,
+//! whose first byte is a [`StreamKind`]. Length-prefixed [`wire`] messages follow. Stream priorities keep bulk
+//! transfers from delaying control traffic.
 
+mod config;
 mod connection;
 mod endpoint;
 mod frame;
 mod identity;
-mod kind;
-mod metrics;
+mod peers;
 mod quota;
-mod room;
 mod signing;
 mod stream;
 mod tls;
-mod transport;
 mod verify;
 pub mod wire;
 
-use std::path::PathBuf;
-
-pub use connection::{CloseReason, Link, Rtt, Traffic};
+pub use config::{Congestion, LinkConfig, WINDOW_BYTES};
+pub(crate) use connection::Accepted;
+pub use connection::Link;
 pub use endpoint::{Endpoint, LinkError, OpenError};
-pub use frame::{FrameError, FrameDecoder, FrameBuffer};
+pub use frame::{FrameBuffer, FrameDecoder, FrameError};
 pub use identity::{NodeIdentity, prefix_uri};
-pub use kind::StreamKind;
-pub use metrics::describe as describe_metrics;
+pub(crate) use peers::LinkSlots;
 pub use quota::QuotaExceeded;
 pub(crate) use quota::{Quota, Reservation};
-pub(crate) use room::Room;
-pub use stream::{RecvStream, SendStream, StreamError};
-pub use transport::WINDOW_BYTES;
-
-/// How a node's links are secured and sized.
-#[derive(Clone, Debug)]
-pub struct LinkConfig {
-    /// PEM: the authorities whose certificates are accepted.
-    pub ca: PathBuf,
-    /// PEM: certificate revocation lists. Reloaded when the file changes.
-    pub crl: Option<PathBuf>,
-    /// PEM: this node's certificate, then its issuers.
-    pub cert: PathBuf,
-    /// PEM: its private key.
-    pub key: PathBuf,
-    /// What one stream may have on its way; [`WINDOW_BYTES`] unless there is a reason.
-    pub window_bytes: u64,
-    /// How the sending rate is found.
-    pub congestion: Congestion,
-}
-
-/// A congestion controller.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Congestion {
-    /// What TCP uses: yields to loss.
-    #[default]
-    Cubic,
-    /// Goes by measured bandwidth and round trip: keeps up where loss is not congestion.
-    Bbr,
-    /// The plain one of the QUIC standard.
-    NewReno,
-}
+pub use stream::{CloseReason, RecvStream, SendStream, StreamError, StreamKind};
 
 #[cfg(test)]
 mod tests;

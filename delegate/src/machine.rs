@@ -1,79 +1,72 @@
-//! The decisions of the link as pure machines: who is a region's delegate ([`assign`]), which hub a node
-//! uses ([`hubs`]), where a node's one log subscription goes ([`source`]).
+//! State machines that choose each region's delegate ([`assign`]), a node's hub ([`hubs`]) and a node's log
+//! source ([`source`]).
 //!
-//! Events and the time since the process began go in, commands come out. Invariant: a machine never
-//! awaits, logs, reads a clock, draws a random number or knows a socket, so the same events give the same
-//! commands. Each wants [`TICK`] for as long as it lives.
+//! They take events and the time since startup, and return commands. They do no I/O and are deterministic.
 //!
-//! The bound they hold together, for any single fault at a round trip of up to 220 ms (all in ms):
+//! Together they recover from any single fault within 2 s, at an RTT of up to 220 ms. All times are in ms:
 //!
-//! | fault | found | told | log | sum |
+//! | fault | detect | reassign or redial | subscribe | total |
 //! |---|---|---|---|---|
-//! | delegate dead, hung or cut off, seen by a member | 600 + 50 silence | | 220 subscribe at the hub | 870 |
-//! | delegate cut from the hub | 110 + 800 + 50 silence at the hub | 110 assignment | 220 subscribe | 1,290 |
-//! | delegate stands still but speaks | 200 + 110 + 800 + 50 head not reached | | 220 subscribe | 1,380 |
-//! | delegate follows slowly | 200 + 110 + 800 + 50 head not reached, 110 complaint | 110 assignment | 220 subscribe | 1,600 |
-//! | hub dead or hung | 800 + 50 silence | 440 dial and hello of the next | 220 subscribe | 1,510 |
-//! | cut healed | 800 the dial under way ends, 50 | 440 dial and hello | 220 subscribe | 1,510 |
+//! | delegate dead or unreachable | 600 + 50 | | 220 | 870 |
+//! | delegate cut off from the hub | 110 + 800 + 50 | 110 | 220 | 1,290 |
+//! | delegate stalled | 200 + 110 + 800 + 50 | | 220 | 1,380 |
+//! | delegate slow | 200 + 110 + 800 + 50 + 110 | 110 | 220 | 1,600 |
+//! | hub dead, or partition healed | 800 + 50 | 440 | 220 | 1,510 |
 
-pub mod assign;
-mod head;
-pub mod hubs;
-pub mod source;
-mod wake;
+pub(crate) mod assign;
+pub(crate) mod hubs;
+pub(crate) mod source;
+mod timing;
 
-use std::{fmt, time::Duration};
+use std::{
+    fmt::{self, Debug},
+    time::Duration,
+};
 
-use crate::NodeName;
+use crate::name::NodeName;
 
-/// How often a driver sends `Tick`: what it adds to each time below, and small beside the shortest (600 ms).
-pub const TICK: Duration = Duration::from_millis(50);
+/// The interval at which drivers send `Tick` events.
+pub(crate) const TICK: Duration = Duration::from_millis(50);
 
-/// How often each end of a control stream says that it lives and where it stands: hub to node, node to hub,
-/// delegate to member. Three fit into the shortest silence that anyone acts on.
-pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
+/// Three heartbeats fit into the shortest timeout.
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Which assignment of a hub is newer. Terms of one hub grow by each change and, since a hub begins
-/// at its unix time in milliseconds and changes less than once in one, over its restarts as well.
+/// Orders the assignments of one hub.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Term(u64);
+pub(crate) struct Term(u64);
 
 impl Term {
-    /// The term with this number.
-    pub const fn new(number: u64) -> Self {
+    pub(crate) const fn new(number: u64) -> Self {
         Self(number)
     }
 
-    /// The number as it goes over the wire.
-    pub const fn get(self) -> u64 {
+    pub(crate) const fn get(self) -> u64 {
         self.0
     }
 
-    /// The term after this one.
     #[must_use]
-    pub const fn next(self) -> Self {
+    pub(crate) const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 }
 
 impl fmt::Display for Term {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+        write!(f, "{}", self.0)
     }
 }
 
-/// Whom a region takes the log from, as its hub says.
+/// A hub's choice of delegate for a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Assignment {
-    /// Grows by each change.
-    pub term: Term,
-    /// The delegate and where it serves members (host:port); `None`: each node takes the log from the hub.
-    pub delegate: Option<(NodeName, String)>,
+pub(crate) struct Assignment {
+    /// Increases with each change.
+    pub(crate) term: Term,
+    /// The delegate and its `host:port`. If `None`, every node reads from the hub.
+    pub(crate) delegate: Option<(NodeName, String)>,
 }
 
 impl Assignment {
-    /// The delegate's name.
-    pub fn delegate_name(&self) -> Option<&NodeName> {
+    pub(crate) fn delegate_name(&self) -> Option<&NodeName> {
         self.delegate.as_ref().map(|(name, _)| name)
     }
 }

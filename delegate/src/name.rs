@@ -1,15 +1,15 @@
-//! Who a node is: its region and its name in it.
-//!
-//! Owns [`NodeName`] and its text, `region/name`. How a certificate states it is not known here.
+//! Node names.
 
 use std::fmt;
 
-/// A node: its region and its name, unique in the region.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// Identifies a node. Displayed as `region/name`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Message)]
 pub struct NodeName {
-    /// The region (one datacenter).
+    /// The node's region.
+    #[prost(string, tag = "1")]
     pub region: String,
-    /// The node's name.
+    /// A name that is unique in the region.
+    #[prost(string, tag = "2")]
     pub name: String,
 }
 

@@ -1,74 +1,68 @@
-//! A process's window of the coded log, and who waits for more of it.
+//! A process's window of compressed log batches, shared by its replica, its mirror and its subscribers.
 //!
-//! Owns the one [`Window`] that everything in a process reads the log from: the replica, the mirror
-//! and the members it serves. Invariants: what is in it is contiguous up to [`Relay::at`]; a batch is
-//! kept as the bytes that arrived and is never coded again; a reader holds a place, not a lock, so
-//! a slow one slows nobody and is told when its place is gone. It does not know what a batch holds,
-//! nor where it comes from.
+//! Batches are stored exactly as they arrived. A reader holds only a cursor, so a slow reader never blocks
+//! others.
 
-mod hot;
-
-use std::sync::Arc;
+use std::{collections::VecDeque, fmt::Debug, sync::Arc};
 
 use meridian_keyspace::{Commit, Revision};
 use meridian_revlog::{
-    Batch, EpochStart, Cursor, Epoch, GroupId, Position, PushError, Pushed, RAW_BYTES_MAX, SeekError,
-    Window,
+    Batch, Cursor, Encoder, EncoderConfig, Epoch, EpochStart, GroupId, LogError, Position,
+    PushError, Pushed, RAW_BYTES_MAX, SeekError, Window,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use self::hot::CommitCache;
-
-/// The longest batch, before coding, that readers take: a single gigantic revision can be longer,
-/// and has to reach them in a snapshot. Tests have less memory.
+/// The largest uncompressed batch that decoders accept. A larger revision reaches nodes only in a snapshot.
 pub(crate) const READABLE_BYTES_MAX: u64 = if cfg!(test) {
     8 << 20
 } else {
     RAW_BYTES_MAX as u64
 };
 
-/// Which home a log is of: its cluster id, zero while that is not known.
+/// The log cannot continue, and no compaction revision is known.
+pub(crate) const NEEDS_SNAPSHOT: LogError = LogError::Compacted {
+    compacted: Revision::ZERO,
+};
+
+pub(crate) fn unavailable(error: impl ToString) -> LogError {
+    LogError::Unavailable(error.to_string())
+}
+
+/// Group ids are random, so that they differ between hubs, restarts and epochs.
+pub(crate) fn new_encoder(epoch: Epoch) -> Encoder {
+    Encoder::new(EncoderConfig::new(epoch), GroupId::new(fastrand::u64(..)))
+}
+
+/// The id of the cluster that a log comes from. Zero is unknown and matches any id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ClusterId(pub u64);
+pub(crate) struct ClusterId(pub(crate) u64);
 
 impl ClusterId {
-    /// Whether the two may be of one home.
     pub(crate) fn matches(self, other: Self) -> bool {
         self.0 == 0 || other.0 == 0 || self == other
     }
 }
 
-/// A place in a relay's window.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadCursor {
-    /// Which filling of the window it is in.
-    generation: Generation,
+    pub(crate) generation: Generation,
     cursor: Cursor,
 }
 
-impl ReadCursor {
-    pub(crate) fn generation(&self) -> Generation {
-        self.generation
-    }
-}
-
-/// Counts how often a window was emptied: what was read of one filling need not go on in the next.
+/// Increases whenever the window is reset. Different generations may contain different histories.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Generation(u64);
 
-/// Why a place is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CursorError {
-    /// The window has moved on: what is due may still be had.
+    /// The reader is too slow. History may still have its revision.
     Evicted,
-    /// The window was filled anew, perhaps with the log of another home: what is due there is not
-    /// what follows here.
+    /// The window has a new generation.
     Reset,
 }
 
-/// The window and its waiters.
-pub struct Relay {
+pub(crate) struct Relay {
     state: Mutex<State>,
     changed: watch::Sender<u64>,
 }
@@ -80,34 +74,31 @@ struct State {
     cache: CommitCache,
     raw_bytes: u64,
     coded_bytes: u64,
-    /// A reader waits for a group to begin.
+    /// A subscriber is waiting for a new compression group.
     group_requested: bool,
-    /// What this process leads: the log is of this home's line and epoch wherever it begins.
+    /// Set on a hub that has a topology record.
     leading: Option<(ClusterId, Epoch)>,
-    /// What the log here was of before this process was told what it leads: the home beside it.
+    /// The local cluster's own id, before a record replaced it with the first home's.
     former_cluster_id: ClusterId,
-    /// The position was taken on a reader's word, which named no epoch; nothing has followed it.
+    /// A reader chose the position without naming an epoch, and no batch has arrived since.
     epoch_is_assumed: bool,
-    /// The newest epoch that is known to have begun.
     newest_epoch: Epoch,
     /// How often the log was discarded as part of another history.
     discards: u64,
 }
 
-/// What a relay holds, for status.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RelayStats {
     pub(crate) at: Option<Position>,
     pub(crate) first: Option<Revision>,
     pub(crate) bytes: usize,
-    /// Bytes of the log that have passed, decoded and as they travel.
+    /// Totals since startup, before and after compression.
     pub(crate) raw_bytes: u64,
     pub(crate) coded_bytes: u64,
 }
 
 impl Relay {
-    /// An empty relay that keeps up to `window_bytes` of coded log.
-    pub fn new(window_bytes: usize) -> Arc<Self> {
+    pub(crate) fn new(window_bytes: usize) -> Arc<Self> {
         Arc::new(Self {
             state: Mutex::new(State {
                 window: Window::new(window_bytes),
@@ -127,7 +118,7 @@ impl Relay {
         })
     }
 
-    /// Begins at `position`, with nothing before it, in the log of `lineage`.
+    /// Empties the window and continues after `position`.
     pub(crate) fn position(&self, cluster_id: ClusterId, position: Position) {
         self.refill(|state| {
             state.cluster_id = cluster_id;
@@ -135,7 +126,6 @@ impl Relay {
         });
     }
 
-    /// An epoch has begun.
     pub(crate) fn add_epoch(&self, begun: EpochStart) {
         let epoch = begun.epoch;
         let mut state = self.state.lock();
@@ -147,12 +137,12 @@ impl Relay {
         }
     }
 
-    /// Where the log of `epoch` parts from one that is held up to `held`; zero: nowhere that is known.
+    /// Returns the first revision up to `position` that is not part of `epoch`, or zero if that is unknown.
     pub(crate) fn divergence(&self, position: Position, epoch: Epoch) -> Option<Revision> {
         self.state.lock().window.divergence(position, epoch)
     }
 
-    /// From now on this process codes the log of this epoch: what it holds is that log's.
+    /// Labels the local cluster's log with this cluster id and epoch from now on.
     pub(crate) fn lead(&self, cluster_id: ClusterId, epoch: Epoch) {
         let mut state = self.state.lock();
         if state.leading == Some((cluster_id, epoch)) {
@@ -171,21 +161,16 @@ impl Relay {
         self.wake();
     }
 
-    /// Whether what was read as the log of `lineage` is of the log here.
     pub(crate) fn is_same_cluster(&self, cluster_id: ClusterId) -> bool {
         let state = self.state.lock();
         state.cluster_id.matches(cluster_id) || state.former_cluster_id == cluster_id
     }
 
-    /// What this process leads, if it was told.
     pub(crate) fn leading(&self) -> Option<(ClusterId, Epoch)> {
         self.state.lock().leading
     }
 
-    /// Goes on with what is here as the log of a later epoch, if it is that log's.
-    ///
-    /// # Errors
-    /// The first revision here that is not.
+    /// Continues the log in a later epoch. Fails with the first revision that has diverged.
     pub(crate) fn begin_epoch(&self, epoch: Epoch) -> Result<(), Revision> {
         let begun = self.state.lock().window.begin_epoch(epoch);
         if begun.is_ok() {
@@ -194,7 +179,7 @@ impl Relay {
         begun
     }
 
-    /// Takes a reader's word for where it stands, if nothing is here; `epoch` if it names one.
+    /// If the window is empty, starts it where a reader wants to continue.
     pub(crate) fn position_for_reader(&self, from: Revision, epoch: Option<Epoch>) {
         let mut state = self.state.lock();
         if state.window.at().is_some() {
@@ -209,7 +194,6 @@ impl Relay {
         self.wake();
     }
 
-    /// As [`Relay::position`], unless it stands somewhere already.
     pub(crate) fn position_if_empty(&self, cluster_id: ClusterId, position: Position) -> bool {
         let mut state = self.state.lock();
         if state.window.at().is_some() {
@@ -223,7 +207,7 @@ impl Relay {
         true
     }
 
-    /// Forgets everything: its readers are to begin anew.
+    /// Empties the window and clears its position.
     pub(crate) fn reset(&self) {
         self.refill(|state| state.window.unposition());
     }
@@ -249,10 +233,7 @@ impl Relay {
         self.wake();
     }
 
-    /// Takes in a batch; `commits` are what it holds, where they are at hand.
-    ///
-    /// # Errors
-    /// [`PushError`], if it cannot follow what is here; nothing has changed then.
+    /// Appends a batch, and caches its decoded `commits` if given. On error, nothing changes.
     pub(crate) fn push(
         &self,
         batch: Batch,
@@ -275,12 +256,27 @@ impl Relay {
         Ok(pushed)
     }
 
-    /// The last revision here, none before there is a first.
-    pub fn at(&self) -> Option<Position> {
+    /// The position of the last revision, if there is one.
+    pub(crate) fn at(&self) -> Option<Position> {
         self.state.lock().window.at()
     }
 
-    /// Says which home the log will be of, while nothing is held of any.
+    /// The last revision, or zero.
+    pub(crate) fn revision(&self) -> Revision {
+        self.at().map_or(Revision::ZERO, |at| at.revision)
+    }
+
+    /// Waits until the window has a position at or after `revision`.
+    pub(crate) async fn wait_for(&self, revision: Revision) -> Position {
+        let mut changes = self.changes();
+        loop {
+            match self.at() {
+                Some(at) if at.revision >= revision => return at,
+                _ => drop(changes.changed().await),
+            }
+        }
+    }
+
     pub(crate) fn set_cluster_id_if_empty(&self, cluster_id: ClusterId) {
         let mut state = self.state.lock();
         if state.window.at().is_none() {
@@ -288,23 +284,21 @@ impl Relay {
         }
     }
 
-    /// The home that its log is of.
     pub(crate) fn cluster_id(&self) -> ClusterId {
         self.state.lock().cluster_id
     }
 
-    /// Which filling of the window this is.
     pub(crate) fn generation(&self) -> Generation {
         self.state.lock().generation
     }
 
-    /// The epoch of its log; the newest that is known while it is empty.
+    /// The log's epoch, or the newest known epoch while the window is empty.
     pub(crate) fn epoch(&self) -> Epoch {
         let state = self.state.lock();
         state.window.at().map_or(state.newest_epoch, |at| at.epoch)
     }
 
-    /// What a resume can name as held: the newest group and how many of its batches.
+    /// The newest compression group and its number of batches.
     pub(crate) fn tail(&self) -> Option<(GroupId, u32)> {
         self.state.lock().window.tail()
     }
@@ -320,10 +314,7 @@ impl Relay {
         }
     }
 
-    /// A place from which `from` and all after it can be read and decoded.
-    ///
-    /// # Errors
-    /// [`SeekError`], if that is not here.
+    /// Returns a cursor from which revision `from` can be decoded, given the batches that the reader has.
     pub(crate) fn seek(
         &self,
         from: Revision,
@@ -336,7 +327,7 @@ impl Relay {
         })
     }
 
-    /// The place right behind what the reader has, if that is known here.
+    /// Like [`Self::seek`], but only if the reader can continue the group that it has.
     pub(crate) fn resume(&self, from: Revision, have: Option<(GroupId, u32)>) -> Option<ReadCursor> {
         let state = self.state.lock();
         let cursor = state.window.seek(from, Some(have?)).ok()?;
@@ -347,15 +338,13 @@ impl Relay {
         })
     }
 
-    /// A place at the end, for a reader that has all there is but no context to go on decoding with,
-    /// and the wish that the next batch begins a group; none if there is more than the reader has.
-    /// Whoever codes the log here looks for the wish with [`Relay::take_group_request`].
+    /// If `from` is the next revision, returns a cursor at the end and asks the pump to start a new group
+    /// there.
     pub(crate) fn join(&self, from: Revision) -> Option<ReadCursor> {
         let mut state = self.state.lock();
         if state.window.at()?.revision.next() != from {
             return None;
         }
-        // An empty window has no tail; its end is where it begins.
         let cursor = state.window.seek(from, state.window.tail()).ok()?;
         state.group_requested = true;
         Some(ReadCursor {
@@ -364,15 +353,11 @@ impl Relay {
         })
     }
 
-    /// Whether somebody wishes that the next batch begins a group; the wish is fulfilled by that.
     pub(crate) fn take_group_request(&self) -> bool {
         std::mem::take(&mut self.state.lock().group_requested)
     }
 
-    /// Reads on from a place: about `bytes_max` of batches into `into`, one at least if there is any.
-    ///
-    /// # Errors
-    /// [`CursorError`] if the place is not in the window any more.
+    /// Appends about `bytes_max` of batches to `into`, and at least one if any is available.
     pub(crate) fn read(
         &self,
         cursor: &mut ReadCursor,
@@ -387,14 +372,12 @@ impl Relay {
         read.map_err(|_| CursorError::Evicted)
     }
 
-    /// The commits of the batch of `filling` that begins at `first`, if they were at hand and still
-    /// are.
+    /// Returns the cached commits of the batch that starts at `first`.
     pub(crate) fn cached(&self, generation: Generation, first: Revision) -> Option<Arc<[Commit]>> {
         let state = self.state.lock();
         (state.generation == generation).then(|| state.cache.get(first))?
     }
 
-    /// Wakes with each change; what changed is to be looked up.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
@@ -405,13 +388,168 @@ impl Relay {
 }
 
 impl State {
-    /// What was there is of no use to what comes.
     fn next_generation(&mut self) {
         self.generation.0 += 1;
         self.epoch_is_assumed = false;
-        self.cache.clear();
+        self.cache = CommitCache::default();
+    }
+}
+
+/// One second at 16,000 revisions of 1 KiB per second. The replica shares most of this memory.
+const CACHE_BYTES: usize = 16 << 20;
+
+/// Recent uncompressed batches, so that a hub's replica need not decode what the hub has just encoded.
+#[derive(Default)]
+struct CommitCache {
+    entries: VecDeque<(Arc<[Commit]>, usize)>,
+    bytes: usize,
+}
+
+impl CommitCache {
+    fn push(&mut self, commits: Arc<[Commit]>, bytes: usize) {
+        self.bytes += bytes;
+        self.entries.push_back((commits, bytes));
+        while self.bytes > CACHE_BYTES
+            && let Some((_, bytes)) = self.entries.pop_front()
+        {
+            self.bytes -= bytes;
+        }
+    }
+
+    fn get(&self, first: Revision) -> Option<Arc<[Commit]>> {
+        let entries = &self.entries;
+        let index = entries.binary_search_by_key(&first, |(commits, _)| commits[0].revision);
+        Some(entries[index.ok()?].0.clone())
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::testing::log::{at, batches, commit_of, commits, encoder, numbers, rev};
+
+    const LARGE: usize = 64 << 20;
+
+    fn read(relay: &Relay, cursor: &mut ReadCursor) -> Result<Vec<i64>, CursorError> {
+        let mut batches = Vec::new();
+        relay.read(cursor, LARGE, &mut batches)?;
+        Ok(batches.iter().map(|batch| batch.first().get()).collect())
+    }
+
+    #[test]
+    fn eviction_is_distinguished_from_reset() {
+        let relay = Relay::new(1 << 10);
+        relay.position(ClusterId(1), at(10));
+        let mut encoder = encoder(1, 1);
+        for batch in batches(&mut encoder, 11..=12) {
+            relay.push(batch, None).unwrap();
+        }
+        let mut cursor = relay.seek(rev(11), None).unwrap();
+        for batch in batches(&mut encoder, 13..=60) {
+            relay.push(batch, None).unwrap();
+        }
+        assert_eq!(read(&relay, &mut cursor), Err(CursorError::Evicted));
+        let mut cursor = relay.seek(rev(60), None).unwrap();
+        relay.position(ClusterId(2), at(59));
+        assert_eq!(read(&relay, &mut cursor), Err(CursorError::Reset));
+        assert_ne!(cursor.generation, relay.generation());
+        relay.reset();
+        assert_eq!(
+            relay.seek(rev(60), None).err(),
+            Some(SeekError::Unpositioned)
+        );
+    }
+
+    #[test]
+    fn reader_can_join_an_empty_window() {
+        let relay = Relay::new(LARGE);
+        assert!(relay.join(rev(11)).is_none());
+        relay.position(ClusterId(1), at(10));
+        assert!(relay.join(rev(10)).is_none() && relay.join(rev(12)).is_none());
+        assert!(!relay.take_group_request());
+        let mut cursor = relay.join(rev(11)).unwrap();
+        assert!(relay.take_group_request());
+        assert_eq!(read(&relay, &mut cursor), Ok(vec![]));
+        for batch in batches(&mut encoder(1, 4 << 20), 11..=12) {
+            relay.push(batch, None).unwrap();
+        }
+        assert_eq!(read(&relay, &mut cursor), Ok(vec![11, 12]));
+        let mut cursor = relay.join(rev(13)).unwrap();
+        assert_eq!(read(&relay, &mut cursor), Ok(vec![]));
+    }
+
+    #[test]
+    fn cache_serves_only_the_current_generation() {
+        let relay = Relay::new(LARGE);
+        let fill = |cluster_id, value: &[u8]| {
+            relay.position(ClusterId(cluster_id), at(10));
+            let commits = vec![commit_of(11, value)];
+            let batch = encoder(cluster_id, 4 << 20).encode(&commits);
+            relay.push(batch, Some(commits.into())).unwrap();
+            relay.generation()
+        };
+        let first = fill(1, b"first cluster");
+        assert_eq!(
+            relay.cached(first, rev(11)).unwrap()[0].records[0]
+                .fields()
+                .value,
+            b"first cluster"
+        );
+        let second = fill(2, b"second cluster");
+        assert_eq!(relay.cached(first, rev(11)), None);
+        assert_eq!(
+            relay.cached(second, rev(11)).unwrap()[0].records[0]
+                .fields()
+                .value,
+            b"second cluster"
+        );
+        assert_eq!(relay.cached(second, rev(12)), None);
+    }
+
+    #[test]
+    fn cache_evicts_by_size() {
+        let mut cache = CommitCache::default();
+        for first in (1..=40).step_by(2) {
+            cache.push(commits(first..=first + 1).into(), 1 << 20);
+        }
+        let cached: Vec<i64> = (1..=40)
+            .filter_map(|first| cache.get(rev(first)))
+            .map(|commits| numbers(&commits)[0])
+            .collect();
+        assert_eq!(cached, (9..=39).step_by(2).collect::<Vec<_>>());
+    }
+
+    #[tokio::test]
+    async fn every_change_wakes_readers() {
+        let relay = Relay::new(LARGE);
+        let mut changes = relay.changes();
+        let mut woken = |what: &str| {
+            assert!(changes.has_changed().unwrap(), "{what}");
+            changes.mark_unchanged();
+        };
+        relay.position(ClusterId(1), at(10));
+        woken("positioned");
+        relay
+            .push(batches(&mut encoder(1, 1), 11..=11).remove(0), None)
+            .unwrap();
+        woken("pushed");
+        relay.reset();
+        woken("emptied");
+        assert!(relay.position_if_empty(ClusterId(1), at(20)));
+        woken("repositioned");
+        assert!(!relay.position_if_empty(ClusterId(1), at(30)));
+        assert_eq!(relay.at(), Some(at(20)));
+    }
+
+    #[test]
+    fn cluster_id_changes_only_while_the_window_is_empty() {
+        let relay = Relay::new(LARGE);
+        relay.set_cluster_id_if_empty(ClusterId(3));
+        assert_eq!(relay.cluster_id(), ClusterId(3));
+        relay.position(ClusterId(4), at(1));
+        relay.set_cluster_id_if_empty(ClusterId(5));
+        assert_eq!(relay.cluster_id(), ClusterId(4));
+        assert!(ClusterId(0).matches(ClusterId(4)) && ClusterId(4).matches(ClusterId(0)));
+        assert!(!ClusterId(3).matches(ClusterId(4)));
+    }
+}

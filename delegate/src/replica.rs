@@ -1,31 +1,23 @@
-//! The process's own replica, as joiners are served from it: a snapshot in chunks, and what happened
-//! before the window begins.
-//!
-//! Invariant: a snapshot is of one revision, each key once; history is whole revisions without a
-//! gap, or nothing. No lock is held for longer than a bounded chunk. It does not know who keeps the
-//! replica up to date.
+//! Access to the process's replica, from which snapshots and history are served.
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use meridian_keyspace::{
-    Commit, Fingerprint, KeySpan, RangeQuery, ReadError, Record, Revision, SharedKeyspace, SpanEnd,
-    shared::{Scan, Step},
-};
+use meridian_keyspace::{Commit, Fingerprint, Revision, SharedKeyspace};
 use meridian_revlog::Epoch;
 use parking_lot::Mutex;
 
-/// Changes copied under one hold of the read lock: about 50 microseconds.
+/// Changes copied per read lock, which takes about 50 µs.
 const HISTORY_CHANGES: usize = 256;
 
-/// Bytes of records copied under one hold. Records are shared, so this bounds a batch, not memory.
+/// Limits the size of a batch of history.
 const HISTORY_BYTES: usize = 1 << 20;
 
-/// Who keeps a replica.
+/// The owner of a replica.
 pub trait ReplicaSource: Send + Sync + 'static {
-    /// The replica, none while it is not complete.
+    /// The replica, or `None` until it is loaded.
     fn replica(&self) -> Option<Arc<SharedKeyspace>>;
 
-    /// Of which epoch's log the replica is; none if its keeper cannot tell.
+    /// The replica's epoch, if known.
     fn epoch(&self) -> Option<Epoch>;
 
     /// The replica's latest write. A source of the log must have it, or it serves another history.
@@ -35,32 +27,30 @@ pub trait ReplicaSource: Send + Sync + 'static {
     fn discard(&self);
 }
 
-/// Where the replica will be found, once whoever keeps it has been started.
+/// Holds the replica's owner, which starts after the hub or node.
 #[derive(Default)]
 pub(crate) struct ReplicaSlot {
     source: OnceLock<Arc<dyn ReplicaSource>>,
     invalidated: Mutex<Invalidated>,
 }
 
-/// A replica that is not of the log here.
+/// A replica that no longer matches the log. Its owner may not have noticed yet.
 #[derive(Default)]
 struct Invalidated {
     replica: Weak<SharedKeyspace>,
-    /// It is of it again once its keeper says that it has gone back and is of this epoch.
+    /// It is valid again once it has been rolled back and has reached this epoch.
     until: Option<Epoch>,
 }
 
 impl ReplicaSlot {
-    /// Names who keeps it; the first one counts.
     pub(crate) fn set(&self, source: Arc<dyn ReplicaSource>) {
-        // A process has one replica, so a second call names the same.
         let _ = self.source.set(source);
     }
 
-    /// The replica, none while it is not complete or not of this home.
+    /// The replica, if it is loaded and valid.
     pub(crate) fn replica(&self) -> Option<Arc<SharedKeyspace>> {
         let source = self.source.get()?;
-        // Asked before the replica is: what it says then holds of what it shows.
+        // Read first, so that the replica is at least as new as this epoch.
         let epoch = source.epoch();
         let replica = source.replica()?;
         let invalidated = self.invalidated.lock();
@@ -87,18 +77,8 @@ impl ReplicaSlot {
         }
     }
 
-    /// The replica as it is now is of another home than the log from now on: who keeps it may not know
-    /// yet, and shows it until the next is complete.
-    pub(crate) fn invalidate(&self) {
-        self.set_invalid(None);
-    }
-
-    /// The same until its keeper says that it is of this epoch: it has what the epoch's log has not.
-    pub(crate) fn invalidate_until(&self, epoch: Epoch) {
-        self.set_invalid(Some(epoch));
-    }
-
-    fn set_invalid(&self, until: Option<Epoch>) {
+    /// Hides the current replica until it is replaced or has reached the epoch `until`.
+    pub(crate) fn invalidate(&self, until: Option<Epoch>) {
         if let Some(replica) = self.source.get().and_then(|source| source.replica()) {
             let replica = Arc::downgrade(&replica);
             *self.invalidated.lock() = Invalidated { replica, until };
@@ -106,11 +86,10 @@ impl ReplicaSlot {
     }
 }
 
-/// The next commits from `from` on, from the replica's history: none if it does not reach back to
-/// `from` whole, an empty list if there is nothing after `from` yet.
+/// Returns the next commits from the replica's history, or `None` if it does not reach back to `from`.
 pub(crate) fn history(keyspace: &SharedKeyspace, from: Revision) -> Option<Vec<Commit>> {
     keyspace.read(|keyspace| {
-        // Of a compacted revision only the last event of each key is left.
+        // The compaction revision itself is incomplete.
         if from < keyspace.first_change() || from <= keyspace.compacted() {
             return None;
         }
@@ -135,99 +114,64 @@ pub(crate) fn history(keyspace: &SharedKeyspace, from: Revision) -> Option<Vec<C
     })
 }
 
-/// How many keys there are at a revision, and which; that stays readable while this lives.
-pub(crate) struct KeyCount {
-    pub(crate) revision: Revision,
-    pub(crate) keys: u64,
-    _pin: Scan<'static>,
-}
-
-/// Counts the keys at the current revision, or at `revision`.
-pub(crate) async fn count(
-    keyspace: &Arc<SharedKeyspace>,
-    revision: Option<Revision>,
-) -> Result<KeyCount, ReadError> {
-    let (keys, scan) = count_span(keyspace, revision, KeySpan::ALL).await?;
-    Ok(KeyCount {
-        revision: scan.revision(),
-        keys,
-        _pin: scan,
-    })
-}
-
-/// Counts the keys in `span`. The returned scan keeps the revision readable.
-pub(crate) async fn count_span<'k>(
-    keyspace: &Arc<SharedKeyspace>,
-    revision: Option<Revision>,
-    span: KeySpan<'k>,
-) -> Result<(u64, Scan<'k>), ReadError> {
-    let mut scan = keyspace.scan(RangeQuery {
-        revision,
-        count_only: true,
-        ..RangeQuery::of(span)
-    })?;
-    let result = loop {
-        match scan.step(&mut |_| {}) {
-            Step::Done(result) => break result,
-            Step::More => tokio::task::yield_now().await,
-        }
-    };
-    Ok((result.count as u64, scan))
-}
-
-/// The live records at `revision` behind `after`, all of them for none, in key order, chunk by
-/// chunk of about `chunk_bytes`.
-pub(crate) struct Chunks<'k> {
-    scan: Scan<'k>,
-    chunk_bytes: usize,
-    ended: bool,
-}
-
-impl<'k> Chunks<'k> {
-    /// Begins to read; `first` is where, see [`first_key`].
-    pub(crate) fn begin(
-        keyspace: &Arc<SharedKeyspace>,
-        revision: Revision,
-        first: &'k [u8],
-        chunk_bytes: usize,
-    ) -> Result<Self, ReadError> {
-        let span = KeySpan {
-            start: first,
-            end: SpanEnd::Unbounded,
-        };
-        let scan = keyspace.scan(RangeQuery {
-            revision: Some(revision),
-            ..RangeQuery::of(span)
-        })?;
-        Ok(Self {
-            scan,
-            chunk_bytes,
-            ended: false,
-        })
-    }
-
-    /// The next chunk; none after the last.
-    pub(crate) async fn next(&mut self) -> Option<Vec<Record>> {
-        let (mut records, mut bytes) = (Vec::new(), 0);
-        while !self.ended && bytes < self.chunk_bytes {
-            let step = self.scan.step(&mut |record| {
-                bytes += record.encoded().len();
-                records.push(record.clone());
-            });
-            self.ended = matches!(step, Step::Done(_));
-            tokio::task::yield_now().await;
-        }
-        (!records.is_empty()).then_some(records)
-    }
-}
-
-/// The first key that can come after `after`; for an empty one, the first of all.
-pub(crate) fn first_key(after: &[u8]) -> Vec<u8> {
-    match after {
-        [] => Vec::new(),
-        after => [after, &[0]].concat(),
-    }
-}
-
 #[cfg(test)]
-mod tests;
+mod tests {
+    use meridian_keyspace::WindowLimits;
+
+    use super::*;
+    use crate::testing::log::{FixedReplica, numbers, replica, rev};
+
+    const UNLIMITED: WindowLimits = WindowLimits::UNLIMITED;
+
+    #[test]
+    fn history_is_contiguous() {
+        let replica = replica(UNLIMITED, 11..=700);
+        let (mut from, mut got) = (rev(300), Vec::new());
+        loop {
+            let commits = history(&replica, from).unwrap();
+            assert!(commits.len() <= HISTORY_CHANGES);
+            let Some(last) = commits.last() else { break };
+            from = last.revision.next();
+            got.extend(numbers(&commits));
+        }
+        assert_eq!(got, (300..=700).collect::<Vec<_>>());
+        assert_eq!(history(&replica, rev(701)), Some(vec![]));
+        assert_eq!(
+            history(&replica, rev(11)).map(|c| c[0].revision),
+            Some(rev(11))
+        );
+        assert_eq!(history(&replica, rev(10)), None);
+    }
+
+    #[test]
+    fn compacted_or_evicted_history_is_unavailable() {
+        let compacted = replica(UNLIMITED, 11..=50);
+        compacted.compact(rev(30));
+        assert_eq!(history(&compacted, rev(30)), None);
+        assert_eq!(
+            history(&compacted, rev(31)).map(|c| c[0].revision),
+            Some(rev(31))
+        );
+        let limits = WindowLimits {
+            revisions: 5,
+            ..UNLIMITED
+        };
+        let short = replica(limits, 11..=50);
+        assert_eq!(history(&short, rev(40)), None);
+        assert_eq!(history(&short, rev(50)).map(|c| c.len()), Some(1));
+    }
+
+    #[test]
+    fn invalidated_replica_is_hidden_until_replaced() {
+        let slot = ReplicaSlot::default();
+        slot.invalidate(None);
+        assert!(slot.replica().is_none());
+        let source = FixedReplica::new(&replica(UNLIMITED, 11..=20));
+        slot.set(Arc::clone(&source) as Arc<dyn ReplicaSource>);
+        assert!(slot.replica().is_some());
+        slot.invalidate(None);
+        assert!(slot.replica().is_none());
+        *source.0.lock() = Some(replica(UNLIMITED, 31..=40));
+        assert_eq!(slot.replica().unwrap().revision(), rev(40));
+    }
+}

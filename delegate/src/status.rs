@@ -1,90 +1,69 @@
-//! How a process's links stand, as `status` shows it and as peers ask it.
+//! The link section of `meridian status`. Field names are part of the JSON output.
 
-use std::{
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::fmt::Debug;
 
-use bytes::Bytes;
 use prost::Message;
 use serde::Serialize;
 
 use crate::{
-    NodeName,
-    hub::RegionStatus,
-    ledger::{LinkTracker, PeerStatus},
-    link::{RecvStream, SendStream, StreamError, wire::Name},
-    metrics,
-    node::SnapshotProgress,
-    relay::RelayStats,
-    serve::Served,
+    link::{Link, SendStream, StreamError, StreamKind},
+    name::NodeName,
 };
 
-/// What a process is to the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+/// A process's role in distributing the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LinkRole {
-    /// It reads the log from the home and serves all regions.
+    /// Reads the log from the home and serves all regions.
     Hub,
-    /// It takes the log from a hub for its region.
+    /// Receives the log from a hub and relays it within its region.
     Delegate,
-    /// It takes the log from its region's delegate, or from the hub while there is none.
+    /// Receives the log from its delegate, or from the hub while there is none.
+    #[default]
     Member,
 }
 
-/// The link's part of a node's status.
-#[derive(Clone, Debug, Serialize)]
+/// The state of a process's links and log window.
+#[derive(Clone, Debug, Default, Serialize)]
+#[allow(missing_docs, reason = "documented only where the name is not enough")]
 pub struct LinkStatus {
-    /// What it is to the log.
     pub role: LinkRole,
-    /// Where it takes the log from: `hub`, `delegate`, `none`; of a hub itself, `home`.
+    /// Where the log comes from: `home`, `hub`, `delegate` or `none`.
     pub source: String,
-    /// The hub it is linked to.
     pub hub: Option<String>,
-    /// Its region's delegate.
     pub delegate: Option<String>,
-    /// The term of that.
+    /// The term of the delegate's assignment.
     pub term: u64,
-    /// The epoch of its log.
     pub epoch: u64,
-    /// The last revision of its log.
+    /// The last revision received.
     pub position: i64,
-    /// The hub's last revision, as last heard.
+    /// The last revision that the hub has announced.
     pub head: i64,
-    /// Revisions between the two.
     pub lag_revisions: i64,
-    /// How old its replica may be; none where that is not known.
+    /// An upper bound on the replica's staleness, if known.
     pub lag_ms: Option<u64>,
-    /// UDP bytes from other regions.
+    /// This and the next three fields count UDP bytes since startup.
     pub wan_in_bytes: u64,
-    /// UDP bytes to other regions.
     pub wan_out_bytes: u64,
-    /// UDP bytes from this region.
     pub lan_in_bytes: u64,
-    /// UDP bytes to this region.
     pub lan_out_bytes: u64,
-    /// Bytes of the log that passed, decoded.
+    /// The size of the log since startup, before compression.
     pub raw_bytes: u64,
-    /// The same as they travel.
+    /// The same after compression.
     pub coded_bytes: u64,
-    /// The one over the other; none before anything passed.
     pub compression_ratio: Option<f64>,
-    /// Readers of the log that this process serves.
     pub subscribers: u64,
-    /// Of these, members that pass over their delegate, each a copy more across the WAN.
+    /// Subscribers that bypass their delegate. Each adds a copy of the log to the WAN.
     pub direct_members: u64,
-    /// Bytes in the window.
     pub window_bytes: u64,
-    /// The first revision in it.
+    /// The first revision in the window.
     pub window_first: Option<i64>,
-    /// A snapshot on its way here.
     pub snapshot: Option<SnapshotProgress>,
-    /// The links.
     pub peers: Vec<PeerStatus>,
-    /// How a hub stands to the home: `leading`, `holding`, `standing_by`, `outranked`, `unknown`.
+    /// A hub's role: `leading`, `holding`, `standing_by`, `outranked` or `unknown`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub posture: Option<&'static str>,
-    /// What a hub sees of every region.
+    /// The nodes that are connected to a hub.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub regions: Option<Vec<RegionStatus>>,
 }
@@ -94,142 +73,132 @@ impl LinkStatus {
     pub fn wan_peers(&self) -> impl Iterator<Item = &PeerStatus> {
         self.peers.iter().filter(|peer| peer.wan)
     }
-
-    pub(crate) fn of(role: LinkRole, held: &RelayStats, tracker: &LinkTracker, served: &Served) -> Self {
-        let totals = tracker.totals();
-        let position = held.at.map_or(0, |at| at.revision.get());
-        Self {
-            role,
-            source: "home".to_owned(),
-            hub: None,
-            delegate: None,
-            term: 0,
-            epoch: held.at.map_or(0, |at| at.epoch.get()),
-            position,
-            head: position,
-            lag_revisions: 0,
-            lag_ms: None,
-            wan_in_bytes: totals.wan_in,
-            wan_out_bytes: totals.wan_out,
-            lan_in_bytes: totals.lan_in,
-            lan_out_bytes: totals.lan_out,
-            raw_bytes: held.raw_bytes,
-            coded_bytes: held.coded_bytes,
-            compression_ratio: (held.coded_bytes > 0)
-                .then(|| held.raw_bytes as f64 / held.coded_bytes as f64),
-            subscribers: served.subscribers(),
-            direct_members: served.bypassing(),
-            window_bytes: held.bytes as u64,
-            window_first: held.first.map(meridian_keyspace::Revision::get),
-            snapshot: None,
-            peers: tracker.peers(),
-            posture: None,
-            regions: None,
-        }
-    }
 }
 
-/// Where a process's whole status comes from, once whoever knows it has been started.
-#[derive(Default)]
-pub(crate) struct StatusSource(OnceLock<Arc<dyn Fn() -> String + core::marker::Send + Sync>>);
-
-impl StatusSource {
-    /// Names it; the first one counts.
-    pub(crate) fn fill(&self, source: Arc<dyn Fn() -> String + core::marker::Send + Sync>) {
-        let _ = self.0.set(source);
-    }
-
-    pub(crate) fn now(&self) -> Option<String> {
-        self.0.get().map(|source| source())
-    }
-
-    /// Tells a peer; an empty document if there is none yet.
-    pub(crate) async fn answer(&self, mut send: SendStream) {
-        let document = Bytes::from(self.now().unwrap_or_default());
-        if send.frame(document).await.is_ok() {
-            send.finish();
-        }
-    }
+/// QUIC's statistics for one link.
+#[derive(Clone, Debug, Serialize)]
+#[allow(missing_docs, reason = "documented only where the name is not enough")]
+pub struct PeerStatus {
+    /// The peer, as `region/name`.
+    pub peer: String,
+    /// Whether the peer is in another region.
+    pub wan: bool,
+    pub rtt_ms: f64,
+    pub rtt_min_ms: f64,
+    pub jitter_ms: f64,
+    pub bytes_sent: u64,
+    pub bytes_received: u64,
+    /// Outgoing packets that were lost.
+    pub lost_packets: u64,
 }
 
-/// A node's own status document, or why there is none.
+/// A region as seen by its hub.
+#[derive(Clone, Debug, Serialize)]
+#[allow(missing_docs, reason = "the names are enough")]
+pub struct RegionStatus {
+    pub region: String,
+    pub delegate: Option<String>,
+    pub term: u64,
+    pub nodes: Vec<MemberStatus>,
+}
+
+/// A node as seen by its hub.
+#[derive(Clone, Debug, Serialize)]
+pub struct MemberStatus {
+    /// The node's name within its region.
+    pub name: String,
+    /// The last revision that the node has reported.
+    pub position: i64,
+    /// The last revision that the node's mirror has applied, if it runs one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mirrored: Option<i64>,
+}
+
+/// A snapshot that is being received.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[allow(missing_docs, reason = "documented only where the name is not enough")]
+pub struct SnapshotProgress {
+    pub revision: i64,
+    pub keys_done: u64,
+    pub keys_total: u64,
+    /// How often the transfer was interrupted and resumed.
+    pub resumed: u32,
+}
+
+/// The status that one node has reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeDocument {
     /// The node.
     pub node: NodeName,
-    /// Its JSON document, or why it is missing.
+    /// The JSON document, or why it is missing.
     pub document: Result<String, String>,
 }
 
-/// The same as it travels.
 #[derive(Clone, PartialEq, prost::Message)]
 struct WireDocument {
     #[prost(message, optional, tag = "1")]
-    node: Option<Name>,
+    node: Option<NodeName>,
     #[prost(string, tag = "2")]
     document: String,
-    /// Why there is none; empty if there is.
-    #[prost(string, tag = "3")]
-    missing: String,
+    #[prost(string, optional, tag = "3")]
+    error: Option<String>,
 }
 
-/// Tells a peer many documents, each a frame: a hub's own document lists every link.
-pub(crate) async fn send_documents(mut send: SendStream, documents: Vec<NodeDocument>) {
-    for NodeDocument { node, document: answer } in documents {
-        let (document, missing) = match answer {
-            Ok(document) => (document, String::new()),
-            Err(missing) => (String::new(), missing),
-        };
+pub(crate) async fn send_documents(mut send: SendStream, all: Vec<NodeDocument>) -> Result<(), StreamError> {
+    for NodeDocument { node, document } in all {
         let message = WireDocument {
-            node: Some((&node).into()),
-            document,
-            missing,
+            node: Some(node),
+            error: document.as_ref().err().cloned(),
+            document: document.unwrap_or_default(),
         };
-        if send.frame(message.encode_to_vec().into()).await.is_err() {
-            return;
-        }
+        send.message(&message).await?;
     }
     send.finish();
+    Ok(())
 }
 
-/// Reads what [`send_documents`] tells.
-pub(crate) async fn recv_documents(recv: &mut RecvStream) -> Result<Vec<NodeDocument>, StreamError> {
-    let mut documents = Vec::new();
+pub(crate) async fn fetch_documents(hub: &Link) -> Result<Vec<NodeDocument>, StreamError> {
+    let mut recv = hub.query(StreamKind::StatusAll).await?;
+    let mut all = Vec::new();
+    // Read as frames, because a document can exceed the size limit for messages.
     while let Some(frame) = recv.frame().await? {
-        let WireDocument {
-            node,
-            document,
-            missing,
-        } = WireDocument::decode(frame)?;
-        documents.push(NodeDocument {
-            node: node.unwrap_or_default().into(),
-            document: match missing.is_empty() {
-                true => Ok(document),
-                false => Err(missing),
-            },
+        let message = WireDocument::decode(frame)?;
+        all.push(NodeDocument {
+            node: message.node.unwrap_or_default(),
+            document: message.error.map_or(Ok(message.document), Err),
         });
     }
-    Ok(documents)
-}
-
-/// How often the links are measured, for the jitter of each.
-const MEASURE: Duration = Duration::from_millis(100);
-
-/// Measurements between two that the recorder is told: a second.
-const TOLD_TICKS: u32 = 10;
-
-/// Measures the links, and tells the recorder, until it is dropped.
-pub(crate) async fn sample(tracker: Arc<LinkTracker>) {
-    let mut ticks = tokio::time::interval(MEASURE);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    for tick in (0..TOLD_TICKS).cycle() {
-        ticks.tick().await;
-        tracker.sample();
-        if tick == 0 {
-            metrics::links(&tracker.totals(), &tracker.peers());
-        }
-    }
+    Ok(all)
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::testing::{LinkPair, node};
+
+    #[tokio::test]
+    async fn large_and_missing_documents_are_transferred() {
+        let pair = LinkPair::new().await;
+        let documents = vec![
+            NodeDocument {
+                node: node("eu", "gw-1"),
+                document: Ok("{}".to_owned()),
+            },
+            NodeDocument {
+                node: node("us", "hub-1"),
+                // A hub with a thousand links.
+                document: Ok("x".repeat(400 << 10)),
+            },
+            NodeDocument {
+                node: node("us", "hub-2"),
+                document: Err("no answer".to_owned()),
+            },
+        ];
+        let responding = async {
+            let (_, send, _recv) = pair.accepted.accept().await.unwrap();
+            send_documents(send, documents.clone()).await.unwrap();
+        };
+        let (received, ()) = tokio::join!(fetch_documents(&pair.link), responding);
+        assert_eq!(received.unwrap(), documents);
+    }
+}

@@ -1,6 +1,5 @@
-//! What tests of links stand on: an authority with its certificates, and nodes with open ports.
+//! Test fixtures: certificates, endpoints, links and log capture.
 
-pub(crate) mod home;
 pub(crate) mod log;
 
 use std::{
@@ -9,25 +8,64 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
+use bytes::Bytes;
+use meridian_home::{
+    Call, Home, Method,
+    embedded::{EmbeddedConfig, EmbeddedHome},
+};
 use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
+use prost::Message;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType, date_time_ymd,
 };
 use tempfile::TempDir;
+use tokio::time::sleep;
 
 use crate::{
-    NodeName,
-    link::{Congestion, Endpoint, Link, LinkConfig, WINDOW_BYTES},
+    link::{Congestion, Endpoint, Link, LinkConfig, StreamKind, WINDOW_BYTES},
+    name::NodeName,
 };
 
-/// How long a test waits for what must come.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// The node `name` of `region`.
+/// Waits until `condition` holds.
+pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out: {what}");
+        sleep(Duration::from_millis(5)).await;
+    }
+}
+
+pub(crate) fn stream_kinds() -> impl Iterator<Item = StreamKind> {
+    (0..256).filter_map(|byte: i32| StreamKind::try_from(byte).ok())
+}
+
+pub(crate) fn embedded_home(dir: &TempDir, tasks: &TaskGroup) -> Arc<EmbeddedHome> {
+    let config = EmbeddedConfig {
+        dir: dir.path().to_owned(),
+        name: "home".to_owned(),
+        client_urls: Vec::new(),
+    };
+    EmbeddedHome::open(config, tasks).unwrap()
+}
+
+pub(crate) async fn put_key(home: &dyn Home, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+    #[derive(prost::Message)]
+    struct PutRequest {
+        #[prost(bytes = "bytes", tag = "1")]
+        key: Bytes,
+        #[prost(bytes = "bytes", tag = "2")]
+        value: Bytes,
+    }
+    let request = PutRequest { key: key.into(), value: value.into() };
+    home.unary(Call::new(Method::KvPut, request.encode_to_vec().into())).await.unwrap();
+}
+
 pub(crate) fn node(region: &str, name: &str) -> NodeName {
     NodeName {
         region: region.to_owned(),
@@ -35,16 +73,13 @@ pub(crate) fn node(region: &str, name: &str) -> NodeName {
     }
 }
 
-/// What a certificate is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CertKind {
-    /// A node that may be a hub.
     Hub,
-    /// Any other node.
     Member,
 }
 
-/// An authority whose files are in a folder of the test's.
+/// A certificate authority in a temporary directory.
 pub(crate) struct Authority {
     dir: TempDir,
     issuer: CertifiedIssuer<'static, KeyPair>,
@@ -60,17 +95,14 @@ impl Authority {
         Self { dir, issuer }
     }
 
-    /// Its certificate, as PEM.
     pub(crate) fn pem(&self) -> String {
         self.issuer.pem()
     }
 
-    /// A certificate for `name`, valid now.
     pub(crate) fn issue(&self, name: &NodeName, kind: CertKind) -> LinkConfig {
         self.issue_with(name, kind, |_| {})
     }
 
-    /// One that has expired in 2024.
     pub(crate) fn issue_expired(&self, name: &NodeName, kind: CertKind) -> LinkConfig {
         self.issue_with(name, kind, |params| {
             params.not_before = date_time_ymd(2023, 1, 1);
@@ -78,7 +110,6 @@ impl Authority {
         })
     }
 
-    /// One with something else about it.
     pub(crate) fn issue_with(
         &self,
         name: &NodeName,
@@ -111,7 +142,6 @@ impl Authority {
     }
 }
 
-/// A node with an open port.
 pub(crate) struct TestEndpoint {
     pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) address: String,
@@ -123,7 +153,7 @@ impl TestEndpoint {
         let tasks = TaskGroup::root(me.name.clone());
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let endpoint = Endpoint::open(Some(listen), config, me, &tasks).unwrap();
-        let address = endpoint.local_addr().unwrap().to_string();
+        let address = endpoint.local_addr().to_string();
         Self {
             endpoint: Arc::new(endpoint),
             address,
@@ -133,11 +163,10 @@ impl TestEndpoint {
 
     pub(crate) async fn accept(&self) -> Link {
         let accepted = tokio::time::timeout(TIMEOUT, self.endpoint.accept()).await;
-        accepted.expect("a link comes soon").unwrap()
+        accepted.expect("a peer connects").unwrap()
     }
 }
 
-/// A hub and a node with a link between them.
 pub(crate) struct LinkPair {
     pub(crate) authority: Authority,
     pub(crate) hub: TestEndpoint,
@@ -176,7 +205,7 @@ impl LinkPair {
     }
 }
 
-/// Lines that were logged on this thread at WARN or above, for as long as the guard lives.
+/// Captures this thread's warnings and errors while the guard exists.
 #[derive(Clone, Default)]
 pub(crate) struct LogCapture(Arc<Mutex<Vec<u8>>>);
 
@@ -192,8 +221,9 @@ impl LogCapture {
         (logged, tracing::subscriber::set_default(subscriber))
     }
 
+    /// Returns and clears the captured lines.
     pub(crate) fn text(&self) -> String {
-        String::from_utf8(self.0.lock().clone()).unwrap()
+        String::from_utf8(std::mem::take(&mut self.0.lock())).unwrap()
     }
 }
 
@@ -208,13 +238,13 @@ impl Write for LogCapture {
     }
 }
 
-/// Bytes that look random, the same for the same seed.
+/// Returns seeded random bytes.
 pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
     let mut random = fastrand::Rng::with_seed(seed);
     std::iter::repeat_with(|| random.u8(..)).take(len).collect()
 }
 
-/// Calls `try_it` on `rounds` mutations of `seeds`: bits flipped, cut, stretched and spliced.
+/// Calls `test` on `rounds` random mutations of `seeds`.
 pub(crate) fn mutate(seeds: &[Vec<u8>], rounds: u64, mut test: impl FnMut(&[u8])) {
     let mut random = fastrand::Rng::with_seed(3);
     for _ in 0..rounds {

@@ -1,7 +1,6 @@
-//! Goal: the log crosses the WAN once per region, however many gateways a region has.
+//! The log crosses the WAN once per region, however many gateways the region has.
 //!
-//! Method: three regions, ten gateways in one; what the emulator carried is counted, while idle and for
-//! as long while 1,000 revisions are written. The difference is what the log costs.
+//! The emulator counts bytes during an idle period and a busy one. The difference is the cost of the log.
 
 use std::time::{Duration, Instant};
 
@@ -12,30 +11,26 @@ use meridian_tests::{
     wan::Volume,
 };
 
-use crate::{STALL_TIMEOUT, exclusive, watch_all, verify_watchers};
+use crate::{STALL_TIMEOUT, watch_all, verify_watchers};
 
-/// Revisions written.
 const REVISIONS: u64 = 1_000;
 
-/// Bytes of each value; random text, so that compression can do little about it.
+/// Values are random, so they barely compress.
 const VALUE_BYTES: usize = 600;
 
-/// How often the measure is made, at most.
 const ROUNDS: usize = 5;
 
-/// How long each measure takes: at 250 revisions a second.
 const PERIOD: Duration = Duration::from_secs(4);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wan_bytes_grow_with_regions_not_with_gateways() -> Result<()> {
-    let _exclusive = exclusive().await;
     let plan = RegionsPlan::new(&[("eu", 10), ("ap", 1), ("sa", 1)])?;
     let regions = Regions::start(&plan).await?;
     for region in ["eu", "ap", "sa"] {
         regions.wait_settled(region).await?;
     }
     let (followers, from) = watch_all(&regions).await?;
-    // A delegate that stands still for 0.6 s sends its members to the hub: one round in which none did tells.
+    // On an overloaded machine, members may bypass their delegate. One undisturbed round is enough.
     let mut result = one_copy(&regions).await;
     for _ in 1..ROUNDS {
         let Err(error) = result else { break };
@@ -47,13 +42,12 @@ async fn wan_bytes_grow_with_regions_not_with_gateways() -> Result<()> {
     result
 }
 
-/// Each region takes the log once.
 async fn one_copy(regions: &Regions) -> Result<()> {
     let (idle, idle_time) = measure(regions, 0).await?;
     let (busy, busy_time) = measure(regions, REVISIONS).await?;
     let mut log = Vec::new();
     for (region, (idle, busy)) in ["eu", "ap", "sa"].iter().zip(idle.iter().zip(&busy)) {
-        // A busy spell may last longer.
+        // The busy period may last longer than the idle one.
         let idle = idle.wire_bytes as f64 / idle_time.as_secs_f64();
         let net = (busy.wire_bytes as f64 - idle * busy_time.as_secs_f64()).max(0.0) as u64;
         println!(
@@ -66,20 +60,20 @@ async fn one_copy(regions: &Regions) -> Result<()> {
     let one = log.get(1).copied().context("ap")?;
     ensure!(
         one > REVISIONS * 300,
-        "{one} bytes cannot have held the log"
+        "{one} bytes are too few for the log"
     );
     for (region, net) in ["eu", "sa"].iter().zip([log[0], log[2]]) {
-        // Ten nodes' heartbeats carry positions, too: a little more than one copy, and far from two.
+        // The heartbeats of ten nodes add a little.
         let share = net as f64 / one as f64;
         ensure!(
             (0.75..1.3).contains(&share),
-            "{region} took {share:.2} times what ap did"
+            "{region} received {share:.2} times as much as ap"
         );
     }
     Ok(())
 }
 
-/// What hubs send to each region during one spell in which so many revisions are written, and how long it was.
+/// Writes `revisions` during one period. Returns the traffic to each region and the elapsed time.
 async fn measure(regions: &Regions, revisions: u64) -> Result<(Vec<Volume>, Duration)> {
     let before: Vec<Volume> = ["eu", "ap", "sa"].map(|r| regions.wan_load(r).0).into();
     let (started, home, mut last) = (Instant::now(), regions.home()?, 0);

@@ -1,5 +1,4 @@
-//! Calls that cross the link: deadlines and cancellation reach the home, and a call that is cut off in flight
-//! has an unknown outcome and is not made again.
+//! Deadlines, cancellation and unknown outcomes of calls that cross a link.
 
 use std::time::{Duration, Instant};
 
@@ -20,9 +19,9 @@ use meridian_tests::{
 };
 use tonic::{Code, Status};
 
-use crate::{STALL_TIMEOUT, exclusive};
+use crate::STALL_TIMEOUT;
 
-/// One region of two, so that a call may come from a member.
+/// Starts a region with two nodes, and connects to the one that is not the delegate.
 async fn start() -> Result<(Regions, Client)> {
     let far = Conditions::half_of(Duration::from_millis(80));
     let regions = Regions::start(&RegionsPlan::new(&[("eu", 2)])?.with_wan(far)).await?;
@@ -32,16 +31,15 @@ async fn start() -> Result<(Regions, Client)> {
     Ok((regions, client))
 }
 
-/// Runs of a test that hurts no hub, of which all but the last may be spoiled by a machine that stands still.
 const RUNS: usize = 3;
 
-/// Such a `test`; a run that fails after a node has lost a hub tells nothing and is made again.
+/// Repeats a failed `test` if an overloaded machine made a node drop its hub.
 async fn retry_on_hub_timeout(test: impl AsyncFn(&mut Regions, &Client) -> Result<()>) -> Result<()> {
     for _ in 1..RUNS {
         let (mut regions, client) = start().await?;
         match test(&mut regions, &client).await {
             Err(error) if regions.has_lost_a_hub() => {
-                println!("void, for a hub was silent: {error:#}");
+                println!("retrying after a hub timeout: {error:#}");
             }
             result => return result,
         }
@@ -50,7 +48,6 @@ async fn retry_on_hub_timeout(test: impl AsyncFn(&mut Regions, &Client) -> Resul
     test(&mut regions, &client).await
 }
 
-/// What etcd's proxy tells of a call whose connection broke under way.
 const CONNECTION_LOST: &str = "etcdserver: request timed out, possibly due to connection lost";
 
 fn is_unknown(status: &Status) -> bool {
@@ -59,14 +56,13 @@ fn is_unknown(status: &Status) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_is_not_repeated_when_the_hub_dies() -> Result<()> {
-    let _exclusive = exclusive().await;
     let (mut regions, client) = start().await?;
     let home = regions.home()?;
     let (mut done, mut keys) = (0, 0);
     while done < 3 {
         keys += 1;
         let key = format!("once/{keys}");
-        // The way there is open, the way back shut: the home has the write, and nobody can know.
+        // Only responses are dropped, so the write succeeds but its outcome is unknown.
         for node in &regions.nodes {
             let wan = &node.wans[0];
             wan.set_directions(node.conditions(), node.conditions().with_gate(Gate::Blackhole));
@@ -81,7 +77,7 @@ async fn write_is_not_repeated_when_the_hub_dies() -> Result<()> {
         })
         .await?;
         if !is_written {
-            // The node gave the silent hub up before it had sent anything: a machine that stands still.
+            // On an overloaded machine, the node can drop the hub before it sends the write.
             ensure!(keys < 10, "no write gets to the home");
             restore_wan(&regions);
             regions.wait_settled("eu").await?;
@@ -91,7 +87,7 @@ async fn write_is_not_repeated_when_the_hub_dies() -> Result<()> {
         regions.hubs[0].machine.kill();
         let killed = Instant::now();
         let status = call.await?.err().context("the put was acknowledged")?;
-        println!("told after {:?}: {status:?}", killed.elapsed());
+        println!("failed after {:?}: {status:?}", killed.elapsed());
         ensure!(is_unknown(&status), "{status:?}");
         restore_wan(&regions);
         regions.hubs[0].machine.launch()?;
@@ -104,7 +100,6 @@ async fn write_is_not_repeated_when_the_hub_dies() -> Result<()> {
     Ok(())
 }
 
-/// Lets all nodes hear the hub again.
 fn restore_wan(regions: &Regions) {
     let nodes = regions.nodes.iter();
     nodes.for_each(|node| node.wans[0].set(node.conditions()));
@@ -123,7 +118,6 @@ async fn kill_hub(regions: &mut Regions, node: usize) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
-    let _exclusive = exclusive().await;
     let (mut regions, _) = start().await?;
     let member = regions.member("eu").await?;
     let client = regions.nodes[member].connect()?;
@@ -136,15 +130,15 @@ async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
     );
     println!("refused after {took:?}: {status:?}");
     ensure!(status.code() == Code::Unavailable, "{status:?}");
-    // Its patience is 5 s.
+    // A call waits 5 s for a link.
     ensure!(took < Duration::from_secs(15), "{took:?}");
-    // What needs no home is served on.
+    // Serializable reads still work.
     let local = meridian_etcd_api::etcdserverpb::RangeRequest {
         serializable: true,
         ..ask::get("never")
     };
     client.range(local).await?;
-    // A call that waits for a hub finds it when it comes back, if that is within its patience.
+    // A waiting call succeeds if the hub returns in time.
     for left in (0..3).rev() {
         let (caller, key) = (client.clone(), format!("later/{left}"));
         let call = tokio::spawn(async move { caller.put(ask::put(key, "x")).await });
@@ -164,7 +158,6 @@ async fn call_waits_for_a_hub_and_then_fails() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deadline_expires_when_the_wan_drops_packets() -> Result<()> {
-    let _exclusive = exclusive().await;
     let (regions, client) = start().await?;
     regions
         .nodes
@@ -175,7 +168,7 @@ async fn deadline_expires_when_the_wan_drops_packets() -> Result<()> {
     let status = with_timeout.put(ask::put("late", "x")).await.err();
     let (took, status) = (started.elapsed(), status.context("it was acknowledged")?);
     println!("refused after {took:?}: {status:?}");
-    // The client's own clock may be the first to strike, and then it says so in its own way.
+    // The client's own timer may fire first.
     let client_timed_out = status.code() == Code::Cancelled && status.message() == "Timeout expired";
     ensure!(
         client_timed_out || status.code() == Code::DeadlineExceeded || is_unknown(&status),
@@ -189,10 +182,9 @@ async fn waiting(home: &Client) -> Result<usize> {
     Ok(home.range(ask::list(&"mutex/".into())).await?.kvs.len())
 }
 
-/// Who waits for a lock and goes away leaves the queue at the home.
+/// A cancelled lock request removes its key at the home.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cancelled_call_is_cancelled_at_the_home() -> Result<()> {
-    let _exclusive = exclusive().await;
     retry_on_hub_timeout(async |regions, client| cancelled(regions, client).await).await
 }
 
@@ -227,13 +219,11 @@ async fn cancelled(regions: &Regions, client: &Client) -> Result<()> {
     expect::same("the holder", key, &held.key)
 }
 
-/// The TTL of a lease that outlives a delegate.
-const TTL: i64 = 10;
+const TTL: i64 = 6;
 
-/// A lease is kept alive through the link, and through the death of a delegate.
+/// Keepalives also survive the death of the delegate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_is_kept_alive_through_the_link() -> Result<()> {
-    let _exclusive = exclusive().await;
     retry_on_hub_timeout(async |regions, client| kept_alive(regions, client).await).await
 }
 
@@ -245,12 +235,12 @@ async fn kept_alive(regions: &mut Regions, client: &Client) -> Result<()> {
     let started = Instant::now();
     let delegate = regions.delegate("eu").await?;
     let mut killed = false;
-    while started.elapsed() < Duration::from_secs(6) {
+    while started.elapsed() < Duration::from_secs(4) {
         let sent = Instant::now();
         stream.send(LeaseKeepAliveRequest { id });
         let response = stream.next_within(STALL_TIMEOUT).await?;
         ensure!(response.ttl == TTL, "{response:?}");
-        // It was renewed at the home, which tells whole seconds that have not passed.
+        // etcd rounds the remaining TTL down.
         let lookup = LeaseTimeToLiveRequest { id, keys: false };
         let left = home.lease_time_to_live(lookup).await?.ttl;
         let passed = i64::try_from(sent.elapsed().as_secs())? + 2;
@@ -266,7 +256,7 @@ async fn kept_alive(regions: &mut Regions, client: &Client) -> Result<()> {
         let leases = home.lease_leases(meridian_etcd_api::etcdserverpb::LeaseLeasesRequest {});
         ensure!(
             leases.await?.leases.iter().all(|lease| lease.id != id),
-            "it lives"
+            "the lease still exists"
         );
         anyhow::Ok(())
     })

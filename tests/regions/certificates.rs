@@ -1,5 +1,4 @@
-//! Who is let in: nodes with a certificate of the authority, that has not ended, for the very region and name
-//! that they say they have. All others are refused, with a line that says who and why.
+//! Nodes with an untrusted, expired or mismatched certificate are rejected, and the log states why.
 
 use anyhow::{Result, ensure};
 use meridian_tests::{
@@ -8,8 +7,6 @@ use meridian_tests::{
     regions::{Regions, RegionsPlan},
     wait::{TIMEOUT, eventually},
 };
-
-use crate::exclusive;
 
 struct Fixture {
     regions: Regions,
@@ -21,7 +18,6 @@ impl Fixture {
         Ok(Self { regions })
     }
 
-    /// A node of `eu` that shows this.
     fn add_node(&mut self, identity: Identity) -> Result<usize> {
         let plan = NodePlan {
             identity: Some(identity),
@@ -34,7 +30,7 @@ impl Fixture {
         &self.regions.nodes[n]
     }
 
-    /// The hub says all of this in one line, and the node is not served.
+    /// Expects a log line at the hub that contains all `words`, and that the node does not become ready.
     async fn expect_rejection(&self, n: usize, words: &[&str]) -> Result<()> {
         let hub = &self.regions.hubs[0].machine;
         wait_for_log("the hub", || hub.log(), words).await?;
@@ -44,9 +40,8 @@ impl Fixture {
     }
 }
 
-/// Waits until a line of a log holds all these words.
 async fn wait_for_log(who: &str, log: impl Fn() -> String, words: &[&str]) -> Result<()> {
-    let what = format!("{who} says {words:?}");
+    let what = format!("{who} logs {words:?}");
     eventually(TIMEOUT, &what, || {
         let log = log();
         let has_all = |line: &str| words.iter().all(|word| line.contains(word));
@@ -59,7 +54,6 @@ async fn wait_for_log(who: &str, log: impl Fn() -> String, words: &[&str]) -> Re
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_authority_is_refused() -> Result<()> {
-    let _exclusive = exclusive().await;
     let mut fixture = Fixture::open().await?;
     let stranger = Authority::new(fixture.regions.dir(), "stranger")?;
     let identity = stranger.issue_node(&NodeCertificate::node("eu", "gw-0"))?;
@@ -70,7 +64,6 @@ async fn an_unknown_authority_is_refused() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_expired_certificate_is_refused() -> Result<()> {
-    let _exclusive = exclusive().await;
     let mut fixture = Fixture::open().await?;
     let old = NodeCertificate {
         expiry_year: Some(2020),
@@ -82,10 +75,8 @@ async fn an_expired_certificate_is_refused() -> Result<()> {
         .await
 }
 
-/// A node whose configuration says another region than its certificate does not even start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_cannot_claim_another_region() -> Result<()> {
-    let _exclusive = exclusive().await;
     let mut fixture = Fixture::open().await?;
     let other = NodeCertificate::node("ap", "gw-0");
     let identity = fixture.regions.authority.issue_node(&other)?;
@@ -98,19 +89,17 @@ async fn a_node_cannot_claim_another_region() -> Result<()> {
     let log = fixture.node(node).machine.log();
     ensure!(
         log.contains("ap/gw-0") && log.contains("eu/gw-0"),
-        "it does not say who is who: {log}"
+        "the error does not contain both names: {log}"
     );
     Ok(())
 }
 
-/// A hub whose certificate does not make it one is left alone by nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_rejects_a_hub_from_another_authority() -> Result<()> {
-    let _exclusive = exclusive().await;
     let mut fixture = Fixture::open().await?;
     let node = fixture.regions.add("eu")?;
     fixture.regions.nodes[node].machine.ready().await?;
-    // The same files, of another authority now: what the node trusts is read again.
+    // Replace the trusted authority.
     let ca = fixture.regions.authority.file();
     let trusted = std::fs::read(&ca)?;
     let stranger = Authority::new(fixture.regions.dir(), "stranger")?;
@@ -122,7 +111,7 @@ async fn node_rejects_a_hub_from_another_authority() -> Result<()> {
         &["us/hub-0", "unknown authority"],
     )
     .await?;
-    // And once it is trusted, all is well without a restart.
+    // The node reloads the file and connects without a restart.
     std::fs::write(&ca, trusted)?;
     fixture.regions.nodes[late].machine.ready().await
 }

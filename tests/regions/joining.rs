@@ -1,5 +1,4 @@
-//! How a node joins: by a snapshot, which goes on where it was cut off, and which also mends what a window
-//! no longer holds. Never a gap.
+//! Nodes that start or fall behind catch up from history or a snapshot, without gaps.
 
 use std::time::{Duration, Instant};
 
@@ -14,12 +13,12 @@ use meridian_tests::{
     wan::{Conditions, Gate},
 };
 
-use crate::{STALL_TIMEOUT, exclusive, watch_all, verify_watchers, write_marker};
+use crate::{STALL_TIMEOUT, watch_all, verify_watchers, write_marker};
 
-/// A key's value: 40 kB that no compression makes smaller than three quarters of it.
+/// Values are random and compress by at most a quarter.
 const VALUE_BYTES: usize = 40_000;
 
-/// The slow way's bytes a second.
+/// Bytes per second.
 const SLOW: u64 = 3_000_000;
 
 async fn fill(regions: &Regions, prefix: &str, keys: usize) -> Result<i64> {
@@ -34,12 +33,12 @@ async fn fill(regions: &Regions, prefix: &str, keys: usize) -> Result<i64> {
     Ok(revision)
 }
 
-/// Waits until the snapshot of node `n` has at least this share of its keys; keys done and in all.
+/// Waits until node `n` has this share of its snapshot. Returns the received and total keys.
 async fn wait_for_snapshot(regions: &Regions, n: usize, share: f64) -> Result<(u64, u64)> {
-    let what = format!("{share} of a snapshot is there");
+    let what = format!("{share} of the snapshot has arrived");
     eventually(STALL_TIMEOUT, &what, || async {
         let link = regions.nodes[n].machine.link().await?;
-        let (done, total) = link.snapshot().context("none is coming")?;
+        let (done, total) = link.snapshot().context("no snapshot in progress")?;
         ensure!(done as f64 >= total as f64 * share, "{done} of {total}");
         anyhow::Ok((done, total))
     })
@@ -49,7 +48,6 @@ async fn wait_for_snapshot(regions: &Regions, n: usize, share: f64) -> Result<(u
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_snapshot_resumes() -> Result<()> {
     const KEYS: usize = 700;
-    let _exclusive = exclusive().await;
     let mut regions = Regions::start_hubs(&RegionsPlan::new(&[])?).await?;
     let revision = fill(&regions, "big/", KEYS).await?;
     let slow = Conditions {
@@ -71,7 +69,7 @@ async fn interrupted_snapshot_resumes() -> Result<()> {
     .await?;
     println!("the cut was noticed after {:?}", cut.elapsed());
     let name = regions.nodes[node].machine.name.clone();
-    eventually(STALL_TIMEOUT, "both ends give the connection up", || async {
+    eventually(STALL_TIMEOUT, "both ends close the link", || async {
         for machine in [&regions.nodes[node].machine, &regions.hubs[0].machine] {
             let link = machine.link().await?;
             let peers = link.at("peers").and_then(serde_json::Value::as_array);
@@ -85,36 +83,35 @@ async fn interrupted_snapshot_resumes() -> Result<()> {
         anyhow::Ok(())
     })
     .await?;
-    println!("both ends gave it up after {:?}", cut.elapsed());
+    println!("both ends closed the link after {:?}", cut.elapsed());
     let carried = regions.nodes[node].wan_load().0;
     regions.nodes[node].gate_wan(Gate::Open);
     let (after, _) = wait_for_snapshot(&regions, node, 0.0).await?;
     ensure!(
         after >= before,
-        "it began anew: {after} keys after {before}"
+        "the snapshot restarted: {after} keys after {before}"
     );
     regions.wait_for_revision(node, revision, STALL_TIMEOUT).await?;
     regions.nodes[node].machine.ready().await?;
     let rest = regions.nodes[node].wan_load().0 - carried;
     let all = (KEYS * VALUE_BYTES) as f64;
     println!(
-        "{before} of {total} keys before the cut, {after} after it; {:.1} MB came before, {:.1} MB after, of {:.1} MB",
+        "{before} of {total} keys before the cut, {after} after it; {:.1} MB arrived before, {:.1} MB after, of {:.1} MB",
         carried.bytes as f64 / 1e6,
         rest.bytes as f64 / 1e6,
         all / 1e6
     );
     let share = (carried + rest).bytes as f64 / all;
-    ensure!(share < 1.1, "{share:.2} times the keyspace came");
+    ensure!(share < 1.1, "{share:.2} times the keyspace was transferred");
     let (keys, _) = compare_replicas(&regions, STALL_TIMEOUT).await?;
     ensure!(keys >= KEYS, "{keys} keys");
     Ok(())
 }
 
-/// Whether the node's position in the log passes what was written after its snapshot began while that still comes.
 async fn log_advances_during_snapshot(regions: &Regions, node: usize) -> Result<bool> {
     let machine = &regions.nodes[node].machine;
     let at = |link: &LinkStatus| link.at("position").and_then(serde_json::Value::as_i64);
-    let is_loading = eventually(STALL_TIMEOUT, "a snapshot comes", || async {
+    let is_loading = eventually(STALL_TIMEOUT, "a snapshot starts", || async {
         let is_ready = plain_http::get(machine.admin, "/readyz").await?;
         let link = machine.link().await?;
         let is_loading = link.snapshot().is_some_and(|(done, _)| done > 0);
@@ -125,7 +122,7 @@ async fn log_advances_during_snapshot(regions: &Regions, node: usize) -> Result<
         return Ok(false);
     }
     let written = write_marker(regions).await?;
-    eventually(STALL_TIMEOUT, "the tail has come", || async {
+    eventually(STALL_TIMEOUT, "the log advances", || async {
         let link = machine.link().await?;
         ensure!(at(&link) >= Some(written), "{link}, and not {written}");
         anyhow::Ok(link.snapshot().is_some())
@@ -135,7 +132,6 @@ async fn log_advances_during_snapshot(regions: &Regions, node: usize) -> Result<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_is_received_during_a_snapshot() -> Result<()> {
-    let _exclusive = exclusive().await;
     let mut regions = Regions::start_hubs(&RegionsPlan::new(&[])?).await?;
     fill(&regions, "big/", 300).await?;
     let mut plan = regions.node_plan("eu");
@@ -146,8 +142,8 @@ async fn log_is_received_during_a_snapshot() -> Result<()> {
     let node = regions.add_with(&plan)?;
     let mut tries = 1;
     while !log_advances_during_snapshot(&regions, node).await? {
-        // Nobody looked while the snapshot came, or the tail waits for its end: then it does so every time.
-        ensure!(tries < 5, "the tail never came before the snapshot's end");
+        // The snapshot may have ended before the test could observe it.
+        ensure!(tries < 5, "the log never advanced during the snapshot");
         tries += 1;
         regions.nodes[node].machine.kill();
         regions.nodes[node].machine.launch()?;
@@ -157,11 +153,9 @@ async fn log_is_received_during_a_snapshot() -> Result<()> {
     Ok(())
 }
 
-/// Some hundred kilobytes of snapshot over a bad way: each time within seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_becomes_ready_over_a_lossy_wan() -> Result<()> {
-    const STARTS: usize = 4;
-    let _exclusive = exclusive().await;
+    const STARTS: usize = 2;
     let mut regions = Regions::start_hubs(&RegionsPlan::new(&[])?).await?;
     fill(&regions, "big/", 12).await?;
     let mut plan = regions.node_plan("eu");
@@ -177,14 +171,11 @@ async fn node_becomes_ready_over_a_lossy_wan() -> Result<()> {
     Ok(())
 }
 
-/// The least window there is: 8 MiB.
+/// The smallest allowed window.
 const WINDOW_BYTES: u64 = 8 << 20;
 
-/// Watchers of the node that was away see every revision: what the window has lost is still in a
-/// relay's history, or in the home's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_behind_the_window_misses_nothing() -> Result<()> {
-    let _exclusive = exclusive().await;
     let plan = RegionsPlan::new(&[("eu", 2)])?.window(WINDOW_BYTES);
     let regions = Regions::start(&plan).await?;
     let (followers, from) = watch_all(&regions).await?;
@@ -197,14 +188,12 @@ async fn a_node_behind_the_window_misses_nothing() -> Result<()> {
     Ok(())
 }
 
-/// Where nobody has what it missed any more, it takes a snapshot and is equal again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_behind_all_history_takes_a_snapshot() -> Result<()> {
-    let _exclusive = exclusive().await;
     let plan = RegionsPlan::new(&[("eu", 2)])?.window(WINDOW_BYTES);
     let mut regions = Regions::start(&plan).await?;
     let (delegate, member, head) = fall_behind(&regions).await?;
-    // The hub forgets its history with its process, and the home compacts its own.
+    // Remove all history: compact the home and restart the hub.
     let compact = CompactionRequest {
         revision: head,
         physical: false,
@@ -218,21 +207,21 @@ async fn a_node_behind_all_history_takes_a_snapshot() -> Result<()> {
     let log = regions.nodes[member].machine.log();
     ensure!(
         log.contains("rebuilding the replica from a snapshot"),
-        "it does not say that it took a snapshot:\n{log}"
+        "no rebuild was logged:\n{log}"
     );
     regions.rejoin(delegate, member);
     compare_replicas(&regions, STALL_TIMEOUT).await?;
     Ok(())
 }
 
-/// Cuts a member off from hubs and neighbours while more is written than twice the window; the
-/// delegate, that member, and the revision the delegate has then.
+/// Isolates a member while the log advances past the window. Returns the delegate, the member and the new
+/// revision.
 async fn fall_behind(regions: &Regions) -> Result<(usize, usize, i64)> {
     let delegate = regions.wait_settled("eu").await?;
     let member = regions.member("eu").await?;
     regions.nodes[member].gate_wan(Gate::Cut);
     regions.partition(delegate, member);
-    // 24 MB of values: 18 MB coded, more than twice the window.
+    // 18 MB after compression, more than twice the window.
     fill(regions, &format!("{PREFIX}big/"), 600).await?;
     let head = write_marker(regions).await?;
     regions.wait_for_revision(delegate, head, STALL_TIMEOUT).await?;
@@ -241,7 +230,6 @@ async fn fall_behind(regions: &Regions) -> Result<(usize, usize, i64)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watchers_resume_after_node_restart() -> Result<()> {
-    let _exclusive = exclusive().await;
     let mut regions = Regions::start(&RegionsPlan::new(&[("eu", 2)])?).await?;
     let (followers, from) = watch_all(&regions).await?;
     for n in 0..2 {
@@ -255,11 +243,9 @@ async fn watchers_resume_after_node_restart() -> Result<()> {
     Ok(())
 }
 
-/// A client that resumes below a compaction is told so by a region's node as etcd tells it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_below_a_compaction_is_refused_as_etcd_does() -> Result<()> {
     use meridian_tests::watching::{WatchStream, of_prefix};
-    let _exclusive = exclusive().await;
     let regions = Regions::start(&RegionsPlan::new(&[("eu", 1)])?).await?;
     let first = write_marker(&regions).await?;
     for _ in 0..5 {

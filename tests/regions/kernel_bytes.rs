@@ -1,7 +1,4 @@
-//! Goal: the same as `bytes`, with the kernel's own counters instead of ours.
-//!
-//! Method: the home and its hub in one network namespace, a region in another, a cable between them. The
-//! cable's counters tell what a region of one gateway takes, and what one of four does.
+//! Like `bytes`, but with the kernel's counters on a virtual cable between two network namespaces.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -15,19 +12,14 @@ use meridian_tests::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-use crate::exclusive;
-
-/// Revisions written.
 const REVISIONS: u64 = 400;
 
-/// Bytes of each value.
 const VALUE_BYTES: usize = 1_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kernel_counts_one_copy_for_four_gateways() -> Result<()> {
-    let _exclusive = exclusive().await;
     let mut ratios = Vec::new();
-    // A delegate that stands still for 0.6 s sends its members to the hub: one round in which none did tells.
+    // On an overloaded machine, members may bypass their delegate. One undisturbed round is enough.
     while ratios.len() < 5 {
         let Some(share) = ratio().await? else {
             return Ok(());
@@ -40,7 +32,7 @@ async fn kernel_counts_one_copy_for_four_gateways() -> Result<()> {
     bail!("four took {ratios:.2?} times what one did")
 }
 
-/// How many times what one gateway takes four do; none where no cable can be laid.
+/// Returns the traffic of four gateways relative to one, or `None` if namespaces are unavailable.
 async fn ratio() -> Result<Option<f64>> {
     let mut received = Vec::new();
     for gateways in [1, 4] {
@@ -61,7 +53,7 @@ async fn ratio() -> Result<Option<f64>> {
     Ok(Some(received[1] / received[0]))
 }
 
-/// What came over the cable while nothing was written, and for as long while all was.
+/// Returns the traffic of an idle period and of an equally long busy one.
 async fn measure(cable: &VethPair, gateways: usize) -> Result<(InterfaceStats, InterfaceStats)> {
     let dir = tempfile::tempdir()?;
     let at = (dir.path().to_owned(), dir.path().to_owned());
@@ -98,7 +90,7 @@ async fn measure(cable: &VethPair, gateways: usize) -> Result<(InterfaceStats, I
 
 type Order = (u64, oneshot::Sender<()>);
 
-/// The home's side: etcd, its hub, and writes when told.
+/// Runs etcd and the hub, and writes on request.
 async fn home(
     dir: std::path::PathBuf,
     address: std::net::IpAddr,
@@ -113,7 +105,7 @@ async fn home(
         ..HubPlan::new(cluster.endpoints())
     };
     let hub = Hub::start(&plan, &authority, &dir.join("home")).await?;
-    // The region's side issues its own certificates: the authority's key stays in one process, ours.
+    // Only this side has the authority's key.
     let gateways = ["gw-0", "gw-1", "gw-2", "gw-3"];
     for name in gateways {
         authority.issue_node(&meridian_tests::pki::NodeCertificate::node("eu", name))?;
@@ -131,15 +123,14 @@ async fn home(
                 client.put(ask::put(format!("load/{n}"), value)).await?;
             }
         }
-        // The last of it must have crossed: twice the region's probe interval is more than enough.
+        // The measured period includes time for the last writes to cross the cable.
         tokio::time::sleep(Duration::from_millis(300)).await;
-        // Whoever measures waits for it.
-        done.send(()).ok().context("the measure has ended")?;
+        done.send(()).ok().context("the measurement has ended")?;
     }
     Ok(())
 }
 
-/// The region's side: gateways without an emulator before them.
+/// Runs the gateways, without a WAN emulator.
 async fn region(
     (dir, address): (std::path::PathBuf, std::net::IpAddr),
     hub: SocketAddr,
@@ -162,8 +153,7 @@ async fn region(
         node.machine.ready().await?;
     }
     settled(&nodes).await?;
-    ready.send(()).ok().context("the measure has ended")?;
-    // An error is the same: whoever measures has gone.
+    ready.send(()).ok().context("the measurement has ended")?;
     drop(left.await);
     Ok(())
 }
@@ -177,7 +167,7 @@ async fn settled(nodes: &[Node]) -> Result<()> {
             link.delegate()?;
             reading += usize::from(link.source()? == "hub");
         }
-        ensure!(reading == 1, "{reading} do");
+        ensure!(reading == 1, "{reading} nodes read from the hub");
         anyhow::Ok(())
     })
     .await

@@ -1,37 +1,24 @@
-//! Regions behind hubs: what crosses the WAN, how fast a fault mends, what weather does, how a node joins,
-//! who is let in, and what becomes of calls.
-//!
-//! Every test has a world of its own and the machine for itself: several at once on two cores would measure
-//! each other.
-#![allow(clippy::print_stdout, reason = "a test tells what it saw")]
+//! Real hubs and gateways over an emulated WAN: traffic, recovery, snapshots, certificates and calls.
+#![allow(clippy::print_stdout, reason = "tests print their measurements")]
 
 mod bytes;
 mod calls;
 mod certificates;
-mod hubs;
 mod joining;
 mod kernel_bytes;
 mod moved;
+mod packet_loss;
 mod recovery;
 mod rights;
-mod weather;
 
 use std::time::Duration;
 
 use anyhow::Result;
 use meridian_tests::regions::{Watcher, PREFIX, Regions, Writers};
-use tokio::sync::{Mutex, MutexGuard};
 
-/// What has not happened by then does not happen.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The machine, for one test at a time.
-pub(crate) async fn exclusive() -> MutexGuard<'static, ()> {
-    static MACHINE: Mutex<()> = Mutex::const_new(());
-    MACHINE.lock().await
-}
-
-/// A watcher on every node, from a first revision on that all will see.
+/// Starts a watcher on every node. Returns them with their start revision.
 pub(crate) async fn watch_all(regions: &Regions) -> Result<(Vec<Watcher>, i64)> {
     let from = write_marker(regions).await?;
     let followers = regions
@@ -45,12 +32,12 @@ pub(crate) async fn watch_all(regions: &Regions) -> Result<(Vec<Watcher>, i64)> 
     Ok((followers, from))
 }
 
-/// One more revision of the home.
+/// Writes to the home and returns the new revision.
 pub(crate) async fn write_marker(regions: &Regions) -> Result<i64> {
     Writers::mark(&regions.cluster.endpoints()).await
 }
 
-/// Every watcher saw all, once and in order, and every replica is the home's.
+/// Checks that every watcher saw each event once and in order, and that every replica matches the home.
 pub(crate) async fn verify_watchers(regions: &Regions, followers: Vec<Watcher>, from: i64) -> Result<usize> {
     use meridian_tests::regions::{compare, compare_replicas, home_events};
     let until = write_marker(regions).await?;

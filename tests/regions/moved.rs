@@ -1,5 +1,4 @@
-//! A home that has moved, or moves, by hubs and gateways that are no sites: they go by the record in the
-//! home's log, which is written here by hand.
+//! Hubs and gateways that are not sites follow the topology record in the log.
 
 use anyhow::{Result, ensure};
 use meridian_etcd_api::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
@@ -10,12 +9,9 @@ use meridian_tests::{
 };
 use serde_json::{Value, json};
 
-use crate::exclusive;
-
-/// The id of the first home's cluster, where that is not the one that runs.
 const FIRST_CLUSTER: u64 = 0x5eed_0dd5_ca1e;
 
-/// A record of epochs from 1 on, each at its base, the newest in `home`.
+/// Returns a record with one epoch for each of `bases`.
 fn record(home: &str, bases: &[i64], cluster_id: u64) -> Value {
     let succession: Vec<Value> = (1..)
         .zip(bases)
@@ -37,7 +33,6 @@ async fn put(client: &Client, key: &str, value: &str) -> Result<i64> {
     Ok(response.header.map_or(0, |header| header.revision))
 }
 
-/// What a read says of the home: the cluster's id, and the epoch if it names one.
 async fn cluster_and_epoch(client: &Client, serializable: bool) -> Result<(u64, Option<String>)> {
     let range = RangeRequest {
         key: b"key".to_vec().into(),
@@ -64,7 +59,6 @@ async fn hub_role(regions: &Regions) -> Result<Option<String>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moved_home_keeps_the_first_cluster_id() -> Result<()>
 {
-    let _exclusive = exclusive().await;
     let plan = RegionsPlan::new(&[])?;
     let mut regions = Regions::start_hubs(&plan).await?;
     regions.hubs[0].machine.kill();
@@ -77,7 +71,7 @@ async fn moved_home_keeps_the_first_cluster_id() -> Result<()>
     let node = regions.add("eu")?;
     let client = regions.nodes[node].connect()?;
     let expected = (FIRST_CLUSTER, Some("2".to_owned()));
-    // Its first answer of all, before it has a replica, and those from there on.
+    // Checked both before and after the replica is loaded.
     let first = eventually(TIMEOUT, "the home answers", || cluster_and_epoch(&client, false)).await?;
     assert_eq!(first, expected);
     regions.ready().await?;
@@ -95,7 +89,6 @@ async fn moved_home_keeps_the_first_cluster_id() -> Result<()>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hub_serves_until_a_record_names_another_home()
 -> Result<()> {
-    let _exclusive = exclusive().await;
     let plan = RegionsPlan::new(&[("eu", 1)])?;
     let regions = Regions::start(&plan).await?;
     let client = regions.nodes[0].connect()?;

@@ -1,9 +1,6 @@
-//! Goal: whatever happens to a delegate or a hub, the log goes on for all that it does not silence, and
-//! nobody misses a revision, at a round trip of 220 ms. How soon, against the two seconds that are
-//! promised, is printed: the simulation holds to them in virtual time, `xtask faults` measures them.
+//! After any fault of a delegate or hub, the other nodes continue and no watcher misses a revision.
 //!
-//! Method: one fault at a time; from its very moment on until each watcher that it does not silence has seen
-//! a revision that the home committed after it. All watchers must have seen all at the end.
+//! Recovery times depend on the machine, so they are only printed. The simulation enforces the 2 s target.
 
 use std::{
     future::Future,
@@ -11,33 +8,30 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use meridian_tests::{
     regions::{Watcher, Regions, RegionsPlan, Writers},
     wait::{TIMEOUT, eventually},
     wan::{Conditions, Gate, Network},
 };
 
-use crate::{STALL_TIMEOUT, exclusive, watch_all, verify_watchers, write_marker};
+use crate::{STALL_TIMEOUT, watch_all, verify_watchers, write_marker};
 
-/// What is promised; a machine that is shared may be later, and this test judges no machine.
 const RECOVERY_TARGET: Duration = Duration::from_secs(2);
 
 const WRITES_PER_SECOND: u32 = 50;
 
-/// What a fault did.
 struct Effect {
-    /// Nodes that it silences itself.
+    /// Nodes that are not expected to recover during the fault.
     disabled: Vec<usize>,
-    /// From when on the time counts, if not from its beginning.
+    /// When recovery became possible, if that is later than the start of the fault.
     since: Option<Instant>,
 }
 
-type Making<'a> = Pin<Box<dyn Future<Output = Result<Effect>> + 'a>>;
+type Injection<'a> = Pin<Box<dyn Future<Output = Result<Effect>> + 'a>>;
 
-type Fault = for<'a> fn(&'a mut Regions) -> Making<'a>;
+type Fault = for<'a> fn(&'a mut Regions) -> Injection<'a>;
 
-/// All nodes must go on.
 fn all_continue() -> Result<Effect> {
     Ok(Effect {
         disabled: Vec::new(),
@@ -45,7 +39,6 @@ fn all_continue() -> Result<Effect> {
     })
 }
 
-/// All but this one must go on.
 fn all_continue_except(node: usize) -> Result<Effect> {
     Ok(Effect {
         disabled: vec![node],
@@ -53,7 +46,6 @@ fn all_continue_except(node: usize) -> Result<Effect> {
     })
 }
 
-/// All must go on from now on: before, none could.
 fn from_now_on() -> Result<Effect> {
     Ok(Effect {
         disabled: Vec::new(),
@@ -88,8 +80,7 @@ impl World {
         })
     }
 
-    /// Makes a fault, and waits for a revision after it at every node that is not silenced; how long that
-    /// took at the slowest.
+    /// Injects a fault. Returns the time until the slowest unaffected node sees a newer revision.
     async fn after(&mut self, what: &str, fault: Fault) -> Result<Duration> {
         let started = Instant::now();
         let Effect { disabled, since } = fault(&mut self.regions).await?;
@@ -119,13 +110,12 @@ fn report_slow(times: &[(&str, Duration)]) {
     late.for_each(|(what, time)| println!("later than {RECOVERY_TARGET:?}: {what}, {time:?}"));
 }
 
-/// Runs faults of one world one after the other, each followed by its remedy.
+/// Injects and repairs each fault in turn.
 async fn run_faults(hubs: usize, faults: &[(&'static str, Fault, Fault)]) -> Result<()> {
-    let _exclusive = exclusive().await;
     let (mut world, mut times) = (World::start(hubs).await?, Vec::new());
     for (what, fault, repair) in faults {
         times.push((*what, world.after(what, *fault).await?));
-        world.after("  and it is over", *repair).await?;
+        world.after("  repaired", *repair).await?;
         for region in ["eu", "ap"] {
             world.regions.wait_settled(region).await?;
         }
@@ -140,13 +130,13 @@ async fn region_recovers_from_delegate_faults() -> Result<()> {
     run_faults(
         1,
         &[
-            ("the delegate is killed", kill_delegate, revive),
+            ("the delegate is killed", kill_delegate, restart_stopped),
             ("the delegate is frozen", freeze_delegate, thaw),
-            ("the delegate is told to stop", stop_delegate, revive),
-            ("the delegate's way is slow", slow_delegate, quick),
-            ("the delegate is cut off the WAN", cut_delegate, mend),
-            ("its members do not hear the delegate", deafen, mend),
-            ("one member does not hear the delegate", part, rejoin),
+            ("the delegate shuts down", stop_delegate, restart_stopped),
+            ("the delegate's WAN is slow", slow_delegate, restore_bandwidth),
+            ("the delegate loses the WAN", cut_delegate, heal),
+            ("all members lose the delegate", partition_members, heal),
+            ("one member loses the delegate", partition_member, rejoin),
         ],
     )
     .await
@@ -157,23 +147,22 @@ async fn regions_recover_from_hub_faults() -> Result<()> {
     run_faults(
         2,
         &[
-            ("the first hub is killed", kill_hub, revive),
+            ("the first hub is killed", kill_hub, restart_stopped),
             ("the hub in use is frozen", freeze_hub, thaw),
-            ("every way to the first hub is cut", cut_hub, mend),
+            ("the first hub is unreachable", cut_hub, heal),
         ],
     )
     .await
 }
 
-/// The only hub is away; what counts is how soon all goes on once it is there again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regions_resume_when_the_only_hub_returns() -> Result<()> {
     run_faults(
         1,
         &[
             ("the hub was restarted", restart_hub, nothing),
-            ("the hub was frozen for a second", hold_hub, nothing),
-            ("the hub was frozen for six seconds", hold_hub_long, nothing),
+            ("the hub was frozen for a second", pause_hub, nothing),
+            ("the hub was frozen for six seconds", pause_hub_long, nothing),
             ("the WAN was cut for six seconds", cut_all, nothing),
         ],
     )
@@ -183,7 +172,7 @@ async fn regions_resume_when_the_only_hub_returns() -> Result<()> {
 macro_rules! faults {
     ($($(#[$doc:meta])* $name:ident($regions:ident) $body:block)*) => {$(
         $(#[$doc])*
-        fn $name($regions: &mut Regions) -> Making<'_> {
+        fn $name($regions: &mut Regions) -> Injection<'_> {
             Box::pin(async move { $body })
         }
     )*};
@@ -210,7 +199,7 @@ faults! {
         all_continue_except(delegate)
     }
 
-    /// Its own way brings 3 kB/s; what the load needs is three times that.
+    /// A third of the bandwidth that the load needs.
     slow_delegate(regions) {
         let delegate = regions.delegate("eu").await?;
         let node = &regions.nodes[delegate];
@@ -225,13 +214,13 @@ faults! {
         all_continue_except(delegate)
     }
 
-    deafen(regions) {
+    partition_members(regions) {
         let delegate = regions.delegate("eu").await?;
         regions.nodes[delegate].lan.gate(Gate::Cut);
         all_continue()
     }
 
-    part(regions) {
+    partition_member(regions) {
         let delegate = regions.delegate("eu").await?;
         regions.partition(delegate, regions.member("eu").await?);
         all_continue()
@@ -244,8 +233,7 @@ faults! {
         all_continue()
     }
 
-    /// Whoever was killed is back.
-    revive(regions) {
+    restart_stopped(regions) {
         for n in 0..regions.nodes.len() {
             regions.nodes[n].machine.stopped().await?;
             regions.nodes[n].machine.launch()?;
@@ -268,14 +256,14 @@ faults! {
         all_continue()
     }
 
-    quick(regions) {
+    restore_bandwidth(regions) {
         for node in &regions.nodes {
             node.wans.iter().for_each(|wan| wan.set(node.conditions()));
         }
         all_continue()
     }
 
-    mend(regions) {
+    heal(regions) {
         for node in &regions.nodes {
             node.gate_wan(Gate::Open);
             node.lan.set(Network::Normal);
@@ -310,14 +298,14 @@ faults! {
         from_now_on()
     }
 
-    hold_hub(regions) {
+    pause_hub(regions) {
         regions.hubs[0].machine.freeze()?;
         tokio::time::sleep(Duration::from_secs(1)).await;
         regions.hubs[0].machine.thaw()?;
         from_now_on()
     }
 
-    hold_hub_long(regions) {
+    pause_hub_long(regions) {
         regions.hubs[0].machine.freeze()?;
         tokio::time::sleep(Duration::from_secs(6)).await;
         regions.hubs[0].machine.thaw()?;
@@ -332,14 +320,56 @@ faults! {
     }
 }
 
-/// The hub that `ap` is linked to.
+/// The hub that `ap` uses.
 async fn in_use(regions: &Regions) -> Result<usize> {
     let lone = *regions.nodes_in("ap").first().context("a node of ap")?;
     eventually(TIMEOUT, "ap is linked to a hub", || async {
         let link = regions.nodes[lone].machine.link().await?;
         let hub = link.hub()?;
         let found = regions.hubs.iter().position(|h| h.machine.name == hub);
-        found.with_context(|| format!("{hub} is no hub"))
+        found.with_context(|| format!("{hub} is not a hub"))
     })
     .await
+}
+
+/// Waits until every node uses the hub `expected`.
+async fn all_at(regions: &Regions, expected: usize) -> Result<()> {
+    let name = &regions.hubs[expected].machine.name;
+    eventually(TIMEOUT, &format!("all nodes are linked to {name}"), || async {
+        for node in &regions.nodes {
+            let link = node.machine.link().await?;
+            ensure!(
+                link.hub()? == name,
+                "{}: {}",
+                node.machine.name,
+                link.hub()?
+            );
+        }
+        anyhow::Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_use_the_first_reachable_hub() -> Result<()> {
+    let plan = RegionsPlan::new(&[("eu", 2), ("ap", 1)])?.hubs(2);
+    let mut regions = Regions::start(&plan).await?;
+    all_at(&regions, 0).await?;
+    regions.hubs[0].machine.kill();
+    all_at(&regions, 1).await?;
+    // A node that starts while the first hub is down also uses the second.
+    let late = regions.add("ap")?;
+    regions.nodes[late].machine.ready().await?;
+    all_at(&regions, 1).await?;
+    regions.hubs[0].machine.launch()?;
+    regions.hubs[0].machine.ready().await?;
+    regions
+        .nodes
+        .iter()
+        .for_each(|node| node.wans[1].gate(Gate::Cut));
+    all_at(&regions, 0).await?;
+    for region in ["eu", "ap"] {
+        regions.wait_settled(region).await?;
+    }
+    Ok(())
 }

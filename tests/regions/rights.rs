@@ -17,7 +17,7 @@ use meridian_tests::{
 };
 use tonic::{Code, Status};
 
-use crate::{STALL_TIMEOUT, exclusive};
+use crate::STALL_TIMEOUT;
 
 fn pki(dir: &Path, arguments: &str) -> Result<()> {
     let mut command = Command::new(binary());
@@ -78,7 +78,6 @@ fn denied<T: std::fmt::Debug>(response: Result<T, Status>) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revocation_closes_open_links_and_rejects_new_ones() -> Result<()> {
-    let _exclusive = exclusive().await;
     let mut regions = start().await?;
     let kept = add(&mut regions, "").await?;
     add(&mut regions, "").await?;
@@ -107,7 +106,6 @@ async fn revocation_closes_open_links_and_rejects_new_ones() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_hub_certificate_becomes_the_delegate() -> Result<()> {
-    let _exclusive = exclusive().await;
     let mut regions = start().await?;
     add(&mut regions, "").await?;
     let trusted = add(&mut regions, "--hub").await?;
@@ -116,7 +114,6 @@ async fn a_node_with_a_hub_certificate_becomes_the_delegate() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restricted_gateway_receives_and_serves_only_its_prefixes() -> Result<()> {
-    let _exclusive = exclusive().await;
     let mut regions = start().await?;
     let home = regions.home()?;
     let lease = home.lease_grant(ask::lease(600)).await?.id;

@@ -322,7 +322,6 @@ pub(crate) fn describe_metrics() {
     meridian_gateway_consul::describe_metrics();
     meridian_gateway_consul::dns::describe_metrics();
     meridian_delegate::describe_metrics();
-    meridian_delegate::link::describe_metrics();
     meridian_mirror::status::metrics::describe();
     meridian_mirror::drill::describe_metrics();
     meridian_revlog::topology::describe_metrics();

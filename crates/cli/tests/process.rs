@@ -408,7 +408,7 @@ fn status_explains_a_missing_hub() {
         .args(["status", "--all", "--admin", &admin])
         .output()
         .unwrap();
-    check(&all, 1, &["linked to no hub just now", "check link.hubs"]);
+    check(&all, 1, &["not connected to a hub", "check link.hubs"]);
     signal(&child, "TERM");
     let mut rest = String::new();
     stderr.read_to_string(&mut rest).unwrap();

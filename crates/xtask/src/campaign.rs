@@ -68,7 +68,7 @@ const MIRROR_FAULTS: &str = "--workspace --test mirror the_standby_is_the_home_t
 const MOVES: &str = "--workspace --test moves whoever_is_killed";
 const FAILURES: &str = "--workspace --test moves failures::scenarios";
 const CONSUL_CUT: &str = "--workspace --test consul a_home_that_freezes";
-const SIM: &str = "--release --package meridian-delegate --test sim every_seed";
+const SIM: &str = "--release --package meridian-delegate --lib every_seed";
 
 impl Campaign {
     pub(crate) fn run(self, workspace: &Workspace) -> Result<()> {

@@ -1,27 +1,35 @@
-//! Between what a home speaks of and what goes over the wire.
+//! Conversions between the types of the `Home` trait and wire messages.
+
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use meridian_home::{CallError, HomeStatus, EndpointStatus, ResponseHeader, Outcome, WatchError};
+use meridian_home::{
+    Call, CallError, EndpointStatus, EtcdError, HomeStatus, Method, Outcome, ResponseHeader,
+    WatchError,
+};
 use meridian_keyspace::Revision;
 use tonic::{Code, metadata::MetadataMap};
 
 use crate::link::{
     QuotaExceeded,
-    wire::{MetadataEntry, Failure, HomeDescription, HomeEndpoint, ReadIndex},
+    wire::{
+        CallHead, Failure, HomeDescription, HomeEndpoint, HomeHeader, MetadataEntry, ResponseBody,
+    },
 };
 
-/// How a fate is written.
 const NOT_SENT: i32 = 1;
-const REFUSED: i32 = 2;
+const REJECTED: i32 = 2;
 const UNKNOWN: i32 = 3;
 
-/// Metadata is not what a header can hold.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the metadata has a key or a value that no header can hold")]
-pub(super) struct InvalidMetadata;
+/// A response, with the payload frame that follows [`ResponseBody::Success`].
+pub(super) type UnaryResult = Result<(ResponseBody, Option<Bytes>), CallError>;
 
-pub(super) fn entries(metadata: &MetadataMap) -> Vec<MetadataEntry> {
+pub(crate) fn error(error: EtcdError, outcome: Outcome) -> CallError {
+    CallError::new(error.code(), error.message(), outcome)
+}
+
+pub(crate) fn entries(metadata: &MetadataMap) -> Vec<MetadataEntry> {
     let entry = |(key, value): (&HeaderName, &HeaderValue)| MetadataEntry {
         key: key.as_str().to_owned(),
         value: Bytes::copy_from_slice(value.as_bytes()),
@@ -29,170 +37,165 @@ pub(super) fn entries(metadata: &MetadataMap) -> Vec<MetadataEntry> {
     metadata.as_ref().iter().map(entry).collect()
 }
 
-pub(super) fn metadata(entries: Vec<MetadataEntry>) -> Result<MetadataMap, InvalidMetadata> {
-    let mut headers = HeaderMap::with_capacity(entries.len());
+/// Returns `None` if the entries are not valid HTTP headers.
+pub(crate) fn metadata(entries: Vec<MetadataEntry>) -> Option<MetadataMap> {
+    let mut headers = HeaderMap::try_with_capacity(entries.len()).ok()?;
     for MetadataEntry { key, value } in entries {
-        let key = HeaderName::from_bytes(key.as_bytes()).map_err(|_| InvalidMetadata)?;
-        let value = HeaderValue::from_maybe_shared(value).map_err(|_| InvalidMetadata)?;
-        headers.try_append(key, value).map_err(|_| InvalidMetadata)?;
+        let key = HeaderName::from_bytes(key.as_bytes()).ok()?;
+        let value = HeaderValue::from_maybe_shared(value).ok()?;
+        headers.try_append(key, value).ok()?;
     }
-    Ok(MetadataMap::from_headers(headers))
+    Some(MetadataMap::from_headers(headers))
 }
 
-pub(super) fn failure(error: &CallError) -> Failure {
-    Failure {
-        code: error.code as i32,
-        message: error.message.clone(),
-        metadata: entries(&error.metadata),
-        outcome: match error.outcome {
-            Outcome::NotSent => NOT_SENT,
-            Outcome::Rejected => REFUSED,
-            Outcome::Unknown => UNKNOWN,
-        },
-        compacted: None,
-    }
-}
-
-pub(super) fn call_error(failure: Failure) -> CallError {
-    let Failure {
-        code,
-        message,
-        metadata: entries,
-        outcome,
-        compacted: _,
-    } = failure;
-    CallError {
-        code: Code::from_i32(code),
-        message,
-        metadata: metadata(entries).unwrap_or_default(),
-        outcome: match outcome {
-            NOT_SENT => Outcome::NotSent,
-            REFUSED => Outcome::Rejected,
-            _ => Outcome::Unknown,
-        },
-    }
-}
-
-pub(super) fn follow_failure(error: &WatchError) -> Failure {
-    match error {
-        WatchError::Call(error) => failure(error),
-        WatchError::Compacted { compacted } => Failure {
-            code: Code::OutOfRange as i32,
-            message: error.to_string(),
-            metadata: Vec::new(),
-            outcome: REFUSED,
-            compacted: Some(compacted.get()),
-        },
-    }
-}
-
-pub(super) fn follow_error(failure: Failure) -> WatchError {
-    match failure.compacted {
-        Some(compacted) => WatchError::Compacted {
-            compacted: Revision::new(compacted),
-        },
-        None => call_error(failure).into(),
-    }
-}
-
-pub(super) fn home_facts(header: ResponseHeader) -> ReadIndex {
-    let ResponseHeader {
-        cluster_id,
-        member_id,
-        raft_term,
-        revision,
-    } = header;
-    ReadIndex {
-        cluster_id,
-        member_id,
-        raft_term,
-        revision: revision.get(),
-    }
-}
-
-pub(super) fn header(header: ReadIndex) -> ResponseHeader {
-    let ReadIndex {
-        cluster_id,
-        member_id,
-        raft_term,
-        revision,
-    } = header;
-    ResponseHeader {
-        cluster_id,
-        member_id,
-        raft_term,
-        revision: Revision::new(revision),
-    }
-}
-
-pub(super) fn home_description(description: HomeStatus) -> HomeDescription {
-    let HomeStatus {
-        kind,
-        replicated,
-        version,
-        endpoints,
-    } = description;
-    let endpoint = |status: EndpointStatus| {
-        let EndpointStatus {
-            url,
-            version,
-            healthy,
-            last_error,
-            warning,
-        } = status;
-        HomeEndpoint {
-            url,
-            version,
-            healthy,
-            last_error,
-            warning,
+impl CallHead {
+    pub(super) fn new(method: Method, metadata: &MetadataMap, deadline: Option<Instant>) -> Self {
+        // Rounded up, so that the hub never gives up before the client does.
+        let timeout_ms = deadline.map(|deadline| {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            u64::try_from(remaining.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
+        });
+        Self {
+            method: method.path().to_owned(),
+            metadata: entries(metadata),
+            timeout_ms,
         }
-    };
-    HomeDescription {
-        kind: kind.to_owned(),
-        replicated,
-        version,
-        endpoints: endpoints.into_iter().map(endpoint).collect(),
+    }
+
+    pub(super) fn into_call(self, message: Bytes) -> Result<Call, CallError> {
+        let Some(method) = Method::from_path(&self.method) else {
+            let text = format!("the hub does not support {}; upgrade it", self.method);
+            return Err(CallError::new(Code::Unimplemented, text, Outcome::NotSent));
+        };
+        let invalid = || CallError::new(Code::InvalidArgument, "invalid metadata", Outcome::NotSent);
+        let remaining = self.timeout_ms.map(Duration::from_millis);
+        Ok(Call {
+            method,
+            metadata: metadata(self.metadata).ok_or_else(invalid)?,
+            message,
+            deadline: remaining.and_then(|remaining| Instant::now().checked_add(remaining)),
+        })
     }
 }
 
-pub(super) fn description(told: HomeDescription) -> HomeStatus {
-    let HomeDescription {
-        kind,
-        replicated,
-        version,
-        endpoints,
-    } = told;
-    let status = |endpoint: HomeEndpoint| {
-        let HomeEndpoint {
-            url,
-            version,
-            healthy,
-            last_error,
-            warning,
-        } = endpoint;
-        EndpointStatus {
-            url,
-            version,
-            healthy,
-            last_error,
-            warning,
+impl From<CallError> for Failure {
+    fn from(error: CallError) -> Self {
+        Self {
+            code: error.code as i32,
+            message: error.message,
+            metadata: entries(&error.metadata),
+            outcome: match error.outcome {
+                Outcome::NotSent => NOT_SENT,
+                Outcome::Rejected => REJECTED,
+                Outcome::Unknown => UNKNOWN,
+            },
+            compacted: None,
         }
-    };
-    HomeStatus {
-        kind: match kind.as_str() {
-            "etcd" => "etcd",
-            "embedded" => "embedded",
-            _ => "of a kind that this release does not know",
-        },
-        replicated,
-        version,
-        endpoints: endpoints.into_iter().map(status).collect(),
     }
 }
 
-/// The failure of a stream that exceeds a quota. Clients retry after `Unavailable`.
-pub(super) fn over_quota(_: QuotaExceeded) -> Failure {
-    let text = "meridian: this gateway has too many or unread streams at its hub; retry later";
-    failure(&CallError::new(Code::Unavailable, text, Outcome::Rejected))
+impl From<Failure> for CallError {
+    fn from(failure: Failure) -> Self {
+        Self {
+            code: Code::from_i32(failure.code),
+            message: failure.message,
+            metadata: metadata(failure.metadata).unwrap_or_default(),
+            outcome: match failure.outcome {
+                NOT_SENT => Outcome::NotSent,
+                REJECTED => Outcome::Rejected,
+                _ => Outcome::Unknown,
+            },
+        }
+    }
+}
+
+impl From<WatchError> for Failure {
+    fn from(error: WatchError) -> Self {
+        match error {
+            WatchError::Call(error) => error.into(),
+            WatchError::Compacted { compacted } => Self {
+                compacted: Some(compacted.get()),
+                ..CallError::new(Code::OutOfRange, error.to_string(), Outcome::Rejected).into()
+            },
+        }
+    }
+}
+
+impl From<Failure> for WatchError {
+    fn from(failure: Failure) -> Self {
+        match failure.compacted.map(Revision::new) {
+            Some(compacted) => Self::Compacted { compacted },
+            None => Self::Call(failure.into()),
+        }
+    }
+}
+
+impl From<QuotaExceeded> for Failure {
+    /// Clients retry after `Unavailable`.
+    fn from(_: QuotaExceeded) -> Self {
+        let text = "meridian: this gateway has too many or unread streams at its hub; retry later";
+        CallError::new(Code::Unavailable, text, Outcome::Rejected).into()
+    }
+}
+
+impl From<ResponseHeader> for HomeHeader {
+    fn from(header: ResponseHeader) -> Self {
+        Self {
+            cluster_id: header.cluster_id,
+            member_id: header.member_id,
+            raft_term: header.raft_term,
+            revision: header.revision.get(),
+        }
+    }
+}
+
+impl From<HomeHeader> for ResponseHeader {
+    fn from(header: HomeHeader) -> Self {
+        Self {
+            cluster_id: header.cluster_id,
+            member_id: header.member_id,
+            raft_term: header.raft_term,
+            revision: Revision::new(header.revision),
+        }
+    }
+}
+
+impl From<HomeStatus> for HomeDescription {
+    fn from(status: HomeStatus) -> Self {
+        let endpoints = status.endpoints.into_iter().map(|endpoint| HomeEndpoint {
+            url: endpoint.url,
+            version: endpoint.version,
+            healthy: endpoint.healthy,
+            last_error: endpoint.last_error,
+            warning: endpoint.warning,
+        });
+        Self {
+            kind: status.kind.to_owned(),
+            replicated: status.replicated,
+            version: status.version,
+            endpoints: endpoints.collect(),
+        }
+    }
+}
+
+impl From<HomeDescription> for HomeStatus {
+    fn from(status: HomeDescription) -> Self {
+        let endpoints = status.endpoints.into_iter().map(|endpoint| EndpointStatus {
+            url: endpoint.url,
+            version: endpoint.version,
+            healthy: endpoint.healthy,
+            last_error: endpoint.last_error,
+            warning: endpoint.warning,
+        });
+        Self {
+            kind: match status.kind.as_str() {
+                "etcd" => "etcd",
+                "embedded" => "embedded",
+                _ => "unknown",
+            },
+            replicated: status.replicated,
+            version: status.version,
+            endpoints: endpoints.collect(),
+        }
+    }
 }

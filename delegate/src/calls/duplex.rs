@@ -1,251 +1,314 @@
-//! Messages both ways over one stream: streaming calls, and the changes of a range.
+//! Streaming calls: messages in both directions, with flow control per call.
 //!
-//! Each frame begins with a tag. The side that opened the stream says with [`END`] that it has no more
-//! messages, and goes on giving credit; the side that answers ends with [`FAILURE`] or with the
-//! stream's end, which is success. Invariants: reading never waits for a consumer (see
-//! [`flow`](super::flow)); whoever goes away resets the stream, which drops the call at the other
-//! side.
+//! Each frame starts with a tag. The client sends [`END`] after its last request and keeps sending credit. The
+//! server ends with [`FAILURE`], or finishes the stream on success. Either side cancels by resetting the stream.
+//!
+//! QUIC's windows are sized for the log, so unread calls could fill the whole link. Each side therefore always
+//! reads its stream, and limits the sender with credit of its own.
 
-mod messages;
+use std::{
+    fmt::Debug,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+};
 
-use std::sync::Arc;
-
-use bytes::{Bytes, BytesMut};
-use futures_core::stream::BoxStream;
-use futures_util::{StreamExt, stream};
+use bytes::{Buf, Bytes};
+use futures_util::{
+    FutureExt, StreamExt,
+    stream::{self, BoxStream},
+};
 use meridian_home::CallError;
 use meridian_runtime::TaskGroup;
 use prost::Message;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, mpsc, oneshot};
 
-use super::flow::FlowControl;
-use crate::link::{
-    FrameBuffer, RecvStream, SendStream, StreamError,
-    wire::{CallResponse, Failure, answer},
+use crate::{
+    link::{
+        FrameBuffer, RecvStream, SendStream,
+        wire::{CallResponse, Failure, ResponseBody, Success},
+    },
+    task,
 };
 
-pub(super) use messages::Messages;
-use messages::{Arrivals, arrivals};
-
-/// A message.
 const MESSAGE: u8 = 0;
-/// No more messages from the side that opened.
 const END: u8 = 1;
-/// The call has failed; the last frame of the side that answers.
 const FAILURE: u8 = 2;
-/// Bytes that were read, as varint.
+/// Followed by the number of bytes consumed, as a varint.
 const CREDIT: u8 = 3;
 
-/// What the answering side sends, and whether it ends well.
 pub(super) type Responses = BoxStream<'static, Result<Bytes, Failure>>;
 
-/// Carries a call whose head has been sent: gives `requests` to the other side and gets its answer,
-/// then its messages. The rest of the call runs under `tasks` until the messages are dropped.
-///
-/// # Errors
-/// The other side's failure, or that the link was lost.
+/// Starts a call, which continues in `tasks` until the responses are dropped.
 pub(super) async fn call(
-    send: SendStream,
-    recv: RecvStream,
+    mut send: SendStream,
+    mut recv: RecvStream,
+    head: &impl Message,
     requests: BoxStream<'static, Bytes>,
     tasks: &TaskGroup,
-) -> Result<(answer::Body, Messages), Failure> {
+) -> Result<(Success, Responses), Failure> {
+    send.message(head).await.map_err(lost)?;
     let flow = Arc::new(FlowControl::new());
-    let (arrivals, messages) = arrivals(flow.clone());
-    let (head_sender, answer) = oneshot::channel();
-    let token = tasks.token().child_token();
-    let messages = messages.ending(token.clone());
-    let requests = requests.map(Ok).boxed();
-    tasks.spawn("call", async move {
-        let mut send = send;
-        let reading = read_responses(recv, &flow, arrivals, head_sender);
+    let (inbox, messages) = inbox(flow.clone());
+    let (respond, response) = oneshot::channel::<CallResponse>();
+    let (mut finish, finished) = oneshot::channel();
+    task::spawn(tasks, "call", async move {
+        let reading = async {
+            let _ = respond.send(recv.message().await.map_err(lost)?);
+            read(recv, &flow, inbox).await
+        };
         let writing = async {
-            write(&mut send, &flow, requests, Side::Client).await;
-            // The other side wants no more of ours; its answers still come.
+            write(&mut send, &flow, requests.map(Ok).boxed(), Side::Client).await;
+            // The server has stopped reading, but its responses may still arrive.
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = reading => {}
+            result = reading => drop(finish.send(result)),
             () = writing => {}
-            () = token.cancelled() => {}
+            () = finish.closed() => {}
         }
     });
-    match answer.await {
-        Ok(CallResponse { body: Some(body) }) => match body {
-            answer::Body::Failure(failure) => Err(failure),
-            body => Ok((body, messages)),
-        },
-        // The task ended without an answer, or with one that this release does not know.
-        Ok(CallResponse { body: None }) | Err(_) => Err(lost()),
+    let failure = finished.map(|result| stream::iter(result.map_err(lost).and_then(|r| r).err()));
+    let responses = messages.map(Ok).chain(failure.flatten_stream().map(Err));
+    match response.await.map_err(lost)?.body {
+        Some(ResponseBody::Success(success)) => Ok((success, responses.fuse().boxed())),
+        Some(ResponseBody::Failure(failure)) => Err(failure),
+        other => Err(lost(other)),
     }
 }
 
-/// What a call's end without an answer is told as.
-pub(super) fn lost() -> Failure {
-    super::convert::failure(&CallError::connection_lost())
-}
-
-async fn read_responses(
-    mut recv: RecvStream,
-    flow: &FlowControl,
-    arrivals: Arrivals,
-    head_sender: oneshot::Sender<CallResponse>,
-) {
-    let Ok(answer) = recv.message().await else {
-        return;
-    };
-    if head_sender.send(answer).is_err() {
-        return;
-    }
-    loop {
-        match next(&mut recv, flow).await {
-            Ok(Some(Frame::Message(bytes))) => match flow.on_received(bytes.len()) {
-                Ok(()) => arrivals.put(Ok(bytes)),
-                Err(_) => return arrivals.put(Err(lost())),
-            },
-            Ok(Some(Frame::Failure(failure))) => return arrivals.put(Err(failure)),
-            Ok(Some(Frame::Credit | Frame::End)) => {}
-            Ok(None) => return arrivals.end(),
-            Err(_) => return arrivals.put(Err(lost())),
-        }
-    }
-}
-
-/// Answers a call whose head has been read: `open` gets the requests and gives the answer with the
-/// messages. Ends when the call does, or when the other side drops it.
-pub(super) async fn answer<F>(
+/// Serves a call whose head has been read, until either side ends it.
+pub(super) async fn serve<F>(
     mut send: SendStream,
     recv: RecvStream,
     open: impl FnOnce(BoxStream<'static, Bytes>) -> F,
 ) where
-    F: Future<Output = Result<(answer::Body, Responses), Failure>>,
+    F: Future<Output = Result<(Success, Responses), Failure>>,
 {
     let flow = Arc::new(FlowControl::new());
-    let (arrivals, requests) = arrivals(flow.clone());
-    let requests = requests.take_while(|request| std::future::ready(request.is_ok()));
-    let requests = requests.filter_map(|request| std::future::ready(request.ok()));
+    let (inbox, requests) = inbox(flow.clone());
     let stopped = send.stopped();
-    let reading = read_requests(recv, &flow, arrivals);
-    let answering = async {
-        let (body, messages) = match open(requests.boxed()).await {
-            Ok(opened) => opened,
-            Err(failure) => (answer::Body::Failure(failure), stream::empty().boxed()),
+    let responding = async {
+        let (body, messages) = match open(requests).await {
+            Ok((success, messages)) => (ResponseBody::Success(success), messages),
+            Err(failure) => (ResponseBody::Failure(failure), stream::empty().boxed()),
         };
-        if send.message(&CallResponse::from(body)).await.is_ok() {
+        let response = CallResponse { body: Some(body) };
+        if send.message(&response).await.is_ok() {
             write(&mut send, &flow, messages, Side::Server).await;
         }
     };
     tokio::select! {
-        () = answering => {}
-        () = reading => {}
+        () = responding => {}
+        _ = read(recv, &flow, inbox) => {}
         _ = stopped => {}
     }
 }
 
-/// Returns when the other side has dropped the call.
-async fn read_requests(mut recv: RecvStream, flow: &FlowControl, arrivals: Arrivals) {
-    let mut arrivals = Some(arrivals);
-    loop {
-        match next(&mut recv, flow).await {
-            Ok(Some(Frame::Message(bytes))) => {
-                if flow.on_received(bytes.len()).is_err() {
-                    return;
-                }
-                if let Some(arrivals) = &arrivals {
-                    arrivals.put(Ok(bytes));
-                }
-            }
-            Ok(Some(Frame::End)) => {
-                if let Some(arrivals) = arrivals.take() {
-                    arrivals.end();
-                }
-            }
-            Ok(Some(Frame::Credit)) => {}
-            Ok(Some(Frame::Failure(_)) | None) | Err(_) => return,
-        }
-    }
+fn lost<E>(_cause: E) -> Failure {
+    CallError::connection_lost().into()
 }
 
-/// What a side says when it has no more messages.
+/// Returns a queue for received messages. Credit bounds it.
+fn inbox(flow: Arc<FlowControl>) -> (mpsc::UnboundedSender<Bytes>, BoxStream<'static, Bytes>) {
+    let (sender, mut receiver) = mpsc::unbounded_channel::<Bytes>();
+    let messages = stream::poll_fn(move |context| receiver.poll_recv(context));
+    let messages = messages.inspect(move |message| flow.on_read(message.len()));
+    (sender, messages.boxed())
+}
+
+/// Processes frames until the stream ends.
+async fn read(
+    mut recv: RecvStream,
+    flow: &FlowControl,
+    inbox: mpsc::UnboundedSender<Bytes>,
+) -> Result<(), Failure> {
+    let mut inbox = Some(inbox);
+    while let Some(mut frame) = recv.frame().await.map_err(lost)? {
+        match frame.try_get_u8().map_err(lost)? {
+            MESSAGE => {
+                flow.on_received(frame.len()).map_err(lost)?;
+                if let Some(inbox) = &inbox {
+                    let _ = inbox.send(frame);
+                }
+            }
+            END => inbox = None,
+            FAILURE => return Err(Failure::decode(frame).unwrap_or_else(lost)),
+            CREDIT => flow.add_credit(prost::encoding::decode_varint(&mut frame).map_err(lost)?),
+            // A tag from a later release.
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+#[derive(PartialEq)]
 enum Side {
     Client,
     Server,
 }
 
-/// Sends messages as credit allows, and credit as it falls due, until there are no more messages
-/// or the other side wants none.
-async fn write(
-    send: &mut SendStream,
-    flow: &FlowControl,
-    mut messages: BoxStream<'static, Result<Bytes, Failure>>,
-    side: Side,
-) {
+/// Sends messages as credit allows, and returns credit for consumed ones.
+async fn write(send: &mut SendStream, flow: &FlowControl, mut messages: Responses, side: Side) {
     let mut ended = false;
     loop {
-        let mut parts = FrameBuffer::new();
-        if let Some(bytes) = flow.take_credit() {
-            parts = parts.tagged(CREDIT, varint(bytes));
+        let (tag, payload) = if let Some(bytes) = flow.take_credit() {
+            let mut varint = Vec::new();
+            prost::encoding::encode_varint(bytes, &mut varint);
+            (CREDIT, varint.into())
         } else {
             tokio::select! {
-                message = messages.next(), if !ended && flow.may_send() => match (message, &side) {
-                    (Some(Ok(bytes)), _) => {
-                        flow.on_sent(bytes.len());
-                        parts = parts.tagged(MESSAGE, bytes);
+                message = messages.next(), if !ended && flow.may_send() => match message {
+                    Some(Ok(message)) => {
+                        flow.on_sent(message.len());
+                        (MESSAGE, message)
                     }
-                    (Some(Err(failure)), _) => {
-                        let failure = Bytes::from(failure.encode_to_vec());
-                        if send.frames(parts.tagged(FAILURE, failure)).await.is_ok() {
-                            send.finish();
-                        }
-                        return;
-                    }
-                    (None, Side::Server) => return send.finish(),
-                    (None, Side::Client) => {
-                        ended = true;
-                        parts = parts.tagged(END, Bytes::new());
-                    }
+                    Some(Err(failure)) => (FAILURE, failure.encode_to_vec().into()),
+                    None if side == Side::Server => return send.finish(),
+                    None => (END, Bytes::new()),
                 },
-                () = flow.changed() => continue,
+                () = flow.wake.notified() => continue,
             }
-        }
-        if send.frames(parts).await.is_err() {
-            return;
+        };
+        ended |= tag == END;
+        match send.frames(FrameBuffer::new().tagged(tag, payload)).await {
+            Ok(()) if tag == FAILURE => return send.finish(),
+            Ok(()) => {}
+            Err(_) => return,
         }
     }
 }
 
-/// What a frame brought.
-enum Frame {
-    Message(Bytes),
-    End,
-    Failure(Failure),
-    Credit,
+/// Unread bytes per call and direction, plus one message. Allows 4.7 MB/s at an RTT of 220 ms.
+const CREDIT_BYTES: i64 = 1 << 20;
+
+/// Credit is returned in steps of this size.
+const STEP_BYTES: i64 = CREDIT_BYTES / 2;
+
+/// Added to each message's size, so that empty messages are limited too.
+const MESSAGE_COST: i64 = 64;
+
+#[derive(Debug)]
+struct FlowControl {
+    /// Bytes that this side may still send.
+    budget: AtomicI64,
+    unread: AtomicI64,
+    /// Bytes consumed but not yet returned as credit.
+    unreturned: AtomicI64,
+    wake: Notify,
 }
 
-/// The next frame, credit already taken; none at the stream's end.
-async fn next(recv: &mut RecvStream, flow: &FlowControl) -> Result<Option<Frame>, StreamError> {
-    let Some(mut frame) = recv.frame().await? else {
-        return Ok(None);
-    };
-    if frame.is_empty() {
-        return Err(StreamError::Ended);
-    }
-    let tag = frame.split_to(1)[0];
-    match tag {
-        MESSAGE => Ok(Some(Frame::Message(frame))),
-        END => Ok(Some(Frame::End)),
-        FAILURE => Ok(Some(Frame::Failure(Failure::decode(frame)?))),
-        CREDIT => {
-            flow.add_credit(prost::encoding::decode_varint(&mut frame)?);
-            Ok(Some(Frame::Credit))
+/// The peer has exceeded its credit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Overrun;
+
+impl FlowControl {
+    fn new() -> Self {
+        Self {
+            budget: AtomicI64::new(CREDIT_BYTES),
+            unread: AtomicI64::new(0),
+            unreturned: AtomicI64::new(0),
+            wake: Notify::new(),
         }
-        // A release after this one says more; what it says is not needed to go on.
-        _ => Ok(Some(Frame::Credit)),
+    }
+
+    fn may_send(&self) -> bool {
+        self.budget.load(Ordering::Relaxed) > 0
+    }
+
+    fn on_sent(&self, len: usize) {
+        self.budget.fetch_sub(cost(len), Ordering::Relaxed);
+    }
+
+    fn add_credit(&self, bytes: u64) {
+        // A peer cannot raise the budget above the initial credit.
+        let bytes = i64::try_from(bytes).unwrap_or(CREDIT_BYTES);
+        let raised = |budget: i64| Some(budget.saturating_add(bytes).min(CREDIT_BYTES));
+        let _ = self
+            .budget
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, raised);
+        self.wake.notify_one();
+    }
+
+    fn on_received(&self, len: usize) -> Result<(), Overrun> {
+        match self.unread.fetch_add(cost(len), Ordering::Relaxed) >= CREDIT_BYTES {
+            true => Err(Overrun),
+            false => Ok(()),
+        }
+    }
+
+    fn on_read(&self, len: usize) {
+        let cost = cost(len);
+        self.unread.fetch_sub(cost, Ordering::Relaxed);
+        if self.unreturned.fetch_add(cost, Ordering::Relaxed) + cost >= STEP_BYTES {
+            self.wake.notify_one();
+        }
+    }
+
+    fn take_credit(&self) -> Option<u64> {
+        if self.unreturned.load(Ordering::Relaxed) < STEP_BYTES {
+            return None;
+        }
+        u64::try_from(self.unreturned.swap(0, Ordering::Relaxed)).ok()
     }
 }
 
-fn varint(value: u64) -> Bytes {
-    let mut bytes = BytesMut::with_capacity(10);
-    prost::encoding::encode_varint(value, &mut bytes);
-    bytes.freeze()
+fn cost(len: usize) -> i64 {
+    i64::try_from(len)
+        .unwrap_or(i64::MAX / 4)
+        .saturating_add(MESSAGE_COST)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn read_bytes_return_as_credit() {
+        let (sender, receiver) = (FlowControl::new(), FlowControl::new());
+        let mut random = fastrand::Rng::with_seed(5);
+        let mut in_flight = std::collections::VecDeque::new();
+        let mut delivered = 0_u64;
+        for _ in 0..100_000 {
+            if sender.may_send() && random.bool() {
+                let len = random.usize(..200_000);
+                sender.on_sent(len);
+                receiver.on_received(len)
+                    .expect("the sender stays within its credit");
+                in_flight.push_back(len);
+            } else if let Some(len) = in_flight.pop_front() {
+                receiver.on_read(len);
+                delivered += 1;
+            }
+            if let Some(credit) = receiver.take_credit() {
+                sender.add_credit(credit);
+            }
+            assert!(
+                sender.may_send() || !in_flight.is_empty(),
+                "deadlock"
+            );
+        }
+        assert!(delivered > 10_000);
+    }
+
+    #[test]
+    fn sender_that_exceeds_its_credit_is_detected() {
+        let flow = FlowControl::new();
+        let sends = (0..).take_while(|_| flow.on_received(1 << 10).is_ok()).count();
+        assert!(sends <= 1_024);
+        let empty = FlowControl::new();
+        let sends = (0..).take_while(|_| empty.on_received(0).is_ok()).count();
+        assert!(sends <= 20_000, "empty messages are bounded too");
+    }
+
+    #[test]
+    fn excess_credit_does_not_raise_the_limit() {
+        let flow = FlowControl::new();
+        for credit in [1, u64::MAX, i64::MAX as u64] {
+            flow.add_credit(credit);
+        }
+        flow.on_sent(CREDIT_BYTES as usize);
+        assert!(!flow.may_send());
+    }
 }

@@ -1,93 +1,32 @@
-//! One link: a QUIC connection whose other end is known by name.
-//!
-//! Owns the opening and accepting of streams, and what is told of the path. Invariant: a stream
-//! whose first byte is lost on the way holds up no stream after it.
+//! An authenticated QUIC connection.
 
 use std::{
     fmt,
     net::SocketAddr,
     sync::{Arc, Weak},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
-use futures_util::{
-    FutureExt, StreamExt,
-    future::{BoxFuture, Either},
-    stream::FuturesUnordered,
-};
-use parking_lot::Mutex;
-use quinn::{ConnectionError, VarInt};
+use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use prost::Message;
+use quinn::VarInt;
 
 use super::{
-    StreamKind,
+    frame::FrameBuffer,
     identity::NodeIdentity,
-    metrics::OpenLink,
     quota::{QuotaExceeded, Quotas, Reservation},
-    stream::{RecvStream, SendStream, UNKNOWN_KIND},
+    stream::{CloseReason, RecvStream, SendStream, StreamError, StreamKind, UNKNOWN_KIND},
 };
-use crate::NodeName;
+use crate::{
+    metrics::{self, CountOnDrop},
+    name::NodeName,
+};
 
-/// Streams whose first byte has not come, while others are accepted. They are few (a lost packet)
-/// unless a peer is up to no good: then accepting waits.
+/// Limits accepted streams whose first byte has not arrived, for example after packet loss.
 const PENDING_STREAMS_MAX: usize = 256;
 
-/// The round trip is looked at no more often than this for the jitter: less than the time between two
-/// measurements (100 ms), of which the one may be late and the next in time.
-const JITTER_INTERVAL: Duration = Duration::from_millis(80);
-
-/// How a link ended.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CloseReason {
-    /// We closed it.
-    #[error("the link was closed here")]
-    Local,
-    /// The other end closed it, saying why; a refusal of our certificate comes so too.
-    #[error("the other end closed the link: {0}")]
-    Remote(String),
-    /// It fell silent, or broke.
-    #[error("the link was lost: {0}")]
-    Lost(String),
-}
-
-impl From<ConnectionError> for CloseReason {
-    fn from(error: ConnectionError) -> Self {
-        match error {
-            ConnectionError::LocallyClosed => Self::Local,
-            ConnectionError::ApplicationClosed(close) => {
-                Self::Remote(String::from_utf8_lossy(&close.reason).into_owned())
-            }
-            ConnectionError::ConnectionClosed(close) => Self::Remote(close.to_string()),
-            ConnectionError::VersionMismatch
-            | ConnectionError::TransportError(_)
-            | ConnectionError::Reset
-            | ConnectionError::TimedOut
-            | ConnectionError::CidsExhausted => Self::Lost(error.to_string()),
-        }
-    }
-}
-
-/// Round-trip times of a link, as QUIC measures them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Rtt {
-    /// The shortest.
-    pub min: Duration,
-    /// The smoothed one.
-    pub smoothed: Duration,
-    /// How much the smoothed one moves, itself smoothed.
-    pub jitter: Duration,
-}
-
-/// UDP payload bytes of a link.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Traffic {
-    /// Sent.
-    pub sent: u64,
-    /// Received.
-    pub received: u64,
-}
-
-/// A link; cloning it gives another handle.
+/// A connection to another node. Clones share the connection.
 #[derive(Clone)]
 pub struct Link {
     inner: Arc<Inner>,
@@ -108,17 +47,11 @@ struct Inner {
     quotas: Arc<Quotas>,
     _slot: Option<Reservation>,
     pending: tokio::sync::Mutex<FuturesUnordered<BoxFuture<'static, Option<Accepted>>>>,
-    jitter: Mutex<Jitter>,
-    _open: OpenLink,
+    _closed: CountOnDrop,
 }
 
-type Accepted = (StreamKind, SendStream, RecvStream);
-
-#[derive(Default)]
-struct Jitter {
-    last: Option<(Instant, Duration)>,
-    value: Duration,
-}
+/// A stream that the peer has opened.
+pub(crate) type Accepted = (StreamKind, SendStream, RecvStream);
 
 impl Link {
     pub(super) fn new(
@@ -135,9 +68,9 @@ impl Link {
             connection,
             peer,
             pending: tokio::sync::Mutex::default(),
-            jitter: Mutex::default(),
-            _open: OpenLink::opened(),
+            _closed: CountOnDrop(metrics::LINKS_CLOSED),
         };
+        metrics::count(metrics::LINKS_OPENED);
         Ok(Self {
             inner: Arc::new(inner),
         })
@@ -147,7 +80,7 @@ impl Link {
         WeakLink(Arc::downgrade(&self.inner))
     }
 
-    /// Who is at the other end, as its certificate says.
+    /// The name in the peer's certificate.
     pub fn peer(&self) -> &NodeName {
         &self.inner.peer.name
     }
@@ -162,16 +95,12 @@ impl Link {
         self.inner.peer.is_hub
     }
 
-    /// Where the other end is now.
+    /// The peer's current UDP address.
     pub fn remote_address(&self) -> SocketAddr {
         self.inner.connection.remote_address()
     }
 
-    /// Opens a stream. Nothing is sent before the first write; waits while the other end has as
-    /// many streams open as it allows. Cancel-safe.
-    ///
-    /// # Errors
-    /// The link is gone.
+    /// Opens a stream, waiting if the peer's stream limit is reached. Sends nothing before the first write.
     pub async fn open(&self, kind: StreamKind) -> Result<(SendStream, RecvStream), CloseReason> {
         let (send, recv) = self.inner.connection.open_bi().await?;
         Ok((
@@ -180,19 +109,39 @@ impl Link {
         ))
     }
 
-    /// The next stream that the other end has opened; none when the link is gone. One of a kind
-    /// that this release does not know is refused. Cancel-safe; one caller at a time.
+    /// Sends a request that has no body. Returns the response stream.
+    pub async fn query(&self, kind: StreamKind) -> Result<RecvStream, StreamError> {
+        let (mut send, recv) = self.open(kind).await?;
+        send.frames(FrameBuffer::new()).await?;
+        send.finish();
+        Ok(recv)
+    }
+
+    /// Sends a request and waits up to `limit` for the reply. Returns the stream for the data that follows.
+    pub(crate) async fn request<M: Message + Default>(
+        &self,
+        kind: StreamKind,
+        request: &impl Message,
+        limit: Duration,
+    ) -> Result<(M, RecvStream), StreamError> {
+        let exchange = async {
+            let (mut send, mut recv) = self.open(kind).await?;
+            send.finish_with(request).await?;
+            Ok((recv.message().await?, recv))
+        };
+        StreamError::within(limit, exchange).await
+    }
+
+    /// Accepts the next stream, or returns `None` once the link is closed. Cancel-safe.
+    ///
+    /// A stream whose first byte is delayed does not block later ones.
     pub async fn accept(&self) -> Option<(StreamKind, SendStream, RecvStream)> {
         let mut pending = self.inner.pending.lock().await;
         loop {
             let has_capacity = pending.len() < PENDING_STREAMS_MAX;
-            let ready = match pending.is_empty() {
-                true => Either::Left(std::future::pending()),
-                false => Either::Right(pending.next()),
-            };
             tokio::select! {
-                ready = ready => {
-                    if let Some(Some(accepted)) = ready {
+                Some(ready) = pending.next() => {
+                    if let Some(accepted) = ready {
                         return Some(accepted);
                     }
                 }
@@ -209,91 +158,48 @@ impl Link {
         }
     }
 
-    /// Sends a datagram: once, in no order, ahead of all streams. If many wait, the oldest is dropped;
-    /// one that the other end does not take is, too.
+    /// Sends an unreliable datagram, ahead of all streams.
     pub fn send_datagram(&self, bytes: Bytes) {
-        // A dead link is found by whoever waits on it.
         let _ = self.inner.connection.send_datagram(bytes);
     }
 
-    /// The next datagram that arrives. Cancel-safe; one caller at a time.
-    ///
-    /// # Errors
-    /// The link is gone.
+    /// Receives the next datagram. Cancel-safe.
     pub async fn datagram(&self) -> Result<Bytes, CloseReason> {
         Ok(self.inner.connection.read_datagram().await?)
     }
 
-    /// Waits for the link's end. Cancel-safe.
+    /// Waits until the link is closed. Cancel-safe.
     pub async fn closed(&self) -> CloseReason {
         self.inner.connection.closed().await.into()
     }
 
-    /// How it ended, if it has.
-    pub fn close_reason(&self) -> Option<CloseReason> {
-        self.inner.connection.close_reason().map(CloseReason::from)
-    }
-
-    /// Whether it has ended.
+    /// Whether the link is closed.
     pub fn is_closed(&self) -> bool {
         self.inner.connection.close_reason().is_some()
     }
 
-    /// Ends it, telling the other end why; what is on its way is lost.
+    /// Closes the link and sends `reason` to the peer. Data in flight is lost.
     pub fn close(&self, reason: &str) {
         self.inner
             .connection
             .close(VarInt::from_u32(0), reason.as_bytes());
     }
 
-    /// Whether both are handles to one link.
+    /// Whether both handles refer to the same connection.
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.inner, &other.inner)
     }
 
-    /// Round-trip times. The jitter follows the calls of this, so somebody should call it
-    /// regularly.
-    pub fn rtt(&self) -> Rtt {
-        let path = self.inner.connection.stats().path;
-        let jitter = self.inner.jitter.lock().sample(Instant::now(), path.rtt);
-        Rtt {
-            min: path.min_rtt,
-            smoothed: path.rtt,
-            jitter,
-        }
+    pub(crate) fn stats(&self) -> quinn::ConnectionStats {
+        self.inner.connection.stats()
     }
 
-    /// Bytes in UDP datagrams so far.
-    pub fn bytes(&self) -> Traffic {
-        let stats = self.inner.connection.stats();
-        Traffic {
-            sent: stats.udp_tx.bytes,
-            received: stats.udp_rx.bytes,
-        }
-    }
-
-    /// Packets that were lost on the way out so far.
-    pub fn lost_packets(&self) -> u64 {
-        self.inner.connection.stats().path.lost_packets
+    /// The smoothed round-trip time.
+    pub(crate) fn rtt(&self) -> Duration {
+        self.inner.connection.rtt()
     }
 }
 
-impl Jitter {
-    /// As RFC 6298 does: a quarter of the newest difference, three quarters of what was.
-    fn sample(&mut self, now: Instant, rtt: Duration) -> Duration {
-        match self.last {
-            None => self.last = Some((now, rtt)),
-            Some((at, before)) if now.saturating_duration_since(at) >= JITTER_INTERVAL => {
-                self.value = (self.value * 3 + rtt.abs_diff(before)) / 4;
-                self.last = Some((now, rtt));
-            }
-            Some(_) => {}
-        }
-        self.value
-    }
-}
-
-/// Reads the kind's byte; none if the stream comes to nothing.
 async fn read_kind(
     mut send: quinn::SendStream,
     mut recv: quinn::RecvStream,
@@ -304,13 +210,13 @@ async fn read_kind(
         return None;
     }
     let byte = chunk.split_to(1)[0];
-    match StreamKind::from_byte(byte) {
+    match StreamKind::try_from(i32::from(byte)).ok() {
         Some(kind) => {
             let send = SendStream::accepted(send, kind, &quotas);
             Some((kind, send, RecvStream::accepted(recv, kind, chunk, &quotas).ok()?))
         }
         None => {
-            tracing::debug!(byte, "a stream of a kind that this release does not know");
+            tracing::debug!(byte, "stream rejected: unknown kind");
             let _ = send.reset(UNKNOWN_KIND);
             let _ = recv.stop(UNKNOWN_KIND);
             None
@@ -325,4 +231,42 @@ impl fmt::Debug for Link {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::testing::{LinkPair, TIMEOUT};
+
+    #[tokio::test]
+    async fn stream_without_first_byte_does_not_block_later_streams() {
+        let pair = LinkPair::new().await;
+        // Opening a later stream implicitly opens this one at the peer.
+        let (mut silent, _recv) = pair.link.inner.connection.open_bi().await.unwrap();
+        let (mut send, _recv) = pair.link.open(StreamKind::Control).await.unwrap();
+        send.chunks(&mut []).await.unwrap();
+        let accepted = timeout(TIMEOUT, pair.accepted.accept()).await.unwrap();
+        assert_eq!(accepted.unwrap().0, StreamKind::Control);
+        silent.write_all(&[StreamKind::Log as u8]).await.unwrap();
+        let accepted = timeout(TIMEOUT, pair.accepted.accept()).await.unwrap();
+        assert_eq!(accepted.unwrap().0, StreamKind::Log);
+    }
+
+    #[tokio::test]
+    async fn unknown_stream_kind_is_reset() {
+        let pair = LinkPair::new().await;
+        let (mut send, mut recv) = pair.link.inner.connection.open_bi().await.unwrap();
+        send.write_all(&[99, 1, 2, 3]).await.unwrap();
+        let accepting = tokio::spawn({
+            let accepted = pair.accepted.clone();
+            async move { accepted.accept().await.map(|(kind, _, _)| kind) }
+        });
+        let read = timeout(TIMEOUT, recv.read_chunk(10, true)).await.unwrap();
+        assert!(
+            matches!(read, Err(quinn::ReadError::Reset(UNKNOWN_KIND))),
+            "{read:?}"
+        );
+        let _recv = pair.link.query(StreamKind::Status).await.unwrap();
+        let kind = timeout(TIMEOUT, accepting).await.unwrap().unwrap();
+        assert_eq!(kind, Some(StreamKind::Status));
+    }
+}

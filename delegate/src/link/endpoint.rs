@@ -1,52 +1,47 @@
-//! A node's UDP port: links are dialled from it and accepted on it.
-//!
-//! Invariants: what it hands out has a name from a verified certificate; certificates are those of the
-//! files as they are now; handshakes run beside each other, so a slow one delays nobody, and are
-//! bounded in number and time.
-
-mod incoming;
-mod peers;
+//! A node's UDP socket, which dials and accepts links.
 
 use std::{
-    fmt,
+    fmt::Debug,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     sync::Arc,
     time::Duration,
 };
 
-use meridian_runtime::{
-    TaskGroup,
-    tls::{Reloading, TlsError},
-};
-use quinn::{EndpointConfig, TokioRuntime};
+use meridian_runtime::{TaskGroup, tls::TlsError};
+use quinn::{EndpointConfig, Incoming, TokioRuntime, VarInt};
 use socket2::SockRef;
 use tokio::{
-    sync::{Mutex, mpsc},
-    time::timeout_at,
+    sync::{Mutex, Semaphore, mpsc},
+    time::timeout,
 };
+use tokio_util::sync::CancellationToken;
 
-use self::peers::Peers;
 use super::{
-    LinkConfig,
-    connection::{CloseReason, Link},
+    config::LinkConfig,
+    connection::Link,
     identity::{HUB_NAME, NodeIdentity},
-    metrics,
-    tls::{self, TlsConfig},
+    peers::Peers,
+    stream::CloseReason,
+    tls,
 };
-use crate::NodeName;
+use crate::{metrics, name::NodeName, task};
 
-/// To resolve a name and finish a handshake (two round trips of 220 ms) with a lost packet or two
-/// in it, which cost up to a second each before the round trip is known.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The same for a handshake that begins at the other end.
+/// Covers DNS, two round trips of 220 ms, and two lost packets at up to a second each.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Links that wait to be taken by [`Endpoint::accept`]; beyond it, handshakes wait.
+/// Concurrent incoming handshakes. Each costs about 0.5 ms of CPU.
+const HANDSHAKES_MAX: usize = 256;
+
+/// Beyond this many handshakes, peers must first validate their address with a QUIC retry.
+const UNVALIDATED_HANDSHAKES_MAX: usize = 64;
+
+/// Time to deliver close frames at shutdown. A broken link would otherwise delay it by many seconds.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Established links that wait for [`Endpoint::accept`].
 const ACCEPTED_MAX: usize = 64;
 
-/// Buffers asked of the system for the port: what arrives at 1 Gbit/s while a busy machine
-/// does not run us for 30 ms. The system grants at most `net.core.rmem_max` and `wmem_max`.
+/// Socket buffer size: 30 ms at 1 Gbit/s. Linux caps it at `net.core.rmem_max` and `wmem_max`.
 const SOCKET_BYTES: usize = 4 << 20;
 
 /// The TLS server name of every node.
@@ -55,118 +50,71 @@ const NODE_NAME: &str = "node.meridian.internal";
 /// Why an endpoint cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// A certificate or key cannot be used.
+    /// A certificate or key is unusable.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The port cannot be had.
-    #[error("cannot listen on UDP {address}: {source}; choose another address or stop who has it")]
+    /// The socket cannot be bound.
+    #[error("cannot listen on UDP {address}: {source}. Stop the process that uses it or choose another address.")]
     Bind {
-        /// The address.
+        /// The requested address.
         address: SocketAddr,
-        /// What the system says.
+        /// The operating system's error.
         source: std::io::Error,
     },
 }
 
-/// Why a link could not be made.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+/// Why a link could not be established.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum LinkError {
-    /// The host has no address.
-    #[error("{address} cannot be resolved: {problem}")]
-    Resolve {
-        /// As given.
-        address: String,
-        /// What is wrong.
-        problem: String,
-    },
-    /// Nothing answered in time.
-    #[error("{address} did not answer within {limit:?}")]
-    Silent {
-        /// As given.
-        address: String,
-        /// How long was waited.
-        limit: Duration,
-    },
-    /// One end refused the other, or something is there that is no Meridian.
-    #[error("no link to {address}: {reason}")]
-    Failed {
-        /// As given.
-        address: String,
-        /// Why.
-        reason: String,
-    },
-    /// Another node is there than was expected.
-    #[error("{address} is {found}, not {expected}")]
-    OtherNode {
-        /// As given.
-        address: String,
-        /// Who was expected.
-        expected: NodeName,
-        /// Who is there.
-        found: NodeName,
-    },
+    #[error("cannot resolve the address: {0}")]
+    Resolve(std::io::Error),
+    #[error("no response within {HANDSHAKE_TIMEOUT:?}")]
+    Timeout,
+    #[error(transparent)]
+    Connect(#[from] quinn::ConnectError),
+    #[error(transparent)]
+    Handshake(#[from] CloseReason),
+    #[error("{0}")]
+    Rejected(String),
+    #[error("the address belongs to another node, {0}")]
+    OtherNode(NodeName),
 }
 
-/// A node's UDP port.
+/// Dials and accepts links. Reloads the certificate files when they change.
 pub struct Endpoint {
-    endpoint: quinn::Endpoint,
-    /// What is dialled from: the port that listens may be bound to an address from which others
-    /// cannot be reached, loopback for one.
+    local_addr: SocketAddr,
+    /// A separate socket, because the listening address (loopback, for example) may have no route to a peer.
     dialler: quinn::Endpoint,
-    tls: Arc<Reloading<TlsConfig>>,
     peers: Arc<Peers>,
     accepted: Mutex<mpsc::Receiver<Link>>,
 }
 
 impl Endpoint {
-    /// Opens the port; `listen` is none for a node that only dials. Its certificate must name
-    /// `me`. Handshakes run under `tasks`; when they are stopped, every link is closed.
-    ///
-    /// # Errors
-    /// [`OpenError`]; nothing has been started then.
+    /// Opens an endpoint with a certificate that names `me`. Without `listen`, it only dials. Stopping `tasks`
+    /// closes all its links.
     pub fn open(
         listen: Option<SocketAddr>,
         config: &LinkConfig,
         me: &NodeName,
         tasks: &TaskGroup,
     ) -> Result<Self, OpenError> {
-        let tls = Arc::new(tls::reloading(config, me)?);
-        let socket = match listen {
-            Some(address) => {
-                UdpSocket::bind(address).map_err(|source| OpenError::Bind { address, source })?
-            }
-            None => any_port()?,
-        };
-        let server = listen.map(|_| (*tls.current().server).clone());
-        let address = listen.unwrap_or(SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)));
-        let endpoint =
-            start(socket, server).map_err(|source| OpenError::Bind { address, source })?;
-        let dialler = match listen {
-            Some(_) => {
-                start(any_port()?, None).map_err(|source| OpenError::Bind { address, source })?
-            }
-            None => endpoint.clone(),
-        };
+        let peers = Arc::new(Peers::new(tls::reloading(config, me)?));
+        let (dialler, mut local_addr) = bind((Ipv6Addr::UNSPECIFIED, 0).into(), None)
+            .or_else(|_| bind((Ipv4Addr::UNSPECIFIED, 0).into(), None))?;
         let (sender, receiver) = mpsc::channel(ACCEPTED_MAX);
-        let token = tasks.token();
-        let peers = Arc::<Peers>::default();
-        let revocations = Arc::clone(&peers).enforce_revocations(tls.clone());
-        tasks.spawn_permanent("revocations", crate::until(tasks.token(), revocations));
-        let run = incoming::accept_links(
-            endpoint.clone(),
-            tls.clone(),
-            peers.clone(),
-            sender,
-            tasks.clone(),
-            token,
-        );
-        tasks.spawn_permanent("links", run);
-        let (dialling, token) = (dialler.clone(), tasks.token());
-        tasks.spawn_permanent("links out", incoming::close_at(dialling, token));
+        if let Some(address) = listen {
+            let (listener, bound) = bind(address, Some((*peers.tls.current().server).clone()))?;
+            local_addr = bound;
+            tasks.spawn_permanent("listener", close_on_stop(listener.clone(), tasks.token()));
+            let accepting = accept_links(listener, peers.clone(), sender, tasks.clone());
+            task::spawn_permanent(tasks, "handshakes", accepting);
+        }
+        tasks.spawn_permanent("dialler", close_on_stop(dialler.clone(), tasks.token()));
+        task::spawn_permanent(tasks, "revocations", peers.clone().enforce_revocations());
         Ok(Self {
-            endpoint,
+            local_addr,
             dialler,
-            tls,
             peers,
             accepted: Mutex::new(receiver),
         })
@@ -174,139 +122,129 @@ impl Endpoint {
 
     /// What this node's own certificate states.
     pub fn identity(&self) -> NodeIdentity {
-        self.tls.current().identity.clone()
+        self.peers.tls.current().identity.clone()
     }
 
-    /// The port's address.
-    ///
-    /// # Errors
-    /// If the system does not tell.
-    pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
-        self.endpoint.local_addr()
+    /// The bound UDP address.
+    pub fn local_addr(&self) -> SocketAddr {
+        self.local_addr
     }
 
-    /// Makes a link to a hub at `host:port`. A hub that refuses our certificate closes the link
-    /// right after it is made; see [`Link::closed`].
+    /// Connects to a hub at `host:port`. Cancel-safe.
     ///
-    /// # Errors
-    /// [`LinkError`], within three seconds. Cancel-safe.
+    /// In TLS 1.3 the client finishes first. If the hub rejects our certificate, this call succeeds and the link
+    /// then closes with [`CloseReason::Tls`].
     pub async fn connect_hub(&self, address: &str) -> Result<Link, LinkError> {
-        self.counted(self.connect(address, HUB_NAME)).await
+        self.connect(address, HUB_NAME).await
     }
 
-    /// Makes a link to the node `name`, which serves members at `host:port`.
-    ///
-    /// # Errors
-    /// As for [`Endpoint::connect_hub`], and [`LinkError::OtherNode`].
+    /// Connects to the node `name` at `host:port`. Cancel-safe.
     pub async fn connect_node(&self, address: &str, name: &NodeName) -> Result<Link, LinkError> {
-        let link = self.counted(self.connect(address, NODE_NAME)).await?;
+        let link = self.connect(address, NODE_NAME).await?;
         if link.peer() == name {
             return Ok(link);
         }
-        link.close("another node was expected here");
-        metrics::dial_failed();
-        Err(LinkError::OtherNode {
-            address: address.to_owned(),
-            expected: name.clone(),
-            found: link.peer().clone(),
-        })
+        link.close("expected another node at this address");
+        metrics::count(metrics::DIALS_FAILED);
+        Err(LinkError::OtherNode(link.peer().clone()))
     }
 
-    /// The next link that another node has made; none once the tasks are stopped. Cancel-safe.
+    /// Accepts the next link, or returns `None` after shutdown. Cancel-safe.
     pub async fn accept(&self) -> Option<Link> {
         self.accepted.lock().await.recv().await
     }
 
-    async fn counted(
-        &self,
-        connect: impl Future<Output = Result<Link, LinkError>>,
-    ) -> Result<Link, LinkError> {
-        let link = connect.await;
-        if link.is_err() {
-            metrics::dial_failed();
-        }
-        link
-    }
-
     async fn connect(&self, address: &str, server_name: &str) -> Result<Link, LinkError> {
-        let by = tokio::time::Instant::now() + DIAL_TIMEOUT;
-        let failed = |reason: String| LinkError::Failed {
-            address: address.to_owned(),
-            reason,
-        };
-        let mut last = None;
-        let tried = timeout_at(by, async {
-            for remote in resolve(address).await? {
-                match self.dial(remote, server_name).await {
-                    Ok(link) => return Ok(link),
-                    Err(reason) => last = Some(failed(reason)),
+        let mut result = Err(LinkError::Timeout);
+        let _ = timeout(HANDSHAKE_TIMEOUT, async {
+            match tokio::net::lookup_host(address).await {
+                Err(error) => result = Err(LinkError::Resolve(error)),
+                Ok(remotes) => {
+                    for remote in remotes {
+                        result = self.dial(remote, server_name).await;
+                        if result.is_ok() {
+                            break;
+                        }
+                    }
                 }
             }
-            Err(last
-                .take()
-                .unwrap_or_else(|| failed("it has no address".to_owned())))
-        });
-        match tried.await {
-            Ok(result) => result,
-            Err(_) => Err(last.unwrap_or_else(|| LinkError::Silent {
-                address: address.to_owned(),
-                limit: DIAL_TIMEOUT,
-            })),
-        }
+        })
+        .await;
+        result.inspect_err(|_| metrics::count(metrics::DIALS_FAILED))
     }
 
-    async fn dial(&self, remote: SocketAddr, server_name: &str) -> Result<Link, String> {
-        let client = self.tls.current().client.clone();
-        let connecting = self.dialler.connect_with(client, remote, server_name);
-        let connecting = connecting.map_err(|error| error.to_string())?;
-        let connection = connecting
-            .await
-            .map_err(|error| CloseReason::from(error).to_string())?;
-        self.peers.admit(connection)
+    async fn dial(&self, remote: SocketAddr, server_name: &str) -> Result<Link, LinkError> {
+        let client = self.peers.tls.current().client.clone();
+        let connecting = self.dialler.connect_with(client, remote, server_name)?;
+        let connection = connecting.await.map_err(CloseReason::from)?;
+        self.peers.admit(connection).map_err(LinkError::Rejected)
     }
 }
 
-impl fmt::Debug for Endpoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Endpoint({:?})", self.endpoint.local_addr())
-    }
-}
-
-async fn resolve(address: &str) -> Result<Vec<SocketAddr>, LinkError> {
-    let failed = |problem: String| LinkError::Resolve {
-        address: address.to_owned(),
-        problem,
-    };
-    match tokio::net::lookup_host(address).await {
-        Ok(found) => Ok(found.collect()),
-        Err(error) => Err(failed(error.to_string())),
-    }
-}
-
-/// A port for both IP versions, or for the old one where the system has no other.
-fn any_port() -> Result<UdpSocket, OpenError> {
-    let six = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
-    let four = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-    let opened = UdpSocket::bind(six).or_else(|_| UdpSocket::bind(four));
-    opened.map_err(|source| OpenError::Bind {
-        address: six,
-        source,
-    })
-}
-
-fn start(
-    socket: UdpSocket,
+fn bind(
+    address: SocketAddr,
     server: Option<quinn::ServerConfig>,
-) -> std::io::Result<quinn::Endpoint> {
-    let reference = SockRef::from(&socket);
-    for result in [
-        reference.set_recv_buffer_size(SOCKET_BYTES),
-        reference.set_send_buffer_size(SOCKET_BYTES),
-    ] {
-        if let Err(error) = result {
-            tracing::debug!(%error, "the system grants no larger buffers for the link's port");
-        }
+) -> Result<(quinn::Endpoint, SocketAddr), OpenError> {
+    let failed = |source| OpenError::Bind { address, source };
+    let socket = UdpSocket::bind(address).map_err(failed)?;
+    let bound = socket.local_addr().map_err(failed)?;
+    let options = SockRef::from(&socket);
+    let resized = options.set_recv_buffer_size(SOCKET_BYTES);
+    if let Err(error) = resized.and(options.set_send_buffer_size(SOCKET_BYTES)) {
+        tracing::debug!(%error, "cannot enlarge the UDP socket buffers");
     }
     let runtime = Arc::new(TokioRuntime);
-    quinn::Endpoint::new(EndpointConfig::default(), server, socket, runtime)
+    let endpoint = quinn::Endpoint::new(EndpointConfig::default(), server, socket, runtime);
+    Ok((endpoint.map_err(failed)?, bound))
+}
+
+/// Runs handshakes concurrently, so that a slow peer does not delay others.
+async fn accept_links(
+    listener: quinn::Endpoint,
+    peers: Arc<Peers>,
+    accepted: mpsc::Sender<Link>,
+    tasks: TaskGroup,
+) {
+    let slots = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    while let Some(incoming) = listener.accept().await {
+        let running = HANDSHAKES_MAX - slots.available_permits();
+        if running >= UNVALIDATED_HANDSHAKES_MAX && !incoming.remote_address_validated() {
+            // On error the attempt is dropped, which rejects it.
+            let _ = incoming.retry();
+            continue;
+        }
+        let Ok(slot) = slots.clone().try_acquire_owned() else {
+            metrics::link_rejected("busy");
+            incoming.refuse();
+            continue;
+        };
+        let (peers, accepted) = (peers.clone(), accepted.clone());
+        task::spawn(&tasks, "handshake", async move {
+            let remote = incoming.remote_address();
+            match handshake(incoming, &peers).await {
+                Ok(link) => drop(accepted.send(link).await),
+                Err(error) => {
+                    metrics::link_rejected("handshake");
+                    tracing::info!(%remote, %error, "link handshake failed");
+                }
+            }
+            drop(slot);
+        });
+    }
+}
+
+async fn handshake(incoming: Incoming, peers: &Peers) -> Result<Link, LinkError> {
+    let server = peers.tls.current().server.clone();
+    let connecting = incoming.accept_with(server).map_err(CloseReason::from)?;
+    match timeout(HANDSHAKE_TIMEOUT, connecting).await {
+        Ok(Ok(connection)) => peers.admit(connection).map_err(LinkError::Rejected),
+        Ok(Err(error)) => Err(CloseReason::from(error).into()),
+        Err(_) => Err(LinkError::Timeout),
+    }
+}
+
+async fn close_on_stop(endpoint: quinn::Endpoint, token: CancellationToken) {
+    token.cancelled().await;
+    endpoint.close(VarInt::from_u32(0), b"the node is stopping");
+    let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
 }

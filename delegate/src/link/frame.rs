@@ -1,65 +1,47 @@
-//! Frames on a stream: a length as varint, then that many bytes.
-//!
-//! Owns [`FrameDecoder`], which splits what arrives, and [`FrameBuffer`], what is to be written at once.
-//! Invariants: a frame that arrived in one piece is handed on without a copy; memory grows with the
-//! bytes that arrive, never with a length that is only claimed. Pure; it knows no stream.
+//! Framing: a varint length, followed by that many bytes.
+
+use std::fmt::Debug;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use smallvec::SmallVec;
 
-/// A varint of a length that we accept: five bytes hold 35 bits.
+/// Five varint bytes.
 const LENGTH_BITS_MAX: u32 = 35;
 
-/// Why bytes are no frames.
+/// Why a stream cannot be split into frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum FrameError {
-    /// The frame is larger than its stream allows.
-    #[error("a frame of {bytes} bytes, where {bytes_max} are allowed")]
-    TooLarge {
-        /// What it claims.
-        bytes: u64,
-        /// The bound.
-        bytes_max: usize,
-    },
-    /// The length is none.
-    #[error("a frame's length has more than five bytes")]
+    #[error("a frame of {bytes} bytes exceeds the limit of {bytes_max}")]
+    TooLarge { bytes: u64, bytes_max: usize },
+    #[error("a frame's length prefix is longer than five bytes")]
     Length,
-    /// The stream ended inside a frame.
     #[error("the stream ended in the middle of a frame")]
     Truncated,
 }
 
-/// Splits a stream's bytes into frames.
+/// Splits a byte stream into frames. A frame within one chunk is not copied. Memory grows with the bytes
+/// received, never with the announced length.
 #[derive(Debug, Default)]
 pub struct FrameDecoder {
-    /// What has arrived and was not looked at.
+    /// Input that has not been parsed.
     chunk: Bytes,
-    /// The begin of a frame that came in pieces.
+    /// The start of a frame that spans several chunks.
     partial: BytesMut,
-    /// Bytes of the frame under way, once its length is known.
     frame_len: Option<usize>,
     length: u64,
     length_bits: u32,
 }
 
 impl FrameDecoder {
-    /// Takes what has arrived. To be called only when [`FrameDecoder::next`] has found nothing (more).
+    /// Adds input. [`Self::next`] must have consumed all earlier input.
     pub fn push(&mut self, chunk: Bytes) {
-        if self.chunk.is_empty() {
-            self.chunk = chunk;
-            return;
-        }
-        let mut joined = BytesMut::with_capacity(self.chunk.len() + chunk.len());
-        joined.extend_from_slice(&self.chunk);
-        joined.extend_from_slice(&chunk);
-        self.chunk = joined.freeze();
+        debug_assert!(self.chunk.is_empty());
+        self.chunk = chunk;
     }
 
-    /// The next whole frame.
-    ///
-    /// # Errors
-    /// [`FrameError`]; nothing after it can be read.
+    /// Returns the next frame, or `None` if more input is needed. Errors are final.
     pub fn next(&mut self, bytes_max: usize) -> Result<Option<Bytes>, FrameError> {
         let frame_len = match self.frame_len {
             Some(frame_len) => frame_len,
@@ -85,8 +67,7 @@ impl FrameDecoder {
         Ok(Some(std::mem::take(&mut self.partial).freeze()))
     }
 
-    /// What has arrived after the last frame, if no frame is under way: for streams that go on
-    /// without frames.
+    /// Takes the input after the last frame, for streams that continue without framing.
     pub fn take_rest(&mut self) -> Option<Bytes> {
         let rest = std::mem::take(&mut self.chunk);
         (!rest.is_empty()).then_some(rest)
@@ -97,10 +78,7 @@ impl FrameDecoder {
         self.partial.len()
     }
 
-    /// The stream has ended.
-    ///
-    /// # Errors
-    /// [`FrameError::Truncated`] if a frame had begun.
+    /// Checks that the stream ended between frames.
     pub fn end(&self) -> Result<(), FrameError> {
         match self.frame_len.is_none() && self.length_bits == 0 {
             true => Ok(()),
@@ -127,40 +105,40 @@ impl FrameDecoder {
     }
 }
 
-/// Frames to be written at once: one write, and no copy of what is large.
+/// Collects frames for a single write, without copying large payloads.
 #[derive(Clone, Debug, Default)]
 pub struct FrameBuffer {
     chunks: SmallVec<[Bytes; 4]>,
     small: BytesMut,
 }
 
-/// What is shorter than this is copied beside its neighbours: a chunk of its own costs as much.
+/// Up to this size, copying is cheaper than a separate chunk.
 const COPIED_BYTES_MAX: usize = 512;
 
 impl FrameBuffer {
-    /// Nothing yet.
+    /// Returns an empty buffer.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a message of ours as a frame.
+    /// Appends a message as a frame.
     #[must_use]
     pub fn message(mut self, message: &impl Message) -> Self {
         self.small.reserve(message.encoded_len() + 5);
         message
             .encode_length_delimited(&mut self.small)
-            .expect("there is room, for it has just been made");
+            .expect("BytesMut grows as needed");
         self
     }
 
-    /// Adds bytes as a frame.
+    /// Appends bytes as a frame.
     #[must_use]
     pub fn frame(mut self, bytes: Bytes) -> Self {
         self.put_length(bytes.len());
         self.bytes(bytes)
     }
 
-    /// Adds bytes as a frame that begins with a tag.
+    /// Appends a frame that consists of `tag` and `bytes`.
     #[must_use]
     pub fn tagged(mut self, tag: u8, bytes: Bytes) -> Self {
         self.put_length(bytes.len() + 1);
@@ -173,16 +151,6 @@ impl FrameBuffer {
         self
     }
 
-    /// Bytes in all.
-    pub fn len(&self) -> usize {
-        self.small.len() + self.chunks.iter().map(Bytes::len).sum::<usize>()
-    }
-
-    /// Whether there is nothing.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
     pub(super) fn bytes(mut self, bytes: Bytes) -> Self {
         if bytes.len() <= COPIED_BYTES_MAX {
             self.small.extend_from_slice(&bytes);
@@ -193,7 +161,7 @@ impl FrameBuffer {
         self
     }
 
-    /// All of it, in order.
+    /// Returns the encoded frames.
     pub fn into_chunks(mut self) -> SmallVec<[Bytes; 4]> {
         self.flush_small();
         self.chunks
@@ -212,4 +180,119 @@ impl FrameBuffer {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::testing::{mutate, noise};
+
+    const BYTES_MAX: usize = 1 << 20;
+
+    fn stream(frames: &[Vec<u8>]) -> Vec<u8> {
+        let parts = frames.iter().fold(FrameBuffer::new(), |parts, frame| {
+            parts.frame(Bytes::from(frame.clone()))
+        });
+        parts.into_chunks().concat()
+    }
+
+    /// Decodes `bytes` in chunks whose sizes `cut` returns.
+    fn split(bytes: &[u8], mut cut: impl FnMut() -> usize) -> Result<Vec<Bytes>, FrameError> {
+        let mut frames = FrameDecoder::default();
+        let mut found = Vec::new();
+        let mut rest = bytes;
+        while !rest.is_empty() {
+            let (piece, after) = rest.split_at(cut().clamp(1, rest.len()));
+            rest = after;
+            frames.push(Bytes::copy_from_slice(piece));
+            while let Some(frame) = frames.next(BYTES_MAX)? {
+                found.push(frame);
+            }
+        }
+        frames.end()?;
+        Ok(found)
+    }
+
+    #[test]
+    fn frames_decode_from_any_chunking() {
+        let frames: Vec<Vec<u8>> = [0, 1, 127, 128, 511, 513, 20_000, 0, 3]
+            .iter()
+            .enumerate()
+            .map(|(seed, len)| noise(seed as u64, *len))
+            .collect();
+        let bytes = stream(&frames);
+        let mut random = fastrand::Rng::with_seed(1);
+        for most in [1, 2, 7, 300, 100_000] {
+            let found = split(&bytes, || random.usize(1..=most)).unwrap();
+            assert_eq!(found, frames);
+        }
+    }
+
+    #[test]
+    fn a_frame_in_one_piece_is_not_copied() {
+        let chunk = Bytes::from(stream(&[vec![7; 5_000]]));
+        let mut frames = FrameDecoder::default();
+        frames.push(chunk.clone());
+        let frame = frames.next(BYTES_MAX).unwrap().unwrap();
+        assert_eq!(frame.as_ptr(), chunk[2..].as_ptr());
+    }
+
+    #[test]
+    fn an_end_inside_a_frame_is_an_error() {
+        let bytes = stream(&[vec![1; 300]]);
+        for cut in 1..bytes.len() {
+            assert_eq!(
+                split(&bytes[..cut], || 64),
+                Err(FrameError::Truncated),
+                "cut at {cut}"
+            );
+        }
+        assert_eq!(split(&[0xff; 6], || 1), Err(FrameError::Length));
+        let claims = split(&[0xff, 0xff, 0xff, 0xff, 0x7f], || 1).unwrap_err();
+        assert!(matches!(claims, FrameError::TooLarge { .. }));
+    }
+
+    #[test]
+    fn length_prefix_does_not_allocate() {
+        let mut frames = FrameDecoder::default();
+        // Announces almost 1 MiB and sends three bytes.
+        frames.push(Bytes::from_static(&[0xff, 0xff, 0x3f, 1, 2, 3]));
+        assert_eq!(frames.next(BYTES_MAX), Ok(None));
+        assert!(frames.partial.capacity() < 1_024);
+    }
+
+    #[test]
+    fn bytes_after_frames_are_returned_unchanged() {
+        let mut bytes = stream(&[b"head".to_vec()]);
+        bytes.extend_from_slice(b"rest");
+        let mut frames = FrameDecoder::default();
+        frames.push(Bytes::from(bytes));
+        assert_eq!(frames.next(BYTES_MAX).unwrap().unwrap(), "head");
+        assert_eq!(frames.take_rest().unwrap(), "rest");
+        assert_eq!(frames.take_rest(), None);
+    }
+
+    #[test]
+    fn mutated_streams_never_panic_and_yield_no_more_than_they_hold() {
+        let seeds = [
+            stream(&[vec![1; 10], vec![2; 300], vec![]]),
+            stream(&[noise(4, 2_000)]),
+            vec![0x80, 0x80, 0x80, 0x80, 0x01],
+        ];
+        let mut random = fastrand::Rng::with_seed(2);
+        mutate(&seeds, 20_000, |bytes| {
+            if let Ok(found) = split(bytes, || random.usize(1..400)) {
+                assert!(found.iter().map(Bytes::len).sum::<usize>() <= bytes.len());
+            }
+        });
+    }
+
+    #[test]
+    fn only_small_frames_are_copied() {
+        let large = Bytes::from(vec![0; 10_000]);
+        let parts = FrameBuffer::new()
+            .message(&7_u32)
+            .tagged(3, Bytes::from_static(b"small"))
+            .frame(large.clone());
+        let chunks = parts.into_chunks();
+        assert_eq!(chunks.len(), 2);
+        assert_eq!(chunks[1].as_ptr(), large.as_ptr());
+    }
+}

@@ -1,16 +1,15 @@
-//! How a certificate names a node.
-//!
-//! A node's certificate has one URI `meridian://REGION/NAME` among its subject alternative names.
-//! Invariant: the name of a link's other end comes from here and from nowhere else.
+//! Reads a node's name and rights from the subject alternative names of its certificate.
+
+use std::fmt::Debug;
 
 use meridian_keyspace::KeyScope;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use rustls_pki_types::CertificateDer;
 use webpki::EndEntityCert;
 
-use crate::NodeName;
+use crate::name::NodeName;
 
-/// What a node's URI begins with.
+/// A node certificate has exactly one URI `meridian://REGION/NAME`.
 const SCHEME: &str = "meridian://";
 
 /// A URI with this scheme restricts the node to the percent-encoded key prefix that follows.
@@ -19,7 +18,7 @@ const PREFIX_SCHEME: &str = "meridian-keys:";
 /// The DNS name that grants the hub right.
 pub(super) const HUB_NAME: &str = "hub.meridian.internal";
 
-/// The longest region or name: that of a DNS label.
+/// Regions and names have the length limit of a DNS label.
 const LABEL_BYTES_MAX: usize = 63;
 
 /// The name and the rights that a node certificate states.
@@ -78,7 +77,7 @@ pub(super) fn is_hub(certificate: &CertificateDer<'_>) -> bool {
         .is_ok_and(|parsed| parsed.verify_is_valid_for_subject_name(&name).is_ok())
 }
 
-/// Why a certificate names no node.
+/// Why a certificate is not a valid node certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum IdentityError {
     #[error("it cannot be read as an X.509 certificate")]
@@ -91,7 +90,6 @@ pub(super) enum IdentityError {
     RestrictedHub,
 }
 
-/// The node that a certificate names.
 pub(super) fn node_name(certificate: &CertificateDer<'_>) -> Result<NodeName, IdentityError> {
     let certificate = EndEntityCert::try_from(certificate).map_err(|_| IdentityError::Unreadable)?;
     let mut names = certificate.valid_uri_names().filter_map(parse);
@@ -102,7 +100,7 @@ pub(super) fn node_name(certificate: &CertificateDer<'_>) -> Result<NodeName, Id
     }
 }
 
-/// What a certificate says of itself, for people.
+/// Describes a certificate for log messages.
 pub(super) fn subject(certificate: &CertificateDer<'_>) -> String {
     let Ok(certificate) = EndEntityCert::try_from(certificate) else {
         return "a certificate that cannot be read".to_owned();

@@ -1,9 +1,14 @@
 //! Limits what one peer can occupy on this node, summed over all links with its certificate name.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    fmt::Debug,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
+
+use crate::metrics;
 
 /// Links per peer. A node needs two or three; those of a crashed process linger for ten seconds.
 pub(super) const LINKS_MAX: usize = 16;
@@ -97,7 +102,7 @@ impl Reservation {
     pub(crate) fn grow(&mut self, amount: usize) -> Result<(), QuotaExceeded> {
         self.amount += amount;
         if self.quota.used.fetch_add(amount, Ordering::Relaxed) >= self.quota.limit {
-            super::metrics::refused("quota");
+            metrics::link_rejected("quota");
             return Err(QuotaExceeded);
         }
         Ok(())

@@ -14,9 +14,9 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 use webpki::EndEntityCert;
 
 use super::{
-    LinkConfig,
+    config::LinkConfig,
     identity::{HUB_NAME, node_name},
-    verify::reason,
+    verify::explain,
 };
 
 /// The longest certificate chain in a record.
@@ -114,10 +114,8 @@ impl Keyring for LinkKeyring {
         };
         let hub = HUB_NAME.try_into().expect("the hub name is a DNS name");
         if let Err(error) = verifier.verify_server_cert(certificate, issuers, &hub, &[], time) {
-            let cause = reason(&error);
-            return Err(format!(
-                "the certificate of {signer} is not accepted: {cause}"
-            ));
+            let reason = explain(&error);
+            return Err(format!("the certificate of {signer} is not accepted: {reason}"));
         }
 
         let certificate = EndEntityCert::try_from(certificate).map_err(|_| MALFORMED)?;
@@ -139,4 +137,148 @@ impl Keyring for LinkKeyring {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::collections::BTreeMap;
+
+    use meridian_keyspace::{LeaseId, Record, Revision, record::Fields};
+    use meridian_revlog::topology::{KEY, Topology};
+
+    use super::*;
+    use crate::testing::{Authority, CertKind, node};
+
+    const WRITE: KeyVersion = KeyVersion::created_at(Revision::new(5)).next();
+
+    fn first() -> Topology {
+        Topology::first("us", Revision::new(1), 7, BTreeMap::new())
+    }
+
+    /// Signs without the checks of `Trust::sign`, as an attacker would.
+    fn sign(config: &LinkConfig, mut record: Topology) -> Topology {
+        let keyring = LinkKeyring::open(config.clone()).unwrap();
+        let (created, version) = (5_i64.to_be_bytes(), 2_i64.to_be_bytes());
+        let context = b"meridian topology record 1\0".as_slice();
+        let message = [context, &created, &version, &record.to_bytes()].concat();
+        record.signature = Some(Box::new(keyring.sign(&message, WRITE).unwrap()));
+        record
+    }
+
+    fn stored(record: &Topology, key: KeyVersion) -> Record {
+        Record::new(Fields {
+            key: KEY,
+            value: &record.to_bytes(),
+            create_revision: Revision::new(key.create_revision),
+            mod_revision: Revision::new(20),
+            version: key.version,
+            lease: LeaseId::NONE,
+        })
+    }
+
+    /// Whether a link, etcd and the state file accept `record`.
+    fn verdicts(trust: &Trust, record: &Topology) -> [bool; 3] {
+        [
+            trust.read_message(&record.to_bytes(), &"a peer").is_some(),
+            trust.read_key(&stored(record, WRITE)).is_some(),
+            trust.read_state(record.clone()).is_some(),
+        ]
+    }
+
+    #[test]
+    fn forged_records_are_rejected_and_reported_from_every_source() {
+        let authority = Authority::new();
+        let hub = authority.issue(&node("us", "hub"), CertKind::Hub);
+        let gateway = authority.issue(&node("us", "gateway"), CertKind::Member);
+        let other_region = authority.issue(&node("eu", "hub"), CertKind::Hub);
+        let other_authority = Authority::new();
+        let stranger = other_authority.issue(&node("us", "hub"), CertKind::Hub);
+        let genuine = sign(&hub, first());
+        let with_epoch = |epoch| Topology { epoch, ..first() };
+        for (record, reason) in [
+            (first(), "not signed"),
+            (sign(&gateway, first()), "hub.meridian.internal"),
+            (sign(&stranger, first()), "unknown authority"),
+            (sign(&other_region, first()), "a hub of eu"),
+            (
+                Topology {
+                    epoch: 2,
+                    ..genuine.clone()
+                },
+                "does not match",
+            ),
+            (sign(&hub, with_epoch(u64::MAX)), "far beyond"),
+            (sign(&hub, with_epoch(2_000_000)), "far beyond"),
+            (
+                sign(
+                    &hub,
+                    Topology {
+                        turn: u64::MAX,
+                        ..first()
+                    },
+                ),
+                "far beyond",
+            ),
+            (
+                sign(
+                    &hub,
+                    Topology {
+                        cluster_id: 8,
+                        ..first()
+                    },
+                ),
+                "another installation",
+            ),
+        ] {
+            let trust = gateway.trust().unwrap();
+            assert_eq!(verdicts(&trust, &genuine), [true; 3]);
+            assert_eq!(verdicts(&trust, &record), [false; 3], "{reason}");
+            let rejected = trust.rejected().unwrap();
+            assert_eq!(rejected.count, 3);
+            assert!(rejected.last.contains(reason), "{rejected:?}");
+        }
+        assert!(gateway.trust().unwrap().sign(first(), WRITE).is_err());
+        assert_eq!(verdicts(&Trust::without_ca(), &genuine), [false; 3]);
+    }
+
+    #[test]
+    fn a_record_is_valid_for_one_write_of_the_key() {
+        let authority = Authority::new();
+        let [us, eu] = ["us", "eu"].map(|region| authority.issue(&node(region, "hub"), CertKind::Hub));
+        let (trust, record) = (eu.trust().unwrap(), sign(&us, first()));
+        let recreated = KeyVersion::created_at(Revision::new(9)).next();
+        for key in [WRITE.next(), recreated] {
+            assert_eq!(trust.read_key(&stored(&record, key)), None);
+            let mut adjusted = record.clone();
+            adjusted.signature.as_mut().unwrap().key = key;
+            assert_eq!(trust.read_key(&stored(&adjusted, key)), None);
+        }
+        // A record from the lost revisions fits a key version that the new home uses again.
+        assert!(trust.read_own_key(&stored(&record, WRITE), "eu").is_some());
+        trust.read_state(sign(&eu, first().successor("eu", Revision::new(10), true)));
+        assert_eq!(trust.read_own_key(&stored(&record, WRITE), "eu"), None);
+    }
+
+    #[test]
+    fn an_expired_signer_only_counts_for_a_sites_own_past() {
+        let authority = Authority::new();
+        let expired = authority.issue_expired(&node("us", "hub"), CertKind::Hub);
+        let eu = authority.issue(&node("eu", "hub"), CertKind::Hub);
+        let (trust, mut record) = (eu.trust().unwrap(), sign(&expired, first()));
+        record.signature.as_mut().unwrap().time = 1_690_000_000;
+        assert_eq!(verdicts(&trust, &record), [false, false, true]);
+        assert_eq!(trust.read_own_key(&stored(&record, WRITE), "us"), None);
+        trust.read_state(sign(&eu, first().successor("eu", Revision::new(30), true)));
+        assert!(trust.read_own_key(&stored(&record, WRITE), "us").is_some());
+    }
+
+    #[test]
+    fn the_first_record_of_a_confirmed_epoch_outlives_its_certificate() {
+        let authority = Authority::new();
+        let expired = authority.issue_expired(&node("eu", "old"), CertKind::Hub);
+        let current = authority.issue(&node("eu", "hub"), CertKind::Hub);
+        let second = first().successor("eu", Revision::new(20), false);
+        let (trust, mut record) = (current.trust().unwrap(), sign(&expired, second.clone()));
+        record.signature.as_mut().unwrap().time = 1_690_000_000;
+        assert_eq!(trust.read_key(&stored(&record, WRITE)), None);
+        trust.read_state(sign(&current, second));
+        assert_eq!(trust.read_key(&stored(&record, WRITE)), Some(record));
+    }
+}

@@ -1,26 +1,18 @@
-//! The two halves of a stream of a link.
-//!
-//! Invariants: the kind's byte goes out with the first write, so opening costs no packet of its own;
-//! a half that is dropped before its end is reset, so the other side never takes an abandoned stream
-//! for a finished one; what is read is bounded by the stream's kind. Bytes are handed on as they
-//! are, without a copy.
+//! Framed QUIC streams with size limits and per-peer quotas.
 
-use std::{fmt, future::Future, sync::Arc, time::Duration};
+use std::{fmt::Debug, future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use prost::Message;
-use quinn::{ReadError, StoppedError, VarInt, WriteError};
+use quinn::{ConnectionError, ReadError, StoppedError, VarInt, WriteError};
 use tokio::time::timeout;
 
 use super::{
-    StreamKind,
-    connection::CloseReason,
-    frame::{FrameError, FrameDecoder, FrameBuffer},
+    frame::{FrameBuffer, FrameDecoder, FrameError},
     quota::{QuotaExceeded, Quotas, Reservation},
 };
 
-/// Bytes taken from the transport at once.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 
 /// The largest frame on a stream that the peer opened. etcd accepts requests of 1.5 MiB by default
@@ -31,45 +23,149 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// when it is used up. The number of streams bounds them.
 const UNMETERED_BYTES: usize = 4 << 10;
 
-/// The other side has lost interest.
-pub(super) const CANCELLED: VarInt = VarInt::from_u32(1);
-
-/// The kind is not known here.
+// QUIC stream error codes.
+const CANCELLED: VarInt = VarInt::from_u32(1);
 pub(super) const UNKNOWN_KIND: VarInt = VarInt::from_u32(2);
 
-/// Why a stream cannot be used (any more).
+/// The purpose of a stream. The discriminant is the stream's first byte.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, prost::Enumeration)]
+pub enum StreamKind {
+    /// Session setup, assignments and topology updates.
+    Control = 1,
+    /// A log subscription.
+    Log = 2,
+    /// A snapshot of the keyspace.
+    Snapshot = 3,
+    /// A unary gRPC call.
+    UnaryCall = 4,
+    /// A streaming gRPC call.
+    StreamingCall = 5,
+    /// The home's read index.
+    ReadIndex = 6,
+    /// A read index that the delegate shares within its region.
+    RegionReadIndex = 7,
+    /// A watch on a key range.
+    FollowRange = 8,
+    /// The home's version and endpoints.
+    Describe = 9,
+    /// Whether the home has authentication enabled.
+    AuthEnabled = 10,
+    /// The peer's status document.
+    Status = 11,
+    /// The status documents of all nodes of a hub.
+    StatusAll = 12,
+    /// The home's database file, for a new standby.
+    Spool = 13,
+    /// The random number that identifies a hub process.
+    Instance = 14,
+    /// A read index that is requested with the hub's login.
+    OwnReadIndex = 20,
+    /// The home's users and their read permissions.
+    AuthPolicy = 21,
+}
+
+impl StreamKind {
+    /// Higher priorities send first. Snapshots share the log's priority, or a busy log would starve them.
+    fn priority(self) -> i32 {
+        match self {
+            Self::Control | Self::ReadIndex | Self::OwnReadIndex | Self::RegionReadIndex => 3,
+            Self::Log | Self::FollowRange | Self::Snapshot => 1,
+            Self::Spool => 0,
+            _ => 2,
+        }
+    }
+
+    /// The size limit for protocol messages. Some requests contain keys, which can reach 1.5 MiB.
+    fn message_bytes_max(self) -> usize {
+        match self {
+            Self::Snapshot | Self::FollowRange => 4 << 20,
+            _ => 256 << 10,
+        }
+    }
+
+    /// The size limit for opaque payloads. etcd's Go client accepts responses of up to 2 GiB.
+    fn frame_bytes_max(self) -> usize {
+        match self {
+            Self::UnaryCall | Self::StreamingCall | Self::FollowRange => i32::MAX as usize,
+            Self::AuthPolicy | Self::StatusAll => 16 << 20,
+            Self::Status => 1 << 20,
+            _ => self.message_bytes_max(),
+        }
+    }
+}
+
+/// Why a link ended.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CloseReason {
+    /// This node closed it.
+    #[error("this node closed the link")]
+    Local,
+    /// The peer closed it, with this explanation.
+    #[error("the peer closed the link: {0}")]
+    Remote(String),
+    /// The TLS handshake failed, normally because one end rejected the other's certificate.
+    #[error("{0}")]
+    Tls(String),
+    /// The connection timed out or failed.
+    #[error("the link was lost: {0}")]
+    Lost(String),
+}
+
+impl From<ConnectionError> for CloseReason {
+    fn from(error: ConnectionError) -> Self {
+        use ConnectionError::*;
+        // RFC 9000 reserves these codes for TLS alerts.
+        let is_tls = |code: u64| (0x100..0x200).contains(&code);
+        match &error {
+            LocallyClosed => Self::Local,
+            ApplicationClosed(close) => Self::Remote(String::from_utf8_lossy(&close.reason).into()),
+            ConnectionClosed(close) if is_tls(close.error_code.into()) => Self::Tls(error.to_string()),
+            TransportError(cause) if is_tls(cause.code.into()) => Self::Tls(error.to_string()),
+            ConnectionClosed(close) => Self::Remote(close.to_string()),
+            _ => Self::Lost(error.to_string()),
+        }
+    }
+}
+
+/// Why a stream failed.
 #[derive(Clone, Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum StreamError {
-    /// The other side has given it up, or does not know its kind.
-    #[error("the other side has given the stream up (code {0})")]
+    #[error("the peer reset the stream (code {0})")]
     Reset(u64),
-    /// The other side has ended it before what was expected came.
-    #[error("the stream ended before its message")]
+    #[error("the stream ended early")]
     Ended,
-    /// It is finished here already.
-    #[error("the stream is finished")]
+    #[error("the stream is already finished")]
     Finished,
-    /// The link is gone.
     #[error(transparent)]
     Closed(#[from] CloseReason),
-    /// What came is no frame.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// What came is no such message.
-    #[error("not the message that was expected: {0}")]
+    #[error("invalid message: {0}")]
     Message(#[from] prost::DecodeError),
-    /// The peer holds too much memory on this node.
     #[error(transparent)]
     Quota(#[from] QuotaExceeded),
-    /// Nothing came in time.
-    #[error("no message within {0:?}")]
+    #[error("timed out after {0:?}")]
     Timeout(Duration),
 }
 
-/// The sending half.
+impl StreamError {
+    /// Runs stream operations with a timeout.
+    pub(crate) async fn within<T>(
+        limit: Duration,
+        operation: impl Future<Output = Result<T, Self>>,
+    ) -> Result<T, Self> {
+        let result = timeout(limit, operation).await;
+        result.unwrap_or(Err(Self::Timeout(limit)))
+    }
+}
+
+/// The sending half of a stream. Writes are not cancel-safe.
+///
+/// Dropping an unfinished stream resets it, so the peer cannot mistake it for a complete one.
 pub struct SendStream {
     stream: quinn::SendStream,
-    /// Goes out before anything else.
+    /// Sent with the first write, which saves a packet.
     opening: Option<StreamKind>,
     finished: bool,
     /// The response being written, if the peer opened the stream.
@@ -90,7 +186,7 @@ impl SendStream {
     }
 
     fn new(stream: quinn::SendStream, kind: StreamKind, unsent: Option<Reservation>) -> Self {
-        // An error says that the stream is over already, which the first write will tell.
+        // If the stream is already closed, the first write fails.
         let _ = stream.set_priority(kind.priority());
         Self {
             stream,
@@ -100,95 +196,54 @@ impl SendStream {
         }
     }
 
-    /// Sends one message as a frame. Not cancel-safe, as all sending here.
-    ///
-    /// # Errors
-    /// [`StreamError::Reset`], [`StreamError::CloseReason`] or [`StreamError::Finished`].
+    /// Sends a message as one frame.
     pub async fn message(&mut self, message: &impl Message) -> Result<(), StreamError> {
         self.frames(FrameBuffer::new().message(message)).await
     }
 
-    /// Sends bytes as a frame.
-    ///
-    /// # Errors
-    /// As for [`SendStream::message`].
+    /// Sends bytes as one frame.
     pub async fn frame(&mut self, bytes: Bytes) -> Result<(), StreamError> {
         self.frames(FrameBuffer::new().frame(bytes)).await
     }
 
-    /// Sends frames with one write.
-    ///
-    /// # Errors
-    /// As for [`SendStream::message`].
-    pub async fn frames(&mut self, frames: FrameBuffer) -> Result<(), StreamError> {
-        let mut chunks = match self.opening.take() {
-            None => frames.into_chunks(),
-            Some(kind) => {
-                let mut chunks = FrameBuffer::new().byte(kind.byte());
-                for chunk in frames.into_chunks() {
-                    chunks = chunks.bytes(chunk);
-                }
-                chunks.into_chunks()
-            }
-        };
-        self.write(&mut chunks).await
+    /// Sends several frames in one write.
+    pub async fn frames(&mut self, mut frames: FrameBuffer) -> Result<(), StreamError> {
+        if let Some(kind) = self.opening.take() {
+            let prefix = FrameBuffer::new().byte(kind as u8);
+            let chunks = frames.into_chunks().into_iter();
+            frames = chunks.fold(prefix, FrameBuffer::bytes);
+        }
+        self.write(&mut frames.into_chunks()).await
     }
 
-    /// Sends bytes as they are.
-    ///
-    /// # Errors
-    /// As for [`SendStream::message`].
+    /// Sends bytes without framing.
     pub async fn chunks(&mut self, chunks: &mut [Bytes]) -> Result<(), StreamError> {
-        self.open().await?;
+        if self.opening.is_some() {
+            self.frames(FrameBuffer::new()).await?;
+        }
         self.write(chunks).await
     }
 
-    /// Nothing more will be sent; what was sent will arrive.
+    /// Ends the stream. Data that was already written is still delivered.
     pub fn finish(&mut self) {
         self.finished = true;
-        // An error says that it is over already.
         let _ = self.stream.finish();
     }
 
-    /// Finishes, having sent the kind alone if nothing else was.
-    ///
-    /// # Errors
-    /// As for [`SendStream::message`].
-    pub async fn open_and_finish(&mut self) -> Result<(), StreamError> {
-        self.open().await?;
+    /// Sends a last message and ends the stream.
+    pub(crate) async fn finish_with(&mut self, message: &impl Message) -> Result<(), StreamError> {
+        self.message(message).await?;
         self.finish();
         Ok(())
     }
 
-    /// Gives the stream up: what was sent may not arrive.
-    pub fn reset(&mut self) {
-        self.finished = true;
-        let _ = self.stream.reset(CANCELLED);
-    }
-
-    /// Waits until the other side has given this half up or the link is gone; after
-    /// [`SendStream::finish`], also until all has arrived ([`StreamError::Finished`]). Cancel-safe, and
-    /// does not borrow: take it before the half is put to use.
-    pub fn stopped(&self) -> impl Future<Output = StreamError> + core::marker::Send + use<> {
-        let stopped = self.stream.stopped();
-        async move {
-            match stopped.await {
-                Ok(Some(code)) => StreamError::Reset(code.into_inner()),
-                Ok(None) => StreamError::Finished,
-                Err(StoppedError::ConnectionLost(error)) => CloseReason::from(error).into(),
-                Err(StoppedError::ZeroRttRejected) => StreamError::Finished,
-            }
-        }
-    }
-
-    async fn open(&mut self) -> Result<(), StreamError> {
-        match self.opening.take() {
-            None => Ok(()),
-            Some(kind) => {
-                let mut chunks = FrameBuffer::new().byte(kind.byte()).into_chunks();
-                self.write(&mut chunks).await
-            }
-        }
+    /// Waits until the peer stops reading, the link closes, or a finished stream is delivered. Cancel-safe.
+    pub(crate) fn stopped(&self) -> impl Future<Output = StreamError> + Send + use<> {
+        self.stream.stopped().map(|stopped| match stopped {
+            Ok(Some(code)) => StreamError::Reset(code.into_inner()),
+            Ok(None) | Err(StoppedError::ZeroRttRejected) => StreamError::Finished,
+            Err(StoppedError::ConnectionLost(error)) => CloseReason::from(error).into(),
+        })
     }
 
     async fn write(&mut self, chunks: &mut [Bytes]) -> Result<(), StreamError> {
@@ -222,13 +277,7 @@ impl Drop for SendStream {
     }
 }
 
-impl fmt::Debug for SendStream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Send({})", self.stream.id())
-    }
-}
-
-/// The receiving half; dropped before its end, it tells the sender to stop.
+/// The receiving half of a stream. Reads are cancel-safe. Dropping it stops the sender.
 pub struct RecvStream {
     stream: quinn::RecvStream,
     kind: StreamKind,
@@ -277,55 +326,26 @@ impl RecvStream {
         self.quotas.clone().unwrap_or_default()
     }
 
-    /// What the stream is for.
-    pub fn kind(&self) -> StreamKind {
-        self.kind
-    }
-
-    /// The next message; none at the stream's end. Cancel-safe.
-    ///
-    /// # Errors
-    /// Every [`StreamError`] but [`StreamError::Ended`] and [`StreamError::Timeout`].
-    pub async fn next_message<M: Message + Default>(&mut self) -> Result<Option<M>, StreamError> {
-        match self.next(self.kind.message_bytes_max()).await? {
-            Some(frame) => Ok(Some(M::decode(frame)?)),
-            None => Ok(None),
-        }
-    }
-
-    /// The next message, which is due. Cancel-safe.
-    ///
-    /// # Errors
-    /// As for [`RecvStream::next_message`], and [`StreamError::Ended`].
+    /// Receives the next message. The end of the stream is an error.
     pub async fn message<M: Message + Default>(&mut self) -> Result<M, StreamError> {
-        self.next_message().await?.ok_or(StreamError::Ended)
+        let frame = self.next(self.kind.message_bytes_max()).await?;
+        Ok(M::decode(frame.ok_or(StreamError::Ended)?)?)
     }
 
-    /// The next message, which is due within `limit`. Cancel-safe.
-    ///
-    /// # Errors
-    /// As for [`RecvStream::message`], and [`StreamError::Timeout`].
+    /// Like [`Self::message`], with a timeout.
     pub async fn message_within<M: Message + Default>(
         &mut self,
         limit: Duration,
     ) -> Result<M, StreamError> {
-        let message = timeout(limit, self.message()).await;
-        message.unwrap_or(Err(StreamError::Timeout(limit)))
+        StreamError::within(limit, self.message()).await
     }
 
-    /// The next frame; none at the stream's end. Cancel-safe.
-    ///
-    /// # Errors
-    /// As for [`RecvStream::next_message`].
+    /// Receives the next frame, or `None` at the end of the stream.
     pub async fn frame(&mut self) -> Result<Option<Bytes>, StreamError> {
         self.next(self.kind.frame_bytes_max()).await
     }
 
-    /// The bytes that come next, whatever they are; none at the stream's end. To be used only
-    /// between frames. Cancel-safe.
-    ///
-    /// # Errors
-    /// As for [`RecvStream::next_message`].
+    /// Receives unframed bytes, or `None` at the end of the stream. Must not be called inside a frame.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, StreamError> {
         match self.frames.take_rest() {
             Some(rest) => Ok(Some(rest)),
@@ -333,10 +353,8 @@ impl RecvStream {
         }
     }
 
-    /// Takes note of the stream's end if that has come: the sender is then not told to stop, which
-    /// would cost a packet. To be called when nothing more is expected.
+    /// Reads the end of the stream if it has arrived. This saves the STOP_SENDING packet on drop.
     pub fn consume_end(&mut self) {
-        // An error, or more bytes, is as good as an end: nothing was expected.
         let _ = self.stream.read_chunk(CHUNK_BYTES_MAX, true).now_or_never();
     }
 
@@ -381,11 +399,5 @@ impl From<ReadError> for StreamError {
             | ReadError::IllegalOrderedRead
             | ReadError::ZeroRttRejected => Self::Finished,
         }
-    }
-}
-
-impl fmt::Debug for RecvStream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Recv({}, {:?})", self.stream.id(), self.kind)
     }
 }

@@ -1,25 +1,25 @@
-//! Goal: who may make a link and who may not, and what a stream carries. Method: real QUIC on
-//! loopback between ports in this process, certificates made on the spot.
+//! Authentication, streams and limits, over QUIC on loopback.
 
-use std::{fs, time::Duration};
+use std::{fs, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use rcgen::SanType;
-use tokio::time::timeout;
+use tokio::{sync::Semaphore, time::timeout};
 
 use super::{
-    wire::{Control, Heartbeat, LogPosition, Why, control},
     *,
+    wire::{Control, ControlBody, Heartbeat, LogPosition},
 };
-use crate::testing::{Authority, LogCapture, CertKind, LinkPair, TestEndpoint, TIMEOUT, node, noise};
+use crate::testing::{
+    Authority, CertKind, LinkPair, LogCapture, TIMEOUT, TestEndpoint, eventually, node, noise,
+    stream_kinds,
+};
 
 #[tokio::test]
 async fn peers_are_identified_by_certificate() {
     let pair = LinkPair::new().await;
     assert_eq!(*pair.link.peer(), node("us", "hub-1"));
     assert_eq!(*pair.accepted.peer(), node("eu", "gw-1"));
-    assert!(pair.link.bytes().sent > 0);
-    assert!(pair.link.rtt().smoothed > Duration::ZERO);
 }
 
 #[tokio::test]
@@ -28,7 +28,7 @@ async fn endpoint_requires_a_certificate_with_its_own_name() {
     let config = authority.issue(&node("eu", "gw-1"), CertKind::Member);
     for claimed in [node("us", "gw-1"), node("eu", "gw-2")] {
         let tasks = meridian_runtime::TaskGroup::root("test");
-        let error = Endpoint::open(None, &config, &claimed, &tasks).unwrap_err();
+        let error = Endpoint::open(None, &config, &claimed, &tasks).err().unwrap();
         let text = error.to_string();
         assert!(text.contains("is the certificate of eu/gw-1"), "{text}");
         assert!(text.contains(&claimed.to_string()), "{text}");
@@ -48,38 +48,37 @@ async fn unexpected_node_is_rejected() {
         .connect_node(&port.address, &expected)
         .await
         .unwrap_err();
-    assert!(matches!(error, LinkError::OtherNode { ref found, .. } if *found == member));
+    assert!(matches!(error, LinkError::OtherNode(found) if found == member));
     let made = pair.node.endpoint.connect_node(&port.address, &member);
     assert_eq!(*made.await.unwrap().peer(), member);
 }
 
 #[tokio::test]
-async fn a_link_that_there_is_no_room_for_is_told_so() {
+async fn link_beyond_the_limit_is_closed() {
     let pair = LinkPair::new().await;
-    let room = Room::of(1);
-    let first = room.seat(&pair.accepted);
-    assert!(first.is_some());
-    let again = pair.node.endpoint.connect_hub(&pair.hub.address);
-    let second = again.await.unwrap();
-    assert!(room.seat(&pair.hub.accept().await).is_none());
+    let slots = LinkSlots(Arc::new(Semaphore::new(1)));
+    let serve = |link: Link| async move { drop(link.closed().await) };
+    slots.spawn(&pair.hub.tasks, pair.accepted.clone(), serve);
+    let second = pair.node.endpoint.connect_hub(&pair.hub.address).await.unwrap();
+    slots.spawn(&pair.hub.tasks, pair.hub.accept().await, serve);
     let reason = timeout(TIMEOUT, second.closed()).await.unwrap().to_string();
     assert!(reason.contains("use another hub"), "{reason}");
     assert!(!pair.link.is_closed());
-    drop(first);
-    assert!(room.seat(&pair.accepted).is_some());
+    pair.link.close("done");
+    eventually("the slot is free", || slots.0.available_permits() == 1).await;
 }
 
-/// A node with `dialling` dials a hub with `listening`; what the node's end and the log say.
-async fn refused(listening: &LinkConfig, dialling: &LinkConfig) -> (String, String) {
+/// Asserts that the handshake fails with a TLS error. Returns the warnings of both ends.
+async fn rejection_log(listening: &LinkConfig, dialling: &LinkConfig) -> String {
     let (logged, _guard) = LogCapture::begin();
     let hub = TestEndpoint::open(listening, &node("us", "hub-1"));
     let member = TestEndpoint::open(dialling, &node("eu", "gw-1"));
-    let told = match member.endpoint.connect_hub(&hub.address).await {
-        Err(error) => error.to_string(),
-        // The node learns of its refusal after its own handshake is done.
-        Ok(link) => timeout(TIMEOUT, link.closed()).await.unwrap().to_string(),
+    let error = match member.endpoint.connect_hub(&hub.address).await {
+        Err(error) => error,
+        Ok(link) => timeout(TIMEOUT, link.closed()).await.unwrap().into(),
     };
-    (told, logged.text())
+    assert!(matches!(error, LinkError::Handshake(CloseReason::Tls(_))), "{error}");
+    logged.text()
 }
 
 #[tokio::test]
@@ -87,17 +86,16 @@ async fn unknown_authority_is_rejected_and_logged() {
     let (ours, theirs) = (Authority::new(), Authority::new());
     let hub = ours.issue(&node("us", "hub-1"), CertKind::Hub);
     let stranger = theirs.issue(&node("eu", "gw-1"), CertKind::Member);
-    let (_, log) = refused(&hub, &stranger).await;
+    let log = rejection_log(&hub, &stranger).await;
     assert!(log.contains("unknown authority"), "{log}");
     assert!(log.contains("meridian://us/hub-1"), "{log}");
 
-    // The stranger trusts us, but we do not trust it.
+    // Now the node trusts the hub, but the hub does not trust the node.
     fs::write(&stranger.ca, ours.pem()).unwrap();
-    let (error, log) = refused(&hub, &stranger).await;
+    let log = rejection_log(&hub, &stranger).await;
     assert!(log.contains("unknown authority"), "{log}");
     assert!(log.contains("meridian://eu/gw-1"), "{log}");
     assert_eq!(log.lines().count(), 1, "{log}");
-    assert!(error.contains("closed the link"), "{error}");
 }
 
 #[tokio::test]
@@ -105,14 +103,14 @@ async fn expired_certificate_is_rejected_and_logged() {
     let authority = Authority::new();
     let hub = authority.issue(&node("us", "hub-1"), CertKind::Hub);
     let expired = authority.issue_expired(&node("eu", "gw-1"), CertKind::Member);
-    let (_, log) = refused(&hub, &expired).await;
+    let log = rejection_log(&hub, &expired).await;
     assert!(log.contains("expired at 2024-01-01T00:00:00Z"), "{log}");
     assert!(log.contains("meridian://eu/gw-1"), "{log}");
     assert_eq!(log.lines().count(), 1, "{log}");
 
     let expired_hub = authority.issue_expired(&node("us", "hub-1"), CertKind::Hub);
     let member = authority.issue(&node("eu", "gw-1"), CertKind::Member);
-    let (_, log) = refused(&expired_hub, &member).await;
+    let log = rejection_log(&expired_hub, &member).await;
     assert!(log.contains("expired at"), "{log}");
     assert!(log.contains("meridian://us/hub-1"), "{log}");
 }
@@ -122,9 +120,8 @@ async fn hub_without_the_hub_right_is_rejected() {
     let authority = Authority::new();
     let no_hub = authority.issue(&node("us", "hub-1"), CertKind::Member);
     let member = authority.issue(&node("eu", "gw-1"), CertKind::Member);
-    let (error, log) = refused(&no_hub, &member).await;
+    let log = rejection_log(&no_hub, &member).await;
     assert!(log.contains("not for hub.meridian.internal"), "{log}");
-    assert!(error.contains("no link to"), "{error}");
 }
 
 #[tokio::test]
@@ -136,7 +133,7 @@ async fn certificate_with_two_names_is_rejected() {
         params.subject_alt_names.push(second);
     });
     let tasks = meridian_runtime::TaskGroup::root("test");
-    let error = Endpoint::open(None, &config, &me, &tasks).unwrap_err();
+    let error = Endpoint::open(None, &config, &me, &tasks).err().unwrap();
     assert!(error.to_string().contains("more than one URI"), "{error}");
 }
 
@@ -160,8 +157,8 @@ async fn certificates_are_reloaded() {
     ] {
         fs::copy(from, to).unwrap();
     }
-    // The hub has changed over: the node's old authority does not know it any more.
-    eventually(
+    // The node does not trust the hub's new authority yet.
+    retry_until(
         async || match member.endpoint.connect_hub(&hub.address).await {
             Ok(link) => timeout(Duration::from_millis(300), link.closed())
                 .await
@@ -178,7 +175,7 @@ async fn certificates_are_reloaded() {
     ] {
         fs::copy(from, to).unwrap();
     }
-    eventually(
+    retry_until(
         async || match member.endpoint.connect_hub(&hub.address).await {
             Ok(link) => timeout(Duration::from_millis(300), link.closed())
                 .await
@@ -187,23 +184,23 @@ async fn certificates_are_reloaded() {
         },
     )
     .await;
-    assert!(!link.is_closed(), "links that stand are left alone");
+    assert!(!link.is_closed(), "existing links stay open");
 }
 
-async fn eventually(mut condition: impl AsyncFnMut() -> bool) {
+async fn retry_until(mut condition: impl AsyncFnMut() -> bool) {
     let polling = async {
         while !condition().await {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(TIMEOUT, polling).await.expect("it holds in the end");
+    timeout(TIMEOUT, polling).await.unwrap();
 }
 
 #[tokio::test]
 async fn messages_frames_and_bytes_arrive_as_they_were_sent() {
     let pair = LinkPair::new().await;
     let (mut send, mut answers) = pair.link.open(StreamKind::UnaryCall).await.unwrap();
-    let beat = Control::from(control::Body::Heartbeat(Heartbeat {
+    let beat = Control::from(ControlBody::Heartbeat(Heartbeat {
         at: Some(LogPosition {
             epoch: 0,
             revision: 42,
@@ -219,7 +216,7 @@ async fn messages_frames_and_bytes_arrive_as_they_were_sent() {
     let sending = async {
         send.frame(large.clone()).await.unwrap();
         send.frame(Bytes::new()).await.unwrap();
-        send.chunks(&mut [Bytes::from_static(b"as it is")])
+        send.chunks(&mut [Bytes::from_static(b"unframed")])
             .await
             .unwrap();
         send.finish();
@@ -232,7 +229,7 @@ async fn messages_frames_and_bytes_arrive_as_they_were_sent() {
         while let Some(chunk) = recv.chunk().await.unwrap() {
             rest.extend_from_slice(&chunk);
         }
-        assert_eq!(rest, b"as it is");
+        assert_eq!(rest, b"unframed");
     };
     tokio::join!(sending, receiving);
     back.message(&beat).await.unwrap();
@@ -290,12 +287,9 @@ async fn message_within_times_out() {
 #[tokio::test]
 async fn both_ends_learn_why_a_link_was_closed() {
     let pair = LinkPair::new().await;
-    pair.accepted.close("another link of yours came");
+    pair.accepted.close("replaced");
     let closed = timeout(TIMEOUT, pair.link.closed()).await.unwrap();
-    assert_eq!(
-        closed,
-        CloseReason::Remote("another link of yours came".to_owned())
-    );
+    assert_eq!(closed, CloseReason::Remote("replaced".to_owned()));
     assert_eq!(pair.accepted.closed().await, CloseReason::Local);
     assert!(pair.link.open(StreamKind::Control).await.is_err());
     assert!(pair.accepted.accept().await.is_none());
@@ -316,8 +310,9 @@ async fn dial_times_out() {
     let pair = LinkPair::new().await;
     let nobody = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = nobody.local_addr().unwrap().to_string();
+    tokio::time::pause();
     let error = pair.node.endpoint.connect_hub(&address).await.unwrap_err();
-    assert!(matches!(error, LinkError::Silent { .. }), "{error}");
+    assert!(matches!(error, LinkError::Timeout), "{error}");
     let error = pair.node.endpoint.connect_hub("no port").await.unwrap_err();
     assert!(matches!(error, LinkError::Resolve { .. }), "{error}");
 }
@@ -329,7 +324,7 @@ async fn unread_log_is_bounded_and_does_not_block_other_streams() {
     let (mut subscribe, log) = pair.link.open(StreamKind::Log).await.unwrap();
     subscribe.chunks(&mut []).await.unwrap();
     let (_, mut log_out, _in) = pair.accepted.accept().await.unwrap();
-    // As much as flow control takes; the reader takes nothing.
+    // Write until flow control blocks.
     let mut written = 0;
     let block = Bytes::from(noise(2, 16 << 10));
     while timeout(
@@ -395,7 +390,7 @@ async fn one_certificate_cannot_take_all_links_subscriptions_or_snapshots() {
 #[tokio::test]
 async fn no_stream_accepts_a_request_of_a_gigabyte() {
     let pair = LinkPair::new().await;
-    for kind in StreamKind::ALL {
+    for kind in stream_kinds() {
         let (mut send, _recv) = pair.link.open(kind).await.unwrap();
         let length = Bytes::from_static(&[0x80, 0x80, 0x80, 0x80, 0x04]);
         send.chunks(&mut [length]).await.unwrap();
@@ -427,18 +422,4 @@ async fn unread_responses_and_incomplete_requests_share_a_quota() {
     assert!(call(100).await.0.is_ok(), "small calls still pass");
     drop(response);
     assert!(call(200 << 10).await.0.is_ok());
-}
-
-#[test]
-fn kinds_keep_their_numbers() {
-    let numbers: Vec<u8> = StreamKind::ALL.iter().map(|kind| kind.byte()).collect();
-    assert_eq!(numbers, (1..=14).chain([20, 21]).collect::<Vec<u8>>());
-    assert!(
-        StreamKind::ALL
-            .iter()
-            .all(|kind| StreamKind::from_byte(kind.byte()) == Some(*kind))
-    );
-    assert_eq!(StreamKind::from_byte(0), None);
-    assert_eq!(StreamKind::from_byte(15), None);
-    assert_eq!(Why::NotServing.as_str_name(), "not_held");
 }

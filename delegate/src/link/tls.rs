@@ -1,11 +1,8 @@
-//! The security of links: made from the certificate files, and made again when they change.
+//! TLS 1.3 with mandatory client certificates.
 //!
-//! Invariants: TLS 1.3 alone, client certificates always, one application protocol; what is in use
-//! names this node. Sessions are never resumed and nothing is sent as 0-RTT: rustls does not look at
-//! the certificates again when it resumes, so a ticket would admit a node whose certificate has
-//! expired or whose authority was taken out since, and a recorded first flight could open a
-//! subscription in a node's name before that node has proven that it is there. What it would save is one
-//! round trip of a reconnect (0.22 s of the 2 s that a fault may take).
+//! Session resumption and 0-RTT are disabled, at the cost of one round trip per reconnect. rustls does not
+//! verify certificates on resumption, so a ticket would outlive an expired or revoked certificate. 0-RTT data
+//! could be replayed.
 
 use std::{
     path::Path,
@@ -21,23 +18,19 @@ use rustls::{client::Resumption, server::NoServerSessionStorage, version::TLS13}
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::{
-    LinkConfig,
+    config::{LinkConfig, transport_config},
     identity::NodeIdentity,
-    transport,
     verify::{ClientVerifier, ServerVerifier, verifiers},
 };
-use crate::NodeName;
+use crate::name::NodeName;
 
-/// The protocol of links; its number grows with what peers cannot meet about.
 const ALPN: &[u8] = b"meridian/1";
 
-/// Handshakes that wait to be looked at, and bytes that they may hold: a handshake's first flight is
-/// one or two packets.
+/// Limits on queued connection attempts. A ClientHello takes one or two packets.
 const INCOMING_MAX: usize = 1_024;
 const INCOMING_BYTES: u64 = 16 << 10;
 const INCOMING_BYTES_TOTAL: u64 = 4 << 20;
 
-/// What links are secured with now.
 pub(super) struct TlsConfig {
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: ClientConfig,
@@ -45,12 +38,12 @@ pub(super) struct TlsConfig {
     pub(super) identity: NodeIdentity,
 }
 
-/// Reads the files, now and whenever they change.
+/// Loads the certificate files, and reloads them when they change.
 pub(super) fn reloading(
     config: &LinkConfig,
     me: &NodeName,
 ) -> Result<Reloading<TlsConfig>, TlsError> {
-    let transport = transport::transport_config(config.window_bytes, config.congestion);
+    let transport = transport_config(config.window_bytes, config.congestion);
     let mut files = vec![config.ca.clone(), config.cert.clone(), config.key.clone()];
     files.extend(config.crl.clone());
     let (config, me) = (config.clone(), me.clone());
@@ -68,10 +61,7 @@ pub(super) fn reloading(
 }
 
 impl LinkConfig {
-    /// Checks the files and returns what the certificate states.
-    ///
-    /// # Errors
-    /// [`TlsError`] if a file cannot be used or the certificate does not name `me`.
+    /// Checks the files and returns what the certificate states. Fails if it does not name `me`.
     pub fn identity(&self, me: &NodeName) -> Result<NodeIdentity, TlsError> {
         Ok(read(self, me, &Arc::default())?.identity)
     }
@@ -143,7 +133,7 @@ fn client(
 ) -> Result<QuicClientConfig, rustls::Error> {
     let mut config = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
-        // Ours is webpki's and stricter.
+        // The verifier adds checks to webpki's and removes none.
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_client_auth_cert(chain, key)?;
@@ -151,7 +141,7 @@ fn client(
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
     let config = QuicClientConfig::try_from(config);
-    Ok(config.expect("aws-lc-rs has the cipher suite that QUIC begins with"))
+    Ok(config.expect("aws-lc-rs supports QUIC's initial cipher suite"))
 }
 
 fn server(
@@ -168,7 +158,7 @@ fn server(
     config.send_tls13_tickets = 0;
     config.max_early_data_size = 0;
     let config = QuicServerConfig::try_from(config);
-    Ok(config.expect("aws-lc-rs has the cipher suite that QUIC begins with"))
+    Ok(config.expect("aws-lc-rs supports QUIC's initial cipher suite"))
 }
 
 pub(super) fn mismatch(key: &Path, cert: &Path, error: rustls::Error) -> TlsError {
@@ -178,6 +168,6 @@ pub(super) fn mismatch(key: &Path, cert: &Path, error: rustls::Error) -> TlsErro
         }
         other => other.to_string(),
     };
-    let remedy = "give a certificate and the key it was issued for";
+    let remedy = "use the key that the certificate was issued for";
     TlsError::new(key, problem, remedy)
 }

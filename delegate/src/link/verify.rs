@@ -1,7 +1,4 @@
-//! Whose certificate is accepted, at both ends.
-//!
-//! Owns two verifiers around webpki's. Invariant: a certificate that is refused leaves one line in the
-//! log of who refused it, saying whose it is and why; one that is accepted names a node.
+//! Wraps webpki's certificate verifiers to require a node name and to log each rejection.
 
 use std::{fmt::Debug, sync::Arc, time::SystemTime};
 
@@ -19,16 +16,12 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 
-use super::{
-    identity::{node_name, subject},
-    metrics,
-};
+use super::identity::{node_name, subject};
+use crate::metrics;
 
-/// What a node that dials demands of the other end.
 #[derive(Debug)]
 pub(super) struct ServerVerifier(Arc<WebPkiServerVerifier>);
 
-/// What a node that is dialled demands of the other end.
 #[derive(Debug)]
 pub(super) struct ClientVerifier(Arc<dyn ClientCertVerifier>);
 
@@ -66,14 +59,13 @@ pub(super) fn verifiers(
     ))
 }
 
-/// Passes a verdict on, but for certificates that name no node, and logs a refusal.
 fn check_and_log<T>(
     side: &'static str,
     certificate: &CertificateDer<'_>,
     verdict: Result<T, Error>,
 ) -> Result<T, Error> {
     let (reason, error) = match verdict {
-        Err(error) => (reason(&error), error),
+        Err(error) => (explain(&error), error),
         Ok(verified) => match node_name(certificate) {
             Ok(_) => return Ok(verified),
             Err(nameless) => (
@@ -82,36 +74,35 @@ fn check_and_log<T>(
             ),
         },
     };
-    metrics::refused("certificate");
+    metrics::link_rejected("certificate");
     let subject = subject(certificate);
-    tracing::warn!(%subject, "the certificate of a {side} is refused: {reason}");
+    tracing::warn!(%subject, side, %reason, "certificate rejected");
     Err(error)
 }
 
-pub(super) fn reason(error: &Error) -> String {
+pub(super) fn explain(error: &Error) -> String {
     let Error::InvalidCertificate(error) = error else {
         return error.to_string();
     };
-    // Of the many reasons only those are put into words that an operator meets.
     match error {
         CertificateError::ExpiredContext { not_after, .. } => {
             format!("it expired at {}; issue a new one", date(*not_after))
         }
         CertificateError::NotValidYetContext { not_before, .. } => format!(
-            "it is not valid before {}; are both clocks right?",
+            "it is not valid before {}; check the clocks of both nodes",
             date(*not_before)
         ),
         CertificateError::Revoked => "it is revoked (`link.crl`)".to_owned(),
         CertificateError::UnknownIssuer => {
-            "it was issued by an unknown authority, none of those in `link.ca`".to_owned()
+            "it was issued by an unknown authority that is not in `link.ca`".to_owned()
         }
-        // webpki finds authorities by their names, and those of two may be the same.
+        // webpki looks up authorities by name, and two authorities can have the same name.
         CertificateError::BadSignature => {
             "it was issued by an unknown authority, with the name of one in `link.ca` but another key"
                 .to_owned()
         }
         CertificateError::NotValidForNameContext { expected, .. } => format!(
-            "it is not for {}; is the node meant to be a hub?",
+            "it is not for {}; a hub needs a certificate issued with --hub",
             expected.to_str()
         ),
         other => other.to_string(),
@@ -122,7 +113,7 @@ fn date(time: UnixTime) -> String {
     let since = std::time::Duration::from_secs(time.as_secs());
     match SystemTime::UNIX_EPOCH.checked_add(since) {
         Some(time) => humantime::format_rfc3339_seconds(time).to_string(),
-        None => "a time beyond reckoning".to_owned(),
+        None => "an invalid time".to_owned(),
     }
 }
 
@@ -138,7 +129,7 @@ impl ServerCertVerifier for ServerVerifier {
         let verdict = self
             .0
             .verify_server_cert(certificate, issuers, server_name, ocsp, now);
-        check_and_log("node that was dialled", certificate, verdict)
+        check_and_log("server", certificate, verdict)
     }
 
     fn verify_tls12_signature(
@@ -178,7 +169,7 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verdict = self.0.verify_client_cert(certificate, issuers, now);
-        check_and_log("node that dialled", certificate, verdict)
+        check_and_log("client", certificate, verdict)
     }
 
     fn verify_tls12_signature(

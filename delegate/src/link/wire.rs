@@ -1,29 +1,583 @@
-//! The messages of the link, as protobuf.
+//! The protobuf messages of the link protocol.
 //!
-//! Invariant: fields that a release does not know are skipped and those it misses have a meaning as
-//! absent, so that releases can meet; a field number is never used for something else. These are
-//! words only: what follows from them is decided by the machines and drivers.
+//! Different releases must interoperate: never reuse a field number, and give absent fields a safe meaning. A
+//! cluster id or term of zero means "none". A `body` is `None` if it comes from a later release.
 
-mod call;
-mod log;
-mod spool;
-mod steering;
+#![allow(missing_docs, reason = "fields are documented only where the name is not enough")]
 
-pub use call::{CallResponse, CallHead, MetadataEntry, Failure, FollowHead, ReadIndex, Success, answer};
-pub use call::{HomeDescription, HomeEndpoint, AuthStatus};
-pub use log::{
-    GroupProgress, LastWrite, LogReply, Rejection, Resume, SnapshotHead, SnapshotReply, SnapshotRequest,
-    Subscribe, Subscribed, Why, log_reply, snapshot_reply,
-};
-pub use spool::{SpoolHead, SpoolRejection, SpoolReply, SpoolRequest, spool_reply};
-pub use steering::{
-    Assigned, Complaint, Control, GatewayAddress, GatewayList, Heartbeat, Hello, Moved, Name,
-    LogPosition, TopologyUpdate, Welcome, control,
+use std::fmt::Debug;
+
+use bytes::Bytes;
+use meridian_keyspace::{Fingerprint, Revision};
+use meridian_revlog::{LogError, Position};
+
+use crate::{
+    machine::{Assignment, Term},
+    name::NodeName,
 };
 
-/// The protocol that this release speaks, as [`Hello`] says it. It grows when a peer of the release
-/// before could not go on; ALPN says the same of the transport.
+/// The protocol version. Increased only for incompatible changes.
 pub const PROTOCOL: u32 = 1;
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct LogPosition {
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+}
+
+impl From<Position> for LogPosition {
+    fn from(position: Position) -> Self {
+        Self {
+            epoch: position.epoch.get(),
+            revision: position.revision.get(),
+        }
+    }
+}
+
+/// The first message on a control stream, sent by the node that dialled.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Hello {
+    #[prost(uint32, tag = "1")]
+    pub protocol: u32,
+    /// Must match the sender's certificate.
+    #[prost(message, optional, tag = "2")]
+    pub name: Option<NodeName>,
+    /// The `host:port` at which the sender can serve as delegate.
+    #[prost(string, optional, tag = "3")]
+    pub relay: Option<String>,
+    #[prost(message, optional, tag = "4")]
+    pub at: Option<LogPosition>,
+    /// A random number that identifies the process.
+    #[prost(fixed64, tag = "5")]
+    pub instance: u64,
+    #[prost(fixed64, tag = "6")]
+    pub cluster_id: u64,
+    #[prost(uint64, tag = "7")]
+    pub term: u64,
+    /// The sender's current delegate. `None` after a restart.
+    #[prost(message, optional, tag = "8")]
+    pub follows: Option<NodeName>,
+    /// The sender's newest topology record, or empty.
+    #[prost(bytes = "bytes", tag = "9")]
+    pub topology: Bytes,
+}
+
+/// Accepts a [`Hello`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Welcome {
+    #[prost(uint32, tag = "1")]
+    pub protocol: u32,
+    #[prost(message, optional, tag = "2")]
+    pub name: Option<NodeName>,
+    #[prost(fixed64, tag = "3")]
+    pub cluster_id: u64,
+    #[prost(message, optional, tag = "4")]
+    pub head: Option<LogPosition>,
+    #[prost(fixed64, tag = "5")]
+    pub instance: u64,
+    #[prost(uint64, tag = "6")]
+    pub term: u64,
+    #[prost(bytes = "bytes", tag = "7")]
+    pub topology: Bytes,
+    /// The epoch that the hub serves.
+    #[prost(uint64, tag = "8")]
+    pub epoch: u64,
+}
+
+/// Sent periodically by both ends, as a datagram.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Heartbeat {
+    #[prost(message, optional, tag = "1")]
+    pub at: Option<LogPosition>,
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    #[prost(uint64, tag = "3")]
+    pub sequence: u64,
+    /// The highest sequence number received from the peer.
+    #[prost(uint64, tag = "4")]
+    pub acknowledged: u64,
+    /// Bytes of log and snapshots that the sender has received since it started.
+    #[prost(uint64, tag = "5")]
+    pub received: u64,
+    /// The last revision that the sender's mirror has applied.
+    #[prost(int64, optional, tag = "6")]
+    pub mirrored: Option<i64>,
+    /// The sender's newest epoch. It is not signed, so only earlier releases act on it.
+    #[prost(uint64, tag = "7")]
+    pub epoch: u64,
+    /// Whether that mirror writes to a cluster that can become the home.
+    #[prost(bool, tag = "8")]
+    pub is_site_mirror: bool,
+}
+
+impl Heartbeat {
+    /// The last revision in the sender's log, or zero.
+    pub(crate) fn revision(&self) -> Revision {
+        Revision::new(self.at.unwrap_or_default().revision)
+    }
+}
+
+/// An [`Assignment`] on the wire.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Assigned {
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    #[prost(message, optional, tag = "2")]
+    pub delegate: Option<NodeName>,
+    #[prost(string, tag = "3")]
+    pub relay: String,
+}
+
+impl From<&Assignment> for Assigned {
+    fn from(assignment: &Assignment) -> Self {
+        let (delegate, relay) = assignment.delegate.clone().unzip();
+        Self {
+            term: assignment.term.get(),
+            delegate,
+            relay: relay.unwrap_or_default(),
+        }
+    }
+}
+
+impl From<Assigned> for Assignment {
+    fn from(assigned: Assigned) -> Self {
+        Self {
+            term: Term::new(assigned.term),
+            delegate: assigned.delegate.map(|name| (name, assigned.relay)),
+        }
+    }
+}
+
+/// Reports that a member does not receive the log from its delegate.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Complaint {
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    #[prost(string, tag = "2")]
+    pub reason: String,
+}
+
+/// Reports that the hub does not lead. Sent instead of a [`Welcome`] or at any time after it.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Moved {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub topology: Bytes,
+    /// Whether the hub forwards calls to the leading hub.
+    #[prost(bool, tag = "2")]
+    pub forwards: bool,
+    /// Whether the hub has read a record from its own cluster, and not only from peers.
+    #[prost(bool, tag = "3")]
+    pub is_confirmed: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct TopologyUpdate {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub topology: Bytes,
+}
+
+/// Where etcd clients reach a gateway.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct GatewayAddress {
+    /// The node's name in its region. A hub replaces it with the name in the sender's certificate.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(string, repeated, tag = "2")]
+    pub urls: Vec<String>,
+}
+
+/// The gateways of one region.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct GatewayList {
+    /// Sorted by name.
+    #[prost(message, repeated, tag = "1")]
+    pub gateways: Vec<GatewayAddress>,
+}
+
+/// A message on the control stream.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Control {
+    #[prost(oneof = "ControlBody", tags = "1, 2, 3, 4, 5, 6, 7, 12, 13")]
+    pub body: Option<ControlBody>,
+}
+
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub enum ControlBody {
+    #[prost(message, tag = "1")]
+    Hello(Hello),
+    #[prost(message, tag = "2")]
+    Welcome(Welcome),
+    #[prost(message, tag = "3")]
+    Heartbeat(Heartbeat),
+    #[prost(message, tag = "4")]
+    Assigned(Assigned),
+    #[prost(message, tag = "5")]
+    Complaint(Complaint),
+    #[prost(message, tag = "6")]
+    Moved(Moved),
+    #[prost(message, tag = "7")]
+    TopologyUpdate(TopologyUpdate),
+    /// From a node to its hub: the node's client URLs.
+    #[prost(message, tag = "12")]
+    Advertise(GatewayAddress),
+    /// From a hub to a node: the gateways of the node's region.
+    #[prost(message, tag = "13")]
+    Gateways(GatewayList),
+}
+
+impl From<ControlBody> for Control {
+    fn from(body: ControlBody) -> Self {
+        Self { body: Some(body) }
+    }
+}
+
+/// The number of batches of a compression group that a subscriber already has.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct GroupProgress {
+    #[prost(fixed64, tag = "1")]
+    pub group: u64,
+    #[prost(uint32, tag = "2")]
+    pub batches: u32,
+}
+
+/// Requests the log, starting at revision `from`. Batches follow the reply.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Subscribe {
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    #[prost(fixed64, tag = "2")]
+    pub cluster_id: u64,
+    #[prost(int64, tag = "3")]
+    pub from: i64,
+    #[prost(message, optional, tag = "4")]
+    pub have: Option<GroupProgress>,
+    #[prost(uint64, tag = "5")]
+    pub term: u64,
+    /// Set by a member that subscribes at the hub because its delegate has failed.
+    #[prost(bool, tag = "6")]
+    pub bypass: bool,
+    /// The subscriber's latest write. A source that lacks it replies [`RejectReason::OtherCluster`].
+    #[prost(message, optional, tag = "7")]
+    pub last_write: Option<LastWrite>,
+}
+
+/// A [`Fingerprint`] on the wire.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct LastWrite {
+    #[prost(int64, tag = "1")]
+    revision: i64,
+    #[prost(bytes = "vec", tag = "2")]
+    pub(crate) key: Vec<u8>,
+    #[prost(fixed64, tag = "3")]
+    digest: u64,
+}
+
+impl From<Fingerprint> for LastWrite {
+    fn from(write: Fingerprint) -> Self {
+        Self {
+            revision: write.revision.get(),
+            key: write.key,
+            digest: write.digest,
+        }
+    }
+}
+
+impl From<LastWrite> for Fingerprint {
+    fn from(write: LastWrite) -> Self {
+        Self {
+            revision: Revision::new(write.revision),
+            key: write.key,
+            digest: write.digest,
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Subscribed {
+    #[prost(fixed64, tag = "1")]
+    pub cluster_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    #[prost(int64, tag = "3")]
+    pub head: i64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum RejectReason {
+    Unknown = 0,
+    /// The node is neither a leading hub nor the delegate for this term.
+    NotServing = 1,
+    /// The node does not have the revision yet.
+    Behind = 2,
+    /// The subscriber needs a snapshot.
+    Compacted = 3,
+    /// The subscriber's log has diverged from the current epoch.
+    OtherEpoch = 4,
+    OtherCluster = 5,
+}
+
+impl From<Rejection> for LogError {
+    fn from(rejection: Rejection) -> Self {
+        match (rejection.reason(), Revision::new(rejection.compacted)) {
+            (RejectReason::Compacted, compacted) => Self::Compacted { compacted },
+            (reason, _) => Self::Unavailable(format!("request rejected: {}", reason.as_str_name())),
+        }
+    }
+}
+
+impl RejectReason {
+    /// The name in logs and metric labels.
+    pub const fn as_str_name(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::NotServing => "not_held",
+            Self::Behind => "behind",
+            Self::Compacted => "compacted",
+            Self::OtherEpoch => "other_epoch",
+            Self::OtherCluster => "other_lineage",
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Rejection {
+    #[prost(enumeration = "RejectReason", tag = "1")]
+    pub reason: i32,
+    #[prost(int64, tag = "2")]
+    pub compacted: i64,
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+}
+
+impl From<RejectReason> for Rejection {
+    fn from(reason: RejectReason) -> Self {
+        Self {
+            reason: reason.into(),
+            ..Self::default()
+        }
+    }
+}
+
+/// Defines a message that encodes a `Result`.
+macro_rules! reply {
+    ($name:ident, $accepted:ident, $rejected:ident) => {
+        #[derive(Clone, PartialEq, prost::Message)]
+        pub struct $name {
+            #[prost(message, optional, tag = "1")]
+            accepted: Option<$accepted>,
+            #[prost(message, optional, tag = "2")]
+            rejected: Option<$rejected>,
+        }
+
+        impl $name {
+            pub fn new(result: Result<$accepted, $rejected>) -> Self {
+                Self {
+                    accepted: result.clone().ok(),
+                    rejected: result.err(),
+                }
+            }
+
+            /// An unknown reply from a later release counts as a rejection.
+            pub fn into_result(self) -> Result<$accepted, $rejected> {
+                self.accepted.ok_or(self.rejected.unwrap_or_default())
+            }
+        }
+    };
+}
+
+reply!(LogReply, Subscribed, Rejection);
+reply!(SnapshotReply, SnapshotHead, Rejection);
+reply!(SpoolReply, SpoolHead, SpoolRejection);
+
+/// Requests a snapshot. Chunks follow the reply.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct SnapshotRequest {
+    #[prost(fixed64, tag = "1")]
+    pub cluster_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    #[prost(message, optional, tag = "3")]
+    pub resume: Option<Resume>,
+}
+
+/// Where an interrupted snapshot continues.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Resume {
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub after_key: Bytes,
+    #[prost(uint64, tag = "3")]
+    pub keys_done: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct SnapshotHead {
+    #[prost(fixed64, tag = "1")]
+    pub cluster_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    #[prost(uint64, tag = "4")]
+    pub keys_total: u64,
+}
+
+/// Requests the home's database file. Unframed bytes follow the reply.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct SpoolRequest {
+    /// The download to resume, or zero.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+    /// The client's etcd credentials.
+    #[prost(message, repeated, tag = "3")]
+    pub metadata: Vec<MetadataEntry>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct SpoolHead {
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// Zero if the requested download could not be resumed.
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+    #[prost(uint64, tag = "3")]
+    pub size: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct SpoolRejection {
+    #[prost(string, tag = "1")]
+    pub reason: String,
+    #[prost(bool, tag = "2")]
+    pub retryable: bool,
+}
+
+/// A gRPC metadata entry. Values of `-bin` keys stay base64-encoded.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct MetadataEntry {
+    #[prost(string, tag = "1")]
+    pub key: String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: Bytes,
+}
+
+/// Starts a call. The request messages follow.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct CallHead {
+    /// The gRPC path, `/package.Service/Method`.
+    #[prost(string, tag = "1")]
+    pub method: String,
+    #[prost(message, repeated, tag = "2")]
+    pub metadata: Vec<MetadataEntry>,
+    #[prost(uint64, optional, tag = "3")]
+    pub timeout_ms: Option<u64>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Failure {
+    /// The gRPC status code.
+    #[prost(int32, tag = "1")]
+    pub code: i32,
+    #[prost(string, tag = "2")]
+    pub message: String,
+    #[prost(message, repeated, tag = "3")]
+    pub metadata: Vec<MetadataEntry>,
+    /// 1: not sent. 2: rejected. Any other value: unknown.
+    #[prost(int32, tag = "4")]
+    pub outcome: i32,
+    /// The compaction revision, if a watch failed because of it.
+    #[prost(int64, optional, tag = "5")]
+    pub compacted: Option<i64>,
+}
+
+/// Accepts a call. The response messages follow.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Success {
+    #[prost(message, repeated, tag = "1")]
+    pub metadata: Vec<MetadataEntry>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct HomeHeader {
+    #[prost(fixed64, tag = "1")]
+    pub cluster_id: u64,
+    #[prost(fixed64, tag = "2")]
+    pub member_id: u64,
+    #[prost(uint64, tag = "3")]
+    pub raft_term: u64,
+    #[prost(int64, tag = "4")]
+    pub revision: i64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct AuthStatus {
+    #[prost(bool, tag = "1")]
+    pub enabled: bool,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct HomeDescription {
+    #[prost(string, tag = "1")]
+    pub kind: String,
+    #[prost(bool, tag = "2")]
+    pub replicated: bool,
+    #[prost(string, optional, tag = "3")]
+    pub version: Option<String>,
+    #[prost(message, repeated, tag = "4")]
+    pub endpoints: Vec<HomeEndpoint>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct HomeEndpoint {
+    #[prost(string, tag = "1")]
+    pub url: String,
+    #[prost(string, optional, tag = "2")]
+    pub version: Option<String>,
+    #[prost(bool, tag = "3")]
+    pub healthy: bool,
+    #[prost(string, optional, tag = "4")]
+    pub last_error: Option<String>,
+    #[prost(string, optional, tag = "5")]
+    pub warning: Option<String>,
+}
+
+/// The first message of every response.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct CallResponse {
+    #[prost(oneof = "ResponseBody", tags = "1, 2, 3, 4, 5")]
+    pub body: Option<ResponseBody>,
+}
+
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub enum ResponseBody {
+    #[prost(message, tag = "1")]
+    Failure(Failure),
+    #[prost(message, tag = "2")]
+    Success(Success),
+    #[prost(message, tag = "3")]
+    Header(HomeHeader),
+    #[prost(message, tag = "4")]
+    AuthStatus(AuthStatus),
+    #[prost(message, tag = "5")]
+    Description(HomeDescription),
+}
+
+/// Starts a watch on a key range.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct FollowHead {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub range_end: Bytes,
+    #[prost(int64, tag = "3")]
+    pub from: i64,
+}
 
 #[cfg(test)]
 mod tests;

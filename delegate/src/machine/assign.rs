@@ -1,52 +1,70 @@
-//! The hub's side: names one delegate per region and tells the region.
+//! Chooses one delegate per region, at the hub.
 //!
-//! Owns who is joined and how each did lately. Invariants: one delegate per region, always a joined node that
-//! can serve members; it stays until there is a reason *and* somebody better; each change has a new term and
-//! is told to every node of its region. It does not know what a node makes of it.
+//! A delegate is replaced only if it fails and a better candidate exists. Every change has a new term and is
+//! sent to all nodes of the region.
 
-mod event;
-mod node;
-mod penalty;
-mod region;
+use std::{cmp::Reverse, collections::BTreeMap, fmt::Debug, time::Duration};
 
-use std::{collections::BTreeMap, time::Duration};
+use meridian_keyspace::Revision;
 
-pub use event::{Command, Commands, Event, LinkId};
-
-use self::{
-    node::Hello,
-    region::{Moment, Region},
+use super::{
+    Assignment, Term,
+    timing::{HeadHistory, PauseDetector},
 };
-use super::{Assignment, HEARTBEAT_INTERVAL, Term, head::HeadHistory, wake::PauseDetector};
-use crate::NodeName;
+use crate::name::NodeName;
 
-/// Without a word for so long a node is taken for dead: four heartbeats. A heartbeat that the network loses
-/// once is sent again within some 1.1 round trips (250 ms at 220), so one loss (200 + 250) is no silence.
-pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(HEARTBEAT_INTERVAL.as_millis() as u64 * 4);
+/// Four heartbeats.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// A delegate that has not reached what was the head so long ago is behind, if others do better. A healthy
-/// one reports a revision after a round trip and a heartbeat: 220 + 200 ms; the rest is for bursts.
-pub const LAG_TIMEOUT: Duration = Duration::from_secs(1);
+/// A healthy delegate reports a revision within a round trip and a heartbeat (420 ms). The rest allows for bursts.
+const LAG_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a joined node's delegate is awaited before another is named. Nodes whose hub died find it and dial
-/// the next one within a heartbeat, a tick and a round trip of each other: 470 ms.
-pub const RESERVATION_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time to wait for a region's previous delegate. After a hub fails, its nodes arrive within 470 ms of each other.
+const RESERVATION_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long a complaint counts: longer than the longest pause between a member's attempts (16 s).
-pub const COMPLAINT_TTL: Duration = Duration::from_secs(20);
+/// Longer than a member's maximum backoff of 16 s.
+const COMPLAINT_TTL: Duration = Duration::from_secs(20);
 
-/// The only other node of a region has no majority to find; it must complain twice, so far apart.
-pub const COMPLAINT_INTERVAL: Duration = Duration::from_secs(1);
+/// A region's only member must complain twice, at least this far apart.
+const COMPLAINT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The first penalty of a replaced delegate; doubles while it is replaced again soon after.
-pub const PENALTY_MIN: Duration = Duration::from_secs(5);
+/// Time for which a replaced delegate is avoided. Doubles if it is replaced again within [`PENALTY_MAX`].
+const PENALTY_MIN: Duration = Duration::from_secs(5);
+const PENALTY_MAX: Duration = Duration::from_secs(60);
 
-/// The longest penalty, and how long after its end a past one is remembered.
-pub const PENALTY_MAX: Duration = Duration::from_secs(60);
+/// Identifies an accepted link. A node that reconnects can briefly have two, and only the newest counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LinkId(pub(crate) u64);
 
-/// Names one delegate per region.
+/// Input to the [`Assigner`].
+#[derive(Clone, Debug)]
+pub(crate) enum Event {
+    Joined {
+        node: NodeName,
+        link: LinkId,
+        /// The address at which the node can serve as delegate.
+        relay: Option<String>,
+        position: Revision,
+        /// The node's current delegate. `None` after a restart.
+        follows: Option<NodeName>,
+    },
+    /// A node with a hub certificate has joined. It does not accept the log from a gateway, so it
+    /// becomes the delegate; otherwise the log would cross the WAN twice.
+    Preferred { node: NodeName },
+    Left { node: NodeName, link: LinkId },
+    Heartbeat { node: NodeName, position: Revision },
+    /// A member does not receive the log from the delegate of `term`.
+    Complained { node: NodeName, term: Term },
+    /// The hub's own log has advanced.
+    Head { revision: Revision },
+    Tick,
+}
+
+/// Assignments to send, with their recipients.
+pub(crate) type Announcements = Vec<(NodeName, Assignment)>;
+
 #[derive(Debug)]
-pub struct Assigner {
+pub(crate) struct Assigner {
     term: Term,
     head: HeadHistory,
     pauses: PauseDetector,
@@ -54,9 +72,8 @@ pub struct Assigner {
 }
 
 impl Assigner {
-    /// A hub without nodes, whose first assignment has `first_term`: give unix milliseconds, so that the
-    /// terms of a restarted hub go on growing.
-    pub fn new(first_term: Term) -> Self {
+    /// `first_term` must be higher than all terms of this hub's earlier runs.
+    pub(crate) fn new(first_term: Term) -> Self {
         Self {
             term: first_term,
             head: HeadHistory::new(LAG_TIMEOUT),
@@ -65,101 +82,263 @@ impl Assigner {
         }
     }
 
-    /// Takes one event.
-    pub fn handle(&mut self, now: Duration, event: Event) -> Commands {
+    pub(crate) fn handle(&mut self, now: Duration, event: Event) -> Announcements {
         if let Some(paused) = self.pauses.observe(now) {
             self.head.discount_pause();
-            for region in self.regions.values_mut() {
-                region.discount_pause(now, paused);
+            for node in self.regions.values_mut().flat_map(|region| region.nodes.values_mut()) {
+                node.last_contact = (node.last_contact + paused).min(now);
             }
         }
         match event {
-            Event::Joined {
-                node,
-                link,
-                relay,
-                position,
-                follows,
-            } => {
-                let hello = Hello {
+            Event::Joined { node, link, relay, position, follows } => {
+                let joined = Node {
                     link,
                     relay,
                     position,
-                    follows,
+                    last_contact: now,
+                    complained_at: None,
+                    complained_twice: false,
                 };
-                self.joined(now, node, hello)
+                self.regions.entry(node.region.clone()).or_default();
+                let changes = self.update(now, &node, |region| region.join(now, &node, joined, follows));
+                match self.assignment(&node.region) {
+                    Some(current) if changes.is_empty() => vec![(node, current.clone())],
+                    _ => changes,
+                }
             }
-            Event::Preferred { node } => {
-                self.in_region(now, &node, |region, _| region.prefer(&node))
-            }
-            Event::Left { node, link } => self.in_region(now, &node, |region, now| {
-                region.left(now, &node, link);
+            Event::Preferred { node } => self.update(now, &node, |region| {
+                if region.can_serve(&node) {
+                    region.slot = Slot::Taken(node.clone());
+                }
             }),
-            Event::Heartbeat { node, position } => self.in_region(now, &node, |region, now| {
-                region.heartbeat(now, &node, position);
+            Event::Left { node, link } => self.update(now, &node, |region| region.leave(now, &node, link)),
+            Event::Heartbeat { node, position } => self.update(now, &node, |region| {
+                if let Some(node) = region.nodes.get_mut(&node) {
+                    node.last_contact = now;
+                    node.position = position;
+                }
             }),
-            Event::Complained { node, term } => self.in_region(now, &node, |region, now| {
-                region.complained(now, &node, term);
+            Event::Complained { node, term } => self.update(now, &node, |region| {
+                let is_current = region.assignment.as_ref().is_some_and(|a| a.term == term);
+                if is_current && let Some(node) = region.nodes.get_mut(&node) {
+                    node.complain(now);
+                }
             }),
             Event::Head { revision } => {
                 self.head.record(now, revision);
-                Commands::new()
+                Vec::new()
             }
-            Event::Tick => self.tick(now),
+            Event::Tick => {
+                self.head.tick(now);
+                let mut changes = Vec::new();
+                self.regions.retain(|_, region| {
+                    changes.extend(region.reconcile(now, self.head.delayed(now), &mut self.term));
+                    !region.nodes.is_empty() || !region.penalties.is_empty()
+                });
+                changes
+            }
         }
     }
 
-    /// The assignment of a region, if it has one.
-    pub fn assignment(&self, region: &str) -> Option<&Assignment> {
-        self.regions.get(region)?.assignment()
+    /// Returns a region's assignment, or `None` while a delegate is still being chosen.
+    pub(crate) fn assignment(&self, region: &str) -> Option<&Assignment> {
+        let region = self.regions.get(region)?;
+        region.assignment.as_ref().filter(|last| {
+            region.delegate().is_some() || (last.delegate.is_none() && !region.has_candidates())
+        })
     }
 
-    fn joined(&mut self, now: Duration, node: NodeName, hello: Hello) -> Commands {
-        self.regions.entry(node.region.clone()).or_default();
-        let mut commands = self.in_region(now, &node, |region, now| {
-            region.joined(now, node.clone(), hello);
-        });
-        // A change has told it already; else it is told what holds.
-        let region = &self.regions[&node.region];
-        if let (true, Some(assignment)) = (commands.is_empty(), region.assignment()) {
-            commands.push(Command::Assign {
-                to: node,
-                assignment: assignment.clone(),
-            });
-        }
-        commands
-    }
-
-    fn in_region(
-        &mut self,
-        now: Duration,
-        node: &NodeName,
-        change: impl FnOnce(&mut Region, Duration),
-    ) -> Commands {
-        let mut commands = Commands::new();
-        let moment = Moment {
-            now,
-            old_head: self.head.delayed(now),
+    fn update(&mut self, now: Duration, node: &NodeName, change: impl FnOnce(&mut Region)) -> Announcements {
+        let Some(region) = self.regions.get_mut(&node.region) else {
+            return Vec::new();
         };
-        if let Some(region) = self.regions.get_mut(&node.region) {
-            change(region, now);
-            region.reconcile(moment, &mut self.term, &mut commands);
+        change(region);
+        region.reconcile(now, self.head.delayed(now), &mut self.term)
+    }
+}
+
+#[derive(Debug, Default)]
+struct Region {
+    nodes: BTreeMap<NodeName, Node>,
+    slot: Slot,
+    /// The last assignment that was announced.
+    assignment: Option<Assignment>,
+    penalties: BTreeMap<NodeName, Penalty>,
+}
+
+/// The position of delegate.
+#[derive(Debug, Default)]
+enum Slot {
+    #[default]
+    Vacant,
+    /// Kept for the region's previous delegate, which has not joined this hub yet.
+    Reserved { node: NodeName, until: Duration },
+    Taken(NodeName),
+}
+
+#[derive(Debug, Default)]
+struct Penalty {
+    until: Duration,
+    length: Duration,
+}
+
+impl Region {
+    fn join(&mut self, now: Duration, name: &NodeName, node: Node, follows: Option<NodeName>) {
+        let restarted = follows.as_ref() != Some(name);
+        if self.delegate() == Some(name) && (restarted || node.relay.is_none()) {
+            self.vacate(now);
         }
-        commands
+        self.nodes.insert(name.clone(), node);
+        if let (Slot::Vacant, Some(node)) = (&self.slot, follows)
+            && node.region == name.region
+            && !self.nodes.contains_key(&node)
+            && !self.is_penalised(now, &node)
+        {
+            let until = now + RESERVATION_TIMEOUT;
+            self.slot = Slot::Reserved { node, until };
+        }
     }
 
-    fn tick(&mut self, now: Duration) -> Commands {
-        self.head.tick(now);
-        let moment = Moment {
-            now,
-            old_head: self.head.delayed(now),
-        };
-        let mut commands = Commands::new();
-        for region in self.regions.values_mut() {
-            region.reconcile(moment, &mut self.term, &mut commands);
+    fn leave(&mut self, now: Duration, name: &NodeName, link: LinkId) {
+        if self.nodes.get(name).is_none_or(|node| node.link != link) {
+            return;
         }
-        self.regions.retain(|_, region| !region.is_empty());
-        commands
+        self.nodes.remove(name);
+        if self.delegate() == Some(name) || self.nodes.is_empty() {
+            self.vacate(now);
+        }
+        if self.nodes.is_empty() {
+            self.assignment = None;
+        }
+    }
+
+    /// Chooses or replaces the delegate if necessary. `old_head` is the hub's revision [`LAG_TIMEOUT`] ago.
+    fn reconcile(&mut self, now: Duration, old_head: Option<Revision>, term: &mut Term) -> Announcements {
+        self.penalties.retain(|_, penalty| now < penalty.until + PENALTY_MAX);
+        let next = match &self.slot {
+            Slot::Reserved { node, .. } if self.can_serve(node) => Some(node.clone()),
+            Slot::Reserved { until, .. } if now < *until => None,
+            Slot::Vacant | Slot::Reserved { .. } => self.best(now, |_, _| true),
+            Slot::Taken(delegate) => self.successor(now, old_head, delegate),
+        };
+        if let Some(next) = next {
+            self.vacate(now);
+            self.slot = Slot::Taken(next);
+        }
+        self.announce(term)
+    }
+
+    fn successor(&self, now: Duration, old_head: Option<Revision>, delegate: &NodeName) -> Option<NodeName> {
+        let current = self.nodes.get(delegate)?;
+        if !current.is_alive(now) {
+            return self.best(now, |_, _| true);
+        }
+        let is_eligible = |name: &NodeName| name != delegate && !self.is_penalised(now, name);
+        let is_ahead = |name: &NodeName, node: &Node| {
+            is_eligible(name) && node.position > current.position && node.last_contact <= current.last_contact
+        };
+        let lags = old_head.is_some_and(|head| current.position < head);
+        if lags && let Some(ahead) = self.best(now, is_ahead) {
+            return Some(ahead);
+        }
+        // Members cannot overtake their delegate, so only a trial shows whether another node is faster.
+        let has_complaints = self.nodes.values().any(|node| node.complains(now));
+        if has_complaints && (lags || self.majority_complains(now, delegate)) {
+            return self.best(now, |name, _| is_eligible(name));
+        }
+        None
+    }
+
+    fn majority_complains(&self, now: Duration, delegate: &NodeName) -> bool {
+        let nodes = self.nodes.iter();
+        let members = nodes.filter(|(name, node)| *name != delegate && node.is_alive(now));
+        let mut complaining = members.clone().filter(|(_, node)| node.complains(now));
+        match members.count() {
+            1 => complaining.any(|(_, node)| node.complained_twice),
+            count => complaining.count() > count / 2,
+        }
+    }
+
+    /// Returns the live candidate with the highest revision, preferring nodes without a penalty.
+    fn best(&self, now: Duration, filter: impl Fn(&NodeName, &Node) -> bool) -> Option<NodeName> {
+        self.nodes
+            .iter()
+            .filter(|(name, node)| node.relay.is_some() && node.is_alive(now) && filter(name, node))
+            .min_by_key(|(name, node)| (self.is_penalised(now, name), Reverse(node.position)))
+            .map(|(name, _)| name.clone())
+    }
+
+    fn delegate(&self) -> Option<&NodeName> {
+        match &self.slot {
+            Slot::Taken(name) => Some(name),
+            Slot::Vacant | Slot::Reserved { .. } => None,
+        }
+    }
+
+    fn can_serve(&self, name: &NodeName) -> bool {
+        self.nodes.get(name).is_some_and(|node| node.relay.is_some())
+    }
+
+    fn has_candidates(&self) -> bool {
+        self.nodes.values().any(|node| node.relay.is_some())
+    }
+
+    fn is_penalised(&self, now: Duration, name: &NodeName) -> bool {
+        self.penalties.get(name).is_some_and(|penalty| now < penalty.until)
+    }
+
+    /// Removes and penalises the delegate.
+    fn vacate(&mut self, now: Duration) {
+        if let Slot::Taken(delegate) = std::mem::take(&mut self.slot) {
+            let penalty = self.penalties.entry(delegate).or_default();
+            penalty.length = (penalty.length * 2).clamp(PENALTY_MIN, PENALTY_MAX);
+            penalty.until = now + penalty.length;
+        }
+    }
+
+    fn announce(&mut self, term: &mut Term) -> Announcements {
+        let with_address = |name: &NodeName| Some((name.clone(), self.nodes[name].relay.clone()?));
+        let delegate = self.delegate().and_then(with_address);
+        let is_undecided = delegate.is_none() && self.has_candidates();
+        let last = self.assignment.as_ref().map(|last| &last.delegate);
+        if is_undecided || last == Some(&delegate) || self.nodes.is_empty() {
+            return Vec::new();
+        }
+        let assignment = self.assignment.insert(Assignment { term: *term, delegate });
+        *term = term.next();
+        let mut announcements = Vec::new();
+        for (name, node) in &mut self.nodes {
+            node.complained_at = None;
+            announcements.push((name.clone(), assignment.clone()));
+        }
+        announcements
+    }
+}
+
+#[derive(Debug)]
+struct Node {
+    link: LinkId,
+    relay: Option<String>,
+    position: Revision,
+    last_contact: Duration,
+    complained_at: Option<Duration>,
+    complained_twice: bool,
+}
+
+impl Node {
+    fn is_alive(&self, now: Duration) -> bool {
+        now < self.last_contact + HEARTBEAT_TIMEOUT
+    }
+
+    fn complain(&mut self, now: Duration) {
+        if self.complained_at.is_none_or(|at| now >= at + COMPLAINT_INTERVAL) {
+            self.complained_twice = self.complains(now);
+            self.complained_at = Some(now);
+        }
+    }
+
+    fn complains(&self, now: Duration) -> bool {
+        self.complained_at.is_some_and(|at| now < at + COMPLAINT_TTL)
     }
 }
 

@@ -1,81 +1,102 @@
-//! Which hub a node uses: the first reachable in their order, those that are said to lead before all others.
+//! Chooses a node's hub: the first reachable one in the configured order, with the home's hubs first.
 //!
-//! Owns the dials under way. Invariants: at most one dial or link per hub; the hub in use is left only when its
-//! link ends or a better one has welcomed us, which any that leads is once the one in use does not. It does not judge a hub: who finds it silent closes its link.
+//! There is at most one dial or link per hub. The node leaves its hub only when the link ends or a better hub
+//! has accepted it.
 
-mod event;
+use std::{collections::BTreeMap, fmt::Debug, time::Duration};
 
-use std::time::Duration;
+/// Two round trips of 220 ms for handshake and hello, plus time for a lost packet.
+pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_millis(800);
 
-pub use event::{Command, Commands, Event, HubIndex};
+/// Delay between dials to successive hubs. Longer than a round trip, so the first reachable hub wins.
+pub(crate) const STAGGER_DELAY: Duration = Duration::from_millis(250);
 
-/// A dial without a welcome after so long is given up and begun anew: two round trips of 220 ms (handshake,
-/// hello) and as much for a lost packet. A dial begun in a cut delays the way back by no more than that.
-pub const DIAL_TIMEOUT: Duration = Duration::from_millis(800);
+pub(crate) const REDIAL_DELAY: Duration = Duration::from_millis(200);
 
-/// A later hub is dialled beside the earlier ones after so long each: more than a round trip, so that with all
-/// reachable the first wins.
-pub const STAGGER_DELAY: Duration = Duration::from_millis(250);
+/// Backoff after a rejected certificate or protocol version. Both need an operator to fix them.
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(16);
 
-/// Between a failed dial and the next of the same hub.
-pub const REDIAL_DELAY: Duration = Duration::from_millis(200);
+/// Interval at which preferred hubs are retried. A region split over two hubs has two delegates.
+pub(crate) const FAILBACK_DELAY: Duration = Duration::from_secs(10);
 
-/// How long a hub that is not the first is used before the earlier ones are tried again, and how often then. A
-/// region whose nodes are on two hubs has a delegate at each, so all are to come together again.
-pub const FAILBACK_DELAY: Duration = Duration::from_secs(10);
+/// The failback delay doubles when a hub fails sooner than this.
+pub(crate) const STABLE_UPTIME: Duration = Duration::from_secs(60);
 
-/// A hub that was used for less long before it failed doubles that time.
-pub const STABLE_UPTIME: Duration = Duration::from_secs(60);
+pub(crate) const FAILBACK_DELAY_MAX: Duration = Duration::from_secs(160);
 
-/// The longest such time.
-pub const FAILBACK_DELAY_MAX: Duration = Duration::from_secs(160);
+/// A standby's hub is polled because it may be promoted.
+pub(crate) const STANDBY_REDIAL_DELAY: Duration = Duration::from_millis(400);
 
-/// Between the refusal of a hub that does not lead and the next dial of it: it may begin to.
-pub const STANDBY_REDIAL_DELAY: Duration = Duration::from_millis(400);
+/// A hub's position in the list of known hubs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct HubIndex(pub(crate) usize);
 
-/// Chooses among the hubs that are known.
+/// Input to the [`HubChooser`].
+#[derive(Clone, Debug)]
+pub(crate) enum Event {
+    /// A dialled hub has accepted this node.
+    Up(HubIndex),
+    /// A dial failed or a link ended.
+    Down(HubIndex),
+    /// A dial failed because of a certificate or the protocol version.
+    Rejected(HubIndex),
+    /// A dialled hub does not lead.
+    NotHome(HubIndex),
+    /// The current hub has stopped leading. It stays in use until another hub accepts this node.
+    Moved(HubIndex),
+    /// The home's hubs, in order of preference. May include new hubs.
+    Leaders(Vec<HubIndex>),
+    /// The hubs that are about to lead. They are dialled at once.
+    NextLeaders(Vec<HubIndex>),
+    Tick,
+}
+
+/// Output of the [`HubChooser`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Command {
+    Dial(HubIndex),
+    /// Make this the current hub.
+    Use(HubIndex),
+    /// Cancel the dial or close the link.
+    Close(HubIndex),
+}
+
 #[derive(Debug)]
-pub struct HubChooser {
+pub(crate) struct HubChooser {
     dials: Vec<Dial>,
-    /// Every hub once, the best first.
+    /// All hubs, in order of preference.
     order: Vec<HubIndex>,
-    /// How many of the first are said to lead; none: that is not known.
+    /// The number of leaders at the start of `order`, or zero if unknown.
     leaders: usize,
     state: State,
     failback_delay: Duration,
+    /// The last delay of each hub that keeps rejecting this node.
+    backoffs: BTreeMap<HubIndex, Duration>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Dial {
-    /// Not before.
     Idle { until: Duration },
-    /// Since then.
     Pending { since: Duration },
 }
 
 #[derive(Clone, Copy, Debug)]
 enum State {
-    /// None is in use.
     Searching,
     Using {
         hub: HubIndex,
         since: Duration,
         failback_at: Duration,
-        /// It does not lead any more: any other that does is better.
         has_moved: bool,
     },
 }
 
 impl HubChooser {
-    /// A node that knows this many hubs, the best first.
-    pub fn new(hubs: usize) -> Self {
+    pub(crate) fn new(hubs: usize) -> Self {
         let mut chooser = Self {
-            dials: vec![
-                Dial::Idle {
-                    until: Duration::ZERO
-                };
-                hubs
-            ],
+            dials: vec![Dial::Idle { until: Duration::ZERO }; hubs],
+            backoffs: BTreeMap::new(),
             order: (0..hubs).map(HubIndex).collect(),
             leaders: 0,
             state: State::Searching,
@@ -85,20 +106,24 @@ impl HubChooser {
         chooser
     }
 
-    /// The hub in use.
-    pub fn in_use(&self) -> Option<HubIndex> {
+    pub(crate) fn in_use(&self) -> Option<HubIndex> {
         match self.state {
             State::Searching => None,
             State::Using { hub, .. } => Some(hub),
         }
     }
 
-    /// Takes one event.
-    pub fn handle(&mut self, now: Duration, event: Event) -> Commands {
-        let mut commands = Commands::new();
+    pub(crate) fn handle(&mut self, now: Duration, event: Event) -> Vec<Command> {
+        let mut commands = Vec::new();
         match event {
             Event::Up(hub) => self.up(now, hub, &mut commands),
             Event::Down(hub) => self.down(now, hub, REDIAL_DELAY),
+            Event::Rejected(hub) => {
+                let backoff = self.backoffs.entry(hub).or_default();
+                let delay = (*backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
+                *backoff = delay;
+                self.down(now, hub, delay);
+            }
             Event::NotHome(hub) => self.down(now, hub, STANDBY_REDIAL_DELAY),
             Event::Moved(hub) => self.moved(now, hub),
             Event::Leaders(leaders) => self.set_leaders(now, leaders),
@@ -112,7 +137,8 @@ impl HubChooser {
         commands
     }
 
-    fn up(&mut self, now: Duration, hub: HubIndex, commands: &mut Commands) {
+    fn up(&mut self, now: Duration, hub: HubIndex, commands: &mut Vec<Command>) {
+        self.backoffs.remove(&hub);
         let former = self.in_use();
         let is_pending = self.dials.get_mut(hub.0).is_some_and(|dial| {
             let before = std::mem::replace(dial, Dial::Idle { until: now });
@@ -135,7 +161,7 @@ impl HubChooser {
         if let Some(former) = former {
             commands.push(Command::Close(former));
         }
-        // Better ones under way may still win; later ones have no use any more.
+        // Dials to preferred hubs continue and may still win.
         let rank = self.rank(hub);
         for other in &self.order[rank..] {
             let dial = &mut self.dials[other.0];
@@ -146,7 +172,6 @@ impl HubChooser {
         }
     }
 
-    /// Whether `hub`, which leads, is to be used in the place of the one in use.
     fn is_better(&self, hub: HubIndex, in_use: HubIndex) -> bool {
         match self.state {
             State::Using { has_moved, .. } => has_moved || self.rank(hub) < self.rank(in_use),
@@ -172,7 +197,7 @@ impl HubChooser {
                 } else {
                     (self.failback_delay * 2).min(FAILBACK_DELAY_MAX)
                 };
-                // One that gave the home away and is told to have it again has not failed.
+                // A hub that leads again ends its old sessions. That is not a failure.
                 let leads = has_moved && self.rank(hub) < self.leaders;
                 self.search(now, (!leads).then_some(hub));
             }
@@ -218,7 +243,6 @@ impl HubChooser {
         }
     }
 
-    /// Tries those that are to lead at once, while the one in use is used.
     fn dial_leaders_now(&mut self, now: Duration) {
         if let State::Using { hub, failback_at, .. } = &mut self.state {
             *failback_at = now;
@@ -227,7 +251,7 @@ impl HubChooser {
         }
     }
 
-    fn expire(&mut self, now: Duration, commands: &mut Commands) {
+    fn expire(&mut self, now: Duration, commands: &mut Vec<Command>) {
         for (index, dial) in self.dials.iter_mut().enumerate() {
             if let Dial::Pending { since } = *dial
                 && now.saturating_sub(since) >= DIAL_TIMEOUT
@@ -238,7 +262,7 @@ impl HubChooser {
         }
     }
 
-    /// Begins to look for a hub: each in its turn, the one that just failed last.
+    /// Dials all hubs in turn, the failed one last.
     fn search(&mut self, now: Duration, failed: Option<HubIndex>) {
         self.state = State::Searching;
         self.stagger_dials(now, failed);
@@ -255,7 +279,7 @@ impl HubChooser {
         }
     }
 
-    fn dial(&mut self, now: Duration, commands: &mut Commands) {
+    fn dial(&mut self, now: Duration, commands: &mut Vec<Command>) {
         let candidates = match self.state {
             State::Searching
             | State::Using {
@@ -277,7 +301,7 @@ impl HubChooser {
         }
     }
 
-    /// How many are tried again, as better than the one in use.
+    /// Schedules the next failback. Returns how many hubs at the start of `order` to dial now.
     fn start_failback(&mut self, now: Duration, hub: HubIndex) -> usize {
         let rank = self.rank(hub);
         if rank > 0

@@ -1,289 +1,618 @@
-//! A node's side: where its one log subscription goes.
+//! Chooses where a node subscribes to the log: at its hub or at the assigned delegate.
 //!
-//! Owns what is known of the hub link, of the link to the assigned delegate and of the stream in use.
-//! Invariants: only a hub or the assigned delegate is ever asked; who is the delegate itself asks the hub only,
-//! so no two nodes feed each other; a working stream is not given up before the next one stands; whoever stays
-//! silent or stands still is left within the times below. It does not know how links are made, nor what is on them.
+//! A delegate subscribes only at the hub, so subscriptions cannot form a cycle. A working stream is kept until
+//! its replacement is open. A member bypasses a failed delegate and retries it with backoff.
 
-mod delegate;
-mod event;
-mod feed;
-mod hub;
-
-use std::time::Duration;
+use std::{fmt::Debug, time::Duration};
 
 use meridian_keyspace::Revision;
 
-pub use event::{Command, Commands, Event, Refusal, Source};
+use super::{
+    Assignment, Term,
+    timing::{HeadHistory, PauseDetector},
+};
+use crate::name::NodeName;
 
-use self::{delegate::Delegate, feed::Stream, hub::Hub};
-use super::{Assignment, HEARTBEAT_INTERVAL, Term, wake::PauseDetector};
-use crate::NodeName;
+/// Maximum time without contact or without a stream before a delegate is bypassed: three heartbeats.
+const DELEGATE_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// A delegate from which nothing came for so long, or whose stream does not stand after so long, is left for
-/// the hub: three heartbeats on a LAN. With a tick and a subscription at the hub: 600 + 50 + 220 ms.
-pub const DELEGATE_TIMEOUT: Duration = Duration::from_millis(HEARTBEAT_INTERVAL.as_millis() as u64 * 3);
+/// Time to wait for a first assignment. The hub may hold it back for 500 ms.
+const ASSIGNMENT_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// A node without assignment waits so long for one after the hub's welcome, before it asks the hub for the
-/// log: a hub tells it at once unless it awaits the region's delegate (500 ms).
-pub const ASSIGNMENT_TIMEOUT: Duration = Duration::from_millis(600);
+/// Four heartbeats. At 5 % packet loss, three in a row are lost about once in half an hour.
+const HUB_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// A hub from which nothing came for so long is left: four heartbeats. They are datagrams, so a lost one holds
-/// up none, and three in a row are lost once in half an hour where one packet in twenty is.
-pub const HUB_TIMEOUT: Duration = Duration::from_millis(800);
+/// A node lags if it lacks a revision that the hub announced this long ago. Allows for two retransmissions.
+const LAG_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// A head that the hub told so long ago and that we have not reached is late: head and log travel the same way,
-/// and two losses in a row (250 ms each at 220) do not make it late.
-pub const LAG_TIMEOUT: Duration = Duration::from_millis(800);
+/// A lagging stream is stalled after this long without data.
+const STALL_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Late, and not a byte for so long: the stream stands still.
-pub const STALL_TIMEOUT: Duration = Duration::from_millis(600);
+/// The same for a hub. On a lossy WAN, a snapshot can wait seconds for a missing packet.
+const HUB_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The same of a hub's stream. Bytes count when they can be read in order, and over a WAN of 220 ms that loses
-/// one packet in a hundred a snapshot stands for seconds behind a hole; whether the hub lives its heartbeats
-/// tell.
-pub const HUB_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between complaints about a slow delegate.
+const COMPLAINT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Late although the log goes on: the delegate follows too slowly, or the whole region does. The hub is told,
-/// so often, and names another; the stream is kept, for k members leaving at once would make a slow WAN slower.
-pub const COMPLAINT_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Between two attempts at a source that refused or broke off: six attempts before it is left.
-pub const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// A stream that ends sooner counts as a failed attempt.
+const STABLE_UPTIME: Duration = Duration::from_secs(1);
 
-/// A stream that broke off before it stood so long does not count as one that worked.
-pub const STABLE_UPTIME: Duration = Duration::from_secs(1);
+/// Backoff for a bypassed delegate. The maximum is below the 20 s after which a complaint expires.
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(16);
+const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(30);
 
-/// The first pause before a delegate that was left is tried again; doubles.
-pub const MIN_BACKOFF: Duration = Duration::from_secs(1);
+/// Four round trips of 220 ms.
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The longest such pause; with the attempt itself still less than a complaint counts (20 s).
-pub const MAX_BACKOFF: Duration = Duration::from_secs(16);
+/// Time for a restarted hub to catch up with this node. Generous, because its link also carries calls.
+const HUB_BEHIND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A delegate's stream that stood so long makes the pauses short again.
-pub const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(30);
+/// Consecutive failed subscriptions after which a hub is dropped.
+const HUB_FAILURES_MAX: u32 = 3;
 
-/// A subscription that a hub has not answered for so long is repeated: four round trips of 220 ms.
-pub const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Where a node reads the log.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Source {
+    #[default]
+    None,
+    Hub,
+    Delegate(NodeName),
+}
 
-/// A hub that stays behind us for so long is left: more than a restarted one needs to read a minute of history,
-/// since its link carries calls too.
-pub const HUB_BEHIND_TIMEOUT: Duration = Duration::from_secs(10);
+impl Source {
+    /// The name in status, logs and metric labels.
+    pub(crate) fn label(&self) -> &'static str {
+        match self {
+            Self::None => "none",
+            Self::Hub => "hub",
+            Self::Delegate(_) => "delegate",
+        }
+    }
+}
 
-/// How often a hub's stream may disappoint, with no revision between, before its link is closed.
-pub const HUB_FAILURES_MAX: u32 = 3;
+/// Input to the [`SourceChooser`].
+#[derive(Clone, Debug)]
+pub(crate) enum Event {
+    /// A hub session has started. A change of hubs is reported as `HubDown`, then `HubUp`.
+    HubUp,
+    HubDown,
+    /// An assignment from the hub.
+    Assigned(Assignment),
+    /// An assignment from another node. A delegate that has lost its hub finds its successor this way.
+    Gossip(Assignment),
+    DelegateUp(NodeName),
+    DelegateDown(NodeName),
+    /// A subscription was rejected for a temporary reason.
+    Rejected(Source),
+    /// A subscription was accepted and has replaced the current stream.
+    StreamUp(Source),
+    StreamDown(Source),
+    HubHeartbeat { head: Revision },
+    DelegateHeartbeat {
+        delegate: NodeName,
+        position: Revision,
+        /// Total bytes received. Distinguishes a delegate that is receiving a huge revision from a stalled one.
+        received: u64,
+    },
+    /// Bytes of the log or of a snapshot have arrived.
+    Received,
+    /// The local log has advanced.
+    Advanced { revision: Revision },
+    Tick,
+}
 
-/// Chooses the upstream of a node's log.
+/// Output of the [`SourceChooser`].
+#[derive(Clone, Debug)]
+pub(crate) enum Command {
+    /// Connect to a delegate at this address. A former delegate's stream continues meanwhile.
+    ConnectDelegate(NodeName, String),
+    /// Close all links to delegates.
+    DropDelegate,
+    /// Subscribe here, replacing any pending attempt. The current stream continues until this one is accepted.
+    Subscribe(Source),
+    /// Report to the hub that the delegate does not deliver the log.
+    Complain { term: Term },
+    /// Close the link to the hub and look for another.
+    DropHub,
+}
+
 #[derive(Debug)]
-pub struct SourceChooser {
+pub(crate) struct SourceChooser {
     me: NodeName,
     pauses: PauseDetector,
-    hub: Hub,
-    delegate: Delegate,
+    hub: Option<Hub>,
+    /// The assigned delegate, if it is another node.
+    delegate: Option<Delegate>,
+    /// Whether a link to any delegate, current or former, may be open.
+    has_delegate_link: bool,
     stream: Stream,
+    position: Revision,
+    head: HeadHistory,
     assignment: Option<Assignment>,
-    /// Whether the assignment is of the hub whose link stands.
-    assigned_by_current_hub: bool,
-    /// The newest assignment that another node told of while a hub of our own may still have known better.
+    /// A newer assignment from a peer, which applies only if the hub fails.
     gossip: Option<Assignment>,
-    last_complaint: Option<Duration>,
+    next_complaint: Duration,
+    commands: Vec<Command>,
+}
+
+#[derive(Debug, Default)]
+struct Hub {
+    connected_at: Duration,
+    last_contact: Duration,
+    retry_at: Duration,
+    rejecting_since: Option<Duration>,
+    failures: u32,
+    /// Whether the current assignment is from this hub. Terms of different hubs are not comparable.
+    has_assigned: bool,
+}
+
+#[derive(Debug, Default)]
+struct Delegate {
+    name: NodeName,
+    link: LinkState,
+    /// When this node started to wait for a stream from it.
+    waiting_since: Duration,
+    last_contact: Duration,
+    retry_at: Duration,
+    /// The length of the last bypass.
+    backoff: Duration,
+    position: Revision,
+    received: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum LinkState {
+    #[default]
+    Connecting,
+    Up,
+    Broken { until: Duration },
+    /// The node reads from the hub instead. A working link stays open.
+    Bypassed { until: Duration, is_up: bool },
+}
+
+/// The current log stream and the attempt to replace it.
+#[derive(Debug, Default)]
+struct Stream {
+    source: Source,
+    opened_at: Duration,
+    /// An unanswered subscription and when it was sent.
+    pending: Option<(Source, Duration)>,
+    last_contact: Duration,
+    last_progress: Duration,
+    /// Until then, lag is explained by a huge revision that the delegate is still receiving.
+    busy_until: Duration,
+    missing_since: Option<Duration>,
 }
 
 impl SourceChooser {
-    /// A node that has no link yet and stands at `position` (zero: it holds nothing).
-    pub fn new(me: NodeName, position: Revision) -> Self {
+    pub(crate) fn new(me: NodeName) -> Self {
         Self {
             me,
             pauses: PauseDetector::default(),
-            hub: Hub::default(),
-            delegate: Delegate::default(),
-            stream: Stream::new(position),
+            hub: None,
+            delegate: None,
+            has_delegate_link: false,
+            stream: Stream::default(),
+            position: Revision::ZERO,
+            head: HeadHistory::new(LAG_TIMEOUT),
             assignment: None,
-            assigned_by_current_hub: false,
             gossip: None,
-            last_complaint: None,
+            next_complaint: Duration::ZERO,
+            commands: Vec::new(),
         }
     }
 
-    /// Takes one event.
-    pub fn handle(&mut self, now: Duration, event: Event) -> Commands {
-        let mut commands = Commands::new();
-        self.detect_pause(now);
+    pub(crate) fn handle(&mut self, now: Duration, event: Event) -> Vec<Command> {
+        if let Some(paused) = self.pauses.observe(now) {
+            self.discount_pause(|at| *at = (*at + paused).min(now));
+        }
         match event {
-            Event::HubUp => self.hub.came_up(now),
-            Event::HubDown => self.hub_ended(now, &mut commands),
-            Event::Assigned(assignment) => self.assigned(now, assignment, &mut commands),
-            Event::Gossip(assignment) => self.gossiped(now, assignment, &mut commands),
-            Event::DelegateUp(name) => self.delegate.came_up(now, &name),
-            Event::DelegateDown(name) => self.delegate_ended(now, &name),
-            Event::Refused { source, reason } => self.refused(now, &source, reason),
-            Event::StreamUp { source } => self.stream_up(now, source),
-            Event::StreamDown { source } => self.stream_down(now, &source),
+            Event::HubUp => {
+                self.hub = Some(Hub {
+                    connected_at: now,
+                    last_contact: now,
+                    ..Hub::default()
+                });
+            }
+            Event::HubDown => self.hub_down(now),
+            Event::Assigned(assignment) => self.assigned(now, assignment),
+            Event::Gossip(assignment) => self.gossiped(now, assignment),
+            Event::DelegateUp(name) => {
+                if let Some(delegate) = self.delegate_at(&Source::Delegate(name))
+                    && delegate.link == LinkState::Connecting
+                {
+                    delegate.link = LinkState::Up;
+                    delegate.last_contact = now;
+                }
+            }
+            Event::DelegateDown(name) => self.delegate_down(now, &Source::Delegate(name)),
+            Event::Rejected(source) => self.rejected(now, &source),
+            Event::StreamUp(source) => self.stream_up(now, source),
+            Event::StreamDown(source) => self.stream_down(now, &source),
             Event::HubHeartbeat { head } => {
-                self.hub.last_contact(now);
-                self.stream.head_told(now, head);
+                self.note_contact(now, &Source::Hub);
+                self.head.record(now, head);
             }
-            Event::DelegateHeartbeat {
-                delegate,
-                position,
-                received,
-            } => self.delegate_heartbeat(now, &delegate, position, received),
-            Event::Received => self.received(now),
+            Event::DelegateHeartbeat { delegate, position, received } => {
+                self.delegate_heartbeat(now, &Source::Delegate(delegate), position, received)
+            }
+            Event::Received => self.note_progress(now),
             Event::Advanced { revision } => {
-                self.received(now);
-                self.hub.forget_strikes();
-                self.stream.advanced(revision);
+                self.note_progress(now);
+                self.position = self.position.max(revision);
+                if let Some(hub) = &mut self.hub {
+                    hub.failures = 0;
+                }
             }
-            Event::Tick => self.tick(now, &mut commands),
+            Event::Tick => {
+                self.head.tick(now);
+                self.check_hub(now);
+                self.check_delegate(now);
+            }
         }
-        self.reconcile(now, &mut commands);
-        commands
+        self.retry_delegate(now);
+        self.reconcile(now);
+        std::mem::take(&mut self.commands)
     }
 
-    /// The assignment held.
-    pub fn assignment(&self) -> Option<&Assignment> {
+    pub(crate) fn assignment(&self) -> Option<&Assignment> {
         self.assignment.as_ref()
     }
 
-    /// Whose stream is in use.
-    pub fn source(&self) -> &Source {
-        self.stream.source()
+    #[cfg(test)]
+    pub(crate) fn source(&self) -> &Source {
+        &self.stream.source
     }
 
-    /// The term under which this node serves members. `None`: it does not, and what members subscribed
-    /// here is to be ended at once (look after each [`SourceChooser::handle`]).
-    pub fn serving(&self) -> Option<Term> {
-        let current = self.assignment.as_ref()?;
-        (current.delegate_name() == Some(&self.me)).then_some(current.term)
+    /// The term in which this node is the delegate. If `None`, the driver must end its members' subscriptions.
+    pub(crate) fn serving(&self) -> Option<Term> {
+        let assignment = self.assignment()?;
+        (assignment.delegate_name() == Some(&self.me)).then_some(assignment.term)
     }
 
-    /// Whether a member that subscribes under `term` may be served.
-    ///
-    /// # Errors
-    /// [`Refusal::NotServing`].
-    pub fn admits(&self, term: Term) -> Result<(), Refusal> {
-        match self.serving() {
-            Some(current) if current >= term => Ok(()),
-            Some(_) | None => Err(Refusal::NotServing),
-        }
+    fn term(&self) -> Option<Term> {
+        self.assignment().map(|assignment| assignment.term)
     }
 
-    fn assigned(&mut self, now: Duration, assignment: Assignment, commands: &mut Commands) {
-        let is_old = self
-            .assignment
-            .as_ref()
-            .is_some_and(|current| assignment.term < current.term);
-        if self.assigned_by_current_hub && is_old {
-            return;
-        }
-        self.assigned_by_current_hub = self.hub.is_up();
-        self.adopt(now, assignment, commands);
+    fn hub_at(&mut self, source: &Source) -> Option<&mut Hub> {
+        self.hub.as_mut().filter(|_| *source == Source::Hub)
     }
 
-    fn gossiped(&mut self, now: Duration, assignment: Assignment, commands: &mut Commands) {
-        let is_newer = self
-            .assignment
-            .as_ref()
-            .is_none_or(|current| assignment.term > current.term);
-        if !is_newer {
-            return;
-        }
-        if self.hub.is_up() {
-            // It may be dead, and only we do not know yet.
-            self.gossip = Some(assignment);
-        } else {
-            self.adopt(now, assignment, commands);
-        }
+    fn delegate_at(&mut self, source: &Source) -> Option<&mut Delegate> {
+        let delegate = self.delegate.as_mut()?;
+        matches!(source, Source::Delegate(name) if *name == delegate.name).then_some(delegate)
     }
 
-    fn adopt(&mut self, now: Duration, assignment: Assignment, commands: &mut Commands) {
-        let is_new = self.assignment.as_ref() != Some(&assignment);
-        let target = assignment
-            .delegate
-            .as_ref()
-            .filter(|(name, _)| *name != self.me);
-        match target {
-            Some((name, address)) if is_new => {
-                if self.delegate.assigned(now, name) {
-                    commands.push(Command::ConnectDelegate(name.clone(), address.clone()));
-                }
-                // Who never had a stream begins to miss one now.
-                self.stream.expect_stream(now);
+    fn assigned(&mut self, now: Duration, assignment: Assignment) {
+        let is_older = Some(assignment.term) < self.term();
+        if let Some(hub) = &mut self.hub {
+            if hub.has_assigned && is_older {
+                return;
             }
-            Some(_) => {}
-            None => self.delegate.unassigned(),
+            hub.has_assigned = true;
         }
-        self.assignment = Some(assignment);
+        self.adopt(now, assignment);
+    }
+
+    fn gossiped(&mut self, now: Duration, assignment: Assignment) {
+        if Some(assignment.term) > self.term() {
+            match self.hub {
+                Some(_) => self.gossip = Some(assignment),
+                None => self.adopt(now, assignment),
+            }
+        }
+    }
+
+    fn adopt(&mut self, now: Duration, assignment: Assignment) {
         self.gossip = None;
-    }
-
-    fn hub_ended(&mut self, now: Duration, commands: &mut Commands) {
-        self.hub.ended();
-        self.assigned_by_current_hub = false;
-        self.stream.hub_ended(now);
-        if let Some(gossip) = self.gossip.take() {
-            self.gossiped(now, gossip, commands);
+        if self.assignment() == Some(&assignment) {
+            return;
         }
-        // The delegate is the only way left.
-        self.delegate.retry_now(now);
+        let target = self.assignment.insert(assignment).delegate_name().cloned();
+        let Some(name) = target.filter(|name| *name != self.me) else {
+            self.delegate = None;
+            return;
+        };
+        if self.stream.source == Source::None {
+            self.stream.missing_since.get_or_insert(now);
+        }
+        if let Some(delegate) = self.delegate.as_mut().filter(|old| old.name == name) {
+            delegate.backoff = Duration::ZERO;
+            match &mut delegate.link {
+                LinkState::Connecting | LinkState::Up => return,
+                LinkState::Bypassed { until, is_up: true } => {
+                    *until = now;
+                    return;
+                }
+                LinkState::Broken { .. } | LinkState::Bypassed { .. } => {}
+            }
+        }
+        self.delegate = Some(Delegate {
+            name,
+            waiting_since: now,
+            last_contact: now,
+            ..Delegate::default()
+        });
+        self.connect_delegate();
     }
 
-    fn delegate_ended(&mut self, now: Duration, name: &NodeName) {
-        let uptime = self.stream.ended(now, &Source::Delegate(name.clone()));
-        self.delegate.link_ended(now, name, uptime);
+    fn connect_delegate(&mut self) {
+        if let Some((name, address)) = self.assignment().and_then(|a| a.delegate.clone()) {
+            self.has_delegate_link = true;
+            self.commands.push(Command::ConnectDelegate(name, address));
+        }
     }
 
-    fn refused(&mut self, now: Duration, source: &Source, reason: Refusal) {
-        // Both pass: it will hold it, or catch up, or its hub sees that it does not.
-        let (Refusal::NotServing | Refusal::Behind) = reason;
+    fn hub_down(&mut self, now: Duration) {
+        self.hub = None;
+        self.stream.end(now, &Source::Hub);
+        self.head.reset();
+        if let Some(assignment) = self.gossip.take() {
+            self.gossiped(now, assignment);
+        }
+        // The delegate is the only source left.
+        if let Some(delegate) = &mut self.delegate
+            && let LinkState::Bypassed { until, .. } = &mut delegate.link
+        {
+            *until = now;
+        }
+    }
+
+    fn delegate_down(&mut self, now: Duration, source: &Source) {
+        self.stream_down(now, source);
+        let until = now + RETRY_DELAY;
+        match self.delegate_at(source).map(|delegate| &mut delegate.link) {
+            Some(LinkState::Bypassed { is_up, .. }) => *is_up = false,
+            Some(LinkState::Broken { .. }) | None => {}
+            Some(link) => *link = LinkState::Broken { until },
+        }
+    }
+
+    fn rejected(&mut self, now: Duration, source: &Source) {
         self.stream.clear_pending(source);
-        match source {
-            Source::None => {}
-            Source::Hub => self.hub.refused(now),
-            Source::Delegate(name) => self.delegate.refused(now, name),
+        self.note_contact(now, source);
+        if let Some(hub) = self.hub_at(source) {
+            hub.rejecting_since.get_or_insert(now);
+            hub.retry_at = now + RETRY_DELAY;
+        } else if let Some(delegate) = self.delegate_at(source) {
+            delegate.retry_at = now + RETRY_DELAY;
         }
     }
 
     fn stream_up(&mut self, now: Duration, source: Source) {
-        match &source {
-            Source::None => {}
-            Source::Hub => self.hub.answered(),
-            Source::Delegate(name) => self.delegate.last_contact(now, name),
+        if let Some(hub) = self.hub_at(&source) {
+            hub.rejecting_since = None;
         }
-        self.stream.opened(now, source);
+        self.stream.clear_pending(&source);
+        self.stream.source = source;
+        self.stream.opened_at = now;
+        self.stream.missing_since = None;
+        self.note_progress(now);
     }
 
     fn stream_down(&mut self, now: Duration, source: &Source) {
-        let uptime = self.stream.ended(now, source);
-        match source {
-            Source::None => {}
-            Source::Hub => self.hub.stream_ended(now, uptime),
-            Source::Delegate(name) => self.delegate.stream_ended(now, name, uptime),
+        let was_stable = self.stream.source == *source && now >= self.stream.opened_at + STABLE_UPTIME;
+        self.stream.end(now, source);
+        if !was_stable && let Some(hub) = self.hub_at(source) {
+            hub.failures += 1;
+            hub.retry_at = now + RETRY_DELAY;
+        } else if let Some(delegate) = self.delegate_at(source) {
+            delegate.retry_at = now + RETRY_DELAY;
+            if was_stable {
+                delegate.waiting_since = now;
+            }
         }
     }
 
-    fn delegate_heartbeat(&mut self, now: Duration, name: &NodeName, position: Revision, bytes: u64) {
-        self.delegate.last_contact(now, name);
-        let is_receiving = self.delegate.counted(name, position, bytes);
-        self.stream.delegate_heartbeat(now, name);
-        // It is where we are and busy with what comes next: not its fault.
-        if is_receiving && position == self.stream.position() {
-            self.stream.note_delegate_busy(now);
-            self.delegate.is_busy(now, name);
+    fn delegate_heartbeat(&mut self, now: Duration, source: &Source, position: Revision, received: u64) {
+        self.note_contact(now, source);
+        let is_level = position == self.position;
+        let Some(delegate) = self.delegate_at(source) else {
+            return;
+        };
+        let is_receiving = received > delegate.received && position == delegate.position;
+        (delegate.position, delegate.received) = (position, received);
+        // The delegate is still receiving the revision that this node needs next.
+        if is_level && is_receiving {
+            delegate.waiting_since = now;
+            self.stream.last_progress = now;
+            self.stream.busy_until = now + STALL_TIMEOUT;
+            self.stream.missing_since = self.stream.missing_since.and(Some(now));
         }
     }
 
-    fn received(&mut self, now: Duration) {
-        match self.stream.source() {
-            Source::None => {}
-            Source::Hub => self.hub.last_contact(now),
-            Source::Delegate(name) => self.delegate.last_contact(now, &name.clone()),
+    fn note_contact(&mut self, now: Duration, source: &Source) {
+        if self.stream.source == *source {
+            self.stream.last_contact = now;
         }
-        self.stream.received(now);
+        if let Some(hub) = self.hub_at(source) {
+            hub.last_contact = now;
+        } else if let Some(delegate) = self.delegate_at(source) {
+            delegate.last_contact = now;
+        }
+    }
+
+    fn note_progress(&mut self, now: Duration) {
+        self.note_contact(now, &self.stream.source.clone());
+        self.stream.last_progress = now;
+    }
+
+    fn discount_pause(&mut self, shift: impl Fn(&mut Duration)) {
+        self.head.discount_pause();
+        shift(&mut self.stream.last_contact);
+        shift(&mut self.stream.last_progress);
+        self.stream.missing_since.iter_mut().for_each(&shift);
+        self.stream.pending.iter_mut().for_each(|(_, at)| shift(at));
+        if let Some(hub) = &mut self.hub {
+            shift(&mut hub.last_contact);
+            hub.rejecting_since.iter_mut().for_each(&shift);
+        }
+        if let Some(delegate) = &mut self.delegate {
+            shift(&mut delegate.last_contact);
+            shift(&mut delegate.waiting_since);
+        }
+    }
+
+    fn lags(&self, now: Duration) -> bool {
+        self.head.delayed(now) > Some(self.position)
+    }
+
+    fn check_hub(&mut self, now: Duration) {
+        let is_stalled = self.lags(now) && now >= self.stream.last_progress + HUB_STALL_TIMEOUT;
+        let Some(hub) = &mut self.hub else { return };
+        if self.stream.source == Source::Hub && is_stalled {
+            hub.failures += 1;
+            self.stream.end(now, &Source::Hub);
+        } else if let Some((Source::Hub, sent)) = self.stream.pending
+            && now >= sent + SUBSCRIBE_TIMEOUT
+        {
+            hub.failures += 1;
+            self.stream.pending = None;
+        }
+        if now >= hub.last_contact + HUB_TIMEOUT
+            || hub.rejecting_since.is_some_and(|since| now >= since + HUB_BEHIND_TIMEOUT)
+            || hub.failures >= HUB_FAILURES_MAX
+        {
+            self.commands.push(Command::DropHub);
+            self.hub_down(now);
+        }
+    }
+
+    fn check_delegate(&mut self, now: Duration) {
+        let lags = self.lags(now);
+        let stream = &mut self.stream;
+        // The stream may still come from a former delegate.
+        if stream.is_from_delegate() && now >= stream.last_contact + DELEGATE_TIMEOUT {
+            stream.source = Source::None;
+            stream.missing_since = Some(stream.last_contact);
+        }
+        let Some(delegate) = &mut self.delegate else {
+            return;
+        };
+        let source = Source::Delegate(delegate.name.clone());
+        let streams = stream.source == source;
+        let is_silent = now >= delegate.last_contact + DELEGATE_TIMEOUT;
+        let is_overdue = now >= delegate.waiting_since + DELEGATE_TIMEOUT;
+        let timed_out = match delegate.link {
+            LinkState::Connecting | LinkState::Broken { .. } => is_overdue,
+            LinkState::Up => is_silent || (!streams && is_overdue),
+            LinkState::Bypassed { .. } => false,
+        };
+        if timed_out || (streams && lags && now >= stream.last_progress + STALL_TIMEOUT) {
+            let is_up = delegate.link == LinkState::Up && !is_silent;
+            delegate.backoff = (delegate.backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
+            let until = now + delegate.backoff;
+            delegate.link = LinkState::Bypassed { until, is_up };
+            stream.end(now, &source);
+            self.complain();
+            if !is_up {
+                self.drop_delegate_links(now);
+            }
+        } else if streams {
+            if now >= stream.opened_at + BACKOFF_RESET_UPTIME {
+                delegate.backoff = Duration::ZERO;
+            }
+            // A slow delegate is reported but not bypassed. More copies would make a slow WAN slower.
+            let is_slow = lags && now >= stream.busy_until && delegate.position <= self.position;
+            if is_slow && now >= self.next_complaint {
+                self.next_complaint = now + COMPLAINT_INTERVAL;
+                self.complain();
+            }
+        }
+    }
+
+    fn drop_delegate_links(&mut self, now: Duration) {
+        self.has_delegate_link = false;
+        self.commands.push(Command::DropDelegate);
+        if self.stream.is_from_delegate() {
+            self.stream.end(now, &self.stream.source.clone());
+        }
+    }
+
+    fn complain(&mut self) {
+        if self.hub.as_ref().is_some_and(|hub| hub.has_assigned)
+            && let Some(term) = self.term()
+        {
+            self.commands.push(Command::Complain { term });
+        }
+    }
+
+    fn retry_delegate(&mut self, now: Duration) {
+        let Some(delegate) = &mut self.delegate else {
+            return;
+        };
+        let is_up = match delegate.link {
+            LinkState::Broken { until } if now >= until => false,
+            LinkState::Bypassed { until, is_up } if now >= until => {
+                delegate.waiting_since = now;
+                is_up
+            }
+            _ => return,
+        };
+        delegate.last_contact = now;
+        if is_up {
+            delegate.link = LinkState::Up;
+        } else {
+            delegate.link = LinkState::Connecting;
+            self.connect_delegate();
+        }
+    }
+
+    /// Subscribes at the desired source, and closes links that are no longer needed.
+    fn reconcile(&mut self, now: Duration) {
+        if let Some(source) = self.desired_source(now)
+            && source != self.stream.source
+            && self.stream.pending.as_ref().is_none_or(|(pending, _)| *pending != source)
+        {
+            if let Some(hub) = self.hub_at(&source) {
+                hub.retry_at = now + RETRY_DELAY;
+            }
+            self.stream.pending = Some((source.clone(), now));
+            self.commands.push(Command::Subscribe(source));
+        }
+        if self.has_delegate_link && self.delegate.is_none() && !self.stream.is_from_delegate() {
+            self.drop_delegate_links(now);
+        }
+    }
+
+    /// Returns `None` if nothing should change now.
+    fn desired_source(&self, now: Duration) -> Option<Source> {
+        let hub = self.hub.as_ref().filter(|hub| now >= hub.retry_at);
+        let use_hub = match &self.delegate {
+            None => self.assignment.is_some() || now >= hub?.connected_at + ASSIGNMENT_TIMEOUT,
+            Some(delegate) if delegate.link == LinkState::Up && now >= delegate.retry_at => {
+                return Some(Source::Delegate(delegate.name.clone()));
+            }
+            Some(delegate) => {
+                matches!(delegate.link, LinkState::Bypassed { .. })
+                    || now >= self.stream.missing_since? + DELEGATE_TIMEOUT
+            }
+        };
+        (use_hub && hub.is_some()).then_some(Source::Hub)
     }
 }
 
-mod settle;
+impl Stream {
+    fn is_from_delegate(&self) -> bool {
+        matches!(self.source, Source::Delegate(_))
+    }
+
+    fn clear_pending(&mut self, source: &Source) {
+        self.pending.take_if(|(pending, _)| pending == source);
+    }
+
+    /// Ends the stream from `source` and any attempt to open one.
+    fn end(&mut self, now: Duration, source: &Source) {
+        self.clear_pending(source);
+        if self.source == *source {
+            self.source = Source::None;
+            self.missing_since.get_or_insert(now);
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests;

@@ -1,699 +1,467 @@
-//! The node's driver: one event at a time into the machines, their commands carried out.
-//!
-//! Owns the sessions with hubs and with the delegate, and the log's stream. It decides nothing: which
-//! hub, which source and who may subscribe here are said by the machines. Every task it starts has a
-//! number, and what a task says after it was given up is not heard.
+//! Feeds a node's events to the state machines and executes their commands.
 
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
+use ::metrics::counter;
+use futures_util::FutureExt;
 use meridian_keyspace::Revision;
-use meridian_revlog::Epoch;
-use meridian_revlog::topology::Topology;
-use meridian_runtime::TaskGroup;
+use meridian_revlog::{Epoch, topology::Topology};
 use tokio::{
-    sync::mpsc,
-    time::{MissedTickBehavior, interval, timeout},
+    sync::{mpsc, watch},
+    time::sleep,
 };
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 
 use super::{
-    members::{self, Members},
-    session::{self, DelegateSays, HubSays, Reporter, SessionConfig},
-    tail::{StreamSays, Wish, take_log},
-    upstream::NodeOrigin,
+    session,
+    state::{DelegateEvent, HubEvent, NodeState, Report, SessionError, StreamEvent, TaskId},
+    subscription,
 };
 use crate::{
-    NodeName,
-    link::{Endpoint, Link},
+    calls::client::LinkProvider,
+    link::{Link, wire::Subscribe},
+    local::next_home,
     machine::{
         Assignment, TICK, Term,
         hubs::{self, HubChooser, HubIndex},
         source::{self, Source, SourceChooser},
     },
     metrics,
+    name::NodeName,
     serve::Gate,
-    topologies::{hubs_of, next_home},
-    until,
+    task,
 };
 
-/// Events that wait for the driver: each session says some ten a second, and the driver does nothing
-/// that takes long.
-pub(super) const EVENTS_MAX: usize = 1024;
-
-/// Hubs of the home that are dialled; a region has one or two.
+/// Limits the hubs that one topology record can add. A region has one or two.
 const LEADERS_MAX: usize = 8;
 
-/// What happened in a task of the driver's.
-#[derive(Debug)]
-pub(super) enum Happened {
-    Hub(HubIndex, u64, HubSays),
-    Delegate(NodeName, u64, DelegateSays),
-    Stream(u64, StreamSays),
-    /// A member told whom it has been told to follow.
-    Told(Assignment),
+/// Time for the new assignment to reach a former delegate, which may have lost its hub.
+const LINGER_DELAY: Duration = Duration::from_secs(1);
+
+pub(super) struct Driver {
+    node: Arc<NodeState>,
+    started: Instant,
+    last_task: TaskId,
+    hub_chooser: HubChooser,
+    source_chooser: SourceChooser,
+    /// Hub addresses, by [`HubIndex`].
+    addresses: Vec<String>,
+    sessions: BTreeMap<HubIndex, HubSession>,
+    current_hub: Option<HubIndex>,
+    delegate: Option<(NodeName, Task)>,
+    stream: Option<Subscription>,
+    /// The subscription that replaces `stream` once it is accepted.
+    attempt: Option<Subscription>,
+    /// The bytes received and the revision at the last tick.
+    progress: (u64, Revision),
 }
 
-/// A session or stream; dropping it ends its task.
-struct Running {
-    number: u64,
-    token: CancellationToken,
-    _ends: DropGuard,
+/// Cancels its task when dropped.
+struct Task {
+    id: TaskId,
+    _cancel: DropGuard,
+}
+
+struct HubSession {
+    task: Task,
+    phase: SessionPhase,
     link: Option<Link>,
-    complain: Option<mpsc::Sender<Term>>,
-    /// What a hub has said before it was used.
-    assignment: Option<Assignment>,
-    /// The newest epoch that the hub knows of.
-    knows: Epoch,
-    /// The hub has said that it does not lead.
-    has_moved: bool,
-    /// It has said that it passes calls on.
-    forwards: bool,
-    /// See [`HubSays::Parked`]. The address is not dialled while the session lasts.
-    is_parked: bool,
+    complaints: watch::Sender<Term>,
+    /// The newest epoch that the hub has reported.
+    epoch: Epoch,
 }
 
-struct StreamRunning {
-    number: u64,
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SessionPhase {
+    Dialling,
+    /// See [`HubEvent::Parked`]. The address is not dialled while the session lasts.
+    Parked,
+    Leading,
+    /// The topology record names another home, but the hub has not announced a move.
+    Outdated,
+    Moved { forwards: bool },
+}
+
+struct Subscription {
+    task: Task,
     source: Source,
     link: Link,
-    _ends: DropGuard,
-}
-
-/// The parts that a driver works with, and what it keeps.
-pub(super) struct Driver {
-    session: SessionConfig,
-    hubs: Vec<String>,
-    endpoint: Arc<Endpoint>,
-    upstream: Arc<NodeOrigin>,
-    members: Arc<Members>,
-    tasks: TaskGroup,
-    tell: mpsc::Sender<Happened>,
-    state: State,
-}
-
-struct State {
-    started: Instant,
-    numbers: u64,
-    chooser: HubChooser,
-    sources: SourceChooser,
-    sessions: HashMap<HubIndex, Running>,
-    using: Option<HubIndex>,
-    /// The hub in use does not lead any more.
-    is_logless: bool,
-    delegate: Option<(NodeName, Running)>,
-    current: Option<StreamRunning>,
-    attempt: Option<StreamRunning>,
-    received: u64,
-    advanced: Revision,
 }
 
 impl Driver {
-    pub(super) fn new(
-        session: SessionConfig,
-        hubs: Vec<String>,
-        endpoint: Arc<Endpoint>,
-        upstream: Arc<NodeOrigin>,
-        members: Arc<Members>,
-        tasks: TaskGroup,
-        tell: mpsc::Sender<Happened>,
-    ) -> Self {
-        let state = State {
-            started: Instant::now(),
-            numbers: 0,
-            chooser: HubChooser::new(hubs.len()),
-            sources: SourceChooser::new(session.me.clone(), Revision::ZERO),
-            sessions: HashMap::new(),
-            using: None,
-            is_logless: false,
-            delegate: None,
-            current: None,
-            attempt: None,
-            received: 0,
-            advanced: Revision::ZERO,
-        };
+    pub(super) fn new(node: Arc<NodeState>, addresses: Vec<String>) -> Self {
         Self {
-            session,
-            hubs,
-            endpoint,
-            upstream,
-            members,
-            tasks,
-            tell,
-            state,
+            started: Instant::now(),
+            last_task: TaskId::default(),
+            hub_chooser: HubChooser::new(addresses.len()),
+            source_chooser: SourceChooser::new(node.local.me.clone()),
+            node,
+            addresses,
+            sessions: BTreeMap::new(),
+            current_hub: None,
+            delegate: None,
+            stream: None,
+            attempt: None,
+            progress: (0, Revision::ZERO),
         }
     }
 
-    /// Runs until it is dropped.
-    pub(super) async fn run(mut self, mut happened: mpsc::Receiver<Happened>) {
-        let mut ticks = interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut topologies = self.session.topologies.subscribe();
-        topologies.mark_changed();
+    pub(super) async fn run(mut self, mut reports: mpsc::Receiver<Report>) {
+        let mut ticks = task::ticker(TICK);
+        let mut topology = self.node.local.topology.subscribe();
+        topology.mark_changed();
         loop {
             tokio::select! {
-                Some(happened) = happened.recv() => self.apply(happened),
-                Ok(()) = topologies.changed() => self.topology_changed(),
-                _ = ticks.tick() => self.tick(),
+                Some(report) = reports.recv() => match report {
+                    Report::Hub(id, event) => self.on_hub(id, event),
+                    Report::Delegate(id, event) => self.on_delegate(id, event),
+                    Report::Stream(id, event) => self.on_stream(id, event),
+                    Report::Gossip(assignment) => self.step_source(source::Event::Gossip(assignment)),
+                },
+                Ok(()) = topology.changed() => self.on_topology(),
+                _ = ticks.tick() => self.on_tick(),
             }
-            self.publish();
+            let gate = self.source_chooser.serving().map_or(Gate::Closed, Gate::Term);
+            task::publish(&self.node.local.server.gate, gate);
+            task::publish(&self.node.assignment, self.source_chooser.assignment().cloned());
+            let source = self.stream.as_ref().map(|stream| stream.source.clone());
+            self.node.view.lock().source = source.unwrap_or_default();
         }
     }
 
-    fn tick(&mut self) {
-        let received = self.session.published.received.load(Ordering::Relaxed);
-        if received != self.state.received {
-            self.state.received = received;
-            self.source(source::Event::Received);
+    fn on_tick(&mut self) {
+        let received = self.node.local.received.load(Ordering::Relaxed);
+        let revision = self.node.local.relay().revision();
+        let before = std::mem::replace(&mut self.progress, (received, revision));
+        if received != before.0 {
+            self.step_source(source::Event::Received);
         }
-        let at = self
-            .session
-            .relay
-            .at()
-            .map_or(Revision::ZERO, |at| at.revision);
-        if at != self.state.advanced {
-            self.state.advanced = at;
-            self.source(source::Event::Advanced { revision: at });
+        if revision != before.1 {
+            self.step_source(source::Event::Advanced { revision });
         }
-        self.hub(hubs::Event::Tick);
-        self.source(source::Event::Tick);
+        self.step_hubs(hubs::Event::Tick);
+        self.step_source(source::Event::Tick);
     }
 
-    fn apply(&mut self, happened: Happened) {
-        match happened {
-            Happened::Hub(index, number, says) => {
-                let known = self.state.sessions.get(&index);
-                if known.is_some_and(|session| session.number == number) {
-                    self.hub_says(index, says);
-                }
-            }
-            Happened::Delegate(name, number, says) => {
-                let known = self.state.delegate.as_ref();
-                if known.is_some_and(|(_, session)| session.number == number) {
-                    self.delegate_says(name, says);
-                }
-            }
-            Happened::Stream(number, says) => self.stream_says(number, says),
-            Happened::Told(assignment) => self.source(source::Event::Gossip(assignment)),
-        }
-    }
-
-    /// There is a newer record of the home: its hubs come first. Of a home that was handed over, those of the
-    /// region that takes it are tried beside the one in use, so that a link is there when they lead.
-    fn topology_changed(&mut self) {
-        let Some(record) = self.session.topologies.newest() else {
+    fn on_topology(&mut self) {
+        let Some(record) = self.node.local.topology.borrow().clone() else {
             return;
         };
-        self.state.sessions.retain(|_, session| !session.is_parked);
+        self.end_parked_sessions();
         let (home, next) = (&record.home, next_home(&record));
-        let own = self.session.published.own_hub.get();
-        let is_own = |region: &String| own.is_some_and(|own| own.region == *region);
-        // The region that takes the home has yet to read from the old one that it may.
-        let event = if next != home && !is_own(next) {
-            hubs::Event::NextLeaders(self.known_of(&record, next))
-        } else if is_own(home) {
-            // This process's own hub leads.
+        // Nodes connect to the next home in advance. That site itself still needs the old home's log.
+        let event = if next != home && !self.node.is_hub_of(next) {
+            hubs::Event::NextLeaders(self.hubs_of(&record, next))
+        } else if self.node.is_hub_of(home) {
             hubs::Event::Leaders(Vec::new())
         } else {
-            hubs::Event::Leaders(self.known_of(&record, home))
+            hubs::Event::Leaders(self.hubs_of(&record, home))
         };
-        self.hub(event);
-        self.judge_hub();
+        self.step_hubs(event);
+        self.check_current_hub();
     }
 
-    fn known_of(&mut self, record: &Topology, region: &str) -> Vec<HubIndex> {
-        let addresses = hubs_of(record, region).iter().take(LEADERS_MAX);
-        addresses.map(|address| self.known(address)).collect()
+    /// Returns the hubs of a site, adding new addresses to the known ones.
+    fn hubs_of(&mut self, record: &Topology, region: &str) -> Vec<HubIndex> {
+        let addresses = record.sites.get(region).into_iter().flatten();
+        let index = |address: &String| {
+            let known = self.addresses.iter().position(|known| known == address);
+            HubIndex(known.unwrap_or_else(|| {
+                self.addresses.push(address.clone());
+                self.addresses.len() - 1
+            }))
+        };
+        addresses.take(LEADERS_MAX).map(index).collect()
     }
 
-    fn known(&mut self, address: &str) -> HubIndex {
-        let known = self.hubs.iter().position(|known| known == address);
-        HubIndex(known.unwrap_or_else(|| {
-            self.hubs.push(address.to_owned());
-            self.hubs.len() - 1
-        }))
+    /// Stops reading the log from a hub that no longer leads, and decides whether calls may still go there.
+    fn check_current_hub(&mut self) {
+        let Some(index) = self.current_hub else { return };
+        let Some(session) = self.sessions.get_mut(&index) else { return };
+        if session.phase == SessionPhase::Leading {
+            match (&*self.node.local.topology.borrow(), &session.link) {
+                (Some(record), Some(link)) if record.home != link.peer().region => {}
+                _ => return,
+            }
+            session.phase = SessionPhase::Outdated;
+        }
+        // A hub without the newest record would serve stale data. An uplink never uses a forwarding hub, because
+        // two standbys could then forward a call to each other.
+        let is_usable = session.phase == SessionPhase::Moved { forwards: true }
+            && session.epoch >= self.node.local.newest_epoch()
+            && self.node.components.hub.get().is_none();
+        self.node.set_hub_link(session.link.clone().filter(|_| is_usable));
+        self.end_hub_streams();
+        self.step_hubs(hubs::Event::Moved(index));
     }
 
-    /// Whether the hub in use leads, as far as is known here, and whether calls may still go there.
-    fn judge_hub(&mut self) {
-        let Some((index, session)) = self
-            .state
-            .using
-            .and_then(|index| Some((index, self.state.sessions.get(&index)?)))
-        else {
+    fn on_hub(&mut self, id: TaskId, event: HubEvent) {
+        let mut sessions = self.sessions.iter_mut();
+        let Some((&index, session)) = sessions.find(|(_, session)| session.task.id == id) else {
             return;
         };
-        let newest = self.session.topologies.newest();
-        let peer = session.link.as_ref().map(Link::peer);
-        let leads = match (&newest, peer) {
-            (Some(record), Some(peer)) => peer.region == record.home,
-            (Some(_) | None, _) => true,
+        let address = &self.addresses[index.0];
+        let is_current = self.current_hub == Some(index);
+        let leads = is_current && session.phase == SessionPhase::Leading;
+        match event {
+            HubEvent::Up(link, epoch) => {
+                tracing::info!(hub = %link.peer(), address, "hub connected");
+                session.phase = SessionPhase::Leading;
+                session.link = Some(link);
+                session.epoch = epoch;
+                self.step_hubs(hubs::Event::Up(index));
+            }
+            HubEvent::Assigned(_) | HubEvent::Heartbeat { .. } if !leads => {}
+            HubEvent::Assigned(assignment) => self.step_source(source::Event::Assigned(assignment)),
+            HubEvent::Heartbeat { head } => {
+                self.node.view.lock().head = head;
+                self.step_source(source::Event::HubHeartbeat { head });
+            }
+            HubEvent::Epoch(epoch) => {
+                session.epoch = epoch;
+                self.check_current_hub();
+            }
+            HubEvent::Moved { forwards } => {
+                tracing::info!(address, forwards, "hub stopped leading");
+                session.phase = SessionPhase::Moved { forwards };
+                self.check_current_hub();
+            }
+            HubEvent::Parked => {
+                session.phase = SessionPhase::Parked;
+                self.step_hubs(hubs::Event::NotHome(index));
+            }
+            HubEvent::Down(error) if is_current => {
+                tracing::warn!(address, %error, "hub disconnected");
+                self.abandon_hub(index);
+            }
+            HubEvent::Down(error) => {
+                let event = match error {
+                    SessionError::NotHome => hubs::Event::NotHome(index),
+                    _ if error.is_persistent() => {
+                        tracing::warn!(address, %error, "hub connection rejected");
+                        hubs::Event::Rejected(index)
+                    }
+                    _ => {
+                        tracing::debug!(address, %error, "hub unreachable");
+                        hubs::Event::Down(index)
+                    }
+                };
+                self.sessions.remove(&index);
+                self.step_hubs(event);
+            }
+        }
+    }
+
+    fn on_delegate(&mut self, id: TaskId, event: DelegateEvent) {
+        let delegate = match &self.delegate {
+            Some((name, task)) if task.id == id => name.clone(),
+            _ => return,
         };
-        if leads && !session.has_moved {
+        let event = match event {
+            DelegateEvent::Up(link) => {
+                *self.node.links.delegate.lock() = Some(link);
+                source::Event::DelegateUp(delegate)
+            }
+            DelegateEvent::Heartbeat(heartbeat) => source::Event::DelegateHeartbeat {
+                delegate,
+                position: heartbeat.revision(),
+                received: heartbeat.received,
+            },
+            DelegateEvent::Down(error) => {
+                tracing::info!(%delegate, %error, "delegate disconnected");
+                self.delegate = None;
+                *self.node.links.delegate.lock() = None;
+                self.end_streams(|source| *source == Source::Delegate(delegate.clone()));
+                source::Event::DelegateDown(delegate)
+            }
+        };
+        self.step_source(event);
+    }
+
+    fn on_stream(&mut self, id: TaskId, event: StreamEvent) {
+        let is_sender = |stream: &mut Subscription| stream.task.id == id;
+        let attempt = self.attempt.take_if(is_sender);
+        let Some(stream) = attempt.or_else(|| self.stream.take_if(is_sender)) else {
             return;
-        }
-        // A hub that has not heard serves what is over; one that has may pass calls on, until another
-        // is reached. Not those of a hub: two that do not lead would pass them to each other.
-        let has_heard = session.knows >= self.session.topologies.epoch();
-        let is_hub = self.session.published.own_hub.get().is_some();
-        let forwards = has_heard && session.forwards && !is_hub;
-        let usable = forwards.then(|| session.link.clone());
-        self.session.published.hub.send_replace(usable.flatten());
-        // Calls may go there, but no log comes from it.
-        if !std::mem::replace(&mut self.state.is_logless, true) {
-            self.end_streams(&Source::Hub);
-            self.source(source::Event::HubDown);
-        }
-        self.hub(hubs::Event::Moved(index));
+        };
+        let (source, peer) = (stream.source.clone(), stream.link.peer());
+        let event = match event {
+            StreamEvent::Up => {
+                tracing::info!(source = source.label(), %peer, "log stream opened");
+                counter!(metrics::SOURCE_CHANGES, "to" => source.label()).increment(1);
+                self.node.source.send_replace(Some(stream.link.clone()));
+                self.stream = Some(stream);
+                source::Event::StreamUp(source)
+            }
+            StreamEvent::Rejected => source::Event::Rejected(source),
+            StreamEvent::Down(reason) => {
+                tracing::info!(source = source.label(), %peer, reason, "log stream ended");
+                source::Event::StreamDown(source)
+            }
+        };
+        self.step_source(event);
     }
 
-    fn hub_says(&mut self, index: HubIndex, says: HubSays) {
-        let using = self.state.using == Some(index);
-        let leads = using && !self.state.is_logless;
-        match says {
-            HubSays::Up {
-                link,
-                knows,
-                complain,
-            } => {
-                tracing::info!(hub = %link.peer(), address = self.hubs[index.0], "linked to a hub");
-                if let Some(session) = self.state.sessions.get_mut(&index) {
-                    session.link = Some(link.clone());
-                    session.complain = Some(complain);
-                    session.knows = knows;
-                    let serving = members::serve_link(Arc::clone(&self.members), link);
-                    self.tasks
-                        .spawn("link", until(session.token.clone(), serving));
-                }
-                self.hub(hubs::Event::Up(index));
-            }
-            HubSays::Assigned(assignment) => {
-                if let Some(session) = self.state.sessions.get_mut(&index) {
-                    session.assignment = Some(assignment.clone());
-                }
-                if leads {
-                    self.source(source::Event::Assigned(assignment));
-                }
-            }
-            HubSays::Heard { head } if leads => {
-                self.session
-                    .published
-                    .seen
-                    .send_modify(|seen| seen.head = head);
-                self.source(source::Event::HubHeartbeat { head });
-            }
-            HubSays::Heard { .. } => {}
-            HubSays::Knows(epoch) => {
-                if let Some(session) = self.state.sessions.get_mut(&index) {
-                    session.knows = epoch;
-                }
-                self.judge_hub();
-            }
-            HubSays::Moved { forwards } => {
-                if let Some(session) = self.state.sessions.get_mut(&index) {
-                    session.has_moved = true;
-                    session.forwards = forwards;
-                }
-                tracing::info!(
-                    address = self.hubs[index.0],
-                    "the hub does not lead any more"
-                );
-                self.judge_hub();
-            }
-            HubSays::Parked => {
-                if let Some(session) = self.state.sessions.get_mut(&index) {
-                    session.is_parked = true;
-                }
-                self.hub(hubs::Event::NotHome(index));
-            }
-            HubSays::NotHome(reason) => {
-                self.state.sessions.remove(&index);
-                tracing::debug!(%reason, address = self.hubs[index.0], "a hub does not lead");
-                self.hub(hubs::Event::NotHome(index));
-            }
-            HubSays::Down(reason) => {
-                self.give_up_hub(index);
-                let address = &self.hubs[index.0];
-                if using {
-                    tracing::warn!(%reason, address, "the link to the hub ended");
-                    self.stop_using();
-                } else {
-                    tracing::debug!(%reason, address, "cannot reach a hub");
-                }
-                self.hub(hubs::Event::Down(index));
-            }
-        }
-    }
-
-    /// Ends a session whose hub is as good as dead, and its link: calls under way are told at once. The
-    /// link of one that has only moved is left to the calls.
-    fn give_up_hub(&mut self, index: HubIndex) {
-        match self.state.sessions.remove(&index) {
-            // It answers, or has passed on, what it was asked while it led.
-            Some(session) if session.has_moved => {}
-            Some(Running {
-                link: Some(link), ..
-            }) => link.close("this node has given the hub up"),
-            Some(_) | None => {}
-        }
-    }
-
-    fn stop_using(&mut self) {
-        self.state.sessions.retain(|_, session| !session.is_parked);
-        self.state.using = None;
-        self.session.published.hub.send_replace(None);
-        self.session
-            .published
-            .seen
-            .send_modify(|seen| seen.hub = None);
-        self.end_streams(&Source::Hub);
-        self.source(source::Event::HubDown);
-    }
-
-    fn delegate_says(&mut self, name: NodeName, says: DelegateSays) {
-        match says {
-            DelegateSays::Up(link) => {
-                if let Some((_, session)) = &mut self.state.delegate {
-                    session.link = Some(link.clone());
-                    let serving = members::serve_link(Arc::clone(&self.members), link.clone());
-                    self.tasks
-                        .spawn("link", until(session.token.clone(), serving));
-                }
-                self.session.published.delegate.send_replace(Some(link));
-                self.source(source::Event::DelegateUp(name));
-            }
-            DelegateSays::Told(assignment) => self.source(source::Event::Gossip(assignment)),
-            DelegateSays::Heard { position, received } => {
-                self.source(source::Event::DelegateHeartbeat {
-                    delegate: name,
-                    position,
-                    received,
-                });
-            }
-            DelegateSays::Down(reason) => {
-                tracing::info!(%reason, delegate = %name, "the link to the delegate ended");
-                self.state.delegate = None;
-                self.session.published.delegate.send_replace(None);
-                self.end_streams(&Source::Delegate(name.clone()));
-                self.source(source::Event::DelegateDown(name));
-            }
-        }
-    }
-
-    fn stream_says(&mut self, number: u64, says: StreamSays) {
-        let attempt = self.state.attempt.take_if(|s| s.number == number);
-        let is_current = self
-            .state
-            .current
-            .as_ref()
-            .is_some_and(|s| s.number == number);
-        match (says, attempt) {
-            (StreamSays::Up, Some(stream)) => {
-                let source = stream.source.clone();
-                tracing::info!(%source, peer = %stream.link.peer(), "taking the log");
-                metrics::source_changed(label(&source));
-                self.session
-                    .published
-                    .source
-                    .send_replace(Some(stream.link.clone()));
-                self.state.current = Some(stream);
-                self.source(source::Event::StreamUp { source });
-            }
-            (StreamSays::Refused(reason), Some(stream)) => {
-                let source = stream.source;
-                tracing::debug!(%source, ?reason, "the log is not served there");
-                self.source(source::Event::Refused { source, reason });
-            }
-            (StreamSays::Down(reason), Some(stream)) => self.stream_ended(stream, &reason),
-            (StreamSays::Down(reason), None) if is_current => {
-                if let Some(stream) = self.state.current.take() {
-                    self.stream_ended(stream, &reason);
-                }
-            }
-            (StreamSays::Up | StreamSays::Refused(_) | StreamSays::Down(_), None) => {}
-        }
-    }
-
-    fn stream_ended(&mut self, stream: StreamRunning, reason: &str) {
-        let source = stream.source;
-        tracing::info!(%source, reason, "the log's stream ended");
-        self.source(source::Event::StreamDown { source });
-    }
-
-    /// The link of `source` is gone, and its streams with it.
-    fn end_streams(&mut self, source: &Source) {
-        self.state.current.take_if(|s| s.source == *source);
-        self.state.attempt.take_if(|s| s.source == *source);
-    }
-
-    fn hub(&mut self, event: hubs::Event) {
-        let now = self.state.started.elapsed();
-        for command in self.state.chooser.handle(now, event) {
+    fn step_hubs(&mut self, event: hubs::Event) {
+        for command in self.hub_chooser.handle(self.started.elapsed(), event) {
             match command {
                 hubs::Command::Dial(index) => self.dial(index),
                 hubs::Command::Use(index) => self.use_hub(index),
-                hubs::Command::Close(index) => {
-                    self.state.sessions.remove(&index);
-                    if self.state.using == Some(index) {
-                        self.stop_using();
-                    }
-                }
+                hubs::Command::Close(index) => self.end_session(index),
             }
         }
     }
 
-    fn dial(&mut self, index: HubIndex) {
-        if self
-            .state
-            .sessions
-            .get(&index)
-            .is_some_and(|session| session.is_parked)
-        {
-            return self.hub(hubs::Event::NotHome(index));
-        }
-        let (number, token) = self.next_task();
-        let tell = self.tell.clone();
-        let session = session::with_hub(
-            self.session.clone(),
-            Arc::clone(&self.endpoint),
-            self.hubs[index.0].clone(),
-            Reporter::new(tell, move |says| Happened::Hub(index, number, says)),
-        );
-        self.tasks
-            .spawn("hub-session", until(token.clone(), session));
-        self.state
-            .sessions
-            .insert(index, Running::new(number, token));
-    }
-
-    fn use_hub(&mut self, index: HubIndex) {
-        if let Some(former) = self.state.using {
-            let former = self.state.sessions.get(&former);
-            if former.is_some_and(|session| session.has_moved) {
-                metrics::hub_moved();
-            }
-            self.stop_using();
-        }
-        let Some(session) = self.state.sessions.get(&index) else {
-            return;
-        };
-        let (link, assignment) = (session.link.clone(), session.assignment.clone());
-        self.state.using = Some(index);
-        self.state.is_logless = false;
-        self.session.published.seen.send_modify(|seen| {
-            seen.hub = link.as_ref().map(|link| link.peer().clone());
-        });
-        self.session.published.hub.send_replace(link);
-        self.source(source::Event::HubUp);
-        if let Some(assignment) = assignment {
-            self.source(source::Event::Assigned(assignment));
-        }
-    }
-
-    fn source(&mut self, event: source::Event) {
-        let now = self.state.started.elapsed();
-        for command in self.state.sources.handle(now, event) {
+    fn step_source(&mut self, event: source::Event) {
+        for command in self.source_chooser.handle(self.started.elapsed(), event) {
             match command {
                 source::Command::ConnectDelegate(name, address) => self.connect(name, address),
                 source::Command::DropDelegate => self.drop_delegate(),
-                source::Command::Subscribe(source) => self.subscribe(source),
-                source::Command::Complain { term } => self.complain(term),
+                source::Command::Subscribe(source) => self.attempt = self.subscribe(source),
+                source::Command::Complain { term } => {
+                    if let Some(session) = self.current_hub.and_then(|index| self.sessions.get(&index)) {
+                        tracing::info!(%term, "reporting a failing delegate to the hub");
+                        session.complaints.send_replace(term);
+                    }
+                }
                 source::Command::DropHub => {
-                    if let Some(index) = self.state.using {
-                        tracing::warn!(
-                            address = self.hubs[index.0],
-                            "the hub is silent or stands still"
-                        );
-                        self.give_up_hub(index);
-                        self.stop_using();
-                        self.hub(hubs::Event::Down(index));
+                    if let Some(index) = self.current_hub {
+                        tracing::warn!(address = self.addresses[index.0], "hub unresponsive");
+                        self.abandon_hub(index);
                     }
                 }
             }
         }
     }
 
-    fn connect(&mut self, name: NodeName, address: String) {
-        let (number, token) = self.next_task();
-        let tell = self.tell.clone();
-        let of = name.clone();
-        let session = session::with_delegate(
-            self.session.clone(),
-            Arc::clone(&self.endpoint),
-            name.clone(),
-            address,
-            Reporter::new(tell, move |says| {
-                Happened::Delegate(of.clone(), number, says)
-            }),
-        );
-        self.tasks
-            .spawn("delegate-session", until(token.clone(), session));
-        let former = self
-            .state
-            .delegate
-            .replace((name, Running::new(number, token)));
-        if let Some((_, former)) = former {
-            // A former delegate that is cut off from its hub is told over this link who took over.
-            self.tasks.spawn("linger", linger(former));
+    fn phase(&self, index: HubIndex) -> Option<SessionPhase> {
+        self.sessions.get(&index).map(|session| session.phase)
+    }
+
+    fn link(&self, index: HubIndex) -> Option<Link> {
+        self.sessions.get(&index)?.link.clone()
+    }
+
+    fn dial(&mut self, index: HubIndex) {
+        if self.phase(index) == Some(SessionPhase::Parked) {
+            return self.step_hubs(hubs::Event::NotHome(index));
         }
-        self.session.published.delegate.send_replace(None);
+        let address = self.addresses[index.0].clone();
+        let (complaints, receiver) = watch::channel(Term::default());
+        let task = self.spawn("hub session", |node, id| async move {
+            let Err(error) = session::with_hub(&node, id, &address, receiver).await;
+            node.report(Report::Hub(id, HubEvent::Down(error))).await;
+        });
+        let session = HubSession {
+            task,
+            phase: SessionPhase::Dialling,
+            link: None,
+            complaints,
+            epoch: Epoch::ZERO,
+        };
+        self.sessions.insert(index, session);
+    }
+
+    fn use_hub(&mut self, index: HubIndex) {
+        if let Some(former) = self.current_hub {
+            if let Some(SessionPhase::Moved { .. }) = self.phase(former) {
+                metrics::count(metrics::MOVES);
+            }
+            self.end_session(former);
+        }
+        let link = self.link(index);
+        self.current_hub = Some(index);
+        self.node.view.lock().hub = link.as_ref().map(|link| link.peer().clone());
+        self.node.set_hub_link(link);
+        self.step_source(source::Event::HubUp);
+    }
+
+    /// Leaves a failed hub. Closing the link fails its open calls at once. A hub that has only moved still
+    /// completes them.
+    fn abandon_hub(&mut self, index: HubIndex) {
+        let has_moved = matches!(self.phase(index), Some(SessionPhase::Moved { .. }));
+        if !has_moved && let Some(link) = self.link(index) {
+            link.close("this node is switching to another hub");
+        }
+        self.end_session(index);
+        self.step_hubs(hubs::Event::Down(index));
+    }
+
+    fn end_session(&mut self, index: HubIndex) {
+        self.sessions.remove(&index);
+        if self.current_hub == Some(index) {
+            self.current_hub = None;
+            self.end_parked_sessions();
+            self.node.set_hub_link(None);
+            self.node.view.lock().hub = None;
+            self.end_hub_streams();
+        }
+    }
+
+    fn end_parked_sessions(&mut self) {
+        self.sessions.retain(|_, session| session.phase != SessionPhase::Parked);
+    }
+
+    fn end_hub_streams(&mut self) {
+        self.end_streams(|source| *source == Source::Hub);
+        self.step_source(source::Event::HubDown);
+    }
+
+    fn end_streams(&mut self, matches: impl Fn(&Source) -> bool) {
+        self.stream.take_if(|stream| matches(&stream.source));
+        self.attempt.take_if(|stream| matches(&stream.source));
+    }
+
+    fn connect(&mut self, name: NodeName, address: String) {
+        let delegate = name.clone();
+        let task = self.spawn("delegate session", |node, id| async move {
+            let Err(error) = session::with_delegate(&node, id, &delegate, &address).await;
+            node.report(Report::Delegate(id, DelegateEvent::Down(error))).await;
+        });
+        if let Some(former) = self.delegate.replace((name, task)) {
+            let linger = sleep(LINGER_DELAY).map(|()| drop(former));
+            task::spawn(&self.node.local.tasks, "linger", linger);
+        }
+        *self.node.links.delegate.lock() = None;
     }
 
     fn drop_delegate(&mut self) {
-        let delegate = |stream: &mut StreamRunning| matches!(stream.source, Source::Delegate(_));
-        self.session.published.delegate.send_replace(None);
-        self.state.current.take_if(delegate);
-        self.state.attempt.take_if(delegate);
-        // Who asks the delegate for a read index is told at once, and asks the hub.
-        if let Some(link) = self
-            .state
-            .delegate
-            .take()
-            .and_then(|(_, session)| session.link)
-        {
-            link.close("this node takes the log from elsewhere");
+        self.delegate = None;
+        self.end_streams(|source| matches!(source, Source::Delegate(_)));
+        // Pending read index requests then fall back to the hub at once.
+        if let Some(link) = self.node.links.delegate.lock().take() {
+            link.close("this node has another log source");
         }
     }
 
-    fn complain(&mut self, term: Term) {
-        let session = self
-            .state
-            .using
-            .and_then(|index| self.state.sessions.get(&index));
-        if let Some(complain) = session.and_then(|session| session.complain.as_ref()) {
-            tracing::info!(%term, "telling the hub that the delegate brings no log");
-            // A full queue holds complaints of the same term.
-            let _ = complain.try_send(term);
+    fn subscribe(&mut self, source: Source) -> Option<Subscription> {
+        let assignment = self.source_chooser.assignment();
+        let mut request = Subscribe::default();
+        let link = if let Source::Delegate(name) = &source {
+            request.term = assignment?.term.get();
+            self.node.links.delegate().filter(|link| link.peer() == name)?
+        } else {
+            let delegate = assignment.and_then(Assignment::delegate_name);
+            request.bypass = delegate.is_some_and(|delegate| *delegate != self.node.local.me);
+            self.node.hub_link()?
+        };
+        let task = self.spawn("log stream", |node, id| subscription::run(node, id, link.clone(), request));
+        Some(Subscription { task, source, link })
+    }
+
+    fn spawn<F>(&mut self, name: &'static str, start: impl FnOnce(Arc<NodeState>, TaskId) -> F) -> Task
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.last_task.0 += 1;
+        let future = start(self.node.clone(), self.last_task);
+        Task {
+            id: self.last_task,
+            _cancel: task::spawn_guarded(&self.node.local.tasks, name, future),
         }
-    }
-
-    fn subscribe(&mut self, source: Source) {
-        let link = match &source {
-            Source::None => None,
-            Source::Hub => self.session.published.hub.borrow().clone(),
-            Source::Delegate(name) => match &self.state.delegate {
-                Some((known, session)) if known == name => session.link.clone(),
-                Some(_) | None => None,
-            },
-        };
-        let Some(link) = link else {
-            self.state.attempt = None;
-            if source == Source::None {
-                self.state.current = None;
-            }
-            return;
-        };
-        let (number, token) = self.next_task();
-        let assignment = self.state.sources.assignment();
-        let delegate = assignment.and_then(Assignment::delegate_name);
-        let wish = Wish {
-            term: match source {
-                Source::Delegate(_) => assignment.map(|assignment| assignment.term),
-                Source::Hub | Source::None => None,
-            },
-            bypass: source == Source::Hub
-                && delegate.is_some_and(|delegate| *delegate != self.session.me),
-        };
-        let task = take_log(
-            link.clone(),
-            Arc::clone(&self.session.relay),
-            Arc::clone(&self.upstream),
-            Arc::clone(&self.session.published),
-            wish,
-            Reporter::new(self.tell.clone(), move |says| {
-                Happened::Stream(number, says)
-            }),
-        );
-        self.tasks.spawn("log-stream", until(token.clone(), task));
-        self.state.attempt = Some(StreamRunning {
-            number,
-            source,
-            link,
-            _ends: token.drop_guard(),
-        });
-    }
-
-    fn next_task(&mut self) -> (u64, CancellationToken) {
-        self.state.numbers += 1;
-        (self.state.numbers, CancellationToken::new())
-    }
-
-    /// Tells others where things stand, if that changed.
-    fn publish(&self) {
-        let gate = match self.state.sources.serving() {
-            Some(term) => Gate::Term(term),
-            None => Gate::Closed,
-        };
-        self.session.published.gate.send_if_modified(|now| {
-            let changed = *now != gate;
-            *now = gate;
-            changed
-        });
-        let assignment = self.state.sources.assignment();
-        let source = self.state.current.as_ref().map(|stream| &stream.source);
-        self.session.published.seen.send_if_modified(|seen| {
-            let changed = seen.assignment.as_ref() != assignment || seen.source.as_ref() != source;
-            if changed {
-                seen.assignment = assignment.cloned();
-                seen.source = source.cloned();
-            }
-            changed
-        });
-    }
-}
-
-impl Running {
-    fn new(number: u64, token: CancellationToken) -> Self {
-        Self {
-            number,
-            _ends: token.clone().drop_guard(),
-            token,
-            link: None,
-            complain: None,
-            assignment: None,
-            knows: Epoch::ZERO,
-            has_moved: false,
-            forwards: false,
-            is_parked: false,
-        }
-    }
-}
-
-/// How long the session with a former delegate is kept, so that what it is told is delivered: some
-/// round trips in a region.
-const LINGER: Duration = Duration::from_secs(1);
-
-async fn linger(former: Running) {
-    let _ended = timeout(LINGER, former.token.cancelled()).await;
-}
-
-fn label(source: &Source) -> &'static str {
-    match source {
-        Source::None => "none",
-        Source::Hub => "hub",
-        Source::Delegate(_) => "delegate",
     }
 }

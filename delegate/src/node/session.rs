@@ -1,535 +1,294 @@
-//! A node's sessions: with a hub it has dialled, and with its region's delegate.
-//!
-//! Owns the hello, the heartbeats and the control messages of one link. A session reports and ends;
-//! whether its link is used, and whether silence on it matters, others decide.
+//! A node's sessions with hubs, with its delegate and with its members. They only report; the driver decides.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use meridian_keyspace::Revision;
-use meridian_revlog::Epoch;
+use futures_util::FutureExt;
+use meridian_revlog::{Epoch, topology::Topology};
 use tokio::{
-    sync::{mpsc, watch},
-    time::{Instant, Interval, MissedTickBehavior, interval, sleep, sleep_until, timeout},
+    sync::watch,
+    time::{Instant, sleep, sleep_until},
 };
+use tokio_util::sync::DropGuard;
 
-use super::{driver::Happened, published::Published};
+use super::state::{DelegateEvent, HubEvent, NodeState, Report, SessionError, TaskId};
 use crate::{
-    NodeName,
-    calls::LinkProvider,
-    control::{Heartbeats, Opened},
+    calls::{client::LinkProvider, server::serve_call},
+    control::{ControlEvent, ControlStream},
     link::{
-        CloseReason, Endpoint, StreamKind, Link, LinkError, RecvStream, SendStream, StreamError,
-        wire::{Assigned, Complaint, Control, Hello, Moved, PROTOCOL, LogPosition, TopologyUpdate, control::Body},
+        Accepted, Link, LinkSlots, StreamError, StreamKind,
+        wire::{Assigned, Complaint, ControlBody, Hello, PROTOCOL, Welcome},
     },
+    local::next_home,
     machine::{
-        Assignment, HEARTBEAT_INTERVAL, Term,
+        Term,
         hubs::{DIAL_TIMEOUT, STANDBY_REDIAL_DELAY},
     },
-    relay::{ClusterId, Relay},
-    topologies::{TopologyStore, next_home, written},
+    name::NodeName,
+    relay::ClusterId,
+    serve::REQUEST_TIMEOUT,
+    task,
 };
-use meridian_revlog::topology::Topology;
 
-/// How long the far end may take to answer a hello: a round trip and two retransmissions.
-const HELLO_DEADLINE: Duration = Duration::from_secs(2);
+/// A round trip and two retransmissions.
+const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Complaints that wait to be sent; the chooser makes one per assignment.
-const COMPLAINTS_MAX: usize = 8;
+/// The minimum time between extra heartbeats for mirror progress. Limits them to about 6 KB/s.
+const MIRROR_REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Between two heartbeats that tell of a mirror that has moved on: a tenth of a second's regular ones
-/// in bytes, some 6 KB a second.
-const PROMPT_PACE: Duration = Duration::from_millis(10);
-
-/// What a node says of itself.
-#[derive(Clone)]
-pub(super) struct SessionConfig {
-    pub(super) me: NodeName,
-    /// Drawn when the process began.
-    pub(super) instance: u64,
-    /// Where it serves members (host:port), if it can.
-    pub(super) serves: Option<String>,
-    pub(super) relay: Arc<Relay>,
-    pub(super) topologies: Arc<TopologyStore>,
-    pub(super) published: Arc<Published>,
-}
-
-/// What a hub, or the link to it, says.
-#[derive(Debug)]
-pub(super) enum HubSays {
-    Up {
-        link: Link,
-        knows: Epoch,
-        complain: mpsc::Sender<Term>,
-    },
-    Assigned(Assignment),
-    Heard {
-        head: Revision,
-    },
-    /// It knows of this epoch.
-    Knows(Epoch),
-    /// It does not lead any more.
-    Moved {
-        forwards: bool,
-    },
-    /// It does not lead, and has not welcomed us.
-    NotHome(String),
-    /// The session is of no use now, and ends when dialling again makes sense: it polls a standby, or
-    /// its hub is already connected under another address.
-    Parked,
-    Down(String),
-}
-
-/// What the delegate, or the link to it, says.
-#[derive(Debug)]
-pub(super) enum DelegateSays {
-    Up(Link),
-    Told(Assignment),
-    Heard { position: Revision, received: u64 },
-    Down(String),
-}
-
-/// Where a task says what happened.
-pub(super) struct Reporter<S> {
-    tell: mpsc::Sender<Happened>,
-    wrap: Box<dyn Fn(S) -> Happened + core::marker::Send + Sync>,
-}
-
-impl<S> Reporter<S> {
-    pub(super) fn new(
-        tell: mpsc::Sender<Happened>,
-        wrap: impl Fn(S) -> Happened + core::marker::Send + Sync + 'static,
-    ) -> Self {
-        Self {
-            tell,
-            wrap: Box::new(wrap),
-        }
-    }
-
-    pub(super) async fn tell(&self, says: S) {
-        // The driver is gone only when everything stops.
-        let _ = self.tell.send((self.wrap)(says)).await;
-    }
-}
-
-/// Why a session ended.
-#[derive(Debug, thiserror::Error)]
-enum Ended {
-    #[error(transparent)]
-    Link(#[from] LinkError),
-    #[error(transparent)]
-    Stream(#[from] StreamError),
-    #[error(transparent)]
-    Closed(#[from] CloseReason),
-    #[error("no answer to the hello")]
-    NoWelcome,
-    #[error("it does not lead")]
-    NotHome,
-    #[error("the delegate's certificate has fewer rights than this node's")]
-    UntrustedDelegate,
-    #[error("it was already connected under another address")]
-    Duplicate,
-    #[error("it speaks link protocol {0}, this node {PROTOCOL}; run releases that meet")]
-    Protocol(u32),
-}
-
-/// Dials a hub and speaks with it until either ends it.
+/// Connects to a hub and runs the session until it fails.
 pub(super) async fn with_hub(
-    config: SessionConfig,
-    endpoint: Arc<Endpoint>,
-    address: String,
-    report: Reporter<HubSays>,
-) {
-    let ended = speak_with_hub(&config, &endpoint, &address, &report).await;
-    let Err(reason) = ended;
-    let says = match reason {
-        Ended::NotHome => HubSays::NotHome(reason.to_string()),
-        reason => HubSays::Down(reason.to_string()),
-    };
-    report.tell(says).await;
-}
-
-async fn speak_with_hub(
-    config: &SessionConfig,
-    endpoint: &Endpoint,
+    node: &Arc<NodeState>,
+    id: TaskId,
     address: &str,
-    report: &Reporter<HubSays>,
-) -> Result<Infallible, Ended> {
-    let link = endpoint.connect_hub(address).await?;
-    if config.published.is_own_hub(link.peer()) {
-        link.close("this is the node beside the hub");
-        return Err(Ended::NotHome);
+    complaints: watch::Receiver<Term>,
+) -> Result<Infallible, SessionError> {
+    let report = |event| node.report(Report::Hub(id, event));
+    let link = node.local.endpoint.connect_hub(address).await?;
+    let hub = link.peer();
+    if node.components.hub.get() == Some(hub) {
+        link.close("this node is the hub's own uplink");
+        return Err(SessionError::NotHome);
     }
     // The configuration and the topology record may name one hub differently. A second hello would make
     // the hub drop the first session, with its open calls.
-    let (connected, hub) = (&config.published.connected_hubs, link.peer().clone());
+    let connected = &node.connected_hubs;
     if !connected.send_if_modified(|hubs| hubs.insert(hub.clone())) {
         link.close("this node is already connected under another address");
-        report.tell(HubSays::Parked).await;
-        let _ = connected
-            .subscribe()
-            .wait_for(|hubs| !hubs.contains(&hub))
-            .await;
-        return Err(Ended::Duplicate);
+        report(HubEvent::Parked).await;
+        let mut changes = connected.subscribe();
+        let _ = changes.wait_for(|hubs| !hubs.contains(hub)).await;
+        return Err(SessionError::Duplicate);
     }
-    let _connected = ConnectedHub(&config.published, hub);
-    let Opened {
-        mut send,
-        mut recv,
-        welcome,
-    } = match hello(config, &link).await? {
-        HelloReply::Welcome(opened) => opened,
-        HelloReply::NotHome(send, recv) => {
-            if config.is_home() {
-                report.tell(HubSays::Parked).await;
-                poll_standby(config, &link, send, recv).await?;
-            }
-            link.close("this node looks for the hub that leads");
-            return Err(Ended::NotHome);
+    let _connected = ConnectedHub(connected, hub);
+    let mut control = open_control(node, &link).await?;
+    let Some(welcome) = hello(node, &mut control, WELCOME_TIMEOUT).await? else {
+        // The home keeps polling the standbys' hubs. That is how it detects a failover after a partition.
+        if is_home(node) {
+            report(HubEvent::Parked).await;
         }
+        while is_home(node) {
+            sleep(STANDBY_REDIAL_DELAY).await;
+            hello(node, &mut control, DIAL_TIMEOUT).await?;
+        }
+        link.close("this node needs the leading hub");
+        return Err(SessionError::NotHome);
     };
-    // Subscribed before the comparison, so that the hub receives every later epoch.
-    let mut news = News::new(config, link.peer().clone());
-    if Epoch::new(welcome.epoch) < config.topologies.epoch() {
-        // It has not heard; our hello has told it.
-        link.close("a later epoch of the home has begun");
-        return Err(Ended::NotHome);
+    let epoch = Epoch::new(welcome.epoch);
+    if epoch < node.local.newest_epoch() {
+        link.close("a newer epoch exists");
+        return Err(SessionError::NotHome);
     }
-    config.relay.set_cluster_id_if_empty(ClusterId(welcome.cluster_id));
-    let (complain, mut complaints) = mpsc::channel(COMPLAINTS_MAX);
-    let mut beats = config.beats(&link);
-    let knows = Epoch::new(welcome.epoch);
-    report
-        .tell(HubSays::Up {
-            link: link.clone(),
-            knows,
-            complain,
-        })
-        .await;
-    let mut prompt = Prompt::new(config);
+    node.local.relay().set_cluster_id_if_empty(ClusterId(welcome.cluster_id));
+    let _serving = serve_in_background(node, &link);
+    report(HubEvent::Up(link.clone(), epoch)).await;
+    Ok(run_hub_session(node, id, control, complaints).await?)
+}
+
+async fn run_hub_session(
+    node: &NodeState,
+    id: TaskId,
+    mut control: ControlStream<'_>,
+    mut complaints: watch::Receiver<Term>,
+) -> Result<Infallible, StreamError> {
+    let report = |event| node.report(Report::Hub(id, event));
+    let components = &node.components;
+    let mut mirror_advanced = components.mirror_advanced.subscribe();
+    let mut next_mirror_report = Instant::now();
     let (mut advertised, mut gateways) = (false, None);
-    let mut ticks = ticks();
     loop {
         tokio::select! {
-            message = recv.message::<Control>() => match message?.body {
-                Some(Body::Assigned(assigned)) => {
-                    report.tell(HubSays::Assigned(assigned.into())).await;
+            event = control.next() => match event? {
+                ControlEvent::Message(ControlBody::Assigned(assigned)) => {
+                    report(HubEvent::Assigned(assigned.into())).await;
                 }
-                Some(Body::TopologyUpdate(told)) => {
-                    if let Some(epoch) = news.heard(config, told.topology) {
-                        report.tell(HubSays::Knows(epoch)).await;
+                ControlEvent::Message(ControlBody::Gateways(list)) => gateways = Some(list.gateways),
+                ControlEvent::Message(ControlBody::Moved(moved)) => {
+                    if let Some(epoch) = control.receive_topology(&moved.topology) {
+                        report(HubEvent::Epoch(epoch)).await;
+                    }
+                    report(HubEvent::Moved { forwards: moved.forwards }).await;
+                }
+                ControlEvent::Message(_) => {}
+                ControlEvent::Heartbeat(beat) => report(HubEvent::Heartbeat { head: beat.revision() }).await,
+                ControlEvent::PeerEpoch(epoch) => report(HubEvent::Epoch(epoch)).await,
+                ControlEvent::Outgoing(body) => control.send(body).await?,
+                ControlEvent::Tick => {
+                    control.send_heartbeat(node.term(), components.mirror.get());
+                    if !advertised && let Some(gateway) = components.gateway.get() {
+                        advertised = true;
+                        control.send(ControlBody::Advertise(gateway.clone())).await?;
+                    }
+                    if let Some(list) = gateways.take_if(|_| node.links.is_current(control.link)) {
+                        node.view.lock().gateways = list;
                     }
                 }
-                Some(Body::Gateways(list)) => gateways = Some(list.gateways),
-                Some(Body::Moved(moved)) => {
-                    let forwards = moved.forwards;
-                    if let Some(epoch) = news.heard(config, moved.topology) {
-                        report.tell(HubSays::Knows(epoch)).await;
-                    }
-                    report.tell(HubSays::Moved { forwards }).await;
-                }
-                _ => {}
             },
-            told = news.next() => if let Some(told) = told {
-                send.message(&told).await?;
-            },
-            () = prompt.next() => beats.send(config.term()),
-            beat = beats.recv() => {
-                let head = position(beat?.at);
-                report.tell(HubSays::Heard { head }).await;
+            Ok(()) = sleep_until(next_mirror_report).then(|()| mirror_advanced.changed()) => {
+                next_mirror_report = Instant::now() + MIRROR_REPORT_INTERVAL;
+                control.send_heartbeat(node.term(), components.mirror.get());
             }
-            Some(term) = complaints.recv() => send.message(&complaint(term)).await?,
-            _ = ticks.tick() => {
-                beats.send(config.term());
-                let published = &config.published;
-                if !advertised && let Some(own) = published.advertised.get() {
-                    advertised = true;
-                    send.message(&Control::from(Body::Advertise(own.clone()))).await?;
-                }
-                if let Some(list) = gateways.take_if(|_| published.is_current(&link)) {
-                    published.gateways.send_replace(list);
-                }
+            Ok(()) = complaints.changed() => {
+                let term = complaints.borrow().get();
+                let reason = "the delegate does not deliver the log".to_owned();
+                control.send(ControlBody::Complaint(Complaint { term, reason })).await?;
             }
         }
     }
 }
 
 /// Removes a hub from the connected ones when its session ends.
-struct ConnectedHub<'a>(&'a Published, NodeName);
+struct ConnectedHub<'a>(&'a watch::Sender<BTreeSet<NodeName>>, &'a NodeName);
 
 impl Drop for ConnectedHub<'_> {
     fn drop(&mut self) {
-        self.0
-            .connected_hubs
-            .send_if_modified(|hubs| hubs.remove(&self.1));
+        self.0.send_if_modified(|hubs| hubs.remove(self.1));
     }
 }
 
-/// Dials the region's delegate and speaks with it until either ends it.
-pub(super) async fn with_delegate(
-    config: SessionConfig,
-    endpoint: Arc<Endpoint>,
-    name: NodeName,
-    address: String,
-    report: Reporter<DelegateSays>,
-) {
-    let ended = speak_with_delegate(&config, &endpoint, &name, &address, &report).await;
-    let Err(reason) = ended;
-    report.tell(DelegateSays::Down(reason.to_string())).await;
+/// Whether this process's own hub is the home, and is not handing it over.
+fn is_home(node: &NodeState) -> bool {
+    let is_own = |record: &Topology| node.is_hub_of(&record.home) && node.is_hub_of(next_home(record));
+    node.local.topology.borrow().as_ref().is_some_and(is_own)
 }
 
-async fn speak_with_delegate(
-    config: &SessionConfig,
-    endpoint: &Endpoint,
+/// Connects to the region's delegate and runs the session until it fails.
+pub(super) async fn with_delegate(
+    node: &Arc<NodeState>,
+    id: TaskId,
     name: &NodeName,
     address: &str,
-    report: &Reporter<DelegateSays>,
-) -> Result<Infallible, Ended> {
+) -> Result<Infallible, SessionError> {
+    let endpoint = &node.local.endpoint;
     let link = endpoint.connect_node(address, name).await?;
     if !endpoint.identity().may_follow(link.peer_identity()) {
-        return Err(Ended::UntrustedDelegate);
+        return Err(SessionError::UntrustedDelegate);
     }
-    let HelloReply::Welcome(Opened {
-        mut send, mut recv, ..
-    }) = hello(config, &link).await?
-    else {
-        return Err(Ended::NotHome);
-    };
-    let mut beats = config.beats(&link);
-    let mut seen = config.published.seen.subscribe();
-    let mut told = config.term().get();
-    let mut news = News::new(config, link.peer().clone());
-    report.tell(DelegateSays::Up(link)).await;
-    let mut ticks = ticks();
+    let mut control = open_control(node, &link).await?;
+    let welcome = hello(node, &mut control, WELCOME_TIMEOUT).await?;
+    welcome.ok_or(SessionError::NotHome)?;
+    let _serving = serve_in_background(node, &link);
+    node.report(Report::Delegate(id, DelegateEvent::Up(link.clone()))).await;
+    Ok(run_peer_session(node, control, Some(id)).await?)
+}
+
+/// Runs either end of a session within the region. `delegate` is set at the member's end.
+///
+/// Both ends send their assignments, so that a node without a hub still finds the current delegate.
+async fn run_peer_session(
+    node: &NodeState,
+    mut control: ControlStream<'_>,
+    delegate: Option<TaskId>,
+) -> Result<Infallible, StreamError> {
+    let mut assignment = node.assignment.subscribe();
+    if delegate.is_none() {
+        assignment.mark_changed();
+    }
     loop {
         tokio::select! {
-            message = recv.message::<Control>() => match message?.body {
-                Some(Body::Assigned(assigned)) => {
-                    report.tell(DelegateSays::Told(assigned.into())).await;
+            event = control.next() => match event? {
+                ControlEvent::Message(ControlBody::Assigned(assigned)) => {
+                    node.report(Report::Gossip(assigned.into())).await;
                 }
-                Some(Body::TopologyUpdate(told)) => {
-                    news.heard(config, told.topology);
-                }
-                _ => {}
+                ControlEvent::Heartbeat(heartbeat) => if let Some(id) = delegate {
+                    node.report(Report::Delegate(id, DelegateEvent::Heartbeat(heartbeat))).await;
+                },
+                ControlEvent::Message(_) | ControlEvent::PeerEpoch(_) => {}
+                ControlEvent::Outgoing(body) => control.send(body).await?,
+                ControlEvent::Tick => control.send_heartbeat(node.term(), None),
             },
-            told = news.next() => if let Some(told) = told {
-                send.message(&told).await?;
-            },
-            beat = beats.recv() => {
-                let beat = beat?;
-                let (position, received) = (position(beat.at), beat.received);
-                report.tell(DelegateSays::Heard { position, received }).await;
-            }
-            changed = seen.changed() => {
-                if changed.is_err() {
-                    return Err(StreamError::Ended.into());
-                }
-                // A delegate that is cut off from its hub hears from its members who took over.
-                let assigned = seen.borrow_and_update().assignment.as_ref().map(Assigned::from);
-                if let Some(assigned) = assigned && assigned.term > told {
-                    told = assigned.term;
-                    send.message(&Control::from(Body::Assigned(assigned))).await?;
+            Ok(()) = assignment.changed() => {
+                let assigned = assignment.borrow_and_update().as_ref().map(Assigned::from);
+                if let Some(assigned) = assigned {
+                    control.send(ControlBody::Assigned(assigned)).await?;
                 }
             }
-            _ = ticks.tick() => beats.send(config.term()),
         }
     }
 }
 
-/// Exchanges topology records with a standby's hub while this process is the home. This is how a home
-/// that was cut off finds out about a failover.
-async fn poll_standby(
-    config: &SessionConfig,
-    link: &Link,
-    mut send: SendStream,
-    mut recv: RecvStream,
-) -> Result<(), Ended> {
-    while config.is_home() {
-        sleep(STANDBY_REDIAL_DELAY).await;
-        send.message(&Control::from(Body::Hello(config.hello())))
-            .await?;
-        let reply: Control = recv.message_within(DIAL_TIMEOUT).await?;
-        let Some(Body::Moved(moved)) = reply.body else {
-            break;
-        };
-        config.note_refusal(link, &moved);
-    }
-    Ok(())
+async fn open_control<'a>(node: &'a NodeState, link: &'a Link) -> Result<ControlStream<'a>, StreamError> {
+    let opening = async { Ok(link.open(StreamKind::Control).await?) };
+    let (send, recv) = StreamError::within(WELCOME_TIMEOUT, opening).await?;
+    Ok(ControlStream::new(&node.local, link, send, recv))
 }
 
-/// The peer's reply to a hello, with the control stream.
-enum HelloReply {
-    Welcome(Opened),
-    NotHome(SendStream, RecvStream),
-}
-
-async fn hello(config: &SessionConfig, link: &Link) -> Result<HelloReply, Ended> {
-    let opening = async {
-        let (mut send, mut recv): (SendStream, RecvStream) = link.open(StreamKind::Control).await?;
-        send.message(&Control::from(Body::Hello(config.hello())))
-            .await?;
-        loop {
-            match recv.message::<Control>().await?.body {
-                Some(Body::Welcome(welcome)) => {
-                    let told = config.topologies.receive(&welcome.topology, link.peer());
-                    // One of a home that has never moved goes by no record.
-                    if told.is_some() && welcome.epoch > 0 {
-                        config.published.has_answered(&link.peer().region);
-                    }
-                    return match welcome.protocol {
-                        PROTOCOL => Ok(HelloReply::Welcome(Opened {
-                            send,
-                            recv,
-                            welcome,
-                        })),
-                        theirs => Err(Ended::Protocol(theirs)),
-                    };
-                }
-                Some(Body::Moved(moved)) => {
-                    config.note_refusal(link, &moved);
-                    return Ok(HelloReply::NotHome(send, recv));
-                }
-                _ => {}
-            }
-        }
+/// Sends a hello and stores the record in the reply. Returns `None` if the peer is a hub that does not lead.
+async fn hello(
+    node: &NodeState,
+    control: &mut ControlStream<'_>,
+    limit: Duration,
+) -> Result<Option<Welcome>, SessionError> {
+    let local = &node.local;
+    let hello = Hello {
+        protocol: PROTOCOL,
+        name: Some(local.me.clone()),
+        relay: Some(node.address.clone()),
+        at: local.relay().at().map(Into::into),
+        instance: local.instance,
+        cluster_id: local.relay().cluster_id().0,
+        term: node.term().get(),
+        follows: node.delegate(),
+        topology: local.topology_bytes(),
     };
-    let opened = timeout(HELLO_DEADLINE, opening).await;
-    opened.map_err(|_| Ended::NoWelcome)?
-}
-
-impl SessionConfig {
-    /// Whether this process's own hub is the home, and is not handing it over.
-    fn is_home(&self) -> bool {
-        let known = self.published.own_hub.get().zip(self.topologies.newest());
-        known.is_some_and(|(own, record)| {
-            record.home == own.region && *next_home(&record) == own.region
-        })
+    StreamError::within(limit, control.send(ControlBody::Hello(hello))).await?;
+    let (topology, is_confirmed, welcome) = match control.recv(limit).await? {
+        // A hub in epoch zero has no record of its own.
+        ControlBody::Welcome(welcome) => (welcome.topology.clone(), welcome.epoch > 0, Some(welcome)),
+        ControlBody::Moved(moved) => (moved.topology, moved.is_confirmed, None),
+        _ => return Err(StreamError::Ended.into()),
+    };
+    if control.receive_topology(&topology).is_some() && is_confirmed {
+        let region = control.link.peer().region.clone();
+        node.confirmed_regions.send_if_modified(|regions| regions.insert(region));
     }
-
-    /// Stores the topology record from a hub that does not lead.
-    fn note_refusal(&self, link: &Link, moved: &Moved) {
-        let record = self.topologies.receive(&moved.topology, link.peer());
-        if record.is_some() && moved.is_confirmed {
-            self.published.has_answered(&link.peer().region);
-        }
-    }
-
-    fn hello(&self) -> Hello {
-        let at = self.relay.at();
-        let seen = self.published.seen.borrow();
-        let assignment = seen.assignment.as_ref();
-        Hello {
-            protocol: PROTOCOL,
-            name: Some((&self.me).into()),
-            relay: self.serves.clone(),
-            at: at.map(|at| LogPosition {
-                epoch: at.epoch.get(),
-                revision: at.revision.get(),
-            }),
-            instance: self.instance,
-            cluster_id: self.relay.cluster_id().0,
-            term: assignment.map_or(0, |assignment| assignment.term.get()),
-            follows: assignment
-                .and_then(Assignment::delegate_name)
-                .map(Into::into),
-            topology: self.topologies.bytes(),
-        }
-    }
-
-    fn beats(&self, link: &Link) -> Heartbeats {
-        let received = Arc::clone(&self.published.received);
-        let mirrored = Arc::clone(&self.published.mirrored);
-        let (relay, topologies) = (Arc::clone(&self.relay), Arc::clone(&self.topologies));
-        Heartbeats::new(link.clone(), relay, topologies, received).with_mirror(mirrored)
-    }
-
-    fn term(&self) -> Term {
-        let seen = self.published.seen.borrow();
-        seen.assignment.as_ref().map_or(Term::default(), |a| a.term)
+    match welcome {
+        Some(welcome) if welcome.protocol != PROTOCOL => Err(SessionError::Protocol(welcome.protocol)),
+        welcome => Ok(welcome),
     }
 }
 
-/// What the far end is told of the home, and has told.
-struct News {
-    newest: watch::Receiver<Option<Topology>>,
-    heard: Bytes,
-    peer: NodeName,
-}
-
-impl News {
-    /// The hello has told what is known so far.
-    fn new(config: &SessionConfig, peer: NodeName) -> Self {
-        let mut newest = config.topologies.subscribe();
-        newest.mark_unchanged();
-        Self {
-            newest,
-            heard: Bytes::new(),
-            peer,
+/// Accepts links from members. Nodes of other regions may only measure their RTT.
+pub(super) async fn accept_links(node: Arc<NodeState>) {
+    let (members, probes) = (LinkSlots::new(), LinkSlots::new());
+    let local = &node.local;
+    while let Some(link) = local.endpoint.accept().await {
+        match link.peer().region == local.me.region {
+            true => members.spawn(&local.tasks, link, |link| serve_link(node.clone(), link)),
+            false => probes.spawn(&local.tasks, link, reject_streams),
         }
-    }
-
-    /// The far end has told of this record: its epoch, if it is one.
-    fn heard(&mut self, config: &SessionConfig, topology: Bytes) -> Option<Epoch> {
-        let heard = config.topologies.receive(&topology, &self.peer)?;
-        self.heard = topology;
-        Some(heard.epoch())
-    }
-
-    /// What the far end is to be told, if anything, once there is a newer record. Cancel-safe.
-    async fn next(&mut self) -> Option<Control> {
-        if self.newest.changed().await.is_err() {
-            return std::future::pending().await;
-        }
-        let topology = self.newest.borrow_and_update().as_ref().map(written)?;
-        let is_echo = topology == self.heard;
-        (!is_echo).then(|| Body::TopologyUpdate(TopologyUpdate { topology }).into())
     }
 }
 
-/// Heartbeats between the regular ones, when the mirror of this process has moved on.
-struct Prompt {
-    moved: watch::Receiver<()>,
-    is_due: bool,
-    earliest: Instant,
+async fn reject_streams(link: Link) {
+    if link.accept().await.is_some() {
+        tracing::warn!(node = %link.peer(), address = %link.remote_address(), "request from another region rejected");
+        link.close("this node only serves its own region. Connect to a hub.");
+    }
 }
 
-impl Prompt {
-    fn new(config: &SessionConfig) -> Self {
-        Self {
-            moved: config.published.mirror_moved.subscribe(),
-            is_due: false,
-            earliest: Instant::now(),
-        }
-    }
+/// Serves the peer's requests on an outgoing link until the guard is dropped.
+fn serve_in_background(node: &Arc<NodeState>, link: &Link) -> DropGuard {
+    task::spawn_guarded(&node.local.tasks, "link", serve_link(node.clone(), link.clone()))
+}
 
-    /// Waits until one is due. Cancel-safe.
-    async fn next(&mut self) {
-        if !self.is_due {
-            if self.moved.changed().await.is_err() {
-                return std::future::pending().await;
+async fn serve_link(node: Arc<NodeState>, link: Link) {
+    let handler = |accepted| serve_stream(node.clone(), link.clone(), accepted);
+    node.local.serve_link(&link, handler).await;
+}
+
+async fn serve_stream(node: Arc<NodeState>, link: Link, accepted: Accepted) -> Result<(), StreamError> {
+    match accepted {
+        (StreamKind::Control, send, recv) => {
+            let mut control = ControlStream::new(&node.local, &link, send, recv);
+            if let ControlBody::Hello(hello) = control.recv(REQUEST_TIMEOUT).await? {
+                control.receive_topology(&hello.topology);
+                control.welcome(node.local.relay().epoch()).await?;
+                run_peer_session(&node, control, None).await?;
             }
-            self.is_due = true;
+            Ok(())
         }
-        sleep_until(self.earliest).await;
-        self.is_due = false;
-        self.earliest = Instant::now() + PROMPT_PACE;
+        (StreamKind::RegionReadIndex, ..) => serve_call(accepted, &*node.home, &node.home.region_index).await,
+        // Only hubs serve other calls. Dropping the stream rejects it.
+        _ => Ok(()),
     }
-}
-
-fn complaint(term: Term) -> Control {
-    Body::Complaint(Complaint {
-        term: term.get(),
-        reason: "the delegate brings no log".to_owned(),
-    })
-    .into()
-}
-
-fn position(at: Option<LogPosition>) -> Revision {
-    at.map_or(Revision::ZERO, |at| Revision::new(at.revision))
-}
-
-fn ticks() -> Interval {
-    let mut ticks = interval(HEARTBEAT_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    ticks
 }

@@ -1,93 +1,121 @@
-//! What came before the window, coded for one reader: from the replica's history, and at a hub from
-//! the home's.
-//!
-//! Invariant: batches are contiguous from the revision asked for; the end, or an error, comes only
-//! between batches.
+//! Compresses history for a single subscriber until it can join the window.
 
+use std::time::{Duration, Instant};
+
+use ::metrics::counter;
 use futures_util::StreamExt;
 use meridian_keyspace::{Commit, Revision};
-use meridian_revlog::{Batch, Commits, Encoder, GroupId, LogError, batch_commits};
+use meridian_revlog::{Batch, Commits, Encoder, LogError, batch_commits};
+use tokio::time::timeout;
 
-use super::LogServer;
-use crate::{metrics, relay::READABLE_BYTES_MAX, replica};
+use super::{LogServer, REPLICA_POLL_INTERVAL};
+use crate::{
+    metrics,
+    relay::{READABLE_BYTES_MAX, new_encoder, unavailable},
+};
 
-/// Reads on from one revision, which the window does not reach back to.
+/// If the replica delivers nothing for this long, the subscriber reads the window instead.
+const STALL_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Limits the rounds (up to 1 MiB each) spent on revisions that the window also has. On a busy log the
+/// subscriber might never reach the end.
+pub(super) const ROUNDS_MAX: u32 = 64;
+
+/// Reads from the replica's history, or at a hub from etcd's.
 pub(super) struct History<'s> {
     server: &'s LogServer,
     encoder: Encoder,
-    from: Revision,
-    home: Option<Commits>,
+    next: Revision,
+    from_home: Option<Commits>,
+    stalled_since: Option<Instant>,
+    rounds: u32,
 }
 
 impl<'s> History<'s> {
     pub(super) fn new(server: &'s LogServer, from: Revision) -> Self {
-        // Groups that are made for one reader have a number of their own.
-        let group = GroupId::new(fastrand::u64(..));
         Self {
             server,
-            encoder: Encoder::new(server.encoder(), group),
-            from,
-            home: None,
+            encoder: new_encoder(server.relay.epoch()),
+            next: from,
+            from_home: None,
+            stalled_since: None,
+            rounds: 0,
         }
     }
 
-    /// The next batches; none when there is nothing after them here yet.
+    /// Returns the next batches. If there are none yet, waits briefly and returns an empty list.
     pub(super) async fn next(&mut self) -> Result<Vec<Batch>, LogError> {
-        if self.home.is_none()
-            && let Some(replica) = self.server.replica.replica()
-            && self.server.relay.at().is_some()
-            && let Some(commits) = replica::history(&replica, self.from)
-        {
-            metrics::history_from("replica");
-            return self.encode(&commits);
+        let mut changes = self.server.relay.changes();
+        let commits = self.read().await?;
+        let batches = self.encode(&commits)?;
+        if batches.is_empty() {
+            let _ = timeout(REPLICA_POLL_INTERVAL, changes.changed()).await;
+            self.stalled_since.get_or_insert_with(Instant::now);
+        } else {
+            self.stalled_since = None;
         }
-        let Some(home) = &self.server.home else {
-            // The home may have it still, which only a hub can tell.
-            return Err(LogError::Unavailable(format!(
-                "revision {} is not here any more; ask a hub",
-                self.from
-            )));
-        };
-        let commits = match &mut self.home {
-            Some(commits) => commits,
-            none => {
-                metrics::history_from("home");
-                none.insert(home.follow(self.from, None).await?)
+        Ok(batches)
+    }
+
+    /// Whether to read the window from the start of a group instead. Call once per round.
+    pub(super) fn should_give_up(&mut self, next: Revision) -> bool {
+        if self.server.relay.seek(next, None).is_err() {
+            return false;
+        }
+        match self.stalled_since {
+            Some(since) => since.elapsed() >= STALL_TIMEOUT,
+            None => {
+                self.rounds += 1;
+                self.rounds >= ROUNDS_MAX
             }
-        };
-        match commits.next().await {
-            Some(commits) => {
-                let commits = commits?;
-                self.encode(&commits)
-            }
-            None => Err(LogError::Unavailable("the home's log ended".to_owned())),
         }
     }
 
-    /// Codes what is due of these commits as batches of a bounded size. What no reader would take
-    /// counts as gone, once it is next.
+    async fn read(&mut self) -> Result<Vec<Commit>, LogError> {
+        if self.from_home.is_none()
+            && let Some(commits) = replica_history(self.server, self.next)
+        {
+            counter!(metrics::HISTORY_READS, "from" => "replica").increment(1);
+            return Ok(commits);
+        }
+        let commits = match (&mut self.from_home, &self.server.home) {
+            (Some(commits), _) => commits,
+            (none, Some(home)) => {
+                counter!(metrics::HISTORY_READS, "from" => "home").increment(1);
+                none.insert(home.follow(self.next, None).await?)
+            }
+            // Not `Compacted`, because etcd may still have the revision.
+            (None, None) => return Err(unavailable("only a hub can serve this revision")),
+        };
+        commits.next().await.ok_or_else(|| unavailable("the home's log ended"))?
+    }
+
+    /// An oversized revision is reported as compacted, after all earlier ones have been returned.
     fn encode(&mut self, commits: &[Commit]) -> Result<Vec<Batch>, LogError> {
-        let mut fresh = &commits[commits.partition_point(|commit| commit.revision < self.from)..];
+        let mut commits = &commits[commits.partition_point(|commit| commit.revision < self.next)..];
         let mut batches = Vec::new();
-        while !fresh.is_empty() {
-            let (next, rest) = fresh.split_at(batch_commits(fresh));
+        while !commits.is_empty() {
+            let (next, rest) = commits.split_at(batch_commits(commits));
             let batch = self.encoder.encode(next);
             if batch.raw_len() > READABLE_BYTES_MAX {
-                self.encoder.restart();
                 if batches.is_empty() {
                     let compacted = batch.last();
                     return Err(LogError::Compacted { compacted });
                 }
+                // The next round must read this revision again.
+                self.encoder.restart();
+                self.from_home = None;
                 break;
             }
-            self.from = batch.last().next();
+            self.next = batch.last().next();
             batches.push(batch);
-            fresh = rest;
-        }
-        if !fresh.is_empty() {
-            // The home's stream has brought what was left out; it would not bring it again.
-            self.home = None;
+            commits = rest;
         }
         Ok(batches)
     }
+}
+
+pub(super) fn replica_history(server: &LogServer, from: Revision) -> Option<Vec<Commit>> {
+    server.relay.at()?;
+    crate::replica::history(&*server.replica.replica()?, from)
 }

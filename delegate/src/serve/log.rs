@@ -1,369 +1,292 @@
-//! One subscription to the log.
+//! Serves one log subscription.
 
-use std::{sync::Arc, time::Duration};
+use std::{convert::Infallible, fmt::Debug, sync::atomic::Ordering, time::Duration};
 
-use bytes::Bytes;
-use meridian_keyspace::{Fingerprint, KeyScope, Revision, SharedKeyspace};
-use meridian_revlog::{BatchError, Epoch, LogError, GroupId, Position, SeekError};
-use tokio::{sync::watch, time::timeout};
+use ::metrics::counter;
+use meridian_keyspace::{Fingerprint, KeyScope, Revision};
+use meridian_revlog::{BatchError, Epoch, GroupId, LogError, Position, SeekError};
+use tokio::time::timeout;
 
 use super::{
-    CATCH_UP_TIMEOUT, Gate, REQUEST_TIMEOUT, LogServer, Subscription, chase::Chase, history::History,
+    LogServer, REQUEST_TIMEOUT,
+    history::{History, replica_history},
     redact::Redactor,
 };
 use crate::{
     link::{
         RecvStream, SendStream, StreamError,
-        wire::{LogReply, Rejection, Subscribe, Subscribed, Why},
+        wire::{LogReply, RejectReason, Rejection, Subscribe, Subscribed},
     },
-    machine::Term,
     metrics,
-    relay::{Generation, CursorError, ClusterId, ReadCursor},
-    replica,
+    relay::{ClusterId, CursorError, Generation, ReadCursor},
 };
 
-/// Coded bytes handed to the transport at a time; it holds the next of them while the first are on
-/// their way, so this is also what a batch that arrives now may wait behind, beyond flow control.
+/// Compressed bytes per write.
 const STEP_BYTES: usize = 256 << 10;
 
-/// How long the home may take to open its history: less than a subscriber waits for the answer (3 s).
+/// Shorter than the 3 s that a subscriber waits for the reply.
 const HISTORY_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// Why a subscription ended here.
+/// Why a subscription ended.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SubscriptionError {
-    /// The stream or its link.
     #[error(transparent)]
     Stream(#[from] StreamError),
-    /// It was told to go elsewhere.
-    #[error("refused: {0:?}")]
-    Refused(Why),
-    /// The subscriber's assignment is no longer held here.
-    #[error("this node is not the region's delegate any more")]
+    #[error("rejected: {0}")]
+    Rejected(&'static str),
+    #[error("this node no longer serves the log")]
     GateClosed,
-    /// What it needs next is gone.
-    #[error("the reader has fallen behind all history: {0}")]
-    Lost(LogError),
-    /// What it needs next is not of the log that it was accepted for.
-    #[error("the log here has begun anew")]
+    #[error("the subscriber has fallen behind all history: {0}")]
+    Lost(#[from] LogError),
+    #[error("the log was reset")]
     Reset,
-    /// A batch could not be decoded for a restricted subscriber.
     #[error(transparent)]
     Corrupt(#[from] BatchError),
 }
 
-/// What is asked for.
-struct Request {
-    from: Revision,
-    have: Option<(GroupId, u32)>,
-    term: Term,
-    /// What was judged; another is judged anew.
-    generation: Generation,
-}
-
-/// Serves one subscription until either side ends it. Only keys in `scope` are sent.
-pub(crate) async fn log(
+/// Serves a subscription until either side ends it. Only keys in `scope` are sent.
+pub(crate) async fn serve_log(
     server: &LogServer,
     mut send: SendStream,
     mut recv: RecvStream,
     distance: &'static str,
     scope: &KeyScope,
-) -> Result<(), SubscriptionError> {
-    let mut subscribe: Subscribe = recv.message_within(REQUEST_TIMEOUT).await?;
+) -> Result<Infallible, SubscriptionError> {
+    let mut request: Subscribe = recv.message_within(REQUEST_TIMEOUT).await?;
     if scope.is_restricted() {
         // The redactor has to decode from the start of a compression group.
-        subscribe.have = None;
+        request.have = None;
         // The reply would confirm a guess about a key that the subscriber may not read.
-        subscribe
-            .last_write
-            .take_if(|write| !scope.contains(&write.key));
+        request.last_write.take_if(|write| !scope.contains(&write.key));
     }
     let admitted = tokio::select! {
-        admitted = admit(server, &subscribe) => admitted,
-        stopped = send.stopped() => return Err(SubscriptionError::Stream(stopped)),
+        admitted = admit(server, &request) => admitted,
+        error = send.stopped() => return Err(error.into()),
     };
-    let request = match admitted {
-        Ok(request) => request,
+    let generation = match admitted {
+        Ok(generation) => generation,
         Err(rejection) => {
-            let reason = rejection.why();
-            metrics::subscription_refused(reason.as_str_name());
-            send.message(&LogReply::refused(rejection)).await?;
-            send.finish();
-            return Err(SubscriptionError::Refused(reason));
+            let reason = rejection.reason().as_str_name();
+            counter!(metrics::SUBSCRIPTIONS_REJECTED, "reason" => reason).increment(1);
+            send.finish_with(&LogReply::new(Err(rejection))).await?;
+            return Err(SubscriptionError::Rejected(reason));
         }
     };
-    let _open = Subscription::opened(&server.served, distance, subscribe.bypass);
-    send.message(&LogReply::subscribed(subscribed(server)))
-        .await?;
-    let mut gate = server.gate.clone();
-    let stopped = send.stopped();
-    let ended = tokio::select! {
-        ended = deliver(server, &mut send, &request, scope) => ended,
-        stopped = stopped => Err(SubscriptionError::Stream(stopped)),
-        () = gate_closed(&mut gate, request.term) => Err(SubscriptionError::GateClosed),
-    };
-    if let Err(SubscriptionError::Lost(_) | SubscriptionError::Reset) = &ended {
-        // What was sent is whole, and is to arrive: the reader comes again for what is behind it.
-        send.finish();
-    }
-    ended
-}
-
-/// Waits until whoever holds `term` may not be served any more.
-async fn gate_closed(gate: &mut watch::Receiver<Gate>, term: Term) {
-    if gate.wait_for(|gate| !gate.admits(term)).await.is_err() {
-        // Nobody is left who could shut it: a hub's stays open.
-        std::future::pending().await
-    }
-}
-
-/// Whether it can be served from here.
-async fn admit(server: &LogServer, subscribe: &Subscribe) -> Result<Request, Rejection> {
-    let relay = &server.relay;
-    let mut request = Request {
-        from: Revision::new(subscribe.from),
-        have: subscribe
-            .have
-            .map(|have| (GroupId::new(have.group), have.batches)),
-        term: Term::new(subscribe.term),
-        generation: relay.generation(),
-    };
-    let gate: Gate = *server.gate.borrow();
-    if !gate.admits(request.term) {
-        return Err(Rejection::new(Why::NotServing));
-    }
-    if request.from <= Revision::ZERO {
-        // No revision at all: to a home it would mean "from now on".
-        return Err(Rejection::compacted(Revision::ZERO));
-    }
-    let mut changes = relay.changes();
-    let arrives = async {
-        loop {
-            let ahead = matches!(
-                relay.seek(request.from, request.have),
-                Err(SeekError::Ahead { .. } | SeekError::Unpositioned)
-            );
-            if !ahead || changes.changed().await.is_err() {
-                return;
-            }
-        }
-    };
-    let behind = timeout(CATCH_UP_TIMEOUT, arrives).await.is_err();
-    request.generation = relay.generation();
-    if !relay.cluster_id().matches(ClusterId(subscribe.cluster_id)) {
-        return Err(Rejection::new(Why::OtherCluster));
-    }
-    if let Some(at) = relay.at() {
-        let position = Position {
-            epoch: Epoch::new(subscribe.epoch),
-            revision: request.from.previous(),
-        };
-        // The older log is ours: the subscriber's is to stay as it is.
-        if position.epoch > at.epoch {
-            return Err(Rejection::new(Why::Behind));
-        }
-        if relay.divergence(position, at.epoch).is_some() {
-            return Err(Rejection::of_epoch(at.epoch));
-        }
-    }
-    if behind {
-        return Err(Rejection::new(Why::Behind));
-    }
-    // A subscriber that continues a group coded here has this history.
-    if relay.resume(request.from, request.have).is_none() {
-        check_history(server, subscribe).await?;
-    }
-    if let Err(SeekError::Before { first }) = relay.seek(request.from, request.have) {
-        // Whether the history before the window reaches back so far is found out now, so that the
-        // subscriber hears it as a refusal.
-        let mut history = History::new(server, request.from);
-        match timeout(HISTORY_TIMEOUT, history.next()).await {
-            Ok(Ok(_)) => {}
-            Ok(Err(LogError::Compacted { compacted })) => {
-                return Err(Rejection::compacted(compacted.max(first.previous())));
-            }
-            Ok(Err(
-                LogError::Diverged { .. } | LogError::Denied(_) | LogError::Unavailable(_),
-            ))
-            | Err(_) => {
-                return Err(Rejection::new(Why::Behind));
-            }
-        }
-    }
-    Ok(request)
-}
-
-/// Refuses a subscriber whose latest write is not in this log, as after a restore of the home.
-async fn check_history(server: &LogServer, subscribe: &Subscribe) -> Result<(), Rejection> {
-    let epoch = server.relay.epoch();
-    let write = subscribe.last_write.clone().map(Fingerprint::from);
-    // Logs of different epochs are compared by the topology record.
-    let Some(write) = write.filter(|_| subscribe.epoch == epoch.get()) else {
-        return Ok(());
-    };
-    let replica = server.replica.of_epoch(epoch);
-    let local = replica.and_then(|replica| replica.read(|keyspace| write.is_in(keyspace)));
-    let is_lost = match (local, &server.home) {
-        (Some(true), _) | (None, None) => false,
-        // Either side may be the outdated one. The subscriber turns to a hub, which can decide.
-        (Some(false), None) => return Err(Rejection::new(Why::Behind)),
-        (Some(false), Some(_)) => true,
-        (None, Some(home)) => match timeout(HISTORY_TIMEOUT, home.has_lost(&write)).await {
-            Ok(Ok(is_lost)) => is_lost,
-            Ok(Err(_)) | Err(_) => return Err(Rejection::new(Why::Behind)),
-        },
-    };
-    match is_lost {
-        true => Err(Rejection::new(Why::OtherCluster)),
-        false => Ok(()),
-    }
-}
-
-fn subscribed(server: &LogServer) -> Subscribed {
-    let position = server.relay.stats();
-    Subscribed {
+    let mut subscriber = Subscriber::new(server, &request, generation, distance);
+    let accepted = Subscribed {
         cluster_id: server.relay.cluster_id().0,
         epoch: server.relay.epoch().get(),
-        head: position.at.map_or(0, |at| at.revision.get()),
+        head: server.relay.revision().get(),
+    };
+    send.message(&LogReply::new(Ok(accepted))).await?;
+    let (mut gate, stopped) = (server.gate.subscribe(), send.stopped());
+    let error = tokio::select! {
+        Err(error) = subscriber.deliver(&mut send, group_of(&request), scope) => error,
+        error = stopped => error.into(),
+        _ = gate.wait_for(|gate| !gate.admits(request.term)) => SubscriptionError::GateClosed,
+    };
+    if let SubscriptionError::Lost(_) | SubscriptionError::Reset = error {
+        // The batches sent so far are valid, and a reset could discard them.
+        send.finish();
+    }
+    Err(error)
+}
+
+fn group_of(request: &Subscribe) -> Option<(GroupId, u32)> {
+    let have = request.have?;
+    Some((GroupId::new(have.group), have.batches))
+}
+
+/// Checks that this log continues the subscriber's. Returns the generation for which that holds.
+async fn admit(server: &LogServer, request: &Subscribe) -> Result<Generation, Rejection> {
+    let (relay, from, have) = (&server.relay, Revision::new(request.from), group_of(request));
+    if !server.gate.borrow().admits(request.term) {
+        return Err(RejectReason::NotServing.into());
+    }
+    if from <= Revision::ZERO {
+        // etcd would interpret this as "from now on".
+        return Err(RejectReason::Compacted.into());
+    }
+    let (epoch, revision) = (Epoch::new(request.epoch), from.previous());
+    let caught_up = server.catches_up_to(revision).await;
+    let generation = relay.generation();
+    if !relay.cluster_id().matches(ClusterId(request.cluster_id)) {
+        return Err(RejectReason::OtherCluster.into());
+    }
+    // A subscriber with a newer epoch must keep its log.
+    let at = relay.at().filter(|at| at.epoch >= epoch);
+    let current = at.ok_or(RejectReason::Behind)?.epoch;
+    if relay.divergence(Position { epoch, revision }, current).is_some() {
+        return Err(Rejection {
+            epoch: current.get(),
+            ..RejectReason::OtherEpoch.into()
+        });
+    }
+    if !caught_up {
+        return Err(RejectReason::Behind.into());
+    }
+    // A subscriber that continues one of our groups has this history. Logs of different epochs were compared
+    // above, by the topology record.
+    if let Some(write) = &request.last_write
+        && epoch == current
+        && relay.resume(from, have).is_none()
+    {
+        check_history(server, epoch, &write.clone().into()).await?;
+    }
+    let Err(SeekError::Before { first }) = relay.seek(from, have) else {
+        return Ok(generation);
+    };
+    // Probe history now, while a rejection can still be sent.
+    match timeout(HISTORY_TIMEOUT, History::new(server, from).next()).await {
+        Ok(Ok(_)) => Ok(generation),
+        Ok(Err(LogError::Compacted { compacted })) => Err(Rejection {
+            compacted: compacted.max(first.previous()).get(),
+            ..RejectReason::Compacted.into()
+        }),
+        _ => Err(RejectReason::Behind.into()),
+    }
+}
+
+/// Rejects a subscriber whose latest write is not in this log, as after a restore of the home.
+async fn check_history(server: &LogServer, epoch: Epoch, write: &Fingerprint) -> Result<(), RejectReason> {
+    let replica = server.replica.of_epoch(epoch);
+    let local = replica.and_then(|replica| replica.read(|keyspace| write.is_in(keyspace)));
+    match (local, &server.home) {
+        (Some(true), _) | (None, None) => Ok(()),
+        // Either side may be the outdated one. The subscriber turns to a hub, which can decide.
+        (Some(false), None) => Err(RejectReason::Behind),
+        (Some(false), Some(_)) => Err(RejectReason::OtherCluster),
+        (None, Some(home)) => match timeout(HISTORY_TIMEOUT, home.has_lost(write)).await {
+            Ok(Ok(false)) => Ok(()),
+            Ok(Ok(true)) => Err(RejectReason::OtherCluster),
+            Ok(Err(_)) | Err(_) => Err(RejectReason::Behind),
+        },
     }
 }
 
 /// Where the next batches come from.
 enum Tier<'s> {
     Window(ReadCursor),
-    /// The window's end, by a reader that can begin to decode only where a group begins.
+    /// The end of the window, waiting for a new compression group.
     Join(ReadCursor),
-    History(Chase<'s>),
+    History(History<'s>),
 }
 
-/// Sends the log from what is wanted on; ends only with an error.
-async fn deliver(
-    server: &LogServer,
-    send: &mut SendStream,
-    request: &Request,
-    scope: &KeyScope,
-) -> Result<(), SubscriptionError> {
-    let relay = &server.relay;
-    let mut changes = relay.changes();
-    let mut next = request.from;
-    let mut tier = choose_tier(server, request, next, request.have)?;
-    let mut batches = Vec::new();
-    let mut redactor =
-        (scope.is_restricted()).then(|| Redactor::new(scope.clone(), next, server.encoder()));
-    loop {
-        changes.mark_unchanged();
-        match &mut tier {
-            Tier::Window(cursor) | Tier::Join(cursor) => {
-                match relay.read(cursor, STEP_BYTES, &mut batches) {
-                    Ok(()) if batches.is_empty() => {
-                        if changes.changed().await.is_err() {
-                            return Ok(());
-                        }
-                        continue;
-                    }
+/// An accepted subscription, counted until dropped.
+struct Subscriber<'s> {
+    server: &'s LogServer,
+    generation: Generation,
+    next: Revision,
+    bypass: bool,
+}
+
+impl<'s> Subscriber<'s> {
+    fn new(server: &'s LogServer, request: &Subscribe, generation: Generation, distance: &'static str) -> Self {
+        let (next, bypass) = (Revision::new(request.from), request.bypass);
+        let kind = if bypass { "bypass" } else { "usual" };
+        counter!(metrics::SUBSCRIPTIONS_OPENED, "distance" => distance, "kind" => kind).increment(1);
+        server.subscribers.fetch_add(1, Ordering::Relaxed);
+        server.bypassing.fetch_add(bypass.into(), Ordering::Relaxed);
+        Self { server, generation, next, bypass }
+    }
+
+    async fn deliver(
+        &mut self,
+        send: &mut SendStream,
+        have: Option<(GroupId, u32)>,
+        scope: &KeyScope,
+    ) -> Result<Infallible, SubscriptionError> {
+        let relay = &self.server.relay;
+        let mut changes = relay.changes();
+        let mut tier = self.choose_tier(have)?;
+        let mut redactor = scope.is_restricted().then(|| Redactor::new(scope.clone(), self.next, relay.epoch()));
+        let mut batches = Vec::new();
+        loop {
+            changes.mark_unchanged();
+            batches.clear();
+            match &mut tier {
+                Tier::History(history) => batches = history.next().await?,
+                Tier::Window(cursor) | Tier::Join(cursor) => match relay.read(cursor, STEP_BYTES, &mut batches) {
                     Ok(()) => {}
+                    Err(CursorError::Reset) => return Err(SubscriptionError::Reset),
                     Err(CursorError::Evicted) => {
-                        tier = self::choose_tier(server, request, next, None)?;
+                        tier = self.choose_tier(None)?;
                         continue;
                     }
-                    Err(CursorError::Reset) => return Err(SubscriptionError::Reset),
+                },
+            }
+            if relay.generation() != self.generation {
+                return Err(SubscriptionError::Reset);
+            }
+            match (&tier, batches.first()) {
+                (Tier::Window(_) | Tier::Join(_), None) => {
+                    let _ = changes.changed().await;
+                    continue;
+                }
+                // The pump was already encoding this batch when the new group was requested.
+                (Tier::Join(_), Some(first)) if first.start().is_none() => {
+                    tier = self.seek(None)?;
+                    continue;
+                }
+                (Tier::Join(cursor), Some(_)) => tier = Tier::Window(cursor.clone()),
+                _ => {}
+            }
+            if let Some(last) = batches.last() {
+                self.next = self.next.max(last.last().next());
+            }
+            if let Some(redactor) = &mut redactor {
+                let redacted = batches.iter().filter_map(|batch| redactor.redact(batch).transpose());
+                batches = redacted.collect::<Result<_, _>>()?;
+            }
+            let mut chunks: Vec<_> = batches.iter().map(|batch| batch.frame().clone()).collect();
+            send.chunks(&mut chunks).await?;
+            if let Tier::History(history) = &mut tier {
+                if let Some(window) = self.enter_window() {
+                    tier = window;
+                } else if history.should_give_up(self.next) {
+                    tier = self.seek(None)?;
                 }
             }
-            Tier::History(history) => {
-                batches = history.next(&mut changes).await.map_err(SubscriptionError::Lost)?;
-            }
         }
-        if relay.generation() != request.generation {
-            return Err(SubscriptionError::Reset);
+    }
+
+    fn choose_tier(&self, have: Option<(GroupId, u32)>) -> Result<Tier<'s>, SubscriptionError> {
+        let resumed = self.server.relay.resume(self.next, have).map(Tier::Window);
+        if let Some(tier) = resumed.or_else(|| self.enter_window()) {
+            return Ok(tier);
         }
-        if let Tier::Join(joined) = &tier {
-            let begins = batches.first().is_some_and(|first| first.start().is_some());
-            let joined = joined.clone();
-            if !begins {
-                // It was being coded while the wish was made: send the group from its start.
-                batches.clear();
-                tier = from_group_start(server, request, next, None)?;
-                continue;
-            }
-            tier = Tier::Window(joined);
+        // The start of the current group can be megabytes back, which takes minutes on a lossy WAN.
+        match replica_history(self.server, self.next) {
+            Some(_) => Ok(Tier::History(History::new(self.server, self.next))),
+            None => self.seek(have),
         }
-        if let Some(last) = batches.last() {
-            next = next.max(last.last().next());
+    }
+
+    /// A hub lets subscribers join only at the end, where it can start a group. A delegate cannot start groups,
+    /// and sends the current one from its beginning.
+    fn enter_window(&self) -> Option<Tier<'s>> {
+        let relay = &self.server.relay;
+        match self.server.home {
+            Some(_) => relay.join(self.next).map(Tier::Join),
+            None => relay.seek(self.next, None).ok().map(Tier::Window),
         }
-        if let Some(redactor) = &mut redactor {
-            let redacted = batches
-                .iter()
-                .filter_map(|batch| redactor.redact(batch).transpose());
-            batches = redacted.collect::<Result<_, _>>()?;
-        }
-        let mut chunks: Vec<Bytes> = batches
-            .drain(..)
-            .map(|batch| batch.frame().clone())
-            .collect();
-        send.chunks(&mut chunks).await?;
-        if let Tier::History(history) = &mut tier {
-            if let Some(cursor) = enter_window(server, request, next) {
-                tier = cursor?;
-            } else if history.should_give_up(next) {
-                tier = from_group_start(server, request, next, None)?;
-            }
+    }
+
+    /// Reads the window from the start of a group, or history if the window starts too late.
+    fn seek(&self, have: Option<(GroupId, u32)>) -> Result<Tier<'s>, SubscriptionError> {
+        match self.server.relay.seek(self.next, have) {
+            Ok(cursor) => Ok(Tier::Window(cursor)),
+            Err(SeekError::Before { .. }) => Ok(Tier::History(History::new(self.server, self.next))),
+            Err(SeekError::Unpositioned | SeekError::Ahead { .. }) => Err(SubscriptionError::Reset),
         }
     }
 }
 
-/// Where a reader that holds all before `due`, and of no group here, goes on; history if nothing
-/// else.
-fn choose_tier<'s>(
-    server: &'s LogServer,
-    request: &Request,
-    next: Revision,
-    have: Option<(GroupId, u32)>,
-) -> Result<Tier<'s>, SubscriptionError> {
-    let relay = &server.relay;
-    if let Some(cursor) = relay.resume(next, have)
-        && cursor.generation() == request.generation
-    {
-        return Ok(Tier::Window(cursor));
-    }
-    if let Some(cursor) = enter_window(server, request, next) {
-        return cursor;
-    }
-    // A group that is under way may be megabytes, which a bad way carries in minutes. What is
-    // missing from it to its end is coded anew for this reader, from where it stands.
-    let reaches = |replica: &Arc<SharedKeyspace>| replica::history(replica, next).is_some();
-    match relay.at().is_some() && server.replica.replica().as_ref().is_some_and(reaches) {
-        true => Ok(Tier::History(Chase::new(server, next))),
-        false => from_group_start(server, request, next, have),
-    }
-}
-
-/// The way from history into the window, if it is open: where the log is coded, at its very end,
-/// for there a group can be made to begin; elsewhere wherever the window holds what is due.
-fn enter_window<'s>(
-    server: &'s LogServer,
-    request: &Request,
-    next: Revision,
-) -> Option<Result<Tier<'s>, SubscriptionError>> {
-    if server.home.is_none() {
-        let holds = server.relay.seek(next, None).is_ok();
-        return holds.then(|| from_group_start(server, request, next, None));
-    }
-    let cursor = server.relay.join(next)?;
-    Some(match cursor.generation() == request.generation {
-        true => Ok(Tier::Join(cursor)),
-        false => Err(SubscriptionError::Reset),
-    })
-}
-
-fn from_group_start<'s>(
-    server: &'s LogServer,
-    request: &Request,
-    next: Revision,
-    have: Option<(GroupId, u32)>,
-) -> Result<Tier<'s>, SubscriptionError> {
-    match server.relay.seek(next, have) {
-        Ok(cursor) if cursor.generation() == request.generation => Ok(Tier::Window(cursor)),
-        Ok(_) | Err(SeekError::Unpositioned | SeekError::Ahead { .. }) => Err(SubscriptionError::Reset),
-        Err(SeekError::Before { .. }) => Ok(Tier::History(Chase::new(server, next))),
+impl Drop for Subscriber<'_> {
+    fn drop(&mut self) {
+        metrics::count(metrics::SUBSCRIPTIONS_CLOSED);
+        let (server, bypass) = (self.server, self.bypass);
+        server.subscribers.fetch_sub(1, Ordering::Relaxed);
+        server.bypassing.fetch_sub(bypass.into(), Ordering::Relaxed);
     }
 }

@@ -1,7 +1,9 @@
 //! Removes from the log the keys that a subscriber's certificate does not allow.
 
 use meridian_keyspace::{KeyScope, Record, Revision};
-use meridian_revlog::{Batch, BatchError, Decoder, Encoder, EncoderConfig, GroupId};
+use meridian_revlog::{Batch, BatchError, Decoder, Encoder, Epoch};
+
+use crate::relay::new_encoder;
 
 /// Revisions are contiguous and never empty, so a revision with no visible change is sent as a
 /// deletion of this key, which does not exist.
@@ -21,11 +23,11 @@ pub(super) struct Redactor {
 }
 
 impl Redactor {
-    pub(super) fn new(scope: KeyScope, from: Revision, config: EncoderConfig) -> Self {
+    pub(super) fn new(scope: KeyScope, from: Revision, epoch: Epoch) -> Self {
         Self {
             scope,
             decoder: Decoder::new(),
-            encoder: Encoder::new(config, GroupId::new(fastrand::u64(..))),
+            encoder: new_encoder(epoch),
             next: from,
         }
     }
@@ -48,10 +50,8 @@ impl Redactor {
                     .push(Record::tombstone(PLACEHOLDER, commit.revision));
             }
         }
-        let mut config = *self.encoder.config();
-        if config.epoch != batch.epoch() {
-            config.epoch = batch.epoch();
-            self.encoder = Encoder::new(config, GroupId::new(fastrand::u64(..)));
+        if self.encoder.config().epoch != batch.epoch() {
+            self.encoder = new_encoder(batch.epoch());
         }
         Ok(Some(self.encoder.encode(&commits)))
     }

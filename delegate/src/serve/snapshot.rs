@@ -1,79 +1,77 @@
-//! One snapshot for a joiner: the whole keyspace at one revision, in chunks, from the own replica.
+//! Serves a snapshot of the replica at one revision, in key order.
 //!
-//! Nothing is remembered between attempts: a joiner that was cut off names the revision and the last
-//! key it has, and the replica's history, which reaches back to that revision for a while, serves the
-//! rest; here or at another relay.
+//! The server keeps no state between attempts. A node resumes by naming the revision and its last key.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-use meridian_keyspace::{KeyScope, KeySpan, ReadError, Revision, SharedKeyspace};
-use meridian_revlog::{CHUNK_RAW_BYTES, ChunkEncoder, chunk_records};
-use tokio::time::timeout;
+use meridian_keyspace::{
+    KeyScope, KeySpan, RangeQuery, ReadError, Revision, SharedKeyspace, SpanEnd,
+    shared::{Scan, Step},
+};
+use meridian_revlog::{CHUNK_RAW_BYTES, ChunkEncoder, chunk_records, topology::KEY as TOPOLOGY_KEY};
+use tokio::time::{sleep, timeout};
 
-use super::{CATCH_UP_TIMEOUT, Gate, REQUEST_TIMEOUT, LogServer, redact::is_visible};
+use super::{
+    CATCH_UP_TIMEOUT, LogServer, REPLICA_POLL_INTERVAL, REQUEST_TIMEOUT,
+    redact::is_visible,
+};
 use crate::{
     link::{
         RecvStream, SendStream, StreamError,
-        wire::{Rejection, SnapshotHead, SnapshotReply, SnapshotRequest, Why},
+        wire::{RejectReason, SnapshotHead, SnapshotReply, SnapshotRequest},
     },
-    machine::Term,
-    metrics,
+    metrics::{self, CountOnDrop},
     relay::ClusterId,
-    replica::{self, Chunks, KeyCount, first_key},
 };
 
-/// How long a joiner waits for its turn: less than it waits for the answer (20 s).
+/// Time to wait for a free slot. Shorter than the 20 s that the node waits for the reply.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long a joiner may take to take one chunk off us: as long as it waits for one itself. One that
-/// takes none keeps a turn and a revision of the replica from being forgotten.
+/// Time for the node to receive a chunk. A stalled transfer occupies a slot and pins history.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Between two looks at a replica that is behind.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// Serves one snapshot, or the rest of one. Only keys in `scope` are sent.
-pub(crate) async fn snapshot(
+/// Serves a snapshot, or the rest of one. Only keys in `scope` are sent.
+pub(crate) async fn serve_snapshot(
     server: &LogServer,
     mut send: SendStream,
     mut recv: RecvStream,
     scope: &KeyScope,
 ) -> Result<(), StreamError> {
     let request: SnapshotRequest = recv.message_within(REQUEST_TIMEOUT).await?;
-    let _permit = match timeout(QUEUE_TIMEOUT, server.snapshots.acquire()).await {
-        Ok(permit) => permit,
-        Err(_) => return reject(send, Why::Behind).await,
+    let first_key = match &request.resume {
+        Some(resume) if !resume.after_key.is_empty() => [&resume.after_key[..], &[0]].concat(),
+        _ => Vec::new(),
     };
-    let (replica, counted) = match admit(server, &request).await {
-        Ok(admitted) => admitted,
-        Err(reason) => return reject(send, reason).await,
+    let slot = timeout(QUEUE_TIMEOUT, server.snapshots.acquire()).await;
+    let started = match slot {
+        Ok(_) => start_scan(server, &request, &first_key, scope).await,
+        Err(_) => Err(RejectReason::Behind),
     };
-    let Ok(keys_total) = visible_keys(&replica, &counted, scope).await else {
-        return reject(send, Why::Compacted).await;
+    let (head, mut scan) = match started {
+        Ok(started) => started,
+        Err(reason) => return send.finish_with(&SnapshotReply::new(Err(reason.into()))).await,
     };
-    let _open = metrics::SnapshotServed::opened();
-    let head = SnapshotHead {
-        cluster_id: server.relay.cluster_id().0,
-        epoch: server.relay.epoch().get(),
-        revision: counted.revision.get(),
-        keys_total,
-    };
-    send.message(&SnapshotReply::head(head)).await?;
-    let after = request.resume.unwrap_or_default().after_key;
-    let first = first_key(&after);
-    let Ok(mut chunks) = Chunks::begin(&replica, counted.revision, &first, CHUNK_RAW_BYTES) else {
-        // Compacted by a client in this very moment: the joiner begins anew.
-        return Ok(());
-    };
-    let mut encoder = ChunkEncoder::new();
-    while let Some(mut records) = chunks.next().await {
+    metrics::count(metrics::SNAPSHOTS_OPENED);
+    let _closed = CountOnDrop(metrics::SNAPSHOTS_CLOSED);
+    send.message(&SnapshotReply::new(Ok(head))).await?;
+    let (mut encoder, mut step) = (ChunkEncoder::new(), Step::More);
+    while step == Step::More {
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        while step == Step::More && bytes < CHUNK_RAW_BYTES {
+            step = scan.step(&mut |record| {
+                bytes += record.encoded().len();
+                records.push(record.clone());
+            });
+            tokio::task::yield_now().await;
+        }
         records.retain(|record| is_visible(scope, record));
         let mut rest = records.as_slice();
         while !rest.is_empty() {
             let (next, tail) = rest.split_at(chunk_records(rest));
-            let mut chunk = [encoder.encode(next)];
-            let sent = timeout(CHUNK_TIMEOUT, send.chunks(&mut chunk)).await;
-            sent.unwrap_or(Err(StreamError::Timeout(CHUNK_TIMEOUT)))?;
+            StreamError::within(CHUNK_TIMEOUT, send.chunks(&mut [encoder.encode(next)])).await?;
             rest = tail;
         }
     }
@@ -81,101 +79,79 @@ pub(crate) async fn snapshot(
     Ok(())
 }
 
-async fn visible_keys(
-    replica: &Arc<SharedKeyspace>,
-    all: &KeyCount,
+/// Checks the request and starts a scan, which keeps its revision readable.
+async fn start_scan<'k>(
+    server: &LogServer,
+    request: &SnapshotRequest,
+    start: &'k [u8],
     scope: &KeyScope,
-) -> Result<u64, ReadError> {
-    if !scope.is_restricted() {
-        return Ok(all.keys);
+) -> Result<(SnapshotHead, Scan<'k>), RejectReason> {
+    let relay = &server.relay;
+    let generation = relay.generation();
+    if !server.gate.borrow().admits(request.term) {
+        return Err(RejectReason::NotServing);
     }
-    let mut spans: Vec<_> = scope.spans().collect();
-    if !scope.contains(meridian_revlog::topology::KEY) {
-        spans.push(KeySpan::single(meridian_revlog::topology::KEY));
+    if !relay.cluster_id().matches(ClusterId(request.cluster_id)) {
+        return Err(RejectReason::OtherCluster);
+    }
+    let replica = server.replica.replica().ok_or(RejectReason::Behind)?;
+    let revision = request.resume.as_ref().map(|resume| Revision::new(resume.revision));
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    while revision > Some(replica.revision()) && Instant::now() < deadline {
+        sleep(REPLICA_POLL_INTERVAL).await;
+    }
+    let end = SpanEnd::Unbounded;
+    let scan = replica.scan(RangeQuery {
+        revision,
+        ..RangeQuery::of(KeySpan { start, end })
+    })?;
+    let revision = scan.revision();
+    let keys_total = count_keys(&replica, revision, scope).await?;
+    // The node subscribes to the following revisions while it loads the snapshot.
+    let caught_up = server.catches_up_to(revision).await;
+    let head = SnapshotHead {
+        cluster_id: relay.cluster_id().0,
+        epoch: relay.epoch().get(),
+        revision: revision.get(),
+        keys_total,
+    };
+    // After a reset, the replica may belong to another cluster than the log.
+    match caught_up && relay.generation() == generation {
+        true => Ok((head, scan)),
+        false => Err(RejectReason::Behind),
+    }
+}
+
+async fn count_keys(replica: &Arc<SharedKeyspace>, revision: Revision, scope: &KeyScope) -> Result<u64, ReadError> {
+    let mut spans = match scope.is_restricted() {
+        true => scope.spans().collect(),
+        false => vec![KeySpan::ALL],
+    };
+    if !scope.contains(TOPOLOGY_KEY) {
+        spans.push(KeySpan::single(TOPOLOGY_KEY));
     }
     let mut keys = 0;
     for span in spans {
-        keys += replica::count_span(replica, Some(all.revision), span)
-            .await?
-            .0;
+        let mut scan = replica.scan(RangeQuery {
+            revision: Some(revision),
+            count_only: true,
+            ..RangeQuery::of(span)
+        })?;
+        keys += loop {
+            match scan.step(&mut |_| {}) {
+                Step::Done(summary) => break summary.count as u64,
+                Step::More => tokio::task::yield_now().await,
+            }
+        };
     }
     Ok(keys)
 }
 
-async fn reject(mut send: SendStream, reason: Why) -> Result<(), StreamError> {
-    send.message(&SnapshotReply::refused(Rejection::new(reason)))
-        .await?;
-    send.finish();
-    Ok(())
-}
-
-/// Whether it can be served from here; if so, from what, and what there is.
-async fn admit(
-    server: &LogServer,
-    request: &SnapshotRequest,
-) -> Result<(Arc<SharedKeyspace>, KeyCount), Why> {
-    // The replica is looked at after the log, so it is not of a home before this one.
-    let generation = server.relay.generation();
-    let gate: Gate = *server.gate.borrow();
-    if !gate.admits(Term::new(request.term)) {
-        return Err(Why::NotServing);
-    }
-    if !server.relay.cluster_id().matches(ClusterId(request.cluster_id)) {
-        return Err(Why::OtherCluster);
-    }
-    let Some(replica) = server.replica.replica() else {
-        return Err(Why::Behind);
-    };
-    let revision = request
-        .resume
-        .as_ref()
-        .map(|resume| Revision::new(resume.revision));
-    let counted = count_keys(server, &replica, revision).await?;
-    // What follows it must be here too, so that the tail can flow beside it.
-    let mut changes = server.relay.changes();
-    let reached = async {
-        while server
-            .relay
-            .at()
-            .is_none_or(|at| at.revision < counted.revision)
-        {
-            if changes.changed().await.is_err() {
-                return;
-            }
+impl From<ReadError> for RejectReason {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Compacted { .. } | ReadError::Evicted { .. } => Self::Compacted,
+            ReadError::Future { .. } => Self::Behind,
         }
-    };
-    if timeout(CATCH_UP_TIMEOUT, reached).await.is_err() {
-        return Err(Why::Behind);
     }
-    if server.relay.generation() != generation {
-        // The log has begun anew meanwhile: perhaps of another home than the replica is.
-        return Err(Why::Behind);
-    }
-    Ok((replica, counted))
-}
-
-/// Counts the keys; a revision that the replica has yet to reach is waited for a while.
-async fn count_keys(
-    server: &LogServer,
-    replica: &Arc<SharedKeyspace>,
-    revision: Option<Revision>,
-) -> Result<KeyCount, Why> {
-    let mut changes = server.relay.changes();
-    let counting = async {
-        loop {
-            match replica::count(replica, revision).await {
-                Ok(counted) => return Ok(counted),
-                Err(ReadError::Compacted { .. } | ReadError::Evicted { .. }) => {
-                    return Err(Why::Compacted);
-                }
-                Err(ReadError::Future { .. }) => {
-                    // The replica follows the log, a moment behind.
-                    let _ = timeout(POLL_INTERVAL, changes.changed()).await;
-                }
-            }
-        }
-    };
-    timeout(CATCH_UP_TIMEOUT, counting)
-        .await
-        .unwrap_or(Err(Why::Behind))
 }

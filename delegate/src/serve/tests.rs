@@ -1,24 +1,31 @@
-//! Goal: a reader is served whole or told why not, and is never led from one log into another. Method: a
-//! station on one end of a real link; the other end asks and decodes.
+//! Subscriptions and snapshots over a real link.
+
+use std::sync::atomic::Ordering;
 
 use meridian_keyspace::{SharedKeyspace, WindowLimits};
-use meridian_revlog::{Decoder, Epoch, FrameReader, Position};
-use tokio::time::timeout;
+use meridian_revlog::{ChunkDecoder, ChunkReader, Decoder, Epoch, FrameReader, Position};
 
-use super::*;
+use super::{
+    *,
+    history::{History, ROUNDS_MAX},
+    log::serve_log,
+    snapshot::serve_snapshot,
+};
 use crate::{
     link::{
-        StreamKind, RecvStream, SendStream,
+        RecvStream, SendStream, StreamKind,
         wire::{
-            LogReply, Rejection, Resume, SnapshotHead, SnapshotReply, SnapshotRequest, Subscribe, Why,
+            LogReply, RejectReason, Rejection, Resume, SnapshotHead, SnapshotReply,
+            SnapshotRequest, Subscribe,
         },
     },
     relay::ClusterId,
-    replica::ReplicaSource,
     testing::{
         LinkPair, TIMEOUT,
-        home::{Fault, LogHome},
-        log::{FixedReplica, at, batches, commit, commit_of, encoder, replica, rev},
+        log::{
+            FakeCluster, Fault, FixedReplica, at, batches, commit, commit_of, encoder, replica,
+            rev,
+        },
         noise,
     },
 };
@@ -34,20 +41,13 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn new(home: Option<Arc<LogHome>>) -> Self {
+    async fn new(home: Option<Arc<FakeCluster>>) -> Self {
         let pair = LinkPair::new().await;
-        let (relay, gate) = (Relay::new(LARGE), watch::Sender::new(Gate::Open));
-        let (source, slot) = (Arc::<FixedReplica>::default(), Arc::<ReplicaSlot>::default());
-        slot.set(Arc::clone(&source) as Arc<dyn ReplicaSource>);
-        let server = Arc::new(LogServer {
-            relay: Arc::clone(&relay),
-            replica: slot,
-            home: home.map(|home| home as _),
-            gate: gate.subscribe(),
-            encoder: EncoderConfig::new(Epoch::ZERO),
-            served: Arc::default(),
-            snapshots: Semaphore::new(SNAPSHOTS_MAX),
-        });
+        let server = Arc::new(LogServer::new(LARGE, home.map(|home| home as Arc<dyn Log>)));
+        let (relay, gate) = (server.relay.clone(), server.gate.clone());
+        gate.send_replace(Gate::Open);
+        let source = Arc::<FixedReplica>::default();
+        server.replica.set(source.clone());
         let (link, tasks) = (pair.accepted.clone(), pair.hub.tasks.clone());
         let serving = Arc::clone(&server);
         pair.hub.tasks.spawn("serve", async move {
@@ -56,10 +56,10 @@ impl Fixture {
                 tasks.spawn("stream", async move {
                     match kind {
                         StreamKind::Log => {
-                            drop(log(&server, send, recv, "lan", &Default::default()).await)
+                            drop(serve_log(&server, send, recv, "lan", &Default::default()).await)
                         }
                         StreamKind::Snapshot => {
-                            drop(snapshot(&server, send, recv, &Default::default()).await)
+                            drop(serve_snapshot(&server, send, recv, &Default::default()).await)
                         }
                         other => panic!("{other:?}"),
                     }
@@ -75,7 +75,7 @@ impl Fixture {
         }
     }
 
-    /// The relay holds these revisions of this home, as groups of their own.
+    /// Resets the relay to these revisions, each in its own group.
     fn fill(&self, cluster_id: u64, revisions: std::ops::RangeInclusive<i64>) {
         self.relay
             .position(ClusterId(cluster_id), at(revisions.start() - 1));
@@ -127,9 +127,9 @@ impl Fixture {
         })
     }
 
-    async fn refused(&self, from: i64, cluster_id: u64, term: u64) -> Why {
+    async fn refused(&self, from: i64, cluster_id: u64, term: u64) -> RejectReason {
         let subscriber = self.subscribe(from, cluster_id, term).await;
-        subscriber.err().expect("it is refused").why()
+        subscriber.err().expect("the subscription is rejected").reason()
     }
 
     async fn request_snapshot(&self, resume: Option<i64>) -> (Result<SnapshotHead, Rejection>, SendStream, RecvStream) {
@@ -157,7 +157,6 @@ struct Subscriber {
 }
 
 impl Subscriber {
-    /// Reads up to `revision`, each revision once and in order.
     async fn reads_to(&mut self, revision: i64) {
         let subscriber = async {
             while self.next <= revision {
@@ -166,11 +165,11 @@ impl Subscriber {
             }
         };
         let subscriber = timeout(TIMEOUT, subscriber).await;
-        assert!(subscriber.is_ok(), "it stays at {}", self.next);
+        assert!(subscriber.is_ok(), "stalled at {}", self.next);
         assert_eq!(self.next, revision + 1);
     }
 
-    /// Why it ended, having brought nothing more.
+    /// Asserts that the stream ends without further revisions.
     async fn ends(&mut self) -> String {
         let next = self.next;
         let ending = async {
@@ -180,8 +179,8 @@ impl Subscriber {
                 }
             }
         };
-        let ended = timeout(TIMEOUT, ending).await.expect("it ends");
-        assert_eq!(self.next, next, "something came before the end");
+        let ended = timeout(TIMEOUT, ending).await.expect("the stream ends");
+        assert_eq!(self.next, next, "unexpected revisions");
         ended
     }
 
@@ -217,7 +216,7 @@ async fn subscription_starts_at_any_revision() {
     for subscriber in [&mut all, &mut late, &mut next] {
         subscriber.reads_to(41).await;
     }
-    assert_eq!(fixture.server.served.subscribers(), 3);
+    assert_eq!(fixture.server.subscribers.load(Ordering::Relaxed), 3);
 }
 
 #[tokio::test]
@@ -226,18 +225,18 @@ async fn subscription_ends_when_the_cluster_changes() {
     fixture.fill(1, 11..=12);
     let mut subscriber = fixture.subscribe(11, 1, 0).await.unwrap();
     subscriber.reads_to(12).await;
-    // Another home, of which the same revision is next.
+    // Another cluster, at the same revision.
     fixture.relay.position(ClusterId(2), at(12));
     fixture.push(2, 13);
     subscriber.ends().await;
-    assert_eq!(fixture.refused(13, 1, 0).await, Why::OtherCluster);
+    assert_eq!(fixture.refused(13, 1, 0).await, RejectReason::OtherCluster);
     let mut second = fixture.subscribe(13, 2, 0).await.unwrap();
     second.reads_to(13).await;
 }
 
 #[tokio::test]
 async fn history_is_read_from_the_home_until_the_window_is_reached() {
-    let home = LogHome::new(10);
+    let home = FakeCluster::new(7, 10);
     home.write(30);
     let fixture = Fixture::new(Some(Arc::clone(&home))).await;
     fixture.fill(7, 31..=40);
@@ -247,44 +246,44 @@ async fn history_is_read_from_the_home_until_the_window_is_reached() {
     subscriber.reads_to(41).await;
     home.compact(25);
     let refused = fixture.subscribe(15, 7, 0).await.err().unwrap();
-    assert_eq!((refused.why(), refused.compacted), (Why::Compacted, 30));
+    assert_eq!((refused.reason(), refused.compacted), (RejectReason::Compacted, 30));
 }
 
 #[tokio::test]
 async fn history_is_read_from_the_replica_first() {
-    let home = LogHome::new(10);
+    let home = FakeCluster::new(7, 10);
     home.compact(99);
     let fixture = Fixture::new(Some(Arc::clone(&home))).await;
     fixture.set_replica(&replica(WindowLimits::UNLIMITED, 11..=35));
     fixture.fill(7, 31..=40);
     let mut subscriber = fixture.subscribe(15, 7, 0).await.unwrap();
     subscriber.reads_to(40).await;
-    assert_eq!(fixture.refused(5, 7, 0).await, Why::Compacted);
+    assert_eq!(fixture.refused(5, 7, 0).await, RejectReason::Compacted);
 }
 
 #[tokio::test]
 async fn delegate_without_history_does_not_report_compaction() {
     let fixture = Fixture::new(None).await;
     fixture.fill(1, 101..=110);
-    assert_eq!(fixture.refused(50, 1, 0).await, Why::Behind);
+    assert_eq!(fixture.refused(50, 1, 0).await, RejectReason::Behind);
 }
 
 #[tokio::test]
 async fn history_request_to_the_home_times_out() {
-    let home = LogHome::new(10);
+    let home = FakeCluster::new(7, 10);
     home.write(30);
     home.faults([Fault::Hangs]);
     let fixture = Fixture::new(Some(home)).await;
     fixture.fill(7, 31..=40);
-    assert_eq!(fixture.refused(15, 7, 0).await, Why::Behind);
+    assert_eq!(fixture.refused(15, 7, 0).await, RejectReason::Behind);
 }
 
 #[tokio::test]
 async fn oversized_revision_is_reported_as_compacted() {
-    let home = LogHome::new(10);
+    let home = FakeCluster::new(7, 10);
     home.write(2);
     let gigantic = noise(1, crate::relay::READABLE_BYTES_MAX as usize);
-    home.commit(commit_of(13, &gigantic));
+    home.append(|revision| commit_of(revision, &gigantic));
     home.write(2);
     let fixture = Fixture::new(Some(home)).await;
     fixture.fill(7, 15..=15);
@@ -292,20 +291,20 @@ async fn oversized_revision_is_reported_as_compacted() {
     subscriber.reads_to(12).await;
     subscriber.ends().await;
     let refused = fixture.subscribe(13, 7, 0).await.err().unwrap();
-    assert_eq!((refused.why(), refused.compacted), (Why::Compacted, 14));
+    assert_eq!((refused.reason(), refused.compacted), (RejectReason::Compacted, 14));
 }
 
 #[tokio::test]
 async fn rejections_state_the_reason() {
     let fixture = Fixture::new(None).await;
-    assert_eq!(fixture.refused(11, 1, 0).await, Why::Behind);
+    assert_eq!(fixture.refused(11, 1, 0).await, RejectReason::Behind);
     fixture.fill(1, 11..=20);
-    assert_eq!(fixture.refused(22, 1, 0).await, Why::Behind);
-    assert_eq!(fixture.refused(11, 2, 0).await, Why::OtherCluster);
+    assert_eq!(fixture.refused(22, 1, 0).await, RejectReason::Behind);
+    assert_eq!(fixture.refused(11, 2, 0).await, RejectReason::OtherCluster);
     for nonsense in [0, -1, i64::MIN] {
-        assert_eq!(fixture.refused(nonsense, 1, 0).await, Why::Compacted);
+        assert_eq!(fixture.refused(nonsense, 1, 0).await, RejectReason::Compacted);
     }
-    assert_eq!(fixture.refused(i64::MAX, 1, 0).await, Why::Behind);
+    assert_eq!(fixture.refused(i64::MAX, 1, 0).await, RejectReason::Behind);
 }
 
 #[tokio::test]
@@ -318,27 +317,25 @@ async fn newer_epoch_wins() {
     fixture.relay.position(ClusterId(1), position);
     let refused = async |epoch| {
         let subscriber = fixture.subscribe_in(epoch, 21).await;
-        subscriber.err().map(|refused| refused.why())
+        subscriber.err().map(|refused| refused.reason())
     };
-    assert_eq!(refused(1).await, Some(Why::OtherEpoch));
+    assert_eq!(refused(1).await, Some(RejectReason::OtherEpoch));
     assert_eq!(refused(2).await, None);
-    // This node has not heard yet of what the subscriber knows, which is not to forget it.
-    assert_eq!(refused(3).await, Some(Why::Behind));
+    // The subscriber has a newer epoch, so it must keep its log.
+    assert_eq!(refused(3).await, Some(RejectReason::Behind));
 }
 
 #[tokio::test]
 async fn reader_that_cannot_catch_up_switches_to_the_window() {
-    let fixture = Fixture::new(Some(LogHome::new(10))).await;
+    let fixture = Fixture::new(Some(FakeCluster::new(7, 10))).await;
     let replica = replica(WindowLimits::UNLIMITED, 11..=20);
     fixture.set_replica(&replica);
     fixture.fill(1, 11..=21);
-    let mut history = chase::Chase::new(&fixture.server, rev(15));
-    let mut changes = fixture.relay.changes();
+    let mut history = History::new(&fixture.server, rev(15));
     let mut rounds = 0;
     for revision in 21.. {
-        // The log is always a step on when the reader comes for more.
-        let batches = history.next(&mut changes).await.unwrap();
-        let last = batches.last().expect("something was due").last();
+        // The window always stays one revision ahead of the replica.
+        let last = history.next().await.unwrap().last().unwrap().last();
         assert_eq!(last.get(), revision - 1);
         rounds += 1;
         if history.should_give_up(last.next()) {
@@ -347,9 +344,9 @@ async fn reader_that_cannot_catch_up_switches_to_the_window() {
         fixture.push(revision as u64, revision + 1);
         replica.apply(commit(revision)).unwrap();
     }
-    assert_eq!(rounds, chase::ROUNDS_MAX);
-    // What only history has is worth any number of rounds.
-    let mut history = chase::Chase::new(&fixture.server, rev(15));
+    assert_eq!(rounds, ROUNDS_MAX);
+    // The limit does not apply to revisions before the window.
+    let mut history = History::new(&fixture.server, rev(15));
     assert!((0..rounds * 2).all(|_| !history.should_give_up(rev(5))));
 }
 
@@ -370,12 +367,12 @@ async fn gate_checks_the_term_and_ends_subscriptions() {
     let fixture = Fixture::new(None).await;
     fixture.fill(1, 11..=20);
     fixture.gate.send_replace(Gate::Term(Term::new(5)));
-    assert_eq!(fixture.refused(11, 1, 6).await, Why::NotServing);
+    assert_eq!(fixture.refused(11, 1, 6).await, RejectReason::NotServing);
     let mut subscriber = fixture.subscribe(11, 1, 5).await.unwrap();
     subscriber.reads_to(20).await;
     fixture.gate.send_replace(Gate::Closed);
     subscriber.ends().await;
-    assert_eq!(fixture.refused(11, 1, 5).await, Why::NotServing);
+    assert_eq!(fixture.refused(11, 1, 5).await, RejectReason::NotServing);
 }
 
 #[tokio::test]
@@ -385,7 +382,7 @@ async fn snapshot_resumes_at_a_slightly_lagging_node() {
     let replica = replica(WindowLimits::UNLIMITED, 11..=20);
     fixture.set_replica(&replica);
     let (head, ..) = fixture.request_snapshot(Some(21)).await;
-    assert_eq!(head.err().unwrap().why(), Why::Behind);
+    assert_eq!(head.err().unwrap().reason(), RejectReason::Behind);
     let ((head, ..), ()) = tokio::join!(fixture.request_snapshot(Some(21)), async {
         tokio::task::yield_now().await;
         replica.apply(commit(21)).unwrap();
@@ -394,24 +391,42 @@ async fn snapshot_resumes_at_a_slightly_lagging_node() {
     assert_eq!(head.unwrap().revision, 21);
     replica.compact(rev(18));
     let (head, ..) = fixture.request_snapshot(Some(15)).await;
-    assert_eq!(head.err().unwrap().why(), Why::Compacted);
+    assert_eq!(head.err().unwrap().reason(), RejectReason::Compacted);
 }
 
 #[tokio::test]
 async fn snapshot_is_rejected_when_the_cluster_changes() {
     let fixture = Fixture::new(None).await;
     fixture.fill(1, 11..=15);
-    // It is ahead of the log, so the log is waited for; meanwhile that begins anew.
+    // The server waits for the log to reach the replica. Meanwhile the log is reset.
     fixture.set_replica(&replica(WindowLimits::UNLIMITED, 11..=20));
     let ((head, ..), ()) = tokio::join!(fixture.request_snapshot(None), async {
         tokio::task::yield_now().await;
         tokio::time::sleep(Duration::from_millis(50)).await;
         fixture.fill(2, 31..=40);
     });
-    assert_eq!(head.err().map(|refused| refused.why()), Some(Why::Behind));
-    fixture.server.replica.invalidate();
+    assert_eq!(head.err().map(|refused| refused.reason()), Some(RejectReason::Behind));
+    fixture.server.replica.invalidate(None);
     let (head, ..) = fixture.request_snapshot(None).await;
-    assert_eq!(head.err().unwrap().why(), Why::Behind);
+    assert_eq!(head.err().unwrap().reason(), RejectReason::Behind);
+}
+
+#[tokio::test]
+async fn resumed_snapshot_has_the_remaining_keys_of_its_revision() {
+    let fixture = Fixture::new(None).await;
+    fixture.fill(1, 11..=30);
+    fixture.set_replica(&replica(WindowLimits::UNLIMITED, 11..=30));
+    let resume = Some(Resume { revision: 20, after_key: "key/000017".into(), keys_done: 7 });
+    let request = SnapshotRequest { resume, ..SnapshotRequest::default() };
+    let (reply, mut recv) = fixture.pair.link.request(StreamKind::Snapshot, &request, TIMEOUT).await.unwrap();
+    assert_eq!(SnapshotReply::into_result(reply).unwrap().keys_total, 10);
+    let mut frames = ChunkReader::new();
+    while let Some(chunk) = recv.chunk().await.unwrap() {
+        frames.push(chunk);
+    }
+    let records = ChunkDecoder::new().decode(&frames.next().unwrap().unwrap()).unwrap();
+    let revisions: Vec<_> = records.iter().map(|record| record.mod_revision().get()).collect();
+    assert_eq!(revisions, [18, 19, 20]);
 }
 
 #[tokio::test]
@@ -426,7 +441,7 @@ async fn concurrent_snapshots_are_limited() {
         .unwrap();
     let mut next = Box::pin(fixture.request_snapshot(None));
     let waited = timeout(Duration::from_millis(200), &mut next).await;
-    assert!(waited.is_err(), "it waits for its turn");
+    assert!(waited.is_err(), "the request waits for a slot");
     drop(others);
     let (head, ..) = next.await;
     assert_eq!(head.unwrap().revision, 20);

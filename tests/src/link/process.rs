@@ -144,7 +144,7 @@ impl NodeProcess {
     /// Whether the node dropped a hub after 0.8 s without a response. Without an injected fault, this means
     /// that the test machine stalled, and that calls in flight failed for a valid reason.
     pub fn has_lost_a_hub(&self) -> bool {
-        self.log().contains("the hub is silent or stands still")
+        self.log().contains("hub unresponsive")
     }
 
     pub fn log_tail(&self) -> String {

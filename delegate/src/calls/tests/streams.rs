@@ -2,17 +2,16 @@
 
 use std::sync::atomic::Ordering;
 
-use futures_util::{StreamExt, stream};
-use meridian_home::{ReadIndex, Replies, StreamCall, WatchError};
-use meridian_keyspace::KeyRange;
+use futures_util::stream;
+use meridian_home::{Replies, StreamCall, WatchError};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{world::FLOOD_BYTES, *};
+use super::{*, fixture::FLOOD_BYTES};
 
 fn call(
     method: Method,
-    requests: impl futures_core::Stream<Item = Bytes> + Send + 'static,
+    requests: impl futures_util::Stream<Item = Bytes> + Send + 'static,
 ) -> StreamCall {
     StreamCall {
         method,
@@ -39,7 +38,6 @@ async fn stream_forwards_messages_in_both_directions() {
         let reply = timeout(TIMEOUT, messages.next()).await.unwrap();
         assert_eq!(reply.unwrap().unwrap(), request);
     }
-    // The end of the requests is the end of this call, and it is a good one.
     drop(requests);
     assert!(timeout(TIMEOUT, messages.next()).await.unwrap().is_none());
 }
@@ -92,7 +90,7 @@ async fn dropped_stream_is_cancelled_at_the_home() {
     let opened = fixture.home.stream(call(Method::Watch, stream::pending()));
     let replies = opened.await.unwrap();
     drop(replies);
-    eventually(|| fixture.scripted.dropped() == 1).await;
+    eventually("the call is cancelled", || fixture.scripted.dropped() == 1).await;
 }
 
 #[tokio::test]
@@ -106,12 +104,12 @@ async fn interrupted_stream_fails_with_connection_lost() {
     assert_eq!(error.outcome, Outcome::Unknown);
     assert_eq!(error.code, Code::Unavailable);
     assert!(messages.next().await.is_none());
-    eventually(|| fixture.scripted.dropped() == 1).await;
+    eventually("the call is cancelled", || fixture.scripted.dropped() == 1).await;
 }
 
 #[tokio::test]
 async fn unread_streams_are_bounded_and_do_not_block_other_calls() {
-    // More is unread in all than the whole link may have on its way.
+    // The unread data exceeds the link's total window.
     const STREAMS: usize = 20;
     let fixture = Fixture::with_window(1 << 20).await;
     let mut unread = Vec::new();
@@ -123,7 +121,7 @@ async fn unread_streams_are_bounded_and_do_not_block_other_calls() {
     }
     let per_stream = (1 << 20) / FLOOD_BYTES + 2;
     let full = (1 << 20) / FLOOD_BYTES;
-    eventually(|| fixture.scripted.flooded.load(Ordering::SeqCst) >= STREAMS * full).await;
+    eventually("the credit is used up", || fixture.scripted.flooded.load(Ordering::SeqCst) >= STREAMS * full).await;
     for _ in 0..20 {
         let read = Call::new(Method::KvRange, Bytes::from_static(b"passes"));
         timeout(TIMEOUT, fixture.home.unary(read))
@@ -138,9 +136,9 @@ async fn unread_streams_are_bounded_and_do_not_block_other_calls() {
     let flooded = fixture.scripted.flooded.load(Ordering::SeqCst);
     assert!(
         flooded <= STREAMS * per_stream,
-        "{flooded} messages for nobody"
+        "{flooded} unread messages"
     );
-    // Who reads again gets more.
+    // Reading resumes the stream.
     let mut messages = unread.pop().unwrap().messages;
     for _ in 0..3 * full {
         let message = timeout(TIMEOUT, messages.next()).await.unwrap().unwrap();
@@ -166,7 +164,7 @@ async fn an_unread_stream_on_a_shared_connection_is_read_and_then_cancelled() {
             .stream(call(method, stream::iter([Bytes::from_static(b"x")])))
     };
     let _unread = open(Method::LeaseKeepAlive).await.unwrap();
-    eventually(|| fixture.scripted.dropped() == 1).await;
+    eventually("the call is cancelled", || fixture.scripted.dropped() == 1).await;
     let mut other = open(Method::Watch).await.unwrap().messages;
     assert_eq!(other.next().await.unwrap().unwrap(), "x");
 }
@@ -198,7 +196,7 @@ async fn a_peer_gets_a_limited_number_of_connections_to_etcd() {
     };
     assert!(error.message.contains("too many"), "{error}");
     open.pop();
-    eventually(|| fixture.scripted.dropped() == 1).await;
+    eventually("the call is cancelled", || fixture.scripted.dropped() == 1).await;
     download().await.unwrap();
 
     let mut open = Vec::new();

@@ -1,11 +1,8 @@
-//! Goal: the messages keep their bytes from release to release, and hostile bytes are errors.
-//! Method: golden bytes; seeded mutations of every message through its decoder.
+//! Compatibility between releases. The `link` fuzz target covers malformed input.
 
-use bytes::Bytes;
 use prost::Message;
 
 use super::*;
-use crate::testing::mutate;
 
 fn position() -> LogPosition {
     LogPosition {
@@ -14,17 +11,10 @@ fn position() -> LogPosition {
     }
 }
 
-fn name() -> Name {
-    Name {
+fn name() -> NodeName {
+    NodeName {
         region: "eu".to_owned(),
         name: "gw-1".to_owned(),
-    }
-}
-
-fn entry() -> MetadataEntry {
-    MetadataEntry {
-        key: "k-bin".to_owned(),
-        value: Bytes::from_static(b"AAEC"),
     }
 }
 
@@ -94,18 +84,18 @@ fn controls() -> Vec<Control> {
         ..Moved::default()
     };
     [
-        control::Body::Hello(hello),
-        control::Body::Welcome(welcome),
-        control::Body::Heartbeat(beat),
-        control::Body::Assigned(assigned),
-        control::Body::Complaint(complaint),
-        control::Body::Hello(hello_moved),
-        control::Body::Welcome(welcome_moved),
-        control::Body::Heartbeat(beat_moved),
-        control::Body::Moved(moved),
-        control::Body::TopologyUpdate(TopologyUpdate { topology }),
-        control::Body::Heartbeat(site_beat),
-        control::Body::Moved(moved_confirmed),
+        ControlBody::Hello(hello),
+        ControlBody::Welcome(welcome),
+        ControlBody::Heartbeat(beat),
+        ControlBody::Assigned(assigned),
+        ControlBody::Complaint(complaint),
+        ControlBody::Hello(hello_moved),
+        ControlBody::Welcome(welcome_moved),
+        ControlBody::Heartbeat(beat_moved),
+        ControlBody::Moved(moved),
+        ControlBody::TopologyUpdate(TopologyUpdate { topology }),
+        ControlBody::Heartbeat(site_beat),
+        ControlBody::Moved(moved_confirmed),
     ]
     .into_iter()
     .map(Control::from)
@@ -114,7 +104,6 @@ fn controls() -> Vec<Control> {
 
 #[test]
 fn control_message_encoding_is_stable() {
-    // If this fails, nodes of two releases no longer understand each other.
     let golden = [
         "0a340801120a0a026575120467772d311a0967772d313a373437312205080210ac022909000000000000003108000000000000003807",
         "12290801120a0a026575120467772d311908000000000000002205080210ac022909000000000000003007",
@@ -134,6 +123,14 @@ fn control_message_encoding_is_stable() {
     }
 }
 
+#[test]
+fn reply_encoding_is_stable() {
+    let accepted = LogReply::new(Ok(Subscribed::default()));
+    assert_eq!(hex(&accepted.encode_to_vec()), "0a00");
+    let rejected = SnapshotReply::new(Err(RejectReason::Behind.into()));
+    assert_eq!(hex(&rejected.encode_to_vec()), "12020802");
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -141,100 +138,19 @@ fn hex(bytes: &[u8]) -> String {
 #[test]
 fn unknown_fields_and_values_are_tolerated() {
     let mut bytes = controls()[2].encode_to_vec();
-    // Field 90, which nobody knows yet.
+    // Unknown field 90.
     bytes.extend_from_slice(&[0xd2, 0x05, 0x01, 0xff]);
     assert_eq!(Control::decode(&bytes[..]).unwrap(), controls()[2]);
     assert_eq!(
         Control::decode(&[0xd2, 0x05, 0x01, 0xff][..]).unwrap().body,
         None
     );
-    let reply = LogReply { body: None };
-    assert_eq!(reply.into_result().unwrap_err().why(), Why::Unknown);
+    let reply = LogReply::default();
+    assert_eq!(reply.into_result().unwrap_err().reason(), RejectReason::Unknown);
     let later = Rejection {
         reason: 99,
         compacted: 0,
         epoch: 0,
     };
-    assert_eq!(later.why(), Why::Unknown);
-}
-
-/// What is checked of a decoder: it gives a message that encodes again, or an error.
-fn decode<M: Message + Default + PartialEq>(bytes: &[u8]) {
-    if let Ok(message) = M::decode(bytes) {
-        let again = M::decode(&message.encode_to_vec()[..]);
-        assert!(again.is_ok_and(|again| again == message));
-    }
-}
-
-#[test]
-fn mutated_messages_never_panic() {
-    let mut seeds: Vec<Vec<u8>> = controls().iter().map(Message::encode_to_vec).collect();
-    let subscribe = Subscribe {
-        epoch: 1,
-        cluster_id: 2,
-        from: 3,
-        have: Some(GroupProgress {
-            group: 4,
-            batches: 5,
-        }),
-        term: 6,
-        bypass: true,
-        last_write: None,
-    };
-    let subscribed = Subscribed {
-        cluster_id: 1,
-        epoch: 2,
-        head: 3,
-    };
-    let request = SnapshotRequest {
-        cluster_id: 1,
-        term: 2,
-        resume: Some(Resume {
-            revision: 3,
-            after_key: Bytes::from_static(b"key"),
-            keys_done: 4,
-        }),
-    };
-    let head = CallHead {
-        method: "/etcdserverpb.KV/Put".to_owned(),
-        metadata: vec![entry(), entry()],
-        timeout_ms: Some(1_000),
-    };
-    let failure = Failure {
-        code: 14,
-        message: "etcdserver: no leader".to_owned(),
-        metadata: vec![entry()],
-        outcome: 3,
-        compacted: Some(5),
-    };
-    let description = HomeDescription {
-        kind: "etcd".to_owned(),
-        replicated: true,
-        version: Some("3.6.0".to_owned()),
-        endpoints: vec![HomeEndpoint::default()],
-    };
-    let follow = FollowHead {
-        key: Bytes::from_static(b"a"),
-        range_end: Bytes::from_static(b"b"),
-        from: 7,
-    };
-    seeds.push(subscribe.encode_to_vec());
-    seeds.push(LogReply::subscribed(subscribed).encode_to_vec());
-    seeds.push(LogReply::refused(Rejection::new(Why::Behind)).encode_to_vec());
-    seeds.push(request.encode_to_vec());
-    seeds.push(SnapshotReply::head(SnapshotHead::default()).encode_to_vec());
-    seeds.push(head.encode_to_vec());
-    seeds.push(CallResponse::from(answer::Body::Failure(failure)).encode_to_vec());
-    seeds.push(CallResponse::from(answer::Body::Description(description)).encode_to_vec());
-    seeds.push(follow.encode_to_vec());
-    mutate(&seeds, 30_000, |bytes| {
-        decode::<Control>(bytes);
-        decode::<Subscribe>(bytes);
-        decode::<LogReply>(bytes);
-        decode::<SnapshotRequest>(bytes);
-        decode::<SnapshotReply>(bytes);
-        decode::<CallHead>(bytes);
-        decode::<CallResponse>(bytes);
-        decode::<FollowHead>(bytes);
-    });
+    assert_eq!(later.reason(), RejectReason::Unknown);
 }

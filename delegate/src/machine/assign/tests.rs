@@ -1,17 +1,8 @@
-//! Goal: the commands that the hub gives for a story of its nodes, one story a rule. Method: events with given times
-//! into the machine, commands compared.
+//! One scenario for each rule of the assigner.
 
-use std::time::Duration;
+use super::*;
+use crate::machine::TICK;
 
-use meridian_keyspace::Revision;
-
-use super::{Assigner, Command, Event, LinkId};
-use crate::{
-    NodeName,
-    machine::{TICK, Term},
-};
-
-/// A hub with the link ids counted for it.
 struct Harness {
     assigner: Assigner,
     now: Duration,
@@ -35,17 +26,16 @@ impl Harness {
         }
     }
 
-    /// What is told: `to <- delegate @ term`.
+    /// Returns the announcements as `recipient <- delegate @ term`.
     fn on(&mut self, event: Event) -> Vec<String> {
-        let sent = |command: Command| {
-            let Command::Assign { to, assignment } = command;
+        let describe = |(to, assignment): (NodeName, Assignment)| {
             let delegate = assignment
                 .delegate_name()
                 .map_or("hub", |name| name.name.as_str());
             format!("{} <- {delegate} @ {}", to.name, assignment.term)
         };
         let commands = self.assigner.handle(self.now, event);
-        commands.into_iter().map(sent).collect()
+        commands.into_iter().map(describe).collect()
     }
 
     fn join(&mut self, name: &str, position: i64, follows: Option<&str>) -> Vec<String> {
@@ -84,7 +74,7 @@ impl Harness {
         })
     }
 
-    /// Ticks for so long, with heartbeats of these nodes at these positions.
+    /// Advances time, with heartbeats from these nodes at these revisions.
     fn advance(&mut self, length: Duration, heartbeats: &[(&str, i64)]) -> Vec<String> {
         let end = self.now + length;
         let mut sent = Vec::new();
@@ -154,7 +144,7 @@ fn regions_are_independent() {
 fn a_delegate_whose_link_ends_is_replaced_at_once() {
     let mut harness = three_nodes();
     assert_eq!(harness.leave("a", 1), ["b <- b @ 11", "c <- b @ 11"]);
-    // It comes back and is no better than who took over.
+    // The former delegate returns as a member.
     assert_eq!(harness.join("a", 9, None), ["a <- b @ 11"]);
 }
 
@@ -178,7 +168,7 @@ fn a_silent_delegate_is_replaced_unless_all_are_silent() {
     let mut harness = three_nodes();
     let sent = harness.advance(SECOND, &[("b", 5), ("c", 5)]);
     assert_eq!(sent, ["a <- b @ 11", "b <- b @ 11", "c <- b @ 11"]);
-    // A whole region cut off: nobody is better.
+    // If the whole region is cut off, there is no better candidate.
     assert_eq!(harness.advance(SECOND * 3, &[]), NONE);
 }
 
@@ -187,7 +177,7 @@ fn hub_pause_does_not_time_out_nodes() {
     let mut harness = three_nodes();
     harness.advance(SECOND, &[("a", 5), ("b", 5), ("c", 5)]);
     harness.now += SECOND * 30;
-    // One heartbeat is read, then come the tick and the others.
+    // After the pause, one heartbeat is processed before the tick.
     let heartbeats = Event::Heartbeat {
         node: node("b"),
         position: Revision::new(5),
@@ -203,7 +193,7 @@ fn lagging_delegate_is_replaced_by_a_node_ahead_of_it() {
     let at_5 = [("a", 5), ("b", 5), ("c", 5)];
     harness.advance(SECOND, &at_5);
     harness.head(100);
-    // All are fed by it and nobody complains: the way to the region may be slow.
+    // No member complains, so the WAN itself may be slow.
     assert_eq!(harness.advance(SECOND * 3, &at_5), NONE);
     let sent = harness.advance(SECOND, &[("b", 5), ("c", 80), ("a", 6)]);
     assert_eq!(sent, ["a <- c @ 11", "b <- c @ 11", "c <- c @ 11"]);
@@ -228,7 +218,7 @@ fn majority_of_complaints_replaces_a_live_delegate() {
     assert_eq!(harness.complain("c", 9), NONE, "an old term");
     let sent = ["a <- b @ 11", "b <- b @ 11", "c <- b @ 11"];
     assert_eq!(harness.complain("c", 10), sent);
-    // Penalised: not named again at once, though all complain of the next.
+    // `a` is penalised, so `c` is next.
     assert_eq!(harness.complain("a", 11), NONE);
     let sent = ["a <- c @ 12", "b <- c @ 12", "c <- c @ 12"];
     assert_eq!(harness.complain("c", 11), sent);
@@ -243,7 +233,7 @@ fn single_member_must_complain_twice() {
     assert_eq!(harness.complain("b", 10), NONE);
     harness.advance(SECOND, &[("a", 5), ("b", 5)]);
     assert_eq!(harness.complain("b", 10), ["a <- b @ 11", "b <- b @ 11"]);
-    // They cannot reach each other: no ping-pong while the penalty lasts.
+    // The nodes cannot reach each other. The penalty prevents flapping.
     harness.complain("a", 11);
     harness.advance(SECOND * 2, &[("a", 5), ("b", 5)]);
     assert_eq!(harness.complain("a", 11), NONE);
@@ -253,17 +243,17 @@ fn single_member_must_complain_twice() {
 
 #[test]
 fn a_node_that_flaps_is_penalised_longer_each_time() {
-    let mut penalties = super::penalty::Penalties::default();
+    let mut region = Region::default();
     let mut now = Duration::ZERO;
     for seconds in [5, 10, 20, 40, 60, 60] {
-        penalties.penalise(now, node("a"));
-        assert!(penalties.is_penalised(now + SECOND * seconds - TICK, &node("a")));
-        assert!(!penalties.is_penalised(now + SECOND * seconds, &node("a")));
+        region.slot = Slot::Taken(node("a"));
+        region.vacate(now);
         now += SECOND * seconds;
+        assert!(region.is_penalised(now - TICK, &node("a")));
+        assert!(!region.is_penalised(now, &node("a")));
     }
-    now += super::PENALTY_MAX;
-    penalties.prune(now);
-    assert!(penalties.is_empty());
+    region.reconcile(now + PENALTY_MAX, None, &mut Term::default());
+    assert!(region.penalties.is_empty());
 }
 
 #[test]

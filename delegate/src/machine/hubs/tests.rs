@@ -1,4 +1,4 @@
-//! Goal: which hub is dialled, used and left. Method: events with given times into the machine, commands compared.
+//! Scenarios for dialling, failover and failback.
 
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ fn unresponsive_hub_is_redialled_in_parallel_with_the_next() {
         ["250: dial 1", "800: close 0", "800: dial 0"]
     );
     assert_eq!(harness.up(1), ["use 1"]);
-    // A better one that was under way may still win.
+    // A pending dial to a preferred hub can still win.
     assert_eq!(harness.up(0), ["use 0", "close 1"]);
     assert_eq!(harness.chooser.in_use(), Some(HubIndex(0)));
 }
@@ -98,6 +98,20 @@ fn failed_dial_is_retried_after_a_delay() {
 }
 
 #[test]
+fn rejected_node_backs_off_until_it_is_accepted() {
+    let mut harness = Harness::new(1);
+    harness.on(Event::Tick);
+    for delay in [1000, 2000, 4000, 8000, 16_000, 16_000] {
+        assert_eq!(harness.on(Event::Rejected(HubIndex(0))), NONE);
+        assert_eq!(harness.advance(delay), [format!("{delay}: dial 0")]);
+    }
+    harness.up(0);
+    assert_eq!(harness.down(0), ["dial 0"]);
+    harness.on(Event::Rejected(HubIndex(0)));
+    assert_eq!(harness.advance(1000), ["1000: dial 0"]);
+}
+
+#[test]
 fn node_fails_back_to_the_preferred_hub() {
     let mut harness = Harness::new(2);
     harness.on(Event::Tick);
@@ -105,7 +119,6 @@ fn node_fails_back_to_the_preferred_hub() {
     assert_eq!(harness.advance(250), ["200: dial 0", "250: dial 1"]);
     harness.up(1);
     harness.down(0);
-    // Twenty seconds now, had hub 1 not been new to it: ten.
     assert_eq!(harness.advance(10_000), ["10000: dial 0"]);
     assert_eq!(harness.up(0), ["use 0", "close 1"]);
 }
@@ -133,7 +146,7 @@ fn former_leader_is_used_until_the_new_one_connects() {
     let mut harness = Harness::new(2);
     harness.on(Event::Tick);
     harness.up(0);
-    // It was not known before: the record names it.
+    // The topology record introduces a new hub.
     assert_eq!(harness.on(leaders(&[2])), NONE);
     assert_eq!(harness.on(Event::Moved(HubIndex(0))), ["dial 2"]);
     assert_eq!(harness.chooser.in_use(), Some(HubIndex(0)));
@@ -143,7 +156,7 @@ fn former_leader_is_used_until_the_new_one_connects() {
     assert_eq!(
         harness.advance(60_000),
         NONE,
-        "those that do not lead are let be"
+        "standby hubs are not dialled"
     );
 }
 
@@ -153,7 +166,7 @@ fn next_leaders_are_dialled_in_advance() {
     harness.on(Event::Tick);
     harness.up(0);
     assert_eq!(harness.on(Event::NextLeaders(vec![HubIndex(2)])), ["dial 2"]);
-    // Too early: it is tried again when it leads, or the one in use has gone.
+    // The hub does not lead yet. It is redialled after the move.
     assert_eq!(harness.on(Event::NotHome(HubIndex(2))), NONE);
     assert_eq!(harness.advance(500), NONE);
     assert_eq!(harness.chooser.in_use(), Some(HubIndex(0)));
@@ -187,17 +200,13 @@ fn standby_hub_is_redialled_until_it_leads() {
 #[test]
 fn leaders_are_dialled_first() {
     let mut harness = Harness::new(3);
-    harness.on(leaders(&[2]));
-    harness.on(Event::Down(HubIndex(2)));
-    harness.up(2);
-    let mut harness = Harness::new(3);
     assert_eq!(harness.on(leaders(&[2])), ["dial 2"]);
     assert_eq!(harness.advance(250), ["250: dial 0"]);
     assert_eq!(harness.up(2), ["use 2", "close 0"]);
     assert_eq!(harness.down(2), ["dial 0"]);
     assert_eq!(harness.advance(500), ["250: dial 1", "500: dial 2"]);
     harness.up(1);
-    // The one that is said to lead is better, the other is not.
+    // Only the leader is a failback target.
     harness.down(0);
     harness.down(2);
     assert_eq!(harness.advance(20_000), ["20000: dial 2"]);
@@ -237,7 +246,7 @@ fn moves_do_not_count_as_flapping() {
 fn leader_is_found_after_random_events() {
     for seed in 0..300 {
         let mut draws: u64 = seed;
-        // A line of numbers by Knuth's constants: enough to mix events up.
+        // A linear congruential generator with Knuth's constants.
         let mut draw = |below: u64| {
             draws = draws
                 .wrapping_mul(6_364_136_223_846_793_005)
@@ -272,7 +281,7 @@ fn leader_is_found_after_random_events() {
             };
             apply(actions, &mut in_flight);
         }
-        // From now on one leads, and the record says so.
+        // From now on the leader is stable and known.
         let leader = draw(hubs as u64) as usize;
         if let Some(hub) = harness.chooser.in_use().filter(|hub| hub.0 != leader) {
             let actions = harness.on(Event::Moved(hub));

@@ -1,17 +1,15 @@
-//! Goal: where a node takes the log from, for a story each. Method: events with given times into the machine,
-//! commands compared as text.
+//! Scenarios for the choice of log source. The node under test is `m`.
 
 use std::time::Duration;
 
 use meridian_keyspace::Revision;
 
-use super::{Command, Event, Refusal, Source, SourceChooser};
+use super::{Command, Event, Source, SourceChooser};
 use crate::{
-    NodeName,
     machine::{Assignment, TICK, Term},
+    name::NodeName,
 };
 
-/// The node `m`.
 struct Harness {
     chooser: SourceChooser,
     now: Duration,
@@ -36,14 +34,15 @@ fn of(delegate: &str) -> Source {
 }
 
 fn up(source: Source) -> Event {
-    Event::StreamUp { source }
+    Event::StreamUp(source)
 }
 
 fn describe(command: Command) -> String {
     match command {
         Command::ConnectDelegate(name, _) => format!("connect {}", name.name),
         Command::DropDelegate => "drop delegate".to_owned(),
-        Command::Subscribe(source) => format!("subscribe {source}"),
+        Command::Subscribe(Source::Delegate(name)) => format!("subscribe delegate {name}"),
+        Command::Subscribe(source) => format!("subscribe {}", source.label()),
         Command::Complain { term } => format!("complain {term}"),
         Command::DropHub => "drop hub".to_owned(),
     }
@@ -52,7 +51,7 @@ fn describe(command: Command) -> String {
 impl Harness {
     fn new() -> Self {
         Self {
-            chooser: SourceChooser::new(node("m"), Revision::ZERO),
+            chooser: SourceChooser::new(node("m")),
             now: Duration::ZERO,
         }
     }
@@ -62,7 +61,7 @@ impl Harness {
         commands.into_iter().map(describe).collect()
     }
 
-    /// Ticks for so long, with these events before each tick; when something is done, as `ms: what`.
+    /// Advances time, sending `events` before each tick. Returns the commands as `ms: command`.
     fn advance(&mut self, ms: u64, events: &[Event]) -> Vec<String> {
         let started = self.now;
         let mut actions = Vec::new();
@@ -97,7 +96,7 @@ fn beat(name: &str, position: i64, received: u64) -> Event {
     }
 }
 
-/// `m` takes the log from `d`, under term 1, and is at 5.
+/// Returns a member at revision 5 that reads from `d` in term 1.
 fn member() -> Harness {
     let mut harness = Harness::new();
     assert_eq!(harness.on(Event::HubUp), NONE);
@@ -116,14 +115,13 @@ fn member() -> Harness {
 fn delegate_subscribes_at_the_hub_and_serves_members() {
     let mut harness = Harness::new();
     harness.on(Event::HubUp);
-    assert_eq!(harness.chooser.admits(Term::new(1)), Err(Refusal::NotServing));
+    assert_eq!(harness.chooser.serving(), None);
     assert_eq!(
         harness.on(Event::Assigned(assignment(2, "m"))),
         ["subscribe hub"]
     );
     assert_eq!(harness.on(up(Source::Hub)), NONE);
-    assert_eq!(harness.chooser.admits(Term::new(2)), Ok(()));
-    assert_eq!(harness.chooser.admits(Term::new(3)), Err(Refusal::NotServing));
+    assert_eq!(harness.chooser.serving(), Some(Term::new(2)));
     assert_eq!(harness.advance(3000, &[hub_beat(0)]), NONE);
 }
 
@@ -183,7 +181,7 @@ fn delegate_receiving_a_huge_revision_is_kept() {
     for received in 1..60 {
         assert_eq!(harness.advance(50, &[hub_beat(9), beat("d", 5, received)]), NONE);
     }
-    // Beyond us and nothing comes: no excuse.
+    // Now the delegate has the revision, but still sends nothing.
     assert_eq!(harness.advance(600, &[hub_beat(9), beat("d", 6, 99)]).len(), 2);
 }
 
@@ -215,12 +213,8 @@ fn a_new_delegate_is_connected_before_the_former_is_left() {
         harness.on(Event::DelegateUp(node("e"))),
         ["subscribe delegate eu/e"]
     );
-    // It has not heard of its office yet.
-    let refused = Event::Refused {
-        source: of("e"),
-        reason: Refusal::NotServing,
-    };
-    assert_eq!(harness.on(refused), NONE);
+    // The new delegate has not received its assignment yet.
+    assert_eq!(harness.on(Event::Rejected(of("e"))), NONE);
     let actions = harness.advance(200, &[hub_beat(5), beat("d", 5, 0)]);
     assert_eq!(actions, ["100: subscribe delegate eu/e"]);
     assert_eq!(harness.on(up(of("e"))), NONE);

@@ -1,0 +1,338 @@
+//! The node's end of calls.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt, stream};
+use meridian_home::{
+    Call, CallError, EtcdError, Home, HomeStatus, Outcome, RangeChanges, RangeProgress, ReadIndex,
+    Replies, Reply, ResponseHeader, StreamCall, WatchError,
+    cluster::{AuthPolicy, PolicyRequest},
+};
+use meridian_keyspace::{KeyRange, Revision};
+use meridian_revlog::decode_changes;
+use meridian_runtime::TaskGroup;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout, timeout_at},
+};
+
+use super::{
+    convert::{self, UnaryResult},
+    duplex,
+    read_index::{REGION_PROBE_INTERVAL, ReadIndexBatcher},
+};
+use crate::{
+    link::{
+        FrameBuffer, Link, RecvStream, SendStream, StreamError, StreamKind,
+        wire::{
+            CallHead, CallResponse, FollowHead, HomeDescription, HomeEndpoint, ResponseBody,
+        },
+    },
+    task,
+};
+
+/// Maximum time to wait for a link. Single faults are repaired within 2 s.
+const LINK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Longer than the hub's own timeouts of 3 s and 10 s, so that the hub's error reaches the caller.
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(4);
+const AUTH_STATUS_TIMEOUT: Duration = Duration::from_secs(12);
+
+const DESCRIBE_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Attempts for a request without side effects.
+const ATTEMPTS_MAX: u32 = 3;
+
+/// Supplies the links that calls use.
+#[async_trait]
+pub(crate) trait LinkProvider: Send + Sync + 'static {
+    /// Waits for an open link to a hub.
+    async fn hub(&self) -> Link;
+
+    /// Whether [`Self::hub`] would return this link now.
+    fn is_current(&self, link: &Link) -> bool;
+
+    /// The link to the region's delegate, if that is another node.
+    fn delegate(&self) -> Option<Link> {
+        None
+    }
+}
+
+/// A node's current links. They may already be closed.
+#[derive(Default)]
+pub(crate) struct CurrentLinks {
+    pub(crate) hub: watch::Sender<Option<Link>>,
+    pub(crate) delegate: Mutex<Option<Link>>,
+}
+
+#[async_trait]
+impl LinkProvider for CurrentLinks {
+    async fn hub(&self) -> Link {
+        let mut changes = self.hub.subscribe();
+        loop {
+            let link = changes.borrow_and_update().clone();
+            match link {
+                Some(link) if !link.is_closed() => return link,
+                _ => drop(changes.changed().await),
+            }
+        }
+    }
+
+    fn is_current(&self, link: &Link) -> bool {
+        self.hub.borrow().as_ref().is_some_and(|hub| hub.is_same(link))
+    }
+
+    fn delegate(&self) -> Option<Link> {
+        self.delegate.lock().clone()
+    }
+}
+
+/// The home, reached through a hub.
+pub(crate) struct LinkHome {
+    client: Client,
+    /// Shared by the whole region while this node is the delegate.
+    pub(crate) region_index: Arc<ReadIndexBatcher>,
+    status: Mutex<HomeStatus>,
+    tasks: TaskGroup,
+}
+
+impl LinkHome {
+    pub(crate) fn new(links: Arc<dyn LinkProvider>, tasks: &TaskGroup) -> Arc<Self> {
+        let (client, tasks) = (Client(links), tasks.child("calls"));
+        let prober = client.clone();
+        let probe = move || {
+            let client = prober.clone();
+            async move { client.read_index(StreamKind::ReadIndex).await }.boxed()
+        };
+        let unreached = HomeDescription {
+            kind: "etcd".to_owned(),
+            endpoints: vec![HomeEndpoint {
+                url: "hub".to_owned(),
+                last_error: Some("the hub has not been reached yet".to_owned()),
+                ..HomeEndpoint::default()
+            }],
+            ..HomeDescription::default()
+        };
+        let home = Arc::new(Self {
+            client,
+            region_index: ReadIndexBatcher::for_region(Box::new(probe), &tasks),
+            status: Mutex::new(unreached.into()),
+            tasks,
+        });
+        task::spawn_permanent(&home.tasks, "home status", home.clone().refresh_status());
+        home
+    }
+
+    async fn refresh_status(self: Arc<Self>) {
+        loop {
+            match self.client.query(StreamKind::Describe, LINK_TIMEOUT).await {
+                Ok(ResponseBody::Description(status)) => *self.status.lock() = status.into(),
+                other => {
+                    let problem = other.err().unwrap_or_else(CallError::connection_lost).message;
+                    for endpoint in &mut self.status.lock().endpoints {
+                        endpoint.healthy = false;
+                        endpoint.last_error = Some(format!("the hub did not report its state: {problem}"));
+                    }
+                }
+            }
+            let is_healthy = self.status.lock().endpoints.iter().all(|e| e.healthy);
+            sleep(DESCRIBE_INTERVAL / if is_healthy { 1 } else { 3 }).await;
+        }
+    }
+
+    /// Uses the delegate's read index, or this node's if there is no working link to a delegate.
+    async fn region_read_index(&self) -> Result<ResponseHeader, CallError> {
+        if let Some(delegate) = self.client.0.delegate() {
+            let request = async { receive(delegate.query(StreamKind::RegionReadIndex).await?).await };
+            match timeout(READ_INDEX_TIMEOUT + REGION_PROBE_INTERVAL, request).await {
+                Ok(Ok(response)) => return header(response?.0),
+                Ok(Err(_)) => {}
+                Err(_) => return Err(convert::error(EtcdError::TIMEOUT, Outcome::Unknown)),
+            }
+        }
+        self.region_index.read_index().await
+    }
+}
+
+#[async_trait]
+impl Home for LinkHome {
+    fn describe(&self) -> HomeStatus {
+        self.status.lock().clone()
+    }
+
+    async fn unary(&self, call: Call) -> Result<Reply, CallError> {
+        let frames = || {
+            let head = CallHead::new(call.method, &call.metadata, call.deadline);
+            FrameBuffer::new().message(&head).frame(call.message.clone())
+        };
+        let (kind, is_repeatable) = (StreamKind::UnaryCall, call.method.is_repeatable());
+        match self.client.request(kind, call.deadline, is_repeatable, frames).await? {
+            (ResponseBody::Success(success), Some(message)) => Ok(Reply {
+                metadata: convert::metadata(success.metadata).unwrap_or_default(),
+                message,
+            }),
+            _ => Err(CallError::connection_lost()),
+        }
+    }
+
+    async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
+        let (_, send, recv) = self.client.open(StreamKind::StreamingCall, None).await?;
+        let head = CallHead::new(call.method, &call.metadata, None);
+        let (success, messages) = duplex::call(send, recv, &head, call.requests, &self.tasks).await?;
+        Ok(Replies {
+            metadata: convert::metadata(success.metadata).unwrap_or_default(),
+            messages: messages.map(|message| Ok(message?)).boxed(),
+        })
+    }
+
+    async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
+        match kind {
+            ReadIndex::Anonymous => self.client.read_index(StreamKind::ReadIndex).await,
+            ReadIndex::Node => self.client.read_index(StreamKind::OwnReadIndex).await,
+            ReadIndex::Shared => self.region_read_index().await,
+        }
+    }
+
+    async fn watch_range(&self, range: KeyRange, from: Revision) -> Result<RangeChanges, WatchError> {
+        let (_, send, recv) = self.client.open(StreamKind::FollowRange, None).await?;
+        let (key, range_end) = range.to_wire();
+        let head = FollowHead {
+            key: Bytes::copy_from_slice(key),
+            range_end: Bytes::copy_from_slice(range_end),
+            from: from.get(),
+        };
+        let requests = stream::empty().boxed();
+        let (_, messages) = duplex::call(send, recv, &head, requests, &self.tasks).await?;
+        let decoded = messages.map(|message| match decode_changes(&message?) {
+            Ok((changes, complete_to)) => Ok(RangeProgress { changes, complete_to }),
+            Err(_) => Err(CallError::connection_lost().into()),
+        });
+        Ok(decoded.boxed())
+    }
+
+    /// The caller sets the timeout and retries.
+    async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
+        let frames = || FrameBuffer::new().message(&request);
+        let (_, payload) = self.client.request(StreamKind::AuthPolicy, None, false, frames).await?;
+        let policy = payload.and_then(|payload| AuthPolicy::decode(payload).ok());
+        policy.ok_or_else(CallError::connection_lost)
+    }
+
+    async fn auth_enabled(&self) -> Result<bool, CallError> {
+        match self.client.query(StreamKind::AuthEnabled, AUTH_STATUS_TIMEOUT).await? {
+            ResponseBody::AuthStatus(status) => Ok(status.enabled),
+            _ => Err(CallError::connection_lost()),
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Client(Arc<dyn LinkProvider>);
+
+impl Client {
+    /// Opens a stream to the hub. On error, nothing was sent.
+    async fn open(
+        &self,
+        kind: StreamKind,
+        deadline: Option<Instant>,
+    ) -> Result<(Link, SendStream, RecvStream), CallError> {
+        let opening = async {
+            loop {
+                let link = self.0.hub().await;
+                // Fails only if the link has just closed.
+                if let Ok((send, recv)) = link.open(kind).await {
+                    return (link, send, recv);
+                }
+            }
+        };
+        wait_before_sending(LINK_TIMEOUT, deadline, opening).await
+    }
+
+    /// Sends a request and waits for its response. This is the only place where a node retries calls.
+    async fn request(
+        &self,
+        kind: StreamKind,
+        deadline: Option<Instant>,
+        is_repeatable: bool,
+        frames: impl Fn() -> FrameBuffer,
+    ) -> UnaryResult {
+        let timed_out = |_| match kind {
+            StreamKind::UnaryCall => CallError::deadline_exceeded(Outcome::Unknown),
+            _ => convert::error(EtcdError::TIMEOUT, Outcome::Unknown),
+        };
+        let mut attempts = 0;
+        loop {
+            let (link, mut send, recv) = self.open(kind, deadline).await?;
+            attempts += 1;
+            let exchange = async {
+                send.frames(frames()).await?;
+                send.finish();
+                receive(recv).await
+            };
+            let result = match deadline {
+                None => exchange.await,
+                Some(deadline) => timeout_at(deadline.into(), exchange).await.map_err(timed_out)?,
+            };
+            match result {
+                // The hub did not send the call to etcd, and this node has changed hubs since.
+                Ok(Err(error))
+                    if error.outcome == Outcome::NotSent
+                        && !self.0.is_current(&link)
+                        && deadline.is_none_or(|deadline| deadline > Instant::now()) => {}
+                Ok(response) => return response,
+                Err(_) if is_repeatable && attempts < ATTEMPTS_MAX => {}
+                Err(_) => return Err(CallError::connection_lost()),
+            }
+        }
+    }
+
+    /// Sends a request that has no body and no side effects.
+    async fn query(&self, kind: StreamKind, limit: Duration) -> Result<ResponseBody, CallError> {
+        let deadline = Some(Instant::now() + limit);
+        Ok(self.request(kind, deadline, true, FrameBuffer::new).await?.0)
+    }
+
+    async fn read_index(&self, kind: StreamKind) -> Result<ResponseHeader, CallError> {
+        header(self.query(kind, READ_INDEX_TIMEOUT).await?)
+    }
+}
+
+/// Waits up to `limit`, or until the call's `deadline`, for something that an unsent call needs.
+pub(crate) async fn wait_before_sending<T>(
+    limit: Duration,
+    deadline: Option<Instant>,
+    ready: impl Future<Output = T>,
+) -> Result<T, CallError> {
+    let limit = Instant::now() + limit;
+    let deadline = deadline.filter(|deadline| *deadline <= limit);
+    let result = timeout_at(deadline.unwrap_or(limit).into(), ready).await;
+    result.map_err(|_| match deadline {
+        Some(_) => CallError::deadline_exceeded(Outcome::NotSent),
+        None => CallError::no_connection(),
+    })
+}
+
+async fn receive(mut recv: RecvStream) -> Result<UnaryResult, StreamError> {
+    let response: CallResponse = recv.message().await?;
+    let result = match response.body.ok_or(StreamError::Ended)? {
+        ResponseBody::Failure(failure) => Err(failure.into()),
+        body @ ResponseBody::Success(_) => Ok((body, recv.frame().await?)),
+        body => Ok((body, None)),
+    };
+    recv.consume_end();
+    Ok(result)
+}
+
+fn header(body: ResponseBody) -> Result<ResponseHeader, CallError> {
+    match body {
+        ResponseBody::Header(header) => Ok(header.into()),
+        _ => Err(CallError::connection_lost()),
+    }
+}

@@ -1,0 +1,145 @@
+//! Combines concurrent read index requests into few probes.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{FutureExt, future::BoxFuture};
+use meridian_home::{CallError, Home, ReadIndex, ResponseHeader};
+use meridian_runtime::TaskGroup;
+use parking_lot::Mutex;
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep_until},
+};
+
+use crate::task;
+
+/// The minimum time between the probes of a region.
+pub(super) const REGION_PROBE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// With two probes in flight, a request waits at most half a probe longer than it would alone.
+const HUB_IN_FLIGHT_MAX: usize = 2;
+
+/// Sustains the probe interval up to an RTT of 400 ms.
+const REGION_IN_FLIGHT_MAX: usize = 4;
+
+type ProbeResult = Result<ResponseHeader, CallError>;
+type Probe = Box<dyn Fn() -> BoxFuture<'static, ProbeResult> + Send + Sync>;
+
+/// Answers each request with a probe that is sent after the request arrived, which keeps it linearizable.
+pub(crate) struct ReadIndexBatcher {
+    probe: Probe,
+    interval: Duration,
+    in_flight_max: usize,
+    tasks: TaskGroup,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    in_flight: usize,
+    waiting: Vec<oneshot::Sender<ProbeResult>>,
+    last_sent: Option<Instant>,
+}
+
+impl ReadIndexBatcher {
+    pub(crate) fn for_hub(home: Arc<dyn Home>, kind: ReadIndex, tasks: &TaskGroup) -> Arc<Self> {
+        let probe = move || {
+            let home = home.clone();
+            async move { home.read_index(kind).await }.boxed()
+        };
+        Self::new(Box::new(probe), Duration::ZERO, HUB_IN_FLIGHT_MAX, tasks)
+    }
+
+    pub(super) fn for_region(probe: Probe, tasks: &TaskGroup) -> Arc<Self> {
+        Self::new(probe, REGION_PROBE_INTERVAL, REGION_IN_FLIGHT_MAX, tasks)
+    }
+
+    fn new(probe: Probe, interval: Duration, in_flight_max: usize, tasks: &TaskGroup) -> Arc<Self> {
+        Arc::new(Self {
+            probe,
+            interval,
+            in_flight_max,
+            tasks: tasks.clone(),
+            state: Mutex::default(),
+        })
+    }
+
+    /// Cancel-safe: the probe continues for the other requests.
+    pub(super) async fn read_index(self: &Arc<Self>) -> ProbeResult {
+        let (waiter, response) = oneshot::channel();
+        let starts = {
+            let mut state = self.state.lock();
+            // If others are waiting, a running task will pick up this request with theirs.
+            let starts = state.waiting.is_empty() && state.in_flight < self.in_flight_max;
+            state.waiting.push(waiter);
+            state.in_flight += usize::from(starts);
+            starts
+        };
+        if starts {
+            task::spawn(&self.tasks, "read index", self.clone().run());
+        }
+        response.await.map_err(|_| CallError::no_connection())?
+    }
+
+    async fn run(self: Arc<Self>) {
+        loop {
+            let earliest = self.state.lock().last_sent.map(|sent| sent + self.interval);
+            if let Some(earliest) = earliest.filter(|earliest| *earliest > Instant::now()) {
+                sleep_until(earliest).await;
+            }
+            let waiting = {
+                let mut state = self.state.lock();
+                if state.waiting.is_empty() {
+                    state.in_flight -= 1;
+                    return;
+                }
+                state.last_sent = Some(Instant::now());
+                std::mem::take(&mut state.waiting)
+            };
+            let response = (self.probe)().await;
+            for waiter in waiting {
+                let _ = waiter.send(response.clone());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicI64, Ordering};
+
+    use meridian_keyspace::Revision;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    impl ReadIndexBatcher {
+        pub(crate) fn waiting(&self) -> usize {
+            self.state.lock().waiting.len()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn region_sends_one_fresh_probe_per_interval() {
+        static SENT: AtomicI64 = AtomicI64::new(0);
+        let probe = || {
+            let header = ResponseHeader {
+                revision: Revision::new(SENT.fetch_add(1, Ordering::SeqCst) + 1),
+                ..ResponseHeader::default()
+            };
+            sleep(Duration::from_millis(250)).map(move |()| Ok(header)).boxed()
+        };
+        let batcher = &ReadIndexBatcher::for_region(Box::new(probe), &TaskGroup::root("test"));
+        let started = Instant::now();
+        let requests = (0..500).map(|number| async move {
+            sleep(Duration::from_millis(2 * number)).await;
+            let (arrived, sent_before) = (Instant::now(), SENT.load(Ordering::SeqCst));
+            assert!(batcher.read_index().await.unwrap().revision.get() > sent_before);
+            // One interval plus the probe itself.
+            assert!(arrived.elapsed() <= Duration::from_millis(355));
+        });
+        futures_util::future::join_all(requests).await;
+        let intervals = started.elapsed().as_millis() / REGION_PROBE_INTERVAL.as_millis() + 1;
+        assert!(SENT.load(Ordering::SeqCst) <= intervals as i64);
+    }
+}

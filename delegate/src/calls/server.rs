@@ -1,0 +1,182 @@
+//! The hub's end of calls.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use meridian_home::{CallError, Home, Method, Outcome, StreamCall};
+use meridian_keyspace::{KeyRange, Revision};
+use meridian_revlog::encode_changes;
+use prost::Message;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
+
+use super::{
+    convert::{self, UnaryResult},
+    duplex::{self, Responses},
+    read_index::ReadIndexBatcher,
+};
+use crate::link::{
+    Accepted, FrameBuffer, Quota, RecvStream, Reservation, SendStream, StreamError, StreamKind,
+    wire::{AuthStatus, CallHead, CallResponse, Failure, FollowHead, ResponseBody, Success},
+};
+
+const POLICY_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A message that waits for the peer, with its share of the backlog quota.
+type Queued = (Result<Bytes, Failure>, Reservation);
+
+/// Serves one call from `home`, or a read index from `index`. Other kinds of streams are reset.
+pub(crate) async fn serve_call(
+    (kind, send, mut recv): Accepted,
+    home: &dyn Home,
+    index: &Arc<ReadIndexBatcher>,
+) -> Result<(), StreamError> {
+    match kind {
+        StreamKind::StreamingCall => serve_stream(home, send, recv).await,
+        StreamKind::FollowRange => serve_watch(home, send, recv).await,
+        StreamKind::UnaryCall => {
+            let head: CallHead = recv.message().await?;
+            let message = recv.frame().await?.ok_or(StreamError::Ended)?;
+            let result = async {
+                let reply = home.unary(head.into_call(message)?).await?;
+                let metadata = convert::entries(&reply.metadata);
+                Ok((ResponseBody::Success(Success { metadata }), Some(reply.message)))
+            };
+            respond(send, recv, result).await
+        }
+        StreamKind::AuthPolicy => {
+            let request = recv.message_within(POLICY_REQUEST_TIMEOUT).await?;
+            let result = async {
+                let policy = home.auth_policy(request).await?.encode_to_vec().into();
+                Ok((ResponseBody::Success(Success::default()), Some(policy)))
+            };
+            respond(send, recv, result).await
+        }
+        StreamKind::ReadIndex | StreamKind::RegionReadIndex | StreamKind::OwnReadIndex => {
+            let result = async { Ok((ResponseBody::Header(index.read_index().await?.into()), None)) };
+            respond(send, recv, result).await
+        }
+        StreamKind::AuthEnabled => {
+            let result = async {
+                let enabled = home.auth_enabled().await?;
+                Ok((ResponseBody::AuthStatus(AuthStatus { enabled }), None))
+            };
+            respond(send, recv, result).await
+        }
+        StreamKind::Describe => {
+            let body = ResponseBody::Description(home.describe().into());
+            respond(send, recv, async { Ok((body, None)) }).await
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Sends the result of `call`, or drops `call` if the client cancels.
+async fn respond(
+    mut send: SendStream,
+    mut recv: RecvStream,
+    call: impl Future<Output = UnaryResult>,
+) -> Result<(), StreamError> {
+    let (body, payload) = tokio::select! {
+        result = call => result.unwrap_or_else(|error| (ResponseBody::Failure(error.into()), None)),
+        error = send.stopped() => return Err(error),
+    };
+    let mut frames = FrameBuffer::new().message(&CallResponse { body: Some(body) });
+    if let Some(payload) = payload {
+        frames = frames.frame(payload);
+    }
+    send.frames(frames).await?;
+    send.finish();
+    recv.consume_end();
+    Ok(())
+}
+
+async fn serve_watch(home: &dyn Home, send: SendStream, mut recv: RecvStream) -> Result<(), StreamError> {
+    let head: FollowHead = recv.message().await?;
+    let slot = recv.quotas().history_watches.reserve_one();
+    let open = async |_requests| {
+        slot.as_ref().map_err(|error| *error)?;
+        let range = KeyRange::from_wire(&head.key, &head.range_end);
+        let changes = home.watch_range(range, Revision::new(head.from)).await?;
+        let encoded = changes.map(|progress| match progress {
+            Ok(progress) => Ok(encode_changes(&progress.changes, progress.complete_to)),
+            Err(error) => Err(error.into()),
+        });
+        Ok((Success::default(), encoded.boxed()))
+    };
+    duplex::serve(send, recv, open).await;
+    Ok(())
+}
+
+async fn serve_stream(home: &dyn Home, send: SendStream, mut recv: RecvStream) -> Result<(), StreamError> {
+    let head: CallHead = recv.message().await?;
+    let quotas = &recv.quotas();
+    let (start, started) = oneshot::channel::<Responses>();
+    // The backlog quota bounds the queue.
+    let (queue, queued) = mpsc::channel::<Queued>(Semaphore::MAX_PERMITS);
+    let open = async move |requests| {
+        let call = head.into_call(Bytes::new())?;
+        let download = admit(call.method, &quotas.downloads)?;
+        let call = StreamCall {
+            method: call.method,
+            metadata: call.metadata,
+            requests,
+        };
+        let replies = home.stream(call).await?;
+        let is_download = download.is_some();
+        let to_wire = move |message: Result<Bytes, CallError>| {
+            let _reserved = &download;
+            message.map_err(Failure::from)
+        };
+        let mut messages: Responses = replies.messages.map(to_wire).boxed();
+        if !is_download {
+            let _ = start.send(messages);
+            messages = ReceiverStream::new(queued).map(|queued| queued.0).boxed();
+        }
+        let metadata = convert::entries(&replies.metadata);
+        Ok((Success { metadata }, messages))
+    };
+    let reading = async {
+        if let Ok(messages) = started.await {
+            read_ahead(messages, queue, &quotas.backlog).await;
+        }
+        std::future::pending::<()>().await;
+    };
+    tokio::select! {
+        () = duplex::serve(send, recv, open) => Ok(()),
+        () = reading => Ok(()),
+    }
+}
+
+/// Checks a streaming call. Returns a reservation if it gets its own connection to etcd.
+fn admit(method: Method, downloads: &Quota) -> Result<Option<Reservation>, Failure> {
+    match method {
+        Method::MaintenanceSnapshot | Method::KvRangeStream => Ok(Some(downloads.reserve_one()?)),
+        Method::Watch | Method::LeaseKeepAlive | Method::ElectionObserve => Ok(None),
+        // A write that is sent as a stream could stay open forever, and a switchover waits for it.
+        _ => {
+            let text = format!("{} is not a streaming method", method.path());
+            Err(CallError::new(Code::Unimplemented, text, Outcome::Rejected).into())
+        }
+    }
+}
+
+/// Reads `messages` whether or not the peer does. Unread, they would fill the receive window of a shared
+/// connection to etcd and block the calls of all nodes.
+async fn read_ahead(mut messages: Responses, queue: mpsc::Sender<Queued>, backlog: &Quota) {
+    while let Some(mut message) = messages.next().await {
+        let mut reservation = backlog.reservation();
+        let bytes = size_of::<Queued>() + message.as_ref().map_or(0, Bytes::len);
+        // A stream that keeps up does not fail because of the peer's other streams.
+        let is_behind = queue.capacity() < queue.max_capacity();
+        if let (Err(error), true) = (reservation.grow(bytes), is_behind) {
+            message = Err(error.into());
+        }
+        let is_last = message.is_err();
+        if queue.send((message, reservation)).await.is_err() || is_last {
+            return;
+        }
+    }
+}

@@ -1,0 +1,359 @@
+//! Fills the hub's relay from a single watch on the home.
+//!
+//! Each batch contains what arrived while the previous one was compressed, so an idle hub adds no delay. After a
+//! failure the pump resumes at the next revision. It resets the relay only if that revision is gone.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use futures_util::FutureExt;
+use meridian_home::{Follower, Home, ReadIndex, ResponseHeader, Watchdog};
+use meridian_keyspace::{Commit, Revision};
+use meridian_revlog::{Encoder, Epoch, Log, LogError, Position, PushError, batch_commits};
+use meridian_runtime::Backoff;
+use tokio::{
+    sync::{Notify, watch},
+    time::timeout,
+};
+
+use crate::{
+    metrics,
+    relay::{ClusterId, READABLE_BYTES_MAX, Relay, new_encoder, unavailable},
+    replica::ReplicaSlot,
+    serve::{Gate, LogServer},
+};
+
+const MIN_BACKOFF: Duration = Duration::from_millis(25);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// Longer than the home's own timeouts of 3 s and 10 s, so that its error is the one reported.
+const HOME_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// Range of the [`Watchdog`]'s interval.
+const MIN_STALL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 2000 });
+const MAX_STALL_INTERVAL: Duration = Duration::from_secs(32);
+
+/// About 4 MiB, or one compression group, with records of 1 KiB.
+const BATCH_COMMITS_MAX: usize = 4096;
+
+pub(super) struct Pump<H> {
+    home: Arc<H>,
+    relay: Arc<Relay>,
+    encoder: Encoder,
+    watchdog: Watchdog,
+    replica: Arc<ReplicaSlot>,
+    /// Open while the hub leads. Otherwise the replica follows another cluster than the pump.
+    gate: watch::Receiver<Gate>,
+}
+
+enum Interruption {
+    Resume(String),
+    Reset(String),
+}
+
+impl From<LogError> for Interruption {
+    fn from(error: LogError) -> Self {
+        match error {
+            LogError::Compacted { .. } | LogError::Diverged { .. } => Self::Reset(error.to_string()),
+            LogError::Denied(_) | LogError::Unavailable(_) => Self::Resume(error.to_string()),
+        }
+    }
+}
+
+impl<H: Home + Log> Pump<H> {
+    pub(super) fn new(home: Arc<H>, server: &LogServer) -> Self {
+        Self {
+            home,
+            relay: server.relay.clone(),
+            encoder: new_encoder(Epoch::ZERO),
+            watchdog: Watchdog::new(MIN_STALL_INTERVAL, MAX_STALL_INTERVAL),
+            replica: server.replica.clone(),
+            gate: server.gate.subscribe(),
+        }
+    }
+
+    pub(super) async fn run(mut self, replaced: Arc<Notify>) {
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+        let mut logged = None;
+        loop {
+            let interruption = tokio::select! {
+                Err(interruption) = self.pump(&mut backoff) => interruption,
+                () = replaced.notified() => Interruption::Reset("the home was replaced".to_owned()),
+            };
+            // The compression context may include a batch that was never pushed.
+            self.encoder.restart();
+            let revision = self.relay.revision();
+            match interruption {
+                Interruption::Resume(reason) => {
+                    if logged.replace(revision) != Some(revision) {
+                        tracing::info!(%reason, %revision, "home watch ended; resuming");
+                    }
+                }
+                Interruption::Reset(reason) => {
+                    tracing::warn!(%reason, %revision, "log reset");
+                    metrics::count(metrics::LOG_RESETS);
+                    self.relay.reset();
+                }
+            }
+            backoff.pause().await;
+        }
+    }
+
+    async fn pump(&mut self, backoff: &mut Backoff) -> Result<Infallible, Interruption> {
+        let from = self.next_revision().await?;
+        self.check_history().await?;
+        let mut follower = Follower::open(&*self.home, from, None, HOME_TIMEOUT).await?;
+        loop {
+            let home = &*self.home;
+            let home_revision = || async { Some(read_index(home).await.ok()?.revision) };
+            let mut commits = self.watchdog.next(&mut follower, home_revision).await?;
+            backoff.reset();
+            let mut result = Ok(());
+            while result.is_ok()
+                && commits.len() < BATCH_COMMITS_MAX
+                && let Some(more) = follower.next().now_or_never()
+            {
+                result = more.map(|more| commits.extend(more));
+            }
+            self.push(&commits)?;
+            result?;
+        }
+    }
+
+    /// Checks that the home was not restored from a backup while the watch was down.
+    async fn check_history(&self) -> Result<(), Interruption> {
+        let leads = *self.gate.borrow() == Gate::Open;
+        if leads
+            && let Some(write) = self.replica.last_write(self.relay.epoch())
+            && self.home.has_lost(&write).await.map_err(unavailable)?
+        {
+            self.replica.discard();
+            let reason = format!("the home has lost revision {}", write.revision);
+            return Err(Interruption::Reset(reason));
+        }
+        Ok(())
+    }
+
+    /// An empty relay starts at the home's current revision.
+    async fn next_revision(&self) -> Result<Revision, LogError> {
+        if let Some(position) = self.relay.at() {
+            return Ok(position.revision.next());
+        }
+        let header = read_index(&*self.home).await?;
+        let (revision, unmoved) = (header.revision, (ClusterId(header.cluster_id), Epoch::ZERO));
+        let (cluster_id, epoch) = self.relay.leading().unwrap_or(unmoved);
+        self.relay.position(cluster_id, Position { epoch, revision });
+        tracing::info!(%revision, cluster = format!("{:x}", cluster_id.0), "log started");
+        Ok(revision.next())
+    }
+
+    fn push(&mut self, mut commits: &[Commit]) -> Result<(), Interruption> {
+        while !commits.is_empty() {
+            let (next, rest) = commits.split_at(batch_commits(commits));
+            let epoch = self.relay.epoch();
+            if epoch != self.encoder.config().epoch {
+                self.encoder = new_encoder(epoch);
+            }
+            if self.relay.take_group_request() {
+                self.encoder.restart();
+            }
+            let batch = self.encoder.encode(next);
+            let (revision, bytes) = (batch.first(), batch.raw_len());
+            if bytes > READABLE_BYTES_MAX {
+                return Err(Interruption::Reset(format!(
+                    "revision {revision} is too large for the log ({bytes} bytes); nodes need a snapshot"
+                )));
+            }
+            let counters = &*metrics::LOG;
+            counters.encoded_events.increment(batch.events().into());
+            counters.raw_bytes.increment(bytes);
+            counters.encoded_bytes.increment(batch.frame().len() as u64);
+            match self.relay.push(batch, Some(next.into())) {
+                Ok(_) => commits = rest,
+                // The epoch has just changed. Encode the commits again.
+                Err(PushError::OlderEpoch { .. }) => {}
+                Err(error) => return Err(Interruption::Resume(error.to_string())),
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn read_index(home: &dyn Home) -> Result<ResponseHeader, LogError> {
+    let header = timeout(HOME_TIMEOUT, home.read_index(ReadIndex::Node)).await;
+    Ok(header.map_err(|_| unavailable("the read index timed out"))??)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::Ordering;
+
+    use meridian_revlog::{Batch, Decoder};
+    use meridian_runtime::TaskGroup;
+
+    use super::*;
+    use crate::{
+        relay::Generation,
+        testing::{
+            TIMEOUT,
+            log::{FakeCluster, Fault, commit_of, numbers, rev},
+            noise,
+        },
+    };
+
+    struct Fixture {
+        home: Arc<FakeCluster>,
+        relay: Arc<Relay>,
+        replaced: Arc<Notify>,
+        _tasks: TaskGroup,
+    }
+
+    impl Fixture {
+        /// Starts a pump at revision 10. Each fault affects one opening of the log.
+        fn new(faults: impl IntoIterator<Item = Fault>) -> Self {
+            let (home, server) = (FakeCluster::new(7, 10), LogServer::new(64 << 20, None));
+            home.faults(faults);
+            let (replaced, tasks) = (Arc::new(Notify::new()), TaskGroup::root("test"));
+            tasks.spawn_permanent("pump", Pump::new(home.clone(), &server).run(replaced.clone()));
+            let relay = server.relay;
+            Self {
+                home,
+                relay,
+                replaced,
+                _tasks: tasks,
+            }
+        }
+
+        async fn reaches(&self, revision: i64) {
+            let reached = timeout(TIMEOUT, self.relay.wait_for(rev(revision))).await;
+            assert!(reached.is_ok(), "{revision}: {:?}", self.relay.at());
+        }
+
+        fn revisions(&self, from: i64) -> Vec<i64> {
+            let mut place = self.relay.seek(rev(from), None).unwrap();
+            let (mut batches, mut decoder) = (Vec::<Batch>::new(), Decoder::new());
+            self.relay
+                .read(&mut place, usize::MAX, &mut batches)
+                .unwrap();
+            let decoded = batches.iter().map(|batch| decoder.decode(batch).unwrap());
+            decoded.flat_map(|commits| numbers(&commits)).collect()
+        }
+
+        async fn assert_complete_to(&self, to: i64) {
+            self.reaches(to).await;
+            assert_eq!(self.revisions(11), (11..=to).collect::<Vec<_>>());
+        }
+    }
+
+    #[tokio::test]
+    async fn commits_are_relayed_from_one_watch() {
+        let fixture = Fixture::new([]);
+        fixture.reaches(10).await;
+        fixture.home.write(1);
+        fixture.assert_complete_to(11).await;
+        fixture.home.write(500);
+        fixture.assert_complete_to(511).await;
+        assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 1);
+        let cached = fixture.relay.cached(fixture.relay.generation(), rev(12)).unwrap();
+        assert_eq!(cached[0].revision, rev(12));
+        assert_eq!(fixture.relay.cluster_id(), ClusterId(7));
+    }
+
+    #[tokio::test]
+    async fn gap_reopens_the_log() {
+        let fixture = Fixture::new([Fault::Gap(13)]);
+        fixture.reaches(10).await;
+        fixture.home.write(5);
+        fixture.assert_complete_to(15).await;
+    }
+
+    #[tokio::test]
+    async fn duplicates_are_dropped() {
+        let fixture = Fixture::new([Fault::Duplicates]);
+        fixture.reaches(10).await;
+        for to in [11, 13, 19] {
+            fixture
+                .home
+                .write(to - fixture.relay.at().unwrap().revision.get());
+            fixture.assert_complete_to(to).await;
+        }
+        assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 1);
+    }
+
+    #[tokio::test]
+    async fn pump_resumes_after_errors() {
+        let fixture = Fixture::new([Fault::FailsAfter(12), Fault::EndsAfter(14), Fault::EndsAfter(16)]);
+        fixture.reaches(10).await;
+        for _ in 0..10 {
+            fixture.home.write(1);
+            tokio::task::yield_now().await;
+        }
+        fixture.assert_complete_to(20).await;
+        assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 4);
+    }
+
+    #[tokio::test]
+    async fn stalled_log_is_reopened() {
+        let fixture = Fixture::new([Fault::Silent]);
+        fixture.reaches(10).await;
+        fixture.home.write(3);
+        fixture.assert_complete_to(13).await;
+        assert_eq!(fixture.home.opened.load(Ordering::SeqCst), 2);
+    }
+
+    #[tokio::test]
+    async fn compaction_resets_the_window() {
+        let fixture = Fixture::new([Fault::FailsAfter(12)]);
+        fixture.reaches(10).await;
+        let before = fixture.relay.generation();
+        fixture.home.write(10);
+        fixture.home.compact(20);
+        fixture.reaches(20).await;
+        assert!(fixture.relay.seek(rev(13), None).is_err());
+        fixture.home.write(1);
+        fixture.reaches(21).await;
+        assert_eq!(fixture.revisions(21), [21]);
+        assert_ne!(fixture.relay.generation(), before);
+        assert_eq!(fixture.relay.cluster_id(), ClusterId(7));
+    }
+
+    #[tokio::test]
+    async fn replaced_home_resets_the_window() {
+        let fixture = Fixture::new([]);
+        fixture.reaches(10).await;
+        fixture.home.write(4);
+        fixture.assert_complete_to(14).await;
+        let before: Generation = fixture.relay.generation();
+        fixture.home.replace(8, 5);
+        fixture.replaced.notify_one();
+        let mut changes = fixture.relay.changes();
+        let restarted = async {
+            while fixture.relay.cluster_id() != ClusterId(8) || fixture.relay.at().is_none() {
+                changes.changed().await.unwrap();
+            }
+        };
+        timeout(TIMEOUT, restarted).await.unwrap();
+        fixture.home.write(2);
+        fixture.reaches(7).await;
+        assert_eq!(fixture.revisions(6), [6, 7]);
+        assert_ne!(fixture.relay.generation(), before);
+    }
+
+    #[tokio::test]
+    async fn oversized_revision_resets_the_window() {
+        let fixture = Fixture::new([]);
+        fixture.reaches(10).await;
+        fixture.home.write(1);
+        fixture.assert_complete_to(11).await;
+        let gigantic = noise(1, READABLE_BYTES_MAX as usize);
+        fixture.home.append(|revision| commit_of(revision, &gigantic));
+        fixture.home.write(1);
+        fixture.reaches(13).await;
+        let before = fixture.relay.seek(rev(12), None).err();
+        assert!(
+            matches!(before, Some(meridian_revlog::SeekError::Before { .. })),
+            "{before:?}"
+        );
+        fixture.home.write(1);
+        fixture.reaches(14).await;
+    }
+}

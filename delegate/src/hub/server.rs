@@ -1,0 +1,334 @@
+//! Serves the links of a hub: sessions, calls and status.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use meridian_home::{Home, scoped};
+use parking_lot::Mutex;
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use super::{
+    admission::Admission,
+    registry::{GatewayDirectory, Registry},
+    spool::Spool,
+};
+use crate::{
+    calls::{read_index::ReadIndexBatcher, server::serve_call},
+    control::{ControlEvent, ControlStream},
+    link::{
+        Accepted, Link, LinkSlots, StreamError, StreamKind,
+        wire::{Complaint, Control, ControlBody, GatewayList, Hello, Moved, PROTOCOL},
+    },
+    local::{LocalNode, next_home},
+    machine::{Assignment, TICK, Term, assign::LinkId},
+    name::NodeName,
+    serve::REQUEST_TIMEOUT,
+    status::{NodeDocument, send_documents},
+    task,
+};
+
+/// How long a hub that is about to lead delays a hello. Promotion takes tens of milliseconds, and a node abandons
+/// its dial after 800 ms.
+const PROMOTION_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Time for a redirected node to read the notice and disconnect.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time for a node to send its status. A request can wait for two collections, and nodes wait 2.8 s.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1250);
+
+/// The longest `host:port` of a delegate. The hub repeats it to the region, and an oversized message would
+/// end the session of every node there.
+const ADDRESS_BYTES_MAX: usize = 300;
+
+/// The hub is drained when no call was open for this many round trips plus [`QUIET_MIN`]. That covers
+/// requests and responses on the wire, with a retransmission.
+const QUIET_ROUND_TRIPS: u32 = 4;
+const QUIET_MIN: Duration = Duration::from_millis(200);
+
+pub(super) struct HubServer {
+    pub(super) local: Arc<LocalNode>,
+    pub(super) admission: Arc<Admission>,
+    pub(super) home: Arc<dyn Home>,
+    pub(super) anonymous_index: Arc<ReadIndexBatcher>,
+    pub(super) node_index: Arc<ReadIndexBatcher>,
+    pub(super) spool: Arc<Spool>,
+    pub(super) registry: Mutex<Registry>,
+    pub(super) directory: GatewayDirectory,
+    pub(super) open_calls: OpenCalls,
+    /// The last collection of status documents, and when it started.
+    pub(super) last_status: tokio::sync::Mutex<(Option<Instant>, Vec<NodeDocument>)>,
+}
+
+impl HubServer {
+    pub(super) async fn run(self: Arc<Self>) {
+        let (local, slots) = (&self.local, LinkSlots::new());
+        let (mut ticks, mut id) = (task::ticker(TICK), LinkId(0));
+        loop {
+            tokio::select! {
+                Some(link) = local.endpoint.accept() => {
+                    id.0 += 1;
+                    slots.spawn(&local.tasks, link, |link| self.clone().serve_link(link, id));
+                }
+                _ = ticks.tick() => self.registry.lock().tick(local.relay().revision()),
+            }
+        }
+    }
+
+    async fn serve_link(self: Arc<Self>, link: Link, id: LinkId) {
+        let handler = |accepted| self.clone().serve_stream(link.clone(), id, accepted);
+        self.local.serve_link(&link, handler).await;
+        self.registry.lock().leave(link.peer().clone(), id);
+        self.directory.remove(link.peer(), id);
+    }
+
+    async fn serve_stream(self: Arc<Self>, link: Link, id: LinkId, accepted: Accepted) -> Result<(), StreamError> {
+        let (kind, mut send, recv) = accepted;
+        match kind {
+            StreamKind::Control => {
+                let control = ControlStream::new(&self.local, &link, send, recv);
+                let result = Box::pin(self.serve_control(control, id)).await;
+                // The link may stay open: a node that changes hubs lets its open calls finish.
+                self.registry.lock().leave(link.peer().clone(), id);
+                result
+            }
+            StreamKind::Instance => send.finish_with(&self.local.instance).await,
+            StreamKind::StatusAll => send_documents(send, self.status_all().await).await,
+            StreamKind::Spool => {
+                tracing::info!(node = %link.peer(), "database download requested");
+                Box::pin(self.spool.serve(send, recv, self.admission.serves())).await
+            }
+            _ => {
+                let home = scoped::restrict(self.home.clone(), &link.peer_identity().scope);
+                let index = match kind {
+                    StreamKind::OwnReadIndex => &self.node_index,
+                    _ => &self.anonymous_index,
+                };
+                let _open = (kind == StreamKind::UnaryCall).then(|| self.open_calls.track());
+                serve_call((kind, send, recv), &*home, index).await
+            }
+        }
+    }
+
+    async fn serve_control(&self, mut control: ControlStream<'_>, id: LinkId) -> Result<(), StreamError> {
+        let link = control.link;
+        let (node, address) = (link.peer(), link.remote_address());
+        let ControlBody::Hello(hello) = control.recv(REQUEST_TIMEOUT).await? else {
+            return Ok(());
+        };
+        if let Err(reason) = check_hello(&hello, node) {
+            tracing::warn!(%node, %address, reason, "node rejected");
+            link.close(reason);
+            return Ok(());
+        }
+        if self.admission.is_stopping() {
+            link.close("this hub is shutting down");
+            return Ok(());
+        }
+        self.observe_hello(&mut control, &hello);
+        let region = &self.local.me.region;
+        if self.local.topology.borrow().as_ref().map(next_home) == Some(region) {
+            // Waiting for the promotion is faster than the node's next dial.
+            let _ = timeout(PROMOTION_TIMEOUT, self.admission.serving()).await;
+        }
+        if !self.admission.serves() {
+            return self.redirect(control).await;
+        }
+        control.welcome(self.admission.epoch()).await?;
+        if hello.protocol != PROTOCOL {
+            return Ok(());
+        }
+        tracing::info!(%node, %address, "node joined");
+        let assignments = self.registry.lock().join(link, id, hello);
+        self.run_session(control, id, assignments).await
+    }
+
+    fn observe_hello(&self, control: &mut ControlStream<'_>, hello: &Hello) {
+        if let Some(epoch) = control.receive_topology(&hello.topology) {
+            self.admission.observe_epoch(epoch);
+        }
+    }
+
+    async fn redirect(&self, mut control: ControlStream<'_>) -> Result<(), StreamError> {
+        control.send(self.moved()).await?;
+        // A gateway disconnects. The home site keeps the link and repeats its hello, to detect a failover.
+        while let Ok(ControlBody::Hello(hello)) = control.recv(LINGER_TIMEOUT).await {
+            self.observe_hello(&mut control, &hello);
+            control.send(self.moved()).await?;
+            if self.admission.serves() {
+                break;
+            }
+        }
+        control.link.close("this hub does not lead");
+        Ok(())
+    }
+
+    async fn run_session(
+        &self,
+        mut control: ControlStream<'_>,
+        id: LinkId,
+        mut assignments: watch::Receiver<Option<Assignment>>,
+    ) -> Result<(), StreamError> {
+        let node = control.link.peer();
+        // The state that was last sent to the node.
+        let (mut leads, mut forwards, mut term, mut listed) = (true, false, Term::default(), Vec::new());
+        let mut directory = self.directory.subscribe();
+        loop {
+            tokio::select! {
+                event = control.next() => match event? {
+                    ControlEvent::Message(body) => self.handle_message(node, id, body),
+                    ControlEvent::Heartbeat(beat) => self.registry.lock().heartbeat(node.clone(), id, &beat),
+                    ControlEvent::PeerEpoch(epoch) => self.admission.observe_epoch(epoch),
+                    ControlEvent::Outgoing(body) => control.send(body).await?,
+                    ControlEvent::Tick => {
+                        control.send_heartbeat(term, None);
+                        if leads && directory.borrow_and_update().has_changed() {
+                            let gateways = self.directory.of_region(&node.region);
+                            if gateways != listed {
+                                listed.clone_from(&gateways);
+                                control.send(ControlBody::Gateways(GatewayList { gateways })).await?;
+                            }
+                        }
+                    }
+                },
+                () = self.admission.stopping() => break,
+                () = self.admission.stopped_serving(), if leads => {
+                    (leads, forwards) = (false, self.admission.forwards());
+                    control.send(self.moved()).await?;
+                }
+                () = self.admission.forwarding(), if !leads && !forwards => {
+                    forwards = true;
+                    control.send(self.moved()).await?;
+                }
+                // The node starts a new session in the new epoch.
+                () = self.admission.serving(), if !leads => return Ok(()),
+                changed = assignments.changed() => {
+                    let (Ok(()), Some(assignment)) = (changed, assignments.borrow_and_update().clone()) else {
+                        // The node has a newer link, perhaps to another address of this hub.
+                        break;
+                    };
+                    term = assignment.term;
+                    control.send(ControlBody::Assigned((&assignment).into())).await?;
+                }
+            }
+        }
+        // The node sends no more calls here, and keeps the link for the open ones.
+        control.send.finish_with(&Control::from(self.moved())).await?;
+        // Dropping the receiving half now could end the node's session before it reads the notice.
+        let _ = control.recv(LINGER_TIMEOUT).await;
+        Ok(())
+    }
+
+    fn handle_message(&self, node: &NodeName, id: LinkId, body: ControlBody) {
+        match body {
+            ControlBody::Advertise(gateway) => self.directory.insert(node, Some(id), &gateway.urls),
+            ControlBody::Complaint(Complaint { term, .. }) => {
+                tracing::info!(%node, term, "member reported a failing delegate");
+                self.registry.lock().complaint(node.clone(), Term::new(term));
+            }
+            _ => {}
+        }
+    }
+
+    fn moved(&self) -> ControlBody {
+        ControlBody::Moved(Moved {
+            // Read before the record, which is stored before it is confirmed.
+            is_confirmed: self.admission.is_confirmed(),
+            topology: self.local.topology_bytes(),
+            forwards: self.admission.forwards(),
+        })
+    }
+
+    /// Returns documents that were requested after this call started. Concurrent callers share a collection.
+    pub(super) async fn status_all(&self) -> Vec<NodeDocument> {
+        let called = Some(Instant::now());
+        let mut last = self.last_status.lock().await;
+        if last.0 < called {
+            let (started, links) = (Instant::now(), self.registry.lock().links());
+            let mut all = futures_util::future::join_all(links.into_iter().map(fetch_status)).await;
+            let own = self.local.status.get().map(|status| status());
+            all.push(NodeDocument {
+                node: self.local.me.clone(),
+                document: own.ok_or_else(|| "the node is starting".to_owned()),
+            });
+            all.sort_by(|a, b| a.node.cmp(&b.node));
+            *last = (Some(started), all);
+        }
+        last.1.clone()
+    }
+
+    pub(super) async fn drain(&self, limit: Duration) {
+        let links = self.registry.lock().links();
+        let rtt = links.into_iter().map(|link| link.rtt()).max();
+        let quiet = QUIET_MIN + rtt.unwrap_or_default() * QUIET_ROUND_TRIPS;
+        self.admission.stop();
+        let started = || self.open_calls.started.load(Ordering::Relaxed);
+        let finished = || self.open_calls.finished.load(Ordering::Relaxed);
+        let drained = async {
+            loop {
+                let before = finished();
+                sleep(quiet).await;
+                if started() == before {
+                    return;
+                }
+            }
+        };
+        let _ = timeout(limit, drained).await;
+        let calls = started().saturating_sub(finished());
+        if calls > 0 {
+            tracing::warn!(calls, "node.drain_timeout expired; aborting open calls");
+        }
+    }
+}
+
+fn check_hello(hello: &Hello, peer: &NodeName) -> Result<(), &'static str> {
+    if hello.relay().len() > ADDRESS_BYTES_MAX {
+        Err("the advertised address is too long")
+    } else if hello.name.as_ref() != Some(peer) {
+        Err("the node's name does not match its certificate. Issue one with `meridian pki issue`.")
+    } else {
+        Ok(())
+    }
+}
+
+async fn fetch_status(link: Link) -> NodeDocument {
+    let fetching = async {
+        let frame = link.query(StreamKind::Status).await?.frame().await?;
+        Ok(String::from_utf8_lossy(&frame.ok_or(StreamError::Ended)?).into_owned())
+    };
+    let document = StreamError::within(STATUS_TIMEOUT, fetching).await;
+    NodeDocument {
+        node: link.peer().clone(),
+        document: document.map_err(|error| error.to_string()),
+    }
+}
+
+/// Counts the unary calls that arrive over links.
+#[derive(Default)]
+pub(super) struct OpenCalls {
+    started: AtomicU64,
+    finished: AtomicU64,
+}
+
+struct OpenCall<'a>(&'a OpenCalls);
+
+impl OpenCalls {
+    fn track(&self) -> OpenCall<'_> {
+        self.started.fetch_add(1, Ordering::Relaxed);
+        OpenCall(self)
+    }
+}
+
+impl Drop for OpenCall<'_> {
+    fn drop(&mut self) {
+        self.0.finished.fetch_add(1, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,142 @@
+//! Rejects auth tokens from a former home, on which etcd would block.
+//!
+//! A simple token (`PREFIX.INDEX`) contains the raft index at which it was issued, and etcd waits to reach
+//! that index before it validates the token. After a move to a cluster with a shorter raft log, clients would
+//! hang instead of logging in again. A token is rejected here only if etcd responds to an invalid token but
+//! not to this one.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use meridian_home::{Call, CallError, EtcdError, Home, Method};
+use meridian_revlog::Epoch;
+use parking_lot::Mutex;
+use tokio::time::timeout;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
+
+use super::admission::Admission;
+
+/// The metadata keys for gRPC and JSON clients.
+const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
+
+/// A hundred times etcd's usual response time. A false rejection only costs the client a login.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 300 });
+
+const INVALID_TOKEN: &str = "meridian-asks";
+
+pub(super) struct TokenChecker {
+    admission: Arc<Admission>,
+    /// A raft index that the home has reached. In a later epoch it may be a rebuilt cluster with a lower index.
+    applied: Mutex<(Epoch, u64)>,
+}
+
+#[derive(PartialEq, Eq)]
+enum ProbeResult {
+    Accepted,
+    Rejected,
+    TimedOut,
+}
+
+impl TokenChecker {
+    pub(super) fn new(admission: Arc<Admission>) -> Self {
+        Self {
+            admission,
+            applied: Mutex::default(),
+        }
+    }
+
+    pub(super) fn may_be_from_former_home(&self, metadata: &MetadataMap) -> bool {
+        // Epoch 1 belongs to the first home.
+        index_of(metadata).is_some_and(|index| self.admission.epoch() > Epoch::new(1) && !self.is_applied(index))
+    }
+
+    /// Whether the first home of several sites may have to wait for the token: a client can make one up.
+    pub(super) fn may_block_first_move(&self, metadata: &MetadataMap) -> bool {
+        index_of(metadata)
+            .is_some_and(|index| self.admission.epoch() == Epoch::new(1) && !self.is_applied(index))
+    }
+
+    /// Lets `home` wait for the token of a write in a read, which a switchover does not wait for.
+    ///
+    /// # Errors
+    /// The token is invalid, or the home did not respond. The write must not be sent.
+    pub(super) async fn wait_for(&self, home: &dyn Home, write: &Call) -> Result<(), CallError> {
+        let read = Call {
+            method: Method::KvTxn,
+            message: Bytes::new(),
+            ..write.clone()
+        };
+        let invalid = EtcdError::INVALID_AUTH_TOKEN.message();
+        match home.unary(read).await {
+            Ok(_) => self.record_applied(Epoch::new(1), index_of(&write.metadata).unwrap_or_default()),
+            Err(error) if !error.is_final() || error.message == invalid => return Err(error),
+            Err(_) => {}
+        }
+        Ok(())
+    }
+
+    fn is_applied(&self, index: u64) -> bool {
+        let (epoch, applied) = *self.applied.lock();
+        epoch == self.admission.epoch() && index <= applied
+    }
+
+    /// Probes `home` with the token. Fails with etcd's "invalid auth token" if the probe blocks.
+    pub(super) async fn check(
+        &self,
+        home: &dyn Home,
+        metadata: &MetadataMap,
+    ) -> Result<(), CallError> {
+        let epoch = self.admission.epoch();
+        // If etcd ignores tokens, a response says nothing about its index.
+        if !validates_tokens(home).await {
+            return Ok(());
+        }
+        if probe(home, token_of(metadata)).await != ProbeResult::TimedOut {
+            self.record_applied(epoch, index_of(metadata).unwrap_or_default());
+            return Ok(());
+        }
+        // etcd may just be slow or down.
+        if !validates_tokens(home).await {
+            return Ok(());
+        }
+        Err(CallError::rejected(EtcdError::INVALID_AUTH_TOKEN.into()))
+    }
+
+    fn record_applied(&self, epoch: Epoch, index: u64) {
+        let mut applied = self.applied.lock();
+        *applied = (epoch, index).max(*applied);
+    }
+}
+
+/// With authentication disabled, etcd 3.4 still validates tokens and 3.6 does not.
+async fn validates_tokens(home: &dyn Home) -> bool {
+    probe(home, Some(AsciiMetadataValue::from_static(INVALID_TOKEN))).await == ProbeResult::Rejected
+}
+
+/// Sends an empty transaction.
+async fn probe(home: &dyn Home, token: Option<AsciiMetadataValue>) -> ProbeResult {
+    let mut call = Call::new(Method::KvTxn, Bytes::new());
+    if let Some(token) = token {
+        call.metadata.insert(TOKEN_KEYS[0], token);
+    }
+    call.deadline = Some(Instant::now() + PROBE_TIMEOUT);
+    match timeout(PROBE_TIMEOUT, home.unary(call)).await {
+        Ok(Ok(_)) => ProbeResult::Accepted,
+        Ok(Err(error)) if !error.is_transient() => ProbeResult::Rejected,
+        Ok(Err(_)) | Err(_) => ProbeResult::TimedOut,
+    }
+}
+
+fn token_of(metadata: &MetadataMap) -> Option<AsciiMetadataValue> {
+    TOKEN_KEYS.iter().find_map(|name| metadata.get(*name)).cloned()
+}
+
+/// Returns the raft index of a simple token, or `None` for other kinds.
+fn index_of(metadata: &MetadataMap) -> Option<u64> {
+    let token = token_of(metadata)?;
+    let token = String::from_utf8_lossy(token.as_bytes());
+    token.split_once('.')?.1.parse().ok()
+}

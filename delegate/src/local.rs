@@ -1,0 +1,193 @@
+//! The state and services that hubs and other nodes have in common.
+
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use meridian_keyspace::Revision;
+use meridian_revlog::{
+    Epoch, EpochStart,
+    topology::{Phase, Topology, Trust},
+};
+use meridian_runtime::TaskGroup;
+use tokio::sync::watch;
+
+use crate::{
+    link::{Accepted, Endpoint, Link, StreamError, StreamKind},
+    name::NodeName,
+    relay::Relay,
+    serve::{LogServer, log::serve_log, snapshot::serve_snapshot},
+    status::LinkStatus,
+    task,
+    tracker::{Distance, LinkTracker},
+};
+
+/// Time for the streams of a closed link to be dropped.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) struct LocalNode {
+    pub(crate) me: NodeName,
+    /// A random number that identifies this process.
+    pub(crate) instance: u64,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) server: LogServer,
+    pub(crate) trust: Trust,
+    /// The newest authentic topology record.
+    pub(crate) topology: watch::Sender<Option<Topology>>,
+    /// Produces this process's status as JSON.
+    pub(crate) status: OnceLock<Arc<dyn Fn() -> String + Send + Sync>>,
+    /// Bytes of log and snapshots received.
+    pub(crate) received: AtomicU64,
+    tracker: Arc<LinkTracker>,
+    pub(crate) tasks: TaskGroup,
+}
+
+impl LocalNode {
+    pub(crate) fn start(endpoint: Endpoint, server: LogServer, trust: Trust, tasks: &TaskGroup) -> Arc<Self> {
+        let tracker = Arc::<LinkTracker>::default();
+        task::spawn_permanent(tasks, "link statistics", tracker.clone().sample());
+        Arc::new(Self {
+            me: endpoint.identity().name,
+            instance: fastrand::u64(..),
+            endpoint,
+            server,
+            trust,
+            topology: watch::Sender::default(),
+            status: OnceLock::new(),
+            received: AtomicU64::new(0),
+            tracker,
+            tasks: tasks.clone(),
+        })
+    }
+
+    pub(crate) fn relay(&self) -> &Arc<Relay> {
+        &self.server.relay
+    }
+
+    /// Stores a verified record, if it is newer than the current one.
+    pub(crate) fn observe_topology(&self, record: &Topology) {
+        // The relay needs the epoch boundaries before any task reacts to the record.
+        for start in EpochStart::succession(record.bases()) {
+            self.relay().add_epoch(start);
+        }
+        self.topology.send_if_modified(|newest| {
+            let is_newer = newest.as_ref().is_none_or(|old| record.supersedes(old));
+            if is_newer {
+                *newest = Some(record.clone());
+            }
+            is_newer
+        });
+    }
+
+    /// The encoded topology record, or nothing.
+    pub(crate) fn topology_bytes(&self) -> Bytes {
+        let bytes = self.topology.borrow().as_ref().map(Topology::to_bytes);
+        bytes.unwrap_or_default().into()
+    }
+
+    pub(crate) fn newest_epoch(&self) -> Epoch {
+        let record = self.topology.borrow();
+        record.as_ref().map_or(Epoch::ZERO, Topology::epoch)
+    }
+
+    /// Serves the streams that the peer opens, until the link closes. Handles the log, snapshots and status, and
+    /// passes all other streams to `handler`. When this returns, all handlers have been dropped.
+    pub(crate) async fn serve_link<F>(self: &Arc<Self>, link: &Link, handler: impl Fn(Accepted) -> F)
+    where
+        F: Future<Output = Result<(), StreamError>> + Send + 'static,
+    {
+        let _tracked = self.tracker.track(link, self.distance(link));
+        let tasks = self.tasks.child(link.peer());
+        let _cancel_on_drop = tasks.token().drop_guard();
+        while let Some(accepted) = link.accept().await {
+            let (kind, link) = (accepted.0, link.clone());
+            let serving = match kind {
+                // These can contain any key. Dropping the stream rejects it.
+                StreamKind::Status | StreamKind::StatusAll | StreamKind::Spool
+                    if link.peer_identity().scope.is_restricted() =>
+                {
+                    tracing::debug!(node = %link.peer(), "request rejected: certificate is restricted to key prefixes");
+                    continue;
+                }
+                StreamKind::Log | StreamKind::Snapshot | StreamKind::Status => {
+                    self.clone().serve_stream(link.clone(), accepted).boxed()
+                }
+                _ => handler(accepted).boxed(),
+            };
+            task::spawn(&tasks, "stream", async move {
+                if let Err(error) = serving.await {
+                    tracing::debug!(node = %link.peer(), kind = kind as u8, %error, "stream failed");
+                }
+            });
+        }
+        tasks.stop(STOP_TIMEOUT).await;
+    }
+
+    async fn serve_stream(self: Arc<Self>, link: Link, accepted: Accepted) -> Result<(), StreamError> {
+        let (node, scope) = (link.peer(), &link.peer_identity().scope);
+        match accepted {
+            (StreamKind::Log, send, recv) => {
+                let distance = self.distance(&link).label();
+                let Err(reason) = serve_log(&self.server, send, recv, distance, scope).await;
+                tracing::debug!(%node, %reason, "subscription ended");
+            }
+            (StreamKind::Snapshot, send, recv) => {
+                tracing::info!(%node, "snapshot requested");
+                if let Err(error) = serve_snapshot(&self.server, send, recv, scope).await {
+                    tracing::info!(%node, %error, "snapshot transfer interrupted");
+                }
+            }
+            (_, mut send, _) => {
+                let document = self.status.get().map(|status| status());
+                send.frame(document.unwrap_or_default().into()).await?;
+                send.finish();
+            }
+        }
+        Ok(())
+    }
+
+    fn distance(&self, link: &Link) -> Distance {
+        match link.peer().region == self.me.region {
+            true => Distance::Lan,
+            false => Distance::Wan,
+        }
+    }
+
+    /// Returns the status fields that do not depend on the role.
+    pub(crate) fn link_status(&self) -> LinkStatus {
+        let (log, [wan, lan]) = (self.relay().stats(), self.tracker.totals());
+        let position = log.at.map_or(0, |at| at.revision.get());
+        LinkStatus {
+            epoch: log.at.map_or(0, |at| at.epoch.get()),
+            position,
+            head: position,
+            wan_in_bytes: wan.received,
+            wan_out_bytes: wan.sent,
+            lan_in_bytes: lan.received,
+            lan_out_bytes: lan.sent,
+            raw_bytes: log.raw_bytes,
+            coded_bytes: log.coded_bytes,
+            compression_ratio: (log.coded_bytes > 0).then(|| log.raw_bytes as f64 / log.coded_bytes as f64),
+            subscribers: self.server.subscribers.load(Ordering::Relaxed),
+            direct_members: self.server.bypassing.load(Ordering::Relaxed),
+            window_bytes: log.bytes as u64,
+            window_first: log.first.map(Revision::get),
+            peers: self.tracker.peers(),
+            ..LinkStatus::default()
+        }
+    }
+}
+
+/// The region that the home has been handed over to, or else the current home.
+pub(crate) fn next_home(record: &Topology) -> &String {
+    match &record.phase {
+        Phase::Handed { to, .. } => to,
+        Phase::Open | Phase::Fenced { .. } => &record.home,
+    }
+}

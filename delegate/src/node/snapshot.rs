@@ -1,0 +1,226 @@
+//! Receives a snapshot. An interrupted transfer resumes after the last key, at any node that has the revision.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use meridian_keyspace::{Record, Revision};
+use meridian_revlog::{ChunkDecoder, ChunkReader, Epoch, LogError, LogSnapshot, Position};
+use meridian_runtime::Backoff;
+
+use super::state::NodeState;
+use crate::{
+    link::{
+        Link, RecvStream, StreamError, StreamKind,
+        wire::{Resume, SnapshotHead, SnapshotReply, SnapshotRequest},
+    },
+    relay::{ClusterId, unavailable},
+    status::SnapshotProgress,
+};
+
+/// A chunk of a few hundred kilobytes takes several seconds at 1 Mbit/s.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Consecutive attempts without progress before the snapshot fails.
+const RESUME_ATTEMPTS_MAX: u32 = 12;
+
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+
+/// Starts a snapshot, and positions the relay to receive the revisions after it.
+pub(super) async fn fetch(node: Arc<NodeState>) -> Result<LogSnapshot, LogError> {
+    let link = node.source_link().await?;
+    let transfer = Transfer::open(&node, &link, None).await?;
+    let (head, relay) = (transfer.head, node.local.relay());
+    let (cluster_id, revision) = (ClusterId(head.cluster_id), Revision::new(head.revision));
+    let epoch = Epoch::new(head.epoch);
+    let was_discarded = node.lost.swap(0, Ordering::SeqCst) == i64::MAX;
+    if was_discarded || !relay.cluster_id().matches(cluster_id) {
+        relay.position(cluster_id, Position { epoch, revision });
+    } else {
+        relay.position_if_empty(cluster_id, Position { epoch, revision });
+    }
+    let download = Download {
+        node,
+        transfer,
+        last_key: Bytes::new(),
+        progress: SnapshotProgress {
+            revision: head.revision,
+            keys_done: 0,
+            keys_total: head.keys_total,
+            resumed: 0,
+        },
+    };
+    let pages = stream::try_unfold(download, |mut download| async {
+        Ok(download.next().await?.map(|records| (records, download)))
+    });
+    Ok(LogSnapshot {
+        revision,
+        keys_total: head.keys_total,
+        pages: pages.boxed(),
+    })
+}
+
+/// One snapshot stream.
+struct Transfer {
+    head: SnapshotHead,
+    recv: RecvStream,
+    frames: ChunkReader,
+    decoder: ChunkDecoder,
+}
+
+impl Transfer {
+    async fn open(node: &NodeState, link: &Link, resume: Option<Resume>) -> Result<Self, LogError> {
+        let relay = node.local.relay();
+        let request = SnapshotRequest {
+            // A new snapshot may come from any cluster.
+            cluster_id: resume.as_ref().map_or(0, |_| relay.cluster_id().0),
+            resume,
+            term: 0,
+        };
+        let opened = link.request(StreamKind::Snapshot, &request, CHUNK_TIMEOUT).await;
+        let (reply, recv) = opened.map_err(unavailable)?;
+        let head = SnapshotReply::into_result(reply)?;
+        let (peer, epoch, current) = (link.peer(), head.epoch, relay.epoch().get());
+        if epoch < current {
+            return Err(unavailable(format!("{peer} sent a snapshot of epoch {epoch}, but the current epoch is {current}")));
+        }
+        if request.resume.is_some_and(|resume| resume.revision != head.revision) {
+            return Err(unavailable(format!("{peer} resumed another snapshot")));
+        }
+        Ok(Self {
+            head,
+            recv,
+            frames: ChunkReader::new(),
+            decoder: ChunkDecoder::new(),
+        })
+    }
+
+    async fn next(&mut self, received: &AtomicU64) -> Result<Option<Vec<Record>>, LogError> {
+        loop {
+            if let Some(frame) = self.frames.next().map_err(unavailable)? {
+                return self.decoder.decode(&frame).map(Some).map_err(unavailable);
+            }
+            let chunk = StreamError::within(CHUNK_TIMEOUT, self.recv.chunk()).await;
+            let Some(chunk) = chunk.map_err(unavailable)? else {
+                return Ok(None);
+            };
+            received.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+            self.frames.push(chunk);
+        }
+    }
+}
+
+/// A whole snapshot, which may take several transfers.
+struct Download {
+    node: Arc<NodeState>,
+    transfer: Transfer,
+    last_key: Bytes,
+    progress: SnapshotProgress,
+}
+
+impl Download {
+    async fn next(&mut self) -> Result<Option<Vec<Record>>, LogError> {
+        let error = match self.read().await {
+            Err(error) => error,
+            page => return page,
+        };
+        tracing::info!(%error, revision = self.progress.revision, keys_done = self.progress.keys_done,
+            keys_total = self.progress.keys_total, "snapshot interrupted; resuming");
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+        for _ in 0..RESUME_ATTEMPTS_MAX {
+            backoff.pause().await;
+            match self.resume().await {
+                Err(LogError::Compacted { .. }) => return Err(unavailable("the snapshot's revision was compacted")),
+                Err(error) => tracing::debug!(%error, "cannot resume the snapshot"),
+                page => return page,
+            }
+        }
+        Err(error)
+    }
+
+    async fn read(&mut self) -> Result<Option<Vec<Record>>, LogError> {
+        let Some(records) = self.transfer.next(&self.node.local.received).await? else {
+            return match self.progress.keys_done >= self.progress.keys_total {
+                true => Ok(None),
+                false => Err(unavailable("the snapshot ended early")),
+            };
+        };
+        self.progress.keys_done += records.len() as u64;
+        if let Some(last) = records.last() {
+            self.last_key = Bytes::copy_from_slice(last.key());
+        }
+        self.node.view.lock().snapshot = Some(self.progress);
+        Ok(Some(records))
+    }
+
+    /// Opens a new transfer and reads its first page.
+    async fn resume(&mut self) -> Result<Option<Vec<Record>>, LogError> {
+        let resume = Some(Resume {
+            revision: self.progress.revision,
+            after_key: self.last_key.clone(),
+            keys_done: self.progress.keys_done,
+        });
+        let link = self.node.source_link().await?;
+        let opened = Transfer::open(&self.node, &link, resume.clone()).await;
+        self.transfer = match (opened, self.node.fallback_hub(&link)) {
+            (Err(LogError::Compacted { .. }), Some(hub)) => Transfer::open(&self.node, &hub, resume).await?,
+            (opened, _) => opened?,
+        };
+        self.progress.resumed += 1;
+        self.read().await
+    }
+}
+
+impl Drop for Download {
+    fn drop(&mut self) {
+        self.node.view.lock().snapshot = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        link::Endpoint,
+        local::LocalNode,
+        serve::LogServer,
+        testing::{CertKind, LinkPair, log::rev, node},
+    };
+
+    /// Fetches an empty snapshot at revision 20 of `epoch`. Returns the result and the relay's new position.
+    async fn fetch_at(epoch: u64, start: Option<Position>) -> (Result<Revision, LogError>, Option<Position>) {
+        let (pair, me) = (LinkPair::new().await, node("eu", "gw-2"));
+        let (config, tasks) = (pair.authority.issue(&me, CertKind::Member), &pair.node.tasks);
+        let endpoint = Endpoint::open(None, &config, &me, tasks).unwrap();
+        let local = LocalNode::start(endpoint, LogServer::new(1 << 20, None), config.trust().unwrap(), tasks);
+        if let Some(start) = start {
+            local.relay().position(ClusterId(1), start);
+        }
+        let (state, _) = NodeState::new(local.clone(), String::new());
+        state.source.send_replace(Some(pair.link.clone()));
+        let serving = async {
+            let (_, mut send, _recv) = pair.accepted.accept().await.unwrap();
+            let head = SnapshotHead { cluster_id: 1, epoch, revision: 20, keys_total: 0 };
+            send.finish_with(&SnapshotReply::new(Ok(head))).await.unwrap();
+        };
+        let (snapshot, ()) = tokio::join!(fetch(state), serving);
+        (snapshot.map(|snapshot| snapshot.revision), local.relay().at())
+    }
+
+    #[tokio::test]
+    async fn only_snapshots_from_the_current_epoch_are_accepted() {
+        let in_epoch_2 = |revision| Some(Position { epoch: Epoch::new(2), revision: rev(revision) });
+        let (result, position) = fetch_at(1, in_epoch_2(15)).await;
+        assert!(result.unwrap_err().to_string().contains("the current epoch is 2"));
+        assert_eq!(position, in_epoch_2(15));
+        assert_eq!(fetch_at(2, in_epoch_2(15)).await, (Ok(rev(20)), in_epoch_2(15)));
+        assert_eq!(fetch_at(2, None).await, (Ok(rev(20)), in_epoch_2(20)));
+    }
+}

@@ -1,0 +1,218 @@
+//! The state that a node's tasks share, and the events that they report to the driver.
+
+use std::{
+    collections::BTreeSet,
+    fmt::Debug,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::Duration,
+};
+
+use meridian_keyspace::Revision;
+use meridian_revlog::{Epoch, LogError};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{mpsc, watch},
+    time::timeout,
+};
+
+use crate::{
+    calls::client::{CurrentLinks, LinkHome},
+    control::MirrorPosition,
+    link::{
+        CloseReason, Link, LinkError, StreamError,
+        wire::{GatewayAddress, Heartbeat, PROTOCOL},
+    },
+    local::LocalNode,
+    machine::{Assignment, Term, source::Source},
+    name::NodeName,
+    relay::unavailable,
+    status::SnapshotProgress,
+};
+
+/// Each session reports about ten events per second.
+const EVENTS_MAX: usize = 1024;
+
+/// Maximum time to wait for a log source. Long enough for a hub to restart.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(super) struct NodeState {
+    pub(super) local: Arc<LocalNode>,
+    /// The `host:port` at which this node serves members.
+    pub(super) address: String,
+    pub(super) home: Arc<LinkHome>,
+    pub(super) links: Arc<CurrentLinks>,
+    /// Whether `links` has a hub.
+    pub(super) has_hub: watch::Sender<bool>,
+    /// The link that last delivered the log.
+    pub(super) source: watch::Sender<Option<Link>>,
+    pub(super) assignment: watch::Sender<Option<Assignment>>,
+    /// The hubs that have a session with this node.
+    pub(super) connected_hubs: watch::Sender<BTreeSet<NodeName>>,
+    pub(super) confirmed_regions: watch::Sender<BTreeSet<String>>,
+    /// The highest revision that no source has any more. `i64::MAX` after the log was discarded.
+    pub(super) lost: AtomicI64,
+    pub(super) view: Mutex<View>,
+    pub(super) components: Components,
+    events: mpsc::Sender<Report>,
+}
+
+/// Values that are only reported, for status and etcd's member list.
+#[derive(Default)]
+pub(super) struct View {
+    pub(super) hub: Option<NodeName>,
+    pub(super) head: Revision,
+    pub(super) source: Source,
+    pub(super) snapshot: Option<SnapshotProgress>,
+    pub(super) gateways: Vec<GatewayAddress>,
+}
+
+/// The other components of this process. They register after the node has started.
+#[derive(Default)]
+pub(super) struct Components {
+    pub(super) gateway: OnceLock<GatewayAddress>,
+    /// The hub that uses this node as its uplink.
+    pub(super) hub: OnceLock<NodeName>,
+    pub(super) mirror: OnceLock<MirrorPosition>,
+    pub(super) mirror_advanced: watch::Sender<()>,
+}
+
+/// Identifies a task of the driver. Reports from cancelled tasks are ignored.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct TaskId(pub(super) u64);
+
+pub(super) enum Report {
+    Hub(TaskId, HubEvent),
+    Delegate(TaskId, DelegateEvent),
+    Stream(TaskId, StreamEvent),
+    /// Another node of the region has sent its assignment.
+    Gossip(Assignment),
+}
+
+pub(super) enum HubEvent {
+    /// The hub has accepted this node, in this epoch.
+    Up(Link, Epoch),
+    Assigned(Assignment),
+    Heartbeat { head: Revision },
+    /// The hub has a record with this epoch.
+    Epoch(Epoch),
+    /// The hub has stopped leading.
+    Moved { forwards: bool },
+    /// The session is of no use now, and ends when dialling again makes sense: it polls a standby, or
+    /// its hub is already connected under another address.
+    Parked,
+    Down(SessionError),
+}
+
+pub(super) enum DelegateEvent {
+    Up(Link),
+    Heartbeat(Heartbeat),
+    Down(SessionError),
+}
+
+pub(super) enum StreamEvent {
+    Up,
+    Rejected,
+    Down(String),
+}
+
+/// Why a session ended.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SessionError {
+    #[error(transparent)]
+    Link(#[from] LinkError),
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+    #[error("the hub does not lead")]
+    NotHome,
+    #[error("the delegate's certificate has fewer rights than this node's")]
+    UntrustedDelegate,
+    #[error("the hub was already connected under another address")]
+    Duplicate,
+    #[error("the peer uses link protocol {0}, this node {PROTOCOL}. Run compatible releases.")]
+    Protocol(u32),
+}
+
+impl SessionError {
+    /// Whether the error will recur until an operator fixes its cause.
+    pub(super) fn is_persistent(&self) -> bool {
+        matches!(
+            self,
+            Self::Link(LinkError::Handshake(CloseReason::Tls(_)))
+                | Self::Stream(StreamError::Closed(CloseReason::Tls(_)))
+                | Self::Protocol(_)
+        )
+    }
+}
+
+impl NodeState {
+    pub(super) fn new(local: Arc<LocalNode>, address: String) -> (Arc<Self>, mpsc::Receiver<Report>) {
+        let (events, receiver) = mpsc::channel(EVENTS_MAX);
+        let links = Arc::<CurrentLinks>::default();
+        let state = Self {
+            home: LinkHome::new(links.clone(), &local.tasks),
+            local,
+            address,
+            links,
+            has_hub: Default::default(),
+            source: Default::default(),
+            assignment: Default::default(),
+            connected_hubs: Default::default(),
+            confirmed_regions: Default::default(),
+            lost: Default::default(),
+            view: Default::default(),
+            components: Default::default(),
+            events,
+        };
+        (Arc::new(state), receiver)
+    }
+
+    pub(super) async fn report(&self, report: Report) {
+        // Fails only during shutdown.
+        let _ = self.events.send(report).await;
+    }
+
+    pub(super) fn term(&self) -> Term {
+        let assignment = self.assignment.borrow();
+        assignment.as_ref().map_or(Term::default(), |a| a.term)
+    }
+
+    pub(super) fn delegate(&self) -> Option<NodeName> {
+        self.assignment.borrow().as_ref()?.delegate_name().cloned()
+    }
+
+    /// Whether this process also runs a hub of `region`.
+    pub(super) fn is_hub_of(&self, region: &str) -> bool {
+        self.components.hub.get().is_some_and(|hub| hub.region == region)
+    }
+
+    pub(super) fn hub_link(&self) -> Option<Link> {
+        self.links.hub.borrow().clone()
+    }
+
+    pub(super) fn set_hub_link(&self, link: Option<Link>) {
+        self.has_hub.send_replace(link.is_some());
+        self.links.hub.send_replace(link);
+    }
+
+    /// The hub, if `link` leads to another node. A hub has older history than a delegate.
+    pub(super) fn fallback_hub(&self, link: &Link) -> Option<Link> {
+        self.hub_link().filter(|hub| !hub.is_same(link))
+    }
+
+    pub(super) async fn source_link(&self) -> Result<Link, LogError> {
+        let mut source = self.source.subscribe();
+        let _ = timeout(SOURCE_TIMEOUT, source.wait_for(Option::is_some)).await;
+        let link = source.borrow().clone();
+        link.ok_or_else(|| unavailable("not connected to a hub or delegate"))
+    }
+
+    /// Discards a log that belongs to another history than the home's. Its readers need a snapshot.
+    pub(super) fn discard_log(&self) {
+        self.lost.store(i64::MAX, Ordering::SeqCst);
+        self.local.server.replica.invalidate(None);
+        self.local.relay().discard();
+    }
+}

@@ -1,0 +1,186 @@
+//! Receives the log from a hub or delegate.
+
+use std::{
+    convert::Infallible,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use futures_util::{StreamExt, stream};
+use meridian_keyspace::Revision;
+use meridian_revlog::{Commits, Decoder, Epoch, FrameReader, LogError, LogSnapshot, Position};
+
+use super::{
+    snapshot,
+    state::{NodeState, Report, StreamEvent, TaskId},
+};
+use crate::{
+    link::{
+        Link, RecvStream, StreamError, StreamKind,
+        wire::{GroupProgress, LogReply, RejectReason, Rejection, Subscribe, Subscribed},
+    },
+    local::LocalNode,
+    metrics,
+    reader::LogOrigin,
+    relay::{NEEDS_SNAPSHOT, Relay, unavailable},
+    serve::LogServer,
+};
+
+/// Covers a round trip, a retransmission, and the time that a source waits to catch up.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Fills the relay from `link` until the stream ends. `request` supplies the term and the bypass flag.
+pub(super) async fn run(node: Arc<NodeState>, id: TaskId, link: Link, mut request: Subscribe) {
+    let report = |event| node.report(Report::Stream(id, event));
+    let LogServer { relay, replica, .. } = &node.local.server;
+    // An empty relay gets its position from a snapshot, which is fetched from the current source.
+    let was_empty = relay.at().is_none();
+    if was_empty {
+        report(StreamEvent::Up).await;
+    }
+    let at = relay.wait_for(Revision::ZERO).await;
+    let from = at.revision.next();
+    request.last_write = replica.last_write(at.epoch).map(Into::into);
+    let is_compared = request.last_write.is_some();
+    let reason = match subscribe(&link, relay, from, request).await {
+        Err(error) => error.to_string(),
+        Ok((Ok(accepted), recv)) => {
+            enter_epoch(&node, Epoch::new(accepted.epoch));
+            if !was_empty {
+                report(StreamEvent::Up).await;
+            }
+            let Err(error) = fill_relay(&node.local, recv).await;
+            error.to_string()
+        }
+        Ok((Err(rejection), _)) => match rejection.reason() {
+            RejectReason::Compacted => {
+                node.lost.fetch_max(from.get(), Ordering::SeqCst);
+                relay.reset();
+                format!("revision {from} has been compacted")
+            }
+            RejectReason::OtherEpoch if rejection.epoch > relay.epoch().get() => {
+                enter_epoch(&node, Epoch::new(rejection.epoch));
+                format!("the log continues in epoch {}", rejection.epoch)
+            }
+            reason @ (RejectReason::OtherEpoch | RejectReason::OtherCluster) => {
+                if is_compared && reason == RejectReason::OtherCluster {
+                    replica.discard();
+                }
+                node.discard_log();
+                "the source has another history than this node".to_owned()
+            }
+            reason if was_empty => format!("rejected: {}", reason.as_str_name()),
+            _ => return report(StreamEvent::Rejected).await,
+        },
+    };
+    report(StreamEvent::Down(reason)).await;
+}
+
+async fn subscribe(
+    link: &Link,
+    relay: &Relay,
+    from: Revision,
+    request: Subscribe,
+) -> Result<(Result<Subscribed, Rejection>, RecvStream), StreamError> {
+    let tail = relay.tail().filter(|_| relay.revision().next() == from);
+    let request = Subscribe {
+        cluster_id: relay.cluster_id().0,
+        epoch: relay.epoch().get(),
+        from: from.get(),
+        have: tail.map(|(group, batches)| GroupProgress { group: group.get(), batches }),
+        ..request
+    };
+    let (reply, recv) = link.request(StreamKind::Log, &request, REPLY_TIMEOUT).await?;
+    Ok((LogReply::into_result(reply), recv))
+}
+
+/// Stores batches without decoding them.
+async fn fill_relay(local: &LocalNode, mut recv: RecvStream) -> Result<Infallible, Box<dyn std::error::Error>> {
+    let mut frames = FrameReader::new();
+    loop {
+        let chunk = recv.chunk().await?.ok_or("the source ended the stream")?;
+        local.received.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+        frames.push(chunk);
+        while let Some(batch) = frames.next()? {
+            let (bytes, last) = (batch.frame().len() as u64, batch.last());
+            metrics::LOG.batches_received.increment(1);
+            metrics::LOG.bytes_received.increment(bytes);
+            local.relay().push(batch, None)?;
+            metrics::LOG.position.set(last.get() as f64);
+        }
+    }
+}
+
+/// Continues the log in `epoch`. If the local log has diverged from it, rewinds to the last common revision.
+fn enter_epoch(node: &NodeState, epoch: Epoch) {
+    let LogServer { relay, replica, .. } = &node.local.server;
+    let Some(at) = relay.at() else { return };
+    match relay.begin_epoch(epoch) {
+        Ok(()) if at.epoch < epoch => tracing::info!(%epoch, revision = %at.revision, "log entered a new epoch"),
+        Ok(()) => {}
+        Err(Revision::ZERO) => node.discard_log(),
+        Err(base) => {
+            tracing::warn!(%epoch, %base, position = %at, "log diverged from the new home; rewinding");
+            replica.invalidate(Some(epoch));
+            let revision = base.previous();
+            relay.position(relay.cluster_id(), Position { epoch, revision });
+        }
+    }
+}
+
+/// Fetches snapshots and old revisions from the node's current source.
+pub(super) struct NodeOrigin(pub(super) Arc<NodeState>);
+
+impl NodeOrigin {
+    async fn history_from(&self, link: &Link, from: Revision, bypass: bool) -> Result<Commits, LogError> {
+        let request = Subscribe { bypass, ..Subscribe::default() };
+        let opened = subscribe(link, self.0.local.relay(), from, request).await;
+        let (reply, recv) = opened.map_err(unavailable)?;
+        reply?;
+        let state = (recv, FrameReader::new(), Decoder::new());
+        let commits = stream::try_unfold(state, |(mut recv, mut frames, mut decoder)| async move {
+            loop {
+                if let Some(batch) = frames.next().map_err(unavailable)? {
+                    let commits = decoder.decode(&batch).map_err(unavailable)?;
+                    return Ok(Some((commits, (recv, frames, decoder))));
+                }
+                match recv.chunk().await.map_err(unavailable)? {
+                    Some(chunk) => frames.push(chunk),
+                    None => return Ok(None),
+                }
+            }
+        });
+        Ok(commits.boxed())
+    }
+}
+
+#[async_trait]
+impl LogOrigin for NodeOrigin {
+    async fn history(&self, from: Revision) -> Result<Commits, LogError> {
+        let link = self.0.source_link().await?;
+        match (self.history_from(&link, from, false).await, self.0.fallback_hub(&link)) {
+            (Err(_), Some(hub)) => self.history_from(&hub, from, true).await,
+            (result, _) => result,
+        }
+    }
+
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        snapshot::fetch(self.0.clone()).await
+    }
+
+    fn start_at(&self, from: Revision, epoch: Option<Epoch>) -> Result<(), LogError> {
+        let is_lost = || from.get() <= self.0.lost.load(Ordering::SeqCst);
+        if is_lost() {
+            return Err(NEEDS_SNAPSHOT);
+        }
+        let relay = self.0.local.relay();
+        relay.position_for_reader(from, epoch);
+        // The log may have been discarded concurrently.
+        if is_lost() {
+            relay.reset();
+            return Err(NEEDS_SNAPSHOT);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,168 @@
+//! A hub client for command-line tools.
+
+use std::{fmt::Debug, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
+use meridian_home::Home;
+use meridian_runtime::{Backoff, TaskGroup};
+use tokio::time::timeout;
+use tonic::metadata::MetadataMap;
+
+use crate::{
+    calls::{
+        client::{LinkHome, LinkProvider},
+        convert,
+    },
+    link::{
+        Endpoint, Link, LinkConfig, OpenError, StreamError, StreamKind,
+        wire::{SpoolHead, SpoolReply, SpoolRequest},
+    },
+    name::NodeName,
+};
+
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+
+/// Enough to try three hubs.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Makes calls through a hub and downloads the home's database. Connects on demand.
+///
+/// It opens no session, so it can share a certificate with a running node without replacing that node at the hub.
+pub struct PeerClient {
+    endpoint: Endpoint,
+    hubs: Vec<String>,
+    link: tokio::sync::Mutex<Option<Link>>,
+}
+
+impl PeerClient {
+    /// Creates a client for `hubs` (`host:port`, in order of preference). The certificate must name `me`.
+    pub fn open(
+        config: &LinkConfig,
+        me: &NodeName,
+        hubs: Vec<String>,
+        tasks: &TaskGroup,
+    ) -> Result<Arc<Self>, OpenError> {
+        Ok(Arc::new(Self {
+            endpoint: Endpoint::open(None, config, me, tasks)?,
+            hubs,
+            link: Default::default(),
+        }))
+    }
+
+    /// Returns the home, reached through the hub.
+    pub fn home(self: &Arc<Self>, tasks: &TaskGroup) -> Arc<dyn Home> {
+        LinkHome::new(self.clone(), tasks)
+    }
+
+    /// Starts or resumes a download of the home's database, with the given etcd credentials.
+    pub async fn spool_as(
+        &self,
+        resume: Option<SpoolOffset>,
+        credentials: &MetadataMap,
+    ) -> Result<SpoolDownload, SpoolError> {
+        let mut error = "timed out".to_owned();
+        match timeout(CONNECT_TIMEOUT, self.connect(&mut error)).await {
+            Ok(link) => SpoolDownload::start(link, resume, credentials).await,
+            Err(_) => Err(SpoolError::Interrupted(format!("no hub can be reached: {error}"))),
+        }
+    }
+
+    async fn connect(&self, last_error: &mut String) -> Link {
+        let mut current = self.link.lock().await;
+        if let Some(link) = current.as_ref().filter(|link| !link.is_closed()) {
+            return link.clone();
+        }
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+        loop {
+            for address in &self.hubs {
+                match self.endpoint.connect_hub(address).await {
+                    Ok(link) => return current.insert(link).clone(),
+                    Err(error) => *last_error = format!("{address}: {error}"),
+                }
+                tracing::debug!(error = %last_error, "hub unreachable");
+            }
+            backoff.pause().await;
+        }
+    }
+}
+
+#[async_trait]
+impl LinkProvider for PeerClient {
+    async fn hub(&self) -> Link {
+        self.connect(&mut String::new()).await
+    }
+
+    fn is_current(&self, link: &Link) -> bool {
+        !link.is_closed()
+    }
+}
+
+/// Longer than the hub's own timeouts towards etcd.
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// Where an interrupted download continues.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SpoolOffset {
+    /// The download's [`SpoolDownload::id`].
+    pub id: u64,
+    /// The number of bytes already received.
+    pub offset: u64,
+}
+
+/// A download of the home's database.
+pub struct SpoolDownload {
+    /// Identifies the file at the hub, until an hour after its last reader.
+    pub id: u64,
+    /// The offset of the first byte. Zero if the download could not be resumed.
+    pub offset: u64,
+    /// The total size, including the SHA-256 that etcd appends.
+    pub size: u64,
+    /// The data. A truncated stream ends with an error.
+    pub bytes: BoxStream<'static, Result<Bytes, SpoolError>>,
+}
+
+/// Why a download failed.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum SpoolError {
+    /// The link or the home failed. A retry may succeed.
+    #[error("{0}")]
+    Interrupted(String),
+    /// The hub or the home rejected the request. A retry will not succeed.
+    #[error("{0}")]
+    Rejected(String),
+}
+
+impl From<StreamError> for SpoolError {
+    fn from(error: StreamError) -> Self {
+        Self::Interrupted(error.to_string())
+    }
+}
+
+impl SpoolDownload {
+    async fn start(link: Link, resume: Option<SpoolOffset>, credentials: &MetadataMap) -> Result<Self, SpoolError> {
+        let SpoolOffset { id, offset } = resume.unwrap_or_default();
+        let request = SpoolRequest { id, offset, metadata: convert::entries(credentials) };
+        let (reply, recv): (SpoolReply, _) = link.request(StreamKind::Spool, &request, DOWNLOAD_TIMEOUT).await?;
+        let SpoolHead { id, offset, size } = match reply.into_result() {
+            Ok(head) => head,
+            Err(error) if error.retryable => return Err(SpoolError::Interrupted(error.reason)),
+            Err(error) => return Err(SpoolError::Rejected(error.reason)),
+        };
+        let bytes = stream::try_unfold((link, recv, offset), move |(link, mut recv, offset)| async move {
+            if offset >= size {
+                return Ok(None);
+            }
+            let chunk = StreamError::within(DOWNLOAD_TIMEOUT, recv.chunk()).await?;
+            let chunk = chunk.ok_or(StreamError::Ended)?;
+            let offset = offset + chunk.len() as u64;
+            Ok(Some((chunk, (link, recv, offset))))
+        });
+        Ok(Self { id, offset, size, bytes: bytes.boxed() })
+    }
+}

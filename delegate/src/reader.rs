@@ -1,0 +1,247 @@
+//! Decodes the relay's window for local readers. Older revisions come from the log's origin.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures_util::{StreamExt, stream};
+use meridian_home::VirtualCluster;
+use meridian_keyspace::{Commit, Revision};
+use meridian_revlog::{
+    BatchError, Commits, Decoder, Epoch, Log, LogError, LogSnapshot, Position, SeekError,
+};
+use tokio::sync::watch;
+
+use crate::relay::{ClusterId, NEEDS_SNAPSHOT, ReadCursor, Relay, unavailable};
+
+/// Compressed bytes per read. They decode to about 5 to 20 times as much.
+const STEP_BYTES: usize = 64 << 10;
+
+/// Where the window's contents come from: the home for a hub, a link for other nodes.
+#[async_trait]
+pub(crate) trait LogOrigin: Send + Sync + 'static {
+    /// Streams commits that are older than the window.
+    async fn history(&self, from: Revision) -> Result<Commits, LogError>;
+
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError>;
+
+    /// Called when a reader needs revision `from` and the window has no position yet.
+    fn start_at(&self, from: Revision, epoch: Option<Epoch>) -> Result<(), LogError>;
+}
+
+#[async_trait]
+impl LogOrigin for VirtualCluster {
+    async fn history(&self, from: Revision) -> Result<Commits, LogError> {
+        self.follow(from, None).await
+    }
+
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        Log::snapshot(self).await
+    }
+
+    /// The pump positions a hub's window.
+    fn start_at(&self, _: Revision, _: Option<Epoch>) -> Result<(), LogError> {
+        Ok(())
+    }
+}
+
+pub(crate) struct RelayLog {
+    relay: Arc<Relay>,
+    origin: Arc<dyn LogOrigin>,
+}
+
+impl RelayLog {
+    pub(crate) fn new(relay: Arc<Relay>, origin: Arc<dyn LogOrigin>) -> Self {
+        Self { relay, origin }
+    }
+}
+
+#[async_trait]
+impl Log for RelayLog {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        self.origin.snapshot().await
+    }
+
+    async fn follow(&self, from: Revision, epoch: Option<Epoch>) -> Result<Commits, LogError> {
+        let relay = self.relay.clone();
+        let reader = Reader {
+            changes: relay.changes(),
+            cluster_id: relay.cluster_id(),
+            discards: relay.discards(),
+            epoch: epoch.or_else(|| relay.at().map(|at| at.epoch)),
+            relay,
+            origin: self.origin.clone(),
+            next_revision: from,
+            bypass_cache: false,
+            source: Source::Unpositioned,
+        };
+        let commits = stream::try_unfold(reader, |mut reader| async {
+            Ok(Some((reader.next().await?, reader)))
+        });
+        Ok(commits.boxed())
+    }
+}
+
+struct Reader {
+    relay: Arc<Relay>,
+    origin: Arc<dyn LogOrigin>,
+    changes: watch::Receiver<u64>,
+    next_revision: Revision,
+    cluster_id: ClusterId,
+    /// [`Relay::discards`] when this reader started.
+    discards: u64,
+    /// The epoch of the revisions delivered so far, if known.
+    epoch: Option<Epoch>,
+    /// Set after a cache miss, until the reader has caught up.
+    bypass_cache: bool,
+    source: Source,
+}
+
+enum Source {
+    Unpositioned,
+    Window { cursor: ReadCursor, decoder: Decoder },
+    History(Commits),
+}
+
+impl Reader {
+    async fn next(&mut self) -> Result<Vec<Commit>, LogError> {
+        loop {
+            self.changes.mark_unchanged();
+            let commits = match &mut self.source {
+                Source::Unpositioned => {
+                    self.seek().await?;
+                    continue;
+                }
+                Source::History(commits) => match commits.next().await {
+                    Some(commits) => commits?,
+                    None => {
+                        self.source = Source::Unpositioned;
+                        continue;
+                    }
+                },
+                Source::Window { .. } => match self.read_window()? {
+                    Some(commits) => commits,
+                    None => {
+                        self.changed().await?;
+                        continue;
+                    }
+                },
+            };
+            if let Some(fresh) = self.skip_delivered(commits) {
+                self.switch_to_window();
+                return Ok(fresh);
+            }
+        }
+    }
+
+    async fn seek(&mut self) -> Result<(), LogError> {
+        let cluster_id = self.relay.cluster_id();
+        if !self.relay.is_same_cluster(self.cluster_id) || self.relay.discards() != self.discards {
+            // The same revision numbers now belong to another history.
+            return Err(NEEDS_SNAPSHOT);
+        }
+        self.cluster_id = cluster_id;
+        self.check_divergence()?;
+        match self.relay.seek(self.next_revision, None) {
+            Ok(cursor) => {
+                let decoder = Decoder::new();
+                self.source = Source::Window { cursor, decoder };
+            }
+            Err(SeekError::Unpositioned) => {
+                self.origin.start_at(self.next_revision, self.epoch)?;
+                if self.relay.at().is_none() {
+                    self.changed().await?;
+                }
+            }
+            Err(SeekError::Ahead { .. }) => self.changed().await?,
+            Err(SeekError::Before { .. }) => {
+                self.source = Source::History(self.origin.history(self.next_revision).await?);
+            }
+        }
+        Ok(())
+    }
+
+    fn check_divergence(&mut self) -> Result<(), LogError> {
+        let Some(now) = self.relay.at().map(|at| at.epoch) else {
+            return Ok(());
+        };
+        let position = Position {
+            epoch: self.epoch.unwrap_or(now),
+            revision: self.next_revision.previous(),
+        };
+        match self.relay.divergence(position, now) {
+            None => {
+                // A hub always reads its own cluster's log, which cannot diverge from itself.
+                let is_hub = self.relay.leading().is_some();
+                self.epoch = (!is_hub).then_some(now.max(position.epoch));
+                Ok(())
+            }
+            Some(Revision::ZERO) => Err(NEEDS_SNAPSHOT),
+            Some(base) => Err(LogError::Diverged { epoch: now, base }),
+        }
+    }
+
+    fn switch_to_window(&mut self) {
+        if let Source::History(_) = self.source
+            && let Ok(cursor) = self.relay.seek(self.next_revision, None)
+        {
+            let decoder = Decoder::new();
+            self.source = Source::Window { cursor, decoder };
+        }
+    }
+
+    /// Returns `None` at the end of the window.
+    fn read_window(&mut self) -> Result<Option<Vec<Commit>>, LogError> {
+        let Source::Window { cursor, decoder } = &mut self.source else {
+            return Ok(None);
+        };
+        let mut batches = Vec::new();
+        if self.relay.read(cursor, STEP_BYTES, &mut batches).is_err() {
+            self.source = Source::Unpositioned;
+            return Ok(Some(Vec::new()));
+        }
+        if batches.is_empty() {
+            self.bypass_cache = false;
+            return Ok(None);
+        }
+        let mut commits = Vec::new();
+        for batch in &batches {
+            let cached = match self.bypass_cache {
+                false => self.relay.cached(cursor.generation, batch.first()),
+                true => None,
+            };
+            let decoded = match cached {
+                Some(commits) => Ok(commits.to_vec()),
+                None => decoder.decode(batch),
+            };
+            match decoded {
+                Ok(decoded) => {
+                    commits.extend(decoded);
+                    self.epoch = self.epoch.map(|epoch| epoch.max(batch.epoch()));
+                }
+                // Earlier batches came from the cache, so the decoder must restart at the group's beginning.
+                Err(BatchError::NotAligned) if !self.bypass_cache => {
+                    self.bypass_cache = true;
+                    self.source = Source::Unpositioned;
+                    break;
+                }
+                Err(error) => return Err(unavailable(format!("cannot decode the log: {error}"))),
+            }
+        }
+        Ok(Some(commits))
+    }
+
+    fn skip_delivered(&mut self, mut commits: Vec<Commit>) -> Option<Vec<Commit>> {
+        let delivered = commits.partition_point(|commit| commit.revision < self.next_revision);
+        commits.drain(..delivered);
+        // The consumer checks for gaps.
+        self.next_revision = commits.last()?.revision.next();
+        Some(commits)
+    }
+
+    async fn changed(&mut self) -> Result<(), LogError> {
+        self.changes.changed().await.map_err(unavailable)
+    }
+}
+
+#[cfg(test)]
+mod tests;

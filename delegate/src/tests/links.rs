@@ -1,0 +1,397 @@
+//! Every node applies each revision once and in order, whatever happens to hubs, delegates and links.
+
+use std::net::Ipv4Addr;
+
+use meridian_keyspace::WindowLimits;
+use meridian_revlog::{Decoder, FrameReader};
+use meridian_runtime::TaskGroup;
+
+use super::{
+    forwarder::Forwarder,
+    world::{Node, Setup, World},
+};
+use crate::{
+    link::{Endpoint, StreamKind, wire},
+    testing::{CertKind, LogCapture, TIMEOUT, eventually},
+};
+
+/// Sorts the delegate first.
+fn by_role(mut nodes: Vec<Node>) -> Vec<Node> {
+    nodes.sort_by_key(|node| node.status().source != "hub");
+    nodes
+}
+
+async fn region(world: &World, hubs: &[&str], names: &[&str]) -> Vec<Node> {
+    let nodes: Vec<Node> = names
+        .iter()
+        .map(|name| world.node("eu", name, hubs))
+        .collect();
+    for node in &nodes {
+        node.loaded().await;
+    }
+    wait_for_one_delegate(&nodes).await;
+    by_role(nodes)
+}
+
+async fn wait_for_one_delegate(nodes: &[Node]) {
+    let sources = || {
+        nodes
+            .iter()
+            .map(|node| node.status().source)
+            .collect::<Vec<_>>()
+    };
+    eventually(
+        "one node reads from the hub and the others from that node",
+        || {
+            let sources = sources();
+            sources.iter().filter(|source| *source == "hub").count() == 1
+                && sources
+                    .iter()
+                    .filter(|source| *source == "delegate")
+                    .count()
+                    == sources.len() - 1
+        },
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_node_applies_each_revision_once() {
+    let world = World::new().await;
+    let hub = world.hub("hub-1").await;
+    let nodes = region(&world, &[&hub.address], &["gw-1", "gw-2", "gw-3"]).await;
+    let elsewhere = world.node("ap", "gw-1", &[&hub.address]);
+    world.write(150).await;
+    let joiner = world.node("eu", "gw-4", &[&hub.address]);
+    world.write(150).await;
+    for node in nodes.iter().chain([&elsewhere, &joiner]) {
+        world.assert_converges(&node.replica).await;
+        assert_eq!(node.replica.rebuilt(), 0);
+    }
+    world.assert_converges(&hub.replica).await;
+    eventually("no member bypasses its delegate", || {
+        hub.hub.status().direct_members == 0
+    })
+    .await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_continue_while_their_delegate_restarts() {
+    let world = World::new().await;
+    let hub = world.hub("hub-1").await;
+    let mut nodes = region(&world, &[&hub.address], &["gw-1", "gw-2", "gw-3"]).await;
+    world.write(20).await;
+    let gone = nodes.remove(0);
+    let name = gone.name.clone();
+    gone.stop().await;
+    world.write(40).await;
+    for node in &nodes {
+        world.assert_converges(&node.replica).await;
+    }
+    wait_for_one_delegate(&nodes).await;
+    nodes.push(world.node("eu", &name, &[&hub.address]));
+    world.write(20).await;
+    for node in &nodes {
+        world.assert_converges(&node.replica).await;
+        assert_eq!(node.replica.rebuilt(), 0);
+    }
+    wait_for_one_delegate(&nodes).await;
+    eventually("the hub knows three nodes of the region", || {
+        hub.hub
+            .status()
+            .regions
+            .unwrap()
+            .first()
+            .is_some_and(|region| region.nodes.len() == 3)
+    })
+    .await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_behind_the_window_catches_up_from_etcd_history() {
+    let world = World::with(Setup {
+        window_bytes: 1 << 20,
+        history: WindowLimits {
+            revisions: 5,
+            ..WindowLimits::UNLIMITED
+        },
+    })
+    .await;
+    let hub = world.hub("hub-1").await;
+    let proxy = Forwarder::open(&hub.address).await;
+    let node = world.node("eu", "gw-1", &[&proxy.address]);
+    node.loaded().await;
+    proxy.cut();
+    eventually("the node drops the hub", || node.status().hub.is_none()).await;
+    world.write_large(150).await;
+    world.assert_converges(&hub.replica).await;
+    proxy.restore();
+    world.assert_converges(&node.replica).await;
+    assert_eq!(node.replica.rebuilt(), 0);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_behind_a_compaction_loads_a_snapshot() {
+    let world = World::with(Setup {
+        window_bytes: 1 << 20,
+        history: WindowLimits {
+            revisions: 5,
+            ..WindowLimits::UNLIMITED
+        },
+    })
+    .await;
+    let hub = world.hub("hub-1").await;
+    let proxy = Forwarder::open(&hub.address).await;
+    let node = world.node("eu", "gw-1", &[&proxy.address]);
+    node.loaded().await;
+    proxy.cut();
+    eventually("the node drops the hub", || node.status().hub.is_none()).await;
+    world.write_large(150).await;
+    world.compact().await;
+    world.assert_converges(&hub.replica).await;
+    proxy.restore();
+    world.assert_converges(&node.replica).await;
+    assert_eq!(node.replica.rebuilt(), 1);
+    world.write(10).await;
+    world.assert_converges(&node.replica).await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn interrupted_snapshot_resumes() {
+    let world = World::new().await;
+    let hub = world.hub("hub-1").await;
+    world.write_large(160).await;
+    world.assert_converges(&hub.replica).await;
+    let proxy = Forwarder::open(&hub.address).await;
+    // Cut in the middle of 10 MB of incompressible data.
+    proxy.cut_after(5 << 20);
+    let node = world.node("eu", "gw-1", &[&proxy.address]);
+    eventually("the path is cut", || proxy.is_cut()).await;
+    world.write(5).await;
+    proxy.restore();
+    eventually("the snapshot resumes", || {
+        let snapshot = node.status().snapshot;
+        snapshot.is_some_and(|snapshot| snapshot.resumed > 0) || node.replica.is_loaded()
+    })
+    .await;
+    world.assert_converges(&node.replica).await;
+    assert_eq!((node.replica.snapshots(), node.replica.rebuilt()), (1, 0));
+    // The first half was not sent again.
+    assert!(proxy.response_bytes() < 16 << 20, "{}", proxy.response_bytes());
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_fail_over_to_the_second_hub() {
+    let world = World::new().await;
+    let (first, second) = (world.hub("hub-1").await, world.hub("hub-2").await);
+    let nodes = region(
+        &world,
+        &[&first.address, &second.address],
+        &["gw-1", "gw-2"],
+    )
+    .await;
+    let region = &nodes;
+    let all_at = |hub: &'static str| {
+        let is_there = move |node: &Node| node.status().hub.as_deref() == Some(hub);
+        eventually(hub, move || region.iter().all(is_there))
+    };
+    all_at("us/hub-1").await;
+    world.write(20).await;
+    first.stop().await;
+    world.write(20).await;
+    for node in &nodes {
+        world.assert_converges(&node.replica).await;
+        assert_eq!(node.replica.rebuilt(), 0);
+    }
+    all_at("us/hub-2").await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_resumes_after_hub_restart() {
+    let world = World::new().await;
+    let hub = world.hub("hub-1").await;
+    let proxy = Forwarder::open(&hub.address).await;
+    let node = world.node("eu", "gw-1", &[&proxy.address]);
+    node.loaded().await;
+    proxy.cut();
+    hub.stop().await;
+    world.write(30).await;
+    let again = world.hub("hub-1").await;
+    proxy.set_target(&again.address);
+    proxy.restore();
+    world.write(10).await;
+    world.assert_converges(&node.replica).await;
+    assert_eq!(node.replica.rebuilt(), 0);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_refuse_a_node_of_another_region() {
+    let world = World::new().await;
+    let hub = world.hub("hub-1").await;
+    let node = world.node("eu", "gw-1", &[&hub.address]);
+    node.loaded().await;
+    let stranger = crate::testing::node("ap", "gw-9");
+    let tasks = TaskGroup::root("stranger");
+    let config = world.pki.issue(&stranger, CertKind::Member);
+    let listen = (Ipv4Addr::LOCALHOST, 0).into();
+    let endpoint = Endpoint::open(Some(listen), &config, &stranger, &tasks).unwrap();
+    let target = crate::testing::node("eu", "gw-1");
+    let link = endpoint
+        .connect_node(&node.address(), &target)
+        .await
+        .unwrap();
+    // The link is allowed for RTT measurements, but any request closes it.
+    let _recv = link.query(StreamKind::Log).await.unwrap();
+    let reason = tokio::time::timeout(TIMEOUT, link.closed())
+        .await
+        .unwrap();
+    assert!(reason.to_string().contains("serves its own region"), "{reason}");
+    tasks.stop(TIMEOUT).await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn regions_measure_their_rtt() {
+    let world = World::new().await;
+    let hub = world.hub("hub-1").await;
+    let eu = world.node("eu", "gw-1", &[&hub.address]);
+    let ap = world.node("ap", "gw-2", &[&hub.address]);
+    eu.loaded().await;
+    ap.loaded().await;
+    let ranging = eu.node.rtt_monitor();
+    let target = crate::testing::node("ap", "gw-2");
+    ranging.set_targets(vec![(target.clone(), ap.address())]);
+    eventually("a measurement", || {
+        ranging.measured().iter().any(|(node, _)| *node == target)
+    })
+    .await;
+    ranging.set_targets(Vec::new());
+    eventually("no measurement", || ranging.measured().is_empty()).await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_node_returns_the_status_of_all_nodes() {
+    let world = World::new().await;
+    let hub = world.hub("hub-1").await;
+    let nodes = region(&world, &[&hub.address], &["gw-1", "gw-2"]).await;
+    let expected =
+        ["eu/gw-1", "eu/gw-2", "us/hub-1"].map(|name| (name.to_owned(), Ok(format!("\"{name}\""))));
+    for node in &nodes {
+        let mut tries = 0;
+        loop {
+            let all = node.node.status_all().await.unwrap();
+            let actual: Vec<_> = all
+                .iter()
+                .map(|one| (one.node.to_string(), one.document.clone()))
+                .collect();
+            // On an overloaded machine a node can miss the timeout.
+            tries += 1;
+            if actual == expected {
+                break;
+            }
+            assert!(tries < 10, "{actual:?}");
+        }
+    }
+    let requests = (0..50).map(|_| nodes[0].node.status_all());
+    let responses = futures_util::future::join_all(requests).await;
+    assert!(responses.into_iter().all(|all| all.unwrap().len() == 3));
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_subscriber_does_not_block_others() {
+    let world = World::new().await;
+    let hub = world.hub("hub-1").await;
+    let nodes = region(&world, &[&hub.address], &["gw-1", "gw-2"]).await;
+    let slow = crate::testing::node("eu", "slow");
+    let tasks = TaskGroup::root("slow");
+    let mut config = world.pki.issue(&slow, CertKind::Member);
+    config.window_bytes = 64 << 10;
+    let endpoint = Endpoint::open(None, &config, &slow, &tasks).unwrap();
+    let link = endpoint.connect_hub(&hub.address).await.unwrap();
+    let (mut send, mut recv) = link.open(StreamKind::Log).await.unwrap();
+    let from = world.revision().await.next();
+    let subscribe = wire::Subscribe {
+        from: from.get(),
+        ..Default::default()
+    };
+    send.message(&subscribe).await.unwrap();
+    let reply: wire::LogReply = recv.message_within(TIMEOUT).await.unwrap();
+    reply.into_result().unwrap();
+    world.write_large(60).await;
+    for node in &nodes {
+        world.assert_converges(&node.replica).await;
+    }
+    let to = world.revision().await;
+    let (mut frames, mut decoder, mut expected) = (FrameReader::new(), Decoder::new(), from);
+    let reading = async {
+        while expected <= to {
+            frames.push(recv.chunk().await.unwrap().unwrap());
+            while let Some(batch) = frames.next().unwrap() {
+                for commit in decoder.decode(&batch).unwrap() {
+                    assert_eq!(commit.revision, expected);
+                    expected = expected.next();
+                }
+            }
+        }
+    };
+    tokio::time::timeout(TIMEOUT, reading).await.unwrap();
+    tasks.stop(TIMEOUT).await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hub_removes_stopped_nodes() {
+    let world = World::new().await;
+    let hub = world.hub("hub-1").await;
+    let proxy = Forwarder::open(&hub.address).await;
+    for round in 0..4 {
+        let nodes: Vec<Node> = (0..3)
+            .map(|n| world.node("eu", &format!("gw-{round}-{n}"), &[&proxy.address]))
+            .collect();
+        eventually("the nodes have joined", || {
+            let regions = hub.hub.status().regions.unwrap();
+            regions
+                .first()
+                .is_some_and(|region| region.nodes.len() == 3)
+        })
+        .await;
+        for node in nodes {
+            node.stop().await;
+        }
+        eventually("the nodes have left", || {
+            hub.hub.status().regions.unwrap().is_empty()
+        })
+        .await;
+        eventually("the links are closed", || hub.hub.status().peers.is_empty()).await;
+    }
+    world.stop().await;
+}
+
+#[tokio::test]
+async fn clean_shutdown_logs_no_warnings() {
+    let (warnings, _guard) = LogCapture::begin();
+    let world = World::new().await;
+    let hub = world.hub("hub-1").await;
+    let nodes = region(&world, &[&hub.address], &["gw-1", "gw-2", "gw-3"]).await;
+    world.write(10).await;
+    for node in &nodes {
+        world.assert_converges(&node.replica).await;
+    }
+    // An overloaded machine can cause warnings before the shutdown.
+    warnings.text();
+    for node in nodes {
+        node.stop().await;
+    }
+    hub.stop().await;
+    world.stop().await;
+    assert_eq!(warnings.text(), "");
+}
