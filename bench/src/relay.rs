@@ -247,7 +247,7 @@ impl Benchmark<'_> {
                 reply.into_result().map_err(|error| anyhow!("subscription rejected: {error:?}"))?;
                 let (arrivals, endpoint) = (region.add_consumer(), Arc::clone(&endpoint));
                 region.readers.push(spawn(async move {
-                    let (_keep_open, mut frames) = ((endpoint, link, send), FrameReader::new());
+                    let (_keep_open, mut frames) = ((endpoint, link, send), FrameReader::default());
                     while let Some(chunk) = receive.chunk().await? {
                         frames.push(chunk);
                         while let Some(batch) = frames.next()? {

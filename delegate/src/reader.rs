@@ -7,7 +7,7 @@ use futures_util::{StreamExt, stream};
 use meridian_home::VirtualCluster;
 use meridian_keyspace::{Commit, Revision};
 use meridian_revlog::{
-    BatchError, Commits, Decoder, Epoch, Log, LogError, LogSnapshot, Position, SeekError,
+    DecodeError, Commits, Decoder, Epoch, Log, LogError, LogSnapshot, Position, SeekError,
 };
 use tokio::sync::watch;
 
@@ -219,7 +219,7 @@ impl Reader {
                     self.epoch = self.epoch.map(|epoch| epoch.max(batch.epoch()));
                 }
                 // Earlier batches came from the cache, so the decoder must restart at the group's beginning.
-                Err(BatchError::NotAligned) if !self.bypass_cache => {
+                Err(DecodeError::NotAligned) if !self.bypass_cache => {
                     self.bypass_cache = true;
                     self.source = Source::Unpositioned;
                     break;

@@ -75,7 +75,7 @@ fn frames(data: &[u8]) {
 }
 
 fn stream(size: usize, stream: &[u8]) {
-    let (mut reader, mut decoder) = (FrameReader::new(), Decoder::new());
+    let (mut reader, mut decoder) = (FrameReader::default(), Decoder::new());
     for part in stream.chunks(size) {
         reader.push(Bytes::copy_from_slice(part));
         while let Ok(Some(batch)) = reader.next() {
@@ -89,7 +89,7 @@ fn stream(size: usize, stream: &[u8]) {
 fn chunk(data: &[u8]) {
     let frames = [Some(Bytes::copy_from_slice(data)), with_checksum(*b"mC", data)];
     for frame in frames.into_iter().flatten() {
-        let mut reader = ChunkReader::new();
+        let mut reader = ChunkReader::default();
         reader.push(frame.clone());
         let framed = reader.next();
         let Ok(records) = ChunkDecoder::new().decode(&frame) else {

@@ -1,8 +1,7 @@
-//! The composition root: the one place where rooms meet.
+//! Builds a node's components from its configuration and connects them.
 //!
-//! Turns a configuration into running rooms and stops them in order: doors, engine, mirror, home,
-//! then what is left, the admin port last. Invariant: everything that can be wrong with files and
-//! addresses is found before the first room starts. It decides nothing that a room decides.
+//! Files and ports are checked before anything starts. Shutdown goes from the clients towards the home:
+//! frontends, engine, mirror, upstream, and the admin port last.
 
 mod consul;
 mod follow;
@@ -50,22 +49,21 @@ pub(crate) use visit::HomeClient;
 pub(crate) use way::{Upstream, trust};
 use way::link_config;
 
-/// What engine and home get after the doors are drained: their tasks only look at their token.
+/// Maximum time for a component to stop after the frontends have drained.
 pub(crate) const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A replica that serves nobody but joiners is ready within this staleness.
+/// The readiness threshold of a node without `[gateway]`.
 const READY_STALENESS: Duration = Duration::from_secs(10);
 
-/// The ports of a node, open.
+/// A node's bound listeners.
 pub(crate) struct Ports {
-    /// None for a hub that has no door.
     etcd: Option<TcpListener>,
     consul: Option<ConsulPorts>,
     admin: admin::Listener,
 }
 
 impl Ports {
-    /// Opens them all, or tells which cannot be.
+    /// Binds all listeners, and reports every failure.
     pub(crate) fn open(conf: &Conf) -> Result<Self> {
         let etcd = conf
             .roles
@@ -101,7 +99,7 @@ impl Ports {
     }
 }
 
-/// Names the key or flag that asked for a port, should it not open.
+/// Adds the configuration key or flag to a bind error.
 pub(crate) fn named(
     key: &str,
     bound: Result<TcpListener, BindError>,
@@ -109,7 +107,7 @@ pub(crate) fn named(
     bound.map_err(|error| format!("{key}: {error}"))
 }
 
-/// What is wrong inside the files that the configuration names.
+/// Checks the certificates, password files and mirror rules that the configuration refers to.
 pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
     let roles = &conf.roles;
     let server = listener::problems(conf);
@@ -137,7 +135,7 @@ pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
     files.chain(mirror).collect()
 }
 
-/// What is wrong with the files by which a cluster is reached, if it is reached by https.
+/// Checks a cluster's TLS files, if it uses `https`.
 fn client_problem(cluster: &Cluster) -> Option<TlsError> {
     let of = |endpoints: &[meridian_conf::Endpoint], tls: Option<&ClientTls>| {
         let wanted = (endpoints.iter()).any(|endpoint| endpoint.scheme() == Scheme::Https);
@@ -150,7 +148,6 @@ fn client_problem(cluster: &Cluster) -> Option<TlsError> {
     })
 }
 
-/// A running node.
 pub(crate) struct Node {
     gateway: Gateway,
     mirror: TaskGroup,
@@ -205,7 +202,6 @@ async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<(Upstream, Option<Arc
     Ok((upstream, None))
 }
 
-/// Starts every room of a node.
 pub(crate) async fn start_node(
     conf: &Conf,
     ports: Ports,
@@ -287,7 +283,7 @@ pub(crate) async fn start_node(
 }
 
 impl Node {
-    /// Stops it in order; whether everything has ended.
+    /// Stops the components in order. Returns whether all their tasks ended.
     pub(crate) async fn stop(self, root: TaskGroup) -> bool {
         let Self {
             gateway,
@@ -306,7 +302,7 @@ impl Node {
     }
 }
 
-/// Stops admin ports, which block while they end.
+/// Stops admin servers on a thread that may block.
 pub(crate) async fn stop_admin(servers: Vec<AdminServer>) {
     let stopping = || servers.into_iter().for_each(AdminServer::stop);
     if tokio::task::spawn_blocking(stopping).await.is_err() {
@@ -314,7 +310,6 @@ pub(crate) async fn stop_admin(servers: Vec<AdminServer>) {
     }
 }
 
-/// Tells the recorder what all rooms count.
 pub(crate) fn describe_metrics() {
     meridian_engine::describe_metrics();
     meridian_runtime::limits::describe_metrics();
@@ -418,7 +413,7 @@ fn engine_config(conf: &Conf) -> EngineConfig {
     }
 }
 
-/// A bound from the configuration: far below a 64-bit word, which is what we build for.
+/// Converts a configured limit, saturating.
 fn to_usize(limit: u64) -> usize {
     usize::try_from(limit).unwrap_or(usize::MAX)
 }

@@ -1,23 +1,21 @@
-//! A call in etcd's own bytes, its replies, and how it can fail.
-//!
-//! Owns the words for an outcome. Invariant: [`Outcome::NotSent`] is said only of a call of which no
-//! byte has reached the home.
+//! Encoded calls, their responses and their errors.
 
-use std::{pin::Pin, time::Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures_core::stream::BoxStream;
-use meridian_etcd_api::{EtcdError, Method};
+use meridian_etcd_api::{EtcdError, Method, etcdserverpb as pb};
 use meridian_keyspace::Revision;
 use meridian_revlog::LogError;
+use prost::Message;
 use tonic::{Code, Status, metadata::MetadataMap};
 
 /// One unary call.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// What is called.
+    /// The gRPC method.
     pub method: Method,
-    /// The client's metadata, passed on.
+    /// The client's metadata.
     pub metadata: MetadataMap,
     /// The encoded request message.
     pub message: Bytes,
@@ -26,7 +24,7 @@ pub struct Call {
 }
 
 impl Call {
-    /// A call of our own: no metadata, no deadline but the home's own.
+    /// Creates a call without metadata, with the default timeout.
     pub fn new(method: Method, message: Bytes) -> Self {
         Self {
             method,
@@ -35,19 +33,23 @@ impl Call {
             deadline: None,
         }
     }
+
+    pub(crate) fn encode(method: Method, request: &impl Message) -> Self {
+        Self::new(method, request.encode_to_vec().into())
+    }
 }
 
 /// One streaming call.
 pub struct StreamCall {
-    /// What is called.
+    /// The gRPC method.
     pub method: Method,
-    /// The client's metadata, passed on.
+    /// The client's metadata.
     pub metadata: MetadataMap,
     /// The encoded request messages; their end half-closes the call.
     pub requests: BoxStream<'static, Bytes>,
 }
 
-/// The answer to a unary call.
+/// The response to a unary call.
 #[derive(Clone, Debug)]
 pub struct Reply {
     /// The home's response metadata.
@@ -56,12 +58,28 @@ pub struct Reply {
     pub message: Bytes,
 }
 
-/// The answers of a streaming call.
+/// The responses of a streaming call.
 pub struct Replies {
     /// The home's initial metadata.
     pub metadata: MetadataMap,
     /// Encoded response messages; an error is the last item, a plain end is status OK.
-    pub messages: Pin<Box<dyn futures_core::Stream<Item = Result<Bytes, CallError>> + Send>>,
+    pub messages: BoxStream<'static, Result<Bytes, CallError>>,
+}
+
+impl ResponseHeader {
+    pub(crate) fn from_etcd(header: Option<pb::ResponseHeader>) -> Self {
+        let pb::ResponseHeader { cluster_id, member_id, raft_term, revision } = header.unwrap_or_default();
+        Self { cluster_id, member_id, raft_term, revision: Revision::new(revision) }
+    }
+
+    pub(crate) fn to_etcd(self) -> Option<pb::ResponseHeader> {
+        let Self { cluster_id, member_id, raft_term, revision } = self;
+        Some(pb::ResponseHeader { cluster_id, member_id, raft_term, revision: revision.get() })
+    }
+}
+
+pub(crate) fn decode<R: Message + Default>(message: Bytes) -> Result<R, CallError> {
+    R::decode(message).map_err(|error| CallError::new(Code::Internal, format!("cannot decode etcd's response: {error}"), Outcome::Unknown))
 }
 
 impl Replies {
@@ -87,17 +105,17 @@ pub struct ResponseHeader {
 /// Whether a failed call may have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It never left; sending it again is safe.
+    /// The home has certainly not processed the call, so a retry is safe.
     NotSent,
-    /// The home answered with this error.
+    /// The home returned this error.
     Rejected,
-    /// It was sent and no answer came: it may have taken effect, now or later.
+    /// No response arrived. The call may have taken effect, or may still do so.
     Unknown,
 }
 
-/// A call that failed, as the client is to be told.
+/// A failed call, in the form that the client receives.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{message} ({code:?}, {outcome:?})")]
+#[error("{message}")]
 pub struct CallError {
     /// The gRPC code.
     pub code: Code,
@@ -109,20 +127,28 @@ pub struct CallError {
     pub outcome: Outcome,
 }
 
-/// The text by which etcd's Go client knows that a write did not leave and may be sent again; it
-/// compares the whole text.
+/// etcd's Go client retries a write only after exactly this message.
 pub const NO_CONNECTION: &str = "there is no connection available";
 
 impl CallError {
-    /// Nothing could be reached in time; nothing was sent.
+    /// No endpoint was reachable in time.
     pub fn no_connection() -> Self {
         Self::new(Code::Unavailable, NO_CONNECTION, Outcome::NotSent)
     }
 
-    /// The way broke under a call that was sent: what etcd tells of a lost connection.
+    /// The connection failed after the call was sent.
     pub fn connection_lost() -> Self {
-        let error = EtcdError::TIMEOUT_DUE_TO_CONNECTION_LOST;
-        Self::new(error.code(), error.message(), Outcome::Unknown)
+        Self::etcd(EtcdError::TIMEOUT_DUE_TO_CONNECTION_LOST, Outcome::Unknown)
+    }
+
+    /// One of etcd's errors, with a specific outcome.
+    pub fn etcd(error: EtcdError, outcome: Outcome) -> Self {
+        Self::new(error.code(), error.message(), outcome)
+    }
+
+    /// Whether the home returned `error`.
+    pub fn is(&self, error: EtcdError) -> bool {
+        self.outcome == Outcome::Rejected && self.message == error.message()
     }
 
     /// The client's deadline passed.
@@ -144,7 +170,7 @@ impl CallError {
         }
     }
 
-    /// The home's own answer.
+    /// An error that the home returned.
     pub fn rejected(status: Status) -> Self {
         Self {
             code: status.code(),
@@ -154,7 +180,7 @@ impl CallError {
         }
     }
 
-    /// Whether the home could not answer just now: it was not reached, has no leader, or took too long.
+    /// Whether the home was unreachable, had no leader or timed out.
     pub const fn is_transient(&self) -> bool {
         matches!(self.code, Code::Unavailable | Code::DeadlineExceeded)
     }
@@ -177,12 +203,17 @@ impl CallError {
         }
     }
 
-    /// Whether the home refused because authentication is enabled and the call carried no (valid)
-    /// credentials: then nothing may be served locally.
+    /// Whether the home rejected the call for missing or insufficient credentials.
     pub fn is_auth_required(&self) -> bool {
         self.outcome == Outcome::Rejected
             && (matches!(self.code, Code::Unauthenticated | Code::PermissionDenied)
                 || self.message.contains("user name is empty"))
+    }
+}
+
+impl From<EtcdError> for CallError {
+    fn from(error: EtcdError) -> Self {
+        Self::etcd(error, Outcome::Rejected)
     }
 }
 

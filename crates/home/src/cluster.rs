@@ -1,47 +1,36 @@
-//! A cluster as a mirror needs it: typed calls to any [`Home`], with a login where one is needed.
+//! Typed calls to any [`Home`], so that callers do not need etcd's messages.
 //!
-//! Owns the messages of those calls, so that the mirror knows records and revisions and no wire
-//! format. Invariant: a call that may have taken effect is not sent again; one that was refused for
-//! its token is, once, with a new one. It knows no mirror and no guard's meaning.
+//! A call that is rejected for its token is retried once after a new login. No other call is retried here.
 
 mod auth;
-mod compacted;
-mod fold;
 mod lease;
 mod login;
 mod maintenance;
-mod pass_on;
 mod policy;
+mod proposer;
 mod read;
-mod role;
-mod token;
-mod transact;
-mod txn;
+mod write;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use meridian_etcd_api::{Method, etcdserverpb::ResponseHeader as WireHeader};
-use meridian_keyspace::Revision;
+use meridian_etcd_api::Method;
 use prost::Message;
-use tonic::{Code, metadata::MetadataMap};
+use tonic::metadata::MetadataMap;
 
-use crate::{Call, CallError, ResponseHeader, Outcome, Home, remote::PeerPort};
-use crate::ReadIndex;
+use crate::{Call, CallError, Home, ReadIndex, ResponseHeader, call::decode, remote::PeerPort};
 
-pub use auth::*;
-pub use fold::*;
+pub use auth::{*, TokenCheck};
 pub use lease::*;
 pub use login::Credentials;
-pub(crate) use login::{Login, is_token_rejected};
 pub use maintenance::*;
-pub use pass_on::{Proposer, ProposerError};
-pub(crate) use policy::PolicyCache;
-pub use crate::api::{AuthPolicy, PolicyRequest, PolicyRole, PolicyUser, ReadRange};
+pub use proposer::{Proposer, ProposerError};
 pub use read::*;
-pub use token::TokenCheck;
-pub use transact::*;
-pub use txn::*;
+pub use write::*;
+
+pub use crate::api::{AuthPolicy, PolicyRequest, PolicyRole, PolicyUser, ReadRange};
+pub(crate) use login::Login;
+pub(crate) use policy::PolicyCache;
 
 /// Typed calls to one cluster. Cloning shares the connection and the login.
 #[derive(Clone)]
@@ -52,7 +41,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Calls over `home`, as `credentials`' user where the cluster has authentication enabled.
+    /// Creates a client, which logs in with `credentials` if the cluster has authentication enabled.
     pub fn new(home: Arc<dyn Home>, credentials: Option<Credentials>) -> Self {
         let login = credentials.map(|c| Arc::new(login::Login::new(c)));
         Self {
@@ -62,7 +51,6 @@ impl Cluster {
         }
     }
 
-    /// Calls over `home` with a login that others use too.
     pub(crate) fn with_login(home: Arc<dyn Home>, login: Arc<Login>) -> Self {
         Self {
             login: Some(login),
@@ -70,29 +58,23 @@ impl Cluster {
         }
     }
 
-    /// Calls over another home as the same user: to a copy of this cluster.
+    /// Creates a client for another cluster with the same credentials.
     pub fn with_home(&self, home: Arc<dyn Home>) -> Self {
         let login = self.login.as_ref();
-        Self::new(home, login.map(|login| login.credentials().clone()))
+        Self::new(home, login.map(|login| login.credentials.clone()))
     }
 
-    /// Where the calls go.
+    /// The underlying home.
     pub fn home(&self) -> &Arc<dyn Home> {
         &self.home
     }
 
-    /// The cluster's linearizable revision, as [`Home::read_index`]; with the login where one is needed.
-    ///
-    /// # Errors
-    /// As for [`Home::read_index`].
+    /// Returns the cluster's linearizable revision, and logs in if necessary.
     pub async fn read_index(&self) -> Result<ResponseHeader, CallError> {
         self.retry_with_login(self.home.read_index(ReadIndex::Anonymous).await).await
     }
 
-    /// The same of [`Home::shared_read_index`].
-    ///
-    /// # Errors
-    /// As for [`Home::read_index`].
+    /// Like [`Cluster::read_index`], using [`ReadIndex::Shared`].
     pub async fn shared_read_index(&self) -> Result<ResponseHeader, CallError> {
         self.retry_with_login(self.home.read_index(ReadIndex::Shared).await).await
     }
@@ -100,14 +82,13 @@ impl Cluster {
     async fn retry_with_login(&self, response: Result<ResponseHeader, CallError>) -> Result<ResponseHeader, CallError> {
         match response {
             Err(error) if self.login.is_some() && error.is_auth_required() => {
-                // Reading a key goes with the login; which one does not matter.
+                // Any linearizable read will do.
                 self.get(&[0]).await.map(|(header, _)| header)
             }
             response => response,
         }
     }
 
-    /// One unary call. A token that the cluster no longer takes is renewed once.
     pub(crate) async fn call<R>(
         &self,
         method: Method,
@@ -117,68 +98,30 @@ impl Cluster {
         R: Message + Default,
     {
         let message = Bytes::from(request.encode_to_vec());
-        let response = self.send(method, message.clone()).await;
-        let response = match (&self.login, response) {
-            (Some(login), Err(error)) if login::is_token_rejected(&error) => {
-                login.invalidate();
-                self.send(method, message).await?
-            }
-            (Some(_) | None, response) => response?,
-        };
-        decode(response)
+        match self.send(method, message.clone()).await {
+            Err(error) if self.refresh_token(&error) => decode(self.send(method, message).await?),
+            response => decode(response?),
+        }
     }
 
-    /// An error of a stream; the next call logs in again if it was the token's.
-    fn check_token(&self, error: CallError) -> CallError {
-        if let Some(login) = self.login.as_ref().filter(|_| login::is_token_rejected(&error)) {
-            login.invalidate();
-        }
-        error
+    fn refresh_token(&self, error: &CallError) -> bool {
+        self.login.as_ref().is_some_and(|login| login.discard_rejected_token(error))
     }
 
     async fn send(&self, method: Method, message: Bytes) -> Result<Bytes, CallError> {
         let call = Call {
-            metadata: self.metadata().await?,
+            metadata: self.login_metadata().await?,
             ..Call::new(method, message)
         };
         Ok(self.home.unary(call).await?.message)
     }
 
-    /// What goes with each call: the login's token, where there is one. For a call that somebody else makes.
-    ///
-    /// # Errors
-    /// The login's.
+    /// Returns metadata with the login's token, and logs in if necessary.
     pub async fn login_metadata(&self) -> Result<MetadataMap, CallError> {
-        self.metadata().await
-    }
-
-    pub(crate) async fn metadata(&self) -> Result<MetadataMap, CallError> {
-        match &self.login {
-            Some(login) => {
-                let mut metadata = MetadataMap::new();
-                let log_in = async |call| self.home.unary(call).await;
-                login.add_to(&mut metadata, log_in).await?;
-                Ok(metadata)
-            }
-            None => Ok(MetadataMap::new()),
+        let mut metadata = MetadataMap::new();
+        if let Some(login) = &self.login {
+            login.add_to(&mut metadata, async |call| self.home.unary(call).await).await?;
         }
+        Ok(metadata)
     }
-}
-
-/// An answer's message, or the error that says that it is none.
-pub(crate) fn decode<R: Message + Default>(message: Bytes) -> Result<R, CallError> {
-    R::decode(message).map_err(|error| {
-        let told = format!("the cluster's answer cannot be read: {error}");
-        CallError::new(Code::Internal, told, Outcome::Unknown)
-    })
-}
-
-/// What a response header tells; a missing one tells nothing.
-pub(crate) fn parse_header(header: Option<&WireHeader>) -> ResponseHeader {
-    header.map_or_else(ResponseHeader::default, |header| ResponseHeader {
-        cluster_id: header.cluster_id,
-        member_id: header.member_id,
-        raft_term: header.raft_term,
-        revision: Revision::new(header.revision),
-    })
 }

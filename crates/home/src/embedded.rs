@@ -1,117 +1,46 @@
-//! The embedded home: one durable node for development, in this process.
+//! A single durable etcd-compatible node inside this process, for `meridian dev`. It is not replicated.
 //!
-//! Owns [`EmbeddedHome`], which answers etcd's services from a keyspace in memory and a file. Its
-//! invariants: an acknowledged write survives the death of the process and of the machine's power,
-//! as far as the disk keeps what it has synced; nothing is visible before it is durable. It is not
-//! replicated, and says so. It knows no network: calls come as messages from within the process.
+//! One writer evaluates changes, syncs them to disk and only then makes them visible and acknowledges them.
 
-mod auth;
-mod cluster;
 mod disk;
 mod election;
-mod expiry;
 mod hash;
-mod head;
 mod history;
-mod job;
 mod kv;
 mod lease;
-mod lock;
 mod maintenance;
 mod node;
-mod open;
-mod published;
-mod queue;
-mod range_stream;
-mod refuse;
-mod restore;
 mod services;
+mod state;
+#[cfg(test)]
+mod tests;
 mod watch;
 mod writer;
 
-use std::{path::PathBuf, sync::Arc, time::Instant};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use meridian_etcd_api::EtcdError;
-use meridian_keyspace::{KeyRange, Revision};
+use meridian_keyspace::{KeyRange, Keyspace, LeaseId, Revision, SharedKeyspace, WindowLimits, lease::Leases};
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use meridian_runtime::TaskGroup;
+use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 
-pub use self::restore::{RestoreError, restore};
-
-use self::node::Node;
 use crate::{Call, CallError, EndpointStatus, Home, HomeStatus, Outcome, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError};
-use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
+use self::{disk::{Disk, Recovered}, node::{Node, QUEUE_BYTES}, state::{CommittedState, PendingState}};
 
-/// How an embedded home is set up.
+pub use disk::{OpenError, restore};
+
+/// Settings of an [`EmbeddedHome`].
 #[derive(Clone, Debug)]
 pub struct EmbeddedConfig {
-    /// Where its file is; made if it is not there.
+    /// The data directory. It is created if necessary.
     pub dir: PathBuf,
     /// The name of its one member.
     pub name: String,
-    /// Where clients reach it, for the member list.
+    /// The URLs for the member list.
     pub client_urls: Vec<String>,
-}
-
-/// Why an embedded home cannot be opened; each is one line that says what to do.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    /// The directory cannot be made, or files in it not be written.
-    #[error("cannot write in {}: {source}; choose another directory", dir.display())]
-    Directory {
-        /// The directory.
-        dir: PathBuf,
-        /// What the system says.
-        source: std::io::Error,
-    },
-    /// Another process holds the file.
-    #[error(
-        "{} is in use by another process; stop that one or choose another directory",
-        path.display()
-    )]
-    Locked {
-        /// The file.
-        path: PathBuf,
-    },
-    /// The file was written by another release.
-    #[error(
-        "{} has layout {found}, which this release does not know; use the release that wrote it \
-         or choose another directory",
-        path.display()
-    )]
-    Layout {
-        /// The file.
-        path: PathBuf,
-        /// Its layout.
-        found: i64,
-    },
-    /// The file cannot be read.
-    #[error(
-        "{} cannot be read: {source}; restore it from a copy or choose another directory",
-        path.display()
-    )]
-    Storage {
-        /// The file.
-        path: PathBuf,
-        /// What the store says.
-        source: Box<redb::Error>,
-    },
-    /// Revisions are missing in the file.
-    #[error(
-        "{} lacks revision {expected} (revision {arrived} comes next); restore it from a copy or \
-         choose another directory",
-        path.display()
-    )]
-    Gap {
-        /// The file.
-        path: PathBuf,
-        /// The revision that is missing.
-        expected: Revision,
-        /// The one that is there instead.
-        arrived: Revision,
-    },
 }
 
 /// One durable node for development.
@@ -121,27 +50,17 @@ pub struct EmbeddedHome {
 }
 
 impl EmbeddedHome {
-    /// Opens the home in its directory and starts its tasks: the writer, which ends in order when
-    /// `tasks` is stopped, and the expiry of leases, which have their full TTL again. Blocks while
-    /// it reads the file.
-    ///
-    /// # Errors
-    /// [`OpenError`]; nothing has been started then.
+    /// Loads the data directory, which blocks, and starts the writer. Leases get their full TTL again.
     pub fn open(config: EmbeddedConfig, tasks: &TaskGroup) -> Result<Arc<Self>, OpenError> {
-        let EmbeddedConfig {
-            dir,
-            name,
-            client_urls,
-        } = config;
-        let opened = open::open(&dir)?;
-        let node = Arc::new(open::start(opened, name, client_urls, tasks));
-        tasks.spawn_permanent("lease expiry", expiry::expire_leases(Arc::clone(&node)));
+        let dir = config.dir.clone();
+        let node = Arc::new(start(config, tasks)?);
+        tasks.spawn_permanent("lease expiry", lease::expire_leases(Arc::clone(&node)));
         let header = node.committed.header();
         tracing::info!(
             dir = %dir.display(),
             revision = %header.revision,
             keys = node.committed.keyspace.read(|keyspace| keyspace.len()),
-            "the embedded home is NOT replicated: it is one node for development"
+            "embedded home started; it is NOT replicated and only for development"
         );
         Ok(Arc::new(Self { node, dir }))
     }
@@ -166,15 +85,12 @@ impl Home for EmbeddedHome {
     }
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
-        let Call {
-            method,
-            metadata: _,
-            message,
-            deadline,
-        } = call;
-        let response = services::unary(&self.node, method, message);
-        let message = match deadline {
-            Some(deadline) => with_deadline(deadline, response).await?,
+        let response = services::unary(&self.node, call.method, call.message);
+        let message = match call.deadline {
+            Some(deadline) => {
+                let response = tokio::time::timeout_at(deadline.into(), response).await;
+                response.map_err(|_| CallError::deadline_exceeded(Outcome::Unknown))??
+            }
             None => response.await?,
         };
         Ok(Reply {
@@ -189,7 +105,7 @@ impl Home for EmbeddedHome {
 
     async fn read_index(&self, _: ReadIndex) -> Result<ResponseHeader, CallError> {
         if self.node.jobs.is_closed() {
-            return Err(refuse::with(EtcdError::STOPPED));
+            return Err(EtcdError::STOPPED.into());
         }
         Ok(self.node.committed.header())
     }
@@ -218,20 +134,47 @@ impl Log for EmbeddedHome {
     }
 }
 
-/// Waits no longer than the client. A write that is under way then has an unknown outcome.
-async fn with_deadline(
-    deadline: Instant,
-    response: impl Future<Output = Result<Bytes, CallError>>,
-) -> Result<Bytes, CallError> {
-    match tokio::time::timeout_at(deadline.into(), response).await {
-        Ok(response) => response,
-        Err(_) => Err(CallError::new(
-            tonic::Code::DeadlineExceeded,
-            "context deadline exceeded",
-            Outcome::Unknown,
-        )),
-    }
+fn start(config: EmbeddedConfig, tasks: &TaskGroup) -> Result<Node, OpenError> {
+    let EmbeddedConfig { dir, name, client_urls } = config;
+    let Recovered { disk, identity, index, leases } = Disk::open(&dir)?;
+    let [pending, keyspace] = load(&disk).map_err(|error| OpenError::Storage(disk::file_in(&dir), error.into()))?;
+    let leases = recover_leases(&leases, &keyspace);
+    let pending = PendingState::new(pending, leases.clone(), disk.compacted);
+    let committed = Arc::new(CommittedState::new(identity, Arc::new(SharedKeyspace::new(keyspace)), leases, index));
+    let jobs = writer::start(pending, disk, Arc::clone(&committed), tasks);
+    let queue_bytes = Arc::new(Semaphore::new(QUEUE_BYTES));
+    Ok(Node { name, client_urls, committed, tasks: tasks.clone(), jobs, queue_bytes })
 }
 
-#[cfg(test)]
-mod tests;
+/// Loads the keyspace twice, for the writer and for readers. The two share their records.
+fn load(disk: &Disk) -> Result<[Keyspace; 2], redb::Error> {
+    let mut records = Vec::new();
+    disk.base_records(&mut |_, record| records.push(record))?;
+    let restore = |records| Keyspace::restore(WindowLimits::UNLIMITED, Revision::new(disk.base), records);
+    let mut keyspaces = [records.clone(), records].map(restore);
+    let mut gap = None;
+    disk.log_commits(&mut |commit| {
+        keyspaces.iter_mut().for_each(|keyspace| gap = gap.or(keyspace.apply(commit.clone()).err()));
+    })?;
+    for keyspace in &mut keyspaces {
+        keyspace.compact(Revision::new(disk.compacted));
+    }
+    gap.map_or(Ok(keyspaces), |gap| Err(redb::Error::Corrupted(gap.to_string())))
+}
+
+fn recover_leases(granted: &[(i64, i64)], keyspace: &Keyspace) -> Leases {
+    let mut leases = Leases::new();
+    for (id, ttl_secs) in granted {
+        let granted = leases.grant(LeaseId::new(*id), *ttl_secs, Duration::ZERO);
+        granted.expect("a table has each id once");
+    }
+    let all = meridian_keyspace::RangeQuery::of(meridian_keyspace::KeySpan::ALL);
+    let read = keyspace.range(&all, &mut |record| {
+        let fields = record.fields();
+        if leases.exists(fields.lease) {
+            state::attach(&mut leases, fields.key, fields.lease);
+        }
+    });
+    read.expect("the current revision can be read");
+    leases
+}

@@ -1,89 +1,45 @@
-//! The two messages of a lease keepalive stream, for whoever shares one stream among leases.
+//! Encodes and decodes the messages of a lease keepalive stream.
 
 use bytes::Bytes;
-use meridian_etcd_api::etcdserverpb::{
-    LeaseKeepAliveRequest, LeaseKeepAliveResponse, ResponseHeader as WireHeader,
-};
-use meridian_keyspace::{LeaseId, Revision};
+use meridian_etcd_api::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use meridian_keyspace::LeaseId;
 use prost::Message;
 use tonic::Code;
 
-use crate::{CallError, ResponseHeader, Outcome};
+use crate::{CallError, Outcome, ResponseHeader};
 
-/// One renewal as the home answered it.
+/// A keepalive response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Renewal {
     /// The lease.
     pub lease: LeaseId,
-    /// Seconds it lives from now; zero if the home does not know it.
+    /// The new TTL in seconds, or zero if the lease does not exist.
     pub ttl: i64,
-    /// Who answered; the revision is the one before the renewal, as etcd fills it in.
+    /// etcd fills in the header before it renews the lease.
     pub header: ResponseHeader,
 }
 
-/// The request that renews `lease`.
+/// Encodes a request.
 pub fn request(lease: LeaseId) -> Bytes {
     LeaseKeepAliveRequest { id: lease.get() }
         .encode_to_vec()
         .into()
 }
 
-/// The lease that a request asks to renew.
-///
-/// # Errors
-/// If the message is none.
+/// Decodes a request.
 pub fn lease_of(message: &[u8]) -> Result<LeaseId, CallError> {
-    match LeaseKeepAliveRequest::decode(message) {
-        Ok(request) => Ok(LeaseId::new(request.id)),
-        Err(error) => Err(CallError::new(
-            Code::InvalidArgument,
-            format!("keepalive request: {error}"),
-            Outcome::Rejected,
-        )),
-    }
+    let invalid = |error| CallError::new(Code::InvalidArgument, format!("keepalive request: {error}"), Outcome::Rejected);
+    Ok(LeaseId::new(LeaseKeepAliveRequest::decode(message).map_err(invalid)?.id))
 }
 
-/// The answer that tells of a renewal.
-pub fn response(renewal: &Renewal) -> Bytes {
-    let facts = &renewal.header;
-    let header = WireHeader {
-        cluster_id: facts.cluster_id,
-        member_id: facts.member_id,
-        raft_term: facts.raft_term,
-        revision: facts.revision.get(),
-    };
-    let response = LeaseKeepAliveResponse {
-        header: Some(header),
-        id: renewal.lease.get(),
-        ttl: renewal.ttl,
-    };
-    response.encode_to_vec().into()
+/// Encodes a response.
+pub fn response(&Renewal { lease, ttl, header }: &Renewal) -> Bytes {
+    LeaseKeepAliveResponse { header: header.to_etcd(), id: lease.get(), ttl }.encode_to_vec().into()
 }
 
-/// Reads an answer.
-///
-/// # Errors
-/// If the message is none; the renewal's outcome is then unknown.
+/// Decodes a response.
 pub fn renewal(message: &[u8]) -> Result<Renewal, CallError> {
-    let response = LeaseKeepAliveResponse::decode(message).map_err(|error| {
-        CallError::new(
-            Code::Internal,
-            format!("keepalive answer: {error}"),
-            Outcome::Unknown,
-        )
-    })?;
-    let header = response.header.unwrap_or_default();
-    Ok(Renewal {
-        lease: LeaseId::new(response.id),
-        ttl: response.ttl,
-        header: ResponseHeader {
-            cluster_id: header.cluster_id,
-            member_id: header.member_id,
-            raft_term: header.raft_term,
-            revision: Revision::new(header.revision),
-        },
-    })
+    let invalid = |error| CallError::new(Code::Internal, format!("keepalive response: {error}"), Outcome::Unknown);
+    let LeaseKeepAliveResponse { header, id, ttl } = Message::decode(message).map_err(invalid)?;
+    Ok(Renewal { lease: LeaseId::new(id), ttl, header: ResponseHeader::from_etcd(header) })
 }
-
-#[cfg(test)]
-mod tests;

@@ -6,19 +6,21 @@
 
 mod api;
 pub mod call;
+mod call_class;
 pub mod cluster;
 pub mod embedded;
 mod follower;
 pub mod keepalive;
-mod presented;
-mod reach;
+mod paging;
 pub mod remote;
 pub mod scoped;
-mod stride;
+mod transport;
+mod virtual_cluster;
 
 pub use api::{EndpointStatus, Home, HomeStatus, RangeChanges, RangeProgress, ReadIndex, WatchError};
 pub use call::{Call, CallError, Outcome, Replies, Reply, ResponseHeader, StreamCall};
+pub use call_class::CallClass;
 pub use follower::{Anomaly, Follower, Watchdog};
 pub use meridian_etcd_api::{EtcdError, Method};
-pub use presented::{DIRECT_WRITE_WINDOW, DirectWrite, EPOCH, VirtualCluster};
-pub use reach::CallClass;
+pub use virtual_cluster::{DIRECT_WRITE_WINDOW, DirectWrite, EPOCH, VirtualCluster};
+

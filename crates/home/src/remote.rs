@@ -1,78 +1,49 @@
-//! A stock etcd cluster as a home.
+//! An etcd cluster as the home: connection pool, retries, snapshots and the log.
 //!
-//! Owns the connections to its endpoints, the choice between them, and the rule by which a call is
-//! sent again. Invariants: a call of which a byte may have reached the home is sent again only if
-//! it leaves nothing behind; messages and metadata pass untouched. It caches no answer and knows
-//! no client.
+//! Messages pass through unchanged. A call that may have reached etcd is retried only if it has no side
+//! effects.
 
-mod attempt;
-pub mod bounds;
-mod channel;
-pub mod codec;
-mod dial;
-mod endpoint;
-mod exchange;
-mod fault;
-mod follow;
-mod headers;
-mod keeper;
+mod calls;
+mod client;
+mod connector;
+mod decode;
+mod log;
 mod metrics;
-mod own;
-mod pages;
-mod peer_port;
 mod pool;
-mod probe;
-mod streams;
-pub mod url;
+#[cfg(test)]
+mod tests;
 pub mod version;
 mod watch;
-mod wire;
 
-use std::{
-    path::PathBuf,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{sync::{Arc, Weak}, time::Duration};
 
 use async_trait::async_trait;
 use meridian_keyspace::{Fingerprint, KeyRange, Revision};
-use meridian_runtime::{
-    TaskGroup,
-    tls::{self, Identity, ReloadableClient, TlsError},
-};
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
+use meridian_runtime::TaskGroup;
 
-pub use codec::RawCodec;
-pub use peer_port::{PeerPort, PeerPortError};
-pub use url::{EndpointUrl, Scheme, UrlError};
+use crate::{Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError, cluster::{AuthPolicy, Cluster, Credentials, PolicyCache, PolicyRequest}, transport::{dial::dialers, timeouts}};
+use self::{client::NodeClient, connector::Connector, pool::{Endpoint, Pool}};
+
 pub use version::Version;
 
-use crate::cluster::{AuthPolicy, Cluster, Credentials, PolicyCache, PolicyRequest};
-use crate::{Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader, StreamCall, WatchError};
-use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
-use dial::Dialer;
-use endpoint::Endpoint;
-use keeper::Connector;
-use own::NodeClient;
-use pool::Pool;
+pub use crate::transport::{dial::{RemoteConfigError, RemoteTls}, peer_port::{PeerPort, PeerPortError}, url::{EndpointUrl, Scheme, UrlError}};
 
-/// Connections per endpoint by default: two, so that a large answer on one leaves the other free.
+/// Default number of connections per endpoint. A large response on one leaves the other free.
 pub const CONNECTIONS: usize = 2;
 
-/// Which etcd cluster, and how to reach it.
+/// Settings of a [`RemoteHome`].
 #[derive(Clone, Debug)]
 pub struct RemoteConfig {
-    /// `http://host:port` or `https://host:port`, one for each member that may be asked.
+    /// The members' client URLs: `http://host:port` or `https://host:port`.
     pub endpoints: Vec<String>,
-    /// For `https` endpoints; without it, the system's authorities are trusted and no certificate
-    /// is shown.
+    /// For `https` endpoints. The default is the system's authorities and no client certificate.
     pub tls: Option<RemoteTls>,
-    /// How long an ordinary call may take when its client names no deadline, and how long any call
-    /// waits for a connection; [`bounds::CALL_TIMEOUT`] unless there is a reason.
+    /// The timeout of calls without a deadline, and the maximum time to wait for a connection.
     pub call_timeout: Duration,
-    /// HTTP/2 connections to each endpoint; [`CONNECTIONS`] unless there is a reason.
+    /// The number of HTTP/2 connections per endpoint.
     pub connections: usize,
-    /// Who Meridian is where the home has authentication enabled: goes with the log and with
-    /// snapshots, never with a client's call.
+    /// This node's own login. It is never used for a client's call.
     pub credentials: Option<Credentials>,
     /// Whether clients' calls use these connections. Then a certificate with a common name is
     /// refused, because etcd would run every call without a token as that user.
@@ -80,7 +51,7 @@ pub struct RemoteConfig {
 }
 
 impl RemoteConfig {
-    /// These endpoints, with all else as it usually is.
+    /// The default settings for these endpoints.
     pub fn of<I>(endpoints: I) -> Self
     where
         I: IntoIterator<Item: Into<String>>,
@@ -88,7 +59,7 @@ impl RemoteConfig {
         Self {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
             tls: None,
-            call_timeout: bounds::CALL_TIMEOUT,
+            call_timeout: timeouts::CALL_TIMEOUT,
             connections: CONNECTIONS,
             credentials: None,
             forwards_clients: false,
@@ -96,37 +67,7 @@ impl RemoteConfig {
     }
 }
 
-/// Transport security towards the home.
-#[derive(Clone, Debug, Default)]
-pub struct RemoteTls {
-    /// The authorities to trust, PEM; the system's if absent.
-    pub ca: Option<PathBuf>,
-    /// The certificate to show, if the home wants one. etcd takes its common name for a user name
-    /// when `--client-cert-auth` meets authentication, so it should have none.
-    pub identity: Option<Identity>,
-}
-
-/// Why a configuration describes no home.
-#[derive(Debug, thiserror::Error)]
-pub enum RemoteConfigError {
-    /// There is nothing to connect to.
-    #[error("no endpoints are given; name at least one, such as http://127.0.0.1:2379")]
-    NoEndpoints,
-    /// An endpoint is none.
-    #[error(transparent)]
-    Url(#[from] UrlError),
-    /// An `https` endpoint's host is no name that a certificate could carry.
-    #[error("endpoint {url}: its host is neither a DNS name nor an address")]
-    ServerName {
-        /// The endpoint.
-        url: EndpointUrl,
-    },
-    /// A certificate or key cannot be used.
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-}
-
-/// A stock etcd cluster.
+/// A client of an etcd cluster.
 pub struct RemoteHome {
     pool: Arc<Pool>,
     client: NodeClient,
@@ -137,40 +78,21 @@ pub struct RemoteHome {
 }
 
 impl RemoteHome {
-    /// Begins to connect, under `tasks`; returns at once.
-    ///
-    /// # Errors
-    /// [`RemoteConfigError`] if the configuration cannot describe a home; that no endpoint answers
-    /// is no error, calls wait for one.
+    /// Starts connecting in the background. Calls wait until an endpoint is reachable.
     pub fn connect(
         config: RemoteConfig,
         tasks: &TaskGroup,
     ) -> Result<Arc<Self>, RemoteConfigError> {
-        let RemoteConfig {
-            endpoints,
-            tls,
-            call_timeout,
-            connections,
-            credentials,
-            forwards_clients,
-        } = config;
-        let dialers = dialers(&endpoints, tls, forwards_clients)?;
+        let RemoteConfig { call_timeout, credentials, .. } = config;
+        let dialers = dialers(&config.endpoints, config.tls, config.forwards_clients)?;
         metrics::describe();
-        let endpoints = dialers
-            .iter()
-            .map(|(url, dialer)| Endpoint::new(url.clone(), dialer.clone(), connections));
-        let pool = Arc::new(Pool::new(endpoints.map(Arc::new).collect()));
+        let endpoints = dialers.into_iter().map(|dialer| Arc::new(Endpoint::new(dialer, config.connections)));
+        let pool = Arc::new(Pool::new(endpoints.collect()));
         let tasks = tasks.child("home");
-        for (endpoint, (_, dialer)) in pool.endpoints().iter().zip(&dialers) {
+        for endpoint in pool.endpoints() {
             for index in 0..endpoint.connections() {
-                let (pool, endpoint, dialer) = (pool.clone(), endpoint.clone(), dialer.clone());
-                let keeper = Connector {
-                    pool,
-                    endpoint,
-                    index,
-                    dialer,
-                };
-                tasks.spawn_permanent("connection", keeper.run(tasks.token()));
+                let connector = Connector { pool: pool.clone(), endpoint: endpoint.clone(), index };
+                tasks.spawn_permanent("connection", connector.run(tasks.token()));
             }
         }
         Ok(Arc::new_cyclic(|this| Self {
@@ -182,42 +104,6 @@ impl RemoteHome {
             call_timeout,
         }))
     }
-}
-
-/// A dialer for each endpoint.
-fn dialers(
-    endpoints: &[String],
-    tls: Option<RemoteTls>,
-    forwards_clients: bool,
-) -> Result<Vec<(EndpointUrl, Dialer)>, RemoteConfigError> {
-    if endpoints.is_empty() {
-        return Err(RemoteConfigError::NoEndpoints);
-    }
-    let urls = endpoints.iter().map(|text| text.parse());
-    let urls = urls.collect::<Result<Vec<EndpointUrl>, UrlError>>()?;
-    let tls = client_tls(&urls, tls, forwards_clients)?;
-    let dialer = |url: EndpointUrl| match Dialer::new(url.clone(), tls.clone()) {
-        Ok(dialer) => Ok((url, dialer)),
-        Err(_) => Err(RemoteConfigError::ServerName { url }),
-    };
-    urls.into_iter().map(dialer).collect()
-}
-
-/// Reads certificates only if some endpoint wants TLS.
-fn client_tls(
-    urls: &[EndpointUrl],
-    tls: Option<RemoteTls>,
-    forwards_clients: bool,
-) -> Result<Option<Arc<ReloadableClient>>, TlsError> {
-    if urls.iter().all(|url| url.scheme() == Scheme::Http) {
-        return Ok(None);
-    }
-    let RemoteTls { ca, identity } = tls.unwrap_or_default();
-    let config = match forwards_clients {
-        true => tls::anonymous_client_config(ca.as_deref(), identity)?,
-        false => tls::client_config(ca.as_deref(), identity)?,
-    };
-    Ok(Some(Arc::new(config)))
 }
 
 #[async_trait]
@@ -237,16 +123,16 @@ impl Home for RemoteHome {
     }
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
-        exchange::unary(&self.pool, call, self.call_timeout).await
+        calls::unary(&self.pool, call, self.call_timeout).await
     }
 
     async fn stream(&self, call: StreamCall) -> Result<Replies, CallError> {
-        streams::open(&self.pool, call, self.call_timeout).await
+        calls::open_stream(&self.pool, call, self.call_timeout).await
     }
 
     async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
         match kind {
-            ReadIndex::Anonymous | ReadIndex::Shared => probe::read_index(&self.pool).await,
+            ReadIndex::Anonymous | ReadIndex::Shared => client::read_index(&self.pool).await,
             ReadIndex::Node => self.client.read_index().await,
         }
     }
@@ -256,7 +142,7 @@ impl Home for RemoteHome {
         range: KeyRange,
         from: Revision,
     ) -> Result<RangeChanges, WatchError> {
-        follow::watch_range(&self.client, range, from).await
+        watch::watch_range(&self.client, range, from).await
     }
 
     async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
@@ -270,18 +156,18 @@ impl Home for RemoteHome {
     }
 
     async fn auth_enabled(&self) -> Result<bool, CallError> {
-        probe::auth_enabled(&self.pool, self.call_timeout).await
+        client::auth_enabled(&self.pool, self.call_timeout).await
     }
 }
 
 #[async_trait]
 impl Log for RemoteHome {
     async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
-        pages::snapshot(&self.client, &self.tasks).await
+        client::snapshot(&self.client, &self.tasks).await
     }
 
     async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
-        follow::follow(&self.client, &self.tasks, from).await
+        log::follow(&self.client, &self.tasks, from).await
     }
 
     async fn has_lost(&self, write: &Fingerprint) -> Result<bool, LogError> {
@@ -292,9 +178,6 @@ impl Log for RemoteHome {
 /// Runs the hand-written response decoders on `message`, for `fuzz/`.
 #[doc(hidden)]
 pub fn fuzz_response(message: &[u8]) {
-    let _ = (wire::range_page(message), wire::watch_batch(message));
-    crate::presented::fuzz_header(&message.to_vec().into());
+    let _ = (decode::range_page(message), decode::watch_batch(message));
+    crate::virtual_cluster::fuzz_header(&message.to_vec().into());
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,25 +1,17 @@
-//! A batch: some whole revisions of the log in one frame, coded once and passed on as the same bytes
-//! by every node.
+//! Batches: consecutive revisions in one frame. The hub encodes a batch once, and relays forward its bytes.
 //!
-//! Invariant: a [`Batch`] is a frame whose checksum and header hold; only its payload is still to be
-//! believed, by a [`Decoder`](crate::Decoder). Cloning shares the bytes.
+//! The frame's flags hold the codec (two bits) and whether the batch starts a group (one bit). The body has:
 //!
-//! Body of the frame (flags: two bits codec, one bit start): varints epoch, first revision, last less
-//! first, events; 8 bytes of group id if it starts one, else the lower 4 of them; varint raw length;
-//! the coded payload.
+//! - varints: epoch, first revision, last minus first revision, number of events
+//! - the group id: 8 bytes if the batch starts the group, otherwise the lower 4
+//! - the uncompressed length as a varint, then the payload
 
 use bytes::Bytes;
-use meridian_keyspace::Revision;
+use meridian_keyspace::{Revision, varint};
 
-use crate::{
-    Codec, Epoch, FrameError, GroupId, PayloadError,
-    frame::{self, FRAME_BYTES_MAX, Kind},
-    number::{Reader, ReadError, put_varint},
-    payload::EVENT_BYTES_MIN,
-};
+use crate::{DecodeError::{Malformed, self}, Epoch, frame::{FRAME_BYTES_MAX, Kind, Reader, self}, payload::EVENT_BYTES_MIN};
 
-/// The longest payload before coding; as long as the longest frame, so that what cannot be
-/// compressed fits too (a reader refuses more, and needs a snapshot).
+/// Maximum size of an uncompressed payload. A reader needs a snapshot to get past a larger revision.
 pub const RAW_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES_MAX;
 
 /// Prefix 14, five varints of 10, group 8, checksum 4, rounded up.
@@ -28,34 +20,8 @@ const HEADER_BYTES_MAX: usize = 128;
 const FLAG_START: u8 = 0b100;
 const FLAG_CODEC: u8 = 0b011;
 
-/// Why bytes are no batch, or no commits come out of one. The stream it came from is of no use any
-/// more: take the log again from the position that is held.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BatchError {
-    /// It is no frame, or was changed on its way.
-    #[error(transparent)]
-    Frame(#[from] FrameError),
-    /// Its header says what cannot be.
-    #[error("the header of a batch is wrong: {reason}")]
-    Header {
-        /// What is wrong.
-        reason: &'static str,
-    },
-    /// It continues a group whose batch before it was not decoded here.
-    #[error("a batch needs the batches of its group before it")]
-    NotAligned,
-    /// Its payload cannot be decompressed to what the header says.
-    #[error("a payload cannot be decompressed: {reason}")]
-    Compression {
-        /// What is wrong.
-        reason: &'static str,
-    },
-    /// Its payload is not what the header says.
-    #[error(transparent)]
-    Payload(#[from] PayloadError),
-}
-
-/// Some whole revisions of the log, coded.
+/// A frame with a valid checksum and header. A [`Decoder`](crate::Decoder) validates the payload. Cheap to
+/// clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
     head: BatchHeader,
@@ -63,12 +29,10 @@ pub struct Batch {
     payload_at: usize,
 }
 
-/// How a batch stands to its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GroupMembership {
-    /// It begins the group.
     Start(GroupId),
-    /// It continues the group with this tag.
+    /// Holds the group's [`GroupId::tag`].
     Continues(u32),
 }
 
@@ -81,7 +45,6 @@ impl GroupMembership {
     }
 }
 
-/// What the header says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchHeader {
     pub(crate) epoch: Epoch,
@@ -94,11 +57,8 @@ pub(crate) struct BatchHeader {
 }
 
 impl Batch {
-    /// Reads a whole frame, and checks everything but the content of its payload.
-    ///
-    /// # Errors
-    /// [`BatchError::Frame`] or [`BatchError::Header`].
-    pub fn parse(frame: Bytes) -> Result<Self, BatchError> {
+    /// Parses a complete frame.
+    pub fn parse(frame: Bytes) -> Result<Self, DecodeError> {
         let opened = frame::open(Kind::BATCH, &frame)?;
         let (head, head_bytes) = BatchHeader::parse(opened.flags, opened.body)?;
         let payload_at = opened.body_at + head_bytes;
@@ -109,7 +69,6 @@ impl Batch {
         })
     }
 
-    /// Seals a coded payload. `scratch` is overwritten.
     pub(crate) fn seal(head: BatchHeader, payload: &[u8], scratch: &mut Vec<u8>) -> Self {
         scratch.clear();
         head.put(scratch);
@@ -122,32 +81,32 @@ impl Batch {
         }
     }
 
-    /// The epoch of all its revisions.
+    /// The epoch of all revisions in the batch.
     pub const fn epoch(&self) -> Epoch {
         self.head.epoch
     }
 
-    /// Its first revision.
+    /// The first revision.
     pub const fn first(&self) -> Revision {
         self.head.first
     }
 
-    /// Its last revision; it holds every one from the first on.
+    /// The last revision.
     pub const fn last(&self) -> Revision {
         self.head.last
     }
 
-    /// Events of all its revisions together.
+    /// The total number of events.
     pub const fn events(&self) -> u32 {
         self.head.events
     }
 
-    /// How it is coded.
+    /// The payload's compression.
     pub const fn codec(&self) -> Codec {
         self.head.codec
     }
 
-    /// The group that it begins; none if it continues one.
+    /// The group that this batch starts, or `None` if it continues one.
     pub const fn start(&self) -> Option<GroupId> {
         match self.head.membership {
             GroupMembership::Start(group) => Some(group),
@@ -155,12 +114,12 @@ impl Batch {
         }
     }
 
-    /// Bytes of its payload before it was coded.
+    /// The size of the uncompressed payload.
     pub const fn raw_len(&self) -> u64 {
         self.head.raw_len
     }
 
-    /// The whole frame, as it travels.
+    /// The encoded frame.
     pub const fn frame(&self) -> &Bytes {
         &self.frame
     }
@@ -169,52 +128,41 @@ impl Batch {
         self.head.membership
     }
 
-    /// The coded payload.
     pub(crate) fn payload(&self) -> &[u8] {
         &self.frame[self.payload_at..self.frame.len() - frame::CHECKSUM_BYTES]
-    }
-}
-
-const fn invalid_header(reason: &'static str) -> BatchError {
-    BatchError::Header { reason }
-}
-
-impl From<ReadError> for BatchError {
-    fn from(error: ReadError) -> Self {
-        invalid_header(error.reason())
     }
 }
 
 impl BatchHeader {
     const fn flags(&self) -> u8 {
         match self.membership {
-            GroupMembership::Start(_) => self.codec.wire() | FLAG_START,
-            GroupMembership::Continues(_) => self.codec.wire(),
+            GroupMembership::Start(_) => self.codec as u8 | FLAG_START,
+            GroupMembership::Continues(_) => self.codec as u8,
         }
     }
 
     fn put(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.epoch.get());
-        put_varint(out, self.first.get() as u64);
-        put_varint(out, (self.last.get() - self.first.get()) as u64);
-        put_varint(out, self.events.into());
+        varint::put(out, self.epoch.get());
+        varint::put(out, self.first.get() as u64);
+        varint::put(out, (self.last.get() - self.first.get()) as u64);
+        varint::put(out, self.events.into());
         match self.membership {
             GroupMembership::Start(group) => out.extend_from_slice(&group.get().to_le_bytes()),
             GroupMembership::Continues(tag) => out.extend_from_slice(&tag.to_le_bytes()),
         }
-        put_varint(out, self.raw_len);
+        varint::put(out, self.raw_len);
     }
 
-    /// The header at the front of a body, and how long it is.
-    fn parse(flags: u8, body: &[u8]) -> Result<(Self, usize), BatchError> {
+    /// Returns the header and its length.
+    fn parse(flags: u8, body: &[u8]) -> Result<(Self, usize), DecodeError> {
         if flags & !(FLAG_START | FLAG_CODEC) != 0 {
-            return Err(invalid_header("unknown flags"));
+            return Err(Malformed("unknown flags"));
         }
-        let codec = Codec::from_wire(flags & FLAG_CODEC).ok_or(invalid_header("unknown codec"))?;
+        let codec = Codec::from_wire(flags & FLAG_CODEC).ok_or(Malformed("unknown codec"))?;
         let mut reader = Reader::new(body);
         let epoch = Epoch::new(reader.varint()?);
         let (first, span) = (reader.varint()?, reader.varint()?);
-        let events = u32::try_from(reader.varint()?).map_err(|_| invalid_header("too many events"))?;
+        let events = u32::try_from(reader.varint()?).map_err(|_| Malformed("too many events"))?;
         let membership = if flags & FLAG_START != 0 {
             GroupMembership::Start(GroupId::new(u64::from_le_bytes(reader.array()?)))
         } else {
@@ -234,25 +182,25 @@ impl BatchHeader {
         Ok((head, reader.offset()))
     }
 
-    fn check(&self, payload_len: usize) -> Result<(), BatchError> {
+    fn check(&self, payload_len: usize) -> Result<(), DecodeError> {
         let revisions = (self.last.get() - self.first.get()) as u64 + 1;
-        // Each revision has a count of its events, and at least one.
+        // Each revision has an event count and at least one event.
         let min_bytes = u64::from(self.events) * EVENT_BYTES_MIN as u64;
         if u64::from(self.events) < revisions {
-            return Err(invalid_header("fewer events than revisions"));
+            return Err(Malformed("fewer events than revisions"));
         }
         if self.raw_len > RAW_BYTES_MAX as u64 {
-            return Err(invalid_header("the payload is longer than it may be"));
+            return Err(Malformed("payload too large"));
         }
         if min_bytes.saturating_add(revisions) > self.raw_len {
-            return Err(invalid_header("more events than the payload has bytes for"));
+            return Err(Malformed("count exceeds the payload"));
         }
         match (self.codec, self.membership) {
             (Codec::None, GroupMembership::Start(_)) if self.raw_len != payload_len as u64 => {
-                Err(invalid_header("the length of an uncoded payload is not its length"))
+                Err(Malformed("length differs from the header"))
             }
             (Codec::None | Codec::Zstd, GroupMembership::Continues(_)) => {
-                Err(invalid_header("a codec without groups continues one"))
+                Err(Malformed("this codec cannot continue a group"))
             }
             (Codec::None | Codec::Zstd | Codec::Continuous, GroupMembership::Start(_))
             | (Codec::Continuous, GroupMembership::Continues(_)) => Ok(()),
@@ -260,12 +208,136 @@ impl BatchHeader {
     }
 }
 
-/// A revision that was committed: above zero, below what would end all counting.
-fn revision(number: Option<u64>) -> Result<Revision, BatchError> {
+fn revision(number: Option<u64>) -> Result<Revision, DecodeError> {
     let number = number.and_then(|number| i64::try_from(number).ok());
     let number = number.filter(|number| (1..i64::MAX).contains(number));
-    Ok(Revision::new(number.ok_or(invalid_header("not a revision"))?))
+    Ok(Revision::new(number.ok_or(Malformed("revision out of range"))?))
+}
+
+/// The compression of a batch. The discriminants are part of the wire format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Codec {
+    /// No compression.
+    None = 0,
+    /// Each batch is a separate zstd frame.
+    Zstd = 1,
+    /// One zstd context per group, flushed after each batch. A group must be decoded in order.
+    Continuous = 2,
+}
+
+impl Codec {
+    fn from_wire(number: u8) -> Option<Self> {
+        [Self::None, Self::Zstd, Self::Continuous].into_iter().find(|codec| *codec as u8 == number)
+    }
+}
+
+/// Identifies a group: consecutive batches that share a compression context.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct GroupId(u64);
+
+impl GroupId {
+    /// Wraps a number. Encoders count up from a random one, so that their ids do not collide.
+    pub const fn new(number: u64) -> Self {
+        Self(number)
+    }
+
+    /// Returns the number.
+    pub const fn get(self) -> u64 {
+        self.0
+    }
+
+    /// Returns the following id.
+    pub const fn next(self) -> Self {
+        Self(self.0.wrapping_add(1))
+    }
+
+    /// The short form of the id, which all batches but the group's first carry.
+    pub(crate) const fn tag(self) -> u32 {
+        self.0 as u32
+    }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use crate::sample::{commits, encoder, group};
+    use super::*;
+
+    /// The frame of a header that is given as it is, with a payload.
+    fn parsed(flags: u8, numbers: [u64; 4], member: &[u8], raw_len: u64, payload: &[u8]) -> DecodeError {
+        let mut head = Vec::new();
+        for number in numbers {
+            varint::put(&mut head, number);
+        }
+        head.extend_from_slice(member);
+        varint::put(&mut head, raw_len);
+        Batch::parse(frame::seal(Kind::BATCH, flags, &head, payload)).unwrap_err()
+    }
+
+    const START: [u8; 8] = [7; 8];
+    const MAX: u64 = i64::MAX as u64;
+
+    #[test]
+    fn inconsistent_headers_are_rejected() {
+        let start = FLAG_START | 2;
+        let wrong = [
+            (start | 0x80, [0, 5, 0, 1], 9, "unknown flags"),
+            (FLAG_START | 3, [0, 5, 0, 1], 9, "unknown codec"),
+            (start, [0, 0, 0, 1], 9, "revision out of range"),
+            (start, [0, MAX, 0, 1], 9, "revision out of range"),
+            (start, [0, 5, MAX, 1], 9, "revision out of range"),
+            (start, [0, 5, u64::MAX, 1], 9, "revision out of range"),
+            (start, [0, 5, 1, 1], 99, "fewer events than revisions"),
+            (start, [0, 5, 0, 0], 99, "fewer events than revisions"),
+            (start, [0, 5, 0, u64::MAX], 99, "too many events"),
+            (
+                start,
+                [0, 5, 0, 2],
+                12,
+                "count exceeds the payload",
+            ),
+            (
+                start,
+                [0, 5, 0, 1],
+                u64::MAX,
+                "payload too large",
+            ),
+            (
+                FLAG_START,
+                [0, 5, 0, 1],
+                12,
+                "length differs from the header",
+            ),
+        ];
+        for (flags, numbers, raw_len, reason) in wrong {
+            let error = parsed(flags, numbers, &START, raw_len, b"payload");
+            assert_eq!(error, Malformed(reason));
+        }
+        for flags in [0, 1] {
+            let error = parsed(flags, [0, 5, 0, 1], &START[..4], 7, b"payload");
+            let reason = "this codec cannot continue a group";
+            assert_eq!(error, Malformed(reason));
+        }
+    }
+
+    #[test]
+    fn batch_round_trips() {
+        for codec in [Codec::None, Codec::Zstd, Codec::Continuous] {
+            let mut encoder = encoder(codec, 40);
+            for batch in [
+                encoder.encode(&commits(5..=9)),
+                encoder.encode(&commits(10..=10)),
+            ] {
+                assert_eq!(Batch::parse(batch.frame().clone()).as_ref(), Ok(&batch));
+            }
+        }
+    }
+
+    #[test]
+    fn a_continuing_batch_of_one_revision_costs_at_most_twenty_bytes_of_frame() {
+        let batches = group(1 << 60, 1_000_000..=1_000_001, 1);
+        let continuing = &batches[1];
+        assert_eq!(continuing.start(), None);
+        let around = continuing.frame().len() - continuing.payload().len();
+        assert_eq!(around, 21 - usize::from(continuing.frame().len() < 132));
+    }
+}

@@ -1,36 +1,24 @@
-//! Chunks of a snapshot: records in frames that are compressed each on its own, so that an
-//! interrupted snapshot goes on after the last whole one.
+//! Snapshot chunks. Each is compressed separately, so that an interrupted transfer can resume after any
+//! chunk.
 //!
-//! Invariant: a record is never split. Which snapshot a chunk belongs to, and which keys come next,
-//! is told beside it, not in it.
-//!
-//! Body of the frame: varint count of records, varint raw length, zstd frame; raw is each record's
-//! length and encoded `KeyValue`.
+//! The frame's body has the record count and the uncompressed length as varints, then a zstd frame of
+//! length-prefixed `KeyValue` messages.
 
 use bytes::Bytes;
-use meridian_keyspace::Record;
+use meridian_keyspace::{Record, varint};
 
-use crate::{
-    FrameError, PayloadError,
-    frame::{self, CHUNK_BYTES_MAX, Kind},
-    number::{Reader, ReadError, put_varint},
-    payload::{self, EVENT_BYTES_MIN},
-    reader::Splitter,
-    zstandard::{Compressor, Decompressor, End},
-};
+use crate::{DecodeError::{Malformed, self}, frame::{CHUNK_BYTES_MAX, Kind, Reader, self}, payload::{EVENT_BYTES_MIN, self}, zstandard::{Compressor, Decompressor, End}};
 
-/// What to aim at with the records of one chunk, before coding: what is lost by an interruption, and
-/// 8 ms of a link of 1 Gbit/s even if nothing can be compressed.
+/// Target size of an uncompressed chunk.
 pub const CHUNK_RAW_BYTES: usize = 256 << 10;
 
-/// Fast: a snapshot is coded anew for each joiner, beside the relay's other work (decision 0006).
+/// A fast level, because each joining node gets its own snapshot (decision 0006).
 const LEVEL: i32 = 1;
 
-/// Buffers that one chunk has blown up beyond this are given back after it.
+/// Buffers shrink back to this size after a large chunk.
 const SCRATCH_BYTES_MAX: usize = 2 * CHUNK_RAW_BYTES;
 
-/// How many of these records to put into the next chunk: at least one, and not more than
-/// [`CHUNK_RAW_BYTES`] before coding.
+/// Returns how many of `records` fit into [`CHUNK_RAW_BYTES`], but at least one.
 pub fn chunk_records(records: &[Record]) -> usize {
     let mut bytes = 0;
     let fits = records.iter().take_while(|record| {
@@ -40,40 +28,7 @@ pub fn chunk_records(records: &[Record]) -> usize {
     fits.count().max(1).min(records.len())
 }
 
-/// Why bytes are no chunk. Ask for the snapshot again, from the last chunk that was whole.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ChunkError {
-    /// It is no frame, or was changed on its way.
-    #[error(transparent)]
-    Frame(#[from] FrameError),
-    /// Its header says what cannot be.
-    #[error("the header of a chunk is wrong: {reason}")]
-    Header {
-        /// What is wrong.
-        reason: &'static str,
-    },
-    /// It cannot be decompressed to what the header says.
-    #[error("a chunk cannot be decompressed: {reason}")]
-    Compression {
-        /// What is wrong.
-        reason: &'static str,
-    },
-    /// Its records are not what the header says.
-    #[error(transparent)]
-    Payload(#[from] PayloadError),
-}
-
-impl From<ReadError> for ChunkError {
-    fn from(wrong: ReadError) -> Self {
-        header(wrong.reason())
-    }
-}
-
-const fn header(reason: &'static str) -> ChunkError {
-    ChunkError::Header { reason }
-}
-
-/// Codes records into chunks.
+/// Encodes records into chunks.
 pub struct ChunkEncoder {
     compressor: Compressor,
     raw: Vec<u8>,
@@ -81,7 +36,7 @@ pub struct ChunkEncoder {
 }
 
 impl ChunkEncoder {
-    /// An encoder; it keeps its buffers from chunk to chunk.
+    /// Creates an encoder.
     pub fn new() -> Self {
         Self {
             compressor: Compressor::new(LEVEL, 0),
@@ -90,7 +45,7 @@ impl ChunkEncoder {
         }
     }
 
-    /// The frame of these records; there may be none. [`chunk_records`] tells how many to give.
+    /// Encodes one chunk, which may be empty. See [`chunk_records`].
     pub fn encode(&mut self, records: &[Record]) -> Bytes {
         self.raw.clear();
         self.raw.reserve(payload::records_bytes(records));
@@ -101,8 +56,8 @@ impl ChunkEncoder {
         self.compressor
             .compress(&self.raw, End::Frame, &mut self.compressed);
         let mut head = Vec::new();
-        put_varint(&mut head, records.len() as u64);
-        put_varint(&mut head, self.raw.len() as u64);
+        varint::put(&mut head, records.len() as u64);
+        varint::put(&mut head, self.raw.len() as u64);
         let frame = frame::seal(Kind::CHUNK, 0, &head, &self.compressed);
         for buffer in [&mut self.raw, &mut self.compressed] {
             buffer.clear();
@@ -125,7 +80,7 @@ pub struct ChunkDecoder {
 }
 
 impl ChunkDecoder {
-    /// A decoder; it keeps its buffer from chunk to chunk.
+    /// Creates a decoder.
     pub fn new() -> Self {
         Self {
             decompressor: Decompressor::new(),
@@ -133,29 +88,24 @@ impl ChunkDecoder {
         }
     }
 
-    /// The records of a whole frame.
-    ///
-    /// # Errors
-    /// [`ChunkError`]; the next chunk can be decoded all the same.
-    pub fn decode(&mut self, frame: &[u8]) -> Result<Vec<Record>, ChunkError> {
-        let opened = frame::open(Kind::CHUNK, frame)?;
-        if opened.flags != 0 {
-            return Err(header("unknown flags"));
-        }
-        let mut body = Reader::new(opened.body);
+    /// Decodes a complete frame. The decoder remains usable after an error.
+    pub fn decode(&mut self, frame: &[u8]) -> Result<Vec<Record>, DecodeError> {
+        let mut body = frame::open(Kind::CHUNK, frame)?.without_flags()?;
         let (count, raw_len) = (body.varint()?, body.varint()?);
-        let raw_len = usize::try_from(raw_len).unwrap_or(usize::MAX);
-        if raw_len > CHUNK_BYTES_MAX {
-            return Err(header("the chunk is longer than it may be"));
+        if raw_len > CHUNK_BYTES_MAX as u64 {
+            return Err(Malformed("payload too large"));
         }
-        let max = raw_len / EVENT_BYTES_MIN;
-        let count = usize::try_from(count).ok().filter(|count| *count <= max);
-        let count = count.ok_or(header("more records than the chunk has bytes for"))?;
+        if count > raw_len / EVENT_BYTES_MIN as u64 {
+            return Err(Malformed("count exceeds the payload"));
+        }
         self.decompressor.reset();
-        self.decompressor
-            .decompress(body.bytes(body.remaining())?, raw_len, &mut self.raw)
-            .map_err(|reason| ChunkError::Compression { reason })?;
-        let records = parse(&self.raw, count)?;
+        self.decompressor.decompress(body.bytes(body.remaining())?, raw_len as usize, &mut self.raw)?;
+        let mut reader = Reader::new(&self.raw);
+        let mut records = Vec::with_capacity(count as usize);
+        for _ in 0..count {
+            records.push(payload::parse_record(&mut reader)?);
+        }
+        reader.finish()?;
         self.raw.clear();
         self.raw.shrink_to(SCRATCH_BYTES_MAX);
         Ok(records)
@@ -168,60 +118,73 @@ impl Default for ChunkDecoder {
     }
 }
 
-fn parse(raw: &[u8], count: usize) -> Result<Vec<Record>, PayloadError> {
-    let mut reader = Reader::new(raw);
-    let mut records = Vec::with_capacity(count);
-    for _ in 0..count {
-        records.push(payload::parse_record(&mut reader)?);
-    }
-    if reader.remaining() > 0 {
-        return Err(payload::invalid(
-            &reader,
-            "there is more after the last record",
-        ));
-    }
-    Ok(records)
-}
-
-/// Cuts a stream of bytes into the frames of chunks, as [`FrameReader`](crate::FrameReader) does for
-/// batches.
-#[derive(Debug)]
-pub struct ChunkReader(Splitter);
-
-impl ChunkReader {
-    /// At the beginning of a stream, or between two chunks of it.
-    pub const fn new() -> Self {
-        Self(Splitter::new(Kind::CHUNK))
-    }
-
-    /// Takes bytes that arrived.
-    pub fn push(&mut self, bytes: Bytes) {
-        self.0.push(bytes);
-    }
-
-    /// Bytes that were pushed and are in no frame yet.
-    pub fn buffered(&self) -> usize {
-        self.0.buffered()
-    }
-
-    /// The next frame, for a [`ChunkDecoder`], if it has arrived whole.
-    ///
-    /// # Errors
-    /// If no frame of a chunk stands here; the same again from then on.
-    #[allow(
-        clippy::should_implement_trait,
-        reason = "an iterator ends, this goes on after the next push"
-    )]
-    pub fn next(&mut self) -> Result<Option<Bytes>, ChunkError> {
-        Ok(self.0.next()?)
-    }
-}
-
-impl Default for ChunkReader {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 #[cfg(test)]
-mod tests;
+mod tests {
+    use proptest::prelude::*;
+
+    use crate::{ChunkReader, sample::{any_commits, put, rev}, zstandard};
+    use super::*;
+
+    fn sealed(count: u64, raw_len: u64, compressed: &[u8]) -> Bytes {
+        let mut head = Vec::new();
+        varint::put(&mut head, count);
+        varint::put(&mut head, raw_len);
+        frame::seal(Kind::CHUNK, 0, &head, compressed)
+    }
+
+    #[test]
+    fn a_claimed_count_or_length_allocates_nothing() {
+        let mut decoder = ChunkDecoder::new();
+        for (count, raw_len) in [(u64::MAX, 600), (101, 600), (1, u64::MAX), (0, 64 << 20)] {
+            decoder
+                .decode(&sealed(count, raw_len, b"what"))
+                .unwrap_err();
+            assert!(decoder.raw.capacity() <= 128 << 10);
+        }
+    }
+
+    #[test]
+    fn decoder_recovers_after_a_corrupt_chunk() {
+        let (mut encoder, mut decoder) = (ChunkEncoder::new(), ChunkDecoder::new());
+        let records = [put(b"k", b"v", rev(3))];
+        let good = encoder.encode(&records);
+        let mut cut = Vec::new();
+        zstandard::Compressor::new(1, 0).compress(b"abc", End::Flush, &mut cut);
+        let wrong = sealed(1, 7, &cut);
+        assert!(matches!(
+            decoder.decode(&wrong),
+            Err(DecodeError::Compression(_))
+        ));
+        assert_eq!(decoder.decode(&good).unwrap(), records);
+    }
+
+    #[test]
+    fn chunks_end_at_record_boundaries() {
+        let big = put(b"big", &vec![1; CHUNK_RAW_BYTES], rev(2));
+        let small = put(b"small", b"v", rev(2));
+        assert_eq!(
+            chunk_records(&[small.clone(), small.clone(), big.clone()]),
+            2
+        );
+        assert_eq!(chunk_records(&[big.clone(), small]), 1);
+        let frame = ChunkEncoder::new().encode(std::slice::from_ref(&big));
+        assert_eq!(ChunkDecoder::new().decode(&frame).unwrap(), [big]);
+    }
+
+    proptest! {
+        #[test]
+        fn records_round_trip_through_a_fragmented_stream(log in any_commits(30), cut in 1..50_usize) {
+            let (mut encoder, mut decoder) = (ChunkEncoder::new(), ChunkDecoder::new());
+            let (mut reader, mut back) = (ChunkReader::default(), Vec::new());
+            let stream: Vec<u8> = log.iter().flat_map(|c| encoder.encode(&c.records)).collect();
+            for part in stream.chunks(cut) {
+                reader.push(Bytes::copy_from_slice(part));
+                while let Some(frame) = reader.next().unwrap() {
+                    back.push(decoder.decode(&frame).unwrap());
+                }
+            }
+            let records: Vec<_> = log.into_iter().map(|c| c.records).collect();
+            prop_assert_eq!(back, records);
+        }
+    }
+}

@@ -1,59 +1,71 @@
-//! Cuts a stream of bytes into frames, and frames into batches.
-//!
-//! Invariant: it holds what was pushed and not yet taken, never more by a claimed length; a frame that
-//! lies whole in one chunk is not copied. After an error the stream is of no use: it stays one.
+//! Splits a byte stream into frames.
 
 use std::{collections::VecDeque, mem};
 
 use bytes::{Buf, Bytes};
 
-use crate::{
-    Batch, BatchError, FrameError,
-    frame::{self, PREALLOCATE_BYTES_MAX, Kind, PREFIX_BYTES_MAX},
-};
+use crate::{Batch, DecodeError, frame::{Kind, PREALLOCATE_BYTES_MAX, PREFIX_BYTES_MAX, self}};
 
-/// Cuts a stream of bytes into frames of one kind.
+/// Splits a log stream into batches.
+pub type FrameReader = Splitter<Batch>;
+
+/// Splits a snapshot stream into frames for a [`ChunkDecoder`](crate::ChunkDecoder).
+pub type ChunkReader = Splitter<Bytes>;
+
+/// Buffers received bytes and yields frames. A frame that arrives in one piece is not copied.
 #[derive(Debug)]
-pub(crate) struct Splitter {
+pub struct Splitter<T> {
     kind: Kind,
+    parse: fn(Bytes) -> Result<T, DecodeError>,
     chunks: VecDeque<Bytes>,
-    /// The beginning of a frame that did not lie whole in one chunk.
+    /// The start of a frame that spans several chunks.
     partial: Vec<u8>,
-    failed: Option<FrameError>,
+    failed: Option<DecodeError>,
 }
 
-impl Splitter {
-    pub(crate) const fn new(kind: Kind) -> Self {
-        Self {
-            kind,
-            chunks: VecDeque::new(),
-            partial: Vec::new(),
-            failed: None,
-        }
+impl Default for FrameReader {
+    fn default() -> Self {
+        Self::new(Kind::BATCH, Batch::parse)
+    }
+}
+
+impl Default for ChunkReader {
+    fn default() -> Self {
+        Self::new(Kind::CHUNK, Ok)
+    }
+}
+
+impl<T> Splitter<T> {
+    fn new(kind: Kind, parse: fn(Bytes) -> Result<T, DecodeError>) -> Self {
+        Self { kind, parse, chunks: VecDeque::new(), partial: Vec::new(), failed: None }
     }
 
-    pub(crate) fn push(&mut self, chunk: Bytes) {
+    /// Adds received bytes.
+    pub fn push(&mut self, chunk: Bytes) {
         if !chunk.is_empty() && self.failed.is_none() {
             self.chunks.push_back(chunk);
         }
     }
 
-    pub(crate) fn buffered(&self) -> usize {
+    /// The number of bytes that have not been returned in a frame yet.
+    pub fn buffered(&self) -> usize {
         self.partial.len() + self.chunks.iter().map(Bytes::len).sum::<usize>()
     }
 
-    pub(crate) fn next(&mut self) -> Result<Option<Bytes>, FrameError> {
+    /// Returns the next frame if it is complete. Errors are permanent.
+    #[allow(clippy::should_implement_trait, reason = "unlike an iterator, it continues after the next push")]
+    pub fn next(&mut self) -> Result<Option<T>, DecodeError> {
         if let Some(failed) = self.failed {
             return Err(failed);
         }
-        self.split().inspect_err(|error| {
+        self.split().and_then(|frame| frame.map(self.parse).transpose()).inspect_err(|error| {
             self.failed = Some(*error);
             self.chunks.clear();
             self.partial = Vec::new();
         })
     }
 
-    fn split(&mut self) -> Result<Option<Bytes>, FrameError> {
+    fn split(&mut self) -> Result<Option<Bytes>, DecodeError> {
         if self.partial.is_empty()
             && let Some(frame) = self.split_without_copy()?
         {
@@ -63,7 +75,7 @@ impl Splitter {
             if let Some(total) = frame::length(self.kind, &self.partial)? {
                 break total;
             }
-            // Too few bytes to tell the length; frames shorter than this are told byte by byte.
+            // One byte at a time, because a frame can be shorter than the longest prefix.
             if !self.gather(1) {
                 return Ok(None);
             }
@@ -79,21 +91,20 @@ impl Splitter {
         Ok(Some(mem::take(&mut self.partial).into()))
     }
 
-    /// The frame at the front, if the first chunk holds it whole.
-    fn split_without_copy(&mut self) -> Result<Option<Bytes>, FrameError> {
+    fn split_without_copy(&mut self) -> Result<Option<Bytes>, DecodeError> {
         let Some(chunk) = self.chunks.front_mut() else {
             return Ok(None);
         };
         let total = match frame::length(self.kind, chunk)? {
             Some(total) if total <= chunk.len() => total,
-            Some(_) | None => return Ok(None),
+            _ => return Ok(None),
         };
         let frame = chunk.split_to(total);
         self.drop_empty();
         Ok(Some(frame))
     }
 
-    /// Moves up to `most` bytes of the first chunk to what was begun; whether there were any.
+    /// Moves up to `max` bytes to `partial`. Returns false if there are none.
     fn gather(&mut self, max: usize) -> bool {
         let Some(chunk) = self.chunks.front_mut() else {
             return false;
@@ -112,63 +123,82 @@ impl Splitter {
     }
 }
 
-/// Cuts a stream of bytes into batches. Push what arrives, then take batches until there is none.
-#[derive(Debug)]
-pub struct FrameReader {
-    splitter: Splitter,
-    failed: Option<BatchError>,
-}
-
-impl FrameReader {
-    /// At the beginning of a stream, or between two frames of it.
-    pub const fn new() -> Self {
-        Self {
-            splitter: Splitter::new(Kind::BATCH),
-            failed: None,
-        }
-    }
-
-    /// Takes bytes that arrived.
-    pub fn push(&mut self, chunk: Bytes) {
-        if self.failed.is_none() {
-            self.splitter.push(chunk);
-        }
-    }
-
-    /// Bytes that were pushed and are in no batch yet.
-    pub fn buffered(&self) -> usize {
-        self.splitter.buffered()
-    }
-
-    /// The next batch, if it has arrived whole.
-    ///
-    /// # Errors
-    /// As [`Batch::parse`]; the same again from then on.
-    #[allow(
-        clippy::should_implement_trait,
-        reason = "an iterator ends, this goes on after the next push"
-    )]
-    pub fn next(&mut self) -> Result<Option<Batch>, BatchError> {
-        if let Some(failed) = &self.failed {
-            return Err(failed.clone());
-        }
-        let next = match self.splitter.next() {
-            Ok(Some(frame)) => Batch::parse(frame).map(Some),
-            Ok(None) => Ok(None),
-            Err(error) => Err(error.into()),
-        };
-        next.inspect_err(|error| {
-            self.failed = Some(error.clone());
-            self.splitter = Splitter::new(Kind::BATCH);
-        })
-    }
-}
-
-impl Default for FrameReader {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 #[cfg(test)]
-mod tests;
+mod tests {
+    use meridian_keyspace::varint;
+    use proptest::prelude::*;
+
+    use crate::sample::{any_commits, codecs, encoder, group};
+    use super::*;
+
+    #[test]
+    fn contiguous_frame_is_not_copied() {
+        let batches = group(1, 1..=3, 1);
+        let stream: Vec<u8> = batches.iter().flat_map(|b| b.frame().to_vec()).collect();
+        let stream = Bytes::from(stream);
+        let mut reader = FrameReader::default();
+        reader.push(stream.clone());
+        for batch in &batches {
+            let read = reader.next().unwrap().unwrap();
+            assert_eq!(&read, batch);
+            assert!(stream.as_ptr_range().contains(&read.frame().as_ptr()));
+        }
+        assert_eq!(reader.next(), Ok(None));
+        assert_eq!(reader.buffered(), 0);
+    }
+
+    #[test]
+    fn a_claimed_length_allocates_as_bytes_arrive() {
+        let mut head = b"mB\x01\x00".to_vec();
+        varint::put(&mut head, 200 << 20);
+        let mut reader = FrameReader::default();
+        reader.push(head.into());
+        for _ in 0..4 {
+            reader.push(Bytes::from_static(&[0; 1000]));
+            assert_eq!(reader.next(), Ok(None));
+        }
+        assert!(reader.partial.capacity() <= PREALLOCATE_BYTES_MAX);
+        assert_eq!(reader.buffered(), 4008);
+    }
+
+    #[test]
+    fn errors_are_permanent() {
+        let mut reader = FrameReader::default();
+        reader.push(Bytes::from_static(b"mX\x01\x00\x05"));
+        let error = reader.next().unwrap_err();
+        assert_eq!(
+            error,
+            DecodeError::Malformed("wrong magic number")
+        );
+        reader.push(group(1, 1..=1, 1)[0].frame().clone());
+        assert_eq!(reader.next(), Err(error));
+        assert_eq!(reader.buffered(), 0);
+    }
+
+    proptest! {
+        #[test]
+        fn batches_survive_any_fragmentation(
+            log in any_commits(12),
+            codec in codecs(),
+            cuts in proptest::collection::vec(1..90_usize, 1..40),
+        ) {
+            let mut encoder = encoder(codec, 3);
+            let batches: Vec<Batch> = log.chunks(2).map(|c| encoder.encode(c)).collect();
+            let stream: Vec<u8> = batches.iter().flat_map(|b| b.frame().to_vec()).collect();
+            let (mut reader, mut read, mut rest) = (FrameReader::default(), Vec::new(), &stream[..]);
+            for cut in cuts.iter().cycle() {
+                let (now, later) = rest.split_at((*cut).min(rest.len()));
+                reader.push(Bytes::copy_from_slice(now));
+                while let Some(batch) = reader.next().unwrap() {
+                    read.push(batch);
+                }
+                rest = later;
+                if rest.is_empty() {
+                    break;
+                }
+            }
+            prop_assert_eq!(read, batches);
+            prop_assert_eq!(reader.buffered(), 0);
+        }
+    }
+}

@@ -1,4 +1,4 @@
-//! Commits to test with: made by hand, and drawn by proptest.
+//! Test data and proptest strategies.
 
 use meridian_keyspace::{Commit, LeaseId, Record, Revision, record::Fields};
 use proptest::prelude::*;
@@ -9,7 +9,6 @@ pub(crate) fn rev(number: i64) -> Revision {
     Revision::new(number)
 }
 
-/// A put of this revision.
 pub(crate) fn put(key: &[u8], value: &[u8], revision: Revision) -> Record {
     Record::new(Fields {
         key,
@@ -21,7 +20,6 @@ pub(crate) fn put(key: &[u8], value: &[u8], revision: Revision) -> Record {
     })
 }
 
-/// A commit of one put.
 pub(crate) fn commit(revision: i64) -> Commit {
     let revision = rev(revision);
     let value = format!("the value at {revision}, which is much like the one before it");
@@ -46,7 +44,7 @@ pub(crate) fn encoder(codec: Codec, first_group: u64) -> Encoder {
     Encoder::new(config(codec), GroupId::new(first_group))
 }
 
-/// A group of batches that hold these revisions, `size` each.
+/// Encodes `revisions` as one group, with `size` commits per batch.
 pub(crate) fn group(id: u64, revisions: std::ops::RangeInclusive<i64>, size: usize) -> Vec<Batch> {
     let mut encoder = encoder(Codec::Continuous, id);
     let commits = commits(revisions);
@@ -61,7 +59,7 @@ pub(crate) fn codecs() -> impl Strategy<Value = Codec> {
     ]
 }
 
-/// What a record of any revision holds; no value is a tombstone.
+/// A key and its value, or `None` for a tombstone.
 pub(crate) type Written = (Vec<u8>, Option<Vec<u8>>);
 
 fn written() -> impl Strategy<Value = Written> {
@@ -73,7 +71,6 @@ fn written() -> impl Strategy<Value = Written> {
     (key, proptest::option::weighted(0.8, value))
 }
 
-/// Contiguous commits from a revision on.
 pub(crate) fn any_commits(max: usize) -> impl Strategy<Value = Vec<Commit>> {
     let events = proptest::collection::vec(written(), 1..5);
     let log = proptest::collection::vec(events, 1..max);

@@ -3,10 +3,6 @@
 mod record;
 mod trust;
 
-pub use record::{
-    KEY, TopologyError, Phase, Role, RECORD_BYTES_MAX, SUCCESSION_MAX, Succession, Topology,
-};
-pub use trust::{
-    EPOCH_MAX, KeyVersion, Keyring, RejectedRecords, Rejection, Signature, Trust, Validity,
-    describe_metrics,
-};
+pub use record::*;
+pub use trust::*;
+

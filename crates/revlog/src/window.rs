@@ -1,90 +1,87 @@
-//! The newest batches of the log, bounded in bytes, as whole groups: what readers resume from.
+//! An in-memory buffer of recent batches, from which readers resume.
 //!
-//! Invariant: from any place that [`Window::seek`] gives, what [`Window::read`] delivers begins at a
-//! start (or right after what the reader has), and holds every revision from the wanted one on.
-//! For that, each group begins no later than one after where the group before it ends. The position
-//! never goes back. Who reads, and over what, is not known here.
+//! Batches are stored and evicted in whole groups. Groups may overlap but leave no gap, so a reader can
+//! decode everything after a cursor and misses no revision.
 
-mod group;
+#[cfg(test)]
+mod tests;
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, mem::size_of};
 
 use meridian_keyspace::Revision;
 
-use self::group::Group;
-use crate::{Batch, EpochStart, Codec, Epoch, Epochs, GroupId, Position, batch::GroupMembership};
+use crate::{Batch, Codec, Epoch, EpochStart, Epochs, GroupId, Position, batch::GroupMembership};
 
-/// What became of a batch that was pushed.
+/// The result of [`Window::push`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pushed {
-    /// The window holds it.
+    /// The batch was stored.
     Next,
-    /// It was known, and nothing needs it to be decoded: it is dropped.
+    /// The batch was dropped: it has no new revision and is not needed as context.
     Duplicate,
 }
 
-/// Why the window cannot take a batch; it is as it was.
+/// An error from [`Window::push`]. The window is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PushError {
-    /// The window stands nowhere yet: position it.
+    /// [`Window::position`] has not been called.
     #[error("the window was not positioned")]
     Unpositioned,
-    /// It is of an epoch that is over: whoever sent it has not heard.
-    #[error("a batch of epoch {found}, which is over: it is {now}")]
+    /// The batch has revisions that were lost in a failover.
+    #[error("received a batch of the old epoch {found} in epoch {now}")]
     OlderEpoch {
-        /// Its epoch.
+        /// The batch's epoch.
         found: Epoch,
-        /// The window's.
+        /// The window's epoch.
         now: Epoch,
     },
-    /// A new epoch has begun, which does not go on from here as far as is known: position the window
-    /// in it.
-    #[error("a batch of epoch {found}, here it is still {now}")]
+    /// The batch's epoch is not known to continue the window's log. Reposition the window.
+    #[error("received a batch of epoch {found}, which does not continue this log of epoch {now}")]
     NewerEpoch {
-        /// Its epoch.
+        /// The batch's epoch.
         found: Epoch,
-        /// The window's.
+        /// The window's epoch.
         now: Epoch,
     },
-    /// Revisions are missing before it: resume from the window's position.
-    #[error("revision {first} arrived where {expected} was due")]
+    /// Revisions are missing. Resume from the window's position.
+    #[error("gap in the log: expected revision {expected}, received {first}")]
     Gap {
-        /// The revision that is due.
+        /// The first missing revision.
         expected: Revision,
-        /// The first that it holds.
+        /// The batch's first revision.
         first: Revision,
     },
-    /// It continues a group that the window does not stand in, or not here: resume.
-    #[error("a batch continues a group that is not at hand")]
+    /// The batch does not continue the newest group. Resume from the window's position.
+    #[error("the earlier batches of the compression group are missing")]
     NotAligned,
 }
 
-/// Why the log cannot be read from a revision.
+/// An error from [`Window::seek`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SeekError {
-    /// The window stands nowhere yet.
+    /// [`Window::position`] has not been called.
     #[error("the window was not positioned")]
     Unpositioned,
-    /// That is gone: a snapshot or the home's history is needed.
+    /// The revision is older than the window.
     #[error("the window begins at revision {first}")]
     Before {
         /// The first revision that can be read.
         first: Revision,
     },
-    /// That is not due yet: the reader knows more than this window.
-    #[error("the window is at the revision before {expected}")]
+    /// The reader is ahead of the window.
+    #[error("the window has not received revision {expected} yet")]
     Ahead {
-        /// The revision that is due.
+        /// The window's next revision.
         expected: Revision,
     },
 }
 
-/// What a cursor stood at is gone: seek again, from the position that is held.
+/// The batches at a cursor were evicted. Seek again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the window has moved past the reader")]
 pub struct CursorEvicted;
 
-/// A place between two batches of a window.
+/// A position between two batches of a window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cursor {
     serial: u64,
@@ -99,16 +96,14 @@ pub struct Window {
     at: Option<Position>,
     epochs: Epochs,
     groups: VecDeque<Group>,
-    /// Of the next group.
+    /// The serial number of the next group.
     serial: u64,
-    /// Where a cursor may stand that has read everything before the first group.
+    /// The cursor of a reader that has read everything before the first group.
     origin: Cursor,
 }
 
 impl Window {
-    /// An unpositioned window. Over `limit_bytes`, which count each batch's frame and its header in
-    /// memory, it gives up its oldest groups; the newest one it keeps even if that alone is over
-    /// (an encoder bounds its groups, so that happens only with a limit below a group).
+    /// Creates an unpositioned window. Above `limit_bytes` it evicts the oldest groups, but never the newest.
     pub const fn new(limit_bytes: usize) -> Self {
         Self {
             limit_bytes,
@@ -124,7 +119,7 @@ impl Window {
         }
     }
 
-    /// Empties it and lets it begin after this position. All cursors are lost.
+    /// Clears the window, which then continues after `position`. Invalidates all cursors.
     pub fn position(&mut self, position: Position) {
         self.groups.clear();
         self.bytes = 0;
@@ -135,27 +130,24 @@ impl Window {
         };
     }
 
-    /// Empties it; it stands nowhere then. All cursors are lost, what is known of epochs is kept.
+    /// Clears the window and its position, but keeps the epochs. Invalidates all cursors.
     pub fn unposition(&mut self) {
         self.position(Position::default());
         self.at = None;
     }
 
-    /// An epoch has begun: what its batches may follow, and which former batches may precede them, is
-    /// judged by that.
+    /// Records where an epoch began.
     pub fn add_epoch(&mut self, start: EpochStart) {
         self.epochs.insert(start);
     }
 
-    /// Where the log of `epoch` parts from one that is held up to `held`, see [`Epochs::divergence`].
+    /// See [`Epochs::divergence`].
     pub fn divergence(&self, position: Position, epoch: Epoch) -> Option<Revision> {
         self.epochs.divergence(position, epoch)
     }
 
-    /// Goes on with what is here as the log of a later epoch. Nothing is lost, and cursors stand.
-    ///
-    /// # Errors
-    /// The first revision here that is not of that log; nothing has changed then.
+    /// Continues the log in a later epoch. If the two diverge, returns the first differing revision and
+    /// changes nothing.
     pub fn begin_epoch(&mut self, epoch: Epoch) -> Result<(), Revision> {
         let Some(at) = self.at else { return Ok(()) };
         match self.epochs.divergence(at, epoch) {
@@ -170,37 +162,33 @@ impl Window {
         }
     }
 
-    /// What it has: everything up to here, as far as it reaches back. None before it is positioned.
+    /// The position after the newest revision.
     pub const fn at(&self) -> Option<Position> {
         self.at
     }
 
-    /// The first revision that can be read from it; the one that is due if it is empty.
+    /// The oldest revision, or the next one if the window is empty.
     pub fn first(&self) -> Option<Revision> {
         let expected = self.at?.revision.next();
         let first = self.groups.iter().map(Group::first).min();
         Some(first.unwrap_or(expected))
     }
 
-    /// Bytes that it holds.
+    /// The memory used by all batches.
     pub const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The newest group and how many of its batches are here: what a resume can name as had.
+    /// The newest group and its number of batches, for a resume request.
     pub fn tail(&self) -> Option<(GroupId, u32)> {
         let newest = self.groups.back()?;
-        Some((newest.id(), newest.len() as u32))
+        Some((newest.id, newest.batches.len() as u32))
     }
 
-    /// Takes a batch in, if it follows.
+    /// Appends a batch.
     ///
-    /// A start may begin at or before what is due: it opens a group, whose batches are kept even
-    /// where they are known, since what follows them is decoded with them. If another group opens before
-    /// such a one has come to the window's position, it is given up, with the cursors in it.
-    ///
-    /// # Errors
-    /// [`PushError`]; nothing has changed then.
+    /// A new group may start with revisions that the window already has. They are kept as decompression
+    /// context. If yet another group starts before it has caught up, it is evicted.
     pub fn push(&mut self, batch: Batch) -> Result<Pushed, PushError> {
         let at = self.at.ok_or(PushError::Unpositioned)?;
         let at = self.admit_epoch(at, &batch)?;
@@ -214,7 +202,7 @@ impl Window {
         }
     }
 
-    /// The position, in the epoch in which it stands once the batch is taken.
+    /// Returns the position with the epoch that applies once the batch is accepted.
     fn admit_epoch(&self, at: Position, batch: &Batch) -> Result<Position, PushError> {
         let (found, now) = (batch.epoch(), at.epoch);
         let of_batch = Position {
@@ -237,15 +225,15 @@ impl Window {
         let known = batch.last() <= at.revision;
         let needed = match batch.codec() {
             Codec::None | Codec::Zstd => !known,
-            // The newest group come again, from its start.
-            Codec::Continuous => self.groups.back().is_none_or(|newest| newest.id() != id),
+            // The source may resend the newest group from its start.
+            Codec::Continuous => self.groups.back().is_none_or(|newest| newest.id != id),
         };
         if !needed {
             return Pushed::Duplicate;
         }
         let left_behind = |group: &mut Group| group.last() < at.revision;
         if let Some(group) = self.groups.pop_back_if(left_behind) {
-            self.bytes -= group.bytes();
+            self.bytes -= group.bytes;
         }
         let serial = self.next_serial();
         self.groups.push_back(Group::new(serial, id, batch.clone()));
@@ -265,8 +253,8 @@ impl Window {
                 self.advance(&batch, at);
                 Ok(Pushed::Next)
             }
-            // Of the newest group, or of one that is not gone on with any more.
-            Some(newest) if newest.id().tag() != tag || batch.last() <= newest.last() => {
+            // A repeated batch of the newest group, or one of an abandoned group.
+            Some(newest) if newest.id.tag() != tag || batch.last() <= newest.last() => {
                 drop_duplicate(&batch, at)
             }
             None => drop_duplicate(&batch, at),
@@ -275,7 +263,7 @@ impl Window {
     }
 
     fn advance(&mut self, batch: &Batch, at: Position) {
-        self.bytes += group::memory_bytes(batch);
+        self.bytes += memory_bytes(batch);
         self.at = Some(Position {
             revision: at.revision.max(batch.last()),
             ..at
@@ -284,17 +272,13 @@ impl Window {
             let Some(group) = self.groups.pop_front() else {
                 return;
             };
-            self.bytes -= group.bytes();
+            self.bytes -= group.bytes;
             self.origin = group.end();
         }
     }
 
-    /// The place to read from for a reader that wants `from` next, and `have`: how many batches of
-    /// which group it has already, if any. At the end of the log that is where its newest group
-    /// begins, if that is needed to decode what will come.
-    ///
-    /// # Errors
-    /// [`SeekError`] if it cannot be read from there.
+    /// Returns a cursor from which revision `from` can be decoded. That is usually the start of a group,
+    /// unless `have`, the reader's own [`Window::tail`], lets it continue within one.
     pub fn seek(&self, from: Revision, have: Option<(GroupId, u32)>) -> Result<Cursor, SeekError> {
         let at = self.at.ok_or(SeekError::Unpositioned)?;
         let expected = at.revision.next();
@@ -314,7 +298,7 @@ impl Window {
         if let Some(group) = self.groups.iter().rev().find(holds) {
             return Ok(group.beginning());
         }
-        // It comes with the newest group, once that is there.
+        // The newest group will reach the revision later.
         if from == expected && newest.complete() {
             return Ok(newest.end());
         }
@@ -326,29 +310,25 @@ impl Window {
         })
     }
 
-    /// Right after what the reader has, if what comes there goes on to `from` without a gap and is
-    /// not longer ago than the group that holds it.
+    /// Returns the cursor after the reader's last batch, if that group leads to `from`.
     fn resume(&self, from: Revision, (id, count): (GroupId, u32)) -> Option<Cursor> {
         let index = usize::try_from(count).ok()?;
-        let newest = self.groups.back()?.serial();
+        let newest = self.groups.back()?.serial;
         let group = self.groups.iter().rev().find(|group| {
-            let reaches = group.serial() == newest || from <= group.last();
+            let reaches = group.serial == newest || from <= group.last();
             let had = index
                 .checked_sub(1)
-                .and_then(|last| group.batches().get(last));
-            group.id() == id && reaches && had.is_some_and(|had| had.last() < from)
+                .and_then(|last| group.batches.get(last));
+            group.id == id && reaches && had.is_some_and(|had| had.last() < from)
         })?;
         Some(Cursor {
-            serial: group.serial(),
+            serial: group.serial,
             index,
         })
     }
 
-    /// Appends what stands at the cursor, up to `bytes_max` of frames but one batch at least, and moves
-    /// the cursor past it; nothing if it is at the end.
-    ///
-    /// # Errors
-    /// [`CursorEvicted`] if that was given up.
+    /// Appends the batches at `cursor` to `into` and advances it. Only the first batch may exceed
+    /// `bytes_max`.
     pub fn read(
         &self,
         cursor: &mut Cursor,
@@ -358,7 +338,7 @@ impl Window {
         let (mut group, mut index) = self.find(*cursor).ok_or(CursorEvicted)?;
         let mut bytes = 0;
         while let Some(current) = self.groups.get(group) {
-            for batch in &current.batches()[index..] {
+            for batch in &current.batches[index..] {
                 bytes += batch.frame().len();
                 if bytes > bytes_max && bytes > batch.frame().len() {
                     return Ok(());
@@ -366,7 +346,7 @@ impl Window {
                 into.push(batch.clone());
                 index += 1;
                 *cursor = Cursor {
-                    serial: current.serial(),
+                    serial: current.serial,
                     index,
                 };
             }
@@ -375,16 +355,16 @@ impl Window {
         Ok(())
     }
 
-    /// Which group the cursor stands in, and at which of its batches.
+    /// Returns the indexes of the cursor's group and batch.
     fn find(&self, cursor: Cursor) -> Option<(usize, usize)> {
         if cursor == self.origin {
             return Some((0, 0));
         }
         let group = self
             .groups
-            .binary_search_by_key(&cursor.serial, Group::serial)
+            .binary_search_by_key(&cursor.serial, |group| group.serial)
             .ok()?;
-        let batches = self.groups[group].len();
+        let batches = self.groups[group].batches.len();
         assert!(cursor.index <= batches, "a group only grows");
         Some((group, cursor.index))
     }
@@ -396,7 +376,6 @@ impl Window {
     }
 }
 
-/// A batch that is not needed for what follows it: nothing new in it may be passed over.
 fn drop_duplicate(batch: &Batch, at: Position) -> Result<Pushed, PushError> {
     if batch.last() <= at.revision {
         Ok(Pushed::Duplicate)
@@ -405,5 +384,67 @@ fn drop_duplicate(batch: &Batch, at: Position) -> Result<Pushed, PushError> {
     }
 }
 
-#[cfg(test)]
-mod tests;
+/// Includes the struct, which is about as large as a small frame.
+fn memory_bytes(batch: &Batch) -> usize {
+    size_of::<Batch>() + batch.frame().len()
+}
+
+/// The consecutive batches of one compression group. Never empty.
+#[derive(Debug)]
+struct Group {
+    /// Increases with each group that the window receives.
+    serial: u64,
+    id: GroupId,
+    batches: Vec<Batch>,
+    bytes: usize,
+}
+
+impl Group {
+    fn new(serial: u64, id: GroupId, start: Batch) -> Self {
+        Self {
+            serial,
+            id,
+            bytes: memory_bytes(&start),
+            batches: vec![start],
+        }
+    }
+
+    fn first(&self) -> Revision {
+        self.batches[0].first()
+    }
+
+    fn last(&self) -> Revision {
+        self.batches[self.batches.len() - 1].last()
+    }
+
+    /// Whether no batch can continue it.
+    fn complete(&self) -> bool {
+        match self.batches[0].codec() {
+            Codec::None | Codec::Zstd => true,
+            Codec::Continuous => false,
+        }
+    }
+
+    fn continued_by(&self, tag: u32, batch: &Batch) -> bool {
+        !self.complete() && self.id.tag() == tag && batch.first() == self.last().next()
+    }
+
+    fn push(&mut self, batch: Batch) {
+        self.bytes += memory_bytes(&batch);
+        self.batches.push(batch);
+    }
+
+    const fn beginning(&self) -> Cursor {
+        Cursor {
+            serial: self.serial,
+            index: 0,
+        }
+    }
+
+    const fn end(&self) -> Cursor {
+        Cursor {
+            serial: self.serial,
+            index: self.batches.len(),
+        }
+    }
+}

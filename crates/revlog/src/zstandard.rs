@@ -1,47 +1,40 @@
-//! zstd's contexts as the log needs them: one payload after another, each flushed whole, in one
-//! context for a group or in a fresh one each.
-//!
-//! Invariant: a context is made once and reset for a new start; what comes out of a payload is
-//! bounded by what its header says, in memory too; a window is never larger than [`WINDOW_LOG_MAX`].
+//! Reusable zstd contexts with limits on memory.
 
-use zstd::zstd_safe::{
-    CCtx, CParameter, DCtx, DParameter, InBuffer, OutBuffer, ResetDirective, compress_bound,
-    zstd_sys::ZSTD_EndDirective,
-};
+use zstd::zstd_safe::{CCtx, CParameter, DCtx, DParameter, InBuffer, OutBuffer, ResetDirective, compress_bound, zstd_sys::ZSTD_EndDirective};
 
-/// The largest window a peer may make us hold: 16 MiB, four times the default of a group.
+use crate::DecodeError;
+
+/// Maximum window that a peer may use: 16 MiB, four times the default group size.
 pub(crate) const WINDOW_LOG_MAX: u32 = 24;
 
-/// Output is allocated in steps of this, so that a header alone allocates no more.
+/// The initial output allocation, whatever length the header declares.
 const STEP_BYTES: usize = 64 << 10;
 
 /// How a payload ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// The context goes on with the next payload.
+    /// The next payload continues the context.
     Flush,
-    /// It was a frame of its own.
+    /// The zstd frame ends.
     Frame,
 }
 
-/// Compresses payloads.
 pub(crate) struct Compressor(CCtx<'static>);
 
 impl Compressor {
-    /// With zstd's level, and for `window_log` 0 its own window for that level.
+    /// A `window_log` of 0 selects the level's default.
     pub(crate) fn new(level: i32, window_log: u32) -> Self {
         let mut context = CCtx::create();
         let mut set = |parameter| {
             context
                 .set_parameter(parameter)
-                .expect("zstd takes these parameters: a level is clamped, the window is in range");
+                .expect("zstd clamps the level, and the window is in range");
         };
         set(CParameter::CompressionLevel(level));
         set(CParameter::WindowLog(window_log));
         Self(context)
     }
 
-    /// Forgets everything before.
     pub(crate) fn reset(&mut self) {
         self.0
             .reset(ResetDirective::SessionOnly)
@@ -63,7 +56,7 @@ impl Compressor {
             let left = self
                 .0
                 .compress_stream2(&mut output, &mut input, directive)
-                .expect("zstd compresses anything, with memory to do it");
+                .expect("compression fails only without memory");
             if left == 0 {
                 return;
             }
@@ -72,7 +65,6 @@ impl Compressor {
     }
 }
 
-/// Decompresses payloads.
 pub(crate) struct Decompressor(DCtx<'static>);
 
 impl Decompressor {
@@ -84,42 +76,40 @@ impl Decompressor {
         Self(context)
     }
 
-    /// Forgets everything before.
     pub(crate) fn reset(&mut self) {
         self.0
             .reset(ResetDirective::SessionOnly)
             .expect("a session can always be reset");
     }
 
-    /// Replaces `out` by the payload, which has to be of `raw_len` bytes. After an error nothing is
-    /// to be decompressed before a reset.
+    /// Replaces `out` with the payload, which must have `raw_len` bytes. Call `reset` after an error.
     pub(crate) fn decompress(
         &mut self,
         compressed: &[u8],
         raw_len: usize,
         out: &mut Vec<u8>,
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), DecodeError> {
         out.clear();
         let mut input = InBuffer::around(compressed);
         loop {
             let at = out.len();
             if at > raw_len {
-                return Err("it is longer than its header says");
+                return Err(DecodeError::Compression("longer than declared"));
             }
-            // One byte more than is due, so that a full buffer means that there was more.
+            // One extra byte reveals a payload that is too long.
             out.reserve((raw_len - at + 1).min(STEP_BYTES.max(at)));
             let before = input.pos();
             let mut output = OutBuffer::around_pos(out, at);
             self.0
                 .decompress_stream(&mut output, &mut input)
-                .map_err(|_| "zstd cannot read it")?;
+                .map_err(|_| DecodeError::Compression("invalid zstd data"))?;
             let stuck = input.pos() == before && out.len() == at;
             if stuck || (input.pos() == compressed.len() && out.len() < out.capacity()) {
                 break;
             }
         }
         if input.pos() < compressed.len() || out.len() != raw_len {
-            return Err("it has another length than its header says");
+            return Err(DecodeError::Compression("length differs from the header"));
         }
         Ok(())
     }

@@ -97,7 +97,7 @@ impl Transfer {
         Ok(Self {
             head,
             recv,
-            frames: ChunkReader::new(),
+            frames: ChunkReader::default(),
             decoder: ChunkDecoder::new(),
         })
     }

@@ -97,7 +97,7 @@ async fn subscribe(
 
 /// Stores batches without decoding them.
 async fn fill_relay(local: &LocalNode, mut recv: RecvStream) -> Result<Infallible, Box<dyn std::error::Error>> {
-    let mut frames = FrameReader::new();
+    let mut frames = FrameReader::default();
     loop {
         let chunk = recv.chunk().await?.ok_or("the source ended the stream")?;
         local.received.fetch_add(chunk.len() as u64, Ordering::Relaxed);
@@ -138,7 +138,7 @@ impl NodeOrigin {
         let opened = subscribe(link, self.0.local.relay(), from, request).await;
         let (reply, recv) = opened.map_err(unavailable)?;
         reply?;
-        let state = (recv, FrameReader::new(), Decoder::new());
+        let state = (recv, FrameReader::default(), Decoder::new());
         let commits = stream::try_unfold(state, |(mut recv, mut frames, mut decoder)| async move {
             loop {
                 if let Some(batch) = frames.next().map_err(unavailable)? {

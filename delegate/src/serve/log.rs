@@ -4,7 +4,7 @@ use std::{convert::Infallible, fmt::Debug, sync::atomic::Ordering, time::Duratio
 
 use ::metrics::counter;
 use meridian_keyspace::{Fingerprint, KeyScope, Revision};
-use meridian_revlog::{BatchError, Epoch, GroupId, LogError, Position, SeekError};
+use meridian_revlog::{DecodeError, Epoch, GroupId, LogError, Position, SeekError};
 use tokio::time::timeout;
 
 use super::{
@@ -41,7 +41,7 @@ pub(crate) enum SubscriptionError {
     #[error("the log was reset")]
     Reset,
     #[error(transparent)]
-    Corrupt(#[from] BatchError),
+    Corrupt(#[from] DecodeError),
 }
 
 /// Serves a subscription until either side ends it. Only keys in `scope` are sent.

@@ -1,7 +1,7 @@
 //! Removes from the log the keys that a subscriber's certificate does not allow.
 
 use meridian_keyspace::{KeyScope, Record, Revision};
-use meridian_revlog::{Batch, BatchError, Decoder, Encoder, Epoch};
+use meridian_revlog::{Batch, DecodeError, Decoder, Encoder, Epoch};
 
 use crate::relay::new_encoder;
 
@@ -33,7 +33,7 @@ impl Redactor {
     }
 
     /// Returns the filtered batch, or `None` if the subscriber already has all its revisions.
-    pub(super) fn redact(&mut self, batch: &Batch) -> Result<Option<Batch>, BatchError> {
+    pub(super) fn redact(&mut self, batch: &Batch) -> Result<Option<Batch>, DecodeError> {
         let mut commits = self.decoder.decode(batch)?;
         commits.retain(|commit| commit.revision >= self.next);
         if commits.is_empty() {

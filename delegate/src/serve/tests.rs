@@ -121,7 +121,7 @@ impl Fixture {
         Ok(Subscriber {
             recv,
             _send: send,
-            frames: FrameReader::new(),
+            frames: FrameReader::default(),
             decoder: Decoder::new(),
             next: from,
         })
@@ -420,7 +420,7 @@ async fn resumed_snapshot_has_the_remaining_keys_of_its_revision() {
     let request = SnapshotRequest { resume, ..SnapshotRequest::default() };
     let (reply, mut recv) = fixture.pair.link.request(StreamKind::Snapshot, &request, TIMEOUT).await.unwrap();
     assert_eq!(SnapshotReply::into_result(reply).unwrap().keys_total, 10);
-    let mut frames = ChunkReader::new();
+    let mut frames = ChunkReader::default();
     while let Some(chunk) = recv.chunk().await.unwrap() {
         frames.push(chunk);
     }

@@ -331,7 +331,7 @@ async fn stalled_subscriber_does_not_block_others() {
         world.assert_converges(&node.replica).await;
     }
     let to = world.revision().await;
-    let (mut frames, mut decoder, mut expected) = (FrameReader::new(), Decoder::new(), from);
+    let (mut frames, mut decoder, mut expected) = (FrameReader::default(), Decoder::new(), from);
     let reading = async {
         while expected <= to {
             frames.push(recv.chunk().await.unwrap().unwrap());

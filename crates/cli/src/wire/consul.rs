@@ -1,7 +1,4 @@
-//! The Consul door of a gateway: its ports, its plan, its parts.
-//!
-//! Invariant: the index is derived from the replica from the engine's start on, so the door never
-//! answers from less than the replica has.
+//! Builds the Consul frontend from its configuration.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -28,10 +25,10 @@ use tokio::net::TcpListener;
 
 use super::{to_usize, listener, named};
 
-/// How long another DNS server may take to answer for a name of another domain: Consul's default.
+/// Consul's default timeout for a DNS recursor.
 const RECURSOR_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Its ports, open.
+/// The frontend's bound listeners.
 pub(crate) struct ConsulPorts {
     http: TcpListener,
     tls: Option<Arc<ReloadableServer>>,
@@ -40,7 +37,7 @@ pub(crate) struct ConsulPorts {
 }
 
 impl ConsulPorts {
-    /// Opens them; `keys` name what asked for them.
+    /// Binds the ports. `keys` are the settings to name in errors.
     pub(crate) fn open(
         http: SocketAddr,
         dns: Option<SocketAddr>,
@@ -71,7 +68,6 @@ impl ConsulPorts {
     }
 }
 
-/// What the door is made from.
 pub(crate) struct ConsulPlan {
     ports: ConsulPorts,
     settings: Settings,
@@ -81,7 +77,7 @@ pub(crate) struct ConsulPlan {
 }
 
 impl ConsulPlan {
-    /// As configured; none if its port is closed again.
+    /// Returns `None` if the listener has no local address.
     pub(crate) fn of(consul: &Consul, node: &str, ports: ConsulPorts) -> Option<Self> {
         let Consul {
             http: _,
@@ -196,7 +192,7 @@ impl ConsulPlan {
             kv_prefix,
             discovery_max_stale: Duration::from_secs(10),
             tokens: Vec::new(),
-            // Who has it listen elsewhere has asked for that.
+            // The user has explicitly chosen a public address.
             allow_open: !http.ip().is_loopback(),
             agent: None,
             address: None,
@@ -213,19 +209,17 @@ impl ConsulPlan {
         Self::of(&consul, &format!("meridian-{region}"), ports)
     }
 
-    /// The index that the engine is to keep.
+    /// Creates the catalog index. The engine must maintain it from its start.
     pub(crate) fn catalog(&self) -> Arc<Catalog> {
         Catalog::new(&self.settings.kv_prefix)
     }
 }
 
-/// The open door.
 pub(crate) struct ConsulFrontend {
     pub(crate) http: FrontendHandle,
     pub(crate) dns: Option<SocketAddr>,
 }
 
-/// What the engine derives for a door.
 pub(crate) fn derived(catalog: Option<&Arc<Catalog>>) -> Vec<Arc<dyn Derived>> {
     catalog
         .map(|catalog| Arc::clone(catalog) as Arc<dyn Derived>)
@@ -234,7 +228,7 @@ pub(crate) fn derived(catalog: Option<&Arc<Catalog>>) -> Vec<Arc<dyn Derived>> {
 }
 
 impl ConsulFrontend {
-    /// Opens it before an engine that keeps `catalog`.
+    /// Starts the frontend. `engine` must maintain `catalog`.
     pub(crate) fn open(
         plan: ConsulPlan,
         catalog: Arc<Catalog>,
@@ -251,7 +245,7 @@ impl ConsulFrontend {
             zone,
         } = plan;
         let weak_engine = Arc::downgrade(engine);
-        // As it is in keys.
+        // Keys contain the region in lowercase.
         let region = engine.region().to_lowercase();
         let regions = Regions::new(regions_config(&query), &region, move || {
             weak_engine.upgrade().and_then(|engine| engine.staleness())

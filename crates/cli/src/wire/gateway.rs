@@ -1,7 +1,4 @@
-//! One gateway: an engine and its door, started and stopped together.
-//!
-//! Invariant: the door closes before the engine stops, so every accepted call still has an engine
-//! to answer it. It does not know what its home is.
+//! Starts and stops an engine with its frontends, and reports their status.
 
 use std::{
     net::SocketAddr,
@@ -39,38 +36,33 @@ use super::{
     report::{ConsulReport, NodeStatus, all_ended, with_link_advice},
 };
 
-/// How often the demo catalog is tried, and the pause between: a replica is complete by then.
+/// Enough retries for the replica to load.
 const DEMO_ATTEMPTS: u32 = 60;
 const DEMO_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// What a gateway is made from.
 pub(crate) struct GatewayPlan {
     pub(crate) engine: EngineConfig,
     pub(crate) limits: ClientLimits,
-    /// None for a hub that has no door: its replica serves joiners alone.
+    /// `None` on a node that serves no clients.
     pub(crate) etcd: Option<EtcdPlan>,
-    /// Its Consul door, if it has one.
     pub(crate) consul: Option<ConsulPlan>,
-    /// The mirror beside it, if there is one.
     pub(crate) mirror: Option<MirrorView>,
-    /// The site whose hub it is beside, if it is.
+    /// Present on a site.
     pub(crate) moving: Option<MoveView>,
-    /// Up to which staleness it is ready.
+    /// The maximum staleness at which the node is ready.
     pub(crate) ready_staleness: Duration,
 }
 
-/// What its door is made from.
 pub(crate) struct EtcdPlan {
     pub(crate) listener: TcpListener,
     pub(crate) tls: Option<Arc<ReloadableServer>>,
     pub(crate) browsers: BrowserPolicy,
-    /// The client URLs it tells.
+    /// The client URLs for the member list.
     pub(crate) advertise: Vec<String>,
     /// The gateways that the links report are added to its `peers`.
     pub(crate) api: ApiConfig,
 }
 
-/// A running gateway.
 pub(crate) struct Gateway {
     view: GatewayView,
     etcd: Option<FrontendHandle>,
@@ -78,7 +70,7 @@ pub(crate) struct Gateway {
     core: TaskGroup,
 }
 
-/// Looks at a gateway; outlives its stop.
+/// Reads a gateway's status, even after it has stopped.
 #[derive(Clone)]
 pub(crate) struct GatewayView {
     engine: Arc<Engine>,
@@ -93,7 +85,6 @@ pub(crate) struct GatewayView {
     stopping: Arc<AtomicBool>,
 }
 
-/// Looks at a Consul door.
 #[derive(Clone)]
 struct ConsulView {
     reader: ConsulReader,
@@ -102,7 +93,6 @@ struct ConsulView {
 }
 
 impl Gateway {
-    /// Starts the engine, at the end of `way`, and the door before it.
     pub(crate) fn start(plan: GatewayPlan, upstream: Upstream, tasks: &TaskGroup) -> Result<Self> {
         let GatewayPlan {
             limits,
@@ -169,8 +159,8 @@ impl Gateway {
         &self.view
     }
 
-    /// Turns unready, drains the door for `drain` at most, stops the engine; whether everything has
-    /// ended.
+    /// Reports not ready, drains the frontends for up to `drain`, then stops the engine. Returns whether all
+    /// tasks ended.
     pub(crate) async fn stop(self, drain: Duration) -> bool {
         let Self {
             view,
@@ -202,17 +192,16 @@ impl Gateway {
 }
 
 impl GatewayView {
-    /// Where its door listens, if it has one.
     pub(crate) fn listen(&self) -> Option<SocketAddr> {
         self.etcd.as_ref().map(|(_, listen)| *listen)
     }
 
-    /// Where Consul's HTTP and DNS are, if it has that door.
+    /// The Consul frontend's HTTP and DNS addresses.
     pub(crate) fn consul(&self) -> Option<(SocketAddr, Option<SocketAddr>)> {
         self.consul.as_ref().map(|consul| (consul.http, consul.dns))
     }
 
-    /// Registers the demo catalog at its Consul door, as soon as that can be.
+    /// Registers the demo services as soon as the replica is ready.
     pub(crate) async fn seed_demo(&self, third: u8) {
         let Some(consul) = &self.consul else { return };
         for _ in 0..DEMO_ATTEMPTS {
@@ -233,19 +222,18 @@ impl GatewayView {
         self.etcd.as_ref().map(|(etcd, _)| etcd.status())
     }
 
-    /// How its links stand, if it has any.
     pub(crate) fn link(&self) -> Option<LinkStatus> {
         let status = self.upstream.status()?;
         let lag_ms = self.engine.staleness().map(|age| age.as_millis() as u64);
         Some(LinkStatus { lag_ms, ..status })
     }
 
-    /// Why it should get no traffic; none if it should.
+    /// Returns why the node should receive no traffic.
     pub(crate) fn not_ready(&self) -> Option<String> {
         match self.stopping.load(Ordering::Relaxed) {
             true => Some("stopping".to_owned()),
             false => match (&self.etcd, &self.mirror) {
-                // Nobody is served here: the node is as ready as its standby.
+                // Without clients, readiness depends only on the standby.
                 (None, Some(mirror)) => mirror.not_ready(),
                 (Some(_), Some(_) | None) | (None, None) => {
                     let why = self.engine.not_ready(self.ready_staleness)?;
@@ -255,7 +243,6 @@ impl GatewayView {
         }
     }
 
-    /// What the admin port answers for it.
     pub(crate) fn routes(&self, metrics: Metrics) -> Routes {
         let (ready, status, health) = (self.clone(), self.clone(), self.clone());
         let (mirror, moves) = (self.mirror.clone(), self.moving.clone());
@@ -279,14 +266,14 @@ impl GatewayView {
             status: Box::new(move || status.status().to_json()),
             status_all: Box::new(move || {
                 let all = all.clone();
-                // The runtime of the links does the asking; the admin thread only waits.
+                // The links belong to the main runtime, not to the admin thread's.
                 let gathering = runtime.spawn(async move { all.gather().await });
                 Box::pin(async move { gathering.await.map_err(|error| error.to_string())? })
             }),
         }
     }
 
-    /// Every node's status, as the hub gathers it; of a node that has no links, its own.
+    /// Collects the status of all nodes, or only this one's if it has no links.
     async fn gather(&self) -> Result<String, String> {
         let nodes = match &self.upstream.links {
             Some(links) => links.status_all().await?

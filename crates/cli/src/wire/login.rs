@@ -1,6 +1,4 @@
-//! Who this node is at a cluster that has authentication enabled.
-//!
-//! Invariant: a password is read when something starts, kept in memory, and never shown.
+//! Reads a node's etcd logins, and checks that clients cannot act under them.
 
 use std::fs;
 
@@ -9,11 +7,10 @@ use meridian_conf::{Conf, Login, Roles, Scheme};
 use meridian_home::cluster::Credentials;
 use meridian_runtime::tls;
 
-/// A password is a line; more is the wrong file.
+/// A larger file is probably the wrong one.
 const PASSWORD_BYTES_MAX: u64 = 4096;
 
-/// Who the mirror of `conf`, and a command beside it, is at the home: `[mirror.home]` says, and `[home]`
-/// where it does not.
+/// The login of mirrors and commands at the home: that of `[mirror.home]`, otherwise that of `[home]`.
 pub(crate) fn home_login(conf: &Conf) -> Result<Option<Credentials>> {
     let of_mirror = conf.roles.mirror().and_then(|mirror| mirror.home.as_ref());
     let of_node = || conf.roles.home().and_then(|home| home.login.as_ref());
@@ -59,25 +56,23 @@ pub(super) fn certificate_problem(conf: &Conf) -> Option<String> {
     Some(format!("home.tls: {error}"))
 }
 
-/// The credentials of a login, if there is one.
 pub(super) fn read_login(login: Option<&Login>) -> Result<Option<Credentials>> {
     login.map(credentials).transpose()
 }
 
-/// What is wrong with the password file of the login that `table` has.
+/// Checks the password file of the configuration table `table`.
 pub(super) fn login_problem(table: &str, login: Option<&Login>) -> Option<String> {
     let error = read_login(login).err()?;
     Some(format!("{table}.password_file: {error:#}"))
 }
 
-/// Reads the password of a login.
 fn credentials(login: &Login) -> Result<Credentials> {
     let Login {
         user,
         password_file,
     } = login;
     let shown = password_file.display();
-    let bytes = fs::metadata(password_file).with_context(|| format!("look at {shown}"))?;
+    let bytes = fs::metadata(password_file).with_context(|| format!("read {shown}"))?;
     if bytes.len() > PASSWORD_BYTES_MAX {
         bail!("{shown} is longer than a password; give a file that holds nothing else");
     }

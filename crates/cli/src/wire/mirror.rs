@@ -1,6 +1,4 @@
-//! The mirror of a node: started from its configuration, seen from outside, verified on request.
-//!
-//! Invariant: a view outlives the mirror's stop and waits for nothing.
+//! Starts a node's mirror and serves its admin routes.
 
 mod config;
 mod verification;
@@ -25,16 +23,15 @@ use super::{MirrorEnds, Upstream};
 pub(crate) use config::of as mirror_config;
 pub(crate) use verification::{VerifyRequest, Verification};
 
-/// What a mirror is made from.
 pub(crate) struct MirrorPlan {
     pub(crate) config: MirrorConfig,
     pub(crate) ends: MirrorEnds,
     pub(crate) verification: Verification,
-    /// Where the last drill is kept.
+    /// The file with the result of the last drill.
     pub(crate) drill_record: Option<PathBuf>,
 }
 
-/// Looks at a mirror. Cloning shares it.
+/// A shared handle to a mirror. Its methods do not block, and work after the mirror has stopped.
 #[derive(Clone)]
 pub(crate) struct MirrorView {
     mirror: Arc<Mirror>,
@@ -44,7 +41,6 @@ pub(crate) struct MirrorView {
 }
 
 impl MirrorPlan {
-    /// The plan for a configuration, over `way`; `home` where this node goes to it straight, and who it is there.
     pub(crate) fn new(
         mirror: &MirrorConf,
         (home, home_login): (Option<&ClusterConf>, Option<Credentials>),
@@ -66,11 +62,11 @@ impl MirrorPlan {
     }
 }
 
-/// Sets the metrics of the last drill to what is kept of it.
+/// Updates the drill metrics from the result file.
 pub(super) fn publish_drill(path: &Path) {
     match Record::load(path) {
         Ok(record) => drill::publish(record.as_ref()),
-        Err(error) => tracing::warn!(%error, "the last drill is not shown"),
+        Err(error) => tracing::warn!(%error, "cannot read the last drill's result"),
     }
 }
 
@@ -92,7 +88,6 @@ impl MirrorView {
         }
     }
 
-    /// What it does, and how far it is.
     pub(crate) fn status(&self) -> MirrorStatus {
         self.mirror.status()
     }
@@ -102,7 +97,7 @@ impl MirrorView {
         Revision::new(self.status().mirrored_revision)
     }
 
-    /// Why the standby could not take over now; none if it could.
+    /// Returns why the standby cannot take over now.
     pub(crate) fn not_ready(&self) -> Option<String> {
         let MirrorStatus {
             name,
@@ -126,7 +121,6 @@ impl MirrorView {
         Some(format!("mirror {name} {what}{reason}"))
     }
 
-    /// Sets its metrics to what is so now.
     pub(crate) fn publish_metrics(&self) {
         metrics::publish(&self.status());
         if let Some(path) = &self.drill_record {
@@ -134,7 +128,6 @@ impl MirrorView {
         }
     }
 
-    /// What the admin port answers for it.
     pub(crate) fn routes(&self) -> MirrorRoutes {
         let (view, verifier) = (self.clone(), self.clone());
         let runtime = tokio::runtime::Handle::current();
@@ -145,7 +138,7 @@ impl MirrorView {
             }),
             verify: Box::new(move |query| {
                 let options: VerifyRequest = query.parse()?;
-                // The admin port's own runtime only carries the lines.
+                // Spawn on the main runtime, not on the admin thread's.
                 let _entered = runtime.enter();
                 let status = verifier.mirror.tracker();
                 Ok(verifier.verification.start(options, status, &verifier.tasks))

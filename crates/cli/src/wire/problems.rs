@@ -10,7 +10,6 @@ use meridian_revlog::topology::Phase;
 
 use crate::mirror::status::page::describe_state;
 
-/// The gauge that counts them.
 pub(super) const PROBLEMS_METRIC: &str = "meridian_problems";
 
 /// Problems of the home, as seen from this node.
@@ -43,7 +42,6 @@ pub(super) fn member_problems(role: &str, cluster: &HomeStatus) -> Vec<String> {
         .collect()
 }
 
-/// Problems of a mirror.
 pub(super) fn mirror_problems(mirror: &MirrorStatus) -> Vec<String> {
     let mut problems = Vec::new();
     if mirror.state != State::Following {

@@ -1,4 +1,7 @@
-//! What a node tells of itself: `/status.json`, and how its rooms stopped.
+//! The status document of a node, and the problems that it lists.
+//!
+//! Readiness only says whether the node can serve clients. A ready node may still have lost its home or its
+//! standby, which appears as a problem.
 
 use std::net::SocketAddr;
 
@@ -22,33 +25,28 @@ pub(super) struct NodeStatus {
     pub(super) not_ready: Option<String>,
     /// What needs an operator's attention, whether or not the node is ready.
     pub(super) problems: Vec<String>,
-    /// Where the etcd door listens, if there is one.
+    /// The etcd frontend's address.
     pub(super) listen: Option<SocketAddr>,
-    /// Client connections open.
+    /// Open connections of etcd clients.
     pub(super) connections: u64,
-    /// Node, region, epoch, revision, staleness, home, watchers.
     #[serde(flatten)]
     pub(super) engine: EngineStatus,
-    /// The etcd door's counters.
+    /// The etcd frontend's counters.
     pub(super) door: Option<FrontendStatus>,
-    /// The Consul door, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) consul: Option<ConsulReport>,
     /// Topology records that this node has ignored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) rejected_topology_records: Option<RejectedRecords>,
-    /// What goes over links, if there are any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) link: Option<LinkStatus>,
-    /// The mirror, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) mirror: Option<MirrorStatus>,
-    /// Whether its cluster could be the home, if this is a site: the home's hub reads it here.
+    /// Whether this site's cluster could become the home. The home's hub reads this before a switchover.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) fitness: Option<Fitness>,
 }
 
-/// What a node tells of its Consul door.
 #[derive(Debug, Serialize)]
 pub(super) struct ConsulReport {
     pub(super) http: SocketAddr,
@@ -63,7 +61,7 @@ impl NodeStatus {
     }
 }
 
-/// Why a node is not ready, with what is to be done about it where its links have a part in it.
+/// Adds advice to the reason for not being ready, if no hub is reachable.
 pub(super) fn with_link_advice(why: String, link: Option<&LinkStatus>) -> String {
     match link {
         Some(LinkStatus {
@@ -77,21 +75,18 @@ pub(super) fn with_link_advice(why: String, link: Option<&LinkStatus>) -> String
     }
 }
 
-/// Logs what a stop had to abort at its deadline, which is a stop in order still; whether everything
-/// has ended.
+/// Logs the tasks that were aborted or are stuck. Returns whether all have ended.
 pub(crate) fn all_ended(what: &str, report: &StopReport) -> bool {
     let StopReport { aborted, stuck } = report;
     if !aborted.is_empty() {
-        tracing::warn!(what, count = aborted.len(), tasks = ?first(aborted), "aborted at the deadline");
+        tracing::warn!(component = what, count = aborted.len(), tasks = first(aborted), "tasks aborted at the deadline");
     }
     if !stuck.is_empty() {
-        tracing::error!(what, count = stuck.len(), tasks = ?first(stuck), "tasks did not stop");
+        tracing::error!(component = what, count = stuck.len(), tasks = first(stuck), "tasks did not stop");
     }
     stuck.is_empty()
 }
 
-/// Enough names to see what they are.
-fn first(names: &[String]) -> &[String] {
-    const SHOWN: usize = 8;
-    &names[..names.len().min(SHOWN)]
+fn first(names: &[String]) -> String {
+    names[..names.len().min(8)].join(",")
 }

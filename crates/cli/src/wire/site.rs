@@ -1,8 +1,7 @@
-//! A site: hub and node of one process, its cluster, and the driver that moves the home.
+//! Connects a site's hub, node and driver.
 //!
-//! Owns what makes one of the two of them: records that one hears the other is told, answers carry one
-//! cluster id, the log comes from wherever the home is. Invariant: the hub stands as the driver has said
-//! last. It decides nothing about moves.
+//! The hub serves other nodes while the site is the home, and the node follows another site otherwise. The
+//! driver in `meridian_mirror::site` decides which applies.
 
 mod feed;
 mod moves;
@@ -98,7 +97,7 @@ impl Site {
         Ok(site)
     }
 
-    /// Begins to move the home, under `tasks`.
+    /// Starts the driver, which runs the mirror and performs moves.
     pub(super) fn start_driver(self: &Arc<Self>, conf: &Conf, tasks: &TaskGroup) -> Result<SiteHandle> {
         let (home, moving) = (conf.roles.home(), conf.roles.moving());
         let (Some(home), Some(moving)) = (home, moving) else {
@@ -123,12 +122,13 @@ impl Site {
         *self.location.borrow() == HomeLocation::Here
     }
 
-    /// What one of the two hears, the other is told.
+    /// Passes topology records between the hub and the node.
     async fn share_records(&self) {
         let (mut hub, mut node) = (self.hub.topologies(), self.node.topologies());
         let mut answered = self.node.confirmed_regions();
         loop {
-            // Read first, and told last: what they have said is heard before they count.
+            // Read first and published last, so that a region's record is known before it counts as
+            // responding.
             let regions = answered.borrow_and_update().clone();
             let heard = [&mut hub, &mut node].map(|of| of.borrow_and_update().clone());
             for record in heard.iter().flatten() {
@@ -202,7 +202,7 @@ pub(crate) fn site_config(conf: &Conf, moving: &Move, trust: Trust) -> SiteConfi
     }
 }
 
-/// Where the last drill of a site is kept.
+/// The file with the result of the site's last drill.
 pub(crate) fn drill_record(moving: &Move) -> PathBuf {
     moving.state_dir.join("drill.json")
 }
@@ -223,7 +223,7 @@ fn hubs_of(moving: &Move) -> std::collections::BTreeMap<String, Vec<String>> {
     .collect()
 }
 
-/// What a site's node says in its status of the cluster beside it; the rest of that is for others.
+/// The part of another site's status document that a switchover needs.
 #[derive(Deserialize)]
 struct SiteReport {
     fitness: Option<Fitness>,

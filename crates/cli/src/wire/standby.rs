@@ -1,7 +1,4 @@
-//! The ends of a mirror, from a configuration: where its log comes from and what it writes to.
-//!
-//! Invariant: what can be wrong with rules, certificates and password files is found before anything
-//! is connected. It decides nothing that the mirror decides.
+//! Connects the source and the standby of a mirror.
 
 use std::sync::Arc;
 
@@ -24,7 +21,7 @@ use meridian_runtime::TaskGroup;
 
 use super::{Upstream, login, remote_config, remote_tls};
 
-/// A lane is one connection: what is sent on it arrives in order.
+/// Requests to a member arrive in order only on a single connection.
 const LANE_CONNECTIONS: usize = 1;
 
 /// Both ends of a mirror. Cloning shares their connections.
@@ -35,7 +32,6 @@ pub(crate) struct MirrorEnds {
 }
 
 impl MirrorEnds {
-    /// Connects a mirror whose log and home come over `way`, as this user at the home.
     pub(crate) fn open(
         mirror: &MirrorConf,
         (upstream, home_login): (&Upstream, Option<Credentials>),
@@ -48,7 +44,6 @@ impl MirrorEnds {
     }
 }
 
-/// The log and the home, as `way` leads to them.
 pub(crate) fn source(upstream: &Upstream, home_login: Option<Credentials>) -> Source {
     Source {
         log: upstream.log.clone(),
@@ -57,7 +52,7 @@ pub(crate) fn source(upstream: &Upstream, home_login: Option<Credentials>) -> So
     }
 }
 
-/// A standby that is this one home; its calls are in order by themselves.
+/// Uses an in-process home as the standby.
 pub(crate) fn standby_of(home: Arc<dyn Home>) -> Standby {
     let cluster = Cluster::new(home, None);
     Standby {
@@ -66,20 +61,18 @@ pub(crate) fn standby_of(home: Arc<dyn Home>) -> Standby {
     }
 }
 
-/// The standby: all members together, and each by itself.
 pub(crate) fn standby(conf: &StandbyConf, tasks: &TaskGroup) -> Result<Standby> {
     of_cluster(&conf.cluster, tasks)
 }
 
-/// The own cluster of a site, which is a standby while another site is home; none where `conf` is of no
-/// site.
+/// Connects to the site's own cluster. Returns `None` if `conf` is not a site's.
 pub(crate) fn of_site(conf: &Conf, tasks: &TaskGroup) -> Result<Option<Standby>> {
     let own = conf.roles.home().filter(|_| conf.roles.moving().is_some());
     own.map(|own| of_cluster(own, tasks).context("use [home]"))
         .transpose()
 }
 
-/// The same of any cluster.
+/// Connects to the cluster as a whole, and to each member separately.
 pub(super) fn of_cluster(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Standby> {
     let connect = |config: RemoteConfig| -> Result<Cluster> {
         let credentials = config.credentials.clone();
@@ -109,7 +102,7 @@ pub(super) fn of_cluster(cluster: &ClusterConf, tasks: &TaskGroup) -> Result<Sta
     })
 }
 
-/// What is wrong with the files and rules of a mirror, beyond what the configuration can tell.
+/// Checks a mirror's rules and password files.
 pub(super) fn problems(mirror: &MirrorConf) -> Vec<String> {
     let rules = match &mirror.mode {
         MirrorMode::Parity => None,
@@ -123,7 +116,6 @@ pub(super) fn problems(mirror: &MirrorConf) -> Vec<String> {
     rules.into_iter().chain(standby).chain(home).collect()
 }
 
-/// The rules of a logical mirror.
 pub(super) fn rules(rules: &[MirrorRule], exclude: &[String]) -> Result<Rules> {
     let bytes = |text: &String| text.clone().into_bytes();
     let rule = |rule: &MirrorRule| {
@@ -137,7 +129,7 @@ pub(super) fn rules(rules: &[MirrorRule], exclude: &[String]) -> Result<Rules> {
     Ok(Rules::new(rules, exclude.iter().map(bytes).collect())?)
 }
 
-/// What of the standby is a logical mirror's; none of a mirror at parity, whose all of it is.
+/// The key ranges that a logical mirror owns. `None` for a parity mirror, which owns all keys.
 pub(crate) fn part(mirror: &MirrorConf) -> Result<Option<LogicalScope>> {
     match &mirror.mode {
         MirrorMode::Parity => Ok(None),

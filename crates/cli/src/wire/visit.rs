@@ -1,7 +1,5 @@
-//! The home for a command that works beside a node: its calls and its database.
-//!
-//! Invariant: nothing of a node starts: no replica, no log, no port that listens; the node of this
-//! configuration may run meanwhile.
+//! Connects a command to the home. It opens no listener, so the node with the same configuration can keep
+//! running.
 
 use std::sync::Arc;
 
@@ -20,16 +18,14 @@ use meridian_runtime::TaskGroup;
 
 use super::{login, remote_config, site::hubs_elsewhere, way::link_config};
 
-/// The home, as a visitor has it.
 pub(crate) struct HomeClient {
-    /// For calls.
     pub(crate) home: Cluster,
-    /// Its database.
+    /// Downloads the home's database.
     pub(crate) snapshots: Box<dyn SnapshotSource>,
 }
 
 impl HomeClient {
-    /// Goes the way that a node of `conf` goes: straight, or to its hubs.
+    /// Connects like the node of `conf`: directly or through its hubs.
     pub(crate) fn open(conf: &Conf, tasks: &TaskGroup) -> Result<Self> {
         let home_login = login::home_login(conf)?;
         let me = NodeName {
@@ -37,7 +33,7 @@ impl HomeClient {
             name: conf.node.name.clone(),
         };
         match &conf.roles {
-            // Its own cluster is the home at times; whoever asks wants what the others have.
+            // Commands on a site need the other sites' data, not that of the local cluster.
             Roles::Hub {
                 link,
                 moving: Some(moving),
@@ -80,7 +76,7 @@ impl HomeClient {
     }
 }
 
-/// A hub keeps it, so that its rest can be asked for.
+/// Downloads through a hub, which keeps the file so that a download can resume.
 struct HubSnapshots(Arc<PeerClient>, Cluster);
 
 #[async_trait]

@@ -1,34 +1,26 @@
-//! Who may do what on a cluster: users, roles and permissions, as far as they can be read.
-//!
-//! Passwords cannot be read. Invariant: an inventory is complete or it is an error; it is read call
-//! by call, so a change made meanwhile may be half in it. It changes nothing.
+//! Users, roles and token checks. With authentication enabled, managing users and roles needs the role
+//! `root`.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-};
+use std::{collections::{BTreeMap, BTreeSet}, fmt, time::{Duration, Instant}};
 
 use futures_util::future::try_join_all;
-use meridian_etcd_api::{
-    EtcdError, Method,
-    authpb::{self, permission::Type},
-    etcdserverpb::{
-        AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleListRequest, AuthRoleListResponse,
-        AuthUserGetRequest, AuthUserGetResponse, AuthUserListRequest, AuthUserListResponse,
-    },
-};
-use tonic::Code;
+use meridian_etcd_api::{EtcdError, Method, authpb::{permission::Type, self}, etcdserverpb::{AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse, AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthUserGetRequest, AuthUserGetResponse, AuthUserListRequest, AuthUserListResponse, RangeRequest, RequestOp, TxnRequest, TxnResponse, request_op::Request}};
+use prost::Message;
+use tonic::{Code, metadata::AsciiMetadataValue};
 
-use super::Cluster;
-use crate::{CallError, Outcome};
+use crate::{Call, CallError, Home, Outcome, Reply, ResponseHeader};
+use super::{Cluster, ReadRange, decode};
 
 /// Users or roles that are read concurrently.
 const CONCURRENT_CALLS: usize = 64;
 
+/// etcd holds a call whose token names a future raft index until the call's deadline.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Users and roles of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuthInventory {
-    /// Whether callers must be a user.
+    /// Whether authentication is enabled.
     pub enabled: bool,
     /// Each user's roles.
     pub users: BTreeMap<String, BTreeSet<String>>,
@@ -47,14 +39,14 @@ pub enum Access {
     ReadWrite,
 }
 
-/// One permission of a role. `range_end` as in etcd's requests: empty for the one key.
+/// One permission of a role.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Permission {
     /// What it allows.
     pub access: Access,
     /// The first key.
     pub key: Vec<u8>,
-    /// Where the keys end.
+    /// The exclusive end; empty for a single key, one zero byte for no end.
     pub range_end: Vec<u8>,
 }
 
@@ -75,12 +67,7 @@ impl fmt::Display for Permission {
 }
 
 impl Cluster {
-    /// Every user with its roles, every role with its permissions. A home that keeps no users (the
-    /// embedded one) has none.
-    ///
-    /// # Errors
-    /// Where authentication is enabled only a user with the role `root` may read this; else a fault
-    /// on the way.
+    /// Lists all users and roles. This takes many calls, so a concurrent change may be included in part.
     pub async fn auth_inventory(&self) -> Result<AuthInventory, CallError> {
         let enabled = self.home().auth_enabled().await?;
         let listed = self
@@ -103,7 +90,7 @@ impl Cluster {
         let request = AuthRoleListRequest {};
         let roles: AuthRoleListResponse = self.call(Method::AuthRoleList, &request).await?;
         for names in roles.roles.chunks(CONCURRENT_CALLS) {
-            let calls: Vec<_> = names.iter().map(|n| self.role_permissions(n)).collect();
+            let calls: Vec<_> = names.iter().map(|name| self.role(name)).collect();
             for (name, permissions) in names.iter().zip(try_join_all(calls).await?) {
                 inventory.roles.extend(Some(name.clone()).zip(permissions));
             }
@@ -111,7 +98,7 @@ impl Cluster {
         Ok(inventory)
     }
 
-    /// None when it was removed after it was listed.
+    /// Returns `None` if the user was deleted after it was listed.
     async fn user_roles(&self, name: &str) -> Result<Option<BTreeSet<String>>, CallError> {
         let request = AuthUserGetRequest { name: name.into() };
         let response = self.call(Method::AuthUserGet, &request).await;
@@ -119,7 +106,8 @@ impl Cluster {
         Ok(user.map(|user| user.roles.into_iter().collect()))
     }
 
-    pub(super) async fn role_permissions(
+    /// Returns a role's permissions, or `None` if it does not exist. Linearizable.
+    pub async fn role(
         &self,
         role: &str,
     ) -> Result<Option<BTreeSet<Permission>>, CallError> {
@@ -152,7 +140,138 @@ pub(super) fn ignore_error<T>(
     ignored: EtcdError,
 ) -> Result<Option<T>, CallError> {
     match response {
-        Err(error) if error.outcome == Outcome::Rejected && error.message == ignored.message() => Ok(None),
+        Err(error) if error.is(ignored) => Ok(None),
         response => response.map(Some),
+    }
+}
+
+impl Permission {
+    /// Reads and writes of every key.
+    pub fn all_keys() -> Self {
+        Self {
+            access: Access::ReadWrite,
+            key: vec![0],
+            range_end: vec![0],
+        }
+    }
+}
+
+impl Cluster {
+    /// Creates a role without permissions, unless it exists.
+    pub async fn role_add(&self, name: &str) -> Result<(), CallError> {
+        let request = AuthRoleAddRequest { name: name.into() };
+        let response = self.call(Method::AuthRoleAdd, &request).await;
+        let _: Option<AuthRoleAddResponse> = ignore_error(response, EtcdError::ROLE_EXISTS)?;
+        Ok(())
+    }
+
+    /// Grants a permission to a role.
+    pub async fn role_grant(&self, name: &str, permission: &Permission) -> Result<(), CallError> {
+        let perm_type = match permission.access {
+            Access::Read => Type::Read,
+            Access::Write => Type::Write,
+            Access::ReadWrite => Type::Readwrite,
+        };
+        let request = AuthRoleGrantPermissionRequest {
+            name: name.into(),
+            perm: Some(authpb::Permission {
+                perm_type: perm_type.into(),
+                key: permission.key.clone().into(),
+                range_end: permission.range_end.clone().into(),
+            }),
+        };
+        let _: AuthRoleGrantPermissionResponse =
+            self.call(Method::AuthRoleGrantPermission, &request).await?;
+        Ok(())
+    }
+
+    /// Revokes a permission, if the role has it. etcd checks permissions when it applies a write, so no write
+    /// that depends on this one succeeds after the call returns.
+    pub async fn role_revoke(&self, name: &str, permission: &Permission) -> Result<(), CallError> {
+        let request = AuthRoleRevokePermissionRequest {
+            role: name.into(),
+            key: permission.key.clone().into(),
+            range_end: permission.range_end.clone().into(),
+        };
+        let response = self.call(Method::AuthRoleRevokePermission, &request).await;
+        let _: Option<AuthRoleRevokePermissionResponse> =
+            ignore_error(response, EtcdError::PERMISSION_NOT_GRANTED)?;
+        Ok(())
+    }
+}
+
+/// Checks a client's token against etcd. The calls carry no other credential.
+#[derive(Clone, Copy)]
+pub struct TokenCheck<'a> {
+    /// The cluster.
+    pub home: &'a dyn Home,
+    /// The token, as the client sent it.
+    pub token: &'a [u8],
+}
+
+impl TokenCheck<'_> {
+    /// Succeeds if etcd accepts the token. This also resets the idle timer of a simple token.
+    pub async fn validate(self) -> Result<(), CallError> {
+        // The empty transaction needs no permission, but a member that lags may answer it. The read
+        // is linearizable, and etcd checks the token before the permission.
+        let lowest_key = [ReadRange {
+            key: vec![0],
+            range_end: Vec::new(),
+        }];
+        let (empty, read) = tokio::join!(self.read_index(&[]), self.read_index(&lowest_key));
+        empty?;
+        is_permitted(read).map(drop)
+    }
+
+    /// Returns the cluster's revision if the token may read all of `ranges`. The call is
+    /// linearizable unless `ranges` is empty. It reads no keys: etcd checks the permissions for both
+    /// branches of a transaction, and runs only the empty one.
+    pub async fn read_index(self, ranges: &[ReadRange]) -> Result<ResponseHeader, CallError> {
+        let read = |range: &ReadRange| RequestOp {
+            request: Some(Request::RequestRange(RangeRequest {
+                key: range.key.clone().into(),
+                range_end: range.range_end.clone().into(),
+                ..Default::default()
+            })),
+        };
+        let request = TxnRequest {
+            failure: ranges.iter().map(read).collect(),
+            ..Default::default()
+        };
+        let response: TxnResponse = decode(self.call(Method::KvTxn, request).await?.message)?;
+        Ok(ResponseHeader::from_etcd(response.header))
+    }
+
+    /// Whether the token belongs to the user `name`, or to any user with the role `root`.
+    pub async fn is_user_or_root(self, name: &str) -> Result<bool, CallError> {
+        let request = AuthUserGetRequest { name: name.into() };
+        is_permitted(self.call(Method::AuthUserGet, request).await)
+    }
+
+    /// Whether the token's user has `role` or the role `root`. False while authentication is off.
+    pub async fn has_role_or_root(self, role: &str) -> Result<bool, CallError> {
+        let request = AuthRoleGetRequest { role: role.into() };
+        let permitted = match self.call(Method::AuthRoleGet, request).await {
+            Err(error) if error.is(EtcdError::ROLE_NOT_FOUND) => true,
+            outcome => is_permitted(outcome)?,
+        };
+        Ok(permitted && self.home.auth_enabled().await?)
+    }
+
+    async fn call(self, method: Method, request: impl Message) -> Result<Reply, CallError> {
+        let token = AsciiMetadataValue::try_from(self.token)
+            .map_err(|_| EtcdError::INVALID_AUTH_TOKEN)?;
+        let mut call = Call::new(method, request.encode_to_vec().into());
+        call.metadata.insert("token", token);
+        call.deadline = Some(Instant::now() + TIMEOUT);
+        self.home.unary(call).await
+    }
+}
+
+fn is_permitted<T>(outcome: Result<T, CallError>) -> Result<bool, CallError> {
+    match outcome {
+        Ok(_) => Ok(true),
+        Err(error) if error.code == Code::PermissionDenied => Ok(false),
+        Err(error) => Err(error),
     }
 }

@@ -1,48 +1,36 @@
-//! Leases of a cluster: granting, asking, renewing, revoking, and moving keys from one lease to
-//! another without touching their values.
-//!
-//! Invariant: a lease that is not there is an answer where one may expect it (asking, renewing,
-//! revoking), and an error where not (attaching). It keeps nothing alive by itself.
+//! Lease calls, and moving keys between leases.
 
-mod moved;
-
+use bytes::Bytes;
 use futures_util::StreamExt;
-use meridian_etcd_api::{
-    EtcdError, Method,
-    etcdserverpb::{
-        LeaseGrantRequest, LeaseGrantResponse, LeaseLeasesRequest, LeaseLeasesResponse,
-        LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
-    },
-};
-use meridian_keyspace::LeaseId;
+use meridian_etcd_api::{EtcdError, Method, etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse, LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse, compare::TargetUnion, request_op::Request, response_op}};
+use meridian_keyspace::{LeaseId, Revision};
 use tonic::Code;
 
-use super::{Cluster, parse_header};
-use crate::{
-    CallError, ResponseHeader, Outcome, StreamCall,
-    keepalive::{self, Renewal},
-};
+use crate::{CallError, Outcome, ResponseHeader, StreamCall, keepalive::{Renewal, self}};
+use super::{Cluster, write::{delete_op, equals, inner, modified_at, operation, put_op}};
 
-pub use moved::{KeyCondition, LeaseChange, LeaseMove, MOVE_KEYS_MAX, LeaseMoveResult, MoveMarker};
+/// Each key has its own nested transaction. The marker, 63 groups, 63 keys and one put add up to etcd's
+/// default `--max-txn-ops` of 128.
+const MOVE_GROUP_KEYS: usize = 63;
 
-/// A lease as its cluster tells it.
+/// Maximum number of keys in a [`LeaseMove`].
+pub const MOVE_KEYS_MAX: usize = MOVE_GROUP_KEYS * MOVE_GROUP_KEYS;
+
+/// The state of a lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseState {
-    /// Who answered, and the revision it was at.
+    /// The response header.
     pub header: ResponseHeader,
-    /// Seconds it was granted for.
+    /// The granted TTL in seconds.
     pub granted_ttl: i64,
-    /// Seconds it has left.
+    /// The remaining TTL in seconds.
     pub remaining_ttl: i64,
-    /// Its keys, if they were asked for.
+    /// The attached keys, if requested.
     pub keys: Vec<Vec<u8>>,
 }
 
 impl Cluster {
-    /// Grants a lease of this id; the TTL it got, which is not less than the cluster's least.
-    ///
-    /// # Errors
-    /// [`is_lease_present`] when the id is in use; else a fault on the way.
+    /// Grants a lease and returns its TTL, which etcd may have raised to its minimum.
     pub async fn lease_grant(&self, id: LeaseId, ttl_seconds: i64) -> Result<i64, CallError> {
         let request = LeaseGrantRequest {
             ttl: ttl_seconds,
@@ -55,11 +43,7 @@ impl Cluster {
         Err(CallError::new(Code::Unknown, granted.error, Outcome::Rejected))
     }
 
-    /// A lease as its leader knows it, with its keys where they are wanted; none when there is no
-    /// such lease.
-    ///
-    /// # Errors
-    /// A fault on the way.
+    /// Returns the leader's view of a lease, or `None` if it does not exist.
     pub async fn lease_time_to_live(
         &self,
         id: LeaseId,
@@ -74,34 +58,27 @@ impl Cluster {
             Err(error) if is_lease_missing(&error) => return Ok(None),
             response => response?,
         };
-        // A lease that ran out but is still there answers with no time left and what it was
-        // granted; one that is not there has neither.
+        // An expired lease that is not revoked yet still reports its granted TTL.
         if response.ttl < 0 && response.granted_ttl == 0 {
             return Ok(None);
         }
         Ok(Some(LeaseState {
-            header: parse_header(response.header.as_ref()),
+            header: ResponseHeader::from_etcd(response.header),
             granted_ttl: response.granted_ttl,
             remaining_ttl: response.ttl,
             keys: response.keys.into_iter().map(Into::into).collect(),
         }))
     }
 
-    /// Every lease, as the member that is asked knows them: it may lag behind the others.
-    ///
-    /// # Errors
-    /// A fault on the way.
+    /// Lists all leases. The responding member may lag behind the leader.
     pub async fn leases(&self) -> Result<(ResponseHeader, Vec<LeaseId>), CallError> {
         let request = LeaseLeasesRequest {};
         let response: LeaseLeasesResponse = self.call(Method::LeaseLeases, &request).await?;
         let ids = response.leases.iter().map(|lease| LeaseId::new(lease.id));
-        Ok((parse_header(response.header.as_ref()), ids.collect()))
+        Ok((ResponseHeader::from_etcd(response.header), ids.collect()))
     }
 
-    /// Ends a lease, and deletes its keys with it; whether it was there.
-    ///
-    /// # Errors
-    /// A fault on the way.
+    /// Revokes a lease, which deletes its keys. Returns whether it existed.
     pub async fn lease_revoke(&self, id: LeaseId) -> Result<bool, CallError> {
         let request = LeaseRevokeRequest { id: id.get() };
         let done = self.call(Method::LeaseRevoke, &request).await;
@@ -111,41 +88,198 @@ impl Cluster {
         }
     }
 
-    /// Renews these leases over one stream, in this order. A lease that is not there has a TTL of
-    /// zero in its answer.
-    ///
-    /// # Errors
-    /// A fault on the way; any of them may have been renewed.
+    /// Renews leases in order over one stream. A missing lease gets a TTL of zero.
     pub async fn lease_keep_alive(&self, ids: &[LeaseId]) -> Result<Vec<Renewal>, CallError> {
         let requests: Vec<_> = ids.iter().copied().map(keepalive::request).collect();
         let call = StreamCall {
             method: Method::LeaseKeepAlive,
-            metadata: self.metadata().await?,
+            metadata: self.login_metadata().await?,
             requests: futures_util::stream::iter(requests).boxed(),
         };
-        let mut replies = match self.home().stream(call).await {
-            Ok(replies) => replies.messages,
-            Err(error) => return Err(self.check_token(error)),
+        let renew = async {
+            let mut replies = self.home().stream(call).await?.messages;
+            let mut renewals = Vec::with_capacity(ids.len());
+            while renewals.len() < ids.len() {
+                renewals.push(keepalive::renewal(&replies.next().await.ok_or_else(CallError::connection_lost)??)?);
+            }
+            Ok(renewals)
         };
-        let mut renewals = Vec::with_capacity(ids.len());
-        while renewals.len() < ids.len() {
-            let Some(reply) = replies.next().await else {
-                let message = "the cluster ended a lease stream before it had answered";
-                return Err(CallError::new(Code::Unavailable, message, Outcome::Unknown));
-            };
-            let reply = reply.map_err(|error| self.check_token(error))?;
-            renewals.push(keepalive::renewal(&reply)?);
-        }
-        Ok(renewals)
+        renew.await.inspect_err(|error| _ = self.refresh_token(error))
     }
 }
 
-/// Whether a call was refused because its lease is not there.
+/// Whether a call failed because its lease does not exist.
 pub fn is_lease_missing(error: &CallError) -> bool {
-    error.outcome == Outcome::Rejected && error.message == EtcdError::LEASE_NOT_FOUND.message()
+    error.is(EtcdError::LEASE_NOT_FOUND)
 }
 
-/// Whether a grant was refused because the id is in use.
+/// Whether a grant failed because the id is in use.
 pub fn is_lease_present(error: &CallError) -> bool {
-    error.outcome == Outcome::Rejected && error.message == EtcdError::LEASE_EXISTS.message()
+    error.is(EtcdError::LEASE_EXISTS)
+}
+
+/// A conditional write that guards a whole [`LeaseMove`] and makes it idempotent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MoveMarker {
+    /// Creates the key, which must not exist.
+    Put {
+        /// Its key.
+        key: Vec<u8>,
+        /// Its value.
+        value: Vec<u8>,
+    },
+    /// Replaces the key's value.
+    Replace {
+        /// Its key.
+        key: Vec<u8>,
+        /// Its new value.
+        value: Vec<u8>,
+        /// Its expected `mod_revision`.
+        written: Revision,
+    },
+    /// Deletes the key.
+    Remove {
+        /// Its key.
+        key: Vec<u8>,
+        /// Its expected `mod_revision`.
+        written: Revision,
+    },
+}
+
+/// The condition for moving one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyCondition {
+    /// It has this lease.
+    HasLease(LeaseId),
+    /// It has this `mod_revision`.
+    ModifiedAt(Revision),
+}
+
+/// One key's new lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeaseChange {
+    /// The key.
+    pub key: Vec<u8>,
+    /// The key is skipped unless this holds.
+    pub only_if: KeyCondition,
+    /// The lease it gets; [`LeaseId::NONE`] for none.
+    pub lease: LeaseId,
+}
+
+/// Changes the leases of up to [`MOVE_KEYS_MAX`] keys and keeps their values.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeaseMove {
+    /// The guard of the whole move.
+    pub marker: MoveMarker,
+    /// At most one change per key.
+    pub changes: Vec<LeaseChange>,
+}
+
+/// The result of a [`LeaseMove`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseMoveResult {
+    /// Has the revision of the move.
+    pub header: ResponseHeader,
+    /// The number of keys that were not skipped.
+    pub keys: usize,
+}
+
+impl Cluster {
+    /// Moves keys in one revision. Returns `None` if the marker's condition fails, so a retry is safe. Fails
+    /// without changing anything if a new lease does not exist.
+    pub async fn move_leases(&self, moved: &LeaseMove) -> Result<Option<LeaseMoveResult>, CallError> {
+        let response: TxnResponse = self.call(Method::KvTxn, &move_request(moved)).await?;
+        Ok(response.succeeded.then(|| LeaseMoveResult {
+            header: ResponseHeader::from_etcd(response.header),
+            keys: response.responses.iter().map(keys_moved).sum(),
+        }))
+    }
+}
+
+fn move_request(moved: &LeaseMove) -> TxnRequest {
+    let bytes = Bytes::copy_from_slice;
+    let put = |key, value| put_op(&bytes(key), &bytes(value), LeaseId::NONE);
+    let (guard, marker) = match &moved.marker {
+        MoveMarker::Put { key, value } => (equals(&bytes(key), TargetUnion::CreateRevision(0)), put(key, value)),
+        MoveMarker::Replace { key, value, written } => (modified_at(&bytes(key), *written), put(key, value)),
+        MoveMarker::Remove { key, written } => (modified_at(&bytes(key), *written), delete_op(&bytes(key), &Bytes::new())),
+    };
+    let groups = moved.changes.chunks(MOVE_GROUP_KEYS).map(|group| inner(group.iter().map(move_key).collect()));
+    TxnRequest { compare: vec![guard], success: std::iter::once(marker).chain(groups).collect(), failure: Vec::new() }
+}
+
+fn move_key(change: &LeaseChange) -> RequestOp {
+    let key = Bytes::copy_from_slice(&change.key);
+    let guard = match change.only_if {
+        KeyCondition::HasLease(lease) => equals(&key, TargetUnion::Lease(lease.get())),
+        KeyCondition::ModifiedAt(revision) => modified_at(&key, revision),
+    };
+    let put = PutRequest { key, lease: change.lease.get(), ignore_value: true, ..PutRequest::default() };
+    let success = vec![operation(Request::RequestPut(put))];
+    operation(Request::RequestTxn(TxnRequest { compare: vec![guard], success, failure: Vec::new() }))
+}
+
+fn keys_moved(group: &ResponseOp) -> usize {
+    let Some(response_op::Response::ResponseTxn(group)) = &group.response else {
+        return 0;
+    };
+    let moved = |key: &&ResponseOp| matches!(&key.response, Some(response_op::Response::ResponseTxn(key)) if key.succeeded);
+    group.responses.iter().filter(moved).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lease_move(keys: usize) -> LeaseMove {
+        let change = |n: usize| LeaseChange {
+            key: format!("k{n}").into(),
+            only_if: KeyCondition::HasLease(LeaseId::new(7)),
+            lease: LeaseId::NONE,
+        };
+        LeaseMove {
+            marker: MoveMarker::Put {
+                key: b"note".to_vec(),
+                value: b"v".to_vec(),
+            },
+            changes: (0..keys).map(change).collect(),
+        }
+    }
+
+    /// The largest sum of widths on a path through nested transactions.
+    fn longest(request: &TxnRequest) -> usize {
+        let below = request.success.iter().map(|op| match &op.request {
+            Some(Request::RequestTxn(nested)) => longest(nested),
+            _ => 0,
+        });
+        let own = request.success.len().max(request.compare.len());
+        own + below.max().unwrap_or(0)
+    }
+
+    #[test]
+    fn largest_lease_move_stays_within_max_txn_ops() {
+        assert_eq!(longest(&move_request(&lease_move(MOVE_KEYS_MAX))), 128);
+    }
+
+    #[test]
+    fn keys_whose_guard_failed_are_not_counted() {
+        let leaf = |succeeded| ResponseOp {
+            response: Some(response_op::Response::ResponseTxn(TxnResponse {
+                succeeded,
+                ..TxnResponse::default()
+            })),
+        };
+        let group = ResponseOp {
+            response: Some(response_op::Response::ResponseTxn(TxnResponse {
+                succeeded: true,
+                responses: vec![leaf(true), leaf(false), leaf(true)],
+                ..TxnResponse::default()
+            })),
+        };
+        assert_eq!(keys_moved(&group), 2);
+        let note = ResponseOp {
+            response: Some(response_op::Response::ResponsePut(Default::default())),
+        };
+        assert_eq!(keys_moved(&note), 0);
+    }
 }

@@ -1,29 +1,14 @@
-//! A user's login and the token it yields.
-//!
-//! Invariant: one login is under way at a time; all calls share its token. The password is kept in
-//! memory and never logged.
+//! Logs in to etcd and caches the token.
 
-use std::fmt;
+use std::{fmt, sync::atomic::{AtomicBool, Ordering}};
 
-use bytes::Bytes;
-use meridian_etcd_api::{
-    EtcdError, Method,
-    etcdserverpb::{AuthenticateRequest, AuthenticateResponse},
-};
-use prost::Message;
+use meridian_etcd_api::{EtcdError, Method, etcdserverpb as pb};
 use tokio::sync::Mutex;
-use tonic::{
-    Code,
-    metadata::{MetadataMap, MetadataValue},
-};
+use tonic::{Code, metadata::{AsciiMetadataValue, MetadataMap}};
 
-use super::decode;
-use crate::{Call, CallError, Outcome, Reply};
+use crate::{Call, CallError, Outcome, Reply, call::decode};
 
-/// The metadata key by which etcd takes a token (clientv3 sends it as `token`).
-const TOKEN: &str = "token";
-
-/// Who the calls are made as.
+/// An etcd user and its password. `Debug` omits the password.
 #[derive(Clone)]
 pub struct Credentials {
     /// The user's name.
@@ -38,93 +23,52 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// The login of one cluster.
 pub(crate) struct Login {
-    credentials: Credentials,
-    token: Mutex<Option<MetadataValue<tonic::metadata::Ascii>>>,
-    /// Set when a token was refused.
-    is_stale: std::sync::atomic::AtomicBool,
+    pub(super) credentials: Credentials,
+    /// Locked during a login, so that concurrent calls share it.
+    token: Mutex<Option<AsciiMetadataValue>>,
+    is_stale: AtomicBool,
 }
 
 impl Login {
     pub(crate) fn new(credentials: Credentials) -> Self {
-        Self {
-            credentials,
-            token: Mutex::new(None),
-            is_stale: std::sync::atomic::AtomicBool::new(false),
-        }
+        Self { credentials, token: Mutex::new(None), is_stale: AtomicBool::new(false) }
     }
 
-    /// Who logs in, and how.
-    pub(super) fn credentials(&self) -> &Credentials {
-        &self.credentials
+    /// Returns true, and makes the next call log in again, if `error` rejects the token. That happens when it
+    /// expires, when the member restarts, or when authentication is enabled after the login.
+    pub(crate) fn discard_rejected_token(&self, error: &CallError) -> bool {
+        let known = [EtcdError::INVALID_AUTH_TOKEN, EtcdError::AUTH_OLD_REVISION, EtcdError::USER_EMPTY];
+        let is_rejected = (error.outcome, error.code) == (Outcome::Rejected, Code::Unauthenticated)
+            || known.into_iter().any(|known| error.is(known));
+        self.is_stale.fetch_or(is_rejected, Ordering::Release);
+        is_rejected
     }
 
-    /// Who logs in.
-    pub(super) fn user(&self) -> &str {
-        &self.credentials.user
-    }
-
-    /// The next call logs in again.
-    pub(crate) fn invalidate(&self) {
-        self.is_stale
-            .store(true, std::sync::atomic::Ordering::Release);
-    }
-
-    /// Adds the token to a call's metadata, after a login by `unary` if none is held. A cluster
-    /// without authentication gives none, and needs none.
+    /// Adds the token to `metadata`, and logs in through `unary` if necessary. Adds nothing if authentication
+    /// is disabled.
     pub(crate) async fn add_to(
         &self,
         metadata: &mut MetadataMap,
         unary: impl AsyncFnOnce(Call) -> Result<Reply, CallError>,
     ) -> Result<(), CallError> {
         let mut token = self.token.lock().await;
-        if self
-            .is_stale
-            .swap(false, std::sync::atomic::Ordering::AcqRel)
-        {
+        if self.is_stale.swap(false, Ordering::AcqRel) {
             *token = None;
         }
         if token.is_none() {
-            *token = self.log_in(unary).await?;
+            let Credentials { user: name, password } = self.credentials.clone();
+            let call = Call::encode(Method::AuthAuthenticate, &pb::AuthenticateRequest { name, password });
+            let response: pb::AuthenticateResponse = match unary(call).await {
+                Err(error) if error.is(EtcdError::AUTH_NOT_ENABLED) => return Ok(()),
+                reply => decode(reply?.message)?,
+            };
+            let invalid = |_| CallError::new(Code::Internal, "etcd returned an invalid token", Outcome::Rejected);
+            *token = Some(response.token.parse().map_err(invalid)?);
         }
         if let Some(token) = &*token {
-            metadata.insert(TOKEN, token.clone());
+            metadata.insert("token", token.clone());
         }
         Ok(())
     }
-
-    async fn log_in(
-        &self,
-        unary: impl AsyncFnOnce(Call) -> Result<Reply, CallError>,
-    ) -> Result<Option<MetadataValue<tonic::metadata::Ascii>>, CallError> {
-        let request = AuthenticateRequest {
-            name: self.credentials.user.clone(),
-            password: self.credentials.password.clone(),
-        };
-        let message = Bytes::from(request.encode_to_vec());
-        let reply = match unary(Call::new(Method::AuthAuthenticate, message)).await {
-            Ok(reply) => reply,
-            Err(error) if error.message == EtcdError::AUTH_NOT_ENABLED.message() => {
-                return Ok(None);
-            }
-            Err(error) => return Err(error),
-        };
-        let response: AuthenticateResponse = decode(reply.message)?;
-        let token = response.token.parse().map_err(|_| {
-            let told = "the cluster's token is no header value";
-            CallError::new(Code::Internal, told, Outcome::Rejected)
-        })?;
-        Ok(Some(token))
-    }
-}
-
-/// Whether a call was refused because its token is none (any more): it expired, the member was
-/// restarted, or authentication was enabled after the login.
-pub(crate) fn is_token_rejected(error: &CallError) -> bool {
-    error.outcome == Outcome::Rejected
-        && (error.code == Code::Unauthenticated
-            || error.message == EtcdError::INVALID_AUTH_TOKEN.message()
-            || error.message == EtcdError::AUTH_OLD_REVISION.message()
-            || error.message == EtcdError::USER_EMPTY.message())
 }

@@ -2,16 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use meridian_etcd_api::{
-    EtcdError, Method,
-    etcdserverpb::{AuthStatusRequest, AuthStatusResponse},
-};
+use meridian_etcd_api::{EtcdError, Method, etcdserverpb::{AuthStatusRequest, AuthStatusResponse}};
 use tokio::sync::Mutex;
 use tonic::Code;
 
-use super::{Access, AuthInventory, Cluster, TokenCheck, parse_header};
-use crate::{CallError, Outcome};
-use crate::api::{AuthPolicy, PolicyRequest, PolicyRole, PolicyUser, ReadRange};
+use crate::{CallError, Outcome, ResponseHeader, api::{AuthPolicy, PolicyRequest, PolicyRole, PolicyUser, ReadRange}};
+use super::{Access, AuthInventory, Cluster, TokenCheck};
 
 /// Attempts to read users and roles without a concurrent change.
 const READ_ATTEMPTS: usize = 4;
@@ -25,7 +21,6 @@ const IDLE_LAST: Duration = Duration::from_secs(128);
 
 /// Pause between two measurements of the token TTL.
 const MEASUREMENT_PAUSE: Duration = Duration::from_secs(60);
-
 
 /// Shares reads of the policy between all callers, because each costs etcd raft proposals.
 #[derive(Default)]
@@ -101,7 +96,7 @@ async fn auth_revision(cluster: &Cluster) -> Result<Option<AuthRevision>, CallEr
     let status = tokio::time::timeout(STATUS_TIMEOUT, status).await;
     match status.map_err(|_| CallError::deadline_exceeded(Outcome::Unknown))? {
         Ok(status) if status.enabled => {
-            let cluster_id = parse_header(status.header.as_ref()).cluster_id;
+            let cluster_id = ResponseHeader::from_etcd(status.header).cluster_id;
             Ok(Some((cluster_id, status.auth_revision)))
         }
         Ok(_) => Err(not_enabled()),
@@ -111,7 +106,7 @@ async fn auth_revision(cluster: &Cluster) -> Result<Option<AuthRevision>, CallEr
 }
 
 fn not_enabled() -> CallError {
-    CallError::rejected(EtcdError::AUTH_NOT_ENABLED.into())
+    EtcdError::AUTH_NOT_ENABLED.into()
 }
 
 impl CachedPolicy {
@@ -173,7 +168,7 @@ impl TokenTtl {
     async fn step(&mut self, cluster: &Cluster) -> Option<Duration> {
         let Some(mut test) = self.test.take() else {
             let second_login = cluster.with_home(cluster.home().clone());
-            let metadata = second_login.metadata().await.ok()?;
+            let metadata = second_login.login_metadata().await.ok()?;
             let token = metadata.get("token")?.as_bytes().to_vec();
             // A JWT has three parts and states its own expiry.
             let is_simple = token.split(|byte| *byte == b'.').count() == 2;

@@ -1,40 +1,45 @@
-//! Reads of a cluster's keys: one page of a range, one key, a count.
-//!
-//! Invariant: a page that is pinned to a revision shows that revision or is refused ("compacted",
-//! "future revision"), never another. Going through all pages is [`KeyScan`]'s.
+//! Range reads, paged scans and the compacted revision.
 
-mod scan;
+use std::time::Duration;
 
-use meridian_etcd_api::{
-    EtcdError, Method,
-    etcdserverpb::{RangeRequest, RangeResponse},
-    mvccpb::KeyValue,
-};
-use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, record::Fields};
+use async_trait::async_trait;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use meridian_etcd_api::{EtcdError, Method, etcdserverpb::{RangeRequest, RangeResponse}, mvccpb::KeyValue};
+use meridian_keyspace::{Commit, KeyRange, KeySpan, LeaseId, Record, Revision, record::Fields};
+use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
+use tokio::time::timeout;
 use tonic::Code;
 
-use super::{Cluster, parse_header};
-use crate::{CallError, ResponseHeader, Outcome};
+use crate::{CallError, Outcome, ResponseHeader, WatchError, paging::PageCursor};
+use super::Cluster;
 
-pub use scan::KeyScan;
+const PAGE_KEYS_MAX: i64 = 1_000;
+const PAGE_BYTES: usize = 1 << 20;
 
-/// What is read. A limit of zero is no limit.
+const UNUSED_KEY: &[u8] = b"meridian/v1/never-written";
+
+const FIRST_REVISION: Revision = Revision::new(1);
+
+/// Generous: etcd serves watches of old revisions every 100 ms.
+const COMPACTED_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A range request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeRead {
-    /// Which keys.
+    /// The keys.
     pub range: KeyRange,
-    /// At which revision; the newest when none is named.
+    /// The revision, or `None` for the current one.
     pub at: Option<Revision>,
-    /// At most so many keys.
+    /// Maximum number of keys, or zero for no limit.
     pub limit: i64,
-    /// Without their values.
+    /// Whether to omit the values.
     pub keys_only: bool,
-    /// From the member that is asked, as far as it is; else linearizable.
+    /// Whether the member may respond from its local state.
     pub serializable: bool,
 }
 
 impl RangeRead {
-    /// Everything in `range`, newest, linearizable.
+    /// A linearizable read of the whole range.
     pub fn of(range: KeyRange) -> Self {
         Self {
             range,
@@ -44,46 +49,43 @@ impl RangeRead {
             serializable: false,
         }
     }
+
+    pub(crate) fn request(&self) -> RangeRequest {
+        let (key, range_end) = self.range.to_wire();
+        // etcd rejects the empty key; a zero byte is the lowest one.
+        let key = if key.is_empty() { &[0] } else { key };
+        RangeRequest {
+            key: key.to_vec().into(),
+            range_end: range_end.to_vec().into(),
+            limit: self.limit,
+            revision: self.at.map_or(0, Revision::get),
+            keys_only: self.keys_only,
+            serializable: self.serializable,
+            ..Default::default()
+        }
+    }
 }
 
-/// What was read.
+/// A range response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangePage {
-    /// Who answered, and the revision it was at.
+    /// The response header.
     pub header: ResponseHeader,
-    /// In key order.
+    /// The records in key order.
     pub records: Vec<Record>,
-    /// Whether the limit left some out.
+    /// Whether the limit excluded any keys.
     pub more: bool,
-    /// Keys in the range, those left out too.
+    /// The number of keys in the range, regardless of the limit.
     pub count: i64,
 }
 
 impl Cluster {
-    /// One page of a range, in key order.
-    ///
-    /// # Errors
-    /// The cluster's refusal ([`is_compacted`], [`is_future`]), or a fault on the way.
+    /// Reads a range.
     pub async fn range(&self, read: RangeRead) -> Result<RangePage, CallError> {
-        let (key, range_end) = read.range.to_wire();
-        // A range from the empty key is spelt with a zero byte; no key is empty.
-        let key = if key.is_empty() { &[0] } else { key };
-        let request = RangeRequest {
-            key: key.to_vec().into(),
-            range_end: range_end.to_vec().into(),
-            limit: read.limit,
-            revision: read.at.map_or(0, Revision::get),
-            keys_only: read.keys_only,
-            serializable: read.serializable,
-            ..Default::default()
-        };
-        page(self.call(Method::KvRange, &request).await?)
+        page(self.call(Method::KvRange, &read.request()).await?)
     }
 
-    /// One key as it is now, linearizable.
-    ///
-    /// # Errors
-    /// As for [`Cluster::range`].
+    /// Reads one key. Linearizable.
     pub async fn get(&self, key: &[u8]) -> Result<(ResponseHeader, Option<Record>), CallError> {
         let page = self
             .range(RangeRead::of(KeyRange::from_wire(key, &[])))
@@ -91,11 +93,7 @@ impl Cluster {
         Ok((page.header, page.records.into_iter().next()))
     }
 
-    /// The keys that were written after `revision` and are there, without their values, `limit` of
-    /// them at most: as far as the member that answers is, whether it has a leader or not.
-    ///
-    /// # Errors
-    /// As for [`Cluster::range`].
+    /// Returns up to `limit` keys that were modified after `revision`, without values. Serializable.
     pub async fn changed_since(
         &self,
         revision: Revision,
@@ -115,44 +113,33 @@ impl Cluster {
         let limit = usize::try_from(limit).unwrap_or(0);
         page.more = page.records.len() > limit;
         page.records.truncate(limit);
-        // What etcd counts is not bounded by the revision.
+        // etcd's count ignores the revision filter.
         page.count = i64::try_from(page.records.len()).unwrap_or(i64::MAX);
         Ok(page)
     }
 
-    /// How many keys a range has.
-    ///
-    /// # Errors
-    /// As for [`Cluster::range`].
+    /// Counts the keys in a range.
     pub async fn count(&self, range: &KeyRange, at: Option<Revision>) -> Result<i64, CallError> {
-        let (key, range_end) = range.to_wire();
-        let key = if key.is_empty() { &[0] } else { key };
-        let request = RangeRequest {
-            key: key.to_vec().into(),
-            range_end: range_end.to_vec().into(),
-            revision: at.map_or(0, Revision::get),
-            count_only: true,
-            ..Default::default()
-        };
+        let request = RangeRequest { count_only: true, ..RangeRead { at, ..RangeRead::of(range.clone()) }.request() };
         let response: RangeResponse = self.call(Method::KvRange, &request).await?;
         Ok(response.count)
     }
 }
 
-/// Whether a read was refused because its revision has been compacted away.
+/// Whether a read failed because its revision is compacted.
 pub fn is_compacted(error: &CallError) -> bool {
-    error.outcome == Outcome::Rejected && error.message == EtcdError::COMPACTED.message()
+    error.is(EtcdError::COMPACTED)
 }
 
-/// Whether a read was refused because the cluster does not have its revision yet.
+/// Whether a read failed because the cluster has not reached its revision.
 pub fn is_future(error: &CallError) -> bool {
-    error.outcome == Outcome::Rejected && error.message == EtcdError::FUTURE_REVISION.message()
+    error.is(EtcdError::FUTURE_REVISION)
 }
 
 fn page(response: RangeResponse) -> Result<RangePage, CallError> {
     let records: Result<Vec<Record>, CallError> = response.kvs.iter().map(record).collect();
     Ok(RangePage {
-        header: parse_header(response.header.as_ref()),
+        header: ResponseHeader::from_etcd(response.header),
         records: records?,
         more: response.more,
         count: response.count,
@@ -172,4 +159,147 @@ pub(super) fn record(kv: &KeyValue) -> Result<Record, CallError> {
         version: kv.version,
         lease: LeaseId::new(kv.lease),
     }))
+}
+
+/// Reads a range at one revision, page by page.
+pub struct KeyScan {
+    cluster: Cluster,
+    cursor: PageCursor,
+    at: Revision,
+}
+
+impl Cluster {
+    /// Starts a scan of `range` at revision `at`.
+    pub fn scan(&self, range: &KeyRange, at: Revision) -> KeyScan {
+        KeyScan { cluster: self.clone(), cursor: PageCursor::new(range.span(), PAGE_BYTES, PAGE_KEYS_MAX), at }
+    }
+}
+
+/// Reads the log through ordinary calls. This works over any home, but catches up more slowly than the log of a
+/// [`RemoteHome`](crate::remote::RemoteHome) and does not detect a restored cluster.
+#[async_trait]
+impl Log for Cluster {
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
+        let revision = self.read_index().await?.revision;
+        let all = KeySpan::ALL.to_owned();
+        let keys_total = self.count(&all, Some(revision)).await?.unsigned_abs();
+        let pages = stream::try_unfold(self.scan(&all, revision), |mut scan| async {
+            Ok(scan.next_page().await?.map(|page| (page, scan)))
+        });
+        Ok(LogSnapshot { revision, keys_total, pages: pages.boxed() })
+    }
+
+    async fn follow(&self, from: Revision, _: Option<Epoch>) -> Result<Commits, LogError> {
+        let changes = self.home.watch_range(KeySpan::ALL.to_owned(), from).await?;
+        let commits = changes.map_ok(|progress| progress.changes.iter().map(Commit::from).collect::<Vec<_>>());
+        Ok(commits.try_filter(|commits| std::future::ready(!commits.is_empty())).err_into().boxed())
+    }
+}
+
+impl KeyScan {
+    /// Returns the next non-empty page of about 1 MiB, or `None` at the end. Can be retried after an error.
+    pub async fn next_page(&mut self) -> Result<Option<Vec<Record>>, CallError> {
+        while let Some((range, limit)) = self.cursor.next_page() {
+            let page = self.cluster.range(RangeRead { at: Some(self.at), limit, ..RangeRead::of(range) }).await?;
+            self.cursor.advance(&page.records, page.count, page.more);
+            if !page.records.is_empty() {
+                return Ok(Some(page.records));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Cluster {
+    /// Returns the cluster's compacted revision, or zero if it was never compacted.
+    ///
+    /// The only cheap way to get it is to watch a compacted revision. A watch of an existing one makes etcd
+    /// read its whole store, so a range request tests that first.
+    pub async fn compacted_revision(&self) -> Result<Revision, CallError> {
+        let result = timeout(COMPACTED_TIMEOUT, self.find_compacted_revision()).await;
+        result.unwrap_or_else(|_| {
+            let message = "reading the compacted revision timed out";
+            Err(CallError::new(Code::Unavailable, message, Outcome::Rejected))
+        })
+    }
+
+    async fn find_compacted_revision(&self) -> Result<Revision, CallError> {
+        let key = KeySpan::single(UNUSED_KEY).to_owned();
+        let first = RangeRead {
+            at: Some(FIRST_REVISION),
+            keys_only: true,
+            serializable: true,
+            ..RangeRead::of(key.clone())
+        };
+        match self.range(first).await {
+            Ok(_) => return Ok(Revision::ZERO),
+            Err(error) if is_compacted(&error) => {}
+            Err(error) => return Err(error),
+        }
+        let watch = async {
+            let mut changes = self.home.watch_range(key, FIRST_REVISION).await?;
+            // etcd confirms a watch before it checks the start revision.
+            while changes.next().await.ok_or_else(CallError::connection_lost)??.complete_to < FIRST_REVISION {}
+            Ok(())
+        };
+        match watch.await {
+            Ok(()) => Ok(Revision::ZERO),
+            Err(WatchError::Compacted { compacted: Revision::ZERO }) => {
+                Err(CallError::new(Code::Internal, "etcd did not report its compacted revision", Outcome::Rejected))
+            }
+            Err(WatchError::Compacted { compacted }) => Ok(compacted),
+            Err(WatchError::Call(error)) => Err(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use meridian_etcd_api::etcdserverpb as pb;
+    use meridian_runtime::TaskGroup;
+
+    use crate::embedded::{EmbeddedConfig, EmbeddedHome};
+    use super::*;
+
+    async fn put(cluster: &Cluster, times: usize) {
+        for _ in 0..times {
+            let request = pb::PutRequest {
+                key: Bytes::from_static(b"a"),
+                ..Default::default()
+            };
+            let _: pb::PutResponse = cluster.call(Method::KvPut, &request).await.unwrap();
+        }
+    }
+
+    async fn compact(cluster: &Cluster, revision: i64) {
+        let request = pb::CompactionRequest {
+            revision,
+            physical: true,
+        };
+        let _: pb::CompactionResponse = cluster.call(Method::KvCompact, &request).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn compacted_revision_reports_the_last_compaction() {
+        let dir = tempfile::tempdir().unwrap();
+        let tasks = TaskGroup::root("test");
+        let config = EmbeddedConfig {
+            dir: dir.path().to_owned(),
+            name: "test".to_owned(),
+            client_urls: Vec::new(),
+        };
+        let home = EmbeddedHome::open(config, &tasks).unwrap();
+        let cluster = Cluster::new(home, None);
+        let compacted = async || cluster.compacted_revision().await.unwrap().get();
+
+        assert_eq!(compacted().await, 0, "an empty one");
+        put(&cluster, 9).await;
+        assert_eq!(compacted().await, 0, "with history from its first revision");
+        compact(&cluster, 4).await;
+        assert_eq!(compacted().await, 4);
+        put(&cluster, 1).await;
+        compact(&cluster, 11).await;
+        assert_eq!(compacted().await, 11, "up to the newest");
+    }
 }

@@ -1,34 +1,31 @@
-//! etcd's hash of a keyspace, `Maintenance.HashKV`.
+//! Computes the same `Maintenance.HashKV` as etcd.
 //!
-//! etcd stores per revision and operation a row: the key is the revision as eight big-endian bytes,
-//! `_`, the operation's place in the revision as eight more, and `t` if it deletes; the value is
-//! the `KeyValue`, in a delete with the key alone. The hash is CRC-32C over the table's name and
-//! the rows up to a revision, those of the compacted past only where they are still the newest.
-//! Equal histories give equal hashes, here and in a stock etcd.
+//! etcd hashes its table name and its rows up to a revision with CRC-32C. A row's key is the revision (8
+//! bytes, big-endian), `_`, the index within the revision (8 bytes), and `t` for a delete. Its value is the
+//! `KeyValue`, which for a delete has only the key. Compacted rows count only if they are still their key's
+//! newest.
 
 use std::collections::{BTreeMap, HashMap};
 
-use meridian_etcd_api::EtcdError;
-use meridian_keyspace::{Record, Revision};
+use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
+use meridian_keyspace::{Commit, Record, Revision};
 
-use super::{
-    disk::{Disk, StoredCommit},
-    job::KvHash,
-};
+use crate::ResponseHeader;
+use super::disk::Disk;
 
-/// The name of etcd's table of keys, with which the hash begins.
 const TABLE: &[u8] = b"key";
 
-/// A revision and a place in it.
+/// A revision and an index within it.
 type RowKey = (i64, u32);
 
-/// Hashes the keyspace as of `revision`; zero for `current`.
+/// Hashes the keyspace up to `revision`, or up to the header's if it is zero.
 pub(super) fn hash_kv(
     disk: &Disk,
     revision: i64,
-    current: Revision,
-) -> Result<Result<KvHash, EtcdError>, redb::Error> {
-    let compacted = disk.compacted();
+    header: ResponseHeader,
+) -> Result<Result<pb::HashKvResponse, EtcdError>, redb::Error> {
+    let current = header.revision;
+    let compacted = disk.compacted;
     if revision > 0 && revision < compacted {
         return Ok(Err(EtcdError::COMPACTED));
     }
@@ -40,44 +37,27 @@ pub(super) fn hash_kv(
     } else {
         revision
     };
-    let mut history = History::new(compacted, hash_revision);
+    let mut history = History { compacted, until: hash_revision, ..History::default() };
     disk.base_records(&mut |sub_revision, record| history.put(sub_revision, record))?;
     disk.log_commits(&mut |commit| history.commit(commit))?;
-    Ok(Ok(KvHash {
-        hash: history.hash(),
-        compacted,
-        hash_revision,
-        revision: current,
-    }))
+    Ok(Ok(pb::HashKvResponse { header: header.to_etcd(), hash: history.hash(), compact_revision: compacted, hash_revision }))
 }
 
-/// What of the history the hash covers.
+#[derive(Default)]
 struct History {
     compacted: i64,
     until: i64,
-    /// Per key its newest row up to `until`, if it lives.
+    /// The newest row of each live key.
     newest: HashMap<Vec<u8>, RowKey>,
-    /// Rows up to the compacted revision that were newest there, by place.
+    /// The rows that survived compaction.
     past: BTreeMap<RowKey, Record>,
-    /// Where each key of `past` is.
     past_by_key: HashMap<Vec<u8>, RowKey>,
-    /// Rows after it.
+    /// The rows after the compacted revision.
     recent: Vec<(RowKey, Record)>,
 }
 
 impl History {
-    fn new(compacted: i64, until: i64) -> Self {
-        Self {
-            compacted,
-            until,
-            newest: HashMap::new(),
-            past: BTreeMap::new(),
-            past_by_key: HashMap::new(),
-            recent: Vec::new(),
-        }
-    }
-
-    fn commit(&mut self, commit: StoredCommit) {
+    fn commit(&mut self, commit: Commit) {
         for (sub_revision, record) in (0u32..).zip(commit.records) {
             self.put(sub_revision, record);
         }
@@ -110,7 +90,7 @@ impl History {
     fn hash(&self) -> u32 {
         let mut sum = crc32c::crc32c(TABLE);
         for (at, record) in &self.past {
-            // etcd passes over the replaced past, unless nothing lives at all.
+            // etcd skips superseded compacted rows, unless no key is live.
             let is_newest = self.newest.get(record.key()) == Some(at);
             if is_newest || self.newest.is_empty() {
                 sum = append_row(sum, *at, record);

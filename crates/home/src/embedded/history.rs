@@ -1,7 +1,4 @@
-//! Reading the published changes in order: for followers, watches and observers.
-//!
-//! Invariant: what is handed out is contiguous from the asked revision on, in bounded pieces, and
-//! a reader that is behind a compaction is told so.
+//! Reads committed changes in order, for the log, watches and election observers.
 
 use std::sync::Arc;
 
@@ -9,15 +6,13 @@ use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use meridian_keyspace::{Change, Commit, Event, KeyRange, KeySpan, RangeQuery, Revision, shared::Step};
 use meridian_revlog::{Commits, LogError, LogSnapshot};
 
-use super::{disk::FIRST_REVISION, published::CommittedState};
 use crate::{RangeChanges, RangeProgress, WatchError};
+use super::{disk::FIRST_REVISION, state::CommittedState};
 
-/// One piece at most, unless a single change is larger: some 100 microseconds under the read lock
-/// and a few MiB in flight per reader.
+/// Limits of one batch, which holds the read lock for about 100 microseconds.
 const BATCH_CHANGES: usize = 256;
 const BATCH_BYTES: usize = 1 << 20;
 
-/// The history wanted was compacted up to here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Compacted {
     pub(super) compacted: Revision,
@@ -31,7 +26,7 @@ impl From<Compacted> for WatchError {
     }
 }
 
-/// The changes from `from` on that are there now.
+/// Returns the next batch of changes starting at `from`, which may be empty.
 pub(super) fn available(committed: &CommittedState, from: Revision) -> Result<Vec<Arc<Change>>, Compacted> {
     committed.keyspace.read(|keyspace| {
         let compacted = keyspace.compacted();
@@ -52,7 +47,7 @@ pub(super) fn available(committed: &CommittedState, from: Revision) -> Result<Ve
     })
 }
 
-/// The changes from `from` on, waiting until there is one.
+/// Like [`available`], but waits for a change.
 pub(super) async fn next(committed: &CommittedState, from: Revision) -> Result<Vec<Arc<Change>>, Compacted> {
     loop {
         let changes = available(committed, from)?;
@@ -94,7 +89,6 @@ pub(super) fn last_revision(batch: &[Arc<Change>]) -> Revision {
     batch.last().expect("batches are not empty").revision
 }
 
-/// The events of a change in one range; none if it has none there.
 fn filter_change(change: &Change, range: &KeyRange) -> Option<Change> {
     let events: Box<[Event]> = change
         .events

@@ -1,8 +1,4 @@
-//! The Lease service.
-//!
-//! Grants and revokes go through the writer; renewals and times are the published leases' own, as
-//! in etcd, where they do not go through Raft either. A keepalive's header is taken before the
-//! renewal, so that its revision is never later than the renewal.
+//! The Lease service and lease expiry. As in etcd, renewals are not persisted.
 
 use std::sync::Arc;
 
@@ -10,50 +6,25 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use meridian_etcd_api::etcdserverpb as pb;
 use meridian_keyspace::LeaseId;
+use tokio::time::sleep_until;
 
-use super::{
-    job::{Granted, Job},
-    node::{Node, decode, encode},
-    refuse,
-};
 use crate::{CallError, Replies, StreamCall};
+use super::node::{Node, decode, encode};
+
+/// Maximum number of leases revoked in one job.
+const EXPIRY_BATCH: usize = 512;
 
 pub(super) async fn grant(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::LeaseGrantRequest = decode(message)?;
-    let Granted {
-        id,
-        ttl_secs,
-        revision,
-    } = grant_lease(node, LeaseId::new(request.id), request.ttl).await?;
-    Ok(encode(&pb::LeaseGrantResponse {
-        header: node.header_at(revision),
-        id: id.get(),
-        ttl: ttl_secs,
-        error: String::new(),
-    }))
-}
-
-/// Grants a lease; id zero takes a free one.
-pub(super) async fn grant_lease(
-    node: &Node,
-    id: LeaseId,
-    ttl_secs: i64,
-) -> Result<Granted, CallError> {
-    let done = node
-        .submit(1, |response| Job::Grant {
-            id,
-            ttl_secs,
-            response,
-        })
-        .await?;
-    done.map_err(refuse::with)
+    let grant = node.write(1, move |state| Ok((state.grant(LeaseId::new(request.id), request.ttl)?, state.revision())));
+    let ((id, ttl), revision) = grant.await?;
+    Ok(encode(&pb::LeaseGrantResponse { header: node.header_at(revision), id: id.get(), ttl, error: String::new() }))
 }
 
 pub(super) async fn revoke(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::LeaseRevokeRequest = decode(message)?;
     let id = LeaseId::new(request.id);
-    let done = node.submit(1, |response| Job::Revoke(id, response)).await?;
-    let revision = done.map_err(refuse::with)?;
+    let revision = node.write(1, move |state| state.revoke(id)).await?;
     Ok(encode(&pb::LeaseRevokeResponse {
         header: node.header_at(revision),
     }))
@@ -104,11 +75,11 @@ pub(super) fn leases(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     }))
 }
 
-/// One answer per request, in order, until the requests end.
 pub(super) fn keep_alive(node: &Arc<Node>, call: StreamCall) -> Replies {
     let node = Arc::clone(node);
     Replies::new(call.requests.map(move |message| {
         let request: pb::LeaseKeepAliveRequest = decode(message)?;
+        // As in etcd, the header's revision must not be later than the renewal.
         let header = node.header();
         let ttl = renew(&node, LeaseId::new(request.id));
         Ok(encode(&pb::LeaseKeepAliveResponse {
@@ -119,8 +90,47 @@ pub(super) fn keep_alive(node: &Arc<Node>, call: StreamCall) -> Replies {
     }))
 }
 
-/// Renews a lease; answers its TTL, or zero if it is not there (any more).
+/// Renews a lease. Returns its TTL, or zero if it does not exist.
 pub(super) fn renew(node: &Node, id: LeaseId) -> i64 {
     let now = node.committed.lease_clock();
     node.committed.leases.lock().renew(id, now).unwrap_or(0)
+}
+
+pub(super) async fn expire_leases(node: Arc<Node>) {
+    let stop = node.tasks.token();
+    loop {
+        let expired = next_expired(&node);
+        if !expired.is_empty() {
+            let revoke = node.write(1, |state| {
+                // A client may have revoked the lease in the meantime.
+                expired.into_iter().for_each(|id| _ = state.revoke(id));
+                Ok(())
+            });
+            if revoke.await.is_err() {
+                return stop.cancelled().await;
+            }
+            continue;
+        }
+        tokio::select! {
+            () = sleep_until_next_expiry(&node) => {}
+            () = node.committed.lease_granted.notified() => {}
+            () = stop.cancelled() => return,
+        }
+    }
+}
+
+fn next_expired(node: &Node) -> Vec<LeaseId> {
+    let now = node.committed.lease_clock();
+    let mut expired = node.committed.leases.lock().expired(now);
+    expired.truncate(EXPIRY_BATCH);
+    expired
+}
+
+/// Renewals need no wakeup, because they only delay an expiry.
+async fn sleep_until_next_expiry(node: &Node) {
+    let next = node.committed.leases.lock().next_expiry();
+    match next {
+        Some(at) => sleep_until(node.committed.instant_of(at)).await,
+        None => std::future::pending().await,
+    }
 }

@@ -1,24 +1,17 @@
-//! The Maintenance service.
-//!
-//! Status tells sizes as last noted by the writer. Hashes and defragmentation are done by the
-//! writer, between two batches, so they see a settled file.
+//! The Maintenance, Cluster and Auth services of a single node without authentication.
 
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
+use meridian_keyspace::Revision;
 
-use super::{
-    job::{DiskJob, Job, KvHash},
-    node::{Node, decode, encode},
-    refuse,
-};
-use crate::{CallError, Replies};
+use crate::CallError;
+use super::{hash, node::{Node, decode, encode, self}};
 
-/// The etcd release whose behaviour this home keeps to. Clients gate features on it.
+/// The etcd release that this node imitates. Clients enable features based on it.
 pub(super) const COMPATIBLE_VERSION: &str = "3.6.16";
 
-/// etcd's name for what its storage of that release looks like.
 const STORAGE_VERSION: &str = "3.6.0";
 
 pub(super) fn status(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
@@ -40,19 +33,18 @@ pub(super) fn status(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
         db_size_in_use: bytes(&committed.stored_bytes),
         is_learner: false,
         storage_version: STORAGE_VERSION.to_owned(),
-        // There is no quota here; zero says so.
+        // No quota.
         db_size_quota: 0,
         downgrade_info: Some(pb::DowngradeInfo::default()),
     }))
 }
 
-/// There is nothing that raises an alarm here, so none can be raised by hand either.
 pub(super) fn alarm(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     use pb::alarm_request::AlarmAction;
     let request: pb::AlarmRequest = decode(message)?;
     match AlarmAction::try_from(request.action) {
         Ok(AlarmAction::Activate) if request.alarm != pb::AlarmType::None as i32 => {
-            Err(refuse::unsupported("alarms are not kept"))
+            Err(node::unsupported("alarms are not supported"))
         }
         Ok(AlarmAction::Get | AlarmAction::Activate | AlarmAction::Deactivate) | Err(_) => {
             Ok(encode(&pb::AlarmResponse {
@@ -65,55 +57,26 @@ pub(super) fn alarm(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
 
 pub(super) async fn defragment(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let pb::DefragmentRequest {} = decode(message)?;
-    let done = node
-        .submit(1, |response| Job::Disk(DiskJob::Defragment(response)))
-        .await?;
-    done.map_err(refuse::with)?;
-    // etcd gives it no header.
+    node.with_disk(|disk, _| disk.defragment().map(Ok)).await?;
+    // etcd sends no header.
     Ok(encode(&pb::DefragmentResponse { header: None }))
 }
 
 pub(super) async fn hash(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let pb::HashRequest {} = decode(message)?;
-    let done = node
-        .submit(1, |response| Job::Disk(DiskJob::Hash(response)))
-        .await?;
-    let (hash, revision) = done.map_err(refuse::with)?;
-    Ok(encode(&pb::HashResponse {
-        header: node.header_at(revision),
-        hash,
-    }))
+    let (hash, header) = node.with_disk(|disk, header| Ok(Ok((disk.checksum()?, header.to_etcd())))).await?;
+    Ok(encode(&pb::HashResponse { header, hash }))
 }
 
 pub(super) async fn hash_kv(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let pb::HashKvRequest { revision } = decode(message)?;
-    let job = |response| Job::Disk(DiskJob::HashKv { revision, response });
-    let KvHash {
-        hash,
-        compacted,
-        hash_revision,
-        revision,
-    } = node.submit(1, job).await?.map_err(refuse::with)?;
-    Ok(encode(&pb::HashKvResponse {
-        header: node.header_at(revision),
-        hash,
-        compact_revision: compacted,
-        hash_revision,
-    }))
+    Ok(encode(&node.with_disk(move |disk, header| hash::hash_kv(disk, revision, header)).await?))
 }
 
-pub(super) fn snapshot(message: Bytes) -> Result<Replies, CallError> {
-    let pb::SnapshotRequest {} = decode(message)?;
-    Err(refuse::unsupported(
-        "it has no etcd snapshot; copy its directory while it is stopped",
-    ))
-}
-
-/// To itself, leadership moves at once; there is nobody else.
 pub(super) fn move_leader(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
     let request: pb::MoveLeaderRequest = decode(message)?;
     if request.target_id != node.committed.identity.member_id {
-        return Err(refuse::with(EtcdError::BAD_LEADER_TRANSFEREE));
+        return Err(EtcdError::BAD_LEADER_TRANSFEREE.into());
     }
     Ok(encode(&pb::MoveLeaderResponse { header: None }))
 }
@@ -122,9 +85,31 @@ pub(super) fn downgrade(message: Bytes) -> Result<Bytes, CallError> {
     use pb::downgrade_request::DowngradeAction;
     let request: pb::DowngradeRequest = decode(message)?;
     match DowngradeAction::try_from(request.action) {
-        Ok(DowngradeAction::Cancel) => Err(refuse::with(EtcdError::NO_INFLIGHT_DOWNGRADE)),
+        Ok(DowngradeAction::Cancel) => Err(EtcdError::NO_INFLIGHT_DOWNGRADE.into()),
         Ok(DowngradeAction::Validate | DowngradeAction::Enable) | Err(_) => {
-            Err(refuse::unsupported("it cannot be downgraded"))
+            Err(node::unsupported("it cannot be downgraded"))
         }
     }
+}
+
+pub(super) fn member_list(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
+    let pb::MemberListRequest { linearizable: _ } = decode(message)?;
+    let member = pb::Member {
+        id: node.committed.identity.member_id,
+        name: node.name.clone(),
+        peer_ur_ls: Vec::new(),
+        client_ur_ls: node.client_urls.clone(),
+        is_learner: false,
+    };
+    // etcd's Cluster service reports no revision.
+    let header = node.header_at(Revision::ZERO);
+    Ok(encode(&pb::MemberListResponse {
+        header,
+        members: vec![member],
+    }))
+}
+
+/// Returns `error` for a request about this node, and etcd's error for any other member.
+pub(super) fn member_error(node: &Node, id: u64, error: CallError) -> CallError {
+    if id == node.committed.identity.member_id { error } else { EtcdError::MEMBER_NOT_FOUND.into() }
 }

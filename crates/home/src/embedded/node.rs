@@ -1,7 +1,4 @@
-//! One running node: what every service needs.
-//!
-//! Owns the way to the writer and the parts of an answer that all share. Invariant: what waits for
-//! the writer is bounded in jobs and in bytes; callers beyond that wait their turn.
+//! The state and helpers that all service handlers share.
 
 use std::sync::Arc;
 
@@ -13,29 +10,22 @@ use prost::Message;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tonic::Code;
 
-use super::{
-    job::{Responder, Job, Queued},
-    published::CommittedState,
-    refuse,
-};
-use crate::{CallError, Outcome};
+use crate::{CallError, Outcome, ResponseHeader};
+use super::{disk::Disk, state::{CommittedState, PendingState}, writer::{Job, Responder, Writer}};
 
-/// etcd's default for `--max-request-bytes`: what a proposal may have.
+/// etcd's default for `--max-request-bytes`.
 pub(super) const REQUEST_BYTES_MAX: usize = 3 << 19;
 
-/// What a message may have beyond it before gRPC itself refuses.
-const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
+/// etcd's gRPC message limit.
+pub(super) const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + (512 << 10);
 
-/// What gRPC lets through.
-pub(super) const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES;
-
-/// What etcd wraps around a request that it proposes: an id of up to ten bytes, tags and lengths.
+/// The id, tags and lengths that etcd adds to a request before it checks the size.
 const PROPOSAL_OVERHEAD_BYTES: usize = 18;
 
 /// etcd's default for `--max-txn-ops`.
 pub(super) const TXN_OPS_MAX: usize = 128;
 
-/// Payload that waits for the writer: 48 requests of the largest size.
+/// Maximum size of the requests that are queued for the writer.
 pub(super) const QUEUE_BYTES: usize = 48 * REQUEST_BYTES_MAX;
 
 pub(super) struct Node {
@@ -43,37 +33,64 @@ pub(super) struct Node {
     pub(super) client_urls: Vec<String>,
     pub(super) committed: Arc<CommittedState>,
     pub(super) tasks: TaskGroup,
-    pub(super) jobs: mpsc::Sender<Queued>,
+    pub(super) jobs: mpsc::Sender<Job>,
     pub(super) queue_bytes: Arc<Semaphore>,
 }
 
 impl Node {
-    /// Queues a job with a payload of `bytes` and waits for its answer, which comes when the change
-    /// is durable. Not cancel-safe: a dropped call has an unknown outcome.
-    pub(super) async fn submit<T>(
+    /// Applies a change with a payload of `bytes`, and returns once it is durable. Not cancel-safe.
+    pub(super) async fn write<T: Send + 'static>(
         &self,
         bytes: usize,
-        job: impl FnOnce(Responder<T>) -> Job,
-    ) -> Result<Result<T, EtcdError>, CallError> {
-        let (response, done) = oneshot::channel();
-        let bytes = u32::try_from(bytes.clamp(1, QUEUE_BYTES)).expect("the bound is below 4 GiB");
-        let permit = Arc::clone(&self.queue_bytes)
-            .acquire_many_owned(bytes)
-            .await;
-        let permit = permit.expect("nobody closes the semaphore");
-        let queued = Queued {
-            job: job(response),
-            _bytes: permit,
+        change: impl FnOnce(&mut PendingState) -> Result<T, EtcdError> + Send + 'static,
+    ) -> Result<T, CallError> {
+        let job = |writer: &mut Writer, reply| {
+            let result = change(&mut writer.pending);
+            writer.defer_reply(reply, result);
+            Ok(())
         };
-        if self.jobs.send(queued).await.is_err() {
-            let stopped = EtcdError::STOPPED;
-            return Err(CallError::new(
-                stopped.code(),
-                stopped.message(),
-                Outcome::NotSent,
-            ));
-        }
-        done.await.map_err(|_| refuse::stopped())
+        self.submit(bytes, job).await
+    }
+
+    /// Gives `work` exclusive access to the file, with all earlier changes in it.
+    pub(super) async fn with_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Disk, ResponseHeader) -> Result<Result<T, EtcdError>, redb::Error> + Send + 'static,
+    ) -> Result<T, CallError> {
+        let job = |writer: &mut Writer, reply| {
+            writer.flush()?;
+            let result = work(&mut writer.disk, writer.committed.header())?;
+            writer.defer_reply(reply, result);
+            Ok(())
+        };
+        self.submit(1, job).await
+    }
+
+    /// Returns the current revision. With `physical`, waits until the history is deleted from the file.
+    pub(super) async fn compact(&self, revision: i64, physical: bool) -> Result<Revision, CallError> {
+        let job = move |writer: &mut Writer, reply| {
+            match writer.pending.compact(revision) {
+                Ok(_) if physical => writer.compactions.push((revision, reply)),
+                result => writer.defer_reply(reply, result),
+            }
+            Ok(())
+        };
+        self.submit(1, job).await
+    }
+
+    async fn submit<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        job: impl FnOnce(&mut Writer, Responder<T>) -> Result<(), redb::Error> + Send + 'static,
+    ) -> Result<T, CallError> {
+        let (reply, result) = oneshot::channel();
+        let permit = Arc::clone(&self.queue_bytes).acquire_many_owned(bytes.clamp(1, QUEUE_BYTES) as u32).await;
+        let job: Job = Box::new(move |writer| {
+            drop(permit);
+            job(writer, reply)
+        });
+        self.jobs.send(job).await.map_err(|_| CallError::etcd(EtcdError::STOPPED, Outcome::NotSent))?;
+        Ok(result.await.map_err(|_| CallError::etcd(EtcdError::STOPPED, Outcome::Unknown))??)
     }
 
     pub(super) fn header(&self) -> Option<pb::ResponseHeader> {
@@ -81,17 +98,11 @@ impl Node {
     }
 
     pub(super) fn header_at(&self, revision: Revision) -> Option<pb::ResponseHeader> {
-        let header = self.committed.header_at(revision);
-        Some(pb::ResponseHeader {
-            cluster_id: header.cluster_id,
-            member_id: header.member_id,
-            revision: header.revision.get(),
-            raft_term: header.raft_term,
-        })
+        self.committed.header_at(revision).to_etcd()
     }
 }
 
-/// Reads a request, as a gRPC server does.
+/// Decodes a request, with the errors of etcd's gRPC server.
 pub(super) fn decode<M: Message + Default>(message: Bytes) -> Result<M, CallError> {
     if message.len() > MESSAGE_BYTES_MAX {
         let text = format!(
@@ -110,11 +121,27 @@ pub(super) fn encode(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-/// # Errors
-/// If etcd would not propose a request of this encoded length.
 pub(super) fn check_size(encoded: usize) -> Result<(), EtcdError> {
     if encoded + PROPOSAL_OVERHEAD_BYTES > REQUEST_BYTES_MAX {
         return Err(EtcdError::REQUEST_TOO_LARGE);
     }
     Ok(())
+}
+
+/// Drops the gRPC code of a rejection, as etcd's Lock and Election services do.
+pub(super) fn hide_code(error: impl Into<CallError>) -> CallError {
+    let error = error.into();
+    if error.outcome == Outcome::Rejected { unknown(&error.message) } else { error }
+}
+
+pub(super) fn unknown(text: &str) -> CallError {
+    CallError::new(Code::Unknown, text, Outcome::Rejected)
+}
+
+pub(super) fn unsupported(what: &str) -> CallError {
+    let text = format!(
+        "meridian: {what}: the embedded home is one unreplicated node for development; \
+         use an etcd cluster as the home for this"
+    );
+    CallError::new(Code::Unimplemented, text, Outcome::Rejected)
 }

@@ -1,21 +1,21 @@
-//! Which method is served where: every one, once.
+//! Dispatches each gRPC method to its handler.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
 use tonic::Code;
 
-use super::{
-    auth, cluster, election, kv, lease, lock, maintenance, node::Node, range_stream, watch,
-};
-use crate::{CallError, Outcome, Method, Replies, StreamCall};
+use crate::{CallError, Method, Outcome, Replies, StreamCall};
+use super::{election, kv, lease, maintenance::{member_error, self}, node::{Node, decode, encode, unsupported}, watch};
 
 pub(super) async fn unary(
     node: &Arc<Node>,
     method: Method,
     message: Bytes,
 ) -> Result<Bytes, CallError> {
+    let fixed = || unsupported("its membership cannot change");
     match method {
         Method::KvRange => kv::range(node, message).await,
         Method::KvPut => kv::put(node, message).await,
@@ -26,11 +26,13 @@ pub(super) async fn unary(
         Method::LeaseRevoke => lease::revoke(node, message).await,
         Method::LeaseTimeToLive => lease::time_to_live(node, message),
         Method::LeaseLeases => lease::leases(node, message),
-        Method::ClusterMemberAdd => cluster::member_add(message),
-        Method::ClusterMemberRemove => cluster::member_remove(node, message),
-        Method::ClusterMemberUpdate => cluster::member_update(node, message),
-        Method::ClusterMemberList => cluster::member_list(node, message),
-        Method::ClusterMemberPromote => cluster::member_promote(node, message),
+        Method::ClusterMemberAdd => Err(fixed()),
+        Method::ClusterMemberRemove => Err(member_error(node, decode::<pb::MemberRemoveRequest>(message)?.id, fixed())),
+        Method::ClusterMemberUpdate => Err(member_error(node, decode::<pb::MemberUpdateRequest>(message)?.id, fixed())),
+        Method::ClusterMemberList => maintenance::member_list(node, message),
+        Method::ClusterMemberPromote => {
+            Err(member_error(node, decode::<pb::MemberPromoteRequest>(message)?.id, EtcdError::MEMBER_NOT_LEARNER.into()))
+        }
         Method::MaintenanceAlarm => maintenance::alarm(node, message),
         Method::MaintenanceStatus => maintenance::status(node, message),
         Method::MaintenanceDefragment => maintenance::defragment(node, message).await,
@@ -38,9 +40,9 @@ pub(super) async fn unary(
         Method::MaintenanceHashKv => maintenance::hash_kv(node, message).await,
         Method::MaintenanceMoveLeader => maintenance::move_leader(node, message),
         Method::MaintenanceDowngrade => maintenance::downgrade(message),
-        Method::AuthStatus => auth::status(node, message),
-        Method::AuthDisable => auth::disable(node, message),
-        Method::AuthAuthenticate => auth::authenticate(message),
+        Method::AuthStatus => Ok(encode(&pb::AuthStatusResponse { header: node.header(), enabled: false, auth_revision: 1 })),
+        Method::AuthDisable => Ok(encode(&pb::AuthDisableResponse { header: node.header() })),
+        Method::AuthAuthenticate => Err(EtcdError::AUTH_NOT_ENABLED.into()),
         Method::AuthEnable
         | Method::AuthUserAdd
         | Method::AuthUserGet
@@ -54,9 +56,9 @@ pub(super) async fn unary(
         | Method::AuthRoleList
         | Method::AuthRoleDelete
         | Method::AuthRoleGrantPermission
-        | Method::AuthRoleRevokePermission => Err(auth::unsupported()),
-        Method::LockLock => lock::lock(node, message).await,
-        Method::LockUnlock => lock::unlock(node, message).await,
+        | Method::AuthRoleRevokePermission => Err(unsupported("users, roles and permissions are not supported")),
+        Method::LockLock => election::lock(node, message).await,
+        Method::LockUnlock => election::unlock(node, message).await,
         Method::ElectionCampaign => election::campaign(node, message).await,
         Method::ElectionProclaim => election::proclaim(node, message).await,
         Method::ElectionLeader => election::leader(node, message).await,
@@ -74,14 +76,13 @@ pub(super) async fn stream(node: &Arc<Node>, mut call: StreamCall) -> Result<Rep
     match method {
         Method::Watch => Ok(watch::open(node, call)),
         Method::LeaseKeepAlive => Ok(lease::keep_alive(node, call)),
-        Method::KvRangeStream => range_stream::open(node, single_request(&mut call).await?),
-        Method::MaintenanceSnapshot => maintenance::snapshot(single_request(&mut call).await?),
+        Method::KvRangeStream => kv::range_stream(node, single_request(&mut call).await?),
+        Method::MaintenanceSnapshot => Err(unsupported("it has no etcd snapshot; copy its directory while it is stopped")),
         Method::ElectionObserve => election::observe(node, single_request(&mut call).await?),
         _ => Err(wrong_call_type(method)),
     }
 }
 
-/// The one request of a call that streams its answers only.
 async fn single_request(call: &mut StreamCall) -> Result<Bytes, CallError> {
     call.requests.next().await.ok_or_else(|| {
         CallError::new(
@@ -92,8 +93,7 @@ async fn single_request(call: &mut StreamCall) -> Result<Bytes, CallError> {
     })
 }
 
-/// A caller of ours mixed the two up.
 fn wrong_call_type(method: Method) -> CallError {
-    let text = format!("{} was called in the wrong shape", method.path());
+    let text = format!("{}: mismatch between unary and streaming call", method.path());
     CallError::new(Code::Internal, text, Outcome::Rejected)
 }

@@ -1,12 +1,10 @@
-//! Goal: the embedded home answers as etcd does and loses nothing that it acknowledged. Method:
-//! calls in etcd's own messages through the `Home` trait, on a file in a temporary directory.
+//! Tests the embedded home through the `Home` trait, with etcd's messages.
 
 mod durability;
 mod election;
 mod kv;
 mod lease;
 mod maintenance;
-mod refused;
 mod watch;
 
 use std::{sync::Arc, time::Duration};
@@ -17,13 +15,11 @@ use meridian_runtime::TaskGroup;
 use prost::Message;
 use tempfile::TempDir;
 
+use crate::{Call, CallError, Home, Method, Outcome, StreamCall};
 use super::{EmbeddedConfig, EmbeddedHome};
-use crate::{Call, CallError, Outcome, Home, Method, StreamCall};
 
-/// What a step of a test may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A home in a directory that ends with it.
 struct Fixture {
     home: Arc<EmbeddedHome>,
     tasks: TaskGroup,
@@ -41,7 +37,7 @@ impl Fixture {
         Self { home, tasks, dir }
     }
 
-    /// Stops in order and opens the same directory again.
+    /// Shuts down cleanly and reopens the directory.
     async fn restart(self) -> Self {
         let Self { home, tasks, dir } = self;
         drop(home);
@@ -95,7 +91,7 @@ impl Fixture {
         self.call(Method::KvRange, request).await.unwrap()
     }
 
-    /// Everything, as etcd answers it, without the term, which grows with each start.
+    /// Reads all keys. Clears the raft term, which changes with each start.
     async fn everything(&self) -> pb::RangeResponse {
         let mut all = self.range(all()).await;
         all.header.as_mut().unwrap().raft_term = 0;
@@ -203,7 +199,6 @@ fn put_op(key: &str, value: &str) -> pb::RequestOp {
     request_op(pb::request_op::Request::RequestPut(put(key, value)))
 }
 
-/// The next reply of a stream, in time.
 async fn next<A: Message + Default>(replies: &mut crate::Replies) -> A {
     use futures_util::StreamExt;
     let reply = tokio::time::timeout(TIMEOUT, replies.messages.next()).await;

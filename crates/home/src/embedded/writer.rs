@@ -1,92 +1,104 @@
-//! The one writer: takes all waiting jobs, makes their changes durable in one transaction, lets
-//! readers see them, and answers.
+//! The single writer. It evaluates a batch of jobs, syncs their changes, publishes them and then responds.
 //!
-//! Invariant: evaluate, persist, publish, answer, in this order, for a whole batch at a time. A
-//! failure to persist stops the process: what it evaluated is not on disk, and nobody has been
-//! told that it is. Jobs accepted before the stop are done.
+//! A disk error stops the process. At shutdown, the writer finishes the jobs that it has accepted.
 
-mod batch;
+use std::sync::{Arc, atomic::Ordering};
 
-use std::sync::Arc;
-
+use meridian_etcd_api::EtcdError;
+use meridian_keyspace::Revision;
 use meridian_runtime::TaskGroup;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use self::batch::Writer;
-use super::{
-    disk::Disk,
-    head::PendingState,
-    job::{Job, Queued},
-    published::CommittedState,
-};
+use super::{disk::Disk, state::{CommittedState, PendingState}};
 
-/// Jobs that wait at most; their payload is bounded in bytes by the node.
-pub(super) const QUEUE_JOBS: usize = 4096;
+const QUEUE_JOBS: usize = 4096;
 
-/// Jobs in one transaction: at some microseconds each, evaluation stays below 10 ms.
+/// Jobs per disk transaction. Evaluating them takes less than 10 ms.
 const BATCH_JOBS: usize = 1024;
 
-/// Starts the writer.
-pub(super) fn start(
-    head: PendingState,
-    disk: Disk,
-    committed: Arc<CommittedState>,
-    tasks: &TaskGroup,
-) -> mpsc::Sender<Queued> {
+pub(super) type Job = Box<dyn FnOnce(&mut Writer) -> Result<(), redb::Error> + Send>;
+pub(super) type Responder<T> = oneshot::Sender<Result<T, EtcdError>>;
+
+pub(super) struct Writer {
+    pub(super) pending: PendingState,
+    pub(super) disk: Disk,
+    pub(super) committed: Arc<CommittedState>,
+    /// Physical compactions, which respond once the disk has reached their revision.
+    pub(super) compactions: Vec<(i64, Responder<Revision>)>,
+    replies: Vec<Box<dyn FnOnce() + Send>>,
+}
+
+pub(super) fn start(pending: PendingState, disk: Disk, committed: Arc<CommittedState>, tasks: &TaskGroup) -> mpsc::Sender<Job> {
     let (sender, jobs) = mpsc::channel(QUEUE_JOBS);
-    let writer = Writer::new(head, disk, committed);
+    let writer = Writer { pending, disk, committed, compactions: Vec::new(), replies: Vec::new() };
+    writer.publish_sizes();
     tasks.spawn_permanent("writer", run(writer, jobs, tasks.token()));
     sender
 }
 
-async fn run(mut writer: Writer, mut jobs: mpsc::Receiver<Queued>, stop: CancellationToken) {
+async fn run(mut writer: Writer, mut jobs: mpsc::Receiver<Job>, stop: CancellationToken) {
     loop {
         let mut batch = Vec::new();
-        if writer.has_background_work() {
-            take_waiting(&mut jobs, &mut batch);
-        } else {
-            tokio::select! {
-                taken = jobs.recv_many(&mut batch, BATCH_JOBS) => if taken == 0 {
-                    // Nobody can send any more.
-                    stop.cancelled().await;
-                },
-                () = stop.cancelled() => {}
+        tokio::select! {
+            biased;
+            1.. = jobs.recv_many(&mut batch, BATCH_JOBS) => {}
+            () = stop.cancelled() => {
+                jobs.close();
+                if jobs.recv_many(&mut batch, BATCH_JOBS).await == 0 {
+                    return;
+                }
             }
+            () = async {}, if writer.disk.is_compacting() => {}
         }
-        if batch.is_empty() && stop.is_cancelled() {
-            jobs.close();
-            take_waiting(&mut jobs, &mut batch);
-            if batch.is_empty() {
-                return;
-            }
-        }
-        match process_batch(writer, batch).await {
-            Some(returned) => writer = returned,
-            None => return,
-        }
+        writer = match tokio::task::spawn_blocking(move || writer.process(batch).map(|()| writer)).await {
+            Ok(Ok(writer)) => writer,
+            Ok(Err(error)) => return tracing::error!(%error, "disk write of the embedded home failed; stopping"),
+            Err(error) => std::panic::resume_unwind(error.into_panic()),
+        };
     }
 }
 
-fn take_waiting(jobs: &mut mpsc::Receiver<Queued>, batch: &mut Vec<Queued>) {
-    while batch.len() < BATCH_JOBS {
-        let Ok(job) = jobs.try_recv() else { return };
-        batch.push(job);
+impl Writer {
+    /// Sends `result` once the current batch is durable.
+    pub(super) fn defer_reply<T: Send + 'static>(&mut self, reply: Responder<T>, result: Result<T, EtcdError>) {
+        self.replies.push(Box::new(move || _ = reply.send(result)));
     }
-}
 
-/// Does one batch on a thread that may block. Nothing comes back if the disk failed.
-async fn process_batch(mut writer: Writer, batch: Vec<Queued>) -> Option<Writer> {
-    let work = tokio::task::spawn_blocking(move || {
-        let jobs: Vec<Job> = batch.into_iter().map(|queued| queued.job).collect();
-        writer.process(jobs).map(|()| writer)
-    });
-    match work.await {
-        Ok(Ok(writer)) => Some(writer),
-        Ok(Err(error)) => {
-            tracing::error!(%error, "the embedded home cannot write its file; stopping");
-            None
+    /// Syncs and publishes the pending changes, then sends the deferred replies.
+    pub(super) fn flush(&mut self) -> Result<(), redb::Error> {
+        let mutations = self.pending.take_mutations();
+        if !mutations.is_empty() {
+            let index = self.committed.index.load(Ordering::Acquire) + mutations.len() as u64;
+            self.disk.commit(&mutations, index)?;
+            metrics::counter!("meridian_embedded_home_commits_total").increment(1);
+            metrics::counter!("meridian_embedded_home_steps_total").increment(mutations.len() as u64);
+            self.committed.publish(&mutations, index);
         }
-        Err(error) => std::panic::resume_unwind(error.into_panic()),
+        self.publish_sizes();
+        self.replies.drain(..).for_each(|reply| reply());
+        Ok(())
+    }
+
+    fn process(&mut self, jobs: Vec<Job>) -> Result<(), redb::Error> {
+        jobs.into_iter().try_for_each(|job| job(self))?;
+        self.flush()?;
+        if self.disk.is_compacting() {
+            self.disk.compact_step()?;
+            self.publish_sizes();
+        }
+        for (_, reply) in self.compactions.extract_if(.., |(revision, _)| self.disk.is_compacted_to(*revision)) {
+            let _ = reply.send(Ok(self.pending.revision()));
+        }
+        Ok(())
+    }
+
+    fn publish_sizes(&self) {
+        self.committed
+            .file_bytes
+            .store(self.disk.file_bytes(), Ordering::Relaxed);
+        self.committed
+            .stored_bytes
+            .store(self.disk.stored_bytes, Ordering::Relaxed);
     }
 }

@@ -1,4 +1,4 @@
-//! What the room counts. Labels are method names and a few words, never an address or a key.
+//! Metrics of calls and connections to etcd.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -15,12 +15,11 @@ const DIALS_FAILED: &str = "meridian_home_dials_failed_total";
 const READ_INDEXES: &str = "meridian_home_read_indexes_total";
 const READ_INDEX_SECONDS: &str = "meridian_home_read_index_seconds";
 
-/// Describes every metric of the room to the recorder.
 pub(super) fn describe() {
     describe_counter!(CALLS, "Calls to the home by method and outcome");
     describe_counter!(
         RESENDS,
-        "Calls sent again to the home, by method; never a write that left"
+        "Retried calls to the home, by method"
     );
     describe_counter!(OPENED, "Connections to the home that became usable");
     describe_counter!(CLOSED, "Connections to the home that were usable and ended");
@@ -28,23 +27,20 @@ pub(super) fn describe() {
         DIALS_FAILED,
         "Connections to the home that could not be opened"
     );
-    describe_counter!(READ_INDEXES, "Read indexes asked of the home, by outcome");
+    describe_counter!(READ_INDEXES, "Read index requests to the home, by outcome");
     describe_histogram!(
         READ_INDEX_SECONDS,
         Unit::Seconds,
-        "Time to a read index's answer"
+        "Latency of read index requests"
     );
 }
 
-/// How calls end, as a label says it.
 const OUTCOMES: [&str; 4] = ["ok", "not_sent", "refused", "unknown"];
 
-/// A handle for each method and outcome, looked up when first needed: a look-up costs as much as
-/// all else that is done here for a call. The recorder is installed before the first call.
+/// Cached, because looking up a counter costs as much as the rest of forwarding a call.
 static CALLS_ENDED: [[OnceLock<Counter>; OUTCOMES.len()]; Method::ALL.len()] =
     [const { [const { OnceLock::new() }; OUTCOMES.len()] }; Method::ALL.len()];
 
-/// One call ended.
 pub(super) fn call_ended<T>(method: Method, result: &Result<T, CallError>) {
     let outcome = outcome(result);
     let handle = CALLS_ENDED[method as usize][outcome]
@@ -52,12 +48,10 @@ pub(super) fn call_ended<T>(method: Method, result: &Result<T, CallError>) {
     handle.increment(1);
 }
 
-/// One call is sent again.
 pub(super) fn resent(method: Method) {
     counter!(RESENDS, "method" => method.path()).increment(1);
 }
 
-/// A read index ended.
 pub(super) fn read_index_ended<T>(result: &Result<T, CallError>, took: Duration) {
     counter!(READ_INDEXES, "outcome" => OUTCOMES[outcome(result)]).increment(1);
     if result.is_ok() {
@@ -65,7 +59,6 @@ pub(super) fn read_index_ended<T>(result: &Result<T, CallError>, took: Duration)
     }
 }
 
-/// A connection could not be opened.
 pub(super) fn dial_failed() {
     counter!(DIALS_FAILED).increment(1);
 }
@@ -74,7 +67,6 @@ pub(super) fn dial_failed() {
 pub(super) struct OpenConnection(());
 
 impl OpenConnection {
-    /// It became usable.
     pub(super) fn opened() -> Self {
         counter!(OPENED).increment(1);
         Self(())
@@ -87,7 +79,7 @@ impl Drop for OpenConnection {
     }
 }
 
-/// The place of an outcome in [`OUTCOMES`].
+/// Returns an index into [`OUTCOMES`].
 fn outcome<T>(result: &Result<T, CallError>) -> usize {
     match result {
         Ok(_) => 0,

@@ -1,22 +1,15 @@
-//! Which endpoint a call goes to.
+//! Tracks the health of endpoints and chooses one for each call.
 //!
-//! Invariant: an endpoint set aside gets a call only when no other is connected. Unary calls go
-//! round; streams keep to one endpoint while it is well, so that what they tell does not jump
-//! between members. Sends nothing.
+//! An ejected endpoint receives calls only if no healthy one is connected.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Instant,
-};
+use std::{sync::{Arc, atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering}}, time::{Duration, Instant}};
 
+use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout_at};
 
-use super::endpoint::{Connection, Endpoint};
+use crate::{EndpointStatus, transport::{dial::{Connection, Dialer}, url::EndpointUrl}};
+use super::version::{Version, self};
 
-/// All endpoints of a home.
 pub(super) struct Pool {
     endpoints: Vec<Arc<Endpoint>>,
     round: AtomicUsize,
@@ -25,25 +18,21 @@ pub(super) struct Pool {
     connected: watch::Sender<u64>,
 }
 
-/// What a call wants of its endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
-    /// Any; they take turns.
     RoundRobin,
-    /// The one that streams go to.
+    /// The same endpoint while it is healthy, so that consecutive streams see the same member's state.
     Sticky,
     /// The leader, where it is known.
     Leader,
 }
 
-/// An endpoint chosen, with a connection to it.
 pub(super) struct Target {
     pub(super) endpoint: Arc<Endpoint>,
     pub(super) connection: Connection,
 }
 
 impl Pool {
-    /// Of at least one endpoint.
     pub(super) fn new(endpoints: Vec<Arc<Endpoint>>) -> Self {
         Self {
             endpoints,
@@ -62,8 +51,7 @@ impl Pool {
         self.connected.send_modify(|count| *count += 1);
     }
 
-    /// An endpoint for a call, other than `not` if there is a choice; waits for one to be
-    /// connected until `by`. Cancel-safe.
+    /// Chooses an endpoint, preferably not `avoid`. Waits for a connection until `deadline`. Cancel-safe.
     pub(super) async fn choose(
         &self,
         route: Route,
@@ -79,7 +67,6 @@ impl Pool {
             if let Some(target) = self.try_choose(route, avoid) {
                 return Some(target);
             }
-            // The sender lives as long as the pool, so an end can only be the deadline.
             timeout_at(deadline.into(), connected.changed()).await.ok()?.ok()?;
         }
     }
@@ -101,7 +88,6 @@ impl Pool {
         })
     }
 
-    /// The first endpoint from `first` on that is connected and not set aside.
     fn first_healthy(&self, first: usize, avoid: Option<&Arc<Endpoint>>) -> Option<(usize, Connection)> {
         let count = self.endpoints.len();
         (0..count)
@@ -117,25 +103,170 @@ impl Pool {
             })
     }
 
-    /// The connected endpoint that comes back soonest, one other than `not` before it.
+    /// Returns the connected endpoint whose ejection ends first.
     fn least_bad(&self, avoid: Option<&Arc<Endpoint>>) -> Option<(usize, Connection)> {
-        let connected = self
-            .endpoints
-            .iter()
-            .enumerate()
-            .filter_map(|(index, endpoint)| {
-                Some((
-                    is(endpoint, avoid),
-                    endpoint.ejected_for(),
-                    index,
-                    endpoint.connection()?,
-                ))
-            });
-        let best = connected.min_by_key(|(is_avoided, ejected_for, _, _)| (*is_avoided, *ejected_for))?;
-        Some((best.2, best.3))
+        let connected = self.endpoints.iter().enumerate().filter_map(|(index, e)| Some((index, e.connection()?)));
+        connected.min_by_key(|(index, _)| (is(&self.endpoints[*index], avoid), self.endpoints[*index].ejected_for()))
     }
 }
 
 fn is(endpoint: &Arc<Endpoint>, other: Option<&Arc<Endpoint>>) -> bool {
     other.is_some_and(|other| Arc::ptr_eq(endpoint, other))
+}
+
+pub(super) struct Endpoint {
+    pub(super) dialer: Dialer,
+    connections: Box<[Mutex<Option<Connection>>]>,
+    next: AtomicUsize,
+    created: Instant,
+    /// Milliseconds after `created`.
+    ejected_until: AtomicU64,
+    is_leader: AtomicBool,
+    state: Mutex<MemberState>,
+}
+
+#[derive(Default)]
+struct MemberState {
+    version: Option<(String, Option<Version>)>,
+    warning: Option<String>,
+    last_error: Option<String>,
+    /// The errors in its last status response, such as a NOSPACE alarm.
+    alarms: Option<String>,
+}
+
+impl Endpoint {
+    pub(super) fn new(dialer: Dialer, connections: usize) -> Self {
+        Self {
+            dialer,
+            connections: (0..connections.max(1)).map(|_| Mutex::new(None)).collect(),
+            next: AtomicUsize::new(0),
+            created: Instant::now(),
+            ejected_until: AtomicU64::new(0),
+            is_leader: AtomicBool::new(false),
+            state: Mutex::new(MemberState::default()),
+        }
+    }
+
+    pub(super) fn url(&self) -> &EndpointUrl {
+        &self.dialer.url
+    }
+
+    pub(super) fn connections(&self) -> usize {
+        self.connections.len()
+    }
+
+    /// Returns an open connection, round-robin.
+    pub(super) fn connection(&self) -> Option<Connection> {
+        let count = self.connections.len();
+        let first = self.next.fetch_add(1, Ordering::Relaxed);
+        (0..count).find_map(|i| {
+            let connection = self.connections[(first.wrapping_add(i)) % count].lock();
+            connection
+                .as_ref()
+                .filter(|c| !c.channel.is_closed())
+                .cloned()
+        })
+    }
+
+    /// Makes a connection available for calls until the result is dropped.
+    pub(super) fn register(&self, index: usize, connection: Connection) -> Registration<'_> {
+        *self.connections[index].lock() = Some(connection);
+        Registration {
+            endpoint: self,
+            index,
+        }
+    }
+
+    /// Makes new calls avoid this endpoint for `time`.
+    pub(super) fn eject(&self, time: Duration, reason: impl Into<String>) {
+        let until = self.created.elapsed() + time;
+        self.ejected_until.fetch_max(millis(until), Ordering::Relaxed);
+        self.set_error(reason);
+    }
+
+    /// The remaining ejection time.
+    pub(super) fn ejected_for(&self) -> Duration {
+        let until = self.ejected_until.load(Ordering::Relaxed);
+        Duration::from_millis(until.saturating_sub(millis(self.created.elapsed())))
+    }
+
+    pub(super) fn set_error(&self, error: impl Into<String>) {
+        self.state.lock().last_error = Some(error.into());
+    }
+
+    /// Stores the errors from the member's status response.
+    pub(super) fn set_alarms(&self, errors: &[String]) {
+        self.state.lock().alarms = (!errors.is_empty()).then(|| errors.join("; ").trim().to_owned());
+    }
+
+    pub(super) fn is_leader(&self) -> bool {
+        self.is_leader.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_leader(&self, leads: bool) {
+        self.is_leader.store(leads, Ordering::Relaxed);
+    }
+
+    /// Stores the member's version, and logs it if it has changed.
+    pub(super) fn set_version(&self, text: &str) {
+        let mut state = self.state.lock();
+        if state
+            .version
+            .as_ref()
+            .is_some_and(|(known, _)| known == text)
+        {
+            return;
+        }
+        let parsed: Option<Version> = text.parse().ok();
+        state.warning = match parsed {
+            Some(version) => version::warning(version),
+            None => Some(format!(
+                "unrecognized etcd version {text:?}"
+            )),
+        };
+        if let Some(warning) = &state.warning {
+            tracing::warn!(endpoint = %self.url(), "{warning}");
+        } else {
+            tracing::info!(endpoint = %self.url(), version = text, "connected to etcd");
+        }
+        state.version = Some((text.to_owned(), parsed));
+    }
+
+    pub(super) fn version(&self) -> Option<(Version, String)> {
+        let state = self.state.lock();
+        state.version
+            .as_ref()
+            .and_then(|(text, parsed)| parsed.map(|v| (v, text.clone())))
+    }
+
+    pub(super) fn status(&self) -> EndpointStatus {
+        let connected = self.connections.iter().any(|c| c.lock().is_some());
+        let usable = connected && self.ejected_for().is_zero();
+        let state = self.state.lock();
+        EndpointStatus {
+            url: self.url().to_string(),
+            version: state.version.as_ref().map(|(text, _)| text.clone()),
+            healthy: usable && state.alarms.is_none(),
+            last_error: match usable {
+                true => state.alarms.clone(),
+                false => state.last_error.clone(),
+            },
+            warning: state.warning.clone(),
+        }
+    }
+}
+
+pub(super) struct Registration<'a> {
+    endpoint: &'a Endpoint,
+    index: usize,
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        *self.endpoint.connections[self.index].lock() = None;
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,9 +1,5 @@
-//! A home of scripted members: who gets a call, how often, and what its client is told.
-//!
-//! Members are HTTP/2 servers in this process ([`member`]), with a proxy before them where bytes
-//! must be cut or forged ([`cut`]). Nothing sleeps: tests wait for calls to end, which are bounded.
+//! Tests routing, retries and errors against scripted etcd members.
 
-mod cut;
 mod member;
 
 use std::time::{Duration, Instant};
@@ -13,14 +9,10 @@ use futures_util::{StreamExt, stream};
 use meridian_etcd_api::{EtcdError, Method};
 use tonic::{Code, metadata::MetadataMap};
 
-use self::{
-    cut::{GoAwayProxy, GoAway},
-    member::{Behavior, Member},
-};
-use super::{bounds::READ_ATTEMPTS_MAX, *};
-use crate::{Outcome, ReadIndex};
+use crate::{Outcome, ReadIndex, transport::timeouts::READ_ATTEMPTS_MAX};
+use self::member::{Behavior, GoAway, GoAwayProxy, Member};
+use super::*;
 
-/// Far more than any call here needs; a test that gets here has failed.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct TestHome {

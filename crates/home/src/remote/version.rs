@@ -1,7 +1,4 @@
-//! etcd's versions: their order, and the ones with faults that reach our users.
-//!
-//! Pure. Knows the faults by their issue numbers and the releases that mend them; not which
-//! endpoint runs what.
+//! etcd versions, and their known bugs that affect Meridian.
 
 use std::{fmt, str::FromStr};
 
@@ -13,13 +10,13 @@ pub struct Version {
     patch: u16,
 }
 
-/// A text that is no etcd version.
+/// A malformed version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not of the form major.minor.patch")]
 pub struct VersionError;
 
 impl Version {
-    /// That version.
+    /// Creates a version.
     pub const fn new(major: u16, minor: u16, patch: u16) -> Self {
         Self {
             major,
@@ -59,13 +56,12 @@ impl fmt::Display for Version {
     }
 }
 
-/// A fault of etcd, from its first release of each line on until the one that mends it.
 struct KnownBug {
     description: &'static str,
     lines: &'static [(Version, Version)],
 }
 
-/// From the changelogs; per line the first faulty release and the first mended one.
+/// From etcd's changelogs: the first affected and the first fixed release of each minor version.
 const KNOWN_BUGS: [KnownBug; 4] = [
     KnownBug {
         description: "progress notifications may overtake events (etcd issue 15220)",
@@ -99,10 +95,9 @@ const KNOWN_BUGS: [KnownBug; 4] = [
     },
 ];
 
-/// The oldest line whose API Meridian speaks in full.
 const OLDEST: Version = Version::new(3, 4, 0);
 
-/// What an operator must know of an etcd of this version, with the release that mends all of it.
+/// Describes the known bugs of `version` and names the release that fixes all of them.
 pub fn warning(version: Version) -> Option<String> {
     if version < OLDEST {
         return Some(format!(
@@ -114,7 +109,7 @@ pub fn warning(version: Version) -> Option<String> {
     for bug in &KNOWN_BUGS {
         for (first, fixed) in bug.lines {
             if version.is_line_of(*first) && (*first..*fixed).contains(&version) {
-                bugs.push(format!("{}, mended in {fixed}", bug.description));
+                bugs.push(format!("{}, fixed in {fixed}", bug.description));
                 upgrade = upgrade.max(*fixed);
             }
         }
@@ -123,25 +118,90 @@ pub fn warning(version: Version) -> Option<String> {
         return None;
     }
     Some(format!(
-        "etcd {version} has known faults: {}; upgrade to {upgrade}",
+        "etcd {version} has known bugs: {}; upgrade to {upgrade}",
         bugs.join("; ")
     ))
 }
 
-/// The releases from which on a watch's progress answers are in order with its events (issue
-/// 15220) and not left out (issue 17507), per line; later lines are born well.
+/// The first releases with fixes for both etcd issues 15220 and 17507.
 const PROGRESS_FIXED: [Version; 2] = [Version::new(3, 4, 31), Version::new(3, 5, 13)];
 
-/// Whether a progress answer of this version proves that no event before it is owed.
+/// Whether a progress notification from this version proves that all earlier events were delivered.
 pub fn progress_is_trusted(version: Version) -> bool {
-    match PROGRESS_FIXED
-        .iter()
-        .find(|upgrade| version.is_line_of(**upgrade))
-    {
-        Some(upgrade) => version >= *upgrade,
-        None => version > PROGRESS_FIXED[1],
-    }
+    let [v3_4, v3_5] = PROGRESS_FIXED;
+    version >= v3_5 || (version.is_line_of(v3_4) && version >= v3_4)
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    fn version(text: &str) -> Version {
+        text.parse().unwrap()
+    }
+
+    #[track_caller]
+    fn bugs(text: &str) -> Vec<&'static str> {
+        let warning = warning(version(text)).unwrap_or_default();
+        ["15220", "17507", "20221", "20418"]
+            .into_iter()
+            .filter(|n| warning.contains(n))
+            .collect()
+    }
+
+    #[test]
+    fn versions_are_ordered_by_number_not_by_text() {
+        assert!(version("3.4.9") < version("3.4.23"));
+        assert!(version("3.5.28") < version("3.6.0"));
+        assert!(version("3.10.0") > version("3.9.9"));
+        assert_eq!(version("v3.6.0-rc.1"), version("3.6.0"));
+        assert_eq!(version("3.4.23").to_string(), "3.4.23");
+    }
+
+    #[test]
+    fn malformed_versions_are_rejected() {
+        for text in ["", "3.4", "3.4.x", "3.4.5.6", "not_decided", "70000.0.0"] {
+            assert_eq!(text.parse::<Version>(), Err(VersionError), "{text}");
+        }
+    }
+
+    #[test]
+    fn fixed_bugs_are_not_reported() {
+        assert_eq!(bugs("3.4.23"), ["15220", "17507", "20221", "20418"]);
+        assert_eq!(bugs("3.4.25"), ["17507", "20221", "20418"]);
+        assert_eq!(bugs("3.4.31"), ["20221", "20418"]);
+        assert_eq!(bugs("3.4.38"), ["20418"]);
+        assert_eq!(bugs("3.4.41"), ["20418"]);
+        assert!(bugs("3.4.42").is_empty());
+        assert_eq!(bugs("3.5.7"), ["15220", "17507", "20221", "20418"]);
+        assert_eq!(bugs("3.5.27"), ["20418"]);
+        assert!(bugs("3.5.28").is_empty());
+        assert_eq!(bugs("3.6.1"), ["20221", "20418"]);
+        assert_eq!(bugs("3.6.2"), ["20418"]);
+        assert!(bugs("3.6.9").is_empty());
+        assert!(bugs("3.7.0").is_empty());
+    }
+
+    #[test]
+    fn later_regressions_are_not_reported() {
+        assert_eq!(bugs("3.4.19"), ["15220", "17507", "20221"]);
+    }
+
+    #[test]
+    fn warning_names_the_release_with_all_fixes() {
+        let text = warning(version("3.4.23")).unwrap();
+        assert!(text.ends_with("upgrade to 3.4.42"), "{text}");
+        assert!(
+            warning(version("3.3.27"))
+                .unwrap()
+                .contains("older than 3.4.0")
+        );
+    }
+
+    #[test]
+    fn progress_is_trusted_from_the_fixed_release() {
+        let trusted = |text: &str| progress_is_trusted(version(text));
+        assert!(!trusted("3.3.27") && !trusted("3.4.30") && !trusted("3.5.12"));
+        assert!(trusted("3.4.31") && trusted("3.5.13") && trusted("3.6.0") && trusted("4.0.0"));
+    }
+}

@@ -1,95 +1,89 @@
-//! The topology record, its bytes, and how a hub is told to stand by it.
-//!
-//! Invariant: a record that parses can be followed: its numbers are positive, its epochs rise, its
-//! parts are within their limits. Bytes of a peer cost no more than they bring. Who may write a
-//! record, and when, is the machine's.
+//! The topology record and its JSON encoding.
 
 use std::collections::BTreeMap;
 
-use crate::Epoch;
-use meridian_keyspace::Revision;
+use meridian_keyspace::{Record, Revision};
 use serde::{Deserialize, Serialize};
 
-use super::Signature;
+use crate::{Epoch, EpochStart, Epochs, Position};
 
-/// The key it lies at, an ordinary one.
+/// The etcd key of the record.
 pub const KEY: &[u8] = b"meridian/v1/topology";
 
-/// The version of the record that this release writes and reads.
 const VERSION: u32 = 1;
 
-/// The longest record that is read: 32 moves and as many sites with eight hubs each are half of it.
+/// Maximum size of a record: twice that of 32 epochs and 32 sites with eight hubs each.
 pub const RECORD_BYTES_MAX: usize = 64 << 10;
 
-/// How many epochs a record goes back.
+/// Maximum number of epochs listed in a record.
 pub const SUCCESSION_MAX: usize = 32;
 
-/// Numbers that a failover leaves for the switchovers after it.
+/// Epoch numbers reserved for a failover and the switchovers that follow it.
 const EPOCHS_PER_SLOT: u64 = 100;
 
-/// Regions whose failovers have numbers of their own: three times as many as a record has room for.
+/// Number of regions whose failovers get distinct epochs.
 const SLOTS_MAX: u64 = 100;
 
-/// An epoch of the home, and where it began.
+/// An entry in the history of epochs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Succession {
-    /// Its number.
+    /// The epoch.
     pub epoch: u64,
     /// Its first revision.
     pub base: i64,
     /// The region that was home.
     pub home: String,
-    /// Whether revisions of the epoch before it were lost.
+    /// Whether revisions of the previous epoch may have been lost.
     pub lossy: bool,
 }
 
-/// How far a move is.
+/// The progress of a switchover.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// There is none under way.
+    /// No switchover is in progress.
     Open,
-    /// Writes wait; it can be undone.
+    /// Writes are paused. The switchover can still be rolled back.
     Fenced {
-        /// The region that is to be home.
+        /// The target region.
         to: String,
-        /// Which move it is.
+        /// The switchover's id.
         id: String,
     },
-    /// The home is the other region's to take; it cannot be undone.
+    /// The home is handed over. The switchover cannot be rolled back.
     Handed {
-        /// The region that is to be home.
+        /// The target region.
         to: String,
-        /// Which move it is.
+        /// The switchover's id.
         id: String,
     },
 }
 
-/// Where the home is, and since when.
+/// The topology record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Topology {
     /// The record's version.
     #[serde(default = "version")]
     pub v: u32,
-    /// Rises with each move of the home, from 1; no two moves have the same.
+    /// Starts at 1 and increases with each move. No two moves get the same number.
     pub epoch: u64,
     /// The region that is home.
     pub home: String,
     /// The first revision of the epoch.
     pub base: i64,
-    /// The id of the first home's cluster, which every answer carries.
+    /// The first home's cluster id, which all responses carry.
     pub cluster_id: u64,
-    /// How far a move is.
+    /// The progress of a switchover.
     pub phase: Phase,
-    /// Counts the fences of this epoch and their undoing, so that each is newer than what was before.
+    /// Counts the fences and rollbacks within this epoch, to order its records.
     #[serde(default)]
     pub turn: u64,
-    /// The newest epochs, this one last.
+    /// The most recent epochs in ascending order, including this one.
     pub succession: Vec<Succession>,
     /// The hubs (host:port) of every region that can be home.
     pub sites: BTreeMap<String, Vec<String>>,
-    /// Those regions, and those that were such, each at the place that it was given when it became one;
-    /// nothing while that is the order of `sites`.
+    /// All current and former sites. A region's index is its slot for failover epochs. Empty while it equals
+    /// the keys of `sites`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub places: Vec<String>,
     /// The signature of the home's hub. Records that are derived from this one do not inherit it.
@@ -97,34 +91,85 @@ pub struct Topology {
     pub signature: Option<Box<Signature>>,
 }
 
-/// How a hub is told to stand.
+/// Identifies one write of an etcd key. The default matches no write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct KeyVersion {
+    /// The key's `create_revision`.
+    pub create_revision: i64,
+    /// The key's `version`.
+    pub version: i64,
+}
+
+impl KeyVersion {
+    /// The write that stored `record`.
+    pub fn of(record: &Record) -> Self {
+        let fields = record.fields();
+        Self {
+            create_revision: fields.create_revision.get(),
+            version: fields.version,
+        }
+    }
+
+    /// The write that creates a key at `revision`.
+    pub const fn created_at(revision: Revision) -> Self {
+        Self {
+            create_revision: revision.get(),
+            version: 1,
+        }
+    }
+
+    /// The next write of the same key.
+    pub const fn next(self) -> Self {
+        Self {
+            version: self.version + 1,
+            ..self
+        }
+    }
+}
+
+/// A hub's signature of a topology record.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Signature {
+    /// The only write of the etcd key for which the record is valid.
+    pub key: KeyVersion,
+    /// The signing time in seconds since 1970. Only used for [`Validity::WhenSigned`].
+    pub time: u64,
+    /// The signer's certificate and its issuers: DER in base64.
+    pub certificates: Vec<String>,
+    /// The TLS signature scheme.
+    pub scheme: u16,
+    /// The signature in base64.
+    pub value: String,
+}
+
+/// The role of a hub.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Its region is home.
+    /// The hub's region is the home.
     Leading(Topology),
-    /// Its region is home, and about to be no more: writes wait, and all calls once it is handed over;
-    /// its log is served.
+    /// A switchover is in progress. Writes wait, and after the hand-over all calls do. The log is still
+    /// served.
     Paused(Topology),
     /// Another region is home.
     Standby(Topology),
-    /// Nobody knows yet: it serves nobody.
+    /// The role is not determined yet. The hub serves no requests.
     Unknown,
 }
 
-/// Why bytes are no record.
+/// An error from parsing a record.
 #[derive(Debug, thiserror::Error)]
 pub enum TopologyError {
-    /// There are too many.
-    #[error("a record of {0} bytes, where {RECORD_BYTES_MAX} are allowed")]
+    /// It exceeds [`RECORD_BYTES_MAX`].
+    #[error("{0} bytes exceed the limit of {RECORD_BYTES_MAX}")]
     TooLong(usize),
-    /// They are not its JSON.
-    #[error("not the record's JSON")]
+    /// It does not match the schema.
+    #[error("invalid JSON")]
     Json(#[from] serde_json::Error),
-    /// It is of another release.
-    #[error("a record of version {0}, which this release does not know; run releases that meet")]
+    /// Another release wrote it.
+    #[error("record version {0} is not supported. Run compatible releases")]
     Version(u32),
-    /// Its parts do not fit together.
-    #[error("a record that cannot be: {0}")]
+    /// Its fields are inconsistent.
+    #[error("{0}")]
     Invalid(&'static str),
 }
 
@@ -133,7 +178,7 @@ const fn version() -> u32 {
 }
 
 impl Topology {
-    /// The record of a home that has never moved: epoch 1, open.
+    /// Creates the record of epoch 1.
     pub fn first(
         home: &str,
         base: Revision,
@@ -157,13 +202,12 @@ impl Topology {
         first
     }
 
-    /// The record of the epoch that a home begins that was handed this one; or, `lossy`, of one that
-    /// takes it without being told, and may lose revisions of it.
+    /// Returns the first record of the next epoch. `lossy` is true for a failover.
     pub fn successor(&self, home: &str, base: Revision, lossy: bool) -> Self {
         self.successor_above(self.epoch, home, base, lossy)
     }
 
-    /// The same, above an epoch of which nothing is here.
+    /// Like [`Topology::successor`], with a number above `epoch`.
     pub fn successor_above(&self, epoch: u64, home: &str, base: Revision, lossy: bool) -> Self {
         let mut next = Self {
             epoch: self.epoch_above(epoch, home, lossy),
@@ -179,9 +223,8 @@ impl Topology {
         next
     }
 
-    /// The number of an epoch that `home` begins. One that was handed over has the next. One that is taken
-    /// is of the next ten thousand, in the hundred of its region: above each switchover that was missed,
-    /// and never that of another region, which takes the home at the same time.
+    /// A switchover takes the next number. A failover takes its region's slot in the next block of 10,000.
+    /// That is above any switchover it has missed, and differs from a concurrent failover to another region.
     fn epoch_above(&self, epoch: u64, home: &str, lossy: bool) -> u64 {
         const EPOCHS_PER_FAILOVER: u64 = EPOCHS_PER_SLOT * SLOTS_MAX;
         let next = epoch.saturating_add(1);
@@ -205,8 +248,7 @@ impl Topology {
         }
     }
 
-    /// The record with other sites. Who has a place keeps it, though it is no site any more: a record
-    /// from before may be about.
+    /// Replaces the sites. Removed sites keep their slots, because a node may still have an older record.
     pub fn with_sites(&self, sites: &BTreeMap<String, Vec<String>>) -> Self {
         let mut places = self.slots();
         let new = sites.keys().filter(|region| !places.contains(region));
@@ -221,8 +263,7 @@ impl Topology {
         }
     }
 
-    /// This epoch's record in its next phase: a fence and its undoing are a turn each, what was fenced
-    /// is handed over in the same one.
+    /// Returns this epoch's next record. A fence or a rollback starts a new turn.
     pub fn with_phase(&self, phase: Phase) -> Self {
         let turn = match phase {
             Phase::Open | Phase::Fenced { .. } => self.turn.saturating_add(1),
@@ -253,9 +294,6 @@ impl Topology {
     }
 
     /// Parses a record without verifying it. Use [`Trust`](super::Trust) before acting on one.
-    ///
-    /// # Errors
-    /// [`TopologyError`].
     pub fn parse(bytes: &[u8]) -> Result<Self, TopologyError> {
         if bytes.len() > RECORD_BYTES_MAX {
             return Err(TopologyError::TooLong(bytes.len()));
@@ -275,55 +313,55 @@ impl Topology {
         let last = self.succession.last().map_or(0, |last| last.epoch);
         let is_positive = |entry: &Succession| entry.epoch > 0 && entry.base > 0;
         match &self.phase {
-            _ if self.epoch == 0 || self.base <= 0 => Some("an epoch or a base below 1"),
-            _ if self.home.is_empty() => Some("a home without a name"),
-            _ if self.succession.len() > SUCCESSION_MAX => Some("more epochs than it may go back"),
-            _ if !self.succession.iter().all(is_positive) => Some("an epoch or a base below 1"),
-            _ if !self.succession.windows(2).all(increases) => Some("epochs that do not rise"),
-            _ if last > self.epoch => Some("a succession beyond its epoch"),
+            _ if self.epoch == 0 || self.base <= 0 || !self.succession.iter().all(is_positive) => Some("an epoch or base is below 1"),
+            _ if self.home.is_empty() => Some("the home is empty"),
+            _ if self.succession.len() > SUCCESSION_MAX => Some("the succession is too long"),
+            _ if !self.succession.windows(2).all(increases) => Some("the succession is out of order"),
+            _ if last > self.epoch => Some("the succession contains a future epoch"),
             Phase::Fenced { to, .. } | Phase::Handed { to, .. } if *to == self.home => {
-                Some("a move to where the home is")
+                Some("the target is already the home")
             }
             Phase::Open | Phase::Fenced { .. } | Phase::Handed { .. } => None,
         }
     }
 
-    /// The record as it is written.
+    /// Encodes the record.
     pub fn to_bytes(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("a record has text keys and plain values alone")
+        serde_json::to_vec(self).expect("all map keys are strings")
     }
 
-    /// Whether `region` is home by it and may serve: a home that is handed over may not.
+    /// Whether `region` is the home and has not handed it over.
     pub fn leads(&self, region: &str) -> bool {
         self.home == region && !matches!(self.phase, Phase::Handed { .. })
     }
 
-    /// Whether it says what the other cannot know yet.
+    /// Whether this record is newer than `other`.
     pub fn supersedes(&self, other: &Self) -> bool {
         self.order() > other.order()
     }
 
-    /// The order of records, rising: of two the later one is the one to go by.
+    /// A sort key that orders records from oldest to newest.
     pub const fn order(&self) -> (u64, u64, u8) {
         (self.epoch, self.turn, self.phase.rank())
     }
 
-    /// The first revision at which a cluster whose newest record is `own` need not have what the home
-    /// of this one has; none if this epoch is one that the cluster has followed.
+    /// Returns the first revision at which a cluster whose newest record is `own` may differ from this
+    /// record's home, or `None` if the cluster has followed this epoch.
     pub fn divergence(&self, own: &Self) -> Option<Revision> {
-        let is_one = |a: &Succession, b: &Succession| {
-            (a.epoch, a.base, &a.home) == (b.epoch, b.base, &b.home)
-        };
-        let shared = |of: &&Succession| self.succession.iter().any(|here| is_one(here, of));
-        let last_shared = own.succession.iter().rev().find(shared);
-        let after = last_shared.map_or(0, |shared| shared.epoch);
-        let first = |of: &Self| {
-            let mut later = of.succession.iter().filter(|of| of.epoch > after);
-            later.next().map(|of| of.base)
-        };
-        let here = first(self)?;
-        let base = first(own).map_or(here, |there| there.min(here));
-        Some(Revision::new(base))
+        // Clusters that were set up separately use the same numbers for different epochs.
+        let pairs = self.succession.iter().flat_map(|a| own.succession.iter().map(move |b| (a, b)));
+        let conflicts = pairs.filter(|(a, b)| a.epoch == b.epoch && (a.base, &a.home) != (b.base, &b.home));
+        let conflict = conflicts.map(|(a, b)| Revision::new(a.base.min(b.base))).min();
+        if conflict.is_none() && own.bases().any(|(epoch, _)| epoch == self.epoch()) {
+            return None;
+        }
+        let mut epochs = Epochs::new();
+        EpochStart::succession(own.bases()).chain(EpochStart::succession(self.bases())).for_each(|start| epochs.insert(start));
+        let older = Position { epoch: own.epoch().min(self.epoch()), revision: Revision::new(i64::MAX) };
+        match epochs.divergence(older, own.epoch().max(self.epoch())) {
+            Some(Revision::ZERO) => self.bases().chain(own.bases()).map(|(_, base)| base).min(),
+            base => base.into_iter().chain(conflict).min(),
+        }
     }
 
     /// The epoch.
@@ -331,7 +369,7 @@ impl Topology {
         Epoch::new(self.epoch)
     }
 
-    /// Where this epoch and those before it began, as far as the record goes back; rising.
+    /// The listed epochs with their first revisions, in ascending order.
     pub fn bases(&self) -> impl Iterator<Item = (Epoch, Revision)> {
         let now = (self.epoch(), Revision::new(self.base));
         let former = self.succession.iter().filter(|of| of.epoch < self.epoch);
@@ -348,6 +386,7 @@ impl Topology {
 }
 
 impl Phase {
+    /// The order of the phases within one turn.
     pub const fn rank(&self) -> u8 {
         match self {
             Self::Open => 0,
@@ -358,4 +397,173 @@ impl Phase {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    const GOLDEN: &[u8] = include_bytes!("../../golden/record-v1.json");
+
+    fn record() -> Topology {
+        let sites = BTreeMap::from([("us".to_owned(), vec!["us:7470".to_owned()])]);
+        let first = Topology::first("us", Revision::new(10), 7, sites);
+        let mut second = first.successor("ap", Revision::new(50), true);
+        // As earlier releases numbered it.
+        (second.epoch, second.succession[1].epoch) = (3, 3);
+        second.with_phase(Phase::Fenced {
+            to: "us".to_owned(),
+            id: "m1".to_owned(),
+        })
+    }
+
+    #[test]
+    fn encoding_matches_the_golden_file() {
+        assert_eq!(record().to_bytes(), GOLDEN);
+        assert_eq!(Topology::parse(GOLDEN).unwrap(), record());
+        let turnless = String::from_utf8_lossy(GOLDEN).replace(",\"turn\":1", "");
+        assert_eq!(Topology::parse(turnless.as_bytes()).unwrap().turn, 0);
+        let later = String::from_utf8_lossy(GOLDEN).replace("\"v\":1", "\"v\":2");
+        let refused = Topology::parse(later.as_bytes());
+        assert!(matches!(refused, Err(TopologyError::Version(2))));
+    }
+
+    #[test]
+    fn a_later_epoch_and_a_later_phase_supersede() {
+        let fenced = record();
+        assert!(!fenced.supersedes(&fenced));
+        let undone = fenced.with_phase(Phase::Open);
+        assert!(undone.supersedes(&fenced) && !fenced.supersedes(&undone));
+        let again = undone.with_phase(fenced.phase.clone());
+        assert!(again.supersedes(&undone));
+        let (to, id) = ("us".to_owned(), "m1".to_owned());
+        let handed = again.with_phase(Phase::Handed { to, id });
+        assert!(handed.supersedes(&again) && handed.turn == again.turn);
+        let next = handed.successor("us", Revision::new(60), false);
+        assert!(next.supersedes(&handed) && !handed.supersedes(&next));
+    }
+
+    fn sites<const N: usize>(regions: [&str; N]) -> BTreeMap<String, Vec<String>> {
+        let hubs = |region: &str| (region.to_owned(), vec![format!("{region}:7470")]);
+        regions.map(hubs).into_iter().collect()
+    }
+
+    #[test]
+    fn failover_epochs_are_unique_per_region_and_exceed_switchovers() {
+        let first = Topology::first("us", Revision::new(1), 7, sites(["ap", "eu", "us"]));
+        let base = Revision::new(60);
+        let epochs = |homes: &[(&str, bool)]| {
+            let last = homes.iter().fold(first.clone(), |now, (home, lossy)| {
+                now.successor(home, base, *lossy)
+            });
+            last.epoch
+        };
+        assert_eq!(epochs(&[("eu", false), ("ap", false)]), 3);
+        assert_eq!(epochs(&[("ap", true)]), 10_000);
+        assert_eq!(epochs(&[("eu", true)]), 10_100);
+        assert_eq!(epochs(&[("eu", true), ("us", false)]), 10_101);
+        assert_eq!(epochs(&[("eu", true), ("us", false), ("ap", true)]), 20_000);
+        // Switchovers never reach the next region's slot.
+        let many: Vec<_> = [("ap", true)]
+            .into_iter()
+            .chain([("eu", false); 100])
+            .collect();
+        assert_eq!(epochs(&many[..100]), 10_099);
+        assert_eq!(epochs(&many), 20_100);
+    }
+
+    #[test]
+    fn region_keeps_its_slot_when_sites_change() {
+        let first = Topology::first("us", Revision::new(1), 7, sites(["eu", "us"]));
+        let taken = |record: &Topology, home| record.successor(home, Revision::new(9), true).epoch;
+        let regions = ["eu", "us"].map(|region| taken(&first, region));
+        let with = first.with_sites(&sites(["ap", "eu", "us"]));
+        assert_eq!(["eu", "us"].map(|region| taken(&with, region)), regions);
+        assert!(!regions.contains(&taken(&with, "ap")));
+        let without = with.with_sites(&sites(["ap", "us"]));
+        assert_eq!(taken(&without, "ap"), taken(&with, "ap"));
+        assert_eq!(Topology::parse(&without.to_bytes()).unwrap(), without);
+        // The slots are omitted while they match the sites.
+        assert!(
+            first
+                .with_sites(&sites(["eu", "us", "zz"]))
+                .places
+                .is_empty()
+        );
+    }
+
+    #[test]
+    fn logs_diverge_at_the_first_unshared_epoch() {
+        let first = Topology::first("us", Revision::new(1), 7, BTreeMap::new());
+        let second = first.successor("eu", Revision::new(100), false);
+        let third = second.successor("us", Revision::new(200), true);
+        let at = |newer: &Topology, own: &Topology| newer.divergence(own).map(Revision::get);
+        assert_eq!(at(&second, &first), Some(100));
+        assert_eq!(at(&third, &first), Some(100));
+        assert_eq!(at(&third, &second), Some(200));
+        assert_eq!(at(&third, &third.with_phase(Phase::Open)), None);
+        // Sibling epochs diverge at the lower base.
+        let other = first.successor("ap", Revision::new(90), true);
+        assert_eq!(at(&other, &second), Some(90));
+        let late = first.successor("ap", Revision::new(120), true);
+        assert_eq!(at(&late, &second), Some(100));
+        assert_eq!(at(&second, &late), Some(100));
+        assert_eq!(at(&second, &third), None);
+        let unrelated = Topology::first("ap", Revision::new(5), 7, BTreeMap::new());
+        assert_eq!(at(&second, &unrelated), Some(1));
+        let distant = (300..340).fold(third, |record, base| record.successor("us", Revision::new(base), false));
+        assert_eq!(at(&distant, &second), Some(1));
+    }
+
+    #[test]
+    fn a_home_that_is_handed_over_does_not_lead() {
+        let to = || "us".to_owned();
+        let fenced = record();
+        assert!(fenced.leads("ap") && !fenced.leads("us"));
+        let handed = fenced.with_phase(Phase::Handed { to: to(), id: to() });
+        assert!(!handed.leads("ap") && !handed.leads("us"));
+    }
+
+    #[test]
+    fn succession_is_limited() {
+        let mut record = record();
+        for revision in 51..151 {
+            record = record.successor("us", Revision::new(revision), false);
+        }
+        assert_eq!(record.succession.len(), SUCCESSION_MAX);
+        assert_eq!(Topology::parse(&record.to_bytes()).unwrap(), record);
+        assert_eq!(record.bases().count(), SUCCESSION_MAX);
+        assert!(!record.is_lossy());
+    }
+
+    #[test]
+    fn inconsistent_records_are_rejected() {
+        let odd: [fn(&mut Topology); 6] = [
+            |r| r.epoch = 0,
+            |r| r.base = -1,
+            |r| r.home.clear(),
+            |r| r.succession[1].epoch = 1,
+            |r| r.epoch = 1,
+            |r| r.home = "us".to_owned(),
+        ];
+        for spoil in odd {
+            let mut record = record();
+            spoil(&mut record);
+            let refused = Topology::parse(&record.to_bytes());
+            assert!(matches!(refused, Err(TopologyError::Invalid(_))), "{record:?}");
+        }
+    }
+
+    #[test]
+    fn hostile_bytes_are_errors() {
+        for at in 0..GOLDEN.len() {
+            assert!(Topology::parse(&GOLDEN[..at]).is_err());
+            for byte in *b"09-\"{[,x\xff" {
+                for rest in [at, at + 1] {
+                    if let Ok(record) = Topology::parse(&[&GOLDEN[..at], &[byte], &GOLDEN[rest..]].concat()) {
+                        assert_eq!(Topology::parse(&record.to_bytes()).unwrap(), record);
+                    }
+                }
+            }
+        }
+        let long = Topology::parse(&vec![b' '; RECORD_BYTES_MAX + 1]);
+        assert!(matches!(long, Err(TopologyError::TooLong(_))));
+    }
+}

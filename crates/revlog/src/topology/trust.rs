@@ -6,11 +6,11 @@
 
 use std::{fmt, sync::Arc};
 
-use meridian_keyspace::{Record, Revision};
+use meridian_keyspace::Record;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{TopologyError, Topology};
+use super::{Topology, TopologyError, record::{KeyVersion, Signature}};
 
 /// The highest epoch or turn. Neither counter can overflow from here.
 pub const EPOCH_MAX: u64 = 1 << 48;
@@ -35,57 +35,6 @@ pub fn describe_metrics() {
         REJECTED,
         "Topology records that were ignored, by source and reason"
     );
-}
-
-/// Identifies one write of an etcd key. The default matches no write.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct KeyVersion {
-    /// The key's `create_revision`.
-    pub create_revision: i64,
-    /// The key's `version`.
-    pub version: i64,
-}
-
-impl KeyVersion {
-    /// The write that stored `record`.
-    pub fn of(record: &Record) -> Self {
-        let fields = record.fields();
-        Self {
-            create_revision: fields.create_revision.get(),
-            version: fields.version,
-        }
-    }
-
-    /// The write that creates a key at `revision`.
-    pub const fn created_at(revision: Revision) -> Self {
-        Self {
-            create_revision: revision.get(),
-            version: 1,
-        }
-    }
-
-    /// The next write of the same key.
-    pub const fn next(self) -> Self {
-        Self {
-            version: self.version + 1,
-            ..self
-        }
-    }
-}
-
-/// A hub's signature of a topology record.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Signature {
-    /// The only write of the etcd key for which the record is valid.
-    pub key: KeyVersion,
-    /// The signing time in seconds since 1970. Only used for [`Validity::WhenSigned`].
-    pub time: u64,
-    /// The signer's certificate and its issuers: DER in base64.
-    pub certificates: Vec<String>,
-    /// The TLS signature scheme.
-    pub scheme: u16,
-    /// The signature in base64.
-    pub value: String,
 }
 
 /// When the signer's certificate must be valid.
@@ -258,7 +207,7 @@ impl Trust {
             Some(newest) if record.epoch > newest.epoch + EPOCH_STEP_MAX => {
                 Err(Rejection::Absurd(record.epoch))
             }
-            Some(_) | None => Ok(()),
+            _ => Ok(()),
         }
     }
 
@@ -348,7 +297,7 @@ impl Trust {
             }
             // A former home needs its last record to find its lost writes.
             Some((_, site)) if record.home == site => Ok(Validity::WhenSigned),
-            Some(_) | None => Ok(Validity::Now),
+            _ => Ok(Validity::Now),
         }
     }
 

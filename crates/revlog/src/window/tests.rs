@@ -1,14 +1,10 @@
-//! The window's rules one by one, and a property: whatever was pushed, whoever seeks and reads gets
-//! every revision from the wanted one on, and can decode all of it.
+//! Unit tests, and a property test: every reader can decode every revision after its cursor.
 
 use meridian_keyspace::Commit;
 use proptest::prelude::*;
 
+use crate::{Decoder, Encoder, EncoderConfig, sample::{commit, commits, config, encoder, group, rev}};
 use super::*;
-use crate::{
-    Decoder, Encoder, EncoderConfig,
-    sample::{commit, commits, config, encoder, group, rev},
-};
 
 const PLENTY: usize = 1 << 20;
 
@@ -85,7 +81,7 @@ fn new_epoch_continues_a_position_before_its_base() {
     });
     push_all(&mut window, &[of_epoch(1, 1, 5..=5), of_epoch(2, 2, 6..=6)]);
     assert_eq!(window.at().unwrap().epoch, Epoch::new(2));
-    // The former epoch goes as far as the base.
+    // The former epoch is valid up to the base.
     let found = Epoch::new(1);
     let now = Epoch::new(2);
     let over = window.push(of_epoch(1, 3, 7..=7));
@@ -152,7 +148,7 @@ fn a_batch_of_another_group_never_continues_this_one() {
     let (ours, theirs) = (group(1, 5..=9, 1), group(2, 5..=9, 1));
     let mut window = window_at(4);
     push_all(&mut window, &ours[..2]);
-    // The very revision that is due, but coded in another context.
+    // The expected revision, but from another compression context.
     assert_eq!(window.push(theirs[2].clone()), Err(PushError::NotAligned));
     assert_eq!(window.push(theirs[1].clone()), Ok(Pushed::Duplicate));
     push_all(&mut window, &ours[2..]);
@@ -185,7 +181,7 @@ fn abandoned_group_is_evicted() {
     let mut window = window_at(79);
     push_all(&mut window, &group(1, 80..=100, 3));
     push_all(&mut window, &group(2, 60..=70, 3));
-    // It holds nothing of what is between 70 and 95: with the third group after it, there would be a gap.
+    // Group 2 ends at 70 and group 3 starts at 95, so keeping group 2 would leave a gap.
     let mut inside = window.seek(rev(65), None).unwrap();
     let mut before = window.seek(rev(85), None).unwrap();
     read(&window, &mut inside);
@@ -221,7 +217,7 @@ fn while_a_newer_group_catches_up_the_older_one_is_read() {
     let batches = read_from(&window, 15);
     assert_eq!(batches[..8], older);
     assert_eq!(batches[8..], newer[..3]);
-    // What is due comes with the newer one alone.
+    // The next revision will arrive in the newer group.
     assert_eq!(read_from(&window, 21), newer[..3]);
 }
 
@@ -236,7 +232,7 @@ fn resume_skips_received_batches() {
     };
     assert_eq!(resumed(6, 5), batches[5..]);
     assert_eq!(resumed(9, 8), []);
-    // More than there is, or of another encoder, or not what was said: from the start.
+    // An inconsistent or unknown tail falls back to the start of the group.
     assert_eq!(resumed(6, 9), batches);
     assert_eq!(resumed(3, 5), batches);
     assert_eq!(resumed(5, 5), batches);
@@ -286,7 +282,7 @@ fn eviction_invalidates_only_unfinished_cursors() {
     let groups: Vec<_> = (0..4)
         .map(|n| group(n, n as i64 * 10 + 1..=n as i64 * 10 + 10, 2))
         .collect();
-    let bytes = |batches: &[Batch]| batches.iter().map(group::memory_bytes).sum::<usize>();
+    let bytes = |batches: &[Batch]| batches.iter().map(memory_bytes).sum::<usize>();
     let mut window = Window::new(bytes(&groups[0]) + bytes(&groups[1]) + 8);
     window.position(at(0));
     push_all(&mut window, &groups[0]);
@@ -330,20 +326,20 @@ fn a_read_is_bounded_in_bytes_but_never_empty() {
     assert_eq!(into, batches[..3]);
 }
 
-/// What is done to a window: batches of one of some encoders, which stand anywhere in the log.
+/// An action of one of several encoders or subscribers, identified by index.
 #[derive(Clone, Debug)]
 enum Step {
-    /// The encoder goes on by one batch of so many commits, which is pushed.
+    /// The encoder pushes a batch with this many commits.
     Push(usize, i64),
-    /// It goes on, but the batch is lost.
+    /// The same, but the batch is lost.
     Lose(usize, i64),
-    /// It begins a group, so much before the position of the window (or after it).
+    /// The encoder starts a group this many revisions before the window's position.
     Rewind(usize, i64),
-    /// Another reader comes, wanting something so far back.
+    /// A subscriber joins this many revisions behind.
     Join(i64),
-    /// A reader takes some bytes.
+    /// The subscriber reads this many bytes.
     Read(usize, usize),
-    /// A reader comes back with what its own window holds.
+    /// The subscriber reconnects with its window's tail.
     Resume(usize),
 }
 
@@ -364,7 +360,7 @@ struct Source {
     expected: i64,
 }
 
-/// One that reads the window, as a member does: into a window of its own and through a decoder.
+/// A downstream node with its own window and decoder.
 struct Subscriber {
     cursor: Cursor,
     window: Window,
@@ -384,7 +380,6 @@ impl Subscriber {
         })
     }
 
-    /// Everything it reads it can push, decode and apply without a gap.
     fn read(&mut self, upstream: &Window, bytes_max: usize) {
         let mut batches = Vec::new();
         if upstream
@@ -503,7 +498,7 @@ proptest! {
         let World { window, subscribers, .. } = &mut world;
         for subscriber in subscribers {
             let reachable = window.seek(rev(subscriber.applied + 1), None).is_ok();
-            // A batch at a time, so that there are as many reads as there can be.
+            // One batch per read.
             (0..1000).for_each(|_| subscriber.read(window, 1));
             prop_assert!(!(reachable && caught_up) || subscriber.applied == now);
         }

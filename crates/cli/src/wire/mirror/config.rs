@@ -6,7 +6,6 @@ use meridian_mirror::{MirrorConfig, MirrorMode, logical::LogicalConfig};
 
 use crate::wire::standby;
 
-/// A mirror's configuration as its room takes it.
 pub(crate) fn of(mirror: &MirrorConf) -> Result<MirrorConfig> {
     let MirrorConf {
         name,

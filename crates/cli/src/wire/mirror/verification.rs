@@ -1,7 +1,6 @@
-//! A verification on request: begun in a task of its own, told line by line.
+//! Runs a verification for an admin request and streams its progress as lines.
 //!
-//! Invariant: it ends when nobody reads its lines any more, and its result is on the mirror's board
-//! then too. Progress may be left out where the reader is slow; the end never is.
+//! It stops when the client disconnects. A slow client may miss progress lines, but not the result.
 
 use std::{
     ops::ControlFlow,
@@ -30,35 +29,32 @@ use crate::{
     wire::{self, MirrorEnds, COMPONENT_STOP_TIMEOUT, remote_config},
 };
 
-/// Lines on their way to a reader: progress comes a few times a second, and an end.
 const LINES_MAX: usize = 64;
 
-/// How often progress is told.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Between two runs of a continuous verification, which reads all of both clusters each time.
+/// The pause between two runs, each of which reads both clusters completely.
 const CONTINUOUS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a reader may take for a line before it is given up.
+/// Maximum time for the client to accept the result.
 const READER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What is asked for, as a query: `hashkv`, `continuous`.
+/// The options in the request's query string.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct VerifyRequest {
-    /// Etcd's own hash as well; it writes on the home, and compacts both clusters.
+    /// Also compare etcd's HashKV. This writes to the home and compacts both clusters.
     pub(crate) hashkv: bool,
-    /// Again and again, until nobody reads.
+    /// Repeat until the client disconnects.
     pub(crate) continuous: bool,
 }
 
-/// How a mirror is verified.
+/// The clusters to compare.
 #[derive(Clone)]
 pub(crate) struct Verification {
     subject: Subject,
     home: Cluster,
     standby: Standby,
-    /// The home's endpoints, where this node goes to it straight: its members can be asked one by
-    /// one.
+    /// Present if this node connects directly to the home, so that it can hash each member.
     endpoints: Option<ClusterConf>,
     home_login: Option<Credentials>,
 }
@@ -72,7 +68,7 @@ impl FromStr for VerifyRequest {
             match word {
                 "hashkv" => request.hashkv = true,
                 "continuous" => request.continuous = true,
-                other => return Err(format!("{other:?} is no option; hashkv and continuous are")),
+                other => return Err(format!("unknown option {other:?}; use hashkv or continuous")),
             }
         }
         match request {
@@ -86,7 +82,6 @@ impl FromStr for VerifyRequest {
 }
 
 impl VerifyRequest {
-    /// As a query.
     pub(crate) fn query(self) -> String {
         let Self { hashkv, continuous } = self;
         let words = [(hashkv, "hashkv"), (continuous, "continuous")];
@@ -98,7 +93,6 @@ impl VerifyRequest {
 }
 
 impl Verification {
-    /// Of a configured mirror; `endpoints` are the home's, where it is reached straight.
     pub(crate) fn new(
         mirror: &MirrorConf,
         (endpoints, home_login): (Option<&ClusterConf>, Option<Credentials>),
@@ -121,13 +115,12 @@ impl Verification {
         })
     }
 
-    /// Of a mirror at parity, between `ends`.
     pub(crate) fn of_parity(ends: &MirrorEnds) -> Self {
         let MirrorEnds { source, standby } = ends;
         Self::between(&source.home, standby)
     }
 
-    /// The same of whatever keeps the standby at parity.
+    /// Compares a standby at parity with its home.
     pub(crate) fn between(home: &Cluster, standby: &Standby) -> Self {
         Self {
             subject: Subject::Parity,
@@ -138,7 +131,6 @@ impl Verification {
         }
     }
 
-    /// Begins one, under `tasks`; its lines come as long as they are read.
     pub(crate) fn start(&self, request: VerifyRequest, status: &StatusTracker, tasks: &TaskGroup) -> Lines {
         let (sender, lines) = mpsc::channel(LINES_MAX);
         let (verification, status) = (self.clone(), status.clone());
@@ -150,7 +142,7 @@ impl Verification {
                 () = unread.closed() => {}
                 () = token.cancelled() => {}
             }
-            // Connections that were opened for it alone.
+            // Closes the connections to individual members.
             group.stop(COMPONENT_STOP_TIMEOUT).await;
         });
         lines
@@ -184,7 +176,7 @@ impl Verification {
             record_result(status, result);
             match sender.try_send(Line::ended(result).text()) {
                 Ok(()) => ControlFlow::Continue(()),
-                // It has not taken a line since the run before.
+                // The client has read nothing since the previous run.
                 Err(_) => ControlFlow::Break(()),
             }
         };
@@ -199,7 +191,7 @@ impl Verification {
         })
     }
 
-    /// Who is asked for hashes: each member of the home that this node can reach by itself.
+    /// Connects to each member of the home, if this node can reach them.
     fn members(&self, tasks: &TaskGroup) -> Result<HashMembers> {
         let alone = |conf: &ClusterConf| -> Result<Vec<Cluster>> {
             let one = |endpoint: &meridian_conf::Endpoint| {
@@ -223,7 +215,6 @@ impl Verification {
     }
 }
 
-/// Progress on its way to the reader.
 struct ProgressReporter<'a> {
     sender: &'a mpsc::Sender<String>,
     last: Mutex<Option<Instant>>,
@@ -241,7 +232,6 @@ impl<'a> ProgressReporter<'a> {
         if matches!(progress, Progress::Compared { .. }) && !self.is_due() {
             return;
         }
-        // A reader that is behind sees the next one.
         let _ = self.sender.try_send(Line::from(progress).text());
     }
 
@@ -266,7 +256,6 @@ fn record_result(status: &StatusTracker, result: &Result<Report, VerifyError>) {
 }
 
 async fn send_line(sender: &mpsc::Sender<String>, line: &Line) {
-    // A reader that has gone asks for nothing more.
     let _ = sender.send_timeout(line.text(), READER_TIMEOUT).await;
 }
 

@@ -1,7 +1,7 @@
-//! The log of a home that moves: this site's own while it leads, another's while it does not.
+//! A site's log: that of its own cluster while it is the home, otherwise that of the home's hub.
 //!
-//! Invariant: nothing of a site's own log is read while another site is home: what a standby has beside
-//! the home's log is the mirror's. Who reads is told to follow anew when the place changes.
+//! A standby's own log is never read, because it also contains the mirror's writes. Streams end with an error
+//! when the home moves.
 
 use std::sync::Arc;
 
@@ -11,18 +11,13 @@ use meridian_keyspace::Revision;
 use meridian_revlog::{Commits, Epoch, Log, LogError, LogSnapshot};
 use tokio::sync::watch;
 
-/// Where the home is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HomeLocation {
-    /// Nobody knows yet.
     Unknown,
-    /// Here.
     Here,
-    /// At another site.
     Elsewhere,
 }
 
-/// The log, wherever the home is.
 pub(super) struct SiteLog {
     own: Arc<dyn Log>,
     elsewhere: Arc<dyn Log>,
@@ -42,7 +37,7 @@ impl SiteLog {
         }
     }
 
-    /// Whose log it is now, and as long as what is returned resolves to nothing.
+    /// Returns the current log, and a receiver that signals when it is no longer current.
     async fn current(&self) -> Result<(Arc<dyn Log>, watch::Receiver<HomeLocation>), LogError> {
         let mut location = self.location.clone();
         let known = location.wait_for(|location| *location != HomeLocation::Unknown).await;
@@ -57,10 +52,10 @@ impl SiteLog {
 }
 
 fn moved() -> LogError {
-    LogError::Unavailable("the home moves; the log goes on where it is next".to_owned())
+    LogError::Unavailable("the home is moving".to_owned())
 }
 
-/// Gives up what is being opened when the place changes.
+/// Cancels `opening` if the home moves.
 async fn opened<T>(
     location: &mut watch::Receiver<HomeLocation>,
     opening: impl Future<Output = Result<T, LogError>>,
@@ -71,7 +66,6 @@ async fn opened<T>(
     }
 }
 
-/// The commits, and that it is over when the place changes.
 fn until_moved(commits: Commits, mut location: watch::Receiver<HomeLocation>) -> Commits {
     let changed = async move {
         let _ = location.changed().await;
@@ -82,8 +76,7 @@ fn until_moved(commits: Commits, mut location: watch::Receiver<HomeLocation>) ->
 
 #[async_trait]
 impl Log for SiteLog {
-    /// One that is under way when the place changes is still of one revision: the reader judges it by
-    /// the record that it holds.
+    /// A snapshot continues after a move. The reader determines its epoch from the topology record in it.
     async fn snapshot(&self) -> Result<LogSnapshot, LogError> {
         let (log, mut location) = self.current().await?;
         opened(&mut location, log.snapshot()).await

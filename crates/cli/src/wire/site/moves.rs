@@ -1,6 +1,4 @@
-//! What the admin port of a site shows and begins.
-//!
-//! Invariant: a move that was begun goes on though nobody reads its lines.
+//! A site's admin routes and metrics. A move continues even if its client disconnects.
 
 use std::{
     path::{Path, PathBuf},
@@ -22,11 +20,9 @@ use crate::{
     wire::mirror::{self, VerifyRequest as AskedProof, Verification},
 };
 
-/// Why a site is not verified by etcd's own hash.
-pub(crate) const NO_HASHKV: &str = "--hashkv leaves the mirror's guard on the home, and one that is a site \
-                                    is to be a standby again; without it all keys are compared";
+pub(crate) const NO_HASHKV: &str = "--hashkv is not supported on a site, because it leaves a guard key that prevents the home from becoming a standby again. Omit it to compare all keys";
 
-/// Looks at a site, and moves the home from or to it. Cloning shares it.
+/// A shared handle to a site's driver.
 #[derive(Clone)]
 pub(crate) struct MoveView {
     site: SiteHandle,
@@ -34,7 +30,6 @@ pub(crate) struct MoveView {
     tasks: TaskGroup,
 }
 
-/// Tells the recorder what is counted of a site.
 pub(crate) fn describe_metrics() {
     describe_gauge!(
         "meridian_site_leads",
@@ -46,12 +41,11 @@ pub(crate) fn describe_metrics() {
     );
     describe_gauge!(
         "meridian_site_parted",
-        "Whether this site's cluster has revisions that the home has not: 1 or 0"
+        "Whether this site's cluster has diverged from the home: 1 or 0"
     );
 }
 
 impl MoveView {
-    /// Of a site whose last drill is kept in `drill_record`.
     pub(crate) fn new(site: SiteHandle, drill_record: PathBuf, tasks: &TaskGroup) -> Self {
         Self {
             site,
@@ -60,7 +54,6 @@ impl MoveView {
         }
     }
 
-    /// What it tells of itself.
     pub(crate) fn status(&self) -> SiteStatus {
         self.site.status()
     }
@@ -80,7 +73,6 @@ impl MoveView {
         self.site.fitness()
     }
 
-    /// Sets its metrics to what is so now.
     pub(crate) fn publish_metrics(&self) {
         let SiteStatus {
             stage,
@@ -99,7 +91,7 @@ impl MoveView {
         mirror::publish_drill(&self.drill_record);
     }
 
-    /// What the admin port answers for the mirror into its cluster, as of a node with `[mirror]`.
+    /// The same routes as on a node with `[mirror]`.
     pub(crate) fn mirror_routes(&self) -> MirrorRoutes {
         let (view, verifier) = (self.clone(), self.clone());
         let runtime = tokio::runtime::Handle::current();
@@ -125,7 +117,7 @@ impl MoveView {
         let verifiable = self.site.verifiable().ok_or_else(|| {
             let home = self.site.status().home;
             format!(
-                "nothing is mirrored into this site's cluster{}: ask the hub of a site that stands by",
+                "this site is not a standby{}. Run the command against a standby site's hub",
                 home.map_or_else(String::new, |home| format!("; {home} is home"))
             )
         })?;
@@ -134,7 +126,6 @@ impl MoveView {
         Ok(verification.start(request, &status, &self.tasks))
     }
 
-    /// What the admin port answers for it.
     pub(crate) fn routes(&self) -> MoveRoutes {
         let (view, mover) = (self.clone(), self.clone());
         let runtime = tokio::runtime::Handle::current();
@@ -150,7 +141,7 @@ impl MoveView {
                 format!("{status:#}")
             }),
             act: Box::new(move |query| {
-                // The admin port's own runtime only carries the lines.
+                // Spawn on the main runtime, not on the admin thread's.
                 let _entered = runtime.enter();
                 protocol::serve(query, &mover.site, &mover.tasks)
             }),
@@ -158,7 +149,7 @@ impl MoveView {
     }
 }
 
-/// What is told of the mirror of a site whose cluster nothing is mirrored into.
+/// The mirror status of the home's own site.
 fn idle(region: &str) -> MirrorStatus {
     MirrorStatus {
         state: State::Waiting,

@@ -1,16 +1,11 @@
-//! Goal: what was acknowledged is there after any end of the process, and nothing else is wrong.
-//! Method: restarts, copies of the file of a running home, and a child process killed in the middle
-//! of its writes; group commit is measured by the transactions it took.
+//! Acknowledged writes survive restarts, crashes and SIGKILL.
+
+use std::{io::{BufRead, BufReader}, process::{Command, Stdio}, sync::atomic::Ordering};
 
 use crate::ReadIndex;
 use super::*;
-use std::{
-    io::{BufRead, BufReader},
-    process::{Command, Stdio},
-    sync::atomic::Ordering,
-};
 
-/// In the environment of the child that writes until it is killed: its directory.
+/// Passes the data directory to the child process.
 const CHILD_DIR: &str = "MERIDIAN_TEST_CHILD_DIR";
 
 async fn some_history(f: &Fixture) {
@@ -26,7 +21,6 @@ async fn some_history(f: &Fixture) {
     f.delete("k3").await;
 }
 
-/// What a watch from `start` on sees of the history.
 async fn history(f: &Fixture, start: i64) -> Vec<meridian_etcd_api::mvccpb::Event> {
     let (requests, mut replies) = f.stream(Method::Watch).await;
     let requested = (f.revision() - start + 1) as usize;
@@ -41,7 +35,7 @@ async fn history(f: &Fixture, start: i64) -> Vec<meridian_etcd_api::mvccpb::Even
     events
 }
 
-/// A home on a copy of the file as it is now, as after a sudden death.
+/// Simulates a crash by opening a copy of the running home's file.
 fn after_crash(f: &Fixture) -> Fixture {
     let copy = tempfile::tempdir().unwrap();
     let file = crate::embedded::disk::FILE;
@@ -97,7 +91,7 @@ async fn compaction_keeps_state_and_recent_history_across_restarts() {
     let compacted = f.revision() - 5;
     let before = f.everything().await;
     f.compact(compacted).await;
-    // The change at the compacted revision is told without what it replaced.
+    // The event at the compacted revision has no previous value.
     let recent = history(&f, compacted).await;
     let recovered = after_crash(&f);
     for f in [recovered, f.restart().await] {
@@ -238,7 +232,7 @@ async fn a_killed_process_loses_nothing_that_it_acknowledged() {
         .unwrap();
     let mut acknowledged = Vec::new();
     for line in BufReader::new(child.stdout.take().unwrap()).lines() {
-        // A line may begin with the test runner's own words.
+        // The test runner may print a prefix.
         if let Some((_, revision)) = line.unwrap().split_once("acknowledged ") {
             acknowledged.push(revision.parse::<i64>().unwrap());
         }
@@ -310,7 +304,7 @@ async fn restore_keeps_history_and_assigns_new_ids() {
     assert_eq!(
         again.revision() + 1,
         f.revision(),
-        "one that is there stays"
+        "an existing home is not overwritten"
     );
 }
 

@@ -1,8 +1,9 @@
-//! Locks and elections: turns by creation, withdrawal of those who go away, etcd's texts.
+//! Locks and elections.
 
-use super::*;
 use meridian_etcd_api::{v3electionpb as epb, v3lockpb};
 use tonic::Code;
+
+use super::*;
 
 fn lock(lease: i64) -> v3lockpb::LockRequest {
     v3lockpb::LockRequest {

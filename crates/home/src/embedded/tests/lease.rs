@@ -1,7 +1,8 @@
-//! Leases: grants within etcd's bounds, keys that go with their lease, expiry, keepalives.
+//! Grants, revocation, expiry and keepalives.
+
+use tonic::Code;
 
 use super::*;
-use tonic::Code;
 
 #[tokio::test]
 async fn grant_enforces_ttl_limits() {

@@ -1,9 +1,10 @@
-//! Maintenance, Cluster and Auth: what one unreplicated node can say, in etcd's words.
+//! The Maintenance, Cluster and Auth services, and the log.
 
-use super::*;
 use futures_util::StreamExt;
 use meridian_revlog::{Log, LogError};
 use tonic::Code;
+
+use super::*;
 
 async fn hash_kv(f: &Fixture, revision: i64) -> (u32, i64, i64) {
     let request = pb::HashKvRequest { revision };

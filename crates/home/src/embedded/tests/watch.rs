@@ -1,7 +1,8 @@
-//! Watches: what a client sees, message by message.
+//! The Watch service.
+
+use pb::watch_request::RequestUnion;
 
 use super::*;
-use pb::watch_request::RequestUnion;
 
 pub(super) fn create(key: Bytes, range_end: Bytes, start_revision: i64) -> Bytes {
     create_with(pb::WatchCreateRequest {
@@ -230,7 +231,7 @@ async fn compacted_history_cancels() {
     let at: pb::WatchResponse = next(&mut replies).await;
     assert_eq!(
         at.events[0].r#type, 1,
-        "the tombstone at the compacted revision is still told"
+        "the tombstone at the compacted revision is delivered"
     );
     requests
         .send(create(bytes("a"), Bytes::new(), -1))

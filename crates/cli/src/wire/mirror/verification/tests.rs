@@ -28,7 +28,7 @@ fn invalid_queries_are_rejected() {
     assert!(both.contains("cannot be continuous"), "{both}");
     let other = "hash".parse::<VerifyRequest>().unwrap_err();
     assert!(
-        other.contains("is no option; hashkv and continuous are"),
+        other.contains("unknown option"),
         "{other}"
     );
 }

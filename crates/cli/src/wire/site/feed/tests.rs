@@ -6,7 +6,7 @@ use meridian_keyspace::Commit;
 
 use super::*;
 
-/// A log that never ends; its first revision says whose it is.
+/// A log whose only revision identifies it.
 struct Fixed(i64);
 
 #[async_trait]

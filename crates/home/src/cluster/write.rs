@@ -1,0 +1,459 @@
+//! Conditional writes.
+//!
+//! Each call is one etcd transaction and creates at most one revision. After an error with an unknown
+//! outcome, it may still be committed.
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
+use meridian_etcd_api::{Method, etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse, compare::{CompareResult, CompareTarget, TargetUnion}, request_op::Request, response_op::Response}};
+use meridian_keyspace::{LeaseId, Record, Revision};
+
+use crate::{CallError, ResponseHeader};
+use super::{Cluster, read::record};
+
+/// etcd's default `--max-txn-ops`. It limits the sum of the widths along each path through nested
+/// transactions.
+const TXN_OPS: usize = 128;
+
+/// Leaves room for the checkpoint's put.
+const FLAT_OPS_MAX: usize = TXN_OPS - 1;
+
+/// 63 nested transactions and the checkpoint's put leave 64 operations for each.
+const TWO_LEVEL_WIDTH: usize = 64;
+
+/// 41 nested transactions and the checkpoint's put, then 43 on each of two levels.
+const THREE_LEVEL_WIDTH: usize = 43;
+const THREE_LEVEL_TOP_WIDTH: usize = TXN_OPS - 2 * THREE_LEVEL_WIDTH;
+
+/// Maximum number of operations in a [`CheckpointedWrite`] or [`Step`] with etcd's default flags.
+pub const WRITE_OPS_MAX: usize = (THREE_LEVEL_TOP_WIDTH - 1) * THREE_LEVEL_WIDTH * THREE_LEVEL_WIDTH;
+
+/// Approximate encoded size of an operation without its key and value.
+pub const WRITE_OP_BYTES: usize = 32;
+
+/// Maximum number of guards, and of operations, in [`Cluster::transact`] with etcd's default flags.
+pub const TRANSACT_MAX: usize = 128;
+
+/// A write within a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WriteOp {
+    /// Writes a key.
+    Put {
+        /// The key.
+        key: Bytes,
+        /// Its value.
+        value: Bytes,
+        /// The lease it is attached to, which must exist.
+        lease: LeaseId,
+    },
+    /// Deletes a key if it exists.
+    Delete {
+        /// The key.
+        key: Bytes,
+    },
+    /// Deletes a range of keys.
+    DeleteRange {
+        /// The first key.
+        key: Bytes,
+        /// The exclusive end.
+        end: Bytes,
+    },
+}
+
+impl WriteOp {
+    /// The key, or the first key of the range.
+    pub fn key(&self) -> &Bytes {
+        match self {
+            Self::Put { key, .. } | Self::Delete { key } | Self::DeleteRange { key, .. } => key,
+        }
+    }
+
+    /// The approximate encoded size.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Put { key, value, .. } => key.len() + value.len() + WRITE_OP_BYTES,
+            Self::Delete { key } => key.len() + WRITE_OP_BYTES,
+            Self::DeleteRange { key, end } => key.len() + end.len() + WRITE_OP_BYTES,
+        }
+    }
+}
+
+/// Writes that are committed together with a compare-and-swap of a checkpoint key.
+#[derive(Clone, Debug)]
+pub struct CheckpointedWrite {
+    /// The checkpoint's key.
+    pub checkpoint: Bytes,
+    /// The checkpoint's expected `mod_revision`, or zero if it must not exist.
+    pub after: Revision,
+    /// The checkpoint's new value.
+    pub value: Bytes,
+    /// The writes. Their keys must differ from each other and from the checkpoint's.
+    pub ops: Vec<WriteOp>,
+}
+
+/// The result of a [`CheckpointedWrite`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CheckpointResult {
+    /// The writes were committed at the header's revision.
+    Committed(ResponseHeader),
+    /// The checkpoint has changed, so nothing was written.
+    Conflict {
+        /// The response header.
+        header: ResponseHeader,
+        /// The current checkpoint.
+        found: Option<Record>,
+    },
+}
+
+impl Cluster {
+    /// Commits the writes if the checkpoint is unchanged.
+    pub async fn write_checkpointed(&self, write_checkpointed: &CheckpointedWrite) -> Result<CheckpointResult, CallError> {
+        let response: TxnResponse = self.call(Method::KvTxn, &checkpointed_request(write_checkpointed)).await?;
+        let header = ResponseHeader::from_etcd(response.header);
+        if response.succeeded {
+            return Ok(CheckpointResult::Committed(header));
+        }
+        let found = response.responses.first().and_then(|op| op.response.as_ref());
+        let found = match found {
+            Some(Response::ResponseRange(range)) => range.kvs.first().map(record).transpose()?,
+            _ => None,
+        };
+        Ok(CheckpointResult::Conflict { header, found })
+    }
+}
+
+fn checkpointed_request(write: &CheckpointedWrite) -> TxnRequest {
+    let mut success = operations(&write.ops);
+    success.push(put_op(&write.checkpoint, &write.value, LeaseId::NONE));
+    let read = RangeRequest {
+        key: write.checkpoint.clone(),
+        ..Default::default()
+    };
+    TxnRequest {
+        compare: vec![modified_at(&write.checkpoint, write.after)],
+        success,
+        failure: vec![operation(Request::RequestRange(read))],
+    }
+}
+
+/// Encodes `ops` in order and leaves room for one more. Nests them if a flat transaction would be rejected.
+pub(super) fn operations(ops: &[WriteOp]) -> Vec<RequestOp> {
+    if run_length(ops, FLAT_OPS_MAX) == ops.len() {
+        return leaves(ops);
+    }
+    let wide = runs(ops, TWO_LEVEL_WIDTH);
+    if wide.len() < TXN_OPS - TWO_LEVEL_WIDTH {
+        return nested(&wide);
+    }
+    let narrow = runs(ops, THREE_LEVEL_WIDTH);
+    let branches = narrow.chunks(THREE_LEVEL_WIDTH);
+    branches.map(|branch| inner(nested(branch))).collect()
+}
+
+/// Returns how many of `ops` fit into a flat transaction. etcd rejects one that puts and deletes the same
+/// key, but allows a nested transaction to delete what an earlier one has put.
+fn run_length(ops: &[WriteOp], max: usize) -> usize {
+    let max = max.min(ops.len());
+    let mut put = HashSet::new();
+    for (index, op) in ops[..max].iter().enumerate() {
+        match op {
+            WriteOp::Put { key, .. } => drop(put.insert(key)),
+            WriteOp::Delete { key } if put.contains(key) => return index,
+            WriteOp::Delete { .. } | WriteOp::DeleteRange { .. } => {}
+        }
+    }
+    max
+}
+
+fn runs(mut ops: &[WriteOp], max: usize) -> Vec<&[WriteOp]> {
+    let mut runs = Vec::new();
+    while !ops.is_empty() {
+        let (first, rest) = ops.split_at(run_length(ops, max));
+        runs.push(first);
+        ops = rest;
+    }
+    runs
+}
+
+fn nested(runs: &[&[WriteOp]]) -> Vec<RequestOp> {
+    runs.iter().map(|run| inner(leaves(run))).collect()
+}
+
+pub(super) fn inner(success: Vec<RequestOp>) -> RequestOp {
+    operation(Request::RequestTxn(TxnRequest {
+        success,
+        ..Default::default()
+    }))
+}
+
+pub(super) fn leaves(ops: &[WriteOp]) -> Vec<RequestOp> {
+    ops.iter().map(leaf).collect()
+}
+
+fn leaf(op: &WriteOp) -> RequestOp {
+    match op {
+        WriteOp::Put { key, value, lease } => put_op(key, value, *lease),
+        WriteOp::Delete { key } => delete_op(key, &Bytes::new()),
+        WriteOp::DeleteRange { key, end } => delete_op(key, end),
+    }
+}
+
+pub(super) fn put_op(key: &Bytes, value: &Bytes, lease: LeaseId) -> RequestOp {
+    let (key, value) = (key.clone(), value.clone());
+    operation(Request::RequestPut(PutRequest { key, value, lease: lease.get(), ..Default::default() }))
+}
+
+pub(super) fn delete_op(key: &Bytes, end: &Bytes) -> RequestOp {
+    let (key, range_end) = (key.clone(), end.clone());
+    operation(Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }))
+}
+
+pub(super) fn equals(key: &Bytes, value: TargetUnion) -> Compare {
+    let target = match value {
+        TargetUnion::Version(_) => CompareTarget::Version,
+        TargetUnion::CreateRevision(_) => CompareTarget::Create,
+        TargetUnion::ModRevision(_) => CompareTarget::Mod,
+        TargetUnion::Value(_) => CompareTarget::Value,
+        TargetUnion::Lease(_) => CompareTarget::Lease,
+    };
+    Compare { result: CompareResult::Equal.into(), target: target.into(), key: key.clone(), target_union: Some(value), range_end: Bytes::new() }
+}
+
+pub(super) fn modified_at(key: &Bytes, revision: Revision) -> Compare {
+    equals(key, TargetUnion::ModRevision(revision.get()))
+}
+
+pub(super) fn operation(request: Request) -> RequestOp {
+    RequestOp {
+        request: Some(request),
+    }
+}
+
+/// A condition of [`Cluster::transact`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Guard {
+    /// The key has this `mod_revision`. Zero means that it does not exist.
+    At {
+        /// The key.
+        key: Bytes,
+        /// Its mod_revision.
+        revision: Revision,
+    },
+    /// No key in the range was written after this revision. Deletions are not detected.
+    NotAfter {
+        /// The first key.
+        key: Bytes,
+        /// The exclusive end.
+        end: Bytes,
+        /// The revision.
+        revision: Revision,
+    },
+}
+
+/// The result of [`Cluster::transact`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AppliedTxn {
+    /// Has the revision of the writes, or the one at which a guard failed.
+    pub header: ResponseHeader,
+    /// Whether the guards held.
+    pub succeeded: bool,
+}
+
+impl Cluster {
+    /// Commits `ops` if all guards hold. Each key may occur in only one operation.
+    pub async fn transact(
+        &self,
+        guards: &[Guard],
+        ops: &[WriteOp],
+    ) -> Result<AppliedTxn, CallError> {
+        let request = TxnRequest {
+            compare: guards.iter().map(compare).collect(),
+            success: operations(ops),
+            failure: Vec::new(),
+        };
+        let response: TxnResponse = self.call(Method::KvTxn, &request).await?;
+        Ok(AppliedTxn {
+            header: ResponseHeader::from_etcd(response.header),
+            succeeded: response.succeeded,
+        })
+    }
+}
+
+fn compare(guard: &Guard) -> Compare {
+    match guard {
+        Guard::At { key, revision } => modified_at(key, *revision),
+        Guard::NotAfter { key, end, revision } => Compare {
+            result: CompareResult::Less.into(),
+            range_end: end.clone(),
+            ..modified_at(key, revision.next())
+        },
+    }
+}
+
+/// The state of a key that a [`Step`] requires.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExpectedKey {
+    /// The key.
+    pub key: Bytes,
+    /// Its `mod_revision`, or zero if it must not exist.
+    pub mod_revision: Revision,
+    /// Its version, if that is checked.
+    pub version: Option<i64>,
+    /// Its value, if that is checked.
+    pub value: Option<Bytes>,
+}
+
+/// Writes with their preconditions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Step {
+    /// The preconditions, which must all hold.
+    pub expect: Vec<ExpectedKey>,
+    /// The writes, in their order.
+    pub ops: Vec<WriteOp>,
+}
+
+/// The result of [`Cluster::step`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StepResult {
+    /// Has the revision of the step, or the one at which no step matched.
+    pub header: ResponseHeader,
+    /// The index of the step that was committed.
+    pub taken: Option<usize>,
+}
+
+impl Cluster {
+    /// Commits the first of `steps` whose preconditions hold.
+    pub async fn step(&self, steps: &[&Step]) -> Result<StepResult, CallError> {
+        let response: TxnResponse = self.call(Method::KvTxn, &steps_request(steps)).await?;
+        Ok(StepResult {
+            header: ResponseHeader::from_etcd(response.header),
+            taken: taken(&response),
+        })
+    }
+}
+
+/// Nests each step in the failure branch of the previous one. etcd evaluates all compares before any write.
+pub(super) fn steps_request(steps: &[&Step]) -> TxnRequest {
+    let mut inner: Option<TxnRequest> = None;
+    for step in steps.iter().rev() {
+        let failure = inner.take().map(|txn| operation(Request::RequestTxn(txn)));
+        inner = Some(TxnRequest {
+            compare: step.expect.iter().flat_map(compares).collect(),
+            success: operations(&step.ops),
+            failure: failure.into_iter().collect(),
+        });
+    }
+    inner.unwrap_or_default()
+}
+
+fn compares(expect: &ExpectedKey) -> impl Iterator<Item = Compare> {
+    let revision = TargetUnion::ModRevision(expect.mod_revision.get());
+    let version = expect.version.map(TargetUnion::Version);
+    let value = expect.value.clone().map(TargetUnion::Value);
+    [Some(revision), version, value].into_iter().flatten().map(|value| equals(&expect.key, value))
+}
+
+fn taken(response: &TxnResponse) -> Option<usize> {
+    let mut at = response;
+    let mut depth = 0;
+    while !at.succeeded {
+        let nested = at.responses.first().and_then(|op| op.response.as_ref());
+        let Some(Response::ResponseTxn(next)) = nested else {
+            return None;
+        };
+        at = next;
+        depth += 1;
+    }
+    Some(depth)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn write(ops: usize) -> CheckpointedWrite {
+        let op = |n: usize| WriteOp::Put {
+            key: Bytes::from(format!("k{n}")),
+            value: Bytes::from_static(b"v"),
+            lease: LeaseId::NONE,
+        };
+        CheckpointedWrite {
+            checkpoint: Bytes::from_static(b"checkpoint"),
+            after: Revision::new(7),
+            value: Bytes::from_static(b"next"),
+            ops: (0..ops).map(op).collect(),
+        }
+    }
+
+    /// etcd's check of `--max-txn-ops`.
+    fn is_within(txn: &TxnRequest, left: usize) -> bool {
+        let width = txn
+            .compare
+            .len()
+            .max(txn.success.len())
+            .max(txn.failure.len());
+        let Some(below) = left.checked_sub(width) else {
+            return false;
+        };
+        txn.success.iter().all(|op| match &op.request {
+            Some(Request::RequestTxn(txn)) => is_within(txn, below),
+            Some(_) => true,
+            None => false,
+        })
+    }
+
+    fn puts(txn: &TxnRequest) -> Vec<Bytes> {
+        let of = |op: &RequestOp| match &op.request {
+            Some(Request::RequestTxn(txn)) => puts(txn),
+            Some(Request::RequestPut(put)) => vec![put.key.clone()],
+            _ => panic!("{op:?}"),
+        };
+        txn.success.iter().flat_map(of).collect()
+    }
+
+    const TWO_LEVELS: usize = (TXN_OPS - TWO_LEVEL_WIDTH - 1) * TWO_LEVEL_WIDTH;
+
+    #[test]
+    fn nested_writes_stay_within_max_txn_ops() {
+        let sizes = [
+            0,
+            1,
+            FLAT_OPS_MAX,
+            FLAT_OPS_MAX + 1,
+            TWO_LEVELS,
+            TWO_LEVELS + 1,
+            WRITE_OPS_MAX,
+        ];
+        for size in sizes {
+            let fold = write(size);
+            let request = checkpointed_request(&fold);
+            assert!(is_within(&request, TXN_OPS), "{size}");
+            let mut expected: Vec<Bytes> = fold.ops.iter().map(|op| op.key().clone()).collect();
+            expected.push(fold.checkpoint.clone());
+            assert_eq!(puts(&request), expected);
+        }
+    }
+
+    #[test]
+    fn write_ops_max_is_tight() {
+        assert!(!is_within(&checkpointed_request(&write(WRITE_OPS_MAX + 1)), TXN_OPS));
+    }
+
+    #[test]
+    fn put_and_delete_of_one_key_use_separate_nested_txns() {
+        let put = |key: &'static str| WriteOp::Put {
+            key: key.into(),
+            value: Bytes::new(),
+            lease: LeaseId::NONE,
+        };
+        let delete = |key: &'static str| WriteOp::Delete { key: key.into() };
+        assert_eq!(operations(&[delete("a"), put("b")]).len(), 2, "flat");
+        let ops = [put("a"), put("b"), delete("c"), delete("b"), put("d")];
+        let widths = operations(&ops).into_iter().map(|op| match op.request {
+            Some(Request::RequestTxn(txn)) => txn.success.len(),
+            _ => 0,
+        });
+        assert_eq!(widths.collect::<Vec<_>>(), [3, 2]);
+    }
+}

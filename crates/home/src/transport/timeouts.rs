@@ -1,0 +1,55 @@
+//! Timeouts and retry limits for connections to etcd.
+
+use std::time::Duration;
+
+/// Default for calls without a deadline: etcd's own timeout of 7 s, plus 3 s for the network and a slow disk.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// For calls that process the whole store: 8 GiB, etcd's recommended maximum, at 20 MB/s.
+pub(crate) const LONG_CALL_TIMEOUT: Duration = Duration::from_secs(400);
+
+/// For TCP and TLS together. Allows two retransmissions of the SYN.
+pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) const DIAL_BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(100), Duration::from_secs(3));
+
+/// etcd sends GOAWAY if pings are less than 5 s apart.
+pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Each connection polls Status, which needs neither disk nor raft and normally takes milliseconds.
+pub(crate) const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) const HEALTH_CHECK_FAILURES_MAX: u32 = 3;
+
+/// How long new calls avoid an unhealthy endpoint. Longer than a health check cycle, which renews it.
+pub(crate) const EJECTION_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// A call that times out ejects its endpoint only if it has waited at least this long.
+pub(crate) const SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// In total and per attempt, so that three members can be tried.
+pub(crate) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const READ_INDEX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// For a snapshot page: 16 MiB at 1 MB/s, plus etcd's own timeout.
+pub(crate) const PAGE_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// A member accepts proposals without contacting the others.
+pub(crate) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) const PEER_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// etcd closes peer connections that are idle for 5 s.
+pub(crate) const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Maximum time until etcd confirms a watch.
+pub(crate) const WATCH_OPEN_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// Includes the first attempt.
+pub(crate) const READ_ATTEMPTS_MAX: u32 = 4;
+
+pub(crate) const RETRY_BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(10), Duration::from_millis(250));

@@ -1,0 +1,310 @@
+//! Detects writes that bypass the hub, by comparing the revision log with the responses to its calls.
+//!
+//! A successful write costs one atomic operation. Unmatched revisions are sampled into bounded queues.
+
+use std::{collections::VecDeque, sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed}, time::Duration};
+
+use meridian_etcd_api::{Method, fields::{Fields, header_revision}};
+use meridian_keyspace::{Commit, Record, Revision};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use crate::{CallError, Reply};
+
+/// How long a direct write is reported.
+pub const DIRECT_WRITE_WINDOW: Duration = Duration::from_secs(300);
+
+/// How long after its log entry the response to a write is expected at the latest.
+const RESPONSE_DELAY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How far apart in time a call with an unknown outcome and its revision can be.
+const UNKNOWN_SPAN: Duration = Duration::from_secs(30);
+
+const ACKNOWLEDGED_SLOTS: u64 = 1 << 15;
+const PENDING_MAX: usize = 256;
+const SAMPLES_MAX: usize = 256;
+const UNKNOWN_MAX: usize = 4096;
+const KEY_BYTES_MAX: usize = 1024;
+const TXN_DEPTH_MAX: u32 = 16;
+
+// Protobuf field numbers, named after their message and field.
+const DELETE_DELETED: u32 = 2;
+const TXN_RESPONSES: u32 = 3;
+const OP_PUT: u32 = 2;
+const OP_DELETE: u32 = 3;
+const OP_TXN: u32 = 4;
+
+/// A revision that no call through the hub created.
+#[derive(Clone, Debug)]
+pub struct DirectWrite {
+    /// The revision.
+    pub revision: Revision,
+    /// One of its keys, truncated to 1 KiB.
+    pub key: Vec<u8>,
+    /// Whether it only deleted keys. The end of a lease looks the same in the log.
+    pub is_delete: bool,
+    /// When it appeared in the log.
+    pub time: Instant,
+}
+
+pub(super) struct WriteAudit {
+    /// Revisions from write responses, indexed by revision modulo the length.
+    acknowledged: Box<[AtomicI64]>,
+    /// Whether a Lock or Campaign call was forwarded. Their responses do not name the revision of their key.
+    forwards_locks: AtomicBool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The last revision examined; none until the cluster's revision has been read.
+    position: Option<Revision>,
+    /// One record of each revision whose response may still arrive.
+    pending: VecDeque<(Instant, Record)>,
+    puts: VecDeque<DirectWrite>,
+    /// Separate from `puts`, so that expiring leases cannot displace those.
+    deletes: VecDeque<DirectWrite>,
+    /// When calls ended with an unknown outcome. Each accounts for one unmatched revision.
+    unknown: VecDeque<Instant>,
+}
+
+/// A write in flight. Dropping it unfinished records an unknown outcome.
+pub(super) struct OpenWrite<'a> {
+    audit: &'a WriteAudit,
+    method: Method,
+    is_settled: bool,
+}
+
+impl WriteAudit {
+    pub(super) fn new() -> Self {
+        Self {
+            acknowledged: (0..ACKNOWLEDGED_SLOTS).map(|_| AtomicI64::new(0)).collect(),
+            forwards_locks: AtomicBool::new(false),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Revisions up to this one are not examined (again).
+    pub(super) fn position(&self) -> Revision {
+        self.state
+            .lock()
+            .position
+            .unwrap_or(Revision::new(i64::MAX))
+    }
+
+    /// Discards all findings and examines the revisions after `revision`.
+    pub(super) fn restart(&self, revision: Revision) {
+        let mut state = self.state.lock();
+        if state.position.is_some() {
+            self.acknowledged
+                .iter()
+                .for_each(|slot| slot.store(0, Relaxed));
+        }
+        *state = State {
+            position: Some(revision),
+            ..State::default()
+        };
+    }
+
+    pub(super) fn begin(&self, method: Method) -> Option<OpenWrite<'_>> {
+        match method {
+            Method::KvPut
+            | Method::KvDeleteRange
+            | Method::KvTxn
+            | Method::LockUnlock
+            | Method::ElectionProclaim
+            | Method::ElectionResign => Some(OpenWrite {
+                audit: self,
+                method,
+                is_settled: false,
+            }),
+            Method::LockLock | Method::ElectionCampaign => {
+                self.forwards_locks.store(true, Relaxed);
+                None
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn observe(&self, commits: &[Commit]) {
+        let (now, mut state) = (Instant::now(), self.state.lock());
+        self.settle(&mut state, now);
+        for commit in commits {
+            if state
+                .position
+                .is_none_or(|position| commit.revision <= position)
+            {
+                continue;
+            }
+            state.position = Some(commit.revision);
+            if state.pending.len() == PENDING_MAX
+                || self.is_acknowledged(commit.revision)
+                || commit.records.iter().any(is_site_record)
+            {
+                continue;
+            }
+            let put = commit.records.iter().find(|record| !record.is_tombstone());
+            if let Some(record) = put.or(commit.records.first()) {
+                state.pending.push_back((now, record.clone()));
+            }
+        }
+    }
+
+    pub(super) async fn report(&self) -> Vec<DirectWrite> {
+        let start = Instant::now();
+        loop {
+            if let Some(writes) = self.report_if_settled(start) {
+                return writes;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn report_if_settled(&self, until: Instant) -> Option<Vec<DirectWrite>> {
+        let mut state = self.state.lock();
+        self.settle(&mut state, Instant::now());
+        if state
+            .pending
+            .front()
+            .is_some_and(|(time, _)| *time <= until)
+        {
+            return None;
+        }
+        let mut writes = Vec::new();
+        for samples in [&state.puts, &state.deletes] {
+            let mut unknown = state.unknown.iter().copied().peekable();
+            for write in samples
+                .iter()
+                .filter(|write| write.time.elapsed() < DIRECT_WRITE_WINDOW)
+            {
+                while unknown
+                    .next_if(|end| *end + UNKNOWN_SPAN < write.time)
+                    .is_some()
+                {}
+                if unknown
+                    .next_if(|end| *end <= write.time + UNKNOWN_SPAN)
+                    .is_none()
+                {
+                    writes.push(write.clone());
+                }
+            }
+        }
+        writes.sort_by_key(|write| write.revision);
+        Some(writes)
+    }
+
+    /// Drops the revisions whose responses have arrived, and samples those whose responses are overdue.
+    fn settle(&self, state: &mut State, now: Instant) {
+        state
+            .pending
+            .retain(|(_, record)| !self.is_acknowledged(record.mod_revision()));
+        for samples in [&mut state.puts, &mut state.deletes] {
+            samples.retain(|write| self.slot(write.revision).load(Relaxed) != write.revision.get());
+        }
+        while let Some((time, record)) = state
+            .pending
+            .pop_front_if(|(time, _)| *time + RESPONSE_DELAY <= now)
+        {
+            if self.forwards_locks.load(Relaxed) && is_lock_key(&record) {
+                continue;
+            }
+            let is_delete = record.is_tombstone();
+            let key = record.key().iter().copied().take(KEY_BYTES_MAX).collect();
+            let samples = if is_delete {
+                &mut state.deletes
+            } else {
+                &mut state.puts
+            };
+            let write = DirectWrite {
+                revision: record.mod_revision(),
+                key,
+                is_delete,
+                time,
+            };
+            push_bounded(samples, write, SAMPLES_MAX);
+        }
+    }
+
+    /// A slot that a later revision has reused proves nothing, and counts as acknowledged.
+    fn is_acknowledged(&self, revision: Revision) -> bool {
+        self.slot(revision).load(Relaxed) >= revision.get()
+    }
+
+    fn slot(&self, revision: Revision) -> &AtomicI64 {
+        &self.acknowledged[(revision.get().unsigned_abs() % ACKNOWLEDGED_SLOTS) as usize]
+    }
+}
+
+impl OpenWrite<'_> {
+    pub(super) fn finish(mut self, outcome: &Result<Reply, CallError>) {
+        self.is_settled = outcome.as_ref().err().is_none_or(CallError::is_final);
+        if let Ok(reply) = outcome
+            && let Some(revision) = created_revision(self.method, &reply.message)
+        {
+            self.audit.slot(revision).fetch_max(revision.get(), Relaxed);
+        }
+    }
+}
+
+impl Drop for OpenWrite<'_> {
+    fn drop(&mut self) {
+        if !self.is_settled {
+            push_bounded(
+                &mut self.audit.state.lock().unknown,
+                Instant::now(),
+                UNKNOWN_MAX,
+            );
+        }
+    }
+}
+
+fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
+    if queue.len() == max {
+        queue.pop_front();
+    }
+    queue.push_back(item);
+}
+
+/// Whether a site wrote this to its own cluster. A logical mirror into the home is a direct writer.
+fn is_site_record(record: &Record) -> bool {
+    record
+        .key()
+        .strip_prefix(b"meridian/v1/")
+        .is_some_and(|name| {
+            name == b"topology"
+                || name.starts_with(b"mirror/") && !name.starts_with(b"mirror/logical/")
+        })
+}
+
+/// etcd names the key of a lock or election after its lease.
+fn is_lock_key(record: &Record) -> bool {
+    let lease = record.fields().lease;
+    !lease.is_none()
+        && record
+            .key()
+            .ends_with(format!("{:x}", lease.get().unsigned_abs()).as_bytes())
+}
+
+/// The revision that a call created. If it changed nothing, its header names another writer's revision.
+fn created_revision(method: Method, response: &[u8]) -> Option<Revision> {
+    let has_written = match method {
+        Method::KvDeleteRange => has_deleted(response),
+        Method::KvTxn => txn_has_written(response, TXN_DEPTH_MAX),
+        _ => true,
+    };
+    header_revision(response).filter(|_| has_written)
+}
+
+fn txn_has_written(response: &[u8], depth: u32) -> bool {
+    Fields(response).repeated(TXN_RESPONSES).any(|op| {
+        let field = |number| Fields(op).bytes(number);
+        field(OP_PUT).is_some()
+            || field(OP_DELETE).is_some_and(has_deleted)
+            || field(OP_TXN).is_some_and(|txn| depth == 0 || txn_has_written(txn, depth - 1))
+    })
+}
+
+fn has_deleted(response: &[u8]) -> bool {
+    Fields(response).varint(DELETE_DELETED).is_some()
+}

@@ -1,0 +1,119 @@
+//! The [`Log`] trait and the check for gaps in what it delivers.
+
+use async_trait::async_trait;
+use futures_core::stream::BoxStream;
+use meridian_keyspace::{Commit, Fingerprint, Record, Revision};
+
+use crate::Epoch;
+
+/// A source of the revision log: an etcd cluster, or a relay behind a link.
+#[async_trait]
+pub trait Log: Send + Sync + 'static {
+    /// Returns the whole keyspace at one revision.
+    async fn snapshot(&self) -> Result<LogSnapshot, LogError>;
+
+    /// Returns the commits starting at revision `from`.
+    ///
+    /// `epoch` is the epoch of the reader's revisions before `from`; `None` means the source's own. A source
+    /// that tracks epochs returns [`LogError::Diverged`] if a failover has lost some of those revisions.
+    async fn follow(&self, from: Revision, epoch: Option<Epoch>) -> Result<Commits, LogError>;
+
+    /// Whether the source no longer has a write that it once delivered, as after a restore from a backup.
+    /// Returns false if that cannot be determined, for example because the revision is compacted.
+    ///
+    /// A reader calls this before it resumes. The default suits a source that checks whenever it reconnects.
+    async fn has_lost(&self, _write: &Fingerprint) -> Result<bool, LogError> {
+        Ok(false)
+    }
+}
+
+/// Commits in revision order, in non-empty batches. The stream ends only with an error.
+pub type Commits = BoxStream<'static, Result<Vec<Commit>, LogError>>;
+
+/// The live records of a snapshot, in key order.
+pub type SnapshotPages = BoxStream<'static, Result<Vec<Record>, LogError>>;
+
+/// The whole keyspace at one revision.
+pub struct LogSnapshot {
+    /// The revision of every page.
+    pub revision: Revision,
+    /// The number of keys in all pages.
+    pub keys_total: u64,
+    /// The records.
+    pub pages: SnapshotPages,
+}
+
+/// An error from reading the log.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LogError {
+    /// The source no longer has the requested revision. The reader needs a snapshot.
+    #[error("history up to revision {compacted} is compacted")]
+    Compacted {
+        /// The compacted revision, or zero if it is unknown.
+        compacted: Revision,
+    },
+    /// A failover lost the reader's revisions starting at `base`. It must roll them back or load a snapshot.
+    #[error("the log diverged at revision {base}, where epoch {epoch} began")]
+    Diverged {
+        /// The source's epoch.
+        epoch: Epoch,
+        /// The first revision that differs.
+        base: Revision,
+    },
+    /// The source rejected this node's credentials.
+    #[error("the home requires authentication: {0}")]
+    Denied(String),
+    /// A temporary failure. The reader should retry.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// The result of [`Continuity::admit`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The revision is the expected one.
+    Next,
+    /// The revision was admitted before.
+    Duplicate,
+}
+
+/// Revisions are missing from the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("gap in the log: expected revision {expected}, received {arrived}")]
+pub struct Gap {
+    /// The first missing revision.
+    pub expected: Revision,
+    /// The revision that arrived instead.
+    pub arrived: Revision,
+}
+
+/// Detects gaps and duplicates. Every etcd revision changes a key, so the log's revisions are consecutive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Continuity {
+    applied: Revision,
+}
+
+impl Continuity {
+    /// Starts after the revision `applied`.
+    pub const fn at(applied: Revision) -> Self {
+        Self { applied }
+    }
+
+    /// The next revision.
+    pub const fn expected(&self) -> Revision {
+        self.applied.next()
+    }
+
+    /// Checks a revision, and advances if it is the expected one.
+    pub fn admit(&mut self, arrived: Revision) -> Result<Verdict, Gap> {
+        let expected = self.expected();
+        if arrived < expected {
+            return Ok(Verdict::Duplicate);
+        }
+        if arrived > expected {
+            return Err(Gap { expected, arrived });
+        }
+        self.applied = arrived;
+        Ok(Verdict::Next)
+    }
+}
