@@ -16,8 +16,9 @@ use meridian_etcd_api::{Method, etcdserverpb::PutRequest};
 use meridian_gateway_consul::{
     self as consul,
     catalog::Catalog,
-    dns::{Zone, ZoneConfig, packet::Transport},
-    rtt::{NoRttSource, Regions, RegionsConfig},
+    dns::{Zone, ZoneConfig, Transport},
+    Regions, RegionsConfig,
+    rtt::NoRttSource,
 };
 use meridian_gateway_etcd as etcd;
 use meridian_home::{
@@ -215,7 +216,7 @@ impl Gateway {
 
         let config = RegionsConfig {
             staleness_max: Duration::from_secs(30),
-            policy: consul::query::StalePolicy::Last,
+            policy: consul::StalePolicy::Last,
         };
         let regions = Regions::new(config, "us", || Some(Duration::ZERO));
         let zone = Zone::new(
@@ -239,9 +240,9 @@ impl Gateway {
             let (line, body) = first_line(seed);
             http(consul, line, body).await?;
         }
-        catalog
-            .instances("us", "web")
-            .ok_or("the seed service was not registered")?;
+        let (query, mut response) = (include_bytes!("../corpus/dns/service"), Vec::new());
+        zone.answer(query, Ipv4Addr::LOCALHOST.into(), Transport::Udp, &mut response);
+        assert_eq!(response[3] & 0x0f, 0, "the seed service does not resolve");
         Ok(Self {
             home,
             etcd,

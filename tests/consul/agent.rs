@@ -1,5 +1,4 @@
-//! What Consul's clients take for granted of an agent: itself in the catalog, its own services by hash,
-//! user events.
+//! The agent endpoints and user events.
 
 use anyhow::{Context, Result, ensure};
 use http::{Method, StatusCode};
@@ -10,7 +9,7 @@ use meridian_tests::{
 };
 use serde_json::{Value, json};
 
-use crate::world::single;
+use crate::fixture::single;
 
 #[tokio::test]
 async fn new_catalog_contains_the_consul_service() -> Result<()> {
@@ -48,11 +47,11 @@ async fn agent_services_are_current_and_can_be_watched_by_hash() -> Result<()> {
     let service = |port: u16| json!({"Name": "web", "Port": port, "Check": {"TTL": "60s"}});
     let register = "/v1/agent/service/register";
     consul.put(register, &service(80).to_string()).await?;
-    // The first changes the status, the second what is said alone.
+    // The first heartbeat changes the status, the second only the output.
     for note in ["one", "two"] {
-        let told = format!("/v1/agent/check/pass/service:web?note={note}");
-        consul.put(&told, "").await?;
-        eventually(TIMEOUT, "it is what the check says", || async {
+        let path = format!("/v1/agent/check/pass/service:web?note={note}");
+        consul.put(&path, "").await?;
+        eventually(TIMEOUT, "the output is current", || async {
             let checks = consul.get("/v1/agent/checks").await?;
             let output = &checks["service:web"]["Output"];
             expect::same("output", output, &json!(note))
@@ -73,7 +72,7 @@ async fn agent_services_are_current_and_can_be_watched_by_hash() -> Result<()> {
     let refused = consul
         .request(Method::PUT, "/v1/agent/check/register", &orphan.to_string())
         .await?;
-    expect::same("a lone check", refused.status, StatusCode::NOT_FOUND)
+    expect::same("check of an unknown service", refused.status, StatusCode::NOT_FOUND)
 }
 
 #[tokio::test]
@@ -101,5 +100,34 @@ async fn fired_event_is_listed_and_wakes_blocking_queries() -> Result<()> {
         named.as_array().is_some_and(|all| all.len() == 1),
         "{named}"
     );
+    Ok(())
+}
+
+#[tokio::test]
+async fn unsupported_endpoints_name_an_alternative() -> Result<()> {
+    let (_cluster, gateway) = single().await?;
+    for (method, path, instead) in [
+        (
+            Method::GET,
+            "/v1/agent/metrics?format=prometheus",
+            "admin port",
+        ),
+        (Method::PUT, "/v1/agent/leave", "stop the gateway"),
+    ] {
+        let response = gateway.consul.request(method, path, "").await?;
+        let text = String::from_utf8_lossy(&response.body).into_owned();
+        ensure!(
+            response.status == StatusCode::NOT_IMPLEMENTED && text.contains(instead),
+            "{path}: {} {text}",
+            response.status
+        );
+    }
+    for (path, status) in [
+        ("/v1/acl/tokens", StatusCode::UNAUTHORIZED),
+        ("/v1/snapshot", StatusCode::NOT_FOUND),
+    ] {
+        let response = gateway.consul.request(Method::GET, path, "").await?;
+        expect::same(path, response.status, status)?;
+    }
     Ok(())
 }

@@ -1,9 +1,9 @@
-//! Health: who runs a check, what a region knows while its home is away, and what is written home.
+//! Health checks: which gateway runs them, and what happens while the home is unreachable.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use http::Method;
+use http::{Method, StatusCode};
 use meridian_tests::{
     consul::Consul,
     expect,
@@ -13,13 +13,13 @@ use meridian_tests::{
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::{target::Target, world::TwoRegions};
+use crate::fixture::{Target, TwoRegions};
 
 /// Long enough for a dead gateway's lease to expire and for its checks to run again.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(40);
 
-async fn register(consul: Consul, id: &str, target: &Target) -> Result<()> {
-    let checks: Vec<_> = (0..6)
+async fn register(consul: Consul, id: &str, target: &Target, checks: usize) -> Result<()> {
+    let checks: Vec<_> = (0..checks)
         .map(|n| {
             let http = format!("http://{}/{n}", target.address);
             json!({"HTTP": http, "Interval": "1s", "Timeout": "5s"})
@@ -47,7 +47,7 @@ async fn results_apply_locally_during_a_partition_and_are_written_afterwards() -
     let world = TwoRegions::start().await?;
     let us: Vec<Consul> = world.us.iter().map(|gateway| gateway.consul).collect();
     let target = Target::start().await?;
-    register(us[0], "web", &target).await?;
+    register(us[0], "web", &target, 6).await?;
     wait_for_status(&us, "web", "passing").await?;
     let eu = world.eu.consul;
     let home_has = |status: &'static str| async move {
@@ -71,15 +71,9 @@ async fn results_apply_locally_during_a_partition_and_are_written_afterwards() -
         meridian_tests::consul::index(&woken)? > at,
         "its index has not moved"
     );
-    target.set_status(429);
-    wait_for_status(&us, "web", "warning").await?;
-    target.set_status(200);
-    wait_for_status(&us, "web", "passing").await?;
-    target.set_status(500);
-    wait_for_status(&us, "web", "critical").await?;
     home_has("passing")
         .await
-        .context("the home cannot know yet")?;
+        .context("during the partition")?;
 
     world.wan.set(Network::Normal);
     eventually(Duration::from_secs(40), "the home has it critical", || {
@@ -94,9 +88,9 @@ async fn each_check_is_run_by_one_gateway_and_by_another_when_that_dies() -> Res
     let mut world = TwoRegions::start().await?;
     let us: Vec<Consul> = world.us.iter().map(|gateway| gateway.consul).collect();
     let target = Target::start().await?;
-    register(us[0], "web", &target).await?;
+    register(us[0], "web", &target, 6).await?;
     wait_for_status(&us, "web", "passing").await?;
-    // Six checks once a second each, by whomever: twice as many if both ran them.
+    // Six checks run once per second each. The rate would double if both gateways ran them.
     let (before, began) = (target.requests(), Instant::now());
     eventually(TIMEOUT, "each check has been run four times", || async {
         let requests = target.requests() - before;
@@ -136,7 +130,7 @@ async fn ttl_expires_after_heartbeats_to_different_gateways() -> Result<()> {
     let mut renewals = tokio::time::interval(Duration::from_millis(700));
     for n in 0..8 {
         renewals.tick().await;
-        // Again if need be: a machine that stands still for its TTL lets it end.
+        // Retried, because the TTL can expire on an overloaded machine.
         let renewed = || async {
             let path = "/v1/agent/check/pass/service:job";
             us[n % 2].put(path, "").await?;
@@ -158,7 +152,7 @@ async fn ttl_expires_after_heartbeats_to_different_gateways() -> Result<()> {
 
 #[tokio::test]
 async fn script_checks_are_refused() -> Result<()> {
-    let (_cluster, gateway) = crate::world::single().await?;
+    let (_cluster, gateway) = crate::fixture::single().await?;
     for check in [
         json!({"Args": ["true"], "Interval": "1s"}),
         json!({"DockerContainerID": "x", "Args": ["true"], "Interval": "1s"}),
@@ -176,5 +170,120 @@ async fn script_checks_are_refused() -> Result<()> {
         );
         ensure!(!response.status.is_success(), "{check} was taken");
     }
+    Ok(())
+}
+
+/// Long enough for both gateways to notice the outage. `MERIDIAN_MINUTES` overrides it.
+const OUTAGE: Duration = Duration::from_secs(12);
+
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The HTTP statuses that the targets cycle through, and the resulting check statuses.
+const STATES: [(u16, &str); 3] = [(500, "critical"), (429, "warning"), (200, "passing")];
+
+fn outage_length() -> Result<Duration> {
+    let Ok(minutes) = std::env::var("MERIDIAN_MINUTES") else {
+        return Ok(OUTAGE);
+    };
+    let minutes: u64 = minutes.parse().context("MERIDIAN_MINUTES is a number")?;
+    Ok(Duration::from_secs(minutes * 60))
+}
+
+fn name(n: usize) -> String {
+    format!("cut-{n}")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn results_are_written_after_a_frozen_home_resumes() -> Result<()> {
+    let length = outage_length()?;
+    let world = TwoRegions::start().await?;
+    let us: Vec<Consul> = world.us.iter().map(|gateway| gateway.consul).collect();
+    let eu = world.eu.consul;
+    let mut targets = Vec::new();
+    for n in 0..6 {
+        let target = Target::start().await?;
+        register(us[n % 2], &name(n), &target, 1).await?;
+        targets.push((target, "passing"));
+    }
+    let query = json!({"Name": "cut", "Service": {"Service": "cut-0", "OnlyPassing": true}});
+    us[0]
+        .request(Method::POST, "/v1/query", &query.to_string())
+        .await?;
+    for n in 0..targets.len() {
+        wait_for_status(&us, &name(n), "passing").await?;
+    }
+    eventually(TIMEOUT, "the home has them passing", || async {
+        for n in 0..6 {
+            let found = eu
+                .get(&format!("/v1/health/checks/{}?dc=us&stale", name(n)))
+                .await?;
+            ensure!(found[0]["Status"] == "passing", "{found}");
+        }
+        anyhow::Ok(())
+    })
+    .await?;
+
+    world.cluster.pause(0)?;
+    let began = Instant::now();
+    let (mut changes, mut slowest) = (0, Duration::ZERO);
+    while began.elapsed() < length {
+        let n = changes % targets.len();
+        let (status, new_status) = STATES[(changes / targets.len()) % STATES.len()];
+        let (target, expected) = &mut targets[n];
+        target.set_status(status);
+        *expected = new_status;
+        let changed = Instant::now();
+        wait_for_status(&us, &name(n), new_status).await.context("the home is frozen")?;
+        slowest = slowest.max(changed.elapsed());
+        changes += 1;
+        let wanted = usize::from(targets[0].1 == "passing");
+        eventually(TAKEOVER_TIMEOUT, "a query uses the local results", || async {
+            let executed = us[1].get("/v1/query/cut/execute?stale").await?;
+            let found = executed["Nodes"].as_array().map_or(0, Vec::len);
+            ensure!(found == wanted, "{found} instances, not {wanted}");
+            anyhow::Ok(())
+        })
+        .await?;
+    }
+    // The local results still apply, and no other region has them.
+    for (n, (_, expected)) in targets.iter().enumerate() {
+        wait_for_status(&us, &name(n), expected)
+            .await
+            .context("before the home is back")?;
+        let remote = eu
+            .get(&format!("/v1/health/checks/{}?dc=us&stale", name(n)))
+            .await?;
+        ensure!(remote[0]["Status"] == "passing", "eu has an unwritten result: {remote}");
+    }
+    let leader = us[0].request(Method::GET, "/v1/catalog/nodes", "").await?;
+    ensure!(
+        leader.status == StatusCode::INTERNAL_SERVER_ERROR,
+        "{}",
+        leader.status
+    );
+
+    world.cluster.resume(0)?;
+    let back = Instant::now();
+    for (n, (_, expected)) in targets.iter().enumerate() {
+        let path = format!("/v1/health/checks/{}?dc=us", name(n));
+        eventually(WRITE_TIMEOUT, "the home has the results", || async {
+            let found = eu.get(&path).await?;
+            ensure!(
+                found[0]["Status"] == **expected,
+                "{} for {expected}",
+                found[0]["Status"]
+            );
+            anyhow::Ok(())
+        })
+        .await?;
+        wait_for_status(&us, &name(n), expected)
+            .await
+            .context("after the home is back")?;
+    }
+    println!(
+        "{changes} changes during a {} s outage, each detected within {slowest:?}; written {:?} after it",
+        length.as_secs(),
+        back.elapsed()
+    );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! DNS over real sockets: UDP and TCP, EDNS, other domains, garbage; and regions that do not answer.
+//! DNS over real sockets.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -19,7 +19,7 @@ use tokio::{
     net::{TcpStream, UdpSocket},
 };
 
-use crate::world::{TwoRegions, plan, single};
+use crate::fixture::{TwoRegions, plan, single};
 
 fn question(name: &str, kind: RecordType, edns: bool) -> Result<Vec<u8>> {
     let mut message = Message::new(77, MessageType::Query, OpCode::Query);
@@ -32,7 +32,7 @@ fn question(name: &str, kind: RecordType, edns: bool) -> Result<Vec<u8>> {
     Ok(message.to_vec()?)
 }
 
-/// Asks again every second, as DNS clients do: a datagram may find the other's buffer full.
+/// Retries every second like a DNS client, because a datagram can be dropped.
 async fn over_udp(server: SocketAddr, packet: &[u8]) -> Result<Message> {
     let socket = UdpSocket::bind("127.0.0.1:0").await?;
     let mut reply = [0; 4096];
@@ -192,14 +192,14 @@ async fn server_survives_malformed_packets() -> Result<()> {
 async fn other_domains_are_forwarded_to_recursors() -> Result<()> {
     let (cluster, below) = single().await?;
     register(below.consul, "dc1", 1, "passing").await?;
-    // The one below answers for a domain that the one above passes on.
+    // The second gateway forwards `consul.` to the first.
     let lines = format!("domain = \"above\"\nrecursors = [\"{}\"]", below.dns);
     let above = ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 2), &lines).await?;
     let lookup = |name: &'static str| async move { answers(above.dns, name, RecordType::A).await };
     let found = eventually(TIMEOUT, "its own", || lookup("web.service.above.")).await?;
     expect::same("own domain", found, vec!["10.0.0.1".to_owned()])?;
     expect::same(
-        "passed on",
+        "forwarded",
         lookup("web.service.consul.").await?,
         vec!["10.0.0.1".to_owned()],
     )?;

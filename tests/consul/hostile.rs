@@ -10,11 +10,7 @@ use meridian_tests::{
 };
 use serde_json::json;
 
-use crate::{
-    machines::REGISTER,
-    target::Target,
-    world::{plan, single},
-};
+use crate::fixture::{REGISTER, Target, plan, single};
 
 const PREFIX: &str = "meridian/v1/consul";
 

@@ -15,32 +15,13 @@ use meridian_tests::{
     wait::{TIMEOUT, eventually},
     wan::Network,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::net::TcpListener;
 
-use crate::world::{TwoRegions, plan, single};
+use crate::fixture::{REGISTER, TwoRegions, plan, send, single};
 
-pub(crate) const REGISTER: &str = "/v1/agent/service/register";
 const PROXIED: &str = "trusted_proxies = [\"127.0.0.1\"]";
 const DETECT_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Sends a request for a machine, as a load balancer does.
-pub(crate) async fn send(
-    consul: Consul,
-    machine: &str,
-    method: Method,
-    path: &str,
-    body: &Value,
-) -> Result<Value> {
-    let mut request = plain_http::request(consul.address, method, path, body.to_string().into())?;
-    let hops = format!("127.0.0.66, {machine}");
-    request
-        .headers_mut()
-        .insert("x-forwarded-for", hops.parse()?);
-    let response = plain_http::call(consul.address, request).await?;
-    ensure!(response.status.is_success(), "{path}: {:?}", response.body);
-    Ok(response.json().unwrap_or_default())
-}
 
 /// Waits until exactly these nodes have a passing instance of `web`.
 async fn passing_on(consul: Consul, nodes: &[&str]) -> Result<()> {
@@ -254,7 +235,7 @@ async fn checks_of_an_earlier_release_still_run() -> Result<()> {
         ensure!(found.as_array().map(Vec::len) == Some(count), "{found}");
         anyhow::Ok(())
     };
-    eventually(DETECT_TIMEOUT, "both checks are judged", || critical(2)).await?;
+    eventually(DETECT_TIMEOUT, "both checks are critical", || critical(2)).await?;
     let _owner =
         ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 2), "agent = \"old\"").await?;
     eventually(DETECT_TIMEOUT, "the node's gateway takes its probe back", || {

@@ -1,24 +1,16 @@
-//! The Consul door over a real etcd: what Consul's clients rely on, with faults of gateways, regions
-//! and the home, and side by side with a real Consul where one is installed.
-#![allow(clippy::print_stdout, reason = "a test tells what it saw")]
+//! End-to-end tests of the Consul frontend, with real gateways and a real etcd.
+#![allow(clippy::print_stdout, reason = "tests report skips and measurements")]
 
 mod agent;
-mod answers;
+mod auth;
+mod blocking;
 mod checks;
-mod clients;
-mod cut;
+mod compatibility;
 mod dns;
-mod flows;
-mod gone;
+mod fixture;
 mod hostile;
-mod indexes;
-mod live;
+mod http_api;
 mod machines;
-mod near;
-mod oracle;
+mod probes;
 mod queries;
 mod sessions;
-mod target;
-mod txn;
-mod users;
-mod world;

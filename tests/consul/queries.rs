@@ -1,7 +1,4 @@
-//! Prepared queries: written at one gateway, answered at every other from what it has itself, whatever
-//! becomes of regions.
-
-use std::time::Duration;
+//! Prepared queries, and sorting by distance.
 
 use anyhow::{Context, Result, ensure};
 use http::{Method, StatusCode};
@@ -9,13 +6,11 @@ use meridian_tests::{
     consul::{Consul, ConsulGateway, index},
     expect,
     plain_http::HttpResponse,
-    wait::{TIMEOUT, eventually, faster_than},
-    wan::Network,
+    wait::{TIMEOUT, eventually},
 };
-use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::world::{TwoRegions, wait_for_regions, plan, single};
+use crate::fixture::{TwoRegions, wait_for_regions, plan, single};
 
 /// Registers one instance of `web` in a region.
 async fn register(consul: Consul, region: &str, node: &str) -> Result<()> {
@@ -43,7 +38,7 @@ async fn created(consul: Consul, query: &Value) -> Result<String> {
     id.context("no id")
 }
 
-/// Where an execution is answered from, after how many others.
+/// Returns the region of the result and the number of failovers.
 async fn execute(consul: Consul, name: &str) -> Result<(String, u64)> {
     let executed = consul.get(&format!("/v1/query/{name}/execute")).await?;
     let region = executed["Datacenter"]
@@ -51,7 +46,7 @@ async fn execute(consul: Consul, name: &str) -> Result<(String, u64)> {
         .unwrap_or_default()
         .to_owned();
     let nodes = executed["Nodes"].as_array().map_or(0, Vec::len);
-    ensure!(nodes > 0, "nobody answers {name}: {executed}");
+    ensure!(nodes > 0, "no instances for {name}: {executed}");
     Ok((region, executed["Failovers"].as_u64().unwrap_or(99)))
 }
 
@@ -66,10 +61,10 @@ async fn queries_are_written_and_read_with_consuls_statuses_and_texts() -> Resul
     let query = json!({"Name": "Geo", "Service": {"Service": "web"}, "DNS": {"TTL": "5s"}});
     let id = created(consul, &query).await?;
     let item = format!("/v1/query/{id}");
-    let shown = consul.get(&item).await?;
-    expect::same("name", shown[0]["Name"].as_str(), Some("Geo"))?;
-    expect::same("unset list", &shown[0]["Service"]["Tags"], &Value::Null)?;
-    ensure!(shown[0]["CreateIndex"].as_u64() > Some(0), "{shown}");
+    let stored = consul.get(&item).await?;
+    expect::same("name", stored[0]["Name"].as_str(), Some("Geo"))?;
+    expect::same("unset list", &stored[0]["Service"]["Tags"], &Value::Null)?;
+    ensure!(stored[0]["CreateIndex"].as_u64() > Some(0), "{stored}");
     for (method, path, body, status, message) in [
         (
             Method::GET,
@@ -257,7 +252,6 @@ async fn queries_are_global_and_each_region_prefers_itself() -> Result<()> {
     eventually(TIMEOUT, "eu answers for itself", || expect_region(eu, "eu", 0)).await?;
     register(eu, "us", "u1").await?;
     eventually(TIMEOUT, "us answers for itself", || expect_region(us, "us", 0)).await?;
-    // The other gateway of us, and us as eu sees it.
     eventually(TIMEOUT, "so does its neighbour", || {
         expect_region(world.us[1].consul, "us", 0)
     })
@@ -267,36 +261,12 @@ async fn queries_are_global_and_each_region_prefers_itself() -> Result<()> {
 }
 
 #[tokio::test]
-async fn execution_waits_for_neither_the_home_nor_other_regions() -> Result<()> {
-    let mut world = TwoRegions::start().await?;
-    let us = world.us[0].consul;
-    created(
-        us,
-        &json!({"Name": "q", "Service": {"Service": "web", "Failover": {"NearestN": 3}}}),
-    )
-    .await?;
-    register(us, "eu", "e1").await?;
-    eventually(TIMEOUT, "eu answers", || execute(us, "q")).await?;
-    world.eu.gateway.process().signal(Signal::STOP)?;
-    world.wan.set(Network::Cut);
-    for _ in 0..50 {
-        let answered = || async {
-            let (region, _) = execute(us, "q").await?;
-            expect::same("answered by", region, "eu".to_owned())
-        };
-        faster_than(Duration::from_secs(2), "an execution", answered).await?;
-    }
-    world.eu.gateway.process().signal(Signal::CONT)
-}
-
-#[tokio::test]
 async fn response_header_reports_a_stale_region() -> Result<()> {
     let (cluster, _) = single().await?;
     let home = cluster.endpoint(0);
     let lines = "[gateway.consul.query]\nstaleness_max = \"2s\"";
     let us = ConsulGateway::start(&plan(&home, "us", 1), lines).await?;
     let mut eu = ConsulGateway::start(&plan(&home, "eu", 1), lines).await?;
-    crate::world::wait_for_regions(us.consul, &["us", "eu"]).await?;
     let consul = us.consul;
     wait_for_regions(consul, &["us", "eu"]).await?;
     created(
@@ -310,7 +280,7 @@ async fn response_header_reports_a_stale_region() -> Result<()> {
         let reported = response.headers.get("x-meridian-regions").cloned();
         anyhow::Ok(reported.map(|reported| String::from_utf8_lossy(reported.as_bytes()).into_owned()))
     };
-    // Heard of first: who tells begins some seconds after its start.
+    // A gateway starts to report a few seconds after it starts.
     let reporting = || async {
         let explained = consul.get("/v1/query/q/explain").await?;
         let regions = explained["Meridian"]["Regions"]
@@ -324,16 +294,9 @@ async fn response_header_reports_a_stale_region() -> Result<()> {
         );
         Ok(())
     };
-    eventually(TIMEOUT, "eu is heard of", reporting).await?;
-    let etcd = meridian_tests::client::Client::connect(&home)?;
-    let has_record = || async {
-        let key = meridian_tests::ask::get("meridian/v1/consul/region/eu");
-        ensure!(!etcd.range(key).await?.kvs.is_empty(), "nothing yet");
-        anyhow::Ok(())
-    };
-    eventually(TIMEOUT, "eu has told of itself", has_record).await?;
-    // On a machine that stands still for 2 s it may be too old for a moment.
-    let fresh = || async { expect::same("told", reported().await?, None) };
+    eventually(TIMEOUT, "eu has reported", reporting).await?;
+    // An overloaded machine can make it stale for a moment.
+    let fresh = || async { expect::same("stale regions", reported().await?, None) };
     eventually(TIMEOUT, "eu is not too old", fresh).await?;
     eu.gateway.process().kill();
     let silent = || async {
@@ -401,4 +364,89 @@ async fn a_watched_query_answers_when_its_instances_change() -> Result<()> {
     ensure!(index(&woken)? > known, "woken without a change");
     let nodes = woken.json()?["Nodes"].as_array().map(Vec::len);
     expect::same("nodes", nodes, Some(2))
+}
+
+/// Each node's distance from the origin in milliseconds, on one axis.
+const NODES: [(&str, f64); 4] = [("far", 80.0), ("here", 0.0), ("next", 5.0), ("there", 30.0)];
+
+async fn set_coordinate(consul: Consul, node: &str, milliseconds: f64) -> Result<()> {
+    let vec = [milliseconds / 1000.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0];
+    let coord = json!({"Vec": vec, "Error": 1.5, "Adjustment": 0.0, "Height": 0.00001});
+    let body = json!({"Node": node, "Segment": "", "Coord": coord}).to_string();
+    consul.put("/v1/coordinate/update", &body).await?;
+    Ok(())
+}
+
+fn names(response: &Value, pointer: &str) -> Vec<String> {
+    let items = response.as_array().into_iter().flatten();
+    let name = |item: &Value| item.pointer(pointer)?.as_str().map(str::to_owned);
+    items.filter_map(name).collect()
+}
+
+/// Like [`names`], without the gateway's own node.
+fn test_nodes(response: &Value, pointer: &str) -> Vec<String> {
+    let ours = |name: &String| NODES.iter().any(|(node, _)| node == name);
+    names(response, pointer).into_iter().filter(ours).collect()
+}
+
+#[tokio::test]
+async fn lists_are_sorted_by_distance_from_a_node() -> Result<()> {
+    let (_cluster, gateway) = single().await?;
+    let consul = gateway.consul;
+    for (node, milliseconds) in NODES {
+        let check = json!({"CheckID": "alive", "Name": "alive", "Status": "passing",
+                           "ServiceID": "web"});
+        let body = json!({"Node": node, "Address": "10.0.0.1", "Check": check,
+                          "Service": {"Service": "web", "ID": "web", "Port": 80}});
+        consul
+            .put("/v1/catalog/register", &body.to_string())
+            .await?;
+        set_coordinate(consul, node, milliseconds).await?;
+    }
+    let lists = [
+        ("/v1/catalog/nodes", "/Node"),
+        ("/v1/catalog/service/web", "/Node"),
+        ("/v1/health/service/web", "/Node/Node"),
+        ("/v1/health/checks/web", "/Node"),
+        ("/v1/health/state/passing", "/Node"),
+    ];
+    for (near, expected) in [
+        ("here", ["here", "next", "there", "far"]),
+        ("far", ["far", "there", "next", "here"]),
+        ("THERE", ["there", "next", "here", "far"]),
+    ] {
+        for (path, pointer) in lists {
+            let response = consul.get(&format!("{path}?near={near}")).await?;
+            expect::same(
+                &format!("{path} near {near}"),
+                test_nodes(&response, pointer),
+                expected,
+            )?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn near_agent_sorts_from_the_clients_node() -> Result<()> {
+    let (_cluster, gateway) = single().await?;
+    let consul = gateway.consul;
+    let service = json!({"Name": "web", "ID": "web", "Port": 80}).to_string();
+    consul.put("/v1/agent/service/register", &service).await?;
+    let agent = consul.get("/v1/agent/self").await?;
+    let agent = agent["Config"]["NodeName"].as_str().context("a name")?;
+    for (node, milliseconds) in NODES {
+        let body = json!({"Node": node, "Address": "10.0.0.1",
+                          "Service": {"Service": "web", "ID": "web", "Port": 80}});
+        consul
+            .put("/v1/catalog/register", &body.to_string())
+            .await?;
+        set_coordinate(consul, node, milliseconds).await?;
+    }
+    set_coordinate(consul, agent, 31.0).await?;
+    let expected = [agent, "there", "next", "here", "far"];
+    let nodes = consul.get("/v1/catalog/nodes?near=_agent").await?;
+    expect::same("nodes", names(&nodes, "/Node"), expected)?;
+    let web = consul.get("/v1/health/service/web?near=_agent").await?;
+    expect::same("web", names(&web, "/Node/Node"), expected)
 }

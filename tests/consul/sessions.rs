@@ -1,8 +1,8 @@
-//! Sessions and locks: who holds, how they end, and that two reapers at once harm nothing.
+//! Sessions and locks.
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use http::{Method, StatusCode};
 use meridian_tests::{
     consul::Consul,
@@ -12,19 +12,12 @@ use meridian_tests::{
 };
 use serde_json::{Value, json};
 
-use crate::world::TwoRegions;
+use crate::fixture::{TwoRegions, create_session, single};
 
-/// A TTL of 10 s ends after 20 s, as in Consul, and a reaper comes round in a few more.
+/// A session with a TTL of 10 s expires after 20 s, as in Consul.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// A lock-delay.
 const LOCK_DELAY: Duration = Duration::from_secs(5);
-
-async fn session(consul: Consul, body: &Value) -> Result<String> {
-    let created: Value =
-        serde_json::from_str(&consul.put("/v1/session/create", &body.to_string()).await?)?;
-    Ok(created["ID"].as_str().context("an id")?.to_owned())
-}
 
 async fn holder(consul: Consul, key: &str) -> Result<Value> {
     Ok(consul.get(&format!("/v1/kv/{key}")).await?[0]["Session"].clone())
@@ -34,8 +27,8 @@ async fn holder(consul: Consul, key: &str) -> Result<Value> {
 async fn expired_session_releases_its_locks() -> Result<()> {
     let world = TwoRegions::start().await?;
     let [one, two] = [world.us[0].consul, world.us[1].consul];
-    let expiring = session(one, &json!({"TTL": "10s", "LockDelay": "0s"})).await?;
-    let renewed = session(two, &json!({"TTL": "10s", "LockDelay": "0s"})).await?;
+    let expiring = create_session(one, &json!({"TTL": "10s", "LockDelay": "0s"})).await?;
+    let renewed = create_session(two, &json!({"TTL": "10s", "LockDelay": "0s"})).await?;
     for n in 0..90 {
         one.put(&format!("/v1/kv/locks/{n}?acquire={expiring}"), "x")
             .await?;
@@ -47,12 +40,12 @@ async fn expired_session_releases_its_locks() -> Result<()> {
         "false".to_owned(),
     )?;
     expect::same(
-        "lives",
+        "acquired",
         two.put(&format!("/v1/kv/kept?acquire={renewed}"), "y")
             .await?,
         "true".to_owned(),
     )?;
-    eventually(EXPIRY_TIMEOUT, "all locks of the one are free", || async {
+    eventually(EXPIRY_TIMEOUT, "the expired session's locks are released", || async {
         two.put(&format!("/v1/session/renew/{renewed}"), "").await?;
         let all = two.get("/v1/kv/locks/?recurse").await?;
         let held = all
@@ -64,9 +57,9 @@ async fn expired_session_releases_its_locks() -> Result<()> {
         anyhow::Ok(())
     })
     .await?;
-    expect::same("the other's", holder(one, "kept").await?, json!(renewed))?;
+    expect::same("the renewed session's lock", holder(one, "kept").await?, json!(renewed))?;
     let info = one.get(&format!("/v1/session/info/{expiring}")).await?;
-    expect::same("what is left of it", info, json!([]))?;
+    expect::same("session info", info, json!([]))?;
     let late = one
         .request(Method::PUT, &format!("/v1/session/renew/{expiring}"), "")
         .await?;
@@ -88,8 +81,8 @@ async fn a_critical_check_ends_its_sessions_and_a_lock_delay_holds() -> Result<(
     };
     one.put("/v1/catalog/register", &node("passing")).await?;
     let body = json!({"Node": "n1", "Checks": ["alive"], "LockDelay": format!("{LOCK_DELAY:?}"), "Behavior": "release"});
-    let held = session(one, &body).await?;
-    let next = session(two, &json!({})).await?;
+    let held = create_session(one, &body).await?;
+    let next = create_session(two, &json!({})).await?;
     one.put(&format!("/v1/kv/leader?acquire={held}"), "n1")
         .await?;
     let ends = Instant::now();
@@ -102,7 +95,7 @@ async fn a_critical_check_ends_its_sessions_and_a_lock_delay_holds() -> Result<(
     let early = two
         .put(&format!("/v1/kv/leader?acquire={next}"), "n2")
         .await?;
-    // Unless the machine stood still until it was over.
+    // On an overloaded machine the delay may be over already.
     ensure!(
         early == "false" || ends.elapsed() >= LOCK_DELAY,
         "{early} inside the lock-delay"
@@ -122,7 +115,7 @@ async fn two_gateways_that_end_a_session_at_once_end_it_once() -> Result<()> {
     let world = TwoRegions::start().await?;
     let [one, two] = [world.us[0].consul, world.us[1].consul];
     for behavior in ["release", "delete"] {
-        let id = session(one, &json!({"LockDelay": "0s", "Behavior": behavior})).await?;
+        let id = create_session(one, &json!({"LockDelay": "0s", "Behavior": behavior})).await?;
         for n in 0..10 {
             one.put(&format!("/v1/kv/{behavior}/{n}?acquire={id}"), "x")
                 .await?;
@@ -145,7 +138,7 @@ async fn two_gateways_that_end_a_session_at_once_end_it_once() -> Result<()> {
     Ok(())
 }
 
-/// Locks `keys` of them in transactions of a hundred.
+/// Locks `keys` keys, 100 per transaction.
 async fn lock_all(consul: Consul, session: &str, keys: usize) -> Result<()> {
     for first in (0..keys).step_by(100) {
         let lock = |n| {
@@ -158,7 +151,7 @@ async fn lock_all(consul: Consul, session: &str, keys: usize) -> Result<()> {
     Ok(())
 }
 
-/// How many of them are held, as this gateway has it now.
+/// Counts the locked keys.
 async fn held(consul: Consul) -> Result<usize> {
     let all = consul.get("/v1/kv/many/?recurse&stale").await?;
     let pairs = all.as_array().into_iter().flatten();
@@ -167,11 +160,11 @@ async fn held(consul: Consul) -> Result<usize> {
 
 #[tokio::test]
 async fn another_gateway_finishes_an_interrupted_session_destroy() -> Result<()> {
-    // Given back in seconds: in less the gateway could not be killed in the middle.
+    // Releasing this many takes long enough to kill the gateway halfway.
     const KEYS: usize = 1_500;
     let mut world = TwoRegions::start().await?;
     let (one, eu) = (world.us[0].consul, world.eu.consul);
-    let id = session(one, &json!({"LockDelay": "0s"})).await?;
+    let id = create_session(one, &json!({"LockDelay": "0s"})).await?;
     lock_all(eu, &id, KEYS).await?;
     eventually(TIMEOUT, "all are held", || async {
         expect::same("held", held(eu).await?, KEYS)
@@ -180,7 +173,7 @@ async fn another_gateway_finishes_an_interrupted_session_destroy() -> Result<()>
     world.wan.set(Network::Delay(Duration::from_millis(150)));
     let path = format!("/v1/session/destroy/{id}");
     let ending = tokio::spawn(async move { one.put(&path, "").await });
-    eventually(TIMEOUT, "some are given back, not all", || async {
+    eventually(TIMEOUT, "some locks are released", || async {
         let held = held(eu).await?;
         ensure!(held < KEYS, "none yet");
         anyhow::Ok(())
@@ -190,24 +183,39 @@ async fn another_gateway_finishes_an_interrupted_session_destroy() -> Result<()>
     ending.abort();
     let left = held(eu).await?;
     ensure!(left > 0, "it was done before it could be killed");
-    // Its client finds it gone, and it takes no more.
+    // The session is no longer visible and cannot acquire locks.
     let info = eu.get(&format!("/v1/session/info/{id}?dc=us")).await?;
-    expect::same("what is told of it", info, json!([]))?;
+    expect::same("session info", info, json!([]))?;
     let more = eu
         .request(Method::PUT, &format!("/v1/kv/more?acquire={id}"), "")
         .await?;
     ensure!(more.body.starts_with(b"invalid session"), "{:?}", more.body);
     world.wan.set(Network::Normal);
-    eventually(EXPIRY_TIMEOUT, "another gateway gives the rest back", || async {
+    eventually(EXPIRY_TIMEOUT, "another gateway releases the rest", || async {
         let held = held(eu).await?;
         ensure!(held == 0, "{held} are held, of {left}");
         anyhow::Ok(())
     })
     .await?;
-    let next = session(eu, &json!({"LockDelay": "0s"})).await?;
+    let next = create_session(eu, &json!({"LockDelay": "0s"})).await?;
     lock_all(eu, &next, KEYS).await?;
-    eventually(TIMEOUT, "all are taken anew", || async {
+    eventually(TIMEOUT, "all are locked again", || async {
         expect::same("held", held(eu).await?, KEYS)
     })
     .await
+}
+
+#[tokio::test]
+async fn lock_delay_below_one_second_is_ignored() -> Result<()> {
+    let (_cluster, gateway) = single().await?;
+    let consul = gateway.consul;
+    let mut taken = Vec::new();
+    for _ in 0..2 {
+        let session = create_session(consul, &json!({"LockDelay": "1ms"})).await?;
+        let acquire = format!("/v1/kv/leader?acquire={session}");
+        taken.push(consul.put(&acquire, "x").await?);
+        let destroy = format!("/v1/session/destroy/{session}");
+        consul.put(&destroy, "").await?;
+    }
+    expect::same("taken", taken, vec!["true".to_owned(); 2])
 }

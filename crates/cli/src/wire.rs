@@ -315,7 +315,6 @@ pub(crate) fn describe_metrics() {
     meridian_runtime::limits::describe_metrics();
     meridian_gateway_etcd::describe_metrics();
     meridian_gateway_consul::describe_metrics();
-    meridian_gateway_consul::dns::describe_metrics();
     meridian_delegate::describe_metrics();
     meridian_mirror::status::metrics::describe();
     meridian_mirror::drill::describe_metrics();

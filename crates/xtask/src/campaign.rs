@@ -67,7 +67,7 @@ const FAULTS: &str = "--workspace --test faults";
 const MIRROR_FAULTS: &str = "--workspace --test mirror the_standby_is_the_home_through_all_faults";
 const MOVES: &str = "--workspace --test moves whoever_is_killed";
 const FAILURES: &str = "--workspace --test moves failures::scenarios";
-const CONSUL_CUT: &str = "--workspace --test consul a_home_that_freezes";
+const CONSUL_CUT: &str = "--workspace --test consul a_frozen_home_resumes";
 const SIM: &str = "--release --package meridian-delegate --lib every_seed";
 
 impl Campaign {

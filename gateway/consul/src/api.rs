@@ -1,16 +1,304 @@
-//! Consul's endpoints: what each means on the catalog's index and on the home.
-//!
-//! Invariant: a read takes handles from the index and writes its answer outside the index's lock; a
-//! write is planned on the replica and guarded by what the plan has read.
+//! Consul's HTTP API: connections, limits, authorization and the routing table.
 
-pub(crate) mod agent;
-pub(crate) mod catalog;
-pub(crate) mod coordinate;
-pub(crate) mod event;
-pub(crate) mod health;
-pub(crate) mod kv;
-mod pick;
-pub(crate) mod query;
-pub(crate) mod session;
-pub(crate) mod status;
-pub(crate) mod txn;
+mod agent;
+mod blocking;
+mod catalog;
+mod cluster;
+mod event;
+mod kv;
+mod query;
+mod register;
+mod request;
+mod response;
+mod session;
+mod txn;
+
+use std::{net::IpAddr, sync::Arc, time::{Duration, Instant}};
+
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::{Method, StatusCode};
+use http_body_util::{BodyExt, Full};
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use meridian_engine::Level;
+use meridian_runtime::{
+    accept::{self, Server},
+    browser::Verdict,
+    limits::{self, LimitExceeded, Limiter, Resource, ResponseKind},
+};
+use tokio::net::TcpListener;
+
+use crate::{checks::Checks, error::{ApiError, Result, api_error, ensure}, filter, metrics, model::Status, store::Store};
+use catalog::{Endpoints, Shape};
+use request::Request;
+use response::Response;
+
+const HEAD_BYTES_MAX: usize = 128 << 10;
+const BODY_BYTES_MAX: usize = 2 << 20;
+
+/// Maximum time to receive a request's headers, and then its body.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a client may leave a response unread.
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
+
+struct Route {
+    /// A path under `/v1/`. A `*` matches anything, including slashes, and becomes [`Request::name`].
+    pattern: &'static str,
+    handlers: &'static [(&'static str, Handler)],
+}
+
+type Handler = fn(&Request) -> BoxFuture<'_, Result<Response>>;
+
+macro_rules! routes {
+    ($($pattern:literal => $($method:ident $($handler:ident)::+ $(($argument:expr))?),+;)*) => {
+        &[$(Route {
+            pattern: $pattern,
+            handlers: &[$(
+                (stringify!($method), |request| Box::pin($($handler)::+(request $(, $argument)?)))
+            ),+],
+        }),*]
+    };
+}
+
+/// The first matching route wins.
+const ROUTES: &[Route] = routes! {
+    "kv/*" => GET kv::get, PUT kv::put, DELETE kv::delete;
+    "txn" => PUT txn::execute;
+
+    "query" => GET query::list, POST query::create;
+    "query/*/execute" => GET query::execute;
+    "query/*/explain" => GET query::explain;
+    "query/*" => GET query::get, PUT query::update, DELETE query::delete;
+
+    "health/service/*" => GET catalog::service_health(Endpoints::All);
+    "health/connect/*" => GET catalog::service_health(Endpoints::Connect);
+    "health/checks/*" => GET catalog::service_checks;
+    "health/node/*" => GET catalog::node_checks;
+    "health/state/*" => GET catalog::checks_in_state;
+    "health/ingress/*" => GET catalog::empty;
+
+    "catalog/register" => PUT catalog::register;
+    "catalog/deregister" => PUT catalog::deregister;
+    "catalog/datacenters" => GET catalog::datacenters;
+    "catalog/nodes" => GET catalog::nodes;
+    "catalog/services" => GET catalog::services;
+    "catalog/service/*" => GET catalog::service(Endpoints::All);
+    "catalog/connect/*" => GET catalog::service(Endpoints::Connect);
+    "catalog/node/*" => GET catalog::node(Shape::Map);
+    "catalog/node-services/*" => GET catalog::node(Shape::List);
+
+    "agent/check/pass/*" => PUT register::set_status(Status::Passing);
+    "agent/check/warn/*" => PUT register::set_status(Status::Warning);
+    "agent/check/fail/*" => PUT register::set_status(Status::Critical);
+    "agent/check/update/*" => PUT register::update_check;
+    "agent/check/register" => PUT register::check;
+    "agent/check/deregister/*" => PUT register::deregister_check;
+    "agent/service/register" => PUT register::service;
+    "agent/service/deregister/*" => PUT register::deregister_service;
+    "agent/service/maintenance/*" => PUT register::service_maintenance;
+    "agent/maintenance" => PUT register::node_maintenance;
+    "agent/service/*" => GET agent::service;
+    "agent/services" => GET agent::services;
+    "agent/checks" => GET agent::checks;
+    "agent/health/service/id/*" => GET agent::health_by_id;
+    "agent/health/service/name/*" => GET agent::health_by_name;
+    "agent/host" => GET agent::host;
+    "agent/metrics" => GET agent::metrics;
+    "agent/version" => GET agent::version;
+    "agent/self" => GET cluster::agent_self;
+    "agent/members" => GET cluster::members;
+    "agent/leave" => PUT agent::leave;
+    "agent/join/*" => PUT agent::ignore;
+    "agent/force-leave/*" => PUT agent::ignore;
+    "agent/reload" => PUT agent::ignore;
+    "agent/token/*" => PUT agent::ignore;
+
+    "session/create" => PUT session::create;
+    "session/destroy/*" => PUT session::destroy;
+    "session/renew/*" => PUT session::renew;
+    "session/info/*" => GET session::info;
+    "session/node/*" => GET session::list_for_node;
+    "session/list" => GET session::list(None);
+
+    "event/fire/*" => PUT event::fire;
+    "event/list" => GET event::list;
+
+    "coordinate/update" => PUT cluster::update_coordinate;
+    "coordinate/datacenters" => GET cluster::region_coordinates;
+    "coordinate/nodes" => GET cluster::coordinates(None);
+    "coordinate/node/*" => GET cluster::node_coordinate;
+    "status/leader" => GET cluster::leader;
+    "status/peers" => GET cluster::peers;
+    "operator/raft/configuration" => GET cluster::raft_configuration;
+    "acl/*" => GET acl, PUT acl, POST acl, DELETE acl;
+};
+
+/// The route of `/`. Its pattern only names it in metrics.
+const ROOT: &[Route] = routes! { "none" => GET welcome; };
+
+impl Route {
+    /// Returns the route of a path, and the part that its `*` matches. A trailing slash is optional.
+    fn find(path: &str) -> Option<(&'static Self, &str)> {
+        let Some(path) = path.strip_prefix("/v1/") else {
+            return (path == "/").then_some((&ROOT[0], ""));
+        };
+        ROUTES.iter().find_map(|route| match route.pattern.split_once('*') {
+            None => matches!(path.strip_prefix(route.pattern)?, "" | "/").then_some((route, "")),
+            Some((prefix, "")) if prefix.strip_suffix('/') == Some(path) => Some((route, "")),
+            Some((prefix, suffix)) => Some((route, path.strip_prefix(prefix)?.strip_suffix(suffix)?)),
+        })
+    }
+
+    fn family(&self) -> &'static str {
+        self.pattern.split('/').next().unwrap_or_default()
+    }
+
+    async fn call(&self, request: &Request) -> Result<Response> {
+        let method = if request.method == Method::HEAD { "GET" } else { request.method.as_str() };
+        let Some((_, handler)) = self.handlers.iter().find(|(allowed, _)| *allowed == method) else {
+            let response = match request.method {
+                Method::OPTIONS => Response::default(),
+                _ => api_error!(METHOD_NOT_ALLOWED, "method {} not allowed", request.method).into(),
+            };
+            let allowed: Vec<_> = self.handlers.iter().map(|(method, _)| *method).collect();
+            return Ok(response.with_header("allow", format!("OPTIONS,{}", allowed.join(","))));
+        };
+        authorize(request)?;
+        if request.is_discovery() {
+            request.store.wait_until_registered().await;
+            if method == "GET" && request.non_empty("peer").is_some() {
+                return catalog::empty(request).await;
+            }
+        } else if self.family() == "agent" && method == "PUT" {
+            // The catalog decides which node the client belongs to.
+            request.store.admit(Level::Serializable).await?;
+        } else if matches!(self.family(), "kv" | "query" | "session" | "status" | "operator") {
+            // An unknown datacenter is an error even for data that all regions share.
+            request.region()?;
+        }
+        handler(request).await
+    }
+}
+
+/// Serves the API on `listener` until the server drains.
+pub(crate) fn listen(server: &Server, listener: TcpListener, limiter: &Arc<Limiter>, store: Arc<Store>, checks: Arc<Checks>) {
+    // Accepted sockets inherit this option, which saves a timer for each write.
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(&listener).set_tcp_user_timeout(Some(SEND_TIMEOUT));
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new())
+        .header_read_timeout(RECEIVE_TIMEOUT)
+        // Some clients compare header names case-sensitively.
+        .title_case_headers(true)
+        .max_buf_size(HEAD_BYTES_MAX)
+        // Queue response buffers with their charges instead of copying them.
+        .writev(true)
+        .half_close(false);
+    server.listen(listener, store.config.tls.clone(), limiter, move |connection| {
+        let (store, checks, peer) = (Arc::clone(&store), Arc::clone(&checks), connection.peer.ip());
+        let service = service_fn(move |request| {
+            let (store, checks) = (Arc::clone(&store), Arc::clone(&checks));
+            limits::serve(&connection.account, request, rejection, move |request| respond(store, checks, peer, request))
+        });
+        let serving = http.serve_connection(TokioIo::new(connection.stream), service);
+        async move { accept::serve_http(serving, &connection.draining).await }
+    });
+}
+
+fn rejection(_: &http::Request<Incoming>, exceeded: LimitExceeded) -> http::Response<Full<Bytes>> {
+    Response::from(ApiError::from(exceeded)).with_header("connection", "close").into_http()
+}
+
+async fn respond(store: Arc<Store>, checks: Arc<Checks>, peer: IpAddr, request: http::Request<Incoming>) -> http::Response<Full<Bytes>> {
+    let (parts, body) = request.into_parts();
+    let cors = match store.config.browsers.check(&parts) {
+        Verdict::Allow(cors) => cors,
+        Verdict::Respond(response) => return response.map(Full::new),
+    };
+    let gzip = parts.method != Method::HEAD && response::accepts_gzip(&parts.headers);
+    let acl_policy = if store.config.tokens.is_empty() { "allow" } else { "deny" };
+    let result = async {
+        let body = tokio::time::timeout(RECEIVE_TIMEOUT, read_body(body)).await;
+        let body = body.map_err(|_| api_error!(BAD_REQUEST, "timed out reading the request body"))??;
+        handle(Request::new(store, checks, parts, body, peer)?).await
+    };
+    let mut response = result.await.unwrap_or_else(Response::from);
+    if gzip {
+        response = response.compressed().await;
+    }
+    let response = response.with_header("vary", "Accept-Encoding");
+    cors.apply(response.with_header("x-consul-default-acl-policy", acl_policy).into_http())
+}
+
+async fn read_body(mut body: Incoming) -> Result<Vec<u8>> {
+    // Copied, because each small chunk would keep a whole read buffer alive.
+    let mut bytes = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|_| api_error!(BAD_REQUEST, "the request body is incomplete"))?;
+        let chunk = frame.into_data().unwrap_or_default();
+        let fits = bytes.len() + chunk.len() <= BODY_BYTES_MAX;
+        ensure!(fits, PAYLOAD_TOO_LARGE, "Request body too large, max size: {BODY_BYTES_MAX} bytes.");
+        limits::add_request_bytes(chunk.len())?;
+        bytes.extend_from_slice(&chunk);
+    }
+    Ok(bytes)
+}
+
+/// Charges a request to its client, runs its handler and records the metrics.
+async fn handle(mut request: Request) -> Result<Response> {
+    let _ = request.store.has_clients.set(());
+    let blocks = request.non_empty("hash").is_some() || request.non_empty("index").is_some_and(|index| index != "0");
+    let _watch = if blocks { limits::charge_current(Resource::Watches)? } else { None };
+    if !request.path.starts_with("/v1/kv/") {
+        limits::add_json_tree(&request.body)?;
+    }
+    if let Some(expression) = request.non_empty("filter") {
+        limits::add_request_bytes(filter::memory_estimate(expression))?;
+    }
+    let started = Instant::now();
+    let (family, response) = match Route::find(&request.path) {
+        Some((route, name)) => {
+            request.name = name.to_owned();
+            (route.family(), route.call(&request).await.unwrap_or_else(Response::from))
+        }
+        None => ("none", Response::not_found()),
+    };
+    let class = match response.0.status().as_u16() {
+        ..400 => "2xx",
+        400..500 => "4xx",
+        _ => "5xx",
+    };
+    metrics::REQUESTS.increment_for(&[("family", family), ("status", class)]);
+    if !blocks {
+        ::metrics::histogram!(metrics::REQUEST_SECONDS, "family" => family).record(started.elapsed());
+    }
+    // A 429 would make the client of a write believe that nothing happened.
+    if request.method.is_safe() {
+        limits::reserve_response(response.0.body().len(), ResponseKind::Complete)?;
+    }
+    Ok(if request.has("pretty") { response.pretty() } else { response })
+}
+
+fn authorize(request: &Request) -> Result<()> {
+    let tokens = &request.store.config.tokens;
+    if !tokens.is_empty() {
+        let bearer = || request.header("authorization")?.strip_prefix("Bearer ");
+        let sent = request.non_empty("token").or(request.header("x-consul-token")).or_else(bearer);
+        let sent = sent.ok_or_else(|| api_error!(FORBIDDEN, "Permission denied"))?;
+        let matches = |token: &String| verify_slices_are_equal(token.as_bytes(), sent.as_bytes()).is_ok();
+        ensure!(tokens.iter().any(matches), FORBIDDEN, "ACL not found");
+    }
+    Ok(())
+}
+
+async fn acl(request: &Request) -> Result<Response> {
+    ensure!(!request.store.config.tokens.is_empty(), UNAUTHORIZED, "ACL support disabled");
+    Ok(Response::not_found())
+}
+
+async fn welcome(_: &Request) -> Result<Response> {
+    Ok(Response::text(StatusCode::OK, "Meridian serves Consul's HTTP API under /v1/.\n"))
+}

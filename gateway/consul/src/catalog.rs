@@ -1,163 +1,73 @@
-//! The catalog: an index in memory over the replica's Consul records, kept from the log.
+//! An in-memory index of the Consul records in the replica.
 //!
-//! Invariant: whoever is admitted to the replica at a revision finds the index at that revision or
-//! above (it is derived in the engine's own task, before a revision counts as reached). Readers
-//! hold its lock for a look-up and take shared handles away. It knows no HTTP and sends nothing.
+//! The engine updates it before a revision counts as applied, so it is never behind a read that the engine has
+//! admitted.
 
-mod connect;
+mod change;
 mod index;
-mod instance;
-mod overlay;
-mod tick;
-mod wait;
+mod kv;
+mod region;
 
 use std::sync::Arc;
 
 use meridian_engine::Derived;
-use meridian_keyspace::{Change, KeySpan, RangeQuery, Record, SharedKeyspace, shared::Step};
+use meridian_keyspace::{Change, SharedKeyspace};
 use parking_lot::RwLock;
 
 use crate::keys;
+pub(crate) use change::{Topic, Waiter};
+pub(crate) use index::{Index, LocalResult};
+pub(crate) use region::{Instance, Instances, NodeEntry, RegionIndex};
 
-pub use index::{Index, NodeEntry, RegionIndex, ServiceEntry};
-pub use instance::Instance;
-pub use overlay::{Overlay, OverlayKey, LocalResult};
-pub use tick::ChangeIndex;
-pub use wait::{Topic, Waiter};
-
-/// The instances of one service in one region, in order of node and id.
-pub type Instances = Arc<Vec<Arc<Instance>>>;
-
-/// The index behind its lock.
+/// The index, and the blocking queries that wait for it to change.
 pub struct Catalog {
     index: RwLock<Index>,
-    waits: wait::Waiters,
+    waiters: change::Waiters,
     kv_prefix: Vec<u8>,
 }
 
-/// Which instances are wanted, by their health.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HealthFilter {
-    /// All.
-    Any,
-    /// None that has a critical check.
-    NotCritical,
-    /// Those alone whose checks all pass.
-    Passing,
-}
-
-impl HealthFilter {
-    /// Whether an instance of this worst status is wanted.
-    pub fn accepts(self, worst: crate::model::Status) -> bool {
-        use crate::model::Status;
-        match self {
-            Self::Any => true,
-            Self::NotCritical => worst != Status::Critical,
-            Self::Passing => worst == Status::Passing,
-        }
-    }
-}
-
 impl Catalog {
-    /// An empty one, for a door whose KV lies under `kv_prefix`.
+    /// Creates an empty catalog whose KV entries are stored under `kv_prefix`.
     pub fn new(kv_prefix: &[u8]) -> Arc<Self> {
-        Arc::new(Self {
-            index: RwLock::new(Index::new(kv_prefix)),
-            waits: wait::Waiters::default(),
-            kv_prefix: kv_prefix.to_vec(),
-        })
+        Arc::new(Self { index: RwLock::default(), waiters: change::Waiters::default(), kv_prefix: kv_prefix.to_vec() })
     }
 
-    /// Looks at the index; `f` must be quick and take nothing but handles away.
-    pub fn read<R>(&self, f: impl FnOnce(&Index) -> R) -> R {
-        f(&self.index.read())
+    /// Runs `read` under the lock, which blocks the replica. Clone the `Arc`s and serialize them afterwards.
+    pub(crate) fn read<R>(&self, read: impl FnOnce(&Index) -> R) -> R {
+        read(&self.index.read())
     }
 
-    /// The instances of a service in a region, unfiltered, and the service's index; none if the
-    /// service has no instance there.
-    pub fn instances(&self, region: &str, service: &str) -> Option<(Instances, u64)> {
-        let index = self.index.read();
-        let entry = index.region(region)?.service(service)?;
-        Some((Arc::clone(entry.instances()), entry.tick().get()))
+    /// Subscribes to changes. Call it before reading the index, so that no change is missed.
+    pub(crate) fn waiter(&self, topics: impl Into<Vec<Topic>>) -> Waiter<'_> {
+        self.waiters.register(topics.into())
     }
 
-    /// The instances of a service in a region whose health is wanted.
-    pub fn healthy(&self, region: &str, service: &str, wanted: HealthFilter) -> Vec<Arc<Instance>> {
-        let Some((instances, _)) = self.instances(region, service) else {
-            return Vec::new();
-        };
-        let admitted = instances.iter().filter(|one| wanted.accepts(one.worst()));
-        admitted.cloned().collect()
-    }
-
-    /// The regions that have records.
-    pub fn regions(&self) -> Vec<String> {
-        self.index.read().regions().map(str::to_owned).collect()
-    }
-
-    /// Begins to wait for changes of a topic; what changes after this call wakes it.
-    pub fn waiter(&self, topic: Topic) -> Waiter<'_> {
-        self.waits.register(topic)
-    }
-
-    /// Changes what the region's own gateways have seen of checks; whoever waits for what it
-    /// concerns is woken.
-    pub fn update<R>(&self, change: impl FnOnce(&mut Index) -> R) -> R {
+    /// Changes the index and wakes the affected waiters.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Index)) {
         let mut index = self.index.write();
-        let result = change(&mut index);
-        let topics = index.take_touched();
+        change(&mut index);
+        let topics = index.flush();
         drop(index);
-        self.waits.wake(&topics);
-        result
+        self.waiters.wake(&topics);
     }
 }
 
 impl Derived for Catalog {
     fn rebuild(&self, keyspace: &Arc<SharedKeyspace>) {
-        let mut index = Index::new(&self.kv_prefix);
-        let revision = load(&mut index, keyspace, keys::PREFIX.as_bytes());
-        let revision = revision.max(load(&mut index, keyspace, &self.kv_prefix));
-        let mut current = self.index.write();
-        index.rebuilt(revision, &mut current);
-        *current = index;
-        drop(current);
-        self.waits.wake_all();
+        let mut index = Index::default();
+        let mut load = |prefix: &[u8]| keys::scan(keyspace, prefix, |record| index.apply(record, &self.kv_prefix));
+        let revision = load(keys::PREFIX.as_bytes()).max(load(&self.kv_prefix));
+        self.index.write().replace_with(index, revision);
+        self.waiters.wake_all();
     }
 
     fn apply(&self, change: &Arc<Change>) {
-        let is_consul = |record: &Record| {
-            let key = record.key();
-            key.starts_with(keys::PREFIX.as_bytes()) || key.starts_with(&self.kv_prefix)
-        };
-        if !change.events.iter().any(|event| is_consul(&event.record)) {
-            return;
+        let is_consul = |key: &[u8]| key.starts_with(keys::PREFIX.as_bytes()) || key.starts_with(&self.kv_prefix);
+        let mut events = change.events.iter().filter(|event| is_consul(event.record.key())).peekable();
+        if events.peek().is_some() {
+            self.update(|index| events.for_each(|event| index.apply(&event.record, &self.kv_prefix)));
         }
-        let mut index = self.index.write();
-        index.begin(change.revision.get() as u64);
-        for event in change.events.iter().filter(|event| is_consul(&event.record)) {
-            index.apply(&event.record);
-        }
-        index.settle();
-        let topics = index.take_touched();
-        drop(index);
-        self.waits.wake(&topics);
     }
-}
-
-/// Takes in all records under a prefix; the revision they were read at.
-fn load(index: &mut Index, keyspace: &Arc<SharedKeyspace>, prefix: &[u8]) -> u64 {
-    let end = keys::prefix_end(prefix);
-    let query = RangeQuery::of(KeySpan::from_wire(prefix, &end));
-    let Ok(mut scan) = keyspace.scan(query) else {
-        return 0;
-    };
-    let revision = scan.revision().get() as u64;
-    let mut sink = |record: &Record| {
-        index.begin(record.mod_revision().get() as u64);
-        index.apply(record);
-    };
-    while scan.step(&mut sink) == Step::More {}
-    revision
 }
 
 #[cfg(test)]

@@ -1,99 +1,21 @@
-//! JSON as Go's decoder takes it, since Consul's clients rely on how it does.
+//! Decodes request bodies like Go's `encoding/json`, whose quirks Consul's clients rely on.
 //!
-//! Field names match without regard to case, `null` leaves a field as it was, unknown fields are
-//! refused or passed over as the caller says, and errors have Go's texts. It knows no record: a
-//! type says its fields through serde, each with a default.
+//! Field names are case-insensitive, `null` means the zero value, and errors have Go's wording.
 
-mod access;
-mod nanos;
+use std::mem::discriminant;
 
-use std::fmt;
+use serde::de::{
+    DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Visitor,
+    value::{MapDeserializer, SeqDeserializer},
+};
+use serde_json::{Error, Map, Result, Value, json};
 
-use serde::de::{self, DeserializeOwned, IntoDeserializer, Visitor};
-use serde_json::Value;
+/// A field with this name receives all keys that match no other field, like an embedded struct in Go.
+/// `#[serde(flatten)]` cannot be used, because it hides the field names from the decoder.
+const EMBEDDED: &str = "*";
 
-use access::{Entries, Items};
-
-pub use nanos::Nanos;
-
-/// What to do with a field that the type does not have.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unknown {
-    /// Refuse the document.
-    Refused,
-    /// Pass over it.
-    Ignored,
-}
-
-/// How field names are matched.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Names {
-    /// Without regard to case.
-    AnyCase,
-    /// Without regard to case and to underscores: `enable_tag_override` is `EnableTagOverride`.
-    AnyStyle,
-}
-
-/// Why a document is refused.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct DecodeError(String);
-
-impl de::Error for DecodeError {
-    fn custom<T: fmt::Display>(text: T) -> Self {
-        Self(text.to_string())
-    }
-}
-
-/// Reads a document.
-///
-/// # Errors
-/// [`DecodeError`], with the text that Go's decoder has.
-pub fn from_slice<T: DeserializeOwned>(
-    bytes: &[u8],
-    unknown: Unknown,
-    names: Names,
-) -> Result<T, DecodeError> {
-    from_value(parse(bytes)?, unknown, names)
-}
-
-/// Parses a document; nothing but whitespace is Go's `EOF`.
-///
-/// # Errors
-/// If it is no JSON.
-pub fn parse(bytes: &[u8]) -> Result<Value, DecodeError> {
-    if bytes.iter().all(u8::is_ascii_whitespace) {
-        return Err(DecodeError("EOF".to_owned()));
-    }
-    // Go reads one value and leaves what follows it.
-    let mut values = serde_json::Deserializer::from_slice(bytes).into_iter::<Value>();
-    match values.next() {
-        Some(Ok(value)) => Ok(value),
-        Some(Err(error)) if error.is_eof() => Err(DecodeError("unexpected EOF".to_owned())),
-        Some(Err(error)) => Err(DecodeError(format!("invalid JSON: {error}"))),
-        None => Err(DecodeError("EOF".to_owned())),
-    }
-}
-
-/// Reads a parsed document.
-///
-/// # Errors
-/// As [`from_slice`].
-pub fn from_value<T: DeserializeOwned>(
-    value: Value,
-    unknown: Unknown,
-    names: Names,
-) -> Result<T, DecodeError> {
-    T::deserialize(Go {
-        value,
-        field: String::new(),
-        unknown,
-        names,
-    })
-}
-
-/// Fields of Consul's own types that mean nothing here: clients of all versions send some.
-const PASSED: [&str; 22] = [
+/// Fields of Consul's types that clients send and Meridian does not need.
+const IGNORED_FIELDS: [&str; 22] = [
     "Address",
     "ContentHash",
     "CreateIndex",
@@ -121,252 +43,219 @@ const PASSED: [&str; 22] = [
 /// Length at which the field path in an error message is cut off.
 const PATH_BYTES_MAX: usize = 128;
 
-struct Go {
-    value: Value,
-    /// Where in the document, for errors.
-    field: String,
-    unknown: Unknown,
-    names: Names,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// Rejects unknown fields.
+    Strict,
+    /// Like `Strict`, but also accepts `enable_tag_override` for `EnableTagOverride`.
+    SnakeCase,
+    /// Ignores unknown fields.
+    Lenient,
 }
 
-impl Go {
-    fn inner(&self, value: Value, name: &str) -> Self {
-        // The path is copied for every nested value, so its length must be bounded.
-        let name = &name[..name.floor_char_boundary(PATH_BYTES_MAX)];
-        let field = if self.field.is_empty() {
-            name.to_owned()
-        } else if self.field.len() >= PATH_BYTES_MAX {
-            self.field.clone()
-        } else {
-            format!("{}.{name}", self.field)
-        };
-        Self {
-            value,
-            field,
-            unknown: self.unknown,
-            names: self.names,
-        }
+/// Decodes the first JSON value in `bytes` and ignores what follows it.
+pub(crate) fn from_slice<T: DeserializeOwned>(bytes: &[u8], mode: Mode) -> Result<T> {
+    match serde_json::Deserializer::from_slice(bytes).into_iter().next() {
+        Some(Ok(value)) => from_value(value, mode),
+        Some(Err(error)) if error.is_eof() => Err(Error::custom("unexpected EOF")),
+        Some(Err(error)) => Err(Error::custom(format!("invalid JSON: {error}"))),
+        None => Err(Error::custom("EOF")),
     }
+}
 
-    fn mismatch<T>(&self, wanted: &str) -> Result<T, DecodeError> {
-        let found = match &self.value {
-            Value::Null => "null",
+pub(crate) fn from_value<T: DeserializeOwned>(value: Value, mode: Mode) -> Result<T> {
+    let path = "value".to_owned();
+    T::deserialize(Decoder { value, path, mode })
+}
+
+struct Decoder {
+    value: Value,
+    /// The name of the value in error messages.
+    path: String,
+    mode: Mode,
+}
+
+impl Decoder {
+    /// Takes the value, which must be null or have the same JSON type as `zero`.
+    fn take(&mut self, zero: Value, go_type: &str) -> Result<Value> {
+        let found = match self.value.take() {
+            Value::Null => return Ok(zero),
+            Value::Number(number) if number.is_f64() && zero.is_u64() => &format!("number {number}"),
+            value if discriminant(&value) == discriminant(&zero) => return Ok(value),
             Value::Bool(_) => "bool",
             Value::Number(_) => "number",
             Value::String(_) => "string",
             Value::Array(_) => "array",
             Value::Object(_) => "object",
         };
-        let place = if self.field.is_empty() {
-            "value"
-        } else {
-            &self.field
-        };
-        Err(DecodeError(format!(
-            "json: cannot unmarshal {found} into Go struct field {place} of type {wanted}"
-        )))
+        let path = &self.path;
+        Err(Error::custom(format!("json: cannot unmarshal {found} into Go struct field {path} of type {go_type}")))
     }
 
-    fn integer<'de, V: Visitor<'de>>(
-        self,
-        visitor: V,
-        wanted: &str,
-    ) -> Result<V::Value, DecodeError> {
-        match &self.value {
-            Value::Null => visitor.visit_u64(0),
-            Value::Number(number) => match (number.as_u64(), number.as_i64()) {
-                (Some(number), _) => visitor.visit_u64(number),
-                (None, Some(number)) => visitor.visit_i64(number),
-                (None, None) => {
-                    let told = format!("number {number}");
-                    Err(DecodeError(format!(
-                        "json: cannot unmarshal {told} into Go struct field {} of type {wanted}",
-                        self.field
-                    )))
-                }
-            },
-            _ => self.mismatch(wanted),
-        }
+    fn take_object(&mut self, go_type: &str) -> Result<Map<String, Value>> {
+        let mut value = self.take(json!({}), go_type)?;
+        Ok(value.as_object_mut().map(std::mem::take).unwrap_or_default())
+    }
+
+    fn nested(&self, value: Value, path: &str) -> Self {
+        // The path is copied for every nested value, so its length must be bounded.
+        let path = path[..path.floor_char_boundary(PATH_BYTES_MAX)].to_owned();
+        let mode = self.mode;
+        Self { value, path, mode }
+    }
+
+    fn find_field<'a>(&self, fields: &[&'a str], key: &str) -> Option<&'a str> {
+        let key = match self.mode {
+            Mode::SnakeCase => &key.replace('_', ""),
+            Mode::Strict | Mode::Lenient => key,
+        };
+        fields.iter().copied().find(|field| *field != EMBEDDED && field.eq_ignore_ascii_case(key))
     }
 }
 
-macro_rules! integers {
-    ($($method:ident $wanted:literal)*) => {$(
-        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
-            self.integer(visitor, $wanted)
+impl IntoDeserializer<'_, Error> for Decoder {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
+
+macro_rules! scalars {
+    ($($method:ident: $go_type:literal = $zero:literal,)*) => {$(
+        fn $method<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+            self.take(json!($zero), $go_type)?.$method(visitor)
         }
     )*};
 }
 
-impl<'de> de::Deserializer<'de> for Go {
-    type Error = DecodeError;
+impl<'de> Deserializer<'de> for Decoder {
+    type Error = Error;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
-        match self.value {
-            Value::Null => visitor.visit_unit(),
-            Value::Bool(value) => visitor.visit_bool(value),
-            Value::Number(number) => match (number.as_u64(), number.as_i64()) {
-                (Some(number), _) => visitor.visit_u64(number),
-                (None, Some(number)) => visitor.visit_i64(number),
-                (None, None) => visitor.visit_f64(number.as_f64().unwrap_or_default()),
-            },
-            Value::String(text) => visitor.visit_string(text),
-            Value::Array(_) => self.deserialize_seq(visitor),
-            Value::Object(_) => self.deserialize_map(visitor),
-        }
+    scalars! {
+        deserialize_bool: "bool" = false,
+        deserialize_i64: "int" = 0,
+        deserialize_u32: "uint32" = 0,
+        deserialize_u64: "uint64" = 0,
+        deserialize_f64: "float64" = 0.0,
+        deserialize_string: "string" = "",
     }
 
-    integers! {
-        deserialize_i8 "int8" deserialize_i16 "int16" deserialize_i32 "int32" deserialize_i64 "int"
-        deserialize_u8 "uint8" deserialize_u16 "uint16" deserialize_u32 "uint32" deserialize_u64 "uint64"
+    serde::forward_to_deserialize_any! {
+        i8 i16 i32 u8 u16 f32 char str bytes byte_buf unit unit_struct newtype_struct tuple tuple_struct
+        identifier ignored_any
     }
 
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
-        match self.value {
-            Value::Null => visitor.visit_bool(false),
-            Value::Bool(value) => visitor.visit_bool(value),
-            _ => self.mismatch("bool"),
-        }
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.value.deserialize_any(visitor)
     }
 
-    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
-        match self.value.as_f64() {
-            Some(value) => visitor.visit_f64(value),
-            None if self.value.is_null() => visitor.visit_f64(0.0),
-            None => self.mismatch("float64"),
-        }
-    }
-
-    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
-        self.deserialize_f64(visitor)
-    }
-
-    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
-        match self.value {
-            Value::Null => visitor.visit_string(String::new()),
-            Value::String(text) => visitor.visit_string(text),
-            _ => self.mismatch("string"),
-        }
-    }
-
-    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
-        self.deserialize_string(visitor)
-    }
-
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         match self.value {
             Value::Null => visitor.visit_none(),
             _ => visitor.visit_some(self),
         }
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(
-        self,
-        _name: &'static str,
-        visitor: V,
-    ) -> Result<V::Value, DecodeError> {
-        visitor.visit_newtype_struct(self)
+    fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        let mut array = self.take(json!([]), "[]string")?;
+        let items = array.as_array_mut().into_iter().flatten();
+        visitor.visit_seq(SeqDeserializer::new(items.map(|item| self.nested(item.take(), &self.path))))
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, DecodeError> {
-        match self.value.take() {
-            Value::Null => visitor.visit_seq(Items {
-                of: self,
-                items: Vec::new().into_iter(),
-            }),
-            Value::Array(items) => visitor.visit_seq(Items {
-                of: self,
-                items: items.into_iter(),
-            }),
-            other => {
-                self.value = other;
-                self.mismatch("[]string")
+    fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
+        let object = self.take_object("map[string]string")?;
+        visitor.visit_map(MapDeserializer::new(object.into_iter().map(|(key, value)| {
+            let value = self.nested(value, &format!("{}.{key}", self.path));
+            (key, value)
+        })))
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(mut self, name: &'static str, fields: &'static [&'static str], visitor: V) -> Result<V::Value> {
+        let mut known = json!({});
+        for (key, value) in self.take_object(name)? {
+            match self.find_field(fields, &key) {
+                Some(_) if value.is_null() => {}
+                Some(field) => known[field] = value,
+                None if fields.contains(&EMBEDDED) => known[EMBEDDED][key] = value,
+                None if self.mode == Mode::Lenient || self.find_field(&IGNORED_FIELDS, &key).is_some() => {}
+                None => return Err(Error::custom(format!("json: unknown field {key:?}"))),
             }
         }
+        self.nested(known, name).deserialize_map(visitor)
     }
 
-    fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, DecodeError> {
-        let entries: Vec<(String, Value)> = match self.value.take() {
-            Value::Null => Vec::new(),
-            Value::Object(entries) => entries.into_iter().collect(),
-            other => {
-                self.value = other;
-                return self.mismatch("map[string]string");
-            }
-        };
-        visitor.visit_map(Entries {
-            of: self,
-            entries: entries.into_iter(),
-            value: None,
-        })
+    fn deserialize_enum<V: Visitor<'de>>(mut self, name: &'static str, variants: &'static [&'static str], visitor: V) -> Result<V::Value> {
+        self.take(json!(""), name)?.deserialize_enum(name, variants, visitor)
     }
-
-    fn deserialize_struct<V: Visitor<'de>>(
-        mut self,
-        name: &'static str,
-        fields: &'static [&'static str],
-        visitor: V,
-    ) -> Result<V::Value, DecodeError> {
-        let found = match self.value.take() {
-            Value::Null => serde_json::Map::new(),
-            Value::Object(found) => found,
-            other => {
-                self.value = other;
-                return self.mismatch(name);
-            }
-        };
-        let mut entries: Vec<(String, Value)> = Vec::with_capacity(found.len());
-        for (key, value) in found {
-            match (field_of(fields, &key, self.names), self.unknown) {
-                (Some(_), _) if value.is_null() => {}
-                (Some(field), _) => match entries.iter_mut().find(|(known, _)| known == field) {
-                    // Go takes the last of several spellings.
-                    Some((_, earlier)) => *earlier = value,
-                    None => entries.push((field.to_owned(), value)),
-                },
-                (None, Unknown::Ignored) => {}
-                (None, Unknown::Refused) if field_of(&PASSED, &key, self.names).is_some() => {}
-                (None, Unknown::Refused) => {
-                    return Err(DecodeError(format!("json: unknown field {key:?}")));
-                }
-            }
-        }
-        name.clone_into(&mut self.field);
-        visitor.visit_map(Entries {
-            of: self,
-            entries: entries.into_iter(),
-            value: None,
-        })
-    }
-
-    fn deserialize_enum<V: Visitor<'de>>(
-        self,
-        name: &'static str,
-        _variants: &'static [&'static str],
-        visitor: V,
-    ) -> Result<V::Value, DecodeError> {
-        match self.value {
-            Value::String(word) => visitor.visit_enum(word.into_deserializer()),
-            _ => self.mismatch(name),
-        }
-    }
-
-    serde::forward_to_deserialize_any! {
-        i128 u128 char bytes byte_buf unit unit_struct tuple tuple_struct identifier ignored_any
-    }
-}
-
-fn field_of(fields: &'static [&'static str], key: &str, names: Names) -> Option<&'static str> {
-    let exact = fields.iter().find(|field| **field == key);
-    let same = |field: &&&str| match names {
-        Names::AnyCase => field.eq_ignore_ascii_case(key),
-        Names::AnyStyle => {
-            let plain = |text: &str| text.replace('_', "").to_ascii_lowercase();
-            plain(field) == plain(key)
-        }
-    };
-    exact.or_else(|| fields.iter().find(same)).copied()
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use proptest::prelude::*;
+    use serde::Deserialize;
+
+    use super::*;
+
+    #[derive(Debug, Default, PartialEq, Deserialize)]
+    #[serde(default, rename_all = "PascalCase")]
+    struct Sample {
+        name: String,
+        tags: Option<Vec<String>>,
+        port: i64,
+        enable_tag_override: bool,
+        #[serde(with = "crate::go::nanos")]
+        wait: i64,
+    }
+
+    fn strict(text: &str) -> std::result::Result<Sample, String> {
+        from_slice(text.as_bytes(), Mode::Strict).map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn names_match_without_case_and_null_is_ignored() {
+        let sample = strict(r#"{"NAME":"a","tags":null,"Port":3,"wait":"1m30s"}"#);
+        let expected = Sample {
+            name: "a".into(),
+            port: 3,
+            wait: 90_000_000_000,
+            ..Sample::default()
+        };
+        assert_eq!(sample, Ok(expected));
+    }
+
+    #[test]
+    fn an_unknown_field_is_refused_with_gos_message() {
+        assert_eq!(
+            strict(r#"{"Nmae":"a"}"#),
+            Err(r#"json: unknown field "Nmae""#.into())
+        );
+        assert!(from_slice::<Sample>(br#"{"Nmae":"a"}"#, Mode::Lenient).is_ok());
+        let snake_case = from_slice::<Sample>(br#"{"enable_tag_override":true}"#, Mode::SnakeCase);
+        assert!(snake_case.is_ok_and(|sample| sample.enable_tag_override));
+    }
+
+    #[test]
+    fn type_error_names_the_field() {
+        let result = strict(r#"{"Name":3}"#);
+        assert_eq!(
+            result,
+            Err("json: cannot unmarshal number into Go struct field Sample.Name of type string".into())
+        );
+        assert_eq!(strict("  "), Err("EOF".into()));
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
+            let _ = from_slice::<Sample>(&bytes, Mode::Strict);
+        }
+
+        #[test]
+        fn any_mutation_of_a_document_is_read_or_refused(at in 0usize..60, byte: u8) {
+            let mut bytes = br#"{"Name":"a","Tags":["b"],"Port":3,"Wait":"10s","EnableTagOverride":true}"#.to_vec();
+            bytes[at] = byte;
+            let _ = from_slice::<Sample>(&bytes, Mode::SnakeCase);
+        }
+    }
+}

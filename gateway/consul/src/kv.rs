@@ -1,58 +1,40 @@
-//! Consul's KV entries as etcd values.
+//! The encoding of Consul KV entries as etcd values.
 //!
-//! A value that was never locked and has no flags is stored as it is, so that etcd clients and
-//! Consul clients read each other's plain keys. One that has is stored behind a line:
-//! `consul/1 flags=F lock=L session=S\n`. Invariant: what is written is read back the same,
-//! whatever the bytes (a plain value that begins like such a line gets one).
+//! An entry without flags that was never locked is stored unchanged, so that etcd clients and Consul clients
+//! can read each other's keys. Other entries get the header `consul/1 flags=F lock=L session=S\n`, and so
+//! does a plain value that happens to start like one.
 
-/// The beginning of the line before a value that has flags, a lock or a session.
 const HEADER_PREFIX: &[u8] = b"consul/1 ";
 
-/// Bytes of the longest line: the mark, two numbers of 20 digits, a UUID and the words between.
+/// Enough for two 20-digit numbers and a UUID.
 const HEADER_BYTES_MAX: usize = 160;
 
-/// What is stored of a KV key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Entry<'a> {
-    /// The client's flags.
-    pub flags: u64,
-    /// How often it was locked.
-    pub lock_index: u64,
-    /// The session that holds it; empty for none.
-    pub session: &'a str,
-    /// The client's value.
-    pub value: &'a [u8],
+pub(crate) struct Entry<'a> {
+    pub(crate) flags: u64,
+    /// How many times the entry has been locked.
+    pub(crate) lock_index: u64,
+    /// The session that holds the lock, or empty.
+    pub(crate) session: &'a str,
+    pub(crate) value: &'a [u8],
 }
 
 impl<'a> Entry<'a> {
-    /// Reads a stored value; one without our line is a plain value.
-    pub fn decode(stored: &'a [u8]) -> Self {
+    pub(crate) fn decode(stored: &'a [u8]) -> Self {
         Self::parse_header(stored).unwrap_or(Self {
             value: stored,
             ..Self::default()
         })
     }
 
-    /// The session that holds it, if one does.
-    pub fn session_of(stored: &'a [u8]) -> Option<&'a str> {
-        let entry = Self::parse_header(stored)?;
-        (!entry.session.is_empty()).then_some(entry.session)
-    }
-
-    /// As it is stored.
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let plain = self.flags == 0 && self.lock_index == 0 && self.session.is_empty();
         if plain && !self.value.starts_with(HEADER_PREFIX) {
             return self.value.to_vec();
         }
-        let Self {
-            flags,
-            lock_index,
-            session,
-            value,
-        } = self;
-        let line = format!("consul/1 flags={flags} lock={lock_index} session={session}\n");
-        [line.as_bytes(), value].concat()
+        let (flags, lock, session) = (self.flags, self.lock_index, self.session);
+        let header = format!("consul/1 flags={flags} lock={lock} session={session}\n");
+        [header.as_bytes(), self.value].concat()
     }
 
     fn parse_header(stored: &'a [u8]) -> Option<Self> {
@@ -72,4 +54,61 @@ impl<'a> Entry<'a> {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_plain_value_is_stored_as_it_is() {
+        assert_eq!(
+            Entry {
+                value: b"hello",
+                ..Entry::default()
+            }
+            .encode(),
+            b"hello"
+        );
+        assert_eq!(Entry::decode(b"hello").value, b"hello");
+    }
+
+    #[test]
+    fn flags_and_locks_are_a_line_before_the_value() {
+        let entry = Entry {
+            flags: 42,
+            lock_index: 1,
+            session: "s-1",
+            value: b"v\nw",
+        };
+        let stored = entry.encode();
+        assert_eq!(stored, b"consul/1 flags=42 lock=1 session=s-1\nv\nw");
+        assert_eq!(Entry::decode(&stored), entry);
+    }
+
+    #[test]
+    fn malformed_header_is_part_of_the_value() {
+        for odd in [
+            &b"consul/1 "[..],
+            b"consul/1 flags=x lock=1 session=\n",
+            b"consul/1 flags=1\n",
+        ] {
+            assert_eq!(Entry::decode(odd).value, odd);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn entries_round_trip(
+            flags: u64, lock_index: u64, session in "([0-9a-f-]{36})?",
+            marked: bool, tail in proptest::collection::vec(any::<u8>(), 0..64),
+        ) {
+            let value = if marked { [HEADER_PREFIX, &tail].concat() } else { tail };
+            let entry = Entry { flags, lock_index, session: &session, value: &value };
+            let stored = entry.encode();
+            prop_assert_eq!(Entry::decode(&stored), entry);
+            let plain = Entry { value: &value, ..Entry::default() };
+            let stored = plain.encode();
+            prop_assert_eq!(Entry::decode(&stored), plain);
+        }
+    }
+}

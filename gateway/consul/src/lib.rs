@@ -1,33 +1,42 @@
-//! The Consul door: Consul's HTTP API and DNS, answered from the local replica.
+//! The Consul frontend: Consul's HTTP API and DNS, served from the local replica.
 //!
-//! Owns the mapping of Consul's nodes, services, checks, sessions, queries and KV onto ordinary
-//! keys ([`keys`]), the index kept from the log ([`catalog`]), and Consul's wire. Invariants: every
-//! write is one Txn at the home; an answer comes from an admitted replica, never from an incomplete
-//! one; no read level is decided here. It knows no other door and no transport between regions.
+//! Nodes, services, checks, sessions, prepared queries and KV entries are ordinary etcd keys. From the bottom
+//! up, the layers are:
+//!
+//! 1. Data: [`keys`], `model`, `kv` and `query` define what is stored.
+//! 2. State: [`catalog`] indexes the replica. `store` admits reads, and commits each `draft` as one
+//!    transaction at the home.
+//! 3. Background tasks: `nodes`, `checks`, `sessions` and [`rtt`].
+//! 4. Protocols: `api` and [`dns`]. [`serve`] starts the HTTP port and the background tasks.
 
 mod api;
 pub mod catalog;
 mod checks;
-pub mod decode;
-mod demo;
+mod config;
+mod decode;
 pub mod dns;
-mod door;
-pub mod filter;
-mod http;
+mod draft;
+mod error;
+mod filter;
+mod frontend;
+mod go;
+mod json;
 pub mod keys;
-pub mod kv;
+mod kv;
+mod lookup;
 mod metrics;
-pub mod model;
+mod model;
 mod nodes;
-mod pattern;
-mod peers;
-pub mod query;
+mod query;
+mod regions;
+mod registration;
 pub mod rtt;
 mod sessions;
+mod store;
 #[cfg(test)]
 mod testing;
-mod write;
 
-pub use checks::CheckRules;
-pub use door::{FrontendConfig, FrontendHandle, FrontendReader, FrontendStatus, Settings, serve};
+pub use config::{CheckRules, Settings};
+pub use frontend::{FrontendConfig, FrontendHandle, FrontendStatus, serve};
 pub use metrics::describe_metrics;
+pub use regions::{Regions, RegionsConfig, StalePolicy};

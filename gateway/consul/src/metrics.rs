@@ -1,101 +1,49 @@
-//! The door's metrics. Labels are bounded: endpoint families, status classes, check types.
+//! The frontend's metrics. No label value comes from a client.
 
-use std::time::Duration;
+use metrics::{Unit, counter, describe_counter, describe_histogram};
 
-use http::StatusCode;
-use metrics::{Unit, counter, describe_counter, describe_histogram, histogram};
+pub(crate) const REQUEST_SECONDS: &str = "meridian_consul_request_seconds";
 
-const REQUESTS: &str = "meridian_consul_requests_total";
-const SECONDS: &str = "meridian_consul_request_seconds";
-const RETRIES: &str = "meridian_consul_write_retries_total";
-const CHECK_RUNS: &str = "meridian_consul_check_runs_total";
-const CHECK_CHANGES: &str = "meridian_consul_check_changes_total";
-const CHECK_WRITES: &str = "meridian_consul_check_writes_total";
-const CHECK_DEFERRED: &str = "meridian_consul_check_writes_deferred_total";
-const INVALID_RECORDS: &str = "meridian_consul_invalid_records_total";
-const SESSIONS_REAPED: &str = "meridian_consul_sessions_reaped_total";
-const DEREGISTERED: &str = "meridian_consul_services_deregistered_total";
+/// The name of a counter.
+pub(crate) struct Counter(&'static str);
 
-/// Describes the metrics to the recorder that is installed.
-pub fn describe_metrics() {
-    describe_counter!(
-        REQUESTS,
-        "HTTP requests answered, by endpoint family and status class."
-    );
-    describe_histogram!(
-        SECONDS,
-        Unit::Seconds,
-        "Time a request took in the door, by endpoint family; blocking queries are left out."
-    );
-    describe_counter!(
-        RETRIES,
-        "Writes planned anew because what they were planned on had changed."
-    );
-    describe_counter!(CHECK_RUNS, "Active checks run by this gateway, by type.");
-    describe_counter!(
-        CHECK_CHANGES,
-        "Changes of a check's status seen by this gateway."
-    );
-    describe_counter!(CHECK_WRITES, "Check states written home, by outcome.");
-    describe_counter!(
-        CHECK_DEFERRED,
-        "Check results that were delayed because the check changes too often."
-    );
-    describe_counter!(
-        INVALID_RECORDS,
-        "Consul records in etcd that were ignored because they are invalid."
-    );
-    describe_counter!(
-        SESSIONS_REAPED,
-        "Sessions that this gateway ended, by reason."
-    );
-    describe_counter!(
-        DEREGISTERED,
-        "Services deregistered because they were critical for too long."
-    );
-}
+impl Counter {
+    pub(crate) fn increment(&self) {
+        counter!(self.0).increment(1);
+    }
 
-pub(crate) fn answered(family: &'static str, status: StatusCode, took: Option<Duration>) {
-    let class = match status.as_u16() {
-        100..300 => "2xx",
-        300..400 => "3xx",
-        400..500 => "4xx",
-        _ => "5xx",
-    };
-    counter!(REQUESTS, "family" => family, "status" => class).increment(1);
-    if let Some(took) = took {
-        histogram!(SECONDS, "family" => family).record(took.as_secs_f64());
+    pub(crate) fn increment_for(&self, labels: &[(&'static str, &'static str)]) {
+        counter!(self.0, labels).increment(1);
     }
 }
 
-pub(crate) fn write_retried() {
-    counter!(RETRIES).increment(1);
+macro_rules! counters {
+    ($($constant:ident = $name:literal: $help:literal;)*) => {
+        $(pub(crate) const $constant: Counter = Counter($name);)*
+
+        /// Registers the descriptions of the Consul metrics.
+        pub fn describe_metrics() {
+            let help = "Duration of HTTP requests except blocking queries, by endpoint family.";
+            describe_histogram!(REQUEST_SECONDS, Unit::Seconds, help);
+            $(describe_counter!($name, $help);)*
+        }
+    };
 }
 
-pub(crate) fn check_run(kind: &'static str) {
-    counter!(CHECK_RUNS, "type" => kind).increment(1);
-}
-
-pub(crate) fn check_changed() {
-    counter!(CHECK_CHANGES).increment(1);
-}
-
-pub(crate) fn check_written(outcome: &'static str) {
-    counter!(CHECK_WRITES, "outcome" => outcome).increment(1);
-}
-
-pub(crate) fn check_deferred() {
-    counter!(CHECK_DEFERRED).increment(1);
-}
-
-pub(crate) fn invalid_record() {
-    counter!(INVALID_RECORDS).increment(1);
-}
-
-pub(crate) fn session_reaped(why: &'static str) {
-    counter!(SESSIONS_REAPED, "why" => why).increment(1);
-}
-
-pub(crate) fn deregistered() {
-    counter!(DEREGISTERED).increment(1);
+counters! {
+    REQUESTS = "meridian_consul_requests_total": "HTTP requests, by endpoint family and status class.";
+    WRITE_RETRIES = "meridian_consul_write_retries_total": "Writes retried after a conflict.";
+    CHECK_RUNS = "meridian_consul_check_runs_total": "Health probes run by this gateway, by type.";
+    CHECK_CHANGES = "meridian_consul_check_changes_total": "Check status changes detected by this gateway.";
+    CHECK_WRITES = "meridian_consul_check_writes_total": "Writes of check results, by outcome.";
+    CHECK_DEFERRED = "meridian_consul_check_writes_deferred_total": "Delayed results of flapping checks.";
+    INVALID_RECORDS = "meridian_consul_invalid_records_total": "Invalid Consul records in etcd.";
+    SESSIONS_ENDED = "meridian_consul_sessions_reaped_total": "Sessions that this gateway ended, by reason.";
+    DEREGISTERED = "meridian_consul_services_deregistered_total": "Services removed for staying critical.";
+    DNS_ANSWERS = "meridian_consul_dns_answers_total": "DNS responses, by kind of name and response code.";
+    DNS_IGNORED = "meridian_consul_dns_unread_total": "DNS packets ignored because they are not queries.";
+    DNS_RATE_LIMITED = "meridian_consul_dns_rate_limited_total": "UDP responses truncated by the rate limit.";
+    DNS_FORWARDED = "meridian_consul_dns_forwarded_total": "DNS queries forwarded to recursors, by outcome.";
+    DNS_OPENED = "meridian_consul_dns_connections_opened_total": "TCP connections to the DNS port opened.";
+    DNS_CLOSED = "meridian_consul_dns_connections_closed_total": "TCP connections to the DNS port closed.";
 }

@@ -5,21 +5,26 @@
 
 use std::{
     collections::HashMap,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
 
+use meridian_keyspace::{LeaseId, fnv1a};
+
 use crate::{
-    api::catalog::{Deregistration, deregister, to_json},
     catalog::{Index, NodeEntry},
-    door::Store,
-    http::{Request, ApiError},
+    draft::Draft,
+    error::Result,
     keys,
-    model::{Check, CheckRecord, Node, NodeRecord, Origin, Service, ServiceRecord, Status, StringMap},
-    peers, sessions,
-    write::{Draft, write},
+    model::{Check, CheckRecord, GatewayRecord, Node, NodeRecord, Origin, Service, ServiceRecord, Status, StringMap, is_localhost, to_json, uuid},
+    store::Store,
 };
+
+/// The lease on a gateway's key. Other gateways take over its checks when it expires.
+/// A shorter lease would expire during a hub restart or a switchover, and move every check.
+const LEASE_TTL: Duration = Duration::from_secs(6);
+const RENEW_INTERVAL: Duration = Duration::from_millis(1500);
 
 /// The check that reports whether a node's machine is alive, and its two outputs.
 pub(crate) const SERF_HEALTH: &str = "serfHealth";
@@ -71,17 +76,9 @@ pub(crate) fn services(entry: &NodeEntry) -> impl Iterator<Item = &Arc<Service>>
 
 /// The catalog nodes of the gateway machines in all regions.
 pub(crate) fn agents(index: &Index) -> Vec<Arc<Node>> {
-    let regions = index.regions().filter_map(|region| index.region(region));
-    let instances = regions
-        .filter_map(|region| region.service(CONSUL))
-        .flat_map(|consul| consul.instances().iter());
-    let agents = instances.filter(|instance| is_consul(instance.service()));
-    agents.map(|agent| Arc::clone(agent.node())).collect()
-}
-
-/// Whether an address is the one that `localhost` resolves to.
-pub(crate) fn is_localhost(address: IpAddr) -> bool {
-    address == Ipv4Addr::LOCALHOST || address == Ipv6Addr::LOCALHOST
+    let services = index.regions.values().filter_map(|region| region.services.get(CONSUL));
+    let agents = services.flat_map(|consul| consul.instances.iter()).filter(|agent| is_consul(&agent.service));
+    agents.map(|agent| Arc::clone(&agent.node)).collect()
 }
 
 /// The stored `serfHealth` check of a node that a gateway created.
@@ -113,9 +110,8 @@ impl Agent {
         }
     }
 
-    /// The machine that sent a request.
-    pub(crate) fn for_client(store: &Store, ask: &Request) -> Self {
-        let ip = ask.machine(&store.config.trusted_proxies);
+    /// The machine of the client at `ip`.
+    pub(crate) fn for_client(store: &Store, ip: IpAddr) -> Self {
         let address = ip.to_string();
         let configured = store.config.client_nodes.get(&ip);
         let is_own = match configured {
@@ -125,11 +121,8 @@ impl Agent {
         if is_own {
             return Self::own(store);
         }
-        let gateway_node = store.catalog.read(|index| {
-            let mut checks = index
-                .region(store.region())?
-                .nodes_at(&address)
-                .filter_map(serf_health);
+        let gateway_node = store.local(|region| {
+            let mut checks = region.nodes_at(&address).filter_map(serf_health);
             // The address of a dead gateway may now belong to an ordinary client.
             let check = checks.find(|check| {
                 check.record.machine.is_none() && check.record.status != Status::Critical
@@ -154,9 +147,9 @@ impl Agent {
         if let Some(id) = store.config.node_id.as_ref().filter(|_| self.is_own) {
             return id.clone();
         }
-        let name = [store.region(), "\0", &self.name].concat();
-        let half = |salt: &str| u128::from(peers::hash([salt, &name].concat().as_bytes()));
-        sessions::uuid((half("node") << 64) | half("id"))
+        let name = [&store.region, "\0", &self.name].concat();
+        let half = |salt: &str| u128::from(fnv1a([salt, &name].concat().as_bytes()));
+        uuid((half("node") << 64) | half("id"))
     }
 
     /// Whether the machine runs another gateway, which maintains the node and runs its checks.
@@ -169,18 +162,18 @@ impl Agent {
         if self.is_other_gateway() {
             return;
         }
-        let (region, name) = (store.region(), &self.name);
+        let (region, name) = (&store.region, &self.name);
         let key = keys::node(region, name);
         let stored = draft
-            .decoded::<NodeRecord>(&key)
+            .get_json::<NodeRecord>(&key)
             .filter(|node| node.node.eq_ignore_ascii_case(name));
         if stored.is_none_or(|node| !self.is_own && node.address != self.address) {
-            draft.put(key, to_json(&self.record(store)));
+            draft.put_json(key, &self.record(store));
         }
         let key = keys::check(region, name, SERF_HEALTH);
-        let runner = match draft.decoded::<CheckRecord>(&key) {
+        let runner = match draft.get_json::<CheckRecord>(&key) {
             Some(stored) => stored.runner,
-            None => store.peers.me().to_owned(),
+            None => store.name.clone(),
         };
         let check = CheckRecord {
             node: name.clone(),
@@ -193,9 +186,9 @@ impl Agent {
             machine: self.machine,
             ..CheckRecord::default()
         };
-        draft.put(key, to_json(&check));
+        draft.put_json(key, &check);
         let key = keys::service(region, name, CONSUL);
-        if self.is_own && draft.decoded::<ServiceRecord>(&key).is_none() {
+        if self.is_own && draft.get_json::<ServiceRecord>(&key).is_none() {
             let service = ServiceRecord {
                 node: name.clone(),
                 id: CONSUL.to_owned(),
@@ -205,7 +198,7 @@ impl Agent {
                 port: i64::from(SERVER_PORT),
                 ..ServiceRecord::default()
             };
-            draft.put(key, to_json(&service));
+            draft.put_json(key, &service);
         }
     }
 
@@ -229,22 +222,70 @@ impl Agent {
     }
 }
 
-/// Whether this gateway's node is complete and passing in the catalog.
-pub(crate) fn is_registered(store: &Store, index: &Index) -> bool {
-    let entry = index
-        .region(store.region())
-        .and_then(|of| of.node(&store.config.agent));
-    entry.is_some_and(|entry| {
-        let passing = serf_health(entry).is_some_and(|check| check.record.status == Status::Passing);
-        passing && entry.node().is_some() && entry.service(CONSUL).is_some()
-    })
+/// Keeps this gateway's key and node in the catalog until shutdown.
+pub(crate) async fn announce(store: Arc<Store>) {
+    let mut presence = Presence { lease: LeaseId::NONE, configured: false };
+    let work = async {
+        loop {
+            // A call on a dead connection must not outlast the outage.
+            if let Ok(Err(error)) = tokio::time::timeout(LEASE_TTL, presence.renew(&store)).await {
+                tracing::debug!(%error, "gateway registration failed");
+            }
+            let _ = store.registered.set(());
+            tokio::time::sleep(RENEW_INTERVAL).await;
+        }
+    };
+    store.run_while_active(work).await;
+    store.revoke_lease(presence.lease).await;
+}
+
+struct Presence {
+    lease: LeaseId,
+    /// Whether the configured address and metadata are written. That happens once per start, so that
+    /// two gateways that share a node and disagree do not write in turns for ever.
+    configured: bool,
+}
+
+impl Presence {
+    async fn renew(&mut self, store: &Store) -> Result<()> {
+        let alive = store.renew_lease(self.lease).await?;
+        if !alive {
+            self.lease = store.grant_lease(LEASE_TTL).await?;
+        }
+        let agent = Agent::own(store);
+        let record = GatewayRecord {
+            http: store.config.advertise.clone(),
+            node: agent.name.to_lowercase(),
+            index_floor: store.catalog.read(|index| index.built_at),
+        };
+        let is_stored = store.catalog.read(|index| {
+            let entry = index.region(&store.region).node(&agent.name);
+            index.gateways(&store.region).any(|found| found == (&store.name, &record))
+                && entry.node.is_some()
+                && entry.service(CONSUL).is_some()
+                && serf_health(entry).is_some_and(|check| check.record.status == Status::Passing)
+        });
+        if alive && is_stored && self.configured {
+            return Ok(());
+        }
+        let plan = |draft: &mut Draft| {
+            if !self.configured {
+                draft.put_json(store.node(&agent.name).key(), &agent.record(store));
+            }
+            agent.ensure_node(store, draft);
+            draft.put_leased(keys::gateway(&store.region, &store.name), to_json(&record), self.lease);
+            Ok(())
+        };
+        store.write(plan).await?;
+        self.configured = true;
+        Ok(())
+    }
 }
 
 /// Marks nodes whose gateway is gone as critical, and removes nodes that stay dead.
 pub(crate) async fn monitor(store: Arc<Store>) {
     let mut down_since = HashMap::new();
     let work = async {
-        store.wait_until_active().await;
         loop {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let before = std::mem::take(&mut down_since);
@@ -253,31 +294,24 @@ pub(crate) async fn monitor(store: Arc<Store>) {
                 let since = before.get(node).copied().unwrap_or_else(Instant::now);
                 down_since.insert(node.clone(), since);
                 if let Err(error) = retire(&store, &check, since.elapsed()).await {
-                    tracing::debug!(node, error = error.text, "cannot update a dead node");
+                    tracing::debug!(node, %error, "update of a dead node failed");
                 }
             }
         }
     };
-    store.draining.run_until_cancelled(work).await;
+    store.run_while_active(work).await;
 }
 
 /// The `serfHealth` checks of dead client machines and of nodes without their gateway.
 fn down(store: &Store) -> Vec<Arc<Check>> {
-    let gateways = store.peers.view(store);
+    let gateways = store.gateways();
     let is_down = |check: &&Arc<Check>| match check.record.machine {
         Some(_) => check.record.status == Status::Critical,
         None => gateways.settled && gateways.on_node(&check.record.node) == 0,
     };
-    store.catalog.read(|index| {
-        let nodes = index
-            .region(store.region())
-            .into_iter()
-            .flat_map(|of| of.nodes());
-        nodes
-            .filter_map(|entry| serf_health(entry).or_else(|| abandoned(entry)))
-            .filter(is_down)
-            .cloned()
-            .collect()
+    store.local(|region| {
+        let checks = region.nodes.values().filter_map(|entry| serf_health(entry).or_else(|| abandoned(entry)));
+        checks.filter(is_down).cloned().collect()
     })
 }
 
@@ -293,7 +327,7 @@ fn abandoned(entry: &NodeEntry) -> Option<&Arc<Check>> {
     entry.stored(SERF_HEALTH).filter(|_| !alive)
 }
 
-async fn retire(store: &Store, check: &Check, down_for: Duration) -> Result<(), ApiError> {
+async fn retire(store: &Store, check: &Check, down_for: Duration) -> Result<()> {
     // An earlier release's node gets the longer time, because sessions may still depend on it.
     let remove = check.record.status == Status::Critical || check.record.origin != Origin::Agent;
     let limit = if remove { REAP_DELAY } else { RESTART_GRACE };
@@ -301,31 +335,24 @@ async fn retire(store: &Store, check: &Check, down_for: Duration) -> Result<(), 
         return Ok(());
     }
     let node = &check.record.node;
-    let key = keys::check(store.region(), node, SERF_HEALTH);
-    write(store, |draft| {
-        if draft
-            .get(&key)
-            .is_none_or(|found| found.modify != check.indexes.modify)
-        {
+    let key = keys::check(&store.region, node, SERF_HEALTH);
+    let plan = |draft: &mut Draft| {
+        if !draft.has_index(&key, check.indexes.modify) {
             return Ok(());
         }
         if remove {
-            let whole = Deregistration {
-                node: node.clone(),
-                ..Deregistration::default()
-            };
-            deregister(draft, store.region(), &whole);
+            store.node(node).delete(draft);
         } else {
             let critical = CheckRecord {
                 status: Status::Critical,
                 output: UNREACHABLE.to_owned(),
                 ..check.record.clone()
             };
-            draft.put(key.clone(), to_json(&critical));
+            draft.put_json(key.clone(), &critical);
         }
         Ok(())
-    })
-    .await?;
+    };
+    store.write(plan).await?;
     tracing::info!(node, removed = remove, "Consul node is down");
     Ok(())
 }

@@ -1,17 +1,254 @@
-//! Prepared queries: what they say, how a name finds one, and what the replica answers for it.
-//!
-//! Owns definitions and their rules, templates, the index of all queries that is kept in step with the
-//! replica, and execution. Invariant: an execution asks nobody: it reads the catalog, the regions' order
-//! and nothing else, so no region's silence costs time. It knows no HTTP and no DNS.
+//! The index of prepared queries. [`crate::lookup`] executes them.
 
-pub mod definition;
-mod execute;
-mod index;
-mod template;
+mod definition;
 
-pub use definition::{Definition, DefinitionError};
-pub(crate) use execute::shuffle;
-pub use execute::{QueryOptions, QueryResult, Near, StaleRegion, StalePolicy, StaleOutcome, candidate_regions, execute};
-pub(crate) use index::is_uuid;
-pub use index::{Prepared, QuerySet, ResolveError, Resolved};
-pub use template::{Names, Rendered, Template};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use crate::model::{Indexes, is_uuid};
+pub(crate) use definition::{Definition, Failover, ServiceQuery};
+
+/// Longest name that a template is rendered for. A template can repeat the name many times.
+const TEMPLATE_NAME_BYTES_MAX: usize = 512;
+
+/// A stored query.
+#[derive(Clone, Debug, serde::Serialize)]
+pub(crate) struct Prepared {
+    #[serde(flatten)]
+    pub(crate) definition: Definition,
+    #[serde(flatten)]
+    pub(crate) indexes: Indexes,
+}
+
+/// A query whose template, if any, is filled in.
+#[derive(Clone, Debug)]
+pub(crate) struct Resolved {
+    pub(crate) prepared: Arc<Prepared>,
+    rendered: Option<ServiceQuery>,
+}
+
+impl Resolved {
+    pub(crate) fn service(&self) -> &ServiceQuery {
+        self.rendered
+            .as_ref()
+            .unwrap_or(&self.prepared.definition.service)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ResolveError {
+    #[error("Query not found")]
+    NotFound,
+    #[error("prepared query templates can only be resolved up by name, not by ID")]
+    TemplateById,
+    #[error("must provide a query ID or name")]
+    EmptyName,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct QuerySet {
+    by_id: BTreeMap<String, Arc<Prepared>>,
+    /// By lowercase name. The catch-all template has the empty name.
+    by_name: HashMap<String, Arc<Prepared>>,
+    by_session: BTreeMap<String, BTreeSet<String>>,
+    /// The number of templates with each name length. A lookup tries only prefixes of these lengths.
+    template_lengths: BTreeMap<usize, usize>,
+}
+
+impl QuerySet {
+    /// Adds or replaces a query. If another query has the same name, that one keeps it.
+    pub(crate) fn insert(&mut self, definition: Definition, indexes: Indexes) {
+        let id = definition.id.clone();
+        self.remove(&id);
+        let prepared = Arc::new(Prepared { definition, indexes });
+        let Definition { name, session, .. } = &prepared.definition;
+        let name = name.to_lowercase();
+        if prepared.definition.is_template() {
+            *self.template_lengths.entry(name.len()).or_default() += 1;
+        }
+        if prepared.definition.is_template() || !name.is_empty() {
+            self.by_name.entry(name).or_insert(Arc::clone(&prepared));
+        }
+        if !session.is_empty() {
+            let ids = self.by_session.entry(session.to_lowercase()).or_default();
+            ids.insert(id.clone());
+        }
+        self.by_id.insert(id, prepared);
+    }
+
+    pub(crate) fn remove(&mut self, id: &str) {
+        let id = id.to_lowercase();
+        let Some(removed) = self.by_id.remove(&id) else {
+            return;
+        };
+        let Definition { name, session, .. } = &removed.definition;
+        let name = name.to_lowercase();
+        if removed.definition.is_template()
+            && let Some(count) = self.template_lengths.get_mut(&name.len())
+        {
+            *count -= 1;
+            if *count == 0 {
+                self.template_lengths.remove(&name.len());
+            }
+        }
+        if self
+            .by_name
+            .get(&name)
+            .is_some_and(|entry| Arc::ptr_eq(entry, &removed))
+        {
+            self.by_name.remove(&name);
+        }
+        let session = session.to_lowercase();
+        if let Some(ids) = self.by_session.get_mut(&session) {
+            ids.remove(&id);
+            if ids.is_empty() {
+                self.by_session.remove(&session);
+            }
+        }
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Prepared>> {
+        self.by_id.values()
+    }
+
+    pub(crate) fn by_id(&self, id: &str) -> Option<&Arc<Prepared>> {
+        self.by_id.get(&id.to_lowercase())
+    }
+
+    pub(crate) fn by_name(&self, name: &str) -> Option<&Arc<Prepared>> {
+        self.by_name.get(&name.to_lowercase())
+    }
+
+    /// Returns the ids of the queries that are bound to a session.
+    pub(crate) fn of_session(&self, session: &str) -> Vec<String> {
+        let ids = self.by_session.get(&session.to_lowercase());
+        ids.into_iter().flatten().cloned().collect()
+    }
+
+    /// Finds a query by id, by name, or by the longest template prefix, in this order.
+    pub(crate) fn resolve(&self, id_or_name: &str) -> Result<Resolved, ResolveError> {
+        if id_or_name.is_empty() {
+            return Err(ResolveError::EmptyName);
+        }
+        let lower = id_or_name.to_lowercase();
+        let by_id = is_uuid(&lower).then(|| self.by_id.get(&lower)).flatten();
+        if by_id.is_some_and(|found| found.definition.is_template()) {
+            return Err(ResolveError::TemplateById);
+        }
+        let found = by_id.or_else(|| self.by_name.get(&lower)).or_else(|| self.longest_prefix(&lower));
+        let prepared = Arc::clone(found.ok_or(ResolveError::NotFound)?);
+        if prepared.definition.is_template() && id_or_name.len() > TEMPLATE_NAME_BYTES_MAX {
+            return Err(ResolveError::NotFound);
+        }
+        let rendered = prepared.definition.render(id_or_name).map_err(|_| ResolveError::NotFound)?;
+        Ok(Resolved { prepared, rendered })
+    }
+
+    fn longest_prefix(&self, lower: &str) -> Option<&Arc<Prepared>> {
+        let lengths = self.template_lengths.range(..=lower.len()).rev();
+        lengths
+            .filter_map(|(length, _)| lower.get(..*length))
+            .find_map(|prefix| {
+                let found = self.by_name.get(prefix)?;
+                found.definition.is_template().then_some(found)
+            })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use super::definition::TemplateOptions;
+
+    fn query(id: u32, name: &str, template: bool) -> Definition {
+        Definition {
+            id: uuid(id),
+            name: name.to_owned(),
+            template: TemplateOptions {
+                kind: if template { "name_prefix_match" } else { "" }.to_owned(),
+                ..TemplateOptions::default()
+            },
+            service: ServiceQuery {
+                service: if template { "${name.suffix}" } else { "fixed" }.to_owned(),
+                ..ServiceQuery::default()
+            },
+            ..Definition::default()
+        }
+    }
+
+    fn uuid(id: u32) -> String {
+        format!("{id:08x}-0000-4000-8000-00000000000a")
+    }
+
+    fn queries() -> QuerySet {
+        let mut queries = QuerySet::default();
+        for (id, name, template) in [
+            (1, "Static", false),
+            (2, "", true),
+            (3, "geo-", true),
+            (4, "geo-db-", true),
+            (5, "", false),
+        ] {
+            queries.insert(query(id, name, template), Indexes::default());
+        }
+        queries
+    }
+
+    #[track_caller]
+    fn found(queries: &QuerySet, name: &str) -> (String, String) {
+        let resolved = queries.resolve(name).expect(name);
+        (
+            resolved.prepared.definition.id.clone(),
+            resolved.service().service.clone(),
+        )
+    }
+
+    #[test]
+    fn exact_names_go_before_the_longest_prefix_and_case_does_not_matter() {
+        let queries = queries();
+        assert_eq!(found(&queries, "sTATIC"), (uuid(1), "fixed".to_owned()));
+        assert_eq!(found(&queries, "static2"), (uuid(2), "static2".to_owned()));
+        assert_eq!(found(&queries, "geo-x"), (uuid(3), "x".to_owned()));
+        assert_eq!(found(&queries, "geo-db-x"), (uuid(4), "x".to_owned()));
+        assert_eq!(found(&queries, "geo-db-"), (uuid(4), String::new()));
+        assert_eq!(found(&queries, "geo-db"), (uuid(3), "db".to_owned()));
+        assert_eq!(found(&queries, "ünï"), (uuid(2), "ünï".to_owned()));
+    }
+
+    #[test]
+    fn ids_are_found_and_templates_are_not_found_by_id() {
+        let queries = queries();
+        assert_eq!(
+            found(&queries, &uuid(5).to_uppercase()),
+            (uuid(5), "fixed".to_owned())
+        );
+        assert_eq!(
+            queries.resolve(&uuid(3)).unwrap_err(),
+            ResolveError::TemplateById
+        );
+        assert_eq!(queries.resolve("").unwrap_err(), ResolveError::EmptyName);
+        // No such id: the catch-all takes it for a name.
+        assert_eq!(found(&queries, &uuid(9)).0, uuid(2));
+    }
+
+    #[test]
+    fn removed_and_renamed_queries_no_longer_resolve() {
+        let mut queries = queries();
+        queries.remove(&uuid(2));
+        assert_eq!(
+            queries.resolve("nothing").unwrap_err(),
+            ResolveError::NotFound
+        );
+        queries.insert(query(1, "renamed", false), Indexes::default());
+        assert_eq!(
+            queries.resolve("static").unwrap_err(),
+            ResolveError::NotFound
+        );
+        assert_eq!(found(&queries, "renamed").0, uuid(1));
+        queries.remove(&uuid(4));
+        assert_eq!(found(&queries, "geo-db-x").0, uuid(3));
+        assert_eq!(queries.all().count(), 3);
+    }
+}

@@ -1,44 +1,55 @@
-//! The regions: in which order they are looked at, and how fresh what is known of them is.
+//! Shares the round-trip times (RTTs) between regions through etcd.
 //!
-//! Owns the choice between measurements that jitter ([`Order`]), the record that each region tells its
-//! distances in, the task that measures and tells for a region, and what a gateway knows of all regions
-//! ([`Regions`]). What measures is plugged in from outside ([`RttSource`]).
+//! In each region, one gateway holds a key on a lease and writes the region's report. While that key is
+//! missing, the other regions consider the region silent.
 
-mod order;
-mod record;
-mod regions;
-mod tell;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use meridian_keyspace::LeaseId;
 
-pub use order::Order;
-pub use regions::{Regions, RegionsConfig};
-pub(crate) use tell::{follow, report};
+use crate::{
+    catalog::{Index, Topic},
+    draft::Draft,
+    error::Result,
+    keys,
+    regions::{RegionRecord, order::Order},
+    store::Store,
+};
 
-/// Another region's gateway, to which the way is to be measured.
+const LEASE_TTL: Duration = Duration::from_secs(10);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Ordering regions takes quadratic time and memory, and any key in etcd can name a new region.
+const REGIONS_MAX: usize = 256;
+
+/// A gateway in another region to which the RTT is measured.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RttTarget {
     /// Its region.
     pub region: String,
     /// Its name.
     pub name: String,
-    /// Where it can be measured (host:port).
+    /// Its link address, as `host:port`.
     pub address: String,
 }
 
-/// Measures round trips to other regions: links, as a rule.
+/// Measures RTTs to other regions, normally over links.
 pub trait RttSource: Send + Sync + 'static {
-    /// Where others can measure the way to here (host:port); none if they cannot.
+    /// Returns the `host:port` that other regions can measure, if there is one.
     fn address(&self) -> Option<String>;
 
-    /// Measures the way to these from now on.
+    /// Replaces the set of gateways to measure.
     fn set_targets(&self, targets: &[RttTarget]);
 
-    /// What was measured lately, by region.
+    /// Returns the latest RTT to each region.
     fn measured(&self) -> BTreeMap<Arc<str>, Duration>;
 }
 
-/// Measures nothing: for a gateway without links, whose regions are in the order of their names.
+/// For a gateway without links. Regions are then ordered by name.
 pub struct NoRttSource;
 
 impl RttSource for NoRttSource {
@@ -50,5 +61,131 @@ impl RttSource for NoRttSource {
 
     fn measured(&self) -> BTreeMap<Arc<str>, Duration> {
         BTreeMap::new()
+    }
+}
+
+/// Keeps [`Store::regions`] up to date with the reports of all regions.
+pub(crate) async fn follow(store: Arc<Store>) {
+    let waiter = store.catalog.waiter([Topic::Regions]);
+    // `None` for a region that is reporting.
+    let mut silence = BTreeMap::<Arc<str>, Option<Instant>>::new();
+    loop {
+        let (mut known, records) = store.catalog.read(read_reports);
+        known.insert(store.region.as_str().into());
+        silence.retain(|region, _| records.contains_key(region));
+        for region in records.keys() {
+            let since = silence.entry(Arc::clone(region)).or_insert(Some(store.regions.long_ago()));
+            *since = match store.catalog.read(|index| index.reporters.contains_key(&**region)) {
+                true => None,
+                // The key outlives its last renewal by the lease's TTL.
+                false => since.or(Instant::now().checked_sub(LEASE_TTL)),
+            };
+        }
+        let silent = silence.iter().filter_map(|(region, since)| Some((Arc::clone(region), (*since)?)));
+        store.regions.update(&known, records, silent.collect());
+        // The timeout discovers regions that have records but no gateway.
+        let _ = tokio::time::timeout(MEASURE_INTERVAL, waiter.changed()).await;
+    }
+}
+
+/// Measures RTTs until shutdown, and writes the region's report unless another gateway does.
+pub(crate) async fn report(store: Arc<Store>, source: Arc<dyn RttSource>) {
+    let mut reporter = Reporter { lease: LeaseId::NONE, order: None };
+    let work = async {
+        loop {
+            tokio::time::sleep(MEASURE_INTERVAL.mul_f64(0.9 + fastrand::f64() / 5.0)).await;
+            if let Err(error) = reporter.round(&store, &*source).await {
+                tracing::debug!(%error, "RTT report failed");
+            }
+        }
+    };
+    store.run_while_active(work).await;
+    store.revoke_lease(reporter.lease).await;
+}
+
+/// Returns the known regions and their reports.
+fn read_reports(index: &Index) -> (BTreeSet<Arc<str>>, BTreeMap<Arc<str>, RegionRecord>) {
+    let mut known = BTreeSet::new();
+    for region in index.region_names() {
+        if known.len() < REGIONS_MAX {
+            known.insert(Arc::from(region));
+        }
+    }
+    let reports = index.rtt_reports.iter().take(REGIONS_MAX);
+    let reports = reports.filter_map(|(region, json)| Some((region.as_str().into(), serde_json::from_slice(json).ok()?)));
+    (known, reports.collect())
+}
+
+struct Reporter {
+    lease: LeaseId,
+    order: Option<Order>,
+}
+
+impl Reporter {
+    async fn round(&mut self, store: &Store, source: &dyn RttSource) -> Result<()> {
+        let (mut known, mut records) = store.catalog.read(read_reports);
+        let previous = records.remove(&*store.region).unwrap_or_default();
+        records.retain(|_, record| !record.link.is_empty());
+        let targets = records.into_iter().map(|(region, record)| RttTarget { region: region.to_string(), name: record.gateway, address: record.link });
+        source.set_targets(&Vec::from_iter(targets));
+        if !self.hold_key(store).await? {
+            self.order = None;
+            return Ok(());
+        }
+        let measured = source.measured();
+        known.extend(measured.keys().cloned());
+        known.remove(&*store.region);
+        let order = self.order.get_or_insert_with(|| {
+            // Continue from the previous reporter's measurements.
+            let rtts = known.iter().filter_map(|region| Some((Arc::clone(region), previous.rtt(region)?)));
+            let mut order = Order::default();
+            order.round(&known, &rtts.collect());
+            order
+        });
+        order.round(&known, &measured);
+        let millis = |region: &Arc<str>| Some((region.to_string(), order.rtt(region)?.as_micros() as f64 / 1e3));
+        let record = RegionRecord {
+            gateway: store.engine.node().to_owned(),
+            link: source.address().unwrap_or_default(),
+            order: order.regions().iter().map(ToString::to_string).collect(),
+            rtt_ms: known.iter().filter_map(millis).collect(),
+        };
+        if !previous.differs_from(&record) {
+            return Ok(());
+        }
+        let plan = |draft: &mut Draft| {
+            draft.put_json(keys::region(&store.region), &record);
+            Ok(())
+        };
+        store.write(plan).await
+    }
+
+    /// Renews or acquires the region's reporter key. Returns false if another gateway holds it.
+    async fn hold_key(&mut self, store: &Store) -> Result<bool> {
+        let (name, key) = (store.engine.node().as_bytes(), keys::reporter(&store.region));
+        let holder = |index: &Index| index.reporters.get(&*store.region).cloned();
+        match store.catalog.read(holder) {
+            Some(holder) if holder != name => return Ok(false),
+            Some(_) if store.renew_lease(self.lease).await? => return Ok(true),
+            _ => {}
+        }
+        let lease = store.grant_lease(LEASE_TTL).await?;
+        let acquire = |draft: &mut Draft| {
+            let is_taken = draft.get(&key).is_some_and(|stored| {
+                // A key that the index has rejected is overwritten.
+                let is_valid = |index: &Index| index.revision < stored.indexes.modify || holder(index).is_some();
+                stored.value != name && store.catalog.read(is_valid)
+            });
+            if !is_taken {
+                draft.put_leased(key.clone(), name.to_vec(), lease);
+            }
+            Ok(!is_taken)
+        };
+        let acquired = store.write(acquire).await?;
+        match acquired {
+            true => self.lease = lease,
+            false => store.revoke_lease(lease).await,
+        }
+        Ok(acquired)
     }
 }

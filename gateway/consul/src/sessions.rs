@@ -1,13 +1,10 @@
-//! How sessions end: by destruction, by their TTL, by a check, with their node.
+//! Ends sessions: on request, when their TTL expires, or when one of their checks fails.
 //!
-//! Invariants: a session ends in guarded Txns (its keys are released or deleted only while it holds
-//! them, and the session goes with the last of them), so it does not matter how many gateways end
-//! the same one at once. One that holds more than a Txn gives back is marked in the first of them:
-//! whatever becomes of the gateway that began, another goes on. Which gateway looks is a matter of who is first: one by hash, the others
-//! some seconds later. The home's leases are the only clock.
+//! Each step is a guarded transaction, so several gateways can safely end the same session. The preferred
+//! gateway starts at once and the others after a delay. TTLs are leases, so only the home's clock matters.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::HashMap,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -16,51 +13,41 @@ use futures_util::{StreamExt, stream};
 use meridian_keyspace::LeaseId;
 
 use crate::{
-    api::{
-        catalog::to_json,
-        session::{LOCK_DELAY_MAX, granted},
-    },
     catalog::{Index, Topic},
-    door::Store,
-    http::ApiError,
+    draft::Draft,
+    error::{Result, ensure},
+    go,
     keys::{self, Lowercase},
     kv::Entry,
     metrics,
     model::{Behavior, Session, SessionRecord, Status},
-    write::write,
+    store::Store,
 };
 
-/// Keys that one Txn releases: each is a read, a write and a lock-delay of the 128 that etcd takes.
+/// Keys or queries per transaction. Each key takes two of etcd's 128 operations, and each query one.
 const BATCH_MAX: usize = 40;
 
-/// A lock-delay below a second, in nanoseconds, is none.
-const LOCK_DELAY_MIN: i64 = 1_000_000_000;
+/// A shorter lock delay is ignored, because even the shortest lease would far exceed it.
+const LOCK_DELAY_MIN: Duration = Duration::from_secs(1);
+pub(crate) const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// How often sessions are looked at when nothing tells of a change.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
-
-/// How long sessions may change before they are looked at again: one look for many changes.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 
-/// How long a gateway leaves a session to the one whose turn it is, and one of another region to the
-/// gateways there: should all of them be gone, its locks are given back all the same.
+/// How long a session is left to the preferred gateway, and to the gateways of its own region.
 const FALLBACK_DELAY: Duration = Duration::from_secs(3);
 const REMOTE_FALLBACK_DELAY: Duration = Duration::from_secs(15);
 
-/// Sessions that are ended at one time: each takes some round trips to the home, and a node that dies
-/// takes all of its own along.
 const CONCURRENT_ENDS_MAX: usize = 16;
 
-/// Why a session ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EndReason {
-    /// A client wants it.
     Destroyed,
-    /// Its TTL has passed.
     Expired,
-    /// A check of it is critical or gone, or its node is.
+    /// Its node or one of its checks is missing, or a check is critical.
     Invalidated,
-    /// A gateway has begun to end it and has not come to the end.
+    /// A gateway started to end it and has not finished.
     Interrupted,
 }
 
@@ -75,214 +62,125 @@ impl EndReason {
     }
 }
 
-/// A random UUID.
-pub(crate) fn new_id() -> String {
-    uuid(fastrand::u128(..))
+/// Returns a session that has neither ended nor expired, and guards the draft on that.
+pub(crate) fn live(store: &Store, draft: &mut Draft, id: &str) -> Option<Arc<Session>> {
+    let session = store.catalog.read(|index| index.session(id).cloned())?;
+    let record: SessionRecord = draft.get_json(&keys::session(&session.region, id))?;
+    let has_expired = record.lease != 0 && !draft.exists(&keys::alive(&session.region, id));
+    (!record.ending && !has_expired).then_some(session)
 }
 
-/// These bits as a UUID.
-pub(crate) fn uuid(bits: u128) -> String {
-    let bits = (bits & !(0xf << 76) & !(0xc << 60)) | (4 << 76) | (8 << 60);
-    let hex = format!("{bits:032x}");
-    let parts = [
-        &hex[..8],
-        &hex[8..12],
-        &hex[12..16],
-        &hex[16..20],
-        &hex[20..],
-    ];
-    parts.join("-")
+/// Counts a new lock or query of a session, which makes the draft conflict with the end of that session.
+pub(crate) fn count_lock(draft: &mut Draft, session: &Session) {
+    let key = keys::locks(&session.region, &session.record.id);
+    let count: u64 = draft.get_json(&key).unwrap_or(0);
+    draft.put_json(key, &count.wrapping_add(1));
 }
 
-/// Ends a session, whoever else does; one that is not there is no error.
-pub(crate) async fn end(store: &Store, id: &str, reason: EndReason) -> Result<(), ApiError> {
-    let session = store.catalog.read(|index| index.session(id).cloned());
-    let session = match session {
-        Some(session) => session,
-        None => {
-            crate::http::admitted(store, meridian_engine::Level::Linearizable).await?;
-            match store.catalog.read(|index| index.session(id).cloned()) {
-                Some(session) => session,
-                None => return Ok(()),
-            }
-        }
+/// Ends a session if it exists. As in Consul, the lock delay also applies when its client destroys it.
+pub(crate) async fn end(store: &Store, id: &str, reason: EndReason) -> Result<()> {
+    let Some(session) = store.find(|index| index.session(id).cloned()).await? else {
+        return Ok(());
     };
-    // A client that gives up its session has nothing to fear from itself: as in Consul the delay
-    // holds there too.
-    let delay = match session.record.lock_delay {
-        // A lease of a second or two would be many times what was asked for.
-        ..LOCK_DELAY_MIN => LeaseId::NONE,
-        nanos if store.catalog.read(|index| index.locked_keys(id).next().is_some()) => {
-            granted(store, nanos.min(LOCK_DELAY_MAX)).await?
-        }
-        _ => LeaseId::NONE,
+    let (has_locks, lease) = store.catalog.read(|index| (index.kv.locked_keys(id).next().is_some(), index.session_lease(id)));
+    let delay_lease = match go::to_duration(session.record.lock_delay).min(LOCK_DELAY_MAX) {
+        delay if has_locks && delay >= LOCK_DELAY_MIN => Some(store.grant_lease(delay).await?),
+        _ => None,
     };
-    let holds_lease = store
-        .catalog
-        .read(|index| index.holds_lease(&session.record));
-    while !end_batch(store, &session, delay).await? {}
-    if holds_lease {
-        let _ = store
-            .cluster
-            .lease_revoke(LeaseId::new(session.record.lease))
-            .await;
+    while !store.write(|draft| end_batch(store, draft, &session, delay_lease)).await? {}
+    // A forged session must not make the gateway revoke someone else's lease.
+    if lease == Some(session.record.lease) {
+        store.revoke_lease(LeaseId::new(session.record.lease)).await;
     }
-    metrics::session_reaped(reason.as_str());
+    metrics::SESSIONS_ENDED.increment_for(&[("why", reason.as_str())]);
     Ok(())
 }
 
-/// Ends as much of a session as goes into one Txn; whether that was all.
-async fn end_batch(store: &Store, session: &Session, delay: LeaseId) -> Result<bool, ApiError> {
+/// Releases as much of a session as fits into one transaction. Returns whether the session is now deleted.
+fn end_batch(store: &Store, draft: &mut Draft, session: &Session, delay_lease: Option<LeaseId>) -> Result<bool> {
     let (region, id) = (&session.region, &session.record.id);
-    let (session_key, locks) = (keys::session(region, id), keys::locks(region, id));
-    let ended = write(store, |draft| {
-        let Some(found) = draft.get(&session_key) else {
-            return Ok(true);
-        };
-        // The index must know every lock that this draft's guard on the count knows.
-        let counted = draft.get(&locks).map_or(0, |locks| locks.modify);
-        if store.catalog.read(Index::applied) < counted.max(found.modify) {
-            return Err(ApiError::internal("the index is a moment behind; retry"));
+    let (session_key, locks_key) = (keys::session(region, id), keys::locks(region, id));
+    let Some(stored) = draft.get(&session_key) else {
+        return Ok(true);
+    };
+    // The index must contain every lock that the guarded counter includes.
+    let last_lock = draft.get(&locks_key).unwrap_or_default().indexes.modify;
+    let (locked, queries) = store.catalog.read(|index| {
+        ensure!(index.revision >= last_lock.max(stored.indexes.modify), "the catalog is behind the replica; retry");
+        let locked: Vec<_> = index.kv.locked_keys(id).take(BATCH_MAX + 1).cloned().collect();
+        Ok((locked, index.queries.of_session(id)))
+    })?;
+    for key in locked.iter().take(BATCH_MAX) {
+        let stored = draft.get(&store.kv_key(key)).unwrap_or_default();
+        let entry = Entry::decode(&stored.value);
+        if !entry.session.eq_ignore_ascii_case(id) {
+            continue;
         }
-        let held: Vec<Vec<u8>> = store.catalog.read(|index| {
-            index
-                .locked_keys(id)
-                .take(BATCH_MAX + 1)
-                .map(<[u8]>::to_vec)
-                .collect()
-        });
-        for key in held.iter().take(BATCH_MAX) {
-            let stored = store.kv_key_of(key);
-            let Some(found) = draft.get(&stored) else {
-                continue;
-            };
-            let entry = Entry::decode(&found.value);
-            if !entry.session.eq_ignore_ascii_case(id) {
-                continue;
-            }
-            match session.record.behavior {
-                Behavior::Release => draft.put(
-                    stored,
-                    Entry {
-                        session: "",
-                        ..entry
-                    }
-                    .encode(),
-                ),
-                Behavior::Delete => {
-                    draft.delete(&stored);
-                }
-            }
-            if !delay.is_none() {
-                draft.put_leased(keys::delay(key), Vec::new(), delay);
-            }
+        match session.record.behavior {
+            Behavior::Release => draft.put(store.kv_key(key), Entry { session: "", ..entry }.encode()),
+            Behavior::Delete => _ = draft.delete(&store.kv_key(key)),
         }
-        let queries = store.catalog.read(|index| index.queries().of_session(id));
-        let is_last = held.len() <= BATCH_MAX && queries.len() <= BATCH_MAX;
-        if held.len() <= BATCH_MAX {
-            for query in queries.iter().take(BATCH_MAX) {
-                draft.delete(&keys::query(query));
-            }
+        if let Some(lease) = delay_lease {
+            draft.put_leased(keys::delay(key), Vec::new(), lease);
         }
-        if !is_last {
-            let ending = SessionRecord {
-                ending: true,
-                ..session.record.clone()
-            };
-            draft.put(session_key.clone(), to_json(&ending));
-            return Ok(false);
-        }
-        draft.delete(&locks);
-        draft.delete(&keys::alive(region, id));
-        draft.delete(&session_key);
-        Ok(true)
-    })
-    .await?;
-    Ok(ended.told)
+    }
+    for query in queries.iter().take(BATCH_MAX) {
+        draft.delete(&keys::query(query));
+    }
+    if locked.len().max(queries.len()) > BATCH_MAX {
+        draft.put_json(session_key, &SessionRecord { ending: true, ..session.record.clone() });
+        return Ok(false);
+    }
+    for key in [locks_key, keys::alive(region, id), session_key] {
+        draft.delete(&key);
+    }
+    Ok(true)
 }
 
-/// Ends sessions of this region whose time has come, until the door's tasks are stopped.
+/// Ends expired and invalidated sessions until shutdown.
 pub(crate) async fn reap(store: Arc<Store>) {
-    let topics = [
-        Topic::Checks(Lowercase::new(store.region())),
-        Topic::Sessions(Lowercase::new(store.region())),
-        Topic::Nodes(Lowercase::new(store.region())),
-    ];
-    let mut due: HashMap<String, Instant> = HashMap::new();
-    loop {
-        let waiters = topics.clone().map(|topic| store.catalog.waiter(topic));
-        let found = store.catalog.read(|index| over(index, store.region()));
-        let ids: HashSet<_> = found.iter().map(|over| over.id.clone()).collect();
-        due.retain(|id, _| ids.contains(id));
-        let gateways = store.peers.view(&store);
-        let mut unfinished = false;
-        let mut ending = Vec::new();
-        for Over { id, reason, here } in found {
-            let since = *due.entry(id.clone()).or_insert_with(Instant::now);
-            let delay = match here {
-                // Who has begun may be at it still.
-                true if reason != EndReason::Interrupted && gateways.is_preferred(&id) => Duration::ZERO,
-                true => FALLBACK_DELAY,
-                false => REMOTE_FALLBACK_DELAY,
-            };
-            if since.elapsed() < delay {
-                unfinished = true;
-                continue;
-            }
-            let store = Arc::clone(&store);
-            ending.push(async move { ended(&store, &id, reason).await });
+    let topics = [Topic::Checks, Topic::Sessions, Topic::Nodes];
+    let waiter = store.catalog.waiter(topics.map(|topic| topic(Lowercase::new(&store.region))));
+    let mut due_since = HashMap::new();
+    let work = async {
+        loop {
+            reap_once(&store, &mut due_since).await;
+            let interval = if due_since.is_empty() { SCAN_INTERVAL } else { RETRY_INTERVAL };
+            let _ = tokio::time::timeout(interval, waiter.changed()).await;
+            tokio::time::sleep(DEBOUNCE_DELAY).await;
         }
-        let mut ending = stream::iter(ending).buffer_unordered(CONCURRENT_ENDS_MAX);
-        while let Some(ended) = ending.next().await {
-            unfinished |= !ended;
-        }
-        let round = if unfinished { Duration::from_secs(1) } else { SCAN_INTERVAL };
-        tokio::select! {
-            () = store.draining.cancelled() => return,
-            () = tokio::time::sleep(round) => {}
-            () = waiters[0].changed() => {}
-            () = waiters[1].changed() => {}
-            () = waiters[2].changed() => {}
-        }
-        tokio::time::sleep(DEBOUNCE_DELAY).await;
-    }
+    };
+    store.run_while_active(work).await;
 }
 
-/// Ends a session; whether it has ended.
-async fn ended(store: &Store, id: &str, reason: EndReason) -> bool {
-    match end(store, id, reason).await {
-        Ok(()) => tracing::info!(session = id, why = reason.as_str(), "ended a session"),
-        Err(error) => {
-            tracing::debug!(
-                session = id,
-                text = error.text,
-                "cannot end a session yet"
-            );
-            return false;
-        }
-    }
-    true
-}
-
-/// A session that is to end.
-struct Over {
-    id: String,
-    reason: EndReason,
-    /// Whether it is of this region.
-    here: bool,
-}
-
-/// The sessions that are to end: of this region for any reason, of others when their TTL has passed or
-/// their end was begun.
-fn over(index: &Index, region: &str) -> Vec<Over> {
-    let over = index.sessions().filter_map(|session| {
-        let here = session.region == region;
-        let anybodys = |reason: &EndReason| matches!(reason, EndReason::Expired | EndReason::Interrupted);
-        let reason = end_reason(index, session).filter(|reason| here || anybodys(reason))?;
+async fn reap_once(store: &Store, due_since: &mut HashMap<String, Instant>) {
+    let (previous, gateways) = (std::mem::take(due_since), store.gateways());
+    let mut ends = Vec::new();
+    for (session, reason) in store.catalog.read(due_sessions) {
         let id = session.record.id.clone();
-        Some(Over { id, reason, here })
-    });
-    over.collect()
+        let delay = match (session.region == store.region, reason) {
+            (false, EndReason::Invalidated) => continue,
+            (false, _) => REMOTE_FALLBACK_DELAY,
+            (true, EndReason::Expired | EndReason::Invalidated) if gateways.is_preferred(&id) => Duration::ZERO,
+            (true, _) => FALLBACK_DELAY,
+        };
+        let since = previous.get(&id).copied().unwrap_or_else(Instant::now);
+        due_since.insert(id.clone(), since);
+        if since.elapsed() >= delay {
+            ends.push(async move {
+                match end(store, &id, reason).await {
+                    Ok(()) => tracing::info!(session = id, reason = reason.as_str(), "session ended"),
+                    Err(error) => tracing::debug!(session = id, %error, "ending a session failed"),
+                }
+            });
+        }
+    }
+    stream::iter(ends).buffer_unordered(CONCURRENT_ENDS_MAX).collect::<()>().await;
+}
+
+fn due_sessions(index: &Index) -> Vec<(Arc<Session>, EndReason)> {
+    let due = |session: &Arc<Session>| end_reason(index, session).map(|reason| (Arc::clone(session), reason));
+    index.sessions.values().filter_map(due).collect()
 }
 
 fn end_reason(index: &Index, session: &Session) -> Option<EndReason> {
@@ -290,22 +188,37 @@ fn end_reason(index: &Index, session: &Session) -> Option<EndReason> {
     if record.ending {
         return Some(EndReason::Interrupted);
     }
-    if record.lease != 0 && !index.is_alive(&record.id) {
+    if record.lease != 0 && index.session_lease(&record.id).is_none() {
         return Some(EndReason::Expired);
     }
-    let node = index
-        .region(&session.region)
-        .and_then(|of| of.node(&record.node));
-    let Some(node) = node.filter(|node| node.node().is_some()) else {
-        return Some(EndReason::Invalidated);
-    };
+    let entry = index.region(&session.region).node(&record.node);
     let mut checks = record.node_checks.iter().chain(&record.service_checks);
-    let bad = |id: &String| match node.stored(id) {
-        Some(check) => check.record.status == Status::Critical,
-        None => true,
-    };
-    checks.any(bad).then_some(EndReason::Invalidated)
+    let has_failed = |id: &String| entry.stored(id).is_none_or(|check| check.record.status == Status::Critical);
+    (entry.node.is_none() || checks.any(has_failed)).then_some(EndReason::Invalidated)
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::Fixture;
+
+    /// A promotion detaches all keys from their leases for one revision.
+    #[test]
+    fn sessions_and_gateways_survive_the_promotion_of_a_standby() {
+        let world = Fixture::new();
+        world.put(keys::node("us", "n"), &json!({"Node": "n"}));
+        world.put(
+            keys::session("us", "s"),
+            &json!({"ID": "s", "Node": "n", "Lease": 7}),
+        );
+        assert_eq!(world.catalog.read(|index| due_sessions(index).len()), 1);
+        world.put(keys::alive("us", "s"), &json!(""));
+        world.put(keys::gateway("us", "g"), &json!({"Node": "n"}));
+        world.catalog.read(|index| {
+            assert!(due_sessions(index).is_empty());
+            assert_eq!((index.gateways("us").count(), index.invalid_records), (1, 0));
+        });
+    }
+}

@@ -1,4 +1,4 @@
-//! A catalog for tests, filled as the log would fill it.
+//! A catalog on an in-memory keyspace, for unit tests.
 
 use std::{
     collections::BTreeMap,
@@ -15,14 +15,14 @@ use serde_json::{Value, json};
 use crate::{
     catalog::Catalog,
     keys,
-    query::{StalePolicy, Resolved},
-    rtt::{Regions, RegionsConfig},
-    write::Draft,
+    draft::Draft,
+    query::Resolved,
+    regions::{RegionRecord, Regions, RegionsConfig, StalePolicy},
 };
 
-/// Regions `us` (ours), `eu` (near) and `ap` (far).
+/// Has the regions `us` (local), `eu` (near) and `ap` (far).
 pub(crate) struct Fixture {
-    keyspace: Arc<SharedKeyspace>,
+    pub(crate) keyspace: Arc<SharedKeyspace>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) regions: Arc<Regions>,
 }
@@ -56,68 +56,55 @@ impl Fixture {
     }
 
     pub(crate) fn with(policy: StalePolicy) -> Self {
-        Self::loaded(policy, Vec::new())
-    }
-
-    /// With these records in its replica from the start on.
-    pub(crate) fn loaded(policy: StalePolicy, mut records: Vec<(Vec<u8>, Value)>) -> Self {
-        records.sort_by(|(one, _), (other, _)| one.cmp(other));
-        let revision = Revision::new(10);
-        let records = records.iter().map(|(key, value)| {
-            Record::new(Fields {
-                key,
-                value: value.to_string().as_bytes(),
-                create_revision: revision,
-                mod_revision: revision,
-                version: 1,
-                ..Fields::default()
-            })
-        });
         let limits = WindowLimits {
             bytes: 1 << 20,
             revisions: 1000,
         };
-        let keyspace = Keyspace::restore(limits, revision, records);
+        let keyspace = Keyspace::restore(limits, Revision::new(10), Vec::new());
         let config = RegionsConfig {
             staleness_max: Duration::from_secs(30),
             policy,
         };
         let regions = Regions::new(config, "us", || Some(Duration::ZERO));
-        let order = |list: &[&str]| list.iter().map(|region| Arc::from(*region)).collect();
-        regions.set_orders(BTreeMap::from([
-            ("us".into(), order(&["eu", "ap"])),
-            ("eu".into(), order(&["us", "ap"])),
-        ]));
         let world = Self {
             keyspace: Arc::new(SharedKeyspace::new(keyspace)),
             catalog: Catalog::new(b"kv/"),
             regions,
         };
         world.catalog.rebuild(&world.keyspace);
+        world.update_regions(BTreeMap::new());
         world
     }
 
-    /// What a write is planned on.
     pub(crate) fn draft(&self) -> Draft {
         Draft::new(Arc::clone(&self.keyspace))
     }
 
     pub(crate) fn put(&self, key: Vec<u8>, value: &Value) {
+        self.write(&[(key, Some(value.clone()))]);
+    }
+
+    /// Commits puts and, for `None`, deletions. Returns the revision.
+    pub(crate) fn write(&self, writes: &[(Vec<u8>, Option<serde_json::Value>)]) -> u64 {
         let revision = self.keyspace.revision().next();
-        let record = Record::new(Fields {
-            key: &key,
-            value: value.to_string().as_bytes(),
-            create_revision: revision,
-            mod_revision: revision,
-            version: 1,
-            ..Fields::default()
-        });
+        let record = |(key, value): &(Vec<u8>, Option<serde_json::Value>)| match value {
+            None => Record::tombstone(key, revision),
+            Some(value) => Record::new(Fields {
+                key,
+                value: value.to_string().as_bytes(),
+                create_revision: revision,
+                mod_revision: revision,
+                version: 1,
+                ..Fields::default()
+            }),
+        };
         let commit = Commit {
             revision,
-            records: vec![record],
+            records: writes.iter().map(record).collect(),
         };
         let change = self.keyspace.apply(commit).expect("the next revision");
         self.catalog.apply(&change);
+        revision.get() as u64
     }
 
     /// Registers an instance with one check of its own, and its node.
@@ -148,7 +135,7 @@ impl Fixture {
         );
     }
 
-    /// Writes a query named `q`; the id is of no account.
+    /// Writes and resolves a query named `q`.
     pub(crate) fn query(&self, service: Value) -> Resolved {
         self.named_query("q", service, json!({}));
         self.resolve("q")
@@ -162,13 +149,20 @@ impl Fixture {
     }
 
     pub(crate) fn resolve(&self, name: &str) -> Resolved {
-        let found = self.catalog.read(|index| index.queries().resolve(name));
+        let found = self.catalog.read(|index| index.queries.resolve(name));
         found.expect("the query is there")
     }
 
-    /// No gateway of a region has been seen for so long.
+    /// Makes a region's last report `since` old.
     pub(crate) fn silence(&self, region: &str, since: Duration) {
         let at = Instant::now().checked_sub(since).expect("long enough up");
-        self.regions.set_dark(BTreeMap::from([(region.into(), at)]));
+        self.update_regions(BTreeMap::from([(region.into(), at)]));
+    }
+
+    fn update_regions(&self, silent_since: BTreeMap<Arc<str>, Instant>) {
+        let records = [("us", ["eu", "ap"]), ("eu", ["us", "ap"])].map(|(region, order)| {
+            (region.into(), RegionRecord { order: order.map(String::from).into(), ..RegionRecord::default() })
+        });
+        self.regions.update(&["us", "eu", "ap"].map(Arc::from).into(), records.into(), silent_since);
     }
 }

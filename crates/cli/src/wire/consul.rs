@@ -10,11 +10,10 @@ use anyhow::{Context, Result, anyhow};
 use meridian_conf::{Consul, ConsulChecks, ConsulQuery, ConsulZone, Roles, Secret, StaleRegions};
 use meridian_engine::{Derived, Engine, Reader};
 use meridian_gateway_consul::{
-    CheckRules, FrontendConfig, FrontendHandle, Settings,
+    CheckRules, FrontendConfig, FrontendHandle, Regions, RegionsConfig, Settings, StalePolicy,
     catalog::Catalog,
     dns::{DnsServer, Ports as DnsPorts, Resolvers, Ttls, TlsPort, Zone, ZoneConfig},
-    query::StalePolicy,
-    rtt::{RttSource, Regions, RegionsConfig},
+    rtt::RttSource,
 };
 use meridian_runtime::{
     TaskGroup, accept,
@@ -321,10 +320,9 @@ fn zone_config(zone: &ConsulZone, region: &str, agent: &str) -> ZoneConfig {
     let services = service_ttl.iter().map(|ttl| (ttl.service.clone(), ttl.ttl));
     ZoneConfig {
         only_passing: *only_passing,
-        times: Ttls {
+        ttls: Ttls {
             node: *node_ttl,
             services: services.collect(),
-            ..Ttls::default()
         },
         udp_answer_limit: to_usize(*udp_answer_limit),
         a_record_limit: to_usize(*a_record_limit),

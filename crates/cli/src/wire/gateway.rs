@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, Result};
 use meridian_delegate::{LinkStatus, NodeDocument, LinkRole};
 use meridian_engine::{Engine, EngineConfig};
-use meridian_gateway_consul::{FrontendHandle as ConsulHandle, FrontendReader as ConsulReader};
+use meridian_gateway_consul::FrontendHandle as ConsulHandle;
 use meridian_gateway_consul::rtt::{NoRttSource, RttSource};
 use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle, FrontendStatus};
 use meridian_mirror::status::MirrorStatus;
@@ -87,7 +87,7 @@ pub(crate) struct GatewayView {
 
 #[derive(Clone)]
 struct ConsulView {
-    reader: ConsulReader,
+    reader: ConsulHandle,
     http: SocketAddr,
     dns: Option<SocketAddr>,
 }
@@ -130,7 +130,7 @@ impl Gateway {
             upstream,
             etcd: etcd.as_ref().map(|(etcd, listen)| (etcd.clone(), *listen)),
             consul: consul.as_ref().map(|consul| ConsulView {
-                reader: consul.http.reader(),
+                reader: consul.http.clone(),
                 http: consul.http.listen(),
                 dns: consul.dns,
             }),

@@ -1,224 +1,197 @@
-//! `/v1/agent/*`: the services and checks of the client's machine.
-//!
-//! A registration is in the catalog, under that machine's node, before the client is answered.
+//! The reads under `/v1/agent/`: the services and checks of the client's machine, and the gateway's host.
 
-mod definition;
-mod health;
-mod own;
-mod register;
-
-use std::{collections::BTreeMap, time::Instant};
+use std::{collections::BTreeMap, sync::Arc, time::{SystemTime, UNIX_EPOCH}};
 
 use http::StatusCode;
 use meridian_engine::Level;
+use meridian_keyspace::fnv1a;
+use meridian_runtime::telemetry::proc_bytes;
 use serde_json::{Value, json};
 
-use super::pick::Keep;
+use super::{blocking::ReadOptions, register::{NODE_MAINTENANCE, SERVICE_MAINTENANCE}, request::Request, response::Response};
 use crate::{
     catalog::{NodeEntry, Topic},
-    door::Store,
-    filter,
-    http::{Response, Request, Mode, ApiError, admitted},
+    error::{Result, api_error, ensure},
+    filter::schema,
+    json::CheckJson,
     keys::Lowercase,
-    model::{Service, Status, wire::CheckJson},
-    nodes::{self, Agent, SERF_HEALTH},
+    model::{Check, Service, Status, to_json},
+    nodes::{self, SERF_HEALTH, VERSION},
 };
 
-pub(crate) use register::delete_own;
+/// The health of a service, from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Health {
+    Status(Status),
+    Maintenance,
+}
 
-/// The checks by which maintenance is told.
-const NODE_MAINTENANCE: &str = "_node_maintenance";
-const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
-
-pub(crate) async fn answer(store: &Store, request: &Request, rest: &str) -> Result<Response, ApiError> {
-    // The catalog decides which node the client belongs to.
-    if request.method == http::Method::PUT {
-        admitted(store, Level::Serializable).await?;
+impl Health {
+    fn of(check: &Check) -> Self {
+        let name = &check.record.check_id;
+        if name == NODE_MAINTENANCE || name.starts_with(SERVICE_MAINTENANCE) {
+            Self::Maintenance
+        } else {
+            Self::Status(check.record.status)
+        }
     }
-    match rest {
-        "self" => own::told(store, request).await,
-        "members" => own::members(store, request).await,
-        "services" => services(store, request).await,
-        "checks" => checks(store, request).await,
-        "host" => Ok(own::host()),
-        "version" => Ok(own::version()),
-        "metrics" if request.param("format") != Some("prometheus") => Ok(own::metrics(store)),
-        "metrics" => {
-            let text = "metrics in Prometheus' format are on the admin port, at /metrics";
-            Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, text))
+
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Status(status) => status.as_str(),
+            Self::Maintenance => "maintenance",
         }
-        "service/register" => register::service(store, request).await,
-        "check/register" => register::check(store, request).await,
-        "maintenance" => register::node_maintenance(store, request).await,
-        "reload" => Ok(Response::ok()),
-        "leave" => {
-            let text = "agent/leave is not supported: stop the gateway, or remove the node with /v1/catalog/deregister";
-            Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, text))
+    }
+
+    fn status(self) -> StatusCode {
+        match self {
+            Self::Status(Status::Passing) => StatusCode::OK,
+            Self::Status(Status::Warning) => StatusCode::TOO_MANY_REQUESTS,
+            Self::Status(Status::Critical) | Self::Maintenance => StatusCode::SERVICE_UNAVAILABLE,
         }
-        rest => named(store, request, rest).await,
     }
 }
 
-async fn named(store: &Store, request: &Request, rest: &str) -> Result<Response, ApiError> {
-    let after = |prefix: &str| rest.strip_prefix(prefix);
-    if let Some(id) = after("service/deregister/") {
-        register::deregister_service(store, request, id).await
-    } else if let Some(id) = after("service/maintenance/") {
-        register::service_maintenance(store, request, id).await
-    } else if let Some(id) = after("check/deregister/") {
-        register::deregister_check(store, request, id).await
-    } else if let Some(id) = after("check/pass/") {
-        register::update(
-            store,
-            request,
-            id,
-            Status::Passing,
-            request.param("note").unwrap_or_default(),
-        )
-        .await
-    } else if let Some(id) = after("check/warn/") {
-        register::update(
-            store,
-            request,
-            id,
-            Status::Warning,
-            request.param("note").unwrap_or_default(),
-        )
-        .await
-    } else if let Some(id) = after("check/fail/") {
-        register::update(
-            store,
-            request,
-            id,
-            Status::Critical,
-            request.param("note").unwrap_or_default(),
-        )
-        .await
-    } else if let Some(id) = after("check/update/") {
-        register::update_body(store, request, id).await
-    } else if let Some(name) = after("health/service/name/") {
-        health::by_name(store, request, name).await
-    } else if let Some(id) = after("health/service/id/") {
-        health::by_id(store, request, id).await
-    } else if let Some(id) = after("service/") {
-        service(store, request, id).await
-    } else if after("join/").is_some()
-        || after("force-leave/").is_some()
-        || after("token/").is_some()
-    {
-        Ok(Response::ok())
-    } else {
-        Ok(Response::empty(StatusCode::NOT_FOUND))
-    }
+pub(super) async fn services(request: &Request) -> Result<Response> {
+    let filter = request.filter(&schema::NODE_SERVICE)?;
+    let services = read_node(request, |entry| Vec::from_iter(nodes::services(entry).cloned())).await?;
+    let items = services.iter().map(|service| (&service.record.id, service_json(service)));
+    Ok(Response::json(&BTreeMap::from_iter(items.filter(|(_, item)| filter.matches(item)))))
 }
 
-/// What is registered on the agent's node.
-async fn on_agent<T>(
-    store: &Store,
-    request: &Request,
-    take: impl FnOnce(&NodeEntry) -> T,
-) -> Result<Option<T>, ApiError> {
-    admitted(store, Level::Serializable).await?;
-    let agent = Agent::for_client(store, request);
-    Ok(store.catalog.read(|index| {
-        let entry = index.region(store.region())?.node(&agent.name)?;
-        Some(take(entry))
-    }))
+pub(super) async fn checks(request: &Request) -> Result<Response> {
+    let (filter, checks) = (request.filter(&schema::CHECK)?, registered_checks(request).await?);
+    let items = checks.iter().map(|check| (&check.record.check_id, CheckJson::new(check)));
+    Ok(Response::json(&BTreeMap::from_iter(items.filter(|(_, item)| filter.matches(item)))))
 }
 
-fn shown(store: &Store, service: &Service) -> Value {
-    let record = &service.record;
-    let mut shown = json!({
-        "ID": record.id, "Service": record.service,
-        "Tags": record.tags.as_deref().unwrap_or_default(),
-        "Meta": record.meta, "Port": record.port, "Address": record.address,
-        "Weights": service.weights(),
-        "EnableTagOverride": record.enable_tag_override, "Datacenter": store.region(),
-    });
-    if let Some(fields) = shown.as_object_mut() {
-        if !record.tagged_addresses.is_empty() {
-            fields.insert("TaggedAddresses".into(), json!(record.tagged_addresses));
-        }
-        if !record.kind.is_empty() {
-            fields.insert("Kind".into(), json!(record.kind));
-        }
-        if !record.socket_path.is_empty() {
-            fields.insert("SocketPath".into(), json!(record.socket_path));
-        }
-        let kept = [
-            ("Proxy", &record.proxy),
-            ("Connect", &record.connect),
-            ("Ports", &record.ports),
-            ("Locality", &record.locality),
-        ];
-        for (name, value) in kept {
-            if let Some(value) = value {
-                fields.insert(name.into(), value.clone());
-            }
-        }
-    }
-    shown
-}
-
-async fn services(store: &Store, request: &Request) -> Result<Response, ApiError> {
-    let keep = Keep::of(request, &filter::NODE_SERVICE)?;
-    let all = on_agent(store, request, |entry| {
-        nodes::services(entry).cloned().collect::<Vec<_>>()
-    })
-    .await?;
-    let all = all.unwrap_or_default();
-    let shown = all
-        .iter()
-        .map(|service| (service.record.id.as_str(), shown(store, service)));
-    let kept: BTreeMap<_, _> = shown
-        .filter(|(_, shown)| keep.item(shown).is_some())
-        .collect();
-    Ok(Response::json(&kept))
-}
-
-async fn checks(store: &Store, request: &Request) -> Result<Response, ApiError> {
-    let keep = Keep::of(request, &filter::CHECK)?;
-    let all = on_agent(store, request, |entry| {
-        entry.checks().cloned().collect::<Vec<_>>()
-    })
-    .await?;
-    let all = store.checks.with_latest_output(all.unwrap_or_default());
-    let own = all
-        .iter()
-        .filter(|check| check.record.check_id != SERF_HEALTH);
-    let shown = own.map(|check| (check.record.check_id.as_str(), CheckJson::new(check)));
-    let kept: BTreeMap<_, _> = shown
-        .filter(|(_, shown)| keep.item(shown).is_some())
-        .collect();
-    Ok(Response::json(&kept))
-}
-
-/// One service; with a `hash`, once it is no longer the one of that hash, or the time is up.
-async fn service(store: &Store, request: &Request, id: &str) -> Result<Response, ApiError> {
-    let known = request.non_empty("hash").unwrap_or_default();
-    let until = Instant::now() + Mode::of(store, request)?.wait;
-    let topic = Topic::Node(
-        Lowercase::new(store.region()),
-        Lowercase::new(&Agent::for_client(store, request).name),
-    );
+/// Returns one service. Blocks while its content hash equals the `hash` parameter.
+pub(super) async fn service(request: &Request) -> Result<Response> {
+    let (store, id, options) = (&request.store, &request.name, ReadOptions::new(request)?);
+    let waiter = store.catalog.waiter([Topic::Node(Lowercase::new(&store.region), Lowercase::new(&request.agent().name))]);
     loop {
-        let waiter = store.catalog.waiter(topic.clone());
-        let found = on_agent(store, request, |entry| entry.service(id).cloned()).await?;
-        let service = found
-            .flatten()
-            .ok_or_else(|| ApiError::not_found(format!("unknown service ID: {id}")))?;
-        let mut shown = shown(store, &service);
-        let hash = format!("{:016x}", crate::peers::hash(shown.to_string().as_bytes()));
-        let over = hash != known || Instant::now() >= until || store.draining.is_cancelled();
-        if over {
-            shown["ContentHash"] = json!(hash);
-            return Ok(Response::json(&shown).with_header("X-Consul-ContentHash", hash));
+        let service = read_node(request, |entry| entry.service(id).cloned()).await?;
+        let mut body = service_json(&*service.ok_or_else(|| api_error!(NOT_FOUND, "unknown service ID: {id}"))?);
+        let hash = format!("{:016x}", fnv1a(&to_json(&body)));
+        if request.param("hash") != Some(&hash) || options.must_return() {
+            body["ContentHash"] = json!(hash);
+            return Ok(Response::json(&body).with_header("x-consul-contenthash", hash));
         }
-        drop(shown);
-        tokio::select! {
-            () = waiter.changed() => {}
-            () = tokio::time::sleep_until(until.into()) => {}
-            () = store.draining.cancelled() => {}
-        }
+        drop(body);
+        options.wait(&waiter).await;
     }
+}
+
+pub(super) async fn health_by_id(request: &Request) -> Result<Response> {
+    let (id, checks) = (&request.name, registered_checks(request).await?);
+    let service = read_node(request, |entry| entry.service(id).cloned()).await?;
+    let (health, body) = service.map(|service| service_health(&service, &checks)).unzip();
+    let body = body.unwrap_or_else(|| json!({"AggregatedStatus": "critical", "Service": null, "Checks": null}));
+    Ok(health_response(request, health, &body, format!("ServiceId {id} not found")))
+}
+
+pub(super) async fn health_by_name(request: &Request) -> Result<Response> {
+    let (name, checks) = (&request.name, registered_checks(request).await?);
+    let mut services = read_node(request, |entry| Vec::from_iter(nodes::services(entry).cloned())).await?;
+    services.retain(|service| service.record.service.eq_ignore_ascii_case(name));
+    let (health, body): (Vec<_>, Vec<_>) = services.iter().map(|service| service_health(service, &checks)).unzip();
+    Ok(health_response(request, health.into_iter().max(), &body.into(), format!("ServiceName {name} Not Found")))
+}
+
+pub(super) async fn version(_: &Request) -> Result<Response> {
+    Ok(Response::json(&json!({"HumanVersion": VERSION})))
+}
+
+pub(super) async fn host(_: &Request) -> Result<Response> {
+    let memory = |field| proc_bytes("/proc/meminfo", field);
+    Ok(Response::json(&json!({
+        "Host": {"hostname": hostname(), "os": std::env::consts::OS, "kernelArch": std::env::consts::ARCH},
+        "Memory": {"total": memory("MemTotal:"), "available": memory("MemAvailable:")},
+        "CollectionTime": UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64,
+        "CPU": null, "Disk": null, "Errors": null,
+    })))
+}
+
+/// Returns the few gauges that Consul's clients look for.
+pub(super) async fn metrics(request: &Request) -> Result<Response> {
+    let is_json = request.param("format") != Some("prometheus");
+    ensure!(is_json, NOT_IMPLEMENTED, "Prometheus metrics are on the admin port, at /metrics");
+    let prefix = format!("consul.{}", hostname());
+    let gauge = |name: &str, value| json!({"Name": format!("{prefix}.{name}"), "Value": value, "Labels": {}});
+    let memory = |field| proc_bytes("/proc/self/status", field).unwrap_or(0);
+    let (nodes, services) = request.store.local(|region| (region.nodes.len() as u64, region.services.len() as u64));
+    let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+    Ok(Response::json(&json!({
+        "Timestamp": now.replace('T', " ").replace('Z', " +0000 UTC"),
+        "Gauges": [
+            gauge("runtime.alloc_bytes", memory("VmRSS:")),
+            gauge("runtime.sys_bytes", memory("VmSize:")),
+            gauge("state.nodes", nodes),
+            gauge("state.services", services),
+        ],
+        "Points": [], "Counters": [], "Samples": [],
+    })))
+}
+
+pub(super) async fn leave(_: &Request) -> Result<Response> {
+    let fix = "stop the gateway, or remove the node with /v1/catalog/deregister";
+    Err(api_error!(NOT_IMPLEMENTED, "agent/leave is not supported: {fix}"))
+}
+
+/// Accepts a request that has no meaning without gossip or an agent configuration.
+pub(super) async fn ignore(_: &Request) -> Result<Response> {
+    Ok(Response::default())
+}
+
+/// Reads the node of the client's machine.
+async fn read_node<T>(request: &Request, read: impl FnOnce(&NodeEntry) -> T) -> Result<T> {
+    request.store.admit(Level::Serializable).await?;
+    let agent = request.agent();
+    Ok(request.store.local(|region| read(region.node(&agent.name))))
+}
+
+async fn registered_checks(request: &Request) -> Result<Vec<Arc<Check>>> {
+    let mut checks = read_node(request, |entry| Vec::from_iter(entry.checks().cloned())).await?;
+    checks.retain(|check| check.record.check_id != SERF_HEALTH);
+    Ok(request.checks.with_latest_output(checks))
+}
+
+/// The agent API shows the stored record, without the optional fields that are not set.
+fn service_json(service: &Service) -> Value {
+    let mut body = json!(service.record);
+    body["Tags"] = json!(service.tags());
+    body["Weights"] = json!(service.weights());
+    body["Datacenter"] = json!(service.region);
+    if let Some(fields) = body.as_object_mut() {
+        fields.retain(|name, value| match name.as_str() {
+            "Node" => false,
+            "Kind" => value != "",
+            "TaggedAddresses" => *value != json!({}),
+            _ => !value.is_null(),
+        });
+    }
+    body
+}
+
+fn service_health(service: &Service, checks: &[Arc<Check>]) -> (Health, Value) {
+    let checks = checks.iter().map(Arc::as_ref).filter(|check| check.applies_to(&service.record.id));
+    let health = checks.clone().map(Health::of).fold(Health::Status(Status::Passing), Health::max);
+    let checks = Vec::from_iter(checks.map(CheckJson::new));
+    (health, json!({"AggregatedStatus": health.as_str(), "Service": service_json(service), "Checks": checks}))
+}
+
+/// Reports the health in the status code too. `None` means that the service does not exist.
+fn health_response(request: &Request, health: Option<Health>, body: &Value, not_found: String) -> Response {
+    let status = health.map_or(StatusCode::NOT_FOUND, Health::status);
+    let accept = request.header("accept").unwrap_or_default();
+    let response = match request.param("format") == Some("text") || accept.starts_with("text/plain") {
+        true => Response::text(status, health.map_or(not_found, |health| health.as_str().to_owned())),
+        false => Response::json(body).with_status(status),
+    };
+    response.with_header("x-consul-reason", health.map_or("critical", Health::as_str))
+}
+
+fn hostname() -> String {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    name.trim().to_owned()
 }

@@ -1,255 +1,292 @@
-//! `/v1/catalog/*`: what is registered.
+//! `/v1/catalog/*` and `/v1/health/*`.
 
-mod register;
+use std::{collections::{BTreeMap, HashSet}, sync::Arc};
 
-use std::{collections::BTreeMap, sync::Arc};
-
-use http::Method;
 use meridian_engine::Level;
-use serde::Serialize;
-use serde_json::json;
+use serde::Deserialize;
+use serde_json::{Value, json};
 
-use super::pick::{self, Keep, NodeMeta};
+use super::{blocking::{read, read_optional}, request::Request, response::{Response, append_array}};
 use crate::{
-    catalog::{HealthFilter, Index, Instance, Instances, NodeEntry, Topic},
-    door::Store,
-    filter,
-    http::{Response, Request, ApiError, Shown, admitted, read},
+    catalog::{Index, Instance, Topic},
+    decode::Mode,
+    draft::Draft,
+    error::{Result, api_error, ensure},
+    filter::{Filter, schema},
+    go,
+    json::{CatalogServiceJson, CheckJson, NodeJson, ServiceJson},
     keys::Lowercase,
-    model::{
-        Node, Service,
-        wire::{CatalogServiceJson, NodeJson, ServiceJson},
-    },
+    lookup::sort_by_distance,
+    model::{Check, CheckRecord, Node, NodeRecord, Origin, ServiceRecord, Status, StringMap, or_default},
+    registration::NodeRef,
 };
 
-pub(crate) use register::{
-    Deregistration, Registration, delete_service, deregister, to_json, is_unspecified, put_check,
-    put_service, register,
-};
-
-pub(crate) async fn answer(store: &Store, request: &Request, rest: &str) -> Result<Response, ApiError> {
-    let (verb, name) = rest.split_once('/').unwrap_or((rest, ""));
-    store.introduced().await;
-    if request.method != Method::PUT && request.non_empty("peer").is_some() {
-        let shown = match verb {
-            "services" => json!({}),
-            "node" | "node-services" => json!(null),
-            _ => json!([]),
-        };
-        return pick::nothing(store, request, shown).await;
-    }
-    match verb {
-        "register" => register::answer_register(store, request).await,
-        "deregister" => register::answer_deregister(store, request).await,
-        "datacenters" => datacenters(store).await,
-        "nodes" => nodes(store, request).await,
-        "services" => services(store, request).await,
-        "service" => service(store, request, name).await,
-        "connect" => connect(store, request, name).await,
-        "node" | "node-services" => node(store, request, name, verb == "node").await,
-        _ => Ok(Response::empty(http::StatusCode::NOT_FOUND)),
-    }
+/// Which instances of a service to return.
+#[derive(Clone, Copy)]
+pub(super) enum Endpoints {
+    All,
+    Connect,
 }
 
-/// All regions: this one first, then the nearest.
-async fn datacenters(store: &Store) -> Result<Response, ApiError> {
-    admitted(store, Level::Serializable).await?;
-    let mut order = vec![store.region().to_owned()];
-    order.extend(
-        store.regions
-            .nearest_to(store.region())
-            .iter()
-            .map(|region| region.to_string()),
-    );
-    for region in store.known_regions() {
-        if !order.contains(&region) {
-            order.push(region);
+/// How to return the services of a node.
+pub(super) enum Shape {
+    Map,
+    List,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename = "RegisterRequest", rename_all = "PascalCase")]
+struct Registration {
+    datacenter: String,
+    #[serde(rename = "ID")]
+    id: String,
+    node: String,
+    address: String,
+    tagged_addresses: StringMap,
+    node_meta: StringMap,
+    service: Option<ServiceRecord>,
+    check: Option<CheckRecord>,
+    checks: Vec<CheckRecord>,
+    skip_node_update: bool,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Deregistration {
+    datacenter: String,
+    node: String,
+    #[serde(rename = "ServiceID")]
+    service_id: String,
+    #[serde(rename = "CheckID")]
+    check_id: String,
+}
+
+pub(super) async fn register(request: &Request) -> Result<Response> {
+    let body: Registration = request.json(Mode::Strict)?;
+    ensure!(!body.node.is_empty(), "Must provide node");
+    ensure!(!body.address.is_empty() || body.skip_node_update, "Must provide address if SkipNodeUpdate is not set");
+    let region = request.region_from_body(&body.datacenter)?;
+    let record = NodeRecord { id: body.id.to_lowercase(), node: body.node, address: body.address, tagged_addresses: body.tagged_addresses, meta: body.node_meta };
+    let node = NodeRef::new(&region, &record.node);
+    let plan = |draft: &mut Draft| {
+        if !body.skip_node_update || !draft.exists(&node.key()) {
+            draft.put_json(node.key(), &record);
         }
-    }
-    Ok(Response::json(&order))
-}
-
-async fn nodes(store: &Store, request: &Request) -> Result<Response, ApiError> {
-    let region = store.request_region(request)?;
-    let keep = Keep::of(request, &filter::NODE)?;
-    let meta = NodeMeta::of(request);
-    let look = |index: &Index, _: &_| {
-        let of = index.region(&region);
-        let nodes = of
-            .into_iter()
-            .flat_map(|of| of.nodes().filter_map(NodeEntry::node));
-        let nodes: Vec<Arc<Node>> = nodes.filter(|node| meta.admits(node)).cloned().collect();
-        Ok(Shown::at(
-            of.map_or(index.floor(), |of| of.nodes_index()),
-            nodes,
-        ))
+        if let Some(service) = &body.service {
+            node.put_service(draft, service.clone())?;
+        }
+        for mut check in body.check.iter().chain(&body.checks).cloned() {
+            check.origin = Origin::Catalog;
+            node.put_check(draft, check)?;
+        }
+        Ok(Response::json(&true))
     };
-    let topic = Topic::Nodes(Lowercase::new(&region));
-    read(store, request, topic, look, |mut nodes| {
-        if let Some(near) = pick::near(store, request, &region) {
-            near.sort_by(&store.catalog, &mut nodes, |node| &node.record.node);
+    request.store.write(plan).await
+}
+
+pub(super) async fn deregister(request: &Request) -> Result<Response> {
+    let body: Deregistration = request.json(Mode::Strict)?;
+    ensure!(!body.node.is_empty(), "Must provide node");
+    let region = request.region_from_body(&body.datacenter)?;
+    let node = NodeRef::new(&region, &body.node);
+    let plan = |draft: &mut Draft| {
+        match (body.service_id.as_str(), body.check_id.as_str()) {
+            ("", "") => node.delete(draft),
+            ("", check) => _ = draft.delete(&node.check_key(check)),
+            (service, _) => node.delete_service(draft, service),
         }
-        let items = nodes
-            .iter()
-            .filter_map(|node| keep.item(&NodeJson::new(node)));
-        Ok(Response::array(items))
+        Ok(Response::json(&true))
+    };
+    request.store.write(plan).await
+}
+
+/// Lists this region first, then the others by distance.
+pub(super) async fn datacenters(request: &Request) -> Result<Response> {
+    let store = &request.store;
+    store.admit(Level::Serializable).await?;
+    let nearest = store.regions.nearest_to(&store.region);
+    let rank = |region: &str| nearest.iter().position(|other| **other == *region).unwrap_or(usize::MAX);
+    let mut regions = Vec::from_iter(store.known_regions());
+    regions.sort_by_cached_key(|region| (*region != store.region, rank(region)));
+    Ok(Response::json(&regions))
+}
+
+/// Returns an empty result for cluster peers and ingress gateways, which Meridian does not have.
+pub(super) async fn empty(request: &Request) -> Result<Response> {
+    let body = match request.path.strip_prefix("/v1/catalog/").and_then(|path| path.split('/').next()) {
+        Some("services") => json!({}),
+        Some("node" | "node-services") => Value::Null,
+        _ => json!([]),
+    };
+    read(request, Topic::Regions, |index| (&body, index.floor), Response::json).await
+}
+
+pub(super) async fn nodes(request: &Request) -> Result<Response> {
+    let (region, filter, has_meta) = (request.region()?, request.filter(&schema::NODE)?, meta_filter(request));
+    let query = |index: &Index| {
+        let region = index.region(&region);
+        let nodes = region.nodes.values().filter_map(|entry| entry.node.clone());
+        (Vec::from_iter(nodes.filter(|node| has_meta(node))), region.nodes_index.get())
+    };
+    read(request, Topic::Nodes(Lowercase::new(&region)), query, |mut nodes| {
+        sort_near(request, &region, &mut nodes, |node| &node.record.node);
+        Response::list(nodes.iter().map(|node| NodeJson::new(node)).filter(|node| filter.matches(node)))
     })
     .await
 }
 
-async fn services(store: &Store, request: &Request) -> Result<Response, ApiError> {
-    let region = store.request_region(request)?;
-    let meta = NodeMeta::of(request);
-    let keep = Keep::of(request, &filter::SERVICE_NODE)?;
-    let filtered = request.non_empty("filter").is_some();
-    let look = |index: &Index, _: &_| {
-        let of = index.region(&region);
-        let all = of.into_iter().flat_map(|of| of.services());
-        let all: Vec<(String, Instances)> = all
-            .map(|entry| (entry.name().to_owned(), Arc::clone(entry.instances())))
-            .collect();
-        Ok(Shown::at(
-            of.map_or(index.floor(), |of| of.services_index()),
-            all,
-        ))
+pub(super) async fn node(request: &Request, shape: Shape) -> Result<Response> {
+    let name = request.required_name("node name")?;
+    let (region, filter) = (request.region()?, request.filter(&schema::NODE_SERVICE)?);
+    let query = |index: &Index, _: &_| {
+        let region = index.region(&region);
+        let entry = region.node(name);
+        (entry.node.clone().map(|node| (node, Vec::from_iter(entry.services().cloned()))), region.node_index(name))
     };
-    let topic = Topic::Services(Lowercase::new(&region));
-    read(store, request, topic, look, |all| {
-        let wanted = |one: &&Arc<Instance>| {
-            let shown = CatalogServiceJson::new(one.node(), one.service());
-            (meta.is_any() || meta.admits(one.node())) && (!filtered || keep.item(&shown).is_some())
-        };
-        let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for (name, instances) in &all {
-            let mut seen = std::collections::HashSet::new();
-            for one in instances.iter().filter(wanted) {
-                let tags = names.entry(name).or_default();
-                for tag in one.service().record.tags.iter().flatten() {
-                    if seen.insert(tag) {
-                        tags.push(tag);
-                    }
+    let topic = Topic::Node(Lowercase::new(&region), Lowercase::new(name));
+    read_optional(request, topic, query, |found| {
+        Response::json(&found.map(|(node, services)| {
+            let services = services.iter().map(|service| (&service.record.id, ServiceJson::new(service)));
+            let services = services.filter(|(_, service)| filter.matches(service));
+            let services = match shape {
+                Shape::Map => json!(BTreeMap::from_iter(services)),
+                Shape::List => json!(Vec::from_iter(services.map(|(_, service)| service))),
+            };
+            json!({"Node": NodeJson::new(&node), "Services": services})
+        }))
+    })
+    .await
+}
+
+/// Lists the service names with the union of their instances' tags.
+pub(super) async fn services(request: &Request) -> Result<Response> {
+    let (region, filter, has_meta) = (request.region()?, request.filter(&schema::SERVICE_NODE)?, meta_filter(request));
+    let query = |index: &Index| {
+        let region = index.region(&region);
+        let services = region.services.values().map(|entry| (entry.name.clone(), Arc::clone(&entry.instances)));
+        (Vec::from_iter(services), region.services_index.get())
+    };
+    read(request, Topic::Services(Lowercase::new(&region)), query, |services| {
+        let mut tags = BTreeMap::<_, Vec<_>>::new();
+        for (name, instances) in &services {
+            let mut seen = HashSet::new();
+            for Instance { node, service, .. } in instances.iter().map(Arc::as_ref) {
+                if has_meta(node) && filter.matches(&CatalogServiceJson::new(node, service)) {
+                    let names: &mut Vec<&String> = tags.entry(name).or_default();
+                    names.extend(service.tags().iter().filter(|tag| seen.insert(*tag)));
                 }
             }
         }
-        Ok(Response::json(&names))
+        Response::json(&tags)
     })
     .await
 }
 
-/// The index that reads of one service tell.
-pub(super) fn service_index(index: &Index, region: &str, name: &str) -> u64 {
-    index
-        .region(region)
-        .map_or(index.floor(), |of| of.service_index(name))
-}
-
-async fn service(store: &Store, request: &Request, name: &str) -> Result<Response, ApiError> {
-    if name.is_empty() {
-        return Err(ApiError::bad_request("Missing service name"));
-    }
-    let region = store.request_region(request)?;
-    let keep = Keep::of(request, &filter::SERVICE_NODE)?;
-    let look = |index: &Index, _: &_| {
-        let entry = index.region(&region).and_then(|of| of.service(name));
-        let all = entry.map(|entry| Arc::clone(entry.instances()));
-        Ok(Shown::at(service_index(index, &region, name), all))
-    };
-    let topic = Topic::Service(Lowercase::new(&region), Lowercase::new(name));
-    read(store, request, topic, look, |all| {
-        let picked = pick::instances(store, request, &region, all, HealthFilter::Any);
-        let shown = picked
-            .iter()
-            .map(|one| CatalogServiceJson::new(one.node(), one.service()));
-        Ok(Response::array(shown.filter_map(|one| keep.item(&one))))
+pub(super) async fn service(request: &Request, endpoints: Endpoints) -> Result<Response> {
+    let filter = request.filter(&schema::SERVICE_NODE)?;
+    read_instances(request, endpoints, Status::Critical, |instances| {
+        let items = instances.iter().map(|instance| CatalogServiceJson::new(&instance.node, &instance.service));
+        Response::list(items.filter(|item| filter.matches(item)))
     })
     .await
 }
 
-/// All instances of a region that a mesh client of `name` may connect to.
-pub(super) fn connectable(index: &Index, region: &str, name: &str) -> Instances {
-    let of = index.region(region);
-    let all = of.into_iter().flat_map(|of| of.services());
-    let all = all.flat_map(|entry| entry.instances().iter());
-    Arc::new(
-        all.filter(|one| pick::is_connect(one.service(), name))
-            .cloned()
-            .collect(),
-    )
-}
-
-async fn connect(store: &Store, request: &Request, name: &str) -> Result<Response, ApiError> {
-    let region = store.request_region(request)?;
-    let keep = Keep::of(request, &filter::SERVICE_NODE)?;
-    let look = |index: &Index, _: &_| {
-        let at = index
-            .region(&region)
-            .map_or(index.floor(), |of| of.services_index());
-        Ok(Shown::at(at, connectable(index, &region, name)))
+pub(super) async fn service_health(request: &Request, endpoints: Endpoints) -> Result<Response> {
+    let worst = match go::parse_bool(or_default(request.param("passing").unwrap_or("false"), "true")) {
+        Some(true) => Status::Passing,
+        Some(false) => Status::Critical,
+        None => return Err(api_error!(BAD_REQUEST, "Invalid value for ?passing")),
     };
-    read(
-        store,
-        request,
-        Topic::Services(Lowercase::new(&region)),
-        look,
-        |all| {
-            let picked = pick::instances(store, request, &region, Some(all), HealthFilter::Any);
-            let shown = picked
-                .iter()
-                .map(|one| CatalogServiceJson::new(one.node(), one.service()));
-            Ok(Response::array(shown.filter_map(|one| keep.item(&one))))
-        },
-    )
+    let filter = request.filter(&schema::HEALTH)?;
+    read_instances(request, endpoints, worst, |instances| {
+        let mut body = Vec::new();
+        append_array(&mut body, instances.iter().map(|instance| instance.json()).filter(|item| filter.matches_json(item)));
+        Response::raw_json(body)
+    })
     .await
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct NodeServices<'a, S> {
-    node: NodeJson<'a>,
-    services: S,
+pub(super) async fn service_checks(request: &Request) -> Result<Response> {
+    let filter = request.filter(&schema::CHECK)?;
+    read_instances(request, Endpoints::All, Status::Critical, |instances| {
+        let checks = instances.iter().flat_map(|instance| &instance.checks);
+        check_list(checks.filter(|check| !check.is_node_check()), &filter)
+    })
+    .await
 }
 
-async fn node(store: &Store, request: &Request, name: &str, as_map: bool) -> Result<Response, ApiError> {
-    if name.is_empty() {
-        return Err(ApiError::bad_request("Missing node name"));
-    }
-    let region = store.request_region(request)?;
-    let keep = Keep::of(request, &filter::NODE_SERVICE)?;
-    let look = |index: &Index, _: &_| {
-        let of = index.region(&region);
-        let entry = of.and_then(|of| of.node(name));
-        let node = entry.and_then(|entry| Some((Arc::clone(entry.node()?), entry)));
-        let taken = node.map(|(node, entry)| {
-            (
-                node,
-                entry.services().cloned().collect::<Vec<Arc<Service>>>(),
-            )
-        });
-        let table = of.map_or(index.floor(), |of| of.nodes_index());
-        let at = entry.map_or(table, |entry| entry.tick().get());
-        Ok(Shown {
-            index: at,
-            found: taken.is_some(),
-            what: taken,
-        })
+pub(super) async fn node_checks(request: &Request) -> Result<Response> {
+    let name = request.required_name("node name")?;
+    let (region, filter) = (request.region()?, request.filter(&schema::CHECK)?);
+    let query = |index: &Index| {
+        let region = index.region(&region);
+        (Vec::from_iter(region.node(name).checks().cloned()), region.node_index(name))
     };
     let topic = Topic::Node(Lowercase::new(&region), Lowercase::new(name));
-    read(store, request, topic, look, |taken| {
-        let Some((node, services)) = taken else {
-            return Ok(Response::json(&serde_json::Value::Null));
-        };
-        let shown = services.iter().map(|service| ServiceJson::new(service));
-        let shown: Vec<_> = shown.filter(|one| keep.item(one).is_some()).collect();
-        let node = NodeJson::new(&node);
-        Ok(if as_map {
-            let services: BTreeMap<_, _> = shown.into_iter().map(|one| (one.id, one)).collect();
-            Response::json(&NodeServices { node, services })
-        } else {
-            Response::json(&NodeServices {
-                node,
-                services: shown,
-            })
-        })
+    read(request, topic, query, |checks| check_list(checks.iter(), &filter)).await
+}
+
+pub(super) async fn checks_in_state(request: &Request) -> Result<Response> {
+    let state = request.required_name("check state")?;
+    let (region, filter, has_meta) = (request.region()?, request.filter(&schema::CHECK)?, meta_filter(request));
+    let any_node = !request.has("node-meta");
+    let query = |index: &Index| {
+        let region = index.region(&region);
+        let nodes = region.nodes.values().filter(|entry| any_node || entry.node.as_deref().is_some_and(&has_meta));
+        let checks = nodes.flat_map(|entry| entry.checks()).filter(|check| state == "any" || check.record.status.as_str() == state);
+        (Vec::from_iter(checks.cloned()), region.checks_index.get())
+    };
+    read(request, Topic::Checks(Lowercase::new(&region)), query, |mut checks| {
+        sort_near(request, &region, &mut checks, |check| &check.record.node);
+        check_list(checks.iter(), &filter)
     })
     .await
+}
+
+/// Reads a service's instances whose status is `worst` or better, and applies `tag`, `node-meta` and `near`.
+async fn read_instances(request: &Request, endpoints: Endpoints, worst: Status, render: impl FnOnce(&[&Arc<Instance>]) -> Response) -> Result<Response> {
+    let (name, region) = (request.required_name("service name")?, request.region()?);
+    let topic = match endpoints {
+        Endpoints::All => Topic::Service(Lowercase::new(&region), Lowercase::new(name)),
+        Endpoints::Connect if request.path.starts_with("/v1/health/") => Topic::Checks(Lowercase::new(&region)),
+        Endpoints::Connect => Topic::Services(Lowercase::new(&region)),
+    };
+    let follows_checks = matches!(topic, Topic::Checks(_));
+    let query = |index: &Index| {
+        let region = index.region(&region);
+        let (instances, index) = match endpoints {
+            Endpoints::All => region.instances(name),
+            Endpoints::Connect => region.connect_instances(name),
+        };
+        (instances, if follows_checks { index.max(region.checks_index.get()) } else { index })
+    };
+    read(request, topic, query, |instances| {
+        let (tags, has_meta) = (Vec::from_iter(request.params("tag").filter(|tag| !tag.is_empty())), meta_filter(request));
+        let mut selected = Vec::from_iter(instances.iter().filter(|instance| {
+            instance.status <= worst && has_meta(&instance.node) && tags.iter().all(|tag| instance.service.has_tag(tag))
+        }));
+        sort_near(request, &region, &mut selected, |instance| &instance.node.record.node);
+        render(&selected)
+    })
+    .await
+}
+
+fn check_list<'a>(checks: impl Iterator<Item = &'a Arc<Check>>, filter: &Filter) -> Response {
+    Response::list(checks.map(|check| CheckJson::new(check)).filter(|check| filter.matches(check)))
+}
+
+/// Returns a predicate for the `node-meta=KEY:VALUE` parameters.
+fn meta_filter(request: &Request) -> impl Fn(&Node) -> bool {
+    let pairs = Vec::from_iter(request.params("node-meta").map(|pair| pair.split_once(':').unwrap_or((pair, ""))));
+    move |node| pairs.iter().all(|(key, value)| node.record.meta.get(*key).is_some_and(|own| own == value))
+}
+
+/// Applies the `near` parameter. `_agent` is the client's node, which exists only in this region.
+fn sort_near<T>(request: &Request, region: &str, items: &mut Vec<T>, node: impl Fn(&T) -> &str) {
+    let origin = match request.non_empty("near") {
+        Some("_agent") if region == request.store.region => &request.agent().name,
+        Some("_agent") | None => return,
+        Some(node) => node,
+    };
+    sort_by_distance(&request.store.catalog, region, origin, items, node);
 }

@@ -1,287 +1,187 @@
-//! `/v1/kv/*`: one etcd key for each Consul key, of all regions.
+//! `/v1/kv/*`. Each Consul key is one etcd key, shared by all regions.
 
-pub(crate) mod verbs;
-
-use bytes::Bytes;
-use http::{Method, StatusCode};
+use base64::{Engine, prelude::BASE64_STANDARD};
 use meridian_engine::View;
-use meridian_keyspace::{KeySpan, RangeQuery, Record, shared::Step};
 use serde::Serialize;
 
+use super::{blocking::read_optional, request::Request, response::Response};
 use crate::{
     catalog::{Index, Topic},
-    door::Store,
-    http::{Response, Request, ApiError, Shown, read},
+    draft::{Draft, StoredValue},
+    error::{Result, api_error, ensure},
     keys,
     kv::Entry,
-    write::{StoredValue, write},
+    model::Indexes,
+    sessions,
+    store::Store,
 };
 
-/// Bytes of a value, as Consul bounds them.
-pub(crate) const VALUE_BYTES_MAX: usize = 512 << 10;
-
-pub(crate) async fn answer(store: &Store, request: &Request, key: &str) -> Result<Response, ApiError> {
-    store.request_region(request)?;
-    match request.method {
-        Method::PUT => put(store, request, key).await,
-        Method::DELETE => delete(store, request, key).await,
-        _ if request.has("keys") => list_keys(store, request, key).await,
-        _ if request.has("recurse") => list(store, request, key).await,
-        _ => get(store, request, key).await,
-    }
-}
-
-/// An entry as Consul shows it.
-#[derive(Clone, Debug, Serialize)]
+/// A KV entry in a response.
+#[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Pair {
+pub(super) struct EntryJson {
     lock_index: u64,
     key: String,
     flags: u64,
-    value: Option<String>,
+    pub(super) value: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     session: String,
-    create_index: u64,
-    pub(crate) modify_index: u64,
+    #[serde(flatten)]
+    indexes: Indexes,
 }
 
-impl Pair {
-    /// Of a key and what is stored there.
-    pub(crate) fn of(key: &[u8], found: &StoredValue) -> Self {
-        use base64::{Engine, prelude::BASE64_STANDARD};
-        let entry = Entry::decode(&found.value);
-        let value = (!entry.value.is_empty()).then(|| BASE64_STANDARD.encode(entry.value));
-        Self {
-            value,
-            ..Self::bare(key, found)
-        }
-    }
-
-    /// The same without its value, as answers to writes have it.
-    pub(crate) fn bare(key: &[u8], found: &StoredValue) -> Self {
-        let entry = Entry::decode(&found.value);
+impl EntryJson {
+    pub(super) fn new(key: &[u8], stored: &StoredValue) -> Self {
+        let entry = Entry::decode(&stored.value);
         Self {
             lock_index: entry.lock_index,
             key: String::from_utf8_lossy(key).into_owned(),
             flags: entry.flags,
-            value: None,
+            value: (!entry.value.is_empty()).then(|| BASE64_STANDARD.encode(entry.value)),
             session: entry.session.to_owned(),
-            create_index: found.create,
-            modify_index: found.modify,
+            indexes: stored.indexes,
         }
     }
-
-    /// With the revision of the write that has just been made, where it made this.
-    pub(crate) fn made_at(mut self, revision: u64) -> Self {
-        if self.create_index == 0 {
-            self.create_index = revision;
-        }
-        if self.modify_index == 0 {
-            self.modify_index = revision;
-        }
-        self
-    }
 }
 
-fn found(record: &Record) -> StoredValue {
-    let fields = record.fields();
-    StoredValue {
-        value: Bytes::copy_from_slice(fields.value),
-        create: fields.create_revision.get() as u64,
-        modify: fields.mod_revision.get() as u64,
-    }
+/// The condition of a write, and its effect on the entry's lock.
+#[derive(Clone, Copy)]
+pub(super) enum PutMode<'a> {
+    /// Always succeeds, and keeps the lock.
+    Set,
+    Cas(u64),
+    Lock(&'a str),
+    Unlock(&'a str),
 }
 
-async fn get(store: &Store, request: &Request, key: &str) -> Result<Response, ApiError> {
-    if key.is_empty() {
-        return Err(ApiError::bad_request("Missing key name"));
-    }
-    let at = store.kv_key(key);
-    let look = |index: &Index, view: &View| {
-        let mut taken = None;
-        view.keyspace
-            .get_into(&at, |record| taken = record.map(found));
-        let table = index.kv_index();
-        let shown = taken.as_ref().map_or(table, |found| found.modify);
-        Ok(Shown {
-            index: shown,
-            found: taken.is_some(),
-            what: taken,
-        })
-    };
-    let topic = Topic::Key(key.as_bytes().to_vec());
-    read(store, request, topic, look, |taken| {
-        let Some(taken) = taken else {
-            return Ok(Response::empty(StatusCode::NOT_FOUND));
-        };
-        if request.has("raw") {
-            let value = Entry::decode(&taken.value).value;
-            return Ok(Response::raw(taken.value.slice_ref(value)));
-        }
-        Ok(Response::json(&[Pair::of(key.as_bytes(), &taken)]))
-    })
-    .await
-}
-
-/// All keys that begin so, with what is stored, and the index of the prefix.
-fn taken(store: &Store, prefix: &str, index: &Index, view: &View) -> Shown<Vec<(Vec<u8>, Record)>> {
-    let from = store.kv_key(prefix);
-    let skip = store.config.kv_prefix.len();
-    let end = keys::prefix_end(&from);
-    let mut all = Vec::new();
-    let mut newest = 0;
-    if let Ok(mut scan) = view
-        .keyspace
-        .scan(RangeQuery::of(KeySpan::from_wire(&from, &end)))
-    {
-        let mut sink = |record: &Record| {
-            newest = newest.max(record.mod_revision().get() as u64);
-            all.push((record.key()[skip..].to_vec(), record.clone()));
-        };
-        while scan.step(&mut sink) == Step::More {}
-    }
-    let at = match prefix {
-        _ if prefix.is_empty() || all.is_empty() => index.kv_index(),
-        prefix => newest.max(index.last_deletion(prefix.as_bytes())),
-    };
-    Shown {
-        index: at,
-        found: !all.is_empty(),
-        what: all,
-    }
-}
-
-async fn list(store: &Store, request: &Request, prefix: &str) -> Result<Response, ApiError> {
-    let look = |index: &Index, view: &View| Ok(taken(store, prefix, index, view));
-    read(
-        store,
-        request,
-        Topic::Prefix(prefix.as_bytes().to_vec()),
-        look,
-        |all| {
-            if all.is_empty() {
-                return Ok(Response::empty(StatusCode::NOT_FOUND));
-            }
-            let pairs = all
-                .iter()
-                .map(|(key, record)| Pair::of(key, &found(record)));
-            Ok(Response::json(&pairs.collect::<Vec<_>>()))
-        },
-    )
-    .await
-}
-
-async fn list_keys(store: &Store, request: &Request, prefix: &str) -> Result<Response, ApiError> {
-    // The misspelling is Consul's own, and clients use it.
-    let separator = request.non_empty("separator").or_else(|| request.non_empty("seperator"));
-    let look = |index: &Index, view: &View| Ok(taken(store, prefix, index, view));
-    read(
-        store,
-        request,
-        Topic::Prefix(prefix.as_bytes().to_vec()),
-        look,
-        |all| {
-            if all.is_empty() && !prefix.is_empty() {
-                return Ok(Response::empty(StatusCode::NOT_FOUND));
-            }
-            let mut names: Vec<String> = Vec::with_capacity(all.len());
-            for (key, _) in &all {
-                let key = String::from_utf8_lossy(key);
-                let rest = key.get(prefix.len()..).unwrap_or_default();
-                let cut = separator.and_then(|s| Some(prefix.len() + rest.find(s)? + s.len()));
-                let name = cut.map_or(&*key, |end| &key[..end]);
-                if names.last().is_none_or(|last| last != name) {
-                    names.push(name.to_owned());
+/// Writes an entry. Returns false if the condition of `mode` is not met.
+pub(super) fn put_entry(store: &Store, draft: &mut Draft, name: &str, value: &[u8], flags: u64, mode: PutMode<'_>) -> Result<bool> {
+    let key = store.kv_key(name);
+    let stored = draft.get(&key).unwrap_or_default();
+    let mut entry = Entry { flags, value, ..Entry::decode(&stored.value) };
+    match mode {
+        PutMode::Set => {}
+        PutMode::Cas(index) if draft.has_index(&key, index) => {}
+        PutMode::Unlock(id) if !id.is_empty() && entry.session.eq_ignore_ascii_case(id) => entry.session = "",
+        PutMode::Cas(_) | PutMode::Unlock(_) => return Ok(false),
+        PutMode::Lock(id) => {
+            ensure!(!id.is_empty(), "missing session");
+            let session = sessions::live(store, draft, id).ok_or_else(|| api_error!("invalid session {id:?}"))?;
+            if !entry.session.eq_ignore_ascii_case(id) {
+                if !entry.session.is_empty() || draft.exists(&keys::delay(name.as_bytes())) {
+                    return Ok(false);
                 }
+                entry.lock_index = entry.lock_index.wrapping_add(1);
+                sessions::count_lock(draft, &session);
             }
-            Ok(Response::json(&names))
-        },
-    )
+            entry.session = id;
+        }
+    }
+    draft.put(key, entry.encode());
+    Ok(true)
+}
+
+/// Deletes a key if it has this modify index. A missing key counts as success.
+pub(super) fn delete_cas(draft: &mut Draft, key: &[u8], index: u64) -> bool {
+    !draft.exists(key) || (draft.has_index(key, index) && draft.delete(key))
+}
+
+pub(super) async fn get(request: &Request) -> Result<Response> {
+    if request.has("keys") || request.has("recurse") {
+        return list(request).await;
+    }
+    let name = request.required_name("key name")?.as_bytes();
+    let key = request.store.kv_key(name);
+    let query = |index: &Index, view: &View| {
+        let mut stored = None;
+        view.keyspace.get_into(&key, |record| stored = record.map(StoredValue::of));
+        let index = stored.as_ref().map_or(index.kv.index, |stored| stored.indexes.modify);
+        (stored, index)
+    };
+    read_optional(request, Topic::Key(name.to_vec()), query, |stored| match stored {
+        None => Response::not_found(),
+        // The headers keep a browser from running the value as a page.
+        Some(StoredValue { value, .. }) if request.has("raw") => {
+            Response::new("text/plain", value.slice_ref(Entry::decode(&value).value))
+                .with_header("x-content-type-options", "nosniff")
+                .with_header("content-security-policy", "sandbox")
+        }
+        Some(stored) => Response::json(&[EntryJson::new(name, &stored)]),
+    })
     .await
 }
 
-fn number(request: &Request, name: &str) -> Result<Option<u64>, ApiError> {
-    let Some(text) = request.param(name) else {
-        return Ok(None);
-    };
-    let parsed = text.parse().map(Some);
-    parsed.map_err(|_| {
-        ApiError::internal(format!(
-            "strconv.ParseUint: parsing {text:?}: invalid syntax"
-        ))
-    })
-}
-
-fn conflicts(request: &Request, flags: &[&str]) -> Result<(), ApiError> {
-    let given: Vec<_> = flags.iter().filter(|flag| request.has(flag)).collect();
-    if given.len() < 2 {
-        return Ok(());
-    }
-    let mut shown: Vec<_> = given
-        .iter()
-        .map(|flag| format!("{flag}={}", request.param(flag).unwrap_or_default()))
-        .collect();
-    shown.sort();
-    Err(ApiError::bad_request(format!(
-        "Conflicting flags: {}",
-        shown.join("&")
-    )))
-}
-
-async fn put(store: &Store, request: &Request, key: &str) -> Result<Response, ApiError> {
-    if key.is_empty() {
-        return Err(ApiError::bad_request("Missing key name"));
-    }
-    conflicts(request, &["cas", "acquire", "release"])?;
-    let flags = number(request, "flags")?.unwrap_or_default();
-    let cas = number(request, "cas")?;
-    let size = request.body.len();
-    if size > VALUE_BYTES_MAX {
-        let text = format!(
-            "Request body({size} bytes) too large, max size: {VALUE_BYTES_MAX} bytes. See https://www.consul.io/docs/agent/options.html#kv_max_value_size."
-        );
-        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
-    }
-    let asked = verbs::Asked {
-        key: key.as_bytes(),
-        value: &request.body,
-        flags,
-    };
-    let written = write(store, |draft| {
-        match (cas, request.param("acquire"), request.param("release")) {
-            (Some(index), _, _) => Ok(verbs::cas(store, draft, asked, index)),
-            (None, Some(session), _) => verbs::lock(store, draft, asked, session),
-            (None, None, Some(session)) => Ok(verbs::unlock(store, draft, asked, session)),
-            (None, None, None) => {
-                verbs::set(store, draft, asked);
-                Ok(true)
-            }
+async fn list(request: &Request) -> Result<Response> {
+    let (store, prefix) = (&request.store, request.name.as_bytes());
+    let query = |index: &Index, view: &View| {
+        let mut records = Vec::new();
+        keys::scan(&view.keyspace, &store.kv_key(prefix), |record| records.push(record.clone()));
+        match records.iter().map(|record| record.mod_revision().get() as u64).max() {
+            None => (None, index.kv.index),
+            Some(_) if prefix.is_empty() => (Some(records), index.kv.index),
+            Some(newest) => (Some(records), newest.max(index.kv.last_deletion(prefix))),
         }
+    };
+    read_optional(request, Topic::Prefix(prefix.to_vec()), query, |records| {
+        if records.is_none() && !(request.has("keys") && prefix.is_empty()) {
+            return Response::not_found();
+        }
+        let entries = records.iter().flatten().map(|record| (&record.key()[store.config.kv_prefix.len()..], record));
+        if !request.has("keys") {
+            return Response::list(entries.map(|(name, record)| EntryJson::new(name, &StoredValue::of(record))));
+        }
+        // Consul accepts the misspelling, and clients use it.
+        let separator = request.non_empty("separator").or(request.non_empty("seperator"));
+        let mut names = Vec::from_iter(entries.map(|(name, _)| {
+            let name = String::from_utf8_lossy(name);
+            let end = separator.and_then(|s| Some(prefix.len() + name.get(prefix.len()..)?.find(s)? + s.len()));
+            name[..end.unwrap_or(name.len())].to_owned()
+        }));
+        names.dedup();
+        Response::json(&names)
     })
-    .await?;
-    Ok(Response::json(&written.told))
+    .await
 }
 
-async fn delete(store: &Store, request: &Request, key: &str) -> Result<Response, ApiError> {
-    let recurse = request.has("recurse");
-    if key.is_empty() && !recurse {
-        return Err(ApiError::bad_request("Missing key name"));
+pub(super) async fn put(request: &Request) -> Result<Response> {
+    let (store, name) = (&request.store, request.required_name("key name")?);
+    at_most_one(request, &["acquire", "cas", "release"])?;
+    let flags = number(request, "flags")?.unwrap_or(0);
+    let mode = match (number(request, "cas")?, request.param("acquire"), request.param("release")) {
+        (Some(index), _, _) => PutMode::Cas(index),
+        (_, Some(session), _) => PutMode::Lock(session),
+        (_, _, Some(session)) => PutMode::Unlock(session),
+        _ => PutMode::Set,
+    };
+    request.check_size("kv_max_value_size")?;
+    let succeeded = store.write(|draft| put_entry(store, draft, name, &request.body, flags, mode)).await?;
+    Ok(Response::json(&succeeded))
+}
+
+pub(super) async fn delete(request: &Request) -> Result<Response> {
+    if !request.has("recurse") {
+        request.required_name("key name")?;
     }
-    conflicts(request, &["recurse", "cas"])?;
-    let cas = number(request, "cas")?;
-    let written = write(store, |draft| {
-        if recurse {
-            draft.delete_all(&store.kv_key(key));
-            return Ok(true);
-        }
+    at_most_one(request, &["cas", "recurse"])?;
+    let (key, cas) = (request.store.kv_key(&request.name), number(request, "cas")?);
+    let plan = |draft: &mut Draft| {
         match cas {
-            Some(index) => Ok(verbs::delete_cas(store, draft, key.as_bytes(), index)),
-            None => {
-                draft.delete(&store.kv_key(key));
-                Ok(true)
-            }
+            Some(index) => return Ok(delete_cas(draft, &key, index)),
+            None if request.has("recurse") => draft.delete_all(&key),
+            None => _ = draft.delete(&key),
         }
-    })
-    .await?;
-    Ok(Response::json(&written.told))
+        Ok(true)
+    };
+    Ok(Response::json(&request.store.write(plan).await?))
+}
+
+fn number(request: &Request, name: &'static str) -> Result<Option<u64>> {
+    let parse = |text: &str| text.parse().map_err(|_| api_error!("strconv.ParseUint: parsing {text:?}: invalid syntax"));
+    request.param(name).map(parse).transpose()
+}
+
+fn at_most_one(request: &Request, names: &[&'static str]) -> Result<()> {
+    let given = Vec::from_iter(names.iter().filter_map(|name| Some(format!("{name}={}", request.param(name)?))));
+    ensure!(given.len() < 2, BAD_REQUEST, "Conflicting flags: {}", given.join("&"));
+    Ok(())
 }

@@ -1,89 +1,219 @@
-//! `/v1/query*`: prepared queries, written, read, explained and executed.
-//!
-//! Invariant: an execution is answered from the replica as it is, unless `consistent` asks for more: it
-//! never waits for a region. Statuses and texts are Consul's.
+//! `/v1/query*`: prepared queries, which all regions share.
 
-mod execute;
-mod write;
+use std::sync::Arc;
 
-use http::{Method, StatusCode};
+use meridian_engine::{Level, View};
 use serde::Serialize;
+use serde_json::json;
 
+use super::{blocking::{ReadOptions, read, read_optional}, request::Request, response::{Response, append_array}};
 use crate::{
     catalog::{Index, Topic},
-    door::Store,
-    http::{Response, Request, ApiError, Shown, read},
-    query::{Definition, Prepared, is_uuid},
+    decode::Mode,
+    draft::Draft,
+    error::{Result, api_error, ensure},
+    go,
+    keys::{self, Lowercase},
+    lookup::{self, QueryOptions, QueryResult, StaleOutcome},
+    model::{is_uuid, or_default, random_uuid, to_json},
+    query::{Definition, ResolveError, Resolved},
+    sessions,
+    store::Store,
 };
 
-pub(crate) async fn answer(store: &Store, request: &Request, rest: &str) -> Result<Response, ApiError> {
-    // Queries are of all regions; a region that is not known is a mistake all the same.
-    store.request_region(request)?;
-    if let Some(name) = rest.strip_suffix("/execute") {
-        return execute::execute(store, request, name).await;
-    }
-    if let Some(name) = rest.strip_suffix("/explain") {
-        return execute::explain(store, request, name).await;
-    }
-    match (&request.method, rest) {
-        (&Method::POST, _) => write::create(store, request).await,
-        (&Method::PUT, id) => write::update(store, request, id).await,
-        (&Method::DELETE, id) => write::delete(store, id).await,
-        (_, "") => list(store, request).await,
-        (_, id) => get(store, request, id).await,
-    }
+pub(super) async fn list(request: &Request) -> Result<Response> {
+    let query = |index: &Index| (Vec::from_iter(index.queries.all().cloned()), index.queries_index);
+    read(request, Topic::Queries, query, |queries| Response::list(queries.iter().map(Arc::as_ref))).await
 }
 
-/// A definition as it is shown.
+pub(super) async fn get(request: &Request) -> Result<Response> {
+    ensure!(is_uuid(&request.name), "failed prepared query lookup: index error: UUID must be 36 characters");
+    let query = |index: &Index, _: &_| (index.queries.by_id(&request.name).cloned(), index.queries_index);
+    read_optional(request, Topic::Queries, query, |query| match query {
+        Some(query) => Response::json(&[&*query]),
+        None => api_error!(NOT_FOUND, "Query not found").into(),
+    })
+    .await
+}
+
+pub(super) async fn create(request: &Request) -> Result<Response> {
+    let definition: Definition = request.json(Mode::Strict)?;
+    ensure!(definition.id.is_empty(), "ID must be empty when creating a new prepared query");
+    let definition = validate(definition, random_uuid())?;
+    request.store.write(|draft| put(&request.store, draft, &definition)).await?;
+    Ok(Response::json(&json!({"ID": definition.id})))
+}
+
+pub(super) async fn update(request: &Request) -> Result<Response> {
+    let definition = validate(request.json(Mode::Strict)?, request.name.to_lowercase())?;
+    let plan = |draft: &mut Draft| {
+        release_name(draft, &definition.id, "modify")?;
+        put(&request.store, draft, &definition)?;
+        Ok(Response::default())
+    };
+    request.store.write(plan).await
+}
+
+pub(super) async fn delete(request: &Request) -> Result<Response> {
+    let plan = |draft: &mut Draft| {
+        release_name(draft, &request.name.to_lowercase(), "delete")?;
+        draft.delete(&keys::query(&request.name));
+        Ok(Response::default())
+    };
+    request.store.write(plan).await
+}
+
+fn validate(definition: Definition, id: String) -> Result<Definition> {
+    definition.validate().map_err(|error| api_error!("Invalid prepared query: {error}"))?;
+    Ok(Definition { id, ..definition })
+}
+
+/// Writes a query together with the key that reserves its name, so that names are unique across gateways.
+fn put(store: &Store, draft: &mut Draft, definition: &Definition) -> Result<()> {
+    let (id, name, session) = (&definition.id, &definition.name, &definition.session);
+    if !session.is_empty() {
+        let session = sessions::live(store, draft, session).ok_or_else(|| api_error!("invalid session {session:?}"))?;
+        sessions::count_lock(draft, &session);
+    }
+    let is_other_query = |draft: &mut Draft, other: &str| !other.eq_ignore_ascii_case(id) && draft.exists(&keys::query(other));
+    ensure!(!is_uuid(name) || !is_other_query(draft, name), "name '{name}' aliases an existing query ID");
+    if !name.is_empty() || definition.is_template() {
+        // A query that ended with its session leaves its reservation behind. One that was written directly to
+        // etcd has none.
+        let reserved = draft.get(&keys::query_name(name)).and_then(|stored| String::from_utf8(stored.value.into()).ok());
+        let indexed = store.catalog.read(|index| Some(index.queries.by_name(name)?.definition.id.clone()));
+        if reserved.iter().chain(&indexed).any(|owner| is_other_query(draft, owner)) {
+            ensure!(!name.is_empty(), "a query template with an empty name already exists");
+            return Err(api_error!("name '{name}' aliases an existing query name"));
+        }
+        draft.put(keys::query_name(name), id.clone().into());
+    }
+    draft.put_json(keys::query(id), definition);
+    Ok(())
+}
+
+/// Frees the name of a query, which must exist.
+fn release_name(draft: &mut Draft, id: &str, verb: &str) -> Result<()> {
+    let missing = || api_error!("Cannot {verb} non-existent prepared query: '{id}'");
+    let key = keys::query_name(&draft.get_json::<Definition>(&keys::query(id)).ok_or_else(missing)?.name);
+    if draft.get(&key).is_some_and(|stored| stored.value == id) {
+        draft.delete(&key);
+    }
+    Ok(())
+}
+
+/// The fields that the responses of `execute` and `explain` share.
 #[derive(Serialize)]
-struct Entry<'a> {
-    #[serde(flatten)]
-    definition: &'a Definition,
-    #[serde(rename = "CreateIndex")]
-    create: u64,
-    #[serde(rename = "ModifyIndex")]
-    modify: u64,
+#[serde(rename_all = "PascalCase")]
+struct Meta {
+    index: u64,
+    last_contact: u64,
+    known_leader: bool,
+    consistency_level: &'static str,
 }
 
-impl<'a> Entry<'a> {
-    fn of(prepared: &'a Prepared, definition: &'a Definition) -> Self {
+impl Meta {
+    fn new(store: &Store, options: &ReadOptions<'_>, view: &View) -> Self {
         Self {
-            definition,
-            create: prepared.indexes.create,
-            modify: prepared.indexes.modify,
+            index: 0,
+            last_contact: u64::try_from(options.last_contact(view).as_nanos()).unwrap_or(u64::MAX),
+            known_leader: store.engine.has_leader(),
+            consistency_level: options.consistency,
         }
     }
 }
 
-async fn list(store: &Store, request: &Request) -> Result<Response, ApiError> {
-    let look = |index: &Index, _: &_| {
-        let all: Vec<_> = index.queries().all().cloned().collect();
-        Ok(Shown::at(index.queries_index(), all))
-    };
-    read(store, request, Topic::Queries, look, |all| {
-        let entries = all.iter().map(|one| Entry::of(one, &one.definition));
-        Ok(Response::json(&entries.collect::<Vec<_>>()))
-    })
-    .await
+pub(super) async fn execute(request: &Request) -> Result<Response> {
+    let (store, region) = (&request.store, &request.region()?);
+    let [limit, connect] = ["limit", "connect"].map(|name| request.non_empty(name).unwrap_or("0"));
+    let limit: isize = limit.parse().map_err(|_| api_error!("Bad limit: strconv.Atoi: parsing {limit:?}: invalid syntax"))?;
+    let connect = go::parse_bool(connect).ok_or_else(|| {
+        api_error!("Error parsing 'connect' value: strconv.ParseBool: parsing {connect:?}: invalid syntax")
+    })?;
+    let near = request.param("near").unwrap_or_default();
+    let (options, view, mut query) = prepare(request).await?;
+    let mut first_index = None;
+    loop {
+        let is_watchable = query.prepared.definition.meridian.watch;
+        let blocks = is_watchable && options.index > 0;
+        let waiter = store.catalog.waiter(if blocks { topics(store, &query, region) } else { Vec::new() });
+        let needs_agent = or_default(near, &query.service().near) == "_agent" && *region == store.region;
+        let agent = needs_agent.then(|| request.agent().name);
+        let lookup = QueryOptions { region, agent: agent.as_deref(), near, source: Some(request.source()), limit: limit.max(0) as usize, connect };
+        let result = lookup::execute(&store.catalog, &store.regions, &query, lookup);
+        let index = if is_watchable { result.index } else { 1 };
+        if !blocks || *first_index.get_or_insert(index) != index || index > options.index || options.must_return() {
+            let response = render(&query, &result, &Meta::new(store, &options, &view));
+            return Ok(options.add_headers(response, &view, index));
+        }
+        drop((query, result));
+        options.wait(&waiter).await;
+        query = resolve(request)?;
+    }
 }
 
-async fn get(store: &Store, request: &Request, id: &str) -> Result<Response, ApiError> {
-    if !is_uuid(id) {
-        return Err(ApiError::internal(
-            "failed prepared query lookup: index error: UUID must be 36 characters",
-        ));
-    }
-    let look = |index: &Index, _: &_| {
-        let one = index.queries().by_id(id).cloned();
-        Ok(Shown {
-            index: index.queries_index(),
-            found: one.is_some(),
-            what: one,
+pub(super) async fn explain(request: &Request) -> Result<Response> {
+    let (regions, first) = (&request.store.regions, request.region()?);
+    let (options, view, query) = prepare(request).await?;
+    let candidates = lookup::candidate_regions(regions, &query, &first).map(|region| {
+        json!({
+            "Region": &*region,
+            "RTTms": regions.rtt(&first, &region).map(|rtt| rtt.as_secs_f64() * 1e3),
+            "AgeMs": regions.age(&region).map(|age| age.as_millis() as u64),
+            "Tells": regions.has_reported(&region),
+            "TooOld": regions.stale_age(&region).is_some(),
         })
-    };
-    read(store, request, Topic::Queries, look, |one| match one {
-        Some(one) => Ok(Response::json(&[Entry::of(&one, &one.definition)])),
-        None => Ok(Response::text(StatusCode::NOT_FOUND, "Query not found")),
+    });
+    let mut body = json!(Meta::new(&request.store, &options, &view));
+    body["Query"] = json!(*query.prepared);
+    body["Query"]["Service"] = json!(query.service());
+    body["Meridian"] = json!({"Regions": Vec::from_iter(candidates)});
+    Ok(options.add_headers(Response::json(&body), &view, 1))
+}
+
+/// Admits the read and finds the query. By default any staleness is accepted, so queries work without the home.
+async fn prepare(request: &Request) -> Result<(ReadOptions<'_>, View, Resolved)> {
+    let options = ReadOptions::with_default(request, Some(Level::Serializable))?;
+    let view = request.store.admit(options.level).await?;
+    let mut query = resolve(request);
+    if query.is_err() && !["stale", "max_stale", "cached"].into_iter().any(|name| request.has(name)) {
+        // Another gateway may have just created it.
+        request.store.try_catch_up(Level::Linearizable).await;
+        query = resolve(request);
+    }
+    Ok((options, view, query?))
+}
+
+fn resolve(request: &Request) -> Result<Resolved> {
+    request.store.catalog.read(|index| index.queries.resolve(&request.name)).map_err(|error| match error {
+        ResolveError::NotFound => api_error!(NOT_FOUND, "{error}"),
+        ResolveError::TemplateById | ResolveError::EmptyName => api_error!("{error}"),
     })
-    .await
+}
+
+fn topics(store: &Store, query: &Resolved, first: &str) -> Vec<Topic> {
+    let topic = |region: Arc<str>| Topic::Service(Lowercase::new(&region), Lowercase::new(&query.service().service));
+    lookup::candidate_regions(&store.regions, query, first).map(topic).chain([Topic::Queries]).collect()
+}
+
+/// Builds the body by hand, to reuse the cached JSON of each instance.
+fn render(query: &Resolved, result: &QueryResult, meta: &Meta) -> Response {
+    let instances = result.instances.iter().map(|instance| instance.json());
+    let (service, ttl) = (json!(query.service().service), json!(query.prepared.definition.dns.ttl));
+    let (region, failovers) = (json!(*result.region), result.failovers);
+    let mut body = Vec::with_capacity(512 + instances.clone().map(|json| json.len() + 1).sum::<usize>());
+    body.extend(format!(r#"{{"Service":{service},"Nodes":"#).as_bytes());
+    append_array(&mut body, instances);
+    body.extend(format!(r#","DNS":{{"TTL":{ttl}}},"Datacenter":{region},"Failovers":{failovers},"#).as_bytes());
+    body.extend(&to_json(meta)[1..]);
+    let response = Response::raw_json(body);
+    if result.stale_regions.is_empty() {
+        return response;
+    }
+    let stale = result.stale_regions.iter().map(|(region, outcome)| match outcome {
+        StaleOutcome::Empty => format!("{region};empty"),
+        StaleOutcome::Skipped(age) => format!("{region};skipped;age={}ms", age.as_millis()),
+        StaleOutcome::Served(age) => format!("{region};served;age={}ms", age.as_millis()),
+    });
+    response.with_header("x-meridian-regions", Vec::from_iter(stale).join(", "))
 }

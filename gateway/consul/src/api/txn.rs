@@ -1,30 +1,23 @@
-//! `/v1/txn`: up to 128 operations in one etcd Txn.
+//! `/v1/txn`: up to 128 operations in one etcd transaction.
 
-mod kv;
-mod records;
-mod shape;
-
-use std::sync::Arc;
-
+use base64::{Engine, prelude::BASE64_STANDARD};
 use http::StatusCode;
-use meridian_engine::View;
 use meridian_runtime::limits::{self, ResponseKind};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use shape::{failure, success};
-
-use super::kv::VALUE_BYTES_MAX;
+use super::{blocking::ReadOptions, kv::{EntryJson, PutMode, delete_cas, put_entry}, request::Request, response::Response};
 use crate::{
-    catalog::Topic,
-    decode::{self, Names, Unknown},
-    door::Store,
-    http::{Response, Request, ApiError, Shown, read},
-    model::{CheckRecord, NodeRecord, ServiceRecord},
-    write::{Draft, StoredValue, write},
+    decode::{self, Mode},
+    draft::{Draft, StoredValue},
+    error::{Result, api_error, ensure},
+    json::{CheckJson, NodeJson, ServiceJson},
+    kv::Entry,
+    model::{Check, CheckRecord, NodeRecord, Origin, ServiceRecord, Stored, or_default},
+    registration::NodeRef,
+    store::Store,
 };
 
-/// Operations of one transaction.
 const OPS_MAX: usize = 128;
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -52,186 +45,241 @@ struct KvOp {
 #[serde(default, rename_all = "PascalCase")]
 struct NodeOp {
     verb: String,
-    node: Body,
+    node: Value,
 }
-
-/// A record as the client wrote it: its `ModifyIndex` counts too.
-#[derive(Clone, Debug, Default, Deserialize)]
-struct Body(Value);
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct ServiceOp {
     verb: String,
     node: String,
-    service: Body,
+    service: Value,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct CheckOp {
     verb: String,
-    check: Body,
+    check: Value,
 }
 
-impl Body {
-    fn read<T: serde::de::DeserializeOwned>(&self) -> Result<T, String> {
-        let value = self.0.clone();
-        decode::from_value(value, Unknown::Ignored, Names::AnyCase).map_err(|e| e.to_string())
-    }
-
-    fn index(&self) -> u64 {
-        let mut fields = self.0.as_object().into_iter().flatten();
-        let found = fields.find(|(name, _)| name.eq_ignore_ascii_case("ModifyIndex"));
-        found
-            .and_then(|(_, value)| value.as_u64())
-            .unwrap_or_default()
-    }
+/// A record with the index that `cas` and `delete-cas` compare.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Versioned<T: Default> {
+    modify_index: u64,
+    #[serde(rename = "*")]
+    record: T,
 }
 
-/// One result, before the revision of the write is known.
-enum Ran {
-    Pair(Vec<u8>, StoredValue, bool),
-    Node(NodeRecord, StoredValue),
-    Service(Box<ServiceRecord>, StoredValue),
-    Check(Box<CheckRecord>, StoredValue),
-}
-
-impl Ran {
-    /// Memory of the result itself, its JSON tree and its text.
-    fn memory_estimate(&self) -> usize {
-        let bytes = match self {
-            Self::Pair(key, found, _) => key.len() + found.value.len(),
-            Self::Node(_, found) | Self::Service(_, found) | Self::Check(_, found) => {
-                found.value.len()
-            }
-        };
-        2048 + 4 * bytes
-    }
-}
-
-#[derive(Clone, Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Problem {
-    op_index: usize,
-    what: String,
-}
-
-/// What a plan came to.
-enum Outcome {
-    Done(Vec<Ran>),
-    Failed(Vec<Problem>),
-}
-
-pub(crate) async fn answer(store: &Store, request: &Request) -> Result<Response, ApiError> {
-    let region = store.request_region(request)?;
-    if request.body.len() > VALUE_BYTES_MAX {
-        let text = format!(
-            "Request body({} bytes) too large, max size: {VALUE_BYTES_MAX} bytes. See https://www.consul.io/docs/agent/options.html#txn_max_req_len.",
-            request.body.len()
-        );
-        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
-    }
-    let ops: Vec<Op> = request.decoded().map_err(|error| {
-        let told = error
-            .text
-            .replace("Request decode failed", "Failed to parse body");
-        ApiError::bad_request(told)
-    })?;
-    if ops.len() > OPS_MAX {
-        let text = format!(
-            "Transaction contains too many operations ({} > {OPS_MAX})",
-            ops.len()
-        );
-        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
-    }
-    for kv in ops.iter().filter_map(|op| op.kv.as_ref()) {
-        if kv.value.len() / 4 * 3 > VALUE_BYTES_MAX + 3 {
-            let text = format!("Value for key {:?} is too large", kv.key);
-            return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
-        }
-    }
-    if ops.iter().all(is_read) {
-        return read_only(store, request, &region, &ops).await;
-    }
-    // A failed operation may have been judged on an old replica: the guards of what was read
-    // confirm it like a write.
-    let written = write(store, |draft| {
-        let outcome = run(store, draft, &region, &ops)?;
-        if matches!(outcome, Outcome::Failed(_)) {
-            draft.discard_changes();
-        }
-        Ok(outcome)
-    })
-    .await?;
-    Ok(match written.told {
-        Outcome::Failed(problems) => Response::json(&failure(&problems)).status(StatusCode::CONFLICT),
-        Outcome::Done(results) => Response::json(&success(&results, written.revision, &region)),
-    })
-}
-
-fn is_read(op: &Op) -> bool {
+impl Op {
+    fn is_read(&self) -> bool {
     let verbs = [
-        op.kv.as_ref().map(|kv| kv.verb.as_str()),
-        op.node.as_ref().map(|op| op.verb.as_str()),
-        op.service.as_ref().map(|op| op.verb.as_str()),
-        op.check.as_ref().map(|op| op.verb.as_str()),
+        self.kv.as_ref().map(|kv| kv.verb.as_str()),
+        self.node.as_ref().map(|op| op.verb.as_str()),
+        self.service.as_ref().map(|op| op.verb.as_str()),
+        self.check.as_ref().map(|op| op.verb.as_str()),
     ];
     let reads = |verb: &str| verb.starts_with("get") || verb.starts_with("check-");
     verbs.into_iter().flatten().all(reads)
+    }
 }
 
-async fn read_only(store: &Store, request: &Request, region: &str, ops: &[Op]) -> Result<Response, ApiError> {
-    let look = |_: &_, view: &View| Ok(Shown::at(1, Arc::clone(&view.keyspace)));
-    read(store, request, Topic::Queries, look, |keyspace| {
-        let mut draft = Draft::new(keyspace);
-        let (status, mut body) = match run(store, &mut draft, region, ops)? {
-            Outcome::Failed(problems) => (StatusCode::CONFLICT, failure(&problems)),
-            Outcome::Done(results) => (StatusCode::OK, success(&results, 0, region)),
-        };
-        if let Some(fields) = body.as_object_mut() {
-            // What Consul adds to transactions that only read.
-            fields.insert("Index".into(), json!(0));
-            fields.insert("LastContact".into(), json!(0));
-            fields.insert("KnownLeader".into(), json!(store.engine.has_leader()));
-            fields.insert("ConsistencyLevel".into(), json!(""));
+pub(super) async fn execute(request: &Request) -> Result<Response> {
+    let (store, region) = (&*request.store, &request.region()?);
+    request.check_size("txn_max_req_len")?;
+    let ops: Vec<Op> = decode::from_slice(&request.body, Mode::Strict).map_err(|error| api_error!(BAD_REQUEST, "Failed to parse body: {error}"))?;
+    let count = ops.len();
+    ensure!(count <= OPS_MAX, PAYLOAD_TOO_LARGE, "Transaction contains too many operations ({count} > {OPS_MAX})");
+    let run = |draft: &mut Draft| Transaction { store, draft, region, results: Vec::new(), bytes: 0 }.run(&ops);
+    if ops.iter().all(Op::is_read) {
+        let options = ReadOptions::new(request)?;
+        let view = store.admit(options.level).await?;
+        let (status, mut body) = run(&mut Draft::new(view.keyspace.clone()))?;
+        // Consul adds these fields to read-only transactions.
+        body["Index"] = json!(0);
+        body["LastContact"] = json!(0);
+        body["KnownLeader"] = json!(store.engine.has_leader());
+        body["ConsistencyLevel"] = json!("");
+        return Ok(options.add_headers(Response::json(&body).with_status(status), &view, 1));
+    }
+    let ((status, mut body), revision) = store.write_with_revision(run).await?;
+    let results = body["Results"].as_array_mut().into_iter().flatten();
+    for (_, record) in results.filter_map(Value::as_object_mut).flatten() {
+        for field in ["CreateIndex", "ModifyIndex"] {
+            if record[field] == 0 {
+                record[field] = json!(revision);
+            }
         }
-        Ok(Response::json(&body).status(status))
-    })
-    .await
+    }
+    Ok(Response::json(&body).with_status(status))
 }
 
-fn run(store: &Store, draft: &mut Draft, region: &str, ops: &[Op]) -> Result<Outcome, ApiError> {
-    let mut bytes = 0;
-    let mut results = Vec::new();
-    let mut problems = Vec::new();
-    for (op_index, op) in ops.iter().enumerate() {
-        let ran = if let Some(kv) = &op.kv {
-            kv::run(store, draft, kv)
-        } else if let Some(node) = &op.node {
-            records::run_node(draft, region, node)
-        } else if let Some(service) = &op.service {
-            records::run_service(draft, region, service)
-        } else if let Some(check) = &op.check {
-            records::run_check(draft, region, check)
-        } else {
-            Err("unknown operation type".to_owned())
-        };
-        // Each operation can return the whole store.
-        bytes += ran
-            .iter()
-            .flatten()
-            .map(Ran::memory_estimate)
-            .sum::<usize>();
-        limits::reserve_response(bytes, ResponseKind::Other)?;
-        match ran {
-            Ok(more) => results.extend(more),
-            Err(what) => problems.push(Problem { op_index, what }),
+struct Transaction<'a> {
+    store: &'a Store,
+    draft: &'a mut Draft,
+    region: &'a str,
+    /// The indexes of the draft's own writes are still zero here.
+    results: Vec<Value>,
+    /// The estimated memory of the results.
+    bytes: usize,
+}
+
+/// What to do with a node, service or check.
+enum Verb {
+    Get,
+    Set,
+    Delete,
+}
+
+impl Transaction<'_> {
+    /// Returns the status and body of the response.
+    fn run(mut self, ops: &[Op]) -> Result<(StatusCode, Value)> {
+        let mut errors = Vec::new();
+        for (position, op) in ops.iter().enumerate() {
+            let result = match (&op.kv, &op.node, &op.service, &op.check) {
+                (Some(op), _, _, _) => self.kv(op),
+                (_, Some(op), _, _) => self.node(op),
+                (_, _, Some(op), _) => self.service(op),
+                (_, _, _, Some(op)) => self.check(op),
+                _ => Err(api_error!("unknown operation type")),
+            };
+            match result {
+                Err(error) if error.status == StatusCode::TOO_MANY_REQUESTS => return Err(error),
+                Err(error) => errors.push(json!({"OpIndex": position, "What": error.text})),
+                Ok(()) => {}
+            }
+        }
+        let mut body = json!({"Results": null, "Errors": null});
+        if errors.is_empty() {
+            body["Results"] = self.results.into();
+            return Ok((StatusCode::OK, body));
+        }
+        // The guards still go to the home, to confirm that the failure is not due to a stale replica.
+        self.draft.discard_writes();
+        body["Errors"] = errors.into();
+        Ok((StatusCode::CONFLICT, body))
+    }
+
+    fn kv(&mut self, op: &KvOp) -> Result<()> {
+        let value = BASE64_STANDARD.decode(&op.value).map_err(|error| api_error!("failed to decode the value: {error}"))?;
+        let (store, name, verb) = (self.store, &op.key, op.verb.as_str());
+        let key = store.kv_key(name);
+        let mut put = |mode| put_entry(store, self.draft, name, &value, op.flags, mode);
+        match verb {
+            "set" => _ = put(PutMode::Set)?,
+            "cas" => ensure!(put(PutMode::Cas(op.index))?, "failed to set key {name:?}, index is stale"),
+            "lock" => ensure!(put(PutMode::Lock(&op.session))?, "failed to lock key {name:?}, lock is already held"),
+            "unlock" => ensure!(put(PutMode::Unlock(&op.session))?, "failed to unlock key {name:?}, lock isn't held, or is held by another session"),
+            "delete" => _ = self.draft.delete(&key),
+            "delete-cas" => ensure!(delete_cas(self.draft, &key, op.index), "failed to delete key {name:?}, index is stale"),
+            "get" => ensure!(self.draft.exists(&key), "key {name:?} doesn't exist"),
+            "get-or-empty" => {}
+            "check-not-exists" => ensure!(!self.draft.exists(&key), "key {name:?} exists"),
+            "check-session" | "check-index" => {
+                let stored = self.draft.get(&key).ok_or_else(|| api_error!("failed to check key {name:?}, doesn't exist"))?;
+                let (session, index) = (Entry::decode(&stored.value).session, stored.indexes.modify);
+                ensure!(verb != "check-session" || session.eq_ignore_ascii_case(&op.session), "failed session check for key {name:?}, current session {session:?} != {:?}", op.session);
+                ensure!(verb != "check-index" || index == op.index, "failed index check for key {name:?}, current modify index {index} != {}", op.index);
+            }
+            "get-tree" | "delete-tree" => {
+                for (key, stored) in self.draft.list(&key) {
+                    match verb {
+                        "get-tree" => self.add_entry(verb, &key, &stored)?,
+                        _ => _ = self.draft.delete(&key),
+                    }
+                }
+                return Ok(());
+            }
+            _ => return Err(api_error!("unknown KV verb {verb:?}")),
+        }
+        self.draft.get(&key).map_or(Ok(()), |stored| self.add_entry(verb, &key, &stored))
+    }
+
+    fn node(&mut self, op: &NodeOp) -> Result<()> {
+        let (record, index): (NodeRecord, _) = parse(&op.node)?;
+        let node = NodeRef::new(self.region, &record.node);
+        match self.check_verb("Node", &op.verb, &node.key(), index, &format!("node {:?}", node.name))? {
+            Verb::Get => {}
+            Verb::Set => {
+                ensure!(!record.node.is_empty() && !record.address.is_empty(), "Must provide node and address");
+                self.draft.put_json(node.key(), &record);
+            }
+            Verb::Delete => node.delete(self.draft),
+        }
+        self.add_record(&node.key(), |node| json!({"Node": NodeJson::new(node)}))
+    }
+
+    fn service(&mut self, op: &ServiceOp) -> Result<()> {
+        let (record, index): (ServiceRecord, _) = parse(&op.service)?;
+        let (node, id) = (NodeRef::new(self.region, &op.node), or_default(&record.id, &record.service));
+        let key = node.service_key(id);
+        match self.check_verb("Service", &op.verb, &key, index, &format!("service {id:?} on node {:?}", node.name))? {
+            Verb::Get => {}
+            Verb::Set => node.put_service(self.draft, record)?,
+            Verb::Delete => node.delete_service(self.draft, id),
+        }
+        self.add_record(&key, |service| json!({"Service": ServiceJson::new(service)}))
+    }
+
+    fn check(&mut self, op: &CheckOp) -> Result<()> {
+        let (mut record, index): (CheckRecord, _) = parse(&op.check)?;
+        record.origin = Origin::Catalog;
+        let (node, id) = (NodeRef::new(self.region, &record.node), or_default(&record.check_id, &record.name));
+        let key = node.check_key(id);
+        match self.check_verb("Check", &op.verb, &key, index, &format!("check {id:?} on node {:?}", node.name))? {
+            Verb::Get => {}
+            Verb::Set => node.put_check(self.draft, record.clone())?,
+            Verb::Delete => _ = self.draft.delete(&key),
+        }
+        self.add_record(&key, |check: &Check| {
+            let mut result = json!({"Check": CheckJson::new(check)});
+            // Only here does Consul return `null` instead of an empty list.
+            result["Check"]["ServiceTags"] = json!(check.record.service_tags);
+            result
+        })
+    }
+
+    /// Parses a verb and checks its precondition. `kind` and `name` describe the record in errors.
+    fn check_verb(&mut self, kind: &str, verb: &str, key: &[u8], index: u64, name: &str) -> Result<Verb> {
+        let is_stale = !self.draft.has_index(key, index);
+        match verb {
+            "get" if !self.draft.exists(key) => Err(api_error!("{name} doesn't exist")),
+            "cas" if is_stale => Err(api_error!("failed to set {name}, index is stale")),
+            "delete-cas" if is_stale => Err(api_error!("failed to delete {name}, index is stale")),
+            "get" => Ok(Verb::Get),
+            "set" | "cas" => Ok(Verb::Set),
+            "delete" | "delete-cas" => Ok(Verb::Delete),
+            _ => Err(api_error!("unknown {kind} verb {verb:?}")),
         }
     }
-    if problems.is_empty() {
-        Ok(Outcome::Done(results))
-    } else {
-        Ok(Outcome::Failed(problems))
+
+    fn add_entry(&mut self, verb: &str, key: &[u8], stored: &StoredValue) -> Result<()> {
+        self.reserve(key, stored)?;
+        let mut entry = EntryJson::new(&key[self.store.config.kv_prefix.len()..], stored);
+        entry.value.take_if(|_| !verb.starts_with("get"));
+        self.results.push(json!({"KV": entry}));
+        Ok(())
     }
+
+    /// Adds a record to the results, unless it was deleted.
+    fn add_record<T: DeserializeOwned>(&mut self, key: &[u8], render: fn(&Stored<T>) -> Value) -> Result<()> {
+        if let Some(stored) = self.draft.get(key) {
+            self.reserve(key, &stored)?;
+            let record = stored.decode().ok_or_else(|| api_error!("the stored record is invalid"))?;
+            self.results.push(render(&Stored { region: self.region.to_owned(), record, indexes: stored.indexes }));
+        }
+        Ok(())
+    }
+
+    /// Charges the client for a result's JSON tree and text. Each operation can return the whole store.
+    fn reserve(&mut self, key: &[u8], stored: &StoredValue) -> Result<()> {
+        self.bytes += 2048 + 4 * (key.len() + stored.value.len());
+        Ok(limits::reserve_response(self.bytes, ResponseKind::Other)?)
+    }
+}
+
+fn parse<T: Default + DeserializeOwned>(json: &Value) -> Result<(T, u64)> {
+    let parsed: Versioned<T> = decode::from_value(json.clone(), Mode::Lenient).map_err(|error| api_error!("{error}"))?;
+    Ok((parsed.record, parsed.modify_index))
 }

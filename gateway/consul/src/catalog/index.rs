@@ -1,233 +1,247 @@
-//! The index itself: records in, look-ups out.
-//!
-//! Invariant: an [`Instance`] exists exactly when both its node and its service record do; each
-//! name is folded. Ticks: a table's rises with every change in it, a service's with every change
-//! that its health answer shows. It knows no lock and wakes nobody: it says what was touched.
+//! Decodes records from the log and keeps them indexed. Anyone with access to etcd can write a record, so
+//! invalid ones are reported and treated as deleted.
 
-mod apply;
-mod region;
-
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-
-use bytes::Bytes;
-use meridian_keyspace::Record;
-
-use super::{Overlay, ChangeIndex, Topic};
-use crate::{
-    keys::{self, Lowercase, Place},
-    model::{GatewayRecord, Session, SessionRecord},
-    query::QuerySet,
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
 };
-use std::sync::Arc;
 
-pub use region::{NodeEntry, RegionIndex, ServiceEntry};
+use meridian_keyspace::Record;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
-/// Deleted KV keys that are remembered, so that an index over a prefix knows of them: about 100 B
-/// each, 6.4 MB.
-const GRAVES_MAX: usize = 65_536;
+use super::{change::Topic, kv::KvIndex, region::{RegionIndex, set}};
+use crate::{
+    keys::{self, Lowercase},
+    metrics,
+    model::{CheckRecord, GatewayRecord, Indexes, NodeRecord, ServiceRecord, Session, SessionRecord, Status, Stored},
+    query::{Definition, QuerySet},
+};
 
-/// All Consul records of the replica, indexed.
+/// A check result that could not be written to the home. It replaces the stored status on this gateway until
+/// the log has a newer record.
+#[derive(Clone, Debug)]
+pub(crate) struct LocalResult {
+    pub(crate) status: Status,
+    pub(crate) output: String,
+    /// The revision of the record that it replaces.
+    pub(crate) revision: u64,
+}
+
+/// The region, node and id of a check.
+type CheckPath = [Lowercase; 3];
+
+/// All Consul records of the replica.
 #[derive(Debug, Default)]
-pub struct Index {
-    kv_prefix: Vec<u8>,
-    /// The revision being applied.
-    at: u64,
-    /// The newest revision that changed anything here.
-    revision: u64,
-    built_at: u64,
+pub(crate) struct Index {
+    /// The last revision that changed a Consul record, or that of the snapshot.
+    pub(crate) revision: u64,
+    /// The revision of the snapshot that the index was built from.
+    pub(crate) built_at: u64,
     /// The highest revision that this gateway served and a failover then discarded.
     lost_up_to: u64,
     /// No index is lower: the newest snapshot revision of any gateway.
-    floor: u64,
-    regions: BTreeMap<Lowercase, RegionIndex>,
-    /// Of this gateway's region.
-    pub(super) overlay: HashMap<Lowercase, Overlay>,
-    queries: QuerySet,
-    queries_tick: ChangeIndex,
-    sessions: HashMap<Lowercase, Arc<Session>>,
+    pub(crate) floor: u64,
+    pub(crate) regions: BTreeMap<Lowercase, RegionIndex>,
+    empty_region: RegionIndex,
+    local_results: HashMap<CheckPath, LocalResult>,
+    pub(crate) kv: KvIndex,
+    pub(crate) queries: QuerySet,
+    pub(crate) queries_index: u64,
+    pub(crate) sessions: BTreeMap<Lowercase, Arc<Session>>,
     /// The lease of each session's `alive` key.
-    alive: HashMap<Lowercase, i64>,
-    delays: BTreeMap<String, u64>,
-    /// KV keys (without the prefix) by the session that holds them.
-    held: HashMap<Lowercase, BTreeSet<Vec<u8>>>,
-    holder: HashMap<Vec<u8>, Lowercase>,
-    kv_tick: ChangeIndex,
-    graves: VecDeque<(u64, Vec<u8>)>,
-    graves_floor: u64,
+    session_leases: BTreeMap<Lowercase, i64>,
+    /// By region and name.
     gateways: BTreeMap<(Lowercase, Lowercase), GatewayRecord>,
-    /// What each region has measured of the others.
-    region_records: BTreeMap<Lowercase, Bytes>,
-    /// Who measures for a region that is heard of.
-    reporters: BTreeMap<Lowercase, Vec<u8>>,
-    invalid_records: u64,
+    /// Each region's RTT report, as JSON.
+    pub(crate) rtt_reports: BTreeMap<Lowercase, Vec<u8>>,
+    /// The name of the gateway that currently reports for each region.
+    pub(crate) reporters: BTreeMap<Lowercase, Vec<u8>>,
+    pub(crate) invalid_records: u64,
     touched: Vec<Topic>,
 }
 
 impl Index {
-    /// An empty one.
-    pub fn new(kv_prefix: &[u8]) -> Self {
-        Self {
-            kv_prefix: kv_prefix.to_vec(),
-            ..Self::default()
-        }
+    /// Returns a region's records. An unknown region has none.
+    pub(crate) fn region(&self, name: &str) -> &RegionIndex {
+        self.regions.get(&Lowercase::new(name)).unwrap_or(&self.empty_region)
     }
 
-    /// The newest revision that changed anything here, or that it was built at.
-    pub fn revision(&self) -> u64 {
-        self.revision.max(self.floor).max(1)
+    /// Returns the regions with a live gateway and then those with records. A name may repeat.
+    pub(crate) fn region_names(&self) -> impl Iterator<Item = &str> {
+        let with_gateway = self.gateways.keys().map(|(region, _)| region);
+        with_gateway.chain(self.regions.keys()).map(Lowercase::as_str)
     }
 
-    /// The newest revision of the log that is in here.
-    pub fn applied(&self) -> u64 {
-        self.revision
+    /// Returns whether any client has used the Consul API, at any gateway.
+    pub(crate) fn is_used(&self) -> bool {
+        self.region_names().next().is_some() || self.queries.all().next().is_some()
     }
 
-    /// The lowest index that may be told.
-    pub fn floor(&self) -> u64 {
-        self.floor.max(1)
+    pub(crate) fn session(&self, id: &str) -> Option<&Arc<Session>> {
+        self.sessions.get(&Lowercase::new(id))
     }
 
-    /// A region's records.
-    pub fn region(&self, region: &str) -> Option<&RegionIndex> {
-        self.regions.get(region.to_lowercase().as_str())
+    /// Returns the lease of a session whose TTL has not expired. It is zero for a moment during a promotion.
+    pub(crate) fn session_lease(&self, id: &str) -> Option<i64> {
+        self.session_leases.get(&Lowercase::new(id)).copied()
     }
 
-    /// The regions that have records, in order.
-    pub fn regions(&self) -> impl Iterator<Item = &str> {
-        self.regions.keys().map(Lowercase::as_str)
+    /// Returns the names and records of a region's live gateways.
+    pub(crate) fn gateways(&self, region: &str) -> impl Iterator<Item = (&str, &GatewayRecord)> {
+        let gateways = self.gateways.iter().filter(move |(key, _)| key.0.as_str() == region);
+        gateways.map(|((_, name), record)| (name.as_str(), record))
     }
 
-    /// Whether anybody uses Consul here: there are records, or gateways that have been asked.
-    pub fn is_used(&self) -> bool {
-        let has_queries = self.queries.all().next().is_some();
-        let has_gateways = self.gateway_regions().next().is_some();
-        !self.regions.is_empty() || !self.sessions.is_empty() || has_queries || has_gateways
+    /// Whether a client's index is above the `current` one because a failover discarded its revision.
+    pub(crate) fn is_lost(&self, known: u64, current: u64) -> bool {
+        current < known && known <= self.lost_up_to
     }
 
-    /// The prepared queries.
-    pub fn queries(&self) -> &QuerySet {
-        &self.queries
+    /// Overrides the stored status of a check, or restores it if `result` is `None`.
+    pub(crate) fn set_local_result(&mut self, region: &str, node: &str, check: &str, result: Option<LocalResult>) {
+        let path = [region, node, check].map(Lowercase::new);
+        self.local_results.remove(&path);
+        self.apply_local_result(path, result);
     }
 
-    /// The index of the prepared queries.
-    pub fn queries_index(&self) -> u64 {
-        self.queries_tick.get().max(self.floor())
-    }
-
-    /// A session, by id, of whatever region.
-    pub fn session(&self, id: &str) -> Option<&Arc<Session>> {
-        self.sessions.get(id.to_lowercase().as_str())
-    }
-
-    /// All sessions.
-    pub fn sessions(&self) -> impl Iterator<Item = &Arc<Session>> {
-        self.sessions.values()
-    }
-
-    /// Whether a session's TTL is still running. Its key has no lease for a moment during a promotion.
-    pub fn is_alive(&self, id: &str) -> bool {
-        self.alive.contains_key(id.to_lowercase().as_str())
-    }
-
-    /// Whether the lease that a session names is alive and is its own. A forged session must not make
-    /// the gateway revoke someone else's lease.
-    pub fn holds_lease(&self, session: &SessionRecord) -> bool {
-        session.lease != 0
-            && self.alive.get(session.id.to_lowercase().as_str()) == Some(&session.lease)
-    }
-
-    /// The KV keys that a session holds.
-    pub fn locked_keys(&self, session: &str) -> impl Iterator<Item = &[u8]> {
-        let held = self.held.get(session.to_lowercase().as_str());
-        held.into_iter().flatten().map(Vec::as_slice)
-    }
-
-    /// Whether a KV key is inside a lock-delay.
-    pub fn is_delayed(&self, key: &[u8]) -> bool {
-        self.delays.contains_key(&keys::delay_segment(key))
-    }
-
-    /// The index of all of KV.
-    pub fn kv_index(&self) -> u64 {
-        self.kv_tick.get().max(self.floor())
-    }
-
-    /// The newest delete of a KV key that begins so; where deletes were forgotten, their newest.
-    pub fn last_deletion(&self, prefix: &[u8]) -> u64 {
-        let found = self
-            .graves
-            .iter()
-            .rev()
-            .find(|(_, key)| key.starts_with(prefix));
-        found
-            .map_or(0, |(revision, _)| *revision)
-            .max(self.graves_floor)
-            .max(self.floor())
-    }
-
-    /// Where the gateways of a region are: name and record.
-    pub fn gateways(&self, region: &str) -> impl Iterator<Item = (&str, &GatewayRecord)> {
-        let region = Lowercase::new(region);
-        let all = self
-            .gateways
-            .iter()
-            .filter(move |((of, _), _)| *of == region);
-        all.map(|((_, name), record)| (name.as_str(), record))
-    }
-
-    /// What each region has measured of the others, as it is stored.
-    pub fn region_records(&self) -> impl Iterator<Item = (&str, &Bytes)> {
-        let all = self.region_records.iter();
-        all.map(|(region, record)| (region.as_str(), record))
-    }
-
-    /// The regions that are heard of, and the gateway that measures for each.
-    pub fn reporters(&self) -> impl Iterator<Item = (&str, &[u8])> {
-        let all = self.reporters.iter();
-        all.map(|(region, gateway)| (region.as_str(), gateway.as_slice()))
-    }
-
-    /// The regions that have a gateway.
-    pub fn gateway_regions(&self) -> impl Iterator<Item = &str> {
-        self.gateways.keys().map(|(region, _)| region.as_str())
-    }
-
-    /// Records that could not be read.
-    pub fn invalid_records(&self) -> u64 {
-        self.invalid_records
-    }
-
-    /// Begins a revision.
-    pub(super) fn begin(&mut self, revision: u64) {
-        self.at = revision;
+    /// Applies one record. [`Self::flush`] must follow the last record of a revision.
+    pub(super) fn apply(&mut self, record: &Record, kv_prefix: &[u8]) {
+        let (key, revision) = (record.key(), Indexes::of(record).modify);
         self.revision = self.revision.max(revision);
-    }
-
-    /// Takes in one record of the revision begun.
-    pub(super) fn apply(&mut self, record: &Record) {
-        let key = record.key();
-        if let Some(kv) = key.strip_prefix(self.kv_prefix.as_slice()) {
-            let kv = kv.to_vec();
-            return self.apply_kv(kv, record);
-        }
-        let Some(place) = Place::parse(key) else {
-            if !record.is_tombstone() && !matches!(keys::kind(key), b"locks" | b"kv") {
-                self.reject(record, "the key is not part of the Consul layout");
-            }
-            return;
-        };
-        let fields = record.fields();
-        if !record.is_tombstone() && key.len() + fields.value.len() > keys::record_bytes_max(key) {
+        if let Some(key) = key.strip_prefix(kv_prefix) {
+            self.kv.apply(key, record, revision);
+            self.touched.push(Topic::Key(key.to_vec()));
+        } else if matches!(keys::kind(key), b"locks" | b"delay" | b"kv") {
+            // Not indexed.
+        } else if !record.is_tombstone() && key.len() + record.fields().value.len() > keys::record_bytes_max(key) {
             self.reject(record, "the record is too large");
-            return self.apply_place(place, &Record::tombstone(key, fields.mod_revision));
+            self.apply_by_kind(&Record::tombstone(key, record.mod_revision()), revision);
+        } else {
+            self.apply_by_kind(record, revision);
         }
-        self.apply_place(place, record);
     }
 
-    /// Reports an invalid record. After the first few, only the counters show each one.
+    /// Rebuilds the changed service instances. Returns the topics that changed since the previous call.
+    pub(super) fn flush(&mut self) -> Vec<Topic> {
+        for (name, region) in &mut self.regions {
+            region.flush(name, self.revision, &mut self.touched);
+        }
+        std::mem::take(&mut self.touched)
+    }
+
+    /// Replaces the records with those of a snapshot at `revision`. Keeps the local check results.
+    pub(super) fn replace_with(&mut self, loaded: Index, revision: u64) {
+        let previous = std::mem::replace(self, loaded);
+        self.lost_up_to = previous.lost_up_to;
+        if revision < previous.revision {
+            self.lost_up_to = self.lost_up_to.max(previous.revision);
+        }
+        (self.built_at, self.revision) = (revision, revision);
+        self.flush();
+        self.raise_floor(revision);
+        for (path, result) in previous.local_results {
+            self.apply_local_result(path, Some(result));
+        }
+        self.flush();
+    }
+
+    fn apply_by_kind(&mut self, record: &Record, revision: u64) {
+        let value = (!record.is_tombstone()).then(|| record.fields().value);
+        let names = keys::names(record.key()).unwrap_or_default();
+        let topic = match (keys::kind(record.key()), &names[..]) {
+            (b"node", [region, name]) => {
+                let node = self.decode_in(region, record, |region, r: &NodeRecord| keys::node(region, &r.node));
+                self.region_mut(region).set_node(name, node, revision);
+                Topic::Nodes(region.clone())
+            }
+            (b"service", [region, node, id]) => {
+                let service = self.decode_in(region, record, |region, r: &ServiceRecord| keys::service(region, &r.node, &r.id));
+                self.region_mut(region).set_service(node, id, service, revision);
+                Topic::Services(region.clone())
+            }
+            (b"check", [region, node, id]) => {
+                let check = self.decode_in(region, record, |region, r: &CheckRecord| keys::check(region, &r.node, &r.check_id));
+                self.region_mut(region).set_check(node, id, check, revision);
+                if let Some((path, result)) = self.local_results.remove_entry(&names[..]) {
+                    self.apply_local_result(path, Some(result));
+                }
+                Topic::Checks(region.clone())
+            }
+            (b"session", [region, id]) => {
+                let session = self.decode_in(region, record, |region, r: &SessionRecord| keys::session(region, &r.id));
+                set(&mut self.sessions, id, session);
+                self.region_mut(region).sessions_index.changed_at(revision);
+                Topic::Sessions(region.clone())
+            }
+            (b"alive", [region, id]) => {
+                set(&mut self.session_leases, id, value.map(|_| record.fields().lease.get()));
+                Topic::Sessions(region.clone())
+            }
+            (b"query", [id]) => {
+                let id = id.as_str().to_owned();
+                match self.decode(record, |query: &Definition| query.render("").is_ok()) {
+                    Some(query) => self.queries.insert(Definition { id, ..query }, Indexes::of(record)),
+                    None => self.queries.remove(&id),
+                }
+                self.queries_index = self.queries_index.max(revision);
+                Topic::Queries
+            }
+            (b"coordinate", [region, node]) => {
+                let coordinate = self.decode(record, |_| true);
+                let index = self.region_mut(region);
+                set(&mut index.coordinates, node, coordinate);
+                index.coordinates_index.changed_at(revision);
+                Topic::Coordinates(region.clone())
+            }
+            (b"gateway", [region, name]) => {
+                let gateway = self.decode(record, |_: &GatewayRecord| true);
+                self.raise_floor(gateway.as_ref().map_or(0, |gateway| gateway.index_floor.min(revision)));
+                set(&mut self.gateways, &(region.clone(), name.clone()), gateway);
+                Topic::Regions
+            }
+            (b"region", [region]) => {
+                let report = self.decode(record, |_: &IgnoredAny| true).and(value);
+                set(&mut self.rtt_reports, region, report.map(Vec::from));
+                Topic::Regions
+            }
+            (b"heard", [region]) => {
+                set(&mut self.reporters, region, value.map(Vec::from));
+                Topic::Regions
+            }
+            (b"event", [region, _]) => Topic::Events(region.clone()),
+            (b"query-name", [_]) => return,
+            _ if value.is_none() => return,
+            _ => return self.reject(record, "the key is not part of the Consul layout"),
+        };
+        self.touched.push(topic);
+    }
+
+    /// Returns `None` for a tombstone and for an invalid record.
+    fn decode<T: DeserializeOwned>(&mut self, record: &Record, is_valid: impl FnOnce(&T) -> bool) -> Option<T> {
+        if record.is_tombstone() {
+            return None;
+        }
+        match serde_json::from_slice(record.fields().value) {
+            Ok(value) if is_valid(&value) => return Some(value),
+            Ok(_) => self.reject(record, "the value is invalid or belongs to another key"),
+            Err(_) => self.reject(record, "the value is not the expected JSON"),
+        }
+        None
+    }
+
+    /// Decodes a region's record. The names in its value must lead to its key.
+    fn decode_in<T: DeserializeOwned>(&mut self, region: &Lowercase, record: &Record, key: fn(&str, &T) -> Vec<u8>) -> Option<Arc<Stored<T>>> {
+        Some(Arc::new(Stored {
+            record: self.decode(record, |value| key(region.as_str(), value) == record.key())?,
+            region: region.as_str().to_owned(),
+            indexes: Indexes::of(record),
+        }))
+    }
+
+    /// Counts an invalid record, and logs the first few.
     fn reject(&mut self, record: &Record, problem: &str) {
         self.invalid_records += 1;
-        crate::metrics::invalid_record();
+        metrics::INVALID_RECORDS.increment();
         if self.invalid_records <= 16 || self.invalid_records.is_power_of_two() {
             let key = record.key();
             let key = key[..key.len().min(256)].escape_ascii();
@@ -235,65 +249,42 @@ impl Index {
         }
     }
 
+    fn region_mut(&mut self, name: &Lowercase) -> &mut RegionIndex {
+        self.regions.entry(name.clone()).or_insert_with(|| {
+            let mut region = RegionIndex::default();
+            region.raise(self.floor);
+            region
+        })
+    }
+
     /// Raises all indexes to at least this revision. No data changes, so no query is woken.
     fn raise_floor(&mut self, floor: u64) {
         if floor > self.floor {
             self.floor = floor;
-            self.regions
-                .values_mut()
-                .for_each(|region| region.raise(floor));
+            self.queries_index = self.queries_index.max(floor);
+            self.kv.raise(floor);
+            for region in self.regions.values_mut().chain([&mut self.empty_region]) {
+                region.raise(floor);
+            }
         }
     }
 
-    /// The revision of the snapshot that this index was built from.
-    pub fn built_at(&self) -> u64 {
-        self.built_at
-    }
-
-    /// Whether a client's index is above the `current` one because a failover discarded its revision.
-    pub fn is_lost(&self, known: u64, current: u64) -> bool {
-        current < known && known <= self.lost_up_to
-    }
-
-    /// Ends a revision.
-    pub(super) fn settle(&mut self) {
-        let (at, touched) = (self.at, &mut self.touched);
-        for (name, region) in &mut self.regions {
-            region.flush(name, at, touched);
+    /// Applies and keeps a local result, unless its check has changed or was deleted.
+    fn apply_local_result(&mut self, path: CheckPath, result: Option<LocalResult>) {
+        let [name, node, id] = &path;
+        let Some(stored) = self.region(name.as_str()).node(node.as_str()).stored(id.as_str()).cloned() else {
+            return;
+        };
+        let result = result.filter(|result| stored.indexes.modify <= result.revision);
+        let local = result.as_ref().map(|result| {
+            let mut check = Stored::clone(&stored);
+            (check.record.status, check.record.output) = (result.status, result.output.clone());
+            Arc::new(check)
+        });
+        let revision = self.revision;
+        if self.region_mut(name).override_check(node, id, stored, local, revision) {
+            self.touched.push(Topic::Checks(name.clone()));
         }
-    }
-
-    /// What was changed since it was last asked.
-    pub(super) fn take_touched(&mut self) -> Vec<Topic> {
-        std::mem::take(&mut self.touched)
-    }
-
-    /// Ends a rebuild at `revision`; what was seen here stays.
-    pub(super) fn rebuilt(&mut self, revision: u64, before: &mut Index) {
-        self.lost_up_to = before.lost_up_to;
-        if revision < before.revision {
-            self.lost_up_to = self.lost_up_to.max(before.revision);
-        }
-        (self.built_at, self.floor) = (revision, revision);
-        self.revision = revision;
-        self.overlay = std::mem::take(&mut before.overlay);
-        self.settle();
-        for region in self.regions.values_mut() {
-            region.raise(self.floor);
-        }
-        self.graves.clear();
-        self.touched.clear();
-        let seen: Vec<_> = self
-            .overlay
-            .iter()
-            .flat_map(|(region, overlay)| {
-                overlay.seen.keys().map(|key| (region.clone(), key.clone()))
-            })
-            .collect();
-        self.at = revision;
-        for (region, (node, check)) in seen {
-            self.refresh_check(&region, &node, &check);
-        }
-        self.settle();
+        self.local_results.extend(result.map(|result| (path, result)));
     }
 }

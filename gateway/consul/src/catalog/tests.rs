@@ -1,63 +1,16 @@
-//! The index over records as the log brings them.
-
-use meridian_keyspace::{Commit, Keyspace, Revision, WindowLimits, record::Fields};
 use serde_json::json;
 
 use super::*;
-use crate::model::Status;
+use crate::{model::Status, testing::Fixture};
 
-struct World {
-    keyspace: Arc<SharedKeyspace>,
-    catalog: Arc<Catalog>,
-}
-
-impl World {
-    fn new() -> Self {
-        let limits = WindowLimits {
-            bytes: 1 << 20,
-            revisions: 1000,
-        };
-        let keyspace = Keyspace::restore(limits, Revision::new(10), Vec::new());
-        let world = Self {
-            keyspace: Arc::new(SharedKeyspace::new(keyspace)),
-            catalog: Catalog::new(b"kv/"),
-        };
-        world.catalog.rebuild(&world.keyspace);
-        world
-    }
-
-    fn write(&self, writes: &[(Vec<u8>, Option<serde_json::Value>)]) -> u64 {
-        let revision = self.keyspace.revision().next();
-        let record = |(key, value): &(Vec<u8>, Option<serde_json::Value>)| match value {
-            None => Record::tombstone(key, revision),
-            Some(value) => Record::new(Fields {
-                key,
-                value: value.to_string().as_bytes(),
-                create_revision: revision,
-                mod_revision: revision,
-                version: 1,
-                ..Fields::default()
-            }),
-        };
-        let commit = Commit {
-            revision,
-            records: writes.iter().map(record).collect(),
-        };
-        let change = self.keyspace.apply(commit).expect("the next revision");
-        self.catalog.apply(&change);
-        revision.get() as u64
-    }
-
-    fn worst(&self, service: &str) -> Vec<Status> {
-        let found = self.catalog.instances("us", service);
-        found
-            .map(|(all, _)| all.iter().map(|one| one.worst()).collect())
-            .unwrap_or_default()
+impl Fixture {
+    fn statuses(&self, service: &str) -> Vec<Status> {
+        let (instances, _) = self.catalog.read(|index| index.region("us").instances(service));
+        instances.iter().map(|instance| instance.status).collect()
     }
 
     fn index(&self, service: &str) -> u64 {
-        self.catalog
-            .read(|index| index.region("us").expect("us").service_index(service))
+        self.catalog.read(|index| index.region("us").instances(service).1)
     }
 }
 
@@ -80,17 +33,17 @@ fn web() -> Vec<(Vec<u8>, Option<serde_json::Value>)> {
 
 #[test]
 fn instance_needs_both_node_and_service() {
-    let world = World::new();
+    let world = Fixture::new();
     let [node, service, check] = web().try_into().expect("three");
     world.write(&[service, check]);
-    assert!(world.worst("web").is_empty());
+    assert!(world.statuses("web").is_empty());
     world.write(&[node]);
-    assert_eq!(world.worst("WEB"), [Status::Passing]);
+    assert_eq!(world.statuses("WEB"), [Status::Passing]);
 }
 
 #[test]
 fn a_change_of_one_service_moves_no_other_index() {
-    let world = World::new();
+    let world = Fixture::new();
     let first = world.write(&web());
     assert_eq!(world.index("web"), first);
     let db = json!({"Node":"n1","ID":"db","Service":"db"});
@@ -102,18 +55,18 @@ fn a_change_of_one_service_moves_no_other_index() {
 
 #[test]
 fn a_check_of_the_node_counts_for_all_its_instances() {
-    let world = World::new();
+    let world = Fixture::new();
     world.write(&web());
     let node = json!({"Node":"n1","CheckID":"alive","Status":"critical"});
     world.write(&[(keys::check("us", "n1", "alive"), Some(node))]);
-    assert_eq!(world.worst("web"), [Status::Critical]);
+    assert_eq!(world.statuses("web"), [Status::Critical]);
     world.write(&[(keys::check("us", "n1", "alive"), None)]);
-    assert_eq!(world.worst("web"), [Status::Passing]);
+    assert_eq!(world.statuses("web"), [Status::Passing]);
 }
 
 #[test]
 fn handing_a_check_to_another_gateway_moves_no_index() {
-    let world = World::new();
+    let world = Fixture::new();
     let before = world.write(&web());
     let check =
         json!({"Node":"n1","CheckID":"c1","ServiceID":"web-1","Status":"passing","Runner":"b"});
@@ -123,13 +76,13 @@ fn handing_a_check_to_another_gateway_moves_no_index() {
 
 #[test]
 fn address_lookup_follows_changes() {
-    let world = World::new();
+    let world = Fixture::new();
     world.write(&web());
     let own = json!({"Node":"n1","ID":"web-1","Service":"web","Address":"10.0.0.7"});
     world.write(&[(keys::service("us", "n1", "web-1"), Some(own))]);
     let at = |address: &str| {
         world.catalog.read(|index| {
-            let us = index.region("us").expect("us");
+            let us = index.region("us");
             let node = us.node_at(address).map(|node| node.record.node.clone());
             let service = us.service_at(address);
             (node, service.map(|service| service.record.id.clone()))
@@ -149,17 +102,17 @@ fn address_lookup_follows_changes() {
 
 #[test]
 fn renamed_service_disappears_under_its_old_name() {
-    let world = World::new();
+    let world = Fixture::new();
     world.write(&web());
     let renamed = json!({"Node":"n1","ID":"web-1","Service":"api"});
     world.write(&[(keys::service("us", "n1", "web-1"), Some(renamed))]);
-    assert!(world.worst("web").is_empty());
-    assert_eq!(world.worst("api"), [Status::Passing]);
+    assert!(world.statuses("web").is_empty());
+    assert_eq!(world.statuses("api"), [Status::Passing]);
 }
 
 #[test]
 fn local_result_applies_until_the_record_changes() {
-    let world = World::new();
+    let world = Fixture::new();
     let at = world.write(&web());
     let result = LocalResult {
         status: Status::Critical,
@@ -168,22 +121,22 @@ fn local_result_applies_until_the_record_changes() {
     };
     world
         .catalog
-        .update(|index| index.seen("us", "n1", "c1", Some(result)));
-    assert_eq!(world.worst("web"), [Status::Critical]);
+        .update(|index| index.set_local_result("us", "n1", "c1", Some(result)));
+    assert_eq!(world.statuses("web"), [Status::Critical]);
     let index = world.index("web");
     assert!(
         index > at,
-        "{index} is above {at}, so that who waits is woken"
+        "the index must increase to wake blocking queries"
     );
     let check = json!({"Node":"n1","CheckID":"c1","ServiceID":"web-1","Status":"warning"});
     world.write(&[(keys::check("us", "n1", "c1"), Some(check))]);
-    assert_eq!(world.worst("web"), [Status::Warning]);
+    assert_eq!(world.statuses("web"), [Status::Warning]);
     assert!(world.index("web") > index);
 }
 
 #[test]
 fn local_result_for_an_old_record_is_ignored() {
-    let world = World::new();
+    let world = Fixture::new();
     let at = world.write(&web());
     let check =
         json!({"Node":"n1","CheckID":"c1","ServiceID":"web-1","Status":"passing","Output":"up"});
@@ -195,13 +148,13 @@ fn local_result_for_an_old_record_is_ignored() {
     };
     world
         .catalog
-        .update(|index| index.seen("us", "n1", "c1", Some(old)));
-    assert_eq!(world.worst("web"), [Status::Passing]);
+        .update(|index| index.set_local_result("us", "n1", "c1", Some(old)));
+    assert_eq!(world.statuses("web"), [Status::Passing]);
 }
 
 #[test]
 fn rebuild_keeps_local_results_and_never_lowers_an_index() {
-    let world = World::new();
+    let world = Fixture::new();
     let at = world.write(&web());
     let result = LocalResult {
         status: Status::Critical,
@@ -210,16 +163,16 @@ fn rebuild_keeps_local_results_and_never_lowers_an_index() {
     };
     world
         .catalog
-        .update(|index| index.seen("us", "n1", "c1", Some(result)));
+        .update(|index| index.set_local_result("us", "n1", "c1", Some(result)));
     world.write(&[(b"kv/a".to_vec(), Some(json!(1)))]);
     world.catalog.rebuild(&world.keyspace);
-    assert_eq!(world.worst("web"), [Status::Critical]);
+    assert_eq!(world.statuses("web"), [Status::Critical]);
     assert!(world.index("web") > at);
 }
 
 #[test]
 fn deleting_a_node_does_not_lower_its_index() {
-    let world = World::new();
+    let world = Fixture::new();
     let at = world.write(&web());
     for status in [Status::Critical, Status::Warning] {
         let result = LocalResult {
@@ -229,13 +182,9 @@ fn deleting_a_node_does_not_lower_its_index() {
         };
         world
             .catalog
-            .update(|index| index.seen("us", "n1", "c1", Some(result)));
+            .update(|index| index.set_local_result("us", "n1", "c1", Some(result)));
     }
-    let node_index = |index: &Index| {
-        let us = index.region("us").expect("us");
-        us.node("n1")
-            .map_or(us.nodes_index(), |node| node.tick().get())
-    };
+    let node_index = |index: &Index| index.region("us").node_index("n1");
     let before = world.catalog.read(node_index);
     let keys = web().into_iter().map(|(key, _)| (key, None));
     world.write(&keys.collect::<Vec<_>>());
@@ -244,30 +193,24 @@ fn deleting_a_node_does_not_lower_its_index() {
 
 #[test]
 fn invalid_record_is_counted_and_skipped() {
-    let world = World::new();
+    let world = Fixture::new();
     world.write(&[(keys::node("us", "n1"), Some(json!(3)))]);
-    assert_eq!(world.catalog.read(Index::invalid_records), 1);
-    assert_eq!(
-        world
-            .catalog
-            .read(|index| index.region("us").map(|us| us.nodes().count())),
-        Some(0)
-    );
+    assert_eq!(world.catalog.read(|index| (index.invalid_records, index.region("us").nodes.len())), (1, 0));
 }
 
 #[test]
 fn a_deleted_key_moves_the_index_of_its_prefixes() {
-    let world = World::new();
+    let world = Fixture::new();
     world.write(&[(b"kv/a/b".to_vec(), Some(json!(1)))]);
     let gone = world.write(&[(b"kv/a/b".to_vec(), None)]);
     let later = world.write(&[(b"kv/c".to_vec(), None), (b"kv/d".to_vec(), Some(json!(1)))]);
-    let last_deletion = |prefix: &[u8]| world.catalog.read(|index| index.last_deletion(prefix));
+    let last_deletion = |prefix: &[u8]| world.catalog.read(|index| index.kv.last_deletion(prefix));
     assert_eq!((last_deletion(b"a/"), last_deletion(b"")), (gone, later));
 }
 
 #[test]
 fn an_index_that_a_failover_discarded_is_recognized() {
-    let (old, new) = (World::new(), World::new());
+    let (old, new) = (Fixture::new(), Fixture::new());
     let base = new.write(&web());
     old.write(&web());
     let lost = old.write(&[(keys::check("us", "n1", "c1"), None)]);

@@ -1,4 +1,4 @@
-//! Connections to what is checked, plain or over TLS.
+//! Connects to the target of a health check, optionally over TLS.
 
 use std::sync::{Arc, OnceLock};
 
@@ -9,78 +9,50 @@ use rustls::{
     crypto::CryptoProvider,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-};
-use tokio_rustls::TlsConnector;
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_util::either::Either;
 
 use super::policy::Access;
+use crate::model::{CheckDefinition, or_default};
 
-/// Trusts the system's authorities, whose file has some hundred certificates: read once, and again
-/// when it changes.
-static SYSTEM_TRUST: OnceLock<tls::ReloadableClient> = OnceLock::new();
+/// The error's message becomes the output of a critical check.
+pub(super) type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
-/// A connection of either kind.
-pub(super) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
-
-/// How a target's certificate is judged.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Tls<'a> {
-    /// The name it must have.
-    pub(super) name: &'a str,
-    /// Whether whatever it shows will do.
-    pub(super) skip_verify: bool,
-    /// What is to be spoken on it, in ALPN's words; none for whatever the target speaks.
-    pub(super) spoken: Option<&'static str>,
-}
-
-/// Connects; every permitted address of the name is tried in turn.
-pub(super) async fn connect(
-    access: Access<'_>,
-    target: &str,
-    tls: Option<Tls<'_>>,
-) -> Result<Box<dyn Io>, String> {
+/// Connects to the first permitted address of `target` that accepts. Uses TLS if ALPN protocols are given,
+/// even an empty list.
+pub(super) async fn connect(access: Access<'_>, definition: &CheckDefinition, target: &str, alpn: Option<&[&str]>) -> Result<Either<TcpStream, TlsStream<TcpStream>>> {
     let addresses = access.resolve(target).await?;
     let stream = TcpStream::connect(&addresses[..]).await;
     let stream = stream.map_err(|error| format!("dial tcp {target}: {error}"))?;
-    let Some(wanted) = tls else {
-        return Ok(Box::new(stream));
+    let Some(alpn) = alpn else {
+        return Ok(Either::Left(stream));
     };
-    let mut config = config(wanted.skip_verify)?;
-    config.alpn_protocols = wanted.spoken.map(Into::into).into_iter().collect();
-    let name = ServerName::try_from(wanted.name.to_owned());
-    let name = name.map_err(|_| format!("{:?} is no server name", wanted.name))?;
-    let connector = TlsConnector::from(Arc::new(config));
-    let secured = connector.connect(name, stream).await;
-    secured
-        .map(|stream| Box::new(stream) as Box<dyn Io>)
-        .map_err(|error| format!("tls: {error}"))
+    let mut config = tls_config(definition.tls_skip_verify)?;
+    config.alpn_protocols = alpn.iter().map(|&protocol| protocol.into()).collect();
+    let host = target.rsplit_once(':').map_or(target, |(host, _)| host);
+    let name = or_default(&definition.tls_server_name, host.trim_matches(['[', ']']));
+    let name = ServerName::try_from(name.to_owned()).map_err(|_| format!("invalid server name {name:?}"))?;
+    let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
+    Ok(Either::Right(stream.map_err(|error| format!("tls: {error}"))?))
 }
 
-fn config(skip_verify: bool) -> Result<ClientConfig, String> {
-    if !skip_verify {
-        if let Some(trusting) = SYSTEM_TRUST.get() {
-            return Ok(ClientConfig::clone(&trusting.current()));
-        }
-        let trusting = tls::client_config(None, None).map_err(|error| error.to_string())?;
-        let trusting = SYSTEM_TRUST.get_or_init(|| trusting);
-        return Ok(ClientConfig::clone(&trusting.current()));
+fn tls_config(skip_verify: bool) -> Result<ClientConfig> {
+    // The system's CA bundle is too large to parse for every probe.
+    static SYSTEM_TRUST: OnceLock<tls::ReloadableClient> = OnceLock::new();
+    if skip_verify {
+        let builder = ClientConfig::builder_with_provider(tls::provider()).with_safe_default_protocol_versions()?;
+        let verifier = Arc::new(AcceptAnyCertificate(tls::provider()));
+        return Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth());
     }
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let anything = Arc::new(AcceptAnyCertificate(Arc::clone(&provider)));
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?
-        .dangerous()
-        .with_custom_certificate_verifier(anything)
-        .with_no_client_auth();
-    Ok(config)
+    let trust = match SYSTEM_TRUST.get() {
+        Some(trust) => trust,
+        None => tls::client_config(None, None).map(|loaded| SYSTEM_TRUST.get_or_init(|| loaded))?,
+    };
+    Ok(ClientConfig::clone(&trust.current()))
 }
 
-/// Takes any certificate: `TLSSkipVerify`, which the check's definition must ask for.
+/// Implements `TLSSkipVerify`.
 #[derive(Debug)]
 struct AcceptAnyCertificate(Arc<CryptoProvider>);
 

@@ -20,8 +20,8 @@ use tokio::{net::lookup_host, time::timeout};
 
 use super::limits::Slot;
 use crate::{
-    model::{CheckDefinition, CheckRecord},
-    nodes::is_localhost,
+    config::CheckRules,
+    model::{CheckDefinition, CheckRecord, is_localhost, or_default},
 };
 
 /// Cloud metadata services outside the link-local networks: Alibaba, Azure, Oracle, AWS, Google.
@@ -37,22 +37,6 @@ const METADATA: [IpAddr; 5] = [
 const FRAMING_HEADERS: [&str; 3] = ["content-length", "transfer-encoding", "upgrade"];
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The configured limits of health checks.
-#[derive(Clone, Debug, Default)]
-pub struct CheckRules {
-    /// Networks that checks may connect to.
-    pub allow_networks: Vec<IpNet>,
-    /// Exceptions from `allow_networks`.
-    pub deny_networks: Vec<IpNet>,
-    /// HTTP methods; `*` allows all.
-    pub allow_methods: Vec<String>,
-    /// HTTP header names; `*` allows all.
-    pub allow_headers: Vec<String>,
-    /// URLs or `host:port` of etcd and Meridian. The process's TCP listeners and the home's members
-    /// are protected without being listed.
-    pub protected: Vec<String>,
-}
 
 /// The rules, with the protected endpoints resolved.
 pub(crate) struct Policy {
@@ -167,10 +151,7 @@ impl<'a> Access<'a> {
             list.iter()
                 .any(|entry| entry == "*" || entry.eq_ignore_ascii_case(name))
         };
-        let method = match definition.method.as_str() {
-            "" => "GET",
-            method => method,
-        };
+        let method = or_default(&definition.method, "GET");
         if !listed(&rules.allow_methods, method) {
             return Err(format!(
                 "method {method:?} is not allowed; add it to gateway.consul.checks.allow_methods"
@@ -279,19 +260,67 @@ fn is_special(ip: IpAddr) -> bool {
 }
 
 /// The `host:port` of a URL, which may lack the scheme.
-fn authority(url: &str) -> Option<String> {
+pub(super) fn authority(url: &str) -> Option<String> {
     let uri: Uri = url.parse().ok()?;
-    let default = if uri.scheme_str() == Some("https") {
-        443
-    } else {
-        80
-    };
-    Some(format!(
-        "{}:{}",
-        uri.host()?,
-        uri.port_u16().unwrap_or(default)
-    ))
+    let is_https = uri.scheme_str() == Some("https");
+    let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
+    Some(format!("{}:{port}", uri.host()?))
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    fn policy() -> Policy {
+        Policy::new(CheckRules {
+            allow_networks: vec!["0.0.0.0/0".parse().unwrap(), "::/0".parse().unwrap()],
+            deny_networks: vec!["10.9.0.0/16".parse().unwrap()],
+            protected: vec!["https://10.0.0.7:2379".into(), "0.0.0.0:7443".into()],
+            ..CheckRules::default()
+        })
+    }
+
+    #[tokio::test]
+    async fn forbidden_targets_are_refused_in_every_spelling() {
+        let policy = policy();
+        let access = policy.access(None, true);
+        for target in [
+            "169.254.169.254:80",
+            "[::ffff:169.254.169.254]:80",
+            "2852039166:80",
+            "0xa9.0xfe.0xa9.0xfe:80",
+            "[64:ff9b::a9fe:a9fe]:80",
+            "[fd00:ec2::254]:80",
+            "100.100.100.200:80",
+            "[fe80::1]:80",
+            "224.0.0.1:80",
+            "10.0.0.7:2379",
+            "[::ffff:10.0.0.7]:2379",
+            "127.0.0.8:7443",
+            "0.0.0.0:7443",
+            "[::]:7443",
+            "localhost:7443",
+            "10.9.1.1:80",
+        ] {
+            let problem = access.resolve(target).await.unwrap_err();
+            assert!(problem.contains("not allowed"), "{target}: {problem}");
+        }
+        assert!(access.resolve("10.0.0.7:80").await.is_ok());
+    }
+
+    #[test]
+    fn loopback_means_the_machine_of_the_check() {
+        let policy = policy();
+        for target in ["127.0.0.1:80", "127.0.1.1:80", "[::1]:80", "0.0.0.0:80"] {
+            let permit = |machine: &str| {
+                policy
+                    .access(machine.parse().ok(), false)
+                    .permit(target.parse().unwrap())
+            };
+            assert_eq!(permit("10.0.0.5"), Ok("10.0.0.5:80".parse().unwrap()));
+            for forged in ["", "169.254.169.254", "0.0.0.0"] {
+                assert!(permit(forged).is_err(), "{target} on {forged}");
+            }
+        }
+    }
+}

@@ -1,21 +1,19 @@
-//! Running one check: HTTP, TCP, UDP, gRPC, H2PING.
-//!
-//! Invariant: a run ends within its time-out, and what a target sends is read to a bound.
-
-mod grpc;
-mod http;
+//! Runs one HTTP, TCP, UDP, gRPC or H2PING probe, with limits on its duration and on the bytes that it reads.
 
 use std::{borrow::Cow, time::Duration};
 
+use base64::{Engine, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use http::{HeaderName, Method, Request, Response, Uri, header};
+use http_body_util::{BodyExt, Full};
+use hyper_util::rt::TokioIo;
+use meridian_runtime::browser::HEALTH_CHECK_HEADER;
+use prost::Message;
 use tokio::net::{TcpStream, UdpSocket};
 
-use super::{
-    client::{Tls, connect},
-    policy::Access,
-};
-use crate::model::{CheckRecord, Status};
+use super::{client::{Result, connect}, policy::{Access, authority}};
+use crate::{go, model::{CheckDefinition, CheckRecord, Status, or_default}};
 
-/// What a run may take when its definition does not say.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
 /// The longest that a run may hold its slot.
@@ -24,16 +22,12 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// How long a machine may take to accept or refuse a connection.
 const REACH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Bytes of a target's response headers.
 const HEADER_BYTES_MAX: usize = 64 << 10;
-
-/// Bytes of output that are kept.
 const OUTPUT_BYTES_MAX: usize = 4096;
 
-/// What a UDP check sends.
-const DATAGRAM: &[u8] = b"";
+/// The limit of Go's HTTP client.
+const REDIRECTS_MAX: usize = 10;
 
-/// What a run has found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ProbeResult {
     pub(super) status: Status,
@@ -46,22 +40,6 @@ impl ProbeResult {
             status,
             output: output.into(),
         }
-    }
-
-    fn critical(output: impl Into<String>) -> Self {
-        Self::new(Status::Critical, output)
-    }
-}
-
-/// The kind, as metrics have it.
-pub(super) fn kind(record: &CheckRecord) -> &'static str {
-    match record.kind.as_str() {
-        "http" => "http",
-        "tcp" => "tcp",
-        "udp" => "udp",
-        "grpc" => "grpc",
-        "h2ping" => "h2ping",
-        _ => "other",
     }
 }
 
@@ -82,105 +60,267 @@ pub(super) async fn probe(access: Access<'_>, record: &CheckRecord) -> ProbeResu
     let definition = &record.definition;
     let timeout = match definition.timeout {
         0 => TIMEOUT_DEFAULT,
-        nanos => Duration::from_nanos(nanos.max(0) as u64).min(TIMEOUT_MAX),
+        nanos => go::to_duration(nanos).min(TIMEOUT_MAX),
     };
     let run = async {
-        if let Err(problem) = access.validate(record) {
-            return ProbeResult::critical(problem);
-        }
-        match record.kind.as_str() {
-            "http" => http::run(access, definition).await,
-            "tcp" => tcp(access, definition).await,
-            "udp" => return udp(access, &definition.udp, timeout).await,
-            "grpc" => grpc::check(access, definition).await,
-            "h2ping" => grpc::ping(access, definition).await,
-            other => Err(format!("{other:?} checks are not run here")),
-        }
-        .unwrap_or_else(ProbeResult::critical)
+        access.validate(record)?;
+        let output = match record.kind.as_str() {
+            "http" => return http(access, definition).await,
+            "tcp" => tcp(access, definition).await?,
+            "udp" => udp(access, &definition.udp, timeout).await?,
+            "grpc" => grpc(access, definition).await?,
+            "h2ping" => h2ping(access, definition).await?,
+            other => return Err(format!("{other:?} checks are not supported").into()),
+        };
+        Ok(ProbeResult::new(Status::Passing, output))
     };
-    // A datagram that is not answered in time is no failure, so UDP has its time-out within.
-    let limit = timeout + Duration::from_millis(250);
-    let result = tokio::time::timeout(limit, run).await;
-    let mut result =
-        result.unwrap_or_else(|_| ProbeResult::critical(format!("timed out after {timeout:?}")));
+    // The margin lets a UDP probe reach its own timeout, which counts as success.
+    let mut result = match tokio::time::timeout(timeout + Duration::from_millis(250), run).await {
+        Ok(result) => result.unwrap_or_else(|error| ProbeResult::new(Status::Critical, error.to_string())),
+        Err(_) => ProbeResult::new(Status::Critical, format!("timed out after {timeout:?}")),
+    };
     let limit = match definition.output_max_size {
         0 => OUTPUT_BYTES_MAX,
         some => (some as usize).min(OUTPUT_BYTES_MAX),
     };
-    cut(&mut result.output, limit);
+    result.output.truncate(result.output.floor_char_boundary(limit));
     result
 }
 
-/// An output as Consul's agents keep it: its beginning, and how much there was.
+/// Truncates a long output as a Consul agent does.
 pub(super) fn truncate_output(output: &str) -> Cow<'_, str> {
     if output.len() <= OUTPUT_BYTES_MAX {
         return Cow::Borrowed(output);
     }
-    let mut kept = output.to_owned();
-    cut(&mut kept, OUTPUT_BYTES_MAX);
-    let (some, all) = (kept.len(), output.len());
-    Cow::Owned(format!("{kept} ... (captured {some} of {all} bytes)"))
+    let start = &output[..output.floor_char_boundary(OUTPUT_BYTES_MAX)];
+    format!("{start} ... (captured {} of {} bytes)", start.len(), output.len()).into()
 }
 
-/// Cuts a text at a character.
-fn cut(text: &mut String, bytes: usize) {
-    if text.len() > bytes {
-        let end = (0..=bytes).rev().find(|at| text.is_char_boundary(*at));
-        text.truncate(end.unwrap_or_default());
-    }
+async fn tcp(access: Access<'_>, definition: &CheckDefinition) -> Result<String> {
+    connect(access, definition, &definition.tcp, definition.tcp_use_tls.then_some(&[])).await?;
+    Ok(format!("TCP connect {}: Success", definition.tcp))
 }
 
-async fn tcp(
-    access: Access<'_>,
-    definition: &crate::model::CheckDefinition,
-) -> Result<ProbeResult, String> {
-    let target = &definition.tcp;
-    let tls = definition.tcp_use_tls.then(|| Tls {
-        name: server_name(target, &definition.tls_server_name),
-        skip_verify: definition.tls_skip_verify,
-        spoken: None,
-    });
-    connect(access, target, tls).await?;
-    Ok(ProbeResult::new(
-        Status::Passing,
-        format!("TCP connect {target}: Success"),
-    ))
-}
-
-/// The name a certificate must have: the one given, or the target's host.
-fn server_name<'a>(target: &'a str, given: &'a str) -> &'a str {
-    if !given.is_empty() {
-        return given;
-    }
-    let host = target.rsplit_once(':').map_or(target, |(host, _)| host);
-    host.trim_start_matches('[').trim_end_matches(']')
-}
-
-async fn udp(access: Access<'_>, target: &str, timeout: Duration) -> ProbeResult {
-    let failed = |error: std::io::Error| ProbeResult::critical(format!("UDP {target}: {error}"));
-    let address = match access.resolve(target).await {
-        Ok(addresses) => addresses[0],
-        Err(problem) => return ProbeResult::critical(problem),
-    };
-    let local = if address.is_ipv4() {
-        "0.0.0.0:0"
-    } else {
-        "[::]:0"
-    };
+async fn udp(access: Access<'_>, target: &str, timeout: Duration) -> Result<String> {
+    let address = access.resolve(target).await?[0];
     let exchange = async {
-        let socket = UdpSocket::bind(local).await?;
+        let socket = UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await?;
         socket.connect(address).await?;
-        socket.send(DATAGRAM).await?;
-        let mut answer = [0; 512];
-        socket.recv(&mut answer).await
+        socket.send(b"").await?;
+        socket.recv(&mut [0; 512]).await
     };
     match tokio::time::timeout(timeout, exchange).await {
-        Ok(Ok(_)) => ProbeResult::new(Status::Passing, format!("UDP connect {target}: Success")),
-        Ok(Err(error)) => failed(error),
-        // Many services answer nothing to what they do not know.
-        Err(_) => ProbeResult::new(Status::Passing, format!("UDP connect {target}: Success")),
+        Ok(Err(error)) => Err(format!("UDP {target}: {error}").into()),
+        // Many services ignore a datagram that they do not understand.
+        Ok(Ok(_)) | Err(_) => Ok(format!("UDP connect {target}: Success")),
+    }
+}
+
+async fn http(access: Access<'_>, definition: &CheckDefinition) -> Result<ProbeResult> {
+    let method: Method = or_default(&definition.method, "GET").to_uppercase().parse()?;
+    let mut url = definition.http.clone();
+    for _ in 0..=REDIRECTS_MAX {
+        let (response, body) = http_exchange(access, definition, &method, &url).await?.into_parts();
+        let status = match (response.status.as_u16(), response.headers.get(header::LOCATION)) {
+            (300..400, Some(location)) if !definition.disable_redirects => {
+                url = url::Url::parse(&url)?.join(location.to_str()?)?.into();
+                continue;
+            }
+            (200..300, _) => Status::Passing,
+            (429, _) => Status::Warning,
+            _ => Status::Critical,
+        };
+        let output = format!("HTTP {method} {}: {} Output: {body}", definition.http, response.status);
+        return Ok(ProbeResult::new(status, output));
+    }
+    Err(format!("{}: stopped after {REDIRECTS_MAX} redirects", definition.http).into())
+}
+
+/// Sends one request on a new connection, and reads the start of the response body.
+async fn http_exchange(access: Access<'_>, definition: &CheckDefinition, method: &Method, url: &str) -> Result<Response<String>> {
+    let target = authority(url).ok_or_else(|| format!("invalid URL {url:?}"))?;
+    let uri: Uri = url.parse()?;
+    let request = http_request(definition, method, &uri)?;
+    let is_https = uri.scheme_str() == Some("https");
+    let stream = connect(access, definition, &target, is_https.then_some(&["http/1.1"])).await?;
+    let mut client = hyper::client::conn::http1::Builder::new();
+    let (mut sender, connection) = client.max_buf_size(HEADER_BYTES_MAX).handshake(TokioIo::new(stream)).await?;
+    let exchange = async {
+        let mut response = sender.send_request(request).await?;
+        let mut body = Vec::new();
+        while body.len() < OUTPUT_BYTES_MAX && let Some(Ok(frame)) = response.frame().await {
+            body.extend(frame.into_data().unwrap_or_default().into_iter().take(OUTPUT_BYTES_MAX));
+        }
+        Ok(response.map(|_| String::from_utf8_lossy(&body).into_owned()))
+    };
+    drive(connection, exchange).await
+}
+
+fn http_request(definition: &CheckDefinition, method: &Method, uri: &Uri) -> Result<Request<Full<Bytes>>> {
+    let path = uri.path_and_query().map_or("/", |path| path.as_str());
+    // The HTTP ports of all Meridian nodes refuse requests with this header.
+    let request = Request::builder().method(method).uri(path).header(HEALTH_CHECK_HEADER, "1");
+    let mut request = request.body(Full::from(definition.body.clone()))?;
+    let headers = request.headers_mut();
+    for (name, values) in &definition.header {
+        for value in values {
+            headers.try_append(HeaderName::try_from(name)?, value.parse()?)?;
+        }
+    }
+    // `HeaderMap::entry` panics if a definition has filled the map.
+    headers.try_reserve(8)?;
+    let mut host = uri.authority().map_or("", |authority| authority.as_str());
+    if let Some((user, rest)) = host.rsplit_once('@') {
+        let user = percent_encoding::percent_decode_str(user).decode_utf8_lossy();
+        let credentials = BASE64_STANDARD.encode(&*if user.contains(':') { user } else { user + ":" });
+        headers.entry(header::AUTHORIZATION).or_insert(format!("Basic {credentials}").parse()?);
+        host = rest;
+    }
+    for (name, default) in [(header::HOST, host), (header::USER_AGENT, "Consul Health Check"), (header::ACCEPT, "text/plain, text/*, */*")] {
+        headers.entry(name).or_insert(default.parse()?);
+    }
+    Ok(request)
+}
+
+/// Calls the standard gRPC health service. Its request and response have only field 1, so they are encoded
+/// like protobuf's wrapper types, which prost implements for `String` and `i32`.
+async fn grpc(access: Access<'_>, definition: &CheckDefinition) -> Result<String> {
+    const SERVING: i32 = 1;
+    let (target, service) = definition.grpc.split_once('/').unwrap_or((&definition.grpc, ""));
+    let scheme = if definition.grpc_use_tls { "https" } else { "http" };
+    let request = Request::post(format!("{scheme}://{target}/grpc.health.v1.Health/Check"))
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(())?;
+    let message = service.to_owned().encode_to_vec();
+    let frame = [&[0], &(message.len() as u32).to_be_bytes()[..], &message].concat();
+    let stream = connect(access, definition, target, definition.grpc_use_tls.then_some(&["h2"])).await?;
+    let (sender, connection) = h2_client().handshake::<_, Bytes>(stream).await?;
+    let exchange = async {
+        let mut sender = sender.ready().await?;
+        let (response, mut request_body) = sender.send_request(request, false)?;
+        request_body.send_data(frame.into(), true)?;
+        let (response, mut body) = response.await?.into_parts();
+        let mut bytes = Vec::new();
+        while let Some(data) = body.data().await {
+            bytes.extend_from_slice(&data?);
+            if bytes.len() > OUTPUT_BYTES_MAX {
+                return Err("the response is too large".into());
+            }
+        }
+        let trailers = body.trailers().await?.unwrap_or(response.headers);
+        let trailer = |name: &str| trailers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("");
+        match (trailer("grpc-status"), i32::decode(bytes.get(5..).unwrap_or_default())) {
+            ("" | "0", Ok(SERVING)) => Ok(format!("gRPC check {target}: success")),
+            ("" | "0", _) => Err(format!("gRPC check {target}: not serving").into()),
+            (code, _) => Err(format!("gRPC error {code} checking {target}: {}", trailer("grpc-message")).into()),
+        }
+    };
+    drive(connection, exchange).await
+}
+
+async fn h2ping(access: Access<'_>, definition: &CheckDefinition) -> Result<String> {
+    let use_tls = definition.h2ping_use_tls.unwrap_or(true);
+    let stream = connect(access, definition, &definition.h2ping, use_tls.then_some(&["h2"])).await?;
+    let (_sender, mut connection) = h2_client().handshake::<_, Bytes>(stream).await?;
+    let mut pings = connection.ping_pong().expect("this is the first call");
+    drive(connection, pings.ping(h2::Ping::opaque())).await?;
+    Ok(format!("HTTP2 ping {}: success", definition.h2ping))
+}
+
+fn h2_client() -> h2::client::Builder {
+    let mut client = h2::client::Builder::new();
+    client
+        .max_header_list_size(HEADER_BYTES_MAX as u32)
+        .enable_push(false);
+    client
+}
+
+/// Polls a connection until `exchange` completes. Connection errors surface through the exchange.
+async fn drive<T>(connection: impl Future, exchange: impl Future<Output = T>) -> T {
+    let connection = async {
+        connection.await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        output = exchange => output,
+        output = connection => output,
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpListener,
+};
+
+use super::*;
+    use crate::{checks::policy::Policy, config::CheckRules};
+
+    async fn probe(kind: &str, target: impl ToString, timeout: &str) -> ProbeResult {
+        let definition = serde_json::json!({kind: target.to_string(), "Timeout": timeout, "H2PingUseTLS": false});
+        let record = serde_json::json!({"Type": kind.to_lowercase(), "Definition": definition});
+    let policy = Policy::new(CheckRules {
+        allow_networks: vec!["127.0.0.1/32".parse().unwrap()],
+        allow_methods: vec!["GET".into()],
+        ..CheckRules::default()
+    });
+        super::probe(policy.access(None, true), &serde_json::from_value(record).unwrap()).await
+    }
+
+    /// Starts a server that sends one response per connection. Returns its address.
+async fn server(responses: Vec<&'static str>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    tokio::spawn(async move {
+        for response in responses {
+            let Ok((mut stream, _)) = listener.accept().await else {
+                return;
+            };
+            let _ = stream.read(&mut [0; 1024]).await;
+            let _ = stream.write_all(response.as_bytes()).await;
+        }
+    });
+    address
+}
+
+    #[tokio::test]
+    async fn http_status_decides_and_redirects_stay_in_allowed_networks() {
+        let ok = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
+        for (responses, status, output) in [
+            (vec![ok], Status::Passing, "Output: ok"),
+            (vec!["HTTP/1.1 429 X\r\n\r\n"], Status::Warning, "429"),
+            (vec!["HTTP/1.1 500 X\r\n\r\n"], Status::Critical, "500"),
+            (vec!["nonsense"], Status::Critical, ""),
+            (vec!["HTTP/1.1 302 X\r\nLocation: /a?next=http://b/\r\n\r\n", ok], Status::Passing, "ok"),
+            (vec!["HTTP/1.1 302 X\r\nLocation: //127.0.0.2:1/\r\n\r\n"], Status::Critical, "not allowed"),
+        ] {
+            let result = probe("HTTP", format!("http://{}/", server(responses).await), "10s").await;
+            assert!(result.status == status && result.output.contains(output), "{result:?}");
+        }
+    }
+
+#[test]
+fn url_credentials_become_an_authorization_header() {
+    let uri = "http://me:p%40ss@10.0.0.1:80/".parse().expect("a URL");
+    let definition = CheckDefinition::default();
+    let request = http_request(&definition, &Method::GET, &uri).expect("a request");
+    assert_eq!(request.headers()["host"], "10.0.0.1:80");
+    assert_eq!(request.headers()["authorization"], "Basic bWU6cEBzcw==");
+}
+
+    #[tokio::test]
+    async fn closed_ports_fail_and_silence_passes_only_for_tcp_and_udp() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let (tcp, udp) = (listener.local_addr().unwrap(), socket.local_addr().unwrap());
+        assert_eq!(probe("TCP", tcp, "10s").await.status, Status::Passing);
+        assert_eq!(probe("UDP", udp, "50ms").await.status, Status::Passing);
+        assert_eq!(probe("HTTP", format!("http://{tcp}/"), "50ms").await.status, Status::Critical);
+        assert_eq!(probe("H2PING", tcp, "50ms").await.status, Status::Critical);
+        drop((listener, socket));
+        assert_eq!(probe("TCP", tcp, "10s").await.status, Status::Critical);
+        assert_eq!(probe("UDP", udp, "10s").await.status, Status::Critical);
+    }
+}

@@ -1,35 +1,25 @@
-//! Questions about other domains, passed on to resolvers as they came.
+//! Forwards queries for other domains to the configured recursors.
 //!
-//! Invariants: bounded in number and time; a reply counts only if it comes from who was asked and has
-//! the id that was sent, which is drawn anew for each question.
+//! Each query gets a new socket and a random id, which makes forged responses hard to match.
 
-use std::{
-    future::Future,
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use hickory_proto::{
     op::{Message, Query, ResponseCode},
     rr::RData,
 };
-use meridian_runtime::limits::{Account, Resource};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpStream, UdpSocket},
     time::timeout,
 };
 
-use super::{
-    metrics,
-    packet::{Request, Transport, without_records},
-};
+use super::packet::{Request, Transport, without_records};
+use crate::metrics::DNS_FORWARDED;
 
-/// The longest reply there can be.
 const REPLY_BYTES_MAX: usize = 65_535;
 
-/// Where other names are looked up.
+/// The DNS servers for other domains.
 #[derive(Clone, Debug)]
 pub struct Resolvers {
     addresses: Arc<[SocketAddr]>,
@@ -37,7 +27,7 @@ pub struct Resolvers {
 }
 
 impl Resolvers {
-    /// These, asked one after the other, each for `patience`; none if there are none.
+    /// Returns `None` for an empty list. The servers are tried in order, each for `query_timeout`.
     pub fn new(addresses: &[SocketAddr], query_timeout: Duration) -> Option<Self> {
         (!addresses.is_empty()).then(|| Self {
             addresses: addresses.into(),
@@ -45,100 +35,44 @@ impl Resolvers {
         })
     }
 
-    /// Asks; the reply, SERVFAIL if nobody has one. None if too much is asked already: then who asked
-    /// asks again.
-    pub(super) fn forward(
-        &self,
-        account: &Arc<Account>,
-        packet: &[u8],
-        transport: Transport,
-    ) -> Option<impl Future<Output = Option<Vec<u8>>> + Send + use<>> {
-        let Ok(charge) = account.charge(Resource::DnsForwards, 1) else {
-            metrics::forwarded("refused");
-            return None;
-        };
-        let (addresses, query_timeout) = (Arc::clone(&self.addresses), self.query_timeout);
-        let mut packet = packet.to_vec();
-        Some(async move {
-            let id = [*packet.first()?, *packet.get(1)?];
-            let random_id = fastrand::u16(..).to_be_bytes();
-            packet[..2].copy_from_slice(&random_id);
-            let mut refused = None;
-            for address in addresses.iter() {
-                let pending = exchange(&packet, *address, transport);
-                if let Ok(Some(mut reply)) = timeout(query_timeout, pending).await {
-                    reply[..2].copy_from_slice(&id);
-                    if has_failed(&reply) {
-                        // The next may do better.
-                        refused.get_or_insert(reply);
-                        continue;
-                    }
-                    metrics::forwarded("answered");
-                    return fit(reply, &packet, id, transport);
-                }
+    /// Returns the first useful response, or else the first failure, or else SERVFAIL.
+    pub(super) async fn forward(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let request = Request::parse(query, transport).ok()?;
+        let packet = [&fastrand::u16(..).to_be_bytes(), &query[2..]].concat();
+        let (mut response, mut outcome) = (None, "failed");
+        for address in self.addresses.iter() {
+            let Ok(Some(reply)) = timeout(self.query_timeout, exchange(&packet, *address, transport)).await else {
+                continue;
+            };
+            if !matches!(ResponseCode::from_low(reply[3] & 0x0f), ResponseCode::ServFail | ResponseCode::Refused) {
+                (response, outcome) = (Some(reply), "answered");
+                break;
             }
-            drop(charge);
-            metrics::forwarded("failed");
-            packet[..2].copy_from_slice(&id);
-            match refused {
-                Some(reply) => fit(reply, &packet, id, transport),
-                None => without_records(&packet, ResponseCode::ServFail),
-            }
-        })
+            response.get_or_insert(reply);
+        }
+        DNS_FORWARDED.increment_for(&[("outcome", outcome)]);
+        match response {
+            Some(reply) if transport == Transport::Tcp || reply.len() <= request.bytes_max() => Some([&query[..2], &reply[2..]].concat()),
+            Some(_) => without_records(query, ResponseCode::NoError),
+            None => without_records(query, ResponseCode::ServFail),
+        }
     }
 
-    /// Asks for the addresses behind the alias that a reply of ours ends with; the reply with them, if
-    /// they are found and fit. None if there is nothing to ask, or too much is asked already.
-    pub(super) fn resolve_alias(
-        &self,
-        account: &Arc<Account>,
-        packet: &[u8],
-        reply: &[u8],
-        transport: Transport,
-    ) -> Option<impl Future<Output = Option<Vec<u8>>> + Send + use<>> {
-        let request = Request::parse(packet, transport).ok()?;
-        let local = Message::from_vec(reply).ok()?;
-        let RData::CNAME(alias) = &local.answers.last()?.data else {
+    /// Resolves the CNAME at the end of `reply` and appends the answers. Returns `None` if they do not fit.
+    pub(super) async fn resolve_alias(&self, query: &[u8], reply: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let request = Request::parse(query, transport).ok()?;
+        let mut reply = Message::from_vec(reply).ok()?;
+        let RData::CNAME(alias) = &reply.answers.last()?.data else {
             return None;
         };
         let kind = request.query.query_type();
         let mut question = Message::query();
         question.metadata.recursion_desired = true;
         question.add_query(Query::query(alias.0.clone(), kind));
-        let pending = self.forward(account, &question.to_vec().ok()?, transport)?;
-        let reply = reply.to_vec();
-        Some(async move {
-            let found = pending.await?;
-            let combined =
-                with_answers(local, &found).filter(|combined| combined.len() <= request.bytes_max());
-            Some(combined.unwrap_or(reply))
-        })
+        let resolved = self.forward(&question.to_vec().ok()?, transport).await?;
+        reply.answers.extend(Message::from_vec(&resolved).ok()?.answers);
+        reply.to_vec().ok().filter(|reply| reply.len() <= request.bytes_max())
     }
-}
-
-/// A reply with the answers of another.
-fn with_answers(mut reply: Message, other: &[u8]) -> Option<Vec<u8>> {
-    let other = Message::from_vec(other).ok()?;
-    reply.answers.extend(other.answers);
-    reply.to_vec().ok()
-}
-
-/// Whether a resolver could not or would not answer.
-fn has_failed(reply: &[u8]) -> bool {
-    let code = ResponseCode::from_low(reply[3] & 0x0f);
-    matches!(code, ResponseCode::ServFail | ResponseCode::Refused)
-}
-
-/// Replaces a recursor's response that is too large for UDP with a truncated one.
-fn fit(reply: Vec<u8>, packet: &[u8], id: [u8; 2], transport: Transport) -> Option<Vec<u8>> {
-    if transport == Transport::Tcp
-        || reply.len() <= Request::parse(packet, transport).ok()?.bytes_max()
-    {
-        return Some(reply);
-    }
-    let mut truncated = without_records(packet, ResponseCode::NoError)?;
-    truncated[..2].copy_from_slice(&id);
-    Some(truncated)
 }
 
 async fn exchange(packet: &[u8], to: SocketAddr, transport: Transport) -> Option<Vec<u8>> {
@@ -149,12 +83,8 @@ async fn exchange(packet: &[u8], to: SocketAddr, transport: Transport) -> Option
 }
 
 async fn over_udp(packet: &[u8], to: SocketAddr) -> Option<Vec<u8>> {
-    let any: SocketAddr = match to {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
-    let socket = UdpSocket::bind(any).await.ok()?;
-    // Connected, so that nobody else's packets arrive.
+    let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await.ok()?;
+    // A connected socket drops packets from other sources.
     socket.connect(to).await.ok()?;
     socket.send(packet).await.ok()?;
     let mut reply = vec![0; REPLY_BYTES_MAX];
@@ -181,4 +111,92 @@ async fn over_tcp(packet: &[u8], to: SocketAddr) -> Option<Vec<u8>> {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use hickory_proto::rr::{Name, Record, RecordType, rdata::A, rdata::CNAME};
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    /// Starts a resolver that always returns `code`.
+    async fn resolver(code: ResponseCode) -> SocketAddr {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+        let address = socket.local_addr().expect("an address");
+        tokio::spawn(async move {
+            let mut packet = [0; 512];
+            while let Ok((length, from)) = socket.recv_from(&mut packet).await {
+                let question = Message::from_vec(&packet[..length]).expect("a question");
+                let name = question.queries[0].name().clone();
+                let mut reply = question.into_response();
+                reply.metadata.response_code = code;
+                if code == ResponseCode::NoError {
+                    let data = RData::A(A(Ipv4Addr::new(192, 0, 2, 1)));
+                    reply.add_answer(Record::from_rdata(name, 60, data));
+                }
+                let reply = reply.to_vec().expect("it encodes");
+                let _ = socket.send_to(&reply, from).await;
+            }
+        });
+        address
+    }
+
+    fn question(name: &str) -> Message {
+        let mut question = Message::query();
+        question.metadata.id = 4711;
+        let name = Name::from_ascii(name).expect("a name");
+        question.add_query(Query::query(name, RecordType::A));
+        question
+    }
+
+    async fn forward(resolvers: &[SocketAddr], timeout: Duration) -> Message {
+        let resolvers = Resolvers::new(resolvers, timeout).expect("some");
+        let packet = question("example.org.").to_vec().expect("it encodes");
+        let pending = resolvers.forward(&packet, Transport::Udp);
+        let reply = Message::from_vec(&pending.await.expect("a reply")).expect("it decodes");
+        assert_eq!(reply.metadata.id, 4711);
+        assert_eq!(reply.queries.len(), 1, "clients look for their question");
+        reply
+    }
+
+    #[tokio::test]
+    async fn the_next_resolver_is_asked_when_one_refuses() {
+        let refusing = resolver(ResponseCode::Refused).await;
+        let failing = resolver(ResponseCode::ServFail).await;
+        let good = resolver(ResponseCode::NoError).await;
+        let reply = forward(&[refusing, failing, good], TIMEOUT).await;
+        assert_eq!(reply.answers.len(), 1);
+        let reply = forward(&[refusing, failing], TIMEOUT).await;
+        assert_eq!(reply.metadata.response_code, ResponseCode::Refused);
+    }
+
+    #[tokio::test]
+    async fn unanswered_query_returns_servfail() {
+        let silent = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+        let address = silent.local_addr().expect("an address");
+        let reply = forward(&[address], Duration::from_millis(20)).await;
+        assert_eq!(reply.metadata.response_code, ResponseCode::ServFail);
+    }
+
+    #[tokio::test]
+    async fn external_cname_is_resolved() {
+        let good = resolver(ResponseCode::NoError).await;
+        let resolvers = Resolvers::new(&[good], TIMEOUT).expect("some");
+        let question = question("db.service.consul.");
+        let packet = question.to_vec().expect("it encodes");
+        let mut local = question.into_response();
+        let name = local.queries[0].name().clone();
+        let alias = Name::from_ascii("db.example.org.").expect("a name");
+        local.add_answer(Record::from_rdata(
+            name,
+            0,
+            RData::CNAME(CNAME(alias.clone())),
+        ));
+        let local = local.to_vec().expect("it encodes");
+        let reply = resolvers.resolve_alias(&packet, &local, Transport::Udp).await.unwrap();
+        let reply = Message::from_vec(&reply).expect("it decodes");
+        let names: Vec<_> = reply.answers.iter().map(|record| &record.name).collect();
+        assert_eq!(names[1..], [&alias]);
+    }
+}

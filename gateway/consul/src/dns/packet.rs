@@ -1,15 +1,11 @@
-//! Requests and replies as they travel.
-//!
-//! Owns what is read of a request, what is refused at sight, and how a reply is cut to what its reader
-//! takes. Invariants: nothing makes it panic; what is not a query gets no reply, so two servers never
-//! talk to each other; a reply is never longer than its limit. It does not know what an answer means.
+//! Parses DNS requests, and truncates replies to the size that the client accepts.
 
 use std::net::IpAddr;
 
 use hickory_proto::{
     ProtoError,
     op::{
-        Edns, EmitAndCount, Message, MessageType, Metadata, OpCode, Query, ResponseCode,
+        Edns, EmitAndCount, Message, Metadata, OpCode, Query, ResponseCode,
         emit_message_parts,
     },
     rr::{
@@ -19,94 +15,81 @@ use hickory_proto::{
     serialize::binary::{BinEncodable, BinEncoder},
 };
 
-/// What a header takes.
+use super::config::ZoneConfig;
+
 const HEADER_BYTES: usize = 12;
 
-/// What a reader of UDP takes who says nothing.
+/// The largest response over UDP without EDNS.
 const UDP_PLAIN_BYTES: usize = 512;
 
 /// The largest response over UDP. It fits the minimum IPv6 MTU, so it is never fragmented.
 const UDP_EDNS_BYTES_MAX: usize = 1232;
 
-/// What a message over TCP can be, less the room Consul leaves.
+/// Consul's limits for TCP.
 const TCP_BYTES_MAX: usize = 65_523;
-
-/// Answers over TCP, and those of SRV.
 const TCP_ANSWERS_MAX: usize = 4096;
 const TCP_SRV_ANSWERS_MAX: usize = 1024;
 
-/// Answers over UDP to a reader without EDNS, whatever the configuration says.
+/// Caps the configured `udp_answer_limit`.
 const UDP_PLAIN_ANSWERS_MAX: usize = 8;
 
-/// RFC 8914's option, and its code for an answer from state that is older than it should be.
+/// The Extended DNS Error option of RFC 8914, and its code "Stale Answer".
 const EXTENDED_ERROR: u16 = 15;
 const STALE_ANSWER: u16 = 3;
 
-/// How a request came.
+/// How a request arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
-    /// In one datagram.
+    /// As a datagram.
     Udp,
-    /// On a stream.
+    /// Over TCP or TLS.
     Tcp,
 }
 
-/// One question.
 #[derive(Debug)]
-pub struct Request {
-    /// The head as it came.
-    pub metadata: Metadata,
-    /// What is asked.
-    pub query: Query,
-    /// What its sender says of itself, if it does.
-    pub edns: Option<Edns>,
-    /// How it came.
-    pub transport: Transport,
-    /// How many aliases have led here: those of our own domain are looked up with the name they are of.
-    pub aliases: u8,
+pub(super) struct Request {
+    pub(super) metadata: Metadata,
+    pub(super) query: Query,
+    pub(super) edns: Option<Edns>,
+    pub(super) transport: Transport,
+    /// How many CNAMEs were followed to get here.
+    pub(super) aliases: u8,
 }
 
-/// What becomes of bytes that are no request we answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ParseError {
-    /// Not worth a reply: too short, or a reply itself.
+pub(super) enum ParseError {
+    /// Too short, or a response. Replying to responses could make two servers loop.
     Ignore,
-    /// A bare reply with this code.
+    /// Gets an empty response with this id, opcode and response code.
     Refused(u16, OpCode, ResponseCode),
 }
 
-/// One answer and what goes with it in the additional section.
+/// An answer and its records for the additional section.
 #[derive(Clone, Debug)]
-pub struct Answer {
-    /// The record.
-    pub record: Record,
-    /// Addresses of what it names, and the like.
-    pub extra: Vec<Record>,
+pub(super) struct Answer {
+    pub(super) record: Record,
+    pub(super) extra: Vec<Record>,
 }
 
-/// A reply, not yet cut.
-#[derive(Debug)]
-pub struct Reply {
-    /// How it went.
-    pub code: ResponseCode,
-    /// Whether we answer for this domain.
-    pub authoritative: bool,
-    /// The answers.
-    pub answers: Vec<Answer>,
-    /// Further records after the answers' own.
-    pub extra: Vec<Record>,
+/// A reply before truncation.
+#[derive(Debug, Default)]
+pub(super) struct Reply {
+    pub(super) code: ResponseCode,
+    pub(super) authoritative: bool,
+    pub(super) answers: Vec<Answer>,
+    /// Additional records that belong to no single answer.
+    pub(super) extra: Vec<Record>,
     /// The SOA of a negative answer.
-    pub authority: Vec<Record>,
+    pub(super) authority: Vec<Record>,
     /// Whether the answer depends on the client's subnet.
-    pub by_subnet: bool,
-    /// What is known of the answer's age, if it is older than it should be.
-    pub stale: Option<String>,
-    /// A name of another domain that the answer ends with, whose addresses resolvers know.
-    pub alias: Option<Name>,
+    pub(super) by_subnet: bool,
+    /// The text of the "Stale Answer" error.
+    pub(super) stale: Option<String>,
+    /// Whether the last answer is a CNAME for a name in another domain.
+    pub(super) external_alias: bool,
 }
 
-/// What of the additional section goes along: what a reader can ask for again goes first when there is
-/// no room.
+/// Which additional records to include.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Extra {
     All,
@@ -124,25 +107,15 @@ impl Extra {
     }
 }
 
-/// How replies are cut.
-#[derive(Clone, Copy, Debug)]
-pub struct ReplyOptions {
-    /// Answers over UDP to a reader without EDNS.
-    pub udp_answer_limit: usize,
-    /// Address records of a reply; zero for any number.
-    pub a_record_limit: usize,
-    /// Whether a cut reply says so.
-    pub truncate: bool,
-    /// Whether other domains are looked up for clients.
-    pub recursion: bool,
+impl From<Record> for Answer {
+    fn from(record: Record) -> Self {
+        let extra = Vec::new();
+        Self { record, extra }
+    }
 }
 
 impl Request {
-    /// Reads a request.
-    ///
-    /// # Errors
-    /// [`ParseError`]: what is to be done instead.
-    pub fn parse(bytes: &[u8], transport: Transport) -> Result<Self, ParseError> {
+    pub(super) fn parse(bytes: &[u8], transport: Transport) -> Result<Self, ParseError> {
         let head = bytes.get(..HEADER_BYTES).ok_or(ParseError::Ignore)?;
         let word = |at: usize| u16::from_be_bytes([head[at], head[at + 1]]);
         let id = word(0);
@@ -154,28 +127,22 @@ impl Request {
             return Err(ParseError::Refused(id, op_code, ResponseCode::NotImp));
         }
         let malformed = ParseError::Refused(id, op_code, ResponseCode::FormErr);
-        // One question and what EDNS and signatures need; anything else would only cost memory.
+        // Allow only one question, EDNS and a signature. The decoder allocates for every announced record.
         if word(4) != 1 || word(6) != 0 || word(8) != 0 || word(10) > 2 {
             return Err(malformed);
         }
-        let Message {
-            metadata,
-            mut queries,
-            edns,
-            ..
-        } = Message::from_vec(bytes).map_err(|_| malformed)?;
-        let query = queries.pop().ok_or(malformed)?;
+        let mut message = Message::from_vec(bytes).map_err(|_| malformed)?;
         Ok(Self {
-            metadata,
-            query,
-            edns,
+            metadata: message.metadata,
+            query: message.queries.pop().ok_or(malformed)?,
+            edns: message.edns,
             transport,
             aliases: 0,
         })
     }
 
-    /// The same question about the name that an alias names.
-    pub fn follow(&self, alias: &Name) -> Self {
+    /// Returns the same request for the target of a CNAME.
+    pub(super) fn follow(&self, alias: &Name) -> Self {
         Self {
             metadata: self.metadata,
             query: Query::query(alias.clone(), self.query.query_type()),
@@ -185,15 +152,15 @@ impl Request {
         }
     }
 
-    /// The client's own address, if a resolver has passed on a part of it.
-    pub fn subnet(&self) -> Option<IpAddr> {
+    /// Returns the EDNS client subnet.
+    pub(super) fn subnet(&self) -> Option<IpAddr> {
         match self.edns.as_ref()?.option(EdnsCode::Subnet)? {
             EdnsOption::Subnet(subnet) => Some(subnet.addr()),
             _ => None,
         }
     }
 
-    /// Bytes that its sender takes.
+    /// Returns the size limit of the response.
     pub(super) fn bytes_max(&self) -> usize {
         match (self.transport, &self.edns) {
             (Transport::Tcp, _) => TCP_BYTES_MAX,
@@ -204,86 +171,66 @@ impl Request {
         }
     }
 
-    fn answers_max(&self, options: ReplyOptions) -> usize {
+    pub(super) fn answers_max(&self, config: &ZoneConfig) -> usize {
         match (self.transport, &self.edns) {
             (Transport::Tcp, _) => match self.query.query_type() {
                 RecordType::SRV => TCP_SRV_ANSWERS_MAX,
                 _ => TCP_ANSWERS_MAX,
             },
-            (Transport::Udp, None) => options.udp_answer_limit.min(UDP_PLAIN_ANSWERS_MAX),
-            (Transport::Udp, Some(_)) => usize::MAX,
+            (Transport::Udp, None) => config.udp_answer_limit.min(UDP_PLAIN_ANSWERS_MAX),
+            // An address record takes at least 16 bytes.
+            (Transport::Udp, Some(_)) => self.bytes_max() / 16,
         }
     }
 }
 
 impl Reply {
-    /// An answer that is still to be filled.
-    pub fn new(code: ResponseCode) -> Self {
+    pub(super) fn new(code: ResponseCode) -> Self {
         Self {
             code,
             authoritative: true,
-            answers: Vec::new(),
-            extra: Vec::new(),
-            authority: Vec::new(),
-            by_subnet: false,
-            stale: None,
-            alias: None,
+            ..Self::default()
         }
     }
 
-    /// Writes it as `request` can take it, instead of what is in `into`.
-    pub fn write(&self, request: &Request, options: ReplyOptions, into: &mut Vec<u8>) {
-        let asks_address = matches!(
+    /// Replaces the contents of `into` with the reply. To make it fit, drops the additional TXT records
+    /// first, then answers, and the additional addresses only if no answer would fit otherwise.
+    pub(super) fn write(&self, request: &Request, config: &ZoneConfig, into: &mut Vec<u8>) {
+        let is_address_query = matches!(
             request.query.query_type(),
             RecordType::A | RecordType::AAAA | RecordType::ANY
         );
         let mut count = self.answers.len();
-        if asks_address && options.a_record_limit > 0 {
-            count = count.min(options.a_record_limit);
+        if is_address_query && config.a_record_limit > 0 {
+            count = count.min(config.a_record_limit);
         }
-        count = count.min(request.answers_max(options));
+        count = count.min(request.answers_max(config));
         let limit = request.bytes_max();
-        if self.emit(request, options, count, Extra::All, into) <= limit {
+        if self.emit(request, config, count, Extra::All, into) <= limit {
             return;
         }
-        if self.write_truncated(request, options, count, into) {
-            return;
-        }
-        write_error(
-            request.metadata.id,
-            OpCode::Query,
-            ResponseCode::ServFail,
-            into,
-        );
-    }
-
-    /// Writes what fits of the first `fits` answers: text that goes with them is left out first, then
-    /// answers, and addresses that go with them if there is no room for a single answer else.
-    fn write_truncated(&self, request: &Request, options: ReplyOptions, count: usize, into: &mut Vec<u8>) -> bool {
-        let limit = request.bytes_max();
         for extra in [Extra::Addresses, Extra::None] {
-            // The most that fit, found by halving: a length only grows with what is in it.
+            // Binary search for the most answers that fit.
             let (mut low, mut high) = (0, count);
             while low < high {
                 let middle = (low + high).div_ceil(2);
-                match self.emit(request, options, middle, extra, into) <= limit {
+                match self.emit(request, config, middle, extra, into) <= limit {
                     true => low = middle,
                     false => high = middle - 1,
                 }
             }
-            let is_last = extra == Extra::None;
-            if low > 0 || is_last {
-                return self.emit(request, options, low, extra, into) <= limit;
+            if (low > 0 || extra == Extra::None) && self.emit(request, config, low, extra, into) <= limit {
+                return;
             }
         }
-        false
+        *into = error_response(request.metadata.id, OpCode::Query, ResponseCode::ServFail);
     }
 
-    /// Writes the first `count` answers and what goes with them; returns the length.
+    /// Encodes the reply with its first `count` answers. Returns the length.
     fn emit(
         &self,
         request: &Request,
-        options: ReplyOptions,
+        config: &ZoneConfig,
         count: usize,
         extra: Extra,
         into: &mut Vec<u8>,
@@ -292,15 +239,15 @@ impl Reply {
         into.clear();
         let mut metadata = Metadata::response_from_request(&request.metadata);
         metadata.authoritative = self.authoritative;
-        metadata.recursion_available = options.recursion;
+        metadata.recursion_available = config.recursion;
         metadata.response_code = self.code;
         // A client that offered more room than we use gets the rest over TCP.
         let offered = request.edns.as_ref().map_or(0, Edns::max_payload);
         let capped = request.transport == Transport::Udp
             && usize::from(offered) > UDP_EDNS_BYTES_MAX
-            && count != options.a_record_limit;
-        // An answer of nothing would say that there is nothing.
-        metadata.truncation = truncated && (options.truncate || count == 0 || capped);
+            && count != config.a_record_limit;
+        // Without the TC bit, zero answers would mean that no record exists.
+        metadata.truncation = truncated && (config.truncate || count == 0 || capped);
         let answers = &self.answers[..count];
         let additional = if truncated { &[][..] } else { &self.extra[..] };
         let edns = self.edns(request);
@@ -322,14 +269,10 @@ impl Reply {
             None,
             &mut encoder,
         );
-        match emitted {
-            Ok(_) => into.len(),
-            // Too long for the format itself.
-            Err(_) => usize::MAX,
-        }
+        emitted.map_or(usize::MAX, |_| into.len())
     }
 
-    /// The OPT of the reply: there if there is one in the request.
+    /// Builds the OPT record, if the request has one.
     fn edns(&self, request: &Request) -> Option<Edns> {
         let offered = request.edns.as_ref()?;
         let mut edns = Edns::new();
@@ -355,11 +298,9 @@ impl Reply {
     }
 }
 
-/// Where the question's name begins in every reply of ours.
 const QUESTION_POINTER: u16 = 0xc000 | HEADER_BYTES as u16;
 
-/// Records that as a rule have the name that was asked for, which each says by pointing to it: the
-/// encoder itself points to no more than a hundred names.
+/// Encodes the answers' names as pointers to the question. hickory compresses only about the first 100 names.
 struct Section<'a, I> {
     records: I,
     question: &'a Name,
@@ -405,27 +346,6 @@ pub(super) fn without_records(packet: &[u8], code: ResponseCode) -> Option<Vec<u
     message.to_vec().ok()
 }
 
-/// Writes a reply that is nothing but a code.
-pub fn write_error(id: u16, op_code: OpCode, code: ResponseCode, into: &mut Vec<u8>) {
-    into.clear();
-    let mut metadata = Metadata::new(id, MessageType::Response, op_code);
-    metadata.response_code = code;
-    let none = || std::iter::empty::<&Record>();
-    let mut encoder = BinEncoder::new(into);
-    let emitted = emit_message_parts(
-        &metadata,
-        &mut std::iter::empty::<&Query>(),
-        &mut none(),
-        &mut none(),
-        &mut none(),
-        None,
-        None,
-        &mut encoder,
-    );
-    if emitted.is_err() {
-        into.clear();
-    }
+pub(super) fn error_response(id: u16, op_code: OpCode, code: ResponseCode) -> Vec<u8> {
+    Message::error_msg(id, op_code, code).to_vec().unwrap_or_default()
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,54 +1,43 @@
-//! The sockets of the DNS port.
-//!
-//! Owns UDP and TCP loops. Invariants: a packet is answered where it is read, so none waits in a queue of
-//! ours; connections and forwarded questions are bounded in number and time. It knows no record.
+//! The UDP, TCP and TLS sockets of the DNS server. A packet is answered in the task that reads it.
 
-use std::{
-    io::ErrorKind,
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{io::ErrorKind, net::{IpAddr, SocketAddr}, sync::Arc, time::Duration};
 
 use hickory_proto::op::ResponseCode;
 use meridian_runtime::{
-    TaskGroup, accept,
-    limits::{Account, Limiter, RateLimit},
-    tls::{self, ReloadableServer},
+    TaskGroup,
+    accept::{Connection, Server},
+    limits::{Limiter, RateLimit, Resource},
+    tls::ReloadableServer,
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream, UdpSocket},
+    net::{TcpListener, UdpSocket},
     time::timeout,
 };
 
 use super::{
     forward::Resolvers,
-    metrics::{self, OpenConnection},
     packet::{Transport, without_records},
     zone::{Outcome, Zone},
 };
+use crate::{metrics, model::is_localhost};
 
-/// Packets answered before others of the runtime get their turn: at 5 µs each, a fifth of a millisecond.
+/// Packets to answer before yielding to other tasks: about 0.2 ms of work.
 const BURST: usize = 40;
 
-/// A request is a question and EDNS; what is longer is none.
 const REQUEST_BYTES_MAX: usize = 4096;
 
 /// Responses up to this many times the size of their query are not rate limited. QUIC allows the same
 /// factor towards an unverified address (RFC 9000, section 8).
 const AMPLIFICATION_MAX: usize = 3;
 
-/// A connection on which nothing is asked for so long is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// And one that does not take its answer.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is kept from the kernel's default of 208 KiB when questions come in bursts.
+/// The kernel's default buffer of 208 KiB drops bursts of queries.
 const SOCKET_BYTES: usize = 2 << 20;
 
-/// Both ports of one address, open.
+/// The bound UDP and TCP sockets of one address.
 pub struct Ports {
     udp: Vec<std::net::UdpSocket>,
     tcp: std::net::TcpListener,
@@ -68,10 +57,7 @@ pub struct DnsServer {
 }
 
 impl Ports {
-    /// Opens UDP and TCP on one address, UDP in as many sockets as there are processors.
-    ///
-    /// # Errors
-    /// What the system says.
+    /// Binds TCP, and one UDP socket per CPU.
     pub fn open(address: SocketAddr) -> std::io::Result<Self> {
         let tcp = std::net::TcpListener::bind(address)?;
         tcp.set_nonblocking(true)?;
@@ -80,23 +66,11 @@ impl Ports {
         let udp: std::io::Result<Vec<_>> = (0..sockets).map(|_| udp_socket(address)).collect();
         Ok(Self { udp: udp?, tcp })
     }
-
-    /// Where they are.
-    ///
-    /// # Errors
-    /// If the system does not tell.
-    pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
-        self.tcp.local_addr()
-    }
 }
 
 fn udp_socket(address: SocketAddr) -> std::io::Result<std::net::UdpSocket> {
-    use socket2::{Domain, Protocol, Socket, Type};
-    let socket = Socket::new(
-        Domain::for_address(address),
-        Type::DGRAM,
-        Some(Protocol::UDP),
-    )?;
+    use socket2::{Domain, Socket, Type};
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
     socket.set_reuse_port(true)?;
     // The system grants at most `net.core.rmem_max` and `wmem_max`.
     let _ = socket.set_recv_buffer_size(SOCKET_BYTES);
@@ -106,20 +80,16 @@ fn udp_socket(address: SocketAddr) -> std::io::Result<std::net::UdpSocket> {
     Ok(socket.into())
 }
 
-/// What all loops share.
 struct Shared {
     limiter: Arc<Limiter>,
     rate: RateLimit,
     zone: Zone,
     resolvers: Option<Resolvers>,
-    tasks: TaskGroup,
+    server: Server,
 }
 
 impl DnsServer {
-    /// Serves a zone on open ports until `tasks` are stopped.
-    ///
-    /// # Errors
-    /// If the ports cannot be used.
+    /// Serves a zone until `tasks` is stopped.
     pub fn start(
         ports: Option<Ports>,
         tls_port: Option<TlsPort>,
@@ -128,30 +98,23 @@ impl DnsServer {
         limiter: &Arc<Limiter>,
         tasks: &TaskGroup,
     ) -> std::io::Result<Self> {
-        let tasks = tasks.child("dns");
-        let address = ports.as_ref().map(Ports::local_addr).transpose()?;
-        let (udp, tcp) = ports.map(|Ports { udp, tcp }| (udp, tcp)).unzip();
+        let address = ports.as_ref().map(|ports| ports.tcp.local_addr()).transpose()?;
         let shared = Arc::new(Shared {
             limiter: Arc::clone(limiter),
             rate: RateLimit::new(limiter.config().dns_responses_per_second),
             zone,
             resolvers,
-            tasks: tasks.clone(),
+            server: Server::new("dns", tasks),
         });
-        for socket in udp.into_iter().flatten() {
-            let socket = Arc::new(UdpSocket::from_std(socket)?);
-            let (serving, stop) = (serve_udp(Arc::clone(&shared), socket), tasks.token());
-            tasks.spawn_permanent("udp", async move {
-                stop.run_until_cancelled(serving).await.unwrap_or(())
-            });
+        if let Some(ports) = ports {
+            for socket in ports.udp {
+                let serving = serve_udp(Arc::clone(&shared), Arc::new(UdpSocket::from_std(socket)?));
+                shared.server.tasks().spawn_until_stopped("udp", serving);
+            }
+            serve_tcp(&shared, TcpListener::from_std(ports.tcp)?, None);
         }
-        let plaintext = tcp
-            .map(TcpListener::from_std)
-            .transpose()?
-            .map(|listener| (listener, None));
-        let encrypted = tls_port.map(|port| (port.listener, Some(port.tls)));
-        for (listener, tls) in plaintext.into_iter().chain(encrypted) {
-            serve_tcp(&shared, listener, tls);
+        if let Some(port) = tls_port {
+            serve_tcp(&shared, port.listener, Some(port.tls));
         }
         Ok(Self { address })
     }
@@ -162,46 +125,58 @@ impl DnsServer {
     }
 }
 
+impl Shared {
+    /// Writes the response into `reply`, which is left empty if there is none. If the response depends on the
+    /// recursors, returns a future for it instead.
+    fn answer(&self, query: &[u8], from: IpAddr, transport: Transport, reply: &mut Vec<u8>) -> Option<impl Future<Output = Option<Vec<u8>>> + use<>> {
+        let outcome = self.zone.answer(query, from.to_canonical(), transport, reply);
+        if matches!(outcome, Outcome::Reply | Outcome::Ignore) {
+            return None;
+        }
+        let Ok(charge) = self.limiter.account(from).charge(Resource::DnsForwards, 1) else {
+            metrics::DNS_FORWARDED.increment_for(&[("outcome", "refused")]);
+            if outcome == Outcome::Forward {
+                *reply = without_records(query, ResponseCode::Refused)?;
+            }
+            return None;
+        };
+        let (resolvers, query, reply) = (self.resolvers.clone()?, query.to_vec(), reply.clone());
+        Some(async move {
+            let _charge = charge;
+            match outcome == Outcome::Forward {
+                true => resolvers.forward(&query, transport).await,
+                false => resolvers.resolve_alias(&query, &reply, transport).await.or(Some(reply)),
+            }
+        })
+    }
+}
+
 async fn serve_udp(shared: Arc<Shared>, socket: Arc<UdpSocket>) {
     let mut packet = vec![0; REQUEST_BYTES_MAX];
     let mut reply = Vec::with_capacity(REQUEST_BYTES_MAX);
     loop {
         if socket.readable().await.is_err() {
-            // A socket that is open is readable some time.
+            // Avoid a busy loop.
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         for _ in 0..BURST {
             let (length, from) = match socket.try_recv_from(&mut packet) {
                 Ok(received) => received,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                // An earlier reply could not be delivered, which concerns its reader alone.
+                // An ICMP error for an earlier reply.
                 Err(_) => continue,
             };
             let packet = &packet[..length];
-            let ip = from.ip().to_canonical();
-            let resolvers = shared.resolvers.as_ref();
-            let account = || shared.limiter.account(ip);
-            match shared.zone.answer(packet, ip, Transport::Udp, &mut reply) {
-                Outcome::Reply => send(&shared, &socket, packet, &reply, from).await,
-                Outcome::Ignore => {}
-                Outcome::Forward => {
-                    let pending =
-                        resolvers.and_then(|asked| asked.forward(&account(), packet, Transport::Udp));
-                    if let Some(pending) = pending {
-                        send_later(&shared, &socket, packet, pending, from);
-                    } else if let Some(refused) = without_records(packet, ResponseCode::Refused) {
-                        send(&shared, &socket, packet, &refused, from).await;
+            if let Some(pending) = shared.answer(packet, from.ip(), Transport::Udp, &mut reply) {
+                let tasks = shared.server.tasks();
+                let (shared, socket, query) = (Arc::clone(&shared), Arc::clone(&socket), packet.to_vec());
+                tasks.spawn("forward", async move {
+                    if let Some(Some(reply)) = shared.server.draining().run_until_cancelled(pending).await {
+                        send(&shared, &socket, &query, &reply, from).await;
                     }
-                }
-                Outcome::Alias => {
-                    let pending = resolvers.and_then(|asked| {
-                        asked.resolve_alias(&account(), packet, &reply, Transport::Udp)
-                    });
-                    match pending {
-                        Some(pending) => send_later(&shared, &socket, packet, pending, from),
-                        None => send(&shared, &socket, packet, &reply, from).await,
-                    }
-                }
+                });
+            } else if !reply.is_empty() {
+                send(&shared, &socket, packet, &reply, from).await;
             }
         }
         tokio::task::yield_now().await;
@@ -214,13 +189,12 @@ async fn send(shared: &Shared, socket: &UdpSocket, query: &[u8], reply: &[u8], t
     let ip = to.ip().to_canonical();
     let allowed = reply.len() <= AMPLIFICATION_MAX * query.len()
         // A local caching resolver; these addresses cannot be forged from outside.
-        || ip == Ipv4Addr::LOCALHOST
-        || ip == Ipv6Addr::LOCALHOST
+        || is_localhost(ip)
         || shared.rate.allow(ip);
     if allowed {
         send_datagram(socket, reply, to).await;
     } else if let Some(truncated) = without_records(query, ResponseCode::NoError) {
-        metrics::rate_limited();
+        metrics::DNS_RATE_LIMITED.increment();
         send_datagram(socket, &truncated, to).await;
     }
 }
@@ -235,70 +209,43 @@ async fn send_datagram(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
     }
 }
 
-/// Sends what resolvers answer, when they do.
-fn send_later(
-    shared: &Arc<Shared>,
-    socket: &Arc<UdpSocket>,
-    query: &[u8],
-    pending: impl Future<Output = Option<Vec<u8>>> + Send + 'static,
-    from: SocketAddr,
-) {
-    let (socket, stop) = (Arc::clone(socket), shared.tasks.token());
-    let (server, query) = (Arc::clone(shared), query.to_vec());
-    shared.tasks.spawn("forward", async move {
-        if let Some(Some(reply)) = stop.run_until_cancelled(pending).await {
-            send(&server, &socket, &query, &reply, from).await;
-        }
-    });
-}
-
 fn serve_tcp(shared: &Arc<Shared>, listener: TcpListener, tls: Option<Arc<ReloadableServer>>) {
-    let server = Arc::clone(shared);
-    accept::Server::new("port", &shared.tasks).listen(listener, tls, &shared.limiter, move |accepted| {
-        let serving = serve_stream(Arc::clone(&server), accepted.account, accepted.stream, accepted.peer);
+    let state = Arc::clone(shared);
+    shared.server.listen(listener, tls, &shared.limiter, move |connection| {
+        let draining = connection.draining.clone();
+        let serving = serve_connection(Arc::clone(&state), connection);
         async move {
-            let _open = OpenConnection::opened();
-            accepted.draining.run_until_cancelled(serving).await;
+            metrics::DNS_OPENED.increment();
+            let _closed = CountClose;
+            draining.run_until_cancelled(serving).await;
         }
     });
 }
 
-/// Answers one question after the other; whatever is wrong ends the connection.
-async fn serve_stream(
-    shared: Arc<Shared>,
-    account: Arc<Account>,
-    mut stream: tls::Stream<TcpStream>,
-    from: SocketAddr,
-) -> Option<()> {
+/// Counts a connection as closed, even if its task is cancelled.
+struct CountClose;
+
+impl Drop for CountClose {
+    fn drop(&mut self) {
+        metrics::DNS_CLOSED.increment();
+    }
+}
+
+/// Answers queries one at a time. Any error closes the connection.
+async fn serve_connection(shared: Arc<Shared>, connection: Connection) -> Option<()> {
+    let mut stream = connection.stream;
     let mut packet = vec![0; REQUEST_BYTES_MAX];
     let mut reply = Vec::new();
     loop {
         let length = timeout(IDLE_TIMEOUT, stream.read_u16()).await.ok()?.ok()?;
         let packet = packet.get_mut(..usize::from(length))?;
         timeout(IDLE_TIMEOUT, stream.read_exact(packet)).await.ok()?.ok()?;
-        let ip = from.ip().to_canonical();
-        match shared.zone.answer(packet, ip, Transport::Tcp, &mut reply) {
-            _ if account.is_rejected() => reply = without_records(packet, ResponseCode::Refused)?,
-            Outcome::Reply => {}
-            Outcome::Ignore => return None,
-            Outcome::Forward => {
-                reply = match shared
-                    .resolvers
-                    .as_ref()?
-                    .forward(&account, packet, Transport::Tcp)
-                {
-                    Some(pending) => pending.await?,
-                    None => without_records(packet, ResponseCode::Refused)?,
-                };
-            }
-            Outcome::Alias => {
-                let resolvers = shared.resolvers.as_ref()?;
-                if let Some(pending) = resolvers.resolve_alias(&account, packet, &reply, Transport::Tcp) {
-                    reply = pending.await?;
-                }
-            }
+        if connection.account.is_rejected() {
+            reply = without_records(packet, ResponseCode::Refused)?;
+        } else if let Some(pending) = shared.answer(packet, connection.peer.ip(), Transport::Tcp, &mut reply) {
+            reply = pending.await?;
         }
-        let length = u16::try_from(reply.len()).ok()?;
+        let length = u16::try_from(reply.len()).ok().filter(|length| *length > 0)?;
         let writing = async {
             stream
                 .write_all(&[&length.to_be_bytes(), &reply[..]].concat())

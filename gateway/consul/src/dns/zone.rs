@@ -1,137 +1,71 @@
-//! The zone: which answer a name under our domain has.
-//!
-//! Owns Consul's rules for services, nodes, queries, addresses, the domain itself and reverse names.
-//! Invariant: total and quick: one packet in, what becomes of it out, nothing awaited.
+//! Answers DNS queries for services, nodes, prepared queries and addresses, without any I/O.
 
-mod lookup;
-mod times;
-
-use std::{
-    net::IpAddr,
-    sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{collections::HashSet, net::IpAddr, sync::Arc, time::Duration};
 
 use hickory_proto::{
     op::ResponseCode,
-    rr::{DNSClass, Name, RecordType},
+    rr::{DNSClass, Name, RData, Record, RecordType, rdata::{CNAME, NS, PTR}},
 };
 
 use super::{
-    metrics,
-    name::{self, ParsedName},
-    packet::{Answer, ReplyOptions, Reply, Request, Transport, ParseError, write_error},
-    records,
+    config::ZoneConfig,
+    name::{self, Subject},
+    packet::{Answer, ParseError, Reply, Request, Transport, error_response},
+    records::{self, subdomain},
 };
-use crate::{catalog::Catalog, rtt::Regions};
+use crate::{
+    catalog::{Catalog, Instance, Instances, RegionIndex},
+    lookup::{self, QueryOptions, StaleOutcome},
+    metrics,
+    query::ResolveError,
+    regions::Regions,
+};
 
-pub use times::Ttls;
+/// Limits chains of CNAMEs within the zone, which may form a loop.
+const ALIASES_MAX: u8 = 4;
 
-/// What a zone is told by configuration.
-#[derive(Clone, Debug)]
-pub struct ZoneConfig {
-    /// The domains it answers for, the first of which names targets: `consul`.
-    pub domains: Vec<String>,
-    /// Its gateway's region.
-    pub region: String,
-    /// The node that `_agent` is.
-    pub agent: String,
-    /// Instances with a warning are left out, too.
-    pub only_passing: bool,
-    /// Answers over UDP to a reader without EDNS.
-    pub udp_answer_limit: usize,
-    /// Address records of a reply; zero for any number.
-    pub a_record_limit: usize,
-    /// Whether a cut reply says so.
-    pub truncate: bool,
-    /// Whether nodes' metadata go along as TXT.
-    pub node_meta_txt: bool,
-    /// How long answers may be kept.
-    pub times: Ttls,
-    /// What `ns.<domain>` resolves to: where this server is reached.
-    pub name_servers: Vec<IpAddr>,
-    /// Whether other domains are looked up for clients.
-    pub recursion: bool,
-}
-
-impl ZoneConfig {
-    /// Consul's defaults, for a gateway in `region` whose agent is called `agent`.
-    pub fn new(region: &str, agent: &str) -> Self {
-        Self {
-            domains: vec!["consul".to_owned()],
-            region: region.to_owned(),
-            agent: agent.to_owned(),
-            only_passing: false,
-            udp_answer_limit: 3,
-            a_record_limit: 0,
-            truncate: false,
-            node_meta_txt: true,
-            times: Ttls::default(),
-            name_servers: Vec::new(),
-            recursion: false,
-        }
-    }
-}
-
-/// What becomes of a packet.
+/// What the server must do with a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The reply has been written.
+    /// Send the reply.
     Reply,
-    /// Nobody is answered.
+    /// Send nothing.
     Ignore,
-    /// It is of another domain: for the resolvers.
+    /// Forward the query to the recursors.
     Forward,
-    /// The reply has been written and ends with an alias whose addresses the resolvers know.
+    /// Resolve the CNAME at the end of the reply through the recursors, then send it.
     Alias,
 }
 
-/// A zone over a catalog.
+/// The DNS view of a catalog.
 pub struct Zone {
     catalog: Arc<Catalog>,
     regions: Arc<Regions>,
     config: ZoneConfig,
-    domains: Vec<Domain>,
-    /// Whether the replica may be shown.
+    domains: Vec<Name>,
     ready: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
-/// A domain we answer for.
-struct Domain {
-    labels: Vec<String>,
-    name: Name,
-}
-
 impl Zone {
-    /// A zone; none of its domains may be empty. `ready` says whether the replica may be shown.
-    ///
-    /// # Errors
-    /// The domain that is no name.
+    /// Creates a zone, which returns SERVFAIL while `ready` is false. Fails if a domain is invalid.
     pub fn new(
         config: ZoneConfig,
         catalog: Arc<Catalog>,
         regions: Arc<Regions>,
         ready: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<Self, String> {
-        let domains: Result<Vec<Domain>, String> = config
-            .domains
-            .iter()
-            .map(|text| Domain::new(text))
-            .collect();
-        let domains = domains?;
-        match domains.is_empty() {
-            true => Err("a domain to answer for is missing".to_owned()),
-            false => Ok(Self {
-                catalog,
-                regions,
-                config,
-                domains,
-                ready: Box::new(ready),
-            }),
+        let parse = |text: &String| {
+            let name = Name::from_ascii(format!("{}.", text.trim_matches('.').to_ascii_lowercase()));
+            name.ok().filter(|name| !name.is_root()).ok_or_else(|| format!("{text:?} is not a valid domain"))
+        };
+        let domains = config.domains.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+        if domains.is_empty() {
+            return Err("at least one domain is required".to_owned());
         }
+        Ok(Self { catalog, regions, config, domains, ready: Box::new(ready) })
     }
 
-    /// Answers one packet; the reply replaces what is in `into`.
+    /// Answers one packet. The reply, if any, replaces the contents of `into`.
     pub fn answer(
         &self,
         packet: &[u8],
@@ -143,175 +77,298 @@ impl Zone {
         let request = match Request::parse(packet, transport) {
             Ok(request) => request,
             Err(ParseError::Ignore) => {
-                metrics::unread();
+                metrics::DNS_IGNORED.increment();
                 return Outcome::Ignore;
             }
             Err(ParseError::Refused(id, op_code, code)) => {
-                metrics::answered("none", code);
-                write_error(id, op_code, code, into);
+                count_response("none", code);
+                *into = error_response(id, op_code, code);
                 return Outcome::Reply;
             }
         };
         let Some((kind, reply)) = self.reply(&request, from) else {
             return Outcome::Forward;
         };
-        metrics::answered(kind, reply.code);
-        reply.write(&request, self.reply_options(), into);
-        match reply.alias {
-            Some(_) if self.config.recursion => Outcome::Alias,
-            Some(_) | None => Outcome::Reply,
+        count_response(kind, reply.code);
+        reply.write(&request, &self.config, into);
+        match reply.external_alias && self.config.recursion {
+            true => Outcome::Alias,
+            false => Outcome::Reply,
         }
     }
 
-    fn reply_options(&self) -> ReplyOptions {
-        ReplyOptions {
-            udp_answer_limit: self.config.udp_answer_limit,
-            a_record_limit: self.config.a_record_limit,
-            truncate: self.config.truncate,
-            recursion: self.config.recursion,
-        }
-    }
-
-    /// The reply and what kind of name it is about; none for what resolvers are to be asked.
+    /// Returns the kind of name, for metrics, and the reply. Returns `None` if the query must be forwarded.
     fn reply(&self, request: &Request, from: IpAddr) -> Option<(&'static str, Reply)> {
         let query = &request.query;
         if request.edns.as_ref().is_some_and(|edns| edns.version() > 0) {
             return Some(("none", Reply::new(ResponseCode::BADVERS)));
         }
-        let mut text = String::new();
-        let labels = labels(query.name(), &mut text);
-        let reverse = matches!(query.query_type(), RecordType::PTR | RecordType::ANY)
-            .then(|| name::reverse(&labels))
-            .flatten();
-        let domain = self.domains.iter().find(|domain| domain.contains(&labels));
-        let zone_transfer = matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR);
-        let reply = match (domain, reverse) {
-            (_, _) if !matches!(query.query_class(), DNSClass::IN | DNSClass::ANY) => {
-                ("none", Reply::new(ResponseCode::Refused))
+        if !matches!(query.query_class(), DNSClass::IN | DNSClass::ANY) {
+            return Some(("none", Reply::new(ResponseCode::Refused)));
+        }
+        if let Some(reply) = self.reply_in_domain(request, from) {
+            return Some(reply);
+        }
+        let (kind, reply) = match (query.query_type(), query.name().parse_arpa_name()) {
+            (RecordType::PTR | RecordType::ANY, Ok(network)) if network.prefix_len() == network.max_prefix_len() => {
+                ("reverse", self.reverse(query.name(), network.addr()))
             }
-            (Some(_), _) if zone_transfer => ("none", Reply::new(ResponseCode::NotImp)),
-            (Some(domain), _) => self.reply_in_domain(request, from, domain, &labels),
-            (None, Some(address)) => match self.reverse(query.name(), address) {
-                Some(reply) => ("reverse", reply),
-                None if self.config.recursion => return None,
-                None => (
-                    "reverse",
-                    self.negative(ResponseCode::NXDomain, &self.domains[0]),
-                ),
-            },
-            (None, None) if self.config.recursion => return None,
-            (None, None) => {
-                let mut reply = Reply::new(ResponseCode::Refused);
-                reply.authoritative = false;
-                ("none", reply)
-            }
+            _ => ("none", Reply { code: ResponseCode::Refused, ..Reply::default() }),
         };
+        (reply.code == ResponseCode::NoError || !self.config.recursion).then_some((kind, reply))
+    }
+
+    /// Returns `None` if the name is in none of the zone's domains.
+    fn reply_in_domain(&self, request: &Request, from: IpAddr) -> Option<(&'static str, Reply)> {
+        let (owner, query_type) = (request.query.name(), request.query.query_type());
+        let domain = self.domains.iter().find(|domain| domain.zone_of(owner))?;
+        if matches!(query_type, RecordType::AXFR | RecordType::IXFR) {
+            return Some(("none", Reply::new(ResponseCode::NotImp)));
+        }
+        if !(self.ready)() {
+            return Some(("none", Reply::new(ResponseCode::ServFail)));
+        }
+        let lowercase = owner.to_lowercase();
+        let labels = lowercase.iter().take(owner.iter().len() - domain.iter().len());
+        let labels: Vec<_> = labels.map(|label| str::from_utf8(label).unwrap_or("\u{fffd}")).collect();
+        let Some((subject, region)) = name::parse(&labels, query_type == RecordType::SRV) else {
+            return Some(("none", with_soa(None, domain)));
+        };
+        let lookup = Lookup { zone: self, request, domain, region: region.unwrap_or(&self.config.region), from: request.subnet().unwrap_or(from) };
+        let (kind, reply) = lookup.find(subject);
+        Some((kind, with_soa(reply, domain)))
+    }
+
+    fn reverse(&self, owner: &Name, address: IpAddr) -> Reply {
+        if !(self.ready)() {
+            return Reply::new(ResponseCode::ServFail);
+        }
+        let (address, domain) = (address.to_string(), &self.domains[0]);
+        let target = self.catalog.read(|index| {
+            let region = index.region(&self.config.region);
+            let labels = match region.node_at(&address) {
+                Some(node) => format!("{}.node.{}", node.record.node, node.region),
+                None => format!("{}.service", region.service_at(&address)?.record.service),
+            };
+            subdomain(&labels, domain)
+        });
+        let record = target.map(|target| Record::from_rdata(owner.clone(), 0, RData::PTR(PTR(target))));
+        with_soa(record.map(|record| success([record])), domain)
+    }
+}
+
+/// One lookup within a domain. Its methods return `None` if the name does not exist.
+struct Lookup<'a> {
+    zone: &'a Zone,
+    request: &'a Request,
+    domain: &'a Name,
+    region: &'a str,
+    /// The address that `_ip` stands for.
+    from: IpAddr,
+}
+
+impl Lookup<'_> {
+    fn find(&self, subject: Subject<'_>) -> (&'static str, Option<Reply>) {
+        match subject {
+            Subject::Domain => ("domain", self.apex()),
+            Subject::Parent => ("domain", self.region_exists().then(|| success([]))),
+            Subject::NameServer => {
+                let records = self.glue(self.request.query.name());
+                ("domain", Some(success(records.filter(|record| self.wants(record.record_type())))))
+            }
+            Subject::Service(name, tag) => ("service", self.service(name, tag, RegionIndex::instances)),
+            Subject::Connect(name) => ("service", self.service(name, None, RegionIndex::connect_instances)),
+            Subject::Node(name) => ("node", self.node(&name)),
+            Subject::Query(name) => ("query", self.query(&name)),
+            Subject::Address(address) => ("address", Some(self.address(address))),
+        }
+    }
+
+    fn region_exists(&self) -> bool {
+        let zone = self.zone;
+        zone.regions.is_known(self.region) || zone.catalog.read(|index| index.regions.contains_key(self.region))
+    }
+
+    fn wants(&self, record_type: RecordType) -> bool {
+        match self.request.query.query_type() {
+            RecordType::ANY => true,
+            RecordType::A | RecordType::AAAA if record_type == RecordType::CNAME => true,
+            query_type => query_type == record_type,
+        }
+    }
+
+    fn record(&self, ttl: u32, data: RData) -> Record {
+        Record::from_rdata(self.request.query.name().clone(), ttl, data)
+    }
+
+    fn apex(&self) -> Option<Reply> {
+        let mut reply = success(self.wants(RecordType::SOA).then(|| records::soa(self.domain)));
+        if self.wants(RecordType::NS) {
+            let server = subdomain("ns", self.domain)?;
+            let extra = self.glue(&server).collect();
+            let record = self.record(0, RData::NS(NS(server)));
+            reply.answers.push(Answer { record, extra });
+        }
         Some(reply)
     }
 
-    /// The reply to a question that an alias has led to; none if it is of no domain of ours.
-    fn follow_alias(&self, request: &Request, from: IpAddr) -> Option<Reply> {
-        let mut text = String::new();
-        let labels = labels(request.query.name(), &mut text);
-        let domain = self.domains.iter().find(|domain| domain.contains(&labels))?;
-        Some(self.reply_in_domain(request, from, domain, &labels).1)
+    fn glue(&self, server: &Name) -> impl Iterator<Item = Record> {
+        let addresses = self.zone.config.name_servers.iter();
+        addresses.map(|&address| Record::from_rdata(server.clone(), 0, address.into()))
     }
 
-    /// The reply to a name under a domain of ours.
-    fn reply_in_domain(
-        &self,
-        request: &Request,
-        from: IpAddr,
-        domain: &Domain,
-        labels: &[&str],
-    ) -> (&'static str, Reply) {
-        if !(self.ready)() {
-            return ("none", Reply::new(ResponseCode::ServFail));
+    fn address(&self, address: IpAddr) -> Reply {
+        let record = self.record(seconds(self.zone.config.ttls.node), address.into());
+        match self.wants(record.record_type()) {
+            true => success([record]),
+            false => Reply { extra: vec![record], ..success([]) },
         }
-        let before = &labels[..labels.len() - domain.labels.len()];
-        let is_srv = request.query.query_type() == RecordType::SRV;
-        let Some(ParsedName { subject: what, region }) = name::parse(before, is_srv) else {
-            return ("none", self.negative(ResponseCode::NXDomain, domain));
-        };
-        let search = lookup::Lookup {
-            zone: self,
-            request,
-            domain,
-            region: region.unwrap_or(&self.config.region),
-            from: request.subnet().unwrap_or(from),
-        };
-        search.find(what)
     }
 
-    /// No such name, or nothing of the type under it.
-    fn negative(&self, code: ResponseCode, domain: &Domain) -> Reply {
-        let mut reply = Reply::new(code);
-        reply.authority.push(self.soa(domain));
-        reply
-    }
-
-    fn soa(&self, domain: &Domain) -> hickory_proto::rr::Record {
-        let serial = SystemTime::now().duration_since(UNIX_EPOCH);
-        // A serial number is modular: the low 32 bits are what is meant.
-        let serial = serial.unwrap_or(Duration::ZERO).as_secs() as u32;
-        records::soa(&domain.name, serial, &self.config.times)
-    }
-
-    /// Who has an address.
-    fn reverse(&self, name: &Name, address: IpAddr) -> Option<Reply> {
-        if !(self.ready)() {
-            // Most such names are not ours.
-            return (!self.config.recursion).then(|| Reply::new(ResponseCode::ServFail));
+    fn node(&self, name: &str) -> Option<Reply> {
+        let node = self.zone.catalog.read(|index| index.region(self.region).node(name).node.clone())?;
+        let ttl = seconds(self.zone.config.ttls.node);
+        let data = records::address(&node.record.address).filter(|data| self.wants(data.record_type()));
+        let mut reply = success(data.map(|data| self.record(ttl, data)));
+        self.follow_alias(&mut reply);
+        let meta = records::meta(self.request.query.name(), &node.record.meta, ttl);
+        if self.wants(RecordType::TXT) {
+            reply.answers.extend(meta.into_iter().map(Answer::from));
+        } else if self.zone.config.node_meta_txt && !reply.answers.is_empty() {
+            reply.extra = meta;
         }
-        let local_region = &self.config.region;
-        let domain = &self.domains[0];
-        let target = self.catalog.read(|index| {
-            let region = index.region(local_region)?;
-            let text = address.to_string();
-            if let Some(node) = region.node_at(&text) {
-                return records::node_name(&node.record.node, local_region, &domain.name);
-            }
-            let service = region.service_at(&text)?;
-            records::service_name(&service.record.service, &domain.name)
-        })?;
-        let mut reply = Reply::new(ResponseCode::NoError);
-        reply.answers.push(Answer {
-            record: records::ptr(name, target),
-            extra: Vec::new(),
+        Some(reply)
+    }
+
+    /// If the last answer is a CNAME within the zone, appends the records of its target.
+    fn follow_alias(&self, reply: &mut Reply) {
+        if let Some(RData::CNAME(CNAME(alias))) = reply.answers.last().map(|answer| &answer.record.data)
+            && self.request.query.query_type() != RecordType::CNAME
+            && self.request.aliases < ALIASES_MAX
+        {
+            let target = self.zone.reply_in_domain(&self.request.follow(alias), self.from);
+            reply.external_alias = target.as_ref().is_none_or(|(_, target)| target.external_alias);
+            reply.answers.extend(target.into_iter().flat_map(|(_, target)| target.answers));
+        }
+    }
+
+    fn service(&self, name: &str, tag: Option<String>, find: fn(&RegionIndex, &str) -> (Instances, u64)) -> Option<Reply> {
+        let zone = self.zone;
+        let (instances, _) = zone.catalog.read(|index| find(index.region(self.region), name));
+        let matches = |instance: &&Arc<Instance>| {
+            lookup::is_healthy(instance.status, zone.config.only_passing) && tag.as_ref().is_none_or(|tag| instance.service.has_tag(tag))
+        };
+        let mut selected: Vec<_> = instances.iter().filter(matches).collect();
+        // The extra ones replace duplicates and addresses of the other family.
+        lookup::shuffle(&mut selected, 3 * self.request.answers_max(&zone.config));
+        let mut reply = self.instances(&selected, zone.config.ttls.service(name))?;
+        reply.stale = zone.regions.stale_age(self.region).map(|age| stale(self.region, age));
+        Some(reply)
+    }
+
+    fn query(&self, name: &str) -> Option<Reply> {
+        let zone = self.zone;
+        let query = match zone.catalog.read(|index| index.queries.resolve(name)) {
+            Err(ResolveError::TemplateById) => return Some(Reply::new(ResponseCode::ServFail)),
+            result => result.ok().filter(|_| self.region_exists())?,
+        };
+        let options = QueryOptions {
+            region: self.region,
+            agent: (self.region == zone.config.region).then_some(&zone.config.agent),
+            source: Some(self.from),
+            ..QueryOptions::default()
+        };
+        let result = lookup::execute(&zone.catalog, &zone.regions, &query, options);
+        let ttl = query.prepared.definition.dns_ttl().unwrap_or(None);
+        let ttl = ttl.unwrap_or_else(|| zone.config.ttls.service(&query.service().service));
+        let mut reply = self.instances(&Vec::from_iter(&result.instances), ttl)?;
+        reply.by_subnet = true;
+        reply.stale = result.stale_regions.iter().find_map(|(region, outcome)| match outcome {
+            StaleOutcome::Served(age) => Some(stale(region, *age)),
+            StaleOutcome::Empty | StaleOutcome::Skipped(_) => None,
         });
         Some(reply)
     }
+
+    /// Builds the distinct records of `instances`, in order. Stops at one more than the reply can hold, so a
+    /// large service costs little and the truncation is still noticed.
+    fn instances(&self, instances: &[&Arc<Instance>], ttl: Duration) -> Option<Reply> {
+        instances.first()?;
+        let (limit, ttl) = (self.request.answers_max(&self.zone.config) + 1, seconds(ttl));
+        let (mut reply, query_type) = (success([]), self.request.query.query_type());
+        if self.wants(RecordType::SRV) {
+            let mut seen = HashSet::new();
+            let distinct = instances.iter().filter(|instance| {
+                seen.insert((&instance.node.record.node, instance.address(), instance.service.record.port))
+            });
+            reply.answers.extend(distinct.filter_map(|instance| self.srv(instance, ttl)).take(limit));
+        }
+        if query_type == RecordType::SRV {
+            return Some(reply);
+        }
+        // Consul answers a TXT query for a service with its addresses.
+        let is_wanted = |data: &RData| query_type == RecordType::TXT || self.wants(data.record_type());
+        let mut seen = HashSet::<IpAddr>::new();
+        let addresses = instances.iter().filter_map(|instance| instance.address().parse().ok());
+        let addresses = addresses.filter(|ip| seen.insert(*ip)).map(RData::from).filter(is_wanted);
+        reply.answers.extend(addresses.take(limit).map(|data| self.record(ttl, data).into()));
+        // A name can have only one CNAME, and no other records next to it.
+        if seen.is_empty() && reply.answers.is_empty() {
+            let alias = instances.iter().find_map(|instance| records::address(instance.address()));
+            reply = success(alias.filter(is_wanted).map(|data| self.record(ttl, data)));
+            self.follow_alias(&mut reply);
+        }
+        Some(reply)
+    }
+
+    fn srv(&self, instance: &Instance, ttl: u32) -> Option<Answer> {
+        let (node, own_address) = (&instance.node, &instance.service.record.address);
+        let (target, data) = match (own_address.parse(), records::address(instance.address())) {
+            (Ok(ip), data) => (subdomain(&format!("{}.addr.{}", name::hex(ip), node.region), self.domain)?, data),
+            (_, Some(RData::CNAME(CNAME(host)))) if !own_address.is_empty() => (host, None),
+            (_, data) => (subdomain(&format!("{}.node.{}", node.record.node, node.region), self.domain)?, data),
+        };
+        let mut extra = Vec::from_iter(data.map(|data| Record::from_rdata(target.clone(), ttl, data)));
+        if self.zone.config.node_meta_txt && own_address.is_empty() {
+            extra.extend(records::meta(&target, &node.record.meta, ttl));
+        }
+        let record = records::srv(self.request.query.name(), ttl, instance, target);
+        Some(Answer { record, extra })
+    }
 }
 
-impl Domain {
-    fn new(text: &str) -> Result<Self, String> {
-        let plain = text.trim_matches('.').to_ascii_lowercase();
-        let labels: Vec<String> = plain.split('.').map(str::to_owned).collect();
-        let name = Name::from_ascii(format!("{plain}.")).map_err(|error| error.to_string());
-        match (plain.is_empty(), name) {
-            (false, Ok(name)) => Ok(Self { labels, name }),
-            (_, Err(problem)) => Err(format!("{text:?} is no domain: {problem}")),
-            (true, Ok(_)) => Err(format!("{text:?} is no domain")),
-        }
-    }
-
-    fn contains(&self, labels: &[&str]) -> bool {
-        let at = labels.len().checked_sub(self.labels.len());
-        at.is_some_and(|at| labels[at..].iter().eq(self.labels.iter()))
-    }
+fn stale(region: &str, age: Duration) -> String {
+    format!("region {region}: {} ms old", age.as_millis())
 }
 
-/// The labels of a name in lower case.
-fn labels<'a>(name: &Name, text: &'a mut String) -> Vec<&'a str> {
-    for (at, label) in name.iter().enumerate() {
-        if at > 0 {
-            text.push('\0');
-        }
-        // What is no text is no name of ours.
-        text.push_str(std::str::from_utf8(label).unwrap_or("\u{fffd}"));
+fn seconds(ttl: Duration) -> u32 {
+    u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX)
+}
+
+fn success(records: impl IntoIterator<Item = Record>) -> Reply {
+    Reply { answers: records.into_iter().map(Answer::from).collect(), ..Reply::new(ResponseCode::NoError) }
+}
+
+/// Turns `None` into NXDOMAIN, and adds the SOA record to a negative reply.
+fn with_soa(reply: Option<Reply>, domain: &Name) -> Reply {
+    let mut reply = reply.unwrap_or_else(|| Reply::new(ResponseCode::NXDomain));
+    if reply.answers.is_empty() && reply.code != ResponseCode::ServFail {
+        reply.authority.push(records::soa(domain));
     }
-    text.make_ascii_lowercase();
-    text.split('\0').filter(|label| !label.is_empty()).collect()
+    reply
+}
+
+fn count_response(kind: &'static str, code: ResponseCode) {
+    let code = match code {
+        ResponseCode::NoError => "noerror",
+        ResponseCode::FormErr => "formerr",
+        ResponseCode::ServFail => "servfail",
+        ResponseCode::NXDomain => "nxdomain",
+        ResponseCode::NotImp => "notimp",
+        ResponseCode::Refused => "refused",
+        _ => "other",
+    };
+    metrics::DNS_ANSWERS.increment_for(&[("kind", kind), ("code", code)]);
 }
 
 #[cfg(test)]

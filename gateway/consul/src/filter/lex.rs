@@ -1,153 +1,86 @@
-//! Words of a filter expression.
-//!
-//! Owns how text falls into tokens. Invariant: every token knows its column, and no input makes it
-//! panic. It knows no operator's meaning.
+//! Splits a filter expression into tokens.
 
-use super::FilterError;
+use crate::error::{ApiError, Result, api_error};
 
-/// One token.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq)]
 pub(super) enum Token {
-    /// A bare word: keyword, selector part or value.
-    Word(String),
-    /// A value in quotes or backticks.
-    Quoted(String),
-    Equal,
-    NotEqual,
-    Open,
-    Close,
-    OpenIndex,
-    CloseIndex,
-    Dot,
+    /// A keyword, a field name or an unquoted value.
+    Word,
+    /// A value in double quotes or backticks.
+    Quoted,
+    Symbol,
+    End,
 }
 
-/// A token and where it begins, in characters from 1.
-#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Spanned {
     pub(super) token: Token,
+    pub(super) text: String,
+    /// Counted in characters, from 1.
     pub(super) column: usize,
-    /// Whether blank space is before it: `a .b` is no selector.
-    pub(super) spaced: bool,
+    /// Distinguishes `a .b` from the selector `a.b`.
+    pub(super) follows_space: bool,
 }
 
-struct Lexer<'a> {
-    rest: std::iter::Peekable<std::str::Chars<'a>>,
-    column: usize,
+impl Spanned {
+    pub(super) fn is(&self, keyword: &str) -> bool {
+        self.token != Token::Quoted && self.text.eq_ignore_ascii_case(keyword)
+    }
 }
 
-/// Splits an expression into tokens.
-pub(super) fn tokens(text: &str) -> Result<Vec<Spanned>, FilterError> {
-    let mut lexer = Lexer {
-        rest: text.chars().peekable(),
-        column: 1,
-    };
-    let mut tokens = Vec::new();
-    loop {
-        let spaced = lexer.skip_blank() || tokens.is_empty();
-        let column = lexer.column;
-        let Some(token) = lexer.token()? else {
-            return Ok(tokens);
+pub(super) fn syntax_error(column: usize, problem: &str) -> ApiError {
+    api_error!(BAD_REQUEST, "Failed to parse filter expression at column {column}: {problem}")
+}
+
+pub(super) fn tokens(expression: &str) -> Result<Vec<Spanned>> {
+    let is_word = |c: char| c.is_alphanumeric() || "_-/:*@+".contains(c);
+    let mut chars = expression.chars().zip(1..).peekable();
+    let (mut tokens, mut follows_space) = (Vec::new(), true);
+    while let Some((first, column)) = chars.next() {
+        let (token, text) = match first {
+            _ if first.is_ascii_whitespace() => {
+                follows_space = true;
+                continue;
+            }
+            '(' | ')' | '[' | ']' | '.' => (Token::Symbol, first.to_string()),
+            '=' | '!' if chars.next_if(|(c, _)| *c == '=').is_some() => (Token::Symbol, format!("{first}=")),
+            '"' | '`' => (Token::Quoted, quoted(&mut chars, first, column)?),
+            _ if is_word(first) => {
+                let is_number = first.is_ascii_digit() || first == '-';
+                let mut word = first.to_string();
+                while let Some((c, _)) = chars.next_if(|&(c, _)| is_word(c) || (is_number && c == '.')) {
+                    word.push(c);
+                }
+                (Token::Word, word)
+            }
+            _ => return Err(syntax_error(column, &format!("unexpected {first:?}"))),
         };
-        tokens.push(Spanned {
-            token,
-            column,
-            spaced,
+        tokens.push(Spanned { token, text, column, follows_space });
+        follows_space = false;
+    }
+    let column = expression.chars().count() + 1;
+    tokens.push(Spanned { token: Token::End, text: String::new(), column, follows_space });
+    Ok(tokens)
+}
+
+fn quoted(chars: &mut impl Iterator<Item = (char, usize)>, quote: char, start: usize) -> Result<String> {
+    let mut text = String::new();
+    while let Some((next, column)) = chars.next() {
+        text.push(match next {
+            _ if next == quote => return Ok(text),
+            '\\' if quote == '"' => unescape(chars).ok_or_else(|| syntax_error(column, "invalid escape sequence"))?,
+            _ => next,
         });
     }
+    Err(syntax_error(start, "unterminated string"))
 }
 
-impl Lexer<'_> {
-    fn next(&mut self) -> Option<char> {
-        let next = self.rest.next()?;
-        self.column += 1;
-        Some(next)
-    }
-
-    fn skip_blank(&mut self) -> bool {
-        let before = self.column;
-        while self.rest.next_if(|c| c.is_ascii_whitespace()).is_some() {
-            self.column += 1;
-        }
-        self.column != before
-    }
-
-    fn token(&mut self) -> Result<Option<Token>, FilterError> {
-        let column = self.column;
-        let Some(first) = self.next() else {
-            return Ok(None);
-        };
-        let token = match first {
-            '(' => Token::Open,
-            ')' => Token::Close,
-            '[' => Token::OpenIndex,
-            ']' => Token::CloseIndex,
-            '.' => Token::Dot,
-            '=' if self.rest.peek() == Some(&'=') => self.second(Token::Equal),
-            '!' if self.rest.peek() == Some(&'=') => self.second(Token::NotEqual),
-            '"' => Token::Quoted(self.quoted(column)?),
-            '`' => Token::Quoted(self.raw(column)?),
-            first if is_word(first) => Token::Word(self.word(first)),
-            other => {
-                return Err(FilterError::Syntax {
-                    column,
-                    problem: format!("unexpected {other:?}"),
-                });
-            }
-        };
-        Ok(Some(token))
-    }
-
-    fn second(&mut self, token: Token) -> Token {
-        self.next();
-        token
-    }
-
-    /// A bare word; a number may have a point in it.
-    fn word(&mut self, first: char) -> String {
-        let mut word = String::from(first);
-        let number = first.is_ascii_digit() || first == '-';
-        while let Some(&next) = self.rest.peek() {
-            if !(is_word(next) || number && next == '.') {
-                break;
-            }
-            word.push(next);
-            self.next();
-        }
-        word
-    }
-
-    fn raw(&mut self, column: usize) -> Result<String, FilterError> {
-        let mut text = String::new();
-        loop {
-            match self.next() {
-                Some('`') => return Ok(text),
-                Some(other) => text.push(other),
-                None => return Err(unterminated(column, "backtick")),
-            }
-        }
-    }
-
-    fn quoted(&mut self, column: usize) -> Result<String, FilterError> {
-        let mut text = String::new();
-        loop {
-            let at = self.column;
-            match self.next() {
-                Some('"') => return Ok(text),
-                Some('\\') => text.push(self.escaped(at)?),
-                Some(other) => text.push(other),
-                None => return Err(unterminated(column, "quote")),
-            }
-        }
-    }
-
-    /// What a backslash in quotes stands for, as in Go's strings.
-    fn escaped(&mut self, column: usize) -> Result<char, FilterError> {
-        let invalid = |what: &str| FilterError::Syntax {
-            column,
-            problem: format!("invalid escape sequence {what}"),
-        };
-        let escaped = self.next().ok_or_else(|| invalid("at the end"))?;
-        Ok(match escaped {
+/// Decodes what follows a backslash in a Go string.
+fn unescape(chars: &mut impl Iterator<Item = (char, usize)>) -> Option<char> {
+    let (letter, _) = chars.next()?;
+    let mut hex = |digits: u8| {
+        char::from_u32((0..digits).try_fold(0, |code, _| Some(code * 16 + chars.next()?.0.to_digit(16)?))?)
+    };
+    Some(match letter {
             'a' => '\u{7}',
             'b' => '\u{8}',
             'f' => '\u{c}',
@@ -155,30 +88,10 @@ impl Lexer<'_> {
             'r' => '\r',
             't' => '\t',
             'v' => '\u{b}',
-            '\\' | '"' => escaped,
-            'x' => self.code(2).ok_or_else(|| invalid("\\x"))?,
-            'u' => self.code(4).ok_or_else(|| invalid("\\u"))?,
-            'U' => self.code(8).ok_or_else(|| invalid("\\U"))?,
-            other => return Err(invalid(&format!("\\{other}"))),
-        })
-    }
-
-    fn code(&mut self, digits: usize) -> Option<char> {
-        let mut code = 0u32;
-        for _ in 0..digits {
-            code = code.checked_mul(16)? + self.next()?.to_digit(16)?;
-        }
-        char::from_u32(code)
-    }
-}
-
-fn unterminated(column: usize, what: &str) -> FilterError {
-    FilterError::Syntax {
-        column,
-        problem: format!("the {what} that begins here is not closed"),
-    }
-}
-
-fn is_word(c: char) -> bool {
-    c.is_alphanumeric() || matches!(c, '_' | '-' | '/' | ':' | '*' | '@' | '+')
+        '\\' | '"' => letter,
+        'x' => hex(2)?,
+        'u' => hex(4)?,
+        'U' => hex(8)?,
+        _ => return None,
+    })
 }

@@ -1,32 +1,36 @@
-//! The fields that the objects of each endpoint have, and the check of an expression against them.
-//!
-//! Invariant: what [`bind`] returns has each value in its field's type and each pattern compiled.
+//! The fields that a filter can select, for each endpoint.
 
-use regex_lite::Regex;
-
-use super::{
-    FilterError,
-    parse::{Comparison, Expression, Operator},
-};
+use serde_json::Value;
 
 /// The kind of a field.
 #[derive(Clone, Copy, Debug)]
-pub enum Schema {
-    /// Text.
+pub(crate) enum Schema {
     Text,
-    /// A whole number.
     Number,
-    /// true or false.
     Bool,
-    /// A list.
     List(&'static Schema),
-    /// A map with any keys.
     Map(&'static Schema),
-    /// Named fields.
     Fields(&'static [(&'static str, Schema)]),
 }
 
 use Schema::{Fields, List, Map, Number, Text, Bool};
+
+impl Schema {
+    /// Returns the type of the field at `path`, and its value in an object that omits it. A missing map key is
+    /// null, which is equal to nothing.
+    pub(super) fn field(&self, path: &[String]) -> Option<(Self, Value)> {
+        match (path, self) {
+            ([], Text) => Some((Text, "".into())),
+            ([], Number) => Some((Number, 0.into())),
+            ([], Bool) => Some((Bool, false.into())),
+            ([], _) => Some((*self, Value::Null)),
+            ([first, rest @ ..], Fields(fields)) => fields.iter().find(|(name, _)| name == first)?.1.field(rest),
+            ([_, rest @ ..], Map(values)) => Some((values.field(rest)?.0, Value::Null)),
+            (_, List(items)) => items.field(path),
+            (_, Text | Number | Bool) => None,
+        }
+    }
+}
 
 const TEXT_MAP: Schema = Map(&Text);
 const TEXTS: Schema = List(&Text);
@@ -75,9 +79,8 @@ const PROXY: Schema = Fields(&[
     ),
 ]);
 
-/// Of `/catalog/nodes`.
-pub static NODE: Schema = NODE_FIELDS;
-const NODE_FIELDS: Schema = Fields(&[
+/// For `/catalog/nodes`.
+pub(crate) const NODE: Schema = Fields(&[
     ("Address", Text),
     ("Datacenter", Text),
     ("ID", Text),
@@ -88,8 +91,8 @@ const NODE_FIELDS: Schema = Fields(&[
     ("TaggedAddresses", TEXT_MAP),
 ]);
 
-/// Of `/catalog/service`.
-pub static SERVICE_NODE: Schema = Fields(&[
+/// For `/catalog/service`.
+pub(crate) const SERVICE_NODE: Schema = Fields(&[
     ("Address", Text),
     ("Datacenter", Text),
     ("ID", Text),
@@ -111,9 +114,8 @@ pub static SERVICE_NODE: Schema = Fields(&[
     ("TaggedAddresses", TEXT_MAP),
 ]);
 
-/// Of `/agent/services`, `/catalog/node`, `/catalog/node-services`.
-pub static NODE_SERVICE: Schema = NODE_SERVICE_FIELDS;
-const NODE_SERVICE_FIELDS: Schema = Fields(&[
+/// For `/agent/services`, `/catalog/node`, `/catalog/node-services`.
+pub(crate) const NODE_SERVICE: Schema = Fields(&[
     ("Address", Text),
     ("Connect", CONNECT),
     ("EnableTagOverride", Bool),
@@ -130,9 +132,8 @@ const NODE_SERVICE_FIELDS: Schema = Fields(&[
     ("Weights", WEIGHTS),
 ]);
 
-/// Of `/health/node`, `/health/checks`, `/health/state`, `/agent/checks`.
-pub static CHECK: Schema = CHECK_FIELDS;
-const CHECK_FIELDS: Schema = Fields(&[
+/// For `/health/node`, `/health/checks`, `/health/state`, `/agent/checks`.
+pub(crate) const CHECK: Schema = Fields(&[
     ("CheckID", Text),
     ("Interval", Text),
     ("Name", Text),
@@ -148,15 +149,15 @@ const CHECK_FIELDS: Schema = Fields(&[
     ("Type", Text),
 ]);
 
-/// Of `/health/service`, `/health/connect`.
-pub static HEALTH: Schema = Fields(&[
-    ("Checks", List(&CHECK_FIELDS)),
-    ("Node", NODE_FIELDS),
-    ("Service", NODE_SERVICE_FIELDS),
+/// For `/health/service`, `/health/connect`.
+pub(crate) const HEALTH: Schema = Fields(&[
+    ("Checks", List(&CHECK)),
+    ("Node", NODE),
+    ("Service", NODE_SERVICE),
 ]);
 
-/// Of `/agent/members`.
-pub static MEMBER: Schema = Fields(&[
+/// For `/agent/members`.
+pub(crate) const MEMBER: Schema = Fields(&[
     ("Addr", Text),
     ("DelegateCur", Number),
     ("DelegateMax", Number),
@@ -169,147 +170,3 @@ pub static MEMBER: Schema = Fields(&[
     ("Status", Number),
     ("Tags", TEXT_MAP),
 ]);
-
-/// A checked expression.
-#[derive(Debug)]
-pub(super) enum Bound {
-    Or(Vec<Bound>),
-    And(Vec<Bound>),
-    Not(Box<Bound>),
-    Test {
-        path: Vec<String>,
-        test: Test,
-        /// The field is found by a key that a map may not have.
-        keyed: bool,
-        negated: bool,
-    },
-}
-
-/// What is asked of a field.
-#[derive(Debug)]
-pub(super) enum Test {
-    Text(String),
-    Number(i64),
-    Bool(bool),
-    /// A list has the element, a map the key, a text the part.
-    Contains(String),
-    ContainsNumber(i64),
-    Empty,
-    Matches(Regex),
-}
-
-/// Checks an expression.
-pub(super) fn bind(expression: Expression, schema: &'static Schema) -> Result<Bound, FilterError> {
-    let all = |parts: Vec<Expression>| -> Result<Vec<Bound>, FilterError> {
-        parts.into_iter().map(|part| bind(part, schema)).collect()
-    };
-    Ok(match expression {
-        Expression::Or(parts) => Bound::Or(all(parts)?),
-        Expression::And(parts) => Bound::And(all(parts)?),
-        Expression::Not(inner) => Bound::Not(Box::new(bind(*inner, schema)?)),
-        Expression::Compare(comparison) => compare(comparison, schema)?,
-    })
-}
-
-fn compare(comparison: Comparison, schema: &'static Schema) -> Result<Bound, FilterError> {
-    let Comparison {
-        path,
-        column,
-        operator,
-        value,
-        negated,
-    } = comparison;
-    let (found, keyed) = field(&path, schema, false).ok_or_else(|| FilterError::Selector {
-        column,
-        problem: format!("Selector {:?} is not valid", path.join(".")),
-    })?;
-    let (value, value_column) = value.unwrap_or_default();
-    let test = test(found, operator, &value).map_err(|problem| match problem {
-        Unfit::Operator => FilterError::Selector {
-            column,
-            problem: format!(
-                "Invalid match operator {:?} for selector {:?}",
-                operator_name(operator, negated),
-                path.join(".")
-            ),
-        },
-        Unfit::Value(problem) => FilterError::Selector {
-            column: value_column,
-            problem,
-        },
-    })?;
-    Ok(Bound::Test {
-        path,
-        test,
-        keyed,
-        negated,
-    })
-}
-
-/// The field at `path`, and whether a map's key leads to it; what a list holds is found by the list's
-/// own name.
-fn field(path: &[String], schema: &'static Schema, keyed: bool) -> Option<(&'static Schema, bool)> {
-    let Some((first, rest)) = path.split_first() else {
-        return Some((schema, keyed));
-    };
-    match schema {
-        Fields(fields) => {
-            let (_, found) = fields.iter().find(|(name, _)| name == first)?;
-            field(rest, found, keyed)
-        }
-        Map(values) => field(rest, values, true),
-        List(elements @ (Fields(_) | Map(_))) => field(path, elements, keyed),
-        List(_) | Text | Number | Bool => None,
-    }
-}
-
-enum Unfit {
-    Operator,
-    Value(String),
-}
-
-fn test(schema: &Schema, operator: Operator, value: &str) -> Result<Test, Unfit> {
-    let number = |value: &str| {
-        value
-            .parse::<i64>()
-            .map_err(|_| Unfit::Value(format!("{value:?} is no whole number")))
-    };
-    match (operator, schema) {
-        (Operator::Equal, Text) => Ok(Test::Text(value.to_owned())),
-        (Operator::Equal, Number) => number(value).map(Test::Number),
-        (Operator::Equal, Bool) => match value {
-            "true" | "True" | "TRUE" | "t" | "T" | "1" => Ok(Test::Bool(true)),
-            "false" | "False" | "FALSE" | "f" | "F" | "0" => Ok(Test::Bool(false)),
-            other => Err(Unfit::Value(format!("{other:?} is neither true nor false"))),
-        },
-        (Operator::Contains, List(Number)) => number(value).map(Test::ContainsNumber),
-        (Operator::Contains, Text | List(Text) | Map(_)) => Ok(Test::Contains(value.to_owned())),
-        (Operator::Empty, Text | List(_) | Map(_)) => Ok(Test::Empty),
-        (Operator::Matches, Text) => {
-            crate::pattern::compile(value)
-                .map(Test::Matches)
-                .map_err(|error| {
-                    Unfit::Value(format!("Failed to compile regular expression: {error}"))
-                })
-        }
-        (Operator::Equal, List(_) | Map(_) | Fields(_))
-        | (Operator::Contains, Number | Bool | Fields(_) | List(_))
-        | (Operator::Empty, Number | Bool | Fields(_))
-        | (Operator::Matches, Number | Bool | List(_) | Map(_) | Fields(_)) => {
-            Err(Unfit::Operator)
-        }
-    }
-}
-
-fn operator_name(operator: Operator, negated: bool) -> &'static str {
-    match (operator, negated) {
-        (Operator::Equal, false) => "Equal",
-        (Operator::Equal, true) => "Not Equal",
-        (Operator::Contains, false) => "In",
-        (Operator::Contains, true) => "Not In",
-        (Operator::Empty, false) => "Is Empty",
-        (Operator::Empty, true) => "Is Not Empty",
-        (Operator::Matches, false) => "Matches",
-        (Operator::Matches, true) => "Not Matches",
-    }
-}

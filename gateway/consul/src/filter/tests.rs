@@ -1,9 +1,7 @@
-//! Expressions over the objects of each endpoint; refusals; anything at all.
-
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::*;
+use super::{schema::HEALTH, *};
 
 fn service() -> Value {
     json!({
@@ -94,7 +92,7 @@ fn syntax_errors_report_their_column() {
         ("Service.ID is full", "column 15"),
     ] {
         let error = Filter::new(expression, &HEALTH).expect_err(expression);
-        assert!(error.is_syntax(), "{expression}: {error}");
+        assert!(error.status == 400, "{expression}: {error}");
         assert!(error.to_string().contains(column), "{expression}: {error}");
     }
 }
@@ -107,7 +105,7 @@ fn fields_and_operators_that_do_not_fit_are_refused_by_name() {
             "Service.Tags.x == 1",
             "Selector \"Service.Tags.x\" is not valid",
         ),
-        ("Service.Port == web", "\"web\" is no whole number"),
+        ("Service.Port == web", "\"web\" is not an integer"),
         (
             "Service.Tags == web",
             "Invalid match operator \"Equal\" for selector \"Service.Tags\"",
@@ -116,7 +114,7 @@ fn fields_and_operators_that_do_not_fit_are_refused_by_name() {
         ("Service.ID matches \"(\"", "regular expression"),
     ] {
         let error = Filter::new(expression, &HEALTH).expect_err(expression);
-        assert!(!error.is_syntax(), "{expression}: {error}");
+        assert!(error.status == 500, "{expression}: {error}");
         assert!(error.to_string().contains(problem), "{expression}: {error}");
     }
 }

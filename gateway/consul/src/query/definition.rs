@@ -1,279 +1,423 @@
-//! What a prepared query says, as it is written, kept and shown.
+//! The definition of a prepared query: its fields, validation and templates.
 //!
-//! Owns the fields under Consul's names and the rules that hold for one definition alone. Invariant: a
-//! [`Definition`] that passed [`Definition::validate`] can be rendered and run. Whether its name is free and
-//! its session lives is judged where it is written.
+//! Templates support a subset of HIL: `${name.full}`, `${name.prefix}`, `${name.suffix}`, `${agent.segment}`,
+//! `${match(N)}`, and `$${` for a literal `${`.
 
 use std::{collections::BTreeMap, time::Duration};
 
+use regex_lite::Captures;
 use serde::{Deserialize, Serialize};
 
-use super::template::{Template, TemplateError};
-use crate::model::duration;
+use crate::{error::{Result, api_error, ensure}, go, model::is_default};
 
-/// A prepared query.
+const NAME_PREFIX_MATCH: &str = "name_prefix_match";
+
+/// Consul's placeholder for a redacted token.
+const HIDDEN: &str = "<hidden>";
+
+const META_KEY_MAX: usize = 128;
+const MATCH_GROUP_MAX: usize = 1000;
+
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Definition {
-    /// A UUID.
+pub(crate) struct Definition {
     #[serde(rename = "ID")]
-    pub id: String,
-    /// What it is executed by, or the prefix of that for a template.
-    pub name: String,
-    /// The session it ends with.
-    pub session: String,
-    /// What it is executed with instead of the caller's token.
-    pub token: String,
-    /// Whether and how the name is a template.
-    pub template: TemplateRule,
-    /// What is looked for.
-    pub service: ServiceQuery,
-    /// How DNS shows it.
+    pub(crate) id: String,
+    /// The name, or the name prefix of a template.
+    pub(crate) name: String,
+    /// If set, the query is deleted when this session ends.
+    pub(crate) session: String,
+    pub(crate) token: String,
+    pub(crate) template: TemplateOptions,
+    pub(crate) service: ServiceQuery,
     #[serde(rename = "DNS")]
-    pub dns: DnsRule,
-    /// What Consul lacks; left out when nothing is asked for.
-    #[serde(skip_serializing_if = "Beyond::is_none")]
-    pub meridian: Beyond,
+    pub(crate) dns: DnsOptions,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) meridian: Extensions,
 }
 
-/// `Template`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct TemplateRule {
+pub(crate) struct TemplateOptions {
     /// Empty, or `name_prefix_match`.
     #[serde(rename = "Type")]
-    pub kind: String,
-    /// For `match(N)`, over the whole name.
-    pub regexp: String,
-    /// Tags that render to nothing are dropped.
-    pub remove_empty_tags: bool,
+    pub(crate) kind: String,
+    /// Matched against the whole name, for `${match(N)}`.
+    pub(crate) regexp: String,
+    pub(crate) remove_empty_tags: bool,
 }
 
-/// `Service`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct ServiceQuery {
-    /// The service.
-    pub service: String,
-    /// Enterprise's; refused unless empty.
+pub(crate) struct ServiceQuery {
+    pub(crate) service: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub sameness_group: String,
-    /// Where to look when there is none here.
-    pub failover: Failover,
-    /// Passing instances only, instead of all that are not critical.
-    pub only_passing: bool,
-    /// Checks that do not count.
+    pub(crate) sameness_group: String,
+    pub(crate) failover: Failover,
+    pub(crate) only_passing: bool,
     #[serde(rename = "IgnoreCheckIDs")]
-    pub ignore_check_ids: Option<Vec<String>>,
+    pub(crate) ignore_check_ids: Option<Vec<String>>,
     /// A node, `_agent` or `_ip`.
-    pub near: String,
-    /// All must be there; those with `!` must not.
-    pub tags: Option<Vec<String>>,
-    /// Must be the node's.
-    pub node_meta: Option<BTreeMap<String, String>>,
-    /// Must be the instance's.
-    pub service_meta: Option<BTreeMap<String, String>>,
-    /// Connect-capable endpoints.
-    pub connect: bool,
-    /// A cluster peer; there is none here.
+    pub(crate) near: String,
+    /// Required tags, and excluded ones with the prefix `!`.
+    pub(crate) tags: Option<Vec<String>>,
+    pub(crate) node_meta: Option<BTreeMap<String, String>>,
+    pub(crate) service_meta: Option<BTreeMap<String, String>>,
+    pub(crate) connect: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub peer: String,
+    pub(crate) peer: String,
 }
 
-/// `Service.Failover`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Failover {
-    /// So many of the other regions, the nearest first.
-    pub nearest_n: i64,
-    /// Then these.
-    pub datacenters: Option<Vec<String>>,
-    /// These, in this order.
+pub(crate) struct Failover {
+    /// How many of the nearest regions to try.
+    pub(crate) nearest_n: i64,
+    /// Regions to try after those.
+    pub(crate) datacenters: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub targets: Option<Vec<Target>>,
+    pub(crate) targets: Option<Vec<Target>>,
 }
 
-/// `Service.Failover.Targets[]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Target {
-    /// A cluster peer: nobody here, so it is passed over.
+pub(crate) struct Target {
+    /// Cluster peering is not supported, so a target with a peer is skipped.
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub peer: String,
-    /// A region.
-    pub datacenter: String,
-    /// Enterprise's.
+    pub(crate) peer: String,
+    pub(crate) datacenter: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub partition: String,
-    /// Enterprise's.
+    pub(crate) partition: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub namespace: String,
+    pub(crate) namespace: String,
 }
 
-/// `DNS`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DnsRule {
-    /// A duration in Go's notation.
+pub(crate) struct DnsOptions {
     #[serde(rename = "TTL", default)]
-    pub ttl: String,
+    pub(crate) ttl: String,
 }
 
-/// `Meridian`: what users ask Consul for, all off unless it is there.
+/// Options that Consul does not have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Beyond {
-    /// `index` on execute blocks until an answer may be another.
-    pub watch: bool,
-    /// Instances of all candidate regions are answered together, not of the first that has any.
-    pub merge: bool,
-    /// The region that is asked looks only elsewhere.
-    pub skip_local: bool,
+pub(crate) struct Extensions {
+    /// Allows blocking queries on `/execute`.
+    pub(crate) watch: bool,
+    /// Returns the instances of all candidate regions, not only of the first region that has any.
+    pub(crate) merge: bool,
+    /// Returns instances of the failover regions only.
+    pub(crate) skip_local: bool,
 }
-
-impl Beyond {
-    fn is_none(&self) -> bool {
-        *self == Self::default()
-    }
-}
-
-/// Why a definition is refused; the texts are those that Consul's clients match.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum DefinitionError {
-    /// Neither name nor session nor template.
-    #[error("Must be bound to a session")]
-    Unbound,
-    /// No service.
-    #[error("Must provide a Service name to query")]
-    NoService,
-    /// A negative number of regions.
-    #[error("Bad NearestN '{0}', must be >= 0")]
-    NearestN(i64),
-    /// Two ways to name the regions.
-    #[error("Targets cannot be populated with NearestN or Datacenters")]
-    TwoFailovers,
-    /// What only Consul Enterprise has.
-    #[error("{0} is a Consul Enterprise feature and has no meaning here")]
-    Enterprise(&'static str),
-    /// A node's meta cannot have that key.
-    #[error("Bad NodeMeta: {0}")]
-    NodeMeta(String),
-    /// No duration.
-    #[error("Bad DNS TTL '{ttl}': {problem}")]
-    Ttl {
-        /// As given.
-        ttl: String,
-        /// What is wrong.
-        problem: String,
-    },
-    /// A hidden token cannot be written back.
-    #[error(
-        "Bad Token '<hidden>', it looks like a query definition with a redacted token was submitted"
-    )]
-    HiddenToken,
-    /// The template does not compile or render.
-    #[error("Bad Template: {0}")]
-    Template(#[from] TemplateError),
-}
-
-/// What is shown of a token to those who may not see it.
-pub const HIDDEN: &str = "<hidden>";
-
-/// Longest key of a node's meta.
-const META_KEY_MAX: usize = 128;
 
 impl Definition {
-    /// Whether it is found by the prefix of a name.
-    pub fn is_template(&self) -> bool {
+    pub(crate) fn is_template(&self) -> bool {
         !self.template.kind.is_empty()
     }
 
-    /// Checks all that can be judged from the definition alone, and prepares it for rendering.
-    ///
-    /// # Errors
-    /// [`DefinitionError`], with Consul's texts.
-    pub fn validate(&self) -> Result<Template, DefinitionError> {
-        if self.name.is_empty() && self.session.is_empty() && !self.is_template() {
-            return Err(DefinitionError::Unbound);
-        }
-        if self.token == HIDDEN {
-            return Err(DefinitionError::HiddenToken);
-        }
+    /// Validates everything that does not depend on other records, with Consul's error messages.
+    pub(crate) fn validate(&self) -> Result<()> {
+        ensure!(!self.name.is_empty() || !self.session.is_empty() || self.is_template(), "Must be bound to a session");
+        ensure!(self.token != HIDDEN, "Bad Token '{HIDDEN}', it looks like a query definition with a redacted token was submitted");
         self.service.validate()?;
-        self.dns.parse().map_err(|problem| DefinitionError::Ttl {
-            ttl: self.dns.ttl.clone(),
-            problem,
-        })?;
-        let template = Template::new(self)?;
-        template.trial(&self.name)?;
-        Ok(template)
+        self.dns_ttl().map_err(|error| api_error!("Bad DNS TTL '{}': {error}", self.dns.ttl))?;
+        self.render("").map_err(|error| api_error!("Bad Template: failed compiling template: {error}"))?;
+        Ok(())
     }
+
+    pub(crate) fn dns_ttl(&self) -> Result<Option<Duration>, String> {
+        if self.dns.ttl.is_empty() {
+            return Ok(None);
+        }
+        let nanos = u64::try_from(go::parse_duration(&self.dns.ttl)?).map_err(|_| "must be >=0")?;
+        Ok(Some(Duration::from_nanos(nanos)))
+    }
+
+    /// Fills in the template for a requested name. Returns `None` if the query is not a template. Errors do not
+    /// depend on the name.
+    pub(crate) fn render(&self, name: &str) -> Result<Option<ServiceQuery>> {
+        if !self.is_template() {
+            return Ok(None);
+        }
+        let options = &self.template;
+        ensure!(options.kind == NAME_PREFIX_MATCH, "Bad Template.Type '{}'", options.kind);
+        // Compiled for each use, so that a stored query takes no more memory than its text.
+        let groups = match options.regexp.as_str() {
+            "" => None,
+            regexp => go::compile_regex(regexp).map_err(|error| api_error!("Bad Regexp: {error}"))?.captures(name),
+        };
+        let mut service = self.service.clone();
+        for (field, text) in service.template_fields() {
+            let rendered = self.interpolate(text, name, groups.as_ref());
+            *text = rendered.map_err(|error| api_error!("Bad format '{text}' in Service.{field}: {error}"))?;
+        }
+        if options.remove_empty_tags && let Some(tags) = &mut service.tags {
+            tags.retain(|tag| !tag.is_empty());
+        }
+        Ok(Some(service))
+    }
+
+    fn interpolate(&self, mut text: &str, name: &str, groups: Option<&Captures<'_>>) -> Result<String, String> {
+        let mut output = String::new();
+        while let Some((literal, rest)) = text.split_once("${") {
+            output.push_str(literal);
+            if literal.ends_with('$') {
+                output.push('{');
+                text = rest;
+                continue;
+            }
+            let (variable, rest) = rest.split_once('}').ok_or("missing \"}\"")?;
+            output.push_str(match variable.trim() {
+                "name.full" => name,
+                "name.prefix" => &self.name,
+                // Case-sensitive as in Consul, although the lookup is not.
+                "name.suffix" => name.strip_prefix(&self.name).unwrap_or(name),
+                "agent.segment" => "",
+                other => {
+                    let supported = "name.full, name.prefix, name.suffix, agent.segment or match(N)";
+                    let group = match_group(other).ok_or_else(|| format!("{other:?} is not supported; use {supported}"))?;
+                    groups.and_then(|groups| groups.get(group)).map_or("", |found| found.as_str())
+                }
+            });
+            text = rest;
+        }
+        Ok(output + text)
+    }
+}
+
+/// Parses `match(N)`.
+fn match_group(call: &str) -> Option<usize> {
+    let argument = call.strip_prefix("match")?.trim_start().strip_prefix('(')?.strip_suffix(')')?;
+    argument.trim().parse().ok().filter(|group| *group <= MATCH_GROUP_MAX)
 }
 
 impl ServiceQuery {
-    fn validate(&self) -> Result<(), DefinitionError> {
-        if self.service.is_empty() {
-            return Err(DefinitionError::NoService);
-        }
-        if !self.sameness_group.is_empty() {
-            return Err(DefinitionError::Enterprise("SamenessGroup"));
-        }
-        let Failover {
-            nearest_n,
-            datacenters,
-            targets,
-        } = &self.failover;
-        if *nearest_n < 0 {
-            return Err(DefinitionError::NearestN(*nearest_n));
-        }
-        let targets = targets.as_deref().unwrap_or_default();
-        let named = datacenters.as_ref().is_some_and(|list| !list.is_empty());
-        if !targets.is_empty() && (*nearest_n > 0 || named) {
-            return Err(DefinitionError::TwoFailovers);
-        }
-        for target in targets {
-            if !target.partition.is_empty() || !target.namespace.is_empty() {
-                return Err(DefinitionError::Enterprise("a target's Partition or Namespace"));
-            }
+    fn validate(&self) -> Result<()> {
+        const ENTERPRISE: &str = "is a Consul Enterprise feature and is not supported";
+        let (failover, nearest) = (&self.failover, self.failover.nearest_n);
+        ensure!(!self.service.is_empty(), "Must provide a Service name to query");
+        ensure!(self.sameness_group.is_empty(), "SamenessGroup {ENTERPRISE}");
+        ensure!(nearest >= 0, "Bad NearestN '{nearest}', must be >= 0");
+        for target in failover.targets.iter().flatten() {
+            ensure!(nearest == 0 && failover.datacenters.as_ref().is_none_or(Vec::is_empty), "Targets cannot be populated with NearestN or Datacenters");
+            ensure!(target.partition.is_empty() && target.namespace.is_empty(), "a target's Partition or Namespace {ENTERPRISE}");
         }
         for key in self.node_meta.iter().flat_map(BTreeMap::keys) {
-            meta_key(key).map_err(DefinitionError::NodeMeta)?;
+            let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+            let context = format!("Bad NodeMeta: Couldn't load metadata pair ('{key}', '')");
+            ensure!(!key.is_empty(), "Bad NodeMeta: Key cannot be blank");
+            ensure!(key.chars().all(is_valid), "{context}: Key contains invalid characters");
+            ensure!(key.len() <= META_KEY_MAX, "{context}: Key is too long (limit: {META_KEY_MAX} characters)");
         }
         Ok(())
     }
-}
 
-fn meta_key(key: &str) -> Result<(), String> {
-    if key.is_empty() {
-        return Err("Key cannot be blank".to_owned());
-    }
-    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-    if !key.chars().all(allowed) {
-        return Err(format!(
-            "Couldn't load metadata pair ('{key}', ''): Key contains invalid characters"
-        ));
-    }
-    if key.len() > META_KEY_MAX {
-        return Err(format!(
-            "Couldn't load metadata pair ('{key}', ''): Key is too long (limit: {META_KEY_MAX} characters)"
-        ));
-    }
-    Ok(())
-}
-
-impl DnsRule {
-    /// The time to live it asks for, if it does.
-    ///
-    /// # Errors
-    /// What is wrong with it.
-    pub fn parse(&self) -> Result<Option<Duration>, String> {
-        if self.ttl.is_empty() {
-            return Ok(None);
+    /// Returns every string that may contain variables, with the name of its field.
+    fn template_fields(&mut self) -> Vec<(&'static str, &mut String)> {
+        let mut fields = vec![("Service", &mut self.service), ("Near", &mut self.near), ("Peer", &mut self.peer)];
+        for (field, list) in [
+            ("Tags", &mut self.tags),
+            ("IgnoreCheckIDs", &mut self.ignore_check_ids),
+            ("Failover.Datacenters", &mut self.failover.datacenters),
+        ] {
+            fields.extend(list.iter_mut().flatten().map(|text| (field, text)));
         }
-        let nanos = duration::parse(&self.ttl)?;
-        let nanos = u64::try_from(nanos).map_err(|_| "must be >=0".to_owned())?;
-        Ok(Some(Duration::from_nanos(nanos)))
+        for target in self.failover.targets.iter_mut().flatten() {
+            fields.push(("Failover.Targets.Peer", &mut target.peer));
+            fields.push(("Failover.Targets.Datacenter", &mut target.datacenter));
+        }
+        for (field, map) in [("NodeMeta", &mut self.node_meta), ("ServiceMeta", &mut self.service_meta)] {
+            fields.extend(map.iter_mut().flatten().map(|(_, text)| (field, text)));
+        }
+        fields
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn named() -> Definition {
+        Definition {
+            name: "q".to_owned(),
+            service: ServiceQuery {
+                service: "web".to_owned(),
+                ..ServiceQuery::default()
+            },
+            ..Definition::default()
+        }
+    }
+
+    #[track_caller]
+    fn error_after(change: impl FnOnce(&mut Definition)) -> String {
+        let mut definition = named();
+        change(&mut definition);
+        match definition.validate() {
+            Ok(_) => panic!("accepted: {definition:?}"),
+            Err(error) => error.to_string(),
+        }
+    }
+
+    #[test]
+    fn invalid_definitions_get_consuls_errors() {
+        assert!(named().validate().is_ok());
+        assert_eq!(error_after(|q| q.name.clear()), "Must be bound to a session");
+        assert_eq!(
+            error_after(|q| q.service.service.clear()),
+            "Must provide a Service name to query"
+        );
+        assert_eq!(
+            error_after(|q| q.service.failover.nearest_n = -1),
+            "Bad NearestN '-1', must be >= 0"
+        );
+        assert!(error_after(|q| q.dns.ttl = "10".to_owned()).starts_with("Bad DNS TTL '10'"));
+        assert!(error_after(|q| q.dns.ttl = "-1s".to_owned()).contains("must be >=0"));
+        assert!(error_after(|q| q.token = HIDDEN.to_owned()).contains("<hidden>"));
+        assert!(error_after(|q| q.template.kind = "other".to_owned()).contains("Bad Template.Type"));
+        assert!(
+            error_after(|q| q.service.node_meta = Some([("a b".to_owned(), String::new())].into()))
+                .contains("invalid characters")
+        );
+        assert!(
+            error_after(|q| {
+                q.service.failover.nearest_n = 1;
+                q.service.failover.targets = Some(vec![Target::default()]);
+            })
+            .contains("Targets cannot be populated")
+        );
+    }
+
+    #[test]
+    fn a_template_with_no_name_is_a_catch_all() {
+        let mut definition = named();
+        definition.name.clear();
+        definition.template.kind = "name_prefix_match".to_owned();
+        assert!(definition.validate().is_ok());
+    }
+
+    #[test]
+    fn json_has_consuls_fields() {
+        let json = serde_json::to_value(named()).expect("it serializes");
+        assert_eq!(
+            json,
+            serde_json::json!({
+                "ID": "", "Name": "q", "Session": "", "Token": "",
+                "Template": {"Type": "", "Regexp": "", "RemoveEmptyTags": false},
+                "Service": {"Service": "web", "Failover": {"NearestN": 0, "Datacenters": null},
+                    "OnlyPassing": false, "IgnoreCheckIDs": null, "Near": "", "Tags": null,
+                    "NodeMeta": null, "ServiceMeta": null, "Connect": false},
+                "DNS": {"TTL": ""},
+            })
+        );
+    }
+
+    fn definition(name: &str, service: &str, tags: &[&str]) -> Definition {
+        Definition {
+            name: name.to_owned(),
+            template: TemplateOptions {
+                kind: NAME_PREFIX_MATCH.to_owned(),
+                regexp: "^geo-db-(.*?)-([^\\-]+?)$".to_owned(),
+                remove_empty_tags: true,
+            },
+            service: ServiceQuery {
+                service: service.to_owned(),
+                tags: Some(tags.iter().map(|tag| (*tag).to_owned()).collect()),
+                ..ServiceQuery::default()
+            },
+            ..Definition::default()
+        }
+    }
+
+    fn rendered(definition: &Definition, name: &str) -> ServiceQuery {
+        definition.render(name).unwrap().unwrap()
+    }
+
+    #[test]
+    fn names_and_groups_are_filled_in() {
+        let query = definition(
+            "geo-db",
+            "mysql-${match(1)}",
+            &["${match(2)}", "${match(9)}", "x"],
+        );
+        let found = rendered(&query, "geo-db-customer-primary");
+        assert_eq!(found.service, "mysql-customer");
+        assert_eq!(found.tags, Some(vec!["primary".to_owned(), "x".to_owned()]));
+        let other = rendered(&query, "geo-db");
+        assert_eq!(other.service, "mysql-");
+    }
+
+    #[test]
+    fn every_text_of_the_service_is_a_template() {
+        let mut query = definition(
+            "p-",
+            "${name.suffix}",
+            &["${name.full}", "${ name.prefix }"],
+        );
+        query.service.near = "${name.suffix}-node".to_owned();
+        query.service.ignore_check_ids = Some(vec!["c-${name.suffix}".to_owned()]);
+        query.service.node_meta =
+            Some([("${name.full}".to_owned(), "${name.suffix}".to_owned())].into());
+        query.service.failover = Failover {
+            nearest_n: 1,
+            datacenters: Some(vec!["dc-${name.suffix}".to_owned()]),
+            targets: None,
+        };
+        let found = rendered(&query, "p-web");
+        assert_eq!(found.service, "web");
+        assert_eq!(found.tags, Some(vec!["p-web".to_owned(), "p-".to_owned()]));
+        assert_eq!(found.near, "web-node");
+        assert_eq!(found.ignore_check_ids, Some(vec!["c-web".to_owned()]));
+        assert_eq!(
+            found.node_meta,
+            Some([("${name.full}".to_owned(), "web".to_owned())].into())
+        );
+        assert_eq!(found.failover.datacenters, Some(vec!["dc-web".to_owned()]));
+        assert_eq!(found.failover.nearest_n, 1);
+    }
+
+    #[test]
+    fn suffix_is_case_sensitive() {
+        let query = definition("Geo-", "${name.suffix}", &[]);
+        assert_eq!(rendered(&query, "Geo-db").service, "db");
+        assert_eq!(rendered(&query, "geo-db").service, "geo-db");
+    }
+
+    #[test]
+    fn two_dollars_make_a_literal_and_other_hil_is_refused() {
+        let query = definition("p", "a$${name.full}-$5", &[]);
+        assert_eq!(rendered(&query, "pq").service, "a${name.full}-$5");
+        for text in [
+            "${1+1}",
+            "${name.other}",
+            "${match(x)}",
+            "${match(-1)}",
+            "${",
+            "${name.full",
+            "${}",
+            "${match(1) + 1}",
+        ] {
+            let error = definition("p", text, &[]).validate().expect_err(text);
+            assert!(error.to_string().contains("Service.Service"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_bad_expression_is_refused() {
+        let mut query = definition("p", "x", &[]);
+        query.template.regexp = "(".to_owned();
+        assert!(query.validate().unwrap_err().text.contains("Bad Regexp"));
+    }
+
+    proptest! {
+        #[test]
+        fn valid_templates_render_for_every_name(text in ".{0,40}", name in ".{0,40}") {
+            let query = definition("p", &text, &[]);
+            if query.validate().is_ok() {
+                let service = rendered(&query, &name).service;
+                prop_assert!(text.contains("${") || service == text, "a literal was changed");
+            }
+        }
+    }
+}

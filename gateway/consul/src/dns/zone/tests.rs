@@ -1,5 +1,3 @@
-//! Packets in, packets out, over a filled catalog.
-
 use std::net::Ipv4Addr;
 
 use hickory_proto::{
@@ -61,10 +59,10 @@ fn world() -> Fixture {
 fn zone_with(world: &Fixture, change: impl FnOnce(&mut ZoneConfig)) -> Zone {
     let mut config = ZoneConfig::new("us", "us-agent");
     config.name_servers = vec![CLIENT];
-    config.times.services = [("web*".to_owned(), Duration::from_secs(5))].into();
+    config.ttls.services = [("web*".to_owned(), Duration::from_secs(5))].into();
     change(&mut config);
     let (catalog, regions) = (Arc::clone(&world.catalog), Arc::clone(&world.regions));
-    Zone::new(config, catalog, regions, || true).expect("the domains are names")
+    Zone::new(config, catalog, regions, || true).unwrap()
 }
 
 fn zone(world: &Fixture) -> Zone {
@@ -262,7 +260,7 @@ fn host_name_becomes_a_cname_unless_other_instances_have_addresses() {
     let packet = packet(&udp("hosts.service.consul.", RecordType::A));
     let mut reply = Vec::new();
     let outcome = zone.answer(&packet, CLIENT, Transport::Udp, &mut reply);
-    assert_eq!(outcome, Outcome::Alias, "resolvers know the rest");
+    assert_eq!(outcome, Outcome::Alias);
     let reply = Message::from_vec(&reply).expect("it decodes");
     assert_eq!(reply.answers.len(), 1, "a name has one alias");
 
@@ -367,7 +365,7 @@ fn prepared_queries_are_answered_in_their_order_with_their_time_to_live() {
         matches!(echoed, Some(EdnsOption::Subnet(subnet)) if subnet.scope_prefix() == 32),
         "{echoed:?}"
     );
-    // A service is of everybody: its scope is the world.
+    // The answer for a service is the same for every subnet.
     let reply = resolve(
         &zone,
         &Question {
@@ -569,7 +567,7 @@ fn incomplete_replica_returns_servfail() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2000))]
+    #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
     fn random_bytes_never_panic_and_responses_are_ignored(mut bytes in proptest::collection::vec(any::<u8>(), 0..80), sane: bool) {

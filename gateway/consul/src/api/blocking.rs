@@ -1,0 +1,205 @@
+//! Consul's consistency modes and blocking queries.
+
+use std::time::Duration;
+
+use meridian_engine::{Level, View};
+use tokio::time::Instant;
+
+use super::{request::Request, response::Response};
+use crate::{catalog::{Index, Topic, Waiter}, error::{Result, api_error, ensure}, go, store::Store};
+
+const WAIT_DEFAULT: Duration = Duration::from_secs(5 * 60);
+const WAIT_MAX: Duration = Duration::from_secs(10 * 60);
+
+/// The largest random extension of a wait, so that clients do not all return at once.
+const JITTER: f64 = 1.0 / 16.0;
+
+/// The read parameters of a request.
+pub(super) struct ReadOptions<'a> {
+    store: &'a Store,
+    pub(super) level: Level,
+    /// Consul's name for the level.
+    pub(super) consistency: &'static str,
+    /// The index that the client has seen. Zero if the request does not block.
+    pub(super) index: u64,
+    deadline: Instant,
+    /// Whether to report a hit in the agent's cache, which the replica stands in for.
+    cached: bool,
+}
+
+impl<'a> ReadOptions<'a> {
+    pub(super) fn new(request: &'a Request) -> Result<Self> {
+        let max_stale = request.store.config.discovery_max_stale;
+        let is_bounded = request.is_discovery() && !max_stale.is_zero();
+        Self::with_default(request, is_bounded.then_some(Level::Bounded(max_stale)))
+    }
+
+    /// Uses `stale_default` if the request names no mode. Without it, such a request is linearizable.
+    pub(super) fn with_default(request: &'a Request, stale_default: Option<Level>) -> Result<Self> {
+        let [index, wait, max_stale] = ["index", "wait", "max_stale"].map(|name| request.non_empty(name).unwrap_or("0"));
+        let positive = |text| go::parse_duration(text).map(|nanos| (nanos > 0).then(|| go::to_duration(nanos)));
+        let index = index.parse().map_err(|_| api_error!(BAD_REQUEST, "Invalid index"))?;
+        let wait = positive(wait).map_err(|_| api_error!(BAD_REQUEST, "Invalid wait time"))?;
+        let wait = wait.unwrap_or(WAIT_DEFAULT).min(WAIT_MAX);
+        let max_stale = positive(max_stale).map_err(|_| api_error!(BAD_REQUEST, "Invalid max_stale value {max_stale:?}"))?;
+        let (stale, cached) = (request.has("stale") || max_stale.is_some(), request.has("cached"));
+        let (level, consistency) = if request.has("consistent") {
+            ensure!(!stale, BAD_REQUEST, "Cannot specify ?stale with ?consistent, conflicting semantics.");
+            ensure!(!cached, BAD_REQUEST, "Cannot specify ?cached with ?consistent, conflicting semantics.");
+            (Level::Linearizable, "consistent")
+        } else if stale || cached {
+            (max_stale.map_or(Level::Serializable, Level::Bounded), "stale")
+        } else if let Some(level) = stale_default.filter(|_| !request.has("leader")) {
+            (level, "stale")
+        } else {
+            (Level::Linearizable, "leader")
+        };
+        Ok(Self {
+            store: &request.store,
+            level,
+            consistency,
+            index,
+            deadline: Instant::now() + wait.mul_f64(1.0 + fastrand::f64() * JITTER),
+            cached: cached && (request.is_discovery() || request.path.starts_with("/v1/query/")),
+        })
+    }
+
+    /// Returns whether the query has timed out or the gateway is shutting down.
+    pub(super) fn must_return(&self) -> bool {
+        Instant::now() >= self.deadline || self.store.draining.is_cancelled()
+    }
+
+    /// Waits for a change, or until [`Self::must_return`]. Callers must drop their last result first, because
+    /// that memory is not charged to the client.
+    pub(super) async fn wait(&self, waiter: &Waiter<'_>) {
+        let change = tokio::time::timeout_at(self.deadline, waiter.changed());
+        self.store.draining.run_until_cancelled(change).await;
+    }
+
+    /// Returns the staleness to report to the client.
+    pub(super) fn last_contact(&self, view: &View) -> Duration {
+        match self.level == Level::Linearizable {
+            true => Duration::ZERO,
+            false => self.store.engine.staleness().unwrap_or(view.staleness),
+        }
+    }
+
+    pub(super) fn add_headers(&self, mut response: Response, view: &View, index: u64) -> Response {
+        if self.cached {
+            response = response.with_header("x-cache", "HIT").with_header("age", "0");
+        }
+        let last_contact = u64::try_from(self.last_contact(view).as_millis()).unwrap_or(u64::MAX);
+        response
+            .with_header("x-consul-lastcontact", last_contact)
+            .with_header("x-consul-knownleader", self.store.engine.has_leader().to_string())
+            .with_header("x-consul-effective-consistency", self.consistency)
+            .with_header("x-consul-index", index.max(1))
+    }
+}
+
+/// Runs a read that may block. `query` runs under the catalog's lock, and returns the data and its index.
+/// `render` runs once, without the lock.
+pub(super) async fn read<T>(request: &Request, topic: Topic, query: impl Fn(&Index) -> (T, u64), render: impl FnOnce(T) -> Response) -> Result<Response> {
+    let query = |index: &Index, _: &View| {
+        let (data, index) = query(index);
+        (Some(data), index)
+    };
+    read_optional(request, topic, query, |data| data.map_or_else(Response::not_found, render)).await
+}
+
+/// Like [`read`], for data that may not exist. The query keeps blocking for as long as it is missing.
+pub(super) async fn read_optional<T>(
+    request: &Request,
+    mut topic: Topic,
+    query: impl Fn(&Index, &View) -> (Option<T>, u64),
+    render: impl FnOnce(Option<T>) -> Response,
+) -> Result<Response> {
+    let (store, options) = (&request.store, ReadOptions::new(request)?);
+    let mut view = store.admit(options.level).await?;
+    let mut blocked = Blocked { known: options.index, missing: false, previous: None };
+    loop {
+        let waiter = store.catalog.waiter(Vec::from_iter((options.index > 0).then(|| topic.clone())));
+        let (data, index) = store.catalog.read(|catalog| query(catalog, &view));
+        // An empty KV listing has the index of the whole store, so every KV write changes it.
+        let empty_listing = data.is_none() && matches!(topic, Topic::Prefix(_));
+        if options.index == 0
+            || blocked.has_changed(index, data.is_some() || empty_listing)
+            || store.catalog.read(|catalog| catalog.is_lost(options.index, index.max(1)))
+            || options.must_return()
+        {
+            return Ok(options.add_headers(render(data), &view, index));
+        }
+        if empty_listing && topic != Topic::Prefix(Vec::new()) {
+            topic = Topic::Prefix(Vec::new());
+            continue;
+        }
+        drop(data);
+        options.wait(&waiter).await;
+        // The replica may have been replaced during the wait.
+        view = store.admit(Level::Serializable).await?;
+    }
+}
+
+/// Decides when a blocking query returns.
+struct Blocked {
+    /// The index that the client sent.
+    known: u64,
+    /// Whether the previous evaluation found nothing.
+    missing: bool,
+    /// The index of the previous evaluation.
+    previous: Option<u64>,
+}
+
+impl Blocked {
+    /// Whether to answer now. A deletion counts; a record that is still missing does not. A change
+    /// during the wait counts even if the client's index is higher: that index may come from before
+    /// a failover, or from a gateway that was cut off.
+    fn has_changed(&mut self, index: u64, found: bool) -> bool {
+        let changed = self
+            .previous
+            .replace(index)
+            .is_some_and(|previous| previous != index);
+        let still_missing = std::mem::replace(&mut self.missing, !found) && !found;
+        !still_missing && (changed || index > self.known)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Blocked;
+
+    fn blocked(known: u64) -> Blocked {
+        Blocked {
+            known,
+            missing: false,
+            previous: None,
+        }
+    }
+
+    #[test]
+    fn deletion_is_a_change() {
+        let mut query = blocked(7);
+        assert!(!query.has_changed(7, true));
+        assert!(query.has_changed(9, false));
+    }
+
+    #[test]
+    fn missing_record_blocks_until_it_is_created() {
+        let mut query = blocked(7);
+        assert!(!query.has_changed(7, false));
+        assert!(!query.has_changed(9, false), "others moved the index");
+        assert!(query.has_changed(10, true));
+    }
+
+    #[test]
+    fn deletion_before_the_request_returns_immediately() {
+        assert!(blocked(7).has_changed(9, false));
+    }
+
+    #[test]
+    fn a_change_wakes_a_client_whose_index_is_ahead_of_the_home() {
+        let mut query = blocked(20);
+        assert!(!query.has_changed(7, true));
+        assert!(query.has_changed(8, true));
+    }
+}

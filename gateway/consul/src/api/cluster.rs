@@ -1,0 +1,205 @@
+//! The endpoints that describe a Consul cluster: members, servers and network coordinates. A region's gateways
+//! appear as its servers, and each gateway reports itself as the leader.
+
+use std::{collections::{BTreeMap, BTreeSet}, net::SocketAddr};
+
+use meridian_engine::Level;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{blocking::read_optional, request::Request, response::Response};
+use crate::{
+    catalog::{Index, Topic},
+    decode::Mode,
+    draft::Draft,
+    error::{Result, api_error, ensure},
+    filter::schema,
+    keys::{self, Lowercase},
+    model::{Coordinate, Status},
+    nodes::{self, Agent, GOSSIP_PORT, VERSION, host_port, server_address},
+    store::Store,
+};
+
+/// Serf's member status of a dead machine.
+const FAILED: u8 = 4;
+
+const DIMENSIONS: usize = 8;
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct NodeCoordinate {
+    #[serde(skip_serializing)]
+    datacenter: String,
+    node: String,
+    segment: String,
+    coord: Coordinate,
+}
+
+pub(super) async fn agent_self(request: &Request) -> Result<Response> {
+    let store = &request.store;
+    store.admit(Level::Serializable).await?;
+    let client = request.agent();
+    let (agent, address) = (&client.name, &client.address);
+    Ok(Response::json(&json!({
+        "Config": {
+            "Datacenter": store.region, "PrimaryDatacenter": store.region,
+            "NodeName": agent, "NodeID": client.id(store),
+            "Revision": env!("CARGO_PKG_VERSION"), "Server": true, "Version": VERSION,
+        },
+        "DebugConfig": {
+            "Datacenter": store.region, "NodeName": agent, "NodeID": client.id(store),
+            "ClientAddrs": [store.listen.ip().to_string()],
+            "SerfAdvertiseAddrLAN": format!("tcp://{}", host_port(address, GOSSIP_PORT)),
+            "ACLsEnabled": !store.config.tokens.is_empty(),
+            "ConnectEnabled": false, "GRPCPort": -1,
+        },
+        "Coord": {"Vec": [0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0], "Error": 1.5, "Adjustment": 0.0, "Height": 1e-5},
+        "Member": agent_member(store, &client),
+        "Stats": {
+            "agent": {"checks": request.checks.running().to_string()},
+            "consul": {
+                "server": "true", "known_datacenters": store.known_regions().len().to_string(),
+                "leader": store.engine.has_leader().to_string(), "leader_addr": server_address(&store.config.address),
+            },
+            "runtime": {"arch": std::env::consts::ARCH, "os": std::env::consts::OS},
+        },
+        "Meta": {"meridian-version": env!("CARGO_PKG_VERSION"), "meridian-gateway": store.engine.node()},
+        // There is no xDS server.
+        "xDS": {"SupportedProxies": {"envoy": []}, "Port": -1, "Ports": {"Plaintext": -1, "TLS": -1}},
+    })))
+}
+
+/// Lists the region's machines or, with `wan`, the gateway machines of all regions.
+pub(super) async fn members(request: &Request) -> Result<Response> {
+    let invalid = |error| api_error!(BAD_REQUEST, "Failed to create boolean expression evaluator: {error}");
+    let (store, filter) = (&request.store, request.filter(&schema::MEMBER).map_err(invalid)?);
+    store.admit(Level::Serializable).await?;
+    let members = match request.non_empty("wan") {
+        None => lan_members(store, &request.agent()),
+        Some(_) => wan_members(store),
+    };
+    Ok(Response::list(members.values().filter(|member| filter.matches(member))))
+}
+
+fn lan_members(store: &Store, client: &Agent) -> BTreeMap<String, Value> {
+    let mut members = BTreeMap::from([(client.name.clone(), agent_member(store, client))]);
+    let machines: Vec<_> = store.local(|region| {
+        region.nodes.values().filter_map(|entry| entry.node.clone().zip(nodes::serf_health(entry).cloned())).collect()
+    });
+    for (node, health) in machines {
+        let record = &node.record;
+        let mut member_json = member(&record.node, &record.address, &node.region, &record.id);
+        if health.record.machine.is_some() {
+            member_json["Tags"]["role"] = json!("node");
+        }
+        if health.record.status == Status::Critical {
+            member_json["Status"] = json!(FAILED);
+        }
+        members.insert(record.node.clone(), member_json);
+    }
+    members
+}
+
+fn wan_members(store: &Store) -> BTreeMap<String, Value> {
+    let (own, others) = (Agent::own(store).record(store), store.catalog.read(nodes::agents));
+    let nodes = others.iter().map(|node| (&node.record, &node.region)).chain([(&own, &store.region)]);
+    BTreeMap::from_iter(nodes.map(|(node, region)| {
+        let name = format!("{}.{region}", node.node);
+        (name.clone(), member(&name, &node.address, region, &node.id))
+    }))
+}
+
+fn agent_member(store: &Store, agent: &Agent) -> Value {
+    member(&agent.name, &agent.address, &store.region, &agent.id(store))
+}
+
+fn member(name: &str, address: &str, region: &str, id: &str) -> Value {
+    json!({
+        "Name": name, "Addr": address, "Port": GOSSIP_PORT,
+        "Tags": {
+            "acls": "0", "build": VERSION, "dc": region, "id": id, "port": "8300",
+            "role": "consul", "segment": "", "vsn": "2",
+        },
+        "Status": 1, "ProtocolMin": 1, "ProtocolMax": 5, "ProtocolCur": 2,
+        "DelegateMin": 2, "DelegateMax": 5, "DelegateCur": 4,
+    })
+}
+
+/// Reports no leader while the home cannot accept writes.
+pub(super) async fn leader(request: &Request) -> Result<Response> {
+    let store = &request.store;
+    store.admit(Level::Serializable).await?;
+    let leader = if store.engine.has_leader() { &server_address(&store.config.address) } else { "" };
+    Ok(Response::json(&leader))
+}
+
+pub(super) async fn peers(request: &Request) -> Result<Response> {
+    Ok(Response::json(&servers(&request.store).await?))
+}
+
+pub(super) async fn raft_configuration(request: &Request) -> Result<Response> {
+    let store = &request.store;
+    let servers = servers(store).await?.into_iter().map(|address| {
+        let is_self = address == server_address(&store.config.address);
+        json!({
+            "ID": if is_self { Agent::own(store).id(store) } else { address.clone() },
+            "Node": store.config.agent, "Address": address,
+            "Leader": is_self && store.engine.has_leader(), "Voter": true, "ProtocolVersion": "3",
+        })
+    });
+    Ok(Response::json(&json!({"Servers": Vec::from_iter(servers), "Index": 0})))
+}
+
+async fn servers(store: &Store) -> Result<BTreeSet<String>> {
+    store.admit(Level::Serializable).await?;
+    Ok(store.catalog.read(|index| {
+        let addresses = index.gateways(&store.region).flat_map(|(_, gateway)| gateway.http.parse::<SocketAddr>());
+        let hosts = addresses.map(|address| address.ip().to_string()).chain([store.config.address.clone()]);
+        hosts.map(|host| server_address(&host)).collect()
+    }))
+}
+
+/// Puts this region at the origin, and each other region on an axis at the distance of its measured RTT.
+pub(super) async fn region_coordinates(request: &Request) -> Result<Response> {
+    let store = &request.store;
+    store.admit(Level::Serializable).await?;
+    Ok(Response::list(store.known_regions().iter().enumerate().map(|(axis, region)| {
+        let mut vec = [0.0; DIMENSIONS];
+        vec[axis % DIMENSIONS] = store.regions.rtt(&store.region, region).unwrap_or_default().as_secs_f64();
+        let coord = json!({"Vec": vec, "Error": 0.1, "Adjustment": 0.0, "Height": 1e-5});
+        let node = json!({"Node": format!("{}.{region}", store.config.agent), "Segment": "", "Coord": coord});
+        json!({"Datacenter": region, "AreaID": "wan", "Coordinates": [node]})
+    })))
+}
+
+pub(super) async fn node_coordinate(request: &Request) -> Result<Response> {
+    coordinates(request, Some(Lowercase::new(&request.name))).await
+}
+
+pub(super) async fn coordinates(request: &Request, node: Option<Lowercase>) -> Result<Response> {
+    let region = request.region()?;
+    let query = |index: &Index, _: &_| {
+        let region = index.region(&region);
+        let found = match &node {
+            Some(node) => region.coordinates.get(node).map(|coordinate| vec![coordinate.clone()]),
+            None => Some(region.coordinates.values().cloned().collect()),
+        };
+        (found, region.coordinates_index.get())
+    };
+    let topic = Topic::Coordinates(Lowercase::new(&region));
+    read_optional(request, topic, query, |found| found.map_or_else(Response::not_found, Response::list)).await
+}
+
+pub(super) async fn update_coordinate(request: &Request) -> Result<Response> {
+    let update: NodeCoordinate = request.json(Mode::Lenient)?;
+    let region = request.region_from_body(&update.datacenter)?;
+    ensure!(update.coord.vec.len() == DIMENSIONS, BAD_REQUEST, "invalid coordinate");
+    let plan = |draft: &mut Draft| {
+        // Consul also ignores the coordinate of an unknown node.
+        if draft.exists(&keys::node(&region, &update.node)) {
+            draft.put_json(keys::coordinate(&region, &update.node), &update);
+        }
+        Ok(Response::default())
+    };
+    request.store.write(plan).await
+}

@@ -1,0 +1,170 @@
+//! A parsed HTTP request, and the parameters that many endpoints share.
+
+use std::{net::IpAddr, sync::Arc};
+
+use http::{HeaderMap, Method, request::Parts};
+use percent_encoding::percent_decode_str;
+use serde::de::DeserializeOwned;
+
+use crate::{
+    checks::Checks,
+    decode::{self, Mode},
+    error::{Result, api_error, ensure},
+    filter::{Filter, schema::Schema},
+    model::or_default,
+    nodes::Agent,
+    store::Store,
+};
+
+/// Consul's size limit for a KV value and for a transaction.
+const VALUE_BYTES_MAX: usize = 512 << 10;
+
+/// Everything that a handler needs.
+pub(super) struct Request {
+    pub(super) store: Arc<Store>,
+    pub(super) checks: Arc<Checks>,
+    pub(super) method: Method,
+    /// Percent-decoded, and not normalized: a KV key may contain `//` or `..`.
+    pub(super) path: String,
+    /// The variable part of the path, such as a key or a service name.
+    pub(super) name: String,
+    pub(super) body: Vec<u8>,
+    params: Vec<(String, String)>,
+    headers: HeaderMap,
+    peer: IpAddr,
+}
+
+impl Request {
+    pub(super) fn new(store: Arc<Store>, checks: Arc<Checks>, parts: Parts, body: Vec<u8>, peer: IpAddr) -> Result<Self> {
+        let query = parts.uri.query().unwrap_or_default();
+        Ok(Self {
+            store,
+            checks,
+            path: decode_path(parts.uri.path())?,
+            name: String::new(),
+            params: url::form_urlencoded::parse(query.as_bytes()).into_owned().collect(),
+            method: parts.method,
+            headers: parts.headers,
+            body,
+            peer,
+        })
+    }
+
+    /// Returns [`Self::name`], or the error `Missing <description>` if it is empty.
+    pub(super) fn required_name(&self, description: &str) -> Result<&str> {
+        ensure!(!self.name.is_empty(), BAD_REQUEST, "Missing {description}");
+        Ok(&self.name)
+    }
+
+    /// Returns all values of a query parameter.
+    pub(super) fn params(&self, name: &'static str) -> impl Iterator<Item = &str> {
+        self.params.iter().filter_map(move |(key, value)| (key == name).then_some(value.as_str()))
+    }
+
+    pub(super) fn param(&self, name: &'static str) -> Option<&str> {
+        self.params(name).next()
+    }
+
+    pub(super) fn non_empty(&self, name: &'static str) -> Option<&str> {
+        self.param(name).filter(|value| !value.is_empty())
+    }
+
+    pub(super) fn has(&self, name: &'static str) -> bool {
+        self.param(name).is_some()
+    }
+
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+
+    pub(super) fn json<T: DeserializeOwned>(&self, mode: Mode) -> Result<T> {
+        decode::from_slice(&self.body, mode).map_err(|error| api_error!(BAD_REQUEST, "Request decode failed: {error}"))
+    }
+
+    /// Applies Consul's size limit to the body. `setting` is Consul's name for that limit.
+    pub(super) fn check_size(&self, setting: &str) -> Result<()> {
+        ensure!(
+            self.body.len() <= VALUE_BYTES_MAX,
+            PAYLOAD_TOO_LARGE,
+            "Request body({} bytes) too large, max size: {VALUE_BYTES_MAX} bytes. \
+             See https://www.consul.io/docs/agent/options.html#{setting}.",
+            self.body.len()
+        );
+        Ok(())
+    }
+
+    pub(super) fn filter(&self, schema: &'static Schema) -> Result<Filter> {
+        self.non_empty("filter").map_or(Ok(Filter::default()), |text| Filter::new(text, schema))
+    }
+
+    pub(super) fn is_discovery(&self) -> bool {
+        self.path.starts_with("/v1/catalog/") || self.path.starts_with("/v1/health/")
+    }
+
+    /// Returns the requested region, by default the gateway's own.
+    pub(super) fn region(&self) -> Result<String> {
+        self.region_from_body("")
+    }
+
+    /// Like [`Self::region`], but a `Datacenter` field in the body takes precedence.
+    pub(super) fn region_from_body(&self, datacenter: &str) -> Result<String> {
+        let param = self.non_empty("datacenter").or(self.non_empty("dc"));
+        let region = or_default(datacenter, param.unwrap_or(&self.store.region)).to_lowercase();
+        ensure!(region == self.store.region || self.store.known_regions().contains(&region), "No path to datacenter");
+        Ok(region)
+    }
+
+    /// Returns the client's machine.
+    pub(super) fn agent(&self) -> Agent {
+        Agent::for_client(&self.store, self.machine(&self.store.config.trusted_proxies))
+    }
+
+    /// Returns the address that the client claims to have. Use it only to sort results.
+    pub(super) fn source(&self) -> IpAddr {
+        let first_hop = || self.header("x-forwarded-for")?.split(',').next()?.trim().parse().ok();
+        first_hop().unwrap_or(self.peer).to_canonical()
+    }
+
+    /// The address of the client's machine. Unlike `source`, it follows `X-Forwarded-For` only through
+    /// trusted proxies, so a client cannot choose it.
+    pub(super) fn machine(&self, proxies: &[ipnet::IpNet]) -> IpAddr {
+        let lines = self.headers.get_all("x-forwarded-for").iter();
+        let mut hops = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+        let mut machine = self.peer.to_canonical();
+        while proxies.iter().any(|proxy| proxy.contains(&machine)) {
+            let hop = hops.next_back().and_then(|hop| {
+                // Some load balancers append the client's port.
+                let hop = std::str::from_utf8(hop).ok()?.trim();
+                let with_port = hop.parse::<std::net::SocketAddr>().map(|hop| hop.ip());
+                with_port.or_else(|_| hop.parse::<IpAddr>()).ok()
+            });
+            match hop.map(|hop| hop.to_canonical()) {
+                // A remote proxy's loopback client is on the proxy's machine.
+                Some(hop) if !hop.is_loopback() || machine.is_loopback() => machine = hop,
+                _ => break,
+            }
+        }
+        machine
+    }
+}
+
+fn decode_path(path: &str) -> Result<String> {
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    let decoded = percent_decode_str(path).decode_utf8().ok().filter(|_| path.split('%').skip(1).all(is_escape));
+    let decoded = decoded.ok_or_else(|| api_error!(BAD_REQUEST, "Bad request: invalid escape in the URL path"))?;
+    ensure!(!decoded.contains(char::is_control), BAD_REQUEST, "Bad request: URL path contains non-printable characters");
+    Ok(decoded.into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::decode_path;
+
+    #[test]
+    fn path_is_decoded_once_and_must_be_printable() {
+        assert_eq!(decode_path("/v1/kv/a%2Fb//c+d/%252f").unwrap(), "/v1/kv/a/b//c+d/%2f");
+        for path in ["/a%0ab", "/%ff", "/%zz", "/%2"] {
+            assert_eq!(decode_path(path).unwrap_err().status, 400, "{path}");
+        }
+    }
+}

@@ -1,0 +1,339 @@
+//! One region's nodes, services and checks.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, LazyLock, OnceLock},
+};
+
+use serde::Serialize;
+
+use super::change::{ChangeIndex, Topic};
+use crate::{
+    json::{CheckJson, NodeJson, ServiceJson},
+    keys::Lowercase,
+    model::{Check, CheckRecord, Node, Service, Status, or_default, to_json},
+};
+
+/// Instances, ordered by node and id.
+pub(crate) type Instances = Arc<Vec<Arc<Instance>>>;
+
+/// A service instance with its node and health. It is rebuilt whenever one of its parts changes.
+#[derive(Debug)]
+pub(crate) struct Instance {
+    pub(crate) node: Arc<Node>,
+    pub(crate) service: Arc<Service>,
+    /// The node's checks, then the service's.
+    pub(crate) checks: Box<[Arc<Check>]>,
+    /// The worst status of those checks.
+    pub(crate) status: Status,
+    json: OnceLock<Vec<u8>>,
+}
+
+impl Instance {
+    pub(crate) fn address(&self) -> &str {
+        or_default(&self.service.record.address, &self.node.record.address)
+    }
+
+    /// Returns the instance as `/v1/health/service` shows it. The result is cached.
+    pub(crate) fn json(&self) -> &[u8] {
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Entry<'a> {
+    node: NodeJson<'a>,
+    service: ServiceJson<'a>,
+    checks: Vec<CheckJson<'a>>,
+}
+        self.json.get_or_init(|| {
+            to_json(&Entry {
+                node: NodeJson::new(&self.node),
+                service: ServiceJson::new(&self.service),
+                checks: self.checks.iter().map(|check| CheckJson::new(check)).collect(),
+            })
+        })
+    }
+}
+
+/// Everything that is registered under one node name.
+#[derive(Debug, Default)]
+pub(crate) struct NodeEntry {
+    pub(crate) node: Option<Arc<Node>>,
+    services: BTreeMap<Lowercase, Arc<Service>>,
+    /// The checks with local results applied.
+    checks: BTreeMap<Lowercase, Arc<Check>>,
+    /// The stored records of the checks that have a local result.
+    overridden: BTreeMap<Lowercase, Arc<Check>>,
+    index: ChangeIndex,
+}
+
+impl NodeEntry {
+    pub(crate) fn services(&self) -> impl Iterator<Item = &Arc<Service>> {
+        self.services.values()
+    }
+
+    pub(crate) fn service(&self, id: &str) -> Option<&Arc<Service>> {
+        self.services.get(&Lowercase::new(id))
+    }
+
+    pub(crate) fn checks(&self) -> impl Iterator<Item = &Arc<Check>> {
+        self.checks.values()
+    }
+
+    pub(crate) fn check(&self, id: &str) -> Option<&Arc<Check>> {
+        self.checks.get(&Lowercase::new(id))
+    }
+
+    /// Returns a check as it is stored, without a local result.
+    pub(crate) fn stored(&self, id: &str) -> Option<&Arc<Check>> {
+        self.overridden.get(&Lowercase::new(id)).or_else(|| self.check(id))
+    }
+
+    fn instance(&self, service: &Arc<Service>) -> Option<Arc<Instance>> {
+        let mut checks: Box<[_]> = self.checks().filter(|check| check.applies_to(&service.record.id)).cloned().collect();
+        checks.sort_by_key(|check| !check.is_node_check());
+        let worst = checks.iter().map(|check| check.record.status).max();
+        Some(Arc::new(Instance {
+            node: self.node.clone()?,
+            service: Arc::clone(service),
+            checks,
+            status: worst.unwrap_or(Status::Passing),
+            json: OnceLock::new(),
+        }))
+    }
+}
+
+/// A service with at least one instance.
+#[derive(Debug)]
+pub(crate) struct ServiceEntry {
+    pub(crate) name: String,
+    pub(crate) instances: Instances,
+    /// The node and id of each instance, for binary search.
+    keys: Vec<(Lowercase, Lowercase)>,
+    index: ChangeIndex,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct RegionIndex {
+    pub(crate) nodes: BTreeMap<Lowercase, NodeEntry>,
+    pub(crate) services: BTreeMap<Lowercase, ServiceEntry>,
+    pub(crate) coordinates: BTreeMap<Lowercase, serde_json::Value>,
+    /// Address, service id and node. The id is `None` for a node's own address.
+    addresses: BTreeSet<(String, Option<Lowercase>, Lowercase)>,
+    dirty: BTreeMap<Lowercase, Dirty>,
+    pub(crate) nodes_index: ChangeIndex,
+    pub(crate) services_index: ChangeIndex,
+    pub(crate) checks_index: ChangeIndex,
+    pub(crate) sessions_index: ChangeIndex,
+    pub(crate) coordinates_index: ChangeIndex,
+    /// The index of every service without instances: when any service last lost its last one.
+    last_removal: ChangeIndex,
+}
+
+/// The instances of a node that the next flush must rebuild.
+#[derive(Debug, Default)]
+struct Dirty {
+    all: bool,
+    ids: BTreeSet<Lowercase>,
+    /// The service name and id of deleted and renamed instances.
+    removed: Vec<(Lowercase, Lowercase)>,
+    /// Whether the cause is a local check result.
+    is_local: bool,
+}
+
+impl Dirty {
+    fn add_check(&mut self, check: &Check) {
+        self.all |= check.is_node_check();
+        self.ids.insert(Lowercase::new(&check.record.service_id));
+    }
+}
+
+impl RegionIndex {
+    /// Returns what is registered on a node. The entry of an unknown node is empty.
+    pub(crate) fn node(&self, name: &str) -> &NodeEntry {
+        static EMPTY: LazyLock<NodeEntry> = LazyLock::new(NodeEntry::default);
+        self.nodes.get(&Lowercase::new(name)).unwrap_or(&EMPTY)
+    }
+
+    pub(crate) fn node_index(&self, name: &str) -> u64 {
+        self.nodes.get(&Lowercase::new(name)).map_or(self.nodes_index, |entry| entry.index).get()
+    }
+
+    /// Returns a service's instances and their index.
+    pub(crate) fn instances(&self, service: &str) -> (Instances, u64) {
+        match self.services.get(&Lowercase::new(service)) {
+            Some(entry) => (Arc::clone(&entry.instances), entry.index.get()),
+            None => (Instances::default(), self.last_removal.get()),
+        }
+    }
+
+    /// Returns a service's Connect endpoints and their index. This is rare, so it scans all services.
+    pub(crate) fn connect_instances(&self, service: &str) -> (Instances, u64) {
+        let all = self.services.values().flat_map(|entry| entry.instances.iter());
+        let endpoints = all.filter(|instance| instance.service.is_connect_endpoint(service));
+        (Arc::new(endpoints.cloned().collect()), self.services_index.get())
+    }
+
+    pub(crate) fn node_at(&self, address: &str) -> Option<&Arc<Node>> {
+        self.nodes_at(address).next()?.node.as_ref()
+    }
+
+    pub(crate) fn nodes_at(&self, address: &str) -> impl Iterator<Item = &NodeEntry> {
+        self.at_address(address).map_while(|(id, entry)| id.is_none().then_some(entry))
+    }
+
+    /// Returns the first instance that was registered with this address.
+    pub(crate) fn service_at(&self, address: &str) -> Option<&Arc<Service>> {
+        let mut complete = self.at_address(address).filter(|(_, entry)| entry.node.is_some());
+        complete.find_map(|(id, entry)| entry.services.get(id?))
+    }
+
+    fn at_address(&self, address: &str) -> impl Iterator<Item = (Option<&Lowercase>, &NodeEntry)> {
+        let first = (address.to_owned(), None, Lowercase::new(""));
+        let matching = self.addresses.range(first..).take_while(move |entry| entry.0 == address);
+        matching.filter_map(|(_, id, node)| Some((id.as_ref(), self.nodes.get(node)?)))
+    }
+
+    pub(super) fn set_node(&mut self, name: &Lowercase, node: Option<Arc<Node>>, revision: u64) {
+        let (entry, dirty) = self.edit(name);
+        let previous = std::mem::replace(&mut entry.node, node.clone());
+        dirty.all = true;
+        self.move_address(name, None, [previous, node].map(|node| Some(node?.record.address.clone())));
+        self.nodes_index.changed_at(revision);
+    }
+
+    pub(super) fn set_service(&mut self, node: &Lowercase, id: &Lowercase, service: Option<Arc<Service>>, revision: u64) {
+        let (entry, dirty) = self.edit(node);
+        let previous = set(&mut entry.services, id, service.clone());
+        let [old_name, name] = [&previous, &service].map(|service| Some(Lowercase::new(&service.as_ref()?.record.service)));
+        if old_name != name {
+            dirty.removed.extend(old_name.map(|name| (name, id.clone())));
+        }
+        dirty.ids.insert(id.clone());
+        self.move_address(node, Some(id), [previous, service].map(|service| Some(service?.record.address.clone())));
+        self.services_index.changed_at(revision);
+    }
+
+    pub(super) fn set_check(&mut self, node: &Lowercase, id: &Lowercase, check: Option<Arc<Check>>, revision: u64) {
+        let entry = self.nodes.entry(node.clone()).or_default();
+        let was_overridden = entry.overridden.remove(id).is_some();
+        let previous = set(&mut entry.checks, id, check.clone());
+        // Clients do not see which gateway runs a check, so that alone moves no index.
+        let visible = |check: &Arc<Check>| CheckRecord { runner: String::new(), ..check.record.clone() };
+        if was_overridden || previous.is_none() || previous.as_ref().map(visible) != check.as_ref().map(visible) {
+            self.checks_index.changed_at(revision);
+            let (_, dirty) = self.edit(node);
+            previous.iter().chain(&check).for_each(|check| dirty.add_check(check));
+        }
+    }
+
+    /// Serves the `local` version of a check, or else the `stored` one. Returns whether clients see a change.
+    pub(super) fn override_check(&mut self, node: &Lowercase, id: &Lowercase, stored: Arc<Check>, local: Option<Arc<Check>>, revision: u64) -> bool {
+        let entry = self.nodes.entry(node.clone()).or_default();
+        set(&mut entry.overridden, id, local.is_some().then(|| Arc::clone(&stored)));
+        let check = local.unwrap_or(stored);
+        let previous = entry.checks.insert(id.clone(), Arc::clone(&check));
+        let changed = previous.is_none_or(|previous| previous.record != check.record);
+        if changed {
+            let (_, dirty) = self.edit(node);
+            dirty.add_check(&check);
+            dirty.is_local = true;
+            self.checks_index.changed_locally(revision);
+        }
+        changed
+    }
+
+    /// Raises all indexes to at least `floor`.
+    pub(super) fn raise(&mut self, floor: u64) {
+        let tables = [&mut self.nodes_index, &mut self.services_index, &mut self.checks_index, &mut self.sessions_index, &mut self.coordinates_index, &mut self.last_removal];
+        let nodes = self.nodes.values_mut().map(|entry| &mut entry.index);
+        let services = self.services.values_mut().map(|entry| &mut entry.index);
+        for index in nodes.chain(services).chain(tables) {
+            index.at_least(ChangeIndex::at(floor));
+        }
+    }
+
+    /// Rebuilds the instances whose node, service or checks have changed.
+    pub(super) fn flush(&mut self, region: &Lowercase, revision: u64, touched: &mut Vec<Topic>) {
+        for (node, mut dirty) in std::mem::take(&mut self.dirty) {
+            let advance = |index: &mut ChangeIndex| match dirty.is_local {
+                true => index.changed_locally(revision),
+                false => index.changed_at(revision),
+            };
+            let entry = self.nodes.entry(node.clone()).or_default();
+            advance(&mut entry.index);
+            if dirty.all {
+                dirty.ids.extend(entry.services.keys().cloned());
+            }
+            let mut changes: Vec<_> = dirty.removed.into_iter().map(|(name, id)| (name, id, None)).collect();
+            for id in dirty.ids {
+                if let Some(service) = entry.services.get(&id) {
+                    changes.push((Lowercase::new(&service.record.service), id, entry.instance(service)));
+                }
+            }
+            if entry.node.is_none() && entry.services.is_empty() && entry.checks.is_empty() {
+                // Queries on this node now get the index of all nodes, which must not be lower.
+                self.nodes_index.at_least(entry.index);
+                self.nodes.remove(&node);
+            }
+            for (name, id, instance) in changes {
+                match instance {
+                    Some(instance) => advance(&mut self.put_instance(&name, (node.clone(), id), instance).index),
+                    None => self.remove_instance(&name, &(node.clone(), id), revision),
+                }
+                touched.push(Topic::Service(region.clone(), name));
+            }
+            touched.push(Topic::Node(region.clone(), node));
+        }
+    }
+
+    fn edit(&mut self, node: &Lowercase) -> (&mut NodeEntry, &mut Dirty) {
+        let dirty = self.dirty.entry(node.clone()).or_default();
+        (self.nodes.entry(node.clone()).or_default(), dirty)
+    }
+
+    fn move_address(&mut self, node: &Lowercase, id: Option<&Lowercase>, [from, to]: [Option<String>; 2]) {
+        if let Some(from) = from {
+            self.addresses.remove(&(from, id.cloned(), node.clone()));
+        }
+        if let Some(to) = to.filter(|to| !to.is_empty()) {
+            self.addresses.insert((to, id.cloned(), node.clone()));
+        }
+    }
+
+    fn put_instance(&mut self, name: &Lowercase, key: (Lowercase, Lowercase), instance: Arc<Instance>) -> &mut ServiceEntry {
+        let entry = self.services.entry(name.clone()).or_insert_with(|| ServiceEntry {
+            name: instance.service.record.service.clone(),
+            instances: Instances::default(),
+            keys: Vec::new(),
+            index: self.last_removal,
+        });
+        let instances = Arc::make_mut(&mut entry.instances);
+        match entry.keys.binary_search(&key) {
+            Ok(position) => instances[position] = instance,
+            Err(position) => {
+                entry.keys.insert(position, key);
+                instances.insert(position, instance);
+            }
+        }
+        entry
+    }
+
+    fn remove_instance(&mut self, name: &Lowercase, key: &(Lowercase, Lowercase), revision: u64) {
+        if let Some(entry) = self.services.get_mut(name) && let Ok(position) = entry.keys.binary_search(key) {
+            entry.keys.remove(position);
+            Arc::make_mut(&mut entry.instances).remove(position);
+            entry.index.changed_at(revision);
+            if entry.keys.is_empty() {
+                self.last_removal.at_least(entry.index);
+                self.services.remove(name);
+            }
+        }
+    }
+}
+
+/// Inserts a value or, for `None`, removes the key. Returns the previous value.
+pub(super) fn set<K: Ord + Clone, V>(map: &mut BTreeMap<K, V>, key: &K, value: Option<V>) -> Option<V> {
+    match value {
+        Some(value) => map.insert(key.clone(), value),
+        None => map.remove(key),
+    }
+}

@@ -1,0 +1,471 @@
+//! The shared state of all health checks: when they are due, and which results still have to be written.
+
+use std::{
+    collections::HashMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use meridian_engine::Level;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use super::{limits::{Slot, Slots}, policy::Policy, probe, state::{Action, CheckState}};
+use crate::{
+    catalog::LocalResult,
+    metrics,
+    model::{Check, CheckRecord, Origin, Status},
+    nodes::{self, SERF_HEALTH},
+    store::{Gateways, Store},
+};
+
+/// A longer gap between two polls means that the process was frozen and may have missed heartbeats.
+const FREEZE_THRESHOLD: Duration = Duration::from_secs(1);
+
+/// How long a new status may take to reach the home before this gateway shows it locally.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a change of the output alone waits, as in Consul.
+pub(super) const OUTPUT_DELAY: Duration = Duration::from_secs(300);
+
+/// A change to a check's record.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Update {
+    /// The check's create revision. The update does not apply to a later check with the same id.
+    pub(super) created: u64,
+    /// The gateway that must still be the runner; none for a heartbeat, which always applies.
+    pub(super) if_runner: Option<String>,
+    /// The new status and output; none if the check is only taken over.
+    pub(super) result: Option<(Status, String)>,
+    /// When it is to be written.
+    pub(super) due: Instant,
+    /// Whether the home must get it. A result for another gateway's check is only shown locally.
+    pub(super) write: bool,
+}
+
+impl Update {
+    /// Applies the update and makes `me` the runner. Returns false if the update is obsolete.
+    pub(super) fn apply(&self, record: &mut CheckRecord, created: u64, me: &str) -> bool {
+        if created != self.created
+            || self
+                .if_runner
+                .as_ref()
+                .is_some_and(|runner| *runner != record.runner)
+        {
+            return false;
+        }
+        me.clone_into(&mut record.runner);
+        if let Some(result) = &self.result {
+            (record.status, record.output) = result.clone();
+        }
+        true
+    }
+}
+
+pub(super) type Pending = HashMap<CheckKey, Update>;
+
+/// A check's node and id, as registered.
+pub(crate) type CheckKey = (String, String);
+
+/// The checks that this gateway tracks, and their unwritten results.
+pub(crate) struct Checks {
+    pub(super) store: Arc<Store>,
+    pub(crate) policy: Policy,
+    pub(super) schedule: Mutex<Schedule>,
+    /// Notified when a check is registered.
+    pub(super) wake: Notify,
+    pub(super) write_due: Notify,
+    /// Signals each batch that has reached the home.
+    pub(super) written: watch::Sender<()>,
+    /// Probe slots for checks whose last run was quick, and for the others.
+    quick: Slots,
+    slow: Slots,
+}
+
+#[derive(Default)]
+pub(super) struct Schedule {
+    pub(super) runs: HashMap<CheckKey, CheckState>,
+    pub(super) pending: Pending,
+    polled_at: Option<Instant>,
+    /// The earliest end of a TTL, as of the last poll.
+    next_expiry: Option<Instant>,
+}
+
+impl Checks {
+    pub(crate) fn new(store: Arc<Store>) -> Self {
+        Self {
+            policy: Policy::new(store.config.checks.clone()),
+            store,
+            schedule: Mutex::default(),
+            wake: Notify::new(),
+            write_due: Notify::new(),
+            written: watch::Sender::new(()),
+            quick: Slots::default(),
+            slow: Slots::default(),
+        }
+    }
+
+    pub(crate) fn running(&self) -> usize {
+        self.schedule.lock().runs.len()
+    }
+
+    /// Handles the heartbeat of a TTL check. On return, this gateway's answers show the status.
+    pub(crate) async fn heartbeat(&self, check: &Check, status: Status, output: &str) {
+        let (key, now) = (key_of(check), Instant::now());
+        let delay = self
+            .with_run(&key, |run| run.write_delay(now))
+            .unwrap_or_default();
+        let deadline = now + delay + WRITE_TIMEOUT;
+        let is_shared = {
+            let mut schedule = self.schedule.lock();
+            let run = schedule.track(check, now);
+            // The TTL does not run while the client waits for the answer.
+            run.heartbeat(deadline);
+            run.is_shared()
+        };
+        if !delay.is_zero() {
+            metrics::CHECK_DEFERRED.increment();
+            tokio::time::sleep(delay).await;
+        }
+        let connected = !self.store.is_cut_off();
+        if connected && is_shared {
+            // Another gateway may have just written a different status.
+            self.store.try_catch_up(Level::Linearizable).await;
+        }
+        self.report(&key, status, output, true);
+        if connected {
+            let is_due = || {
+                self.schedule
+                    .lock()
+                    .pending
+                    .get(&key)
+                    .is_some_and(|update| update.due <= Instant::now())
+            };
+            let mut written = self.written.subscribe();
+            let _ = tokio::time::timeout_at(deadline.into(), written.wait_for(|_| !is_due())).await;
+        }
+        if let Some(update) = self.schedule.lock().pending.get(&key) {
+            self.apply_locally(&key, update);
+        }
+        self.with_run(&key, |run| run.renewed(Instant::now()));
+    }
+
+    /// Starts a check that was just registered, or restarts its TTL.
+    pub(crate) fn registered(&self, record: &CheckRecord) {
+        let key = (record.node.clone(), record.check_id.clone());
+        let Some(check) = self.stored(&key) else {
+            return;
+        };
+        let now = Instant::now();
+        let mut schedule = self.schedule.lock();
+        let run = schedule.track(&check, now);
+        run.update(&check, now);
+        run.renewed(now);
+        self.wake.notify_one();
+    }
+
+    /// The checks with their latest output, which is written to the home with a delay.
+    pub(crate) fn with_latest_output(&self, mut checks: Vec<Arc<Check>>) -> Vec<Arc<Check>> {
+        let schedule = self.schedule.lock();
+        for check in &mut checks {
+            if let Some(update) = schedule.pending.get(&key_of(check))
+                && let Some((status, output)) = &update.result
+                && (update.created, *status) == (check.indexes.create, check.record.status)
+            {
+                Arc::make_mut(check).record.output.clone_from(output);
+            }
+        }
+        checks
+    }
+
+    /// Queues a result for the home, unless it changes nothing.
+    pub(super) fn report(&self, key: &CheckKey, status: Status, output: &str, heartbeat: bool) {
+        let output = probe::truncate_output(output).into_owned();
+        // Locked first: an update leaves the queue only after the catalog has it.
+        let mut schedule = self.schedule.lock();
+        let Some(check) = self.stored(key) else {
+            return;
+        };
+        let (record, me, now) = (&check.record, self.store.name.as_str(), Instant::now());
+        let is_flapping = |run: &CheckState| !run.write_delay(now).is_zero();
+        if !heartbeat && status < record.status && schedule.runs.get(key).is_some_and(is_flapping) {
+            // Only a recovery is held back, never a failure. A later run reports it again.
+            metrics::CHECK_DEFERRED.increment();
+            return;
+        }
+        let is_runner = record.runner == me;
+        // The first output of a failing check explains the failure.
+        let is_first = status != Status::Passing && record.output.is_empty() && !output.is_empty();
+        let urgent = record.status != status || is_first || (heartbeat && !is_runner);
+        let queued = schedule.pending.get(key);
+        if !urgent && queued.is_none() && record.output == output {
+            return;
+        }
+        let last = queued.and_then(|update| update.result.as_ref());
+        if last.map_or(record.status, |(status, _)| *status) != status {
+            metrics::CHECK_CHANGES.increment();
+        }
+        let due = if urgent { now } else { now + OUTPUT_DELAY };
+        let due = queued.map_or(due, |update| update.due.min(due));
+        let update = Update {
+            created: check.indexes.create,
+            // A delayed output must not take the check back from a later heartbeat's gateway.
+            if_runner: (!heartbeat || due > now).then(|| me.to_owned()),
+            result: Some((status, output)),
+            due,
+            write: is_runner || heartbeat,
+        };
+        schedule.pending.insert(key.clone(), update);
+        if urgent {
+            self.write_due.notify_one();
+        }
+    }
+
+    /// Queues the write that makes this gateway the runner in place of another.
+    pub(super) fn take_over(&self, key: CheckKey, runner: String) {
+        let Some(check) = self.stored(&key) else {
+            return;
+        };
+        let now = Instant::now();
+        let mut schedule = self.schedule.lock();
+        if schedule
+            .pending
+            .get(&key)
+            .is_none_or(|update| update.due > now)
+        {
+            let update = Update {
+                created: check.indexes.create,
+                if_runner: Some(runner),
+                result: None,
+                due: now,
+                write: true,
+            };
+            schedule.pending.insert(key, update);
+            self.write_due.notify_one();
+        }
+    }
+
+    /// Removes updates from the queue and drops their local results, unless newer updates have replaced them.
+    pub(super) fn discard(&self, updates: &[(CheckKey, Update)]) {
+        let mut schedule = self.schedule.lock();
+        for (key, update) in updates {
+            match schedule.pending.get_mut(key) {
+                Some(newer) if newer != update => newer.due = newer.due.max(Instant::now()),
+                _ => {
+                    schedule.pending.remove(key);
+                    self.set_local_result(key, None);
+                }
+            }
+        }
+    }
+
+    /// Applies locally the results that cannot be written, and drops local results once the home is back.
+    pub(super) fn update_local_results(&self, gateways: &Gateways) {
+        let mut obsolete = Vec::new();
+        let now = Instant::now();
+        for (key, update) in &self.schedule.lock().pending {
+            let overdue = update.write && now >= update.due + WRITE_TIMEOUT;
+            if !update.write && gateways.settled {
+                obsolete.push((key.clone(), update.clone()));
+            } else if overdue
+                || (!gateways.settled && update.due <= now && (gateways.cut_off || !update.write))
+            {
+                self.apply_locally(key, update);
+            }
+        }
+        self.discard(&obsolete);
+    }
+
+    pub(super) fn with_run<R>(&self, key: &CheckKey, f: impl FnOnce(&mut CheckState) -> R) -> Option<R> {
+        self.schedule.lock().runs.get_mut(key).map(f)
+    }
+
+    /// Returns `None` while too many probes are running.
+    pub(super) fn acquire_slot(&self, key: &CheckKey) -> Option<Slot> {
+        let is_slow = self.schedule.lock().runs.get(key).is_some_and(|run| run.slow);
+        if is_slow { &self.slow } else { &self.quick }.acquire(&key.0)
+    }
+
+    /// Returns the time until the next TTL ends.
+    pub(super) fn next_expiry(&self) -> Duration {
+        let left = |at: Instant| at.saturating_duration_since(Instant::now());
+        self.schedule.lock().next_expiry.map_or(Duration::MAX, left)
+    }
+
+    pub(super) fn finished(&self, key: &CheckKey, result: Option<Status>) -> Option<Status> {
+        let mut schedule = self.schedule.lock();
+        schedule.runs.get_mut(key)?.finished(result, Instant::now())
+    }
+
+    /// Reloads the list of checks from the catalog.
+    pub(super) fn sync(&self) {
+        let started = Instant::now();
+        let mut found = HashMap::new();
+        self.store.local(|region| {
+            for entry in region.nodes.values() {
+            let unowned = nodes::serf_health(entry).is_none();
+            for check in entry.checks() {
+                let record = &check.record;
+                // The health of a gateway's machine follows its lease.
+                if record.origin == Origin::Agent
+                    && (record.check_id != SERF_HEALTH || record.machine.is_some())
+                {
+                    found.insert(key_of(check), (Arc::clone(check), unowned));
+                }
+            }
+        }
+    });
+    let now = Instant::now();
+    let mut schedule = self.schedule.lock();
+        let Schedule { runs, pending, .. } = &mut *schedule;
+        // A check that was registered in the meantime is not in the list yet.
+        for (key, _) in runs.extract_if(|key, run| !found.contains_key(key) && run.renewed < started) {
+            pending.remove(&key);
+        }
+        for (check, unowned) in found.into_values() {
+            let run = schedule.track(&check, now);
+        run.update(&check, now);
+        run.unowned = unowned;
+    }
+}
+
+    /// Makes an unwritten status visible on this gateway.
+    pub(super) fn apply_locally(&self, key: &CheckKey, update: &Update) {
+        let current = self.store.local(|region| region.node(&key.0).check(&key.1).cloned());
+    if let (Some(current), Some((status, output))) = (current, &update.result)
+        && current.indexes.create == update.created
+        && current.record.status != *status
+    {
+        let result = LocalResult {
+            status: *status,
+            output: output.clone(),
+            revision: current.indexes.modify,
+        };
+            self.set_local_result(key, Some(result));
+        }
+    }
+
+    fn set_local_result(&self, (node, id): &CheckKey, result: Option<LocalResult>) {
+        self.store.catalog.update(|index| index.set_local_result(&self.store.region, node, id, result));
+    }
+
+    fn stored(&self, (node, id): &CheckKey) -> Option<Arc<Check>> {
+        self.store.local(|region| region.node(node).stored(id).cloned())
+    }
+}
+
+impl Schedule {
+    fn track(&mut self, check: &Check, now: Instant) -> &mut CheckState {
+        self.runs.entry(key_of(check)).or_insert_with(|| CheckState::new(check, now))
+    }
+
+    /// Returns the actions that are due on this gateway, the most overdue first.
+    pub(super) fn due(&mut self, gateways: &Gateways, now: Instant) -> Vec<(CheckKey, Action)> {
+        let polled_at = self.polled_at.replace(now).unwrap_or(now);
+        let gap = now.duration_since(polled_at);
+        let mut due = Vec::new();
+        let mut next = None;
+        for (key, run) in &mut self.runs {
+            if gap >= FREEZE_THRESHOLD {
+                run.extend_after_freeze(gap);
+            }
+            let since = run.due;
+            if let Some(action) = run.poll(gateways, now) {
+                due.push((since, key.clone(), action));
+            }
+            next = [next, run.expires()].into_iter().flatten().min();
+        }
+        self.next_expiry = next;
+        due.sort_by_key(|(since, _, _)| *since);
+        due.into_iter().map(|(_, key, action)| (key, action)).collect()
+    }
+}
+
+fn key_of(check: &Check) -> CheckKey {
+    (check.record.node.clone(), check.record.check_id.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{CheckDefinition, Indexes};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn gateway(me: &str) -> Gateways {
+        Gateways {
+            me: me.into(),
+            settled: true,
+            ..Gateways::default()
+        }
+    }
+
+    fn schedule(checks: &[(&str, CheckDefinition)], now: Instant) -> Schedule {
+        let runs = checks.iter().map(|(id, definition)| {
+            let record = CheckRecord {
+                node: "n".into(),
+                check_id: (*id).into(),
+                status: Status::Passing,
+                runner: "me".into(),
+                definition: definition.clone(),
+                ..CheckRecord::default()
+            };
+            let check = Check {
+                region: "us".into(),
+                record,
+                indexes: Indexes::default(),
+            };
+            (("n".into(), (*id).into()), CheckState::new(&check, now))
+        });
+        Schedule {
+            runs: runs.collect(),
+            ..Schedule::default()
+        }
+    }
+
+    #[test]
+    fn frozen_gateway_does_not_expire_ttls_on_resume() {
+        let start = Instant::now();
+        let ttl = CheckDefinition {
+            ttl: 10_000_000_000,
+            ..CheckDefinition::default()
+        };
+        let mut board = schedule(&[("c", ttl)], start);
+        let me = gateway("me");
+        let mut due = |seconds: u32| board.due(&me, start + seconds * SECOND);
+        assert!(due(0).is_empty());
+        assert!(due(60).is_empty(), "it slept for a minute");
+        let mut expired = Vec::new();
+        for tenth in 600..800 {
+            let now = start + Duration::from_millis(100) * tenth;
+            expired.extend(board.due(&me, now));
+        }
+        assert!(matches!(expired[..], [(_, Action::Expire)]), "{expired:?}");
+    }
+
+    #[test]
+    fn most_overdue_check_runs_first() {
+        let start = Instant::now();
+        let every = |seconds: i64| CheckDefinition {
+            interval: seconds * 1_000_000_000,
+            ..CheckDefinition::default()
+        };
+        let checks: Vec<_> = ["a", "b", "c", "d"].map(|id| (id, every(60))).into();
+        let mut board = schedule(&checks, start);
+        let mut order: Vec<_> = board
+            .runs
+            .iter()
+            .map(|(key, run)| (run.due, key.clone()))
+            .collect();
+        order.sort();
+        // Advance past all due times, in steps too short to count as a freeze.
+        let other = gateway("other");
+        for half in 0..240 {
+            board.due(&other, start + SECOND / 2 * half);
+        }
+        let due = board.due(&gateway("me"), start + 120 * SECOND);
+        let keys: Vec<_> = due.into_iter().map(|(key, _)| key).collect();
+        let expected: Vec<_> = order.into_iter().map(|(_, key)| key).collect();
+        assert_eq!(keys, expected);
+    }
+}

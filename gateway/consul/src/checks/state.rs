@@ -1,0 +1,598 @@
+//! The state machine of one health check: which gateway runs it, when it is due, and how results change its
+//! status.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use super::limits::WriteBudget;
+use crate::{
+    go::to_duration,
+    model::{Check, CheckDefinition, CheckRecord, Status},
+    nodes::SERF_HEALTH,
+    store::Gateways,
+};
+
+/// Minimum time that a service stays critical before it is deregistered, as in Consul.
+const DEREGISTER_DELAY_MIN: Duration = Duration::from_secs(60);
+
+const DEREGISTER_BACKOFF: Duration = Duration::from_secs(10);
+
+const ALIAS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time that a heartbeat sent to another gateway may take to reach the home.
+const HEARTBEAT_GRACE: Duration = Duration::from_secs(1);
+
+/// How long a check without a runner is left to the preferred gateway.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
+
+/// The shortest interval, whatever the stored record says.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// In a region that is cut off, about this many gateways probe a target per interval.
+const PROBERS: usize = 4;
+
+/// The most that the number of gateways stretches an interval or a TTL.
+const STRETCH_MAX: usize = 16;
+
+/// A probe that takes longer probably has an unresponsive target.
+const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
+
+/// The time between the writes of a check that changes too often. The client of a TTL check waits
+/// for each write, so its time is shorter.
+const PROBE_WRITE_COST: Duration = Duration::from_secs(10);
+const TTL_WRITE_COST: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Action {
+    Probe(Arc<CheckRecord>),
+    Alias(Arc<CheckRecord>),
+    /// Become its runner, in place of the named gateway.
+    TakeOver(String),
+    /// Set a TTL check to critical.
+    Expire,
+    /// Remove this service, which has been critical for too long.
+    Deregister(String),
+}
+
+#[derive(Debug)]
+pub(super) struct CheckState {
+    record: Arc<CheckRecord>,
+    pub(super) due: Instant,
+    busy: bool,
+    /// When the TTL started.
+    pub(super) renewed: Instant,
+    pub(super) expired: bool,
+    /// Whether this gateway received a heartbeat that the record does not reflect yet.
+    heartbeat: bool,
+    /// Since when its runner has been gone.
+    orphaned: Option<Instant>,
+    /// How many gateways its client can use, as of the last time the home was reachable.
+    gateways: usize,
+    /// Multiplies the interval while many gateways run the check.
+    stretch: u32,
+    /// How long past its TTL the check stays alive.
+    grace: Duration,
+    /// For `serfHealth`: whether the machine has ever answered this gateway.
+    pub(super) reached: bool,
+    /// Whether its node belongs to no machine, like the region-wide node of earlier releases.
+    pub(super) unowned: bool,
+    writes: WriteBudget,
+    critical_since: Option<Instant>,
+    deregister_after: Option<Instant>,
+    streak: Streak,
+    /// Whether this gateway is running it.
+    runs_here: bool,
+    created_at: Instant,
+    /// When the last probe started, and whether it was slow.
+    started_at: Instant,
+    pub(super) slow: bool,
+}
+
+/// Counts consecutive results, for the thresholds of the definition.
+#[derive(Debug)]
+struct Streak {
+    successes: u32,
+    failures: u32,
+}
+
+impl Streak {
+    /// The first result of a new check takes effect immediately.
+    fn new() -> Self {
+        Self {
+            successes: u32::MAX,
+            failures: u32::MAX,
+        }
+    }
+
+    /// Continues from a status that another gateway determined.
+    fn after(status: Status, definition: &CheckDefinition) -> Self {
+        let (successes, failures) = match status {
+            Status::Passing => (u32::MAX, 0),
+            Status::Warning => (0, definition.failures_before_warning),
+            Status::Critical => (0, u32::MAX),
+        };
+        Self {
+            successes,
+            failures,
+        }
+    }
+
+    /// Counts a result. Returns the new status if a threshold is reached.
+    fn result(&mut self, status: Status, definition: &CheckDefinition) -> Option<Status> {
+        if status == Status::Critical {
+            self.successes = 0;
+            self.failures = self.failures.saturating_add(1);
+            let critical = definition.failures_before_critical;
+            let warning = match definition.failures_before_warning {
+                0 => critical,
+                threshold => threshold,
+            };
+            if self.failures >= critical {
+                return Some(Status::Critical);
+            }
+            return (self.failures >= warning).then_some(Status::Warning);
+        }
+        self.failures = 0;
+        self.successes = self.successes.saturating_add(1);
+        (self.successes >= definition.success_before_passing).then_some(status)
+    }
+}
+
+impl CheckState {
+    pub(super) fn new(check: &Check, now: Instant) -> Self {
+        let record = Arc::new(effective(check));
+        let critical = record.status == Status::Critical;
+        Self {
+            due: now + initial_delay(&record.definition),
+            record,
+            busy: false,
+            renewed: now,
+            expired: false,
+            heartbeat: false,
+            orphaned: None,
+            gateways: 1,
+            stretch: 1,
+            grace: Duration::ZERO,
+            reached: false,
+            unowned: false,
+            writes: WriteBudget::default(),
+            critical_since: critical.then_some(now),
+            deregister_after: None,
+            streak: Streak::new(),
+            runs_here: false,
+            created_at: now,
+            started_at: now,
+            slow: false,
+        }
+    }
+
+    /// Applies the check's current record. A changed definition resets the state.
+    pub(super) fn update(&mut self, check: &Check, now: Instant) {
+        let record = effective(check);
+        if self.record.definition != record.definition {
+            *self = Self::new(check, now);
+            return;
+        }
+        if check.record.status == Status::Critical {
+            self.critical_since.get_or_insert(now);
+        } else {
+            self.critical_since = None;
+        }
+        if *self.record != record {
+            // Someone else has revived it, so its TTL starts again.
+            if self.expired && record.status != Status::Critical {
+                self.renewed(now);
+            }
+            self.record = Arc::new(record);
+        }
+    }
+
+    /// Records a heartbeat. The TTL starts at `from`.
+    pub(super) fn heartbeat(&mut self, from: Instant) {
+        self.heartbeat = true;
+        self.renewed(from);
+    }
+
+    /// Counts a write of its record.
+    pub(super) fn written(&mut self, now: Instant) {
+        let cost = if self.record.definition.ttl > 0 {
+            TTL_WRITE_COST
+        } else {
+            PROBE_WRITE_COST
+        };
+        self.writes.charge(cost, now);
+    }
+
+    /// How long its next write must wait.
+    pub(super) fn write_delay(&self, now: Instant) -> Duration {
+        self.writes.delay(now)
+    }
+
+    /// Whether more than one gateway may receive its heartbeats.
+    pub(super) fn is_shared(&self) -> bool {
+        self.gateways > 1
+    }
+
+    /// Restarts the TTL at `from`.
+    pub(super) fn renewed(&mut self, from: Instant) {
+        (self.renewed, self.expired) = (from, false);
+    }
+
+    /// Extends the timers after the process was frozen, because heartbeats may still be queued.
+    pub(super) fn extend_after_freeze(&mut self, frozen_for: Duration) {
+        self.renewed += frozen_for + HEARTBEAT_GRACE;
+        self.critical_since = self.critical_since.map(|since| since + frozen_for);
+    }
+
+    /// Decides whether this gateway runs the check, and returns what is due.
+    pub(super) fn poll(&mut self, gateways: &Gateways, now: Instant) -> Option<Action> {
+        let record = &self.record;
+        let is_runner = record.runner == gateways.me;
+        let ttl = to_duration(record.definition.ttl);
+        let runs_here = is_runner
+            || match ttl.is_zero() {
+                true => gateways.cut_off || (self.runs_here && !gateways.settled),
+                false => self.heartbeat && !gateways.settled,
+            };
+        if !ttl.is_zero() && gateways.settled {
+            self.heartbeat &= now < self.renewed + ttl;
+            self.gateways = match record.machine {
+                Some(_) => gateways.live.len(),
+                None => gateways.on_node(&record.node),
+            };
+        }
+        self.grace = match self.gateways {
+            0 | 1 => Duration::ZERO,
+            _ if gateways.settled => HEARTBEAT_GRACE + gateways.staleness,
+            // Behind a load balancer, this gateway now sees only its share of the heartbeats.
+            count => HEARTBEAT_GRACE + ttl * count.min(STRETCH_MAX) as u32,
+        };
+        self.stretch = match is_runner {
+            true => 1,
+            false => gateways.live.len().div_ceil(PROBERS).clamp(1, STRETCH_MAX) as u32,
+        };
+        if runs_here && !self.runs_here {
+            self.start(now);
+        }
+        self.runs_here = runs_here;
+        if !runs_here {
+            return self.take_over(gateways, now);
+        }
+        self.orphaned = None;
+        // Deleting a service needs the current state of the log.
+        if !gateways.settled {
+            self.deregister_after = Some(now + DEREGISTER_BACKOFF);
+        }
+        self.due(now)
+    }
+
+    /// Starts to run the check, continuing from its stored status.
+    fn start(&mut self, now: Instant) {
+        let definition = &self.record.definition;
+        let has_run = !self.record.output.is_empty()
+            || now.duration_since(self.created_at) > to_duration(definition.interval);
+        self.streak = match has_run {
+            true => Streak::after(self.record.status, definition),
+            false => Streak::new(),
+        };
+        self.due = self
+            .due
+            .min(now + initial_delay(definition).min(Duration::from_millis(300)));
+        self.renewed(self.renewed.max(now));
+    }
+
+    /// Takes the check over if its runner is gone. The checks of a gateway's machine stay on that machine.
+    fn take_over(&mut self, gateways: &Gateways, now: Instant) -> Option<Action> {
+        let record = &self.record;
+        let is_local = record.node.eq_ignore_ascii_case(&gateways.node);
+        // A gateway takes back its machine's probes, because only it can reach `localhost` there.
+        let runners = match is_local && record.machine.is_none() && record.definition.ttl == 0 {
+            true => &gateways.local,
+            false => &gateways.live,
+        };
+        let may_run = is_local || record.machine.is_some() || self.unowned;
+        if !gateways.settled || runners.contains(&record.runner) || !may_run {
+            self.orphaned = None;
+            return None;
+        }
+        let due = match self.orphaned {
+            None => is_local || gateways.is_preferred(&record.node),
+            Some(since) => now >= since + TAKEOVER_DELAY,
+        };
+        if due || self.orphaned.is_none() {
+            self.orphaned = Some(now);
+        }
+        due.then(|| Action::TakeOver(record.runner.clone()))
+    }
+
+    /// When the TTL ends; none if it has ended, or this gateway does not time it.
+    pub(super) fn expires(&self) -> Option<Instant> {
+        let ttl = self.record.definition.ttl;
+        (self.runs_here && ttl > 0 && !self.expired).then(|| self.renewed + to_duration(ttl) + self.grace)
+    }
+
+    /// Returns the action that is due. The caller must end a probe or alias with [`Self::finished`] or
+    /// [`Self::skip`].
+    fn due(&mut self, now: Instant) -> Option<Action> {
+        let definition = &self.record.definition;
+        let after = definition.deregister_critical_service_after;
+        if let (Some(since), 1..) = (self.critical_since, after) {
+            let is_overdue = now.duration_since(since) > to_duration(after).max(DEREGISTER_DELAY_MIN);
+            let may_retry = self.deregister_after.is_none_or(|at| now >= at);
+            if is_overdue && may_retry && !self.record.service_id.is_empty() {
+                self.deregister_after = Some(now + DEREGISTER_BACKOFF);
+                return Some(Action::Deregister(self.record.service_id.clone()));
+            }
+        }
+        if definition.ttl > 0 {
+            let has_expired = self.expires().is_some_and(|at| now >= at);
+            self.expired |= has_expired;
+            return has_expired.then_some(Action::Expire);
+        }
+        if self.busy || now < self.due {
+            return None;
+        }
+        (self.busy, self.started_at) = (true, now);
+        if self.record.kind == "alias" {
+            self.due = now + ALIAS_INTERVAL;
+            return Some(Action::Alias(Arc::clone(&self.record)));
+        }
+        (definition.interval > 0).then(|| Action::Probe(Arc::clone(&self.record)))
+    }
+
+    /// Ends a run without a result. The next one is due after the interval.
+    pub(super) fn skip(&mut self, now: Instant) {
+        self.busy = false;
+        self.slow = now.duration_since(self.started_at) > SLOW_THRESHOLD;
+        self.due = now + to_duration(self.record.definition.interval).max(INTERVAL_MIN) * self.stretch;
+    }
+
+    /// Ends a run and returns the new status, if any. Without a result, the due time stays unchanged.
+    pub(super) fn finished(&mut self, result: Option<Status>, now: Instant) -> Option<Status> {
+        self.busy = false;
+        let result = result?;
+        self.skip(now);
+        self.streak.result(result, &self.record.definition)
+    }
+}
+
+/// The record to run. `serfHealth` has no stored definition.
+fn effective(check: &Check) -> CheckRecord {
+    let mut record = check.record.clone();
+    if record.check_id == SERF_HEALTH {
+        record.definition = CheckDefinition {
+            interval: 3_000_000_000,
+            failures_before_critical: 3,
+            ..CheckDefinition::default()
+        };
+    }
+    record
+}
+
+/// Spreads the first runs over the interval.
+fn initial_delay(definition: &CheckDefinition) -> Duration {
+    to_duration(definition.interval).mul_f64(fastrand::f64())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Indexes;
+
+    fn check(definition: CheckDefinition) -> Check {
+        let record = CheckRecord {
+            node: "n".into(),
+            check_id: "c".into(),
+            service_id: "web".into(),
+            definition,
+            runner: "me".into(),
+            machine: "10.0.0.5".parse().ok(),
+            ..CheckRecord::default()
+        };
+        Check {
+            region: "us".into(),
+            record,
+            indexes: Indexes::default(),
+        }
+    }
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn live_gateways(live: &[&str]) -> Gateways {
+        Gateways {
+            me: "me".into(),
+            live: live.iter().map(ToString::to_string).collect(),
+            settled: true,
+            ..Gateways::default()
+        }
+    }
+
+    fn running(check: &Check, now: Instant) -> CheckState {
+        CheckState {
+            runs_here: true,
+            ..CheckState::new(check, now)
+        }
+    }
+
+    #[test]
+    fn thresholds_apply_after_the_first_result() {
+        let definition = CheckDefinition {
+            success_before_passing: 2,
+            failures_before_warning: 2,
+            failures_before_critical: 3,
+            ..CheckDefinition::default()
+        };
+        let mut streak = Streak::new();
+        let mut apply = |status| streak.result(status, &definition);
+        use Status::{Critical, Passing, Warning};
+        assert_eq!(apply(Passing), Some(Passing));
+        assert_eq!(
+            [apply(Critical), apply(Critical), apply(Critical)],
+            [None, Some(Warning), Some(Critical)]
+        );
+        assert_eq!([apply(Passing), apply(Passing)], [None, Some(Passing)]);
+        let mut first = Streak::new();
+        assert_eq!(first.result(Critical, &definition), Some(Critical));
+    }
+
+    #[test]
+    fn ttl_expires_once_per_heartbeat() {
+        let now = Instant::now();
+        let ttl = CheckDefinition {
+            ttl: 10_000_000_000,
+            ..CheckDefinition::default()
+        };
+        let mut run = running(&check(ttl), now);
+        assert_eq!(run.due(now + 9 * SECOND), None);
+        assert_eq!(run.expires(), Some(now + 10 * SECOND));
+        assert_eq!(run.due(now + 10 * SECOND), Some(Action::Expire));
+        assert_eq!(run.due(now + 12 * SECOND), None);
+        assert_eq!(run.expires(), None);
+        assert!(run.expired);
+        run.renewed(now + 13 * SECOND);
+        assert!(!run.expired);
+        assert_eq!(run.due(now + 22 * SECOND), None);
+        assert_eq!(run.due(now + 23 * SECOND), Some(Action::Expire));
+    }
+
+    #[test]
+    fn ttl_allows_for_heartbeats_sent_to_other_gateways() {
+        let now = Instant::now();
+        let ttl = CheckDefinition {
+            ttl: 10_000_000_000,
+            ..CheckDefinition::default()
+        };
+        let mut run = running(&check(ttl), now);
+        let mut gateways = live_gateways(&["me", "other"]);
+        assert_eq!(run.poll(&gateways, now + 10 * SECOND), None);
+        assert_eq!(run.poll(&gateways, now + 11 * SECOND), Some(Action::Expire));
+        // Cut off, this gateway gets only every second heartbeat.
+        (gateways.cut_off, gateways.settled) = (true, false);
+        run.heartbeat(now + 20 * SECOND);
+        assert_eq!(run.poll(&gateways, now + 40 * SECOND), None);
+        assert_eq!(run.poll(&gateways, now + 51 * SECOND), Some(Action::Expire));
+    }
+
+    #[test]
+    fn critical_service_is_deregistered_after_at_least_a_minute() {
+        let now = Instant::now();
+        let definition = CheckDefinition {
+            ttl: 1_000_000_000_000,
+            deregister_critical_service_after: 10_000_000_000,
+            ..CheckDefinition::default()
+        };
+        let mut run = running(&check(definition), now);
+        assert_eq!(run.due(now + 59 * SECOND), None);
+        assert_eq!(
+            run.due(now + 61 * SECOND),
+            Some(Action::Deregister("web".into()))
+        );
+        assert_eq!(run.due(now + 62 * SECOND), None, "it is tried again later");
+    }
+
+    #[test]
+    fn interval_starts_when_the_previous_probe_ends() {
+        let now = Instant::now();
+        let definition = CheckDefinition {
+            interval: 5_000_000_000,
+            ..CheckDefinition::default()
+        };
+        let mut run = running(&check(definition), now);
+        let due = now + 5 * SECOND;
+        assert!(matches!(run.due(due), Some(Action::Probe(_))));
+        assert_eq!(run.due(due + 9 * SECOND), None);
+        run.finished(Some(Status::Passing), due + 10 * SECOND);
+        assert_eq!(run.due(due + 14 * SECOND), None);
+        assert!(matches!(run.due(due + 15 * SECOND), Some(Action::Probe(_))));
+    }
+
+    #[test]
+    fn check_of_a_dead_gateway_is_taken_over_promptly() {
+        let now = Instant::now();
+        let definition = CheckDefinition {
+            interval: 600_000_000_000,
+            ..CheckDefinition::default()
+        };
+        let mut check = check(definition);
+        check.record.runner = "other".into();
+        let mut run = CheckState::new(&check, now);
+        assert_eq!(run.poll(&live_gateways(&["me", "other"]), now), None);
+        // Made-up gateways only delay the takeover.
+        let mut gateways = live_gateways(&["me"]);
+        gateways.live.extend((0..100).map(|n| n.to_string()));
+        assert_eq!(run.poll(&gateways, now), None);
+        let now = now + TAKEOVER_DELAY;
+        assert_eq!(
+            run.poll(&gateways, now),
+            Some(Action::TakeOver("other".into()))
+        );
+        check.record.runner = "me".into();
+        run.update(&check, now);
+        let action = run
+            .poll(&gateways, now)
+            .or_else(|| run.poll(&gateways, now + SECOND));
+        assert!(matches!(action, Some(Action::Probe(_))));
+    }
+
+    #[test]
+    fn thresholds_continue_after_a_takeover() {
+        let now = Instant::now();
+        let definition = CheckDefinition {
+            interval: 5_000_000_000,
+            failures_before_critical: 3,
+            success_before_passing: 2,
+            ..CheckDefinition::default()
+        };
+        let taken_over = |status, output: &str| {
+            let mut check = check(definition.clone());
+            check.record.status = status;
+            output.clone_into(&mut check.record.output);
+            let mut run = running(&check, now);
+            run.start(now);
+            run
+        };
+        use Status::{Critical, Passing};
+        let mut passing = taken_over(Passing, "up");
+        let results = [(); 3].map(|()| passing.finished(Some(Critical), now));
+        assert_eq!(results, [None, None, Some(Critical)]);
+        let mut failing = taken_over(Critical, "refused");
+        let results = [(); 2].map(|()| failing.finished(Some(Passing), now));
+        assert_eq!(results, [None, Some(Passing)]);
+        let mut new = taken_over(Critical, "");
+        assert_eq!(new.finished(Some(Passing), now), Some(Passing));
+    }
+
+    #[test]
+    fn ttl_revived_by_another_gateway_expires_again() {
+        let now = Instant::now();
+        let ttl = CheckDefinition {
+            ttl: 10_000_000_000,
+            ..CheckDefinition::default()
+        };
+        let mut stored = check(ttl);
+        let mut run = running(&stored, now);
+        assert_eq!(run.due(now + 11 * SECOND), Some(Action::Expire));
+        stored.record.status = Status::Passing;
+        run.update(&stored, now + 12 * SECOND);
+        assert_eq!(run.due(now + 20 * SECOND), None);
+        assert_eq!(run.due(now + 23 * SECOND), Some(Action::Expire));
+    }
+
+    #[test]
+    fn a_run_that_took_long_is_slow_until_one_is_quick() {
+        let now = Instant::now();
+        let definition = CheckDefinition {
+            interval: 5_000_000_000,
+            ..CheckDefinition::default()
+        };
+        let mut run = running(&check(definition), now);
+        assert!(run.due(now + 5 * SECOND).is_some());
+        run.finished(Some(Status::Critical), now + 15 * SECOND);
+        assert!(run.slow);
+        assert!(run.due(now + 20 * SECOND).is_some());
+        run.finished(Some(Status::Passing), now + 20 * SECOND);
+        assert!(!run.slow);
+    }
+}

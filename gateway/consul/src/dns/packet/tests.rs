@@ -1,1 +1,0 @@
-//! Packets there and back: limits, cuts, mutations, anything at all.

@@ -1,0 +1,152 @@
+//! Starts and stops the HTTP port and the background tasks.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use meridian_engine::Engine;
+use meridian_runtime::{StopReport, TaskGroup, accept::Server, limits::Limiter};
+use serde::Serialize;
+use serde_json::json;
+use tokio::{net::TcpListener, sync::SetOnce};
+
+use crate::{
+    api,
+    catalog::Catalog,
+    checks::{self, Checks},
+    config::Settings,
+    draft::Draft,
+    keys, nodes,
+    regions::Regions,
+    rtt::{self, RttSource},
+    sessions,
+    store::Store,
+};
+
+/// The inputs of [`serve`].
+pub struct FrontendConfig {
+    /// The limits on clients, shared with the other frontends.
+    pub limiter: Arc<Limiter>,
+    /// The HTTP port.
+    pub listener: TcpListener,
+    /// The configured settings.
+    pub settings: Settings,
+    /// Measures the RTT to other regions.
+    pub rtt: Arc<dyn RttSource>,
+}
+
+/// A running frontend.
+#[derive(Clone)]
+pub struct FrontendHandle {
+    store: Arc<Store>,
+    server: Server,
+}
+
+/// The frontend's section of `meridian status`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct FrontendStatus {
+    /// Open HTTP connections.
+    pub connections: u64,
+    /// Nodes in this region.
+    pub nodes: u64,
+    /// Services in this region.
+    pub services: u64,
+    /// Invalid records in etcd.
+    pub undecodable: u64,
+}
+
+/// Starts the frontend. `engine` must have been started with `catalog` as derived state.
+pub fn serve(
+    config: FrontendConfig,
+    engine: Arc<Engine>,
+    catalog: Arc<Catalog>,
+    regions: Arc<Regions>,
+    tasks: &TaskGroup,
+) -> std::io::Result<FrontendHandle> {
+    let server = Server::new("consul", tasks);
+    let store = Arc::new(Store {
+        region: engine.region().to_lowercase(),
+        name: engine.node().to_lowercase(),
+        engine,
+        catalog,
+        regions,
+        config: config.settings,
+        listen: config.listener.local_addr()?,
+        draining: server.draining(),
+        has_clients: SetOnce::new(),
+        registered: SetOnce::new(),
+        last_cut_off: Default::default(),
+    });
+    let checks = Arc::new(Checks::new(Arc::clone(&store)));
+    let tasks = server.tasks();
+    tasks.spawn_until_stopped("regions", rtt::follow(Arc::clone(&store)));
+    tasks.spawn("rtt", rtt::report(Arc::clone(&store), config.rtt));
+    tasks.spawn("announce", nodes::announce(Arc::clone(&store)));
+    tasks.spawn("nodes", nodes::monitor(Arc::clone(&store)));
+    tasks.spawn("sessions", sessions::reap(Arc::clone(&store)));
+    tasks.spawn("checks", checks::run(Arc::clone(&checks), tasks.child("probes")));
+    tasks.spawn("results", checks::write_results(Arc::clone(&checks)));
+    api::listen(&server, config.listener, &config.limiter, Arc::clone(&store), checks);
+    Ok(FrontendHandle { store, server })
+}
+
+impl FrontendHandle {
+    /// Returns the address of the HTTP port.
+    pub fn listen(&self) -> SocketAddr {
+        self.store.listen
+    }
+
+    /// Returns the current counts.
+    pub fn status(&self) -> FrontendStatus {
+        self.store.catalog.read(|index| FrontendStatus {
+            connections: self.server.open_connections(),
+            nodes: index.region(&self.store.region).nodes.len() as u64,
+            services: index.region(&self.store.region).services.len() as u64,
+            undecodable: index.invalid_records,
+        })
+    }
+
+    /// Closes the port, ends blocking queries, and waits up to `timeout` for the other requests.
+    pub async fn drain(self, timeout: Duration) -> StopReport {
+        self.server.drain(timeout).await
+    }
+
+    /// Registers the services and the query of `meridian dev --demo-services` in this gateway's region, with
+    /// addresses in `10.SUBNET.0.0/24`. Repeating it changes nothing.
+    pub async fn seed_demo(&self, subnet: u8) -> Result<(), String> {
+        let plan = |draft: &mut Draft| {
+            put_demo(draft, &self.store.region, subnet);
+            Ok(())
+        };
+        self.store.write(plan).await.map_err(|error| error.text)
+    }
+}
+
+fn put_demo(draft: &mut Draft, region: &str, subnet: u8) {
+    const QUERY_ID: &str = "5eed0000-0000-4000-8000-000000000001";
+    let services = [("web", 8080, &["v1", "http"][..], 3), ("api", 9090, &["v2", "grpc"], 2), ("cache", 6379, &["redis"], 1)];
+    let mut host = 0;
+    for (name, port, tags, count) in services {
+        for n in 1..=count {
+            host += 1;
+            let (id, node) = (format!("{name}-{n}"), format!("demo-{region}-{name}-{n}"));
+            let (address, zone) = (format!("10.{subnet}.0.{host}"), format!("{region}-{n}"));
+            draft.put_json(keys::node(region, &node), &json!({"Node": node, "Address": address, "Meta": {"zone": zone}}));
+            let service = json!({"Node": node, "ID": id, "Service": name, "Tags": tags, "Port": port});
+            draft.put_json(keys::service(region, &node, &id), &service);
+            // One instance fails, to show that lookups omit it.
+            let (status, output) = if id == "web-3" { ("critical", "connection refused") } else { ("passing", "ok") };
+            let check_id = format!("service:{id}");
+            let check = json!({
+                "Node": node, "CheckID": check_id, "Name": format!("{name} health"), "Status": status,
+                "Output": output, "ServiceID": id, "ServiceName": name, "ServiceTags": tags,
+            });
+            draft.put_json(keys::check(region, &node, &check_id), &check);
+        }
+    }
+    let definition = json!({
+        "ID": QUERY_ID, "Name": "web",
+        "Service": {"Service": "web", "Failover": {"NearestN": 2}},
+        "DNS": {"TTL": "5s"},
+    });
+    draft.put_json(keys::query(QUERY_ID), &definition);
+    draft.put(keys::query_name("web"), QUERY_ID.into());
+}
