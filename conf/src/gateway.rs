@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use crate::{
-    address::Endpoint, consul::Consul,
+    address::Endpoint, consul::Consul, zookeeper::ZooKeeper,
     listener::{Browsers, Listener, ServerTls, check_advertised, server_tls},
     section::{Read, Section, tables},
     values::{address, boolean, check_name, duration, endpoint, list, number, string, timeout},
@@ -14,11 +14,13 @@ const GIB: u64 = 1 << 30;
 
 tables! {
     /// The gateway role.
-    pub struct Gateway {
+    pub struct Gateway checked by check {
         /// The etcd frontend: gRPC and JSON on one port.
         etcd: Etcd = table(Etcd::read),
         /// Enables the Consul frontend: HTTP and DNS.
         consul: Option<Box<Consul>> = optional_table(|section| Consul::read(section).map(Box::new)),
+        /// Enables the ZooKeeper frontend.
+        zookeeper: Option<Box<ZooKeeper>> = optional_table(|section| ZooKeeper::read(section).map(Box::new)),
         /// The in-memory copy of the keyspace.
         replica: Replica = table(Replica::read),
         /// Local authorization, for a home with authentication enabled.
@@ -155,12 +157,22 @@ impl Etcd {
 }
 
 impl Gateway {
+    fn check(&self, section: &mut Section<'_>) {
+        // The engine has one login, so a frontend without its own would use the other's.
+        if let (Some(consul), Some(zookeeper)) = (&self.consul, &self.zookeeper)
+            && consul.login != zookeeper.login
+        {
+            section.report("zookeeper.user", "differs from gateway.consul.user; set the same user and password_file in both");
+        }
+    }
+
     pub(crate) fn listeners(&self) -> Vec<Listener> {
         let etcd = &self.etcd;
         let fix = "add [gateway.etcd.tls], or set gateway.etcd.allow_plaintext = true";
         let restriction = (etcd.tls.is_none() && !etcd.allow_plaintext).then_some(fix);
         let mut listeners = vec![("gateway.etcd.listen", Some(etcd.listen), restriction)];
         listeners.extend(self.consul.iter().flat_map(|consul| consul.listeners()));
+        listeners.extend(self.zookeeper.iter().flat_map(|zookeeper| zookeeper.listeners()));
         listeners
     }
 }

@@ -16,10 +16,12 @@ mod mirror;
 mod node;
 mod section;
 mod values;
+mod zookeeper;
 
 pub use address::{AddressError, Endpoint, HostPort, Scheme};
 pub use cluster::*;
 pub use consul::*;
+pub use zookeeper::ZooKeeper;
 pub use gateway::*;
 pub use link::*;
 pub use listener::*;

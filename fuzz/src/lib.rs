@@ -16,7 +16,7 @@ use prost::Message;
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All targets.
-pub const TARGETS: [Target; 9] = [
+pub const TARGETS: [Target; 10] = [
     ("consul-http", gateway::consul_http),
     ("dns", gateway::dns),
     ("etcd-connection", gateway::etcd_connection),
@@ -26,6 +26,7 @@ pub const TARGETS: [Target; 9] = [
     ("log", log::all),
     ("reserved-key", reserved_key),
     ("snapshot", snapshot),
+    ("zookeeper", meridian_gateway_zookeeper::fuzz),
 ];
 
 /// Splits an input into its first line and the rest.

@@ -160,10 +160,11 @@ async fn run(options: Options, live: Live) -> Result<Exit> {
 
 fn welcome(dir: &std::path::Path, rtt: Duration, regions @ [us, eu, ap]: [&Region; 3]) -> String {
     let remote = format!("{} round trip, simulated", humantime::format_duration(rtt));
-    let (mut etcd, mut consul) = (String::new(), String::new());
+    let (mut etcd, mut consul, mut zookeeper) = (String::new(), String::new(), String::new());
     for (region, distance) in regions.into_iter().zip(["local", &remote, &remote]) {
         let (name, listen, admin) = (region.name, region.listen, region.admin_address);
         etcd += &format!("  {name:<8}http://{listen:<19}http://{admin:<19}{distance}\n");
+        zookeeper.extend(region.view().zookeeper().map(|address| format!("  {name:<8}{address}\n")));
         if let Some((http, Some(dns))) = region.view().consul() {
             consul += &format!("  {name:<8}http://{http:<19}{dns}\n");
         }
@@ -180,6 +181,8 @@ fn welcome(dir: &std::path::Path, rtt: Duration, regions @ [us, eu, ap]: [&Regio
 {etcd}
   region  Consul HTTP               Consul DNS
 {consul}
+  region  ZooKeeper
+{zookeeper}
 A mirror in ap keeps a standby at the same revisions, data in {dir}/standby.
 
 Try these in another terminal (Z3JlZXRpbmc= is `greeting` in base64):

@@ -9,6 +9,7 @@ mod pki;
 mod run;
 mod status;
 mod wire;
+mod zookeeper;
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -60,6 +61,9 @@ enum Command {
     Mirror(mirror::Options),
     /// Move the home region, or recover from losing it
     Move(moving::Options),
+    /// Import data from ZooKeeper
+    #[command(subcommand)]
+    Zookeeper(zookeeper::Command),
 }
 
 #[derive(Subcommand)]
@@ -90,6 +94,7 @@ fn main() -> ExitCode {
         Command::Status(options) => block_on(async |_| status::run(&options).await),
         Command::Mirror(options) => mirror::execute(options),
         Command::Move(options) => moving::execute(options),
+        Command::Zookeeper(command) => block_on(async |_| zookeeper::run(command).await),
     };
     let exit = exit.unwrap_or_else(|error| {
         show_error(&format!("{error:#}"));

@@ -17,6 +17,7 @@ mod site;
 mod standby;
 mod visit;
 mod way;
+mod zookeeper;
 
 use std::{sync::Arc, time::Duration};
 
@@ -48,6 +49,7 @@ pub(crate) use standby::{MirrorEnds, of_site, part, source, standby, standby_of}
 pub(crate) use visit::HomeClient;
 pub(crate) use way::{Upstream, trust};
 use way::link_config;
+pub(crate) use zookeeper::ZooKeeperPlan;
 
 /// Maximum time for a component to stop after the frontends have drained.
 pub(crate) const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -59,6 +61,7 @@ const READY_STALENESS: Duration = Duration::from_secs(10);
 pub(crate) struct Ports {
     etcd: Option<TcpListener>,
     consul: Option<ConsulPorts>,
+    zookeeper: Option<ZooKeeperPlan>,
     admin: admin::Listener,
 }
 
@@ -84,14 +87,16 @@ impl Ports {
             .with_tls(consul)
         });
         let consul = consul.transpose();
-        match (etcd, consul, admin) {
-            (Ok(etcd), Ok(consul), Ok(admin)) => Ok(Self {
+        let zookeeper = zookeeper::configured(conf).map(|conf| ZooKeeperPlan::open(conf, "gateway.zookeeper.listen"));
+        match (etcd, consul, zookeeper.transpose(), admin) {
+            (Ok(etcd), Ok(consul), Ok(zookeeper), Ok(admin)) => Ok(Self {
                 etcd,
                 consul,
+                zookeeper,
                 admin,
             }),
-            (etcd, consul, admin) => {
-                let problems = [etcd.err(), consul.err(), admin.err()];
+            (etcd, consul, zookeeper, admin) => {
+                let problems = [etcd.err(), consul.err(), zookeeper.err(), admin.err()];
                 let problems: Vec<_> = problems.into_iter().flatten().collect();
                 bail!("{}", problems.join("\nerror: "))
             }
@@ -132,7 +137,7 @@ pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
     let home = home.chain(login::consul_login_problem(conf));
     let files = server.into_iter().chain(home).chain(link).chain(standby);
     let mirror = roles.mirror().map(standby::problems).unwrap_or_default();
-    files.chain(mirror).collect()
+    files.chain(mirror).chain(zookeeper::problems(conf, &key_scope(conf).unwrap_or_default())).collect()
 }
 
 /// Checks a cluster's TLS files, if it uses `https`.
@@ -212,6 +217,7 @@ pub(crate) async fn start_node(
     let Ports {
         etcd,
         consul,
+        zookeeper,
         admin,
     } = ports;
     let upstream_tasks = root.child("upstream");
@@ -242,11 +248,12 @@ pub(crate) async fn start_node(
     });
     let plan = GatewayPlan {
         engine: EngineConfig {
-            credentials: login::consul_login(conf)?,
+            credentials: login::read_login(zookeeper::configured(conf).and_then(|conf| conf.login.as_ref()))?.or(login::consul_login(conf)?),
             scope: key_scope(conf)?,
             ..engine_config(conf)
         },
         etcd: frontend,
+        zookeeper,
         consul: conf.roles.gateway().and_then(|gateway| {
             ConsulPlan::of(gateway.consul.as_deref()?, &conf.node.name, consul?)
                 .map(|plan| plan.protecting(&conf.roles))
@@ -315,6 +322,7 @@ pub(crate) fn describe_metrics() {
     meridian_runtime::limits::describe_metrics();
     meridian_gateway_etcd::describe_metrics();
     meridian_gateway_consul::describe_metrics();
+    meridian_gateway_zookeeper::describe_metrics();
     meridian_delegate::describe_metrics();
     meridian_mirror::status::metrics::describe();
     meridian_mirror::drill::describe_metrics();

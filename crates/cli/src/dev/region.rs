@@ -7,6 +7,7 @@ use std::{
 
 use anyhow::{Context, Error, Result, anyhow, ensure};
 use clap::Args;
+use meridian_conf::ZooKeeper;
 use meridian_engine::EngineConfig;
 use meridian_gateway_etcd::ApiConfig;
 use meridian_home::{embedded::{EmbeddedConfig, EmbeddedHome}};
@@ -18,7 +19,7 @@ use meridian_runtime::{
 use tokio::net::TcpListener;
 
 use crate::wire::{
-    ConsulPlan, ConsulPorts, EtcdPlan, Gateway, GatewayPlan, GatewayView, MirrorView, Upstream, named,
+    ConsulPlan, ConsulPorts, EtcdPlan, Gateway, GatewayPlan, GatewayView, MirrorView, Upstream, ZooKeeperPlan, named,
 };
 
 const READY_STALENESS: Duration = Duration::from_secs(10);
@@ -64,7 +65,10 @@ pub(super) struct RegionPorts {
     /// elsewhere]
     #[arg(long, value_name = "ADDRESS")]
     ap_consul: Option<SocketAddr>,
-    /// Allow etcd and Consul addresses other than loopback. They have no TLS and no authentication
+    /// The ZooKeeper superuser, as `meridian zookeeper digest` prints it. Imports need one
+    #[arg(long, value_name = "USER:HASH")]
+    zookeeper_super_digest: Option<String>,
+    /// Allow client addresses other than loopback. They have no TLS and no authentication
     #[arg(long)]
     allow_plaintext: bool,
 }
@@ -74,6 +78,7 @@ pub(super) struct Ports {
     etcd: TcpListener,
     admin: TcpListener,
     consul: ConsulPorts,
+    zookeeper: ZooKeeperPlan,
 }
 
 impl RegionPorts {
@@ -109,7 +114,15 @@ impl RegionPorts {
         let (etcd, admin) = (bind("listen", etcd)?, bind("admin", admin)?);
         let flag = checked_flag("consul", http)?;
         let consul = ConsulPorts::open(http, Some(dns), [&flag, &flag]).map_err(Error::msg)?;
-        Ok(Ports { etcd, admin, consul })
+        let mut conf = ZooKeeper { commands: vec!["*".to_owned()], ..ZooKeeper::default() };
+        conf.listen = SocketAddr::new(etcd.local_addr()?.ip(), port(2181));
+        let mut zookeeper = ZooKeeperPlan::open(&conf, "ZooKeeper port").or_else(|_| {
+            // ZooKeeper itself may be running on this machine.
+            conf.listen.set_port(0);
+            ZooKeeperPlan::open(&conf, "ZooKeeper port").map_err(Error::msg)
+        })?;
+        zookeeper.config.super_digest = self.zookeeper_super_digest.clone();
+        Ok(Ports { etcd, admin, consul, zookeeper })
     }
 }
 
@@ -150,6 +163,7 @@ impl Region {
             etcd,
             admin,
             consul,
+            zookeeper,
         } = ports;
         let (listen, admin_address) = (etcd.local_addr()?, admin.local_addr()?);
         let plan = GatewayPlan {
@@ -169,6 +183,7 @@ impl Region {
                 },
             }),
             consul: ConsulPlan::of_dev(name, consul),
+            zookeeper: Some(zookeeper),
             mirror,
             moving: None,
             ready_staleness: READY_STALENESS,

@@ -18,6 +18,7 @@ use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle, FrontendS
 use meridian_mirror::status::MirrorStatus;
 use meridian_runtime::{
     TaskGroup,
+    accept::Server,
     admin::{Readiness, Routes},
     browser::BrowserPolicy,
     limits::{ClientLimits, Limiter},
@@ -30,7 +31,7 @@ use crate::status::all::{AllNodes, NodeResponse};
 
 use super::{
     ConsulFrontend, ConsulPlan, MirrorView, MoveView, COMPONENT_STOP_TIMEOUT, Upstream,
-    consul::derived,
+    consul::derived, zookeeper::ZooKeeperPlan,
     ranging::LinkRtt,
     problems,
     report::{ConsulReport, NodeStatus, all_ended, with_link_advice},
@@ -46,6 +47,7 @@ pub(crate) struct GatewayPlan {
     /// `None` on a node that serves no clients.
     pub(crate) etcd: Option<EtcdPlan>,
     pub(crate) consul: Option<ConsulPlan>,
+    pub(crate) zookeeper: Option<ZooKeeperPlan>,
     pub(crate) mirror: Option<MirrorView>,
     /// Present on a site.
     pub(crate) moving: Option<MoveView>,
@@ -78,6 +80,7 @@ pub(crate) struct GatewayView {
     upstream: Upstream,
     etcd: Option<(FrontendHandle, SocketAddr)>,
     consul: Option<ConsulView>,
+    zookeeper: Option<(Server, SocketAddr)>,
     mirror: Option<MirrorView>,
     moving: Option<MoveView>,
     ready_staleness: Duration,
@@ -99,13 +102,15 @@ impl Gateway {
             engine,
             etcd,
             consul,
+            zookeeper,
             mirror,
             moving,
             ready_staleness,
         } = plan;
         let core = tasks.child("gateway");
         let catalog = consul.as_ref().map(ConsulPlan::catalog);
-        let derived = derived(catalog.as_ref());
+        let mut derived = derived(catalog.as_ref());
+        derived.extend(zookeeper.as_ref().map(ZooKeeperPlan::derived));
         let engine = EngineConfig {
             trust: upstream.trust(),
             ..engine
@@ -125,6 +130,7 @@ impl Gateway {
         });
         let consul = consul.transpose()?;
         let view = GatewayView {
+            zookeeper: zookeeper.map(|plan| plan.start(&engine, &limiter, tasks)).transpose()?,
             limiter,
             engine,
             upstream,
@@ -181,13 +187,19 @@ impl Gateway {
                 None => true,
             }
         };
-        let (etcd, consul) = tokio::join!(etcd, consul);
+        let zookeeper = async {
+            match view.zookeeper.clone() {
+                Some((server, _)) => all_ended("ZooKeeper frontend", &server.drain(drain).await),
+                None => true,
+            }
+        };
+        let (etcd, consul, zookeeper) = tokio::join!(etcd, consul, zookeeper);
         // After the frontends, whose calls also go through the hub.
         if let Some(links) = &view.upstream.links {
             links.drain(drain).await;
         }
         let engine = all_ended("engine", &core.stop(COMPONENT_STOP_TIMEOUT).await);
-        etcd && consul && engine
+        etcd && consul && zookeeper && engine
     }
 }
 
@@ -212,6 +224,10 @@ impl GatewayView {
             tokio::time::sleep(DEMO_RETRY_DELAY).await;
         }
         tracing::warn!("the demo catalog could not be registered");
+    }
+
+    pub(crate) fn zookeeper(&self) -> Option<SocketAddr> {
+        self.zookeeper.as_ref().map(|(_, listen)| *listen)
     }
 
     pub(crate) fn engine(&self) -> &Engine {

@@ -189,6 +189,7 @@ impl Site {
         let url = format!("http://{}", self.cluster_at);
         let home = open_home(self.dir.join("cluster"), vec![url.clone()], &tasks).await?;
         let plan = GatewayPlan {
+            zookeeper: None,
             limits: Default::default(),
             engine: EngineConfig::new(format!("cluster-{}", self.region), self.region),
             etcd: Some(EtcdPlan {

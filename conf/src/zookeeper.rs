@@ -1,0 +1,74 @@
+//! `[gateway.zookeeper]`: the ZooKeeper frontend.
+
+use std::{net::SocketAddr, time::Duration};
+
+use crate::{
+    cluster::Login,
+    listener::{Browsers, Listener, ServerTls, server_tls},
+    section::{Section, defaults, tables},
+    values::{Secret, address, boolean, duration, list, secret, string_if},
+};
+
+const PREFIX: &str = "meridian/v1/zookeeper/";
+
+tables! {
+    /// The ZooKeeper frontend.
+    pub struct ZooKeeper checked by check {
+        /// Listen address for clients.
+        listen: SocketAddr = or("127.0.0.1:2181", address()),
+        /// Listen address for the HTTP form of the four-letter words. It is disabled without one.
+        http: Option<SocketAddr> = optional(address()),
+        /// TLS on both ports.
+        tls: Option<ServerTls> = optional_table(server_tls),
+        /// Allows non-loopback addresses without TLS.
+        allow_plaintext: bool = or(false, boolean()),
+        /// Restrictions on web browsers.
+        browsers: Browsers = flatten(Browsers::read),
+        /// The enabled four-letter words.
+        commands: Vec<String> = or("conf, envi, isro, mntr, ruok, srvr", list(string_if("a four-letter word or *", is_command))),
+        /// Shorter session timeouts are raised to this.
+        min_session_timeout: Duration = or("4s", duration("1s", "30m")),
+        /// Longer session timeouts are lowered to this.
+        max_session_timeout: Duration = or("40s", duration("1s", "30m")),
+        /// How often empty containers and expired TTL nodes are deleted.
+        container_check_interval: Duration = or("1m", duration("250ms", "1h")),
+        /// The digest id that passes all ACL checks. `meridian zookeeper digest` prints it.
+        super_digest: Option<Secret> = optional(secret()),
+        /// The etcd prefix of the tree. Gateways with the same prefix serve the same tree.
+        prefix: String = or(PREFIX, string_if("a prefix of up to 64 bytes that ends in /, outside Meridian's own keys", is_prefix)),
+        /// The etcd user for ZooKeeper requests. Required if the home has authentication enabled.
+        login: Option<Login> = all_or_none(Login::read),
+    }
+}
+
+impl ZooKeeper {
+    fn check(&self, section: &mut Section<'_>) {
+        if self.min_session_timeout > self.max_session_timeout {
+            section.report("min_session_timeout", "exceeds max_session_timeout; change one of them");
+        }
+        let is_digest = |id: &str| id.split_once(':').is_some_and(|(_, hash)| hash.len() == 28 && hash.ends_with('='));
+        if self.super_digest.as_ref().is_some_and(|id| !is_digest(id.reveal())) {
+            section.report("super_digest", "is not USER:HASH; create it with `meridian zookeeper digest`");
+        }
+    }
+
+    pub(crate) fn listeners(&self) -> [Listener; 2] {
+        let fix = "add [gateway.zookeeper.tls], or set gateway.zookeeper.allow_plaintext = true";
+        let restriction = (self.tls.is_none() && !self.allow_plaintext).then_some(fix);
+        [("gateway.zookeeper.listen", Some(self.listen), restriction), ("gateway.zookeeper.http", self.http, restriction)]
+    }
+}
+
+impl Default for ZooKeeper {
+    fn default() -> Self {
+        defaults(Self::read)
+    }
+}
+
+fn is_command(text: &str) -> bool {
+    text == "*" || text.len() == 4
+}
+
+fn is_prefix(text: &str) -> bool {
+    text == PREFIX || (text.len() <= 64 && text.ends_with('/') && !text.starts_with("meridian/"))
+}

@@ -1,0 +1,169 @@
+//! `meridian zookeeper`: moves data from ZooKeeper to Meridian.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use clap::{Args, Subcommand};
+use meridian_gateway_zookeeper::{
+    client::{Client, Transport},
+    digest_identity,
+    import::{self, Pass, Totals},
+    proto::{ConnectRequest, Identity, Request},
+};
+use meridian_runtime::tls;
+use tokio::{net::TcpStream, time::timeout};
+
+use crate::command::{Exit, show, show_error};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const PROBLEMS_SHOWN_MAX: usize = 50;
+
+#[derive(Subcommand)]
+pub(crate) enum Command {
+    /// Copy a ZooKeeper tree to a gateway, and compare both trees
+    Import(Box<Import>),
+    /// Print the super_digest setting for a login
+    Digest {
+        /// File that contains USER:PASSWORD
+        file: PathBuf,
+    },
+}
+
+#[derive(Args)]
+pub(crate) struct Import {
+    /// A server of the ZooKeeper ensemble
+    #[arg(long, value_name = "HOST:PORT")]
+    from: String,
+    /// The ZooKeeper port of a gateway
+    #[arg(long, value_name = "HOST:PORT")]
+    to: String,
+    /// File with the USER:PASSWORD of the source's superuser
+    #[arg(long, value_name = "FILE")]
+    from_auth_file: Option<PathBuf>,
+    /// File with the USER:PASSWORD that matches gateway.zookeeper.super_digest
+    #[arg(long, value_name = "FILE")]
+    to_auth_file: Option<PathBuf>,
+    /// Connect to the source with TLS, and trust this CA
+    #[arg(long, value_name = "FILE")]
+    from_ca: Option<PathBuf>,
+    /// Connect to the gateway with TLS, and trust this CA
+    #[arg(long, value_name = "FILE")]
+    to_ca: Option<PathBuf>,
+    /// Client certificate for TLS connections
+    #[arg(long, value_name = "FILE", requires = "key")]
+    cert: Option<PathBuf>,
+    /// Private key of the client certificate
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    key: Option<PathBuf>,
+    /// Run the checks only; change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Only compare the trees
+    #[arg(long, conflicts_with_all = ["dry_run", "overwrite"])]
+    check: bool,
+    /// Import even if the target has nodes, and replace those with the same path
+    #[arg(long)]
+    overwrite: bool,
+}
+
+pub(crate) async fn run(command: Command) -> Result<Exit> {
+    match command {
+        Command::Import(import) => import.run().await?,
+        Command::Digest { file } => show(&format!("super_digest = {:?}", digest_identity(&read_login(&file)?).id)),
+    }
+    Ok(Exit::Success)
+}
+
+impl Import {
+    async fn run(&self) -> Result<()> {
+        let source = self.connect(&self.from, self.from_ca.as_deref(), self.from_auth_file.as_deref()).await;
+        let source = &mut source.with_context(|| format!("cannot connect to {} (--from)", self.from))?;
+        let target = self.connect(&self.to, self.to_ca.as_deref(), self.to_auth_file.as_deref()).await;
+        let target = &mut target.with_context(|| format!("cannot connect to {} (--to)", self.to))?;
+        if !self.check {
+            self.check_target(target).await?;
+            run_pass(Pass::Inspect, source, target).await?;
+            if self.dry_run {
+                show("Dry run: nothing was written.");
+                return Ok(());
+            }
+            run_pass(Pass::Copy, source, target).await?;
+        }
+        run_pass(Pass::Compare, source, target).await?;
+        show("The trees are equal.");
+        Ok(())
+    }
+
+    async fn check_target(&self, target: &mut Client) -> Result<()> {
+        let root = || "/".to_owned();
+        let requests = [Request::WhoAmI, Request::Sync { path: root() }, Request::GetChildren { path: root(), watch: false }];
+        let responses = target.pipeline(&requests).await?;
+        ensure!(
+            responses[0].parse::<Vec<Identity>>()?.iter().any(|identity| identity.scheme == "super"),
+            "not logged in as the superuser of {}. Set gateway.zookeeper.super_digest there, and pass --to-auth-file.",
+            self.to
+        );
+        let is_empty = responses[2].parse::<Vec<String>>()? == ["zookeeper"];
+        ensure!(is_empty || self.overwrite, "{} already has nodes. Pass --overwrite to import anyway.", self.to);
+        Ok(())
+    }
+
+    async fn connect(&self, address: &str, ca: Option<&Path>, login: Option<&Path>) -> Result<Client> {
+        let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
+        socket.set_nodelay(true)?;
+        let mut stream: Box<dyn Transport> = Box::new(socket);
+        if ca.is_some() {
+            let identity = self.cert.clone().zip(self.key.clone()).map(|(cert, key)| tls::Identity { cert, key });
+            let mut config = Arc::unwrap_or_clone(tls::client_config(ca, identity)?.current());
+            config.alpn_protocols.clear();
+            let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+            let handshake = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(host.to_owned().try_into()?, stream);
+            stream = Box::new(timeout(CONNECT_TIMEOUT, handshake).await??);
+        }
+        let mut client = Client::connect(stream, ConnectRequest { timeout_ms: 60_000, ..ConnectRequest::default() }, false).await?;
+        if let Some(file) = login {
+            let login = Request::Auth { kind: 0, scheme: "digest".to_owned(), credentials: read_login(file)? };
+            ensure!(client.call(login).await?.header.error == 0, "the login in {} was rejected", file.display());
+        }
+        Ok(client)
+    }
+}
+
+async fn run_pass(pass: Pass, source: &mut Client, target: &mut Client) -> Result<()> {
+    let (verb, advice) = match pass {
+        Pass::Inspect => ("Checked", "Nothing was written."),
+        Pass::Copy => ("Copied", "Fix them, and run the import again with --overwrite."),
+        Pass::Compare => ("Compared", "The trees differ. Make sure that no application writes to either."),
+    };
+    let summary = |totals: Totals| {
+        let size = indicatif::HumanBytes(totals.bytes);
+        format!("{verb} {} nodes ({size}), skipped {} ephemeral", totals.nodes, totals.ephemerals)
+    };
+    let (mut last_report, mut shown) = (Instant::now(), 0);
+    let progress = |totals, problems: &[String]| {
+        for problem in problems.iter().take(PROBLEMS_SHOWN_MAX - shown) {
+            show_error(problem);
+            shown += 1;
+        }
+        if last_report.elapsed() >= PROGRESS_INTERVAL {
+            last_report = Instant::now();
+            show(&format!("{} ...", summary(totals)));
+        }
+    };
+    let totals = import::run(pass, source, target, progress).await.context("a connection failed")?;
+    show(&summary(totals));
+    ensure!(totals.problems == 0, "problems found: {}. {advice}", totals.problems);
+    Ok(())
+}
+
+fn read_login(file: &Path) -> Result<Bytes> {
+    let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+    ensure!(text.contains(':'), "{} must contain USER:PASSWORD", file.display());
+    Ok(text.trim_end_matches(['\r', '\n']).to_owned().into())
+}

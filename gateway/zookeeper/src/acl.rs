@@ -1,0 +1,151 @@
+//! Access control with the schemes `world`, `auth`, `digest`, `ip` and `x509`.
+
+use std::{net::IpAddr, sync::LazyLock};
+
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use ipnet::IpNet;
+use x509_parser::x509::AttributeTypeAndValue;
+
+use crate::{
+    jute::{Encode, decode},
+    proto::{Acl, Error, Identity},
+};
+
+/// The scheme of the identity that passes every check.
+pub(crate) const SUPERUSER: &str = "super";
+
+/// Limits of one node's ACL, which every access has to search.
+const ENTRIES_MAX: usize = 128;
+const BYTES_MAX: usize = 16 << 10;
+
+static OPEN: LazyLock<Bytes> = LazyLock::new(|| Acl::world(Acl::ALL).to_bytes());
+
+pub(crate) fn is_superuser(identities: &[Identity]) -> bool {
+    identities.iter().any(|identity| identity.scheme == SUPERUSER)
+}
+
+/// Checks that the encoded `acl` grants at least one of `permissions`.
+pub(crate) fn check(acl: &Bytes, permissions: i32, identities: &[Identity]) -> Result<(), Error> {
+    let grants = |entry: &Acl| entry.permissions & permissions != 0 && matches(&entry.identity, identities);
+    let allowed = *acl == *OPEN || is_superuser(identities) || entries(acl).iter().any(grants);
+    allowed.then_some(()).ok_or(Error::NoAuth)
+}
+
+fn entries(acl: &Bytes) -> Vec<Acl> {
+    decode(&mut acl.clone()).unwrap_or_default()
+}
+
+fn matches(grantee: &Identity, identities: &[Identity]) -> bool {
+    match grantee.scheme.as_str() {
+        "world" => true,
+        "ip" => network(&grantee.id).is_some_and(|granted| {
+            let addresses = identities.iter().filter(|identity| identity.scheme == "ip");
+            addresses.filter_map(|address| network(&address.id)).any(|address| granted.contains(&address))
+        }),
+        _ => identities.contains(grantee),
+    }
+}
+
+fn network(text: &str) -> Option<IpNet> {
+    text.parse::<IpAddr>().map(IpNet::from).or_else(|_| text.parse()).ok()
+}
+
+/// Validates and encodes a requested ACL. `auth` entries become the caller's identities.
+pub(crate) fn resolve(requested: &[Acl], identities: &[Identity]) -> Result<Bytes, Error> {
+    if !(1..=ENTRIES_MAX).contains(&requested.len()) {
+        return Err(Error::InvalidAcl);
+    }
+    let mut acl = Vec::new();
+    for (index, entry) in requested.iter().enumerate() {
+        if requested[..index].contains(entry) {
+            continue;
+        }
+        let before = acl.len();
+        if entry.identity.scheme == "auth" {
+            let users = identities.iter().filter(|user| matches!(user.scheme.as_str(), "digest" | "x509"));
+            acl.extend(users.map(|user| (entry.permissions, user)));
+        } else if is_valid(&entry.identity) {
+            acl.push((entry.permissions, &entry.identity));
+        }
+        if acl.len() == before || acl.len() > ENTRIES_MAX {
+            return Err(Error::InvalidAcl);
+        }
+    }
+    Some(acl.to_bytes()).filter(|encoded| encoded.len() <= BYTES_MAX).ok_or(Error::InvalidAcl)
+}
+
+fn is_valid(Identity { scheme, id }: &Identity) -> bool {
+    match scheme.as_str() {
+        "world" => id == "anyone",
+        "digest" => id.trim_end_matches(':').split(':').count() == 2,
+        "ip" => network(id).is_some(),
+        "x509" => id.contains('='),
+        _ => false,
+    }
+}
+
+/// Decodes an ACL for a client. Only the node's administrators see password hashes.
+pub(crate) fn redact(acl: &Bytes, identities: &[Identity]) -> Vec<Acl> {
+    let mut entries = entries(acl);
+    if check(acl, Acl::ADMIN, identities).is_err() {
+        for entry in entries.iter_mut().filter(|entry| entry.identity.scheme == "digest") {
+            entry.identity.id = format!("{}:x", user_name(&entry.identity));
+        }
+    }
+    entries
+}
+
+pub(crate) fn user_name(identity: &Identity) -> &str {
+    match identity.id.split_once(':') {
+        Some((user, _)) if identity.scheme == "digest" => user,
+        _ => &identity.id,
+    }
+}
+
+/// Returns the `digest` identity of `user:password`.
+pub fn digest_identity(credentials: &[u8]) -> Identity {
+    let user = credentials.split(|byte| *byte == b':').next().unwrap_or_default();
+    let hash = BASE64_STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, credentials));
+    Identity::new("digest", format!("{}:{hash}", String::from_utf8_lossy(user)))
+}
+
+/// Returns the `x509` identity of a verified certificate: its subject in RFC 2253 form.
+pub(crate) fn certificate_identity(der: &[u8]) -> Option<Identity> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+    let mut parts = Vec::new();
+    for part in certificate.subject().iter() {
+        let attributes: Option<Vec<_>> = part.iter().map(format_attribute).collect();
+        parts.insert(0, attributes?.join("+"));
+    }
+    (!parts.is_empty()).then(|| Identity::new("x509", parts.join(",")))
+}
+
+fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let oid = attribute.attr_type().to_id_string();
+    let keyword = match oid.as_str() {
+        "2.5.4.3" => "CN",
+        "2.5.4.6" => "C",
+        "2.5.4.7" => "L",
+        "2.5.4.8" => "ST",
+        "2.5.4.9" => "STREET",
+        "2.5.4.10" => "O",
+        "2.5.4.11" => "OU",
+        "0.9.2342.19200300.100.1.1" => "UID",
+        "0.9.2342.19200300.100.1.25" => "DC",
+        _ => {
+            let der = x509_parser::asn1_rs::ToDer::to_der_vec(attribute.attr_value()).ok()?;
+            let hex: String = der.iter().map(|byte| format!("{byte:02x}")).collect();
+            return Some(format!("{oid}=#{hex}"));
+        }
+    };
+    let mut text = format!("{keyword}=");
+    for character in attribute.as_str().ok()?.chars() {
+        if ",=+<>#;\"\\".contains(character) {
+            text.push('\\');
+        }
+        text.push(character);
+    }
+    Some(text)
+}

@@ -1,0 +1,145 @@
+//! The commands in the journal, and the rules for sessions.
+//!
+//! Every gateway executes every command, so the result may depend only on the command and the
+//! store. A change of behaviour here or in `tree` needs a new command tag (decision 0013).
+
+use bytes::Bytes;
+
+use crate::{
+    jute::{records, tagged},
+    proto::{Error, Reply, Request},
+    store::{CLOSED, EPHEMERALS, GAPS, HORIZON, SESSIONS, WRITES_BYTES_MAX, id_key},
+    tree::{Caller, Session, Transaction},
+};
+
+/// Upper bound on the writes that delete one node.
+const REMOVAL_BYTES_MAX: usize = 64 << 10;
+
+tagged! {
+    pub(crate) enum Command {
+        /// A client's write, or the end of its session.
+        Request { caller: Caller, xid: i32, request: Request } = 1,
+        /// Moves a session to a new connection. Writes of earlier connections fail from here on.
+        Resume { caller: Caller, last_zxid: i64 } = 2,
+        /// Ends a session, unless it has moved to another connection.
+        Expire { id: i64, connection: i64 } = 3,
+        /// Deletes the record of a session without ephemeral nodes. The session stays valid.
+        Unregister { id: i64, connection: i64 } = 4,
+        /// Deletes the tombstone of a session.
+        Purge { id: i64 } = 5,
+        /// Deletes a container or TTL node if it is still due.
+        DeleteExpired { path: String } = 6,
+    }
+}
+
+records! {
+    /// Distinguishes a session that has ended from one that never needed a record.
+    pub(crate) struct Tombstone {
+        time_ms: i64,
+        /// When the session lost its ephemeral nodes. Zero if it had none.
+        zxid: i64,
+    }
+}
+
+impl Command {
+    pub(crate) fn execute(&self, txn: &mut Transaction<'_>) -> Reply {
+        let owned = |id, connection| session(txn, id).filter(|session| session.connection == connection);
+        match self {
+            Self::Request { caller, request, .. } => return execute_request(txn, caller, request),
+            Self::Resume { caller, last_zxid } => resume(txn, caller, *last_zxid)?,
+            Self::Expire { id, connection } => {
+                owned(*id, *connection).ok_or(Error::SessionMoved)?;
+                close(txn, *id);
+            }
+            Self::Unregister { id, connection } => {
+                if owned(*id, *connection).is_some_and(|session| session.ephemerals == 0) {
+                    txn.writes.delete(id_key(SESSIONS, *id));
+                }
+            }
+            Self::Purge { id } => {
+                if let Some(tombstone) = tombstone(txn, *id) {
+                    txn.writes.put(HORIZON.to_owned(), horizon(txn).max(tombstone.zxid));
+                    txn.writes.delete(id_key(CLOSED, *id));
+                }
+            }
+            Self::DeleteExpired { path } => {
+                let node = txn.node(path)?;
+                if node.is_expired(txn.time_ms) {
+                    txn.remove(path, &node);
+                }
+            }
+        }
+        Ok(Bytes::new())
+    }
+}
+
+pub(crate) fn execute_request(txn: &mut Transaction<'_>, caller: &Caller, request: &Request) -> Reply {
+    if tombstone(txn, caller.id).is_some() {
+        Err(Error::SessionExpired)
+    } else if session(txn, caller.id).is_some_and(|session| session.connection != caller.session.connection) {
+        Err(Error::SessionMoved)
+    } else if *request == Request::CloseSession {
+        close(txn, caller.id);
+        Ok(Bytes::new())
+    } else {
+        txn.execute(request, caller)
+    }
+}
+
+pub(crate) fn resume(txn: &mut Transaction<'_>, caller: &Caller, last_zxid: i64) -> Result<(), Error> {
+    let existing = session(txn, caller.id);
+    let valid = match &existing {
+        Some(session) => session.password_hash == caller.session.password_hash && session.connection != 0,
+        // The tombstone may have been purged, unless the client was connected after that session ended.
+        None => last_zxid >= horizon(txn),
+    };
+    if !valid || tombstone(txn, caller.id).is_some() {
+        return Err(Error::SessionExpired);
+    }
+    if last_zxid >= txn.zxid {
+        return Err(Error::ConnectionLoss);
+    }
+    // The client has seen writes that a failover lost. It may rely on a lock that it never got.
+    let gaps = txn.store.load_all::<i64>(GAPS);
+    if gaps.iter().any(|(before, after)| *before < last_zxid && last_zxid < *after) {
+        close(txn, caller.id);
+        return Err(Error::SessionExpired);
+    }
+    let ephemerals = existing.map_or(0, |session| session.ephemerals);
+    txn.writes.put(id_key(SESSIONS, caller.id), Session { ephemerals, ..caller.session.clone() });
+    Ok(())
+}
+
+/// Ends a session. If its ephemeral nodes do not fit into one checkpoint, a record without a
+/// connection remains, and the reaper continues with the rest.
+fn close(txn: &mut Transaction<'_>, id: i64) {
+    let index = id_key(EPHEMERALS, id);
+    let paths = txn.store.names(&index);
+    let zxid = if paths.is_empty() { 0 } else { txn.zxid };
+    if zxid != 0 || tombstone(txn, id).is_none() {
+        txn.writes.put(id_key(CLOSED, id), Tombstone { time_ms: txn.time_ms, zxid });
+    }
+    for path in paths {
+        if txn.writes.bytes + REMOVAL_BYTES_MAX > WRITES_BYTES_MAX {
+            return txn.writes.put(id_key(SESSIONS, id), Session::default());
+        }
+        match txn.node(&path) {
+            Ok(node) if node.stat.ephemeral_owner == id => txn.remove(&path, &node),
+            _ => txn.writes.delete(format!("{index}{path}")),
+        }
+    }
+    txn.writes.delete(id_key(SESSIONS, id));
+}
+
+fn session(txn: &Transaction<'_>, id: i64) -> Option<Session> {
+    txn.load(&id_key(SESSIONS, id))
+}
+
+fn tombstone(txn: &Transaction<'_>, id: i64) -> Option<Tombstone> {
+    txn.load(&id_key(CLOSED, id))
+}
+
+/// Returns the highest zxid of any purged tombstone.
+fn horizon(txn: &Transaction<'_>) -> i64 {
+    txn.load(HORIZON).unwrap_or(0)
+}

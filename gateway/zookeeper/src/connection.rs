@@ -1,0 +1,225 @@
+//! The socket of one client: framing, flow control and timeouts.
+
+use std::{
+    pin::pin,
+    time::{Duration, Instant},
+};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use futures_util::future::OptionFuture;
+use meridian_runtime::{accept::Connection, limits::Resource};
+use tokio::{
+    io::{AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    time::{sleep, timeout},
+};
+
+use crate::{
+    admin,
+    frontend::Frontend,
+    handshake::{self, Mode, Registration},
+    jute::{Raw, decode, encode_frame},
+    peer::{FREE_BYTES, Output, Peer, Phase},
+    pipeline::{Blocked, Frame, Pipeline},
+    proto::{ConnectResponse, Error, REQUEST_BYTES_MAX},
+    state::EXPIRY_DELAY,
+    tree::Session,
+    writer::POLL_INTERVAL,
+};
+
+/// Maximum time for the first message, and for the reply to it.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
+const GREETING_BYTES_MAX: u32 = 1024;
+
+/// How long a closing connection discards input. Unread input would reset the connection, and the
+/// client could lose the last reply.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The socket is not read while this many bytes of requests are queued.
+const QUEUED_BYTES: usize = 1 << 20;
+
+/// Read sizes for a quiet connection and for a busy one.
+const READ_BYTES_MIN: usize = 1024;
+const READ_BYTES_MAX: usize = 64 << 10;
+
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) async fn serve(frontend: &Frontend, mut client: Connection) {
+    // The protocol has no error for too many connections.
+    if !client.account.is_rejected() && converse(frontend, &mut client).await.is_some() {
+        let linger = async {
+            client.stream.shutdown().await?;
+            tokio::io::copy(&mut client.stream, &mut tokio::io::sink()).await
+        };
+        let _ = timeout(LINGER_TIMEOUT, linger).await;
+    }
+}
+
+/// Returns `None` if the connection must be dropped at once.
+async fn converse(frontend: &Frontend, client: &mut Connection) -> Option<()> {
+    let length = timeout(GREETING_TIMEOUT, client.stream.read_u32()).await.ok()?.ok()?;
+    if length > GREETING_BYTES_MAX {
+        let text = admin::four_letter_word(frontend, str::from_utf8(&length.to_be_bytes()).ok()?)?;
+        let _charge = client.account.charge(Resource::ResponseBytes, text.len().saturating_sub(FREE_BYTES)).ok()?;
+        return greet(client, text.as_bytes()).await;
+    }
+    let mut greeting = vec![0; length as usize];
+    timeout(GREETING_TIMEOUT, client.stream.read_exact(&mut greeting)).await.ok()?.ok()?;
+    let mut greeting = Bytes::from(greeting);
+    let request = decode(&mut greeting).ok()?;
+    let flag = decode::<bool>(&mut greeting).ok();
+    let mode = if flag == Some(true) { Mode::AllowsReadOnly } else { Mode::Strict };
+    let (registration, response) = match Box::pin(handshake::open(frontend, client, request, mode)).await {
+        Ok((registration, response)) => (Some(registration), response),
+        Err(Error::SessionExpired) => {
+            (None, ConnectResponse { protocol_version: 0, timeout_ms: 0, session: 0, password: vec![0; 16].into() })
+        }
+        Err(_) => return None,
+    };
+    if let Some(Registration { peer, .. }) = &registration
+        && take_output(frontend, peer).is_err()
+    {
+        return None;
+    }
+    let read_only = registration.as_ref().is_some_and(|registration| registration.mode == Mode::ReadOnly);
+    let mut out = Vec::new();
+    encode_frame((response, Raw(flag.map(|_| u8::from(read_only)).as_slice())), &mut out);
+    greet(client, &out).await?;
+    match registration {
+        Some(registration) => exchange(frontend, client, &registration).await,
+        None => Some(()),
+    }
+}
+
+async fn greet(client: &mut Connection, bytes: &[u8]) -> Option<()> {
+    timeout(GREETING_TIMEOUT, send(&mut client.stream, bytes, &mut 0)).await.ok()?.ok()
+}
+
+/// Writes and flushes `bytes`. Cancel safe, because `sent` records the progress.
+async fn send(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8], sent: &mut usize) -> std::io::Result<()> {
+    while *sent < bytes.len() {
+        match stream.write(&bytes[*sent..]).await? {
+            0 => return Err(std::io::ErrorKind::WriteZero.into()),
+            written => *sent += written,
+        }
+    }
+    stream.flush().await
+}
+
+async fn exchange(frontend: &Frontend, client: &mut Connection, registration: &Registration<'_>) -> Option<()> {
+    let (peer, mode) = (&registration.peer, registration.mode);
+    let (mut reader, mut writer) = tokio::io::split(&mut client.stream);
+    let mut pipeline = Pipeline::new(frontend, peer, mode);
+    let mut input = Input { buffer: BytesMut::new(), read_size: READ_BYTES_MIN, ended: false };
+    let mut charge = peer.account.empty_charge(Resource::RequestBytes);
+    let (mut output, mut sent) = (Output::new(&peer.account), 0);
+    let mut last_progress = Instant::now();
+    let mut sync = None;
+    let mut tick = pin!(sleep(TICK_INTERVAL));
+    let mut draining = pin!(client.draining.cancelled());
+    loop {
+        let oldest = pipeline.waiting_since();
+        let blocked = if sync.is_some() { Blocked::Sync } else { pipeline.run() };
+        if blocked == Blocked::Sync && sync.is_none() {
+            sync = Some(Box::pin(frontend.sync()));
+        }
+        let phase = peer.shared.lock().phase;
+        let mut must_poll = blocked == Blocked::Replica;
+        if phase == Phase::Aborted {
+            return None;
+        } else if output.bytes.is_empty() {
+            match take_output(frontend, peer) {
+                Ok(taken) if !taken.bytes.is_empty() => {
+                    let mut traffic = frontend.traffic.lock();
+                    traffic.sent += taken.messages;
+                    oldest.inspect(|received| traffic.record_latency(received.elapsed()));
+                    output = taken;
+                }
+                Ok(_) if phase == Phase::Closing || (input.ended && blocked == Blocked::Idle) => return Some(()),
+                Ok(_) => {}
+                Err(overdue) if overdue > peer.timeout / 3 => return None,
+                Err(_) => must_poll = true,
+            }
+        }
+        charge.resize((pipeline.queued_bytes + input.buffer.len()).saturating_sub(FREE_BYTES)).ok()?;
+        let may_read = !input.ended && pipeline.queued_bytes < QUEUED_BYTES;
+        tokio::select! {
+            biased;
+            result = send(&mut writer, &output.bytes, &mut sent), if !output.bytes.is_empty() => {
+                result.ok()?;
+                (output, sent, last_progress) = (Output::new(&peer.account), 0, Instant::now());
+                if !input.ended && !may_read {
+                    // The client's pings are waiting in the socket.
+                    peer.shared.lock().last_contact = last_progress;
+                }
+            }
+            () = &mut tick => {
+                let is_stuck = pipeline.waiting_since().is_some_and(|since| since.max(last_progress).elapsed() > peer.timeout);
+                let is_silent = peer.shared.lock().last_contact.elapsed() > peer.timeout;
+                // A read-only client has to reconnect before it can write.
+                if is_stuck || is_silent || (mode == Mode::ReadOnly && !frontend.writer.is_cut_off()) {
+                    return None;
+                }
+                tick.as_mut().reset((Instant::now() + TICK_INTERVAL).into());
+            }
+            Some(synced) = OptionFuture::from(sync.as_mut()) => (pipeline.synced, sync) = (Some(synced), None),
+            count = input.read(&mut reader, &mut pipeline), if may_read => {
+                let count = count?;
+                if count > 0 {
+                    frontend.requests.increment(count);
+                    frontend.traffic.lock().received += count;
+                    let shared = &mut *peer.shared.lock();
+                    (shared.received, shared.last_contact) = (shared.received + count, Instant::now());
+                }
+            }
+            () = peer.changed.notified() => {}
+            () = &mut draining, if !input.ended => input.ended = true,
+            () = async { sleep(POLL_INTERVAL).await }, if must_poll => {}
+        }
+    }
+}
+
+/// Takes the queued output, or returns by how much the gateway's heartbeat is overdue.
+///
+/// After any message, a client relies on its ephemeral nodes for two thirds of its timeout. So
+/// nothing is sent unless other gateways have to wait at least that long to expire the session.
+fn take_output(frontend: &Frontend, peer: &Peer) -> Result<Output, Duration> {
+    let journal = frontend.state.journal.read();
+    match frontend.state.heartbeat_age().checked_sub(EXPIRY_DELAY + peer.timeout / 3) {
+        Some(overdue) if Session::load(&journal.store, peer.session).is_some_and(|own| own.ephemerals > 0) => Err(overdue),
+        _ => match &mut *peer.shared.lock() {
+            shared if shared.phase == Phase::Aborted => Err(Duration::MAX),
+            shared => Ok(std::mem::replace(&mut shared.output, Output::new(&peer.account))),
+        },
+    }
+}
+
+struct Input {
+    buffer: BytesMut,
+    read_size: usize,
+    ended: bool,
+}
+
+impl Input {
+    /// Reads once and queues the complete frames. Returns their number, or `None` for an invalid
+    /// frame. Cancel safe.
+    async fn read(&mut self, socket: &mut (impl AsyncReadExt + Unpin), pipeline: &mut Pipeline<'_>) -> Option<u64> {
+        let buffer = &mut self.buffer;
+        buffer.reserve(self.read_size);
+        let length = socket.read_buf(&mut buffer.limit(self.read_size)).await.ok()?;
+        self.ended = length == 0;
+        self.read_size = (4 * length).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+        let (now, mut count, was_large) = (Instant::now(), 0, buffer.capacity() > FREE_BYTES);
+        while let Some(prefix) = buffer.first_chunk() {
+            let length = Some(u32::from_be_bytes(*prefix) as usize).filter(|length| *length <= REQUEST_BYTES_MAX)?;
+            let Some(body) = buffer.get(4..4 + length) else { break };
+            // Copied, so that a small frame does not keep a large buffer alive.
+            pipeline.push(Frame::parse(Bytes::copy_from_slice(body), now)?);
+            buffer.advance(4 + length);
+            count += 1;
+        }
+        if was_large && count > 0 {
+            *buffer = BytesMut::from(&buffer[..]);
+        }
+        Some(count)
+    }
+}

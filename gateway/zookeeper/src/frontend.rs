@@ -1,0 +1,93 @@
+//! The configuration, and what all connections share.
+
+use std::{
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use meridian_engine::{Admission, Level, Reader};
+use meridian_keyspace::Revision;
+use meridian_runtime::{browser::BrowserPolicy, limits::Resource, tls::ReloadableServer};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+
+use crate::{
+    peer::{FREE_BYTES, Peer, Phase},
+    state::State,
+    writer::{POLL_INTERVAL, Submission, Writer},
+};
+
+/// Settings of the ZooKeeper frontend.
+pub struct Config {
+    /// TLS on the client port.
+    pub tls: Option<Arc<ReloadableServer>>,
+    /// TLS on the HTTP port.
+    pub http_tls: Option<Arc<ReloadableServer>>,
+    /// The origins and host names that the HTTP port accepts.
+    pub browsers: BrowserPolicy,
+    /// Shorter session timeouts are raised to this.
+    pub min_session_timeout: Duration,
+    /// Longer session timeouts are lowered to this.
+    pub max_session_timeout: Duration,
+    /// How often empty containers and expired TTL nodes are deleted.
+    pub container_check_interval: Duration,
+    /// The `digest` id that passes all ACL checks.
+    pub super_digest: Option<String>,
+    /// The enabled four-letter words. `*` enables all.
+    pub commands: Vec<String>,
+}
+
+/// The traffic figures that `srvr` and `mntr` report.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Traffic {
+    pub(crate) received: u64,
+    pub(crate) sent: u64,
+    pub(crate) latency_samples: u64,
+    pub(crate) latency_sum: Duration,
+    pub(crate) latency_min: Option<Duration>,
+    pub(crate) latency_max: Duration,
+}
+
+impl Traffic {
+    pub(crate) fn record_latency(&mut self, latency: Duration) {
+        self.latency_samples += 1;
+        self.latency_sum += latency;
+        self.latency_min = Some(self.latency_min.unwrap_or(latency).min(latency));
+        self.latency_max = self.latency_max.max(latency);
+    }
+}
+
+pub(crate) struct Frontend {
+    pub(crate) config: Config,
+    pub(crate) address: SocketAddr,
+    pub(crate) state: Arc<State>,
+    pub(crate) writer: Writer,
+    pub(crate) submissions: mpsc::Sender<Submission>,
+    pub(crate) traffic: Mutex<Traffic>,
+    pub(crate) requests: metrics::Counter,
+}
+
+impl Frontend {
+    /// Queues encoded commands for the journal, or closes the connection if a limit is reached.
+    pub(crate) fn submit(&self, peer: &Arc<Peer>, commands: Vec<u8>) {
+        let charge = peer.account.charge(Resource::RequestBytes, commands.len().saturating_sub(FREE_BYTES));
+        let submission = charge.map(|_charge| Submission { peer: Arc::clone(peer), commands, _charge });
+        if !submission.is_ok_and(|submission| self.submissions.try_send(submission).is_ok()) {
+            peer.close(Phase::Aborted);
+        }
+    }
+
+    /// Waits until the tree has every write that was acknowledged before the returned time. The
+    /// caller sets the deadline.
+    pub(crate) async fn sync(&self) -> Instant {
+        loop {
+            let started = Instant::now();
+            let admission = self.writer.engine.admit_for(Reader::Node, Level::Linearizable, Revision::ZERO, None);
+            if let Ok(Admission::Local(_)) = admission.await {
+                return started;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Opens a new session, or moves an existing one to a new connection.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use meridian_runtime::{accept::Connection, tls::Stream};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    acl,
+    command::{self, Command},
+    frontend::Frontend,
+    jute::Encode,
+    peer::{Output, Peer, Phase},
+    proto::{ConnectRequest, ConnectResponse, Error, Identity},
+    sessions::{hash_password, random_id, random_password},
+    state::State,
+    tree::{Caller, Session, Transaction},
+    writer::POLL_INTERVAL,
+};
+
+/// How long a client waits for a gateway that cannot serve it, before it is left to try another.
+const READY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a connection may do while the gateway is cut off from the home.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// The client does not accept a read-only server.
+    Strict,
+    /// The client accepts one.
+    AllowsReadOnly,
+    /// The client accepts one and connected during an outage.
+    ReadOnly,
+}
+
+/// A registered connection. Dropping it removes the connection and its watches, but not the session.
+pub(crate) struct Registration<'a> {
+    state: &'a State,
+    pub(crate) peer: Arc<Peer>,
+    pub(crate) mode: Mode,
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        let peer = &self.peer;
+        peer.update(|shared| (shared.phase, shared.output) = (Phase::Aborted, Output::new(&peer.account)));
+        self.state.sessions.lock().connections.remove(&peer.connection);
+        self.state.watches.lock().remove_connection(peer.connection);
+        peer.caller.write().identities = Vec::new();
+    }
+}
+
+/// The client must be told of `SessionExpired`. After any other error it tries another gateway.
+pub(crate) async fn open<'a>(
+    frontend: &'a Frontend,
+    client: &Connection,
+    request: ConnectRequest,
+    mut mode: Mode,
+) -> Result<(Registration<'a>, ConnectResponse), Error> {
+    let Frontend { config, state, writer, .. } = frontend;
+    let is_new = request.session == 0;
+    let password = if is_new { Bytes::from_owner(random_password()) } else { request.password };
+    let (id, password_hash) = hash_password(&password);
+    if !is_new && id != request.session {
+        return Err(Error::SessionExpired);
+    }
+    let ready = async {
+        while !writer.is_ready() || (mode == Mode::Strict && writer.is_cut_off()) {
+            sleep(POLL_INTERVAL).await;
+        }
+        if is_new && request.last_zxid > state.journal.read().position.zxid {
+            frontend.sync().await;
+        }
+    };
+    timeout(READY_TIMEOUT, ready).await.or(Err(Error::ConnectionLoss))?;
+    if mode == Mode::AllowsReadOnly && writer.is_cut_off() {
+        mode = Mode::ReadOnly;
+    }
+
+    let requested = Duration::from_millis(request.timeout_ms.max(0) as u64);
+    let timeout_ms = requested.max(config.min_session_timeout).min(config.max_session_timeout).as_millis() as i32;
+    let session = Session { gateway: state.gateway, connection: random_id(), timeout_ms, password_hash, ephemerals: 0 };
+    let caller = Caller { id, session, identities: identities(client) };
+    let peer = Peer::new(caller.clone(), client.peer, Arc::clone(&client.account)).ok_or(Error::Throttled)?;
+    state.sessions.lock().connections.insert(peer.connection, Arc::clone(&peer));
+    let registration = Registration { state, peer, mode };
+    if is_new || mode == Mode::ReadOnly {
+        attach_locally(&registration, &caller, is_new, request.last_zxid)?;
+    } else {
+        let resumed = resume(frontend, &registration.peer, caller, request.last_zxid);
+        timeout(registration.peer.timeout, resumed).await.or(Err(Error::ConnectionLoss))??;
+    }
+    Ok((registration, ConnectResponse { protocol_version: 0, timeout_ms, session: id, password }))
+}
+
+fn identities(client: &Connection) -> Vec<Identity> {
+    let mut identities = vec![Identity::new("ip", client.peer.ip().to_canonical().to_string())];
+    if let Stream::Right(tls) = &client.stream
+        && let Some([certificate, ..]) = tls.get_ref().1.peer_certificates()
+    {
+        identities.extend(acl::certificate_identity(certificate));
+    }
+    identities
+}
+
+/// Accepts a session without writing to the home.
+fn attach_locally(registration: &Registration<'_>, caller: &Caller, is_new: bool, last_zxid: i64) -> Result<(), Error> {
+    let journal = registration.state.journal.read();
+    let (store, zxid) = (&journal.store, journal.position.zxid);
+    // Only the home can confirm that ephemeral nodes still exist.
+    if last_zxid > zxid || Session::load(store, caller.id).is_some_and(|session| session.ephemerals > 0) {
+        return Err(Error::ConnectionLoss);
+    }
+    if !is_new {
+        command::resume(&mut Transaction::new(store, zxid.saturating_add(1), 0), caller, last_zxid)?;
+    }
+    registration.state.sessions.lock().attach(&registration.peer);
+    Ok(())
+}
+
+/// Moves a session through the journal. This fences off the writes of its previous connection, and
+/// brings the replica past everything that the client has seen.
+async fn resume(frontend: &Frontend, peer: &Arc<Peer>, caller: Caller, last_zxid: i64) -> Result<(), Error> {
+    let state = &frontend.state;
+    let is_stored = Session::load(&state.journal.read().store, caller.id).is_some();
+    if !is_stored && state.sessions.lock().has_ended(caller.id) {
+        return Err(Error::SessionExpired);
+    }
+    frontend.submit(peer, Command::Resume { caller, last_zxid }.to_bytes().into());
+    while peer.is_open() {
+        if let Some(reply) = peer.shared.lock().resumed.take() {
+            return reply.map(drop);
+        }
+        peer.changed.notified().await;
+    }
+    Err(Error::ConnectionLoss)
+}

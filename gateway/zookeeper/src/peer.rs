@@ -1,0 +1,139 @@
+//! The part of a client connection that other tasks use: its identities and its outgoing queue.
+
+use std::{
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use meridian_runtime::limits::{Account, Charge, Resource};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+
+use crate::{
+    jute::{Encode, Raw, encode_frame},
+    proto::{EVENT_XID, Error, EventType, Reply, ReplyHeader},
+    tree::Caller,
+};
+
+/// The connection state in every watch event.
+const SYNC_CONNECTED: i32 = 3;
+
+/// Buffers up to this size are covered by the limit on connections.
+pub(crate) const FREE_BYTES: usize = 4096;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Phase {
+    Open,
+    /// The connection closes once the queue is sent.
+    Closing,
+    /// The connection closes at once.
+    Aborted,
+}
+
+pub(crate) struct Peer {
+    pub(crate) session: i64,
+    pub(crate) connection: i64,
+    pub(crate) timeout: Duration,
+    pub(crate) address: SocketAddr,
+    pub(crate) account: Arc<Account>,
+    pub(crate) caller: RwLock<Caller>,
+    pub(crate) shared: Mutex<Shared>,
+    /// Notified when `shared` changes.
+    pub(crate) changed: Notify,
+    /// A session outlives its connection, so it counts as one watch.
+    _charge: Charge,
+}
+
+pub(crate) struct Shared {
+    pub(crate) phase: Phase,
+    pub(crate) output: Output,
+    /// Commands that were submitted to the journal and have not been executed.
+    pub(crate) in_flight: usize,
+    /// The result of the `Resume` command.
+    pub(crate) resumed: Option<Reply>,
+    pub(crate) last_contact: Instant,
+    pub(crate) received: u64,
+    pub(crate) sent: u64,
+}
+
+/// Encoded replies and events, charged to the client until they are dropped.
+pub(crate) struct Output {
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) messages: u64,
+    charge: Charge,
+}
+
+impl Output {
+    pub(crate) fn new(account: &Arc<Account>) -> Self {
+        Self { bytes: Vec::new(), messages: 0, charge: account.empty_charge(Resource::ResponseBytes) }
+    }
+}
+
+impl Peer {
+    pub(crate) fn new(caller: Caller, address: SocketAddr, account: Arc<Account>) -> Option<Arc<Self>> {
+        let shared = Shared {
+            phase: Phase::Open,
+            output: Output::new(&account),
+            in_flight: 0,
+            resumed: None,
+            last_contact: Instant::now(),
+            received: 0,
+            sent: 0,
+        };
+        Some(Arc::new(Self {
+            _charge: account.charge(Resource::Watches, 1).ok()?,
+            session: caller.id,
+            connection: caller.session.connection,
+            timeout: caller.session.timeout(),
+            address,
+            account,
+            caller: RwLock::new(caller),
+            shared: Mutex::new(shared),
+            changed: Notify::new(),
+        }))
+    }
+
+    /// Queues a message. A client that leaves too much unread is disconnected.
+    fn send(&self, message: impl Encode) {
+        let shared = &mut *self.shared.lock();
+        if shared.phase == Phase::Open {
+            let Output { bytes, messages, charge } = &mut shared.output;
+            encode_frame(message, bytes);
+            shared.sent += 1;
+            *messages += 1;
+            if charge.resize(bytes.len().saturating_sub(FREE_BYTES)).is_err() {
+                tracing::debug!(client = %self.address, "ZooKeeper connection closed: response_bytes limit reached");
+                shared.phase = Phase::Aborted;
+                shared.output = Output::new(&self.account);
+            }
+        }
+    }
+
+    pub(crate) fn reply(&self, xid: i32, zxid: i64, reply: &Reply) {
+        let error = reply.as_ref().err().map_or(0, |error| *error as i32);
+        self.send((ReplyHeader { xid, zxid, error }, Raw(reply.as_deref().unwrap_or_default())));
+        if matches!(reply, Err(Error::SessionExpired | Error::SessionMoved | Error::AuthFailed)) {
+            self.close(Phase::Closing);
+        }
+    }
+
+    pub(crate) fn notify(&self, kind: EventType, path: &str) {
+        let header = ReplyHeader { xid: EVENT_XID, zxid: -1, error: 0 };
+        self.send((header, ((kind as i32, SYNC_CONNECTED), path)));
+        self.changed.notify_one();
+    }
+
+    pub(crate) fn close(&self, phase: Phase) {
+        self.update(|shared| shared.phase = shared.phase.max(phase));
+    }
+
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Shared)) {
+        change(&mut self.shared.lock());
+        self.changed.notify_one();
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.shared.lock().phase == Phase::Open
+    }
+}

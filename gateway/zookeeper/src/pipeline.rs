@@ -1,0 +1,226 @@
+//! Executes the requests of one connection in the order in which they arrived.
+
+use std::{
+    collections::VecDeque,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use bytes::Bytes;
+
+use crate::{
+    acl,
+    command::{Command, execute_request},
+    frontend::Frontend,
+    handshake::Mode,
+    journal::Journal,
+    jute::{Encode, decode},
+    peer::{Peer, Phase},
+    proto::{Error, Identity, Reply, Request},
+    reads::Reads,
+    tree::{Session, Transaction},
+    writer::BATCH_BYTES,
+};
+
+/// Requests wait while this much output is queued.
+const OUTPUT_BYTES: usize = 64 << 10;
+
+/// Requests executed before other tasks get a turn.
+const TURN_REQUESTS: usize = 256;
+
+/// Every write carries the connection's identities.
+const IDENTITIES_MAX: usize = 32;
+const IDENTITY_BYTES_MAX: usize = 512;
+
+/// Reads never fail for a staleness that a short pause of the home can cause.
+const STALENESS_LIMIT_MIN: Duration = Duration::from_secs(10);
+
+/// A request that has not been decoded yet.
+pub(crate) struct Frame {
+    pub(crate) xid: i32,
+    pub(crate) opcode: i32,
+    pub(crate) body: Bytes,
+    pub(crate) received: Instant,
+}
+
+impl Frame {
+    pub(crate) fn parse(mut body: Bytes, received: Instant) -> Option<Self> {
+        let (xid, opcode) = decode(&mut body).ok()?;
+        Some(Self { xid, opcode, body, received })
+    }
+
+    fn request(&self) -> Result<Request, Error> {
+        match Request::decode_fields(self.opcode, &mut self.body.clone()) {
+            // A check is valid only inside a multi.
+            Ok(None | Some(Request::Check { .. })) => Err(Error::Unimplemented),
+            Ok(Some(request)) => Ok(request),
+            Err(_) => Err(Error::Marshalling),
+        }
+    }
+
+    fn size(&self) -> usize {
+        size_of::<Self>() + self.body.len()
+    }
+}
+
+/// What the next request waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Blocked {
+    /// There is none.
+    Idle,
+    Output,
+    Writes,
+    Sync,
+    Replica,
+}
+
+pub(crate) struct Pipeline<'a> {
+    frontend: &'a Frontend,
+    peer: &'a Arc<Peer>,
+    mode: Mode,
+    queue: VecDeque<Frame>,
+    pub(crate) queued_bytes: usize,
+    /// The tree has all writes that were acknowledged before this time.
+    pub(crate) synced: Option<Instant>,
+    /// When the first of the writes in flight was received.
+    writing_since: Option<Instant>,
+}
+
+impl<'a> Pipeline<'a> {
+    pub(crate) fn new(frontend: &'a Frontend, peer: &'a Arc<Peer>, mode: Mode) -> Self {
+        Self { frontend, peer, mode, queue: VecDeque::new(), queued_bytes: 0, synced: None, writing_since: None }
+    }
+
+    pub(crate) fn push(&mut self, frame: Frame) {
+        self.queued_bytes += frame.size();
+        self.queue.push_back(frame);
+    }
+
+    fn pop(&mut self) {
+        self.queued_bytes -= self.queue.pop_front().map_or(0, |frame| frame.size());
+    }
+
+    /// Returns when the oldest unanswered request was received.
+    pub(crate) fn waiting_since(&self) -> Option<Instant> {
+        self.writing_since.or(self.queue.front().map(|frame| frame.received))
+    }
+
+    /// Executes requests until one has to wait.
+    pub(crate) fn run(&mut self) -> Blocked {
+        for _ in 0..TURN_REQUESTS {
+            if let Err(blocked) = self.step() {
+                return blocked;
+            }
+        }
+        Blocked::Output
+    }
+
+    fn step(&mut self) -> Result<(), Blocked> {
+        let (peer, Frontend { state, writer, .. }) = (self.peer, self.frontend);
+        match &*peer.shared.lock() {
+            shared if shared.phase != Phase::Open || shared.output.bytes.len() > OUTPUT_BYTES => return Err(Blocked::Output),
+            shared if shared.in_flight > 0 => return Err(Blocked::Writes),
+            _ => self.writing_since = None,
+        }
+        let Some(frame) = self.queue.front() else {
+            self.queue.shrink_to(16);
+            return Err(Blocked::Idle);
+        };
+        let request = frame.request();
+        let is_synced = self.synced.is_some_and(|synced| synced > frame.received);
+        let is_read_only = || self.mode == Mode::ReadOnly || (self.mode == Mode::AllowsReadOnly && writer.is_cut_off());
+        let is_too_stale = || self.mode == Mode::Strict && writer.is_staler_than(peer.timeout.max(STALENESS_LIMIT_MIN));
+        let journal = state.journal.read();
+        let Journal { store, position, .. } = &*journal;
+        // The staleness is unknown for one round trip after a rewind.
+        if !writer.is_ready() || (self.mode == Mode::Strict && writer.engine.staleness().is_none()) {
+            return Err(Blocked::Replica);
+        }
+        let reply = match &request {
+            Err(error) => Err(*error),
+            Ok(Request::Ping) => Ok(Bytes::new()),
+            Ok(Request::Auth { scheme, credentials, .. }) => self.authenticate(scheme, credentials),
+            Ok(Request::CloseSession) if is_read_only() || Session::load(store, peer.session).is_none() => Ok(Bytes::new()),
+            Ok(Request::CloseSession) => return self.submit_writes(),
+            Ok(Request::Sync { .. }) if is_read_only() => Err(Error::NotReadOnly),
+            Ok(Request::Sync { path }) if is_synced => Ok(path.to_bytes()),
+            Ok(Request::Sync { .. }) => return Err(Blocked::Sync),
+            Ok(write) if write.is_write() && is_read_only() => Err(Error::NotReadOnly),
+            Ok(write) if write.is_write() => {
+                // A write that changes nothing is a linearizable read. Clients without
+                // permissions therefore cannot fill the journal.
+                let mut trial = Transaction::new(store, position.zxid, 0);
+                let reply = execute_request(&mut trial, &peer.caller.read(), write);
+                if !trial.writes.values.is_empty() {
+                    return self.submit_writes();
+                } else if !is_synced {
+                    return Err(Blocked::Sync);
+                }
+                reply
+            }
+            Ok(read) if is_too_stale() && !matches!(read, Request::SetWatches { .. } | Request::SetWatches2 { .. }) => {
+                Err(Error::ConnectionLoss)
+            }
+            Ok(read) => {
+                // Only this task takes the write lock, so nested read locks cannot deadlock.
+                let identities = &peer.caller.read().identities;
+                Reads { store, watches: &state.watches, peer, identities }.execute(read)
+            }
+        };
+        if !writer.is_ready() {
+            // The replica was being rewound during the read.
+            peer.close(Phase::Aborted);
+        }
+        peer.reply(frame.xid, position.zxid, &reply);
+        if request == Ok(Request::CloseSession) {
+            state.sessions.lock().end(peer.session, Phase::Closing);
+        }
+        self.pop();
+        Ok(())
+    }
+
+    /// Submits the first request and the writes that directly follow it.
+    fn submit_writes(&mut self) -> Result<(), Blocked> {
+        self.writing_since = self.waiting_since();
+        let (mut commands, mut count) = (Vec::new(), 0);
+        while let Some(frame) = self.queue.front()
+            && let Ok(request) = frame.request()
+            && (count == 0 || (request.is_write() && commands.len() + frame.size() <= BATCH_BYTES))
+        {
+            let is_last = request == Request::CloseSession;
+            Command::Request { caller: self.peer.caller.read().clone(), xid: frame.xid, request }.encode(&mut commands);
+            count += 1;
+            self.pop();
+            if is_last {
+                break;
+            }
+        }
+        self.peer.shared.lock().in_flight = count;
+        self.frontend.submit(self.peer, commands);
+        Err(Blocked::Writes)
+    }
+
+    fn authenticate(&self, scheme: &str, credentials: &[u8]) -> Reply {
+        let identities = &mut self.peer.caller.write().identities;
+        match scheme {
+            "digest" => {
+                let identity = acl::digest_identity(credentials);
+                if identities.contains(&identity) {
+                    return Ok(Bytes::new());
+                } else if identities.len() >= IDENTITIES_MAX || identity.id.len() > IDENTITY_BYTES_MAX {
+                    return Err(Error::AuthFailed);
+                }
+                let superuser = self.frontend.config.super_digest.as_ref();
+                if superuser.is_some_and(|id| verify_slices_are_equal(id.as_bytes(), identity.id.as_bytes()).is_ok()) {
+                    identities.push(Identity::new(acl::SUPERUSER, ""));
+                }
+                identities.push(identity);
+            }
+            // A connection has these from the start.
+            "ip" | "x509" if identities.iter().any(|identity| identity.scheme == scheme) => {}
+            _ => return Err(Error::AuthFailed),
+        }
+        Ok(Bytes::new())
+    }
+}

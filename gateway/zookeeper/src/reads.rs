@@ -1,0 +1,176 @@
+//! The requests that a gateway answers from its own state: reads and watch management.
+
+use std::{collections::HashMap, sync::Arc};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::{
+    acl,
+    jute::{Encode, Raw},
+    peer::{Peer, Phase},
+    proto::{Acl, Error, EventType, Identity, MultiHeader, REPLY_BYTES_MAX, Reply, Request, WatchLists},
+    store::{EPHEMERALS, Store, id_key},
+    tree::{Node, descendants_prefix},
+    watches::{ANY, CHILDREN, DATA, Kinds, PERSISTENT, RECURSIVE, Watches},
+};
+
+pub(crate) struct Reads<'a> {
+    pub(crate) store: &'a Store,
+    pub(crate) watches: &'a Mutex<Watches>,
+    pub(crate) peer: &'a Arc<Peer>,
+    pub(crate) identities: &'a [Identity],
+}
+
+impl Reads<'_> {
+    pub(crate) fn execute(&self, request: &Request) -> Reply {
+        Ok(match request {
+            Request::Exists { path, .. } if path.contains('\0') => return Err(Error::BadArguments),
+            Request::Exists { path, watch } => {
+                self.watch_if(*watch, path, DATA)?;
+                Node::load(self.store, path)?.stat.to_bytes()
+            }
+            Request::GetData { path, watch } => {
+                let node = self.authorize(path, Acl::READ)?;
+                self.watch_if(*watch, path, DATA)?;
+                (node.data(self.store, path), node.stat).to_bytes()
+            }
+            Request::GetChildren { path, watch } | Request::GetChildren2 { path, watch } => {
+                let node = self.authorize(path, Acl::READ)?;
+                let mut out = self.list(&(descendants_prefix(path) + "/"), "")?;
+                self.watch_if(*watch, path, CHILDREN)?;
+                if matches!(request, Request::GetChildren2 { .. }) {
+                    node.stat.encode(&mut out);
+                }
+                out.into()
+            }
+            Request::GetAcl { path } => {
+                let node = self.authorize(path, Acl::READ | Acl::ADMIN)?;
+                (acl::redact(&node.acl, self.identities), node.stat).to_bytes()
+            }
+            Request::GetAllChildrenNumber { path } => {
+                self.authorize(path, Acl::READ)?;
+                (self.store.count(&descendants_prefix(path)) as i32).to_bytes()
+            }
+            Request::GetEphemerals { prefix } => {
+                let prefix = if matches!(prefix.trim(), "" | "/") { "" } else { prefix };
+                self.list(&id_key(EPHEMERALS, self.peer.session), prefix)?.into()
+            }
+            Request::MultiRead { operations } => self.multi(&operations.0)?,
+            Request::AddWatch { path, mode } => {
+                let kind = [PERSISTENT, RECURSIVE].get(*mode as usize).ok_or(Error::Marshalling)?;
+                self.watches.lock().add(self.peer, path, *kind)?;
+                0.to_bytes()
+            }
+            Request::CheckWatches { path, kind } | Request::RemoveWatches { path, kind } => {
+                let kinds = [CHILDREN, DATA, ANY, PERSISTENT, RECURSIVE].get(kind.wrapping_sub(1) as usize);
+                let kinds = *kinds.ok_or(Error::Marshalling)?;
+                let mut watches = self.watches.lock();
+                if !watches.contains(self.peer.connection, path, kinds) {
+                    return Err(Error::NoWatcher);
+                } else if matches!(request, Request::RemoveWatches { .. }) {
+                    watches.remove(self.peer.connection, path, kinds);
+                }
+                Bytes::new()
+            }
+            Request::SetWatches { lists } => self.restore_watches(lists, &[], &[]),
+            Request::SetWatches2 { lists, persistent, recursive } => self.restore_watches(lists, persistent, recursive),
+            Request::WhoAmI => {
+                let users = self.identities.iter().map(|identity| (&identity.scheme, acl::user_name(identity)));
+                users.collect::<Vec<_>>().to_bytes()
+            }
+            Request::Reconfig => return Err(Error::ReconfigDisabled),
+            Request::Sasl => return Err(Error::AuthFailed),
+            _ => return Err(Error::Unimplemented),
+        })
+    }
+
+    fn multi(&self, operations: &[Request]) -> Reply {
+        if operations.iter().any(Request::is_write) {
+            return Err(Error::Marshalling);
+        }
+        let mut out = Vec::new();
+        for operation in operations {
+            let mut operation = operation.clone();
+            // ZooKeeper ignores the flag here.
+            if let Request::GetData { watch, .. } | Request::GetChildren { watch, .. } = &mut operation {
+                *watch = false;
+            }
+            match self.execute(&operation) {
+                Ok(result) if out.len() + result.len() <= REPLY_BYTES_MAX => {
+                    (MultiHeader::new(operation.tag(), 0), Raw(&result)).encode(&mut out);
+                }
+                Ok(_) | Err(Error::Marshalling) => return Err(Error::Marshalling),
+                Err(error) => MultiHeader::failure(error as i32).encode(&mut out),
+            }
+        }
+        MultiHeader::END.encode(&mut out);
+        Ok(out.into())
+    }
+
+    /// Encodes the names in `directory` that start with `prefix`.
+    fn list(&self, directory: &str, prefix: &str) -> Result<Vec<u8>, Error> {
+        let (mut out, mut count) = (vec![0; 4], 0i32);
+        self.store.scan(directory, |name, _| {
+            if out.len() <= REPLY_BYTES_MAX && name.starts_with(prefix) {
+                name.encode(&mut out);
+                count += 1;
+            }
+        });
+        if out.len() > REPLY_BYTES_MAX {
+            tracing::warn!(directory, limit = REPLY_BYTES_MAX, "ZooKeeper child list exceeds the reply size limit");
+            return Err(Error::Marshalling);
+        }
+        out[..4].copy_from_slice(&count.to_be_bytes());
+        Ok(out)
+    }
+
+    /// Registers the watches of a client that has reconnected, and sends the events that it missed.
+    fn restore_watches(&self, lists: &WatchLists, persistent: &[String], recursive: &[String]) -> Bytes {
+        let add = |path: &str, kind| {
+            // Clients ignore the reply, so an error would lose the watch silently.
+            if self.watches.lock().add(self.peer, path, kind).is_err() {
+                self.peer.close(Phase::Aborted);
+            }
+        };
+        let mut replayed = HashMap::<&str, Kinds>::new();
+        for path in &lists.data {
+            match Node::load(self.store, path) {
+                Err(_) => self.peer.notify(EventType::Deleted, path),
+                Ok(node) if node.stat.mzxid > lists.last_zxid => self.peer.notify(EventType::DataChanged, path),
+                Ok(_) => add(path, DATA),
+            }
+        }
+        for (paths, kind) in [(&lists.exists[..], DATA), (persistent, PERSISTENT), (recursive, RECURSIVE)] {
+            for path in paths {
+                if kind == DATA && Node::load(self.store, path).is_ok() {
+                    self.peer.notify(EventType::Created, path);
+                } else {
+                    add(path, kind);
+                    *replayed.entry(path).or_default() |= kind;
+                }
+            }
+        }
+        for path in &lists.children {
+            match Node::load(self.store, path) {
+                Err(_) => self.peer.notify(EventType::Deleted, path),
+                Ok(node) if node.stat.pzxid > lists.last_zxid => self.peer.notify(EventType::ChildrenChanged, path),
+                Ok(_) => add(path, CHILDREN),
+            }
+        }
+        if !replayed.is_empty() {
+            self.watches.lock().replay(self.peer, lists.last_zxid, replayed);
+        }
+        Bytes::new()
+    }
+
+    fn authorize(&self, path: &str, permissions: i32) -> Result<Node, Error> {
+        let node = Node::load(self.store, path)?;
+        acl::check(&node.acl, permissions, self.identities)?;
+        Ok(node)
+    }
+
+    fn watch_if(&self, requested: bool, path: &str, kind: Kinds) -> Result<(), Error> {
+        if requested { self.watches.lock().add(self.peer, path, kind) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,90 @@
+//! Starts the frontend's listeners and background tasks.
+
+use std::{io, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use http::{Request, Response, StatusCode};
+use http_body_util::Full;
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use meridian_engine::Engine;
+use meridian_runtime::{
+    TaskGroup,
+    accept::{self, Connection, Server},
+    limits::{self, LimitExceeded, Limiter},
+};
+use tokio::{net::TcpListener, sync::mpsc};
+
+use crate::{
+    admin, connection,
+    frontend::{Config, Frontend},
+    metrics::REQUESTS,
+    reaper::Reaper,
+    state::State,
+    writer::Writer,
+};
+
+/// An open connection has at most one submission.
+const SUBMISSIONS_MAX: usize = 1 << 17;
+
+const HTTP_HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+const HTTP_HEADER_BYTES_MAX: usize = 16 << 10;
+
+/// Serves clients on `listener`, and commands on `http`. `engine` must derive `state`.
+pub fn serve(
+    config: Config,
+    listener: TcpListener,
+    http: Option<TcpListener>,
+    engine: Arc<Engine>,
+    state: Arc<State>,
+    limiter: &Arc<Limiter>,
+    tasks: &TaskGroup,
+) -> io::Result<Server> {
+    let (submissions, queue) = mpsc::channel(SUBMISSIONS_MAX);
+    let frontend = Arc::new(Frontend {
+        config,
+        address: listener.local_addr()?,
+        writer: Writer::new(engine, Arc::clone(&state)),
+        state,
+        submissions,
+        traffic: Default::default(),
+        requests: metrics::counter!(REQUESTS),
+    });
+    let server = Server::new("zookeeper", tasks);
+    let background = Arc::clone(&frontend);
+    server.tasks().spawn_until_stopped("writer", async move {
+        let Frontend { writer, config, .. } = &*background;
+        tokio::select! {
+            () = writer.run_batches(queue) => {}
+            () = writer.run_checkpoints() => {}
+            () = Reaper::run(writer, config.container_check_interval) => {}
+        }
+    });
+    if let Some(http) = http {
+        let frontend = Arc::clone(&frontend);
+        server.listen(http, frontend.config.http_tls.clone(), limiter, move |client| serve_http(Arc::clone(&frontend), client));
+    }
+    server.listen(listener, frontend.config.tls.clone(), limiter, move |client| {
+        let frontend = Arc::clone(&frontend);
+        async move { connection::serve(&frontend, client).await }
+    });
+    Ok(server)
+}
+
+async fn serve_http(frontend: Arc<Frontend>, Connection { stream, account, draining, .. }: Connection) {
+    let service = service_fn(move |request| {
+        let frontend = Arc::clone(&frontend);
+        limits::serve(&account, request, too_many_requests, move |request| async move {
+            admin::respond(&frontend, &request.into_parts().0).map(Full::new)
+        })
+    });
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(HTTP_HEADER_TIMEOUT).max_buf_size(HTTP_HEADER_BYTES_MAX).writev(true);
+    accept::serve_http(http.serve_connection(TokioIo::new(stream), service), &draining).await;
+}
+
+fn too_many_requests(_: &Request<Incoming>, exceeded: LimitExceeded) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::from(exceeded.to_string()));
+    *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
+    response
+}

@@ -1,0 +1,148 @@
+//! The state that follows the replica: the tree, and the sessions and watches that depend on it.
+//!
+//! Replies and events are queued while `journal` is locked, so every connection receives them in
+//! zxid order. The lock order is `journal`, `sessions`, `watches`, peer.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use meridian_engine::Derived;
+use meridian_keyspace::{Change, Keyspace, SharedKeyspace, WindowLimits};
+use metrics::counter;
+use parking_lot::{Mutex, RwLock};
+
+use crate::{
+    command::Command,
+    journal::{Executed, Journal},
+    jute::decode,
+    metrics::{EXPIRED, UNEXPECTED_WRITES, WATCH_EVENTS},
+    peer::Phase,
+    proto::{Error, Request},
+    sessions::{Sessions, random_id},
+    store::{GATEWAYS, id_key, value_of},
+    watches::Watches,
+};
+
+/// Other gateways expire a session when its gateway has sent no heartbeat for the session's
+/// timeout plus this long.
+pub(crate) const EXPIRY_DELAY: Duration = Duration::from_millis(1500);
+
+/// The ZooKeeper tree of one gateway. The engine must derive it from the replica.
+pub struct State {
+    /// Identifies this run of the gateway.
+    pub(crate) gateway: i64,
+    pub(crate) prefix: String,
+    pub(crate) journal: RwLock<Journal>,
+    pub(crate) sessions: Mutex<Sessions>,
+    pub(crate) watches: Mutex<Watches>,
+    started: Instant,
+    heartbeat_key: Bytes,
+    /// The uptime at which the newest heartbeat in the replica was sent.
+    heartbeat_ms: AtomicI64,
+}
+
+impl State {
+    /// Creates the state for the keys under `prefix`.
+    pub fn new(prefix: &str) -> Arc<Self> {
+        let empty = Arc::new(SharedKeyspace::new(Keyspace::new(WindowLimits::UNLIMITED)));
+        let journal = Journal::load(prefix.to_owned(), empty);
+        let gateway = random_id();
+        Arc::new(Self {
+            gateway,
+            prefix: prefix.to_owned(),
+            heartbeat_key: journal.store.etcd_key(&id_key(GATEWAYS, gateway)),
+            journal: RwLock::new(journal),
+            sessions: Mutex::default(),
+            watches: Mutex::default(),
+            started: Instant::now(),
+            heartbeat_ms: AtomicI64::new(0),
+        })
+    }
+
+    pub(crate) fn uptime_ms(&self) -> i64 {
+        self.started.elapsed().as_millis() as i64
+    }
+
+    /// Returns how long ago the newest heartbeat that has come back in the log was sent.
+    pub(crate) fn heartbeat_age(&self) -> Duration {
+        Duration::from_millis(self.uptime_ms().abs_diff(self.heartbeat_ms.load(Ordering::Relaxed)))
+    }
+
+    /// Sends a command's reply if its client is here, and disconnects sessions that it ended or moved.
+    fn complete(&self, Executed { command, zxid, reply, .. }: Executed) {
+        let mut sessions = self.sessions.lock();
+        match command {
+            Command::Request { caller, xid, request } => {
+                if let Some(peer) = sessions.connections.get(&caller.session.connection) {
+                    peer.reply(xid, zxid, &reply);
+                    peer.update(|shared| shared.in_flight = shared.in_flight.saturating_sub(1));
+                }
+                if request == Request::CloseSession && reply.is_ok() {
+                    sessions.detach(caller.id, Phase::Closing);
+                }
+            }
+            Command::Resume { caller, .. } => {
+                if matches!(reply, Ok(_) | Err(Error::SessionExpired)) {
+                    sessions.detach(caller.id, Phase::Aborted);
+                }
+                if let Some(peer) = sessions.connections.get(&caller.session.connection).cloned() {
+                    if reply.is_ok() {
+                        sessions.attach(&peer);
+                    }
+                    peer.update(|shared| (shared.resumed, shared.last_contact) = (Some(reply), Instant::now()));
+                }
+            }
+            Command::Expire { id, .. } => {
+                if reply.is_ok() && sessions.detach(id, Phase::Aborted) {
+                    counter!(EXPIRED).increment(1);
+                }
+            }
+            Command::Unregister { .. } | Command::Purge { .. } | Command::DeleteExpired { .. } => {}
+        }
+    }
+}
+
+impl Derived for State {
+    fn rebuild(&self, replica: &Arc<SharedKeyspace>) {
+        let loaded = Journal::load(self.prefix.clone(), Arc::clone(replica));
+        let mut journal = self.journal.write();
+        if loaded.position != journal.position {
+            // Commands were skipped or lost. Clients revalidate their sessions and watches when they reconnect.
+            self.sessions.lock().connections.values().for_each(|peer| peer.close(Phase::Aborted));
+            self.watches.lock().clear_history();
+        }
+        *journal = loaded;
+    }
+
+    fn apply(&self, change: &Arc<Change>) {
+        let mut records = change.events.iter().map(|event| &event.record);
+        if !records.clone().any(|record| record.key().starts_with(self.prefix.as_bytes())) {
+            return;
+        }
+        let (now, mut triggered) = (Instant::now(), 0);
+        let mut journal = self.journal.write();
+        let expected = journal.apply(change, &mut |mut executed| {
+            for event in executed.events.drain(..) {
+                triggered += self.watches.lock().trigger(executed.zxid, now, event);
+            }
+            self.complete(executed);
+        });
+        if let Some(heartbeat) = records.find(|record| record.key() == self.heartbeat_key)
+            && let Ok(sent_ms) = decode::<i64>(&mut value_of(heartbeat))
+        {
+            self.heartbeat_ms.fetch_max(sent_ms.min(self.uptime_ms()), Ordering::Relaxed);
+        }
+        drop(journal);
+        counter!(WATCH_EVENTS).increment(triggered as u64);
+        if !expected {
+            counter!(UNEXPECTED_WRITES).increment(1);
+            tracing::warn!(revision = %change.revision, "unexpected write to ZooKeeper keys: no watches were triggered");
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! The ZooKeeper keys of the replica, overlaid with the writes that no checkpoint has stored yet.
+//!
+//! Keys are relative to the configured prefix. `docs/zookeeper.md` describes the layout.
+
+use std::{collections::BTreeMap, ops::Bound, sync::Arc};
+
+use bytes::Bytes;
+use meridian_keyspace::{KeySpan, Keyspace, RangeQuery, Record, Revision, SharedKeyspace};
+
+use crate::jute::{Decode, Encode, decode};
+
+pub(crate) const NODES: &str = "nodes";
+pub(crate) const DATA: &str = "data";
+pub(crate) const EXPIRING: &str = "expiring";
+pub(crate) const EPHEMERALS: &str = "ephemerals/";
+pub(crate) const SESSIONS: &str = "sessions/";
+pub(crate) const CLOSED: &str = "closed/";
+pub(crate) const HORIZON: &str = "horizon";
+pub(crate) const GAPS: &str = "gaps/";
+pub(crate) const GATEWAYS: &str = "gateways/";
+pub(crate) const JOURNAL: &str = "journal/";
+pub(crate) const CHECKPOINT: &str = "checkpoint";
+
+/// Maximum size of one command's writes, and of a checkpoint. etcd accepts 1.5 MiB by default.
+pub(crate) const WRITES_BYTES_MAX: usize = 1400 << 10;
+
+/// Upper bound on what the prefix (64 bytes) and protobuf framing add to each write.
+const WRITE_OVERHEAD: usize = 80;
+
+/// Longer keys were not written by a gateway, and are ignored.
+const KEY_BYTES_MAX: usize = 8 << 10;
+
+pub(crate) fn id_key(directory: &str, id: i64) -> String {
+    format!("{directory}{id:016x}")
+}
+
+pub(crate) fn parse_id(name: &str) -> Option<i64> {
+    i64::from_str_radix(name, 16).ok().filter(|_| name.len() == 16)
+}
+
+/// Returns a record's value without copying it.
+pub(crate) fn value_of(record: &Record) -> Bytes {
+    struct Value(Record);
+    impl AsRef<[u8]> for Value {
+        fn as_ref(&self) -> &[u8] {
+            self.0.fields().value
+        }
+    }
+    Bytes::from_owner(Value(record.clone()))
+}
+
+/// New values by key. `None` deletes the key.
+#[derive(Clone, Default)]
+pub(crate) struct Writes {
+    pub(crate) values: BTreeMap<String, Option<Bytes>>,
+    /// The size in an etcd transaction.
+    pub(crate) bytes: usize,
+}
+
+impl Writes {
+    pub(crate) fn set(&mut self, key: String, value: Option<Bytes>) {
+        let overhead = key.len() + WRITE_OVERHEAD;
+        let size = |value: &Option<Bytes>| overhead + value.as_ref().map_or(0, Bytes::len);
+        self.bytes += size(&value);
+        self.bytes -= self.values.insert(key, value).as_ref().map_or(0, size);
+    }
+
+    pub(crate) fn put(&mut self, key: String, value: impl Encode) {
+        self.set(key, Some(value.to_bytes()));
+    }
+
+    pub(crate) fn delete(&mut self, key: String) {
+        self.set(key, None);
+    }
+}
+
+/// The replica applies a checkpoint just before the overlay is trimmed. Readers cannot notice
+/// that, because the overlay still covers every key of the checkpoint.
+pub(crate) struct Store {
+    pub(crate) prefix: String,
+    pub(crate) replica: Arc<SharedKeyspace>,
+    /// Each value has the number of the step that wrote it.
+    overlay: BTreeMap<String, (u64, Option<Bytes>)>,
+}
+
+impl Store {
+    pub(crate) fn new(prefix: String, replica: Arc<SharedKeyspace>) -> Self {
+        Self { prefix, replica, overlay: BTreeMap::new() }
+    }
+
+    pub(crate) fn etcd_key(&self, key: &str) -> Bytes {
+        [&self.prefix, key].concat().into()
+    }
+
+    pub(crate) fn relative_key<'a>(&self, record: &'a Record) -> Option<&'a str> {
+        let key = record.key().strip_prefix(self.prefix.as_bytes())?;
+        str::from_utf8(key).ok().filter(|key| key.len() <= KEY_BYTES_MAX)
+    }
+
+    pub(crate) fn write(&mut self, step: u64, writes: &Writes) {
+        self.overlay.extend(writes.values.iter().map(|(key, value)| (key.clone(), (step, value.clone()))));
+    }
+
+    /// Drops the writes up to `step` from the overlay.
+    pub(crate) fn trim(&mut self, step: u64) {
+        self.overlay.retain(|_, (written, _)| *written > step);
+    }
+
+    /// Returns a key as etcd stores it, ignoring the overlay.
+    pub(crate) fn stored(&self, key: &str) -> Option<Record> {
+        let key = self.etcd_key(key);
+        self.replica.read(|replica| replica.get(&key).cloned())
+    }
+
+    pub(crate) fn stored_revision(&self, key: &str) -> Revision {
+        self.stored(key).map_or(Revision::ZERO, |record| record.mod_revision())
+    }
+
+    pub(crate) fn get(&self, key: &str) -> Option<Bytes> {
+        match self.overlay.get(key) {
+            Some((_, value)) => value.clone(),
+            None => self.stored(key).as_ref().map(value_of),
+        }
+    }
+
+    /// Decodes a value. A malformed value counts as missing.
+    pub(crate) fn load<T: Decode>(&self, key: &str) -> Option<T> {
+        decode(&mut self.get(key)?).ok()
+    }
+
+    /// Visits the keys that start with `prefix`, in order and without the prefix. `visit` runs
+    /// under the replica's lock and must not use the store.
+    pub(crate) fn scan(&self, prefix: &str, mut visit: impl FnMut(&str, &[u8])) {
+        let mut emit = |(key, value): (&str, Option<&[u8]>)| {
+            if let Some(value) = value {
+                visit(&key[prefix.len()..], value);
+            }
+        };
+        let mut overlay = self.overlaid(prefix).peekable();
+        let mut merge = |record: &Record| {
+            let Some(key) = self.relative_key(record) else { return };
+            while let Some(earlier) = overlay.next_if(|(other, _)| *other < key) {
+                emit(earlier);
+            }
+            emit(overlay.next_if(|(other, _)| *other == key).unwrap_or((key, Some(record.fields().value))));
+        };
+        self.replica.read(|replica| self.range(replica, prefix, Some(&mut merge)));
+        overlay.for_each(emit);
+    }
+
+    pub(crate) fn names(&self, prefix: &str) -> Vec<String> {
+        let mut names = Vec::new();
+        self.scan(prefix, |name, _| names.push(name.to_owned()));
+        names
+    }
+
+    /// Decodes the values in a directory whose keys are ids.
+    pub(crate) fn load_all<T: Decode>(&self, directory: &str) -> Vec<(i64, T)> {
+        let mut all = Vec::new();
+        self.scan(directory, |name, value| all.extend(parse_id(name).zip(decode(&mut Bytes::copy_from_slice(value)).ok())));
+        all
+    }
+
+    /// Counts the keys that start with `prefix`.
+    pub(crate) fn count(&self, prefix: &str) -> i64 {
+        self.replica.read(|replica| {
+            let added = self.overlaid(prefix).map(|(key, value)| {
+                i64::from(value.is_some()) - i64::from(replica.get(&self.etcd_key(key)).is_some())
+            });
+            self.range(replica, prefix, None) + added.sum::<i64>()
+        })
+    }
+
+    fn overlaid<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, Option<&'a [u8]>)> {
+        self.overlay
+            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
+            .take_while(move |(key, _)| key.starts_with(prefix))
+            .map(|(key, (_, value))| (key.as_str(), value.as_deref()))
+    }
+
+    fn range(&self, replica: &Keyspace, prefix: &str, sink: Option<&mut dyn FnMut(&Record)>) -> i64 {
+        let start = self.etcd_key(prefix);
+        // UTF-8 never contains this byte.
+        let end = [&start[..], &[0xff]].concat();
+        let query = RangeQuery { count_only: sink.is_none(), ..RangeQuery::of(KeySpan::from_wire(&start, &end)) };
+        let result = replica.range(&query, sink.unwrap_or(&mut |_| {}));
+        result.expect("the current revision is readable").count as i64
+    }
+}

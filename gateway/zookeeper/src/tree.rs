@@ -1,0 +1,399 @@
+//! Nodes and the operations that change them. Checks run in ZooKeeper's order, so that a request
+//! with several faults gets the same error.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::{
+    acl,
+    jute::{Decode, Encode, Raw, decode, records},
+    proto::{ANY_VERSION, Acl, Error, EventType, Identity, MultiHeader, NewNode, Reply, Request, Stat},
+    store::{DATA, EPHEMERALS, EXPIRING, NODES, SESSIONS, Store, WRITES_BYTES_MAX, Writes, id_key},
+};
+
+pub(crate) const PATH_BYTES_MAX: usize = 4096;
+
+/// Limits the time and memory that one multi spends on searching and copying ACLs.
+const ACL_BYTES_MAX: usize = 8 << 20;
+
+const TTL_MAX_MS: i64 = (1 << 40) - 1;
+
+/// The value of [`Node::ttl_ms`] that marks a container.
+const CONTAINER: i64 = -1;
+
+/// The nodes of an empty tree, with their numbers of children and everyone's permissions.
+const BUILT_IN: [(&str, i32, i32); 4] = [
+    ("/", 1, Acl::ALL),
+    ("/zookeeper", 2, Acl::ALL),
+    ("/zookeeper/config", 0, Acl::READ),
+    ("/zookeeper/quota", 0, Acl::ALL),
+];
+
+records! {
+    /// A node without its data.
+    #[derive(Default)]
+    pub(crate) struct Node {
+        stat: Stat,
+        /// The number of children ever created, which is the next sequence number.
+        sequence: i32,
+        /// Zero for a node that does not expire.
+        ttl_ms: i64,
+        null_data: bool,
+        acl: Bytes,
+    }
+
+    /// A session that has created an ephemeral node or has reconnected.
+    #[derive(Default)]
+    pub(crate) struct Session {
+        gateway: i64,
+        /// The only connection that may write. Zero once the session has ended.
+        connection: i64,
+        timeout_ms: i32,
+        password_hash: (i64, i64),
+        ephemerals: i32,
+    }
+
+    /// The sender of a request.
+    #[derive(Default)]
+    pub(crate) struct Caller {
+        id: i64,
+        /// The record to store if the session has none yet.
+        session: Session,
+        identities: Vec<Identity>,
+    }
+}
+
+impl Session {
+    pub(crate) fn load(store: &Store, id: i64) -> Option<Self> {
+        store.load(&id_key(SESSIONS, id))
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        Duration::from_millis(self.timeout_ms.unsigned_abs().into())
+    }
+}
+
+impl Node {
+    pub(crate) fn load(store: &Store, path: &str) -> Result<Self, Error> {
+        store.load(&node_key(path)).ok_or(Error::NoNode)
+    }
+
+    pub(crate) fn data(&self, store: &Store, path: &str) -> Option<Bytes> {
+        (!self.null_data).then(|| store.get(&[DATA, or_root(path)].concat()).unwrap_or_default())
+    }
+
+    /// Returns whether this is a container or TTL node that is due for deletion.
+    pub(crate) fn is_expired(&self, now_ms: i64) -> bool {
+        self.stat.num_children == 0
+            && match self.ttl_ms {
+                0 => false,
+                CONTAINER => self.sequence != 0,
+                ttl => now_ms.saturating_sub(self.stat.mtime) > ttl,
+            }
+    }
+}
+
+/// The last slash is doubled, so that the children of a node form one key range.
+pub(crate) fn node_key(path: &str) -> String {
+    match or_root(path).rsplit_once('/') {
+        Some(("", "")) => NODES.to_owned(),
+        Some((parent, name)) => [NODES, parent, "//", name].concat(),
+        None => [NODES, "?"].concat(),
+    }
+}
+
+/// Returns the key prefix of all nodes below `path`. One more slash selects only its children.
+pub(crate) fn descendants_prefix(path: &str) -> String {
+    [NODES, path.trim_end_matches('/'), "/"].concat()
+}
+
+fn or_root(path: &str) -> &str {
+    if path.is_empty() { "/" } else { path }
+}
+
+fn parent_of(path: &str) -> Result<&str, Error> {
+    let split = path.rsplit_once('/').filter(|_| !path.contains('\0'));
+    Ok(or_root(split.ok_or(Error::BadArguments)?.0))
+}
+
+pub(crate) fn validate_path(path: &str) -> Result<(), Error> {
+    // ZooKeeper rejects UTF-16 surrogates, and with them every character above U+FFFF.
+    let forbidden = |c: char| c.is_control() || matches!(c, '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..);
+    let valid = path.starts_with('/')
+        && path.len() <= PATH_BYTES_MAX
+        && !path.contains(forbidden)
+        && (path == "/" || path[1..].split('/').all(|name| !matches!(name, "" | "." | "..")));
+    valid.then_some(()).ok_or(Error::BadArguments)
+}
+
+/// Checks a request's version and returns the next one.
+fn next_version(current: i32, expected: i32) -> Result<i32, Error> {
+    match current.wrapping_add(1) {
+        _ if expected != ANY_VERSION && expected != current => Err(Error::BadVersion),
+        ANY_VERSION => Ok(0),
+        next => Ok(next),
+    }
+}
+
+/// A change that triggers watches.
+pub(crate) struct Event {
+    pub(crate) kind: EventType,
+    pub(crate) path: String,
+    /// Only clients that may read the node receive the event.
+    pub(crate) acl: Bytes,
+}
+
+/// The changes of one command. They take effect when the caller adds them to the store.
+pub(crate) struct Transaction<'a> {
+    pub(crate) store: &'a Store,
+    pub(crate) zxid: i64,
+    pub(crate) time_ms: i64,
+    pub(crate) writes: Writes,
+    pub(crate) events: Vec<Event>,
+    acl_bytes: usize,
+}
+
+impl<'a> Transaction<'a> {
+    pub(crate) fn new(store: &'a Store, zxid: i64, time_ms: i64) -> Self {
+        Self { store, zxid, time_ms, writes: Writes::default(), events: Vec::new(), acl_bytes: 0 }
+    }
+
+    pub(crate) fn create_built_in_nodes(&mut self) {
+        for (path, num_children, permissions) in BUILT_IN {
+            if self.node(path).is_err() {
+                let stat = Stat { num_children, ..Stat::default() };
+                self.save(path, &mut Node { stat, acl: Acl::world(permissions).to_bytes(), ..Node::default() });
+            }
+        }
+    }
+
+    /// Executes a write. If it fails, the transaction is left empty.
+    pub(crate) fn execute(&mut self, request: &Request, caller: &Caller) -> Reply {
+        let reply = match request {
+            Request::Multi { operations } => return self.multi(&operations.0, caller),
+            Request::Create { node } => self.create(node, None, caller)?.0.to_bytes(),
+            Request::Create2 { node } | Request::CreateContainer { node } => self.create(node, None, caller)?.to_bytes(),
+            Request::CreateTtl { node, ttl_ms } => self.create(node, Some(*ttl_ms), caller)?.to_bytes(),
+            Request::Delete { path, version } => {
+                if BUILT_IN.iter().any(|(built_in, ..)| built_in == path) {
+                    return Err(Error::BadArguments);
+                }
+                self.authorize(parent_of(path)?, Acl::DELETE, caller)?;
+                let node = self.node(path)?;
+                next_version(node.stat.version, *version)?;
+                if node.stat.num_children > 0 {
+                    return Err(Error::NotEmpty);
+                }
+                self.remove(path, &node);
+                Bytes::new()
+            }
+            Request::SetData { path, data, version } => {
+                validate_path(path)?;
+                let mut node = self.authorize(path, Acl::WRITE, caller)?;
+                node.stat.version = next_version(node.stat.version, *version)?;
+                (node.stat.mzxid, node.stat.mtime) = (self.zxid, self.time_ms);
+                self.set_data(path, &mut node, data);
+                self.notify(EventType::DataChanged, path, &node);
+                self.save(path, &mut node).to_bytes()
+            }
+            Request::SetAcl { path, acl, version } => {
+                validate_path(path)?;
+                let acl = acl::resolve(acl, &caller.identities)?;
+                let mut node = Node { acl, ..self.authorize(path, Acl::ADMIN, caller)? };
+                node.stat.aversion = next_version(node.stat.aversion, *version)?;
+                self.save(path, &mut node).to_bytes()
+            }
+            Request::Check { path, version } => {
+                validate_path(path)?;
+                next_version(self.authorize(path, Acl::READ, caller)?.stat.version, *version)?;
+                Bytes::new()
+            }
+            Request::Import { node, stat } => self.import(node, stat, caller)?.to_bytes(),
+            _ => return Err(Error::BadArguments),
+        };
+        if self.writes.bytes > WRITES_BYTES_MAX || self.acl_bytes > ACL_BYTES_MAX {
+            self.roll_back();
+            return Err(Error::BadArguments);
+        }
+        Ok(reply)
+    }
+
+    fn multi(&mut self, operations: &[Request], caller: &Caller) -> Reply {
+        if !operations.iter().all(Request::is_write) {
+            return Err(Error::Marshalling);
+        }
+        let mut out = Vec::new();
+        for (index, operation) in operations.iter().enumerate() {
+            let opcode = match operation {
+                // Their results have the type of `Create2`.
+                Request::CreateContainer { .. } | Request::CreateTtl { .. } => 15,
+                other => other.tag(),
+            };
+            match self.execute(operation, caller) {
+                Ok(result) => (MultiHeader::new(opcode, 0), Raw(&result)).encode(&mut out),
+                Err(error) => {
+                    self.roll_back();
+                    out.clear();
+                    let mut codes = vec![0; index];
+                    codes.push(error as i32);
+                    codes.resize(operations.len(), Error::RuntimeInconsistency as i32);
+                    codes.into_iter().for_each(|code| MultiHeader::failure(code).encode(&mut out));
+                    break;
+                }
+            }
+        }
+        MultiHeader::END.encode(&mut out);
+        Ok(out.into())
+    }
+
+    fn roll_back(&mut self) {
+        *self = Self::new(self.store, self.zxid, self.time_ms);
+    }
+
+    fn create(&mut self, new: &NewNode, ttl_ms: Option<i64>, caller: &Caller) -> Result<(String, Stat), Error> {
+        let (ephemeral, sequential) = (matches!(new.flags, 1 | 3), matches!(new.flags, 2 | 3 | 6));
+        let ttl_ms = match (new.flags, ttl_ms) {
+            (0..=3, None) => 0,
+            (4, None) => CONTAINER,
+            (5 | 6, Some(ttl @ 1..=TTL_MAX_MS)) => ttl,
+            _ => return Err(Error::BadArguments),
+        };
+        let parent_path = parent_of(&new.path)?;
+        let acl = acl::resolve(&new.acl, &caller.identities)?;
+        let mut parent = self.authorize(parent_path, Acl::CREATE, caller)?;
+        let path = if sequential { format!("{}{:010}", new.path, parent.sequence) } else { new.path.clone() };
+        validate_path(&path)?;
+        if self.node(&path).is_ok() {
+            return Err(Error::NodeExists);
+        } else if parent.stat.ephemeral_owner != 0 {
+            return Err(Error::NoChildrenForEphemerals);
+        } else if parent_path == "/zookeeper/quota" {
+            return Err(Error::Unimplemented);
+        }
+
+        let (zxid, time) = (self.zxid, self.time_ms);
+        let stat = Stat { czxid: zxid, mzxid: zxid, pzxid: zxid, ctime: time, mtime: time, ..Stat::default() };
+        let mut node = Node { stat, ttl_ms, acl, ..Node::default() };
+        if ephemeral {
+            node.stat.ephemeral_owner = caller.id;
+            self.writes.set(id_key(EPHEMERALS, caller.id) + &path, Some(Bytes::new()));
+            self.count_ephemerals(caller.id, 1, &caller.session);
+        } else if ttl_ms != 0 {
+            self.writes.set([EXPIRING, &path].concat(), Some(Bytes::new()));
+        }
+        self.set_data(&path, &mut node, &new.data);
+        self.notify(EventType::Created, &path, &node);
+        parent.sequence = parent.sequence.wrapping_add(1);
+        parent.stat.pzxid = zxid;
+        self.count_children(parent_path, parent, 1);
+        let stat = self.save(&path, &mut node);
+        Ok((path, stat))
+    }
+
+    /// Creates or replaces a persistent node with the versions, times and zxids of `source`.
+    fn import(&mut self, new: &NewNode, source: &Stat, caller: &Caller) -> Result<Stat, Error> {
+        if !acl::is_superuser(&caller.identities) {
+            return Err(Error::NoAuth);
+        }
+        let path = &new.path;
+        validate_path(path)?;
+        let acl = acl::resolve(&new.acl, &[])?;
+        let parent_path = parent_of(path)?;
+        let parent = self.node(parent_path)?;
+        let existing = self.node(path).ok();
+        let mut node = Node { acl, ..existing.clone().unwrap_or_default() };
+        let newest_zxid = source.mzxid.max(source.pzxid);
+        if node.stat.ephemeral_owner != 0 || parent.stat.ephemeral_owner != 0 || newest_zxid > i64::MAX / 2 {
+            return Err(Error::BadArguments);
+        }
+        self.zxid = self.zxid.max(newest_zxid);
+        let Stat { num_children, data_length, .. } = node.stat;
+        node.stat = Stat { num_children, data_length, ephemeral_owner: 0, ..*source };
+        node.sequence = (source.cversion.wrapping_add(source.num_children) as u32 / 2) as i32;
+        self.set_data(path, &mut node, &new.data);
+        if existing.is_some() {
+            self.notify(EventType::DataChanged, path, &node);
+        } else {
+            self.notify(EventType::Created, path, &node);
+            self.count_children(parent_path, parent, 1);
+        }
+        Ok(self.save(path, &mut node))
+    }
+
+    /// Deletes a node without any checks.
+    pub(crate) fn remove(&mut self, path: &str, node: &Node) {
+        self.writes.delete(node_key(path));
+        if node.stat.data_length != 0 {
+            self.writes.delete([DATA, path].concat());
+        }
+        let owner = node.stat.ephemeral_owner;
+        if owner != 0 {
+            self.writes.delete(id_key(EPHEMERALS, owner) + path);
+            self.count_ephemerals(owner, -1, &Session::default());
+        } else if node.ttl_ms != 0 {
+            self.writes.delete([EXPIRING, path].concat());
+        }
+        self.notify(EventType::Deleted, path, node);
+        if let Ok(parent_path) = parent_of(path)
+            && let Ok(mut parent) = self.node(parent_path)
+        {
+            parent.stat.pzxid = self.zxid;
+            self.count_children(parent_path, parent, -1);
+        }
+    }
+
+    fn count_children(&mut self, path: &str, mut node: Node, added: i32) {
+        node.stat.num_children = node.stat.num_children.saturating_add(added);
+        self.notify(EventType::ChildrenChanged, path, &node);
+        self.save(path, &mut node);
+    }
+
+    fn count_ephemerals(&mut self, id: i64, added: i32, default: &Session) {
+        let key = id_key(SESSIONS, id);
+        let mut session = self.load(&key).unwrap_or_else(|| default.clone());
+        session.ephemerals = session.ephemerals.saturating_add(added);
+        self.writes.put(key, session);
+    }
+
+    /// Empty data has no key.
+    fn set_data(&mut self, path: &str, node: &mut Node, data: &Option<Bytes>) {
+        let length = data.as_ref().map_or(0, Bytes::len) as i32;
+        if length != 0 || node.stat.data_length != 0 {
+            self.writes.set([DATA, path].concat(), data.clone().filter(|_| length != 0));
+        }
+        (node.stat.data_length, node.null_data) = (length, data.is_none());
+    }
+
+    fn save(&mut self, path: &str, node: &mut Node) -> Stat {
+        // The number of children created plus the number deleted.
+        node.stat.cversion = node.sequence.wrapping_mul(2).wrapping_sub(node.stat.num_children);
+        self.writes.put(node_key(path), &*node);
+        node.stat
+    }
+
+    fn notify(&mut self, kind: EventType, path: &str, node: &Node) {
+        // Copied, because events outlive the record that the ACL points into.
+        let acl = Bytes::copy_from_slice(&node.acl);
+        self.acl_bytes += acl.len();
+        self.events.push(Event { kind, path: path.to_owned(), acl });
+    }
+
+    fn authorize(&mut self, path: &str, permission: i32, caller: &Caller) -> Result<Node, Error> {
+        let node = self.node(path)?;
+        self.acl_bytes += node.acl.len();
+        acl::check(&node.acl, permission, &caller.identities)?;
+        Ok(node)
+    }
+
+    pub(crate) fn node(&self, path: &str) -> Result<Node, Error> {
+        self.load(&node_key(path)).ok_or(Error::NoNode)
+    }
+
+    pub(crate) fn load<T: Decode>(&self, key: &str) -> Option<T> {
+        match self.writes.values.get(key) {
+            Some(value) => decode(&mut value.clone()?).ok(),
+            None => self.store.load(key),
+        }
+    }
+}

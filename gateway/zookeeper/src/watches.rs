@@ -1,0 +1,164 @@
+//! The watches of this gateway's connections, and recent events for clients that reconnect.
+
+use std::{
+    collections::{HashMap, HashSet, VecDeque},
+    sync::Arc,
+    time::Instant,
+};
+
+use meridian_runtime::limits::{Charge, Resource};
+
+use crate::{
+    acl,
+    peer::Peer,
+    proto::{Acl, Error, EventType},
+    tree::Event,
+};
+
+/// A set of the watch kinds below.
+pub(crate) type Kinds = u8;
+pub(crate) const DATA: Kinds = 1;
+pub(crate) const CHILDREN: Kinds = 2;
+pub(crate) const PERSISTENT: Kinds = 4;
+pub(crate) const RECURSIVE: Kinds = 8;
+pub(crate) const ANY: Kinds = DATA | CHILDREN | PERSISTENT | RECURSIVE;
+
+/// Enough for about 50,000 events.
+const HISTORY_BYTES_MAX: usize = 8 << 20;
+
+#[derive(Default)]
+pub(crate) struct Watches {
+    by_path: HashMap<Arc<str>, HashMap<i64, Kinds>>,
+    by_connection: HashMap<i64, Watcher>,
+    history: VecDeque<(i64, Instant, Event)>,
+    history_bytes: usize,
+}
+
+struct Watcher {
+    peer: Arc<Peer>,
+    paths: HashMap<Arc<str>, Charge>,
+}
+
+impl Watches {
+    pub(crate) fn add(&mut self, peer: &Arc<Peer>, path: &str, kinds: Kinds) -> Result<(), Error> {
+        let new = || Watcher { peer: Arc::clone(peer), paths: HashMap::new() };
+        let watcher = self.by_connection.entry(peer.connection).or_insert_with(new);
+        let path = self.by_path.get_key_value(path).map_or_else(|| path.into(), |(path, _)| Arc::clone(path));
+        if !watcher.paths.contains_key(&path) {
+            let charge = peer.account.charge(Resource::Watches, 1 + path.len() / 256);
+            watcher.paths.insert(Arc::clone(&path), charge.or(Err(Error::Throttled))?);
+        }
+        *self.by_path.entry(path).or_default().entry(peer.connection).or_default() |= kinds;
+        Ok(())
+    }
+
+    pub(crate) fn contains(&self, connection: i64, path: &str, kinds: Kinds) -> bool {
+        let registered = self.by_path.get(path).and_then(|watchers| watchers.get(&connection));
+        registered.is_some_and(|registered| registered & kinds != 0)
+    }
+
+    pub(crate) fn remove(&mut self, connection: i64, path: &str, kinds: Kinds) {
+        let Some(watchers) = self.by_path.get_mut(path) else { return };
+        let Some(registered) = watchers.get_mut(&connection) else { return };
+        *registered &= !kinds;
+        if *registered == 0 {
+            watchers.remove(&connection);
+            if watchers.is_empty() {
+                self.by_path.remove(path);
+            }
+            if let Some(watcher) = self.by_connection.get_mut(&connection) {
+                watcher.paths.remove(path);
+            }
+        }
+    }
+
+    pub(crate) fn remove_connection(&mut self, connection: i64) {
+        if let Some(watcher) = self.by_connection.remove(&connection) {
+            watcher.paths.keys().for_each(|path| self.remove(connection, path, ANY));
+        }
+    }
+
+    /// Sends an event once to each connection that watches it. Returns their number.
+    pub(crate) fn trigger(&mut self, zxid: i64, now: Instant, event: Event) -> usize {
+        let mut connections = Vec::new();
+        for (path, kinds) in matching_watches(&event) {
+            let watchers = self.by_path.get(path).into_iter().flatten();
+            connections.extend(watchers.filter(|(_, registered)| *registered & kinds != 0).map(|(id, _)| *id));
+        }
+        connections.sort_unstable();
+        connections.dedup();
+        for connection in &connections {
+            deliver(&self.by_connection[connection].peer, &event);
+            self.remove(*connection, &event.path, triggered_kinds(event.kind) & (DATA | CHILDREN));
+        }
+
+        let size = |event: &Event| 128 + event.path.len() + event.acl.len();
+        self.history_bytes += size(&event);
+        self.history.push_back((zxid, now, event));
+        while self.history_bytes > HISTORY_BYTES_MAX
+            && let Some((.., oldest)) = self.history.pop_front()
+        {
+            self.history_bytes -= size(&oldest);
+        }
+        connections.len()
+    }
+
+    /// Sends the events after `last_zxid` to the watches in `restored`, as if they had been
+    /// registered all along.
+    pub(crate) fn replay(&mut self, peer: &Peer, last_zxid: i64, mut restored: HashMap<&str, Kinds>) {
+        // Events do not advance a client's zxid, so an idle client reports an old one. It has
+        // received the events from before its connection broke.
+        let is_old = |zxid: i64, time: &Instant| zxid <= last_zxid || time.elapsed() > 2 * peer.timeout;
+        let start = self.history.partition_point(|(zxid, time, _)| is_old(*zxid, time));
+        let mut fired = HashSet::new();
+        for (.., event) in self.history.range(start..) {
+            if matching_watches(event).any(|(path, kinds)| restored.get(path).is_some_and(|own| own & kinds != 0)) {
+                deliver(peer, event);
+                if let Some(kinds) = restored.get_mut(event.path.as_str())
+                    && *kinds & triggered_kinds(event.kind) & DATA != 0
+                {
+                    *kinds &= !DATA;
+                    fired.insert(event.path.clone());
+                }
+            }
+        }
+        fired.iter().for_each(|path| self.remove(peer.connection, path, DATA));
+    }
+
+    pub(crate) fn clear_history(&mut self) {
+        self.history.clear();
+        self.history_bytes = 0;
+    }
+
+    /// Returns the session and path of every watch.
+    pub(crate) fn list(&self) -> impl Iterator<Item = (i64, &str)> {
+        self.by_connection.values().flat_map(|watcher| watcher.paths.keys().map(|path| (watcher.peer.session, &**path)))
+    }
+
+    /// Returns the numbers of watching connections, of watched paths and of watches.
+    pub(crate) fn counts(&self) -> (usize, usize, usize) {
+        let watches = self.by_connection.values().map(|watcher| watcher.paths.len());
+        (self.by_connection.len(), self.by_path.len(), watches.sum())
+    }
+}
+
+fn deliver(peer: &Peer, event: &Event) {
+    if acl::check(&event.acl, Acl::READ, &peer.caller.read().identities).is_ok() {
+        peer.notify(event.kind, &event.path);
+    }
+}
+
+fn triggered_kinds(event: EventType) -> Kinds {
+    match event {
+        EventType::Created | EventType::DataChanged => DATA | PERSISTENT | RECURSIVE,
+        EventType::Deleted => ANY,
+        EventType::ChildrenChanged => CHILDREN | PERSISTENT,
+    }
+}
+
+/// Returns the event's path and its ancestors, each with the kinds of watches that fire there.
+fn matching_watches(event: &Event) -> impl Iterator<Item = (&str, Kinds)> {
+    let (path, kinds) = (event.path.as_str(), triggered_kinds(event.kind));
+    let slashes = path.match_indices('/').filter(move |_| kinds & RECURSIVE != 0);
+    slashes.map(move |(index, _)| (&path[..index.max(1)], RECURSIVE)).chain([(path, kinds)])
+}

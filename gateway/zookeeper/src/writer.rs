@@ -1,0 +1,253 @@
+//! All writes to the home: journal entries, heartbeats and checkpoints.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use meridian_engine::{Engine, Reader};
+use meridian_revlog::topology::KEY as TOPOLOGY_KEY;
+use meridian_home::{
+    Outcome,
+    cluster::{WriteOp, Guard},
+};
+use meridian_keyspace::{LeaseId, Record, Revision};
+use meridian_runtime::{Backoff, limits::Charge};
+use metrics::{counter, gauge, histogram};
+use parking_lot::Mutex;
+use tokio::{
+    sync::mpsc,
+    time::{sleep, sleep_until, timeout},
+};
+
+use crate::{
+    journal::EntryHeader,
+    jute::Raw,
+    metrics::{APPEND_SECONDS, BACKLOG, HOME_ERRORS},
+    peer::{Peer, Phase},
+    sessions::random_id,
+    state::State,
+    store::{GATEWAYS, JOURNAL, Writes, id_key},
+};
+
+/// Commands are combined into entries of up to this size.
+pub(crate) const BATCH_BYTES: usize = 256 << 10;
+
+/// While a batch is in flight, the next one collects commands for this long.
+const BATCH_DELAY: Duration = Duration::from_millis(4);
+const BATCHES_IN_FLIGHT_MAX: usize = 64;
+
+/// Clients' writes wait while this much is not covered by a checkpoint.
+const BACKLOG_BYTES_MAX: usize = 32 << 20;
+
+/// The gateway that wrote the oldest entry writes a checkpoint after this delay or at this backlog.
+const CHECKPOINT_DELAY: Duration = Duration::from_millis(250);
+const CHECKPOINT_BYTES: usize = 4 << 20;
+
+/// Any other gateway does so after one to two times this delay.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
+
+/// Longer than a hub queues writes during a switchover.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(35);
+
+/// The gateway counts as cut off when the home has not confirmed its replica for this long.
+const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(3);
+
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often a task checks a condition that has no notification.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Consecutive commands of one connection. A connection has one submission in flight at a time,
+/// which keeps its writes in order although batches can overtake each other.
+pub(crate) struct Submission {
+    pub(crate) peer: Arc<Peer>,
+    pub(crate) commands: Vec<u8>,
+    pub(crate) _charge: Charge,
+}
+
+pub(crate) enum WriteError {
+    /// Nothing was written.
+    Retryable,
+    /// The transaction was rejected, or its outcome is unknown.
+    Failed,
+}
+
+pub(crate) struct Writer {
+    pub(crate) engine: Arc<Engine>,
+    pub(crate) state: Arc<State>,
+    last_warning: Mutex<Option<Instant>>,
+}
+
+pub(crate) fn unix_ms() -> i64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64
+}
+
+impl Writer {
+    pub(crate) fn new(engine: Arc<Engine>, state: Arc<State>) -> Self {
+        Self { engine, state, last_warning: Mutex::default() }
+    }
+
+    /// Returns whether the replica may be served.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.engine.is_readable_by(Reader::Node)
+    }
+
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.is_staler_than(CUT_OFF_TIMEOUT)
+    }
+
+    pub(crate) fn is_staler_than(&self, limit: Duration) -> bool {
+        self.engine.staleness().is_none_or(|staleness| staleness > limit + self.engine.probe_interval())
+    }
+
+    /// Appends the submitted commands to the journal.
+    pub(crate) async fn run_batches(&self, mut queue: mpsc::Receiver<Submission>) {
+        let mut in_flight = FuturesUnordered::new();
+        let mut next: Option<Submission> = None;
+        let mut due = Instant::now();
+        loop {
+            let has_capacity = in_flight.len() < BATCHES_IN_FLIGHT_MAX;
+            if next.is_some() && (in_flight.is_empty() || has_capacity && Instant::now() >= due) {
+                let (mut batch, mut bytes) = (Vec::new(), 0);
+                while let Some(submission) = next.take_if(|next| bytes == 0 || bytes + next.commands.len() <= BATCH_BYTES) {
+                    bytes += submission.commands.len();
+                    batch.push(submission);
+                    next = queue.try_recv().ok();
+                }
+                in_flight.push(self.send(batch));
+                due = Instant::now() + BATCH_DELAY;
+                continue;
+            }
+            tokio::select! {
+                Some(()) = in_flight.next() => {}
+                Some(submission) = queue.recv(), if next.is_none() => next = Some(submission),
+                () = sleep_until(due.into()), if next.is_some() && has_capacity => {}
+                else => return,
+            }
+        }
+    }
+
+    async fn send(&self, mut batch: Vec<Submission>) {
+        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
+        loop {
+            // Read first: a rewind closes the connections before the new epoch's record is applied.
+            let epoch = self.epoch();
+            batch.retain(|submission| submission.peer.is_open());
+            if batch.is_empty() {
+                return;
+            }
+            if let Ok(epoch) = epoch
+                && self.state.journal.read().backlog_bytes < BACKLOG_BYTES_MAX
+            {
+                let commands: Vec<_> = batch.iter().map(|submission| &submission.commands[..]).collect();
+                match self.append(epoch, &commands.concat(), None).await {
+                    Ok(()) => return,
+                    Err(WriteError::Retryable) => {}
+                    // A lost connection is how ZooKeeper reports an unknown outcome.
+                    Err(WriteError::Failed) => return batch.iter().for_each(|failed| failed.peer.close(Phase::Aborted)),
+                }
+            }
+            backoff.pause().await;
+        }
+    }
+
+    /// Returns the home's epoch, and a guard that fails at the home of a later one.
+    pub(crate) fn epoch(&self) -> Result<(i64, Option<Guard>), WriteError> {
+        let replica = self.engine.replica().filter(|_| self.is_ready()).ok_or(WriteError::Retryable)?;
+        let revision = replica.read(|keys| keys.get(TOPOLOGY_KEY).map_or(Revision::ZERO, Record::mod_revision));
+        if revision > self.engine.revision() {
+            // The engine has not read the record yet.
+            return Err(WriteError::Retryable);
+        }
+        let epoch = self.engine.epoch().get() as i64;
+        Ok((epoch, (epoch > 0).then(|| Guard::At { key: TOPOLOGY_KEY.into(), revision })))
+    }
+
+    /// Writes one journal entry, together with a heartbeat.
+    pub(crate) async fn append(
+        &self,
+        (epoch, epoch_guard): (i64, Option<Guard>),
+        commands: &[u8],
+        guard: Option<Guard>,
+    ) -> Result<(), WriteError> {
+        let started = Instant::now();
+        let mut writes = self.heartbeat();
+        let key = id_key(&self.entry_prefix(), random_id());
+        writes.put(key, (EntryHeader { epoch, time_ms: unix_ms() }, Raw(commands)));
+        self.commit(&Vec::from_iter(epoch_guard.into_iter().chain(guard)), writes).await?;
+        histogram!(APPEND_SECONDS).record(started.elapsed());
+        Ok(())
+    }
+
+    fn entry_prefix(&self) -> String {
+        id_key(JOURNAL, self.state.gateway) + "-"
+    }
+
+    pub(crate) fn heartbeat(&self) -> Writes {
+        let mut writes = Writes::default();
+        writes.put(id_key(GATEWAYS, self.state.gateway), self.state.uptime_ms());
+        writes
+    }
+
+    pub(crate) async fn run_checkpoints(&self) {
+        let own_entries = self.entry_prefix();
+        let takeover_delay = TAKEOVER_DELAY.mul_f64(1.0 + fastrand::f64());
+        // The stored checkpoint, since when entries have waited for the next, and whether that was sent.
+        let (mut revision, mut since, mut sent) = (Revision::ZERO, Instant::now(), false);
+        loop {
+            sleep(if sent { BATCH_DELAY } else { POLL_INTERVAL }).await;
+            let checkpoint = {
+                let journal = self.state.journal.read();
+                gauge!(BACKLOG).set(journal.backlog_bytes as f64);
+                if journal.checkpoint_revision != revision || journal.oldest_entry().is_none() {
+                    (revision, since, sent) = (journal.checkpoint_revision, Instant::now(), false);
+                }
+                let is_own = journal.oldest_entry().is_some_and(|key| key.starts_with(own_entries.as_bytes()));
+                let delay = match journal.backlog_bytes {
+                    _ if sent || !is_own => takeover_delay,
+                    CHECKPOINT_BYTES.. => Duration::ZERO,
+                    _ => CHECKPOINT_DELAY,
+                };
+                (since.elapsed() >= delay).then(|| journal.checkpoint()).flatten().filter(|_| self.is_ready())
+            };
+            if let Some(checkpoint) = checkpoint {
+                let guards = checkpoint.guards.map(|(key, revision)| self.guard(&key, revision));
+                // The guards make it safe to try again after any failure.
+                let _ = self.commit(&guards, checkpoint.writes).await;
+                (since, sent) = (Instant::now(), true);
+            }
+        }
+    }
+
+    pub(crate) fn guard(&self, key: &str, revision: Revision) -> Guard {
+        Guard::At { key: self.etcd_key(key), revision }
+    }
+
+    fn etcd_key(&self, key: &str) -> Bytes {
+        [&self.state.prefix, key].concat().into()
+    }
+
+    pub(crate) async fn commit(&self, guards: &[Guard], writes: Writes) -> Result<(), WriteError> {
+        let operation = |(key, value): (String, _)| match (self.etcd_key(&key), value) {
+            (key, Some(value)) => WriteOp::Put { key, value, lease: LeaseId::NONE },
+            (key, None) => WriteOp::Delete { key },
+        };
+        let operations: Vec<_> = writes.values.into_iter().map(operation).collect();
+        let error = match timeout(COMMIT_TIMEOUT, self.engine.cluster().transact(guards, &operations)).await {
+            Ok(Ok(result)) => return result.succeeded.then_some(()).ok_or(WriteError::Retryable),
+            Ok(Err(error)) if error.outcome == Outcome::NotSent => return Err(WriteError::Retryable),
+            Ok(Err(error)) => error.message,
+            Err(elapsed) => elapsed.to_string(),
+        };
+        counter!(HOME_ERRORS).increment(1);
+        let mut last_warning = self.last_warning.lock();
+        if last_warning.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
+            *last_warning = Some(Instant::now());
+            tracing::warn!(%error, "ZooKeeper write failed at the home");
+        }
+        Err(WriteError::Failed)
+    }
+}

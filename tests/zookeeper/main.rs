@@ -1,0 +1,8 @@
+//! Tests of the ZooKeeper frontend with real processes: etcd, gateways and Debian's ZooKeeper.
+#![allow(clippy::print_stdout, reason = "tests report progress")]
+
+mod differential;
+mod fixture;
+mod limits;
+mod programs;
+mod sessions;
