@@ -1,48 +1,26 @@
-//! A standby's beginning: a snapshot of the home, its leases given their hold, restored by etcd's own
-//! tool; and the check that a standby is a restore of this home.
+//! Creates a standby from a snapshot of the home.
 //!
-//! Invariants: nothing is called done that a kill could have left half; what is there and not noted as
-//! ours, or was used since, is refused by name, never removed. A standby that the check lets through has at its own
-//! revision what the home had. It knows no link and prints nothing.
+//! A bootstrap downloads the snapshot, adds the hold to its leases, and restores it with etcd's own
+//! tool. It can be killed at any point and run again. It never removes a file that it did not
+//! create, or a data directory that etcd has used.
 
-mod check;
-mod contents;
-mod database;
+mod bolt;
+pub(crate) mod check;
+mod download;
 mod error;
-mod fetch;
 mod plan;
 mod restore;
-mod restored;
-mod room;
-mod sample;
-mod sink;
-mod source;
+mod snapshot;
 mod state;
 mod tool;
 
-pub use check::{Difference, CheckError, Side, CheckedStandby, check};
-pub use database::DatabaseError;
-pub use error::BootstrapError;
-pub use fetch::SnapshotInfo;
-pub use plan::{Bootstrapped, Fetch, Plan, BootstrapOptions};
-pub use restore::{Commands, LocalMembers, Member, MemberError};
+pub use bolt::DatabaseError;
+pub use check::{CheckError, CheckedStandby, check};
+pub use download::{DirectSnapshots, Download, DownloadError, Progress, ResumePoint, SnapshotSource};
+pub use error::{BootstrapError, MemberError};
+pub use plan::{Bootstrapped, Plan, SnapshotInfo};
+pub use restore::{BootstrapOptions, Commands, Fetch, LocalMembers, Member};
 pub(crate) use restore::drill_restore_arguments;
 pub use restore::shell_command;
-pub use source::{DownloadError, Download, ResumePoint, SnapshotSource, DirectSnapshots};
+pub use snapshot::fuzz_database;
 pub use tool::Tool;
-
-/// Hears how far a bootstrap is. Bytes are told often: about every 32 KiB.
-pub trait Progress: Send + Sync {
-    /// What is being done now.
-    fn step(&self, what: &str);
-    /// Something worth knowing.
-    fn note(&self, what: &str);
-    /// Bytes of the snapshot that are here, and of the whole.
-    fn bytes(&self, here: u64, whole: u64);
-}
-
-/// Reads an etcd database file, for `fuzz/`.
-#[doc(hidden)]
-pub fn fuzz_database(file: std::fs::File) {
-    let _ = contents::look(file);
-}

@@ -22,3 +22,8 @@ pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<
         other => i64::deserialize(other).map_err(Error::custom),
     }
 }
+
+/// Formats a digest.
+pub(crate) fn encode(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}

@@ -1,23 +1,77 @@
-//! Parity: each revision of the home becomes the same revision of the standby.
+//! Parity mode: each revision of the home becomes the same revision on the standby.
 //!
-//! Owns the replay: what a revision is on the wire to the standby ([`plan`]), the guard by which the
-//! standby itself takes each once and in order ([`guard`]), the volleys in which they are sent
-//! ([`volley`]), and the session that does it ([`session`]). Invariant: a revision is sent only with
-//! a guard that holds on exactly one state, that of the revision before it. It knows no lease's
-//! lifetime and no operator.
+//! A revision is sent as one transaction whose conditions hold only in the state after the previous
+//! revision ([`guard`]). A duplicate, late or reordered transaction therefore changes nothing.
 
-mod again;
-mod coalesce;
-mod foreign;
 pub(crate) mod guard;
-mod handed;
 mod intake;
-mod lane;
 pub(crate) mod plan;
-mod refusal;
-mod session;
-pub(crate) mod settle;
+mod replay;
 mod start;
-mod volley;
 
-pub(crate) use session::{Parts, run};
+use std::{convert::Infallible, time::Instant};
+
+use tokio::time::sleep;
+
+use crate::{leases::hold::is_promoted, retry::{Retry, retried}, status::tracker::{OPERATOR_POLL_INTERVAL, State}};
+use self::{intake::Intake, replay::Replay, start::{Stop, check_standby}};
+
+pub(crate) use replay::Context;
+
+/// Replays the log, and restarts after failures, until `context.drain` is cancelled.
+pub(crate) async fn run(context: Context) {
+    let (tracker, leases) = (&context.tracker, &context.leases);
+    let mut backoff = Retry::OUTAGE.backoff();
+    while !context.drain.is_cancelled() {
+        let started = Instant::now();
+        let Err(mut stop) = session(&context).await;
+        // A promotion writes to the standby, which looks like divergence.
+        if matches!(stop, Stop::Diverged(_) | Stop::NeedsBootstrap(_)) {
+            let check = retried(|| is_promoted(&context.standby.cluster, None));
+            if let Ok(Ok(true)) = context.unless_draining(check).await {
+                leases.mark_diverged();
+                stop = Stop::promoted();
+            }
+        }
+        let mut delay = OPERATOR_POLL_INTERVAL;
+        match stop {
+            Stop::Drained => return,
+            Stop::SameCluster(reason) => {
+                leases.release_all();
+                tracker.set_state(State::NeedsBootstrap, reason);
+            }
+            // Only passing the checks in `session` ends a divergence. An outage does not.
+            _ if tracker.status().state == State::Diverged => {}
+            Stop::Unavailable(reason) => {
+                if started.elapsed() > OPERATOR_POLL_INTERVAL { backoff.reset(); }
+                delay = backoff.next();
+                tracker.set_state(State::Waiting, reason);
+            }
+            Stop::Diverged(reason) => {
+                leases.mark_diverged();
+                let advice = "If clients use that cluster, stop this mirror, which still renews its \
+                 leases there";
+                tracker.set_state(State::Diverged, format!("{reason}. {advice}"));
+            }
+            Stop::Blocked(reason) => tracker.set_state(State::Blocked, reason),
+            Stop::NeedsBootstrap(reason) => tracker.set_state(State::NeedsBootstrap, reason),
+            Stop::TooFarBehind(reason) => tracker.set_too_far_behind(reason),
+        }
+        let _ = context.unless_draining(sleep(delay)).await;
+    }
+}
+
+async fn session(context: &Context) -> Result<Infallible, Stop> {
+    let (source, tracker) = (&context.source, &context.tracker);
+    let check = check_standby(source, &context.standby);
+    let state = context.unless_draining(check).await??;
+    if context.leases.was_promoted() { return Err(Stop::promoted()); }
+    if tracker.status().state == State::Diverged { tracker.set_state(State::Starting, ""); }
+    tracker.set_standby_id(state.cluster_id);
+    context.leases.admit();
+    tracker.set_standby_revision(state.revision, state.revision);
+    let tasks = context.tasks.child("session");
+    let open = Intake::open(source, state.revision.next(), tracker.clone(), &tasks);
+    let intake = context.unless_draining(open).await??;
+    Replay::new(context, state, intake).await.run().await
+}

@@ -1,232 +1,486 @@
-//! A standby's promotion: what the mirror did to its leases is taken back.
+//! Promotes a standby by restoring the original TTL of each lease.
 //!
-//! Each lease gets the TTL that the home had granted, its keys the lease they had; the marker lease
-//! goes; the guard key and a note that the cluster was promoted stay as plain keys. Invariant: no key is without the lease it should
-//! have but in the time that a record of it is on the standby ([`crate::reserved::PROMOTION`]), so an
-//! interrupted promotion is run again and goes on; a key that someone writes meanwhile keeps what was
-//! written. It does not know the home.
+//! etcd cannot change a TTL. So a promotion detaches a lease's keys, revokes the lease, grants it
+//! again and reattaches the keys. Detached keys are listed in a journal on the standby, which lets
+//! an interrupted promotion resume. A key that a client writes meanwhile is left as written.
 
-mod attach;
-mod detach;
-mod guard;
-mod intent;
-mod keep;
-mod moved;
-mod record;
-mod retry;
+mod journal;
 
-use std::{collections::BTreeMap, convert::Infallible, time::Duration};
+use std::{collections::{BTreeMap, BTreeSet, HashSet}, convert::Infallible, time::{Duration, Instant}};
 
-use futures_util::FutureExt;
-use meridian_home::{CallError, EtcdError, Outcome, cluster::Cluster};
-use meridian_keyspace::{KeyRange, LeaseId, Revision};
+use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use meridian_home::{CallError, cluster::{Cluster, KeyCondition, LeaseChange, LeaseMove, LeaseState, MoveMarker, RangePage, RangeRead, WriteOp, is_lease_missing, is_lease_present, self}};
+use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, prefix_end};
+use meridian_revlog::topology;
 use parking_lot::Mutex;
-use tonic::Code;
+use tokio::time::{sleep, timeout};
 
-use intent::{Intent, Stage};
-use keep::Kept;
+use crate::{clusters::{modified_at, put_op}, leases::{hold::{Hold, LOGICAL_MARKER, MARKER, PromotionState, Stage, current_hold, current_logical_hold, original_ttl, override_id, override_ttl, promotion_key, read_promotion, standby_ttl}, renew::{list_since, renew_all, renew_leases}}, reserved::{GUARD, MARKER_CHECK, PROMOTION, self}, retry::{Failure, Retry, retried}};
+use self::journal::{DetachedLease, JournalBuilder, JournalEntry, entry_key, next_entry_number, to_json};
 
-pub(crate) use intent::is_promoted;
+const CONCURRENT_READS: usize = 32;
+const CONCURRENT_GRANTS: usize = 16;
 
-/// What is promoted.
+/// A leader can list detached keys for some milliseconds, until it has applied its commits.
+const REGRANT_RETRY: Retry = Retry::with_delays(20, 1000).attempts(8);
+
+/// A short lease can expire between its grant and the reattachment of its keys.
+const ATTACH_ATTEMPTS: u32 = 8;
+
+/// etcd's minimum TTL is two seconds.
+const RENEW_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Enough to renew about 100,000 leases.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Options for [`run`].
 #[derive(Clone, Debug, Default)]
 pub struct PromoteOptions {
     /// The hold, for a standby whose marker lease is missing.
     pub hold: Option<Duration>,
-    /// Leases that were granted without a hold, and for how many seconds: they keep that.
+    /// The TTLs of leases that were granted without a hold. These leases are not changed.
     pub without_hold: BTreeMap<LeaseId, i64>,
-    /// What a logical mirror copied; none for a standby at parity, whose leases are all the mirror's.
+    /// Limits the promotion to the leases of one logical mirror.
     pub logical: Option<LogicalScope>,
-    /// Nothing that the mirror has sent is taken any more: its site has taken the home by a record that sees to
-    /// that.
+    /// Set by a site whose new topology record already blocks the mirror's late transactions.
     pub is_fenced: bool,
     /// A promotion key that was written before this revision is not resumed.
     pub resume_from: Revision,
 }
 
-/// What a logical mirror copied into a cluster that others use, too.
+/// The part of a cluster that a logical mirror writes to.
 #[derive(Clone, Debug)]
 pub struct LogicalScope {
     /// The mirror's name.
     pub mirror: String,
-    /// Only leases all of whose keys are in these ranges are its.
+    /// A lease is promoted only if all its keys are in these ranges.
     pub within: Vec<KeyRange>,
 }
 
-/// What a promotion is doing.
+/// The steps of a promotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Keys are taken off their leases.
+    /// Detaching keys from their leases.
     Detaching,
-    /// Leases are granted anew, and their keys attached.
+    /// Granting the leases again and reattaching their keys.
     Granting,
-    /// The last traces of the mirror go.
+    /// Recording that the promotion is complete.
     Finishing,
 }
 
-/// How far a step is.
+/// The progress of a promotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// Which step.
+    /// The current step.
     pub step: Step,
-    /// Done: leases while detaching, records of a few thousand keys while granting.
+    /// Leases processed while detaching, or journal entries while granting.
     pub done: u64,
-    /// Of so many.
+    /// The final value of `done`.
     pub total: u64,
 }
 
-/// What a promotion did; of this run alone.
+/// What one run of a promotion changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Promoted {
-    /// Leases that have their original TTL now.
+    /// Leases whose original TTL was restored.
     pub leases: u64,
-    /// Keys attached to them.
+    /// Keys reattached to them.
     pub keys: u64,
-    /// Keys left as they are, because someone wrote them meanwhile.
+    /// Keys not reattached, because a client wrote them meanwhile.
     pub keys_skipped: u64,
-    /// Leases left as they are: they have no hold, or are not the mirror's.
+    /// Leases that have no hold or do not belong to the mirror.
     pub leases_skipped: u64,
-    /// Whether the record of where the home was, which came with the copy, was removed: by it, hubs beside
-    /// the cluster serve nobody.
+    /// Whether the topology record of the former home was deleted.
     pub topology_removed: bool,
 }
 
-/// Why a promotion did not come to its end. It may always be run again.
+/// A promotion did not complete. It is always safe to run it again.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum PromoteError {
-    /// No marker lease, and no promotion under way.
     #[error(
-        "this cluster has no marker lease, so it is no standby of a mirror; if it is one, say with \
-         which hold its leases were granted"
+        "this cluster has no marker lease, so it does not look like a standby. If it \
+             is one, pass the mirror's lease_hold with --hold"
     )]
     NoMarker,
-    /// A promotion is complete.
-    #[error("this has been promoted already; its leases have their original time")]
+    #[error("the standby is already promoted, and its leases have their original TTLs")]
     AlreadyPromoted,
-    /// The record of the promotion under way went.
     #[error(
-        "someone removed the promotion's own key, under meridian/v1/mirror/, while it went on; see \
-         that nobody else does, then run this again"
+        "the promotion's key under meridian/v1/mirror/ was changed by another \
+             client. Stop that client and run this again"
     )]
     Removed,
-    /// A lease comes back while it is being granted anew.
-    #[error("lease {0} is granted again by someone: stop the mirror, then run this again")]
+    #[error("lease {0} keeps being granted again. Stop the mirror and run this again")]
     Contested(LeaseId),
-    /// A lease got keys after its own were taken off.
-    #[error("lease {0} gets keys while it is promoted: stop its clients, then run this again")]
+    #[error("clients keep attaching keys to lease {0}. Stop them and run this again")]
     Busy(LeaseId),
-    /// The standby's flags are below etcd's defaults, or a key is huge.
     #[error(
-        "the standby: {0}; start its members with --max-txn-ops=128 and \
-         --max-request-bytes=10485760 or more, then run this again to go on"
+        "the standby rejected a request: {0}. Restart its members with at least \
+             --max-txn-ops=128 and --max-request-bytes=10485760, and run this again"
     )]
     Limits(CallError),
-    /// The standby did not answer, or refused.
-    #[error("the standby: {0}; run this again to go on")]
+    #[error("a request to the standby failed: {0}. Run this again to resume")]
     Call(CallError),
 }
 
 impl From<CallError> for PromoteError {
     fn from(error: CallError) -> Self {
-        let limits = [EtcdError::TOO_MANY_OPS, EtcdError::REQUEST_TOO_LARGE];
-        match limits.iter().any(|limit| error.message == limit.message()) {
-            true => Self::Limits(error),
-            false => Self::Call(error),
+        match Failure::of(&error) {
+            Failure::TooLarge | Failure::TooManyOps => Self::Limits(error),
+            _ => Self::Call(error),
         }
     }
 }
 
-/// Promotes the leases of a standby whose mirror has been stopped; runs again where an earlier run
-/// was cut off. Meanwhile it renews them, and once more at the end: clients have all of their time to come.
+type Result<T, E = PromoteError> = std::result::Result<T, E>;
+type OnProgress<'a> = &'a (dyn Fn(Progress) + Sync);
+
+/// Promotes a standby whose mirror has stopped, or resumes an interrupted promotion.
 ///
-/// # Errors
-/// [`PromoteError`]; what has been done stays done and recorded.
-pub async fn run(
-    standby: &Cluster,
-    options: &PromoteOptions,
-    progress: &(dyn Fn(Progress) + Sync),
-) -> Result<Promoted, PromoteError> {
-    let kept = match options.logical {
-        None => Kept::All,
-        Some(_) => Kept::Promoted(Mutex::default()),
-    };
-    let promotion = promote((standby, &kept), options, progress);
-    kept.during(standby, promotion).await
+/// The leases are renewed throughout, so clients have a full TTL to reconnect afterwards.
+pub async fn run(standby: &Cluster, options: &PromoteOptions, progress: OnProgress<'_>) -> Result<Promoted> {
+    let promotion = Promotion::new(standby, options, progress);
+    let only = options.logical.as_ref().map(|_| &promotion.restored);
+    renew_during(standby, only, promotion.run()).await
 }
 
-/// One try of a promotion that is made again until it is done, all of them within [`while_renewing`]: renews nothing
-/// itself.
-///
-/// # Errors
-/// As [`run`].
-pub(crate) async fn attempt(
-    standby: &Cluster,
-    options: &PromoteOptions,
-) -> Result<Promoted, PromoteError> {
-    promote((standby, &Kept::All), options, &|_| {}).await
+/// Like [`run`], but without renewals. The caller retries it inside [`while_renewing`].
+pub(crate) async fn attempt(standby: &Cluster, options: &PromoteOptions) -> Result<Promoted> {
+    Promotion::new(standby, options, &|_| {}).run().await
 }
 
-/// Renews all leases of a standby at parity until `promotion` is done, however often that fails on the way and
-/// pauses.
-pub(crate) async fn while_renewing<T>(standby: &Cluster, promotion: impl Future<Output = T>) -> T {
-    let promotion = promotion.map(Ok::<T, Infallible>);
-    let Ok(promoted) = Kept::All.during(standby, promotion).await;
-    promoted
+/// Renews all leases of a parity standby until `work` completes.
+pub(crate) async fn while_renewing<T>(standby: &Cluster, work: impl Future<Output = T>) -> T {
+    let Ok(result) = renew_during(standby, None, work.map(Ok::<T, Infallible>)).await;
+    result
 }
 
-async fn promote(
-    (standby, kept): (&Cluster, &Kept),
-    options: &PromoteOptions,
-    progress: &(dyn Fn(Progress) + Sync),
-) -> Result<Promoted, PromoteError> {
-    let mut promoted = Promoted::default();
-    let mut intent = Intent::begin(standby, options).await?;
-    let is_alone = options.logical.is_none() && !options.is_fenced;
-    if is_alone {
-        guard::shut(standby).await?;
+/// Deletes the state of a completed promotion, so that the cluster can be a standby again.
+pub async fn clear_completed(cluster: &Cluster) -> Result<()> {
+    let (state, written) = retried(|| read_promotion(cluster, PROMOTION)).await?;
+    if state.is_some_and(|state| state.stage == Stage::Done) {
+        delete_if_unchanged(cluster, PROMOTION, written).await?;
     }
-    if intent.stage() == Stage::Detaching {
-        detach::run(standby, (&intent, options), progress, &mut promoted).await?;
-        intent = intent.go_on(standby, Stage::Granting).await?;
-    }
-    attach::run((standby, kept), &intent, progress, &mut promoted).await?;
-    progress(Progress {
-        step: Step::Finishing,
-        done: 0,
-        total: 1,
-    });
-    if is_alone {
-        promoted.topology_removed = moved::forget(standby).await?;
-    }
-    intent.go_on(standby, Stage::Done).await?;
-    Ok(promoted)
+    Ok(())
 }
 
-/// Forgets that a cluster was promoted, if that is complete: it may be a standby again.
-///
-/// # Errors
-/// [`PromoteError::Call`]; it may be called again.
-pub async fn clear_completed(cluster: &Cluster) -> Result<(), PromoteError> {
-    intent::forget(cluster).await
-}
-
-/// What a mirror is told that would keep the leases of a promoted standby; a logical one by its name.
-pub(crate) fn refusal(mirror: Option<&str>) -> CallError {
-    let told = match mirror {
-        None => "the standby has been promoted: it is no standby any more. Stop the mirror; to \
-                 mirror into this cluster again, bootstrap it"
-            .to_owned(),
-        Some(name) => format!(
-            "what mirror `{name}` copied has been promoted. Stop the mirror; to mirror there again, \
-             delete the keys meridian/v1/mirror/logical/{name}, meridian/v1/mirror/promoted/{name} and \
-             meridian/v1/mirror/promotion"
-        ),
-    };
-    CallError::new(Code::FailedPrecondition, told, Outcome::Rejected)
-}
-
-/// Decodes a promotion record, for `fuzz/`.
+/// Decodes a journal entry, for `fuzz/`.
 #[doc(hidden)]
-pub fn fuzz_record(value: &[u8]) {
-    let _ = record::decode(value);
+pub fn fuzz_record(value: &[u8]) { let _ = JournalEntry::decode(value); }
+
+/// Without renewals, the first leases would expire before the last ones are restored.
+async fn renew_during<T, E>(standby: &Cluster, only: Option<&Mutex<BTreeSet<LeaseId>>>, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+    // Failures are ignored here. The promotion reports those that matter.
+    let renew = || async {
+        let ids = only.map(|ids| ids.lock().iter().copied().collect());
+        let _ = match ids {
+            Some(ids) => timeout(RENEW_TIMEOUT, renew_leases(standby, ids)).await,
+            None => timeout(RENEW_TIMEOUT, renew_all(standby)).await,
+        };
+    };
+    let renew_forever = async {
+        sleep(RENEW_INTERVAL).await;
+        loop {
+            let started = Instant::now();
+            renew().await;
+            sleep(RENEW_INTERVAL.max(started.elapsed() * 2)).await;
+        }
+    };
+    let started = Instant::now();
+    let result = tokio::select! {
+        result = work => result?,
+        never = renew_forever => never,
+    };
+    if started.elapsed() >= RENEW_INTERVAL { renew().await; }
+    Ok(result)
+}
+
+struct Promotion<'a> {
+    standby: &'a Cluster,
+    options: &'a PromoteOptions,
+    progress: OnProgress<'a>,
+    /// The key that holds the [`PromotionState`].
+    key: Vec<u8>,
+    journal_prefix: Vec<u8>,
+    restored: Mutex<BTreeSet<LeaseId>>,
+}
+
+impl<'a> Promotion<'a> {
+    fn new(standby: &'a Cluster, options: &'a PromoteOptions, progress: OnProgress<'a>) -> Self {
+        let key = promotion_key(options.logical.as_ref().map(|scope| &*scope.mirror));
+        Self { standby, options, progress, journal_prefix: [&key[..], b"/"].concat(), key, restored: Mutex::default() }
+    }
+
+    async fn run(&self) -> Result<Promoted> {
+        let mut promoted = Promoted::default();
+        let (mut state, mut written) = self.start_or_resume().await?;
+        if state.stage == Stage::Done { return Err(PromoteError::AlreadyPromoted); }
+        self.revoke_markers().await?;
+        let is_standalone = self.options.logical.is_none() && !self.options.is_fenced;
+        if is_standalone { self.fence_mirror().await?; }
+        if state.stage == Stage::Detaching {
+            let hold = Hold::of_seconds(state.hold_s);
+            promoted.leases_skipped = self.detach_all(hold, written).await?;
+            (state, written) = self.advance(state, written, Stage::Granting).await?;
+        }
+        self.attach_all(Hold::of_seconds(state.hold_s), &mut promoted).await?;
+        self.report(Step::Finishing, 0, 1);
+        if is_standalone {
+            // The record names the former home, so hubs at this cluster would reject all requests.
+            while let (_, Some(record)) = retried(|| self.standby.get(topology::KEY)).await? {
+                delete_if_unchanged(self.standby, topology::KEY, record.mod_revision()).await?;
+                promoted.topology_removed = true;
+            }
+        }
+        self.advance(state, written, Stage::Done).await?;
+        Ok(promoted)
+    }
+
+    fn report(&self, step: Step, done: u64, total: u64) { (self.progress)(Progress { step, done, total }); }
+
+    async fn read_state(&self) -> Result<(Option<PromotionState>, Revision)> {
+        Ok(retried(|| read_promotion(self.standby, &self.key)).await?)
+    }
+
+    /// Replaces the state written at revision `over`, and reads it back. The response may have been
+    /// lost, or a concurrent promotion may have won.
+    async fn write_state(&self, state: PromotionState, over: Revision) -> Result<(PromotionState, Revision)> {
+        let (key, value) = (self.key.clone(), to_json(&state));
+        let marker = match over {
+            Revision::ZERO => MoveMarker::Put { key, value },
+            written => MoveMarker::Replace { key, value, written },
+        };
+        move_keys(self.standby, marker, Vec::new()).await?;
+        let (state, written) = self.read_state().await?;
+        Ok((state.ok_or(PromoteError::Removed)?, written))
+    }
+
+    async fn advance(&self, state: PromotionState, written: Revision, stage: Stage) -> Result<(PromotionState, Revision)> {
+        // Keys are detached by now, so continue even if someone has deleted or damaged the state.
+        let over = match self.read_state().await? { (Some(_), _) => written, (None, current) => current };
+        self.write_state(PromotionState { stage, ..state }, over).await
+    }
+
+    async fn start_or_resume(&self) -> Result<(PromotionState, Revision)> {
+        if self.options.logical.is_none() { self.discard_mirrored_state().await?; }
+        let (state, written) = self.read_state().await?;
+        if let Some(state) = state {
+            if written >= self.options.resume_from { return Ok((state, written)); }
+            reserved::report_ignored(&self.key, "this site did not start that promotion");
+        }
+        let hold = match self.options.logical {
+            None => retried(|| current_hold(self.standby)).await?,
+            Some(_) => retried(|| current_logical_hold(self.standby)).await?,
+        };
+        let hold = hold.or(self.options.hold.map(Hold::of));
+        let (header, _) = retried(|| self.standby.get(&self.key)).await?;
+        let state = PromotionState { cluster_id: header.cluster_id, hold_s: hold.ok_or(PromoteError::NoMarker)?.seconds(), stage: Stage::Detaching };
+        self.write_state(state, written).await
+    }
+
+    /// Replaces promotion keys that came from the home with the start of a new promotion.
+    ///
+    /// A promotion revokes the marker lease before it changes anything. So while that lease exists,
+    /// there is nothing to resume, whatever the keys contain.
+    async fn discard_mirrored_state(&self) -> Result<()> {
+        let end = prefix_end(&self.journal_prefix).expect("the prefix ends with a slash");
+        let page = self.list_keys(KeyRange::from_wire(PROMOTION, &end), 1).await?;
+        if page.records.is_empty() { return Ok(()); }
+        let Some(hold) = retried(|| current_hold(self.standby)).await? else { return Ok(()); };
+        // The key of a home that was itself promoted is expected here.
+        if self.read_state().await?.0.is_some() || page.count > 1 {
+            reserved::report_ignored(PROMOTION, "no promotion has started on this standby");
+        }
+        let state = PromotionState { cluster_id: page.header.cluster_id, hold_s: hold.seconds(), stage: Stage::Detaching };
+        let ops = [
+            WriteOp::DeleteRange { key: self.journal_prefix.clone().into(), end: end.into() },
+            put_op(PROMOTION, to_json(&state)),
+            // Fails the transaction if the marker is gone: reading a lease is not linearizable.
+            WriteOp::Put { key: MARKER_CHECK.into(), value: Bytes::new(), lease: MARKER },
+        ];
+        match retried(|| self.standby.transact(&[], &ops)).await {
+            Err(error) if !is_lease_missing(&error) => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Revokes the marker leases, unless another logical mirror still needs them.
+    async fn revoke_markers(&self) -> Result<()> {
+        if self.options.logical.is_some() {
+            let prefix = reserved::checkpoint("");
+            for checkpoint in self.list_keys(KeyRange::prefix(&prefix), 0).await?.records {
+                let key = reserved::promotion_of(&checkpoint.key()[prefix.len()..]);
+                let (state, _) = retried(|| read_promotion(self.standby, &key)).await?;
+                if state.is_none() { return Ok(()); }
+            }
+            retried(|| self.standby.lease_revoke(LOGICAL_MARKER)).await?;
+        }
+        retried(|| self.standby.lease_revoke(MARKER)).await?;
+        Ok(())
+    }
+
+    /// Rewrites the guard, so that no late transaction of the mirror can match. A partitioned
+    /// member can hold raft proposals for hours and forward them later (decision 0011).
+    async fn fence_mirror(&self) -> Result<()> {
+        loop {
+            let (_, guard) = retried(|| self.standby.get(GUARD)).await?;
+            let guard = guard.as_ref().map(Record::fields).unwrap_or_default();
+            let steps = [&cluster::Step { expect: vec![modified_at(GUARD, guard.mod_revision)], ops: vec![put_op(GUARD, guard.value.to_vec())] }];
+            if retried(|| self.standby.step(&steps)).await?.taken.is_some() { return Ok(()); }
+        }
+    }
+
+    async fn list_keys(&self, range: KeyRange, limit: i64) -> Result<RangePage> {
+        let read = RangeRead { keys_only: true, limit, ..RangeRead::of(range) };
+        Ok(retried(|| self.standby.range(read.clone())).await?)
+    }
+
+    /// Moves the keys of all leases that have the hold into the journal. Returns how many leases it
+    /// skipped.
+    async fn detach_all(&self, hold: Hold, started: Revision) -> Result<u64> {
+        let mut ids = retried(|| list_since(started, || self.standby.leases())).await?;
+        // On a parity standby, the logical marker is an ordinary lease copied from the home.
+        ids.retain(|id| *id != MARKER && (*id != LOGICAL_MARKER || self.options.logical.is_none()));
+        let all: HashSet<LeaseId> = ids.iter().copied().collect();
+        let journal = KeyRange::prefix(&self.journal_prefix);
+        let existing = self.list_keys(journal, 0).await?.records;
+        let mut number = next_entry_number(&self.journal_prefix, &existing);
+        let (mut builder, mut overrides) = (JournalBuilder::default(), Vec::new());
+        let (mut done, mut skipped) = (0, 0);
+        let mut leases = stream::iter(ids).map(|id| self.read_lease(id, &all)).buffered(CONCURRENT_READS);
+        while let Some(lease) = leases.try_next().await? {
+            done += 1;
+            let Some((id, lease, overridden)) = lease else { continue; };
+            match overridden.or(original_ttl(lease.granted_ttl, hold)) {
+                Some(ttl) if self.owns(id, &lease) => {
+                    overrides.extend(overridden.map(|_| override_id(id)));
+                    let standby_ttl = overridden.map(|_| lease.granted_ttl);
+                    for entry in builder.push(id, ttl, standby_ttl, lease.keys) {
+                        self.detach(&entry, &mut number).await?;
+                    }
+                }
+                _ => skipped += 1,
+            }
+            self.report(Step::Detaching, done, all.len() as u64);
+        }
+        if let Some(entry) = builder.flush() { self.detach(&entry, &mut number).await?; }
+        for id in overrides { retried(|| self.standby.lease_revoke(id)).await?; }
+        Ok(skipped)
+    }
+
+    /// Reads a lease and its TTL override. Returns `None` if it is gone or is itself an override.
+    async fn read_lease(&self, id: LeaseId, all: &HashSet<LeaseId>) -> Result<Option<(LeaseId, LeaseState, Option<i64>)>> {
+        let lease = retried(|| self.standby.lease_time_to_live(id, true)).await?;
+        let mut paired = None;
+        if all.contains(&override_id(id)) {
+            paired = retried(|| self.standby.lease_time_to_live(override_id(id), false)).await?;
+        }
+        let stored_ttl = |lease: &LeaseState| override_ttl(lease.granted_ttl);
+        let lease = lease.filter(|lease| paired.is_none() || stored_ttl(lease).is_none());
+        Ok(lease.map(|lease| (id, lease, paired.as_ref().and_then(stored_ttl))))
+    }
+
+    fn owns(&self, id: LeaseId, lease: &LeaseState) -> bool {
+        let is_in_scope = self.options.logical.as_ref().is_none_or(|scope| {
+            let is_within = |key: &Vec<u8>| scope.within.iter().any(|range| range.contains(key));
+            !lease.keys.is_empty() && lease.keys.iter().all(is_within)
+        });
+        is_in_scope && self.options.without_hold.get(&id) != Some(&lease.granted_ttl)
+    }
+
+    /// Detaches an entry's keys and stores it under the next free number, in one transaction.
+    async fn detach(&self, entry: &JournalEntry, number: &mut u32) -> Result<()> {
+        let value = to_json(entry);
+        loop {
+            let key = entry_key(&self.journal_prefix, *number);
+            *number += 1;
+            let marker = MoveMarker::Put { key: key.clone(), value: value.clone() };
+            let changes = entry.changes(|id| (KeyCondition::HasLease(id), LeaseId::NONE));
+            if move_keys(self.standby, marker, changes).await?.is_some() { return Ok(()); }
+            // Either a response was lost, or a concurrent promotion has used the number.
+            let (_, stored) = retried(|| self.standby.get(&key)).await?;
+            if stored.is_some_and(|stored| stored.fields().value == value) { return Ok(()); }
+        }
+    }
+
+    async fn attach_all(&self, hold: Hold, promoted: &mut Promoted) -> Result<()> {
+        let first = RangeRead { limit: 1, ..RangeRead::of(KeyRange::prefix(&self.journal_prefix)) };
+        let mut total = None;
+        loop {
+            let page = retried(|| self.standby.range(first.clone())).await?;
+            let remaining = page.count.unsigned_abs();
+            let total = *total.get_or_insert(remaining);
+            self.report(Step::Granting, total.saturating_sub(remaining), total);
+            match page.records.first() {
+                Some(stored) => self.attach(stored, hold, promoted).await?,
+                None => return Ok(()),
+            }
+        }
+    }
+
+    /// Restores an entry's leases, then reattaches its keys and deletes it in one transaction.
+    async fn attach(&self, stored: &Record, hold: Hold, promoted: &mut Promoted) -> Result<()> {
+        let entry = JournalEntry::decode(stored.fields().value).unwrap_or_else(|| {
+            reserved::report_ignored(stored.key(), "it is not a promotion record");
+            JournalEntry::default()
+        });
+        for attempt in 1..=ATTACH_ATTEMPTS {
+            let grants: Vec<_> = entry.leases.iter().map(|lease| self.restore_ttl(lease, hold)).collect();
+            let mut grants = stream::iter(grants).buffer_unordered(CONCURRENT_GRANTS);
+            while let Some(is_changed) = grants.try_next().await? { promoted.leases += u64::from(is_changed); }
+            let (key, written) = (stored.key().to_vec(), stored.mod_revision());
+            let changes = entry.changes(|id| (KeyCondition::ModifiedAt(written), id));
+            let keys = changes.len();
+            match move_keys(self.standby, MoveMarker::Remove { key, written }, changes).await {
+                Err(error) if is_lease_missing(&error) && attempt < ATTACH_ATTEMPTS => continue,
+                Err(error) => return Err(error.into()),
+                Ok(Some(attached)) => {
+                    promoted.keys += attached as u64;
+                    promoted.keys_skipped += keys.saturating_sub(attached) as u64;
+                }
+                // A response was lost, or a concurrent promotion was first.
+                Ok(None) => {}
+            }
+            break;
+        }
+        Ok(())
+    }
+
+    /// Grants a lease again with its original TTL. Returns `false` if that was already done.
+    async fn restore_ttl(&self, lease: &DetachedLease, hold: Hold) -> Result<bool> {
+        let (standby, id) = (self.standby, lease.id);
+        let held_ttl = lease.standby_ttl.unwrap_or(standby_ttl(lease.ttl, hold));
+        let regrant = || async {
+            match retried(|| standby.lease_time_to_live(id, true)).await? {
+                Some(current) if current.granted_ttl != held_ttl => return Ok(false),
+                Some(current) if !current.keys.is_empty() => return Err(PromoteError::Busy(id)),
+                Some(_) => _ = retried(|| standby.lease_revoke(id)).await?,
+                None => {}
+            }
+            match retried(|| standby.lease_grant(id, lease.ttl)).await {
+                Ok(_) => Ok(true),
+                Err(error) if is_lease_present(&error) => Err(PromoteError::Contested(id)),
+                Err(error) => Err(error.into()),
+            }
+        };
+        let is_race = |result: &Result<bool>| matches!(result, Err(PromoteError::Busy(_) | PromoteError::Contested(_)));
+        let is_changed = REGRANT_RETRY.run(regrant, is_race).await?;
+        self.restored.lock().insert(id);
+        Ok(is_changed)
+    }
+}
+
+/// Returns the number of keys changed, or `None` if the marker's condition failed. That condition
+/// makes the call safe to repeat.
+async fn move_keys(cluster: &Cluster, marker: MoveMarker, changes: Vec<LeaseChange>) -> Result<Option<usize>, CallError> {
+    let request = LeaseMove { marker, changes };
+    let result = retried(|| cluster.move_leases(&request)).await?;
+    Ok(result.map(|result| result.keys))
+}
+
+async fn delete_if_unchanged(cluster: &Cluster, key: &[u8], written: Revision) -> Result<()> {
+    let key = key.to_vec();
+    move_keys(cluster, MoveMarker::Remove { key, written }, Vec::new()).await?;
+    Ok(())
 }

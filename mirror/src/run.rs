@@ -1,223 +1,136 @@
-//! One mirror at work.
-//!
-//! Owns its tasks: the replay, the leases, the watch over the home's compactions, the home's head.
-//! Invariant: they end with their group. Which mode does what is not decided here.
+//! Starts and stops the tasks of one mirror.
 
-use std::{
-    sync::{Arc, Once},
-    time::Duration,
-};
+use std::{sync::{Arc, Once}, time::{Duration, Instant}};
 
+use meridian_home::cluster::Cluster;
 use meridian_runtime::TaskGroup;
-use tokio::{
-    sync::watch,
-    time::{MissedTickBehavior, interval, sleep, timeout},
-};
+use tokio::time::{MissedTickBehavior, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    Source, Standby, hold,
-    leases::LeaseKeeper,
-    logical::{self, LogicalConfig},
-    parity,
-    status::{StatusTracker, MirrorStatus, Mode, State},
-};
+use crate::{clusters::{Source, Standby}, compaction::track_compactions, leases::keeper::LeaseKeeper, logical::{LogicalConfig, self}, parity, retry::call_within, status::tracker::{MirrorStatus, Mode, OPERATOR_POLL_INTERVAL, StatusTracker}};
 
-/// How often the home's revision is asked for, so that the lag is known while the log stands still.
-const HEAD: Duration = Duration::from_secs(1);
+/// The home's revision is polled so that the lag is known even if the log stalls.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the home has for that: a read index has 3 s, and the way there and back.
-const ANSWERED: Duration = Duration::from_secs(5);
+/// Maximum time to wait for transactions in flight. It exceeds their own timeout.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often what an operator has to mend is looked at again.
-const OPERATOR: Duration = Duration::from_secs(5);
+/// Clients wait for the final copy of the leases in a switchover, so it must be short.
+const FINAL_LEASES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How a mirror is to work.
+/// The configuration of a mirror.
 #[derive(Clone, Debug)]
 pub struct MirrorConfig {
-    /// Its name, for status and, in logical mode, its checkpoint.
+    /// The name shown in the status.
     pub name: String,
-    /// Parity, or a logical copy.
+    /// What to replicate.
     pub mode: MirrorMode,
-    /// How long the standby's leases last without a mirror, on top of their own time.
+    /// The time added to each lease's TTL on the standby, so that it survives a mirror outage.
     pub lease_hold: Duration,
 }
 
-/// What is mirrored, and how.
+/// What a mirror replicates.
 #[derive(Clone, Debug)]
 pub enum MirrorMode {
-    /// Everything, at the same revisions.
+    /// All keys, at the same revisions.
     Parity,
-    /// Parts, at the standby's own revisions.
+    /// Selected prefixes, at the standby's own revisions.
     Logical(LogicalConfig),
 }
 
-/// How long a mirror that is stopped waits for answers: a step has 4 s, and what it is to do after it
-/// one more.
-const QUIET: Duration = Duration::from_secs(6);
-
-/// How long the leases of a home that was handed over are asked for.
-const INHERITED: Duration = Duration::from_secs(1);
-
-/// How long its tasks have to end then.
-const ENDED: Duration = Duration::from_secs(2);
-
-/// A mirror at work.
+/// A running mirror.
 pub struct Mirror {
     tracker: StatusTracker,
     leases: Arc<LeaseKeeper>,
-    quiesce: CancellationToken,
-    quiet: watch::Receiver<bool>,
+    drain: CancellationToken,
+    drained: CancellationToken,
     tasks: TaskGroup,
 }
 
 impl Mirror {
-    /// Begins to mirror, under `tasks`; returns at once.
-    pub fn start(
-        config: MirrorConfig,
-        source: Source,
-        standby: Standby,
-        tasks: &TaskGroup,
-    ) -> Self {
+    /// Starts the mirror in the background.
+    pub fn start(config: MirrorConfig, source: Source, standby: Standby, tasks: &TaskGroup) -> Self {
         let tasks = tasks.child("mirror");
         let (home, copy) = (source.home.clone(), standby.cluster.clone());
-        let hold = config.lease_hold;
-        let (mode, leases) = match &config.mode {
-            MirrorMode::Parity => (Mode::Parity, LeaseKeeper::start(home, copy, hold, &tasks)),
-            MirrorMode::Logical(logical) => (
-                Mode::Logical,
-                LeaseKeeper::start_logical(&logical.name, (home, copy), hold, &tasks),
-            ),
+        let (mode, logical_name) = match &config.mode {
+            MirrorMode::Parity => (Mode::Parity, None),
+            MirrorMode::Logical(logical) => (Mode::Logical, Some(logical.name.as_str())),
         };
+        let leases = LeaseKeeper::start(logical_name, &home, &copy, config.lease_hold, &tasks);
         let tracker = StatusTracker::new(&config.name, mode);
-        let (home, copy) = (source.home.clone(), standby.cluster.clone());
-        hold::start(tracker.clone(), home, copy, &tasks);
-        let quiesce = CancellationToken::new();
-        let (is_quiet, quiet) = watch::channel(false);
+        let mirror = Self { tracker: tracker.clone(), leases: leases.clone(), drain: CancellationToken::new(), drained: CancellationToken::new(), tasks: tasks.clone() };
+        mirror.spawn("probe", probe(home.clone(), leases.clone(), tracker.clone()));
+        mirror.spawn("compaction", track_compactions(tracker.clone(), home, copy));
+        let (drain, drained) = (mirror.drain.clone(), mirror.drained.clone());
         match config.mode {
-            MirrorMode::Parity => {
-                spawn(&tasks, "head", head(source.clone(), tracker.clone()));
-                let parts = parity::Parts {
-                    source,
-                    standby,
-                    leases: leases.clone(),
-                    board: tracker.clone(),
-                    tasks: tasks.clone(),
-                    quiesce: quiesce.clone(),
-                    no_rows: Once::new(),
-                };
-                let work = async move {
-                    parity::run(parts).await;
-                    is_quiet.send_replace(true);
-                    std::future::pending().await
-                };
-                spawn(&tasks, "parity", work);
-            }
-            MirrorMode::Logical(logical) => {
-                let (tracker, leases) = (tracker.clone(), leases.clone());
-                let work = copy_parts(logical, source, standby, leases, tracker);
-                spawn(&tasks, "logical", work);
+            MirrorMode::Parity => mirror.spawn("parity", async move {
+                let _drained = drained.drop_guard();
+                parity::run(parity::Context { source, standby, leases, tracker, tasks, drain, peer_warning: Once::new() }).await;
+            }),
+            MirrorMode::Logical(config) => {
+                drained.cancel();
+                mirror.spawn("logical", async move {
+                    let run = || logical::run(config.clone(), source.clone(), standby.clone(), leases.clone(), tracker.clone());
+                    while !run().await.is_final() {
+                        sleep(OPERATOR_POLL_INTERVAL).await;
+                    }
+                });
             }
         }
-        Self {
-            tracker,
-            leases,
-            quiesce,
-            quiet,
-            tasks,
-        }
+        mirror
     }
 
-    /// Stops it; what a mirror at parity has sent is answered then, or was given up: then it may be
-    /// taken yet, as far as its guard lets it. Not called from a task of its own.
-    pub async fn stop(mut self) {
-        self.quiesce.cancel();
-        // One that has no answer to wait for has no sender any more.
-        let quiet = self.quiet.wait_for(|is_quiet| *is_quiet);
-        let _ = timeout(QUIET, quiet).await;
-        self.tasks.stop(ENDED).await;
+    fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+        let token = self.tasks.token();
+        self.tasks.spawn_permanent(name, async move {
+            token.run_until_cancelled(work).await;
+            token.cancelled().await;
+        });
     }
 
-    /// Stops it as [`Mirror::stop`] does, when the home has been handed over to its standby: what the home
-    /// still answers is leases. Those that have no keys yet come over here, as far as that takes no longer
-    /// than a client would wait for it.
+    /// Stops the mirror after the transactions in flight have completed or timed out. One that
+    /// timed out can still be applied later, if its guard matches.
+    pub async fn stop(self) {
+        self.drain.cancel();
+        let _ = timeout(DRAIN_TIMEOUT, self.drained.cancelled()).await;
+        self.tasks.stop(STOP_TIMEOUT).await;
+    }
+
+    /// Stops the mirror during a switchover. Also copies leases that have no keys yet, because
+    /// those do not appear in the log.
     pub async fn stop_as_successor(self) {
         let leases = self.leases.clone();
-        let complete = async {
-            let completed = timeout(INHERITED, leases.complete()).await;
-            let why = match completed {
-                Ok(Ok(())) => return,
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => format!("no answer within {} s", INHERITED.as_secs()),
-            };
-            tracing::warn!(%why, "leases that the former home granted in its last seconds may be missing");
-        };
-        tokio::join!(complete, self.stop());
+        let copy = call_within(FINAL_LEASES_TIMEOUT, leases.copy_all());
+        if let (Err(error), ()) = tokio::join!(copy, self.stop()) {
+            tracing::warn!(%error, "final lease copy failed; the newest leases may be missing");
+        }
     }
 
-    /// What it tells of itself.
+    /// Returns the current status.
     pub fn status(&self) -> MirrorStatus {
-        self.tracker.leases_held(self.leases.held());
+        self.tracker.set_leases_held(self.leases.held());
         self.tracker.status()
     }
 
-    /// Where its parts write what they tell.
-    pub fn tracker(&self) -> &StatusTracker {
-        &self.tracker
-    }
+    /// Returns the shared status.
+    pub fn tracker(&self) -> &StatusTracker { &self.tracker }
 }
 
-/// Runs `work`, which does not end by itself, until `tasks` stop.
-fn spawn(tasks: &TaskGroup, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
-    let token = tasks.token();
-    tasks.spawn_permanent(name, async move {
-        token.run_until_cancelled(work).await;
-    });
-}
-
-/// The logical mirror. What ends it stays on the board, and is looked at again: an operator may have
-/// done what the board says.
-async fn copy_parts(
-    config: LogicalConfig,
-    source: Source,
-    standby: Standby,
-    leases: Arc<LeaseKeeper>,
-    tracker: StatusTracker,
-) {
-    loop {
-        let (source, standby) = (source.clone(), standby.clone());
-        let run = logical::run(
-            config.clone(),
-            source,
-            standby,
-            leases.clone(),
-            tracker.clone(),
-        );
-        let why = run.await;
-        tracker.set_state(State::Blocked, why.to_string());
-        if why.is_final() {
-            std::future::pending().await
-        }
-        sleep(OPERATOR).await;
-    }
-}
-
-/// Tells the board the home's revision.
-async fn head(source: Source, tracker: StatusTracker) {
-    let mut ticks = interval(HEAD);
+async fn probe(home: Cluster, leases: Arc<LeaseKeeper>, tracker: StatusTracker) {
+    let mut ticks = tokio::time::interval(PROBE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let begun = std::time::Instant::now();
-        let asked = timeout(ANSWERED, source.home.shared_read_index()).await;
-        match asked {
-            Ok(Ok(facts)) => {
-                tracker.home_answers(true);
-                tracker.record_home_probe(facts.revision, begun);
+        let sent = Instant::now();
+        match call_within(PROBE_TIMEOUT, home.shared_read_index()).await {
+            Ok(header) => {
+                tracker.set_home_reachable(true);
+                tracker.record_home_probe(header.revision, sent);
             }
-            // Whoever answers is there, though it tells this node nothing.
-            Ok(Err(error)) => tracker.home_answers(error.is_auth_required()),
-            Err(_) => tracker.home_answers(false),
+            Err(error) => tracker.set_home_reachable(error.is_auth_required()),
         }
+        tracker.set_leases_held(leases.held());
     }
 }

@@ -1,76 +1,68 @@
-//! The proof that a standby equals its home, made while writes go on.
+//! Compares a standby with its home while writes continue.
 //!
-//! Owns the comparison: both clusters are read in key order, each at one revision, chunk by chunk;
-//! chunks are compared by digest and narrowed to keys where they differ. Invariant: what is called
-//! equal was read on both sides at the revisions that the report names. It writes nothing, but for
-//! [`hashkv`], which says what it writes. It mends nothing.
+//! Both clusters are read in key order, each at one fixed revision. Only [`hashkv`] writes
+//! anything.
 
-mod compare;
-mod drift;
+mod auth;
 pub mod hashkv;
-mod keys;
+mod progress;
 mod report;
-mod revisions;
-mod walk;
 
-use std::{
-    fmt,
-    ops::ControlFlow,
-    time::{Duration, Instant},
-};
+use std::{ops::ControlFlow, sync::Arc, time::{Duration, Instant}};
 
-use meridian_home::{CallError, cluster::Cluster};
-use meridian_keyspace::Revision;
+use futures_util::{StreamExt, stream};
+use meridian_home::{CallError, cluster::{Cluster, KeyScan, is_future}};
+use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::Backoff;
-use serde::{Deserialize, Serialize};
+use tonic::Code;
 
-pub use drift::AuthComparison;
-pub use hashkv::{HashMembers, HashReport, HashComparison, HashVerdict, MemberHash};
-pub use keys::{Rules, Section, Subject};
+use crate::{logical::{Checkpoint, Phase, Rules}, merge::{Merge, Pages}, reserved::{GUARD, PROMOTION, self}, retry::{Retry, call_within, is_retryable}, status::tracker::Mode};
+use self::{auth::compare_auth, progress::current_revision, report::ReportBuilder};
+
+pub use crate::clusters::Side;
+pub use auth::AuthComparison;
+pub use hashkv::{HashComparison, HashMembers, HashReport, HashVerdict, MemberHash};
+pub use progress::{OnProgress, Progress, VerifyError};
 pub use report::{Counts, Difference, Fault, Report};
 
-use compare::Tally;
-use revisions::Revisions;
-use walk::Walk;
-
-/// How often one verification begins again because its revision was compacted away.
+/// A verification starts over when its revision is compacted.
 const ATTEMPTS_MAX: u32 = 8;
 
-/// Which of the two clusters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Side {
-    /// The one copied from.
-    Home,
-    /// The one copied to.
-    Standby,
+/// Long enough for an election or the restart of a member.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Maximum time to wait for a logical mirror to finish a revision that it had to split.
+const SPLIT_REVISION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What to compare.
+#[derive(Clone)]
+pub enum Subject {
+    /// All fields of all keys, at the same revision.
+    Parity,
+    /// The value of each mirrored key, and whether it has a lease, as of the mirror's checkpoint.
+    Logical {
+        /// The mirror's name.
+        name: String,
+        /// Its rules.
+        rules: Arc<Rules>,
+    },
 }
 
-impl fmt::Display for Side {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Home => "home",
-            Self::Standby => "standby",
-        })
-    }
-}
-
-/// What is verified, and how far it goes.
+/// Options for a verification.
 #[derive(Clone)]
 pub struct Options {
-    /// How the clusters should be alike.
+    /// What to compare.
     pub subject: Subject,
-    /// How many differing keys are listed; all are counted.
+    /// Maximum number of differences to list. All are counted.
     pub listed_max: usize,
-    /// How long to wait for the standby to come to a revision that it needs to have.
+    /// Maximum time to wait for the standby to reach a revision.
     pub timeout: Duration,
-    /// For the proof by etcd's own hash, in parity mode: whom to ask. See [`hashkv`] for what it
-    /// writes and compacts.
+    /// Also compares the hashes of these members. This compacts both clusters; see [`hashkv`].
     pub hashkv: Option<HashMembers>,
 }
 
 impl Options {
-    /// The keys alone, 100 differences listed, a minute's patience.
+    /// Returns the default options.
     pub fn of(subject: Subject) -> Self {
         Self {
             subject,
@@ -81,143 +73,31 @@ impl Options {
     }
 }
 
-/// How a verification goes on.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Progress {
-    /// It begins (again), at these revisions.
-    Begun {
-        /// The home's.
-        home: Revision,
-        /// The standby's.
-        standby: Revision,
-        /// Keys of the whole home now; none where that is not what is compared.
-        keys: Option<u64>,
-    },
-    /// One more chunk was compared.
-    Compared {
-        /// Keys of the home so far.
-        keys: u64,
-        /// Keys that differ so far.
-        differences: u64,
-    },
-    /// History was compacted under it; it begins again at a newer revision.
-    BeginsAgain {
-        /// Where that was.
-        place: Side,
-        /// The revision that is gone.
-        revision: Revision,
-    },
-    /// A step of the proof by etcd's hash.
-    Hash(String),
-}
-
-/// Takes progress; called often, must not wait.
-pub type OnProgress<'a> = &'a (dyn Fn(Progress) + Send + Sync);
-
-/// Why nothing could be proven.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum VerifyError {
-    /// A standby can never have more revisions than its home.
-    #[error(
-        "the standby is at revision {standby}, the home at {home}: the standby has revisions of \
-         its own; begin it again with `meridian mirror bootstrap`"
-    )]
-    StandbyAhead {
-        /// The standby's revision, read first.
-        standby: Revision,
-        /// The home's, read after it.
-        home: Revision,
-    },
-    /// The revision was compacted away, again and again.
-    #[error(
-        "revision {revision} was compacted away on the {place} while it was read; compact less \
-         often or later, or let the mirror come nearer to the home, and verify again"
-    )]
-    Compacted {
-        /// Where.
-        place: Side,
-        /// The revision wanted.
-        revision: Revision,
-    },
-    /// The standby did not come to a revision in time.
-    #[error(
-        "the standby stayed at revision {standby} for {waited_s} s and does not have {wanted}: see \
-         `meridian mirror status` for what keeps it"
-    )]
-    StandbyBehind {
-        /// Where it is.
-        standby: Revision,
-        /// What was waited for.
-        wanted: Revision,
-        /// For how long.
-        waited_s: u64,
-    },
-    /// A logical mirror that has not begun or is copying.
-    #[error("the logical mirror {name} has no state to compare: {reason}")]
-    NoCheckpoint {
-        /// The mirror's name.
-        name: String,
-        /// What is wrong with its checkpoint.
-        reason: String,
-    },
-    /// The proof by hash cannot be made.
-    #[error("{0}")]
-    Hash(String),
-    /// A cluster did not answer.
-    #[error("cannot {what} on the {place}")]
-    Call {
-        /// Which one.
-        place: Side,
-        /// What was asked.
-        what: &'static str,
-        /// What it said.
-        source: CallError,
-    },
-}
-
-impl VerifyError {
-    fn call(place: Side, what: &'static str, source: CallError) -> Self {
-        Self::Call {
-            place,
-            what,
-            source,
-        }
-    }
-
-    fn compacted(place: Side, revision: Revision) -> Self {
-        Self::Compacted { place, revision }
-    }
-}
-
-/// Compares the standby with its home. Reads only, unless `options.hashkv` is set.
-///
-/// # Errors
-/// [`VerifyError`]: nothing is proven, neither equal nor different.
-pub async fn run(
-    home: &Cluster,
-    standby: &Cluster,
-    options: &Options,
-    progress: OnProgress<'_>,
-) -> Result<Report, VerifyError> {
-    let begun = Instant::now();
+/// Compares the standby with the home. An error means that nothing is known either way.
+pub async fn run(home: &Cluster, standby: &Cluster, options: &Options, progress: OnProgress<'_>) -> Result<Report, VerifyError> {
+    let started = Instant::now();
     let mut report = compare_keys(home, standby, options, progress).await?;
-    report.auth = drift::compare(home, standby).await;
+    report.auth = compare_auth(home, standby).await;
     if let Some(members) = &options.hashkv {
-        report.hashkv = prove_by_hash(home, standby, members, options, &report, progress).await;
+        let hashes = match options.subject {
+            Subject::Logical { .. } => Err("a logical mirror has its own revisions".to_owned()),
+            Subject::Parity if report.counts.keys > 0 => Err("the keys already differ".to_owned()),
+            Subject::Parity => hashkv::compare(home, standby, members, options.timeout, progress).await.map_err(|error| error.to_string()),
+        };
+        report.hashkv = match hashes { Ok(hashes) => HashComparison::Compared(hashes), Err(reason) => HashComparison::Failed { reason } };
     }
-    report.seconds = begun.elapsed().as_secs_f64();
+    report.seconds = started.elapsed().as_secs_f64();
     Ok(report)
 }
 
-/// Verifies again and again, with a pause of `pause` between two runs, until `each` breaks. Drop it
-/// to end it at once: it only reads (`options.hashkv` is left out).
+/// Verifies repeatedly until `on_result` breaks. Ignores `options.hashkv`. Cancel safe.
 pub async fn continuous<F>(
     home: &Cluster,
     standby: &Cluster,
     options: &Options,
     pause: Duration,
     progress: OnProgress<'_>,
-    mut each: F,
+    mut on_result: F,
 ) where
     F: FnMut(&Result<Report, VerifyError>) -> ControlFlow<()> + Send,
 {
@@ -228,7 +108,7 @@ pub async fn continuous<F>(
     let mut backoff = Backoff::new(pause.min(Duration::from_secs(1)), pause);
     loop {
         let result = run(home, standby, &options, progress).await;
-        if each(&result).is_break() {
+        if on_result(&result).is_break() {
             return;
         }
         match result {
@@ -241,99 +121,94 @@ pub async fn continuous<F>(
     }
 }
 
-async fn compare_keys(
-    home: &Cluster,
-    standby: &Cluster,
-    options: &Options,
-    progress: OnProgress<'_>,
-) -> Result<Report, VerifyError> {
-    let mut revisions = Revisions::of_now(home, standby, &options.subject).await?;
-    let mut began_again = 0;
+async fn compare_keys(home: &Cluster, standby: &Cluster, options: &Options, progress: OnProgress<'_>) -> Result<Report, VerifyError> {
+    let current = || Revisions::read(home, standby, &options.subject);
+    let (mut revisions, mut restarts) = (current().await?, 0);
     loop {
-        let attempt = compare_at(home, standby, options, &revisions, progress).await;
-        let gone = match attempt {
-            Ok(tally) => return Ok(report(&tally, &revisions, began_again)),
-            Err(error) => error,
-        };
-        let VerifyError::Compacted { place, revision } = gone else {
-            return Err(gone);
-        };
-        began_again += 1;
-        if began_again >= ATTEMPTS_MAX {
-            return Err(gone);
+        match compare_at(home, standby, options, revisions, progress).await {
+            Err(VerifyError::Compacted { side, revision }) if restarts + 1 < ATTEMPTS_MAX => {
+                let revision = revision.get();
+                progress(Progress::Restarted { side, revision });
+            }
+            result => return result.map(|report| Report { restarts, ..report }),
         }
-        progress(Progress::BeginsAgain { place, revision });
-        revisions = revisions.newer(home, standby, options).await?;
+        let is_old = |new: &Revisions| new.home <= revisions.home || new.standby <= revisions.standby;
+        let retry = Retry::POLL.timeout(options.timeout);
+        let new = retry.run(current, |new| new.as_ref().is_ok_and(is_old)).await?;
+        if is_old(&new) {
+            return Err(VerifyError::StandbyBehind { standby: new.standby, needed: revisions.standby.next(), waited_s: options.timeout.as_secs() });
+        }
+        (revisions, restarts) = (new, restarts + 1);
     }
 }
 
-async fn compare_at(
-    home: &Cluster,
-    standby: &Cluster,
-    options: &Options,
-    revisions: &Revisions,
-    progress: OnProgress<'_>,
-) -> Result<Tally, VerifyError> {
-    let subject = &options.subject;
-    progress(Progress::Begun {
-        home: revisions.home,
-        standby: revisions.standby,
-        keys: revisions.keys,
+async fn compare_at(home: &Cluster, standby: &Cluster, options: &Options, at: Revisions, progress: OnProgress<'_>) -> Result<Report, VerifyError> {
+    // The count is only for the progress bar.
+    let (mode, rules, keys) = match &options.subject {
+        Subject::Parity => (Mode::Parity, None, home.count(&KeyRange::all(), None).await.ok()),
+        Subject::Logical { rules, .. } => (Mode::Logical, Some(&**rules), None),
+    };
+    progress(Progress::Started { home: at.home.get(), standby: at.standby.get(), keys: keys.map(i64::unsigned_abs) });
+    let mut merge = Merge::new(scan(Side::Home, home, rules, at.home), scan(Side::Standby, standby, rules, at.standby), move |side, key| match rules {
+        Some(rules) => rules.home_key(side, key),
+        None => (key != GUARD && key != PROMOTION).then(|| key.to_vec()),
     });
-    let mut tally = Tally::new(subject.aspects(), options.listed_max);
-    let at = (revisions.home, revisions.standby);
-    for section in subject.sections() {
-        let mut walk = Walk::begin((home, standby), at, subject, &section);
-        while let Some(chunk) = walk.next_chunk().await? {
-            tally.add(&section, &chunk);
-            progress(Progress::Compared {
-                keys: tally.home_keys(),
-                differences: tally.counts.keys,
-            });
-        }
+    let mut builder = ReportBuilder::new(mode, options.listed_max);
+    while let Some(pairs) = merge.next().await? {
+        for pair in &pairs { builder.add(pair, || rules?.target(&pair.key)); }
+        progress(builder.progress());
     }
-    Ok(tally)
+    Ok(Report { home_revision: at.home.get(), standby_revision: at.standby.get(), home_newest: at.home_newest.get(), ..builder.finish() })
 }
 
-fn report(tally: &Tally, revisions: &Revisions, began_again: u32) -> Report {
-    let (home_digest, standby_digest) = tally.digests();
-    Report {
-        home_revision: revisions.home.get(),
-        standby_revision: revisions.standby.get(),
-        home_newest: revisions.home_newest.get(),
-        home_keys: tally.home_keys(),
-        standby_keys: tally.standby_keys(),
-        home_digest,
-        standby_digest,
-        counts: tally.counts,
-        differences: tally.differences.clone(),
-        auth: AuthComparison::NotCompared,
-        hashkv: HashComparison::NotAsked,
-        began_again,
-        seconds: 0.0,
+fn scan<'a>(side: Side, cluster: &'a Cluster, rules: Option<&Rules>, at: Revision) -> Pages<'a, VerifyError> {
+    let ranges = rules.map_or(vec![KeyRange::all()], |rules| rules.ranges(side));
+    // Also wait for a member that is overloaded or has not reached the revision.
+    let should_retry = |e: &CallError| is_retryable(e) || e.code == Code::ResourceExhausted || is_future(e);
+    let next_page = move |scan: tokio::sync::Mutex<KeyScan>| async move {
+        let read = || async { call_within(PAGE_TIMEOUT, scan.lock().await.next_page()).await };
+        let page = Retry::OUTAGE.timeout(PAGE_TIMEOUT).run(read, |page| page.as_ref().is_err_and(should_retry)).await.map_err(VerifyError::read_at(side, "read the keys", at))?;
+        Ok(page.map(|page| (page, scan)))
+    };
+    let scan_range = move |range| stream::try_unfold(cluster.scan(&range, at).into(), next_page);
+    stream::iter(ranges).flat_map(scan_range).boxed()
+}
+
+/// The revisions at which the clusters should be equal.
+#[derive(Clone, Copy)]
+struct Revisions { home: Revision, standby: Revision, home_newest: Revision }
+
+impl Revisions {
+    /// Reads the standby first, so that a healthy one never appears to be ahead of the home.
+    async fn read(home: &Cluster, standby: &Cluster, subject: &Subject) -> Result<Self, VerifyError> {
+        let (mirrored, standby) = match subject {
+            Subject::Parity => {
+                let revision = current_revision(Side::Standby, standby).await?;
+                (revision, revision)
+            }
+            Subject::Logical { name, .. } => checkpoint_revisions(standby, name).await?,
+        };
+        let home_newest = current_revision(Side::Home, home).await?;
+        if mirrored > home_newest { return Err(VerifyError::StandbyAhead { standby: mirrored, home: home_newest }); }
+        Ok(Self { home: mirrored, standby, home_newest })
     }
 }
 
-async fn prove_by_hash(
-    home: &Cluster,
-    standby: &Cluster,
-    members: &HashMembers,
-    options: &Options,
-    report: &Report,
-    progress: OnProgress<'_>,
-) -> HashComparison {
-    let reason = match &options.subject {
-        Subject::Logical { .. } => "a logical mirror has revisions of its own, so hashes differ",
-        Subject::Parity if report.counts.keys > 0 => "keys differ, so the hashes do",
-        Subject::Parity => {
-            let proof = hashkv::prove(home, standby, members, options.timeout, progress).await;
-            return match proof {
-                Ok(hashes) => HashComparison::Compared(hashes),
-                Err(error) => HashComparison::failed(&error),
-            };
+/// Returns the home's and the standby's revision according to a logical mirror's checkpoint.
+async fn checkpoint_revisions(standby: &Cluster, name: &str) -> Result<(Revision, Revision), VerifyError> {
+    let unusable = |reason: &str| VerifyError::NoCheckpoint { name: name.to_owned(), reason: reason.to_owned() };
+    let read = || async {
+        let stored = standby.get(&reserved::checkpoint(name)).await;
+        let (_, stored) = stored.map_err(VerifyError::call(Side::Standby, "read the checkpoint"))?;
+        let stored = stored.ok_or_else(|| unusable("the standby has no checkpoint for it"))?;
+        let state = Checkpoint::read(&stored).map_err(|error| unusable(&error.to_string()))?;
+        let revisions = (Revision::new(state.home_revision), stored.mod_revision());
+        match state.phase {
+            Phase::Copying => Err(unusable("it is still copying. Try again later")),
+            Phase::Following => Ok((state.part == 0).then_some(revisions)),
         }
     };
-    HashComparison::Failed {
-        reason: reason.to_owned(),
-    }
+    let retry = Retry::POLL.timeout(SPLIT_REVISION_TIMEOUT);
+    let revisions = retry.run(read, |read| matches!(read, Ok(None))).await?;
+    revisions.ok_or_else(|| unusable("it stopped within a large revision. Check that it runs"))
 }

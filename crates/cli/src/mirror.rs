@@ -1,22 +1,17 @@
-//! `meridian mirror`: the standby's side of a node, by hand.
-//!
-//! `status` and `verify` ask the running node; `bootstrap` and `promote` work on a standby whose
-//! mirror does not run.
+//! `meridian mirror`: creates, inspects, verifies and promotes a standby.
 
 pub(crate) mod bootstrap;
 pub(crate) mod dry_run;
 pub(crate) mod lines;
 mod promote;
-mod proof;
 pub(crate) mod status;
 mod verify;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
 
-use crate::Exit;
+use crate::command::Exit;
 
-/// Options of `mirror`.
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
@@ -39,7 +34,7 @@ enum Command {
     /// Show the state and lag of a running mirror
     Status(status::Options),
     /// Compare the standby with the home while writes continue
-    Verify(proof::Options),
+    Verify(verify::Options),
     /// Make a standby independent by restoring its leases' original TTLs. Stop the mirror first
     Promote(promote::Options),
 }
@@ -48,7 +43,7 @@ pub(crate) fn execute(options: Options) -> Result<Exit> {
     match options.command {
         Command::Bootstrap(options) => bootstrap::execute(&options),
         Command::Status(options) => status::execute(&options),
-        Command::Verify(options) => proof::execute(&options),
+        Command::Verify(options) => verify::execute(&options),
         Command::Promote(options) => promote::execute(&options),
     }
 }

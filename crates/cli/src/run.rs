@@ -29,10 +29,10 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    with_config(&options.config, async |conf, _| {
+    with_config(&options.config, async |conf, tasks| {
         logging::install(conf.log.format, &conf.log.level)?;
         match options.dry_run {
-            true => show_start(conf).await,
+            true => show_start(conf, tasks).await,
             false => run(conf).await,
         }
     })

@@ -1,278 +1,160 @@
-//! Whether a standby is a restore of this home: its revision, its number of keys, and a sample of
-//! them, all at the standby's own revision.
-//!
-//! It reads and changes nothing; what is wrong is told with both sides' values.
+//! Checks that a standby is a restore of this home, by its key count and a sample of its keys.
 
-use std::fmt;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use meridian_home::{CallError, ResponseHeader, cluster::{Cluster, RangePage, RangeRead, is_compacted}};
+use meridian_keyspace::{KeyRange, Record, Revision, prefix_end};
 
-use futures_util::{StreamExt, stream};
-use meridian_home::{
-    CallError, ResponseHeader,
-    cluster::{Cluster, is_compacted},
-};
-use meridian_keyspace::{KeyRange, Record, Revision};
+use crate::{clusters::{REBUILD_ADVICE, Side, Source, Standby}, compaction::RETENTION_ADVICE, reserved::{GUARD, self}};
 
-use super::sample;
-use crate::{Source, Standby, hold, reserved};
-
-/// Keys compared.
 const SAMPLE_KEYS_MAX: usize = 64;
 
-/// Of these at once: with values of 1.5 MiB on both sides, 24 MiB.
-const COMPARED_AT_ONCE: usize = 8;
+/// Enough to bisect 64 times, and to skip some common prefixes.
+const SAMPLE_REQUESTS_MAX: usize = 400;
 
-/// A standby from whose revision the mirror may go on.
+/// After this many bisections with an empty upper half, search for a common prefix instead.
+const MISSES_MAX: u32 = 2;
+
+/// Needs at most 24 MiB with values of 1.5 MiB.
+const CONCURRENT_READS: usize = 8;
+const SHOWN_BYTES_MAX: usize = 48;
+
+/// A standby that has passed [`check`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckedStandby {
-    /// The standby's revision: the mirror goes on with the next.
+    /// The standby's revision.
     pub revision: Revision,
-    /// The home's, as it was checked.
+    /// The home's header at the time of the check.
     pub home: ResponseHeader,
-    /// The standby's, as it was checked.
-    pub standby: ResponseHeader,
-    /// Keys compared.
+    /// The number of keys compared.
     pub sampled: usize,
 }
 
-/// One of the two clusters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
-    /// The one that is copied from.
-    Home,
-    /// The one that is copied to.
-    Standby,
-}
-
-impl fmt::Display for Side {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Home => "home",
-            Self::Standby => "standby",
-        })
-    }
-}
-
-/// A key that is not the same on both sides.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Difference {
-    /// The key.
-    pub key: Vec<u8>,
-    /// At the home.
-    pub home: Option<Record>,
-    /// At the standby.
-    pub standby: Option<Record>,
-}
-
-/// Why the mirror cannot go on from where the standby is.
+/// A mirror cannot continue from the standby's state.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum CheckError {
-    /// One of them cannot be asked; it may be asked again.
-    #[error("the {side} cannot be asked")]
+    #[error("the {side} is unavailable")]
     Call {
-        /// Which.
         side: Side,
-        /// Why not.
         source: CallError,
     },
-    /// It is no standby of it: it has revisions that the home does not have.
     #[error(
-        "the standby is at revision {standby}, ahead of the home at {home}: it is no restore of this home, or was written to by others; begin it again with `meridian mirror bootstrap`"
+        "the standby is at revision {standby}, ahead of the home at {home}. {REBUILD_ADVICE}"
     )]
     Ahead {
-        /// The home's revision.
         home: Revision,
-        /// The standby's.
         standby: Revision,
     },
-    /// The home has forgotten the history that the standby lacks.
     #[error(
-        "the standby is at revision {standby} and the home (at {home}) has compacted its history beyond that: begin the standby again with `meridian mirror bootstrap`; before that, {}",
-        hold::KEEP
+        "the standby is at revision {standby}, and the home (at {home}) has \
+             compacted its history past that. {REBUILD_ADVICE}. {RETENTION_ADVICE}",
     )]
     Compacted {
-        /// The home's revision.
         home: Revision,
-        /// The standby's.
         standby: Revision,
     },
-    /// They have different numbers of keys.
     #[error(
-        "at revision {at} the home has {home} keys and the standby {standby}: it is no restore of this home; begin it again with `meridian mirror bootstrap`"
+        "the standby is not a copy of this home: at revision {at}, it has {standby} \
+             keys and the home has {home}. {REBUILD_ADVICE}"
     )]
     Count {
-        /// Where both were counted.
         at: Revision,
-        /// The home's keys.
         home: i64,
-        /// The standby's.
         standby: i64,
     },
-    /// A key differs.
     #[error(
-        "at revision {at} {difference}: the standby is no restore of this home; begin it again with `meridian mirror bootstrap`"
+        "the standby is not a copy of this home: at revision {at}, {difference}. {REBUILD_ADVICE}"
     )]
     Differs {
-        /// Where both were read.
         at: Revision,
-        /// The key.
-        difference: Box<Difference>,
+        difference: String,
     },
-    /// Both are one cluster.
     #[error(
-        "the standby's endpoints lead to the home itself (cluster {cluster_id:x}, member {member_id:x}): name the standby's; if it is another cluster with the same ids, restore it with an --initial-cluster-token of its own"
+        "the standby's endpoints lead to the home itself (cluster {cluster_id:x}, \
+             member {member_id:x}). Correct the endpoints. If it is a different cluster \
+             with the same ids, restore it with its own --initial-cluster-token"
     )]
     SameCluster {
-        /// The cluster's id.
         cluster_id: u64,
-        /// The member's.
         member_id: u64,
     },
 }
 
 impl CheckError {
-    /// Whether asking again does not help: the standby must be begun anew (or the endpoints mended).
+    /// Returns whether retrying is pointless until an operator acts.
     pub fn needs_operator(&self) -> bool {
-        match self {
-            Self::Call { .. } => false,
-            Self::Ahead { .. }
-            | Self::Compacted { .. }
-            | Self::Count { .. }
-            | Self::Differs { .. }
-            | Self::SameCluster { .. } => true,
-        }
+        !matches!(self, Self::Call { .. })
     }
 }
 
-/// Checks that the standby has at its own revision what the home had there, and that the home's
-/// history goes on from it.
-///
-/// # Errors
-/// [`CheckError`].
+/// Compares both clusters at the standby's revision. Writes nothing.
 pub async fn check(source: &Source, standby: &Standby) -> Result<CheckedStandby, CheckError> {
     let (home, standby) = (&source.home, &standby.cluster);
-    // The standby first: whatever is replayed meanwhile, the home is not behind what was seen.
-    let (behind, _) = of(Side::Standby, standby.get(reserved::GUARD).await)?;
-    let (ahead, _) = of(Side::Home, home.get(reserved::GUARD).await)?;
-    let at = behind.revision;
-    different_clusters(home, ahead, behind).await?;
-    if at > ahead.revision {
-        return Err(CheckError::Ahead {
-            home: ahead.revision,
-            standby: at,
-        });
+    // Read the standby first, so that a concurrent replay cannot make it look ahead of the home.
+    let (standby_header, _) = on(Side::Standby, standby.get(GUARD).await)?;
+    let (home_header, _) = on(Side::Home, home.get(GUARD).await)?;
+    check_distinct(home, home_header, standby_header).await?;
+    let (at, current) = (standby_header.revision, home_header.revision);
+    if at > current { return Err(CheckError::Ahead { home: current, standby: at }); }
+    let home_keys = count_user_keys(home, at).await;
+    if home_keys.as_ref().is_err_and(is_compacted) { return Err(CheckError::Compacted { home: current, standby: at }); }
+    let standby_keys = count_user_keys(standby, at).await;
+    match (on(Side::Home, home_keys)?, on(Side::Standby, standby_keys)?) {
+        (home, standby) if home != standby => return Err(CheckError::Count { at, home, standby }),
+        _ => {}
     }
-    let readable = home.count(&reserved_keys(), Some(at)).await;
-    if readable.as_ref().is_err_and(is_compacted) {
-        return Err(CheckError::Compacted {
-            home: ahead.revision,
-            standby: at,
-        });
-    }
-    same_count(home, standby, at).await?;
-    let sampled = same_keys(home, standby, at).await?;
-    Ok(CheckedStandby {
-        revision: at,
-        home: ahead,
-        standby: behind,
-        sampled,
-    })
+    let mut keys = on(Side::Standby, sample_keys(standby, at).await)?;
+    keys.retain(|key| !key.starts_with(reserved::PREFIX));
+    let sampled = keys.len();
+    stream::iter(keys).map(Ok).try_for_each_concurrent(CONCURRENT_READS, |key| compare_key(home, standby, at, key)).await?;
+    Ok(CheckedStandby { revision: at, home: home_header, sampled })
 }
 
-/// Whichever member of the home answered, the standby's must be none of them. Cluster ids tell nothing: a
-/// home may go by that of the one before it.
-async fn different_clusters(home: &Cluster, ahead: ResponseHeader, behind: ResponseHeader) -> Result<(), CheckError> {
-    // A copied embedded home has the ids of the one that it was copied from.
+/// Compares member ids, because a home that has moved presents the cluster id of its predecessor.
+async fn check_distinct(home: &Cluster, home_header: ResponseHeader, standby: ResponseHeader) -> Result<(), CheckError> {
+    // A copy of an embedded home keeps its ids.
     if home.home().describe().kind != "etcd" {
         return Ok(());
     }
-    let members = of(Side::Home, home.members().await)?;
+    let members = on(Side::Home, home.members().await)?;
     let mut ids = members.iter().map(|member| member.id);
-    if behind.member_id == ahead.member_id || ids.any(|id| id == behind.member_id) {
+    if standby.member_id == home_header.member_id || ids.any(|id| id == standby.member_id) {
         return Err(CheckError::SameCluster {
-            cluster_id: behind.cluster_id,
-            member_id: behind.member_id,
+            cluster_id: standby.cluster_id,
+            member_id: standby.member_id,
         });
     }
     Ok(())
 }
 
-async fn same_count(home: &Cluster, standby: &Cluster, at: Revision) -> Result<(), CheckError> {
-    let home = of(Side::Home, users_keys(home, at).await)?;
-    let standby = of(Side::Standby, users_keys(standby, at).await)?;
-    if home != standby {
-        return Err(CheckError::Count { at, home, standby });
-    }
-    Ok(())
+async fn count_user_keys(cluster: &Cluster, at: Revision) -> Result<i64, CallError> {
+    let (all, reserved) = (KeyRange::all(), KeyRange::prefix(reserved::PREFIX));
+    Ok(cluster.count(&all, Some(at)).await? - cluster.count(&reserved, Some(at)).await?)
 }
 
-async fn users_keys(cluster: &Cluster, at: Revision) -> Result<i64, CallError> {
-    let all = KeyRange::from_wire(&[0], &[0]);
-    let ours = cluster.count(&reserved_keys(), Some(at)).await?;
-    Ok(cluster.count(&all, Some(at)).await? - ours)
-}
-
-/// Compares the sample; how many keys it had.
-async fn same_keys(home: &Cluster, standby: &Cluster, at: Revision) -> Result<usize, CheckError> {
-    let mut keys = of(
-        Side::Standby,
-        sample::keys(standby, at, SAMPLE_KEYS_MAX).await,
-    )?;
-    keys.retain(|key| !key.starts_with(reserved::PREFIX));
-    let sampled = keys.len();
-    let mut compared = stream::iter(keys)
-        .map(|key| compare(home, standby, at, key))
-        .buffer_unordered(COMPARED_AT_ONCE);
-    while let Some(same) = compared.next().await {
-        same?;
-    }
-    Ok(sampled)
-}
-
-async fn compare(
+async fn compare_key(
     home: &Cluster,
     standby: &Cluster,
     at: Revision,
     key: Vec<u8>,
 ) -> Result<(), CheckError> {
-    let (home, standby) = tokio::join!(sample::one(home, at, &key), sample::one(standby, at, &key));
-    let (home, standby) = (of(Side::Home, home)?, of(Side::Standby, standby)?);
-    if home == standby {
+    let read = RangeRead { at: Some(at), serializable: true, ..RangeRead::of(KeyRange::single(&key)) };
+    let (home, standby) = tokio::join!(home.range(read.clone()), standby.range(read));
+    let (home, standby) = (on(Side::Home, home)?, on(Side::Standby, standby)?);
+    if home.records == standby.records {
         return Ok(());
     }
-    let difference = Difference { key, home, standby };
-    Err(CheckError::Differs {
-        at,
-        difference: Box::new(difference),
-    })
+    let [home, standby] = [home, standby].map(|page| describe(page.records.first()));
+    let key = key.escape_ascii();
+    let difference = format!("key \"{key}\" is {home} on the home and {standby} on the standby");
+    Err(CheckError::Differs { at, difference })
 }
 
-fn of<T>(side: Side, answer: Result<T, CallError>) -> Result<T, CheckError> {
-    answer.map_err(|source| CheckError::Call { side, source })
+fn on<T>(side: Side, result: Result<T, CallError>) -> Result<T, CheckError> {
+    result.map_err(|source| CheckError::Call { side, source })
 }
 
-fn reserved_keys() -> KeyRange {
-    let mut end = reserved::PREFIX.to_vec();
-    // The prefix ends with a slash, which is not the last byte.
-    *end.last_mut().expect("the prefix has bytes") += 1;
-    KeyRange::from_wire(reserved::PREFIX, &end)
-}
-
-/// Bytes of a value that are shown.
-const SHOWN_BYTES_MAX: usize = 48;
-
-impl fmt::Display for Difference {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let key = self.key.escape_ascii();
-        write!(
-            f,
-            "key \"{key}\" is {} at the home and {} at the standby",
-            shown(self.home.as_ref()),
-            shown(self.standby.as_ref())
-        )
-    }
-}
-
-fn shown(record: Option<&Record>) -> String {
+fn describe(record: Option<&Record>) -> String {
     let Some(record) = record else {
         return "absent".to_owned();
     };
@@ -292,4 +174,184 @@ fn shown(record: Option<&Record>) -> String {
         fields.version,
         fields.lease.get(),
     )
+}
+
+/// The keys between `low` and `high`, exclusive, that have not been sampled.
+#[derive(Debug)]
+struct Gap {
+    low: Vec<u8>,
+    high: Option<Vec<u8>>,
+    keys: i64,
+    misses: u32,
+}
+
+/// Returns keys that are spread over the keyspace, including the first and the last.
+///
+/// etcd cannot return its n-th key, but it counts ranges cheaply. So this bisects the keyspace.
+async fn sample_keys(cluster: &Cluster, at: Revision) -> Result<Vec<Vec<u8>>, CallError> {
+    let mut sampler = Sampler {
+        cluster,
+        at,
+        requests_left: SAMPLE_REQUESTS_MAX,
+    };
+    let (keys, first) = sampler.count_and_first(&[0], None).await?;
+    let Some(first) = first else {
+        return Ok(Vec::new());
+    };
+    let mut sample = vec![first.clone()];
+    let mut gaps = vec![Gap {
+        low: first,
+        high: None,
+        keys: keys - 1,
+        misses: 0,
+    }];
+    while sample.len() < SAMPLE_KEYS_MAX && sampler.requests_left > 0 {
+        let Some(gap) = next_gap(&mut gaps) else {
+            break;
+        };
+        sample.extend(sampler.bisect(gap, &mut gaps).await?);
+    }
+    Ok(sample)
+}
+
+/// Prefers the last gap until the last key is found, and then the largest.
+fn next_gap(gaps: &mut Vec<Gap>) -> Option<Gap> {
+    gaps.retain(|gap| gap.keys > 0);
+    let last = gaps.iter().position(|gap| gap.high.is_none());
+    let largest = || (0..gaps.len()).max_by_key(|i| gaps[*i].keys);
+    last.or_else(largest).map(|i| gaps.swap_remove(i))
+}
+
+struct Sampler<'a> {
+    cluster: &'a Cluster,
+    at: Revision,
+    requests_left: usize,
+}
+
+impl Sampler<'_> {
+    async fn count_and_first(
+        &mut self,
+        from: &[u8],
+        high: Option<&[u8]>,
+    ) -> Result<(i64, Option<Vec<u8>>), CallError> {
+        self.requests_left = self.requests_left.saturating_sub(1);
+        let read = RangeRead {
+            at: Some(self.at),
+            limit: 1,
+            keys_only: true,
+            serializable: true,
+            ..RangeRead::of(KeyRange::from_wire(from, high.unwrap_or(&[0])))
+        };
+        let RangePage { count, records, .. } = self.cluster.range(read).await?;
+        Ok((count, records.first().map(|record| record.key().to_vec())))
+    }
+
+    /// Splits a gap, and returns the first key of its upper half.
+    async fn bisect(
+        &mut self,
+        mut gap: Gap,
+        gaps: &mut Vec<Gap>,
+    ) -> Result<Option<Vec<u8>>, CallError> {
+        if gap.misses == MISSES_MAX {
+            self.narrow(&mut gap).await?;
+        }
+        let middle = middle(&gap.low, gap.high.as_deref());
+        let (above, key) = self.count_and_first(&middle, gap.high.as_deref()).await?;
+        let Some(key) = key else {
+            gap.high = Some(middle);
+            gap.misses += 1;
+            gaps.push(gap);
+            return Ok(None);
+        };
+        gaps.push(Gap {
+            low: key.clone(),
+            high: gap.high,
+            keys: above - 1,
+            misses: 0,
+        });
+        gaps.push(Gap {
+            high: Some(middle),
+            keys: gap.keys - above,
+            misses: 0,
+            low: gap.low,
+        });
+        Ok(Some(key))
+    }
+
+    /// Shrinks a gap to the longest prefix of `low` that all its keys share.
+    async fn narrow(&mut self, gap: &mut Gap) -> Result<(), CallError> {
+        let (mut shared, mut beyond) = (0, gap.low.len() + 1);
+        while beyond - shared > 1 && self.requests_left > 0 {
+            let bytes = shared + (beyond - shared) / 2;
+            let ends = [prefix_end(&gap.low[..bytes]), gap.high.clone()];
+            let end = ends.into_iter().flatten().min();
+            let (keys, _) = self.count_and_first(&successor(&gap.low), end.as_deref()).await?;
+            if keys == gap.keys {
+                (shared, gap.high) = (bytes, end);
+            } else {
+                beyond = bytes;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn successor(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
+/// Returns a key above `low` and about halfway to `high`, treating both as base-256 fractions.
+fn middle(low: &[u8], high: Option<&[u8]>) -> Vec<u8> {
+    let digits = low.len().max(high.map_or(0, <[u8]>::len)) + 1;
+    let digit = |key: &[u8], i: usize| u16::from(key.get(i).copied().unwrap_or(0));
+    let mut sum: Vec<u16> = (0..digits)
+        .map(|i| digit(low, i) + high.map_or(255, |high| digit(high, i)))
+        .collect();
+    for i in (1..digits).rev() {
+        sum[i - 1] += sum[i] >> 8;
+        sum[i] &= 0xff;
+    }
+    let mut rest = 0;
+    let mut middle: Vec<u8> = Vec::with_capacity(digits);
+    for digit in sum {
+        let doubled = digit + (rest << 8);
+        // A sum is below 512, so its half is a byte.
+        middle.push((doubled >> 1).min(255) as u8);
+        rest = doubled & 1;
+    }
+    // A shorter key divides the range just as well.
+    let between = |key: &[u8]| low < key && high.is_none_or(|high| key < high);
+    let shortest = (1..=digits).find(|n| between(&middle[..*n]));
+    match shortest {
+        Some(bytes) => middle[..bytes].to_vec(),
+        None => successor(low),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn middle_key_is_as_short_as_possible() {
+        assert_eq!(middle(b"a", Some(b"c")), b"b");
+        assert_eq!(middle(b"/registry/pods/a", Some(b"0")).len(), 2);
+        assert_eq!(middle(b"a", Some(b"a\0\0")), b"a\0");
+
+    }
+
+    proptest! {
+        #[test]
+        fn the_middle_is_after_low_and_not_after_high(
+            low in prop::collection::vec(any::<u8>(), 1..6),
+            high in prop::option::of(prop::collection::vec(any::<u8>(), 1..6)),
+        ) {
+            prop_assume!(high.as_ref().is_none_or(|high| low < *high));
+            let middle = middle(&low, high.as_deref());
+            prop_assert!(low < middle);
+            prop_assert!(high.is_none_or(|high| middle <= high));
+        }
+    }
 }

@@ -1,126 +1,119 @@
-//! Why a bootstrap ended, and what to do.
+//! The errors of a bootstrap.
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-};
+use std::{io, path::{Path, PathBuf}};
 
 use meridian_home::CallError;
 use meridian_keyspace::Revision;
 
-use super::{DatabaseError, MemberError};
-use crate::leases::MARKER;
+use crate::leases::hold::MARKER;
+use super::bolt::DatabaseError;
 
-/// Why a bootstrap ended. After every one but [`BootstrapError::Damaged`], what has been downloaded
-/// stays, and the next run goes on with it.
+/// A bootstrap failed. The next run resumes the download, unless it was damaged.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum BootstrapError {
-    /// The members are not well described.
     #[error(transparent)]
     Member(#[from] MemberError),
-    /// A file or directory.
-    #[error("cannot use {path}")]
+    #[error("cannot access {path}")]
     Io {
-        /// Which.
         path: PathBuf,
-        /// Why.
         source: io::Error,
     },
-    /// The home cannot be asked.
-    #[error("the home cannot be asked; check that it runs and that [home] or [link] lead to it")]
+    #[error("cannot reach the home. Check that it is running, and check [home] or [link]")]
     Home(#[from] CallError),
-    /// Another bootstrap works on the file.
     #[error(
-        "another bootstrap, or a restore that one has started, is at work on {0}; wait for it, or name another file with --to"
+        "{0} is in use by another bootstrap or its restore. Wait for it, or choose \
+             another file with --to"
     )]
     Busy(PathBuf),
-    /// A file that is not ours.
     #[error(
-        "{0} exists and no bootstrap's note is beside it; remove it, or name another with --to"
+        "{0} exists and was not created by a bootstrap. Remove it, or choose another file with --to"
     )]
     Foreign(PathBuf),
-    /// Some members would begin from another file than the others.
     #[error(
-        "only some of the members are restored here, and all must begin from the same file: run this once without --data-dir and --only, which fetches it; copy {0} to the machine of each member, and name it there with --snapshot"
+        "all members must be restored from the same snapshot. First run this without \
+             --data-dir and --only. Then copy {0} to each member's machine and pass it \
+             with --snapshot"
     )]
     PartialRestore(PathBuf),
-    /// A copied file that is not of this home.
     #[error(
-        "{0} is at revision {1}, which the home has not reached: it is no snapshot of this home; fetch one without --snapshot, and copy it to the machine of each member"
+        "{0} is not a snapshot of this home, which has not reached revision {1}. Run \
+             this without --snapshot, and copy the new file to each member's machine"
     )]
     Ahead(PathBuf, Revision),
-    /// A copied file that is not what was copied.
-    #[error("{0} is damaged (its SHA-256 differs): copy it again")]
+    #[error("{0} is damaged: its SHA-256 does not match. Copy it again")]
     BadCopy(PathBuf),
-    /// A data directory.
     #[error(
-        "data directory {0} exists; stop the etcd that uses it and remove it, or name another with --data-dir"
+        "data directory {0} exists. Stop the etcd that uses it and remove it, or \
+             choose another with --data-dir"
     )]
     Exists(PathBuf),
-    /// A data directory that is ours no longer.
     #[error(
-        "data directory {0} was made by an earlier run of this, and an etcd has used it since; stop that etcd and remove it, or name another with --data-dir"
+        "data directory {0} has been used by etcd since the last bootstrap. Stop \
+             that etcd and remove the directory, or choose another with --data-dir"
     )]
     Used(PathBuf),
-    /// The disk is too small.
     #[error(
-        "{dir} has {free} bytes free and {wanted} are needed; make room, or name another place with --to or --data-dir"
+        "{dir} has {free} bytes free, but {needed} are needed. Free some space, or \
+             choose another location with --to or --data-dir"
     )]
     NoSpace {
-        /// Where.
         dir: PathBuf,
-        /// What is needed.
-        wanted: u64,
-        /// What is there.
+        needed: u64,
         free: u64,
     },
-    /// It was cut too often.
     #[error(
-        "the snapshot was cut off again and again: {0}; run it again when the way is better, it goes on"
+        "the download failed repeatedly: {0}. Run this again to resume it"
     )]
     Interrupted(String),
-    /// It cannot be had.
-    #[error("the snapshot is refused: {0}; once that is mended, run this again")]
+    #[error("the snapshot request was refused: {0}")]
     Refused(String),
-    /// The hash is another than etcd told.
     #[error(
-        "what arrived is not what was sent (its SHA-256 differs); it was removed, run it again"
+        "the download was damaged (wrong SHA-256) and was deleted. Run this again"
     )]
     Damaged,
-    /// The file is not known.
     #[error(
-        "the snapshot cannot be prepared; run this again with --fresh to fetch it anew, and if that does not help, report it with the home's version"
+        "cannot prepare the snapshot. Run this again with --fresh. If that fails \
+             too, report a bug and include the home's etcd version"
     )]
     Database(#[from] DatabaseError),
-    /// A mirror of a standby.
     #[error(
-        "the home is itself a standby (its leases have a mirror's hold): promote it first with `meridian mirror promote`, or mirror its own home. If it is none, and logical mirrors alone write into it, an earlier release of them has left the mark of a standby there: once all of them run this release, remove it (etcdctl lease revoke {:x}) and run this again",
-        MARKER.get()
+        "the home is itself a standby. Run `meridian mirror promote` on it, or \
+             mirror its home instead. If only logical mirrors write to it, an older \
+             release has left a marker lease there: upgrade them all, then remove it \
+             (etcdctl lease revoke {MARKER})",
     )]
     HomeIsStandby,
-    /// A ready file without a marker.
     #[error(
-        "the leases in the snapshot's file have no hold: no bootstrap made it, or it was changed since; fetch one with another --to"
+        "the snapshot's leases have no hold, so a bootstrap did not prepare this \
+             file. Fetch a new one with a different --to"
     )]
     NoHold,
-    /// No tool, or one that does not fit.
     #[error("{0}")]
     Tool(String),
-    /// The tool failed.
-    #[error("`{command}` failed: {told}")]
+    #[error("`{command}` failed: {output}")]
     Restore {
-        /// As it was run.
         command: String,
-        /// The end of what it said.
-        told: String,
+        output: String,
     },
 }
 
-impl BootstrapError {
-    pub(super) fn io(path: &Path, source: io::Error) -> Self {
-        Self::Io {
-            path: path.to_owned(),
-            source,
-        }
-    }
+/// The list of members is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum MemberError {
+    #[error("invalid member \"{0}\". Use name=http://host:port, with the member's peer URL")]
+    Malformed(String),
+    #[error("no members given. Add each with --member name=http://host:port")]
+    None,
+    #[error("member \"{0}\" has the same name or URL as another member")]
+    Duplicate(String),
+    #[error("member \"{0}\" is not listed in --member")]
+    Unknown(String),
+}
+
+pub(super) type Result<T, E = BootstrapError> = std::result::Result<T, E>;
+
+pub(super) fn io_error(path: &Path) -> impl Fn(io::Error) -> BootstrapError {
+    move |source| BootstrapError::Io { path: path.to_owned(), source }
 }

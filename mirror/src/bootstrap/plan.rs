@@ -1,398 +1,227 @@
-//! A bootstrap as a whole: what is asked for, what will be done about it, the doing.
-//!
-//! Invariant: what can be refused is refused before a byte is downloaded.
+//! Plans and runs a bootstrap. Planning finds most problems before anything is downloaded.
 
-use std::{
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{fs, path::{Path, PathBuf}, time::Duration};
 
-use meridian_home::{
-    CallError,
-    cluster::{Cluster, MemberStatus, is_compacted},
-};
-use meridian_keyspace::{KeyRange, Revision};
+use meridian_home::{CallError, cluster::{Cluster, MemberStatus, is_compacted}};
+use meridian_keyspace::Revision;
+use meridian_revlog::topology;
 
-use super::{
-    BootstrapError, Commands, LocalMembers, Member, Progress, SnapshotInfo, SnapshotSource, Tool, contents, fetch,
-    restore,
-    restore::Layout,
-    room,
-    state::{Files, Phase, State},
-};
-use crate::{hold, leases::Hold, reserved};
+use crate::{clusters::get_at, compaction::RETENTION_ADVICE, leases::hold::Hold, reserved::MARK, status::tracker::unix_now};
+use super::{download::{Progress, SnapshotSource, blocking, download_snapshot}, error::{BootstrapError, Result, io_error}, restore::{BootstrapOptions, Commands, Fetch, remove_data_dirs}, snapshot::{CHECKSUM_BYTES, check_copy, inspect, prepare}, state::{Files, Phase, State, check_space, ignore_missing}, tool::{Tool, tool_names}};
 
-/// A snapshot that was left alone for longer is not gone on with: what happened since takes longer to
-/// replay than a new one takes to fetch. A hub keeps its own for as long.
-const IDLE_MAX: Duration = Duration::from_secs(3600);
+/// Replaying the log since an older snapshot takes longer than a new download. Hubs keep their
+/// snapshots for the same time.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// What is asked for.
-#[derive(Clone, Debug)]
-pub struct BootstrapOptions {
-    /// Where the snapshot is kept.
-    pub file: PathBuf,
-    /// For how long leases outlive a mirror that is down.
-    pub hold: Duration,
-    /// The standby's members.
-    pub members: Vec<Member>,
-    /// Those on this machine; none: commands are told for all.
-    pub local: Option<LocalMembers>,
-    /// The start of the standby's `--initial-cluster-token`; the snapshot's checksum is appended.
-    pub token: String,
-    /// The client URLs that the mirror is configured with; used for the members in their order if
-    /// there are as many.
-    pub client_urls: Vec<String>,
-    /// etcd's tool, if not in the search path.
-    pub tool: Option<PathBuf>,
-    /// Which snapshot.
-    pub fetch: Fetch,
-}
+/// A data directory needs space for two WAL segments in addition to the database.
+const WAL_BYTES: u64 = 128 << 20;
 
-/// Whether a snapshot is fetched.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fetch {
-    /// Unless an interrupted run has left one that can be used.
-    IfNeeded,
-    /// In any case.
-    Fresh,
-    /// Never: the file was made ready on another machine, and copied here.
-    Copied,
-}
+/// etcd's recommended maximum, assumed for homes before 3.6, which do not report their quota.
+const DEFAULT_QUOTA: i64 = 8 << 30;
 
-/// What will be done.
+/// A bootstrap that is ready to run. It holds the lock on the snapshot file.
 pub struct Plan {
-    wanted: BootstrapOptions,
+    options: BootstrapOptions,
     files: Files,
-    /// Of an earlier run: gone on with, or removed.
-    left: Option<State>,
+    previous: Option<State>,
     epoch: Option<u64>,
-    /// The home, as it is now.
+    /// The home's status.
     pub home: MemberStatus,
-    /// What restores; none when nothing is restored here.
+    /// The restore tool, if any member is restored on this machine.
     pub tool: Option<Tool>,
-    /// What an earlier run has left, in words.
+    /// Describes the existing snapshot that will be used, if any.
     pub resume_note: Option<String>,
-    /// Directories that will be made.
+    /// The data directories to create.
     pub data_dirs: Vec<PathBuf>,
-    /// Of those, the ones that an earlier run has made, and that nobody has used: they are removed first.
+    /// Those of them that replace an unused directory of an earlier run.
     pub replaced: Vec<PathBuf>,
 }
 
-/// What was done.
+/// The result of a bootstrap.
 #[derive(Clone, Debug)]
 pub struct Bootstrapped {
     /// The snapshot.
     pub ready: SnapshotInfo,
-    /// Where it is.
+    /// The snapshot's path.
     pub file: PathBuf,
-    /// Directories that were made of it.
+    /// The data directories on this machine.
     pub restored: Vec<PathBuf>,
-    /// What is left to run.
+    /// The commands that the operator still has to run.
     pub commands: Vec<Commands>,
 }
 
+/// A snapshot that is ready to be restored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotInfo {
+    /// Its revision.
+    pub revision: Revision,
+    /// The number of leases.
+    pub leases: u64,
+    /// The hold added to their TTLs.
+    pub hold: Hold,
+    /// The file's size.
+    pub size: u64,
+    /// The file's SHA-256, as `sha256sum` prints it.
+    pub sha256: String,
+}
+
 impl Bootstrapped {
-    /// What to know before the mirror is started, if the home has forgotten meanwhile what follows the
-    /// snapshot. A home that does not answer now may have, too.
+    /// Returns a warning if the home has compacted the snapshot's revision in the meantime.
     pub async fn warning(&self, home: &Cluster) -> Option<String> {
         let revision = self.ready.revision;
-        let is_late = matches!(remembers(home, revision).await, Ok(false));
-        is_late.then(|| {
-            format!(
-                "the home has compacted its history past revision {revision} meanwhile: the mirror can go on \
-                 only while a hub's log reaches back that far. Start the members and the mirror now; if it asks \
-                 for a bootstrap, run this again with --fresh; before that, {}",
-                hold::KEEP
-            )
-        })
+        matches!(has_history(home, revision).await, Ok(false)).then(|| format!("the home has already compacted revision {revision}. The mirror can only \
+             continue while a hub still buffers it, so start the members and the mirror \
+             now. If the mirror needs a bootstrap, run this again with --fresh. \
+             {RETENTION_ADVICE}"))
     }
 }
 
 impl BootstrapOptions {
-    /// Looks at the home, the disk and what an earlier run has left. Changes nothing but taking the
-    /// file's lock.
-    ///
-    /// # Errors
-    /// Whatever would stop it later.
-    pub async fn plan(self, home: &Cluster) -> Result<Plan, BootstrapError> {
-        self.layout().check()?;
-        let files = Files::take(&self.file).await?;
+    /// Checks the home, the disk and the state of an earlier run. Only creates a lock file.
+    pub async fn plan(self, home: &Cluster) -> Result<Plan> {
+        self.check_members()?;
+        let files = Files::lock(&self.file).await?;
         let status = home.status().await?;
-        let (_, record) = home.get(meridian_revlog::topology::KEY).await?;
-        let epoch = record.and_then(|record| {
-            serde_json::from_slice::<serde_json::Value>(record.fields().value).ok()?["epoch"]
-                .as_u64()
+        let epoch = home.get(topology::KEY).await?.1.and_then(|record| {
+            let json: serde_json::Value = serde_json::from_slice(record.fields().value).ok()?;
+            json["epoch"].as_u64()
         });
-        let mut goes_on = None;
-        let mut state = files.load()?;
-        let is_ready = state.as_ref().is_some_and(|s| s.phase == Phase::Ready);
-        // It may be another than that of an earlier run.
-        if self.fetch == Fetch::Copied && (self.file.is_file() || !is_ready) {
-            let copied = fetch::adopt(&self.file, status.header.cluster_id).await?;
-            state = Some(copied.after(state));
-        }
-        if state.is_none() && self.file.exists() {
-            return Err(BootstrapError::Foreign(self.file));
-        }
-        let usable = match (&state, self.fetch) {
-            (None, _) | (_, Fetch::Fresh) => false,
-            (Some(state), Fetch::IfNeeded) => {
-                state.epoch == epoch
-                    && self.continues(state)
-                    && usable(&files, state, home, &status).await?
-            }
-            (Some(_), Fetch::Copied) => self.is_behind(&files, &status)?,
+        let mut plan = Plan { previous: files.load()?, options: self, files, epoch, home: status, tool: None, resume_note: None, data_dirs: Vec::new(), replaced: Vec::new() };
+        plan.resume_note = match plan.options.fetch {
+            Fetch::Copied => Some(plan.adopt_copy().await?),
+            _ if plan.previous.is_none() && plan.files.ready.exists() => return Err(BootstrapError::Foreign(plan.files.ready)),
+            Fetch::IfNeeded => plan.check_resumable(home).await?,
+            Fetch::Fresh => None,
         };
-        if !usable && self.layout().is_part() {
-            return Err(BootstrapError::PartialRestore(self.file));
+        if plan.resume_note.is_none() && plan.options.is_partial() { return Err(BootstrapError::PartialRestore(plan.files.ready)); }
+        plan.check_data_dirs()?;
+        if plan.options.local.is_some() {
+            plan.tool = Some(Tool::find(plan.options.tool.as_deref(), &plan.home.version).await?);
         }
-        let (missing, replaced) = self.data_dirs(state.as_ref(), usable)?;
-        if let Some(state) = state.as_ref().filter(|_| usable) {
-            goes_on = Some(match self.fetch {
-                Fetch::Copied => "the snapshot is the one that was copied here".to_owned(),
-                Fetch::IfNeeded | Fetch::Fresh => told(&files, state),
-            });
-        }
-        let tool = match self.local {
-            Some(_) => Some(Tool::find(self.tool.as_deref(), &status.version).await?),
-            None => None,
-        };
-        // What is replaced leaves the room that it takes.
-        room_for(&missing, status.db_size)?;
-        Ok(Plan {
-            left: state,
-            epoch,
-            resume_note: goes_on,
-            data_dirs: [missing, replaced.clone()].concat(),
-            replaced,
-            tool,
-            home: status,
-            files,
-            wanted: self,
-        })
+        Ok(plan)
     }
-
-    /// Whether this run belongs to the earlier one: that was interrupted, or this restores further members
-    /// of a cluster that has not started yet.
-    fn continues(&self, earlier: &State) -> bool {
-        let mut restored = earlier.restored.iter();
-        !earlier.is_complete
-            || self.layout().is_part()
-                && restored.all(|(dir, known)| known.is_as_left(dir).unwrap_or(false))
-    }
-
-    /// The cluster token for a snapshot. etcd derives the cluster id from it, so a rebuilt cluster differs
-    /// from its predecessor, and members restored from different snapshots reject each other.
-    fn token_for(&self, sha256: &str) -> String {
-        format!("{}-{sha256:.8}", self.token)
-    }
-
-    /// Refuses a copied file that cannot be of this home. Whether the home still has the history from
-    /// there on is not asked: the log that a hub keeps may have it, and all members must begin from this.
-    fn is_behind(&self, files: &Files, status: &MemberStatus) -> Result<bool, BootstrapError> {
-        let revision = revision_of(files.ready(), &files.part())?;
-        match revision > status.header.revision {
-            true => Err(BootstrapError::Ahead(self.file.clone(), revision)),
-            false => Ok(true),
-        }
-    }
-
-    fn layout(&self) -> Layout<'_> {
-        Layout {
-            members: &self.members,
-            here: self.local.as_ref(),
-            token: &self.token,
-            client_urls: &self.client_urls,
-        }
-    }
-
-    /// The directories to make, and those to make again: an earlier run made them of something else. One
-    /// that is not ours, or was used since, is refused.
-    fn data_dirs(
-        &self,
-        left: Option<&State>,
-        is_usable: bool,
-    ) -> Result<(Vec<PathBuf>, Vec<PathBuf>), BootstrapError> {
-        let sha256 = left.and_then(|left| left.sha256.as_deref().filter(|_| is_usable));
-        let token = &self.token_for(sha256.unwrap_or_default());
-        let layout = Layout {
-            token,
-            ..self.layout()
-        };
-        let (mut missing, mut replaced) = (Vec::new(), Vec::new());
-        for (_, dir) in layout.local() {
-            if !dir.exists() {
-                missing.push(dir);
-                continue;
-            }
-            let Some(known) = left.and_then(|left| left.restored.get(&dir)) else {
-                return Err(BootstrapError::Exists(dir));
-            };
-            if !known.is_as_left(&dir)? {
-                return Err(BootstrapError::Used(dir));
-            }
-            if !sha256.is_some_and(|sha256| layout.is_made(&dir, known, sha256)) {
-                replaced.push(dir);
-            }
-        }
-        Ok((missing, replaced))
-    }
-}
-
-/// Whether the standby may begin from what an earlier run has left.
-async fn usable(
-    files: &Files,
-    state: &State,
-    home: &Cluster,
-    status: &MemberStatus,
-) -> Result<bool, BootstrapError> {
-    if state.cluster_id != status.header.cluster_id || files.idle() > IDLE_MAX {
-        return Ok(false);
-    }
-    let revision = match (state.phase, state.id) {
-        (Phase::Downloading, id) => return Ok(id.is_some()),
-        (Phase::Whole | Phase::Ready, _) => match revision_of(&files.part(), files.ready()) {
-            Ok(revision) => revision,
-            Err(BootstrapError::Database(_)) => return Ok(false),
-            Err(error) => return Err(error),
-        },
-    };
-    Ok(revision <= status.header.revision && remembers(home, revision).await?)
-}
-
-/// Whether the home still has the history from there on.
-async fn remembers(home: &Cluster, revision: Revision) -> Result<bool, CallError> {
-    let mark = KeyRange::from_wire(reserved::MARK, &[]);
-    match home.count(&mark, Some(revision)).await {
-        Ok(_) => Ok(true),
-        Err(error) if is_compacted(&error) => Ok(false),
-        Err(error) => Err(error),
-    }
-}
-
-/// That of the first file, or else of the other.
-fn revision_of(first: &Path, other: &Path) -> Result<Revision, BootstrapError> {
-    let path = if first.is_file() { first } else { other };
-    let file = std::fs::File::open(path).map_err(|error| BootstrapError::io(path, error))?;
-    Ok(contents::look(file)?.1.revision)
-}
-
-fn told(files: &Files, state: &State) -> String {
-    let minutes = state.age().as_secs() / 60;
-    let what = match state.phase {
-        Phase::Downloading => {
-            let here = std::fs::metadata(files.part()).map_or(0, |part| part.len());
-            format!("{here} of its {} bytes are here", state.size)
-        }
-        Phase::Whole => "it is here whole".to_owned(),
-        Phase::Ready => "it is here and ready".to_owned(),
-    };
-    format!("goes on with the snapshot that was begun {minutes} minutes ago: {what}")
-}
-
-/// Each directory takes the database and a little for its log.
-fn room_for(data_dirs: &[PathBuf], db_size: i64) -> Result<(), BootstrapError> {
-    let Some(first) = data_dirs.first() else {
-        return Ok(());
-    };
-    let there = first.ancestors().find(|dir| dir.is_dir());
-    let there = there.unwrap_or(Path::new("."));
-    // A log segment of 64 MB, twice.
-    let each = db_size.unsigned_abs() + (128 << 20);
-    room::ensure(there, each * data_dirs.len() as u64)
 }
 
 impl Plan {
-    /// What will be left to run by hand.
-    pub fn commands(&self) -> Vec<Commands> {
-        let file = self.files.ready();
-        let tool = self.tool.as_ref();
-        let tool = tool.map_or_else(
-            || default_tool(&self.home.version),
-            |tool| tool.path.clone(),
-        );
-        let token = &self.wanted.token_for("CHECKSUM");
-        let layout = Layout {
-            token,
-            ..self.wanted.layout()
-        };
-        // Those that are not made are made already.
-        let restored: Vec<PathBuf> = layout.local().map(|(_, dir)| dir).collect();
-        layout.commands(&tool, file, &restored, quota(&self.home))
+    /// Accepts a copied snapshot even if the home has compacted its revision. A hub may still
+    /// buffer the log, and all members must use this file anyway.
+    async fn adopt_copy(&mut self) -> Result<String> {
+        let is_ready = self.previous.as_ref().is_some_and(|state| state.phase == Phase::Ready);
+        let mut path = &self.files.partial;
+        // The file may have been replaced since the previous run.
+        if self.files.ready.is_file() || !is_ready {
+            path = &self.files.ready;
+            let (previous, owned) = (self.previous.take().unwrap_or_default(), path.clone());
+            self.previous = Some(State { phase: Phase::Ready, sha256: Some(blocking(move || check_copy(&owned)).await?), restoring: previous.restoring, restored: previous.restored, ..State::new(self.home.header.cluster_id, self.epoch) });
+        }
+        let revision = inspect(path)?.revision;
+        if revision > self.home.header.revision { return Err(BootstrapError::Ahead(self.files.ready.clone(), revision)); }
+        Ok("using the copied snapshot".to_owned())
     }
 
-    /// Does it.
-    ///
-    /// # Errors
-    /// [`BootstrapError`]; it can be run again.
-    pub async fn run(
-        self,
-        snapshots: &dyn SnapshotSource,
-        progress: &dyn Progress,
-    ) -> Result<Bootstrapped, BootstrapError> {
-        let Self {
-            wanted,
-            files,
-            left,
-            epoch,
-            home,
-            tool,
-            resume_note: goes_on,
-            data_dirs: _,
-            replaced,
-        } = self;
-        let mut state = State::new(None, 0, home.header.cluster_id);
-        if let Some(mut left) = left {
-            restore::take_back(&files, &mut left, &replaced)?;
-            match &goes_on {
-                Some(goes_on) => {
-                    progress.note(goes_on);
-                    state = left;
-                }
-                None => files.forget()?,
+    /// Describes the previous run's snapshot, if this run can use it.
+    async fn check_resumable(&self, home: &Cluster) -> Result<Option<String>> {
+        let (Some(state), files) = (&self.previous, &self.files) else { return Ok(None); };
+        // A completed run is continued only to add members to a cluster that has not started yet.
+        let adds_members = self.options.is_partial() && state.restored.iter().all(|(dir, restored)| restored.is_unused(dir).unwrap_or(false));
+        if (state.is_complete && !adds_members) || (state.cluster_id, state.epoch) != (self.home.header.cluster_id, self.epoch) || files.idle_for() > RESUME_TIMEOUT { return Ok(None); }
+        let minutes = unix_now().saturating_sub(state.started_unix) / 60;
+        let note = format!("resuming with the snapshot from {minutes} minutes ago");
+        if state.phase == Phase::Downloading {
+            let (received, size) = (files.downloaded_bytes(), state.size);
+            return Ok(state.id.map(|_| format!("{note}: {received} of {size} bytes downloaded")));
+        }
+        let path = if files.partial.is_file() { &files.partial } else { &files.ready };
+        let revision = match inspect(path) {
+            Err(BootstrapError::Database(_)) => return Ok(None),
+            contents => contents?.revision,
+        };
+        let is_usable = revision <= self.home.header.revision && has_history(home, revision).await?;
+        Ok(is_usable.then(|| format!("{note}: already downloaded")))
+    }
+
+    fn check_data_dirs(&mut self) -> Result<()> {
+        let previous = self.previous.as_ref();
+        let sha256 = self.resume_note.as_ref().and_then(|_| previous?.sha256.as_deref());
+        for (_, dir) in self.options.local_members() {
+            match previous.and_then(|state| state.restored.get(&dir)) {
+                _ if !dir.exists() => self.data_dirs.push(dir),
+                None => return Err(BootstrapError::Exists(dir)),
+                Some(old) if !old.is_unused(&dir)? => return Err(BootstrapError::Used(dir)),
+                Some(old) if sha256.is_some_and(|sha| self.options.is_current(&dir, old, sha)) => {}
+                Some(_) => self.replaced.push(dir),
             }
         }
-        state.epoch = epoch;
-        if wanted.fetch == Fetch::Copied && wanted.file.is_file() {
-            files.forget_part()?;
+        // Replacing a directory needs no additional space.
+        if let Some(first) = self.data_dirs.first() {
+            let each = self.home.db_size.unsigned_abs() + WAL_BYTES;
+            check_space(first, each * self.data_dirs.len() as u64)?;
         }
-        if let Some(warning) = tool.as_ref().and_then(|tool| tool.warning.as_ref()) {
-            progress.note(&format!("warning: {warning}"));
+        self.data_dirs.extend_from_slice(&self.replaced);
+        Ok(())
+    }
+
+    /// Returns the commands that the operator will have to run, with a placeholder in the token.
+    pub fn commands(&self) -> Vec<Commands> { self.commands_for("CHECKSUM", &self.local_dirs()) }
+
+    fn local_dirs(&self) -> Vec<PathBuf> { self.options.local_members().into_iter().map(|(_, dir)| dir).collect() }
+
+    fn commands_for(&self, sha256: &str, restored: &[PathBuf]) -> Vec<Commands> {
+        let tool = match &self.tool { Some(tool) => &tool.path, None => Path::new(tool_names(&self.home.version)[0]) };
+        let assumed_quota = DEFAULT_QUOTA.max(self.home.db_size * 2);
+        let quota = self.home.db_quota.unwrap_or(assumed_quota);
+        self.options.commands(tool, sha256, restored, quota)
+    }
+
+    /// Runs the bootstrap. After an error, it can be planned and run again.
+    pub async fn run(mut self, source: &dyn SnapshotSource, progress: &dyn Progress) -> Result<Bootstrapped> {
+        let (files, options) = (&self.files, &self.options);
+        let mut state = State::new(self.home.header.cluster_id, self.epoch);
+        if let Some(mut previous) = self.previous.take() {
+            remove_data_dirs(files, &mut previous, &self.replaced)?;
+            match &self.resume_note {
+                Some(note) => { progress.note(note); state = previous; }
+                None => files.remove_all()?,
+            }
         }
-        progress.step("fetching the snapshot");
-        let hold = Hold::of(wanted.hold);
-        let fetched = fetch::fetch(&files, state, snapshots, hold, progress).await;
-        let (mut state, ready) = fetched?;
-        let token = &wanted.token_for(&ready.sha256);
-        let layout = Layout {
-            token,
-            ..wanted.layout()
-        };
-        if let Some(tool) = &tool {
-            layout.make(&files, &mut state, tool, progress).await?;
-        }
+        if options.fetch == Fetch::Copied && files.ready.is_file() { ignore_missing(&files.partial, fs::remove_file)?; }
+        if let Some(warning) = self.tool.as_ref().and_then(|tool| tool.warning.as_ref()) { progress.note(&format!("warning: {warning}")); }
+        let ready = self.fetch(&mut state, source, progress).await?;
+        if let Some(tool) = &self.tool { options.restore(files, &mut state, tool, progress).await?; }
         state.is_complete = true;
         files.save(&state)?;
-        let path = tool.map_or_else(|| default_tool(&home.version), |tool| tool.path);
-        let restored: Vec<PathBuf> = state.restored.into_keys().collect();
-        let commands = layout.commands(&path, files.ready(), &restored, quota(&home));
-        Ok(Bootstrapped {
-            ready,
-            file: wanted.file.clone(),
-            restored: layout.local().map(|(_, dir)| dir).collect(),
-            commands,
-        })
+        Ok(Bootstrapped { commands: self.commands_for(&ready.sha256, &Vec::from_iter(state.restored.into_keys())), ready, file: files.ready.clone(), restored: self.local_dirs() })
+    }
+
+    async fn fetch(&self, state: &mut State, source: &dyn SnapshotSource, progress: &dyn Progress) -> Result<SnapshotInfo> {
+        let files = &self.files;
+        progress.step("fetching the snapshot");
+        if state.phase == Phase::Downloading {
+            download_snapshot(files, state, source, progress).await?;
+            if inspect(&files.partial)?.hold.is_some() {
+                files.remove_all()?;
+                return Err(BootstrapError::HomeIsStandby);
+            }
+            state.phase = Phase::Downloaded;
+            files.save(state)?;
+        }
+        if state.phase == Phase::Downloaded {
+            progress.step("extending the lease TTLs");
+            let (path, hold) = (files.partial.clone(), Hold::of(self.options.hold));
+            state.sha256 = Some(blocking(move || prepare(&path, hold)).await?);
+            (state.phase, state.size) = (Phase::Ready, files.downloaded_bytes());
+            files.save(state)?;
+        }
+        if files.partial.is_file() { fs::rename(&files.partial, &files.ready).map_err(io_error(&files.ready))?; }
+        let contents = inspect(&files.ready)?;
+        state.size = contents.bytes + CHECKSUM_BYTES;
+        Ok(SnapshotInfo { revision: contents.revision, leases: contents.leases, hold: contents.hold.ok_or(BootstrapError::NoHold)?, size: state.size, sha256: state.sha256.clone().unwrap_or_default() })
     }
 }
 
-/// What the standby's database may grow to: as the home's. One before 3.6 does not tell; etcd suggests
-/// no more than 8 GiB, and a home that has outgrown half of that was given more.
-fn quota(home: &MemberStatus) -> i64 {
-    const USUAL: i64 = 8 << 30;
-    home.db_quota.unwrap_or(USUAL.max(home.db_size * 2))
-}
-
-fn default_tool(home_version: &str) -> PathBuf {
-    let old = home_version.starts_with("3.4.");
-    PathBuf::from(if old { "etcdctl" } else { "etcdutl" })
+async fn has_history(home: &Cluster, revision: Revision) -> Result<bool, CallError> {
+    match get_at(home, MARK, revision).await {
+        Err(error) if is_compacted(&error) => Ok(false),
+        result => result.map(|_| true),
+    }
 }

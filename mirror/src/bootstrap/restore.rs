@@ -1,26 +1,16 @@
-//! Making members' data directories of a snapshot, or telling how.
+//! Restores the members' data directories, or builds the commands that do so.
 //!
-//! Invariant: a data directory appears under its name when it is whole. A restore goes to a directory
-//! beside it, of a name drawn for it and noted before, so that one that was cut off is known and
-//! removed.
+//! Directories are created and deleted under a temporary name, so a data directory is always
+//! complete.
 
-use std::{
-    fs,
-    net::IpAddr,
-    path::{Path, PathBuf},
-    str::FromStr,
-};
+use std::{collections::HashSet, fs, net::IpAddr, path::{Path, PathBuf}, str::FromStr, time::Duration};
 
-use super::{
-    BootstrapError, Progress, Tool,
-    restored::Restored,
-    state::{Files, State, beside},
-};
+use super::{download::Progress, error::{BootstrapError, MemberError, Result, io_error}, state::{Files, Restored, State, ignore_missing, with_suffix}, tool::Tool};
 
-/// What etcd takes as a request by default, and 4 KiB for what the mirror adds to one.
+/// etcd's default `--max-request-bytes`, plus 4 KiB for the mirror's guard.
 const REQUEST_BYTES: u64 = (3 << 19) + 4096;
 
-/// What a member needs for `https:` URLs; the files stand for its own.
+/// Flags for `https` URLs, with placeholder file names.
 const PEER_TLS: &[&str] = &[
     "--peer-cert-file=PEER.crt",
     "--peer-key-file=PEER.key",
@@ -29,30 +19,45 @@ const PEER_TLS: &[&str] = &[
 ];
 const CLIENT_TLS: &[&str] = &["--cert-file=SERVER.crt", "--key-file=SERVER.key"];
 
+/// Options for a bootstrap.
+#[derive(Clone, Debug)]
+pub struct BootstrapOptions {
+    /// The path of the snapshot file.
+    pub file: PathBuf,
+    /// The time to add to each lease's TTL.
+    pub hold: Duration,
+    /// The standby's members.
+    pub members: Vec<Member>,
+    /// The members to restore on this machine. For the others, commands are returned.
+    pub local: Option<LocalMembers>,
+    /// The start of the standby's `--initial-cluster-token`; the snapshot's checksum is appended.
+    pub token: String,
+    /// The members' client URLs, in the same order. Ignored unless there is one per member.
+    pub client_urls: Vec<String>,
+    /// The path of etcdutl or etcdctl. By default, `PATH` is searched.
+    pub tool: Option<PathBuf>,
+    /// Whether to download a snapshot.
+    pub fetch: Fetch,
+}
+
+/// When to download a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fetch {
+    /// Unless an interrupted run has left a usable one.
+    IfNeeded,
+    /// Always.
+    Fresh,
+    /// Never. The file was prepared on another machine.
+    Copied,
+}
+
 /// A member of the standby.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// Its name.
     pub name: String,
-    /// Where the other members reach it: `http://host:port`.
+    /// Its peer URL.
     pub peer_url: String,
-}
-
-/// Why members are not well described.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum MemberError {
-    /// Not of the form.
-    #[error("\"{0}\" is no member; write name=http://host:port, the peer URL of that member")]
-    Malformed(String),
-    /// None.
-    #[error("no members are named; name each with --member name=http://host:port")]
-    None,
-    /// Twice.
-    #[error("two members are named \"{0}\" or have its URL; each needs its own")]
-    Duplicate(String),
-    /// Not among them.
-    #[error("member \"{0}\" is not among the members")]
-    Unknown(String),
 }
 
 impl FromStr for Member {
@@ -64,9 +69,9 @@ impl FromStr for Member {
                 .strip_prefix("http://")
                 .or_else(|| url.strip_prefix("https://"));
             let port = host.and_then(|host| host.rsplit_once(':'));
-            let clean = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
             !name.is_empty()
-                && name.chars().all(clean)
+                && name.chars().all(is_allowed)
                 && !name.trim_matches('.').is_empty()
                 && port.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
         });
@@ -78,153 +83,109 @@ impl FromStr for Member {
     }
 }
 
-/// Which members live on this machine, and where.
+/// The members to restore on this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalMembers {
-    /// The data directory of a lone member; that of several is `<dir>/<name>`.
+    /// The data directory. If the cluster has several members, each gets a subdirectory.
     pub data_dir: PathBuf,
-    /// Their names; empty: all.
+    /// The members' names. Empty for all.
     pub only: Vec<String>,
 }
 
-/// What to run for one member.
+/// The shell commands that set up one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Commands {
-    /// Its name.
+    /// The member's name.
     pub member: String,
-    /// Makes its data directory; none when that has been done here.
+    /// Creates its data directory. `None` if that already exists.
     pub restore: Option<String>,
-    /// Starts it, with the client URL where the mirror will look for it, or one that is proposed.
+    /// Starts the member.
     pub start: String,
 }
 
-/// The standby that is made.
-pub(super) struct Layout<'a> {
-    pub(super) members: &'a [Member],
-    pub(super) here: Option<&'a LocalMembers>,
-    pub(super) token: &'a str,
-    /// Where the mirror will look for the members, in their order.
-    pub(super) client_urls: &'a [String],
-}
-
-impl Layout<'_> {
-    pub(super) fn check(&self) -> Result<(), MemberError> {
-        if self.members.is_empty() {
-            return Err(MemberError::None);
+impl BootstrapOptions {
+    pub(super) fn check_members(&self) -> Result<(), MemberError> {
+        let (mut names, mut urls) = (HashSet::new(), HashSet::new());
+        for Member { name, peer_url } in &self.members {
+            if !names.insert(name) || !urls.insert(peer_url) { return Err(MemberError::Duplicate(name.clone())); }
         }
-        for (i, member) in self.members.iter().enumerate() {
-            let before = &self.members[..i];
-            if before
-                .iter()
-                .any(|other| other.name == member.name || other.peer_url == member.peer_url)
-            {
-                return Err(MemberError::Duplicate(member.name.clone()));
-            }
-        }
-        let only = self.here.map_or(&[][..], |here| &here.only[..]);
-        let known = |name: &String| self.members.iter().any(|member| member.name == *name);
-        match only.iter().find(|name| !known(name)) {
+        let mut only = self.local.iter().flat_map(|local| &local.only);
+        match only.find(|name| !names.contains(name)) {
+            _ if names.is_empty() => Err(MemberError::None),
             Some(unknown) => Err(MemberError::Unknown(unknown.clone())),
             None => Ok(()),
         }
     }
 
-    /// Members whose directories are made here.
-    pub(super) fn local(&self) -> impl Iterator<Item = (&Member, PathBuf)> {
-        let here = self.here.into_iter();
-        here.flat_map(move |here| {
-            let is_here =
-                |member: &&Member| here.only.is_empty() || here.only.contains(&member.name);
-            let local = self.members.iter().filter(is_here);
-            local.map(|member| (member, self.data_dir(member)))
-        })
+    pub(super) fn local_members(&self) -> Vec<(&Member, PathBuf)> {
+        let only = self.local.as_ref().map(|local| &local.only);
+        let is_local = |m: &&Member| only.is_some_and(|only| only.is_empty() || only.contains(&m.name));
+        let local = self.members.iter().filter(is_local);
+        local.map(|m| (m, self.data_dir(m))).collect()
     }
 
-    /// Whether some members, and not all, are restored here.
-    pub(super) fn is_part(&self) -> bool {
-        let local = self.local().count();
-        local > 0 && local < self.members.len()
-    }
+    /// Returns whether some members, but not all, are restored on this machine.
+    pub(super) fn is_partial(&self) -> bool { (1..self.members.len()).contains(&self.local_members().len()) }
 
     fn data_dir(&self, member: &Member) -> PathBuf {
-        match self.here {
-            Some(here) if self.members.len() > 1 => here.data_dir.join(&member.name),
-            Some(here) => here.data_dir.clone(),
+        match &self.local {
+            Some(local) if self.members.len() > 1 => local.data_dir.join(&member.name),
+            Some(local) => local.data_dir.clone(),
             // etcd's own default.
             None => format!("{}.etcd", member.name).into(),
         }
     }
 
-    fn cluster(&self) -> String {
+    fn initial_cluster(&self) -> String {
         let named = |member: &Member| format!("{}={}", member.name, member.peer_url);
         self.members.iter().map(named).collect::<Vec<_>>().join(",")
     }
 
-    /// Whether a directory was made for one of these members, of the file with this hash.
-    pub(super) fn is_made(&self, dir: &Path, known: &Restored, sha256: &str) -> bool {
+    /// The cluster token for a snapshot. etcd derives the cluster id from it, so a rebuilt cluster
+    /// differs
+    /// from its predecessor, and members restored from different snapshots reject each other.
+    fn token_for(&self, sha256: &str) -> String {
+        format!("{}-{sha256:.8}", self.token)
+    }
+
+    /// Returns whether `dir` was restored from this snapshot with these options.
+    pub(super) fn is_current(&self, dir: &Path, restored: &Restored, sha256: &str) -> bool {
         let mut members = self.members.iter();
-        members
-            .any(|member| self.data_dir(member) == dir && known.is_of(&self.origin(member, sha256)))
+        members.any(|m| self.data_dir(m) == dir && restored.origin == self.origin(m, sha256))
     }
 
-    /// What a member's data directory is made of.
     fn origin(&self, member: &Member, sha256: &str) -> String {
-        let (name, cluster, token) = (&member.name, self.cluster(), self.token);
-        format!("{sha256} for {name} of {cluster}, {token}")
+        let (cluster, token) = (self.initial_cluster(), self.token_for(sha256));
+        format!("{sha256} for {} of {cluster}, {token}", member.name)
     }
 
-    fn restore_arguments(&self, file: &Path, member: &Member, dir: &Path) -> Vec<String> {
-        let (file, dir) = (file.display().to_string(), dir.display().to_string());
-        let cluster = self.cluster();
-        [
-            ["snapshot", "restore"],
-            [&file, "--name"],
-            [&member.name, "--initial-cluster"],
-            [&cluster, "--initial-cluster-token"],
-            [self.token, "--initial-advertise-peer-urls"],
-            [&member.peer_url, "--data-dir"],
-        ]
-        .as_flattened()
-        .iter()
-        .map(ToString::to_string)
-        .chain([dir])
-        .collect()
-    }
-
-    /// What to run, member by member.
-    pub(super) fn commands(
-        &self,
-        tool: &Path,
-        file: &Path,
-        restored: &[PathBuf],
-        quota: i64,
-    ) -> Vec<Commands> {
-        let one = |member: &Member| {
+    pub(super) fn commands(&self, tool: &Path, sha256: &str, restored: &[PathBuf], quota: i64) -> Vec<Commands> {
+        let (cluster, token) = (self.initial_cluster(), self.token_for(sha256));
+        let commands = self.members.iter().enumerate().map(|(index, member)| {
             let dir = self.data_dir(member);
-            let arguments = self.restore_arguments(file, member, &dir);
-            let restore = [vec![tool.display().to_string()], arguments].concat();
-            Commands {
-                member: member.name.clone(),
-                restore: (!restored.contains(&dir)).then(|| shell_command(&restore)),
-                start: shell_command(&self.start(member, &dir, quota)),
-            }
-        };
-        self.members.iter().map(one).collect()
+            let mut restore = restore_arguments(&self.file, member, &cluster, &token, &dir);
+            restore.insert(0, tool.display().to_string());
+            Commands { member: member.name.clone(), restore: (!restored.contains(&dir)).then(|| shell_command(&restore)), start: shell_command(&self.start_command(index, &token, quota)) }
+        });
+        commands.collect()
     }
 
-    fn start(&self, member: &Member, dir: &Path, quota: i64) -> Vec<String> {
-        let peer = &member.peer_url;
-        let client = self.client_url(member);
+    fn start_command(&self, index: usize, token: &str, quota: i64) -> Vec<String> {
+        let member = &self.members[index];
+        let (peer, dir) = (&member.peer_url, self.data_dir(member));
+        let client = if self.client_urls.len() == self.members.len() { self.client_urls[index].clone() } else {
+            format!("{}:2379", peer.rsplit_once(':').unwrap_or_default().0)
+        };
         let mut words = vec!["etcd".to_owned()];
         for (flag, value) in [
             ("name", member.name.as_str()),
             ("data-dir", &dir.display().to_string()),
-            ("listen-peer-urls", &listen(peer)),
+            ("listen-peer-urls", &listen_url(peer)),
             ("initial-advertise-peer-urls", peer),
-            ("listen-client-urls", &listen(&client)),
+            ("listen-client-urls", &listen_url(&client)),
             ("advertise-client-urls", &client),
-            ("initial-cluster", &self.cluster()),
-            ("initial-cluster-token", self.token),
+            ("initial-cluster", &self.initial_cluster()),
+            ("initial-cluster-token", token),
             ("max-request-bytes", &REQUEST_BYTES.to_string()),
             ("quota-backend-bytes", &quota.to_string()),
         ] {
@@ -238,38 +199,17 @@ impl Layout<'_> {
         words
     }
 
-    fn client_url(&self, member: &Member) -> String {
-        let place = self.members.iter().position(|other| other == member);
-        let all_known = self.client_urls.len() == self.members.len();
-        let known = place
-            .filter(|_| all_known)
-            .map(|i| self.client_urls[i].clone());
-        known.unwrap_or_else(|| {
-            let peer = &member.peer_url;
-            let host = peer
-                .rsplit_once(':')
-                .map_or(peer.as_str(), |(host, _)| host);
-            format!("{host}:2379")
-        })
-    }
-
-    /// Makes the directories that are not there yet; `state` tells those that are.
-    pub(super) async fn make(
-        &self,
-        files: &Files,
-        state: &mut State,
-        tool: &Tool,
-        progress: &dyn Progress,
-    ) -> Result<(), BootstrapError> {
+    /// Creates the local data directories that do not exist yet.
+    pub(super) async fn restore(&self, files: &Files, state: &mut State, tool: &Tool, progress: &dyn Progress) -> Result<()> {
         let sha256 = state.sha256.clone().unwrap_or_default();
-        let made = |dir: &PathBuf, known: &mut Restored| self.is_made(dir, known, &sha256);
-        state.restored.retain(made);
-        for (member, dir) in self.local() {
+        let (cluster, token) = (self.initial_cluster(), self.token_for(&sha256));
+        state.restored.retain(|dir, restored| self.is_current(dir, restored, &sha256));
+        for (member, dir) in self.local_members() {
             if dir.exists() {
                 if !state.restored.contains_key(&dir) {
                     return Err(BootstrapError::Exists(dir));
                 }
-                progress.note(&format!("{} was restored before", dir.display()));
+                progress.note(&format!("{} is already restored", dir.display()));
                 continue;
             }
             progress.step(&format!(
@@ -278,17 +218,17 @@ impl Layout<'_> {
                 dir.display()
             ));
             if let Some(parent) = dir.parent() {
-                fs::create_dir_all(parent).map_err(|e| BootstrapError::io(parent, e))?;
+                fs::create_dir_all(parent).map_err(io_error(parent))?;
             }
-            let new = beside(&dir, &format!(".new-{:08x}", fastrand::u32(..)));
+            let new = with_suffix(&dir, &format!(".new-{:08x}", fastrand::u32(..)));
             state.restoring.push(new.clone());
             files.save(state)?;
-            let arguments = self.restore_arguments(files.ready(), member, &new);
-            tool.run(&arguments, files.lock()?).await?;
+            let arguments = restore_arguments(&files.ready, member, &cluster, &token, &new);
+            tool.run(&arguments, files.share_lock()?).await?;
             let restored = Restored::new(self.origin(member, &sha256), &new)?;
             state.restored.insert(dir.clone(), restored);
             files.save(state)?;
-            fs::rename(&new, &dir).map_err(|error| BootstrapError::io(&dir, error))?;
+            fs::rename(&new, &dir).map_err(io_error(&dir))?;
             state.restoring.retain(|known| *known != new);
             files.save(state)?;
         }
@@ -296,10 +236,55 @@ impl Layout<'_> {
     }
 }
 
-/// Where etcd listens to be reached by `url`: it takes addresses, and no names but `localhost`.
-fn listen(url: &str) -> String {
-    let parts = url.split_once("://").and_then(|(scheme, place)| {
-        let (host, port) = place.rsplit_once(':')?;
+/// Removes unused data directories of an earlier run, and its temporary directories.
+pub(super) fn remove_data_dirs(files: &Files, state: &mut State, dirs: &[PathBuf]) -> Result<()> {
+    for dir in dirs {
+        // etcd may have been started since the plan was made.
+        let restored = state.restored.get(dir);
+        if !restored.is_some_and(|restored| restored.is_unused(dir).unwrap_or(false)) {
+            return Err(BootstrapError::Used(dir.clone()));
+        }
+        let temporary = with_suffix(dir, &format!(".old-{:08x}", fastrand::u32(..)));
+        state.restoring.push(temporary.clone());
+        files.save(state)?;
+        fs::rename(dir, &temporary).map_err(io_error(dir))?;
+    }
+
+    for temporary in state.restoring.drain(..) { ignore_missing(&temporary, fs::remove_dir_all)?; }
+    Ok(())
+}
+
+fn restore_arguments(file: &Path, member: &Member, cluster: &str, token: &str, dir: &Path) -> Vec<String> {
+    let (file, dir) = (file.to_string_lossy(), dir.to_string_lossy());
+    let flags = [["--name", &member.name], ["--initial-cluster", cluster], ["--initial-cluster-token", token], ["--initial-advertise-peer-urls", &member.peer_url], ["--data-dir", &dir]];
+    let words = [&["snapshot", "restore", &file], flags.as_flattened()].concat();
+    words.into_iter().map(str::to_owned).collect()
+}
+
+/// Returns the tool's arguments for restoring the single member of a drill.
+pub(crate) fn drill_restore_arguments(file: &Path, peer_url: &str, dir: &Path) -> Vec<String> {
+    let member = Member {
+        name: "drill".to_owned(),
+        peer_url: peer_url.to_owned(),
+    };
+    let cluster = format!("drill={peer_url}");
+    restore_arguments(file, &member, &cluster, "meridian-drill", dir)
+}
+
+/// Joins words into a shell command, with quotes where needed.
+pub fn shell_command(words: &[String]) -> String {
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
+    let quoted = words.iter().map(|word| match word.chars().all(is_safe) {
+        true if !word.is_empty() => word.clone(),
+        true | false => format!("'{}'", word.replace('\'', "'\\''")),
+    });
+    quoted.collect::<Vec<_>>().join(" ")
+}
+
+/// etcd can listen only on IP addresses and `localhost`.
+fn listen_url(url: &str) -> String {
+    let parts = url.split_once("://").and_then(|(scheme, authority)| {
+        let (host, port) = authority.rsplit_once(':')?;
         Some((scheme, host, port))
     });
     let Some((scheme, host, port)) = parts else {
@@ -312,68 +297,64 @@ fn listen(url: &str) -> String {
     }
 }
 
-/// Removes directories that an earlier run has made, and that nobody has used.
-pub(super) fn take_back(
-    files: &Files,
-    state: &mut State,
-    dirs: &[PathBuf],
-) -> Result<(), BootstrapError> {
-    for dir in dirs {
-        // An etcd may have been started since that was planned.
-        let known = state.restored.get(dir);
-        if !known.is_some_and(|known| known.is_as_left(dir).unwrap_or(false)) {
-            return Err(BootstrapError::Used(dir.clone()));
-        }
-        // Under its name a directory is whole.
-        let half = beside(dir, &format!(".old-{:08x}", fastrand::u32(..)));
-        state.restoring.push(half.clone());
-        files.save(state)?;
-        fs::rename(dir, &half).map_err(|error| BootstrapError::io(dir, error))?;
-    }
-    clear(files, state)
-}
-
-/// Removes what an earlier run left half restored.
-pub(super) fn clear(files: &Files, state: &mut State) -> Result<(), BootstrapError> {
-    for half in &state.restoring {
-        match fs::remove_dir_all(half) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(BootstrapError::io(half, error));
-            }
-            Ok(()) | Err(_) => {}
-        }
-    }
-    if !state.restoring.is_empty() {
-        state.restoring.clear();
-        files.save(state)?;
-    }
-    Ok(())
-}
-
-/// What restores the snapshot in `file` into `dir`, for a lone member called "drill".
-pub(crate) fn drill_restore_arguments(file: &Path, peer_url: &str, dir: &Path) -> Vec<String> {
-    let member = Member {
-        name: "drill".to_owned(),
-        peer_url: peer_url.to_owned(),
-    };
-    let layout = Layout {
-        members: std::slice::from_ref(&member),
-        here: None,
-        token: "meridian-drill",
-        client_urls: &[],
-    };
-    layout.restore_arguments(file, &member, dir)
-}
-
-/// A command line that a shell takes as these words.
-pub fn shell_command(words: &[String]) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
-    let quoted = words.iter().map(|word| match word.chars().all(plain) {
-        true if !word.is_empty() => word.clone(),
-        true | false => format!("'{}'", word.replace('\'', "'\\''")),
-    });
-    quoted.collect::<Vec<_>>().join(" ")
-}
-
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    fn options(members: &[&str], only: &str) -> BootstrapOptions {
+        BootstrapOptions { file: "/s/f.db".into(), hold: Duration::ZERO, members: members.iter().map(|text| text.parse().unwrap()).collect(), local: Some(LocalMembers { data_dir: "/var/lib/my etcd".into(), only: vec![only.to_owned()] }), token: "t".to_owned(), client_urls: Vec::new(), tool: None, fetch: Fetch::Fresh }
+    }
+
+    #[test]
+    fn commands_are_complete_and_quoted() {
+        let options = options(&["a=http://10.0.0.1:2380", "b=http://10.0.0.2:2380"], "a");
+        let commands = options.commands(Path::new("etcdutl"), "ff", &["/var/lib/my etcd/a".into()], 7);
+        assert_eq!(commands[0].restore, None);
+        assert_eq!(
+            commands[1].restore.as_deref().unwrap(),
+            "etcdutl snapshot restore /s/f.db --name b \
+             --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380 \
+             --initial-cluster-token t-ff --initial-advertise-peer-urls http://10.0.0.2:2380 \
+             --data-dir '/var/lib/my etcd/b'"
+        );
+        let start = &commands[0].start;
+        assert!(
+            start.starts_with("etcd --name=a '--data-dir=/var/lib/my etcd/a'"),
+            "{start}"
+        );
+        assert!(
+            start.ends_with("--max-request-bytes=1576960 --quota-backend-bytes=7"),
+            "{start}"
+        );
+        assert!(
+            start.contains("--listen-client-urls=http://10.0.0.1:2379"),
+            "{start}"
+        );
+    }
+
+    #[test]
+    fn duplicate_and_unknown_members_are_rejected() {
+        let error = |members| options(members, "x").check_members().unwrap_err();
+        assert_eq!(error(&[]), MemberError::None);
+        assert_eq!(error(&["a=http://h:1", "b=http://h:1"]), MemberError::Duplicate("b".into()));
+        assert_eq!(error(&["a=http://h:1"]), MemberError::Unknown("x".into()));
+    }
+
+    #[test]
+    fn start_command_has_listen_addresses_and_tls_flags() {
+        let mut options = options(&["a=https://etcd-1.ap.example.org:2380"], "a");
+        options.client_urls = vec!["http://localhost:2379".to_owned()];
+        let commands = options.commands(Path::new("etcdutl"), "ff", &[], 7);
+        let start = &commands[0].start;
+        for part in [
+            "--listen-peer-urls=https://0.0.0.0:2380 ",
+            "--initial-advertise-peer-urls=https://etcd-1.ap.example.org:2380 ",
+            "--listen-client-urls=http://localhost:2379 ",
+            "--peer-cert-file=PEER.crt",
+        ] {
+            assert!(start.contains(part), "{part} is not in {start}");
+        }
+        assert!(!start.contains(" --cert-file"), "{start}");
+        assert_eq!(listen_url("http://[::1]:2380"), "http://[::1]:2380");
+    }
+}

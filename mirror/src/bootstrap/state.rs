@@ -1,231 +1,176 @@
-//! What a bootstrap has done so far, kept beside its file, so that it can simply be run again.
+//! The state file next to the snapshot, which lets an interrupted bootstrap resume.
 //!
-//! Invariant: what is noted was done before it was noted; what is about to be left half done, a
-//! directory under a name of its own, is noted before. One process at a time works on a file, and a
-//! restore that outlived its process counts as that.
+//! A step is recorded after it has completed. A temporary directory is recorded before it is
+//! created, so that the next run can remove it.
 
-use std::{
-    collections::BTreeMap,
-    ffi::OsString,
-    fs::{self, File, TryLockError},
-    io::{self, Write},
-    path::{Path, PathBuf},
-    time::{Duration, Instant, SystemTime},
-};
+use std::{collections::BTreeMap, fs::{File, TryLockError, self}, io::{Write, self}, path::{Path, PathBuf}, time::{Duration, SystemTime}};
 
 use serde::{Deserialize, Serialize};
 
-use super::{BootstrapError, restored::Restored};
+use crate::{retry::Retry, status::tracker::unix_now};
+use super::error::{BootstrapError, Result, io_error};
 
-/// The format of the note.
 const FORMAT: u32 = 2;
 
-/// How far the file is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A killed run can leave a restore process behind that ends soon.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Phase {
-    /// Bytes are missing.
+    #[default]
     Downloading,
-    /// All there, as the hash says; leases are as they were at the home.
-    Whole,
-    /// Leases have their hold; ready to be restored.
+    /// The checksum is verified, but the leases may not have the hold yet.
+    #[serde(rename = "whole")]
+    Downloaded,
     Ready,
 }
 
-/// The note.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct State {
     pub(super) format: u32,
     pub(super) phase: Phase,
-    /// By which the hub knows it; none for one straight from etcd.
+    /// The hub's id for the snapshot. `None` if it comes directly from etcd.
     pub(super) id: Option<u64>,
-    /// With the hash.
     pub(super) size: u64,
-    /// Of the file, in hex; none before it is ready.
+    /// The hash of the file, once it is ready.
     pub(super) sha256: Option<String>,
-    /// The cluster that it is of.
     pub(super) cluster_id: u64,
-    /// The home's epoch when the snapshot was taken. The cluster id does not change when the home moves.
+    /// The home's epoch when the snapshot was taken. The cluster id does not change when the home
+    /// moves.
     #[serde(default)]
     pub(super) epoch: Option<u64>,
     /// Whether the run that fetched the snapshot completed.
     #[serde(default)]
     pub(super) is_complete: bool,
-    /// When it was begun, seconds since 1970.
-    pub(super) begun_unix: u64,
-    /// Half restored directories, which are removed.
+    #[serde(rename = "begun_unix")]
+    pub(super) started_unix: u64,
+    /// Temporary directories to remove.
     pub(super) restoring: Vec<PathBuf>,
-    /// Data directories that were made.
+    /// The data directories created so far.
     pub(super) restored: BTreeMap<PathBuf, Restored>,
 }
 
 impl State {
-    pub(super) fn new(id: Option<u64>, size: u64, cluster_id: u64) -> Self {
-        Self {
-            format: FORMAT,
-            phase: Phase::Downloading,
-            id,
-            size,
-            sha256: None,
-            cluster_id,
-            epoch: None,
-            is_complete: false,
-            begun_unix: now_unix(),
-            restoring: Vec::new(),
-            restored: BTreeMap::new(),
-        }
-    }
-
-    /// Of a file that is ready.
-    pub(super) fn ready(size: u64, sha256: String, cluster_id: u64) -> Self {
-        Self {
-            phase: Phase::Ready,
-            sha256: Some(sha256),
-            ..Self::new(None, size, cluster_id)
-        }
-    }
-
-    /// The same, with the directories that an earlier run has noted.
-    pub(super) fn after(self, earlier: Option<Self>) -> Self {
-        let noted = earlier.map(|earlier| (earlier.restoring, earlier.restored));
-        let (restoring, restored) = noted.unwrap_or_default();
-        Self {
-            restoring,
-            restored,
-            ..self
-        }
-    }
-
-    pub(super) fn age(&self) -> Duration {
-        Duration::from_secs(now_unix().saturating_sub(self.begun_unix))
+    pub(super) fn new(cluster_id: u64, epoch: Option<u64>) -> Self {
+        Self { format: FORMAT, cluster_id, epoch, started_unix: unix_now(), ..Self::default() }
     }
 }
 
-fn now_unix() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs())
+/// A data directory as the restore left it. etcd changes its files as soon as it starts.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Restored {
+    /// Identifies the snapshot, the member and the cluster.
+    #[serde(rename = "of")]
+    pub(super) origin: String,
+    #[serde(rename = "left")]
+    files: BTreeMap<PathBuf, FileStamp>,
 }
 
-/// The files of one bootstrap, held for this process alone.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+struct FileStamp { bytes: u64, changed_unix_ns: u64 }
+
+impl Restored {
+    pub(super) fn new(origin: String, dir: &Path) -> Result<Self> {
+        let files = list_files(dir, Path::new("")).map_err(io_error(dir))?;
+        Ok(Self { origin, files })
+    }
+
+    pub(super) fn is_unused(&self, dir: &Path) -> Result<bool> { Ok(Self::new(String::new(), dir)?.files == self.files) }
+}
+
+fn list_files(root: &Path, relative: &Path) -> io::Result<BTreeMap<PathBuf, FileStamp>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(root.join(relative))? {
+        let entry = entry?;
+        let (path, metadata) = (relative.join(entry.file_name()), entry.metadata()?);
+        if metadata.is_dir() { files.extend(list_files(root, &path)?); }
+        let changed = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH);
+        let stamp = FileStamp { bytes: metadata.len(), changed_unix_ns: changed.unwrap_or_default().as_nanos() as u64 };
+        files.insert(path, stamp);
+    }
+    Ok(files)
+}
+
+/// The files of one bootstrap, locked against other processes.
 pub(super) struct Files {
-    file: PathBuf,
+    /// The snapshot, once it is ready to restore.
+    pub(super) ready: PathBuf,
+    /// The snapshot until then.
+    pub(super) partial: PathBuf,
+    state: PathBuf,
     lock: File,
 }
 
-/// How long a run waits for the one before: killed, it may have left a restore that ends soon.
-const LOCK_PATIENCE: Duration = Duration::from_secs(5);
-
-/// Between two looks at the lock.
-const LOCK_PAUSE: Duration = Duration::from_millis(50);
-
 impl Files {
-    /// Takes the files; refused while another process has them for longer than a moment.
-    pub(super) async fn take(file: &Path) -> Result<Self, BootstrapError> {
-        let lock = beside(file, ".lock");
-        let held = File::create(&lock).map_err(|e| BootstrapError::io(&lock, e))?;
-        let until = Instant::now() + LOCK_PATIENCE;
-        loop {
-            match held.try_lock() {
-                Ok(()) => break,
-                Err(TryLockError::WouldBlock) if Instant::now() < until => {
-                    tokio::time::sleep(LOCK_PAUSE).await;
-                }
-                Err(TryLockError::WouldBlock) => return Err(BootstrapError::Busy(file.to_owned())),
-                Err(TryLockError::Error(error)) => return Err(BootstrapError::io(&lock, error)),
-            }
+    pub(super) async fn lock(snapshot: &Path) -> Result<Self> {
+        let path = with_suffix(snapshot, ".lock");
+        let lock = File::create(&path).map_err(io_error(&path))?;
+        let try_lock = || async { lock.try_lock() };
+        let retry = Retry::POLL.timeout(LOCK_TIMEOUT);
+        match retry.run(try_lock, Result::is_err).await {
+            Ok(()) => Ok(Self { ready: snapshot.to_owned(), partial: with_suffix(snapshot, ".part"), state: with_suffix(snapshot, ".part.json"), lock }),
+            Err(TryLockError::WouldBlock) => Err(BootstrapError::Busy(snapshot.to_owned())),
+            Err(TryLockError::Error(error)) => Err(io_error(&path)(error)),
         }
-        Ok(Self {
-            file: file.to_owned(),
-            lock: held,
-        })
     }
 
-    /// The lock, to be shared with a process that works for this one: it is free when both have
-    /// ended.
-    pub(super) fn lock(&self) -> Result<File, BootstrapError> {
-        let shared = self.lock.try_clone();
-        shared.map_err(|error| BootstrapError::io(&beside(&self.file, ".lock"), error))
-    }
+    /// Duplicates the lock for a child process. It is released when both processes have ended.
+    pub(super) fn share_lock(&self) -> Result<File> { self.lock.try_clone().map_err(io_error(&self.ready)) }
 
-    /// The snapshot when it is ready.
-    pub(super) fn ready(&self) -> &Path {
-        &self.file
-    }
-
-    /// The snapshot until then.
-    pub(super) fn part(&self) -> PathBuf {
-        beside(&self.file, ".part")
-    }
-
-    fn note(&self) -> PathBuf {
-        beside(&self.file, ".part.json")
-    }
-
-    /// What was done before, if its file is still there.
-    pub(super) fn load(&self) -> Result<Option<State>, BootstrapError> {
-        let note = self.note();
-        let bytes = match fs::read(&note) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(BootstrapError::io(&note, error)),
-        };
-        // A note that cannot be read is of another release: begun anew.
-        let state: Option<State> = serde_json::from_slice(&bytes).ok();
-        Ok(state.filter(|state| {
-            state.format == FORMAT
-                && match state.phase {
-                    Phase::Downloading | Phase::Whole => self.part().is_file(),
-                    Phase::Ready => self.part().is_file() || self.file.is_file(),
-                }
+    /// Returns the saved state, unless it has another format or its snapshot is gone.
+    pub(super) fn load(&self) -> Result<Option<State>> {
+        let bytes = ignore_missing(&self.state, fs::read)?;
+        Ok(serde_json::from_slice::<State>(&bytes).ok().filter(|state| {
+            let is_ready = state.phase == Phase::Ready && self.ready.is_file();
+            state.format == FORMAT && (is_ready || self.partial.is_file())
         }))
     }
 
-    /// For how long nothing has been done about it.
-    pub(super) fn idle(&self) -> Duration {
-        let paths = [self.note(), self.part(), self.file.clone()];
-        let changed = |path| fs::metadata(path).and_then(|seen| seen.modified()).ok();
-        let last = paths.iter().filter_map(changed).max();
+    pub(super) fn save(&self, state: &State) -> Result<()> {
+        let temporary = with_suffix(&self.state, ".new");
+        let write = || {
+            let mut file = File::create(&temporary)?;
+            file.write_all(&serde_json::to_vec_pretty(state)?)?;
+            file.sync_data()?;
+            fs::rename(&temporary, &self.state)
+        };
+        write().map_err(io_error(&self.state))
+    }
+
+    pub(super) fn downloaded_bytes(&self) -> u64 { fs::metadata(&self.partial).map_or(0, |metadata| metadata.len()) }
+
+    pub(super) fn idle_for(&self) -> Duration {
+        let paths = [&self.state, &self.partial, &self.ready].into_iter();
+        let last = paths.flat_map(|path| fs::metadata(path)?.modified()).max();
         last.map_or(Duration::ZERO, |at| at.elapsed().unwrap_or_default())
     }
 
-    /// Notes what is so.
-    pub(super) fn save(&self, state: &State) -> Result<(), BootstrapError> {
-        let (note, new) = (self.note(), beside(&self.file, ".part.json.new"));
-        let bytes = serde_json::to_vec_pretty(state).expect("a note is plain JSON");
-        let write = || {
-            let mut file = File::create(&new)?;
-            file.write_all(&bytes)?;
-            file.sync_data()?;
-            fs::rename(&new, &note)
-        };
-        write().map_err(|error| BootstrapError::io(&note, error))
-    }
-
-    /// Removes everything; the lock stays.
-    pub(super) fn forget(&self) -> Result<(), BootstrapError> {
-        [self.note(), self.part(), self.file.clone()]
-            .iter()
-            .try_for_each(|path| remove(path))
-    }
-
-    /// Removes what an earlier run has downloaded: a file that was copied here takes its place.
-    pub(super) fn forget_part(&self) -> Result<(), BootstrapError> {
-        remove(&self.part())
+    pub(super) fn remove_all(&self) -> Result<()> {
+        let mut paths = [&self.state, &self.partial, &self.ready].into_iter();
+        paths.try_for_each(|path| ignore_missing(path, fs::remove_file))
     }
 }
 
-fn remove(path: &Path) -> Result<(), BootstrapError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(BootstrapError::io(path, error))
-        }
-        Ok(()) | Err(_) => Ok(()),
+pub(super) fn ignore_missing<'a, T: Default>(path: &'a Path, action: fn(&'a Path) -> io::Result<T>) -> Result<T> {
+    match action(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        result => result.map_err(io_error(path)),
     }
 }
 
-/// The path with something appended to its last name.
-pub(super) fn beside(path: &Path, suffix: &str) -> PathBuf {
-    let mut name = OsString::from(path);
-    name.push(suffix);
-    name.into()
+pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut path = path.to_owned();
+    path.as_mut_os_string().push(suffix);
+    path
+}
+
+/// Checks the free space of the file system on which `path` will be created.
+pub(super) fn check_space(path: &Path, needed: u64) -> Result<()> {
+    let dir = path.ancestors().find(|dir| dir.is_dir());
+    let dir = dir.unwrap_or(Path::new(".")).to_owned();
+    let stats = rustix::fs::statvfs(&dir).map_err(|error| io_error(&dir)(error.into()))?;
+    let free = stats.f_bavail.saturating_mul(stats.f_frsize);
+    if free < needed { return Err(BootstrapError::NoSpace { dir, needed, free }); }
+    Ok(())
 }

@@ -1,120 +1,95 @@
-//! Renewals: every lease in its turn, in batches, each batch over one stream.
-//!
-//! Invariant: a lease whose renewal failed keeps its turn. When the standby cannot take renewals as
-//! fast as they fall due, all of them are late alike, and the time that leases outlive a stop is
-//! short by as much; none expires, for the hold is on all of them.
+//! Lists and renews leases in bulk.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Duration};
 
-use futures_util::StreamExt;
-use meridian_home::{CallError, Outcome, cluster::Cluster, keepalive::Renewal};
-use meridian_keyspace::LeaseId;
-use meridian_runtime::Backoff;
-use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
-use tonic::Code;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use meridian_home::{CallError, ResponseHeader, cluster::Cluster, keepalive::Renewal};
+use meridian_keyspace::{LeaseId, Revision};
 
-use super::{Hold, LeaseKeeper, original_ttl, table};
+use crate::retry::{call_within, unavailable};
+use super::hold::MARKER;
 
-/// A stream's renewals: a follower passes each on to its leader, a millisecond each.
-const BATCH: usize = 256;
+/// Renewals per stream. A follower forwards each to the leader, in about a millisecond.
+pub(super) const RENEW_BATCH: usize = 256;
+const BATCH_TIMEOUT: Duration = Duration::from_secs(8);
+const CONCURRENT_BATCHES: usize = 8;
 
-/// Streams at one time.
-const STREAMS: usize = 4;
+/// Enough to reach one of seven members twice, even if a few lag.
+const LIST_ATTEMPTS: usize = 12;
 
-/// For one batch: a thousand times what it takes of a leader, and less than any hold that helps.
-const BATCH_DEADLINE: Duration = Duration::from_secs(8);
-
-/// Between two looks at what is due, so that renewals come in batches.
-const PACE: Duration = Duration::from_millis(250);
-
-/// After a failure.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-
-/// Renews until `stop`, or until the standby is promoted.
-pub(super) async fn run(keeper: Arc<LeaseKeeper>, stop: CancellationToken) {
-    let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
-    let renewing = async {
-        while !keeper.was_promoted() {
-            match renew_due(&keeper).await {
-                Ok(renewed) if renewed == BATCH * STREAMS => backoff.reset(),
-                Ok(_) => {
-                    backoff.reset();
-                    sleep(PACE).await;
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "lease renewals failed, trying again");
-                    backoff.pause().await;
-                }
-            }
-        }
-    };
-    stop.run_until_cancelled(renewing).await;
+/// Renews all leases except the marker. Returns the id and TTL of each.
+pub(crate) async fn renew_all(cluster: &Cluster) -> Result<Vec<(LeaseId, i64)>, CallError> {
+    let revision = cluster.read_index().await?.revision;
+    let mut ids = list_since(revision, || cluster.leases()).await?;
+    ids.retain(|id| *id != MARKER);
+    renew_leases(cluster, ids).await
 }
 
-/// Renews what is due, up to a bound; how many.
-async fn renew_due(keeper: &LeaseKeeper) -> Result<usize, CallError> {
-    let Some(hold) = keeper.hold.get().copied() else {
-        return Ok(0);
-    };
-    let due = keeper
-        .table
-        .lock()
-        .take_due(Instant::now(), BATCH * STREAMS);
-    let batches = due.chunks(BATCH).map(<[LeaseId]>::to_vec);
-    let mut failed = None;
-    let mut renewing = futures_util::stream::iter(batches)
-        .map(|batch| async { (renew(&keeper.standby, &batch).await, batch) })
-        .buffer_unordered(STREAMS);
-    while let Some((answer, batch)) = renewing.next().await {
-        match answer {
-            Ok(renewals) => renewals.iter().for_each(|one| note(keeper, one, hold)),
-            Err(error) => {
-                let mut table = keeper.table.lock();
-                let now = Instant::now();
-                batch.iter().for_each(|id| table.renew_at(*id, now));
-                failed = Some(error);
-            }
+/// Renews leases. Returns the id and TTL of those that exist.
+pub(crate) async fn renew_leases(
+    cluster: &Cluster,
+    ids: Vec<LeaseId>,
+) -> Result<Vec<(LeaseId, i64)>, CallError> {
+    let batches: Vec<Vec<LeaseId>> = ids.chunks(RENEW_BATCH).map(<[LeaseId]>::to_vec).collect();
+    let renewed: Vec<_> = stream::iter(batches)
+        .map(|batch| async move { renew_batch(cluster, &batch).await })
+        .buffer_unordered(CONCURRENT_BATCHES)
+        .try_collect()
+        .await?;
+    let live = renewed.into_iter().flatten().filter(|lease| lease.ttl > 0);
+    Ok(live.map(|lease| (lease.lease, lease.ttl)).collect())
+}
+
+pub(super) async fn renew_batch(cluster: &Cluster, ids: &[LeaseId]) -> Result<Vec<Renewal>, CallError> {
+    call_within(BATCH_TIMEOUT, cluster.lease_keep_alive(ids)).await
+}
+
+/// Returns a list of leases that is at least as new as `revision`.
+///
+/// etcd lists leases from one member's local state. A list is accepted only if the same member had
+/// already reported that revision in an earlier response.
+pub(crate) async fn list_since<F>(
+    revision: Revision,
+    mut list: impl FnMut() -> F,
+) -> Result<Vec<LeaseId>, CallError>
+where
+    F: Future<Output = Result<(ResponseHeader, Vec<LeaseId>), CallError>>,
+{
+    let mut member_revisions = BTreeMap::new();
+    for _ in 0..LIST_ATTEMPTS {
+        let (header, ids) = list().await?;
+        let before = member_revisions.insert(header.member_id, header.revision);
+        if before.is_some_and(|before| before >= revision) {
+            return Ok(ids);
         }
     }
-    failed.map_or(Ok(due.len()), Err)
+    Err(unavailable("no member returned a current list of leases"))
 }
 
-/// One batch over one stream.
-pub(super) async fn renew(standby: &Cluster, batch: &[LeaseId]) -> Result<Vec<Renewal>, CallError> {
-    let renewing = standby.lease_keep_alive(batch);
-    let Ok(answered) = timeout(BATCH_DEADLINE, renewing).await else {
-        let told = "lease renewals were not answered in time";
-        return Err(CallError::new(Code::DeadlineExceeded, told, Outcome::Unknown));
-    };
-    answered
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-fn note(keeper: &LeaseKeeper, renewal: &Renewal, hold: Hold) {
-    let id = renewal.lease;
-    let mut table = keeper.table.lock();
-    if renewal.ttl <= 0 {
-        tracing::debug!(lease = %id, "a lease is no longer on the standby");
-        table.forget(id);
-        return;
-    }
-    if original_ttl(renewal.ttl, hold).is_none() {
-        if keeper.is_shared() {
-            // Somebody else's, taken over before that was known.
-            table.forget(id);
-            return;
+        /// Members at these revisions respond in turn. Each returns its own id as the only lease.
+        async fn list_from(revisions: &[i64]) -> Result<Vec<LeaseId>, CallError> {
+            let mut turns = (1..).zip(revisions).cycle();
+            let list = || {
+                let (member, revision) = turns.next().unwrap();
+                let header = ResponseHeader {
+                    member_id: member,
+                    revision: Revision::new(*revision),
+                    ..ResponseHeader::default()
+                };
+                std::future::ready(Ok((header, vec![LeaseId::new(member.cast_signed())])))
+            };
+            list_since(Revision::new(10), list).await
         }
-        keeper.warn_of_bare(id);
-    }
-    table.renew_at(id, next_due(renewal.ttl, hold));
-}
 
-/// When a lease that has `ttl` seconds from now is renewed next: early by up to a quarter, so that
-/// leases granted together do not stay together.
-pub(super) fn next_due(ttl: i64, hold: Hold) -> Instant {
-    let early = 1.0 - fastrand::f64() / 4.0;
-    Instant::now() + table::interval(ttl, hold).mul_f64(early)
+        #[tokio::test]
+        async fn lists_of_lagging_members_are_ignored() {
+            assert_eq!(list_from(&[10]).await.unwrap(), [LeaseId::new(1)]);
+            assert_eq!(list_from(&[12, 11, 10]).await.unwrap(), [LeaseId::new(1)]);
+            assert_eq!(list_from(&[9, 8, 10]).await.unwrap(), [LeaseId::new(3)]);
+            assert!(list_from(&[9, 9, 9]).await.is_err());
+        }
 }

@@ -1,128 +1,106 @@
-//! Which leases are on the standby, when each is renewed next, and which the home no longer has.
-//!
-//! A machine: times and lists are given in. Invariant: a lease that is forgotten is neither renewed
-//! nor swept.
+//! The renewal schedule of the standby's leases, and which of them have ended at the home.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque},
-    time::{Duration, Instant},
-};
+use std::{collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque}, time::{Duration, Instant}};
 
 use meridian_keyspace::{LeaseId, Revision};
 
-use super::{Hold, MARKER, original_ttl};
+use super::hold::{Hold, MARKER, original_ttl};
 
-/// A renewal whose answer was lost is made again after this long; leases have at least their hold.
-const RENEW_AGAIN: Duration = Duration::from_secs(10);
+const RENEW_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// No lease is renewed more often. etcd's least TTL is two seconds.
+/// etcd's minimum TTL is two seconds.
 const INTERVAL_MIN: Duration = Duration::from_millis(500);
 
-/// What is known of the standby's leases.
 #[derive(Default)]
-pub(super) struct Table {
-    /// Each lease with its next renewal.
+pub(super) struct LeaseTable {
+    /// The next renewal of each lease.
     held: HashMap<LeaseId, Instant>,
     due: BTreeSet<(Instant, LeaseId)>,
-    gone: BTreeMap<LeaseId, Gone>,
-    /// Those whose time need not be the home's, in the order in which they are to be looked at.
-    doubted: VecDeque<LeaseId>,
-    /// The others, which are looked at after them: their ids may be granted anew at any time.
-    trusted: VecDeque<LeaseId>,
-    /// The standby's that were found to be others'.
-    others: HashSet<LeaseId>,
+    ended: BTreeMap<LeaseId, Ended>,
+    /// Leases whose TTL may differ from the home's.
+    unverified: VecDeque<LeaseId>,
+    /// The other leases, which are checked in rotation because clients can reuse ids.
+    recheck: VecDeque<LeaseId>,
+    /// Leases on the standby that do not belong to this mirror.
+    foreign: HashSet<LeaseId>,
 }
 
-/// A lease that the home's list no longer has.
+/// A lease that is missing from the home's list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Gone {
-    /// The home's revision by which it was gone.
-    by: Revision,
-    /// Whether the home's leader has confirmed it; lists may be old.
+struct Ended {
+    /// The revision of the first list without it.
+    revision: Revision,
+    /// A list can be stale, so the home's leader must confirm it.
     is_confirmed: bool,
 }
 
-/// What a comparison with the home's list found.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Compared {
-    /// The home's, and not on the standby.
+pub(super) struct LeaseDiff {
+    /// Leases that only the home has.
     pub(super) missing: Vec<LeaseId>,
-    /// The standby's, gone from the home's list, and to be confirmed.
+    /// Leases that only the standby has, and whose end is not confirmed yet.
     pub(super) unconfirmed: Vec<LeaseId>,
 }
 
-impl Table {
+impl LeaseTable {
     pub(super) fn len(&self) -> usize {
         self.held.len()
     }
 
-    pub(super) fn knows(&self, id: LeaseId) -> bool {
+    pub(super) fn contains(&self, id: LeaseId) -> bool {
         self.held.contains_key(&id)
     }
 
-    /// Notes a lease that is on the standby, to be renewed at `due`. One known already stays as it
-    /// is.
-    pub(super) fn note(&mut self, id: LeaseId, due: Instant) {
-        if id != MARKER && !id.is_none() && !self.knows(id) {
+    /// Adds a lease, unless it is already present.
+    pub(super) fn insert(&mut self, id: LeaseId, due: Instant) {
+        if id != MARKER && !id.is_none() && !self.contains(id) {
             self.held.insert(id, due);
             self.due.insert((due, id));
-            self.others.remove(&id);
+            self.foreign.remove(&id);
         }
     }
 
-    pub(super) fn forget(&mut self, id: LeaseId) {
+    pub(super) fn remove(&mut self, id: LeaseId) {
         if let Some(due) = self.held.remove(&id) {
             self.due.remove(&(due, id));
         }
-        self.gone.remove(&id);
+        self.ended.remove(&id);
     }
 
-    /// The home may have granted a lease for another time than it has here: it was on the standby before, or
-    /// the home could not be asked.
-    pub(super) fn doubt_time(&mut self, id: LeaseId) {
-        self.doubted.push_back(id);
+    pub(super) fn mark_unverified(&mut self, id: LeaseId) {
+        self.unverified.push_back(id);
     }
 
-    /// The next `max` of those, which are looked at now.
-    pub(super) fn take_doubted(&mut self, max: usize) -> Vec<LeaseId> {
-        let next = self.doubted.drain(..max.min(self.doubted.len()));
-        let held = next.filter(|id| self.held.contains_key(id));
-        held.collect()
+    /// Returns the next leases whose TTL to compare with the home's. Routine checks come in small
+    /// batches, to keep the WAN traffic low.
+    pub(super) fn take_ttl_checks(&mut self) -> Vec<LeaseId> {
+        if self.recheck.is_empty() { self.recheck.extend(self.held.keys()); }
+        let (queue, limit) = if self.unverified.is_empty() { (&mut self.recheck, 32) } else { (&mut self.unverified, 256) };
+        let next = queue.drain(..queue.len().min(limit));
+        next.filter(|id| self.held.contains_key(id)).collect()
     }
 
-    /// The next `max` of all leases, in turn.
-    pub(super) fn take_trusted(&mut self, max: usize) -> Vec<LeaseId> {
-        if self.trusted.is_empty() {
-            self.trusted.extend(self.held.keys());
-        }
-        let next = self.trusted.drain(..max.min(self.trusted.len()));
-        let held = next.filter(|id| self.held.contains_key(id));
-        held.collect()
-    }
-
-    /// Those of the standby's list of which it is not known yet whose they are.
+    /// Returns the listed leases whose owner is not known yet.
     pub(super) fn unclaimed(&mut self, listed: &HashSet<LeaseId>) -> Vec<LeaseId> {
-        self.others.retain(|id| listed.contains(id));
-        let unclaimed = |id: &&LeaseId| !self.knows(**id) && !self.others.contains(*id);
+        self.foreign.retain(|id| listed.contains(id));
+        let unclaimed = |id: &&LeaseId| !self.contains(**id) && !self.foreign.contains(*id);
         listed.iter().filter(unclaimed).copied().collect()
     }
 
-    /// It is another's.
-    pub(super) fn leave(&mut self, id: LeaseId) {
-        self.others.insert(id);
+    pub(super) fn mark_foreign(&mut self, id: LeaseId) {
+        self.foreign.insert(id);
     }
 
-    /// Whose the others are has to be found out anew.
-    pub(super) fn ask_again(&mut self) {
-        self.others.clear();
+    pub(super) fn clear_foreign(&mut self) {
+        self.foreign.clear();
     }
 
-    /// Up to `max` leases whose renewal is due; each comes again unless it is told of.
+    /// Returns up to `max` leases that are due, and schedules a retry for each.
     pub(super) fn take_due(&mut self, now: Instant, max: usize) -> Vec<LeaseId> {
         let due = self.due.iter().take_while(|(at, _)| *at <= now).take(max);
         let due: Vec<LeaseId> = due.map(|(_, id)| *id).collect();
         for id in &due {
-            self.renew_at(*id, now + RENEW_AGAIN);
+            self.renew_at(*id, now + RENEW_RETRY_DELAY);
         }
         due
     }
@@ -135,71 +113,181 @@ impl Table {
         }
     }
 
-    /// The standby's list lacks what is held here: each such lease is renewed at once, whose answer
-    /// tells whether it is there. Lists may be old, so none is forgotten for that alone.
-    pub(super) fn doubt_unlisted(&mut self, listed: &HashSet<LeaseId>, now: Instant) {
+    /// Makes the leases due that are missing from the standby's list. The list may be stale, so
+    /// only the renewal shows whether they still exist.
+    pub(super) fn renew_unlisted(&mut self, listed: &HashSet<LeaseId>, now: Instant) {
         let unlisted = self.held.keys().filter(|id| !listed.contains(id));
         for id in unlisted.copied().collect::<Vec<_>>() {
             self.renew_at(id, now);
         }
     }
 
-    /// Takes in the home's list as of `by`.
-    pub(super) fn compare(&mut self, by: Revision, home: &HashSet<LeaseId>) -> Compared {
-        self.gone.retain(|id, _| !home.contains(id));
+    /// Compares the table with the home's list at `revision`.
+    pub(super) fn compare(&mut self, revision: Revision, home: &HashSet<LeaseId>) -> LeaseDiff {
+        self.ended.retain(|id, _| !home.contains(id));
         for id in self.held.keys().filter(|id| !home.contains(id)) {
-            let gone = Gone {
-                by,
+            let ended = Ended {
+                revision,
                 is_confirmed: false,
             };
-            self.gone.entry(*id).or_insert(gone);
+            self.ended.entry(*id).or_insert(ended);
         }
-        let unknown = home.iter().filter(|id| **id != MARKER && !self.knows(**id));
-        let unconfirmed = self.gone.iter().filter(|(_, gone)| !gone.is_confirmed);
-        Compared {
+        let unknown = home.iter().filter(|id| **id != MARKER && !self.contains(**id));
+        let unconfirmed = self.ended.iter().filter(|(_, ended)| !ended.is_confirmed);
+        LeaseDiff {
             missing: unknown.copied().collect(),
             unconfirmed: unconfirmed.map(|(id, _)| *id).collect(),
         }
     }
 
-    /// The home's leader says that a lease is gone, or that it is there.
-    pub(super) fn confirm(&mut self, id: LeaseId, is_gone: bool) {
-        if !is_gone {
-            self.gone.remove(&id);
-        } else if let Some(gone) = self.gone.get_mut(&id) {
-            gone.is_confirmed = true;
+    /// Confirms that a lease has ended, or takes it off the candidates until the next list.
+    pub(super) fn confirm(&mut self, id: LeaseId, has_ended: bool) {
+        if !has_ended {
+            self.ended.remove(&id);
+        } else if let Some(ended) = self.ended.get_mut(&id) {
+            ended.is_confirmed = true;
         }
     }
 
-    /// The least revision at which a sweep has something to do.
-    pub(super) fn sweepable_from(&self) -> Option<Revision> {
-        let confirmed = self.gone.values().filter(|gone| gone.is_confirmed);
-        confirmed.map(|gone| gone.by).min()
-    }
-
-    /// Up to `max` leases that were gone by `applied`.
+    /// Returns up to `max` leases that had ended by revision `applied`.
     pub(super) fn sweepable(&self, applied: Revision, max: usize) -> Vec<LeaseId> {
-        let ready = |gone: &Gone| gone.is_confirmed && gone.by <= applied;
-        let ids = self.gone.iter().filter(|(_, gone)| ready(gone));
+        let ready = |ended: &Ended| ended.is_confirmed && ended.revision <= applied;
+        let ids = self.ended.iter().filter(|(_, ended)| ready(ended));
         ids.map(|(id, _)| *id).take(max).collect()
-    }
-
-    /// A lease that is gone from the home has keys on the standby still: it is looked at again when
-    /// the home's next list has come.
-    pub(super) fn postpone(&mut self, id: LeaseId) {
-        self.gone.remove(&id);
     }
 }
 
-/// How long after a renewal that gave a lease `ttl` seconds the next is made, at the latest. The
-/// remaining time must not fall below the hold, so it is the home's TTL that sets the pace: as often
-/// as a home client renews it, or less; and well before a third of what it has.
-pub(super) fn interval(ttl: i64, hold: Hold) -> Duration {
+/// Returns the maximum time between renewals. The remaining TTL must never fall below the hold.
+pub(super) fn renew_interval(ttl: i64, hold: Hold) -> Duration {
     let seconds = |s: i64| Duration::from_secs(s.max(0).unsigned_abs());
     let quarter = seconds(ttl) / 4;
-    let pace = original_ttl(ttl, hold).map_or(quarter, |original| seconds(original) / 2);
-    pace.min(quarter).max(INTERVAL_MIN)
+    let interval = original_ttl(ttl, hold).map_or(quarter, |original| seconds(original) / 2);
+    interval.min(quarter).max(INTERVAL_MIN)
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use proptest::prelude::*;
+    use super::*;
+    use crate::{leases::hold::standby_ttl, testing::rev};
+
+    fn id(n: i64) -> LeaseId {
+        LeaseId::new(n)
+    }
+
+    fn held(ids: &[i64]) -> LeaseTable {
+        let mut table = LeaseTable::default();
+        ids.iter().for_each(|n| table.insert(id(*n), Instant::now()));
+        table
+    }
+
+    fn home(ids: &[i64]) -> HashSet<LeaseId> {
+        ids.iter().map(|n| id(*n)).collect()
+    }
+
+    #[test]
+    fn marker_and_zero_id_are_ignored() {
+        let mut table = held(&[0, 5]);
+        table.insert(MARKER, Instant::now());
+        assert_eq!(table.len(), 1);
+        let diff = table.compare(Revision::new(9), &[MARKER, id(5)].into());
+        assert_eq!(diff, LeaseDiff::default());
+    }
+
+    #[test]
+    fn unanswered_renewal_is_retried() {
+        let mut table = held(&[1, 2]);
+        let now = Instant::now();
+        let mut due = table.take_due(now, 10);
+        due.sort();
+        assert_eq!(due, [id(1), id(2)]);
+        table.renew_at(id(1), now + Duration::from_secs(100));
+        assert_eq!(table.take_due(now, 10), []);
+        assert_eq!(table.take_due(now + RENEW_RETRY_DELAY, 10), [id(2)]);
+    }
+
+    #[test]
+    fn unlisted_lease_is_renewed_immediately() {
+        let mut table = LeaseTable::default();
+        let now = Instant::now();
+        let later = now + Duration::from_secs(100);
+        [1, 2].iter().for_each(|n| table.insert(id(*n), later));
+        assert_eq!(table.take_due(now, 10), []);
+        table.renew_unlisted(&home(&[2, 9]), now);
+        assert_eq!(table.take_due(now, 10), [id(1)]);
+        assert!(table.contains(id(1)) && !table.contains(id(9)));
+    }
+
+    #[test]
+    fn due_leases_are_taken_in_order_up_to_the_limit() {
+        let mut table = LeaseTable::default();
+        let now = Instant::now();
+        for n in 1..=9 {
+            table.insert(id(n), now - Duration::from_millis(n.unsigned_abs()));
+        }
+        assert_eq!(table.take_due(now, 2), [id(9), id(8)]);
+        assert_eq!(table.take_due(now, 2), [id(7), id(6)]);
+    }
+
+    #[test]
+    fn a_lease_is_sweepable_when_gone_confirmed_and_applied() {
+        let mut table = held(&[1, 2, 3]);
+        let diff = table.compare(Revision::new(40), &home(&[1, 7]));
+        assert_eq!(diff.missing, [id(7)]);
+        assert_eq!(diff.unconfirmed, [id(2), id(3)]);
+        assert_eq!(table.sweepable(rev(40), 9), []);
+        table.confirm(id(2), true);
+        table.confirm(id(3), false);
+        assert_eq!(table.sweepable(Revision::new(39), 9), []);
+        assert_eq!(table.sweepable(Revision::new(40), 9), [id(2)]);
+    }
+
+    #[test]
+    fn regranted_lease_is_not_swept() {
+        let mut table = held(&[1]);
+        table.compare(Revision::new(4), &home(&[]));
+        table.confirm(id(1), true);
+        table.compare(Revision::new(5), &home(&[1]));
+        assert_eq!(table.sweepable(rev(9), 9), []);
+    }
+
+    #[test]
+    fn later_lists_do_not_delay_the_sweep() {
+        let mut table = held(&[1]);
+        table.compare(Revision::new(4), &home(&[]));
+        table.compare(Revision::new(8), &home(&[]));
+        table.confirm(id(1), true);
+        assert_eq!(table.sweepable(rev(4), 9), [id(1)]);
+        table.remove(id(1));
+        assert_eq!(table.sweepable(rev(9), 9), []);
+        assert_eq!(table.take_due(Instant::now(), 9), []);
+    }
+
+    proptest! {
+        #[test]
+        fn remaining_ttl_never_falls_below_the_hold(original in 1i64..100_000, hold in 1i64..100_000) {
+            let hold = Hold::of_seconds(hold);
+            let ttl = standby_ttl(original, hold);
+            let renew_interval = renew_interval(ttl, hold).as_secs_f64();
+            prop_assert!(ttl as f64 - renew_interval >= hold.seconds() as f64);
+            prop_assert!(renew_interval < ttl as f64 / 3.0);
+        }
+
+        #[test]
+        fn a_lease_without_a_hold_is_renewed_too(ttl in 1i64..10, hold in 20i64..100) {
+            prop_assert!(renew_interval(ttl, Hold::of_seconds(hold)).as_secs_f64() <= (ttl as f64 / 4.0).max(0.5));
+        }
+    }
+
+    #[test]
+    fn unverified_ttls_are_checked_first_and_then_all_in_rotation() {
+        let mut table = held(&[1, 2, 3]);
+        table.mark_unverified(id(2));
+        table.mark_unverified(id(3));
+        table.remove(id(3));
+        assert_eq!(table.take_ttl_checks(), [id(2)]);
+        for _ in 0..2 {
+            assert_eq!(HashSet::from_iter(table.take_ttl_checks()), home(&[1, 2]));
+        }
+    }
+}

@@ -1,40 +1,41 @@
-//! The checkpoint: what the standby has, written in the Txn that made it so.
-//!
-//! Invariant: with phase `following`, the standby's keys under the rules' targets are the home's
-//! at `home_revision` (and the first `part` operations of the next). Plain JSON, so that `etcdctl
-//! get` shows it to an operator. Pure.
+//! The position of a logical mirror, stored on the standby as JSON.
 
-use meridian_keyspace::{Record, Revision};
+use std::time::Duration;
+
+use aws_lc_rs::digest::{SHA256, self};
+use meridian_keyspace::{Commit, Record, Revision};
 use serde::{Deserialize, Serialize};
 
-/// The form of the value; a higher one is another release's.
-pub const FORMAT: u32 = 1;
+use crate::{clusters::user_records, hex_id, status::tracker::unix_now};
 
-/// What the standby's keys are.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) const FORMAT: u32 = 1;
+
+/// Whether the mirrored keys are consistent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// Between two states: the first copy, or one by comparing, is under way.
+    /// A copy is in progress, so the keys are a mix of old and new.
+    #[default]
     Copying,
-    /// The home's at a revision.
+    /// The keys equal the home's at the checkpoint's position.
     Following,
 }
 
-/// The value of the checkpoint's key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The state of a logical mirror, written in the same transaction as the keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
-    /// [`FORMAT`].
+    /// The version of this format.
     pub format: u32,
-    /// The home's revision that the standby has, or is being brought to.
+    /// The home's revision that the standby has, or that is being copied.
     pub home_revision: i64,
-    /// Mirrored operations of the next home revision that it has too: not zero only while a
-    /// revision that does not fit into one request is under way.
+    /// The number of operations of the next revision that are also applied. Zero unless that
+    /// revision had to be split over several transactions.
     pub part: u64,
-    /// The standby's revision when the fold before this one was committed.
+    /// The standby's revision after the previous checkpoint.
     pub standby_revision: i64,
-    /// Keys that this mirror keeps on the standby.
+    /// The number of mirrored keys.
     pub keys: i64,
-    /// What they are.
+    /// Whether the keys are consistent.
     pub phase: Phase,
     /// The rules, as text.
     pub rules: Vec<String>,
@@ -42,48 +43,44 @@ pub struct Checkpoint {
     pub targets: Vec<String>,
     /// The home's cluster id, hexadecimal.
     pub home_cluster: String,
-    /// The epoch of the home that its revision is of, zero where the home has never moved; none in a
-    /// checkpoint from before this was kept.
+    /// The epoch of `home_revision`, or zero if the home has never moved. Old releases omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u64>,
-    /// What tells the home's revision from another of its number, where the home has told it.
+    /// A digest of `home_revision`, to detect that the home was restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit: Option<String>,
-    /// How the home was found to have lost revisions that the standby has: nobody goes on from here.
+    /// Set if the home has lost mirrored revisions. No mirror continues from such a checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<String>,
-    /// Who wrote this: new for each start of a mirror.
+    /// A random id of the mirror process that wrote this.
     pub writer: String,
-    /// Counts the writer's folds.
-    pub fold: u64,
-    /// When, seconds since 1970 on the writer's clock.
+    /// Counts that writer's transactions.
+    #[serde(rename = "fold")]
+    pub sequence: u64,
+    /// When the write started, in Unix seconds.
     pub at_unix: u64,
 }
 
-/// Why a value is no checkpoint that this release can go on from.
+/// A checkpoint cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum CheckpointError {
-    /// No JSON of this form.
-    #[error("it cannot be read: {0}")]
+    #[error("it is malformed: {0}")]
     Unreadable(String),
-    /// Of another release.
-    #[error("it has format {0}; this release knows up to {FORMAT}: use the release that wrote it")]
+    #[error("it has format {0}, but this release only supports {FORMAT}")]
     Format(u32),
 }
 
 impl Checkpoint {
-    /// Reads one.
-    ///
-    /// # Errors
-    /// [`CheckpointError`].
+    /// Parses a checkpoint.
     pub fn read(record: &Record) -> Result<Self, CheckpointError> {
         #[derive(Deserialize)]
-        struct Form {
+        struct Versioned {
             format: u32,
         }
         let unreadable = |error: serde_json::Error| CheckpointError::Unreadable(error.to_string());
         let value = record.fields().value;
-        let Form { format } = serde_json::from_slice(value).map_err(unreadable)?;
+        let Versioned { format } = serde_json::from_slice(value).map_err(unreadable)?;
         if format > FORMAT {
             return Err(CheckpointError::Format(format));
         }
@@ -99,13 +96,24 @@ impl Checkpoint {
         is_malformed
     }
 
-    /// As it is kept.
-    pub fn value(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("numbers and texts are JSON")
+    pub(super) fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("plain structs serialize")
     }
 
-    /// Where it says the mirror is.
-    pub fn position(&self) -> Position {
+    /// Returns why the mirror must copy a snapshot before it can follow the log, if it must.
+    pub(super) fn copy_reason(&self, max_age: Duration) -> Option<&'static str> {
+        if self.phase == Phase::Copying {
+            Some("no copy has completed")
+        } else if self.epoch.is_none() {
+            Some("the checkpoint has no epoch")
+        } else if unix_now().saturating_sub(self.at_unix) > max_age.as_secs() {
+            Some("the outage was longer than lease_hold, so keys may have expired")
+        } else {
+            None
+        }
+    }
+
+    pub(super) fn position(&self) -> Position {
         Position {
             revision: Revision::new(self.home_revision),
             part: self.part,
@@ -113,14 +121,58 @@ impl Checkpoint {
     }
 }
 
-/// Where a mirror is in the home's log.
+/// All revisions up to `revision`, and the first `part` mirrored operations of the next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Position {
-    /// Everything up to this revision.
-    pub revision: Revision,
-    /// And so many mirrored operations of the next.
-    pub part: u64,
+pub(super) struct Position {
+    pub(super) revision: Revision,
+    pub(super) part: u64,
+}
+
+/// Computes [`Checkpoint::commit`]. It is the same on the home and on a parity standby.
+pub(super) fn commit_digest(commit: &Commit) -> String {
+    let mut hasher = digest::Context::new(&SHA256);
+    for record in user_records(commit) {
+        hasher.update(&(record.encoded().len() as u64).to_le_bytes());
+        hasher.update(record.encoded());
+    }
+    hex_id::encode(&hasher.finish().as_ref()[..8])
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::testing::{parse_commit, put_record};
+
+    const FIRST_RELEASE: &str = r#"{"format":1,"home_revision":41,"part":3,"standby_revision":17,"keys":9,"phase":"following","rules":["a/ -> b/","not a/x/"],"targets":["b/"],"home_cluster":"cdf818194e3a8c32","writer":"w1","fold":5,"at_unix":1700000000}"#;
+
+    const CURRENT: &str = r#"{"format":1,"home_revision":41,"part":3,"standby_revision":17,"keys":9,"phase":"following","rules":["a/ -> b/","not a/x/"],"targets":["b/"],"home_cluster":"cdf818194e3a8c32","epoch":2,"commit":"0123456789abcdef","lost":"is at revision 7, and 41 was copied","writer":"w1","fold":5,"at_unix":1700000000}"#;
+
+    fn parse(json: &str) -> Result<Checkpoint, CheckpointError> { Checkpoint::read(&put_record("k", json.as_bytes(), 2)) }
+
+    #[test]
+    fn released_formats_round_trip() {
+        for json in [FIRST_RELEASE, CURRENT] { assert_eq!(parse(json).unwrap().encode(), json.as_bytes()); }
+    }
+
+    #[test]
+    fn newer_format_is_distinguished_from_garbage() {
+        assert_eq!(parse("{\"format\":2}"), Err(CheckpointError::Format(2)));
+        for json in ["", "{}", "[1]", "{\"format\":1}"] { assert!(matches!(parse(json), Err(CheckpointError::Unreadable(_)))); }
+    }
+
+    #[test]
+    fn old_checkpoint_or_one_without_an_epoch_needs_a_copy() {
+        let needs_copy = |json, max_age| parse(json).unwrap().copy_reason(max_age).is_some();
+        assert!(!needs_copy(CURRENT, Duration::MAX));
+        assert!(needs_copy(CURRENT, Duration::from_secs(3600)));
+        assert!(needs_copy(FIRST_RELEASE, Duration::MAX));
+    }
+
+    #[test]
+    fn digest_ignores_only_the_mirrors_own_keys() {
+        let of = |ops| commit_digest(&parse_commit(7, ops));
+        assert_eq!(of("+a +b"), of("+a +b +meridian/v1/mirror/guard"));
+        assert_ne!(of("+a +b"), of("+a"));
+        assert_ne!(of("+a +b"), of("+a -b"));
+    }
+}

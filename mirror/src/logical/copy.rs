@@ -1,141 +1,161 @@
-//! The copy: brings the standby to a snapshot of the home by comparing, deletes included.
-//!
-//! Used for the first copy, after a copy that was broken off, and when the log does not reach back
-//! to the checkpoint. Invariant: until the last fold the checkpoint says that a copy is under way;
-//! keys that are equal already are not written again.
+//! Makes the standby equal to a snapshot of the home, by writing only the differences.
 
-use std::{
-    collections::VecDeque,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-};
+use std::{collections::VecDeque, sync::atomic::{AtomicU64, Ordering}};
 
-use futures_util::StreamExt;
-use meridian_home::{ResponseHeader, cluster::WriteOp};
-use meridian_keyspace::Record;
-use meridian_revlog::LogSnapshot;
-use meridian_revlog::topology::Trust;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use meridian_home::{ResponseHeader, cluster::{RangePage, WriteOp}};
+use meridian_keyspace::{KeyRange, Record};
+use meridian_revlog::LogError;
 
-use super::{
-    Checkpoint, Context, Limits, Phase, Stop, compare::Planned, history, walk::walk, writer::Seat,
-};
-use crate::status::State;
+use crate::{clusters::{Side, Source, Standby, replay_op, topology_in}, merge::{Merge, Pages, Pair}, status::tracker::{Mode, State, StatusTracker}};
+use super::{checkpoint::{Checkpoint, Phase}, context::{Context, History, LogicalConfig, Stop}, rules::Rules, writer::Writer};
 
-/// Copies; when it returns, the checkpoint says `following`.
-pub(super) async fn run(context: &Arc<Context>, seat: &mut Seat, home: &ResponseHeader) -> Result<(), Stop> {
-    context.board.set_state(State::Copying, "");
-    let snapshot = context.source.log.snapshot().await;
-    let snapshot = snapshot.map_err(|error| Stop::Later(format!("no snapshot: {error}")))?;
-    context.board.set_home_revision(snapshot.revision);
-    // Asked at once: a home that is restored meanwhile may come to have another one there.
-    let commit = history::commit_at(context, snapshot.revision, None).await?;
-    let mut next = Checkpoint {
-        home_revision: snapshot.revision.get(),
-        part: 0,
-        keys: 0,
-        phase: Phase::Copying,
-        home_cluster: format!("{:x}", home.cluster_id),
-        commit,
-        ..seat.checkpoint.clone()
-    };
-    let keys_total = snapshot.keys_total;
-    let (snapshot, epoch) = with_epoch(snapshot, context.source.trust.clone());
-    let mut steps = walk(context.ground.clone(), snapshot);
-    let mut batch = Batch::new(context.limits());
-    let mut is_over = false;
-    while !is_over || !batch.is_empty() || !seat.is_idle() {
-        if seat.is_idle() && !batch.is_empty() {
-            seat.start(batch.take(), next.clone());
+/// The standby is read in pages of about this size.
+const PAGE_BYTES: usize = 1 << 20;
+const PAGE_KEYS_FIRST: i64 = 256;
+const PAGE_KEYS_MAX: i64 = 4096;
+const LISTED_KEYS_MAX: usize = 20;
+
+/// Copies a snapshot. The checkpoint is in phase `copying` until the last write.
+pub(super) async fn copy_snapshot(context: &Context, writer: &mut Writer<'_>, home: &ResponseHeader) -> Result<(), Stop> {
+    context.tracker.set_state(State::Copying, "");
+    let snapshot = context.source.log.snapshot().await?;
+    context.tracker.set_home_revision(snapshot.revision);
+    let mut next = Checkpoint { home_revision: snapshot.revision.get(), part: 0, keys: 0, phase: Phase::Copying, home_cluster: format!("{:x}", home.cluster_id),
+        // Read this first, because the home could be restored during the copy.
+        commit: context.digest_at(snapshot.revision, None).await?,
+        ..writer.checkpoint.clone() };
+    let (epoch, total) = (AtomicU64::new(0), snapshot.keys_total);
+    let pages = snapshot.pages.inspect_ok(|page| {
+        if let Some(topology) = topology_in(page, &context.source.trust) { epoch.store(topology.epoch, Ordering::Relaxed); }
+    });
+    let mut merge = merge_with_standby(context, pages.boxed());
+    let (limits, mut pending, mut is_complete) = (context.limits(), Vec::new(), false);
+    loop {
+        if writer.is_idle() && !pending.is_empty() {
+            let count = limits.fitting(pending.iter());
+            writer.start(pending.drain(..count).collect(), next.clone());
         }
+        let has_capacity = limits.fitting(pending.iter()) >= pending.len();
         tokio::select! {
-            done = seat.done() => {
-                done?;
-                let told = format!("{} keys of up to {keys_total} are there", next.keys);
-                context.board.set_state(State::Copying, told);
+            result = writer.flush(), if !writer.is_idle() => {
+                result?;
+                let progress = format!("{} of up to {total} keys copied", next.keys);
+                context.tracker.set_state(State::Copying, progress);
             }
-            step = steps.next(), if !is_over && batch.has_room() => match step {
-                Some(step) => next.keys += batch.add(step?),
-                None => is_over = true,
+            pairs = merge.next(), if has_capacity && !is_complete => {
+                is_complete = matches!(pairs, Ok(None));
+                for pair in pairs?.unwrap_or_default() {
+                    next.keys += i64::from(pair.home.is_some());
+                    pending.extend(repair_op(&context.config.rules, &pair));
+                }
             }
+            else => break,
         }
     }
     next.epoch = Some(epoch.load(Ordering::Relaxed));
     next.phase = Phase::Following;
-    seat.start(Vec::new(), next);
-    seat.done().await
+    writer.start(Vec::new(), next);
+    writer.flush().await
 }
 
-/// The snapshot, and the epoch that it is of once all its pages were read: the record of it is a key in
-/// it.
-fn with_epoch(mut snapshot: LogSnapshot, trust: Trust) -> (LogSnapshot, Arc<AtomicU64>) {
-    let epoch = Arc::new(AtomicU64::default());
-    let seen = epoch.clone();
-    let look = move |page: &Result<Vec<Record>, _>| {
-        let told = page
-            .as_ref()
-            .ok()
-            .and_then(|page| history::epoch_in(page, &trust));
-        told.into_iter()
-            .for_each(|epoch| seen.store(epoch, Ordering::Relaxed));
-    };
-    snapshot.pages = snapshot.pages.inspect(look).boxed();
-    (snapshot, epoch)
+fn merge_with_standby<'a>(context: &'a Context, home: Pages<'a, LogError>) -> Merge<'a, LogError> {
+    let rules = &context.config.rules;
+    let start = (VecDeque::from(rules.ranges(Side::Standby)), PAGE_KEYS_FIRST);
+    let standby = stream::unfold(start, move |(mut ranges, mut limit)| async move {
+        let range = ranges.pop_front()?;
+        let RangePage { records, more, .. } = context.read_page(range.clone(), limit).await;
+        if let Some(last) = records.last().filter(|_| more) {
+            let after = [last.key(), &[0]].concat();
+            ranges.push_front(KeyRange::from_wire(&after, range.to_wire().1));
+            let bytes: usize = records.iter().map(|record| record.encoded().len()).sum();
+            limit = ((PAGE_BYTES * records.len() / bytes) as i64).clamp(1, PAGE_KEYS_MAX);
+        }
+        Some((Ok(records), (ranges, limit)))
+    });
+    Merge::new(home, standby.boxed(), |side, key| rules.home_key(side, key))
 }
 
-/// Planned operations that are not written yet.
-struct Batch {
-    limits: Limits,
-    ops: VecDeque<WriteOp>,
-    bytes: usize,
+/// Returns the write that gives the standby's key the home's value and lease, if one is needed.
+fn repair_op(rules: &Rules, pair: &Pair) -> Option<WriteOp> {
+    let [home, standby] = [&pair.home, &pair.standby].map(|record| record.as_ref().map(Record::fields).map(|f| (f.value, f.lease)));
+    if home == standby { return None; }
+    let key = rules.target(&pair.key)?;
+    Some(match &pair.home { Some(record) => replay_op(key, record), None => WriteOp::Delete { key: key.into() } })
 }
 
-impl Batch {
-    fn new(limits: Limits) -> Self {
-        Self {
-            limits,
-            ops: VecDeque::new(),
-            bytes: 0,
+/// The keys affected by one kind of change.
+#[derive(Debug, Default)]
+pub struct AffectedKeys {
+    /// The number of keys.
+    pub count: u64,
+    /// The first few, by their names on the standby.
+    pub first: Vec<String>,
+}
+
+/// What a logical mirror would do if it started now.
+#[derive(Debug, Default)]
+pub struct DryRun {
+    /// The home's revision that was compared.
+    pub home_revision: i64,
+    /// The revision from which it would follow the log, or `None` if it would copy first.
+    pub follows_from: Option<i64>,
+    /// Why it would refuse to start.
+    pub refused: Option<String>,
+    /// The number of keys that are already equal.
+    pub equal: u64,
+    /// Keys that only the home has.
+    pub created: AffectedKeys,
+    /// Keys with a different value or lease.
+    pub changed: AffectedKeys,
+    /// Keys that only the standby has.
+    pub deleted: AffectedKeys,
+    /// The size of the writes.
+    pub bytes: u64,
+}
+
+/// Compares the clusters without writing. Fails if the home is down, and waits if the standby is.
+pub async fn dry_run(config: LogicalConfig, source: Source, standby: Standby) -> Result<DryRun, String> {
+    let tracker = StatusTracker::new(&config.name, Mode::Logical);
+    let context = Context::new(config, source, standby, tracker);
+    preview(&context).await.map_err(|stop| stop.to_string())
+}
+
+async fn preview(context: &Context) -> Result<DryRun, Stop> {
+    let mut report = DryRun::default();
+    match resume_revision(context).await {
+        Err(Stop::Fatal(error)) => report.refused = Some(error.to_string()),
+        result => report.follows_from = result?,
+    }
+    let snapshot = context.source.log.snapshot().await?;
+    report.home_revision = snapshot.revision.get();
+    let mut merge = merge_with_standby(context, snapshot.pages);
+    while let Some(pairs) = merge.next().await? {
+        for pair in pairs {
+            let Some(op) = repair_op(&context.config.rules, &pair) else { report.equal += 1; continue; };
+            let affected = match (pair.home, pair.standby) {
+                (None, _) => &mut report.deleted,
+                (_, None) => &mut report.created,
+                _ => &mut report.changed,
+            };
+            report.bytes += op.bytes() as u64;
+            affected.count += 1;
+            if affected.first.len() < LISTED_KEYS_MAX { affected.first.push(op.key().escape_ascii().to_string()); }
         }
     }
+    Ok(report)
+}
 
-    fn is_empty(&self) -> bool {
-        self.ops.is_empty()
+async fn resume_revision(context: &Context) -> Result<Option<i64>, Stop> {
+    let home = context.home_header().await?;
+    let stored = context.read_checkpoint(Some(&home)).await?;
+    let (Some(checkpoint), home) = context.validate(stored).await? else { return Ok(None); };
+    match context.check_history(&checkpoint, &home).await {
+        Ok(History::Lost(how)) => return Err(context.home_changed(how).into()),
+        Ok(History::NeedsCopy(_)) => return Ok(None),
+        // A dry run may have no access to the log. The mirror checks again when it starts.
+        Ok(History::Intact) | Err(_) => {}
     }
-
-    fn has_room(&self) -> bool {
-        self.ops.len() < self.limits.ops && self.bytes < self.limits.bytes
-    }
-
-    /// Adds what is to be written; how many keys of the home were met.
-    fn add(&mut self, plan: Vec<Planned>) -> i64 {
-        let mut met = 0;
-        for step in plan {
-            met += i64::from(!matches!(step, Planned::Delete(_)));
-            match step {
-                Planned::Equal => {}
-                Planned::Create(op) | Planned::Change(op) | Planned::Delete(op) => {
-                    self.bytes += op.bytes();
-                    self.ops.push_back(op);
-                }
-            }
-        }
-        met
-    }
-
-    /// As much as one fold holds, one operation at least.
-    fn take(&mut self) -> Vec<WriteOp> {
-        let (mut taken, mut bytes) = (Vec::new(), 0);
-        while let Some(op) = self.ops.front() {
-            let is_over = bytes + op.bytes() > self.limits.bytes;
-            if !taken.is_empty() && (is_over || taken.len() == self.limits.ops) {
-                break;
-            }
-            bytes += op.bytes();
-            taken.extend(self.ops.pop_front());
-        }
-        self.bytes -= bytes;
-        taken
-    }
+    let copy_reason = checkpoint.copy_reason(context.max_checkpoint_age().await);
+    Ok(copy_reason.is_none().then_some(checkpoint.home_revision + 1))
 }

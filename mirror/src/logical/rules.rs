@@ -1,25 +1,21 @@
-//! Which keys are mirrored, and what they are called on the standby.
-//!
-//! Invariant: two keys of the home never have one name on the standby, and of each key under a
-//! target it can be told whether it is this mirror's ([`Rules::owner`]); what mirrors keep for
-//! themselves is nobody's. Within a rule the order of keys is kept. Pure.
+//! Selects the mirrored keys and maps them to their names on the standby.
 
-use meridian_keyspace::{KeyRange, KeySpan, SpanEnd};
+use meridian_keyspace::KeyRange;
 
-use crate::{reserved, verify};
+use crate::{clusters::Side, reserved};
 
-/// At most so many rules, and as many exclusions: each key is held against each.
-pub const RULES_MAX: usize = 64;
+/// Every key is matched against every rule and exclusion.
+const RULES_MAX: usize = 64;
 
-/// Their prefixes together, which every checkpoint carries.
-pub const RULES_BYTES_MAX: usize = 4096;
+/// The rules are part of every checkpoint.
+const RULES_BYTES_MAX: usize = 4096;
 
-/// The keys with this prefix are mirrored.
+/// Mirrors the keys with one prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// What the home's keys begin with; empty for all keys.
+    /// The prefix on the home. Empty for all keys.
     pub prefix: Vec<u8>,
-    /// What takes the prefix' place on the standby; none when keys keep their names.
+    /// The prefix that replaces it on the standby, if any.
     pub to: Option<Vec<u8>>,
 }
 
@@ -29,44 +25,36 @@ impl Rule {
     }
 }
 
-/// All rules of one mirror.
+/// The rules of one mirror. They map keys one to one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rules {
-    /// In the order of their prefixes.
+    /// Sorted by prefix.
     rules: Vec<Rule>,
-    /// In order.
     exclude: Vec<Vec<u8>>,
 }
 
-/// Why rules are none.
+/// The rules are invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum RulesError {
-    /// Nothing would be mirrored.
-    #[error("no rules are given; name at least one prefix (the empty one mirrors all keys)")]
+    #[error("there are no rules. Add at least one prefix; an empty one matches all keys")]
     None,
-    /// More than can be held against each key.
     #[error(
-        "the rules are too many or too long; at most {RULES_MAX} rules, {RULES_MAX} exclusions \
-         and {RULES_BYTES_MAX} bytes together are possible"
+        "the rules are too large. The limits are {RULES_MAX} rules, {RULES_MAX} \
+             exclusions and {RULES_BYTES_MAX} bytes in total"
     )]
     TooMany,
-    /// A key would be mirrored by two rules.
-    #[error("the prefixes `{0}` and `{1}` have keys in common; make them one rule")]
+    #[error("the prefixes `{0}` and `{1}` overlap. Combine them into one rule")]
     Overlap(String, String),
-    /// A key would be written by two rules.
-    #[error("the rules write both to `{0}` and to `{1}`, which have keys in common")]
+    #[error("the targets `{0}` and `{1}` overlap. Change one of them")]
     TargetOverlap(String, String),
-    /// A target is not the user's.
-    #[error("`{0}` belongs to Meridian on the standby; rewrite to another prefix")]
+    #[error("the target `{0}` is reserved for Meridian. Choose another prefix")]
     Reserved(String),
 }
 
 impl Rules {
-    /// These rules; keys with a prefix in `exclude` (of the home) are left out, and what the
-    /// standby has in their place is left alone.
-    ///
-    /// # Errors
-    /// [`RulesError`].
+    /// Validates the rules. `exclude` lists prefixes on the home. The mirror neither copies those
+    /// keys nor touches their counterparts on the standby.
     pub fn new(mut rules: Vec<Rule>, mut exclude: Vec<Vec<u8>>) -> Result<Self, RulesError> {
         rules.sort_by(|a, b| a.prefix.cmp(&b.prefix));
         exclude.sort();
@@ -86,86 +74,46 @@ impl Rules {
         Ok(Self { rules, exclude })
     }
 
-    /// How many rules there are; a place below that names one.
-    #[expect(clippy::len_without_is_empty, reason = "there is one at least")]
-    pub fn len(&self) -> usize {
-        self.rules.len()
-    }
-
-    /// The rule that mirrors a key of the home, and the key on the standby; none when it is not
-    /// mirrored.
-    pub fn target(&self, key: &[u8]) -> Option<(usize, Vec<u8>)> {
-        if reserved::is_of_its_cluster(key) || self.excludes(key) {
-            return None;
-        }
-        let place = self
-            .rules
-            .iter()
-            .position(|rule| key.starts_with(&rule.prefix))?;
-        let rule = &self.rules[place];
-        let target = [rule.target(), &key[rule.prefix.len()..]].concat();
-        // A key that consists of a prefix that is cut off has no name left.
-        let is_named = !target.is_empty() && !reserved::is_of_its_cluster(&target);
-        is_named.then_some((place, target))
-    }
-
-    /// The rule by which a key of the standby would be written; none when this mirror leaves it
-    /// alone.
-    pub fn owner(&self, target: &[u8]) -> Option<usize> {
-        let place = self
-            .rules
-            .iter()
-            .position(|rule| target.starts_with(rule.target()))?;
-        let rule = &self.rules[place];
-        let source = [&rule.prefix, &target[rule.target().len()..]].concat();
-        let (of, back) = self.target(&source)?;
-        (of == place && back == target).then_some(place)
-    }
-
-    /// The keys that the rule at `place` may write.
-    ///
-    /// # Panics
-    /// If there is no such rule.
-    pub fn target_range(&self, place: usize) -> KeyRange {
-        let prefix = self.rules[place].target();
-        let end = end_of(prefix);
-        KeySpan {
-            start: prefix,
-            end: end.as_deref().map_or(SpanEnd::Unbounded, SpanEnd::Before),
-        }
-        .to_owned()
-    }
-
-    /// The rules as text, the same for the same rules whatever their order was.
-    pub fn described(&self) -> Vec<String> {
+    /// Returns the rules as text, in a canonical order.
+    pub fn describe(&self) -> Vec<String> {
         let rule = |rule: &Rule| format!("{} -> {}", text(&rule.prefix), text(rule.target()));
         let excluded = |prefix: &Vec<u8>| format!("not {}", text(prefix));
         let rules = self.rules.iter().map(rule);
         rules.chain(self.exclude.iter().map(excluded)).collect()
     }
 
-    /// The targets' prefixes as text. Of two such texts one begins with the other exactly if the
-    /// prefixes do: no byte's spelling begins with another's.
+    /// Returns the target prefixes, ASCII-escaped. Escaping preserves which is a prefix of which.
     pub fn targets(&self) -> Vec<String> {
         self.rules.iter().map(|rule| text(rule.target())).collect()
     }
 
-    fn excludes(&self, key: &[u8]) -> bool {
-        self.exclude.iter().any(|prefix| key.starts_with(prefix))
+    /// Returns the standby's name for a key of the home, if the key is mirrored.
+    pub fn target(&self, key: &[u8]) -> Option<Vec<u8>> {
+        if reserved::is_cluster_local(key) || self.exclude.iter().any(|e| key.starts_with(e)) { return None; }
+        let rule = self.rules.iter().find(|r| key.starts_with(&r.prefix))?;
+        let target = [rule.target(), &key[rule.prefix.len()..]].concat();
+        (!target.is_empty() && !reserved::is_cluster_local(&target)).then_some(target)
     }
-}
 
-impl verify::Rules for Rules {
-    fn sections(&self) -> Vec<verify::Section> {
-        let section = |rule: &Rule| verify::Section {
-            home: rule.prefix.clone(),
-            standby: rule.target().to_vec(),
+    /// Returns the home's name for a key on `side`, if the key is mirrored.
+    pub fn home_key(&self, side: Side, key: &[u8]) -> Option<Vec<u8>> {
+        let key = match side {
+            Side::Home => key.to_vec(),
+            Side::Standby => {
+                let rule = self.rules.iter().find(|r| key.starts_with(r.target()))?;
+                [&rule.prefix, &key[rule.target().len()..]].concat()
+            }
         };
-        self.rules.iter().map(section).collect()
+        self.target(&key).and(Some(key))
     }
 
-    fn to_standby(&self, key: &[u8]) -> Option<Vec<u8>> {
-        self.target(key).map(|(_, target)| target)
+    /// Returns the range of each rule on `side`, ordered by the keys' names on the home.
+    pub fn ranges(&self, side: Side) -> Vec<KeyRange> {
+        let range = |rule: &Rule| match side {
+            Side::Home => KeyRange::prefix(&rule.prefix),
+            Side::Standby => KeyRange::prefix(rule.target()),
+        };
+        self.rules.iter().map(range).collect()
     }
 }
 
@@ -189,17 +137,8 @@ fn check_pair(one: &Rule, other: &Rule) -> Result<(), RulesError> {
     Ok(())
 }
 
-/// Whether keys can have both prefixes.
-fn overlap(one: &[u8], other: &[u8]) -> bool {
+pub(super) fn overlap(one: &[u8], other: &[u8]) -> bool {
     one.starts_with(other) || other.starts_with(one)
-}
-
-/// The first key after all those with this prefix; none when nothing comes after them.
-pub(super) fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    Some(end)
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -207,4 +146,144 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use proptest::prelude::*;
+    use meridian_revlog::topology;
+
+    use super::*;
+
+    fn rule(prefix: &str, to: Option<&str>) -> Rule {
+        Rule {
+            prefix: prefix.into(),
+            to: to.map(Into::into),
+        }
+    }
+
+    fn rules(pairs: &[(&str, Option<&str>)], exclude: &[&str]) -> Result<Rules, RulesError> {
+        let rules = pairs.iter().map(|(prefix, to)| rule(prefix, *to)).collect();
+        Rules::new(
+            rules,
+            exclude.iter().map(|e| e.as_bytes().to_vec()).collect(),
+        )
+    }
+
+    fn target(rules: &Rules, key: &str) -> Option<String> {
+        let target = rules.target(key.as_bytes())?;
+        Some(String::from_utf8(target).unwrap())
+    }
+
+    #[test]
+    fn keys_are_selected_rewritten_and_excluded() {
+        let rules = rules(&[("a/", Some("copy/a/")), ("b/", None)], &["a/secret/"]).unwrap();
+        let cases = [
+            ("a/1", Some("copy/a/1")),
+            ("a/", Some("copy/a/")),
+            ("b/a/1", Some("b/a/1")),
+            ("a/secret/x", None),
+            ("a/secret", Some("copy/a/secret")),
+            ("c", None),
+        ];
+        for (key, expected) in cases {
+            assert_eq!(target(&rules, key).as_deref(), expected, "{key}");
+        }
+    }
+
+    #[test]
+    fn reserved_keys_are_neither_read_nor_written() {
+        let all = rules(&[("", None)], &[]).unwrap();
+        assert_eq!(target(&all, "meridian/v1/mirror/guard"), None);
+        assert_eq!(all.home_key(Side::Standby, reserved::GUARD), None);
+        assert_eq!(
+            target(&all, "meridian/v1/x").as_deref(),
+            Some("meridian/v1/x")
+        );
+        let into = rules(&[("x/", Some("meridian/v1/"))], &[]).unwrap();
+        assert_eq!(target(&into, "x/mirror/guard"), None);
+    }
+
+    #[test]
+    fn topology_record_is_not_mirrored() {
+        let all = rules(&[("", None)], &[]).unwrap();
+        assert_eq!(target(&all, "meridian/v1/topology"), None);
+        assert_eq!(all.home_key(Side::Standby, topology::KEY), None);
+        let into = rules(&[("x/", Some("meridian/v1/"))], &[]).unwrap();
+        assert_eq!(target(&into, "x/topology"), None);
+    }
+
+    #[test]
+    fn key_with_an_empty_target_is_skipped() {
+        let cut = rules(&[("a/", Some(""))], &[]).unwrap();
+        assert_eq!(target(&cut, "a/"), None);
+        assert_eq!(target(&cut, "a/b").as_deref(), Some("b"));
+    }
+
+    #[test]
+    fn counterparts_of_excluded_keys_are_not_owned() {
+        let rules = rules(&[("a/", Some("b/"))], &["a/own/"]).unwrap();
+        assert_eq!(rules.home_key(Side::Standby, b"b/x").unwrap(), b"a/x");
+        assert_eq!(rules.home_key(Side::Standby, b"b/own/x"), None);
+        assert_eq!(rules.home_key(Side::Standby, b"a/x"), None);
+    }
+
+    #[test]
+    fn invalid_rules_are_rejected() {
+        let shared = rules(&[("a/", Some("x/")), ("a/b/", Some("y/"))], &[]);
+        assert!(matches!(shared, Err(RulesError::Overlap(..))), "{shared:?}");
+        let shared = rules(&[("a/", Some("x/")), ("b/", Some("x/y/"))], &[]);
+        assert!(matches!(shared, Err(RulesError::TargetOverlap(..))));
+        let reserved = rules(&[("a/", Some("meridian/v1/mirror/"))], &[]);
+        assert!(matches!(reserved, Err(RulesError::Reserved(_))));
+        assert_eq!(rules(&[], &[]), Err(RulesError::None));
+        let long = "p".repeat(RULES_BYTES_MAX);
+        assert_eq!(rules(&[(&long, None)], &[]), Err(RulesError::TooMany));
+    }
+
+    #[test]
+    fn the_description_does_not_depend_on_the_order() {
+        let one = rules(&[("a/", None), ("b/", Some("c/"))], &["a/2", "a/1"]).unwrap();
+        let other = rules(&[("b/", Some("c/")), ("a/", None)], &["a/1", "a/2"]).unwrap();
+        assert_eq!(one.describe(), other.describe());
+        assert_eq!(
+            one.describe(),
+            ["a/ -> a/", "b/ -> c/", "not a/1", "not a/2"]
+        );
+    }
+
+    fn short() -> impl Strategy<Value = Vec<u8>> {
+        proptest::collection::vec(
+            prop_oneof![Just(b'a'), Just(b'b'), Just(0), Just(0xff)],
+            0..4,
+        )
+    }
+
+    proptest! {
+        #[test]
+        fn mapping_is_reversible_and_keeps_the_order(
+            pairs in proptest::collection::vec((short(), proptest::option::of(short())), 1..4),
+            exclude in proptest::collection::vec(short(), 0..2),
+            keys in proptest::collection::btree_set(short(), 1..40),
+        ) {
+            let made = pairs.into_iter().map(|(prefix, to)| Rule { prefix, to }).collect();
+            let Ok(rules) = Rules::new(made, exclude) else { return Ok(()) };
+            let (ranges, mut last) = (rules.ranges(Side::Standby), None);
+            for key in keys {
+                let Some(target) = rules.target(&key) else { continue };
+                prop_assert_eq!(rules.home_key(Side::Standby, &target), Some(key));
+                let next = ranges.iter().position(|r| r.contains(&target)).zip(Some(target));
+                prop_assert!(last < next);
+                last = next;
+            }
+        }
+
+        #[test]
+        fn escaping_preserves_prefixes(
+            one in proptest::collection::vec(any::<u8>(), 0..4),
+            more in proptest::collection::vec(any::<u8>(), 0..4),
+            other in proptest::collection::vec(any::<u8>(), 0..4),
+        ) {
+            let longer = [one.clone(), more].concat();
+            prop_assert!(text(&longer).starts_with(&text(&one)));
+            prop_assert_eq!(text(&other).starts_with(&text(&one)), other.starts_with(&one));
+        }
+    }
+}

@@ -1,144 +1,252 @@
-//! The guard: a key of the mirror's own whose state tells which revision the standby is at.
+//! The guard key, whose state identifies the standby's revision.
 //!
-//! Invariant: what [`Guard::conditions`] asks for is so at one revision of a mirrored standby and at no
-//! other. Every mirrored revision puts the guard, so its mod_revision is the revision, and its
-//! version counts the mirrored ones: after a foreign write, which moves the revision and not the
-//! version, no step fits any more. Two revisions of the home's delete the guard, and put a key that
-//! stands in for it: the mark (made by `verify --hashkv`), and the record of where the home is, after
-//! which any cluster may be the one that is mirrored to, and counts from nothing. Without a guard the
-//! record is compared whenever it was written: a revision that writes it leaves no guard either; and its value
-//! with it, since after a failover the lost home may have written another at the same revision. Pure.
+//! Every replayed revision puts the guard. Its `mod_revision` is therefore the standby's revision,
+//! and its version counts the replayed revisions. A write by anyone else advances the revision but
+//! not the version, so the following transactions no longer match.
+//!
+//! Two kinds of revision delete the guard, and another key takes its place in the conditions:
+//!
+//! - `verify --hashkv` writes the *mark* key.
+//! - A new topology record restarts the count, because any cluster can be a standby after it. Its
+//!   value is compared too: after a failover, the former home can have a different record at the
+//!   same revision.
+
+use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
-use meridian_home::cluster::ExpectedKey;
+use meridian_home::{CallError, cluster::{Cluster, ExpectedKey}};
 use meridian_keyspace::{Commit, Record, Revision};
-use meridian_revlog::topology::KEY as RECORD;
+use meridian_revlog::topology;
 
-use super::again;
-use crate::reserved::{GUARD, MARK};
+use crate::{clusters::{get_at, modified_at}, reserved::{GUARD, MARK}};
 
-/// What the guard is after a revision.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The state of the guard after a revision. Fields of a key that does not exist are zero.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Guard {
-    /// Its mod_revision; zero when it is not there.
     pub(crate) mod_revision: Revision,
-    /// Its version; zero when it is not there.
     pub(crate) version: i64,
     /// Whether it came with a restore, so that its version does not count the standby's revisions.
     pub(crate) is_inherited: bool,
-    /// The mark's mod_revision; zero when there is none.
+    /// The `mod_revision` of the mark.
     pub(crate) mark: Revision,
-    /// The mod_revision of the record of where the home is; zero when there is none.
+    /// The `mod_revision` of the topology record.
     pub(crate) topology: Revision,
-    /// Its value.
     pub(crate) topology_value: Bytes,
 }
 
 impl Guard {
-    /// As read from the standby at revision `at`: the guard, the mark and the record.
-    pub(crate) fn read(
-        guard: Option<&Record>,
-        (mark, record): (Option<&Record>, Option<&Record>),
-        at: Revision,
-    ) -> Self {
+    fn from_records(guard: Option<&Record>, mark: Option<&Record>, record: Option<&Record>, at: Revision) -> Self {
         Self {
             mod_revision: guard.map_or(Revision::ZERO, Record::mod_revision),
             version: guard.map_or(0, |guard| guard.fields().version),
             is_inherited: guard
-                .is_some_and(|guard| guard.mod_revision() != at || miscounted(guard).is_some()),
+                .is_some_and(|guard| guard.mod_revision() != at || miscounted_since(guard).is_some()),
             mark: mark.map_or(Revision::ZERO, Record::mod_revision),
             topology: record.map_or(Revision::ZERO, Record::mod_revision),
             topology_value: record.map(value).unwrap_or_default(),
         }
     }
 
-    /// The same of the record, and no guard.
-    fn absent(self) -> Self {
-        Self {
-            mod_revision: Revision::ZERO,
-            version: 0,
-            is_inherited: false,
-            ..self
-        }
+    pub(super) fn matches(&self, guard: Option<&Record>) -> bool {
+        let guard = guard.map(Record::fields).unwrap_or_default();
+        (guard.mod_revision, guard.version) == (self.mod_revision, self.version)
     }
 
-    /// Whether this is the key itself.
-    pub(crate) fn is(&self, guard: Option<&Record>) -> bool {
-        let found = guard.map_or((Revision::ZERO, 0), |guard| {
-            (guard.mod_revision(), guard.fields().version)
-        });
-        found == (self.mod_revision, self.version)
-    }
-
-    /// What the step that follows asks for.
+    /// Returns the conditions for the next revision. They hold in this state and in no other.
     pub(crate) fn conditions(&self) -> Vec<ExpectedKey> {
-        let expect = |key: &'static [u8], mod_revision, version| ExpectedKey {
-            key: Bytes::from_static(key),
-            mod_revision,
-            version,
-            value: None,
-        };
-        let mut expects = vec![expect(GUARD, self.mod_revision, Some(self.version))];
-        if self.mod_revision == Revision::ZERO {
-            let is_there = self.topology > Revision::ZERO;
-            expects.push(ExpectedKey {
-                value: is_there.then(|| self.topology_value.clone()),
-                ..expect(RECORD, self.topology, None)
-            });
-            expects.push(expect(MARK, self.mark, None));
-        }
-        expects
+        let mut guard = modified_at(GUARD, self.mod_revision);
+        guard.version = Some(self.version);
+        if self.mod_revision != Revision::ZERO { return vec![guard]; }
+        let mut topology = modified_at(topology::KEY, self.topology);
+        topology.value = (self.topology > Revision::ZERO).then(|| self.topology_value.clone());
+        vec![guard, topology, modified_at(MARK, self.mark)]
     }
 
-    /// What it is after `commit` was mirrored.
+    /// Predicts the state after `commit` has been replayed.
     pub(crate) fn after(&self, commit: &Commit) -> Self {
         let at = commit.revision;
-        let (record, told) = match last_write(commit, RECORD) {
-            Some(gone) if gone.is_tombstone() => (Revision::ZERO, Bytes::new()),
+        let (topology, topology_value) = match last_write(commit, topology::KEY) {
+            Some(deleted) if deleted.is_tombstone() => (Revision::ZERO, Bytes::new()),
             Some(put) => (at, value(put)),
             None => (self.topology, self.topology_value.clone()),
         };
         // A delete without an upper bound removes the guard too, and it is created again.
-        let is_recreated = again::emptied_from(&commit.records).is_some_and(|from| from <= GUARD);
-        let next = Self {
+        let is_recreated = unbounded_deletes(&commit.records).iter().any(|index| commit.records[*index].key() <= GUARD);
+        let mut next = Self {
             mod_revision: at,
             version: if is_recreated { 1 } else { self.version + 1 },
             is_inherited: self.is_inherited && !is_recreated,
             mark: match last_write(commit, MARK) {
-                Some(gone) if gone.is_tombstone() => Revision::ZERO,
+                Some(deleted) if deleted.is_tombstone() => Revision::ZERO,
                 Some(_) => at,
                 None => self.mark,
             },
-            topology: record,
-            topology_value: told,
+            topology,
+            topology_value,
         };
         // The standby may only be without a guard in a state that it has never had before: with a
-        // new record, with a new mark, or for the first time. Otherwise an earlier step would match.
+        // new record, with a new mark, or for the first time. Otherwise an earlier step would
+        // match.
         let is_deleted = last_write(commit, GUARD).is_some_and(Record::is_tombstone);
-        match next.topology == at || (is_deleted && (next.mark == at || self.is_inherited)) {
-            true => next.absent(),
-            false => next,
+        if next.topology == at || (is_deleted && (next.mark == at || self.is_inherited)) {
+            (next.mod_revision, next.version, next.is_inherited) = (Revision::ZERO, 0, false);
         }
+        next
     }
 }
 
-/// The value of a record.
 fn value(record: &Record) -> Bytes {
     Bytes::copy_from_slice(record.fields().value)
 }
 
-/// The last write of `key` in a commit.
 fn last_write<'a>(commit: &'a Commit, key: &[u8]) -> Option<&'a Record> {
     commit.records.iter().rfind(|record| record.key() == key)
 }
 
-/// Since when a guard is there, if not each revision since then has put it: someone else wrote, or
-/// it came with a restore. Its version counts the puts.
-pub(crate) fn miscounted(guard: &Record) -> Option<Revision> {
+/// Returns the guard's `create_revision` if some revision since then did not put it. Then another
+/// client has written, or the guard came with a restore.
+fn miscounted_since(guard: &Record) -> Option<Revision> {
     let fields = guard.fields();
     let since = fields.create_revision;
     (guard.mod_revision().get() - since.get() + 1 != fields.version).then_some(since)
 }
 
+/// Returns the indexes of the tombstones whose key is put later in the same revision.
+///
+/// etcd allows that only after a delete without an upper bound (`etcdctl del --from-key`).
+pub(super) fn unbounded_deletes(records: &[Record]) -> BTreeSet<usize> {
+    let (mut deletes, mut later_puts) = (BTreeSet::new(), HashSet::new());
+    if !records.iter().any(Record::is_tombstone) { return deletes; }
+    for (index, record) in records.iter().enumerate().rev() {
+        if !record.is_tombstone() {
+            later_puts.insert(record.key());
+        } else if later_puts.contains(record.key()) {
+            deletes.insert(index);
+        }
+    }
+    deletes
+}
+
+/// The standby's revision and its reserved keys at that revision.
+pub(crate) struct StandbyState {
+    pub(crate) revision: Revision,
+    pub(crate) cluster_id: u64,
+    pub(crate) guard: Guard,
+    /// The topology record. Its signature has not been verified.
+    pub(crate) topology: Option<Record>,
+    pub(super) miscounted_since: Option<Revision>,
+}
+
+impl StandbyState {
+    /// Reads the state linearizably. Each key is read separately, because any client can fill the
+    /// range between them.
+    pub(crate) async fn read(standby: &Cluster) -> Result<Self, CallError> {
+        let (header, guard) = standby.get(GUARD).await?;
+        let (revision, guard) = (header.revision, guard.as_ref());
+        let read = |key| get_at(standby, key, revision);
+        let (mark, topology) = tokio::try_join!(read(MARK), read(topology::KEY))?;
+        Ok(Self { revision, cluster_id: header.cluster_id, guard: Guard::from_records(guard, mark.as_ref(), topology.as_ref(), revision), topology, miscounted_since: guard.and_then(miscounted_since) })
+    }
+
+    pub(super) fn has_guard(&self) -> bool { self.guard.mod_revision != Revision::ZERO }
+
+    /// Returns the topology record if the last revision replaced the guard with it.
+    pub(super) fn new_topology(&self) -> Option<&Record> {
+        let is_new = !self.has_guard() && self.guard.topology == self.revision;
+        self.topology.as_ref().filter(|_| is_new)
+    }
+
+    /// Returns whether a mirror wrote every revision since the guard was created.
+    pub(super) fn is_mirrored(&self) -> bool {
+        let is_counted = self.guard.mod_revision == self.revision && self.miscounted_since.is_none();
+        is_counted || self.new_topology().is_some()
+    }
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use meridian_keyspace::{LeaseId, record::Fields};
+
+    use super::*;
+    use crate::testing::{commit, parse_commit, put_record, rev};
+
+    fn put(key: &[u8], revision: i64) -> Record { put_record(key, b"v", revision) }
+
+    fn at(revision: i64, version: i64) -> Guard { Guard { mod_revision: rev(revision), version, ..Guard::default() } }
+
+    #[test]
+    fn unbounded_delete_over_the_guard_restarts_its_version() {
+        let emptied = |from: &[u8]| {
+            let records = vec![Record::tombstone(from, Revision::new(11)), put(from, 11)];
+            at(10, 4).after(&commit(11, records))
+        };
+        assert_eq!(emptied(b"a"), at(11, 1));
+        assert_eq!(emptied(b"z"), at(11, 5));
+    }
+
+    #[test]
+    fn no_step_matches_twice_whatever_the_home_does_to_reserved_keys() {
+        // Each of three revisions puts, deletes or skips each of three keys.
+        for mut choices in 0..3_u32.pow(9) {
+            let mut states = vec![at(0, 0)];
+            for revision in 2..5 {
+                let records = [GUARD, MARK, topology::KEY].into_iter().filter_map(|key| {
+                    let choice = choices % 3;
+                    choices /= 3;
+                    match choice {
+                        0 => Some(put(key, revision)),
+                        1 => Some(Record::tombstone(key, Revision::new(revision))),
+                        _ => None,
+                    }
+                });
+                let next = states
+                    .last()
+                    .unwrap()
+                    .after(&commit(revision, records.collect()));
+                let holds = next.conditions();
+                for earlier in &states {
+                    let matches = earlier
+                        .conditions()
+                        .iter()
+                        .all(|expect| holds.contains(expect));
+                    assert!(!matches, "{states:?} {next:?}");
+                }
+                states.push(next);
+            }
+        }
+    }
+
+    #[test]
+    fn only_an_inherited_guard_is_deleted_with_the_homes() {
+        let restored = Guard::from_records(Some(&put(GUARD, 5)), None, None, rev(10));
+        let deleted = commit(11, vec![Record::tombstone(GUARD, Revision::new(11))]);
+        assert_eq!(restored.after(&deleted), at(0, 0));
+        assert_eq!(at(10, 4).after(&deleted), at(11, 5));
+    }
+
+    #[test]
+    fn a_guard_that_missed_a_revision_is_miscounted() {
+        let guard = |create: i64, at: i64, version| {
+            Record::new(Fields {
+                key: GUARD,
+                value: b"",
+                create_revision: Revision::new(create),
+                mod_revision: Revision::new(at),
+                version,
+                lease: LeaseId::NONE,
+            })
+        };
+        assert_eq!(miscounted_since(&guard(7, 7, 1)), None);
+        assert_eq!(miscounted_since(&guard(7, 11, 5)), None);
+        assert_eq!(miscounted_since(&guard(7, 12, 5)), Some(Revision::new(7)));
+    }
+
+    #[test]
+    fn topology_record_replaces_the_guard() {
+        let record = put(topology::KEY, 11);
+        let after = at(10, 4).after(&commit(11, vec![record.clone()]));
+        assert_eq!(after, Guard::from_records(None, None, Some(&record), rev(11)));
+        assert_eq!(after.conditions()[1].value, Some("v".into()));
+        assert_eq!(after.after(&parse_commit(12, "+a")).version, 1);
+    }
+}

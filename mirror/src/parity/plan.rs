@@ -1,79 +1,132 @@
-//! A revision of the home as the step that repeats it on the standby, and which steps may share a
-//! transaction.
+//! Turns revisions into guarded transactions, and groups those into pipelined batches.
 //!
-//! Invariant: a step has the home's operations in the home's order, so that not only the revision
-//! but each place within it is the same; what becomes of the guard comes last. Pure.
+//! etcd handles each request in its own goroutine, so pipelined requests reach raft slightly out of
+//! order. One early transaction fails its guard, and then so do all later ones. Each transaction
+//! therefore carries the previous revisions as alternatives, and applies whichever is next
+//! (decision 0008). Raft proposals keep their order and need no alternatives (decision 0011).
+
+use std::{collections::{BTreeSet, HashSet, VecDeque}, mem};
 
 use bytes::Bytes;
-use meridian_home::cluster::{WriteOp, Step};
-use meridian_keyspace::{Commit, LeaseId, Record, Revision};
+use meridian_home::{CallError, cluster::{Cluster, Step, WRITE_OPS_MAX, WriteOp}};
+use meridian_keyspace::{Commit, KeyRange, LeaseId, Record, Revision};
 
-use super::{again, guard::Guard};
-use crate::reserved::GUARD;
+use crate::{clusters::{attached_leases, put_op, replay_op}, reserved::GUARD};
+use super::guard::{Guard, unbounded_deletes};
 
-/// Operations, and bytes, up to which a step may stand as an alternative in another's transaction:
-/// beyond, carrying it twice costs more than sending it again.
-const SMALL_OPS: usize = 8;
-const SMALL_BYTES: usize = 4 << 10;
+/// Transactions per batch. etcd commits many with one disk write, but a failed batch wastes them.
+pub(super) const BATCH_WIDTH_MAX: usize = 64;
 
-/// Operations, and bytes, that fit in one transaction of every cluster: well below etcd's defaults.
-const PLAIN_OPS: usize = 64;
-const PLAIN_BYTES: usize = 256 << 10;
+/// At this width, half of the transactions succeed in any order.
+const BATCH_WIDTH_MIN: usize = 4;
+const BATCH_BYTES: usize = 1 << 20;
 
-/// A revision, ready to be sent.
-#[derive(Clone, Debug)]
+/// Revisions per batch of raft proposals. Beyond this, the standby's commits limit the speed.
+pub(super) const PROPOSALS_MAX: usize = 512;
+const ALTERNATIVES_MAX: usize = 2;
+
+/// Shorter runs of deletes are not worth a count request.
+const COALESCE_RUN_MIN: usize = 16;
+const COALESCE_COUNTS_MAX: usize = 512;
+
+/// A revision that is ready to send. Its operations are in the home's order, followed by the guard.
 pub(crate) struct PlannedRevision {
     pub(crate) revision: Revision,
     pub(crate) step: Step,
-    /// The guard once it is taken.
+    /// The guard after this revision.
     pub(crate) after: Guard,
-    /// About what it takes in a request.
-    pub(crate) bytes: usize,
-    /// Leases that its puts attach; they must be on the standby before it is sent.
-    pub(crate) leases: Vec<LeaseId>,
-    /// It writes a key more than once.
-    writes_again: bool,
+    pub(super) bytes: usize,
+    /// These must exist on the standby before the revision is sent.
+    pub(super) leases: Vec<LeaseId>,
+    /// A revision that writes a key twice needs its own nesting.
+    repeats_key: bool,
 }
 
 impl PlannedRevision {
-    /// The step for `commit` on a standby whose guard is `before`.
     pub(crate) fn new(commit: &Commit, before: &Guard) -> Self {
-        let writes_again = again::writes_again(&commit.records);
-        let mut ops: Vec<WriteOp> = match writes_again {
-            true => again::ops(&commit.records),
-            false => commit.records.iter().map(op).collect(),
-        };
-        let mut leases: Vec<LeaseId> = (commit.records.iter())
-            .map(|record| record.fields().lease)
-            .filter(|lease| !lease.is_none())
-            .collect();
-        leases.sort_unstable();
-        leases.dedup();
-        let after = before.after(commit);
+        let (records, mut keys) = (&commit.records, HashSet::new());
+        let (expect, after) = (before.conditions(), before.after(commit));
+        let mut ops = replay_ops(records);
         write_guard(&mut ops, after.mod_revision != Revision::ZERO);
-        Self {
-            revision: commit.revision,
-            bytes: ops.iter().map(WriteOp::bytes).sum(),
-            step: Step {
-                expect: before.conditions(),
-                ops,
-            },
-            after,
-            leases,
-            writes_again,
+        Self { revision: commit.revision, bytes: ops.iter().map(WriteOp::bytes).sum(), leases: attached_leases(&ops), step: Step { expect, ops }, after, repeats_key: records.len() > 1 && !records.iter().all(|r| keys.insert(r.key())) }
+    }
+
+    /// The peer port does not validate requests, so a proposal must be well within etcd's limits.
+    fn can_be_proposed(&self) -> bool { !self.repeats_key && self.step.ops.len() <= 64 && self.bytes <= 256 << 10 }
+
+    /// Repeating a larger revision in other transactions costs more than resending it.
+    fn can_be_alternative(&self) -> bool { !self.repeats_key && self.step.ops.len() <= 8 && self.bytes <= 4 << 10 }
+
+    /// etcd rejects a put nested in the else branch of a delete of the same key as a duplicate.
+    fn can_enclose(&self, inner: &Self) -> bool {
+        let puts = || inner.step.ops.iter().filter(|op| is_put(op));
+        let mut deletes = self.step.ops.iter().filter(|op| !is_put(op));
+        deletes.all(|delete| puts().all(|put| put.key() != delete.key()))
+    }
+
+    /// Shrinks an oversized revision by replacing runs of deletes with range deletes.
+    ///
+    /// The standby must be at the previous revision, with nothing in flight. If it then has exactly
+    /// as many keys in a run's range as the run deletes, they are the same keys.
+    pub(super) async fn coalesce_deletes(&mut self, standby: &Cluster) -> Result<(), CallError> {
+        let ops = &self.step.ops;
+        if ops.len() <= WRITE_OPS_MAX && self.bytes <= BATCH_BYTES { return Ok(()); }
+        let puts: BTreeSet<&Bytes> = ops.iter().filter(|op| is_put(op)).map(WriteOp::key).collect();
+        let mut runs: Vec<&[WriteOp]> = ops.chunk_by(continues_run).rev().collect();
+        let (mut coalesced, mut counts) = (Vec::new(), 0);
+        while let Some(run) = runs.pop() {
+            if run.len() < COALESCE_RUN_MIN || counts == COALESCE_COUNTS_MAX {
+                coalesced.extend_from_slice(run);
+                continue;
+            }
+            let key = run[0].key().clone();
+            let end = Bytes::from([&run[run.len() - 1].key()[..], &[0]].concat());
+            // etcd rejects a transaction that puts a key inside a range that it deletes.
+            if puts.range::<&Bytes, _>(&key..&end).next().is_none() {
+                counts += 1;
+                let range = KeyRange::from_wire(&key, &end);
+                if standby.count(&range, None).await? == run.len() as i64 {
+                    coalesced.push(WriteOp::DeleteRange { key, end });
+                    continue;
+                }
+            }
+            let (left, right) = run.split_at(run.len() / 2);
+            runs.extend([right, left]);
         }
+        self.bytes = coalesced.iter().map(WriteOp::bytes).sum();
+        self.step.ops = coalesced;
+        Ok(())
     }
+}
 
-    /// Whether any cluster takes it, whatever its limits are, as one transaction without nesting.
-    pub(crate) fn is_plain(&self) -> bool {
-        !self.writes_again && self.step.ops.len() <= PLAIN_OPS && self.bytes <= PLAIN_BYTES
-    }
+fn is_put(op: &WriteOp) -> bool { matches!(op, WriteOp::Put { .. }) }
 
-    /// Whether it may stand as an alternative, and beside others: a step that writes a key twice is
-    /// nested in a way of its own.
-    pub(crate) fn is_small(&self) -> bool {
-        !self.writes_again && self.step.ops.len() <= SMALL_OPS && self.bytes <= SMALL_BYTES
+/// A run consists of deletes in ascending key order, and its range must not include the guard.
+fn continues_run(previous: &WriteOp, next: &WriteOp) -> bool {
+    let (WriteOp::Delete { key: low }, WriteOp::Delete { key: high }) = (previous, next) else { return false; };
+    low < high && !(&low[..]..=&high[..]).contains(&GUARD)
+}
+
+/// An unbounded delete must be replayed as such, or etcd would reject the put that follows it.
+///
+/// If it also deletes the guard, later puts get a sub-revision one higher than at the home.
+/// `HashKV` shows that until those keys are written again.
+fn replay_ops(records: &[Record]) -> Vec<WriteOp> {
+    let unbounded = unbounded_deletes(records);
+    let mut ops = Vec::with_capacity(records.len() + 1);
+    let mut records = records.iter().enumerate().peekable();
+    while let Some((index, mut record)) = records.next() {
+        let key = record.key().to_vec();
+        if !unbounded.contains(&index) {
+            ops.push(replay_op(key, record));
+            continue;
+        }
+        let (key, end) = (key.into(), Bytes::from_static(&[0]));
+        ops.push(WriteOp::DeleteRange { key, end });
+        // Skip the other keys that this delete removed.
+        while let Some((_, next)) = records.next_if(|(_, next)| next.is_tombstone() && next.key() > record.key()) { record = next; }
     }
+    ops
 }
 
 /// Makes `ops` put the guard, or delete it, exactly once. If the home did the same, its operation
@@ -86,84 +139,111 @@ fn write_guard(ops: &mut Vec<WriteOp>, puts: bool) {
     let mut is_written = false;
     ops.retain(|op| match op {
         WriteOp::Put { key, .. } | WriteOp::Delete { key } if key == GUARD => {
-            may_keep
-                && matches!(op, WriteOp::Put { .. }) == puts
-                && !std::mem::replace(&mut is_written, true)
+            may_keep && is_put(op) == puts && !mem::replace(&mut is_written, true)
         }
         WriteOp::Put { .. } | WriteOp::Delete { .. } | WriteOp::DeleteRange { .. } => true,
     });
-    if is_written {
-        return;
-    }
-    let key = Bytes::from_static(GUARD);
-    ops.push(match puts {
-        true => WriteOp::Put {
-            key,
-            value: Bytes::new(),
-            lease: LeaseId::NONE,
-        },
-        false => WriteOp::Delete { key },
-    });
-}
-
-pub(super) fn op(record: &Record) -> WriteOp {
-    let fields = record.fields();
-    let key = Bytes::copy_from_slice(fields.key);
-    if record.is_tombstone() {
-        return WriteOp::Delete { key };
-    }
-    WriteOp::Put {
-        key,
-        value: Bytes::copy_from_slice(fields.value),
-        lease: fields.lease,
+    match (is_written, puts) {
+        (true, _) => {}
+        (false, true) => ops.push(put_op(GUARD, "")),
+        (false, false) => ops.push(WriteOp::Delete { key: GUARD.into() }),
     }
 }
 
-/// The steps of one transaction: `centre`, and of `others` those that can stand beside it.
-///
-/// etcd refuses a transaction in which a key that one branch deletes is put in the branch nested
-/// below it as the other choice, though only one of them can come true ("duplicate key given in
-/// txn request": a put is checked against the deletes of all it may meet). So a step that deletes a
-/// key goes below one that puts it; two steps that each would have to be below the other do not
-/// stand together.
-pub(crate) fn together<'a>(
-    centre: &'a PlannedRevision,
-    others: impl IntoIterator<Item = &'a PlannedRevision>,
-) -> Vec<&'a PlannedRevision> {
-    let mut chain = vec![centre];
-    if !centre.is_small() {
-        return chain;
-    }
-    for other in others {
-        if !other.is_small() {
-            break;
+/// Returns the next batch. Each transaction is a list of alternatives, outermost first.
+pub(super) fn next_batch(queue: &VecDeque<PlannedRevision>, width: usize) -> Vec<Vec<&PlannedRevision>> {
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    for (index, planned) in queue.iter().enumerate().take(width) {
+        let mut txn = vec![planned];
+        for earlier in queue.range(..index).rev().take(ALTERNATIVES_MAX) {
+            if !planned.can_be_alternative() || !earlier.can_be_alternative() {
+                break;
+            } else if txn.iter().all(|outer| outer.can_enclose(earlier)) {
+                txn.push(earlier);
+            } else if txn.iter().all(|inner| earlier.can_enclose(inner)) {
+                txn.insert(0, earlier);
+            } else {
+                break;
+            }
         }
-        if chain.iter().all(|above| !clash(above, other)) {
-            chain.push(other);
-        } else if chain.iter().all(|below| !clash(other, below)) {
-            chain.insert(0, other);
-        } else {
-            break;
-        }
+        bytes += txn.iter().map(|planned| planned.bytes).sum::<usize>();
+        if bytes > BATCH_BYTES && index > 0 { break; }
+        batch.push(txn);
     }
-    chain
+    batch
 }
 
-/// Whether `below` may not be nested below `above`.
-fn clash(above: &PlannedRevision, below: &PlannedRevision) -> bool {
-    let deleted = above.step.ops.iter().filter_map(|op| match op {
-        WriteOp::Delete { key } | WriteOp::DeleteRange { key, .. } => Some(key),
-        WriteOp::Put { .. } => None,
-    });
-    let mut deleted = deleted.peekable();
-    deleted.peek().is_some()
-        && deleted.any(|deleted| {
-            below.step.ops.iter().any(|op| match op {
-                WriteOp::Put { key, .. } => key == deleted,
-                WriteOp::Delete { .. } | WriteOp::DeleteRange { .. } => false,
-            })
-        })
+/// Adapts the batch width. A standby that is short of CPU reorders more, and a refused transaction
+/// costs it as much as an applied one.
+pub(super) fn next_width(width: usize, applied: usize, refused: usize) -> usize {
+    match (applied * 100).checked_div(applied + refused) {
+        Some(..25) => BATCH_WIDTH_MIN.max(width / 2),
+        Some(25..40) => width,
+        _ => BATCH_WIDTH_MAX.min(width * 2),
+    }
+}
+
+/// Returns how many revisions at the front of `queue` can be sent as raft proposals.
+pub(super) fn proposable_count(queue: &VecDeque<PlannedRevision>) -> usize {
+    let mut bytes = 0;
+    let fits = |planned: &&PlannedRevision| {
+        bytes += planned.bytes;
+        bytes <= BATCH_BYTES && planned.can_be_proposed()
+    };
+    queue.iter().take(PROPOSALS_MAX).take_while(fits).count()
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::testing::{commit, parse_commit, put_record};
+
+    fn plan(commit: Commit) -> PlannedRevision { PlannedRevision::new(&commit, &Guard::default()) }
+
+    #[test]
+    fn operations_keep_their_order_and_write_the_guard_once() {
+        for (written, expected) in [("+b -a +c", "+b -a +c +G"), ("+G +a", "+G +a"), ("+a +b -a", "+a +b -a +G"), ("-a -b -c +d +b", "-a -b.. +d +b +G"), ("-c -d -a +c -c", "-c.. -a +c -c +G")] {
+            let guard = str::from_utf8(GUARD).unwrap();
+            let planned = plan(parse_commit(5, &written.replace('G', guard)));
+            let ops = planned.step.ops.iter().map(|op| match op {
+                WriteOp::Put { key, .. } => format!("+{}", key.escape_ascii()),
+                WriteOp::Delete { key } => format!("-{}", key.escape_ascii()),
+                WriteOp::DeleteRange { key, .. } => format!("-{}..", key.escape_ascii()),
+            });
+            assert_eq!(Vec::from_iter(ops).join(" ").replace(guard, "G"), expected);
+        }
+    }
+
+    #[test]
+    fn alternatives_are_nested_in_an_order_that_etcd_accepts() {
+        let last_txn = |commits: &[&str]| -> Vec<i64> {
+            let commits = (1..).zip(commits).map(|(n, ops)| parse_commit(n, ops));
+            let queue = commits.map(plan).collect();
+            let txn = next_batch(&queue, BATCH_WIDTH_MAX).pop().unwrap();
+            txn.iter().map(|planned| planned.revision.get()).collect()
+        };
+        assert_eq!(last_txn(&["+k", "+k", "+k", "+k"]), [4, 3, 2]);
+        assert_eq!(last_txn(&["+k", "-k"]), [1, 2]);
+        assert_eq!(last_txn(&["-k", "+k"]), [2, 1]);
+        assert_eq!(last_txn(&["+a -b", "-a +b"]), [2]);
+        assert_eq!(last_txn(&["+a +b +c +d +e +f +g +h", "+k", "+l"]), [3, 2]);
+        assert_eq!(last_txn(&["+k", "+k -k"]), [2]);
+        assert_eq!(last_txn(&["+k", "+k -k", "+k"]), [3]);
+    }
+
+    #[test]
+    fn batch_is_limited_in_transactions_and_bytes() {
+        for (revisions, bytes, expected) in [(500, 10, 64), (10, 300 << 10, 3), (3, 2 << 20, 1)] {
+            let put = |n| plan(commit(n, vec![put_record("k", &vec![0; bytes], n)]));
+            let queue = (1..=revisions).map(put).collect();
+            assert_eq!(next_batch(&queue, BATCH_WIDTH_MAX).len(), expected);
+        }
+    }
+
+    #[test]
+    fn run_of_deletes_ascends_and_never_spans_the_guard() {
+        let ops = replay_ops(&parse_commit(2, "-b -a -c +d -e -y -z").records);
+        let runs: Vec<_> = ops.chunk_by(continues_run).map(<[_]>::len).collect();
+        assert_eq!(runs, [1, 2, 1, 1, 2]);
+    }
+}

@@ -1,283 +1,174 @@
-//! Whether, and from where, a standby can be mirrored to.
+//! Decides whether a replay may start, and describes why one stopped.
 //!
-//! Invariant: it is begun only from a standby that is a restore of this home, or that a mirror of
-//! this home wrote last. Reads only.
+//! The standby must be a restore of this home, to which only mirrors have written since.
 
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use meridian_home::{
-    CallError,
-    cluster::{Cluster, RangeRead, is_compacted, is_future},
-};
-use meridian_keyspace::{Commit, KeyRange, Record, Revision};
-use meridian_revlog::{Log, topology::Phase};
+use futures_util::TryStreamExt;
+use meridian_home::{CallError, cluster::{Cluster, is_compacted, is_future}};
+use meridian_keyspace::{Commit, Record, Revision};
+use meridian_revlog::{Log, LogError, topology::{Phase, self}};
 use tokio::time::timeout;
 
-use super::{
-    foreign,
-    session::Stop,
-    settle::{self, StandbyState},
-};
-use crate::{
-    Source, Standby,
-    bootstrap::{self, CheckError},
-    reserved::{self, GUARD},
-    status::State,
-};
+use crate::{bootstrap::check::{CheckError, check}, clusters::{EMPTY_REVISION, REBUILD_ADVICE, Source, Standby, commit_at, get_at, user_records}, compaction::RETENTION_ADVICE, reserved::GUARD, retry::{Failure, NO_SPACE_MESSAGE}};
+use super::guard::StandbyState;
 
-/// The revision of a cluster that nothing was written to.
-const EMPTY: Revision = Revision::new(1);
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long either side may take to tell its last commit.
-const COMMIT_TOLD: Duration = Duration::from_secs(5);
+/// A home that is paused for a switchover does not respond to the check at all.
+const PAUSED_HOME_TIMEOUT: Duration = Duration::from_secs(2);
+const KEYS_SHOWN: usize = 8;
 
-/// How long a home that is being moved may take for the check; one that holds calls takes longer.
-const HELD: Duration = Duration::from_secs(2);
-
-/// The state to go on from. What a mirror has written is looked at first: the check can only tell
-/// that a standby is no restore.
-pub(super) async fn begin(source: &Source, standby: &Standby) -> Result<StandbyState, Stop> {
-    let read = settle::read_with_record(&standby.cluster).await;
-    let (seen, record) = read.map_err(Stop::standby)?;
-    let record = record.and_then(|stored| source.trust.read_key(&stored));
-    let is_fenced = record.is_some_and(|record| matches!(record.phase, Phase::Fenced { .. }));
-    if is_fenced && is_mirrors(&seen) {
-        return within_a_move(source, standby, seen).await;
-    }
-    // Without a guard no mirror has written it, or the home itself has deleted the guard.
-    if seen.guard.mod_revision != seen.revision && seen.guard.mod_revision != Revision::ZERO {
-        restored(source, standby, &seen).await?;
-    } else if let Some(since) = seen.miscounted {
-        counted_at_home(source, standby, (&seen, since)).await?;
-    }
-    match bootstrap::check(source, standby).await {
-        Ok(_) => {
-            same_commit(source, standby, seen.revision).await?;
-        }
-        Err(refusal) => unless_told(source, standby, &seen, refusal).await?,
-    }
-    Ok(seen)
+/// Why a replay stopped or did not start, with a message for the operator.
+pub(super) enum Stop {
+    Unavailable(String), Blocked(String), Diverged(String), NeedsBootstrap(String),
+    /// The standby is a valid copy, but the home has compacted its next revision.
+    TooFarBehind(String),
+    /// The standby's endpoints lead to the home.
+    SameCluster(String),
+    Drained,
 }
 
-/// Why it cannot be begun; none if the home has but compacted what the standby is at, and its log, which
-/// a hub keeps for longer, has the same revision there.
-async fn unless_told(
-    source: &Source,
-    standby: &Standby,
-    seen: &StandbyState,
-    refusal: CheckError,
-) -> Result<(), Stop> {
-    let is_compacted = matches!(refusal, CheckError::Compacted { .. });
-    if is_compacted && !may_be_written_to(seen) {
-        match same_commit(source, standby, seen.revision).await? {
-            Compared::Equal => return Ok(()),
-            Compared::Unknown => {}
+impl Stop {
+    pub(super) fn standby(error: CallError) -> Self {
+        match Failure::of(&error) {
+            Failure::Denied => Self::Blocked(format!("the standby rejected the mirror's user: {}. Set user and password_file in \
+                 [mirror.standby], or in a site's [home], to a user with the root role", error.message)),
+            Failure::NoSpace => Self::Blocked(NO_SPACE_MESSAGE.to_owned()),
+            _ => Self::Unavailable(format!("the standby is unavailable: {error}")),
         }
     }
-    // Mirrors alone have written it, so it is what the home was.
-    if is_compacted && is_mirrors(seen) {
-        return Err(Stop::Outrun(refusal.to_string()));
+
+    fn home(error: CallError) -> Self { Self::Unavailable(format!("the home is unavailable: {error}")) }
+
+    pub(super) fn promoted() -> Self {
+        Self::NeedsBootstrap("the standby has been promoted. Stop this mirror. To mirror into that \
+             cluster again, run `meridian mirror bootstrap` first".to_owned())
     }
-    Err(refused(source, standby, refusal).await)
+
+    /// Reports a divergence, with the first foreign write at or after revision `from`.
+    pub(super) async fn diverged(standby: &Cluster, from: Revision, symptom: String) -> Self {
+        let cause = describe_foreign_write(standby, from).await;
+        Self::Diverged(format!("another client wrote to the standby: {symptom}; {cause}. {REBUILD_ADVICE}"))
+    }
 }
 
-/// Whether others than mirrors may have written the standby since it was restored, as far as it tells.
-fn may_be_written_to(seen: &StandbyState) -> bool {
-    !is_mirrors(seen) && seen.guard.mod_revision != Revision::ZERO
-}
-
-/// The same while the home is being moved, as far as the standby knows: once it is handed over it
-/// answers no call, and goes on only when a standby has its last revisions. Then it is enough that a
-/// mirror made the standby's last revision, and that the home's log has the same.
-async fn within_a_move(source: &Source, standby: &Standby, seen: StandbyState) -> Result<StandbyState, Stop> {
-    match timeout(HELD, bootstrap::check(source, standby)).await {
-        Ok(Err(refusal)) if refusal.needs_operator() => {
-            unless_told(source, standby, &seen, refusal).await?;
-            return Ok(seen);
+impl From<LogError> for Stop {
+    fn from(error: LogError) -> Self {
+        match error {
+            LogError::Compacted { compacted: Revision::ZERO } => Self::Unavailable("the home was replaced or restored; checking the standby".into()),
+            LogError::Compacted { compacted } => Self::TooFarBehind(format!("the home has compacted its history up to revision {compacted}, past the \
+                 standby. {REBUILD_ADVICE}. {RETENTION_ADVICE}")),
+            error => Self::Unavailable(format!("cannot read the home's log: {error}")),
         }
-        Ok(Ok(_)) => {
-            same_commit(source, standby, seen.revision).await?;
-            return Ok(seen);
-        }
-        Ok(Err(_)) | Err(_) => {}
-    }
-    match same_commit(source, standby, seen.revision).await? {
-        Compared::Equal => Ok(seen),
-        Compared::Unknown => Err(Stop::Again(format!(
-            "a move of the home is under way, and neither the home nor its log tells revision {}",
-            seen.revision
-        ))),
     }
 }
 
-/// Whether a mirror made the last revision, and all since its guard began to count.
-fn is_mirrors(seen: &StandbyState) -> bool {
-    let StandbyState {
-        revision,
-        guard,
-        told,
-        miscounted,
-        cluster_id: _,
-    } = seen;
-    let is_counted = guard.mod_revision == *revision && miscounted.is_none();
-    is_counted || told.is_some()
-}
-
-/// Why it cannot be begun: what a mirror has written before and is not the home's any more has
-/// diverged, whatever the check found first.
-async fn refused(source: &Source, standby: &Standby, refusal: CheckError) -> Stop {
-    if !refusal.needs_operator() {
-        return Stop::Again(told(&refusal));
-    }
-    let needs_bootstrap = Stop::Operator(State::NeedsBootstrap, refusal.to_string());
-    match refusal {
-        CheckError::SameCluster { .. } => Stop::Home(refusal.to_string()),
-        CheckError::Call { .. } | CheckError::Compacted { .. } => needs_bootstrap,
-        CheckError::Ahead { .. } | CheckError::Count { .. } | CheckError::Differs { .. } => {
-            match mirrored_since(source, standby).await {
-                Ok(Some(since)) => diverged(standby, since, &refusal).await,
-                Ok(None) => needs_bootstrap,
-                Err(stop) => stop,
+/// Returns the state from which the replay can continue. Writes nothing.
+pub(super) async fn check_standby(source: &Source, standby: &Standby) -> Result<StandbyState, Stop> {
+    let cluster = &standby.cluster;
+    let state = StandbyState::read(cluster).await.map_err(Stop::standby)?;
+    let topology = state.topology.as_ref().and_then(|record| source.trust.read_key(record));
+    let is_moving = state.is_mirrored() && topology.is_some_and(|topology| matches!(topology.phase, Phase::Fenced { .. }));
+    let checked = if is_moving {
+        let checked = timeout(PAUSED_HOME_TIMEOUT, check(source, standby)).await;
+        checked.ok().filter(|result| !matches!(result, Err(CheckError::Call { .. })))
+    } else {
+        check_guard(&source.home, cluster, &state).await?;
+        Some(check(source, standby).await)
+    };
+    let same_commit = has_same_commit(source, cluster, state.revision);
+    match checked {
+        Some(Ok(_)) => _ = same_commit.await?,
+        // The paused home is waiting for this standby to catch up, so its log must be enough.
+        None => {
+            if !same_commit.await? {
+                return Err(Stop::Unavailable(format!("a switchover is in progress, and revision {} cannot be read from the home \
+                 or its log", state.revision)));
             }
         }
+        // A hub can keep the log for longer than etcd keeps its history.
+        Some(Err(error @ CheckError::Compacted { .. })) => {
+            let is_untouched = state.is_mirrored() || !state.has_guard();
+            if !(is_untouched && same_commit.await?) {
+                let stop = if state.is_mirrored() { Stop::TooFarBehind } else { Stop::NeedsBootstrap };
+                return Err(stop(error.to_string()));
+            }
+        }
+        Some(Err(CheckError::Call { side, source })) => return Err(Stop::Unavailable(format!("the {side} is unavailable: {source}"))),
+        Some(Err(error @ CheckError::SameCluster { .. })) => return Err(Stop::SameCluster(error.to_string())),
+        Some(Err(error)) => return Err(explain_mismatch(&source.home, cluster, error).await?),
     }
+    Ok(state)
 }
 
-/// From which revision on a mirror has written the standby; none if none did since it was restored.
-async fn mirrored_since(source: &Source, standby: &Standby) -> Result<Option<Revision>, Stop> {
-    let (_, home) = source.home.get(GUARD).await.map_err(Stop::home)?;
-    let (_, guard) = standby.cluster.get(GUARD).await.map_err(Stop::standby)?;
-    let came_with_it = home.map_or(Revision::ZERO, |home| home.mod_revision());
-    Ok(guard
-        .filter(|guard| guard.mod_revision() > came_with_it)
-        .map(|guard| guard.fields().create_revision))
-}
-
-async fn diverged(standby: &Standby, since: Revision, refusal: &CheckError) -> Stop {
-    let first = foreign::first(standby, since).await;
-    Stop::Operator(
-        State::Diverged,
-        format!(
-            "someone else wrote on the standby, or the home is not what it was (restored from a backup?): {first}; nothing more is written; {refusal}"
-        ),
-    )
-}
-
-/// An error with what caused it.
-fn told(error: &dyn std::error::Error) -> String {
-    match error.source() {
-        Some(source) => format!("{error}: {source}"),
-        None => error.to_string(),
-    }
-}
-
-/// Whether the last revision is one that came with a restore: then the guard is what the home's
-/// was there.
-async fn restored(source: &Source, standby: &Standby, seen: &StandbyState) -> Result<(), Stop> {
-    let at = seen.revision;
-    match record(&source.home, at).await {
-        Ok(home) if seen.guard.is(home.as_ref()) => return Ok(()),
-        // The check that follows says that, and what to do.
-        Err(error) if is_compacted(&error) => return Ok(()),
-        Err(error) if !is_future(&error) => return Err(Stop::home(error)),
-        Ok(_) | Err(_) => {}
-    }
-    let mirrored = seen.guard.mod_revision;
-    let first = foreign::first(standby, mirrored.next()).await;
-    Err(Stop::Operator(
-        State::Diverged,
-        format!(
-            "someone else wrote on the standby: a mirror brought it to revision {mirrored}, and it is at {at}; {first}; nothing more is written; begin the standby again with `meridian mirror bootstrap`"
-        ),
-    ))
-}
-
-/// Whether a guard that does not count its revisions came with a restore: then the home has it, made
-/// at the same revision. Otherwise a foreign revision lies among those that mirrors have made, though
-/// the last be a mirror's.
-async fn counted_at_home(
-    source: &Source,
-    standby: &Standby,
-    (seen, since): (&StandbyState, Revision),
-) -> Result<(), Stop> {
-    match record(&source.home, seen.revision).await {
-        Ok(Some(home)) if home.fields().create_revision == since => return Ok(()),
-        // The check that follows says that, and what to do.
-        Err(error) if is_compacted(&error) || is_future(&error) => return Ok(()),
+/// A guard that has missed revisions is acceptable only if it was restored from the home.
+async fn check_guard(home: &Cluster, standby: &Cluster, state: &StandbyState) -> Result<(), Stop> {
+    let (at, mirrored) = (state.revision, state.guard.mod_revision);
+    let is_stale = state.has_guard() && mirrored != at;
+    let Some(from) = is_stale.then_some(mirrored.next()).or(state.miscounted_since) else { return Ok(()); };
+    let is_acceptable = match get_at(home, GUARD, at).await {
+        Ok(guard) if is_stale => state.guard.matches(guard.as_ref()),
+        Ok(guard) => guard.is_some_and(|guard| guard.fields().create_revision == from),
+        // The comparison of the keys reports these cases.
+        Err(error) if is_compacted(&error) => true,
+        Err(error) if is_future(&error) => !is_stale,
         Err(error) => return Err(Stop::home(error)),
-        Ok(_) => {}
-    }
-    let first = foreign::first(standby, since).await;
-    Err(Stop::Operator(
-        State::Diverged,
-        format!(
-            "someone else wrote on the standby between revisions {since} and {}, which mirrors made; {first}; nothing more is written; begin the standby again with `meridian mirror bootstrap`",
-            seen.revision
-        ),
-    ))
-}
-
-async fn record(cluster: &Cluster, at: Revision) -> Result<Option<Record>, CallError> {
-    let read = RangeRead {
-        at: Some(at),
-        ..RangeRead::of(KeyRange::from_wire(GUARD, b""))
     };
-    Ok(cluster.range(read).await?.records.into_iter().next())
+    if is_acceptable { return Ok(()); }
+    let symptom = format!("the mirror did not write all revisions from {from} to {at}");
+    Err(Stop::diverged(standby, from, symptom).await)
 }
 
-/// What became of a comparison.
-enum Compared {
-    Equal,
-    /// One of them does not know any more, or may not tell.
-    Unknown,
+/// A standby that differs from the home has diverged if a mirror has ever written to it.
+async fn explain_mismatch(home: &Cluster, standby: &Cluster, error: CheckError) -> Result<Stop, Stop> {
+    let (_, inherited) = home.get(GUARD).await.map_err(Stop::home)?;
+    let (_, guard) = standby.get(GUARD).await.map_err(Stop::standby)?;
+    let inherited = inherited.map_or(Revision::ZERO, |guard| guard.mod_revision());
+    let Some(guard) = guard.filter(|guard| guard.mod_revision() > inherited) else { return Ok(Stop::NeedsBootstrap(error.to_string())); };
+    let cause = describe_foreign_write(standby, guard.fields().create_revision).await;
+    Ok(Stop::Diverged(format!("another client wrote to the standby, or the home was restored from a \
+         backup: {cause}; {error}")))
 }
 
-/// Whether both sides wrote the same at the standby's revision, where both still know.
-async fn same_commit(source: &Source, standby: &Standby, at: Revision) -> Result<Compared, Stop> {
-    if at <= EMPTY {
-        return Ok(Compared::Unknown);
-    }
-    let (home, copy) = tokio::join!(
-        timeout(COMMIT_TOLD, of_feed(source, at)),
-        timeout(COMMIT_TOLD, of_standby(standby, at))
-    );
-    let silent = |_| {
-        Stop::Again(format!(
-            "revision {at} could not be read in time on both sides"
-        ))
+/// Compares revision `at` on both sides. Fails if it differs, and returns `false` if either side
+/// cannot provide it.
+async fn has_same_commit(source: &Source, standby: &Cluster, at: Revision) -> Result<bool, Stop> {
+    if at <= EMPTY_REVISION { return Ok(false); }
+    let both = futures_util::future::join(commit_at(&*source.log, at, None), commit_at(standby, at, None));
+    let timed_out = |_| Stop::Unavailable(format!("reading revision {at} timed out"));
+    let both = timeout(HISTORY_TIMEOUT, both).await.map_err(timed_out)?;
+    let (Ok(Some(home)), Ok(Some(copy))) = both else { return Ok(false); };
+    if user_records(&home).eq(user_records(&copy)) { return Ok(true); }
+    let [home, copy] = [home, copy].map(|commit| user_records(&commit).count());
+    Err(Stop::Diverged(format!("another client wrote to the standby: revision {at} differs ({home} keys on \
+         the home, {copy} on the standby). {REBUILD_ADVICE}")))
+}
+
+async fn describe_foreign_write(standby: &Cluster, from: Revision) -> String {
+    let search = async {
+        let mut log = standby.follow(from, None).await?;
+        while let Some(batch) = log.try_next().await? {
+            if let Some(commit) = batch.into_iter().find(is_foreign) { return Ok(Some(commit)); }
+        }
+        Ok::<_, LogError>(None)
     };
-    let (Some(home), Some(copy)) = (home.map_err(silent)?, copy.map_err(silent)?) else {
-        // Compacted, or not ours to read: the sample has to do.
-        return Ok(Compared::Unknown);
+    let Commit { revision, records } = match timeout(HISTORY_TIMEOUT, search).await {
+        Ok(Ok(Some(commit))) => commit,
+        Ok(Err(error)) => return format!("cannot read its history from revision {from}: {error}"),
+        Ok(Ok(None)) | Err(_) => return format!("no foreign write found since revision {from}"),
     };
-    if users(&home) == users(&copy) {
-        return Ok(Compared::Equal);
-    }
-    Err(Stop::Operator(
-        State::Diverged,
-        format!(
-            "revision {at} is not the same on both sides ({} keys at the home, {} on the standby): someone else wrote on the standby; begin it again with `meridian mirror bootstrap`",
-            home.records.len(),
-            users(&copy).len(),
-        ),
-    ))
+    let describe = |r: &Record| {
+        let action = if r.is_tombstone() { "delete" } else { "put" };
+        format!("{action} \"{}\"", r.key().escape_ascii())
+    };
+    let mut writes: Vec<_> = records.iter().take(KEYS_SHOWN).map(describe).collect();
+    if records.len() > KEYS_SHOWN { writes.push(format!("{} more", records.len() - KEYS_SHOWN)); }
+    let writes = writes.join(", ");
+    format!("the first foreign revision is {revision} ({writes})")
 }
 
-async fn of_feed(source: &Source, at: Revision) -> Option<Commit> {
-    let mut stream = source.log.follow(at, None).await.ok()?;
-    let first = stream.next().await?.ok()?.into_iter().next()?;
-    Some(first).filter(|commit| commit.revision == at)
-}
-
-async fn of_standby(standby: &Standby, at: Revision) -> Option<Commit> {
-    let mut stream = standby.cluster.follow(at, None).await.ok()?;
-    let first = stream.next().await?.ok()?.into_iter().next()?;
-    Some(first).filter(|commit| commit.revision == at)
-}
-
-/// A commit without what is the mirror's own.
-fn users(commit: &Commit) -> Vec<&Record> {
-    let ours = |record: &&Record| !record.key().starts_with(reserved::PREFIX);
-    commit.records.iter().filter(ours).collect()
+fn is_foreign(commit: &Commit) -> bool {
+    let mut keys = commit.records.iter().map(Record::key);
+    keys.all(|key| key != GUARD && key != topology::KEY)
 }

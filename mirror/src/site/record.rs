@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use super::machine::WriteOutcome;
-use crate::{parity::{guard::Guard, settle}, reserved::GUARD};
+use crate::{parity::guard::{Guard, StandbyState}, reserved::GUARD};
 
 /// etcd gives up on a proposal after 7 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -51,14 +51,14 @@ pub(super) fn etcd_problem(error: CallError) -> String {
 
 /// Reads the cluster of the site in `region`. A record that is not authentic counts as absent.
 pub(crate) async fn read(cluster: &Cluster, trust: &Trust, region: &str) -> Result<LocalState, CallError> {
-    let (settled, record) = with_timeout(settle::read_with_record(cluster)).await?;
-    let record = record
+    let state = with_timeout(StandbyState::read(cluster)).await?;
+    let record = state.topology
         .and_then(|stored| Some((trust.read_own_key(&stored, region)?, stored.mod_revision())));
     Ok(LocalState {
         record,
-        revision: settled.revision,
-        cluster_id: settled.cluster_id,
-        guard: settled.guard,
+        revision: state.revision,
+        cluster_id: state.cluster_id,
+        guard: state.guard,
     })
 }
 

@@ -1,176 +1,66 @@
-//! A mirror's state as metrics: names, help and units.
-//!
-//! They are gauges of what the board says, set when they are scraped: nothing runs in between.
-//! Labels are bounded: the states there are. A node has one mirror, and its name is in the status.
+//! Exports a mirror's status as metrics. They are set at scrape time.
 
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 
-use super::{StatusTracker, CompactionStatus, MirrorStatus, Mode, State, VerifySummary, VerifyVerdict};
+use crate::reserved;
+use super::tracker::{MirrorStatus, State, VerifyVerdict};
 
-const STATES: [(State, &str); 7] = [
-    (State::Starting, "starting"),
-    (State::Copying, "copying"),
-    (State::Following, "following"),
-    (State::Waiting, "waiting"),
-    (State::Blocked, "blocked"),
-    (State::Diverged, "diverged"),
-    (State::NeedsBootstrap, "needs-bootstrap"),
-];
+const STATES: [State; 7] = [State::Starting, State::Copying, State::Following, State::Waiting, State::Blocked, State::Diverged, State::NeedsBootstrap];
 
-/// Describes the metrics to the recorder that is installed.
+const STATE: &str = "meridian_mirror_state";
+const REFUSED: &str = "meridian_mirror_refused_total";
+const PROPOSALS: &str = "meridian_mirror_in_rows_total";
+
+/// Registers the help texts with the installed recorder.
 pub fn describe() {
-    metrics::describe_counter!(
-        crate::reserved::IGNORED,
-        "Times that a forged or malformed key under meridian/v1/mirror/ was ignored"
-    );
-    describe_gauge!(
-        "meridian_mirror_state",
-        "1 for the state that the mirror is in, 0 for the others."
-    );
-    describe_gauge!(
-        "meridian_mirror_needs_operator",
-        "1 if the mirror has stopped until somebody acts."
-    );
-    describe_gauge!(
-        "meridian_mirror_home_revision",
-        "The home's revision as last heard."
-    );
-    describe_gauge!(
-        "meridian_mirror_mirrored_revision",
-        "The home's revision up to which the standby has everything."
-    );
-    describe_gauge!(
-        "meridian_mirror_standby_revision",
-        "The standby's own revision."
-    );
-    describe_gauge!(
-        "meridian_mirror_lag_revisions",
-        "Revisions that the standby lacks."
-    );
-    describe_gauge!(
-        "meridian_mirror_lag_seconds",
-        Unit::Seconds,
-        "For how long the oldest of them has been known here; +Inf while the standby has not been level since the start."
-    );
-    describe_gauge!(
-        "meridian_mirror_revisions_per_second",
-        Unit::CountPerSecond,
-        "Revisions mirrored a second, over the last five seconds."
-    );
-    describe_gauge!(
-        "meridian_mirror_eta_seconds",
-        Unit::Seconds,
-        "Until the standby has everything, at this rate; +Inf when it never will."
-    );
-    describe_gauge!(
-        "meridian_mirror_leases_held",
-        "Leases kept alive on the standby."
-    );
-    describe_counter!(
-        "meridian_mirror_refused_total",
-        "Pipelined transactions that arrived out of order and changed nothing. Normal under load; do not alert on it."
-    );
-    describe_counter!(
-        "meridian_mirror_in_rows_total",
-        "Revisions that went in rows, by the standby's peer ports."
-    );
-    describe_verify_and_hold();
-}
-
-fn describe_verify_and_hold() {
-    describe_gauge!(
-        "meridian_mirror_verified_timestamp_seconds",
-        Unit::Seconds,
-        "When the last verification ended, since 1970; 0 before the first."
-    );
-    describe_gauge!(
-        "meridian_mirror_verified_differences",
-        "Keys that the last verification found different."
-    );
-    describe_gauge!(
-        "meridian_mirror_verified_equal",
-        "1 if the last verification proved all that it was asked for; 0 if it did not, or there was none."
-    );
-    describe_gauge!(
-        "meridian_mirror_home_compacted_revision",
-        "The home's compacted revision as last heard."
-    );
-    describe_gauge!(
-        "meridian_mirror_standby_compacted_revision",
-        "The standby's, as this mirror has made it."
-    );
-    describe_gauge!(
-        "meridian_mirror_compaction_warning",
-        "1 if the home's next compaction may pass the mirror, or one has."
-    );
-}
-
-/// Sets the metrics to what `status` says.
-pub fn publish(status: &MirrorStatus) {
-    let MirrorStatus {
-        name: _,
-        mode: _,
-        state,
-        reason: _,
-        home_revision,
-        mirrored_revision,
-        standby_revision,
-        lag_revisions,
-        lag_seconds,
-        rate,
-        eta_seconds,
-        leases_held,
-        refused,
-        in_rows,
-        last_verify,
-        hold,
-    } = status;
-    for (each, label) in STATES {
-        gauge!("meridian_mirror_state", "state" => label).set(truth(each == *state));
+    describe_gauge!(STATE, "1 for the mirror's current state, 0 for the others.");
+    describe_counter!(PROPOSALS, "Revisions sent to the standby's peer ports.");
+    describe_counter!(REFUSED, "Pipelined transactions that arrived out of order and changed nothing. \
+         Normal under load; do not alert on it.");
+    describe_counter!(reserved::IGNORED_METRIC, "Times that a forged or malformed key under meridian/v1/mirror/ was ignored.");
+    for (name, help, _) in gauges(&MirrorStatus::default()) {
+        match name.rsplit('_').next() {
+            Some("seconds") => describe_gauge!(name, Unit::Seconds, help),
+            _ => describe_gauge!(name, help),
+        }
     }
-    gauge!("meridian_mirror_needs_operator").set(truth(state.needs_operator()));
-    gauge!("meridian_mirror_home_revision").set(*home_revision as f64);
-    gauge!("meridian_mirror_mirrored_revision").set(*mirrored_revision as f64);
-    gauge!("meridian_mirror_standby_revision").set(*standby_revision as f64);
-    gauge!("meridian_mirror_lag_revisions").set(*lag_revisions as f64);
-    gauge!("meridian_mirror_lag_seconds").set(lag_seconds.unwrap_or(f64::INFINITY));
-    gauge!("meridian_mirror_revisions_per_second").set(*rate);
-    gauge!("meridian_mirror_eta_seconds").set(eta_seconds.unwrap_or(f64::INFINITY));
-    gauge!("meridian_mirror_leases_held").set(*leases_held as f64);
-    counter!("meridian_mirror_refused_total").absolute(*refused);
-    counter!("meridian_mirror_in_rows_total").absolute(*in_rows);
-    publish_verify(last_verify.as_ref());
-    publish_hold(hold);
 }
 
-/// Resets the gauges on a site that is the home, so that they do not keep their values from before the move.
+/// Sets the metrics from `status`.
+pub fn publish(status: &MirrorStatus) {
+    for state in STATES {
+        gauge!(STATE, "state" => state.name()).set(f64::from(state == status.state));
+    }
+    for (name, _, value) in gauges(status) { gauge!(name).set(value); }
+    counter!(REFUSED).absolute(status.refused);
+    counter!(PROPOSALS).absolute(status.in_rows);
+}
+
+/// Resets the gauges on a site that has become the home.
 pub fn publish_inactive() {
-    publish(&MirrorStatus {
-        lag_seconds: Some(0.0),
-        ..StatusTracker::new("", Mode::Parity).status()
-    });
-    gauge!("meridian_mirror_state", "state" => "starting").set(0.0);
+    publish(&MirrorStatus { lag_seconds: Some(0.0), eta_seconds: Some(0.0), ..MirrorStatus::default() });
+    gauge!(STATE, "state" => State::Starting.name()).set(0.0);
 }
 
-fn publish_verify(seen: Option<&VerifySummary>) {
-    let (at, differences) = seen.map_or((0, 0), |seen| (seen.at_unix, seen.differences));
-    gauge!("meridian_mirror_verified_timestamp_seconds").set(at as f64);
-    gauge!("meridian_mirror_verified_differences").set(differences as f64);
-    let is_equal = seen.is_some_and(|seen| seen.verdict == VerifyVerdict::Equal);
-    gauge!("meridian_mirror_verified_equal").set(truth(is_equal));
-}
-
-fn publish_hold(hold: &CompactionStatus) {
-    let CompactionStatus {
-        home_compacted,
-        standby_compacted,
-        warning,
-    } = hold;
-    gauge!("meridian_mirror_home_compacted_revision").set(*home_compacted as f64);
-    gauge!("meridian_mirror_standby_compacted_revision").set(*standby_compacted as f64);
-    gauge!("meridian_mirror_compaction_warning").set(truth(warning.is_some()));
-}
-
-fn truth(is: bool) -> f64 {
-    if is { 1.0 } else { 0.0 }
+/// Returns the name, help text and value of each gauge.
+fn gauges(status: &MirrorStatus) -> Vec<(&'static str, &'static str, f64)> {
+    let verified = status.last_verify.as_ref();
+    vec![
+        ("meridian_mirror_needs_operator", "1 if the mirror is stopped until an operator acts.", status.state.needs_operator().into()),
+        ("meridian_mirror_home_revision", "Last known revision of the home.", status.home_revision as f64),
+        ("meridian_mirror_mirrored_revision", "Last revision of the home that the standby has applied.", status.mirrored_revision as f64),
+        ("meridian_mirror_standby_revision", "The standby's own revision.", status.standby_revision as f64),
+        ("meridian_mirror_lag_revisions", "Revisions not yet applied to the standby.", status.lag_revisions as f64),
+        ("meridian_mirror_lag_seconds", "Age of the oldest unapplied revision; +Inf until the standby first catches \
+             up.", status.lag_seconds.unwrap_or(f64::INFINITY)),
+        ("meridian_mirror_revisions_per_second", "Revisions applied per second, over the last five seconds.", status.rate),
+        ("meridian_mirror_eta_seconds", "Estimated time to catch up; +Inf while the standby falls behind.", status.eta_seconds.unwrap_or(f64::INFINITY)),
+        ("meridian_mirror_leases_held", "Leases kept alive on the standby.", status.leases_held as f64),
+        ("meridian_mirror_verified_timestamp_seconds", "Unix time of the last verification; 0 before the first.", verified.map_or(0, |last| last.at_unix) as f64),
+        ("meridian_mirror_verified_differences", "Keys that differed in the last verification.", verified.map_or(0, |last| last.differences) as f64),
+        ("meridian_mirror_verified_equal", "1 if the last verification completed and found the clusters equal.", f64::from(verified.is_some_and(|last| last.verdict == VerifyVerdict::Equal))),
+        ("meridian_mirror_home_compacted_revision", "Last known compacted revision of the home.", status.hold.home_compacted as f64),
+        ("meridian_mirror_standby_compacted_revision", "Revision to which this mirror has compacted the standby.", status.hold.standby_compacted as f64),
+        ("meridian_mirror_compaction_warning", "1 if a compaction of the home may remove revisions that the mirror needs.", status.hold.warning.is_some().into()),
+    ]
 }

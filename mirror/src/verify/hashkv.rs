@@ -1,131 +1,130 @@
-//! The proof of equality by etcd's own hash, `HashKV`: of the whole history, on every member.
+//! Compares the clusters by etcd's `HashKV`, on every member. **This compacts both clusters.**
 //!
-//! A standby's guard key is written in every revision there and never on the home, so the histories
-//! differ in it. Here the home writes the guard itself: it deletes it in one revision, C, and puts
-//! it in the next, R. Through the log the standby does just the same, and both are then compacted
-//! at C: of what was before only the keys that lived at C are left, the guard not among them, and
-//! after C there is the one put of R, the same on both. So they are asked for the hash of R. (One
-//! revision will not do: before 3.5.6 etcd has no hash of the compacted revision itself.)
-//!
-//! It writes the guard and the mark on the home a few times, and it **compacts both clusters at
-//! C**: whoever wanted older history (a watch, another mirror that is behind C) does not get it any
-//! more. Invariant: equal is said only of hashes of R from members compacted at C. It is not for
-//! logical mirrors.
+//! The hash covers the history, and only the standby's history contains the guard key. So the home
+//! deletes the guard at revision C and puts it at C + 1, and the mirror replays both. After a
+//! compaction at C, the histories are identical, and their hashes at C + 1 are compared. Two
+//! revisions are needed because etcd before 3.5.6 cannot hash the compacted revision itself.
 
-mod guard;
-mod verdict;
+use std::{collections::BTreeSet, time::Duration};
 
-use std::time::Duration;
-
-use meridian_home::{
-    CallError, Outcome,
-    cluster::{Cluster, is_compacted},
-};
+use futures_util::future::try_join_all;
+use meridian_home::{Outcome, cluster::{Cluster, Step, StepResult, WriteOp, is_compacted}};
 use meridian_keyspace::Revision;
-use meridian_runtime::Backoff;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
-use super::{Side, Progress, VerifyError, OnProgress, revisions};
-use guard::Pin;
+use crate::{clusters::{Side, get_at, modified_at, put_op}, reserved::{GUARD, MARK}, retry::Retry, status::tracker::unix_now};
+use super::progress::{OnProgress, Progress, VerifyError, current_revision};
 
-pub use verdict::HashVerdict;
+/// An attempt fails after a write with an unknown outcome, or a concurrent compaction.
+const RETRY: Retry = Retry::POLL.attempts(4);
 
-/// How often the whole is begun again: writes of an unknown outcome, another verification at the
-/// same time, a compaction past R.
-const ATTEMPTS_MAX: u32 = 4;
+/// Concurrent guard writes per round. Four suffice on an idle home, and 64 among 60 other writers.
+const GUARD_WRITES: [usize; 6] = [4, 8, 16, 32, 64, 64];
 
-/// Pauses between two questions to a member that has not compacted yet.
-const LOOK_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
-
-/// Who is asked for hashes: one connection for each member.
+/// One connection to each member whose hash is compared.
 #[derive(Clone)]
 pub struct HashMembers {
-    /// The home's members; through a link it is one connection to whichever member answers.
+    /// The home's members. Over a link, only one of them can be reached.
     pub home: Vec<Cluster>,
-    /// The standby's.
+    /// The standby's members.
     pub standby: Vec<Cluster>,
 }
 
-/// How the proof went.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The result of the hash comparison.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "hashkv")]
 pub enum HashComparison {
-    /// It was not asked for.
-    NotAsked,
-    /// It could not be made.
+    /// It was not requested.
+    #[default]
+    #[serde(rename = "not_asked")]
+    NotRequested,
+    /// It could not be completed.
     Failed {
-        /// Why.
+        /// The error.
         reason: String,
     },
-    /// It was made.
+    /// It was completed.
     Compared(HashReport),
 }
 
-/// The hashes.
+/// The hashes of all members that responded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HashReport {
-    /// R: hashed there.
+    /// The revision that was hashed.
     pub revision: i64,
-    /// C: compacted there.
+    /// The revision at which both clusters were compacted.
     pub compacted: i64,
-    /// Each member's, the home's first.
+    /// The hashes, the home's first.
     pub members: Vec<MemberHash>,
-    /// Members that could not be asked, and why.
-    pub silent: Vec<String>,
-    /// Members that the home has; through a link only some of them can be asked.
+    /// The endpoint and error of each member that returned no hash.
+    #[serde(rename = "silent")]
+    pub unreachable: Vec<String>,
+    /// The size of the home cluster.
     pub home_members: u64,
-    /// Members that the standby has.
+    /// The size of the standby cluster.
     pub standby_members: u64,
-    /// What the hashes say.
+    /// The conclusion.
     pub verdict: HashVerdict,
-    /// How to see the same with etcd's own tool, as long as neither is compacted further.
+    /// etcdctl commands that show the same hashes, until the next compaction.
     pub commands: Vec<String>,
 }
 
 /// One member's hash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberHash {
-    /// Whose member.
-    pub place: Side,
+    /// The member's cluster.
+    #[serde(rename = "place")]
+    pub side: Side,
     /// Its id, hexadecimal.
     pub member: String,
-    /// The etcd that it runs.
+    /// Its etcd version.
     pub version: String,
     /// The hash.
     pub hash: u32,
-    /// Where its history begins.
+    /// Its compacted revision.
     pub compact_revision: i64,
 }
 
-impl HashComparison {
-    pub(super) fn failed(error: &VerifyError) -> Self {
-        let source = std::error::Error::source(error).map(|source| format!(": {source}"));
-        Self::Failed {
-            reason: format!("{error}{}", source.unwrap_or_default()),
-        }
-    }
+/// The conclusion from a set of hashes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HashVerdict {
+    /// All hashes are equal.
+    Equal,
+    /// Members of one version have different hashes.
+    Different,
+    /// Only members of different versions differ. etcd changed the hash in 3.4.34, 3.5.16 and 3.6.
+    Incomparable,
+    /// One of the clusters returned no hash.
+    OneSided,
+}
 
-    /// Whether nothing that was asked for is missing.
-    pub(super) fn is_fine(&self) -> bool {
+impl HashVerdict {
+    fn of(members: &[MemberHash]) -> Self {
+        let any_pair = |test: fn(&MemberHash, &MemberHash) -> bool| members.iter().any(|a| members.iter().any(|b| test(a, b)));
+        if !any_pair(|a, b| a.side != b.side) { Self::OneSided }
+        else if any_pair(|a, b| a.hash != b.hash && a.version == b.version) { Self::Different }
+        else if any_pair(|a, b| a.hash != b.hash) { Self::Incomparable }
+        else { Self::Equal }
+    }
+}
+
+impl HashComparison {
+    pub(super) fn is_proven(&self) -> bool {
         match self {
-            Self::NotAsked => true,
+            Self::NotRequested => true,
             Self::Failed { .. } => false,
-            Self::Compared(report) => report.verdict == HashVerdict::Equal && report.is_whole(),
+            Self::Compared(report) => report.verdict == HashVerdict::Equal && report.is_complete(),
         }
     }
 
     pub(super) fn is_different(&self) -> bool {
-        match self {
-            Self::NotAsked | Self::Failed { .. } => false,
-            Self::Compared(report) => report.verdict == HashVerdict::Different,
-        }
+        matches!(self, Self::Compared(report) if report.verdict == HashVerdict::Different)
     }
 
-    /// In one line; none when it was not asked for.
     pub(super) fn result(&self) -> Option<String> {
         match self {
-            Self::NotAsked => None,
+            Self::NotRequested => None,
             Self::Failed { reason } => Some(format!("HashKV could not be compared: {reason}")),
             Self::Compared(report) => Some(report.result()),
         }
@@ -133,215 +132,139 @@ impl HashComparison {
 }
 
 impl HashReport {
-    /// Whether every member that can be named has answered: through a link, the home's cannot be
-    /// named one by one.
-    fn is_whole(&self) -> bool {
-        let standby = self.members.iter().filter(|m| m.place == Side::Standby);
-        self.silent.is_empty() && standby.count() as u64 >= self.standby_members
-    }
+    fn count(&self, side: Side) -> u64 { self.members.iter().filter(|m| m.side == side).count() as u64 }
+
+    /// The home's members are not counted, because a link cannot address them individually.
+    fn is_complete(&self) -> bool { self.unreachable.is_empty() && self.count(Side::Standby) >= self.standby_members }
 
     fn result(&self) -> String {
-        let asked = |place| self.members.iter().filter(|m| m.place == place).count();
-        let of = format!(
-            "{} of {} members of the home, {} of {} of the standby",
-            asked(Side::Home),
-            self.home_members,
-            asked(Side::Standby),
-            self.standby_members,
-        );
-        let verdict = self.verdict.told(&self.members);
-        let short = match self.is_whole() {
-            true => "",
-            false => {
-                "; not proven: name every member of the standby in mirror.standby.endpoints, and see that each answers"
+        let verdict = match self.verdict {
+            HashVerdict::Equal => format!("equal, {}", self.members.first().map_or(0, |m| m.hash)),
+            HashVerdict::Different => "DIFFERENT on members of the same version".to_owned(),
+            HashVerdict::Incomparable => {
+                let versions: BTreeSet<&str> = self.members.iter().map(|m| &*m.version).collect();
+                let versions = Vec::from_iter(versions).join(" and ");
+                format!("not comparable between etcd {versions}; run the same version everywhere")
             }
+            HashVerdict::OneSided => "one cluster did not respond".to_owned(),
         };
-        format!(
-            "HashKV at revision {}: {verdict} ({of}){short}",
-            self.revision
-        )
-    }
-}
-
-/// Makes the proof. The mirror has to be running: it carries the guard to the standby.
-///
-/// # Errors
-/// [`VerifyError`]: nothing is proven.
-pub async fn prove(
-    home: &Cluster,
-    standby: &Cluster,
-    members: &HashMembers,
-    patience: Duration,
-    progress: OnProgress<'_>,
-) -> Result<HashReport, VerifyError> {
-    let mut attempt = 1;
-    loop {
-        let error = match prove_once(home, standby, members, patience, progress).await {
-            Ok(report) => return Ok(report),
-            Err(error) => error,
-        };
-        if attempt >= ATTEMPTS_MAX || !is_worth_another(&error) {
-            return Err(error);
+        let mut text = format!("HashKV at revision {}: {verdict} ({} of {} home members, {} of {} standby \
+             members)", self.revision, self.count(Side::Home), self.home_members, self.count(Side::Standby), self.standby_members);
+        if !self.is_complete() {
+            text += "; incomplete: list every member in mirror.standby.endpoints and check that \
+                 all are reachable";
         }
-        attempt += 1;
-        progress(Progress::Hash(format!("begins again: {error}")));
+        text
     }
 }
 
-/// An unknown outcome is: every write here is conditional and harmless to repeat as a whole.
-fn is_worth_another(error: &VerifyError) -> bool {
-    match error {
-        VerifyError::Compacted { .. } => true,
-        VerifyError::Call { source, .. } => source.outcome != Outcome::Rejected,
-        VerifyError::StandbyAhead { .. }
-        | VerifyError::StandbyBehind { .. }
-        | VerifyError::NoCheckpoint { .. }
-        | VerifyError::Hash(_) => false,
-    }
+/// Compares the hashes. A parity mirror must be running.
+pub async fn compare(home: &Cluster, standby: &Cluster, members: &HashMembers, timeout: Duration, progress: OnProgress<'_>) -> Result<HashReport, VerifyError> {
+    let report = |step| progress(Progress::Hash { step });
+    let attempt = || compare_once(home, standby, members, timeout, &report);
+    let should_repeat = |result: &Result<HashReport, VerifyError>| match result {
+        Err(VerifyError::Call { error, .. }) if error.outcome == Outcome::Rejected => false,
+        Err(error @ (VerifyError::Call { .. } | VerifyError::Compacted { .. })) => { report(format!("starting over: {error}")); true }
+        _ => false,
+    };
+    RETRY.run(attempt, should_repeat).await
 }
 
-async fn prove_once(
-    home: &Cluster,
-    standby: &Cluster,
-    members: &HashMembers,
-    patience: Duration,
-    progress: OnProgress<'_>,
-) -> Result<HashReport, VerifyError> {
-    let tell = |step: String| progress(Progress::Hash(step));
-    let Pin { compact, hash: at } = guard::write(home).await?;
-    tell(format!(
-        "the home has put the guard at revision {at}; the standby follows"
-    ));
-    revisions::reach(standby, at, patience).await?;
-    guard::check(home, standby, at).await?;
-    tell(format!("both are compacted at revision {compact}"));
-    tokio::try_join!(
-        compact_at(Side::Home, home, compact),
-        compact_at(Side::Standby, standby, compact)
-    )?;
-    let pin = Pin { compact, hash: at };
-    let mut hashes = Vec::new();
-    let mut silent = Vec::new();
-    for (place, clusters) in [
-        (Side::Home, &members.home),
-        (Side::Standby, &members.standby),
-    ] {
-        for cluster in clusters {
-            match ask(place, cluster, pin, patience).await {
+async fn compare_once(home: &Cluster, standby: &Cluster, members: &HashMembers, timeout: Duration, report: &(dyn Fn(String) + Sync)) -> Result<HashReport, VerifyError> {
+    let at = recreate_guard(home).await?;
+    report(format!("waiting for the standby to reach revision {at}"));
+    wait_for_guard(home, standby, at, timeout).await?;
+    let compacted = at.previous();
+    report(format!("compacting both clusters at revision {compacted}"));
+    tokio::try_join!(compact(Side::Home, home, compacted), compact(Side::Standby, standby, compacted))?;
+    let (mut hashes, mut unreachable) = (Vec::new(), Vec::new());
+    for (side, members) in [(Side::Home, &members.home), (Side::Standby, &members.standby)] {
+        for member in members {
+            match member_hash(side, member, at, timeout).await {
                 Ok(hash) if hashes.contains(&hash) => {}
-                Ok(hash) => {
-                    tell(format!("{} {}: {}", hash.place, hash.member, hash.hash));
-                    hashes.push(hash);
+                Ok(hash) => { report(format!("{side} {}: {}", hash.member, hash.hash)); hashes.push(hash); }
+                Err(error @ VerifyError::Compacted { .. }) => return Err(error),
+                Err(error) => {
+                    let endpoints = member.home().describe().endpoints;
+                    let urls: Vec<_> = endpoints.into_iter().map(|e| e.url).collect();
+                    unreachable.push(format!("{}: {error}", urls.join(",")));
                 }
-                Err(gone @ VerifyError::Compacted { .. }) => return Err(gone),
-                Err(error) => silent.push(silence(cluster, &error)),
             }
         }
     }
-    report(home, standby, pin, hashes, silent).await
+    let (home_members, home_command) = size_and_command(Side::Home, home, at).await?;
+    let (standby_members, standby_command) = size_and_command(Side::Standby, standby, at).await?;
+    Ok(HashReport { revision: at.get(), compacted: compacted.get(), verdict: HashVerdict::of(&hashes), members: hashes, unreachable, home_members, standby_members, commands: home_command.into_iter().chain(standby_command).collect() })
 }
 
-async fn report(
-    home: &Cluster,
-    standby: &Cluster,
-    pin: Pin,
-    members: Vec<MemberHash>,
-    silent: Vec<String>,
-) -> Result<HashReport, VerifyError> {
-    let at = pin.hash;
-    let (home_members, home_command) = command(Side::Home, home, at).await?;
-    let (standby_members, standby_command) = command(Side::Standby, standby, at).await?;
-    Ok(HashReport {
-        revision: at.get(),
-        compacted: pin.compact.get(),
-        verdict: HashVerdict::of(&members),
-        members,
-        silent,
-        home_members,
-        standby_members,
-        commands: [home_command, standby_command]
-            .into_iter()
-            .flatten()
-            .collect(),
-    })
+/// Deletes and puts the guard in consecutive revisions of the home, and returns the second.
+///
+/// Other writes can come in between, so this toggles the guard several times concurrently.
+async fn recreate_guard(home: &Cluster) -> Result<Revision, VerifyError> {
+    let put = |key| put_op(key, format!("verified at {} s since 1970", unix_now()));
+    let create = Step { expect: vec![modified_at(GUARD, Revision::ZERO)], ops: vec![put(GUARD)] };
+    let delete = Step { expect: Vec::new(), ops: vec![WriteOp::Delete { key: GUARD.into() }, put(MARK)] };
+    let toggle = [&create, &delete];
+    for count in GUARD_WRITES {
+        let writes = try_join_all((0..count).map(|_| home.step(&toggle))).await;
+        let writes = writes.map_err(VerifyError::call(Side::Home, "write the guard"))?;
+        let (puts, deletes): (Vec<&StepResult>, Vec<_>) = writes.iter().partition(|w| w.taken == Some(0));
+        let follows_delete = |at: &Revision| deletes.iter().any(|w| w.header.revision.next() == *at);
+        let puts = puts.iter().map(|write| write.header.revision);
+        if let Some(at) = puts.filter(follows_delete).max() { return Ok(at); }
+    }
+    let message = "the home is too busy to write two consecutive revisions. Try again later";
+    Err(VerifyError::Hash(message.to_owned()))
 }
 
-async fn compact_at(place: Side, cluster: &Cluster, at: Revision) -> Result<(), VerifyError> {
+async fn wait_for_guard(home: &Cluster, standby: &Cluster, at: Revision, timeout: Duration) -> Result<(), VerifyError> {
+    let read = || current_revision(Side::Standby, standby);
+    let is_behind = |read: &Result<Revision, _>| matches!(read, Ok(revision) if *revision < at);
+    let revision = Retry::POLL.timeout(timeout).run(read, is_behind).await?;
+    if revision < at { return Err(VerifyError::StandbyBehind { standby: revision, needed: at, waited_s: timeout.as_secs() }); }
+    let (home, standby) = tokio::join!(get_at(home, GUARD, at), get_at(standby, GUARD, at));
+    let failed = |side| VerifyError::read_at(side, "read the guard", at);
+    if home.map_err(failed(Side::Home))? != standby.map_err(failed(Side::Standby))? {
+        return Err(VerifyError::Hash(format!("the guard keys differ at revision {at}. See `meridian mirror status`")));
+    }
+    Ok(())
+}
+
+async fn compact(side: Side, cluster: &Cluster, at: Revision) -> Result<(), VerifyError> {
     match cluster.compact(at, true).await {
-        Ok(_) => Ok(()),
-        // At this revision already, or later: the members' answers will tell.
-        Err(error) if is_compacted(&error) => Ok(()),
-        Err(error) => Err(VerifyError::call(place, "compact it", error)),
+        Err(error) if !is_compacted(&error) => Err(VerifyError::call(side, "compact")(error)),
+        _ => Ok(()),
     }
 }
 
-/// A member's hash, as soon as it has compacted.
-async fn ask(
-    place: Side,
-    member: &Cluster,
-    pin: Pin,
-    patience: Duration,
-) -> Result<MemberHash, VerifyError> {
-    let (at, compacted) = (pin.hash, pin.compact);
-    let until = Instant::now() + patience;
-    let mut backoff = Backoff::new(LOOK_PAUSE.0, LOOK_PAUSE.1);
-    loop {
-        match member.hash_kv(at).await {
-            Ok(told) if told.compact_revision == compacted => {
-                let status = member.status().await;
-                let status = status.map_err(|e| VerifyError::call(place, "ask its version", e))?;
-                return Ok(MemberHash {
-                    place,
-                    member: format!("{:x}", told.header.member_id),
-                    version: status.version,
-                    hash: told.hash,
-                    compact_revision: told.compact_revision.get(),
-                });
-            }
-            Ok(told) if told.compact_revision > compacted => {
-                return Err(VerifyError::compacted(place, at));
-            }
-            Ok(_) if Instant::now() >= until => {
-                let told =
-                    format!("a member of the {place} does not compact to revision {compacted}");
-                return Err(VerifyError::Hash(told));
-            }
-            Err(error) if Instant::now() >= until || is_compacted(&error) => {
-                return Err(gone_or_failed(place, at, "ask for its HashKV", error));
-            }
-            Ok(_) | Err(_) => {}
-        }
-        backoff.pause().await;
+/// Returns a member's hash at `revision`, once it has compacted the previous revision.
+async fn member_hash(side: Side, member: &Cluster, revision: Revision, timeout: Duration) -> Result<MemberHash, VerifyError> {
+    let (compacted, read) = (revision.previous(), || member.hash_kv(revision));
+    let hash = Retry::POLL.timeout(timeout).run(read, |hash| match hash {
+        Ok(hash) => hash.compact_revision < compacted,
+        Err(error) => !is_compacted(error),
+    });
+    let hash = hash.await.map_err(VerifyError::read_at(side, "read the hash", revision))?;
+    if hash.compact_revision > compacted {
+        return Err(VerifyError::Compacted { side, revision });
+    } else if hash.compact_revision < compacted {
+        let message = format!("the member did not compact revision {compacted} in time");
+        return Err(VerifyError::Hash(message));
     }
+    let version = member.status().await.map(|status| status.version);
+    Ok(MemberHash { side, member: format!("{:x}", hash.header.member_id), version: version.map_err(VerifyError::call(side, "read the version"))?, hash: hash.hash, compact_revision: compacted.get() })
 }
 
-fn gone_or_failed(place: Side, at: Revision, what: &'static str, error: CallError) -> VerifyError {
-    if is_compacted(&error) {
-        VerifyError::compacted(place, at)
-    } else {
-        VerifyError::call(place, what, error)
-    }
-}
-
-fn silence(cluster: &Cluster, error: &VerifyError) -> String {
-    let endpoints = cluster.home().describe().endpoints;
-    let urls: Vec<String> = endpoints.into_iter().map(|e| e.url).collect();
-    match HashComparison::failed(error) {
-        HashComparison::Failed { reason } => format!("{}: {reason}", urls.join(",")),
-        HashComparison::NotAsked | HashComparison::Compared(_) => unreachable!("an error is a failure"),
-    }
-}
-
-/// How many members there are, and what to type, where they can be reached.
-async fn command(
-    place: Side,
+/// Returns the number of members, and the etcdctl command that prints their hashes.
+async fn size_and_command(
+    side: Side,
     cluster: &Cluster,
     at: Revision,
 ) -> Result<(u64, Option<String>), VerifyError> {
     let members = cluster
         .members()
         .await
-        .map_err(|error| VerifyError::call(place, "list its members", error))?;
+        .map_err(VerifyError::call(side, "list the members"))?;
     let urls: Vec<&str> = members
         .iter()
         .filter_map(|member| member.client_urls.first().map(String::as_str))
@@ -350,7 +273,57 @@ async fn command(
         let urls = urls.join(",");
         format!("ETCDCTL_API=3 etcdctl --endpoints={urls} endpoint hashkv --rev={at}")
     };
-    // A home embedded in another process has no address of its own.
+    // An embedded home has no client URLs.
     let command = (!urls.is_empty()).then(command);
     Ok((members.len() as u64, command))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(members: &[(Side, &str, u32)], expected: HashVerdict) {
+        let members: Vec<MemberHash> = members
+            .iter()
+            .map(|(side, version, hash)| MemberHash {
+                side: *side,
+                member: "1".to_owned(),
+                version: (*version).to_owned(),
+                hash: *hash,
+                compact_revision: 9,
+            })
+            .collect();
+        assert_eq!(HashVerdict::of(&members), expected);
+    }
+
+    #[test]
+    fn different_versions_can_prove_equality_but_not_a_difference() {
+        use Side::{Home, Standby};
+        check(
+            &[(Home, "3.4.23", 1), (Standby, "3.4.23", 1)],
+            HashVerdict::Equal,
+        );
+        check(
+            &[(Home, "3.4.23", 1), (Standby, "3.6.16", 1)],
+            HashVerdict::Equal,
+        );
+        check(
+            &[(Home, "3.4.23", 1), (Standby, "3.4.23", 2)],
+            HashVerdict::Different,
+        );
+        check(
+            &[(Home, "3.4.23", 1), (Standby, "3.6.16", 2)],
+            HashVerdict::Incomparable,
+        );
+        check(
+            &[
+                (Home, "3.4.23", 1),
+                (Standby, "3.6.16", 2),
+                (Standby, "3.6.16", 3),
+            ],
+            HashVerdict::Different,
+        );
+        check(&[(Home, "3.4.23", 1)], HashVerdict::OneSided);
+    }
 }

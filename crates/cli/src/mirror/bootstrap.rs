@@ -1,5 +1,4 @@
-//! `meridian mirror bootstrap`: a standby begins from a snapshot of the home.
-
+//! `meridian mirror bootstrap`.
 use std::{
     path::{Path, PathBuf},
     time::Duration,
@@ -12,12 +11,8 @@ use meridian_conf::{Cluster, Conf};
 use meridian_mirror::bootstrap::{Commands, Bootstrapped, Fetch, LocalMembers, Member, Plan, Progress, BootstrapOptions};
 use meridian_runtime::TaskGroup;
 
-use crate::{
-    Exit, command, runtime, show,
-    wire::{COMPONENT_STOP_TIMEOUT, HomeClient},
-};
+use crate::{command::{Exit, show, with_config}, wire::HomeClient};
 
-/// Options of `mirror bootstrap`.
 #[derive(Args)]
 #[command(after_help = "\
 An interrupted run is resumed; after a completed run a new snapshot is fetched. A data directory \
@@ -37,7 +32,8 @@ pub(crate) struct Options {
     /// The standby's members, each with its peer URL
     #[arg(long, value_name = "NAME=URL", value_delimiter = ',', required = true)]
     member: Vec<Member>,
-    /// Restore into this directory, with one subdirectory per member if there are several. Without it,
+    /// Restore into this directory, with one subdirectory per member if there are several. Without
+    /// it,
     /// the restore commands are printed
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -50,7 +46,8 @@ pub(crate) struct Options {
         requires = "data_dir"
     )]
     only: Vec<String>,
-    /// Start of the standby's cluster token; the snapshot's checksum is appended [default: from the region]
+    /// Start of the standby's cluster token; the snapshot's checksum is appended [default: from the
+    /// region]
     #[arg(long, value_name = "TOKEN")]
     initial_cluster_token: Option<String>,
     /// Path to etcdutl (etcdctl for etcd 3.4), if it is not in PATH
@@ -71,36 +68,29 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    let Some(conf) = command::read_config(&options.config) else {
-        return Ok(Exit::InvalidConfig);
-    };
-    let target = Target::of(&conf).with_context(|| {
-        let file = options.config.display();
-        format!("{file} has no [mirror] and no [move]; give the file of the node that will run it")
-    })?;
-    let runtime = runtime().context("start the runtime")?;
-    runtime.block_on(async {
-        let tasks = TaskGroup::root("bootstrap");
-        let ended = run(options, &conf, &target, &tasks).await;
-        tasks.stop(COMPONENT_STOP_TIMEOUT).await;
-        ended
+    with_config(&options.config, async |conf, tasks| {
+        let target = Target::of(conf).with_context(|| {
+            let file = options.config.display();
+            format!("{file} has no [mirror] or [move] section. Use the standby node's file")
+        })?;
+        run(options, conf, &target, tasks).await
     })
 }
 
-/// The cluster that is to begin.
+/// The cluster to create.
 pub(crate) struct Target {
     name: String,
-    /// The token of its own: the home may have begun as a standby too, with the same peer URLs, and by the same
-    /// token as well it would have the same ids.
+    /// Must differ from the home's token. With the same peer URLs, the ids would be equal
+    /// otherwise.
     token: String,
     hold: Duration,
     client_urls: Vec<String>,
-    /// Where its client URLs are to be named.
-    named_in: &'static str,
+    /// The configuration key that lists the client URLs.
+    endpoints_key: &'static str,
 }
 
 impl Target {
-    /// The standby of a mirror, or the own cluster of a site.
+    /// Returns a mirror's standby, or a site's own cluster.
     pub(crate) fn of(conf: &Conf) -> Option<Self> {
         let urls = |cluster: &Cluster| cluster.endpoints.iter().map(ToString::to_string).collect();
         let (roles, region) = (&conf.roles, &conf.node.region);
@@ -109,7 +99,7 @@ impl Target {
             token: format!("meridian-{region}-{}", mirror.name),
             hold: mirror.lease_hold,
             client_urls: urls(&mirror.standby.cluster),
-            named_in: "mirror.standby.endpoints",
+            endpoints_key: "mirror.standby.endpoints",
         });
         mirror.or_else(|| {
             Some(Self {
@@ -117,45 +107,41 @@ impl Target {
                 token: format!("meridian-{region}"),
                 hold: roles.moving()?.lease_hold,
                 client_urls: urls(roles.home()?),
-                named_in: "home.endpoints",
+                endpoints_key: "home.endpoints",
             })
         })
     }
 }
 
-/// The whole of it; the home is reached as `conf` says.
 pub(crate) async fn run(
     options: &Options,
     conf: &Conf,
     target: &Target,
     tasks: &TaskGroup,
 ) -> Result<Exit> {
-    let visit = HomeClient::open(conf, tasks)?;
-    let wanted = wanted(options, target);
-    let plan = wanted.clone().plan(&visit.home).await?;
+    let client = HomeClient::open(conf, tasks)?;
+    let bootstrap = bootstrap_options(options, target);
+    let plan = bootstrap.clone().plan(&client.home).await?;
     if options.dry_run {
-        show(&foreseen(&plan, &wanted));
+        show(&describe_plan(&plan, &bootstrap));
         return Ok(Exit::Success);
     }
-    let seen = Seen::new();
-    let done = plan.run(visit.snapshots.as_ref(), &seen).await;
-    seen.0.finish_and_clear();
+    let display = ProgressDisplay::new();
+    let done = plan.run(client.snapshots.as_ref(), &display).await;
+    display.0.finish_and_clear();
     let done = done?;
-    show(&told(&done, &options.config, target.named_in));
-    if let Some(warning) = done.warning(&visit.home).await {
+    show(&describe_result(&done, &options.config, target.endpoints_key));
+    if let Some(warning) = done.warning(&client.home).await {
         show(&format!("warning: {warning}"));
     }
     Ok(Exit::Success)
 }
 
-fn wanted(options: &Options, target: &Target) -> BootstrapOptions {
+fn bootstrap_options(options: &Options, target: &Target) -> BootstrapOptions {
     let name = format!("meridian-{}.snapshot.db", target.name);
-    let beside = options.data_dir.as_ref().and_then(|dir| dir.parent());
+    let parent_dir = options.data_dir.as_ref().and_then(|dir| dir.parent());
     let named = options.snapshot.as_ref().or(options.to.as_ref());
-    let file = named.cloned().unwrap_or_else(|| match beside {
-        Some(parent) => parent.join(&name),
-        None => PathBuf::from(&name),
-    });
+    let file = named.cloned().unwrap_or_else(|| parent_dir.unwrap_or(Path::new("")).join(name));
     BootstrapOptions {
         file,
         hold: target.hold,
@@ -178,8 +164,7 @@ fn wanted(options: &Options, target: &Target) -> BootstrapOptions {
     }
 }
 
-/// What would be done.
-fn foreseen(plan: &Plan, wanted: &BootstrapOptions) -> String {
+fn describe_plan(plan: &Plan, options: &BootstrapOptions) -> String {
     let home = &plan.home;
     let mut lines = vec![
         format!(
@@ -189,31 +174,30 @@ fn foreseen(plan: &Plan, wanted: &BootstrapOptions) -> String {
             indicatif::HumanBytes(home.db_size.unsigned_abs())
         ),
         format!(
-            "snapshot: {}, leases with {} on top of their time",
-            wanted.file.display(),
-            humantime::format_duration(wanted.hold)
+            "snapshot: {}, lease TTLs extended by {}",
+            options.file.display(),
+            humantime::format_duration(options.hold)
         ),
     ];
     lines.extend(plan.resume_note.clone());
     if let Some(tool) = &plan.tool {
         let (path, version) = (tool.path.display(), &tool.version);
-        lines.push(format!("restores with: {path} {version}"));
-        lines.extend(tool.warning.as_ref().map(|told| format!("warning: {told}")));
+        lines.push(format!("restore tool: {path} {version}"));
+        lines.extend(tool.warning.as_ref().map(|text| format!("warning: {text}")));
     }
     let dirs = plan.data_dirs.iter();
-    lines.extend(dirs.map(|dir| format!("makes: {}", dir.display())));
+    lines.extend(dirs.map(|dir| format!("would create: {}", dir.display())));
     let replaced = plan.replaced.iter().map(|dir| {
         let dir = dir.display();
-        format!("replaces: {dir}, which an earlier run made and no etcd has used")
+        format!("would replace: {dir} (from an earlier run, never used)")
     });
     lines.extend(replaced);
-    lines.extend(steps(&plan.commands()));
-    lines.push("nothing was done: this is a dry run".to_owned());
+    lines.extend(member_commands(&plan.commands()));
+    lines.push("dry run: nothing was changed".to_owned());
     lines.join("\n")
 }
 
-/// What was done, and how the mirror goes on.
-fn told(done: &Bootstrapped, config: &Path, named_in: &str) -> String {
+fn describe_result(done: &Bootstrapped, config: &Path, endpoints_key: &str) -> String {
     let Bootstrapped {
         ready,
         file,
@@ -222,7 +206,7 @@ fn told(done: &Bootstrapped, config: &Path, named_in: &str) -> String {
     } = done;
     let mut lines = vec![
         format!(
-            "snapshot: {} at revision {}, {}, {} leases with {} on top of their time",
+            "snapshot: {} at revision {}, {}, {} leases with TTLs extended by {}",
             file.display(),
             ready.revision,
             indicatif::HumanBytes(ready.size),
@@ -233,82 +217,147 @@ fn told(done: &Bootstrapped, config: &Path, named_in: &str) -> String {
     ];
     let dirs = restored.iter();
     lines.extend(dirs.map(|dir| format!("restored: {}", dir.display())));
-    if commands.len() > 1 && commands.iter().any(|one| one.restore.is_some()) {
+    if commands.len() > 1 && commands.iter().any(|commands| commands.restore.is_some()) {
         lines.push(format!(
-            "copy {} (sha256 {}) to each machine: all members must begin from this one file",
+            "copy {} (sha256 {}) to each machine; all members must use the same file",
             file.display(),
             ready.sha256
         ));
     }
-    lines.extend(steps(commands));
+    lines.extend(member_commands(commands));
     lines.push(format!(
-        "then name the members' client URLs in {} as {named_in} and start the mirror: meridian run --config {}; it goes on from revision {}, before the home compacts its history beyond that",
-        config.display(),
+        "then set {endpoints_key} in {0} to the members' client URLs. Start the \
+             mirror before the home compacts revision {1}:\n  meridian run --config {0}",
         config.display(),
         ready.revision.next()
     ));
     lines.join("\n")
 }
 
-fn steps(commands: &[Commands]) -> Vec<String> {
+fn member_commands(commands: &[Commands]) -> Vec<String> {
     let mut lines = Vec::new();
-    for Commands {
-        member,
-        restore,
-        start,
-    } in commands
-    {
-        lines.push(format!("on the machine of {member}:"));
-        lines.extend(restore.as_ref().map(|restore| format!("  {restore}")));
-        lines.push(format!("  {start}"));
+    for member in commands {
+        lines.push(format!("on the machine of {}:", member.member));
+        let all = member.restore.iter().chain([&member.start]);
+        lines.extend(all.map(|command| format!("  {command}")));
     }
-    if commands.iter().any(|one| one.start.contains(".crt")) {
-        lines.push("where files end in .crt and .key, name the member's own".to_owned());
+    if commands.iter().any(|commands| commands.start.contains(".crt")) {
+        lines.push("replace the .crt and .key placeholders with each member's files".to_owned());
     }
     lines
 }
 
-/// How often the bar is drawn.
 const DRAW_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Shows how far it is: a bar on a terminal, lines elsewhere.
-struct Seen(ProgressBar);
+/// Shows a progress bar on a terminal, and plain lines otherwise.
+struct ProgressDisplay(ProgressBar);
 
-impl Seen {
+impl ProgressDisplay {
     fn new() -> Self {
         let style = "{msg} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec}, {eta} left";
-        let style = ProgressStyle::with_template(style).expect("fields that indicatif has");
+        let style = ProgressStyle::with_template(style).expect("the template is valid");
         let bar = ProgressBar::new(0).with_style(style);
         bar.enable_steady_tick(DRAW_INTERVAL);
         Self(bar)
     }
 }
 
-impl Progress for Seen {
-    fn step(&self, what: &str) {
+impl Progress for ProgressDisplay {
+    fn step(&self, message: &str) {
         match self.0.is_hidden() {
-            true => show(what),
-            false => self.0.set_message(what.to_owned()),
+            true => show(message),
+            false => self.0.set_message(message.to_owned()),
         }
     }
 
-    fn note(&self, what: &str) {
+    fn note(&self, message: &str) {
         match self.0.is_hidden() {
-            true => show(what),
-            false => self.0.println(what),
+            true => show(message),
+            false => self.0.println(message),
         }
     }
 
-    fn bytes(&self, here: u64, whole: u64) {
-        if self.0.length() != Some(whole) || here < self.0.position() {
-            // The rate is that of what comes now, not of what was here before.
-            self.0.set_length(whole);
-            self.0.set_position(here);
+    fn bytes(&self, received: u64, total: u64) {
+        if self.0.length() != Some(total) || received < self.0.position() {
+            // Bytes from an earlier attempt must not count towards the rate.
+            self.0.set_length(total);
+            self.0.set_position(received);
             self.0.reset_eta();
         }
-        self.0.set_position(here);
+        self.0.set_position(received);
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct CommandLine {
+        #[command(flatten)]
+        options: Options,
+    }
+
+    fn parse(words: &str) -> Result<Options, clap::Error> {
+        let words = ["meridian"].into_iter().chain(words.split_whitespace());
+        Ok(CommandLine::try_parse_from(words)?.options)
+    }
+
+    #[test]
+    fn invalid_members_and_conflicting_flags_are_rejected() {
+        let options =
+            parse("--config c.toml --member a=http://h:2380,b=https://i:1 --member c=http://j:2");
+        let members = options.unwrap().member;
+        let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+        assert_eq!(names, ["a", "b", "c"]);
+        for wrong in [
+            "a",
+            "a=h:2380",
+            "=http://h:1",
+            "a=http://h",
+            "../x=http://h:1",
+            "..=http://h:1",
+        ] {
+            let error = parse(&format!("--config c.toml --member {wrong}"))
+                .err()
+                .unwrap();
+            assert!(error.to_string().contains("peer URL"), "{error}");
+        }
+        assert!(parse("--config c.toml").is_err(), "a standby has members");
+        assert!(parse("--config c.toml --member a=http://h:1 --only a").is_err());
+        assert!(parse("--config c.toml --member a=http://h:1 --snapshot f --fresh").is_err());
+    }
+
+    #[test]
+    fn default_token_differs_between_clusters() {
+        let root = tempfile::tempdir().unwrap();
+        let (from, examples) = (
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../../conf/examples"),
+            root.path().join("conf/examples"),
+        );
+        fs::create_dir_all(&examples).unwrap();
+        // The files only have to exist.
+        for region in ["us", "eu"] {
+            let pki = root.path().join(".meridian/pki");
+            fs::create_dir_all(pki.join(region)).unwrap();
+            fs::write(pki.join("ca.crt"), "").unwrap();
+            fs::write(pki.join(region).join("hub-1.crt"), "").unwrap();
+            fs::write(pki.join(region).join("hub-1.key"), "").unwrap();
+        }
+        let token = |file: &str, words: &str| {
+            let path = examples.join(file);
+            fs::copy(from.join(file), &path).unwrap();
+            let conf = meridian_conf::load(&path).unwrap();
+            let options = parse(&format!("--config c.toml --member a=http://h:1 {words}"));
+            bootstrap_options(&options.unwrap(), &Target::of(&conf).unwrap()).token
+        };
+        assert_eq!(token("site-us.toml", ""), "meridian-us");
+        assert_eq!(token("site-eu.toml", ""), "meridian-eu");
+        assert_eq!(token("standby.toml", ""), "meridian-ap-us-to-ap");
+        assert_eq!(token("site-us.toml", "--initial-cluster-token t"), "t");
+    }
+}

@@ -1,127 +1,63 @@
-//! `meridian run --dry-run`: what the mirror of a configuration would do when it starts.
-//!
-//! Invariant: nothing is written, on either side.
+//! `meridian run --dry-run`: shows what the mirror would do at startup, without writing.
 
+use std::sync::Arc;
 
-use std::{fmt::Write, sync::Arc};
-
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result};
 use meridian_conf::Conf;
-use meridian_mirror::{
-    MirrorMode, Source, Standby,
-    bootstrap::{self, CheckedStandby},
-    logical::{self, DryRun, LogicalConfig, AffectedKeys},
-};
+use meridian_mirror::{MirrorMode, Source, bootstrap, logical::{self, DryRun}};
 use meridian_runtime::TaskGroup;
 
+use crate::{command::{Exit, show}, wire::{self, HomeClient}};
 
-use crate::{
-    Exit, show,
-    wire::{self, COMPONENT_STOP_TIMEOUT, HomeClient},
-};
-
-/// Says what the mirror of `conf` would do.
-pub(crate) async fn show_start(conf: &Conf) -> Result<Exit> {
-    let Some(mirror) = conf.roles.mirror() else {
-        bail!("this configuration has no [mirror], and only its start can be foreseen");
-    };
-    let tasks = TaskGroup::root("dry-run");
-    let HomeClient { home, .. } = HomeClient::open(conf, &tasks)?;
-    let source = Source {
-        log: Arc::new(home.clone()),
-        home,
-        trust: wire::trust(conf)?,
-    };
-    let standby = wire::standby(&mirror.standby, &tasks).context("use [mirror.standby]")?;
-    let seen = match wire::mirror_config(mirror)?.mode {
-        MirrorMode::Parity => of_parity(&source, &standby).await,
-        MirrorMode::Logical(config) => of_logical(config, source, standby).await,
-    };
-    tasks.stop(COMPONENT_STOP_TIMEOUT).await;
-    let (outcome, text) = seen?;
-    show(&text);
-    Ok(outcome)
-}
-
-async fn of_parity(source: &Source, standby: &Standby) -> Result<(Exit, String)> {
-    match bootstrap::check(source, standby).await {
-        Ok(start) => {
-            let CheckedStandby {
-                revision,
-                home,
-                standby: _,
-                sampled,
-            } = start;
-            let told = format!(
-                "the standby is a restore of the home ({sampled} keys compared): the mirror would go \
-                 on after revision {revision}; the home is at {}",
-                home.revision
-            );
-            Ok((Exit::Success, told))
+pub(crate) async fn show_start(conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
+    let mirror = conf.roles.mirror();
+    let mirror = mirror.context("--dry-run needs a configuration with a [mirror] section")?;
+    let home = HomeClient::open(conf, tasks)?.home;
+    let source = Source { log: Arc::new(home.clone()), home, trust: wire::trust(conf)? };
+    let standby = wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
+    if let MirrorMode::Logical(config) = wire::mirror_config(mirror)?.mode {
+        let report = logical::dry_run(config, source, standby).await;
+        let report = report.map_err(anyhow::Error::msg)?;
+        show(&describe(&report));
+        return Ok(report.refused.map_or(Exit::Success, |_| Exit::Failure));
+    }
+    match bootstrap::check(&source, &standby).await {
+        Ok(checked) => {
+            show(&format!("the standby is a copy of the home ({} keys compared). The mirror would \
+                 continue after revision {}; the home is at {}", checked.sampled, checked.revision, checked.home.revision));
+            Ok(Exit::Success)
         }
-        Err(refusal) if refusal.needs_operator() => {
-            Ok((Exit::Failure, format!("it would not begin: {refusal}")))
-        }
-        Err(refusal) => Err(refusal.into()),
+        Err(error) if error.needs_operator() => { show(&format!("the mirror would not start: {error}")); Ok(Exit::Failure) }
+        Err(error) => Err(error.into()),
     }
 }
 
-async fn of_logical(
-    config: LogicalConfig,
-    source: Source,
-    standby: Standby,
-) -> Result<(Exit, String)> {
-    let seen = logical::dry_run(config, source, standby).await;
-    let seen = seen.map_err(|error| anyhow!(error))?;
-    let outcome = match &seen.refused {
-        Some(_) => Exit::Failure,
-        None => Exit::Success,
+fn describe(report: &DryRun) -> String {
+    let home = report.home_revision;
+    let mut text = match (&report.refused, report.follows_from) {
+        (Some(reason), _) => format!("the mirror would not start: {reason}"),
+        (None, Some(from)) => format!("the mirror would follow the log from revision {from}; the home is at \
+             {home}. Current differences:"),
+        (None, None) => format!("the mirror would first copy the home at revision {home}:"),
     };
-    Ok((outcome, told(&seen)))
-}
-
-fn told(seen: &DryRun) -> String {
-    let DryRun {
-        home_revision,
-        follows_from,
-        refused,
-        equal,
-        created,
-        changed,
-        deleted,
-        bytes,
-    } = seen;
-    let first = match (refused, follows_from) {
-        (Some(why), _) => format!("it would not begin: {why}"),
-        (None, Some(from)) => format!(
-            "it would follow the log from revision {from}, without a copy; the home is at \
-             {home_revision}. What differs now:"
-        ),
-        (None, None) => format!("it would copy the home's keys at revision {home_revision} first:"),
-    };
-    let mut text = format!("{first}\n  {equal} keys are equal\n");
-    for (touched, what) in [
-        (created, "would be created"),
-        (changed, "would be changed"),
-        (deleted, "would be DELETED"),
-    ] {
-        list(&mut text, touched, what);
+    text += &format!("\n  {} keys are equal\n", report.equal);
+    for (keys, action) in [(&report.created, "created"), (&report.changed, "changed"), (&report.deleted, "DELETED")] {
+        text += &format!("  {} keys would be {action}\n", keys.count);
+        text.extend(keys.first.iter().map(|key| format!("    {key}\n")));
+        let unlisted = keys.count - keys.first.len() as u64;
+        if unlisted > 0 { text += &format!("    and {unlisted} more\n"); }
     }
-    text + &format!("  {bytes} bytes would be written")
-}
-
-fn list(text: &mut String, touched: &AffectedKeys, what: &str) {
-    let AffectedKeys { count, first } = touched;
-    // Writing to a String cannot fail.
-    let _ = writeln!(text, "  {count} keys {what}");
-    for key in first {
-        let _ = writeln!(text, "    {key}");
-    }
-    let unnamed = count.saturating_sub(first.len() as u64);
-    if unnamed > 0 {
-        let _ = writeln!(text, "    and {unnamed} more");
-    }
+    text + &format!("  {} bytes would be written", report.bytes)
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deletions_are_listed() {
+        let mut report = DryRun::default();
+        (report.deleted.count, report.deleted.first) = (3, vec!["app/a".to_owned()]);
+        assert!(describe(&report).contains("3 keys would be DELETED\n    app/a\n    and 2 more"));
+    }
+}

@@ -1,21 +1,17 @@
-//! `meridian mirror promote`: a standby whose mirror was stopped gets its own lease times back.
+//! `meridian mirror promote`.
 
 use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
+use meridian_conf::Conf;
 use meridian_mirror::promote::{self, Progress, PromoteOptions, Promoted, Step};
 use meridian_runtime::TaskGroup;
 
 use super::status::PATH;
-use crate::{
-    Exit, command, runtime, show,
-    status::fetch,
-    wire::{self, COMPONENT_STOP_TIMEOUT},
-};
+use crate::{command::{Exit, show, with_config}, status::fetch, wire};
 
-/// Options of `mirror promote`.
 #[derive(Args)]
 #[command(after_help = "\
 Stop the mirror permanently first; a running mirror would extend the leases again. Keys keep their \
@@ -31,84 +27,56 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    let Some(conf) = command::read_config(&options.config) else {
-        return Ok(Exit::InvalidConfig);
-    };
+    with_config(&options.config, async |conf, tasks| run(options, conf, tasks).await)
+    }
+
+    async fn run(options: &Options, conf: &Conf, tasks: &TaskGroup) -> Result<Exit> {
     let Some(mirror) = conf.roles.mirror() else {
-        bail!(
-            "{} has no [mirror]; give the file of the node that ran it",
-            options.config.display()
-        );
+        let file = options.config.display();
+        bail!("{file} has no [mirror] section. Use the file of the node that ran the mirror");
     };
-    let asked = PromoteOptions {
+    let promotion = PromoteOptions {
         hold: options.hold,
         logical: wire::part(mirror)?,
         ..PromoteOptions::default()
     };
-    let runtime = runtime().context("start the runtime")?;
     let admin = fetch::AdminClient::default().or_configured(&conf.admin)?;
-    let promoted = runtime.block_on(async {
         match fetch::get(&admin, PATH).await {
-            Ok(_) => bail!("the node at {admin} runs this mirror; stop it, then run this again"),
+            Ok(_) => bail!("the mirror is still running at {admin}. Stop it and run this again"),
             Err(error) if fetch::is_inconclusive(&error) => bail!(
-                "the node at {admin} may run this mirror, but does not answer; end it, then run this again: {error:#}"
+                "the node at {admin} does not respond and may still run the mirror. Stop it \
+                 and run this again: {error:#}"
             ),
             Err(_) => {}
         }
-        let tasks = TaskGroup::root("promote");
-        let standby = wire::standby(&mirror.standby, &tasks).context("use [mirror.standby]")?;
-        let bar = ProgressBar::new(0).with_style(style());
-        let promoted = promote::run(&standby.cluster, &asked, &|seen| draw(&bar, seen)).await;
+        let standby = wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
+        let style = ProgressStyle::with_template("{msg} {bar:30} {pos}/{len}")?;
+        let bar = ProgressBar::new(0).with_style(style);
+        let promoted = promote::run(&standby.cluster, &promotion, &|progress| draw(&bar, progress)).await;
         bar.finish_and_clear();
-        tasks.stop(COMPONENT_STOP_TIMEOUT).await;
-        promoted.map_err(anyhow::Error::from)
-    })?;
-    show(&told(&promoted));
+        show(&describe(&promoted?));
     Ok(Exit::Success)
 }
 
-fn style() -> ProgressStyle {
-    ProgressStyle::with_template("{msg} {bar:30} {pos}/{len}").expect("fields that indicatif has")
-}
-
-fn draw(bar: &ProgressBar, seen: Progress) {
-    let Progress { step, done, total } = seen;
+fn draw(bar: &ProgressBar, progress: Progress) {
+    let Progress { step, done, total } = progress;
     bar.set_message(match step {
-        Step::Detaching => "taking keys off held leases",
-        Step::Granting => "granting leases anew",
-        Step::Finishing => "removing the mirror's marks",
+        Step::Detaching => "detaching keys from leases",
+        Step::Granting => "restoring TTLs",
+        Step::Finishing => "finishing",
     });
     bar.set_length(total);
     bar.set_position(done);
 }
 
-fn told(promoted: &Promoted) -> String {
-    let Promoted {
-        leases,
-        keys,
-        keys_skipped: keys_left,
-        leases_skipped: leases_left,
-        topology_removed: has_moved,
-    } = promoted;
-    let mut lines = vec![format!(
-        "promoted: {leases} leases have their own time again, with {keys} keys"
-    )];
-    if *keys_left > 0 {
-        lines.push(format!(
-            "{keys_left} keys were written meanwhile and keep what was written"
-        ));
+fn describe(promoted: &Promoted) -> String {
+    let Promoted { leases, keys, .. } = promoted;
+    let mut text = format!("promoted: restored the TTLs of {leases} leases with {keys} keys");
+    if let count @ 1.. = promoted.keys_skipped { text += &format!("\nskipped {count} keys that clients wrote during the promotion"); }
+    if let count @ 1.. = promoted.leases_skipped { text += &format!("\nskipped {count} leases that the mirror did not grant"); }
+    if promoted.topology_removed {
+        text += "\ndeleted the topology record (meridian/v1/topology). Restart this \
+             cluster's hubs and every gateway that used the former home";
     }
-    if *leases_left > 0 {
-        lines.push(format!(
-            "{leases_left} leases are not the mirror's and were left as they are"
-        ));
-    }
-    if *has_moved {
-        lines.push(
-            "the record of where the home was (meridian/v1/topology) is removed: start the hubs beside this \
-             cluster anew, and every gateway that has known the former home"
-                .to_owned(),
-        );
-    }
-    lines.join("\n")
+    text
 }

@@ -1,4 +1,4 @@
-//! `meridian mirror status`: what a running mirror does, and how far it is; once, or as it changes.
+//! `meridian mirror status`.
 
 pub(crate) mod page;
 
@@ -7,20 +7,17 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_mirror::status::MirrorStatus;
 
-use crate::{Exit, show, status::fetch};
+use crate::{command::{Exit, block_on, show}, status::fetch};
 
-/// A second is how fast a person reads a changing page.
 const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Where a running mirror is asked.
 pub(super) const PATH: &str = "/mirror.json";
 
-/// Options of `mirror status`.
 #[derive(Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -34,23 +31,20 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    runtime.block_on(async {
+    block_on(async |_| {
         let first = fetch::get(&options.admin, PATH).await?;
         match options.watch {
             true => watch(options, first).await,
             false => {
-                show(&shown(options, &first)?);
-                Ok(outcome(&first))
+                show(&render(options, &first)?);
+                Ok(exit_code(&first))
             }
         }
     })
 }
 
-/// An operator has to act: exit code 1, so that scripts see it.
-fn outcome(document: &str) -> Exit {
+/// Fails if an operator has to act, so that scripts notice.
+fn exit_code(document: &str) -> Exit {
     let status = serde_json::from_str::<MirrorStatus>(document);
     match status.is_ok_and(|status| status.state.needs_operator()) {
         true => Exit::Failure,
@@ -58,7 +52,7 @@ fn outcome(document: &str) -> Exit {
     }
 }
 
-fn shown(options: &Options, document: &str) -> Result<String> {
+fn render(options: &Options, document: &str) -> Result<String> {
     if options.json && options.watch {
         let document: serde_json::Value = serde_json::from_str(document)?;
         return Ok(document.to_string());
@@ -67,15 +61,15 @@ fn shown(options: &Options, document: &str) -> Result<String> {
         return Ok(document.trim_end().to_owned());
     }
     let page = page::of(document);
-    page.with_context(|| format!("{} answered no mirror's status", options.admin))
+    page.with_context(|| format!("{} did not return a mirror status", options.admin))
 }
 
-/// Shows it until Ctrl-C. A node that does not answer for a while is told of and asked again.
+/// Polls until Ctrl-C, and keeps polling while the node is unreachable.
 async fn watch(options: &Options, first: String) -> Result<Exit> {
-    let bar = (io::stdout().is_terminal() && !options.json).then(redrawn);
+    let bar = (io::stdout().is_terminal() && !options.json).then(live_display);
     let mut ticks = tokio::time::interval(REDRAW_INTERVAL);
     ticks.tick().await;
-    let mut text = shown(options, &first)?;
+    let mut text = render(options, &first)?;
     loop {
         match &bar {
             Some(bar) => bar.set_message(text),
@@ -84,12 +78,12 @@ async fn watch(options: &Options, first: String) -> Result<Exit> {
         tokio::select! {
             _ = ticks.tick() => {}
             stop = tokio::signal::ctrl_c() => {
-                stop.map_err(|error| anyhow!(error)).context("wait for Ctrl-C")?;
+                stop.context("cannot wait for Ctrl-C")?;
                 break;
             }
         }
         text = match fetch::get(&options.admin, PATH).await {
-            Ok(document) => shown(options, &document)?,
+            Ok(document) => render(options, &document)?,
             Err(error) if options.json => {
                 serde_json::json!({ "unreachable": format!("{error:#}") }).to_string()
             }
@@ -102,8 +96,8 @@ async fn watch(options: &Options, first: String) -> Result<Exit> {
     Ok(Exit::Success)
 }
 
-fn redrawn() -> ProgressBar {
-    let style = ProgressStyle::with_template("{msg}").expect("a template without fields");
+fn live_display() -> ProgressBar {
+    let style = ProgressStyle::with_template("the template is valid").expect("a template without fields");
     let bar = ProgressBar::new_spinner().with_style(style);
     bar.set_draw_target(indicatif::ProgressDrawTarget::stdout());
     bar

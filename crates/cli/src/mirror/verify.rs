@@ -1,42 +1,157 @@
-//! What `meridian mirror verify` shows: its progress, and its report as text.
-//!
-//! Invariant: the first line says whether it is proven. It asks nobody: who reads the lines of a
-//! verification hands them in.
+//! `meridian mirror verify`. The node that runs the mirror does the work, if it is up.
 
-use std::fmt::Write;
+use std::path::PathBuf;
 
+use anyhow::{Context, Result, bail};
+use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
-use meridian_mirror::verify::{AuthComparison, HashReport, HashComparison, Progress, Report};
+use meridian_conf::Conf;
+use meridian_mirror::{status::{Mode, StatusTracker}, verify::{AuthComparison, HashComparison, Progress, Report}};
+use meridian_runtime::TaskGroup;
 
-use crate::Exit;
+use super::{lines::Line, status::PATH};
+use crate::{command::{Exit, block_on, read_config, show}, status::fetch, wire::{self, HomeClient, NO_HASHKV, Verification, VerifyRequest}};
 
-/// Progress on a terminal; nothing where there is none.
-pub(crate) struct Sight {
-    bar: ProgressBar,
+#[derive(Args)]
+#[command(after_help = "\
+Reads all keys of both clusters, each at one revision, while writes continue.
+
+Exit codes: 0 the clusters are equal, 1 they differ or could not be compared.
+
+Examples:
+  meridian mirror verify
+  # Repeat until Ctrl-C, printing one line per run
+  meridian mirror verify --continuous
+  # Also compare etcd's hashes. Writes to the home and COMPACTS BOTH CLUSTERS
+  meridian mirror verify --hashkv
+  # Verify the mirror or standby site that has this configuration
+  meridian mirror verify --config standby.toml")]
+pub(crate) struct Options {
+    #[command(flatten)]
+    admin: fetch::AdminClient,
+    /// Configuration file of the node. If the node is not running, connect to both clusters
+    /// directly
+    #[arg(long, value_name = "FILE", conflicts_with = "admin")]
+    config: Option<PathBuf>,
+    /// Repeat until Ctrl-C
+    #[arg(long, conflicts_with = "hashkv")]
+    continuous: bool,
+    /// Also compare etcd's HashKV. WARNING: writes to the home and compacts the history of both
+    /// clusters
+    #[arg(long)]
+    hashkv: bool,
+    /// Print each report as one line of JSON
+    #[arg(long)]
+    json: bool,
 }
 
-impl Sight {
-    /// Nothing is shown yet.
-    pub(crate) fn new() -> Self {
-        let bar = ProgressBar::no_length();
-        bar.set_style(style("{spinner} {msg}"));
-        Self { bar }
+pub(crate) fn execute(options: &Options) -> Result<Exit> {
+    let request = VerifyRequest {
+        hashkv: options.hashkv,
+        continuous: options.continuous,
+    };
+    let conf = match options.config.as_deref().map(read_config) {
+        Some(None) => return Ok(Exit::InvalidConfig),
+        conf => conf.flatten(),
+    };
+    let mut printer = Printer::new(options.json, options.continuous);
+    block_on(async |tasks| {
+        let verifying = async {
+            match &conf {
+                Some(conf) => verify_from_config(&options.admin, conf, request, &mut printer, tasks).await,
+                None => verify_on_node(&options.admin, request, &mut printer).await,
+            }
+        };
+        tokio::select! {
+            ended = verifying => ended,
+            stop = tokio::signal::ctrl_c() => stop.context("cannot wait for Ctrl-C"),
+        }
+    })?;
+    printer.finish()
+}
+
+async fn verify_on_node(admin: &fetch::AdminClient, request: VerifyRequest, printer: &mut Printer) -> Result<()> {
+    let path = format!("/mirror/verify?{}", request.query());
+    fetch::lines(admin, &path, &mut |line| printer.print(line)).await
+}
+
+async fn verify_from_config(
+    admin: &fetch::AdminClient,
+    conf: &Conf,
+    request: VerifyRequest,
+    printer: &mut Printer, tasks: &TaskGroup,
+) -> Result<()> {
+    if conf.roles.mirror().is_none() && conf.roles.moving().is_none() {
+        bail!(
+            "this configuration has no [mirror] or [move] section. Use the standby node's file"
+        );
+    }
+    let admin = admin.or_configured(&conf.admin)?;
+    if fetch::get(&admin, PATH).await.is_ok() {
+        return verify_on_node(&admin, request, printer).await;
+    }
+    let verification = verification(conf, request, tasks)?;
+    let tracker = StatusTracker::new(conf.node.name.clone(), Mode::Parity);
+    let mut lines = verification.start(request, &tracker, tasks);
+    while let Some(line) = lines.recv().await {
+        printer.print(line.trim_end())?;
+    }
+    Ok(())
+}
+
+fn verification(conf: &Conf, request: VerifyRequest, tasks: &TaskGroup) -> Result<Verification> {
+    let HomeClient { home, .. } = HomeClient::open(conf, tasks)?;
+    if let Some(mirror) = conf.roles.mirror() {
+        let standby = wire::standby(&mirror.standby, tasks).context("cannot use [mirror.standby]")?;
+        let at_home = (conf.roles.home(), wire::home_login(conf)?);
+        return Verification::new(mirror, at_home, &home, &standby);
+    }
+    if request.hashkv {
+        bail!(NO_HASHKV);
+    }
+    let own = wire::of_site(conf, tasks)?.context("a site needs [home]")?;
+    Ok(Verification::between(&home, &own))
+}
+
+/// Prints progress and reports, and determines the exit code.
+struct Printer { bar: ProgressBar, json: bool, continuous: bool,
+    /// Whether every report so far found the clusters equal, or why there is no report.
+    all_equal: Result<bool, String> }
+
+impl Printer {
+    fn new(json: bool, continuous: bool) -> Self {
+        Self { bar: ProgressBar::new_spinner(), json, continuous, all_equal: Err("the verification was interrupted".to_owned()) }
     }
 
-    /// Shows one step.
-    pub(crate) fn show(&self, progress: &Progress) {
+    fn print(&mut self, line: &str) -> Result<()> {
+        let text = match serde_json::from_str(line) {
+            // A newer node can send lines that this release does not know.
+            Err(_) => return Ok(()),
+            Ok(Line::Progress(progress)) => return self.draw(progress),
+            Ok(Line::Failed { reason }) if self.continuous => format!("verification failed: {reason}"),
+            Ok(Line::Failed { reason }) => { self.all_equal = Err(reason); return Ok(()); }
+            Ok(Line::Ended { report }) => {
+                self.all_equal = Ok(report.is_proven() && self.all_equal != Ok(false));
+                if self.json { serde_json::to_string(&report)? } else if self.continuous && report.is_proven() { report.result() } else { describe(&report) }
+            }
+        };
+        self.bar.finish_and_clear();
+        show(&text);
+        Ok(())
+    }
+
+    fn draw(&self, progress: Progress) -> Result<()> {
         match progress {
-            Progress::Begun {
+            Progress::Started {
                 home,
                 standby,
                 keys,
             } => {
                 self.bar.reset();
                 if let Some(keys) = keys {
-                    self.bar.set_length(*keys);
-                    self.bar.set_style(style(
-                        "{msg} [{bar:30}] {pos}/{len} keys, {per_sec}, {eta} left",
-                    ));
+                    let template = "{msg} [{bar:30}] {pos}/{len} keys, {per_sec}, {eta} left";
+                    self.bar.set_style(ProgressStyle::with_template(template)?);
+                    self.bar.set_length(keys);
                 }
                 self.bar.set_message(if home == standby {
                     format!("comparing at revision {home}")
@@ -45,134 +160,98 @@ impl Sight {
                 });
             }
             Progress::Compared { keys, differences } => {
-                self.bar.set_position(*keys);
-                if *differences > 0 {
+                self.bar.set_position(keys);
+                if differences > 0 {
                     self.bar.set_message(format!("{differences} keys DIFFER"));
                 }
             }
-            Progress::BeginsAgain { place, revision } => self.bar.println(format!(
-                "revision {revision} was compacted away on the {place}; it begins again"
+            Progress::Restarted { side, revision } => self.bar.println(format!(
+                "the {side} compacted revision {revision}; starting over"
             )),
-            Progress::Hash(step) => self.bar.println(format!("HashKV: {step}")),
-        }
-    }
-
-    /// Takes the bar away.
-    pub(crate) fn clear(&self) {
-        self.bar.finish_and_clear();
-    }
-}
-
-fn style(template: &str) -> ProgressStyle {
-    ProgressStyle::with_template(template).expect("the template is one of ours")
-}
-
-/// Proven is well; different and undecided are not.
-pub(crate) fn outcome(report: &Report) -> Exit {
-    if report.is_proven() {
-        Exit::Success
-    } else {
-        Exit::Failure
-    }
-}
-
-/// The whole report.
-pub(crate) fn text(report: &Report) -> String {
-    let mut text = String::new();
-    push(&mut text, &report.result());
-    push(&mut text, &sides(report));
-    for difference in &report.differences {
-        push(&mut text, &format!("  {difference}"));
-    }
-    let unlisted = report.counts.keys - report.differences.len() as u64;
-    if unlisted > 0 {
-        push(&mut text, &format!("  and {unlisted} more keys"));
-    }
-    auth(&mut text, &report.auth);
-    match &report.hashkv {
-        HashComparison::NotAsked | HashComparison::Failed { .. } => {}
-        HashComparison::Compared(hashes) => members(&mut text, hashes),
-    }
-    let again = match report.began_again {
-        0 => String::new(),
-        times => format!("; begun again {times} times, as history was compacted"),
-    };
-    push(&mut text, &format!("took {:.1} s{again}", report.seconds));
-    text
-}
-
-fn sides(report: &Report) -> String {
-    let side = |place: &str, keys: u64, revision: i64, digest: &str| {
-        format!("{place:<8} {keys} keys at revision {revision}, sha256 {digest}\n")
-    };
-    let home = side(
-        "home",
-        report.home_keys,
-        report.home_revision,
-        &report.home_digest,
-    );
-    let standby = side(
-        "standby",
-        report.standby_keys,
-        report.standby_revision,
-        &report.standby_digest,
-    );
-    (home + &standby).trim_end().to_owned()
-}
-
-fn auth(text: &mut String, seen: &AuthComparison) {
-    match seen {
-        AuthComparison::NotCompared => {}
-        AuthComparison::Compared {
-            home_users,
-            standby_users: _,
-            drift,
-        } if drift.is_empty() => push(
-            text,
-            &format!("users and roles are the same ({home_users} users); passwords cannot be read"),
-        ),
-        AuthComparison::Compared { drift, .. } => {
-            push(
-                text,
-                "users and roles differ; they are not mirrored, so make them equal by hand:",
-            );
-            for line in drift {
-                push(text, &format!("  {line}"));
+            Progress::Hash { step } => self.bar.println(format!("HashKV: {step}")),
             }
+            Ok(())
+    }
+
+    fn finish(self) -> Result<Exit> {
+        self.bar.finish_and_clear();
+        match self.all_equal { Ok(true) => Ok(Exit::Success), Ok(false) => Ok(Exit::Failure), Err(reason) => bail!("{reason}") }
+    }
+}
+
+fn describe(report: &Report) -> String {
+    let mut lines = vec![report.result(),
+        format!("home     {} keys at revision {}, sha256 {}", report.home_keys, report.home_revision, report.home_digest),
+        format!("standby  {} keys at revision {}, sha256 {}", report.standby_keys, report.standby_revision, report.standby_digest)];
+    lines.extend(report.differences.iter().map(indented));
+    let unlisted = report.counts.keys - report.differences.len() as u64;
+    if unlisted > 0 { lines.push(format!("  and {unlisted} more keys")); }
+    match &report.auth {
+        AuthComparison::NotCompared => {}
+        AuthComparison::Compared { home_users, drift, .. } if drift.is_empty() => lines.push(format!("users and roles are the same ({home_users} users); passwords cannot be \
+             compared")),
+        AuthComparison::Compared { drift, .. } => {
+            lines.push("users and roles differ. They are not mirrored; fix them manually:".into());
+            lines.extend(drift.iter().map(indented));
         }
-        AuthComparison::Unread { place, reason } => push(
-            text,
-            &format!("users and roles of the {place} could not be read: {reason}"),
-        ),
+        AuthComparison::Unread { side, reason } => lines.push(format!("cannot read the {side}'s users and roles: {reason}")),
     }
+    if let HashComparison::Compared(hashes) = &report.hashkv {
+        for m in &hashes.members {
+            let side = m.side.to_string();
+            lines.push(format!("  {side:<8} member {:<16} etcd {:<8} hash {} (compacted at {})", m.member, m.version, m.hash, m.compact_revision));
+        }
+        lines.extend(hashes.unreachable.iter().map(|e| format!("  no hash: {e}")));
+        lines.push("to check this with etcdctl, before the next compaction:".into());
+        lines.extend(hashes.commands.iter().map(indented));
+    }
+    if let count @ 1.. = report.restarts { lines.push(format!("started over {count} times because of compactions")); }
+    lines.push(format!("took {:.1} s", report.seconds));
+    lines.join("\n")
 }
 
-fn members(text: &mut String, hashes: &HashReport) {
-    for member in &hashes.members {
-        let place = member.place.to_string();
-        push(
-            text,
-            &format!(
-                "  {place:<8} member {:<16} etcd {:<8} hash {} (compacted at {})",
-                member.member, member.version, member.hash, member.compact_revision
-            ),
-        );
-    }
-    for silent in &hashes.silent {
-        push(text, &format!("  not asked: {silent}"));
-    }
-    push(
-        text,
-        "the same with etcd's own tool, until either cluster is compacted further:",
-    );
-    for command in &hashes.commands {
-        push(text, &format!("  {command}"));
-    }
-}
-
-fn push(text: &mut String, line: &str) {
-    writeln!(text, "{line}").expect("a String takes all text");
-}
+fn indented(line: impl std::fmt::Display) -> String { format!("  {line}") }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    fn exit_after(lines: &[&str]) -> Result<Exit, String> {
+        let mut printer = Printer::new(false, false);
+        lines.iter().for_each(|line| printer.print(line).unwrap());
+        printer.finish().map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn only_complete_and_equal_reports_succeed() {
+        let mut report = Report::default();
+        let equal = Line::ended(&Ok(report.clone())).text();
+        report.counts.keys = 1;
+        let different = Line::ended(&Ok(report)).text();
+        let progress = r#"{"line":"compared","keys":3,"differences":0}"#;
+        let failed = r#"{"line":"failed","reason":"down"}"#;
+        assert_eq!(exit_after(&["{\"line\":\"new\"}", &equal]), Ok(Exit::Success));
+        assert_eq!(exit_after(&[&different, &equal]), Ok(Exit::Failure));
+        assert_eq!(exit_after(&[progress, failed]), Err("down".to_owned()));
+        assert!(exit_after(&[progress]).is_err());
+    }
+
+    #[test]
+    fn wildcard_admin_address_is_reached_on_loopback() {
+        for (listen, url) in [
+            ("0.0.0.0:1", "http://127.0.0.1:1"),
+            ("[::]:1", "http://[::1]:1"),
+            ("10.0.0.7:1", "http://10.0.0.7:1"),
+        ] {
+            let admin = meridian_conf::Admin {
+                listen: meridian_conf::AdminAddress::Tcp(listen.parse().unwrap()),
+                token_file: None,
+                operators: Vec::new(),
+                tls: None,
+                browsers: Default::default(),
+            };
+            let client = fetch::AdminClient::default().or_configured(&admin).unwrap();
+            assert_eq!(client.to_string(), url);
+        }
+    }
+}

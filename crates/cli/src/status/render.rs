@@ -78,7 +78,7 @@ pub(super) fn page(status: &Value) -> Option<String> {
         page.peers(&status["link"]);
     }
     if let Ok(mirror) = MirrorStatus::deserialize(&status["mirror"]) {
-        for (name, value) in mirror_page::rows(&mirror, mirror_page::unix_now()) {
+        for (name, value) in mirror_page::rows(&mirror, meridian_mirror::status::unix_now()) {
             page.row(name, value);
         }
     }

@@ -135,10 +135,9 @@ pub(crate) fn part(mirror: &MirrorConf) -> Result<Option<LogicalScope>> {
         MirrorMode::Parity => Ok(None),
         MirrorMode::Logical { logical } => {
             let rules = rules(&logical.rules, &logical.exclude)?;
-            let within = (0..rules.len()).map(|index| rules.target_range(index));
             Ok(Some(LogicalScope {
                 mirror: mirror.name.clone(),
-                within: within.collect(),
+                within: rules.ranges(meridian_mirror::Side::Standby),
             }))
         }
     }

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::{
-    mirror::lines::{Line, reason},
+    mirror::lines::Line,
     wire::{self, MirrorEnds, COMPONENT_STOP_TIMEOUT, remote_config},
 };
 
@@ -232,7 +232,7 @@ impl<'a> ProgressReporter<'a> {
         if matches!(progress, Progress::Compared { .. }) && !self.is_due() {
             return;
         }
-        let _ = self.sender.try_send(Line::from(progress).text());
+        let _ = self.sender.try_send(Line::Progress(progress).text());
     }
 
     fn is_due(&self) -> bool {
@@ -251,7 +251,7 @@ fn record_result(status: &StatusTracker, result: &Result<Report, VerifyError>) {
             let (differences, verdict) = (report.counts.keys, report.verdict());
             status.record_verification(report.revision(), differences, verdict, report.result());
         }
-        Err(error) => status.record_failed_verification(&reason(error)),
+        Err(error) => status.record_failed_verification(&error.to_string()),
     }
 }
 

@@ -1,0 +1,343 @@
+//! Reads and edits bbolt files (format version 2), as far as a bootstrap needs to.
+//!
+//! The file is a B+tree of fixed-size pages. It starts with two meta pages, of which the one with
+//! the later transaction names the root. All numbers are little-endian. Edits append pages and then
+//! update the meta pages, so they are atomic. Damaged input causes an error, never a panic or a
+//! loop.
+
+use std::{fs::File, io, os::unix::fs::FileExt};
+
+use bytes::BufMut;
+use meridian_keyspace::fnv1a;
+
+/// `id` u64, `flags` u16, `count` u16, `overflow` u32.
+const PAGE_HEADER_BYTES: usize = 16;
+
+/// In a leaf: `flags`, `pos`, `ksize` and `vsize`, each u32. In a branch: `pos` u32, `ksize` u32,
+/// `pgid` u64. `pos` is the offset of the key from the element.
+const ELEMENT_BYTES: usize = 16;
+
+/// `root` u64, `sequence` u64. If `root` is zero, the bucket's only page follows inline.
+const BUCKET_HEADER_BYTES: usize = 16;
+
+const BRANCH_PAGE: u16 = 1;
+const LEAF_PAGE: u16 = 2;
+const META_PAGE: u16 = 4;
+const BUCKET_ELEMENT: u64 = 1;
+const MAGIC_AND_VERSION: u64 = 0x0000_0002_ed0c_daed;
+
+/// Makes bbolt rebuild the free list when it opens the file, as for etcd's own files.
+const NO_FREE_LIST: u64 = u64::MAX;
+
+/// A count of 0xffff has a special meaning.
+const ELEMENTS_MAX: usize = 0xfffe;
+
+// Limits far above any real database.
+const READ_BYTES_MAX: u64 = 16 << 20;
+const PAGES_MAX: u64 = 1 << 34;
+const DEPTH_MAX: usize = 24;
+
+/// A file cannot be used as an etcd database.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum DatabaseError {
+    #[error("cannot read or write the snapshot file")]
+    Io(#[from] io::Error),
+    #[error("the snapshot is not a supported etcd database: {0}")]
+    Invalid(&'static str),
+}
+type Result<T> = std::result::Result<T, DatabaseError>;
+
+const DAMAGED: DatabaseError = DatabaseError::Invalid("a page is damaged");
+const CYCLE: DatabaseError = DatabaseError::Invalid("its pages form a cycle");
+
+/// A key and its value. The value can be a nested bucket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Entry { pub(super) is_bucket: bool, pub(super) key: Vec<u8>, pub(super) value: Vec<u8> }
+
+pub(super) enum Bucket { Root(u64), Inline(Vec<u8>) }
+
+#[derive(Clone, Copy, Default)]
+struct Meta { page_bytes: u64, flags: u64, root: u64, sequence: u64, pages: u64, transaction: u64 }
+
+impl Meta {
+    fn read(file: &File, offset: u64) -> Result<Self> {
+        let mut bytes = [0; 64];
+        file.read_exact_at(&mut bytes, offset + PAGE_HEADER_BYTES as u64)?;
+        let field = |at, len| number(&bytes, at, len);
+        let meta = Self { page_bytes: field(8, 4)?, flags: field(12, 4)?, root: field(16, 8)?, sequence: field(24, 8)?, pages: field(40, 8)?, transaction: field(48, 8)? };
+        let is_valid = field(0, 8)? == MAGIC_AND_VERSION && field(56, 8)? == fnv1a(&bytes[..56]) && meta.page_bytes.is_power_of_two() && (512..=1 << 20).contains(&meta.page_bytes) && meta.pages < PAGES_MAX;
+        is_valid.then_some(meta).ok_or(DAMAGED)
+    }
+
+    fn encode(self) -> Vec<u8> {
+        let words = [MAGIC_AND_VERSION, self.page_bytes | (self.flags << 32), self.root, self.sequence, NO_FREE_LIST, self.pages, self.transaction];
+        let mut bytes = words.map(u64::to_le_bytes).concat();
+        bytes.put_u64_le(fnv1a(&bytes));
+        bytes
+    }
+}
+
+/// A database file that no other process writes to.
+pub(super) struct Database<'a> { file: &'a File, meta: Meta }
+
+impl<'a> Database<'a> {
+    pub(super) fn open(file: &'a File) -> Result<Self> {
+        let first = match Meta::read(file, 0) {
+            Err(error @ DatabaseError::Io(_)) => return Err(error),
+            meta => meta.ok(),
+        };
+        let sizes = first.map_or(vec![4096, 16384, 65536], |meta| vec![meta.page_bytes]);
+        let second = sizes.into_iter().flat_map(|size| Meta::read(file, size));
+        let newest = second.chain(first).max_by_key(|meta| meta.transaction);
+        let meta = newest.ok_or(DatabaseError::Invalid("it has no valid meta page"))?;
+        Ok(Self { file, meta })
+    }
+
+    /// Returns the size of all pages. The file can be longer.
+    pub(super) fn bytes(&self) -> u64 { self.meta.pages * self.meta.page_bytes }
+
+    /// Returns a top-level bucket.
+    pub(super) fn bucket(&self, name: &[u8]) -> Result<Option<Bucket>> {
+        let Some(entry) = self.get(&Bucket::Root(self.meta.root), name)? else { return Ok(None); };
+        let inline = entry.value.get(BUCKET_HEADER_BYTES..);
+        let inline = inline.filter(|_| entry.is_bucket).ok_or(DAMAGED)?;
+        match number(&entry.value, 0, 8)? {
+            0 if page_kind(inline)? == LEAF_PAGE => Ok(Some(Bucket::Inline(inline.to_vec()))),
+            root => Ok(Some(Bucket::Root(root))),
+        }
+    }
+
+    /// Finds a key by scanning the whole bucket.
+    pub(super) fn get(&self, bucket: &Bucket, key: &[u8]) -> Result<Option<Entry>> {
+        let mut found = None;
+        self.for_each(bucket, |entry| { if entry.key == key { found = Some(entry); } Ok(()) })?;
+        Ok(found)
+    }
+
+    /// Visits all entries in key order. The bucket's values must be small.
+    pub(super) fn for_each(&self, bucket: &Bucket, mut visit: impl FnMut(Entry) -> Result<()>) -> Result<()> {
+        let top = match bucket { Bucket::Root(id) => self.read(*id, 0, None)?, Bucket::Inline(page) => page.clone() };
+        let (mut path, mut pages_left) = (vec![(0..element_count(&top)?, top)], self.meta.pages);
+        while let Some((indexes, page)) = path.last_mut() {
+            match indexes.next() {
+                None => _ = path.pop(),
+                Some(index) if page_kind(page)? == LEAF_PAGE => visit(leaf_entry(page, index)?)?,
+                Some(index) => {
+                    let child = self.read(number(page, element_offset(index) + 8, 8)?, 0, None)?;
+                    if path.len() >= DEPTH_MAX || pages_left == 0 { return Err(CYCLE); }
+                    pages_left -= 1;
+                    path.push((0..element_count(&child)?, child));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the last key without reading any values, which can be large.
+    pub(super) fn last_key(&self, bucket: &Bucket) -> Result<Option<Vec<u8>>> {
+        let mut id = match bucket {
+            Bucket::Root(id) => *id,
+            Bucket::Inline(page) => {
+                let last = element_count(page)?.checked_sub(1);
+                return last.map(|last| Ok(leaf_entry(page, last)?.key)).transpose();
+            }
+        };
+        for _ in 0..DEPTH_MAX {
+            let header = self.read(id, 0, Some(PAGE_HEADER_BYTES as u64))?;
+            let Some(last) = element_count(&header)?.checked_sub(1) else { return Ok(None); };
+            let at = element_offset(last);
+            let element = self.read(id, at, Some(ELEMENT_BYTES as u64))?;
+            if page_kind(&header)? == LEAF_PAGE {
+                let (pos, len) = (number(&element, 4, 4)?, number(&element, 8, 4)?);
+                return self.read(id, at + pos, Some(len)).map(Some);
+            }
+            id = number(&element, 8, 8)?;
+        }
+        Err(CYCLE)
+    }
+
+    /// Reads `len` bytes of a branch or leaf page, or all of it including its overflow pages.
+    fn read(&self, id: u64, offset: u64, len: Option<u64>) -> Result<Vec<u8>> {
+        if !(2..self.meta.pages).contains(&id) { return Err(DAMAGED); }
+        let (start, mut header) = (id * self.meta.page_bytes, [0; PAGE_HEADER_BYTES]);
+        self.file.read_exact_at(&mut header, start)?;
+        let size = (number(&header, 12, 4)? + 1) * self.meta.page_bytes;
+        let len = len.unwrap_or(size);
+        if number(&header, 0, 8)? != id || !matches!(page_kind(&header)?, BRANCH_PAGE | LEAF_PAGE) || start + size > self.bytes() || offset + len > size || len > READ_BYTES_MAX { return Err(DAMAGED); }
+        let mut bytes = vec![0; len as usize];
+        self.file.read_exact_at(&mut bytes, start + offset)?;
+        Ok(bytes)
+    }
+
+    /// Atomically creates or replaces a top-level bucket.
+    pub(super) fn put_bucket(mut self, name: &[u8], entries: Vec<Entry>) -> Result<()> {
+        let (mut buckets, mut sequence) = (Vec::new(), 0);
+        self.for_each(&Bucket::Root(self.meta.root), |entry| {
+            if entry.key == name { sequence = number(&entry.value, 8, 8)?; } else { buckets.push(entry); }
+            Ok(())
+        })?;
+        let root = self.append_tree(entries)?;
+        buckets.push(Entry { is_bucket: true, key: name.to_vec(), value: [root, sequence].map(u64::to_le_bytes).concat() });
+        self.meta.root = self.append_tree(buckets)?;
+        self.commit()
+    }
+
+    fn commit(mut self) -> Result<()> {
+        self.file.sync_data()?;
+        for id in [1, 0] {
+            self.meta.transaction += 1;
+            self.write_page(id, META_PAGE, 0, &self.meta.encode())?;
+        }
+        self.file.set_len(self.bytes())?;
+        Ok(self.file.sync_data()?)
+    }
+
+    /// Writes a tree from the leaves up, and returns its root page.
+    fn append_tree(&mut self, mut level: Vec<Entry>) -> Result<u64> {
+        level.sort_by(|a, b| a.key.cmp(&b.key));
+        let mut kind = LEAF_PAGE;
+        while self.fitting(&level) < level.len() {
+            let (mut rest, mut parents) = (&level[..], Vec::new());
+            while !rest.is_empty() {
+                let entries;
+                (entries, rest) = rest.split_at(self.fitting(rest));
+                parents.push(Entry { is_bucket: false, key: entries[0].key.clone(), value: self.append_page(kind, entries)?.to_le_bytes().to_vec() });
+            }
+            (level, kind) = (parents, BRANCH_PAGE);
+        }
+        self.append_page(kind, &level)
+    }
+
+    /// Returns how many entries go into the next page: at least two, so that each level shrinks.
+    fn fitting(&self, entries: &[Entry]) -> usize {
+        let mut bytes = PAGE_HEADER_BYTES;
+        let fitting = entries.iter().take(ELEMENTS_MAX).take_while(|entry| {
+            bytes += ELEMENT_BYTES + entry.key.len() + entry.value.len();
+            bytes as u64 <= self.meta.page_bytes
+        });
+        fitting.count().max(2).min(entries.len())
+    }
+
+    /// Returns the new page's id. The values of a branch's entries are the ids of its children.
+    fn append_page(&mut self, kind: u16, entries: &[Entry]) -> Result<u64> {
+        let (mut elements, mut data) = (Vec::<u8>::new(), Vec::<u8>::new());
+        for (index, entry) in entries.iter().enumerate() {
+            let pos = (entries.len() - index) * ELEMENT_BYTES + data.len();
+            let words = [entry.is_bucket.into(), pos, entry.key.len(), entry.value.len()];
+            let words = words.map(|word| (word as u32).to_le_bytes());
+            data.extend(&entry.key);
+            if kind == LEAF_PAGE {
+                elements.extend(words.as_flattened());
+                data.extend(&entry.value);
+            } else {
+                elements.extend(words[1..3].as_flattened());
+                elements.extend(&entry.value);
+            }
+        }
+        let id = self.meta.pages;
+        self.meta.pages += self.write_page(id, kind, entries.len(), &[elements, data].concat())?;
+        Ok(id)
+    }
+
+    /// Returns the number of pages written.
+    fn write_page(&self, id: u64, kind: u16, count: usize, body: &[u8]) -> Result<u64> {
+        let pages = ((PAGE_HEADER_BYTES + body.len()) as u64).div_ceil(self.meta.page_bytes);
+        let mut bytes = id.to_le_bytes().to_vec();
+        bytes.put_u16_le(kind);
+        bytes.put_u16_le(count as u16);
+        bytes.put_u32_le(pages as u32 - 1);
+        bytes.extend(body);
+        bytes.resize((pages * self.meta.page_bytes) as usize, 0);
+        self.file.write_all_at(&bytes, id * self.meta.page_bytes)?;
+        Ok(pages)
+    }
+}
+
+fn slice(bytes: &[u8], at: u64, len: u64) -> Result<&[u8]> { bytes.get(at as usize..(at + len) as usize).ok_or(DAMAGED) }
+
+fn number(bytes: &[u8], at: u64, len: u64) -> Result<u64> { Ok(bytes::Buf::get_uint_le(&mut slice(bytes, at, len)?, len as usize)) }
+
+fn page_kind(page: &[u8]) -> Result<u16> { Ok(number(page, 8, 2)? as u16) }
+
+fn element_count(page: &[u8]) -> Result<usize> { Ok(number(page, 10, 2)? as usize) }
+
+fn element_offset(index: usize) -> u64 { (PAGE_HEADER_BYTES + index * ELEMENT_BYTES) as u64 }
+
+fn leaf_entry(page: &[u8], index: usize) -> Result<Entry> {
+    let at = element_offset(index);
+    let word = |offset| number(page, at + offset, 4);
+    let (key_at, key_len) = (at + word(4)?, word(8)?);
+    Ok(Entry { is_bucket: word(0)? & BUCKET_ELEMENT != 0, key: slice(page, key_at, key_len)?.to_vec(), value: slice(page, key_at + key_len, word(12)?)?.to_vec() })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    impl Database<'_> {
+        /// Creates a database whose bucket `key` has `count` entries.
+        pub(crate) fn temporary(count: usize) -> File {
+            let file = tempfile::tempfile().unwrap();
+            let meta = Meta { page_bytes: 4096, pages: 2, ..Meta::default() };
+            let mut database = Database { file: &file, meta };
+            database.meta.root = database.append_tree(Vec::new()).unwrap();
+            database.put_bucket(b"key", entries(count).collect()).unwrap();
+            file
+        }
+    }
+
+    fn entries(count: usize) -> impl Iterator<Item = Entry> {
+        (0..count as u64).map(|i| Entry {
+            is_bucket: false,
+            key: (i * 7).to_be_bytes().to_vec(),
+            value: vec![i as u8; (i % 23) as usize],
+        })
+    }
+
+    /// Returns whether the file has the contents of `Database::temporary(count)`.
+    fn is_intact(file: &File, count: usize) -> Result<bool> {
+        let database = Database::open(file)?;
+        let bucket = database.bucket(b"key")?.ok_or(DAMAGED)?;
+        let (last, mut actual) = (database.last_key(&bucket), Vec::new());
+        database.for_each(&bucket, |entry| { actual.push(entry); Ok(()) })?;
+        Ok(entries(count).eq(actual) && last? == entries(count).last().map(|entry| entry.key))
+    }
+
+    #[test]
+    fn buckets_of_any_depth_round_trip() {
+        for count in [0, 1, 117, 118, 5_000, 60_000] { assert!(is_intact(&Database::temporary(count), count).unwrap()); }
+    }
+
+    #[test]
+    fn uncommitted_pages_change_nothing() {
+        let file = Database::temporary(3);
+        let mut database = Database::open(&file).unwrap();
+        database.append_tree(entries(500).collect()).unwrap();
+        assert!(is_intact(&file, 3).unwrap());
+    }
+
+    #[test]
+    fn either_meta_page_is_enough() {
+        for page in [0, 1] {
+            let file = Database::temporary(3);
+            file.write_all_at(&[0xff; 64], page * 4096 + 16).unwrap();
+            assert!(is_intact(&file, 3).unwrap());
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn damaged_pages_never_cause_a_panic(
+            damage in prop::collection::vec((2..9u64, 0..96u64, any::<u8>()), 1..6),
+        ) {
+            let file = Database::temporary(400);
+            for (page, offset, byte) in damage {
+                file.write_all_at(&[byte], page * 4096 + offset).unwrap();
+            }
+            let _ = is_intact(&file, 400);
+        }
+    }
+}

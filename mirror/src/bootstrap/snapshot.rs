@@ -1,0 +1,170 @@
+//! Inspects an etcd snapshot file, and adds the hold to its leases. All functions block.
+//!
+//! The hold and the marker lease are written in one atomic edit, so the hold is never added twice.
+
+use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
+
+use aws_lc_rs::digest::{SHA256, self};
+use meridian_keyspace::{LeaseId, Revision};
+use prost::Message;
+
+use crate::{clusters::EMPTY_REVISION, hex_id, leases::hold::{Hold, MARKER, hold_of_marker, marker_ttl, standby_ttl}};
+use super::{bolt::{Database, DatabaseError, Entry}, error::{BootstrapError, Result, io_error}};
+
+/// A snapshot ends with the SHA-256 of the database.
+pub(super) const CHECKSUM_BYTES: u64 = 32;
+pub(super) const BUFFER_BYTES: usize = 1 << 20;
+const LEASE_BUCKET: &[u8] = b"lease";
+
+/// The key of a revision: `main` u64, an underscore, and `sub` u64.
+const REVISION_BYTES: usize = 17;
+
+/// etcd's `leasepb.Lease`. The remaining TTL is dropped, so that the lease starts with its full
+/// TTL.
+#[derive(Clone, PartialEq, prost::Message)]
+struct StoredLease {
+    #[prost(int64, tag = "1")]
+    id: i64,
+    #[prost(int64, tag = "2")]
+    ttl: i64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Contents {
+    pub(super) revision: Revision,
+    /// The number of leases, not counting the marker.
+    pub(super) leases: u64,
+    pub(super) hold: Option<Hold>,
+    /// The size of the database, without the checksum.
+    pub(super) bytes: u64,
+}
+
+pub(super) fn inspect(path: &Path) -> Result<Contents> { Ok(read_contents(&File::open(path).map_err(io_error(path))?)?) }
+
+/// Reads an etcd database file, for `fuzz/`.
+#[doc(hidden)]
+pub fn fuzz_database(file: File) { let _ = read_contents(&file); }
+
+/// Adds the hold, unless that was already done, and a new checksum. Returns the file's SHA-256.
+pub(super) fn prepare(path: &Path, hold: Hold) -> Result<String> {
+    let file = File::options().read(true).write(true).open(path);
+    let file = file.map_err(io_error(path))?;
+    if read_contents(&file)?.hold.is_none() { add_hold(&file, hold)?; }
+    let bytes = Database::open(&file)?.bytes();
+    let write_checksum = || {
+        file.set_len(bytes)?;
+        let hasher = hash_prefix(&file, bytes)?;
+        file.write_all_at(hasher.clone().finish().as_ref(), bytes)?;
+        file.sync_data()?;
+        Ok(file_sha256(hasher))
+    };
+    write_checksum().map_err(io_error(path))
+}
+
+/// Checks a snapshot that was prepared on another machine. Returns the file's SHA-256.
+pub(super) fn check_copy(path: &Path) -> Result<String> {
+    let file = File::open(path).map_err(io_error(path))?;
+    let Contents { hold, bytes, .. } = read_contents(&file)?;
+    hold.ok_or(BootstrapError::NoHold)?;
+    let hasher = hash_prefix(&file, bytes).map_err(io_error(path))?;
+    if !has_checksum(&file, bytes, &hasher).map_err(io_error(path))? { return Err(BootstrapError::BadCopy(path.to_owned())); }
+    Ok(file_sha256(hasher))
+}
+
+pub(super) fn hash_prefix(file: &File, bytes: u64) -> io::Result<digest::Context> {
+    let (mut hasher, mut buffer) = (digest::Context::new(&SHA256), vec![0; BUFFER_BYTES]);
+    for offset in (0..bytes).step_by(BUFFER_BYTES) {
+        let block = &mut buffer[..(bytes - offset).min(BUFFER_BYTES as u64) as usize];
+        file.read_exact_at(block, offset)?;
+        hasher.update(block);
+    }
+    Ok(hasher)
+}
+
+/// Returns whether the file ends at `offset` with the hash of the database.
+pub(super) fn has_checksum(file: &File, offset: u64, database: &digest::Context) -> io::Result<bool> {
+    if file.metadata()?.len() != offset + CHECKSUM_BYTES { return Ok(false); }
+    let mut stored = [0; CHECKSUM_BYTES as usize];
+    file.read_exact_at(&mut stored, offset)?;
+    Ok(stored == database.clone().finish().as_ref())
+}
+
+fn file_sha256(mut database: digest::Context) -> String {
+    database.update(database.clone().finish().as_ref());
+    hex_id::encode(database.finish().as_ref())
+}
+
+fn read_contents(file: &File) -> Result<Contents, DatabaseError> {
+    let database = Database::open(file)?;
+    let mut contents = Contents { revision: read_revision(&database)?, leases: 0, hold: None, bytes: database.bytes() };
+    for_each_lease(&database, |id, ttl| match id {
+        MARKER => contents.hold = Some(hold_of_marker(ttl)),
+        _ => contents.leases += 1,
+    })?;
+    Ok(contents)
+}
+
+fn add_hold(file: &File, hold: Hold) -> Result<(), DatabaseError> {
+    let database = Database::open(file)?;
+    let mut leases = vec![lease_entry(MARKER, marker_ttl(hold))];
+    for_each_lease(&database, |id, ttl| leases.push(lease_entry(id, standby_ttl(ttl, hold))))?;
+    database.put_bucket(LEASE_BUCKET, leases)
+}
+
+fn for_each_lease(database: &Database<'_>, mut visit: impl FnMut(LeaseId, i64)) -> Result<(), DatabaseError> {
+    let Some(bucket) = database.bucket(LEASE_BUCKET)? else { return Ok(()); };
+    database.for_each(&bucket, |entry| {
+        let lease = StoredLease::decode(entry.value.as_slice()).ok().filter(|lease| !entry.is_bucket && entry.key == lease.id.to_be_bytes()).ok_or(DatabaseError::Invalid("a lease is malformed"))?;
+        visit(LeaseId::new(lease.id), lease.ttl);
+        Ok(())
+    })
+}
+
+fn lease_entry(id: LeaseId, ttl: i64) -> Entry {
+    Entry { is_bucket: false, key: id.get().to_be_bytes().to_vec(), value: StoredLease { id: id.get(), ttl }.encode_to_vec() }
+}
+
+/// The compacted revision is higher than the last key if the last revisions were deletions.
+fn read_revision(database: &Database<'_>) -> Result<Revision, DatabaseError> {
+    let keys = database.bucket(b"key")?;
+    let keys = keys.ok_or(DatabaseError::Invalid("it has no bucket \"key\""))?;
+    let mut candidates = Vec::from_iter(database.last_key(&keys)?);
+    if let Some(meta) = database.bucket(b"meta")? {
+        candidates.extend(database.get(&meta, b"finishedCompactRev")?.map(|e| e.value));
+    }
+    candidates.iter().try_fold(EMPTY_REVISION, |newest, key| {
+        let main = key.first_chunk().filter(|_| key.len() >= REVISION_BYTES);
+        let main = main.ok_or(DatabaseError::Invalid("a revision is too short"))?;
+        Ok(newest.max(Revision::new(i64::from_be_bytes(*main))))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::leases::hold::LOGICAL_MARKER;
+
+    #[test]
+    fn hold_is_added_to_every_lease_along_with_the_marker() {
+        let hold = Hold::of_seconds(3600);
+        // The marker of logical mirrors is an ordinary lease here.
+        let ids = [1, MARKER.get() - 1, MARKER.get() + 1, LOGICAL_MARKER.get()].map(LeaseId::new);
+        let file = Database::temporary(0);
+        let entries = ids.map(|id| lease_entry(id, 5)).to_vec();
+        Database::open(&file).unwrap().put_bucket(LEASE_BUCKET, entries).unwrap();
+        assert_eq!(read_contents(&file).unwrap().hold, None);
+        add_hold(&file, hold).unwrap();
+        let (mut actual, mut expected) = (Vec::new(), ids.map(|id| (id, 3605)).to_vec());
+        expected.insert(2, (MARKER, marker_ttl(hold)));
+        for_each_lease(&Database::open(&file).unwrap(), |id, ttl| actual.push((id, ttl))).unwrap();
+        assert_eq!(actual, expected);
+    }
+
+    #[test]
+    fn database_without_a_lease_bucket_gets_the_marker() {
+        let (file, hold) = (Database::temporary(0), Hold::of_seconds(5));
+        add_hold(&file, hold).unwrap();
+        let contents = read_contents(&file).unwrap();
+        assert_eq!((contents.leases, contents.hold), (0, Some(hold)));
+    }
+}

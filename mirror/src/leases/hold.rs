@@ -1,0 +1,205 @@
+//! The state on a standby that describes its leases: the hold, TTL overrides, and promotions.
+
+use std::time::Duration;
+
+use meridian_home::{CallError, cluster::Cluster};
+use meridian_keyspace::{LeaseId, Revision};
+use meridian_revlog::topology;
+use serde::{Deserialize, Serialize};
+
+use crate::reserved;
+
+/// The id of a parity standby's marker lease: "meridian" in ASCII.
+pub const MARKER: LeaseId = LeaseId::new(0x6d65_7269_6469_616e);
+
+/// The id of the marker lease that logical mirrors share: "mirrored" in ASCII. It is separate
+/// because their target cluster can be a home with its own standby.
+pub const LOGICAL_MARKER: LeaseId = LeaseId::new(0x6d69_7272_6f72_6564);
+
+/// Added to the marker's TTL so that it never expires: 31 years.
+const MARKER_BASE_S: i64 = 1_000_000_000;
+
+/// etcd's `MaxLeaseTTL`.
+pub(crate) const TTL_MAX_S: i64 = 9_000_000_000;
+
+const HOLD_MAX_S: i64 = 366 * 86_400;
+
+/// Added to the TTL of an override lease, to distinguish it from real leases: 63 years.
+pub(super) const OVERRIDE_BASE_S: i64 = 2_000_000_000;
+pub(super) const OVERRIDE_MAX_S: i64 = 6_000_000_000;
+
+/// The time added to the TTL of each lease on a standby.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Hold(i64);
+
+impl Hold {
+    /// Rounds up to whole seconds.
+    pub fn of(hold: Duration) -> Self {
+        let seconds = hold
+            .as_secs()
+            .saturating_add(u64::from(hold.subsec_nanos() > 0));
+        Self::of_seconds(i64::try_from(seconds).unwrap_or(i64::MAX))
+    }
+
+    /// Clamps `seconds` to between one second and one year.
+    pub fn of_seconds(seconds: i64) -> Self {
+        Self(seconds.clamp(1, HOLD_MAX_S))
+    }
+
+    /// Returns the hold in seconds.
+    pub fn seconds(self) -> i64 {
+        self.0
+    }
+
+    /// Returns the hold as a duration.
+    pub fn duration(self) -> Duration {
+        Duration::from_secs(self.0.unsigned_abs())
+    }
+}
+
+/// Returns the TTL on the standby for a lease that has the TTL `original` at the home.
+pub fn standby_ttl(original: i64, hold: Hold) -> i64 {
+    original.clamp(0, TTL_MAX_S - HOLD_MAX_S) + hold.0
+}
+
+/// The inverse of [`standby_ttl`]. Returns `None` for a lease that was granted without the hold.
+pub(crate) fn original_ttl(granted: i64, hold: Hold) -> Option<i64> {
+    (granted > hold.0).then(|| granted - hold.0)
+}
+
+/// Returns the TTL of the marker lease that records `hold`.
+pub fn marker_ttl(hold: Hold) -> i64 {
+    MARKER_BASE_S + hold.0
+}
+
+/// The inverse of [`marker_ttl`]. Also accepts a marker whose TTL is just the hold.
+pub fn hold_of_marker(granted: i64) -> Hold {
+    Hold::of_seconds(if granted > MARKER_BASE_S {
+        granted - MARKER_BASE_S
+    } else {
+        granted
+    })
+}
+
+/// Returns the hold of a parity standby, or `None` if it has no marker.
+pub(crate) async fn current_hold(standby: &Cluster) -> Result<Option<Hold>, CallError> {
+    read_marker(standby, MARKER).await
+}
+
+/// Returns the hold of a cluster's logical mirrors. Early releases used [`MARKER`] for it.
+pub(crate) async fn current_logical_hold(cluster: &Cluster) -> Result<Option<Hold>, CallError> {
+    match read_marker(cluster, LOGICAL_MARKER).await? {
+        Some(hold) => Ok(Some(hold)),
+        None => current_hold(cluster).await,
+    }
+}
+
+/// Revokes a marker that someone granted at the home. It would set the hold, or expire and stop the
+/// mirror, once that cluster is a standby.
+pub(crate) async fn revoke_forged_marker(home: &Cluster) -> Result<(), CallError> {
+    if current_hold(home).await?.is_some() {
+        crate::reserved::report_ignored(b"marker lease", "it was granted at the home");
+        home.lease_revoke(MARKER).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn read_marker(cluster: &Cluster, marker: LeaseId) -> Result<Option<Hold>, CallError> {
+    let marker = cluster.lease_time_to_live(marker, false).await?;
+    Ok(marker.map(|marker| hold_of_marker(marker.granted_ttl)))
+}
+
+/// Maps the id of a lease to the id of its override lease, and back.
+///
+/// A lease can have the wrong TTL on the standby, if the home was unreachable or a client reused
+/// the id. Replacing a lease that has keys would create a revision. The correct TTL is therefore
+/// stored as the TTL of a second lease without keys, which a promotion reads and revokes.
+pub(crate) fn override_id(id: LeaseId) -> LeaseId {
+    LeaseId::new(id.get() ^ i64::from_be_bytes(*b"original"))
+}
+
+/// Returns the TTL stored in an override lease, or `None` for an ordinary lease.
+pub(crate) fn override_ttl(granted: i64) -> Option<i64> {
+    (granted > OVERRIDE_BASE_S).then(|| granted - OVERRIDE_BASE_S)
+}
+
+/// The value of a promotion key.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct PromotionState {
+    /// A snapshot or a mirror can copy the key to another cluster, where it must have no effect.
+    pub(crate) cluster_id: u64,
+    pub(crate) hold_s: i64,
+    pub(crate) stage: Stage,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Stage {
+    Detaching,
+    /// Every remaining lease is in the journal.
+    Granting,
+    Done,
+}
+
+pub(crate) fn promotion_key(logical_name: Option<&str>) -> Vec<u8> {
+    match logical_name {
+        Some(name) => reserved::promotion_of(name.as_bytes()),
+        None => reserved::PROMOTION.to_vec(),
+    }
+}
+
+/// Returns the state in a promotion key, if it is valid for this cluster, and the key's
+/// `mod_revision`, which is zero if the key does not exist.
+pub(crate) async fn read_promotion(cluster: &Cluster, key: &[u8]) -> Result<(Option<PromotionState>, Revision), CallError> {
+    let (header, Some(record)) = cluster.get(key).await? else { return Ok((None, Revision::ZERO)); };
+    let state = serde_json::from_slice::<PromotionState>(record.fields().value)
+        .inspect_err(|_| reserved::report_ignored(key, "it is malformed")).ok()
+        .filter(|state| state.cluster_id == header.cluster_id);
+    Ok((state, record.mod_revision()))
+}
+
+/// Returns whether a promotion of the cluster, or of the named logical mirror, has started.
+pub(crate) async fn is_promoted(cluster: &Cluster, logical_name: Option<&str>) -> Result<bool, CallError> {
+    let (state, written) = read_promotion(cluster, &promotion_key(logical_name)).await?;
+    if state.is_none() || logical_name.is_some() {
+        return Ok(state.is_some());
+    }
+    // A site that hands over the home writes the topology key last, and is a standby after it.
+    let (_, topology) = cluster.get(topology::KEY).await?;
+    Ok(topology.is_none_or(|topology| topology.mod_revision() < written))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_hold_is_whole_seconds_and_at_least_one() {
+        assert_eq!(Hold::of(Duration::from_millis(1500)).seconds(), 2);
+        assert_eq!(Hold::of(Duration::ZERO).seconds(), 1);
+        assert_eq!(Hold::of(Duration::MAX).seconds(), HOLD_MAX_S);
+    }
+
+    #[test]
+    fn ttls_stay_within_etcds_limit() {
+        let hold = Hold::of(Duration::MAX);
+        assert!(standby_ttl(TTL_MAX_S, hold) <= TTL_MAX_S);
+        assert!(marker_ttl(hold) <= TTL_MAX_S);
+    }
+
+    #[test]
+    fn marker_without_the_base_is_accepted() {
+        assert_eq!(hold_of_marker(3600).seconds(), 3600);
+    }
+
+    proptest! {
+        #[test]
+        fn original_ttl_round_trips(original in 1i64..1_000_000_000, seconds in 1i64..HOLD_MAX_S) {
+            let hold = hold_of_marker(marker_ttl(Hold::of_seconds(seconds)));
+            prop_assert_eq!(hold.seconds(), seconds);
+            prop_assert_eq!(original_ttl(standby_ttl(original, hold), hold), Some(original));
+        }
+    }
+}

@@ -1,0 +1,491 @@
+//! Sends the queued revisions to the standby, one batch at a time.
+//!
+//! A missing response proves nothing. Unless the responses show exactly what was applied, the
+//! standby's state is read before the next batch.
+
+use std::{collections::VecDeque, convert::Infallible, mem, sync::{Arc, Once}, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use meridian_home::{CallError, cluster::{Cluster, Proposer, ProposerError, Step}};
+use meridian_keyspace::{Commit, LeaseId, Revision};
+use meridian_revlog::topology::{Phase, Topology, Trust};
+use meridian_runtime::{Backoff, TaskGroup};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use crate::{clusters::{REBUILD_ADVICE, Source, Standby, topology_in}, leases::keeper::LeaseKeeper, retry::{Failure, NO_SPACE_MESSAGE, Retry, call_within}, status::tracker::{State, StatusTracker}};
+use super::{guard::{Guard, StandbyState}, intake::Intake, plan::{BATCH_WIDTH_MAX, PROPOSALS_MAX, PlannedRevision, next_batch, next_width, proposable_count}, start::Stop};
+
+/// Shorter than etcd's own 7 s, so that a slow member is replaced sooner.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+const MEMBER_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A former leader still works, but forwards every request.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const FAILURE_DELAY: Duration = Duration::from_millis(50);
+const BLOCKED_DELAY: Duration = Duration::from_secs(3);
+
+/// The state becomes `waiting` when the log has been behind the home for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The default lease hold. After a longer outage, the standby must pass the initial checks again.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(3600);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+const SWEEP_BACKLOG_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A change of users or roles fails one batch of proposals. A closed port fails them all, slowly.
+const PROPOSAL_BACKOFF: Retry = Retry::with_delays(1000, 300_000);
+const QUEUE_REVISIONS: usize = 1024;
+const QUEUE_BYTES: usize = 8 << 20;
+
+/// The parts of a parity mirror that outlive a session.
+pub(crate) struct Context {
+    pub(crate) source: Source,
+    pub(crate) standby: Standby,
+    pub(crate) leases: Arc<LeaseKeeper>,
+    pub(crate) tracker: StatusTracker,
+    pub(crate) tasks: TaskGroup,
+    /// Once cancelled, no new transaction is sent.
+    pub(crate) drain: CancellationToken,
+    pub(crate) peer_warning: Once,
+}
+
+impl Context {
+    /// Cancels `work` when the mirror drains. It must not write to the standby.
+    pub(super) async fn unless_draining<F: Future>(&self, work: F) -> Result<F::Output, Stop> {
+        let result = self.drain.run_until_cancelled(work).await;
+        result.ok_or(Stop::Drained)
+    }
+}
+
+/// The member that receives the transactions. Using one connection keeps them in order.
+struct Target { member: Cluster, proposer: Option<Proposer>, chosen_at: Instant }
+
+impl Target {
+    /// Prefers the leader, then the fastest member, then any endpoint.
+    async fn choose(context: &Context) -> Self {
+        let mut responses = FuturesUnordered::new();
+        for member in &context.standby.members {
+            let status = call_within(MEMBER_STATUS_TIMEOUT, member.status());
+            responses.push(async move { (member, status.await) });
+        }
+        let (mut member, mut header, mut proposer) = (&context.standby.cluster, None, None);
+        while let Some((candidate, status)) = responses.next().await {
+            let Ok(status) = status else { continue };
+            let is_leader = status.leader == Some(status.header.member_id);
+            if is_leader || header.is_none() { (member, header) = (candidate, Some(status.header)); }
+            if is_leader { break; }
+        }
+        if let Some(header) = header {
+            let connect = timeout(MEMBER_STATUS_TIMEOUT, member.proposer(header));
+            proposer = connect.await.ok();
+        }
+        if let Some(Err(error @ (ProposerError::NoUser | ProposerError::NoUserRevision))) = &proposer {
+            context.peer_warning.call_once(|| {
+                tracing::warn!(
+                    %error,
+                    "peer port not used, so replay is slower. Set user and password_file for the \
+                 standby, even if the mirror has a client certificate"
+                );
+            });
+        }
+        Self { member: member.clone(), proposer: proposer.and_then(Result::ok), chosen_at: Instant::now() }
+    }
+}
+
+/// The combined responses to one batch.
+#[derive(Default)]
+struct BatchResult {
+    applied: Vec<Revision>,
+    refused: usize,
+    /// The highest revision in any response header.
+    highest: Revision,
+    /// The failure of the lowest revision.
+    failure: Option<(Revision, CallError)>,
+}
+
+/// Planned revisions that the standby has not confirmed yet.
+///
+/// They are kept through outages, because a home that is lost cannot send them again.
+#[derive(Default)]
+struct Queue {
+    revisions: VecDeque<PlannedRevision>,
+    bytes: usize,
+    /// The guard after the last revision pushed.
+    guard: Guard,
+    /// The topology record that the last revision pushed has written, and that revision.
+    topology: Option<(Topology, Revision)>,
+    /// Why the log has ended. Reported once the queue is empty.
+    end: Option<Stop>,
+}
+
+impl Queue {
+    fn push(&mut self, commits: &[Commit], trust: &Trust) {
+        for commit in commits {
+            let topology = topology_in(&commit.records, trust);
+            // After a handover only a new epoch may follow, not a lease expiry on the former home.
+            if let Some((epoch, message)) = self.handover() && topology.as_ref().is_none_or(|next| next.epoch <= epoch) {
+                self.end = Some(Stop::Unavailable(message));
+                return;
+            }
+            let planned = PlannedRevision::new(commit, &self.guard);
+            self.topology = topology.map(|topology| (topology, commit.revision));
+            self.guard.clone_from(&planned.after);
+            self.bytes += planned.bytes;
+            self.revisions.push_back(planned);
+        }
+    }
+
+    /// Returns the ending epoch and a message, if the last revision handed the home over.
+    fn handover(&self) -> Option<(u64, String)> {
+        let (topology, revision) = self.topology.as_ref()?;
+        let Phase::Handed { to, .. } = &topology.phase else { return None; };
+        let message = format!("the home was handed over to {to} at revision {revision}; later writes in {} \
+             are not mirrored", topology.home);
+        Some((topology.epoch, message))
+    }
+
+    fn has_capacity(&self) -> bool { self.end.is_none() && self.revisions.len() < QUEUE_REVISIONS && self.bytes < QUEUE_BYTES }
+
+    fn next_leases(&self) -> Vec<LeaseId> {
+        let next = self.revisions.iter().take(PROPOSALS_MAX);
+        next.flat_map(|planned| &planned.leases).copied().collect()
+    }
+}
+
+/// One session of replay.
+pub(super) struct Replay<'a> {
+    context: &'a Context,
+    target: Target,
+    intake: Intake,
+    /// The standby's last confirmed revision. The queue starts with the next one.
+    revision: Revision,
+    guard: Guard,
+    queue: Queue,
+    width: usize,
+    /// Sends the next revision by itself, to find out whether it caused a rejection.
+    isolate_next: bool,
+    next_proposal: Instant,
+    proposal_backoff: Backoff,
+    next_sweep: Instant,
+}
+
+impl<'a> Replay<'a> {
+    pub(super) async fn new(context: &'a Context, state: StandbyState, intake: Intake) -> Self {
+        let topology = state.new_topology().and_then(|record| context.source.trust.read_key(record));
+        Self { context, target: Target::choose(context).await, intake, revision: state.revision, guard: state.guard.clone(),
+            queue: Queue { guard: state.guard, topology: topology.map(|topology| (topology, state.revision)), ..Queue::default() },
+            width: BATCH_WIDTH_MAX, isolate_next: false, next_proposal: Instant::now(), proposal_backoff: PROPOSAL_BACKOFF.backoff(), next_sweep: Instant::now() + SWEEP_INTERVAL }
+    }
+
+    pub(super) async fn run(mut self) -> Result<Infallible, Stop> {
+        // A blocked mirror keeps that state until a write succeeds.
+        if self.context.tracker.status().state != State::Blocked { self.set_state(State::Following, ""); }
+        let mut lease_backoff = Retry::OUTAGE.backoff();
+        loop {
+            if self.target.chosen_at.elapsed() >= LEADER_CHECK_INTERVAL { self.target = Target::choose(self.context).await; }
+            self.fill_queue().await?;
+            self.sweep_leases().await;
+            if self.queue.revisions.is_empty() { continue; }
+            let has_leases = self.ensure_leases().await?;
+            if self.context.drain.is_cancelled() { return Err(Stop::Drained); }
+            if has_leases {
+                lease_backoff.reset();
+                self.send_next().await?;
+            } else {
+                lease_backoff.pause().await;
+            }
+        }
+    }
+
+    fn set_state(&self, state: State, reason: impl Into<String>) { self.context.tracker.set_state(state, reason); }
+
+    async fn fill_queue(&mut self) -> Result<(), Stop> {
+        let trust = &self.context.source.trust;
+        if self.queue.revisions.is_empty() {
+            self.queue.end.take().map_or(Ok(()), Err)?;
+            let deadline = self.next_sweep.min(Instant::now() + IDLE_CHECK_INTERVAL);
+            let next = timeout_at(deadline, self.intake.next());
+            match self.context.unless_draining(next).await? {
+                Ok(commits) => self.queue.push(&commits?, trust),
+                Err(_) => return self.check_while_idle().await,
+            }
+        }
+        while self.queue.has_capacity() {
+            match self.intake.try_next() {
+                Some(Ok(commits)) => self.queue.push(&commits, trust),
+                Some(Err(error)) => self.queue.end = Some(error.into()),
+                None => break,
+            }
+        }
+        Ok(())
+    }
+
+    async fn check_while_idle(&mut self) -> Result<(), Stop> {
+        self.resync().await?;
+        if !self.queue.revisions.is_empty() { return Ok(()); }
+        if let Some((_, message)) = self.queue.handover() {
+            self.set_state(State::Waiting, message);
+        } else if self.context.tracker.behind_for() < STALL_TIMEOUT {
+            self.set_state(State::Following, "");
+        } else {
+            let (at, home) = (self.revision, self.context.tracker.status().home_revision);
+            let message = format!("the log has stalled at revision {at}; the home is at {home}");
+            self.set_state(State::Waiting, message);
+        }
+        Ok(())
+    }
+
+    async fn sweep_leases(&mut self) {
+        if Instant::now() < self.next_sweep { return; }
+        self.next_sweep = Instant::now() + SWEEP_INTERVAL;
+        match self.context.leases.sweep(self.revision).await {
+            Ok(0) => {}
+            Ok(_) => self.next_sweep = Instant::now() + SWEEP_BACKLOG_INTERVAL,
+            Err(error) => tracing::debug!(%error, "lease sweep failed"),
+        }
+    }
+
+    /// Returns whether the standby has the leases for the next batch.
+    async fn ensure_leases(&self) -> Result<bool, Stop> {
+        match self.context.leases.ensure(&self.queue.next_leases()).await {
+            Ok(()) => return Ok(true),
+            Err(_) if self.context.leases.was_promoted() => return Err(Stop::promoted()),
+            Err(error) if Failure::of(&error) == Failure::NoSpace => self.set_state(State::Blocked, NO_SPACE_MESSAGE),
+            Err(error) => self.set_state(State::Waiting, format!("cannot copy a lease: {error}")),
+        }
+        Ok(false)
+    }
+
+    async fn send_next(&mut self) -> Result<(), Stop> {
+        let front = &mut self.queue.revisions[0];
+        self.queue.bytes -= front.bytes;
+        let coalesced = front.coalesce_deletes(&self.context.standby.cluster).await;
+        self.queue.bytes += front.bytes;
+        match coalesced.map_err(Stop::standby) {
+            Err(Stop::Unavailable(_)) => return self.resync().await,
+            result => result?,
+        }
+        let is_isolated = mem::take(&mut self.isolate_next);
+        let mut result = if is_isolated {
+            self.send_pipelined(1).await?
+        } else if let Some(result) = self.send_proposals().await? {
+            result
+        } else {
+            self.send_pipelined(self.width).await?
+        };
+        self.context.tracker.add_refused(result.refused);
+        result.applied.sort_unstable();
+        let expected = (self.revision.next().get()..=result.highest.get()).map(Revision::new);
+        if result.failure.is_none() && !result.applied.is_empty() && expected.eq(result.applied) {
+            self.confirm(result.highest);
+        } else {
+            self.resync().await?;
+        }
+        match result.failure {
+            Some((revision, error)) => self.handle_failure(revision, error, is_isolated).await?,
+            None => self.set_state(State::Following, ""),
+        }
+        Ok(())
+    }
+
+    async fn send_pipelined(&mut self, width: usize) -> Result<BatchResult, Stop> {
+        let batch = next_batch(&self.queue.revisions, width);
+        let result = self.send(&batch, REQUEST_TIMEOUT).await?;
+        self.width = next_width(self.width, result.applied.len(), result.refused);
+        Ok(result)
+    }
+
+    /// Sends all revisions but the last to the peer port, which gives no responses. The last goes
+    /// to the client port. Its guard matches only if all the others were applied.
+    async fn send_proposals(&mut self) -> Result<Option<BatchResult>, Stop> {
+        let (queue, started) = (&self.queue.revisions, Instant::now());
+        let Some(proposer) = &self.target.proposer else { return Ok(None); };
+        let count = proposable_count(queue);
+        if count < 2 || started < self.next_proposal { return Ok(None); }
+        let steps: Vec<_> = queue.range(..count - 1).map(|p| &p.step).collect();
+        let mut result = BatchResult::default();
+        if let Err(error) = proposer.steps(&steps).await {
+            tracing::warn!(
+                peer = %proposer.url(), %error,
+                "raft proposals failed, so replay is slower. Check [mirror.standby.peers], \
+                 or a site's [home.peers]"
+            );
+        } else {
+            let remaining = REQUEST_TIMEOUT.saturating_sub(started.elapsed());
+            result = self.send(&[vec![&queue[count - 1]]], remaining).await?;
+        }
+        if result.applied.is_empty() {
+            self.next_proposal = Instant::now() + self.proposal_backoff.next();
+        } else {
+            result.applied = queue.range(..count).map(|p| p.revision).collect();
+            self.context.tracker.add_proposals(count);
+            self.proposal_backoff.reset();
+        }
+        Ok(Some(result))
+    }
+
+    /// Sends transactions to the client port and waits for all responses.
+    async fn send(&self, batch: &[Vec<&PlannedRevision>], limit: Duration) -> Result<BatchResult, Stop> {
+        let mut responses = FuturesUnordered::new();
+        for txn in batch {
+            let steps: Vec<&Step> = txn.iter().map(|planned| &planned.step).collect();
+            let member = &self.target.member;
+            responses.push(async move { (txn, call_within(limit, member.step(&steps)).await) });
+        }
+        let (mut result, mut failures) = (BatchResult::default(), Vec::new());
+        while let Some((txn, response)) = responses.next().await {
+            let (actual, taken) = match response {
+                Ok(response) => (response.header.revision, response.taken),
+                Err(error) => {
+                    failures.extend(txn.iter().map(|p| p.revision).max().zip(Some(error)));
+                    continue;
+                }
+            };
+            result.highest = result.highest.max(actual);
+            match taken.map(|index| txn.get(index).map_or(Revision::ZERO, |p| p.revision)) {
+                None => result.refused += 1,
+                Some(expected) if expected == actual => result.applied.push(actual),
+                Some(_) => return Err(self.diverged(actual).await),
+            }
+        }
+        result.failure = failures.into_iter().min_by_key(|(revision, _)| *revision);
+        Ok(result)
+    }
+
+    /// Removes all revisions up to `revision` from the queue.
+    fn confirm(&mut self, revision: Revision) {
+        let queue = &mut self.queue;
+        while let Some(planned) = queue.revisions.pop_front_if(|p| p.revision <= revision) {
+            queue.bytes -= planned.bytes;
+            (self.revision, self.guard) = (planned.revision, planned.after);
+        }
+        self.context.tracker.set_standby_revision(self.revision, self.revision);
+    }
+
+    /// Reads the standby's state, and continues from there if it is the predicted one.
+    async fn resync(&mut self) -> Result<(), Stop> {
+        let (state, had_outage) = self.read_standby().await?;
+        let (confirmed, actual) = (self.revision, state.revision);
+        if actual < confirmed {
+            return Err(Stop::Unavailable(format!("the standby went back from revision {confirmed} to {actual}; checking it \
+                 again")));
+        }
+        // Either a second mirror is ahead, or a client has written. The log shows which.
+        while self.queue.revisions.back().map_or(confirmed, |last| last.revision) < actual {
+            self.queue.revisions.clear();
+            self.queue.bytes = 0;
+            let Ok(commits) = timeout(IDLE_CHECK_INTERVAL, self.intake.next()).await else {
+                let home = call_within(REQUEST_TIMEOUT, self.context.source.home.read_index());
+                return Err(match home.await {
+                    Ok(home) if home.revision < actual => self.diverged(actual).await,
+                    _ => Stop::Unavailable(format!("the log has not reached the standby's revision {actual} yet")),
+                });
+            };
+            self.queue.push(&commits?, &self.context.source.trust);
+            self.queue.end.take().map_or(Ok(()), Err)?;
+        }
+        let planned = self.queue.revisions.iter().find(|p| p.revision == actual);
+        if *planned.map_or(&self.guard, |planned| &planned.after) == state.guard {
+            self.confirm(actual);
+            Ok(())
+        } else if had_outage {
+            // It may have been rebuilt. The checks of the next session decide.
+            Err(Stop::Unavailable("the standby changed during an outage".into()))
+        } else {
+            Err(self.diverged(actual).await)
+        }
+    }
+
+    /// Returns the standby's state, and whether it was unavailable at first.
+    async fn read_standby(&self) -> Result<(StandbyState, bool), Stop> {
+        let read = || async {
+            let state = StandbyState::read(&self.context.standby.cluster);
+            call_within(REQUEST_TIMEOUT, state).await.map_err(Stop::standby)
+        };
+        let mut had_outage = false;
+        let retry = Retry::OUTAGE.timeout(OUTAGE_TIMEOUT).run(read, |result| {
+            let Err(Stop::Unavailable(reason)) = result else { return false; };
+            self.set_state(State::Waiting, reason);
+            had_outage = true;
+            true
+        });
+        Ok((self.context.unless_draining(retry).await??, had_outage))
+    }
+
+    async fn diverged(&self, actual: Revision) -> Stop {
+        let confirmed = self.revision;
+        self.context.tracker.set_standby_revision(confirmed, actual);
+        let symptom = format!("it matched the home at revision {confirmed}, but not at {actual}");
+        Stop::diverged(&self.context.standby.cluster, confirmed.next(), symptom).await
+    }
+
+    /// Reacts to the failure of the transaction for `revision`. Call it after [`Self::resync`].
+    async fn handle_failure(&mut self, revision: Revision, error: CallError, was_isolated: bool) -> Result<(), Stop> {
+        let is_next = self.revision.next() == revision;
+        let front = self.queue.revisions.front();
+        let (bytes, ops) = front.map_or((0, 0), |front| (front.bytes, front.step.ops.len()));
+        let reason = match Failure::of(&error) {
+            Failure::Unavailable => {
+                self.set_state(State::Waiting, format!("the standby is unavailable: {error}"));
+                self.target = Target::choose(self.context).await;
+                sleep(FAILURE_DELAY).await;
+                return Ok(());
+            }
+            Failure::LeaseMissing => {
+                for id in self.queue.next_leases() { self.context.leases.invalidate(id); }
+                return Ok(());
+            }
+            Failure::Denied => return Err(Stop::standby(error)),
+            Failure::NoSpace => NO_SPACE_MESSAGE.to_owned(),
+            // The alternatives in the transaction may have caused the remaining failures.
+            _ if !(was_isolated && is_next) => {
+                self.isolate_next = is_next;
+                return Ok(());
+            }
+            Failure::DuplicateKey => return Err(Stop::Blocked(format!("the standby rejected revision {revision}: {error}. {REBUILD_ADVICE}"))),
+            Failure::TooLarge => {
+                // etcd also counts its own envelope.
+                let needed = (bytes + bytes / 64 + 4096).next_multiple_of(4096);
+                format!("revision {revision} is too large for the standby: about {bytes} bytes. \
+                 Restart its members with --max-request-bytes={needed} or more")
+            }
+            Failure::TooManyOps => {
+                // Large transactions have two nested levels of 43 operations.
+                let needed = (ops.div_ceil(43 * 43) + 1 + 2 * 43).max(128);
+                format!("revision {revision} has too many operations for the standby: {ops}. Restart \
+                 its members with --max-txn-ops={needed} or more")
+            }
+        };
+        self.set_state(State::Blocked, reason);
+        sleep(BLOCKED_DELAY).await;
+        self.isolate_next = true;
+        self.target = Target::choose(self.context).await;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use meridian_revlog::topology;
+
+    use super::*;
+    use crate::testing::{commit, parse_commit, put_record, rev};
+
+    #[test]
+    fn only_a_new_epoch_may_follow_a_handover() {
+        let open = Topology::first("us", rev(1), 7, BTreeMap::new());
+        let handed = open.with_phase(Phase::Handed { to: "eu".into(), id: "m1".into() });
+        let next = handed.successor("eu", rev(9), false);
+        let write = |n, record: &Topology| commit(n, vec![put_record(topology::KEY, &record.to_bytes(), n)]);
+        for (first, second, is_accepted) in [(&open, parse_commit(9, "+a"), true), (&handed, parse_commit(9, "+a"), false), (&handed, write(9, &open), false), (&handed, write(9, &next), true)] {
+            let mut queue = Queue::default();
+            queue.push(&[write(8, first), second], &Trust::insecure());
+            assert_eq!(queue.end.is_none(), is_accepted);
+            assert_eq!(queue.revisions.len(), 1 + usize::from(is_accepted));
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Compares users, roles and permissions. They cannot be mirrored, because passwords are
+//! unreadable.
+
+use std::{collections::{BTreeMap, BTreeSet}, fmt::Display};
+
+use meridian_home::cluster::{AuthInventory, Cluster};
+use serde::{Deserialize, Serialize};
+
+use crate::clusters::Side;
+
+/// The result of comparing users and roles.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", tag = "auth")]
+pub enum AuthComparison {
+    /// They were not compared.
+    #[default]
+    NotCompared,
+    /// Both clusters were read.
+    Compared {
+        /// The number of users on the home.
+        home_users: u64,
+        /// The number of users on the standby.
+        standby_users: u64,
+        /// One line per difference.
+        drift: Vec<String>,
+    },
+    /// One cluster could not be read.
+    Unread {
+        /// That cluster.
+        #[serde(rename = "place")]
+        side: Side,
+        /// The error and its fix.
+        reason: String,
+    },
+}
+
+const DRIFT_MAX: usize = 200;
+
+pub(super) async fn compare_auth(home: &Cluster, standby: &Cluster) -> AuthComparison {
+    let (home, standby) = tokio::join!(home.auth_inventory(), standby.auth_inventory());
+    let unread = |side: Side, error: &dyn Display| AuthComparison::Unread {
+        side,
+        reason: format!(
+            "{error}. If authentication is enabled, give the mirror's user the root role"
+        ),
+    };
+    match (home, standby) {
+        (Err(error), _) => unread(Side::Home, &error),
+        (_, Err(error)) => unread(Side::Standby, &error),
+        (Ok(home), Ok(standby)) => AuthComparison::Compared {
+            home_users: home.users.len() as u64,
+            standby_users: standby.users.len() as u64,
+            drift: drift(&home, &standby),
+        },
+    }
+}
+
+fn drift(home: &AuthInventory, standby: &AuthInventory) -> Vec<String> {
+    let mut lines = Vec::new();
+    let state = |enabled| if enabled { "enabled" } else { "disabled" };
+    if home.enabled != standby.enabled {
+        let (home, standby) = (state(home.enabled), state(standby.enabled));
+        lines.push(format!(
+            "authentication is {home} on the home, {standby} on the standby"
+        ));
+    }
+    diff(&mut lines, "user", "role", &home.users, &standby.users);
+    diff(
+        &mut lines,
+        "role",
+        "permission",
+        &home.roles,
+        &standby.roles,
+    );
+    let more = lines.len().saturating_sub(DRIFT_MAX);
+    if more > 0 {
+        lines.truncate(DRIFT_MAX);
+        lines.push(format!("and {more} more"));
+    }
+    lines
+}
+
+fn diff<T: Ord + Display>(
+    lines: &mut Vec<String>,
+    kind: &str,
+    item_kind: &str,
+    home: &BTreeMap<String, BTreeSet<T>>,
+    standby: &BTreeMap<String, BTreeSet<T>>,
+) {
+    for (name, on_home) in home {
+        let Some(on_standby) = standby.get(name) else {
+            lines.push(format!("{kind} {name} exists only on the home"));
+            continue;
+        };
+        let only = |item, side| format!("{kind} {name} has {item_kind} {item} only on the {side}");
+        lines.extend(on_home.difference(on_standby).map(|i| only(i, "home")));
+        lines.extend(on_standby.difference(on_home).map(|i| only(i, "standby")));
+    }
+    let extra = standby.keys().filter(|name| !home.contains_key(*name));
+    lines.extend(extra.map(|name| format!("{kind} {name} exists only on the standby")));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    use meridian_home::cluster::{Access, Permission};
+
+    fn inventory(enabled: bool, users: &[(&str, &[&str])], keys: &[(&str, &str)]) -> AuthInventory {
+        let mut inventory = AuthInventory {
+            enabled,
+            ..AuthInventory::default()
+        };
+        for (user, roles) in users {
+            let roles = roles.iter().map(|role| (*role).to_owned()).collect();
+            inventory.users.insert((*user).to_owned(), roles);
+        }
+        for (role, key) in keys {
+            let permission = Permission {
+                access: Access::ReadWrite,
+                key: key.as_bytes().to_vec(),
+                range_end: Vec::new(),
+            };
+            let permissions = inventory.roles.entry((*role).to_owned()).or_default();
+            permissions.insert(permission);
+        }
+        inventory
+    }
+
+    #[test]
+    fn each_difference_is_one_line() {
+        let home = inventory(
+            true,
+            &[("ann", &["app", "ops"]), ("bob", &[])],
+            &[("app", "/a"), ("app", "/b")],
+        );
+        let standby = inventory(false, &[("ann", &["app"]), ("eve", &[])], &[("app", "/a")]);
+        let expected = [
+            "authentication is enabled on the home, disabled on the standby",
+            "user ann has role ops only on the home",
+            "user bob exists only on the home",
+            "user eve exists only on the standby",
+            "role app has permission readwrite /b only on the home",
+        ];
+        assert_eq!(drift(&home, &standby), expected);
+    }
+}

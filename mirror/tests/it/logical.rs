@@ -1,0 +1,147 @@
+//! Logical mirrors.
+
+mod copy;
+mod outages;
+mod refusals;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use meridian_keyspace::{Record, Revision};
+use meridian_mirror::{Source, Standby, leases::LeaseKeeper, logical::{LogicalConfig, LogicalError, Rules, self}, status::{Mode, State, StatusTracker}};
+use meridian_runtime::TaskGroup;
+use meridian_testkit::Release;
+
+use crate::support::{TIMEOUT, TestCluster, eventually};
+
+pub(super) const HOLD: Duration = Duration::from_secs(3600);
+
+pub(super) struct Clusters {
+    pub(super) home: TestCluster,
+    pub(super) standby: TestCluster,
+}
+
+impl Clusters {
+    pub(super) async fn start(release: &Release, standby_members: usize) -> Self {
+        let (home, standby) = tokio::join!(TestCluster::etcd(release), TestCluster::with_members(release, standby_members));
+        Self { home, standby }
+    }
+
+    pub(super) fn embedded() -> Self {
+        Self {
+            home: TestCluster::embedded(),
+            standby: TestCluster::embedded(),
+        }
+    }
+
+    pub(super) fn source(&self) -> Source {
+        self.home.as_source()
+    }
+
+    pub(super) fn target(&self) -> Standby {
+        self.standby.as_standby()
+    }
+
+    pub(super) fn config(&self, name: &str, rules: Rules) -> LogicalConfig {
+        LogicalConfig::new(name, rules, HOLD)
+    }
+
+    pub(super) fn mirror(&self, name: &str, rules: Rules) -> RunningMirror {
+        self.mirror_with(self.config(name, rules))
+    }
+
+    pub(super) fn mirror_with(&self, config: LogicalConfig) -> RunningMirror {
+        let tracker = StatusTracker::new(config.name.clone(), Mode::Logical);
+        let tasks = TaskGroup::root("mirror");
+        let leases = LeaseKeeper::start(Some(&config.name), &self.home, &self.standby, HOLD, &tasks);
+        let running = logical::run(config, self.source(), self.target(), leases, tracker.clone());
+        RunningMirror {
+            tracker,
+            tasks,
+            running: tokio::spawn(running),
+        }
+    }
+
+    /// Waits for the mirror to catch up, then compares all keys.
+    pub(super) async fn assert_mirrored(&self, mirror: &RunningMirror, rules: &Rules, foreign_keys: &[&str]) {
+        let at = self.home.revision().await;
+        mirror.wait_for_revision(at).await;
+        let map = |record: &Record| {
+            let target = rules.target(record.key())?;
+            let fields = record.fields();
+            Some((target, (fields.value.to_vec(), fields.lease)))
+        };
+        let expected: BTreeMap<_, _> = self.home.all().await.iter().filter_map(map).collect();
+        let actual = self.standby.all().await;
+        let mut actual: BTreeMap<_, _> = actual
+            .iter()
+            .map(|r| {
+                (
+                    r.key().to_vec(),
+                    (r.fields().value.to_vec(), r.fields().lease),
+                )
+            })
+            .collect();
+        for key in foreign_keys {
+            assert!(actual.remove(key.as_bytes()).is_some(), "{key} is gone");
+        }
+        let name = mirror.tracker.status().name;
+        let checkpoint = self.standby.checkpoint(&name).await.unwrap();
+        assert_eq!(checkpoint.keys, expected.len() as i64);
+        let missing: Vec<_> = expected.keys().filter(|k| !actual.contains_key(*k)).collect();
+        let extra: Vec<_> = actual.keys().filter(|k| !expected.contains_key(*k)).collect();
+        assert!(
+            missing.is_empty() && extra.is_empty(),
+            "{missing:?} {extra:?}"
+        );
+        assert!(actual == expected, "values or leases differ");
+    }
+
+    pub(super) async fn stop(self) {
+        self.home.stop().await;
+        self.standby.stop().await;
+    }
+}
+
+pub(super) struct RunningMirror {
+    pub(super) tracker: StatusTracker,
+    tasks: TaskGroup,
+    running: tokio::task::JoinHandle<LogicalError>,
+}
+
+impl RunningMirror {
+    pub(super) async fn wait_for_revision(&self, revision: Revision) {
+        eventually("the mirror has caught up", async || {
+            let status = self.tracker.status();
+            assert!(!self.running.is_finished(), "it ended: {}", status.reason);
+            status.state == State::Following && status.mirrored_revision >= revision.get()
+        })
+        .await;
+    }
+
+    pub(super) async fn wait_for_state(&self, state: State) {
+        eventually("the mirror has the expected state", async || {
+            self.tracker.status().state == state
+        })
+        .await;
+    }
+
+    pub(super) async fn wait_for_error(mut self) -> LogicalError {
+        tokio::time::timeout(TIMEOUT, &mut self.running)
+            .await
+            .unwrap()
+            .unwrap()
+    }
+
+    pub(super) async fn kill(mut self) {
+        self.running.abort();
+        let _ = (&mut self.running).await;
+        self.tasks.clone().stop(TIMEOUT).await;
+    }
+}
+
+impl Drop for RunningMirror {
+    fn drop(&mut self) {
+        self.running.abort();
+        self.tasks.token().cancel();
+    }
+}

@@ -1,0 +1,177 @@
+//! A foreign write on the standby is detected and reported, and stops the mirror.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use meridian_home::cluster::{Step, WriteOp};
+use meridian_keyspace::{LeaseId, Revision};
+use meridian_mirror::{leases::{Hold, MARKER, marker_ttl}, reserved::{GUARD, MARK}, status::{MirrorStatus, State}};
+
+use crate::{faults::ChaosHome, parity::{Pair, RunningMirror}, support::{TestCluster, eventually, newest}};
+
+/// Asserts `condition` repeatedly for the given time.
+async fn assert_stays(seconds: f64, condition: impl AsyncFn()) {
+    let started = Instant::now();
+    eventually("the time has passed", async || { condition().await; started.elapsed().as_secs_f64() > seconds }).await;
+}
+
+fn assert_reports(status: &MirrorStatus, foreign: Revision) {
+    let reason = &status.reason;
+    assert_eq!(status.state, State::Diverged, "{status:?}");
+    let foreign = format!("the first foreign revision is {foreign} (put \"foreign\")");
+    assert!(reason.contains(&foreign), "no {foreign:?} in: {reason}");
+}
+
+async fn assert_stopped(pair: &Pair, mirror: &RunningMirror, foreign: Revision) {
+    let at = pair.standby.revision().await;
+    assert!(at.get() <= foreign.get() + 1, "{at} after {foreign}");
+    pair.home.put("later", "v").await;
+    assert_stays(0.3, async || {
+        assert_reports(&mirror.status(), foreign);
+        assert_eq!(pair.standby.revision().await, at);
+    }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn foreign_write_is_detected_while_idle() {
+    let pair = Pair::embedded(1);
+    let mirror = pair.mirror("m");
+    for n in 0..20 {
+        pair.home.put(format!("k{n}"), "v").await;
+    }
+    pair.catch_up(&mirror).await;
+    let foreign = pair.standby.put("foreign", "v").await;
+    assert_reports(&mirror.wait_for_state(State::Diverged).await, foreign);
+    assert_stopped(&pair, &mirror, foreign).await;
+    mirror.stop().await;
+    pair.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn foreign_write_is_detected_at_the_next_revision() {
+    let pair = Pair::embedded(2);
+    let mirror = pair.mirror("m");
+    for n in 0..20 {
+        pair.home.put(format!("k{n}"), "v").await;
+    }
+    pair.catch_up(&mirror).await;
+    let foreign = pair.standby.put("foreign", "v").await;
+    for n in 0..200 {
+        pair.home.put(format!("l{n}"), "v").await;
+    }
+    assert_reports(&mirror.wait_for_state(State::Diverged).await, foreign);
+    // The state must survive the mirror's next check of the standby.
+    assert_stays(6.0, async || assert_reports(&mirror.status(), foreign)).await;
+    assert_stopped(&pair, &mirror, foreign).await;
+    mirror.stop().await;
+    let restarted = pair.mirror("again");
+    assert_reports(&restarted.wait_for_state(State::Diverged).await, foreign);
+    assert_stopped(&pair, &restarted, foreign).await;
+    restarted.stop().await;
+    pair.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn foreign_write_is_detected_after_a_restart() {
+    let pair = Pair::embedded(3);
+    let mirror = pair.mirror("m");
+    for n in 0..20 {
+        pair.home.put(format!("k{n}"), "v").await;
+    }
+    pair.catch_up(&mirror).await;
+    mirror.stop().await;
+    let foreign = pair.standby.put("foreign", "v").await;
+    for n in 0..20 {
+        pair.home.put(format!("l{n}"), "v").await;
+    }
+    let restarted = pair.mirror("again");
+    assert_reports(&restarted.wait_for_state(State::Diverged).await, foreign);
+    assert_stopped(&pair, &restarted, foreign).await;
+    restarted.stop().await;
+    pair.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn foreign_write_is_detected_within_a_batch() {
+    let pair = Pair::embedded(4);
+    let mirror = pair.mirror("m");
+    pair.home.put("k", "v").await;
+    pair.catch_up(&mirror).await;
+    mirror.stop().await;
+    for n in 0..200 {
+        pair.home.put(format!("l{n}"), "v").await;
+    }
+    let sent = pair.chaos.recorded().len();
+    pair.chaos.open(false);
+    let restarted = pair.mirror("again");
+    // Without the guard's version, one of these would match after the foreign write.
+    pair.chaos.wait_for_sent(sent + 16).await;
+    let foreign = pair.standby.put("foreign", "v").await;
+    pair.chaos.open(true);
+    assert_reports(&restarted.wait_for_state(State::Diverged).await, foreign);
+    assert_stopped(&pair, &restarted, foreign).await;
+    restarted.stop().await;
+    pair.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn foreign_write_is_detected_while_all_transactions_are_lost() {
+    let pair = Pair::embedded(5);
+    let mirror = pair.mirror("m");
+    pair.home.put("k", "v").await;
+    pair.catch_up(&mirror).await;
+    pair.chaos.drop_all(true);
+    let foreign = pair.standby.put("foreign", "v").await;
+    for n in 0..20 {
+        pair.home.put(format!("l{n}"), "v").await;
+    }
+    assert_reports(&mirror.wait_for_state(State::Diverged).await, foreign);
+    pair.chaos.drop_all(false);
+    assert_stopped(&pair, &mirror, foreign).await;
+    mirror.stop().await;
+    pair.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_reserved_keys_at_the_home_is_not_a_divergence() {
+    let pair = Pair::embedded(6);
+    let mirror = pair.mirror("m");
+    let (guard, mark) = (Bytes::from_static(GUARD), Bytes::from_static(MARK));
+    for keys in [vec![guard.clone()], vec![guard, mark]] {
+        for key in [MARK, GUARD] {
+            pair.home.put(key, "v").await;
+        }
+        pair.catch_up(&mirror).await;
+        let step = Step {
+            expect: Vec::new(),
+            ops: keys.into_iter().map(|key| WriteOp::Delete { key }).collect(),
+        };
+        pair.home.step(&[&step]).await.unwrap();
+        pair.catch_up(&mirror).await;
+        // Long enough for the idle check of the standby.
+        assert_stays(3.0, async || assert!(!mirror.status().state.needs_operator())).await;
+        pair.home.put("after", "v").await;
+        pair.catch_up(&mirror).await;
+    }
+    mirror.stop().await;
+    pair.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn home_configured_as_its_own_standby_is_not_touched() {
+    let mut pair = Pair::new(TestCluster::etcd(newest()).await, TestCluster::embedded(), 3);
+    pair.chaos = ChaosHome::new(pair.home.home().clone(), 3);
+    // An earlier mirror may have left a marker.
+    let (hold, client) = (Hold::of_seconds(1), LeaseId::new(7));
+    let marker = pair.home.lease_grant(MARKER, marker_ttl(hold)).await;
+    marker.unwrap();
+    pair.home.lease_grant(client, 4).await.unwrap();
+    let before = pair.home.put("k", "v").await;
+    let mirror = pair.mirror("m");
+    let status = mirror.wait_for_state(State::NeedsBootstrap).await;
+    assert!(status.reason.contains("the home itself"), "{status:?}");
+    eventually("the client's lease expires", async || pair.home.lease(7).await.is_none()).await;
+    assert_eq!(pair.home.revision().await, before);
+    mirror.stop().await;
+    pair.stop().await;
+}

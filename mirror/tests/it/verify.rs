@@ -1,0 +1,388 @@
+//! Verification by keys, by `HashKV`, and of users and roles.
+
+mod pair;
+
+use std::{collections::BTreeSet, ops::ControlFlow, sync::{Arc, Mutex, atomic::{AtomicBool, Ordering}}, time::Duration};
+
+use bytes::Bytes;
+use meridian_home::{cluster::{CheckpointedWrite, Credentials, WriteOp}, remote::RemoteConfig};
+use meridian_keyspace::{LeaseId, Revision};
+use meridian_mirror::{Side, reserved, verify::{AuthComparison, Difference, Fault, HashComparison, HashReport, HashVerdict, Options, Progress, Subject, VerifyError, continuous, run}};
+
+use crate::support::{TestCluster, connect, leased_put, newest, put, releases, rules, stop_tasks};
+use self::pair::{Corruption, LEASES, Pair, quiet, unchanged};
+
+fn parity() -> Options {
+    Options::of(Subject::Parity)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn standby_is_equal_while_writes_continue() {
+        let pair = Pair::start([newest(), newest()], 1, unchanged).await;
+        let is_done = AtomicBool::new(false);
+        let write = async {
+            let mut i = 0;
+            while !is_done.load(Ordering::Relaxed) {
+                pair.home.put(format!("/live/{:03}", i % 300), i.to_string()).await;
+                i += 1;
+            }
+            i
+        };
+        let verify = async {
+            let mut results = Vec::new();
+            let options = parity();
+            let pause = Duration::from_millis(10);
+            let each = |result: &Result<_, _>| {
+                results.push(result.clone().unwrap());
+                if results.len() == 5 {
+                    return ControlFlow::Break(());
+                }
+                ControlFlow::Continue(())
+            };
+            continuous(&pair.home, &pair.standby, &options, pause, &quiet, each).await;
+            is_done.store(true, Ordering::Relaxed);
+            results
+        };
+        let (written, results) = tokio::join!(write, verify);
+        assert!(written > 10, "{written}");
+        for report in &results {
+            assert!(report.is_proven(), "{report:?}");
+            assert_eq!(report.home_digest, report.standby_digest);
+            assert!(report.home_keys > 600, "{report:?}");
+        }
+        assert!(results[4].home_revision > results[0].home_revision);
+        pair.stop().await;
+}
+
+fn corrupt(ops: &mut Vec<WriteOp>) {
+    let key = |op: &WriteOp| op.key().to_vec();
+    if ops.iter().any(|op| op.key() == "/two/missing") {
+        ops.retain(|op| op.key() != "/two/missing");
+    }
+    for op in ops.iter_mut() {
+        match (key(op).as_slice(), op) {
+            (b"/byte", WriteOp::Put { value, .. }) => *value = Bytes::from_static(b"abcXe"),
+            (b"/lease", WriteOp::Put { lease, .. }) => *lease = LeaseId::new(LEASES[1]),
+            (b"/other-name", WriteOp::Put { key, .. }) => *key = Bytes::from_static(b"/wrong-name"),
+            // The second of three puts of /version arrives under another name, which is deleted
+            // with the third.
+            (b"/version", WriteOp::Put { key, value, .. }) if value == "2" => {
+                *key = Bytes::from_static(b"/elsewhere");
+            }
+            (_, _) => {}
+        }
+    }
+    let is_third = |op: &WriteOp| matches!(op, WriteOp::Put { key, value, .. } if key == "/version" && value == "3");
+    if ops.iter().any(is_third) {
+        let key = Bytes::from_static(b"/elsewhere");
+        ops.push(WriteOp::Delete { key });
+    }
+}
+
+fn only_fault(differences: &[Difference], key: &str) -> Fault {
+    let found: Vec<&Difference> = differences.iter().filter(|d| d.key == key).collect();
+    assert_eq!(found.len(), 1, "{key}: {differences:?}");
+    assert_eq!(found[0].faults.len(), 1, "{:?}", found[0]);
+    found[0].faults[0]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_corruption_is_reported() {
+        let pair = Pair::start([newest(), newest()], 1, corrupt).await;
+        pair.home.put("/byte", "abcde").await;
+        pair.home.put_leased(b"/lease", b"v", LEASES[0]).await;
+        pair.home.put("/other-name", "v").await;
+        for value in ["1", "2", "3"] {
+            pair.home.put("/version", value).await;
+        }
+        pair.home.put("/two/missing", "never arrives").await;
+        pair.catch_up().await;
+        let report = pair.verify(&parity()).await.unwrap();
+        assert!(report.is_different() && !report.is_proven(), "{report:?}");
+        assert_eq!(report.counts.keys, 6, "{report:#?}");
+        let faults = |key| only_fault(&report.differences, key);
+        assert!(matches!(
+            faults("/byte"),
+            Fault::Value {
+                first_at: 3,
+                home_byte: Some(b'd'),
+                standby_byte: Some(b'X'),
+                ..
+            }
+        ));
+        let [home, standby] = LEASES;
+        assert_eq!(faults("/lease"), Fault::Lease { home, standby });
+        let (home, standby) = (3, 2);
+        assert_eq!(faults("/version"), Fault::Version { home, standby });
+        assert!(matches!(faults("/other-name"), Fault::Missing { .. }));
+        assert!(matches!(faults("/wrong-name"), Fault::Extra { .. }));
+        assert!(matches!(faults("/two/missing"), Fault::Missing { .. }));
+        pair.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn compaction_restarts_the_verification() {
+        let pair = Pair::start([newest(), newest()], 1, unchanged).await;
+        pair.catch_up().await;
+        let events = Mutex::new(Vec::new());
+        // Compact the home after the first page.
+        let compact = |progress: Progress| {
+            let is_first = matches!(progress, Progress::Compared { .. })
+                && !events.lock().unwrap().iter().any(is_chunk);
+            events.lock().unwrap().push(progress);
+            if is_first {
+                pair.home.etcdctl(&["put", "/moves", "on"]);
+                let revision = header_revision(&pair.home.etcdctl(&["get", "/moves", "-w", "json"]));
+                pair.home.etcdctl(&["compact", &revision]);
+            }
+        };
+        let report = run(&pair.home, &pair.standby, &parity(), &compact).await;
+        let report = report.unwrap();
+        assert_eq!(report.restarts, 1, "{report:?}");
+        assert!(report.is_proven(), "{report:?}");
+        let again = |p: &Progress| {
+            matches!(
+                p,
+                Progress::Restarted {
+                    side: Side::Home,
+                    ..
+                }
+            )
+        };
+        assert!(events.lock().unwrap().iter().any(again));
+        pair.stop().await;
+}
+
+fn is_chunk(progress: &Progress) -> bool {
+    matches!(progress, Progress::Compared { .. })
+}
+
+fn header_revision(json: &str) -> String {
+    let output: serde_json::Value = serde_json::from_str(json).unwrap();
+    output["header"]["revision"].to_string()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_is_ahead_is_refused() {
+    let pair = Pair::start([newest(), newest()], 1, unchanged).await;
+    pair.catch_up().await;
+    pair.standby.put("/foreign", "write").await;
+    let error = pair.verify(&parity()).await.unwrap_err();
+    assert!(matches!(error, VerifyError::StandbyAhead { .. }), "{error}");
+    pair.stop().await;
+}
+
+fn hashes(comparison: &HashComparison) -> &HashReport {
+    match comparison {
+        HashComparison::Compared(report) => report,
+        HashComparison::NotRequested | HashComparison::Failed { .. } => panic!("{comparison:?}"),
+    }
+}
+
+fn etcdctl_hashes(etcd: &TestCluster, report: &HashReport) -> BTreeSet<u64> {
+    let rev = format!("--rev={}", report.revision);
+    let output = etcd.etcdctl(&["endpoint", "hashkv", &rev, "-w", "json"]);
+    let output: serde_json::Value = serde_json::from_str(&output).unwrap();
+    let members = output.as_array().unwrap();
+    assert_eq!(members.len(), etcd.endpoints().len());
+    let hash = |member: &serde_json::Value| member["HashKV"]["hash"].as_u64().unwrap();
+    members.iter().map(hash).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hashes_of_all_members_are_equal_and_etcdctl_prints_the_same() {
+        let pair = Pair::start([newest(), newest()], 3, unchanged).await;
+        let options = pair.with_hashes().await;
+        // In the second round, the home already has a guard.
+        for round in 0..2 {
+            pair.home.put("/round", round.to_string()).await;
+            pair.home.delete("/round").await;
+            let report = pair.verify(&options).await.unwrap();
+            assert!(report.is_proven(), "{report:#?}");
+            let hashes = hashes(&report.hashkv);
+            assert_eq!(hashes.verdict, HashVerdict::Equal);
+            assert_eq!((hashes.members.len(), hashes.unreachable.len()), (6, 0));
+            // Later writes do not change the hash at that revision.
+            pair.home.put("/after", "the proof").await;
+            pair.catch_up().await;
+            let home = etcdctl_hashes(&pair.home, hashes);
+            assert_eq!(home, etcdctl_hashes(&pair.standby, hashes));
+            assert_eq!(home, [u64::from(hashes.members[0].hash)].into());
+        }
+        pair.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn different_etcd_versions_are_never_reported_as_different() {
+    let pair = Pair::start([releases().last().unwrap(), newest()], 1, unchanged).await;
+    pair.home.delete("/keys/00001").await;
+    pair.catch_up().await;
+    let options = pair.with_hashes().await;
+    let report = pair.verify(&options).await.unwrap();
+    assert_eq!(report.counts.keys, 0, "{report:#?}");
+    assert!(!report.is_different(), "{report:#?}");
+    pair.stop().await;
+}
+
+async fn check_order(corrupt: Corruption, expected: HashVerdict) {
+    let pair = Pair::start([newest(), newest()], 1, corrupt).await;
+    pair.home.write(vec![put("/first", b"v"), put("/second", b"v")]).await;
+    pair.catch_up().await;
+    let report = pair.verify(&pair.with_hashes().await).await.unwrap();
+    assert_eq!(report.counts.keys, 0, "{report:#?}");
+    assert_eq!(hashes(&report.hashkv).verdict, expected, "{report:#?}");
+    assert_eq!(report.is_different(), expected == HashVerdict::Different);
+    pair.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_hash_detects_reordering_within_a_revision() {
+    check_order(unchanged, HashVerdict::Equal).await;
+    check_order(|ops| ops.reverse(), HashVerdict::Different).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hash_comparison_without_a_running_mirror_is_inconclusive() {
+    let pair = Pair::start([newest(), newest()], 1, unchanged).await;
+    pair.catch_up().await;
+    stop_tasks(pair.tasks.clone()).await;
+    let options = Options { timeout: Duration::from_millis(300), ..pair.with_hashes().await };
+    let report = pair.verify(&options).await.unwrap();
+    assert!(!report.is_proven() && !report.is_different(), "{report:#?}");
+    assert!(
+        report.result().contains("mirror status"),
+        "{}",
+        report.result()
+    );
+}
+
+async fn write(home: &TestCluster, writer: usize) {
+    let mut i = 0_u64;
+    loop {
+        home.put(format!("/busy/{writer}/{}", i % 50), i.to_string()).await;
+        i += 1;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hashes_are_compared_under_concurrent_writes() {
+    for release in releases() {
+        let pair = Pair::start([release, release], 1, unchanged).await;
+        let options = pair.with_hashes().await;
+        let writers = async {
+            let writers = (0..8).map(|writer| write(&pair.home, writer));
+            futures_util::future::join_all(writers).await;
+        };
+        let report = tokio::select! {
+            report = pair.verify(&options) => report.unwrap(),
+            () = writers => unreachable!("they never end"),
+        };
+        assert!(report.is_proven(), "{report:#?}");
+        pair.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn users_roles_and_permissions_that_differ_are_reported() {
+        let pair = Pair::start([newest(), newest()], 1, unchanged).await;
+        pair.catch_up().await;
+        for etcd in [&pair.home, &pair.standby] {
+            etcd.etcdctl(&["role", "add", "root"]);
+            etcd.etcdctl(&["user", "add", "root:secret"]);
+            etcd.etcdctl(&["user", "grant-role", "root", "root"]);
+            etcd.etcdctl(&["role", "add", "app"]);
+        }
+        let home = &pair.home;
+        home.etcdctl(&["role", "grant-permission", "app", "readwrite", "/a", "/b"]);
+        home.etcdctl(&["user", "add", "ann:secret"]);
+        home.etcdctl(&["auth", "enable"]);
+        let root = Credentials { user: "root".to_owned(), password: "secret".to_owned() };
+        let as_root = connect(RemoteConfig::of(home.endpoints()), Some(root), &home.tasks).await;
+        let options = Options::writer(Subject::Parity);
+        let report = run(&as_root, &pair.standby, &options, &quiet)
+            .await
+            .unwrap();
+        assert!(report.is_proven(), "drift is no difference: {report:#?}");
+        let AuthComparison::Compared { drift, .. } = &report.auth else {
+            panic!("{:?}", report.auth);
+        };
+        let expected = [
+            "authentication is enabled on the home, disabled on the standby",
+            "user ann exists only on the home",
+            "role app has permission readwrite /a to /b only on the home",
+        ];
+        assert_eq!(drift, &expected);
+}
+
+/// Writes the copies and a checkpoint for the home's revision.
+async fn copy(standby: &TestCluster, home: Revision, phase: &str, ops: Vec<WriteOp>) {
+    let checkpoint = reserved::checkpoint("m");
+    let after = standby.get(&checkpoint).await.unwrap().1;
+    let value = format!(
+        r#"{{"format":1,"home_revision":{home},"part":0,"standby_revision":1,"keys":3,
+        "phase":"{phase}","rules":[],"targets":[],"home_cluster":"1","writer":"w","request":1,
+        "at_unix":1}}"#
+    );
+    let request = CheckpointedWrite {
+        checkpoint: checkpoint.into(),
+        after: after.map_or(Revision::ZERO, |record| record.mod_revision()),
+        value: value.into(),
+        ops,
+    };
+    standby.write_checkpointed(&request).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn logical_copy_is_compared_at_its_checkpoint() {
+    let (home, standby) = (TestCluster::embedded(), TestCluster::embedded());
+    let copied = |key: &str, value: &str, lease| leased_put(key, value.as_bytes(), lease);
+    let options = Options::writer(Subject::Logical {
+        name: "m".to_owned(),
+        rules: Arc::new(rules(&[("/app/", "/copy/")], &["/app/private/"])),
+    });
+    let verify = || run(&home, &standby, &options, &quiet);
+    let error = verify().await.unwrap_err();
+    assert!(matches!(error, VerifyError::NoCheckpoint { .. }), "{error}");
+    for lease in [&home, &standby] {
+        lease.lease_grant(LeaseId::new(7), 3_600).await.unwrap();
+    }
+    home.put("/app/1", "one").await;
+    home.put_leased(b"/app/2", b"two", 7).await;
+    home.put("/app/private/3", "stays").await;
+    home.put("/else", "stays").await;
+    let at = home.get(b"x").await.unwrap().0.revision;
+    // This write is after the checkpoint, so it is ignored.
+    home.put("/app/4", "later").await;
+    standby.put("/copy/private/3", "not the mirror's").await;
+    let both = || vec![copied("/copy/1", "one", 0), copied("/copy/2", "two", 7)];
+    copy(&standby, at, "copying", both()).await;
+    let error = verify().await.unwrap_err();
+    assert!(matches!(error, VerifyError::NoCheckpoint { .. }), "{error}");
+    copy(&standby, at, "following", both()).await;
+    let report = verify().await.unwrap();
+    assert!(report.is_proven() && report.home_keys == 2, "{report:#?}");
+    let wrong = vec![
+        copied("/copy/1", "onE", 0),
+        copied("/copy/2", "two", 0),
+        copied("/copy/9", "extra", 0),
+    ];
+    copy(&standby, at, "following", wrong).await;
+    let report = verify().await.unwrap();
+    let faults: Vec<&Fault> = report.differences.iter().flat_map(|d| &d.faults).collect();
+    assert!(matches!(
+        faults.as_slice(),
+        [
+            Fault::Value { first_at: 2, .. },
+            Fault::Lease {
+                home: 7,
+                standby: 0
+            },
+            Fault::Extra { .. }
+        ]
+    ));
+    assert_eq!(
+        report.differences[0].standby_key.as_deref(),
+        Some("/copy/1")
+    );
+
+}
