@@ -1,4 +1,4 @@
-//! Goal: a home that has authentication enabled is mirrored by who has a user there, and by nobody else.
+//! Mirroring a home that has authentication enabled.
 
 use std::{fs, path::PathBuf};
 
@@ -12,9 +12,9 @@ use meridian_tests::{
     wait::eventually,
 };
 
-use crate::{STUCK, release, world};
+use crate::{STALL_TIMEOUT, release, world};
 
-/// A mirror with this user at the home, started.
+/// Starts a mirror that logs in to the home as this user.
 async fn mirror(
     (home, standby): (&Cluster, &Cluster),
     (name, at_home): (&str, Option<(String, PathBuf)>),
@@ -30,14 +30,14 @@ async fn mirror(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_home_with_authentication_is_mirrored_by_its_user_alone() -> Result<()> {
+async fn authenticated_home_requires_the_mirrors_user() -> Result<()> {
     let home = Cluster::start(&EtcdConfig::new(release()?, 1)).await?;
     home.connect(0)?.put(ask::put("before", "x")).await?;
     let standby = standby::restored(&home, &EtcdConfig::new(release()?, 1)).await?;
     let root = enable(&home).await?;
-    let dir = tempfile::tempdir().context("make a folder")?;
+    let dir = tempfile::tempdir().context("create a directory")?;
     let nobody = mirror((&home, &standby), ("nobody", None), dir.path()).await?;
-    eventually(STUCK, "nobody is refused", || async {
+    eventually(STALL_TIMEOUT, "an anonymous mirror is refused", || async {
         let status = nobody.status().await?;
         let reason = status["reason"].as_str().context("a reason")?;
         ensure!(
@@ -52,14 +52,14 @@ async fn a_home_with_authentication_is_mirrored_by_its_user_alone() -> Result<()
     fs::write(&password, format!("{PASSWORD}\n"))?;
     let user = Some(("root".to_owned(), password));
     let one = mirror((&home, &standby), ("one", user), dir.path()).await?;
-    one.wait_for_state("following", STUCK).await?;
+    one.wait_for_state("following", STALL_TIMEOUT).await?;
     let lease = root.lease_grant(ask::lease(600)).await?.id;
     let mut put = ask::put("after", "x");
     put.lease = lease;
-    let wanted = root.put(put).await?.header.context("a header")?.revision;
-    eventually(STUCK, "the standby has it", || async {
-        let at = world::at(&standby).await?;
-        ensure!(at == wanted, "it is at {at}, not {wanted}");
+    let expected = root.put(put).await?.header.context("a header")?.revision;
+    eventually(STALL_TIMEOUT, "the standby has it", || async {
+        let at = world::current_revision(&standby).await?;
+        ensure!(at == expected, "it is at {at}, not {expected}");
         Ok(())
     })
     .await?;
@@ -68,7 +68,7 @@ async fn a_home_with_authentication_is_mirrored_by_its_user_alone() -> Result<()
         found.kvs.len() == 1 && found.kvs[0].lease == lease,
         "{found:?}"
     );
-    let status = one.wait_for_state("following", STUCK).await?;
-    ensure!(status["home_revision"] == wanted, "{status}");
+    let status = one.wait_for_state("following", STALL_TIMEOUT).await?;
+    ensure!(status["home_revision"] == expected, "{status}");
     Ok(())
 }

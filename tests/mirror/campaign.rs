@@ -1,4 +1,4 @@
-//! One fault after the other, drawn from the seed, with how long it took until the standby was level.
+//! Injects faults in a seeded order, and measures how long the standby takes to catch up.
 
 use std::{
     collections::BTreeMap,
@@ -11,36 +11,34 @@ use meridian_etcd_api::etcdserverpb::CompactionRequest;
 use meridian_tests::{campaign::Campaign as Told, wait::eventually};
 
 use crate::{
-    FAULTS, REVISIONS, STUCK, WRITES_PER_SECOND,
+    FAULTS, REVISIONS_MIN, STALL_TIMEOUT, WRITES_PER_SECOND,
     fault::{ALL, Fault},
-    judge,
+    compare,
     workload::Workload,
     world::World,
 };
 
-/// After so many faults all that happened since the last time is compared.
-const JUDGED_EVERY: u64 = 7;
+/// The clusters are compared after this many faults.
+const FAULTS_PER_COMPARISON: u64 = 7;
 
-/// A fault lasts so long at the most; beyond what an etcd waits for a proposal, some of them.
-const LASTS_MS: u64 = 1_500;
-const LASTS_LONG_MS: u64 = 6_000;
+/// Maximum duration of a fault. Long ones exceed the mirror's request timeout.
+const FAULT_MAX_MS: u64 = 1_500;
+const LONG_FAULT_MAX_MS: u64 = 6_000;
 
-/// The trouble-maker.
 #[derive(Debug)]
 pub(crate) struct Campaign {
     pub(crate) world: World,
     workload: Workload,
-    chances: fastrand::Rng,
-    /// Faults of the round under way.
+    rng: fastrand::Rng,
+    /// The faults remaining in this round.
     due: Vec<Fault>,
     figures: BTreeMap<String, Vec<Duration>>,
-    /// Compared up to here.
-    judged: i64,
+    /// The last revision compared.
+    compared: i64,
 }
 
-/// What there was.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct Summary {
     pub(crate) faults: u64,
     pub(crate) revisions: i64,
     writes: u64,
@@ -49,9 +47,9 @@ pub(crate) struct Ended {
 }
 
 impl Campaign {
-    pub(crate) fn new(world: World, told: Told) -> Result<Self> {
-        let seed = told.seed;
-        let pace = if told.is_timed() {
+    pub(crate) fn new(world: World, options: Told) -> Result<Self> {
+        let seed = options.seed;
+        let pace = if options.is_timed() {
             WRITES_PER_SECOND
         } else {
             WRITES_PER_SECOND / 4
@@ -60,79 +58,79 @@ impl Campaign {
         Ok(Self {
             world,
             workload,
-            chances: fastrand::Rng::with_seed(seed),
+            rng: fastrand::Rng::with_seed(seed),
             due: Vec::new(),
             figures: BTreeMap::new(),
-            judged: 0,
+            compared: 0,
         })
     }
 
-    /// Makes trouble until the time or the number is over, then compares everything.
-    pub(crate) async fn run(&mut self, told: Told, most: u64) -> Result<Ended> {
+    /// Injects faults until the time or count limit is reached, then compares everything.
+    pub(crate) async fn run(&mut self, options: Told, most: u64) -> Result<Summary> {
         let started = Instant::now();
-        let begun = self.world.mark().await?;
-        self.judged = begun;
+        let first = self.world.mark().await?;
+        self.compared = first;
         let mut faults = 0;
-        while faults < most && !told.is_over(started) {
-            let fault = self.draw();
-            self.one(faults, fault, told.is_timed())
+        while faults < most && !options.is_over(started) {
+            let fault = self.next_fault();
+            self.one(faults, fault, options.is_timed())
                 .await
                 .with_context(|| format!("{faults}: {fault:?}"))?;
             faults += 1;
-            if faults % JUDGED_EVERY == 0 {
-                self.judge().await?;
+            if faults % FAULTS_PER_COMPARISON == 0 {
+                self.compare().await?;
                 self.compact().await?;
             }
         }
         if most >= FAULTS {
-            eventually(STUCK, "enough is written", || async {
-                let written = self.world.mark().await? - begun;
-                ensure!(written > REVISIONS, "{written} revisions");
+            eventually(STALL_TIMEOUT, "enough is written", || async {
+                let written = self.world.mark().await? - first;
+                ensure!(written > REVISIONS_MIN, "{written} revisions");
                 anyhow::Ok(())
             })
             .await?;
         }
         let writes = self.workload.end().await?;
-        self.judge().await?;
-        self.finally().await?;
-        Ok(Ended {
+        self.compare().await?;
+        self.final_checks().await?;
+        Ok(Summary {
             faults,
-            revisions: self.judged - begun,
+            revisions: self.compared - first,
             writes,
             took: started.elapsed(),
             figures: std::mem::take(&mut self.figures),
         })
     }
 
-    /// Each kind once, in an order of the seed's, then again in another.
-    fn draw(&mut self) -> Fault {
+    /// Returns the next fault. Each round has every kind once, in random order.
+    fn next_fault(&mut self) -> Fault {
         if self.due.is_empty() {
             let members = self.world.home.size();
             self.due = ALL
                 .into_iter()
-                .filter(|fault| fault.suits(members))
+                .filter(|fault| fault.is_tolerable(members))
                 .collect();
-            self.chances.shuffle(&mut self.due);
+            self.rng.shuffle(&mut self.due);
         }
         self.due.pop().expect("there are kinds")
     }
 
     async fn one(&mut self, number: u64, fault: Fault, is_long: bool) -> Result<()> {
-        let most = if is_long && self.chances.u8(..4) == 0 {
-            LASTS_LONG_MS
+        let most = if is_long && self.rng.u8(..4) == 0 {
+            LONG_FAULT_MAX_MS
         } else {
-            LASTS_MS
+            FAULT_MAX_MS
         };
-        let time = Duration::from_millis(self.chances.u64(100..most));
+        let time = Duration::from_millis(self.rng.u64(100..most));
         println!("{number}: {fault:?} for {time:?}");
         fault
-            .happen(&mut self.world, time, &mut self.chances)
+            .inject(&mut self.world, time, &mut self.rng)
             .await?;
         let over = Instant::now();
         let revision = self.world.mark().await?;
-        let level = self.world.reaches(revision, STUCK).await;
-        if level.is_err() {
-            level.with_context(|| self.world.log_tails())?;
+        let caught_up = self.world.wait_for_revision(revision, STALL_TIMEOUT).await;
+        if caught_up.is_err() {
+            caught_up.with_context(|| self.world.log_tails())?;
         }
         self.figures
             .entry(format!("{fault:?}"))
@@ -141,31 +139,31 @@ impl Campaign {
         Ok(())
     }
 
-    /// All that happened since the last time.
-    async fn judge(&mut self) -> Result<()> {
+    /// Compares the revisions since the last comparison.
+    async fn compare(&mut self) -> Result<()> {
         let until = self.world.mark().await?;
-        self.world.reaches(until, STUCK).await?;
-        let between = self.chances.i64(self.judged..=until);
-        let said = judge::equal(&self.world, self.judged, between, until).await?;
-        println!("   {said}");
-        self.judged = until;
+        self.world.wait_for_revision(until, STALL_TIMEOUT).await?;
+        let between = self.rng.i64(self.compared..=until);
+        let output = compare::equal(&self.world, self.compared, between, until).await?;
+        println!("   {output}");
+        self.compared = until;
         for mirror in &mut self.world.mirrors {
-            ensure!(!mirror.machine.has_ended(), "a mirror has ended by itself");
+            ensure!(!mirror.machine.has_ended(), "a mirror exited");
             let log = mirror.machine.log();
             let wrong = log
                 .lines()
                 .find(|line| line.contains("ERROR") || line.contains("panicked"));
-            ensure!(wrong.is_none(), "it said: {wrong:?}");
+            ensure!(wrong.is_none(), "the mirror logged: {wrong:?}");
         }
         Ok(())
     }
 
-    /// The home forgets what has been compared; now and then.
+    /// Occasionally compacts the revisions that have been compared.
     async fn compact(&mut self) -> Result<()> {
-        if self.chances.bool() {
+        if self.rng.bool() {
             let client = self.world.home.connect(self.world.home.leader().await?)?;
             let request = CompactionRequest {
-                revision: self.judged,
+                revision: self.compared,
                 physical: false,
             };
             client.compact(request).await?;
@@ -173,26 +171,26 @@ impl Campaign {
         Ok(())
     }
 
-    /// What is compared once.
-    async fn finally(&mut self) -> Result<()> {
+    /// Compares the hashes and the leases.
+    async fn final_checks(&mut self) -> Result<()> {
         let mirror = &self.world.mirrors[0];
-        mirror.wait_for_state("following", STUCK).await?;
-        println!("   {}", judge::equal_hashes(&self.world, mirror).await?);
+        mirror.wait_for_state("following", STALL_TIMEOUT).await?;
+        println!("   {}", compare::equal_hashes(&self.world, mirror).await?);
         println!(
             "   {} leases equal",
-            judge::equal_leases(&self.world).await?
+            compare::equal_leases(&self.world).await?
         );
         let status = mirror.status().await?;
-        println!("   refused, as another was first: {}", status["refused"]);
+        println!("   transactions out of order: {}", status["refused"]);
         Ok(())
     }
 }
 
-impl fmt::Display for Ended {
+impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "from a fault's end until the standby was level, ms: n, median, max"
+            "catch-up time after a fault in ms: n, median, max"
         )?;
         for (kind, times) in &self.figures {
             let mut times = times.clone();

@@ -1,4 +1,4 @@
-//! One fault: what it does, and how it is undone.
+//! The faults that a campaign injects.
 
 use std::time::Duration;
 
@@ -8,58 +8,43 @@ use meridian_tests::{cluster::Cluster, wan::Gate};
 
 use crate::world::World;
 
-/// How many kinds there are.
 pub(crate) const KINDS: usize = 15;
 
-/// Kills of a mirror in a row, and the longest pause between two.
+/// The number of consecutive kills, and the longest pause between two.
 const KILLS: usize = 8;
 const KILLS_PAUSE_MS: u64 = 700;
 
-/// What can go wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// The mirror is killed, and started again when the fault is over.
     KillMirror,
-    /// It is killed again and again, wherever that finds it.
-    KillMirrorOften,
-    /// It hangs, and goes on with what it had on its way.
+    KillMirrorRepeatedly,
     FreezeMirror,
-    /// Its connections to the home break.
+    /// Resets the mirror's connections to the home.
     CutHome,
-    /// They stand still.
-    HomeSilent,
-    /// Its connections to the standby break.
+    /// Stalls those connections without closing them.
+    StallHome,
     CutStandby,
-    /// They stand still.
-    StandbySilent,
-    /// The standby's leader is killed, and started again.
+    StallStandby,
     KillStandbyLeader,
-    /// It hangs.
     FreezeStandbyLeader,
-    /// Another member hangs, as with a slow disk.
+    /// Freezes a follower, like a slow disk.
     FreezeStandbyMember,
-    /// The standby gets another leader.
     MoveStandbyLeader,
-    /// The home's leader is killed, and started again.
     KillHomeLeader,
-    /// It hangs.
     FreezeHomeLeader,
-    /// The home gets another leader.
     MoveHomeLeader,
-    /// Another mirror runs at the same time; when it is over, the first is killed and the other is
-    /// stopped.
+    /// Runs a second mirror. Afterwards, the first is killed and the second is stopped.
     TwoMirrors,
 }
 
-/// Every kind.
 pub(crate) const ALL: [Fault; KINDS] = [
     Fault::KillMirror,
-    Fault::KillMirrorOften,
+    Fault::KillMirrorRepeatedly,
     Fault::FreezeMirror,
     Fault::CutHome,
-    Fault::HomeSilent,
+    Fault::StallHome,
     Fault::CutStandby,
-    Fault::StandbySilent,
+    Fault::StallStandby,
     Fault::KillStandbyLeader,
     Fault::FreezeStandbyLeader,
     Fault::FreezeStandbyMember,
@@ -71,17 +56,17 @@ pub(crate) const ALL: [Fault; KINDS] = [
 ];
 
 impl Fault {
-    /// Whether a lone member can stand it: it has no other to go on with.
-    pub(crate) fn suits(self, members: usize) -> bool {
+    /// Returns whether a cluster of this size can tolerate the fault.
+    pub(crate) fn is_tolerable(self, members: usize) -> bool {
         match self {
             Self::MoveStandbyLeader | Self::MoveHomeLeader => members > 1,
             Self::KillMirror
-            | Self::KillMirrorOften
+            | Self::KillMirrorRepeatedly
             | Self::FreezeMirror
             | Self::CutHome
-            | Self::HomeSilent
+            | Self::StallHome
             | Self::CutStandby
-            | Self::StandbySilent
+            | Self::StallStandby
             | Self::KillStandbyLeader
             | Self::FreezeStandbyLeader
             | Self::FreezeStandbyMember
@@ -91,12 +76,12 @@ impl Fault {
         }
     }
 
-    /// Makes it, lets it last for `time`, and undoes it.
-    pub(crate) async fn happen(
+    /// Injects the fault, waits for `time`, and reverts it.
+    pub(crate) async fn inject(
         self,
         world: &mut World,
         time: Duration,
-        chances: &mut fastrand::Rng,
+        rng: &mut fastrand::Rng,
     ) -> Result<()> {
         let [mirror, other] = &mut world.mirrors;
         match self {
@@ -105,11 +90,11 @@ impl Fault {
                 last(time).await;
                 mirror.machine.launch()?;
             }
-            Self::KillMirrorOften => {
+            Self::KillMirrorRepeatedly => {
                 for _ in 0..KILLS {
                     mirror.machine.kill();
                     mirror.machine.launch()?;
-                    last(Duration::from_millis(chances.u64(..KILLS_PAUSE_MS))).await;
+                    last(Duration::from_millis(rng.u64(..KILLS_PAUSE_MS))).await;
                 }
             }
             Self::FreezeMirror => {
@@ -117,12 +102,12 @@ impl Fault {
                 last(time).await;
                 mirror.machine.thaw()?;
             }
-            Self::CutHome | Self::HomeSilent => {
+            Self::CutHome | Self::StallHome => {
                 mirror.gate_home(self.gate());
                 last(time).await;
                 mirror.gate_home(Gate::Open);
             }
-            Self::CutStandby | Self::StandbySilent => {
+            Self::CutStandby | Self::StallStandby => {
                 mirror.gate_standby(self.gate());
                 last(time).await;
                 mirror.gate_standby(Gate::Open);
@@ -141,8 +126,8 @@ impl Fault {
                 let next = world.standby.leader().await? + 1;
                 freeze(&world.standby, next % world.standby.size(), time).await?;
             }
-            Self::MoveStandbyLeader => move_leader(&world.standby, chances).await?,
-            Self::MoveHomeLeader => move_leader(&world.home, chances).await?,
+            Self::MoveStandbyLeader => move_leader(&world.standby, rng).await?,
+            Self::MoveHomeLeader => move_leader(&world.home, rng).await?,
             Self::TwoMirrors => {
                 other.machine.launch()?;
                 other.machine.ready().await?;
@@ -159,13 +144,12 @@ impl Fault {
 
     fn gate(self) -> Gate {
         match self {
-            Self::HomeSilent | Self::StandbySilent => Gate::Blackhole,
+            Self::StallHome | Self::StallStandby => Gate::Blackhole,
             _ => Gate::Cut,
         }
     }
 }
 
-/// Lets a fault last.
 async fn last(time: Duration) {
     tokio::time::sleep(time).await;
 }
@@ -184,7 +168,7 @@ async fn freeze(cluster: &Cluster, member: usize, time: Duration) -> Result<()> 
     cluster.resume(member)
 }
 
-async fn move_leader(cluster: &Cluster, chances: &mut fastrand::Rng) -> Result<()> {
+async fn move_leader(cluster: &Cluster, rng: &mut fastrand::Rng) -> Result<()> {
     let client = cluster.connect(cluster.leader().await?)?;
     let linearizable = false;
     let members = client
@@ -193,8 +177,8 @@ async fn move_leader(cluster: &Cluster, chances: &mut fastrand::Rng) -> Result<(
     let leader = members.header.map_or(0, |header| header.member_id);
     let others = members.members.iter().map(|member| member.id);
     let others: Vec<u64> = others.filter(|id| *id != leader).collect();
-    if let Some(target_id) = chances.choice(others) {
-        // It may have lost its lead just now: then that is the change.
+    if let Some(target_id) = rng.choice(others) {
+        // This fails if the leader has just changed, which serves the same purpose.
         drop(client.move_leader(MoveLeaderRequest { target_id }).await);
     }
     Ok(())

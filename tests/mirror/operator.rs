@@ -1,4 +1,4 @@
-//! What needs an operator: said in full, with nothing written meanwhile, and over when it is mended.
+//! A mirror that needs an operator explains why, writes nothing, and resumes after the fix.
 
 use std::time::Duration;
 
@@ -15,14 +15,14 @@ use meridian_tests::{
 use tonic::Code;
 
 use crate::{
-    STUCK,
-    world::{RAISED, World, at},
+    STALL_TIMEOUT,
+    world::{STANDBY_LIMIT_FLAG, World, current_revision},
 };
 
-/// For how long a mirror that has stopped is looked at.
-const WATCHED: Duration = Duration::from_secs(8);
+/// How long a stopped mirror is observed. It checks the standby again every five seconds.
+const OBSERVATION_TIME: Duration = Duration::from_secs(6);
 
-/// A home and a standby of one member each, the mirror not started.
+/// Starts two single-member clusters, without starting the mirror.
 async fn pair(flags: &[&str]) -> Result<World> {
     let plan = EtcdConfig::new(Release::newest()?, 1);
     let home = Cluster::start(&plan).await?;
@@ -32,7 +32,7 @@ async fn pair(flags: &[&str]) -> Result<World> {
     World::between(home, standby, true).await
 }
 
-/// The last revision.
+/// Writes keys and returns the last revision.
 async fn write(client: &Client, prefix: &str, keys: u32) -> Result<i64> {
     let mut revision = 0;
     for n in 0..keys {
@@ -42,18 +42,18 @@ async fn write(client: &Client, prefix: &str, keys: u32) -> Result<i64> {
     Ok(revision)
 }
 
-/// The standby stays where it is, whatever happens at the home, and the state stays what it is.
-async fn stands(world: &World, state: &str) -> Result<()> {
-    let before = at(&world.standby).await?;
+/// Asserts that writes to the home change neither the standby nor the mirror's state.
+async fn assert_stays_stopped(world: &World, state: &str) -> Result<()> {
+    let before = current_revision(&world.standby).await?;
     write(&world.home.connect(0)?, "later", 20).await?;
-    tokio::time::sleep(WATCHED).await;
-    expect::same("the standby's revision", at(&world.standby).await?, before)?;
+    tokio::time::sleep(OBSERVATION_TIME).await;
+    expect::same("the standby's revision", current_revision(&world.standby).await?, before)?;
     let status = world.mirrors[0].status().await?;
     ensure!(status["state"] == state, "{status}");
     Ok(())
 }
 
-fn tells(status: &serde_json::Value, words: &[&str]) -> Result<()> {
+fn assert_reason(status: &serde_json::Value, words: &[&str]) -> Result<()> {
     let reason = status["reason"].as_str().context("a reason")?;
     for word in words {
         ensure!(reason.contains(word), "no {word:?} in: {reason}");
@@ -63,93 +63,85 @@ fn tells(status: &serde_json::Value, words: &[&str]) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_foreign_write_stops_the_mirror_for_good() -> Result<()> {
-    let mut world = pair(&[RAISED]).await?;
+async fn foreign_write_stops_the_mirror_permanently() -> Result<()> {
+    let mut world = pair(&[STANDBY_LIMIT_FLAG]).await?;
     world.mirrors[0].machine.launch()?;
     world.mirrors[0].machine.ready().await?;
     let (home, standby) = (world.home.connect(0)?, world.standby.connect(0)?);
-    let level = write(&home, "a", 100).await?;
-    world.reaches(level, STUCK).await?;
+    let caught_up = write(&home, "a", 100).await?;
+    world.wait_for_revision(caught_up, STALL_TIMEOUT).await?;
     let foreign = write(&standby, "foreign", 1).await?;
-    expect::same("the foreign revision", foreign, level + 1)?;
+    expect::same("the foreign revision", foreign, caught_up + 1)?;
     write(&home, "b", 100).await?;
-    let status = world.mirrors[0].wait_for_state("diverged", STUCK).await?;
-    let first = format!("the first foreign revision is {foreign}, of put \"foreign/0\"");
-    let written = at(&world.standby).await?;
-    // Both numbers: of the one revision that was under way, or, if it was the first of a row, whose own answer
-    // nobody gets, of where the two were one and where they are not.
-    let alone = format!("the home's revision {foreign} became the standby's revision {written}");
-    let in_a_row = format!("at revision {level} as the home, and at {written} it is not");
-    tells(&status, &[&first])?;
-    ensure!(
-        written == foreign
-            || tells(&status, &[&alone])
-                .or(tells(&status, &[&in_a_row]))
-                .is_ok(),
-        "no both numbers: {status}"
-    );
+    let status = world.mirrors[0].wait_for_state("diverged", STALL_TIMEOUT).await?;
+    let first = format!("the first foreign revision is {foreign} (put \"foreign/0\")");
+    let written = current_revision(&world.standby).await?;
+    let revisions = format!("matched the home at revision {caught_up}, but not at {written}");
+    assert_reason(&status, &[&first])?;
+    if written != foreign {
+        assert_reason(&status, &[&revisions])?;
+    }
     ensure!(written <= foreign + 1, "{written} after {foreign}");
-    stands(&world, "diverged").await?;
+    assert_stays_stopped(&world, "diverged").await?;
     world.mirrors[0].machine.kill();
     world.mirrors[0].machine.launch()?;
-    let status = world.mirrors[0].wait_for_state("diverged", STUCK).await?;
-    tells(&status, &[&first, "meridian mirror bootstrap"])?;
-    stands(&world, "diverged").await
+    let status = world.mirrors[0].wait_for_state("diverged", STALL_TIMEOUT).await?;
+    assert_reason(&status, &[&first, "meridian mirror bootstrap"])?;
+    assert_stays_stopped(&world, "diverged").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_that_is_no_restore_is_refused() -> Result<()> {
-    let mut world = pair(&[RAISED]).await?;
+async fn unrelated_cluster_is_refused_as_a_standby() -> Result<()> {
+    let mut world = pair(&[STANDBY_LIMIT_FLAG]).await?;
     let (home, standby) = (world.home.connect(0)?, world.standby.connect(0)?);
-    // Ahead.
+    // The standby is ahead of the home.
     let ahead = write(&standby, "theirs", 3).await?;
     world.mirrors[0].machine.launch()?;
-    let status = world.mirrors[0].wait_for_state("needs-bootstrap", STUCK).await?;
-    tells(
+    let status = world.mirrors[0].wait_for_state("needs-bootstrap", STALL_TIMEOUT).await?;
+    assert_reason(
         &status,
         &["ahead", &ahead.to_string(), &(ahead - 3).to_string()],
     )?;
-    expect::same("the standby's revision", at(&world.standby).await?, ahead)?;
-    // As many keys and revisions, but other ones: it looks again by itself.
+    expect::same("the standby's revision", current_revision(&world.standby).await?, ahead)?;
+    // Now it has the same revision and number of keys, but different keys.
     write(&home, "ours", 5).await?;
-    let told = eventually(STUCK, "the difference is told", || async {
+    let reported = eventually(STALL_TIMEOUT, "the difference is reported", || async {
         let status = world.mirrors[0].status().await?;
-        tells(&status, &["theirs/0"]).map(|()| status)
+        assert_reason(&status, &["theirs/0"]).map(|()| status)
     });
-    ensure!(told.await?["state"] == "needs-bootstrap", "it is refused");
-    stands(&world, "needs-bootstrap").await
+    ensure!(reported.await?["state"] == "needs-bootstrap", "it is refused");
+    assert_stays_stopped(&world, "needs-bootstrap").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_judge_sees_one_byte_one_version_and_one_place() -> Result<()> {
+async fn comparison_detects_a_different_byte_version_or_order() -> Result<()> {
     let world = pair(&[]).await?;
     let (home, standby) = (world.home.connect(0)?, world.standby.connect(0)?);
-    let mut judged = at(&world.home).await?;
-    for (ours, theirs) in PLANTED {
+    let mut compared = current_revision(&world.home).await?;
+    for (ours, theirs) in MISMATCHES {
         for (key, value) in ours {
             home.put(ask::put(*key, *value)).await?;
         }
         for (key, value) in theirs {
             standby.put(ask::put(*key, *value)).await?;
         }
-        let until = at(&world.home).await?;
-        expect::same("revisions", at(&world.standby).await?, until)?;
-        let said = crate::judge::equal(&world, judged + 1, until, until).await;
+        let until = current_revision(&world.home).await?;
+        expect::same("revisions", current_revision(&world.standby).await?, until)?;
+        let output = crate::compare::equal(&world, compared + 1, until, until).await;
         ensure!(
-            said.is_err(),
-            "{ours:?} and {theirs:?} are not the same: {said:?}"
+            output.is_err(),
+            "{ours:?} and {theirs:?} are not the same: {output:?}"
         );
-        println!("{:#}", said.unwrap_err());
-        judged = until;
+        println!("{:#}", output.unwrap_err());
+        compared = until;
     }
     Ok(())
 }
 
-/// What is put, key by key.
 type Puts = &'static [(&'static str, &'static str)];
 
-/// What is written at the home, and on the standby, in as many revisions.
-const PLANTED: [(Puts, Puts); 3] = [
+/// Slightly different writes for the home and the standby.
+const MISMATCHES: [(Puts, Puts); 3] = [
     (&[("x", "one byte")], &[("x", "ono byte")]),
     (&[("y", "v"), ("z", "v")], &[("z", "v"), ("y", "v")]),
     (
@@ -168,9 +160,9 @@ async fn a_revision_beyond_the_standbys_limit_waits_until_it_is_raised() -> Resu
     let largest = largest(&home).await?;
     ensure!(largest == before + 1, "one revision");
     write(&home, "b", 10).await?;
-    let status = world.mirrors[0].wait_for_state("blocked", STUCK).await?;
-    tells(&status, &["--max-request-bytes=", &largest.to_string()])?;
-    expect::same("the standby's revision", at(&world.standby).await?, before)?;
+    let status = world.mirrors[0].wait_for_state("blocked", STALL_TIMEOUT).await?;
+    assert_reason(&status, &["--max-request-bytes=", &largest.to_string()])?;
+    expect::same("the standby's revision", current_revision(&world.standby).await?, before)?;
     let needed = status["reason"].as_str().unwrap_or_default();
     let needed = needed
         .split("--max-request-bytes=")
@@ -183,22 +175,22 @@ async fn a_revision_beyond_the_standbys_limit_waits_until_it_is_raised() -> Resu
         .add_flag(&format!("--max-request-bytes={needed}"));
     world.standby.restart(0)?;
     world.standby.wait_healthy(0).await?;
-    let level = write(&home, "c", 10).await?;
-    world.reaches(level, STUCK).await?;
-    world.mirrors[0].wait_for_state("following", STUCK).await?;
-    println!("{}", crate::judge::equal(&world, 2, before, level).await?);
+    let caught_up = write(&home, "c", 10).await?;
+    world.wait_for_revision(caught_up, STALL_TIMEOUT).await?;
+    world.mirrors[0].wait_for_state("following", STALL_TIMEOUT).await?;
+    println!("{}", crate::compare::equal(&world, 2, before, caught_up).await?);
     Ok(())
 }
 
-/// Puts the largest value that the home takes; its revision.
+/// Puts the largest value that the home accepts, and returns the revision.
 async fn largest(home: &Client) -> Result<i64> {
-    // etcd's default limit, less what a put takes beside its value.
+    // Start at etcd's default request limit, minus the overhead of a put.
     for beside in 8..200 {
         let value = vec![b'v'; 1_572_864 - beside];
         match home.put(ask::put("largest", value)).await {
-            Ok(answer) => return expect::revision(answer.header.as_ref()),
+            Ok(response) => return expect::revision(response.header.as_ref()),
             Err(status) => expect::same("the refusal", status.code(), Code::InvalidArgument)?,
         }
     }
-    anyhow::bail!("it takes none")
+    anyhow::bail!("the home rejected every size")
 }

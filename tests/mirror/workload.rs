@@ -1,9 +1,7 @@
-//! Writers at the home: every kind of operation that makes a revision, from the seed.
+//! Seeded writers that produce every kind of revision at the home.
 //!
-//! A write that fails or whose outcome is unknown is none of a writer's business: what is compared is
-//! what the home holds, not what was asked for.
+//! They ignore failures, because the standby is compared with what the home actually stored.
 
-mod many;
 
 use std::{
     sync::{
@@ -16,7 +14,7 @@ use std::{
 use anyhow::Result;
 use bytes::Bytes;
 use meridian_etcd_api::etcdserverpb::{
-    LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
+    DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
 };
 use meridian_tests::{
     ask,
@@ -25,22 +23,21 @@ use meridian_tests::{
 };
 use tokio::{task::JoinHandle, time::MissedTickBehavior};
 
-/// Keys that all writers write again and again.
+/// The number of keys that all writers share.
 const KEYS: u64 = 200;
 
-/// One write is given up after this long; the next goes to another member.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// After a timeout, the writer switches to another member.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A value just below etcd's default limit of 1.5 MiB for a request.
-const LARGE: usize = 1_572_864 - 4_096;
+const LARGE_VALUE_BYTES: usize = 1_572_864 - 4_096;
 
 /// Puts in one Txn, below etcd's default limit of 128.
-const TXN: u64 = 120;
+const TXN_PUTS: u64 = 120;
 
-/// Leases that a writer has at most.
-const LEASES: usize = 20;
+/// Maximum number of leases per writer.
+const LEASES_MAX: usize = 20;
 
-/// Writers at work.
 #[derive(Debug)]
 pub(crate) struct Workload {
     over: Arc<AtomicBool>,
@@ -49,7 +46,7 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    /// A writer for each member at `urls` and one for large prefixes.
+    /// Starts one writer per member, and one for large prefix deletes.
     pub(crate) fn start(urls: &[String], writes_per_second: u32, seed: u64) -> Result<Self> {
         let (over, done) = <(Arc<AtomicBool>, Arc<AtomicU64>)>::default();
         let mut tasks = Vec::new();
@@ -58,7 +55,7 @@ impl Workload {
             let writer = Writer {
                 clients: clients.collect::<Result<_>>()?,
                 turn: number,
-                chances: fastrand::Rng::with_seed(seed.wrapping_add(number as u64)),
+                rng: fastrand::Rng::with_seed(seed.wrapping_add(number as u64)),
                 leases: Vec::new(),
                 over: over.clone(),
                 done: done.clone(),
@@ -72,7 +69,7 @@ impl Workload {
         Ok(Self { over, done, tasks })
     }
 
-    /// Ends it; how many writes were acknowledged.
+    /// Stops the writers and returns the number of acknowledged writes.
     pub(crate) async fn end(&mut self) -> Result<u64> {
         self.over.store(true, Ordering::Relaxed);
         for task in self.tasks.drain(..) {
@@ -85,14 +82,14 @@ impl Workload {
 struct Writer {
     clients: Vec<Client>,
     turn: usize,
-    chances: fastrand::Rng,
+    rng: fastrand::Rng,
     leases: Vec<i64>,
     over: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
 }
 
 impl Writer {
-    fn is_over(&self) -> bool {
+    fn is_stopped(&self) -> bool {
         self.over.load(Ordering::Relaxed)
     }
 
@@ -103,9 +100,9 @@ impl Writer {
     async fn work(mut self, every: Duration) {
         let mut clock = tokio::time::interval(every);
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while !self.is_over() {
+        while !self.is_stopped() {
             clock.tick().await;
-            match tokio::time::timeout(PATIENCE, self.write()).await {
+            match tokio::time::timeout(WRITE_TIMEOUT, self.write()).await {
                 Ok(Ok(())) => drop(self.done.fetch_add(1, Ordering::Relaxed)),
                 Ok(Err(_)) | Err(_) => self.turn += 1,
             }
@@ -113,27 +110,27 @@ impl Writer {
     }
 
     fn key(&mut self) -> Bytes {
-        match self.chances.u8(..40) {
+        match self.rng.u8(..40) {
             0 => Bytes::from_static(b"\0\0"),
             1 => Bytes::from_static(b"\xff\xff\xff"),
             2 => {
-                let len = self.chances.usize(1..30);
-                let bytes = std::iter::repeat_with(|| self.chances.u8(..));
+                let len = self.rng.usize(1..30);
+                let bytes = std::iter::repeat_with(|| self.rng.u8(..));
                 bytes.take(len).collect()
             }
             3 => Bytes::from_static(b"meridian/v1/mirror0"),
             4 => Bytes::from_static(b"meridian/v1/mirror"),
-            _ => format!("k/{:03}", self.chances.u64(..KEYS)).into(),
+            _ => format!("k/{:03}", self.rng.u64(..KEYS)).into(),
         }
     }
 
     fn value(&mut self) -> Bytes {
-        let len = match self.chances.u16(..1_000) {
+        let len = match self.rng.u16(..1_000) {
             0..150 => 0,
-            150..980 => self.chances.usize(..300),
-            _ => self.chances.usize(4_000..40_000),
+            150..980 => self.rng.usize(..300),
+            _ => self.rng.usize(4_000..40_000),
         };
-        std::iter::repeat_with(|| self.chances.u8(..))
+        std::iter::repeat_with(|| self.rng.u8(..))
             .take(len)
             .collect()
     }
@@ -145,15 +142,15 @@ impl Writer {
 
     async fn write(&mut self) -> Result<()> {
         let client = self.client();
-        match self.chances.u16(..1_000) {
+        match self.rng.u16(..1_000) {
             0..500 => drop(client.put(self.put()).await?),
             500..580 => drop(client.delete(ask::delete(self.key())).await?),
-            580..700 => drop(client.txn(self.several()).await?),
-            700..770 => self.short(&client).await?,
+            580..700 => drop(client.txn(self.mixed_txn()).await?),
+            700..770 => self.short_lived_key(&client).await?,
             770..790 => drop(client.txn(self.long()).await?),
             790..794 => drop(client.txn(self.nested()).await?),
             794..810 => {
-                let prefix = format!("k/{:02}", self.chances.u64(..KEYS / 10));
+                let prefix = format!("k/{:02}", self.rng.u64(..KEYS / 10));
                 drop(client.delete(ask::delete_all(&prefix.into())).await?);
             }
             810..880 => self.leased(&client).await?,
@@ -161,27 +158,27 @@ impl Writer {
             930..960 => self.revoke(&client).await?,
             960..997 => drop(client.txn(self.guarded()).await?),
             _ => {
-                let value = vec![self.chances.u8(..); LARGE];
+                let value = vec![self.rng.u8(..); LARGE_VALUE_BYTES];
                 drop(client.put(ask::put("large", value)).await?);
             }
         }
         Ok(())
     }
 
-    /// A key that lives for one revision, or as many as others make meanwhile.
-    async fn short(&mut self, client: &Client) -> Result<()> {
-        let key: Bytes = format!("short/{}", self.chances.u8(..4)).into();
+    /// Puts a key and deletes it immediately.
+    async fn short_lived_key(&mut self, client: &Client) -> Result<()> {
+        let key: Bytes = format!("short/{}", self.rng.u8(..4)).into();
         client.put(ask::put(key.clone(), "s")).await?;
         client.delete(ask::delete(key)).await?;
         Ok(())
     }
 
     /// Puts and deletes of neighbouring keys.
-    fn several(&mut self) -> TxnRequest {
-        let first = self.chances.u64(..KEYS);
-        let ops = (0..self.chances.u64(2..14)).map(|n| {
+    fn mixed_txn(&mut self) -> TxnRequest {
+        let first = self.rng.u64(..KEYS);
+        let ops = (0..self.rng.u64(2..14)).map(|n| {
             let key = format!("k/{:03}", (first + n) % KEYS);
-            match self.chances.u8(..4) {
+            match self.rng.u8(..4) {
                 0 => ask::op_delete(ask::delete(key)),
                 _ => ask::op_put(key, self.value()),
             }
@@ -190,9 +187,9 @@ impl Writer {
     }
 
     fn long(&mut self) -> TxnRequest {
-        let turn = self.chances.u8(..3);
+        let turn = self.rng.u8(..3);
         let value = self.value();
-        let puts = (0..TXN).map(|n| ask::op_put(format!("long/{turn}/{n:03}"), value.clone()));
+        let puts = (0..TXN_PUTS).map(|n| ask::op_put(format!("long/{turn}/{n:03}"), value.clone()));
         ask::txn(puts.collect())
     }
 
@@ -202,46 +199,46 @@ impl Writer {
             let puts = (0..100).map(|n| ask::op_put(format!("nested/{outer}/{n:03}"), "n"));
             ask::op_txn(ask::txn(puts.collect()))
         };
-        ask::txn((0..self.chances.u64(2..6)).map(inner).collect())
+        ask::txn((0..self.rng.u64(2..6)).map(inner).collect())
     }
 
-    /// A transaction that depends on what is there; either branch writes, or neither.
+    /// A conditional transaction.
     fn guarded(&mut self) -> TxnRequest {
         let key = self.key();
         let absent = ask::unchanged_since(key.clone(), 0);
         let success = vec![ask::op_put(key.clone(), "created")];
-        let failure = match self.chances.u8(..3) {
+        let failure = match self.rng.u8(..3) {
             0 => Vec::new(),
             _ => vec![ask::op_delete(ask::delete(key))],
         };
         ask::txn_if(vec![absent], success, failure)
     }
 
-    /// A lease of ours, its keys, and sooner or later its end: half of them expire in seconds.
+    /// Grants a lease and attaches keys. Half of these leases expire within seconds.
     async fn leased(&mut self, client: &Client) -> Result<()> {
-        let is_short = self.chances.bool();
+        let is_short = self.rng.bool();
         let ttl = if is_short {
-            self.chances.i64(1..5)
+            self.rng.i64(1..5)
         } else {
             3_600
         };
         let grant = LeaseGrantRequest { ttl, id: 0 };
         let lease = client.lease_grant(grant).await?.id;
-        if !is_short && self.leases.len() < LEASES {
+        if !is_short && self.leases.len() < LEASES_MAX {
             self.leases.push(lease);
         }
-        for _ in 0..self.chances.u8(..4) {
+        for _ in 0..self.rng.u8(..4) {
             let put = self.put();
             client.put(PutRequest { lease, ..put }).await?;
         }
         Ok(())
     }
 
-    /// A key goes over to another lease.
+    /// Moves a key to another lease.
     async fn attach(&mut self, client: &Client) -> Result<()> {
         let put = self.put();
         let lease = self
-            .chances
+            .rng
             .choice(self.leases.iter().copied())
             .unwrap_or(0);
         client.put(PutRequest { lease, ..put }).await?;
@@ -252,9 +249,56 @@ impl Writer {
         if self.leases.is_empty() {
             return Ok(());
         }
-        let place = self.chances.usize(..self.leases.len());
+        let place = self.rng.usize(..self.leases.len());
         let id = self.leases.swap_remove(place);
         client.lease_revoke(LeaseRevokeRequest { id }).await?;
         Ok(())
+    }
+}
+
+/// The number of keys under the large prefix.
+const LARGE_PREFIX_KEYS: u64 = 3_000;
+const LARGE_DELETE_INTERVAL: Duration = Duration::from_secs(8);
+
+const KEY_PADDING: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+
+fn many(n: u64) -> Bytes {
+    format!("many/{}/{n:05}", KEY_PADDING.repeat(6)).into()
+}
+
+impl Writer {
+    /// Fills a prefix, then deletes all its keys, or all but one, in one revision. As individual deletes,
+    /// they would exceed the request limit.
+    async fn fill_and_clear(mut self) {
+        let mut clock = tokio::time::interval(LARGE_DELETE_INTERVAL);
+        clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        while !self.is_stopped() {
+            clock.tick().await;
+            for first in (0..LARGE_PREFIX_KEYS).step_by(TXN_PUTS as usize) {
+                let puts = (first..first + TXN_PUTS).map(|n| ask::op_put(many(n), "m"));
+                let client = self.client();
+                let txn = client.txn(ask::txn(puts.collect()));
+                match tokio::time::timeout(WRITE_TIMEOUT, txn).await {
+                    Ok(Ok(_)) => drop(self.done.fetch_add(1, Ordering::Relaxed)),
+                    Ok(Err(_)) | Err(_) => self.turn += 1,
+                }
+            }
+            let stays = self.rng.u64(..LARGE_PREFIX_KEYS);
+            let range = |key: Bytes, range_end: Bytes| {
+                ask::op_delete(DeleteRangeRequest {
+                    key,
+                    range_end,
+                    ..Default::default()
+                })
+            };
+            let ops = match self.rng.bool() {
+                true => vec![range(many(0), many(LARGE_PREFIX_KEYS))],
+                false => vec![
+                    range(many(0), many(stays)),
+                    range(many(stays + 1), many(LARGE_PREFIX_KEYS)),
+                ],
+            };
+            drop(self.client().txn(ask::txn(ops)).await);
+        }
     }
 }

@@ -15,16 +15,16 @@ use meridian_tests::{
 };
 use tempfile::TempDir;
 
-/// How much larger the standby's request limit is than the home's: what the mirror adds to a request.
-pub(crate) const RAISED: &str = "--max-request-bytes=1576960";
+/// The home's request limit, plus space for the mirror's guard.
+pub(crate) const STANDBY_LIMIT_FLAG: &str = "--max-request-bytes=1576960";
 
-/// One call of a test's own; a member that is hurt is left for the next.
-const CALL: Duration = Duration::from_secs(2);
+/// After this time, the next member is tried.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// All of it; it goes when this goes.
+/// The processes of one test. They are killed on drop.
 #[derive(Debug)]
 pub(crate) struct World {
-    /// The mirror, and another that runs beside it by mistake.
+    /// The mirror, and a second one for the fault `TwoMirrors`.
     pub(crate) mirrors: [Mirror; 2],
     pub(crate) home: Cluster,
     pub(crate) standby: Cluster,
@@ -32,38 +32,37 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Two clusters of so many members of `release`, and a mirror that follows; see [`Self::between`].
+    /// Starts a home, bootstraps a standby and starts the first mirror.
     pub(crate) async fn start(
         release: &'static Release,
         members: usize,
-        in_rows: bool,
+        raft_proposals: bool,
     ) -> Result<Self> {
         let plan = EtcdConfig::new(release, members);
         let home = Cluster::start(&plan).await?;
         history(&home.connect(0)?).await?;
-        let standby = standby::restored(&home, &plan.flag(RAISED)).await?;
-        let mut world = Self::between(home, standby, in_rows).await?;
+        let standby = standby::restored(&home, &plan.flag(STANDBY_LIMIT_FLAG)).await?;
+        let mut world = Self::between(home, standby, raft_proposals).await?;
         world.mirrors[0].machine.launch()?;
         world.mirrors[0].machine.ready().await?;
         Ok(world)
     }
 
-    /// Mirrors between these two, not started yet. The first may send revisions in rows or not, as is said;
-    /// the other does what the first does not.
-    pub(crate) async fn between(home: Cluster, standby: Cluster, in_rows: bool) -> Result<Self> {
+    /// Configures two mirrors without starting them. Exactly one of them uses the peer ports.
+    pub(crate) async fn between(home: Cluster, standby: Cluster, raft_proposals: bool) -> Result<Self> {
         let mut dir = tempfile::Builder::new()
             .prefix("meridian-mirror-")
             .tempdir()
-            .context("make a folder")?;
-        // Who looks for a fault wants the logs.
+            .context("create a directory")?;
+        // Keeping the directory preserves the logs for debugging.
         dir.disable_cleanup(std::env::var_os("MERIDIAN_KEEP_LOGS").is_some());
         let at = dir.path();
-        let plan = |name, in_rows| MirrorPlan {
-            raft_proposals: in_rows,
+        let plan = |name, raft_proposals| MirrorPlan {
+            raft_proposals,
             ..MirrorPlan::new(name)
         };
-        let one = Mirror::prepare(&plan("one", in_rows), &home, &standby, at).await?;
-        let two = Mirror::prepare(&plan("two", !in_rows), &home, &standby, at).await?;
+        let one = Mirror::prepare(&plan("one", raft_proposals), &home, &standby, at).await?;
+        let two = Mirror::prepare(&plan("two", !raft_proposals), &home, &standby, at).await?;
         Ok(Self {
             mirrors: [one, two],
             home,
@@ -72,31 +71,31 @@ impl World {
         })
     }
 
-    /// Writes a key more at the home, through whatever member takes it; its revision.
+    /// Writes a key through any member of the home, and returns the revision.
     pub(crate) async fn mark(&self) -> Result<i64> {
-        eventually(TIMEOUT, "the home takes a write", || async {
-            let mut refusal = anyhow::anyhow!("it has no member");
+        eventually(TIMEOUT, "the home accepts a write", || async {
+            let mut last_error = anyhow::anyhow!("it has no member");
             for member in 0..self.home.size() {
                 let client = self.home.connect(member)?;
                 let put = client.put(ask::put("mark", "x"));
-                match within(CALL, "a put", put).await {
-                    Ok(Ok(answer)) => return expect::revision(answer.header.as_ref()),
-                    Ok(Err(status)) => refusal = status.into(),
-                    Err(late) => refusal = late,
+                match within(CALL_TIMEOUT, "a put", put).await {
+                    Ok(Ok(response)) => return expect::revision(response.header.as_ref()),
+                    Ok(Err(status)) => last_error = status.into(),
+                    Err(late) => last_error = late,
                 }
             }
-            Err(refusal)
+            Err(last_error)
         })
         .await
     }
 
-    /// Waits until the standby is at `revision`; in vain when it does not come nearer for `patience`.
-    pub(crate) async fn reaches(&self, revision: i64, patience: Duration) -> Result<()> {
+    /// Waits until the standby reaches `revision`. Fails after `timeout` without progress.
+    pub(crate) async fn wait_for_revision(&self, revision: i64, timeout: Duration) -> Result<()> {
         let mut reached = 0;
         while reached < revision {
-            let what = format!("the standby goes on to revision {revision}");
-            reached = eventually(patience, &what, || async {
-                let at = at(&self.standby).await?;
+            let what = format!("the standby advances towards revision {revision}");
+            reached = eventually(timeout, &what, || async {
+                let at = current_revision(&self.standby).await?;
                 anyhow::ensure!(at > reached, "it is at {at}");
                 Ok(at)
             })
@@ -105,28 +104,28 @@ impl World {
         Ok(())
     }
 
-    /// The last log lines of all that may have gone wrong.
+    /// Returns the last log lines of all processes.
     pub(crate) fn log_tails(&self) -> String {
         let tails = self.mirrors.iter().map(|mirror| mirror.machine.log_tail());
         tails.collect::<Vec<_>>().join("\n")
     }
 }
 
-/// A cluster's revision, from whatever member answers linearizably.
-pub(crate) async fn at(cluster: &Cluster) -> Result<i64> {
-    let mut refusal = anyhow::anyhow!("it has no member");
+/// Reads a cluster's revision linearizably from any member.
+pub(crate) async fn current_revision(cluster: &Cluster) -> Result<i64> {
+    let mut last_error = anyhow::anyhow!("it has no member");
     for member in 0..cluster.size() {
         let client = cluster.connect(member)?;
-        match within(CALL, "a read", client.range(ask::get("any"))).await {
-            Ok(Ok(answer)) => return expect::revision(answer.header.as_ref()),
-            Ok(Err(status)) => refusal = status.into(),
-            Err(late) => refusal = late,
+        match within(CALL_TIMEOUT, "a read", client.range(ask::get("any"))).await {
+            Ok(Ok(response)) => return expect::revision(response.header.as_ref()),
+            Ok(Err(status)) => last_error = status.into(),
+            Err(late) => last_error = late,
         }
     }
-    Err(refusal)
+    Err(last_error)
 }
 
-/// What the home has before the standby begins: versions, deletes, odd keys, leases long and short.
+/// Writes the home's history before the bootstrap: versions, deletes, unusual keys and leases.
 async fn history(home: &Client) -> Result<()> {
     for n in 0..200 {
         home.put(ask::put(format!("old/{n:03}"), format!("value {n}")))

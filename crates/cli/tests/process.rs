@@ -309,7 +309,7 @@ fn dev_standby_passes_verification() {
         // This writes to the home, so the second round starts with data.
         wait_for_output(
             &["mirror", "verify", "--hashkv", "--admin", &admin],
-            &["equal: ", "on every member asked"],
+            &["equal: ", "on every member"],
         );
         wait_for_output(&["status", "--admin", &admin], &["verified     equal: "]);
         wait_for_output(

@@ -64,7 +64,7 @@ pub(crate) struct Options {
 // Arguments of `cargo test`. Selecting the whole workspace reuses the build of `cargo xtask test`.
 const SOAK: &str = "--workspace --test differential --test histories";
 const FAULTS: &str = "--workspace --test faults";
-const MIRROR_FAULTS: &str = "--workspace --test mirror the_standby_is_the_home_through_all_faults";
+const MIRROR_FAULTS: &str = "--workspace --test mirror standby_matches_the_home_after_all_faults";
 const MOVES: &str = "--workspace --test moves whoever_is_killed";
 const FAILURES: &str = "--workspace --test moves failures::scenarios";
 const CONSUL_CUT: &str = "--workspace --test consul a_frozen_home_resumes";

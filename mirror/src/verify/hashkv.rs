@@ -139,7 +139,7 @@ impl HashReport {
 
     fn result(&self) -> String {
         let verdict = match self.verdict {
-            HashVerdict::Equal => format!("equal, {}", self.members.first().map_or(0, |m| m.hash)),
+            HashVerdict::Equal => format!("equal, {} on every member", self.members.first().map_or(0, |m| m.hash)),
             HashVerdict::Different => "DIFFERENT on members of the same version".to_owned(),
             HashVerdict::Incomparable => {
                 let versions: BTreeSet<&str> = self.members.iter().map(|m| &*m.version).collect();

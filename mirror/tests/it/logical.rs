@@ -13,43 +13,43 @@ use meridian_testkit::Release;
 
 use crate::support::{TIMEOUT, TestCluster, eventually};
 
-pub(super) const HOLD: Duration = Duration::from_secs(3600);
+const HOLD: Duration = Duration::from_secs(3600);
 
-pub(super) struct Clusters {
-    pub(super) home: TestCluster,
-    pub(super) standby: TestCluster,
+struct Clusters {
+    home: TestCluster,
+    standby: TestCluster,
 }
 
 impl Clusters {
-    pub(super) async fn start(release: &Release, standby_members: usize) -> Self {
+    async fn start(release: &'static Release, standby_members: usize) -> Self {
         let (home, standby) = tokio::join!(TestCluster::etcd(release), TestCluster::with_members(release, standby_members));
         Self { home, standby }
     }
 
-    pub(super) fn embedded() -> Self {
+    fn embedded() -> Self {
         Self {
             home: TestCluster::embedded(),
             standby: TestCluster::embedded(),
         }
     }
 
-    pub(super) fn source(&self) -> Source {
+    fn source(&self) -> Source {
         self.home.as_source()
     }
 
-    pub(super) fn target(&self) -> Standby {
+    fn target(&self) -> Standby {
         self.standby.as_standby()
     }
 
-    pub(super) fn config(&self, name: &str, rules: Rules) -> LogicalConfig {
+    fn config(&self, name: &str, rules: Rules) -> LogicalConfig {
         LogicalConfig::new(name, rules, HOLD)
     }
 
-    pub(super) fn mirror(&self, name: &str, rules: Rules) -> RunningMirror {
+    fn mirror(&self, name: &str, rules: Rules) -> RunningMirror {
         self.mirror_with(self.config(name, rules))
     }
 
-    pub(super) fn mirror_with(&self, config: LogicalConfig) -> RunningMirror {
+    fn mirror_with(&self, config: LogicalConfig) -> RunningMirror {
         let tracker = StatusTracker::new(config.name.clone(), Mode::Logical);
         let tasks = TaskGroup::root("mirror");
         let leases = LeaseKeeper::start(Some(&config.name), &self.home, &self.standby, HOLD, &tasks);
@@ -62,7 +62,7 @@ impl Clusters {
     }
 
     /// Waits for the mirror to catch up, then compares all keys.
-    pub(super) async fn assert_mirrored(&self, mirror: &RunningMirror, rules: &Rules, foreign_keys: &[&str]) {
+    async fn assert_mirrored(&self, mirror: &RunningMirror, rules: &Rules, foreign_keys: &[&str]) {
         let at = self.home.revision().await;
         mirror.wait_for_revision(at).await;
         let map = |record: &Record| {
@@ -96,20 +96,20 @@ impl Clusters {
         assert!(actual == expected, "values or leases differ");
     }
 
-    pub(super) async fn stop(self) {
+    async fn stop(self) {
         self.home.stop().await;
         self.standby.stop().await;
     }
 }
 
-pub(super) struct RunningMirror {
-    pub(super) tracker: StatusTracker,
+struct RunningMirror {
+    tracker: StatusTracker,
     tasks: TaskGroup,
     running: tokio::task::JoinHandle<LogicalError>,
 }
 
 impl RunningMirror {
-    pub(super) async fn wait_for_revision(&self, revision: Revision) {
+    async fn wait_for_revision(&self, revision: Revision) {
         eventually("the mirror has caught up", async || {
             let status = self.tracker.status();
             assert!(!self.running.is_finished(), "it ended: {}", status.reason);
@@ -118,21 +118,21 @@ impl RunningMirror {
         .await;
     }
 
-    pub(super) async fn wait_for_state(&self, state: State) {
+    async fn wait_for_state(&self, state: State) {
         eventually("the mirror has the expected state", async || {
             self.tracker.status().state == state
         })
         .await;
     }
 
-    pub(super) async fn wait_for_error(mut self) -> LogicalError {
+    async fn wait_for_error(mut self) -> LogicalError {
         tokio::time::timeout(TIMEOUT, &mut self.running)
             .await
             .unwrap()
             .unwrap()
     }
 
-    pub(super) async fn kill(mut self) {
+    async fn kill(mut self) {
         self.running.abort();
         let _ = (&mut self.running).await;
         self.tasks.clone().stop(TIMEOUT).await;

@@ -1,11 +1,13 @@
 //! Tests of the mirror against real etcd clusters and embedded homes.
 
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "test code")]
 
+mod bootstrap;
 mod faults;
 mod leases;
 mod logical;
 mod parity;
 mod promote;
+mod site;
 mod support;
 mod verify;

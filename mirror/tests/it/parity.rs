@@ -6,7 +6,7 @@ mod replay;
 
 use std::{sync::Arc, time::{Duration, Instant}};
 
-use meridian_home::{Follower, cluster::{Cluster, PeerPort, RangeRead}};
+use meridian_home::{Follower, cluster::{Cluster, RangeRead}, remote::PeerPort};
 use meridian_keyspace::{Commit, KeyRange, Record, Revision};
 use meridian_mirror::{Mirror, MirrorConfig, MirrorMode, Source, Standby, reserved::GUARD, status::{MirrorStatus, State}};
 use meridian_revlog::Log;
@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{faults::ChaosHome, support::{TIMEOUT, TestCluster, eventually, stop_tasks}};
 
-pub(super) struct Pair { home: TestCluster, standby: TestCluster,
+struct Pair { home: TestCluster, standby: TestCluster,
     /// The connection through which mirrors reach the standby.
     chaos: Arc<ChaosHome>, use_peer_port: bool }
 
@@ -25,16 +25,16 @@ impl Pair {
 
     fn embedded(seed: u64) -> Self { Self::new(TestCluster::embedded(), TestCluster::embedded(), seed) }
 
-    async fn etcd(release: &Release, seed: u64) -> Self {
+    async fn etcd(release: &'static Release, seed: u64) -> Self {
         let (home, standby) = tokio::join!(TestCluster::etcd(release), TestCluster::etcd(release));
         Self::new(home, standby, seed)
     }
 
-    pub(super) fn mirror(&self, name: &str) -> RunningMirror {
+    fn mirror(&self, name: &str) -> RunningMirror {
         self.mirror_with_log(name, self.home.as_source().log)
     }
 
-    pub(super) fn mirror_with_log(&self, name: &str, log: Arc<dyn Log>) -> RunningMirror {
+    fn mirror_with_log(&self, name: &str, log: Arc<dyn Log>) -> RunningMirror {
         let tasks = TaskGroup::root("mirror");
         let config = MirrorConfig {
             name: name.to_owned(),
@@ -60,7 +60,7 @@ impl Pair {
     }
 
     /// Waits for the standby to reach the home's revision, and returns it.
-    pub(super) async fn catch_up(&self, mirror: &RunningMirror) -> Revision {
+    async fn catch_up(&self, mirror: &RunningMirror) -> Revision {
         let target = self.home.revision().await;
         eventually("the standby has caught up", async || {
             let status = mirror.status();
@@ -70,23 +70,23 @@ impl Pair {
         target
     }
 
-    pub(super) async fn stop(self) {
+    async fn stop(self) {
         self.home.stop().await;
         self.standby.stop().await;
     }
 }
 
-pub(super) struct RunningMirror {
+struct RunningMirror {
     mirror: Mirror,
     tasks: TaskGroup,
 }
 
 impl RunningMirror {
-    pub(super) fn status(&self) -> MirrorStatus {
+    fn status(&self) -> MirrorStatus {
         self.mirror.status()
     }
 
-    pub(super) async fn wait_for_state(&self, state: State) -> MirrorStatus {
+    async fn wait_for_state(&self, state: State) -> MirrorStatus {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let status = self.status();
@@ -98,13 +98,13 @@ impl RunningMirror {
         }
     }
 
-    pub(super) async fn stop(self) {
+    async fn stop(self) {
         stop_tasks(self.tasks).await;
     }
 }
 
 /// Returns all keys at a revision, except the guard.
-pub(super) async fn records(cluster: &Cluster, at: Revision) -> Vec<Record> {
+async fn records(cluster: &Cluster, at: Revision) -> Vec<Record> {
     let read = RangeRead {
         at: Some(at),
         ..RangeRead::of(KeyRange::from_wire(b"\0", b"\0"))
@@ -115,7 +115,7 @@ pub(super) async fn records(cluster: &Cluster, at: Revision) -> Vec<Record> {
 }
 
 /// Returns the whole history up to `until`, without the guard.
-pub(super) async fn commits(cluster: &Cluster, until: Revision) -> Vec<Commit> {
+async fn commits(cluster: &Cluster, until: Revision) -> Vec<Commit> {
     let mut log = Follower::open(cluster, Revision::new(2), None, TIMEOUT).await.unwrap();
     let (mut commits, count) = (Vec::new(), until.get() as usize - 1);
     while commits.len() < count { commits.extend(timeout(TIMEOUT, log.next()).await.unwrap().unwrap()); }
@@ -124,7 +124,7 @@ pub(super) async fn commits(cluster: &Cluster, until: Revision) -> Vec<Commit> {
     commits
 }
 
-pub(super) async fn assert_identical(home: &Cluster, standby: &TestCluster, at: Revision) {
+async fn assert_identical(home: &Cluster, standby: &TestCluster, at: Revision) {
     assert_eq!(standby.revision().await, at);
     assert_eq!(records(home, at).await, records(standby, at).await);
     let (ours, theirs) = (commits(home, at).await, commits(standby, at).await);

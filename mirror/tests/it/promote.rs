@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::{Arc, Mutex, atomic::{AtomicU32, Ordering
 use futures_util::future::join_all;
 use meridian_home::cluster::{Cluster, ExpectedKey, Step, WriteOp};
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision};
-use meridian_mirror::{leases::{Hold, LOGICAL_MARKER, LeaseKeeper, MARKER, marker_ttl}, promote::{LogicalScope, Progress, PromoteError, PromoteOptions, Promoted, self}, reserved, verify::run};
+use meridian_mirror::{leases::{Hold, LOGICAL_MARKER, LeaseKeeper, MARKER, marker_ttl}, promote::{LogicalScope, Progress, PromoteError, PromoteOptions, Promoted, self}, reserved};
 use meridian_revlog::topology::{KEY, Topology};
 use meridian_runtime::TaskGroup;
 use tokio::sync::watch;
@@ -187,7 +187,7 @@ async fn thousands_of_keys_and_leases_are_promoted() {
             standby.grant(lease, 100 + HOLD).await;
         }
         // Lease 1 has more keys than fit into one journal entry.
-        let lease = |n| if n < 4500 { 1 } else { n % 400 + 1 };
+        let lease = |n: i64| if n < 4500 { 1 } else { n % 400 + 1 };
         let puts = (0..5000).map(|n| leased_put(&format!("k{n:05}"), b"v", lease(n)));
         standby.write(puts.collect()).await;
         let before = standby.revision().await;

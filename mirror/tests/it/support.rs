@@ -47,9 +47,9 @@ pub(crate) async fn connect(config: RemoteConfig, user: Option<Credentials>, tas
 }
 
 impl TestCluster {
-    pub(crate) async fn etcd(release: &Release) -> Self { Self::with_members(release, 1).await }
+    pub(crate) async fn etcd(release: &'static Release) -> Self { Self::with_members(release, 1).await }
 
-    pub(crate) async fn with_members(release: &Release, members: usize) -> Self {
+    pub(crate) async fn with_members(release: &'static Release, members: usize) -> Self {
         Self::attach(Etcd::start(&EtcdConfig::new(release, members)).await.unwrap()).await
     }
 

@@ -298,7 +298,7 @@ async fn users_roles_and_permissions_that_differ_are_reported() {
         home.etcdctl(&["auth", "enable"]);
         let root = Credentials { user: "root".to_owned(), password: "secret".to_owned() };
         let as_root = connect(RemoteConfig::of(home.endpoints()), Some(root), &home.tasks).await;
-        let options = Options::writer(Subject::Parity);
+        let options = Options::of(Subject::Parity);
         let report = run(&as_root, &pair.standby, &options, &quiet)
             .await
             .unwrap();
@@ -336,7 +336,7 @@ async fn copy(standby: &TestCluster, home: Revision, phase: &str, ops: Vec<Write
 async fn logical_copy_is_compared_at_its_checkpoint() {
     let (home, standby) = (TestCluster::embedded(), TestCluster::embedded());
     let copied = |key: &str, value: &str, lease| leased_put(key, value.as_bytes(), lease);
-    let options = Options::writer(Subject::Logical {
+    let options = Options::of(Subject::Logical {
         name: "m".to_owned(),
         rules: Arc::new(rules(&[("/app/", "/copy/")], &["/app/private/"])),
     });

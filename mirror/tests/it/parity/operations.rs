@@ -6,7 +6,7 @@ use meridian_keyspace::LeaseId;
 
 use crate::support::delete;
 
-use proptest::prelude::*;
+use proptest::{collection::vec, prelude::*};
 
 /// Few keys, so that operations collide.
 const KEYS: [&[u8]; 12] = [

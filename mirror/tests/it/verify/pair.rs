@@ -20,7 +20,7 @@ pub(super) struct Pair {
 }
 
 impl Pair {
-    pub(super) async fn start(releases: [&Release; 2], members: usize, corrupt: Corruption) -> Self {
+    pub(super) async fn start(releases: [&'static Release; 2], members: usize, corrupt: Corruption) -> Self {
         let tasks = TaskGroup::root("test");
         let mut home = TestCluster::with_members(releases[0], members).await;
         write_history(&home).await;

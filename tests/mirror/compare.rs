@@ -1,6 +1,4 @@
-//! The standby against the home: every event of every revision, every key in full, etcd's own hash.
-//!
-//! Invariant: it reads both clusters itself, as etcd's clients do; of the mirror's words it believes none.
+//! Compares the events, keys, hashes and leases of both clusters, independently of the mirror.
 
 use std::{collections::BTreeSet, process::Command, time::Duration};
 
@@ -14,24 +12,22 @@ use meridian_tests::{
     client::Client, cluster::Cluster, expect, mirror::Mirror, wait::eventually, watching::WatchStream,
 };
 
-use crate::{STUCK, world::World};
+use crate::{STALL_TIMEOUT, world::World};
 
-/// The key that the standby holds and the home does not.
+/// Only the standby has this key.
 const GUARD: &[u8] = b"meridian/v1/mirror/guard";
 
-/// Bytes of a value that are shown.
-const SHOWN: usize = 16;
+const SHOWN_BYTES: usize = 16;
 
-/// Keys read at once.
-const PAGE: i64 = 500;
+const PAGE_KEYS: i64 = 500;
 
-/// Leases without keys go when the mirror next looks for them, and short ones when they expire.
-const LEASES_GO: Duration = Duration::from_secs(90);
+/// Long enough for short leases to expire and for the mirror to sweep them.
+const LEASES_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A standby's lease that is the mirror's own: the marker.
-const OWN_LEASES: usize = 1;
+/// The marker lease.
+const MARKER_LEASES: usize = 1;
 
-/// Every key at `revision`, the guard left out.
+/// Returns all keys at `revision`, except the guard.
 async fn keys(client: &Client, revision: i64) -> Result<Vec<KeyValue>> {
     let mut keys: Vec<KeyValue> = Vec::new();
     let mut from = Bytes::from_static(b"\0");
@@ -39,7 +35,7 @@ async fn keys(client: &Client, revision: i64) -> Result<Vec<KeyValue>> {
         let page = RangeRequest {
             key: from.clone(),
             range_end: Bytes::from_static(b"\0"),
-            limit: PAGE,
+            limit: PAGE_KEYS,
             revision,
             ..Default::default()
         };
@@ -55,15 +51,15 @@ async fn keys(client: &Client, revision: i64) -> Result<Vec<KeyValue>> {
     Ok(keys)
 }
 
-/// Both hold the same keys with the same fields at `revision`; how many.
+/// Compares all keys at `revision` and returns their number.
 async fn same_keys(home: &Client, standby: &Client, revision: i64) -> Result<usize> {
     let (home, standby) = (keys(home, revision).await?, keys(standby, revision).await?);
     for (ours, theirs) in home.iter().zip(&standby) {
         if ours != theirs {
             bail!(
                 "revision {revision}: {} at the home, {} on the standby",
-                told(ours),
-                told(theirs)
+                describe(ours),
+                describe(theirs)
             );
         }
     }
@@ -76,12 +72,12 @@ async fn same_keys(home: &Client, standby: &Client, revision: i64) -> Result<usi
     Ok(home.len())
 }
 
-fn told(kv: &KeyValue) -> String {
+fn describe(kv: &KeyValue) -> String {
     format!(
         "\"{}\" ({} bytes \"{}\", create {}, mod {}, version {}, lease {})",
         kv.key.escape_ascii(),
         kv.value.len(),
-        kv.value[..kv.value.len().min(SHOWN)].escape_ascii(),
+        kv.value[..kv.value.len().min(SHOWN_BYTES)].escape_ascii(),
         kv.create_revision,
         kv.mod_revision,
         kv.version,
@@ -89,7 +85,7 @@ fn told(kv: &KeyValue) -> String {
     )
 }
 
-/// Every event of revisions `from` to `until`, the guard's left out.
+/// Returns the events of revisions `from` to `until`, except the guard's.
 async fn events(client: &Client, from: i64, until: i64) -> Result<Vec<Event>> {
     let watch = WatchCreateRequest {
         key: Bytes::from_static(b"\0"),
@@ -110,28 +106,27 @@ async fn events(client: &Client, from: i64, until: i64) -> Result<Vec<Event>> {
     Ok(events)
 }
 
-/// Both made the same events, in the same order, in the same revisions.
+/// Compares the events and returns their number.
 async fn same_history(home: &Client, standby: &Client, from: i64, until: i64) -> Result<usize> {
     let (home, standby) =
         tokio::try_join!(events(home, from, until), events(standby, from, until))?;
     for (ours, theirs) in home.iter().zip(&standby) {
-        let told = |event: &Event| {
-            let key = event.kv.as_ref().map(told).unwrap_or_default();
+        let describe = |event: &Event| {
+            let key = event.kv.as_ref().map(describe).unwrap_or_default();
             format!("{:?} {key}", event.r#type())
         };
         ensure!(
             ours == theirs,
             "{} at the home, {} on the standby",
-            told(ours),
-            told(theirs)
+            describe(ours),
+            describe(theirs)
         );
     }
     expect::same("events on the standby", standby.len(), home.len())?;
     Ok(home.len())
 }
 
-/// Everything from `from` to `until`, and the keys at both and at a revision between; what was
-/// compared, in words.
+/// Compares the events in a range of revisions, and the keys at three of them. Returns a summary.
 pub(crate) async fn equal(world: &World, from: i64, between: i64, until: i64) -> Result<String> {
     let home = world.home.connect(world.home.leader().await?)?;
     let standby = world.standby.connect(world.standby.leader().await?)?;
@@ -145,31 +140,31 @@ pub(crate) async fn equal(world: &World, from: i64, between: i64, until: i64) ->
     ))
 }
 
-/// Etcd's own hash is one on all members, by the mirror's word, by etcd's call and by its tool.
+/// Checks that `verify --hashkv`, the API and etcdctl report one hash for all members.
 pub(crate) async fn equal_hashes(world: &World, mirror: &Mirror) -> Result<String> {
     let report = mirror.verify(&["--hashkv"]).await?;
-    let told = report.to_string();
+    let text = report.to_string();
     let hashes = &report["hashkv"];
-    let revision = hashes["revision"].as_i64().with_context(|| told.clone())?;
+    let revision = hashes["revision"].as_i64().with_context(|| text.clone())?;
     let mut seen = BTreeSet::new();
     for cluster in [&world.home, &world.standby] {
         for member in 0..cluster.size() {
             let client = cluster.connect(member)?;
-            // One that lags for a moment has no such revision.
+            // A lagging member does not have the revision yet.
             let hashed = || client.hash_kv(HashKvRequest { revision });
-            let answer = eventually(STUCK, "a member's hash", hashed).await?;
-            seen.insert((answer.hash, answer.compact_revision));
+            let response = eventually(STALL_TIMEOUT, "a member's hash", hashed).await?;
+            seen.insert((response.hash, response.compact_revision));
         }
-        seen.insert(by_etcdctl(cluster, revision)?);
+        seen.insert(etcdctl_hash(cluster, revision)?);
     }
-    ensure!(seen.len() == 1, "hashes of {revision}: {seen:?}\n{told}");
+    ensure!(seen.len() == 1, "hashes of {revision}: {seen:?}\n{text}");
     Ok(format!(
-        "HashKV of revision {revision} is one on all members"
+        "HashKV of revision {revision} is equal on all members"
     ))
 }
 
 /// What `etcdctl endpoint hashkv` prints, as (hash, compacted revision).
-fn by_etcdctl(cluster: &Cluster, revision: i64) -> Result<(u32, i64)> {
+fn etcdctl_hash(cluster: &Cluster, revision: i64) -> Result<(u32, i64)> {
     let ran = Command::new(&cluster.release().etcdctl)
         .env("ETCDCTL_API", "3")
         .args(["endpoint", "hashkv", "--write-out=json"])
@@ -178,42 +173,42 @@ fn by_etcdctl(cluster: &Cluster, revision: i64) -> Result<(u32, i64)> {
         .arg(format!("--endpoints={}", cluster.endpoints().join(",")))
         .output()
         .context("start etcdctl")?;
-    let said = String::from_utf8_lossy(&ran.stdout);
+    let output = String::from_utf8_lossy(&ran.stdout);
     ensure!(
         ran.status.success(),
-        "etcdctl: {said}{}",
+        "etcdctl: {output}{}",
         String::from_utf8_lossy(&ran.stderr)
     );
-    let rows: serde_json::Value = serde_json::from_str(&said).with_context(|| said.to_string())?;
+    let rows: serde_json::Value = serde_json::from_str(&output).with_context(|| output.to_string())?;
     let mut seen = BTreeSet::new();
     for row in rows.as_array().context("rows")? {
         let hash = &row["HashKV"];
-        let number = |name: &str| hash[name].as_i64().with_context(|| said.to_string());
+        let number = |name: &str| hash[name].as_i64().with_context(|| output.to_string());
         seen.insert((u32::try_from(number("hash")?)?, number("compact_revision")?));
     }
     let only = seen.pop_first().context("a row")?;
-    ensure!(seen.is_empty(), "etcdctl: {said}");
+    ensure!(seen.is_empty(), "etcdctl: {output}");
     Ok(only)
 }
 
-/// Both have the same leases, beside the mirror's own, as every member tells them.
+/// Waits until all members list the same leases, apart from the marker.
 pub(crate) async fn equal_leases(world: &World) -> Result<usize> {
-    eventually(LEASES_GO, "both have the same leases", || async {
+    eventually(LEASES_TIMEOUT, "both have the same leases", || async {
         let (home, standby) = (leases(&world.home).await?, leases(&world.standby).await?);
-        let home = agreed("home", &home)?;
-        let standby = agreed("standby", &standby)?;
+        let home = common_leases("home", &home)?;
+        let standby = common_leases("standby", &standby)?;
         let missing: Vec<_> = home.difference(standby).collect();
         let more: Vec<_> = standby.difference(home).collect();
         ensure!(
-            missing.is_empty() && more.len() == OWN_LEASES,
-            "missing {missing:x?}, more than the home's {more:x?}"
+            missing.is_empty() && more.len() == MARKER_LEASES,
+            "missing {missing:x?}, extra {more:x?}"
         );
         Ok(home.len())
     })
     .await
 }
 
-/// What each member lists: its own, which may lag.
+/// Returns each member's list of leases, which may be stale.
 async fn leases(cluster: &Cluster) -> Result<Vec<BTreeSet<i64>>> {
     let mut lists = Vec::new();
     for member in 0..cluster.size() {
@@ -224,13 +219,13 @@ async fn leases(cluster: &Cluster) -> Result<Vec<BTreeSet<i64>>> {
     Ok(lists)
 }
 
-fn agreed<'a>(side: &str, lists: &'a [BTreeSet<i64>]) -> Result<&'a BTreeSet<i64>> {
+fn common_leases<'a>(side: &str, lists: &'a [BTreeSet<i64>]) -> Result<&'a BTreeSet<i64>> {
     let first = lists.first().context("a member")?;
     for list in lists {
-        let apart: Vec<_> = first.symmetric_difference(list).collect();
+        let differing: Vec<_> = first.symmetric_difference(list).collect();
         ensure!(
-            apart.is_empty(),
-            "members of the {side} do not agree over {apart:x?}"
+            differing.is_empty(),
+            "members of the {side} disagree about {differing:x?}"
         );
     }
     Ok(first)

@@ -1,0 +1,14 @@
+//! Moves the home between two real etcd clusters, with fake hubs whose link can be cut.
+//!
+//! Only writes that a failover reports may be lost, the clusters must be equal at every revision, and at most
+//! one site may lead in an epoch.
+
+mod failing;
+mod faulty;
+mod hub;
+mod killing;
+mod link;
+mod lockout;
+mod moving;
+mod troubled;
+mod world;
