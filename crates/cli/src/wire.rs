@@ -3,52 +3,45 @@
 //! Files and ports are checked before anything starts. Shutdown goes from the clients towards the home:
 //! frontends, engine, mirror, upstream, and the admin port last.
 
+mod config;
 mod consul;
-mod follow;
 mod gateway;
-mod limits;
+mod home_client;
+mod hub_role;
 mod listener;
-mod login;
 mod mirror;
-mod problems;
-mod ranging;
-mod report;
+mod moves;
 mod site;
 mod standby;
-mod visit;
-mod way;
+mod status;
+mod upstream;
+mod verification;
 mod zookeeper;
 
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, bail};
-use meridian_conf::{ClientTls, Cluster, Conf, FilePair, Replica, Scheme};
-use meridian_conf::Roles;
-use meridian_delegate::{Hub, HubConfig, NodeConfig, NodeName};
-use meridian_home::remote::RemoteHome;
-use meridian_engine::{EngineConfig, auth::AuthConfig};
-use meridian_gateway_etcd::{ApiConfig, Peer};
-use meridian_home::remote::{RemoteConfig, RemoteTls};
-use meridian_keyspace::{KeyScope, WindowLimits};
-use meridian_runtime::{
-    TaskGroup,
-    accept::{self, BindError},
-    admin::{self, AdminServer},
-    telemetry::Metrics,
-    tls::{self, Identity, Protocol, TlsError},
-};
+use meridian_conf::{ClientTls, Cluster, Conf, Roles, Scheme};
+use meridian_delegate::{Hub, HubConfig, NodeConfig};
+use meridian_engine::EngineConfig;
+use meridian_home::remote::{RemoteConfig, RemoteHome, RemoteTls};
+use meridian_runtime::{TaskGroup, accept, admin::{AdminServer, self}, telemetry::Metrics, tls::{Protocol, TlsError, self}};
 use tokio::net::TcpListener;
 
-pub(crate) use consul::{ConsulFrontend, ConsulPlan, ConsulPorts};
+use self::config::{api_config, engine_config, key_scope, link_config, node_name, remote_config, remote_tls, to_usize};
+
+pub(crate) use config::{home_login, trust};
+pub(crate) use consul::{ConsulPlan, ConsulPorts};
 pub(crate) use gateway::{EtcdPlan, Gateway, GatewayPlan, GatewayView};
-pub(crate) use login::home_login;
-pub(crate) use mirror::{VerifyRequest, MirrorPlan, MirrorView, Verification, mirror_config};
-pub(crate) use report::all_ended;
-pub(crate) use site::{MoveView, NO_HASHKV, drill_record, site_config};
+pub(crate) use home_client::HomeClient;
+pub(crate) use listener::named;
+pub(crate) use mirror::{MirrorPlan, MirrorView, mirror_config};
+pub(crate) use moves::{MoveView, NO_HASHKV};
+pub(crate) use site::{drill_record, site_config};
 pub(crate) use standby::{MirrorEnds, of_site, part, source, standby, standby_of};
-pub(crate) use visit::HomeClient;
-pub(crate) use way::{Upstream, trust};
-use way::link_config;
+pub(crate) use status::all_ended;
+pub(crate) use upstream::Upstream;
+pub(crate) use verification::{Verification, VerifyRequest};
 pub(crate) use zookeeper::ZooKeeperPlan;
 
 /// Maximum time for a component to stop after the frontends have drained.
@@ -104,14 +97,6 @@ impl Ports {
     }
 }
 
-/// Adds the configuration key or flag to a bind error.
-pub(crate) fn named(
-    key: &str,
-    bound: Result<TcpListener, BindError>,
-) -> Result<TcpListener, String> {
-    bound.map_err(|error| format!("{key}: {error}"))
-}
-
 /// Checks the certificates, password files and mirror rules that the configuration refers to.
 pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
     let roles = &conf.roles;
@@ -127,14 +112,14 @@ pub(crate) fn file_problems(conf: &Conf) -> Vec<String> {
     });
     let login = roles
         .home()
-        .and_then(|home| login::login_problem("home", home.login.as_ref()));
+        .and_then(|home| config::login_problem("home", home.login.as_ref()));
     let of_consul = roles
         .gateway()
         .and_then(|gateway| gateway.consul.as_ref())
-        .and_then(|consul| login::login_problem("gateway.consul", consul.login.as_ref()));
-    let home = home.or_else(|| login::certificate_problem(conf));
+        .and_then(|consul| config::login_problem("gateway.consul", consul.login.as_ref()));
+    let home = home.or_else(|| config::certificate_problem(conf));
     let home = home.into_iter().chain(login).chain(of_consul);
-    let home = home.chain(login::consul_login_problem(conf));
+    let home = home.chain(config::consul_login_problem(conf));
     let files = server.into_iter().chain(home).chain(link).chain(standby);
     let mirror = roles.mirror().map(standby::problems).unwrap_or_default();
     files.chain(mirror).chain(zookeeper::problems(conf, &key_scope(conf).unwrap_or_default())).collect()
@@ -163,19 +148,16 @@ pub(crate) struct Node {
 
 /// Connects to the home as configured. Also returns the site, if this node is one.
 async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<(Upstream, Option<Arc<site::Site>>)> {
-        let me = NodeName {
-            region: conf.node.region.clone(),
-            name: conf.node.name.clone(),
-        };
+        let me = node_name(conf);
     let remote = |home| {
         let config = remote_config(home).context("use [home]")?;
-        let config = RemoteConfig { forwards_clients: login::forwards_clients(conf), ..config };
+        let config = RemoteConfig { forwards_clients: config::forwards_clients(conf), ..config };
         RemoteHome::connect(config, tasks).context("use [home]")
     };
     let upstream = match &conf.roles {
         Roles::Direct { home, .. } => Upstream::direct(remote(home)?),
         Roles::Hub { home, hub, link, moving, .. } => {
-            let (credentials, home) = (login::read_login(home.login.as_ref())?, remote(home)?);
+            let (credentials, home) = (config::read_login(home.login.as_ref())?, remote(home)?);
                 let config = HubConfig {
                     me,
                     listen: hub.listen,
@@ -187,9 +169,9 @@ async fn connect(conf: &Conf, tasks: &TaskGroup) -> Result<(Upstream, Option<Arc
                 return Ok((site.upstream(), Some(site)));
             }
             let cluster = meridian_home::cluster::Cluster::new(home.clone(), credentials);
-            let record = follow::read_record(&cluster).await;
+            let record = hub_role::read_record(&cluster).await;
             let hub = Arc::new(Hub::start(config, home.clone(), home, tasks).context("open [hub]")?);
-            follow::set_initial_role(&hub, &conf.node.region, cluster, record, tasks);
+            hub_role::set_initial_role(&hub, &conf.node.region, cluster, record, tasks);
             Upstream::of_hub(hub)
         }
         Roles::Region { link, uplink, .. } => {
@@ -238,9 +220,8 @@ pub(crate) async fn start_node(
     };
     let mirror_tasks = root.child("mirror");
     let mirror = conf.roles.mirror().map(|mirror| {
-        let credentials = login::home_login(conf)?;
-        let home = (conf.roles.home(), credentials);
-        let plan = MirrorPlan::new(mirror, home, &upstream, &upstream_tasks)?;
+        let credentials = config::home_login(conf)?;
+        let plan = MirrorPlan::new(mirror, conf.roles.home(), credentials, &upstream, &upstream_tasks)?;
         anyhow::Ok(MirrorView::start(plan, &mirror_tasks))
     });
     let moving = site.map(|site| site.start_driver(conf, &mirror_tasks)).transpose()?.map(|driver| {
@@ -248,7 +229,7 @@ pub(crate) async fn start_node(
     });
     let plan = GatewayPlan {
         engine: EngineConfig {
-            credentials: login::read_login(zookeeper::configured(conf).and_then(|conf| conf.login.as_ref()))?.or(login::consul_login(conf)?),
+            credentials: config::read_login(zookeeper::configured(conf).and_then(|conf| conf.login.as_ref()))?.or(config::consul_login(conf)?),
             scope: key_scope(conf)?,
             ..engine_config(conf)
         },
@@ -259,7 +240,7 @@ pub(crate) async fn start_node(
                 .map(|plan| plan.protecting(&conf.roles))
         }),
         mirror: mirror.transpose()?,
-        limits: limits::client_limits(conf),
+        limits: config::client_limits(conf),
         moving,
         ready_staleness: conf
             .roles
@@ -327,100 +308,9 @@ pub(crate) fn describe_metrics() {
     meridian_mirror::status::metrics::describe();
     meridian_mirror::drill::describe_metrics();
     meridian_revlog::topology::describe_metrics();
-    site::describe_metrics();
+    moves::describe_metrics();
     metrics::describe_gauge!(
-        problems::PROBLEMS_METRIC,
+        status::PROBLEMS_METRIC,
         "Number of problems that `meridian status` lists for this node."
     );
-}
-
-fn remote_config(cluster: &Cluster) -> Result<RemoteConfig> {
-    Ok(RemoteConfig {
-        tls: cluster.tls.as_ref().map(remote_tls),
-        call_timeout: cluster.call_timeout,
-        credentials: login::read_login(cluster.login.as_ref())?,
-        ..RemoteConfig::of(cluster.endpoints.iter().map(ToString::to_string))
-    })
-}
-
-fn remote_tls(tls: &ClientTls) -> RemoteTls {
-    let ClientTls { ca, identity } = tls.clone();
-    let identity = identity.map(|FilePair { cert, key }| Identity { cert, key });
-    RemoteTls { ca, identity }
-}
-
-fn api_config(gateway: &meridian_conf::Gateway, metrics: &Metrics) -> ApiConfig {
-    let peers = gateway.etcd.peers.iter().map(|peer| Peer {
-        name: peer.name.clone(),
-        urls: vec![peer.url.to_string()],
-    });
-    let peers: Vec<_> = peers.collect();
-    ApiConfig {
-        peers: Arc::new(move || peers.clone()),
-        max_request_bytes: to_usize(gateway.etcd.max_request_bytes),
-        metrics: Some(metrics.clone()),
-        expose_reserved_keys: false,
-    }
-}
-
-/// Returns the keys that the node's certificate allows, if they suffice for its roles.
-fn key_scope(conf: &Conf) -> Result<KeyScope> {
-    let Some(link) = conf.roles.link() else {
-        return Ok(KeyScope::default());
-    };
-    let me = NodeName {
-        region: conf.node.region.clone(),
-        name: conf.node.name.clone(),
-    };
-    let scope = way::link_config(link).identity(&me)?.scope;
-    if scope.is_restricted() && (conf.roles.mirror().is_some() || conf.roles.hub().is_some()) {
-        bail!(
-            "the certificate is restricted to {scope}, but hubs and mirrors need all keys. Issue one without --prefix."
-        );
-    }
-    if let Some(consul) = conf
-        .roles
-        .gateway()
-        .and_then(|gateway| gateway.consul.as_ref())
-    {
-        for prefix in [meridian_gateway_consul::keys::PREFIX, &consul.kv_prefix] {
-            if !scope.contains(prefix.as_bytes()) {
-                bail!(
-                    "the certificate is restricted to {scope}, but [gateway.consul] needs more. Issue one that adds --prefix {prefix}"
-                );
-            }
-        }
-    }
-    Ok(scope)
-}
-
-fn engine_config(conf: &Conf) -> EngineConfig {
-    let config = EngineConfig::new(conf.node.name.clone(), conf.node.region.clone());
-    let Some(gateway) = conf.roles.gateway() else {
-        return config;
-    };
-    let Replica {
-        history_bytes,
-        history_revisions,
-        probe_interval,
-        ready_staleness: _,
-    } = gateway.replica;
-    EngineConfig {
-        history: WindowLimits {
-            bytes: to_usize(history_bytes),
-            revisions: to_usize(history_revisions),
-        },
-        probe_interval,
-        auth: AuthConfig {
-            max_age: gateway.auth.max_age,
-            client_cert_auth: gateway.auth.client_cert_auth,
-        },
-        progress_interval: gateway.etcd.progress_notify_interval,
-        ..config
-    }
-}
-
-/// Converts a configured limit, saturating.
-fn to_usize(limit: u64) -> usize {
-    usize::try_from(limit).unwrap_or(usize::MAX)
 }

@@ -1,28 +1,15 @@
 //! Builds the Consul frontend from its configuration.
 
-use std::{
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{net::{IpAddr, Ipv4Addr, SocketAddr}, sync::{Arc, Weak}, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
 use meridian_conf::{Consul, ConsulChecks, ConsulQuery, ConsulZone, Roles, Secret, StaleRegions};
 use meridian_engine::{Derived, Engine, Reader};
-use meridian_gateway_consul::{
-    CheckRules, FrontendConfig, FrontendHandle, Regions, RegionsConfig, Settings, StalePolicy,
-    catalog::Catalog,
-    dns::{DnsServer, Ports as DnsPorts, Resolvers, Ttls, TlsPort, Zone, ZoneConfig},
-    rtt::RttSource,
-};
-use meridian_runtime::{
-    TaskGroup, accept,
-    limits::Limiter,
-    tls::{Protocol, ReloadableServer},
-};
+use meridian_gateway_consul::{CheckRules, FrontendConfig, FrontendHandle, Regions, RegionsConfig, Settings, StalePolicy, catalog::Catalog, dns::{DnsServer, Ports as DnsPorts, Resolvers, TlsPort, Ttls, Zone, ZoneConfig}, rtt::RttSource};
+use meridian_runtime::{TaskGroup, accept, limits::Limiter, tls::{Protocol, ReloadableServer}};
 use tokio::net::TcpListener;
 
-use super::{to_usize, listener, named};
+use super::{config::to_usize, listener::{named, self}};
 
 /// Consul's default timeout for a DNS recursor.
 const RECURSOR_TIMEOUT: Duration = Duration::from_secs(2);
@@ -79,18 +66,13 @@ impl ConsulPlan {
     /// Returns `None` if the listener has no local address.
     pub(crate) fn of(consul: &Consul, node: &str, ports: ConsulPorts) -> Option<Self> {
         let Consul {
-            http: _,
-            dns: _,
             tls,
-            dns_tls: _,
-            allow_plaintext: _,
             browsers,
             domain,
             recursors,
             kv_prefix,
             discovery_max_stale,
             tokens,
-            allow_open: _,
             agent,
             address,
             node_id,
@@ -99,9 +81,9 @@ impl ConsulPlan {
             trusted_proxies,
             checks,
             advertise,
-            login: _,
             query,
             zone,
+            ..
         } = consul;
         let listen = ports.http.local_addr().ok()?;
         let usable = match listen.ip() {
@@ -308,7 +290,6 @@ fn regions_config(query: &ConsulQuery) -> RegionsConfig {
 
 fn zone_config(zone: &ConsulZone, region: &str, agent: &str) -> ZoneConfig {
     let ConsulZone {
-        alt_domain: _,
         only_passing,
         node_ttl,
         service_ttl,
@@ -316,6 +297,7 @@ fn zone_config(zone: &ConsulZone, region: &str, agent: &str) -> ZoneConfig {
         a_record_limit,
         truncate,
         node_meta_txt,
+        ..
     } = zone;
     let services = service_ttl.iter().map(|ttl| (ttl.service.clone(), ttl.ttl));
     ZoneConfig {

@@ -1,41 +1,18 @@
 //! Starts and stops an engine with its frontends, and reports their status.
 
-use std::{
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::{Duration, Instant},
-};
+use std::{net::SocketAddr, sync::{Arc, atomic::{AtomicBool, Ordering}}, time::{Duration, Instant}};
 
 use anyhow::{Context, Result};
-use meridian_delegate::{LinkStatus, NodeDocument, LinkRole};
+use meridian_delegate::{LinkRole, LinkStatus, NodeDocument};
 use meridian_engine::{Engine, EngineConfig};
-use meridian_gateway_consul::FrontendHandle as ConsulHandle;
-use meridian_gateway_consul::rtt::{NoRttSource, RttSource};
+use meridian_gateway_consul::{FrontendHandle as ConsulHandle, rtt::{NoRttSource, RttSource}};
 use meridian_gateway_etcd::{ApiConfig, FrontendConfig, FrontendHandle, FrontendStatus};
 use meridian_mirror::status::MirrorStatus;
-use meridian_runtime::{
-    TaskGroup,
-    accept::Server,
-    admin::{Readiness, Routes},
-    browser::BrowserPolicy,
-    limits::{ClientLimits, Limiter},
-    telemetry::Metrics,
-    tls::ReloadableServer,
-};
+use meridian_runtime::{TaskGroup, accept::Server, admin::{Readiness, Routes}, browser::BrowserPolicy, limits::{ClientLimits, Limiter}, telemetry::Metrics, tls::ReloadableServer};
 use tokio::net::TcpListener;
 
 use crate::status::all::{AllNodes, NodeResponse};
-
-use super::{
-    ConsulFrontend, ConsulPlan, MirrorView, MoveView, COMPONENT_STOP_TIMEOUT, Upstream,
-    consul::derived, zookeeper::ZooKeeperPlan,
-    ranging::LinkRtt,
-    problems,
-    report::{ConsulReport, NodeStatus, all_ended, with_link_advice},
-};
+use super::{COMPONENT_STOP_TIMEOUT, ConsulPlan, MirrorView, MoveView, Upstream, consul::{ConsulFrontend, derived}, status::{ConsulReport, NodeStatus, all_ended, self, with_link_advice}, upstream::LinkRtt, zookeeper::ZooKeeperPlan};
 
 /// Enough retries for the replica to load.
 const DEMO_ATTEMPTS: u32 = 60;
@@ -170,20 +147,20 @@ impl Gateway {
     pub(crate) async fn stop(self, drain: Duration) -> bool {
         let Self {
             view,
-            etcd: door,
+            etcd,
             consul,
             core,
         } = self;
         view.stopping.store(true, Ordering::Relaxed);
         let etcd = async {
-            match door {
-                Some(door) => all_ended("door", &door.drain(drain).await),
+            match etcd {
+                Some(frontend) => all_ended("etcd frontend", &frontend.drain(drain).await),
                 None => true,
             }
         };
         let consul = async {
             match consul {
-                Some(door) => all_ended("consul door", &door.drain(drain).await),
+                Some(frontend) => all_ended("consul frontend", &frontend.drain(drain).await),
                 None => true,
             }
         };
@@ -272,7 +249,7 @@ impl GatewayView {
             metrics: Box::new(move || {
                 mirror.iter().for_each(MirrorView::publish_metrics);
                 moves.iter().for_each(MoveView::publish_metrics);
-                metrics::gauge!(problems::PROBLEMS_METRIC).set(health.problems().len() as f64);
+                metrics::gauge!(status::PROBLEMS_METRIC).set(health.problems().len() as f64);
                 limiter.publish_metrics();
                 metrics.render()
             }),
@@ -294,8 +271,8 @@ impl GatewayView {
         let nodes = match &self.upstream.links {
             Some(links) => links.status_all().await?
                 .into_iter()
-                .map(|NodeDocument { node, document: answer }| {
-                    NodeResponse::new(node.region, node.name, answer)
+                .map(|NodeDocument { node, document }| {
+                    NodeResponse::new(node.region, node.name, document)
                 })
                 .collect(),
             None => {
@@ -310,18 +287,18 @@ impl GatewayView {
     /// The status of the `[mirror]`, or of the site's own mirror.
     fn mirror_status(&self) -> Option<MirrorStatus> {
         let configured = self.mirror.as_ref().map(MirrorView::status);
-        configured.or_else(|| self.moving.as_ref()?.standby_status())
+        configured.or_else(|| self.moving.as_ref()?.site.standby_status())
     }
 
     fn problems(&self) -> Vec<String> {
         let link = self.upstream.status();
         let lacks_hub = link.is_some_and(|link| link.role != LinkRole::Hub && link.hub.is_none());
-        let mut all = problems::home_problems(&self.engine, lacks_hub);
-        all.extend(self.mirror_status().iter().flat_map(problems::mirror_problems));
+        let mut all = status::home_problems(&self.engine, lacks_hub);
+        all.extend(self.mirror_status().iter().flat_map(status::mirror_problems));
         if let Some(members) = self.upstream.links.as_ref().and_then(|links| links.standby_members()) {
-            all.extend(problems::member_problems("local etcd", &members));
+            all.extend(status::member_problems("local etcd", &members));
         }
-        all.extend(self.moving.iter().flat_map(MoveView::problems));
+        all.extend(self.moving.iter().flat_map(|moving| moving.site.problems()));
         all
     }
 
@@ -351,7 +328,7 @@ impl GatewayView {
             rejected_topology_records: self.engine.trust().rejected(),
             link: self.link(),
             mirror: self.mirror_status(),
-            fitness: self.moving.as_ref().map(MoveView::fitness),
+            fitness: self.moving.as_ref().map(|moving| moving.site.fitness()),
         }
     }
 }

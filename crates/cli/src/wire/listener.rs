@@ -2,17 +2,9 @@
 
 use std::{path::Path, sync::Arc};
 
-use meridian_conf::{
-    Admin, AdminAddress, Advertise, Browsers, ClientAuth, Conf, Etcd, FilePair, ServerTls,
-};
-use meridian_runtime::{
-    accept,
-    admin::{self, Access, Listener, local::Socket},
-    browser::BrowserPolicy,
-    tls::{self, Identity, Protocol, ReloadableServer, Reloading, TlsError},
-};
-
-use super::named;
+use meridian_conf::{Admin, AdminAddress, Advertise, Browsers, ClientAuth, Conf, Etcd, FilePair, ServerTls};
+use meridian_runtime::{accept::{BindError, self}, admin::{Access, Listener, local::Socket, self}, browser::BrowserPolicy, tls::{Identity, Protocol, ReloadableServer, Reloading, TlsError, self}};
+use tokio::net::TcpListener;
 
 pub(super) fn tls(
     files: Option<&ServerTls>,
@@ -107,4 +99,12 @@ pub(super) fn problems(conf: &Conf) -> Vec<String> {
         .chain([("admin.token_file", token_error)])
         .filter_map(|(key, error)| Some(format!("{key}: {}", error?)))
         .collect()
+}
+
+/// Adds the configuration key or flag to a bind error.
+pub(crate) fn named(
+    key: &str,
+    bound: Result<TcpListener, BindError>,
+) -> Result<TcpListener, String> {
+    bound.map_err(|error| format!("{key}: {error}"))
 }

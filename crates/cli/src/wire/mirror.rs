@@ -1,27 +1,15 @@
 //! Starts a node's mirror and serves its admin routes.
 
-mod config;
-mod verification;
+use std::{path::{Path, PathBuf}, sync::Arc};
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-};
-
-use anyhow::Result;
-use meridian_conf::{Cluster as ClusterConf, Mirror as MirrorConf};
+use anyhow::{Context, Result};
+use meridian_conf::{Cluster as ClusterConf, LogicalMirror, Mirror as MirrorConf, MirrorMode as ModeConf};
 use meridian_home::cluster::Credentials;
 use meridian_keyspace::Revision;
-use meridian_mirror::{
-    Mirror, MirrorConfig,
-    drill::{self, Record},
-    status::{MirrorStatus, State, metrics},
-};
+use meridian_mirror::{Mirror, MirrorConfig, MirrorMode, drill::{Record, self}, logical::LogicalConfig, status::{MirrorStatus, State, metrics}};
 use meridian_runtime::{TaskGroup, admin::MirrorRoutes};
 
-use super::{MirrorEnds, Upstream};
-pub(crate) use config::of as mirror_config;
-pub(crate) use verification::{VerifyRequest, Verification};
+use super::{MirrorEnds, Upstream, standby::{self, source, standby}, verification::{Verification, VerifyRequest}};
 
 pub(crate) struct MirrorPlan {
     pub(crate) config: MirrorConfig,
@@ -43,13 +31,17 @@ pub(crate) struct MirrorView {
 impl MirrorPlan {
     pub(crate) fn new(
         mirror: &MirrorConf,
-        (home, home_login): (Option<&ClusterConf>, Option<Credentials>),
+        home: Option<&ClusterConf>,
+        home_login: Option<Credentials>,
         upstream: &Upstream,
         tasks: &TaskGroup,
     ) -> Result<Self> {
-        let ends = MirrorEnds::open(mirror, (upstream, home_login.clone()), tasks)?;
+        let ends = MirrorEnds {
+            source: source(upstream, home_login.clone()),
+            standby: standby(&mirror.standby, tasks).context("use [mirror.standby]")?,
+        };
         Ok(Self {
-            config: config::of(mirror)?,
+            config: mirror_config(mirror)?,
             drill_record: mirror.drill_record.clone(),
             verification: Verification::new(
                 mirror,
@@ -105,11 +97,11 @@ impl MirrorView {
             reason,
             ..
         } = self.status();
-        let what = match state {
+        let state = match state {
             State::Following => return None,
             State::Starting => "is starting",
             State::Copying => "is copying",
-            State::Waiting => "waits",
+            State::Waiting => "is waiting",
             State::Blocked => "is blocked",
             State::Diverged => "has diverged",
             State::NeedsBootstrap => "needs a bootstrap",
@@ -118,7 +110,7 @@ impl MirrorView {
             "" => String::new(),
             reason => format!(": {reason}"),
         };
-        Some(format!("mirror {name} {what}{reason}"))
+        Some(format!("mirror {name} {state}{reason}"))
     }
 
     pub(crate) fn publish_metrics(&self) {
@@ -134,7 +126,7 @@ impl MirrorView {
         MirrorRoutes {
             status: Box::new(move || {
                 serde_json::to_string_pretty(&view.status())
-                    .expect("a status has text keys and plain values only")
+                    .expect("all map keys are strings")
             }),
             verify: Box::new(move |query| {
                 let options: VerifyRequest = query.parse()?;
@@ -145,4 +137,25 @@ impl MirrorView {
             }),
         }
     }
+}
+
+pub(crate) fn mirror_config(mirror: &MirrorConf) -> Result<MirrorConfig> {
+    let MirrorConf {
+        name,
+        lease_hold,
+        mode, ..
+    } = mirror;
+    let mode = match mode {
+        ModeConf::Parity => MirrorMode::Parity,
+        ModeConf::Logical { logical } => {
+            let LogicalMirror { exclude, rules } = logical;
+            let rules = standby::rules(rules, exclude)?;
+            MirrorMode::Logical(LogicalConfig::new(name.clone(), rules, *lease_hold))
+        }
+    };
+    Ok(MirrorConfig {
+        name: name.clone(),
+        mode,
+        lease_hold: *lease_hold,
+    })
 }

@@ -3,47 +3,32 @@
 //! The hub serves other nodes while the site is the home, and the node follows another site otherwise. The
 //! driver in `meridian_mirror::site` decides which applies.
 
-mod feed;
-mod moves;
+mod log;
 mod sole_hub;
 
-use std::{
-    collections::BTreeSet,
-    path::PathBuf,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::{Duration, Instant}};
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use meridian_conf::{Conf, Move};
 use meridian_delegate::{Hub, HubConfig, LinkStatus, Node, NodeConfig, WritePause};
-use meridian_home::{
-    DirectWrite, Home,
-    HomeStatus, remote::RemoteHome,
-    cluster::{Cluster, Credentials},
-};
+use meridian_home::{DirectWrite, Home, HomeStatus, cluster::{Cluster, Credentials}, remote::RemoteHome};
 use meridian_keyspace::Revision;
-use meridian_mirror::{
-    Source, Standby,
-    site::{Fitness, WritePause as SitePause, SiteConfig, SiteHandle, SiteHub},
-};
+use meridian_mirror::{Source, Standby, site::{Fitness, SiteConfig, SiteHandle, SiteHub, WritePause as SitePause}};
 use meridian_revlog::topology::{Role, Topology, Trust};
 use meridian_runtime::TaskGroup;
 use serde::Deserialize;
 use tokio::{sync::watch, time::timeout};
 
-use super::{follow, standby};
-use super::way::{Links, Side, Upstream};
-use feed::{HomeLocation, SiteLog};
-pub(crate) use moves::{MoveView, NO_HASHKV, describe_metrics};
+use self::log::{HomeLocation, SiteLog};
+use super::{hub_role, standby, upstream::{Links, Side, Upstream}};
 
 /// The hub and the node of a site.
 pub(crate) struct Site {
-    pub(crate) hub: Arc<Hub>,
-    pub(crate) node: Arc<Node>,
+    hub: Arc<Hub>,
+    node: Arc<Node>,
     /// The site's own etcd cluster.
-    pub(super) cluster: Arc<dyn Home>,
+    cluster: Arc<dyn Home>,
     home_login: Option<Credentials>,
     location: watch::Sender<HomeLocation>,
     newest_record: watch::Sender<Option<Topology>>,
@@ -70,7 +55,7 @@ impl Site {
             window_bytes: config.window_bytes,
         };
         let cluster = Cluster::new(home.clone(), home_login.clone());
-        let record = timeout(sole_hub::PROBE_TIMEOUT, follow::read_record(&cluster)).await;
+        let record = timeout(sole_hub::PROBE_TIMEOUT, hub_role::read_record(&cluster)).await;
         let record = record.ok().and_then(Result::ok).flatten();
         let hub = Arc::new(Hub::start(config, home.clone(), home, tasks).context("open [hub]")?);
         hub.set_role(&Role::Unknown);
@@ -125,13 +110,13 @@ impl Site {
     /// Passes topology records between the hub and the node.
     async fn share_records(&self) {
         let (mut hub, mut node) = (self.hub.topologies(), self.node.topologies());
-        let mut answered = self.node.confirmed_regions();
+        let mut confirmed = self.node.confirmed_regions();
         loop {
             // Read first and published last, so that a region's record is known before it counts as
             // responding.
-            let regions = answered.borrow_and_update().clone();
-            let heard = [&mut hub, &mut node].map(|of| of.borrow_and_update().clone());
-            for record in heard.iter().flatten() {
+            let regions = confirmed.borrow_and_update().clone();
+            let records = [&mut hub, &mut node].map(|of| of.borrow_and_update().clone());
+            for record in records.iter().flatten() {
                 self.broadcast(record);
             }
             self.responding_regions.send_if_modified(|now| {
@@ -140,7 +125,7 @@ impl Site {
                 has_more
             });
             tokio::select! {
-                Ok(()) = answered.changed() => {}
+                Ok(()) = confirmed.changed() => {}
                 Ok(()) = hub.changed() => {}
                 Ok(()) = node.changed() => {}
                 else => return,

@@ -3,23 +3,12 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use meridian_conf::{
-    Cluster as ClusterConf, Conf, Mirror as MirrorConf, MirrorMode, MirrorRule,
-    Standby as StandbyConf,
-};
-use meridian_home::{
-    Home,
-    cluster::{Cluster, Credentials},
-    remote::{PeerPort, RemoteConfig, RemoteHome},
-};
-use meridian_mirror::{
-    Source, Standby,
-    logical::{Rule, Rules},
-    promote::LogicalScope,
-};
+use meridian_conf::{Cluster as ClusterConf, Conf, Mirror as MirrorConf, MirrorMode, MirrorRule, Standby as StandbyConf};
+use meridian_home::{Home, cluster::{Cluster, Credentials}, remote::{PeerPort, RemoteConfig, RemoteHome}};
+use meridian_mirror::{Source, Standby, logical::{Rule, Rules}, promote::LogicalScope};
 use meridian_runtime::TaskGroup;
 
-use super::{Upstream, login, remote_config, remote_tls};
+use super::{Upstream, config::{remote_config, remote_tls, self}};
 
 /// Requests to a member arrive in order only on a single connection.
 const LANE_CONNECTIONS: usize = 1;
@@ -29,19 +18,6 @@ const LANE_CONNECTIONS: usize = 1;
 pub(crate) struct MirrorEnds {
     pub(crate) source: Source,
     pub(crate) standby: Standby,
-}
-
-impl MirrorEnds {
-    pub(crate) fn open(
-        mirror: &MirrorConf,
-        (upstream, home_login): (&Upstream, Option<Credentials>),
-        tasks: &TaskGroup,
-    ) -> Result<Self> {
-        Ok(Self {
-            source: source(upstream, home_login),
-            standby: standby(&mirror.standby, tasks).context("use [mirror.standby]")?,
-        })
-    }
 }
 
 pub(crate) fn source(upstream: &Upstream, home_login: Option<Credentials>) -> Source {
@@ -111,8 +87,8 @@ pub(super) fn problems(mirror: &MirrorConf) -> Vec<String> {
             error.map(|error| format!("mirror.logical: {error:#}"))
         }
     };
-    let standby = login::login_problem("mirror.standby", mirror.standby.cluster.login.as_ref());
-    let home = login::login_problem("mirror.home", mirror.home.as_ref());
+    let standby = config::login_problem("mirror.standby", mirror.standby.cluster.login.as_ref());
+    let home = config::login_problem("mirror.home", mirror.home.as_ref());
     rules.into_iter().chain(standby).chain(home).collect()
 }
 

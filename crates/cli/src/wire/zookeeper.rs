@@ -4,13 +4,13 @@ use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::Result;
 use meridian_conf::{Conf, ZooKeeper};
-use meridian_keyspace::KeyScope;
 use meridian_engine::{Derived, Engine};
 use meridian_gateway_zookeeper::{Config, State, serve};
-use meridian_runtime::{TaskGroup, accept::{self, Server}, limits::Limiter, tls::Protocol};
+use meridian_keyspace::KeyScope;
+use meridian_runtime::{TaskGroup, accept::{Server, self}, limits::Limiter, tls::Protocol};
 use tokio::net::TcpListener;
 
-use super::{listener, login};
+use super::{config, listener};
 
 /// The frontend's open ports and its settings.
 pub(crate) struct ZooKeeperPlan {
@@ -60,7 +60,7 @@ pub(super) fn configured(conf: &Conf) -> Option<&ZooKeeper> {
 /// Returns the problems with the frontend's files, its etcd user and the node's key prefixes.
 pub(super) fn problems(conf: &Conf, scope: &KeyScope) -> Vec<String> {
     let Some(zookeeper) = configured(conf) else { return Vec::new() };
-    let mut problems = Vec::from_iter(login::login_problem("gateway.zookeeper", zookeeper.login.as_ref()));
+    let mut problems = Vec::from_iter(config::login_problem("gateway.zookeeper", zookeeper.login.as_ref()));
     if let Err(error) = listener::tls(zookeeper.tls.as_ref(), Protocol::Raw) {
         problems.push(format!("gateway.zookeeper.tls: {error}"));
     }

@@ -148,8 +148,8 @@ fn page(response: RangeResponse) -> Result<RangePage, CallError> {
 
 pub(super) fn record(kv: &KeyValue) -> Result<Record, CallError> {
     if kv.key.is_empty() {
-        let response = "the cluster's answer has a record without a key";
-        return Err(CallError::new(Code::Internal, response, Outcome::Unknown));
+        let text = "etcd returned a record without a key";
+        return Err(CallError::new(Code::Internal, text, Outcome::Unknown));
     }
     Ok(Record::new(Fields {
         key: &kv.key,

@@ -426,11 +426,11 @@ mod tests {
             WRITE_OPS_MAX,
         ];
         for size in sizes {
-            let fold = write(size);
-            let request = checkpointed_request(&fold);
+            let batch = write(size);
+            let request = checkpointed_request(&batch);
             assert!(is_within(&request, TXN_OPS), "{size}");
-            let mut expected: Vec<Bytes> = fold.ops.iter().map(|op| op.key().clone()).collect();
-            expected.push(fold.checkpoint.clone());
+            let mut expected: Vec<Bytes> = batch.ops.iter().map(|op| op.key().clone()).collect();
+            expected.push(batch.checkpoint.clone());
             assert_eq!(puts(&request), expected);
         }
     }

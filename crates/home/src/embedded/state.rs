@@ -178,14 +178,14 @@ impl PendingState {
 
     pub(super) fn transact(&mut self, txn: &Txn) -> Result<AppliedTxn, EtcdError> {
         let leases = &self.leases;
-        let (answer, change) = self
+        let (response, change) = self
             .keyspace
             .transact(txn, &|id| leases.exists(id))
             .map_err(EtcdError::from)?;
         if let Some(change) = change {
             self.record(change);
         }
-        Ok(AppliedTxn { response: answer, revision: self.revision() })
+        Ok(AppliedTxn { response, revision: self.revision() })
     }
 
     pub(super) fn compact(&mut self, revision: i64) -> Result<Revision, EtcdError> {

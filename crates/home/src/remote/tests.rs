@@ -231,7 +231,7 @@ async fn client_deadline_is_forwarded_and_enforced() {
     assert!(!headers.contains_key("meridian-max-staleness"));
     assert!(
         home.home.describe().endpoints[0].healthy,
-        "a short deadline blames nobody"
+        "a short deadline must not eject the endpoint"
     );
     home.stop().await;
 }

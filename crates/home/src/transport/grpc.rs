@@ -60,9 +60,9 @@ impl Service<Request<tonic::body::Body>> for Channel {
     }
 
     fn call(&mut self, request: Request<tonic::body::Body>) -> Self::Future {
-        let answer = self.sender.try_send_request(request);
+        let sending = self.sender.try_send_request(request);
         Box::pin(async move {
-            match answer.await {
+            match sending.await {
                 Ok(response) => accept(response),
                 Err(error) if error.message().is_some() => {
                     Err(TransportError::NotSent(error_chain(&error.into_error())))

@@ -1,5 +1,4 @@
-//! Goal: an answer differs in its cluster id alone, and not even by a copy where that is right already.
-//! Method: real messages, odd but legal encodings, hostile bytes, and the embedded home through it.
+//! Header rewriting with real messages, unusual encodings and hostile bytes.
 
 use meridian_etcd_api::{etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion}, mvccpb::KeyValue};
 use meridian_runtime::TaskGroup;

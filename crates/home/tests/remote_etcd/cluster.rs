@@ -1,4 +1,4 @@
-//! Three members: one that is paused or killed must not be felt for long, and never in a lie.
+//! Failures of one or two members in a cluster of three.
 
 use std::time::{Duration, Instant};
 
@@ -28,7 +28,7 @@ async fn a_paused_member_fails_a_few_calls_and_then_none() {
         let etcd = start(release, 3).await;
         let home = TestHome::of(&etcd).await;
         etcd.pause(1).unwrap();
-        // If it led, the others elect; whatever fails meanwhile, the run of successes must come.
+        // Calls may fail during an election, but must then succeed consistently.
         let (mut failed, mut in_a_row, mut sent) = (0, 0, 0);
         while in_a_row < 300 {
             sent += 1;
@@ -78,7 +78,7 @@ async fn log_resumes_on_another_member() {
         let mut etcd = start(release, 3).await;
         let home = TestHome::of(&etcd).await;
         home.put("k", "0").await.unwrap();
-        // Streams go to the first endpoint while it is well.
+        // Streams use the first endpoint while it is healthy.
         let mut commits = home.home.follow(Revision::new(2), None).await.unwrap();
         let first = timeout(TIMEOUT, commits.next())
             .await
@@ -123,7 +123,7 @@ async fn read_index_times_out_without_quorum() {
         let started = Instant::now();
         let error = home.home.read_index(ReadIndex::Anonymous).await.unwrap_err();
         assert_eq!(error.code, tonic::Code::Unavailable, "{error}");
-        // Its own bound is 4 s, and that of other calls 10.
+        // Below the general call timeout of 10 s.
         assert!(started.elapsed() < Duration::from_secs(9));
         home.stop().await;
     }

@@ -9,7 +9,6 @@ use meridian_runtime::TaskGroup;
 use prost::Message;
 use meridian_testkit::{Etcd, EtcdConfig, Release};
 
-/// No wait of a test is longer.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn start(release: &'static Release, members: usize) -> Etcd {
@@ -22,12 +21,11 @@ pub(super) struct TestHome {
 }
 
 impl TestHome {
-    /// Returns when every member has told its version and a read index is answered.
+    /// Waits until all members are connected and the cluster has a leader.
     pub(super) async fn of(etcd: &Etcd) -> Self {
         Self::with_tls(etcd, None).await
     }
 
-    /// The same over TLS, if given.
     pub(super) async fn with_tls(etcd: &Etcd, tls: Option<RemoteTls>) -> Self {
         let tasks = TaskGroup::root("test");
         let urls = etcd.endpoints();
@@ -51,7 +49,6 @@ impl TestHome {
         }
     }
 
-    /// A unary call of plain messages.
     pub(super) async fn call<A: Message + Default>(
         &self,
         method: Method,
@@ -64,7 +61,7 @@ impl TestHome {
         Ok(A::decode(reply.message).unwrap())
     }
 
-    /// Puts a key; the revision it was given.
+    /// Puts a key and returns the revision.
     pub(super) async fn put(&self, key: &str, value: &str) -> Result<i64, CallError> {
         let response: pb::PutResponse = self.call(Method::KvPut, &put(key, value)).await?;
         Ok(response.header.unwrap().revision)

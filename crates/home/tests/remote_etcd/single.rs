@@ -1,4 +1,4 @@
-//! One member: what it answers comes through untouched; snapshot, watch, compaction, authentication.
+//! Calls, snapshots, the log and authentication against a single member.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use meridian_testkit::{Etcd, Release};
 
 use super::etcd::{TIMEOUT, TestHome, put, start};
 
-/// As `revision: key=value ...`, a deleted key with a minus.
+/// Formats a commit as `revision: key=value -deleted_key`.
 fn show(commit: &Commit) -> String {
     let records = commit.records.iter().map(|record| {
         let fields = record.fields();
@@ -42,7 +42,7 @@ async fn next(commits: &mut Commits, count: usize) -> Vec<Commit> {
     all
 }
 
-/// Reads until everything up to `revision` has come; `revision:events` of each change.
+/// Reads and summarizes the changes up to `revision`.
 async fn until(changes: &mut RangeChanges, revision: i64) -> Vec<String> {
     let mut all = Vec::new();
     loop {
@@ -218,7 +218,7 @@ async fn a_compacted_revision_cannot_be_followed() {
     }
 }
 
-/// What the node itself needs goes with its user; what says whether authentication is on does not.
+/// Checks which calls carry the node's login.
 async fn a_node_with_a_user_reads_the_log(etcd: &Etcd) {
     let tasks = TaskGroup::root("user");
     let config = |password: &str| RemoteConfig {
@@ -250,12 +250,12 @@ async fn a_node_with_a_user_reads_the_log(etcd: &Etcd) {
     };
     home.unary(call).await.unwrap();
     assert_eq!(next(&mut commits, 1).await[0].revision, before.next());
-    // A client's call and the probe of the gateways stay without it.
+    // Clients' calls and anonymous probes do not.
     assert!(home.read_index(ReadIndex::Anonymous).await.unwrap_err().is_auth_required());
     assert!(home.auth_enabled().await.unwrap());
     let message = Bytes::from(put("by", "nobody").encode_to_vec());
     assert!(home.unary(Call::new(Method::KvPut, message)).await.is_err());
-    // A write that is passed on needs a name, which a certificate's would not have.
+    // A raft proposal needs a user name.
     let port = PeerPort::new("http://127.0.0.1:1", None, &tasks).unwrap();
     let nobody = Cluster::new(home.clone(), None).with_peer_port(port.clone());
     let refused = nobody.proposer(header).await.err();
@@ -305,7 +305,7 @@ async fn authentication_is_noticed_with_and_without_auth_status() {
     }
 }
 
-/// Writes `revisions` puts, many at once; the first one's revision.
+/// Writes `revisions` puts concurrently and returns the first revision.
 async fn fill(home: &TestHome, revisions: i64, value: &str) -> i64 {
     let first = home.put("first", value).await.unwrap();
     let puts =
@@ -316,7 +316,6 @@ async fn fill(home: &TestHome, revisions: i64, value: &str) -> i64 {
     first
 }
 
-/// Writes `revisions` puts and reads them all and one more from the first on.
 async fn check_long_history(home: &TestHome, revisions: i64, value: &str) {
     let first = fill(home, revisions, value).await;
     let mut commits = home.home.follow(Revision::new(first), None).await.unwrap();
@@ -334,7 +333,7 @@ async fn a_history_far_behind_is_read_whole_and_in_order() {
     for release in Release::installed().unwrap() {
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
-        // Ten whole segments and a part; then large values, which no segment holds a thousand of.
+        // Ten segments and a partial one, then segments that exceed their initial memory budget.
         check_long_history(&home, 10_321, "v").await;
         check_long_history(&home, 5_000, &"v".repeat(12_000)).await;
         home.stop().await;
@@ -347,7 +346,7 @@ async fn large_values_amid_a_history_of_small_ones_are_read_whole_and_in_order()
         let etcd = start(release, 1).await;
         let home = TestHome::of(&etcd).await;
         let first = fill(&home, 9_000, "v").await;
-        // Too large for so many readers as small ones have, and then for any but one.
+        // Each size exceeds the budget of the segments before it.
         fill(&home, 2_000, &"v".repeat(5_000)).await;
         fill(&home, 2_000, &"v".repeat(10_000)).await;
         let last = fill(&home, 9_000, "v").await + 8_999;
@@ -359,10 +358,10 @@ async fn large_values_amid_a_history_of_small_ones_are_read_whole_and_in_order()
     }
 }
 
-/// Readers enough to fill every connection's window (32 MiB each) if what each leaves unread lay there.
+/// Enough for their unread responses to fill each connection's window of 32 MiB.
 const IDLE_READERS: usize = 8;
 
-/// Readers that stand still from `first` on while 6,000 more puts (18 MB) are made; all is read in the end.
+/// Writes 18 MB while the readers are idle, then checks that each receives everything.
 async fn check_idle_readers(home: &TestHome, first: i64, value: &str) {
     let mut readers = Vec::new();
     for _ in 0..IDLE_READERS {

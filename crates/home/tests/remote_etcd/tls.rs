@@ -1,4 +1,4 @@
-//! A member that wants TLS and a client certificate.
+//! Mutual TLS towards etcd.
 
 use std::{fs, path::Path, time::Instant};
 
@@ -64,7 +64,7 @@ async fn mutual_tls_works() {
     }
 }
 
-/// Without a certificate of its own the home is told so, in `status` too.
+/// Without a client certificate, the endpoint is reported as unhealthy.
 async fn without_a_certificate(url: &str, ca: std::path::PathBuf) {
     let tasks = TaskGroup::root("test");
     let tls = Some(RemoteTls {

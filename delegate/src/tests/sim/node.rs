@@ -23,7 +23,7 @@ use crate::{
 
 pub(super) const INVALID_BATCH: &str = "invalid batch";
 
-enum DecodeError {
+enum BatchError {
     NotAligned,
     Fault(String),
 }
@@ -444,7 +444,7 @@ impl Node {
         &mut self,
         io: &mut Io<'_>,
         stream: StreamId,
-        take: impl FnOnce(&mut Self, &mut Io<'_>) -> Result<(), DecodeError>,
+        take: impl FnOnce(&mut Self, &mut Io<'_>) -> Result<(), BatchError>,
     ) {
         if self.in_use.as_ref().is_none_or(|s| s.id != stream) {
             return;
@@ -455,8 +455,8 @@ impl Node {
         match take(self, io) {
             Ok(()) => {}
             // The new stream continues a group that the previous stream has already ended.
-            Err(DecodeError::NotAligned) => self.end_in_use(io),
-            Err(DecodeError::Fault(fault)) => io.violations.push(format!("{}: {INVALID_BATCH}: {fault}", self.name)),
+            Err(BatchError::NotAligned) => self.end_in_use(io),
+            Err(BatchError::Fault(fault)) => io.violations.push(format!("{}: {INVALID_BATCH}: {fault}", self.name)),
         }
         let revision = self.position();
         if revision > before {
@@ -494,14 +494,14 @@ impl Node {
         self.applied = 0;
     }
 
-    fn take(&mut self, io: &mut Io<'_>, batch: meridian_revlog::Batch) -> Result<(), DecodeError> {
+    fn take(&mut self, io: &mut Io<'_>, batch: meridian_revlog::Batch) -> Result<(), BatchError> {
         let pushed = self
             .relay
             .push(batch.clone())
             .map_err(|error| match error {
-                PushError::NotAligned => DecodeError::NotAligned,
-                PushError::OlderEpoch { .. } => DecodeError::Fault("older epoch".to_owned()),
-                _ => DecodeError::Fault(error.to_string()),
+                PushError::NotAligned => BatchError::NotAligned,
+                PushError::OlderEpoch { .. } => BatchError::Fault("older epoch".to_owned()),
+                _ => BatchError::Fault(error.to_string()),
             })?;
         match pushed {
             Pushed::Duplicate => return Ok(()),
@@ -510,15 +510,15 @@ impl Node {
         let commits = self
             .decoder
             .decode(&batch)
-            .map_err(|error| DecodeError::Fault(error.to_string()))?;
+            .map_err(|error| BatchError::Fault(error.to_string()))?;
         let continuity = self
             .continuity
             .as_mut()
-            .ok_or_else(|| DecodeError::Fault("a batch before a position".to_owned()))?;
+            .ok_or_else(|| BatchError::Fault("a batch before a position".to_owned()))?;
         for commit in commits {
             match continuity
                 .admit(commit.revision)
-                .map_err(|gap| DecodeError::Fault(gap.to_string()))?
+                .map_err(|gap| BatchError::Fault(gap.to_string()))?
             {
                 Verdict::Duplicate => {}
                 Verdict::Next => {

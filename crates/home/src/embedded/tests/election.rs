@@ -185,8 +185,8 @@ async fn an_election_runs_from_campaign_to_resignation() {
     assert_eq!(second.unwrap().leader.unwrap().key, bytes("e/8"));
     assert_eq!(next_value().await, bytes("two"));
     let request = epb::LeaderRequest { name: bytes("e") };
-    let told: epb::LeaderResponse = f.call(Method::ElectionLeader, request).await.unwrap();
-    assert_eq!(told.kv.unwrap().value, bytes("two"));
+    let current: epb::LeaderResponse = f.call(Method::ElectionLeader, request).await.unwrap();
+    assert_eq!(current.kv.unwrap().value, bytes("two"));
     let late = f
         .call::<epb::ProclaimResponse>(Method::ElectionProclaim, proclaim)
         .await;

@@ -8,7 +8,7 @@ use super::*;
 #[tokio::test]
 async fn put_get_and_delete_match_etcd() {
     let f = Fixture::new();
-    assert_eq!(f.revision(), 1, "an empty etcd stands at 1");
+    assert_eq!(f.revision(), 1, "an empty etcd is at revision 1");
     assert_eq!(f.put("a", "1").await, 2);
     let again = f
         .put_with(pb::PutRequest {

@@ -5,14 +5,19 @@
 
 use std::net::SocketAddr;
 
-use meridian_delegate::{LinkStatus, LinkRole};
-use meridian_engine::EngineStatus;
+use meridian_delegate::{LinkRole, LinkStatus};
+use meridian_engine::{Engine, EngineStatus};
 use meridian_gateway_consul::FrontendStatus as ConsulStatus;
 use meridian_gateway_etcd::FrontendStatus;
-use meridian_mirror::{site::Fitness, status::MirrorStatus};
-use meridian_revlog::topology::RejectedRecords;
+use meridian_home::HomeStatus;
+use meridian_mirror::{site::Fitness, status::{MirrorStatus, State, VerifyVerdict}};
+use meridian_revlog::topology::{Phase, RejectedRecords};
 use meridian_runtime::StopReport;
 use serde::Serialize;
+
+use crate::mirror::status::page::describe_state;
+
+pub(super) const PROBLEMS_METRIC: &str = "meridian_problems";
 
 /// `/status.json`.
 #[derive(Debug, Serialize)]
@@ -57,7 +62,7 @@ pub(super) struct ConsulReport {
 
 impl NodeStatus {
     pub(super) fn to_json(&self) -> String {
-        serde_json::to_string_pretty(self).expect("a status has text keys and plain values only")
+        serde_json::to_string_pretty(self).expect("all map keys are strings")
     }
 }
 
@@ -76,17 +81,64 @@ pub(super) fn with_link_advice(why: String, link: Option<&LinkStatus>) -> String
 }
 
 /// Logs the tasks that were aborted or are stuck. Returns whether all have ended.
-pub(crate) fn all_ended(what: &str, report: &StopReport) -> bool {
+pub(crate) fn all_ended(component: &str, report: &StopReport) -> bool {
     let StopReport { aborted, stuck } = report;
     if !aborted.is_empty() {
-        tracing::warn!(component = what, count = aborted.len(), tasks = first(aborted), "tasks aborted at the deadline");
+        tracing::warn!(component, count = aborted.len(), tasks = first(aborted), "tasks aborted at the deadline");
     }
     if !stuck.is_empty() {
-        tracing::error!(component = what, count = stuck.len(), tasks = first(stuck), "tasks did not stop");
+        tracing::error!(component, count = stuck.len(), tasks = first(stuck), "tasks did not stop");
     }
     stuck.is_empty()
 }
 
 fn first(names: &[String]) -> String {
     names[..names.len().min(8)].join(",")
+}
+
+/// Problems of the home, as seen from this node.
+pub(super) fn home_problems(engine: &Engine, lacks_hub: bool) -> Vec<String> {
+    let status = engine.status();
+    let Some(error) = &status.home_error else {
+        return member_problems("home", &status.home);
+    };
+    let is_moving = engine
+        .topology()
+        .borrow()
+        .as_ref()
+        .is_some_and(|record| record.phase != Phase::Open);
+    let advice = match lacks_hub {
+        true => "No hub is reachable: check the home's hub and the network path to it",
+        false if is_moving => "A switchover is in progress",
+        false => "If its etcd has lost quorum for good, run `meridian move survey`",
+    };
+    vec![format!("the home is unavailable: {error}. {advice}")]
+}
+
+/// One problem for each unhealthy member of the cluster with this `role`.
+pub(super) fn member_problems(role: &str, cluster: &HomeStatus) -> Vec<String> {
+    let unhealthy = cluster.endpoints.iter().filter(|member| !member.healthy);
+    unhealthy
+        .map(|member| {
+            let error = member.last_error.as_deref().unwrap_or("not connected");
+            format!("{role} member {} is unhealthy: {error}", member.url)
+        })
+        .collect()
+}
+
+pub(super) fn mirror_problems(mirror: &MirrorStatus) -> Vec<String> {
+    let mut problems = Vec::new();
+    if mirror.state != State::Following {
+        problems.push(format!("mirror {}", describe_state(mirror.state, &mirror.reason)));
+    }
+    if let Some(verified) = &mirror.last_verify
+        && verified.verdict == VerifyVerdict::Different
+    {
+        problems.push(format!("the last verification failed: {}", verified.result));
+    }
+    // The warning is refreshed twice a minute; the mirror may have caught up since.
+    if mirror.eta_seconds != Some(0.0) {
+        problems.extend(mirror.hold.warning.clone());
+    }
+    problems
 }

@@ -1,31 +1,20 @@
 //! A site's admin routes and metrics. A move continues even if its client disconnects.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{path::{Path, PathBuf}, sync::Arc};
 
-use meridian_mirror::{
-    site::{Fitness, SiteHandle, SiteStatus, Stage},
-    status::{StatusTracker, MirrorStatus, Mode, State, metrics as mirror_metrics},
-};
-use meridian_runtime::{
-    TaskGroup,
-    admin::{Lines, MirrorRoutes, MoveRoutes},
-};
+use meridian_mirror::{site::{SiteHandle, SiteStatus, Stage}, status::{MirrorStatus, Mode, State, StatusTracker, metrics as mirror_metrics}};
+use meridian_runtime::{TaskGroup, admin::{Lines, MirrorRoutes, MoveRoutes}};
 use metrics::{describe_gauge, gauge};
 
-use crate::{
-    moving::protocol,
-    wire::mirror::{self, VerifyRequest as AskedProof, Verification},
-};
+use crate::moving::protocol;
+use super::{mirror, verification::{Verification, VerifyRequest}};
 
 pub(crate) const NO_HASHKV: &str = "--hashkv is not supported on a site, because it leaves a guard key that prevents the home from becoming a standby again. Omit it to compare all keys";
 
 /// A shared handle to a site's driver.
 #[derive(Clone)]
 pub(crate) struct MoveView {
-    site: SiteHandle,
+    pub(super) site: SiteHandle,
     drill_record: Arc<Path>,
     tasks: TaskGroup,
 }
@@ -54,25 +43,6 @@ impl MoveView {
         }
     }
 
-    pub(crate) fn status(&self) -> SiteStatus {
-        self.site.status()
-    }
-
-    /// The state of its cluster as a standby; `None` on the home.
-    pub(crate) fn standby_status(&self) -> Option<MirrorStatus> {
-        self.site.standby_status()
-    }
-
-    /// What is wrong with the site, apart from the state of its mirror.
-    pub(crate) fn problems(&self) -> Vec<String> {
-        self.site.problems()
-    }
-
-    /// Whether its own cluster could be the home.
-    pub(crate) fn fitness(&self) -> Fitness {
-        self.site.fitness()
-    }
-
     pub(crate) fn publish_metrics(&self) {
         let SiteStatus {
             stage,
@@ -84,7 +54,7 @@ impl MoveView {
         gauge!("meridian_site_leads").set(one(stage == Stage::Leading));
         gauge!("meridian_site_epoch").set(epoch as f64);
         gauge!("meridian_site_parted").set(one(divergence.is_some()));
-        match self.standby_status() {
+        match self.site.standby_status() {
             Some(status) => mirror_metrics::publish(&status),
             None => mirror_metrics::publish_inactive(),
         }
@@ -97,11 +67,11 @@ impl MoveView {
         let runtime = tokio::runtime::Handle::current();
         MirrorRoutes {
             status: Box::new(move || {
-                let status = view
+                let status = view.site
                     .standby_status()
-                    .unwrap_or_else(|| idle(&view.status().region));
+                    .unwrap_or_else(|| idle(&view.site.status().region));
                 serde_json::to_string_pretty(&status)
-                    .expect("a status has text keys and plain values only")
+                    .expect("all map keys are strings")
             }),
             verify: Box::new(move |query| {
                 let _entered = runtime.enter();
@@ -110,7 +80,7 @@ impl MoveView {
         }
     }
 
-    fn verify(&self, request: AskedProof) -> Result<Lines, String> {
+    fn verify(&self, request: VerifyRequest) -> Result<Lines, String> {
         if request.hashkv {
             return Err(NO_HASHKV.to_owned());
         }
@@ -131,7 +101,7 @@ impl MoveView {
         let runtime = tokio::runtime::Handle::current();
         MoveRoutes {
             status: Box::new(move || {
-                let mut status = serde_json::json!(view.status());
+                let mut status = serde_json::json!(view.site.status());
                 // Hexadecimal as in /status.json: jq rounds a 64-bit number.
                 if let Some(id) = status.pointer_mut("/record/cluster_id")
                     && let Some(number) = id.as_u64()

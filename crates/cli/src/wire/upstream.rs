@@ -1,11 +1,11 @@
 //! A node's connection to the home: calls, the log and optionally QUIC links.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use anyhow::{Context, Result};
-use meridian_conf::{Conf, Congestion as CongestionConf, FilePair, Link};
-use meridian_delegate::{Congestion, Hub, LinkConfig, LinkStatus, Node, NodeDocument, ReplicaSource};
+use anyhow::Result;
+use meridian_delegate::{Hub, LinkStatus, Node, NodeDocument, NodeName, ReplicaSource};
 use meridian_engine::Engine;
+use meridian_gateway_consul::rtt::{RttSource, RttTarget};
 use meridian_gateway_etcd::Peer;
 use meridian_home::{Home, HomeStatus};
 use meridian_keyspace::{Fingerprint, SharedKeyspace};
@@ -13,7 +13,7 @@ use meridian_revlog::{Epoch, Log, topology::{Topology, Trust}};
 use meridian_runtime::TaskGroup;
 use tokio::sync::watch;
 
-use super::follow::hub_role;
+use super::hub_role::hub_role;
 
 /// Everything that a gateway or mirror needs from the home. Clones share the connections.
 #[derive(Clone)]
@@ -116,7 +116,7 @@ impl dyn Links {
 
     /// Reports the position of this process's mirror to the home's hub.
     pub(super) fn set_mirror(&self, position: Arc<dyn Fn() -> meridian_keyspace::Revision + Send + Sync>) {
-        self.for_each(|_| {}, |node| node.set_mirror(position));
+        self.for_each(|_| {}, |node| node.set_mirror(position.clone()));
     }
 
     /// Advertises this process's etcd client URLs to the gateways of its region.
@@ -147,9 +147,9 @@ impl dyn Links {
         }
     }
 
-    fn for_each(&self, on_hub: impl FnOnce(&Hub), on_node: impl FnOnce(&Node)) {
-        self.hub().map(on_hub);
-        self.node().map(on_node);
+    fn for_each(&self, on_hub: impl Fn(&Hub), on_node: impl Fn(&Node)) {
+        self.hub().into_iter().for_each(on_hub);
+        self.node().into_iter().for_each(on_node);
     }
 }
 
@@ -218,32 +218,44 @@ impl ReplicaSource for EngineReplica {
     }
 }
 
-/// The signer and verifier of topology records, for a command that starts no node.
-pub(crate) fn trust(conf: &Conf) -> Result<Trust> {
-    match conf.roles.link() {
-        Some(link) => link_config(link).trust().context("use [link]"),
-        None => Ok(Trust::without_ca()),
-    }
-}
+/// Gives the Consul frontend the round-trip times that the links measure.
+pub(super) struct LinkRtt(pub(super) Arc<dyn Links>);
 
-pub(super) fn link_config(link: &Link) -> LinkConfig {
-    let Link {
-        ca,
-        crl,
-        identity: FilePair { cert, key },
-        congestion,
-        window: _,
-    } = link;
-    LinkConfig {
-        ca: ca.clone(),
-        crl: crl.clone(),
-        cert: cert.clone(),
-        key: key.clone(),
-        window_bytes: meridian_delegate::link::WINDOW_BYTES,
-        congestion: match congestion {
-            CongestionConf::Cubic => Congestion::Cubic,
-            CongestionConf::Bbr => Congestion::Bbr,
-            CongestionConf::NewReno => Congestion::NewReno,
-        },
+impl RttSource for LinkRtt {
+    /// A hub needs no address, because all other regions have a link to it.
+    fn address(&self) -> Option<String> {
+        Some(self.0.node()?.rtt_address().to_owned())
+    }
+
+    fn set_targets(&self, targets: &[RttTarget]) {
+        let Some(node) = self.0.node() else { return };
+        let targets = targets.iter().map(|target| {
+            let name = NodeName {
+                region: target.region.clone(),
+                name: target.name.clone(),
+            };
+            (name, target.address.clone())
+        });
+        node.rtt_monitor().set_targets(targets.collect());
+    }
+
+    fn measured(&self) -> BTreeMap<Arc<str>, Duration> {
+        let mut measured = BTreeMap::new();
+        let mut add = |region: &str, rtt: Duration| {
+            let least: &mut Duration = measured.entry(Arc::from(region)).or_insert(rtt);
+            *least = rtt.min(*least);
+        };
+        for peer in self.0.link_status().wan_peers() {
+            let region = peer.peer.split('/').next().unwrap_or_default();
+            if let Ok(rtt) = Duration::try_from_secs_f64(peer.rtt_ms / 1e3) {
+                add(region, rtt);
+            }
+        }
+        if let Some(node) = self.0.node() {
+            for (name, rtt) in node.rtt_monitor().measured() {
+                add(&name.region, rtt);
+            }
+        }
+        measured
     }
 }

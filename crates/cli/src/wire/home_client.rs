@@ -7,16 +7,12 @@ use anyhow::{Context, Result};
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use meridian_conf::{Conf, Link, Roles};
-use meridian_delegate::{NodeName, SpoolError, SpoolOffset, PeerClient};
-use meridian_home::{
-    Home,
-    cluster::{Cluster, Credentials},
-    remote::RemoteHome,
-};
-use meridian_mirror::bootstrap::{DownloadError, Download, ResumePoint, SnapshotSource, DirectSnapshots};
+use meridian_delegate::{NodeName, PeerClient, SpoolError, SpoolOffset};
+use meridian_home::{Home, cluster::{Cluster, Credentials}, remote::RemoteHome};
+use meridian_mirror::bootstrap::{DirectSnapshots, Download, DownloadError, ResumePoint, SnapshotSource};
 use meridian_runtime::TaskGroup;
 
-use super::{login, remote_config, site::hubs_elsewhere, way::link_config};
+use super::{config::{link_config, node_name, remote_config, self}, site::hubs_elsewhere};
 
 pub(crate) struct HomeClient {
     pub(crate) home: Cluster,
@@ -27,11 +23,8 @@ pub(crate) struct HomeClient {
 impl HomeClient {
     /// Connects like the node of `conf`: directly or through its hubs.
     pub(crate) fn open(conf: &Conf, tasks: &TaskGroup) -> Result<Self> {
-        let home_login = login::home_login(conf)?;
-        let me = NodeName {
-            region: conf.node.region.clone(),
-            name: conf.node.name.clone(),
-        };
+        let home_login = config::home_login(conf)?;
+        let me = node_name(conf);
         match &conf.roles {
             // Commands on a site need the other sites' data, not that of the local cluster.
             Roles::Hub {
