@@ -18,9 +18,9 @@ use meridian_etcd_api::Method;
 use prost::Message;
 use tonic::metadata::MetadataMap;
 
-use crate::{Call, CallError, Home, ReadIndex, ResponseHeader, call::decode, remote::PeerPort};
+use crate::{Call, CallError, Home, ReadIndex, ResponseHeader, call::decode, transport::peer_port::PeerPort};
 
-pub use auth::{*, TokenCheck};
+pub use auth::*;
 pub use lease::*;
 pub use login::Credentials;
 pub use maintenance::*;

@@ -92,7 +92,7 @@ impl RemoteHome {
         for endpoint in pool.endpoints() {
             for index in 0..endpoint.connections() {
                 let connector = Connector { pool: pool.clone(), endpoint: endpoint.clone(), index };
-                tasks.spawn_permanent("connection", connector.run(tasks.token()));
+                tasks.spawn_until_stopped("connection", connector.run());
             }
         }
         Ok(Arc::new_cyclic(|this| Self {

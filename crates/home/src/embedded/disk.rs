@@ -163,6 +163,60 @@ impl Disk {
         transaction.set_durability(redb::Durability::Immediate)?;
         Ok(transaction)
     }
+
+    pub(super) fn is_compacting(&self) -> bool {
+        self.base < self.compacted - 1
+    }
+
+    pub(super) fn is_compacted_to(&self, revision: i64) -> bool {
+        self.base >= revision - 1
+    }
+
+    /// Moves some commits from the log into the base, in one transaction.
+    pub(super) fn compact_step(&mut self) -> Result<(), redb::Error> {
+        let transaction = self.begin()?;
+        let (mut revision, mut added, mut removed) = (self.base, 0, 0);
+        let last = (self.compacted - 1).min(self.base + COMPACTION_STEP_COMMITS as i64);
+        let (mut log, mut base) = (transaction.open_table(LOG)?, transaction.open_table(BASE)?);
+        while revision < last && removed < COMPACTION_STEP_BYTES {
+            revision += 1;
+            let row = log.remove(revision)?.ok_or_else(|| corrupted("gap in the log"))?;
+            removed += log_bytes(row.value().len());
+            for (sub_revision, record) in (0..).zip(decode_commit(revision, row.value())?.records) {
+                let key = record.key();
+                let replaced = if record.is_tombstone() {
+                    base.remove(key)?
+                } else {
+                    let bytes = encode_base(sub_revision, &record);
+                    added += (key.len() + bytes.len()) as u64;
+                    base.insert(key, bytes.as_slice())?
+                };
+                removed += replaced.map_or(0, |row| key.len() + row.value().len()) as u64;
+            }
+        }
+        drop((log, base));
+        transaction.open_table(META)?.insert(META_BASE, revision)?;
+        transaction.commit()?;
+        self.base = revision;
+        self.stored_bytes = self.stored_bytes + added - removed;
+        Ok(())
+    }
+
+    /// Opens or creates the file in `dir`. A file that cannot be used is left unchanged.
+    pub(super) fn open(dir: &Path) -> Result<Recovered, OpenError> {
+        let path = file_in(dir);
+        let unwritable = |error| OpenError::Directory(dir.to_owned(), error);
+        let damaged = |error| OpenError::Storage(path.clone(), Box::new(error));
+        fs::create_dir_all(dir).map_err(unwritable)?;
+        let database = Builder::new().set_cache_size(CACHE_BYTES).create(&path).map_err(|error| match error {
+            DatabaseError::DatabaseAlreadyOpen => OpenError::Locked(path.clone()),
+            DatabaseError::Storage(redb::StorageError::Io(error)) if error.kind() != std::io::ErrorKind::InvalidData => unwritable(error),
+            other => damaged(other.into()),
+        })?;
+        // The directory entry must survive a power failure too.
+        fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(unwritable)?;
+        recover(database, path.clone()).map_err(damaged)?
+    }
 }
 
 /// Returns the number of bytes added to the log.
@@ -206,46 +260,6 @@ pub(super) fn file_in(dir: &Path) -> PathBuf {
     dir.join(FILE)
 }
 
-impl Disk {
-    pub(super) fn is_compacting(&self) -> bool {
-        self.base < self.compacted - 1
-    }
-
-    pub(super) fn is_compacted_to(&self, revision: i64) -> bool {
-        self.base >= revision - 1
-    }
-
-    /// Moves some commits from the log into the base, in one transaction.
-    pub(super) fn compact_step(&mut self) -> Result<(), redb::Error> {
-        let transaction = self.begin()?;
-        let (mut revision, mut added, mut removed) = (self.base, 0, 0);
-        let last = (self.compacted - 1).min(self.base + COMPACTION_STEP_COMMITS as i64);
-        let (mut log, mut base) = (transaction.open_table(LOG)?, transaction.open_table(BASE)?);
-        while revision < last && removed < COMPACTION_STEP_BYTES {
-            revision += 1;
-            let row = log.remove(revision)?.ok_or_else(|| corrupted("gap in the log"))?;
-            removed += log_bytes(row.value().len());
-            for (sub_revision, record) in (0..).zip(decode_commit(revision, row.value())?.records) {
-                let key = record.key();
-                let replaced = if record.is_tombstone() {
-                    base.remove(key)?
-                } else {
-                    let bytes = encode_base(sub_revision, &record);
-                    added += (key.len() + bytes.len()) as u64;
-                    base.insert(key, bytes.as_slice())?
-                };
-                removed += replaced.map_or(0, |row| key.len() + row.value().len()) as u64;
-            }
-        }
-        drop((log, base));
-        transaction.open_table(META)?.insert(META_BASE, revision)?;
-        transaction.commit()?;
-        self.base = revision;
-        self.stored_bytes = self.stored_bytes + added - removed;
-        Ok(())
-    }
-}
-
 pub(super) struct Recovered {
     pub(super) disk: Disk,
     /// The ids and the raft term, which increases with each start.
@@ -253,24 +267,6 @@ pub(super) struct Recovered {
     pub(super) index: u64,
     /// Lease ids with their TTLs in seconds.
     pub(super) leases: Vec<(i64, i64)>,
-}
-
-impl Disk {
-    /// Opens or creates the file in `dir`. A file that cannot be used is left unchanged.
-    pub(super) fn open(dir: &Path) -> Result<Recovered, OpenError> {
-        let path = file_in(dir);
-        let unwritable = |error| OpenError::Directory(dir.to_owned(), error);
-        let damaged = |error| OpenError::Storage(path.clone(), Box::new(error));
-        fs::create_dir_all(dir).map_err(unwritable)?;
-        let database = Builder::new().set_cache_size(CACHE_BYTES).create(&path).map_err(|error| match error {
-            DatabaseError::DatabaseAlreadyOpen => OpenError::Locked(path.clone()),
-            DatabaseError::Storage(redb::StorageError::Io(error)) if error.kind() != std::io::ErrorKind::InvalidData => unwritable(error),
-            other => damaged(other.into()),
-        })?;
-        // The directory entry must survive a power failure too.
-        fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(unwritable)?;
-        recover(database, path.clone()).map_err(damaged)?
-    }
 }
 
 /// Initializes a new file, increments the raft term and reads the metadata.

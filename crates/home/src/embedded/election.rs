@@ -132,7 +132,7 @@ pub(super) async fn unlock(node: &Node, message: Bytes) -> Result<Bytes, CallErr
 }
 
 /// Renews the caller's lease, or grants one.
-pub(super) async fn session(node: &Node, lease: i64) -> Result<LeaseId, CallError> {
+async fn session(node: &Node, lease: i64) -> Result<LeaseId, CallError> {
     if lease == 0 {
         let granted = node.write(1, |state| state.grant(LeaseId::NONE, SESSION_TTL_SECS)).await;
         return Ok(granted.map_err(node::hide_code)?.0);
@@ -143,7 +143,7 @@ pub(super) async fn session(node: &Node, lease: i64) -> Result<LeaseId, CallErro
 }
 
 /// The range of all candidates of a name.
-pub(super) fn prefix(name: &[u8]) -> KeyRange {
+fn prefix(name: &[u8]) -> KeyRange {
     let start = [name, b"/"].concat();
     // The prefix ends with '/', so its last byte can be raised.
     let end = [name, b"0"].concat();
@@ -151,23 +151,23 @@ pub(super) fn prefix(name: &[u8]) -> KeyRange {
 }
 
 /// A candidate's key. It is deleted on drop, unless [`Candidate::keep`] was called.
-pub(super) struct Candidate {
+struct Candidate {
     node: Arc<Node>,
     prefix: KeyRange,
-    pub(super) key: Bytes,
-    pub(super) lease: LeaseId,
+    key: Bytes,
+    lease: LeaseId,
     /// The key's create revision, which orders the queue.
-    pub(super) created: Revision,
+    created: Revision,
     /// The revision of the transaction that created or found the key.
-    pub(super) entered: Revision,
+    entered: Revision,
     /// The key's record, if it already existed.
-    pub(super) existing: Option<Record>,
+    existing: Option<Record>,
     is_kept: bool,
 }
 
 impl Candidate {
     /// Creates or finds the lease's key. Runs in a task, so that the key is deleted if the caller cancels.
-    pub(super) async fn enter(
+    async fn enter(
         node: &Arc<Node>,
         name: &[u8],
         lease: LeaseId,
@@ -224,7 +224,7 @@ impl Candidate {
     }
 
     /// Waits until all older candidates are deleted. Returns whether there were any. Cancel-safe.
-    pub(super) async fn wait_turn(&self) -> Result<bool, CallError> {
+    async fn wait_turn(&self) -> Result<bool, CallError> {
         let before = self.created.previous();
         let mut waited = false;
         while let Some(ahead) = self.last_created(before).await? {
@@ -234,7 +234,7 @@ impl Candidate {
         Ok(waited)
     }
 
-    pub(super) fn keep(mut self) {
+    fn keep(mut self) {
         self.is_kept = true;
     }
 
@@ -274,7 +274,7 @@ impl Drop for Candidate {
 }
 
 /// Returns the oldest candidate.
-pub(super) async fn holder(node: &Node, prefix: &KeyRange) -> Result<Option<Record>, CallError> {
+async fn holder(node: &Node, prefix: &KeyRange) -> Result<Option<Record>, CallError> {
     let mut query = RangeQuery::of(prefix.span());
     query.sort_target = SortTarget::Create;
     query.sort_order = SortOrder::Ascend;
@@ -289,7 +289,7 @@ async fn first(node: &Node, query: RangeQuery<'_>) -> Result<Option<Record>, Cal
 }
 
 /// Puts a value if the key has the create revision `created`. Returns whether it did.
-pub(super) async fn put_if_created_at(
+async fn put_if_created_at(
     node: &Node,
     created: Revision,
     put: PutOp,
@@ -306,7 +306,7 @@ pub(super) async fn put_if_created_at(
 }
 
 /// Deletes the key if it is still the one created at `created`.
-pub(super) async fn delete_if_created_at(
+async fn delete_if_created_at(
     node: &Node,
     key: &[u8],
     created: Revision,

@@ -37,7 +37,7 @@ pub(super) fn open(node: &Arc<Node>, call: StreamCall) -> Replies {
     Replies::new(try_unfold(stream, |mut stream| async { Ok(Some((stream.next().await?, stream))) }))
 }
 
-pub(super) struct WatchStream {
+struct WatchStream {
     node: Arc<Node>,
     requests: BoxStream<'static, Bytes>,
     half_closed: bool,
@@ -55,7 +55,7 @@ pub(super) struct WatchStream {
 }
 
 impl WatchStream {
-    pub(super) fn new(node: Arc<Node>, requests: BoxStream<'static, Bytes>) -> Self {
+    fn new(node: Arc<Node>, requests: BoxStream<'static, Bytes>) -> Self {
         let served = node.committed.keyspace.revision();
         let jitter =
             Duration::from_millis(fastrand::u64(..PROGRESS_INTERVAL.as_millis() as u64 / 10));
@@ -77,7 +77,7 @@ impl WatchStream {
         }
     }
 
-    pub(super) async fn next(&mut self) -> Result<Bytes, CallError> {
+    async fn next(&mut self) -> Result<Bytes, CallError> {
         loop {
             if let Some(message) = self.outbox.pop_front() {
                 return Ok(encode(&message));
@@ -238,11 +238,9 @@ impl WatchStream {
         response.header = self.node.header_at(revision);
         self.outbox.push_back(response);
     }
-}
 
-impl WatchStream {
     /// Sends one batch of history to an unsynced watcher.
-    pub(super) fn serve_history(&mut self, id: i64, from: Revision) {
+    fn serve_history(&mut self, id: i64, from: Revision) {
         let changes = match history::available(&self.node.committed, from) {
             Ok(changes) => changes,
             Err(compacted) => return self.cancel_compacted(id, compacted),
@@ -263,7 +261,7 @@ impl WatchStream {
     }
 
     /// Sends one batch of new changes to the synced watchers.
-    pub(super) fn serve_new(&mut self) {
+    fn serve_new(&mut self) {
         let changes = match history::available(&self.node.committed, self.served.next()) {
             Ok(changes) => changes,
             Err(compacted) => return self.skip_compacted(compacted),
@@ -332,22 +330,22 @@ impl WatchStream {
     }
 }
 
-pub(super) struct Watcher {
-    pub(super) range: KeyRange,
+struct Watcher {
+    range: KeyRange,
     /// The start revision.
-    pub(super) from: Revision,
+    from: Revision,
     prev_kv: bool,
     puts: bool,
     deletes: bool,
     fragment: bool,
-    pub(super) progress_notify: bool,
+    progress_notify: bool,
     /// Whether an event was sent since the last tick of the progress timer.
-    pub(super) was_busy: bool,
+    was_busy: bool,
 }
 
 impl Watcher {
     /// `next` is the default start revision. Returns `None` if the range is empty.
-    pub(super) fn new(request: &pb::WatchCreateRequest, next: Revision) -> Option<Self> {
+    fn new(request: &pb::WatchCreateRequest, next: Revision) -> Option<Self> {
         use pb::watch_create_request::FilterType;
         let key: &[u8] = if request.key.is_empty() {
             &[0]
@@ -376,7 +374,7 @@ impl Watcher {
         })
     }
 
-    pub(super) fn events(&self, change: &Change) -> Vec<mvccpb::Event> {
+    fn events(&self, change: &Change) -> Vec<mvccpb::Event> {
         if change.revision < self.from {
             return Vec::new();
         }
@@ -394,7 +392,7 @@ impl Watcher {
     }
 
     /// Fragments a large response if the watcher allows it.
-    pub(super) fn messages(&self, response: pb::WatchResponse) -> Vec<pb::WatchResponse> {
+    fn messages(&self, response: pb::WatchResponse) -> Vec<pb::WatchResponse> {
         if self.fragment && response.encoded_len() >= MESSAGE_BYTES_MAX {
             return fragments(response, MESSAGE_BYTES_MAX);
         }

@@ -7,7 +7,6 @@ use meridian_etcd_api::{Method, etcdserverpb::StatusResponse};
 use meridian_runtime::Backoff;
 use prost::Message;
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 
 use crate::{Call, Outcome, transport::{dial::Connection, grpc::{Client, self}, timeouts::{DIAL_BACKOFF, EJECTION_TIMEOUT, HEALTH_CHECK_FAILURES_MAX, HEALTH_CHECK_INTERVAL, HEALTH_CHECK_TIMEOUT}}};
 use super::{metrics::{OpenConnection, self}, pool::{Endpoint, Pool}};
@@ -20,12 +19,7 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    pub(super) async fn run(self, stop: CancellationToken) {
-        // Calls in flight still finish after the connection is dropped.
-        stop.run_until_cancelled(self.reconnect_forever()).await;
-    }
-
-    async fn reconnect_forever(&self) {
+    pub(super) async fn run(self) {
         let mut backoff = Backoff::new(DIAL_BACKOFF.0, DIAL_BACKOFF.1);
         loop {
             let error = match self.endpoint.dialer.dial().await {

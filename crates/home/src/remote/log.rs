@@ -26,7 +26,7 @@ const BUFFER_BATCHES: usize = 4096;
 const BUFFER_BYTES: u32 = 8 << 20;
 
 /// etcd's `watchBatchMaxRevs`, so a segment is one response. Fragmenting it would cost etcd quadratic time.
-pub(super) const SEGMENT_REVISIONS: i64 = 1000;
+const SEGMENT_REVISIONS: i64 = 1000;
 
 const CATCH_UP_REVISIONS_MIN: i64 = 4 * SEGMENT_REVISIONS;
 
@@ -146,7 +146,7 @@ fn encoded_bytes(commits: &[Commit]) -> usize {
 }
 
 /// Reads segments in parallel and returns them in order.
-pub(super) struct CatchUp {
+struct CatchUp {
     client: NodeClient,
     tasks: TaskGroup,
     /// Where the next segment begins.
@@ -171,7 +171,7 @@ struct Segment {
 
 impl CatchUp {
     /// Returns the next segment, or `None` if less than a segment is left.
-    pub(super) async fn next(&mut self) -> Option<Result<Vec<Commit>, WatchError>> {
+    async fn next(&mut self) -> Option<Result<Vec<Commit>, WatchError>> {
         loop {
             self.fill();
             let read = (&mut self.in_flight.front_mut()?.read).await;
@@ -248,7 +248,7 @@ async fn segment(
 }
 
 #[derive(Debug)]
-pub(super) struct MemoryBudget {
+struct MemoryBudget {
     reserved: usize,
     per_segment: usize,
     floor: usize,
@@ -265,7 +265,7 @@ impl Default for MemoryBudget {
 }
 
 impl MemoryBudget {
-    pub(super) fn reserve(&mut self) -> Option<usize> {
+    fn reserve(&mut self) -> Option<usize> {
         let is_free = self.reserved + self.per_segment <= BUDGET_BYTES;
         is_free.then(|| {
             self.reserved += self.per_segment;
@@ -273,7 +273,7 @@ impl MemoryBudget {
         })
     }
 
-    pub(super) fn release(&mut self, reserved: usize, bytes: usize) {
+    fn release(&mut self, reserved: usize, bytes: usize) {
         self.reserved -= reserved;
         let per_segment = (bytes * MARGIN).min(SEGMENT_BYTES.1).max(bytes * MARGIN / 2);
         self.per_segment = per_segment.clamp(self.floor, SEGMENT_BYTES.2);
@@ -282,7 +282,7 @@ impl MemoryBudget {
 
     /// Resets the budget after a segment has exceeded its reservation. Returns whether a larger one is
     /// possible.
-    pub(super) fn grow(&mut self, reserved: usize) -> bool {
+    fn grow(&mut self, reserved: usize) -> bool {
         (self.reserved, self.floor) = (0, SEGMENT_BYTES.1);
         self.per_segment = (reserved * MARGIN).clamp(self.floor, SEGMENT_BYTES.2);
         reserved < SEGMENT_BYTES.2
